@@ -23,32 +23,32 @@ from pathlib import Path
 from smartgw.commands.demo.children import ChildFailed, ProcessGuard
 from tests.bench import callers, dns_report, dns_stage, history, measure, plot, report
 from tests.bench.cases import (
-    CALLED,
+    CALLER_CASES,
     CASES,
-    CROWDS,
+    SCALE_CASES,
     IDLE,
     LARGEST,
     MEASURED_WITH,
     NAMES,
-    RULED,
+    RULES_CASES,
     TUNNEL,
     Case,
-    Crowd,
-    chosen,
+    ScaleCase,
+    select_names,
 )
 from tests.bench.load import ROOT, LoadFailed, case_script, rotation_script
-from tests.bench.measure import Pace, Turn, say
+from tests.bench.measure import Pace, LoadTarget, report_progress
 from tests.bench.ours import put_rules
-from tests.bench.proxies import PLUGGED, PROXIES, WHEELS, Missing, program
+from tests.bench.proxies import PLUGIN_PROXY, PROXIES, WHEELS, MissingDependency, program
 from tests.bench.rig import Cores, Rig, on_core
 from tests.bench.stats import Row
 from tests.support.servers import Valkey
 
-FULL = Pace(rounds=7, seconds=2, patience=2.5)
-QUICK = Pace(rounds=3, seconds=1, patience=0.2)
-CHART = Pace(rounds=5, seconds=1, patience=0.2)
+FULL = Pace(rounds=7, seconds=2, quiet_timeout=2.5)
+QUICK = Pace(rounds=3, seconds=1, quiet_timeout=0.2)
+CHART = Pace(rounds=5, seconds=1, quiet_timeout=0.2)
 FULL_SECONDS, QUICK_SECONDS = 5400.0, 270.0
-PAGE, PICTURE = ROOT / "docs/performance.md", ROOT / "docs/performance.svg"
+PAGE, CHART_FILE = ROOT / "docs/performance.md", ROOT / "docs/performance.svg"
 HISTORY = ROOT / "docs/performance-history.md"
 DNS_NAMES = tuple(case.name for case in dns_stage.CASES)
 LIMITER = "limiter"
@@ -98,7 +98,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     parsed = parser.parse_args(argv)
     known = (*ALL_NAMES, *SERVER_NAMES)
     for word in parsed.names:
-        if not chosen([word], known):
+        if not select_names([word], known):
             parser.error(f"{word} is neither a case nor a proxy or server; see --help")
     if parsed.docs and parsed.names:
         parser.error("--docs is for a run of everything: leave the names out")
@@ -119,7 +119,7 @@ class Run:
         quick = parsed.quick
         base = QUICK if quick else CHART if parsed.chart else FULL
         self.pace = Pace(
-            parsed.rounds or base.rounds, parsed.seconds or base.seconds, base.patience
+            parsed.rounds or base.rounds, parsed.seconds or base.seconds, base.quiet_timeout
         )
         self.deadline = time.monotonic() + (QUICK_SECONDS if quick else FULL_SECONDS)
         self.folder = folder
@@ -129,52 +129,52 @@ class Run:
         self.dns_rows: list[Row] = []
         self.limiter: dict[str, float] = {}
         self.skipped: dict[str, str] = {}
-        slow = {crowd.name for crowd in LARGEST}
+        slow = {scale_case.name for scale_case in LARGEST}
         slow |= {case.name for case in CASES if case.half_load and quick}
-        usual = [name for name in ALL_NAMES if name not in slow]
-        self.cases = chosen(parsed.names, ALL_NAMES) or tuple(usual)
-        named = chosen(parsed.names, [proxy.name for proxy in PROXIES])
+        default_names = [name for name in ALL_NAMES if name not in slow]
+        self.cases = select_names(parsed.names, ALL_NAMES) or tuple(default_names)
+        requested_proxies = select_names(parsed.names, [proxy.name for proxy in PROXIES])
         self.proxies = [
             proxy
             for proxy in PROXIES
-            if proxy.name in named or (not named and (proxy.quick or not quick))
+            if proxy.name in requested_proxies or (not requested_proxies and (proxy.quick or not quick))
         ]
-        if not named and "SMARTGW_BEFORE" not in os.environ:
+        if not requested_proxies and "SMARTGW_BEFORE" not in os.environ:
             self.proxies = [proxy for proxy in self.proxies if proxy.name != "smartgw_before"]
-        self._named = bool(named)
+        self._has_requested_proxies = bool(requested_proxies)
         self._dns_servers = [
             server
             for server in dns_stage.SERVERS
-            if chosen(parsed.names, [server.name]) or not chosen(parsed.names, SERVER_NAMES)
+            if select_names(parsed.names, [server.name]) or not select_names(parsed.names, SERVER_NAMES)
         ]
 
-    def all(self) -> None:
+    def measure_all(self) -> None:
         """Measure all selected cases. Raises MissingDependency or Died."""
         single = [case for case in CASES if case.name in self.cases]
         plain, secure = ([case for case in single if case.tls is tls] for tls in (False, True))
-        crowds = [crowd for crowd in CROWDS if crowd.name in self.cases]
-        ruled = [case for case in RULED.values() if case.name in self.cases]
-        called = [name for name in CALLED if name in self.cases]
-        later = len(crowds) + bool(ruled) + bool(called)
+        scale_cases = [scale_case for scale_case in SCALE_CASES if scale_case.name in self.cases]
+        rules_cases = [case for case in RULES_CASES.values() if case.name in self.cases]
+        caller_cases = [name for name in CALLER_CASES if name in self.cases]
+        later = len(scale_cases) + bool(rules_cases) + bool(caller_cases)
         if plain or IDLE in self.cases:
-            self._single("single", plain, len(secure) + later)
+            self._measure_single_host("single", plain, len(secure) + later)
         try:
             program("h2load")
-        except Missing as missing:
+        except MissingDependency as missing:
             if any(case.streams for case in secure):
                 self.skipped["h2load"] = str(missing)
             secure = [case for case in secure if not case.streams]
         if secure:
-            self._single("tls", secure, later)
-        if ruled:
-            self._ruled(ruled, later - 1)
-        if called:
-            self._called(called, len(crowds))
-        if crowds:
-            self._crowds(crowds)
-        asked = [case for case in dns_stage.CASES if case.name in self.cases]
-        if asked and self._dns_servers:
-            self._dns(asked)
+            self._measure_single_host("tls", secure, later)
+        if rules_cases:
+            self._measure_rules(rules_cases, later - 1)
+        if caller_cases:
+            self._measure_callers(caller_cases, len(scale_cases))
+        if scale_cases:
+            self._measure_scale(scale_cases)
+        dns_cases = [case for case in dns_stage.CASES if case.name in self.cases]
+        if dns_cases and self._dns_servers:
+            self._dns(dns_cases)
         if LIMITER in self.cases:
             self._limiter()
 
@@ -185,109 +185,109 @@ class Run:
 
     def _limiter(self) -> None:
         """Measure the limiter in a separate process, with the compiled data path and both cores."""
-        say(LIMITER)
+        report_progress(LIMITER)
         command = [sys.executable, "-m", "tests.bench.limiter", "--json"]
         pace = ["--rounds", str(self.pace.rounds), "--seconds", str(self.pace.seconds)]
-        done = subprocess.run(
+        process = subprocess.run(
             [*command, *pace],
             capture_output=True,
             text=True,
             preexec_fn=lambda: os.sched_setaffinity(0, {self.cores.proxy, self.cores.load}),
         )
         try:
-            self.limiter = json.loads(done.stdout)
+            self.limiter = json.loads(process.stdout)
         except ValueError:
-            self.skipped[LIMITER] = done.stderr.strip()[-200:]
+            self.skipped[LIMITER] = process.stderr.strip()[-200:]
 
     def _dns(self, cases: list[dns_stage.DnsCase]) -> None:
         folder = self.folder / "dns"
         folder.mkdir()
-        self.dns_rows, skipped = dns_stage.measured(
-            folder, self.cores, cases, self._dns_servers, self.pace, self._until(1)
+        self.dns_rows, skipped = dns_stage.measure_dns(
+            folder, self.cores, cases, self._dns_servers, self.pace, self._stage_deadline(1)
         )
         self.skipped.update(skipped)
 
-    def _single(self, stage: str, cases: list[Case], later: int) -> None:
+    def _measure_single_host(self, stage: str, cases: list[Case], later: int) -> None:
         """Measure single-hostname cases. `later` is the number of cases in later stages."""
         tls = stage == "tls"
         names = [case.name for case in cases] + [IDLE] * (not tls)
         with self._rig(stage, tls=tls) as rig:
-            say("starting the proxies")
-            wanted = [(one, None) for one in self.proxies if any(map(one.takes, names))]
-            rig.start(wanted, dialed=TUNNEL in names)
+            report_progress("starting the proxies")
+            launches = [(proxy, None) for proxy in self.proxies if any(map(proxy.supports, names))]
+            rig.start(launches, tunnels=TUNNEL in names)
             if IDLE in self.cases and not tls:
                 for running in rig.running:
-                    if not running.proxy.takes(IDLE):
+                    if not running.proxy.supports(IDLE):
                         continue
-                    say(f"{IDLE}: {running.proxy.name}")
+                    report_progress(f"{IDLE}: {running.proxy.name}")
                     try:
                         self.rows.append(measure.idle(running))
                     except (LoadFailed, OSError) as failed:
-                        say(f"{IDLE}: {running.proxy.name} failed: {failed}", lasting=True)
-            together: dict[str, list[Turn]] = {}
+                        report_progress(f"{IDLE}: {running.proxy.name} failed: {failed}", persistent=True)
+            groups: dict[str, list[LoadTarget]] = {}
             for case in cases:
                 text = case_script(case)
                 script = self._script(case.name, text) if text else None
-                together.setdefault(MEASURED_WITH.get(case.name, case.name), []).extend(
-                    Turn(case.name, case, running, script)
+                groups.setdefault(MEASURED_WITH.get(case.name, case.name), []).extend(
+                    LoadTarget(case.name, case, running, script)
                     for running in rig.running
-                    if running.proxy.takes(case.name)
+                    if running.proxy.supports(case.name)
                 )
-            for number, turns in enumerate(together.values()):
-                left = len(together) - number + later
-                self.rows += measure.rounds(rig, turns, self.pace, self._until(left))
+            for number, targets in enumerate(groups.values()):
+                remaining = len(groups) - number + later
+                self.rows += measure.rounds(rig, targets, self.pace, self._stage_deadline(remaining))
             self.skipped.update(rig.skipped)
 
-    def _ruled(self, cases: list[Case], later: int) -> None:
+    def _measure_rules(self, cases: list[Case], later: int) -> None:
         """Measure the apps with routing rules on one gateway."""
         with self._rig("rules", registry=True) as rig:
-            say("starting the gateway, writing its rules")
-            rig.start([(PLUGGED, None)])
+            report_progress("starting the gateway, writing its rules")
+            rig.start([(PLUGIN_PROXY, None)])
             (running,) = rig.running
             put_rules(running.site)
-            turns = [Turn(case.name, case, running, None) for case in cases]
-            self.rows += measure.rounds(rig, turns, self.pace, self._until(1 + later))
+            targets = [LoadTarget(case.name, case, running, None) for case in cases]
+            self.rows += measure.rounds(rig, targets, self.pace, self._stage_deadline(1 + later))
 
-    def _called(self, names: list[str], later: int) -> None:
+    def _measure_callers(self, names: list[str], later: int) -> None:
         """Measure the apps with caller authentication and budgets."""
         with (
             on_core(self.cores.load),
             Valkey() as valkey,
             self._rig("callers", registry=True) as rig,
         ):
-            say("starting the gateways, making keys")
+            report_progress("starting the gateways, making keys")
             rig.start([(gateway, None) for gateway in callers.gateways(valkey.url)])
             rig.helpers.append(valkey.pid)
-            turns = [callers.turn(name, *rig.running) for name in names]
-            self.rows += measure.rounds(rig, turns, self.pace, self._until(1 + later))
+            targets = [callers.caller_target(name, *rig.running) for name in names]
+            self.rows += measure.rounds(rig, targets, self.pace, self._stage_deadline(1 + later))
 
-    def _crowds(self, crowds: list[Crowd]) -> None:
-        proxies = [p for p in self.proxies if p.crowds or (self._named and p.family == "smartgw")]
+    def _measure_scale(self, scale_cases: list[ScaleCase]) -> None:
+        proxies = [p for p in self.proxies if p.supports_scale_cases or (self._has_requested_proxies and p.family == "smartgw")]
         with self._rig("crowds") as rig:
-            say("starting the proxies, announcing the hosts")
+            report_progress("starting the proxies, announcing the hosts")
             rig.start(
                 [
-                    (proxy, crowd)
-                    for crowd in crowds
+                    (proxy, scale_case)
+                    for scale_case in scale_cases
                     for proxy in proxies
-                    if crowd not in LARGEST or proxy.family == "smartgw"
+                    if scale_case not in LARGEST or proxy.family == "smartgw"
                 ]
             )
-            turns = [
-                Turn(
-                    running.crowd.name,
-                    Case(running.crowd.name, running.crowd.what, 32),
+            targets = [
+                LoadTarget(
+                    running.scale_case.name,
+                    Case(running.scale_case.name, running.scale_case.description, 32),
                     running,
-                    self._script(running.crowd.name, rotation_script(running.crowd.asked)),
+                    self._script(running.scale_case.name, rotation_script(running.scale_case.requested_hostnames)),
                 )
                 for running in rig.running
-                if running.crowd is not None
+                if running.scale_case is not None
             ]
-            if turns:
-                self.rows += measure.rounds(rig, turns, self.pace, self._until(1))
+            if targets:
+                self.rows += measure.rounds(rig, targets, self.pace, self._stage_deadline(1))
             self.skipped.update(rig.skipped)
 
-    def _until(self, stages_left: int) -> float:
+    def _stage_deadline(self, stages_left: int) -> float:
         """Return this stage's deadline, based on its share of the remaining time."""
         now = time.monotonic()
         return now + (self.deadline - now) / stages_left
@@ -318,50 +318,50 @@ def machine() -> dict[str, str]:
 def _version(name: str) -> str:
     try:
         command = [program(name), "--version" if name in WHEELS else "-v"]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=10)
-    except (Missing, OSError, subprocess.TimeoutExpired):
+        process = subprocess.run(command, capture_output=True, text=True, timeout=10)
+    except (MissingDependency, OSError, subprocess.TimeoutExpired):
         return ""
-    match = re.search(r"\d+\.\d+\.\d+", done.stdout + done.stderr)
+    match = re.search(r"\d+\.\d+\.\d+", process.stdout + process.stderr)
     return match[0] if match else ""
 
 
 def _compile() -> str:
     """Compile the data path from the current source and return a description of it."""
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-m", "smartgw", "compile"], capture_output=True, text=True
     )
-    return COMPILED if done.returncode == 0 else f"as Python ({done.stderr.strip()[-200:]})"
+    return COMPILED if process.returncode == 0 else f"as Python ({process.stderr.strip()[-200:]})"
 
 
-def publish_chart(rows: Sequence[Row], facts: Mapping[str, str], how: str) -> bool:
+def publish_chart(rows: Sequence[Row], machine_info: Mapping[str, str], method: str) -> bool:
     """Update the README's chart and its tables, unless the results would be misleading.
 
     Returns:
         Whether the files were updated. If not, the reasons have been printed on stderr.
     """
     problems = plot.problems(rows)
-    if facts.get("data path") != COMPILED:
+    if machine_info.get("data path") != COMPILED:
         problems.append("the gateway was not compiled (see `./run smartgw compile`)")
     if problems:
         print(f"bench: the chart was not updated: {'; '.join(problems)}", file=sys.stderr)
         return False
-    tables = plot.tables(rows, report.conditions(facts, how))
-    PAGE.write_text(report.replaced(PAGE.read_text(), tables, plot.MARKERS))
-    PICTURE.write_text(plot.svg(rows))
+    tables = plot.tables(rows, report.conditions(machine_info, method))
+    PAGE.write_text(report.replace_section(PAGE.read_text(), tables, plot.MARKERS))
+    CHART_FILE.write_text(plot.svg(rows))
     return True
 
 
-def _alone() -> socket.socket:
+def _acquire_run_lock() -> socket.socket:
     """Ensure that no other benchmark is running, since two would skew each other's results."""
-    held = socket.socket(socket.AF_UNIX)
+    lock_socket = socket.socket(socket.AF_UNIX)
     try:
-        held.bind("\0smartgw-bench")  # An abstract socket, which disappears with this process.
+        lock_socket.bind("\0smartgw-bench")  # An abstract socket, which disappears with this process.
     except OSError:
-        raise Missing("another run is on, and two would measure each other") from None
-    return held
+        raise MissingDependency("another run is on, and two would measure each other") from None
+    return lock_socket
 
 
-def _end_on_signal(number: int, _frame: object) -> None:
+def _exit_on_signal(number: int, _frame: object) -> None:
     # Ignore further signals, so that they cannot interrupt the cleanup.
     for other in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT):
         signal.signal(other, signal.SIG_IGN)
@@ -373,49 +373,49 @@ def main(argv: Sequence[str]) -> int:
     parsed = arguments(argv)
     guard = ProcessGuard()
     for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT):
-        signal.signal(number, _end_on_signal)
+        signal.signal(number, _exit_on_signal)
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     start = time.monotonic()
     try:
-        with _alone(), tempfile.TemporaryDirectory(prefix="smartgw-bench-") as folder:
+        with _acquire_run_lock(), tempfile.TemporaryDirectory(prefix="smartgw-bench-") as folder:
             run = Run(parsed, Path(folder), guard)
             data_path = {}
             if run.has_http:
                 program("wrk")
-                say("compiling the data path")
+                report_progress("compiling the data path")
                 data_path["data path"] = _compile()
             os.sched_setaffinity(0, {run.cores.load})
             load_before = os.getloadavg()[0]
-            run.all()
-    except (Missing, ChildFailed, LoadFailed) as error:
+            run.measure_all()
+    except (MissingDependency, ChildFailed, LoadFailed) as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1
     finally:
         guard.close()
     minutes = (time.monotonic() - start) / 60
-    how = (
+    method = (
         f"{run.pace.rounds} rounds of {run.pace.seconds} s, {minutes:.0f} minutes in all, "
         f"proxies on one core, load and upstream on another. "
         f"Load average: {load_before:.1f} before the run, {os.getloadavg()[0]:.1f} at its end."
     )
     servers = dns_stage.versions() if run.dns_rows else {}
-    facts = {**machine(), **servers, **data_path}
-    say("", lasting=True)
-    text = report.document(facts, run.rows, run.skipped, how) + dns_report.document(run.dns_rows)
+    machine_info = {**machine(), **servers, **data_path}
+    report_progress("", persistent=True)
+    text = report.document(machine_info, run.rows, run.skipped, method) + dns_report.document(run.dns_rows)
     text += report.limiter(run.limiter)
     rows = [*run.rows, *run.dns_rows]
     print(text, end="")
     if parsed.json:
-        results = {**report.results(facts, rows), LIMITER: run.limiter or None}
+        results = {**report.results(machine_info, rows), LIMITER: run.limiter or None}
         parsed.json.write_text(json.dumps(results, indent=1) + "\n")
     if parsed.plot:
         parsed.plot.write_text(plot.svg(run.rows))
     if parsed.docs:
-        PAGE.write_text(report.replaced(PAGE.read_text(), text))
+        PAGE.write_text(report.replace_section(PAGE.read_text(), text))
         release = version("smart-gateway")
         HISTORY.write_text(history.with_release(HISTORY.read_text(), release, run.rows))
-    if (parsed.chart or parsed.docs) and not publish_chart(run.rows, facts, how):
+    if (parsed.chart or parsed.docs) and not publish_chart(run.rows, machine_info, method):
         return 1
     return 0 if rows or run.limiter else 1
 

@@ -6,11 +6,11 @@ from dataclasses import replace
 from functools import partial
 
 from smartgw.cli.client import ApiEndpoint, response_body, send_api_request
-from tests.bench.cases import CALLED, CHAT_CALL
-from tests.bench.measure import Turn
+from tests.bench.cases import CALLER_CASES, CHAT_CALL
+from tests.bench.measure import LoadTarget
 from tests.bench.ours import RULES, with_settings
 from tests.bench.proxies import Proxy
-from tests.bench.rig import Running
+from tests.bench.rig import RunningProxy
 from tests.bench.site import Launch, Site
 from tests.support.api import issuer as issuing
 
@@ -27,9 +27,9 @@ _RECORDS: Mapping[str, Mapping[str, object]] = {
 """App records, keyed by the last word of the case name. Other apps use the defaults."""
 
 
-def gateways(store_url: str) -> tuple[Proxy, Proxy]:
+def gateways(redis_url: str) -> tuple[Proxy, Proxy]:
     """Return a gateway with in-memory counters and one with counters in this Redis server."""
-    shared = partial(with_settings, sections={"redis": {"servers": [store_url]}})
+    shared = partial(with_settings, sections={"redis": {"servers": [redis_url]}})
     return (
         Proxy("smartgw", "counting in memory", _with_issuer),
         Proxy("smartgw_valkey", "counting in a Valkey", shared),
@@ -42,10 +42,10 @@ def _with_issuer(site: Site) -> Launch:
     return with_settings(site, {"auth": auth})
 
 
-def turn(name: str, alone: Running, shared: Running) -> Turn:
+def caller_target(name: str, local: RunningProxy, shared: RunningProxy) -> LoadTarget:
     """Register a case's app, and return the target with its credential and gateway."""
-    called = CALLED[name]
-    running, kind = shared if called.shared else alone, name.removeprefix("callers-")
+    caller_case = CALLER_CASES[name]
+    running, kind = shared if caller_case.shared else local, name.removeprefix("callers-")
     gateway = ApiEndpoint(f"127.0.0.1:{running.site.internal_port}")
     response_body(
         send_api_request(gateway, "PUT", f"/api/v3/apps/{name}", _RECORDS.get(kind, {})), (200, 201)
@@ -54,15 +54,15 @@ def turn(name: str, alone: Running, shared: Running) -> Turn:
         response_body(
             send_api_request(gateway, "PUT", f"/api/v3/apps/{name}/rules", RULES[kind]), (200, 201)
         )
-    made = response_body(
+    created = response_body(
         send_api_request(gateway, "POST", "/api/v3/keys", {"apps": [name]}), (201,)
     )
-    case, script = called.case, None
+    case, script = caller_case.case, None
     if kind in _RECORDS:
         token = issuing.token("caller", roles="invoker", exp=time.time() + 86_400)
-        field = f"Authorization: Bearer {token if kind == 'token' else made['key']}"
-        case = replace(case, fields=(*case.fields, field))
+        header = f"Authorization: Bearer {token if kind == 'token' else created['key']}"
+        case = replace(case, headers=(*case.headers, header))
     if case.body:
         script = running.site.folder / f"{name}.lua"
         script.write_text(f'wrk.method = "POST"\nwrk.body = [[{CHAT_CALL}]]\n')
-    return Turn(name, case, running, script)
+    return LoadTarget(name, case, running, script)

@@ -57,10 +57,10 @@ class Case:
     """
 
     name: str
-    what: str
+    description: str
     connections: int
     path: str = "/1k"
-    fields: tuple[str, ...] = _PLAIN
+    headers: tuple[str, ...] = _PLAIN
     body: int = 0
     websocket: bool = False
     tls: bool = False
@@ -91,11 +91,11 @@ BEST_CASE = "get-1k-browser-c32"
 MEASURED_WITH = {TUNNEL: DIRECT, BEST_CASE: VARIED}
 """Cases that share their rounds with another, so that both see the same machine conditions."""
 CASES = (
-    Case(VARIED, "varied browser requests and responses", 32, VARIED_PATH, fields=_BROWSER),
+    Case(VARIED, "varied browser requests and responses", 32, VARIED_PATH, headers=_BROWSER),
     Case("get-1k-c1", "GET 1 KiB, 1 connection", 1),
     Case(DIRECT, "GET 1 KiB, 32 connections", 32),
     Case("get-1k-c256", "GET 1 KiB, 256 connections", 256),
-    Case(BEST_CASE, "identical browser requests and responses (best case)", 32, fields=_BROWSER),
+    Case(BEST_CASE, "identical browser requests and responses (best case)", 32, headers=_BROWSER),
     Case("half-load-c1", "GET 1 KiB at half the highest rate, 1 connection", 1, half_load=True),
     Case("half-load-c256", "the same with 256 connections", 256, half_load=True),
     Case("get-64k-c32", "GET 64 KiB, 32 connections", 32, "/64k"),
@@ -105,7 +105,7 @@ CASES = (
         "new-connections",
         "GET 1 KiB, each on a connection of its own, 32 at once",
         32,
-        fields=(*_PLAIN, "Connection: close"),
+        headers=(*_PLAIN, "Connection: close"),
     ),
     Case(
         "websocket-messages",
@@ -125,7 +125,7 @@ CASES = (
         "tls-new-connections",
         "GET 1 KiB, each on a TLS connection of its own, 32 at once",
         32,
-        fields=(*_PLAIN, "Connection: close"),
+        headers=(*_PLAIN, "Connection: close"),
         tls=True,
     ),
     Case("http2-s1", "GET 1 KiB by HTTP/2, 32 connections x 1 stream", 32, tls=True, streams=1),
@@ -134,11 +134,11 @@ CASES = (
 
 FORWARDED = ("get-1k-c1", "get-1k-c32", "get-64k-c32", "post-16k-c32")
 """The cases that also measure forwarding to another cluster."""
-MOST_CLUSTERS = 32
+MAX_CLUSTERS = 32
 
-RULED = {
-    app: Case(f"rules-{name}", what, 32, hostname=f"{app}.{BASE_DOMAIN}")
-    for app, name, what in (
+RULES_CASES = {
+    app: Case(f"rules-{name}", description, 32, hostname=f"{app}.{BASE_DOMAIN}")
+    for app, name, description in (
         (APP, "none", "GET 1 KiB of an app without rules"),
         ("routes", "routes", "the same with 1,000 routes"),
         ("plugins", "plugins", "the same with three built-in plugins"),
@@ -153,49 +153,49 @@ CHAT_EVENTS = 200
 
 
 @dataclass(frozen=True, slots=True)
-class CalledCase:
+class CallerCase:
     """A caller or budget case, named after its app.
 
     `baseline` is the case it is compared with. With `shared`, the counters are in Valkey.
     """
 
     case: Case
-    without: str
+    baseline: str
     shared: bool
 
 
-def _called(name: str, without: str, what: str) -> CalledCase:
-    case = Case(f"callers-{name}", what, 32, hostname=f"callers-{name}.{BASE_DOMAIN}")
+def _caller_case(name: str, baseline: str, description: str) -> CallerCase:
+    case = Case(f"callers-{name}", description, 32, hostname=f"callers-{name}.{BASE_DOMAIN}")
     if name.startswith("chat"):
         case = replace(case, path=CHAT_PATH, body=len(CHAT_CALL))
-    return CalledCase(case, f"callers-{without}", shared=name.startswith("valkey"))
+    return CallerCase(case, f"callers-{baseline}", shared=name.startswith("valkey"))
 
 
-CALLED = {
-    called.case.name: called
-    for called in (
-        _called("none", "none", "GET 1 KiB of an open app"),
-        _called("key", "none", "the same with an API key"),
-        _called("token", "none", "the same with a token that was seen before"),
-        _called("buckets", "none", "the same with a key and two buckets"),
-        _called("routes", "none", "the same with 1,000 routes, a key and two buckets"),
-        _called("valkey-none", "valkey-none", "GET 1 KiB of an open app, its limit in a Valkey"),
-        _called("valkey", "valkey-none", "the same with a key and two buckets there"),
-        _called("chat-none", "chat-none", f"a streamed chat of {CHAT_EVENTS} events, not read"),
-        _called("chat", "chat-none", "the same with a key and two buckets of tokens"),
+CALLER_CASES = {
+    caller_case.case.name: caller_case
+    for caller_case in (
+        _caller_case("none", "none", "GET 1 KiB of an open app"),
+        _caller_case("key", "none", "the same with an API key"),
+        _caller_case("token", "none", "the same with a token that was seen before"),
+        _caller_case("buckets", "none", "the same with a key and two buckets"),
+        _caller_case("routes", "none", "the same with 1,000 routes, a key and two buckets"),
+        _caller_case("valkey-none", "valkey-none", "GET 1 KiB of an open app, its limit in a Valkey"),
+        _caller_case("valkey", "valkey-none", "the same with a key and two buckets there"),
+        _caller_case("chat-none", "chat-none", f"a streamed chat of {CHAT_EVENTS} events, not read"),
+        _caller_case("chat", "chat-none", "the same with a key and two buckets of tokens"),
     )
 }
 """Cases, by name, that measure the per-request cost of callers and budgets (contract 14)."""
 
 IDLE = "idle-keepalive"
-IDLE_WHAT = "memory of an idle keep-alive connection"
+IDLE_DESCRIPTION = "memory of an idle keep-alive connection"
 
 HOT_HOSTS = 10
-MOST_APPS = 1000  # The limit for one announcement.
+MAX_APPS_PER_HOST = 1000  # The limit for one announcement.
 
 
 @dataclass(frozen=True, slots=True)
-class Crowd:
+class ScaleCase:
     """A case with many hostnames, measured with 1 KiB GET requests on 32 connections.
 
     `routes` hostnames map to `hosts` hosts. Requests rotate through the hostnames of only
@@ -203,19 +203,19 @@ class Crowd:
     """
 
     name: str
-    what: str
+    description: str
     routes: int
     hosts: int
 
     @property
     def apps(self) -> tuple[tuple[str, ...], ...]:
         """The app IDs of each host. The hot hosts come first and have the most apps."""
-        hot = min(MOST_APPS, self.routes // HOT_HOSTS)
+        hot = min(MAX_APPS_PER_HOST, self.routes // HOT_HOSTS)
         counts = [hot] * HOT_HOSTS
         cold = self.hosts - HOT_HOSTS
-        left = self.routes - hot * HOT_HOSTS
+        remaining = self.routes - hot * HOT_HOSTS
         if cold:
-            counts += [left // cold + (number < left % cold) for number in range(cold)]
+            counts += [remaining // cold + (number < remaining % cold) for number in range(cold)]
         ids = (f"app-{number}" for number in range(self.routes))
         return tuple(tuple(next(ids) for _ in range(count)) for count in counts)
 
@@ -230,25 +230,25 @@ class Crowd:
         return f"app-{self.routes - 1}.{BASE_DOMAIN}"
 
     @property
-    def asked(self) -> list[str]:
+    def requested_hostnames(self) -> list[str]:
         """The hostnames that receive requests."""
         return [f"{app}.{BASE_DOMAIN}" for apps in self.apps[:HOT_HOSTS] for app in apps]
 
 
-FEW = Crowd("many-routes-10", "10 routes to 10 hosts", 10, 10)
-MANY = Crowd("many-routes-100000", "100,000 routes to 1,000 hosts", 100_000, 1_000)
-MANY_HOSTS = Crowd("many-hosts-100000", "110,000 routes to 100,000 hosts", 110_000, 100_000)
-MOST = Crowd("many-routes-1000000", "1,000,000 routes to 1,000 hosts", 1_000_000, 1_000)
-LARGEST = (MANY_HOSTS, MOST)
+FEW_ROUTES = ScaleCase("many-routes-10", "10 routes to 10 hosts", 10, 10)
+MANY_ROUTES = ScaleCase("many-routes-100000", "100,000 routes to 1,000 hosts", 100_000, 1_000)
+MANY_HOSTS = ScaleCase("many-hosts-100000", "110,000 routes to 100,000 hosts", 110_000, 100_000)
+MILLION_ROUTES = ScaleCase("many-routes-1000000", "1,000,000 routes to 1,000 hosts", 1_000_000, 1_000)
+LARGEST = (MANY_HOSTS, MILLION_ROUTES)
 """Measured only for our gateway and only on request, because they take minutes to start."""
-CROWDS = (FEW, MANY, *LARGEST)
+SCALE_CASES = (FEW_ROUTES, MANY_ROUTES, *LARGEST)
 NAMES = (
     *(case.name for case in CASES),
-    *(IDLE, *(case.name for case in RULED.values()), *CALLED),
-    *(crowd.name for crowd in CROWDS),
+    *(IDLE, *(case.name for case in RULES_CASES.values()), *CALLER_CASES),
+    *(scale_case.name for scale_case in SCALE_CASES),
 )
 
 
-def chosen(words: Sequence[str], names: Sequence[str]) -> tuple[str, ...]:
+def select_names(patterns: Sequence[str], names: Sequence[str]) -> tuple[str, ...]:
     """Return the names that match any of the patterns, where `*` is a wildcard."""
-    return tuple(name for name in names if any(fnmatchcase(name, word) for word in words))
+    return tuple(name for name in names if any(fnmatchcase(name, pattern) for pattern in patterns))

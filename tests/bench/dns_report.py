@@ -6,7 +6,7 @@ from tests.bench.dns_stage import CASES
 from tests.bench.report import ratio, table
 from tests.bench.stats import Row
 
-_HEADS = (
+_COLUMN_TITLES = (
     *("server", "CPU µs a query", "lowest to highest", "x BIND", "x Knot", "queries/s"),
     *("core", "PSS MiB", "samples"),
 )
@@ -16,19 +16,19 @@ def document(rows: Sequence[Row]) -> str:
     """Return all DNS tables, or an empty string if there are no rows."""
     parts = []
     for case in CASES:
-        found = [row for row in rows if row.case == case.name]
-        if found:
+        case_rows = [row for row in rows if row.case == case.name]
+        if case_rows:
             bind, knot = (
-                next((row.cpu_us for row in found if row.proxy == name), None)
+                next((row.cpu_us for row in case_rows if row.proxy == name), None)
                 for name in ("bind", "knot")
             )
-            lines = [_line(row, bind, knot) for row in found]
-            parts += [f"### {case.name}: {case.what}", table(_HEADS, lines)]
+            lines = [_line(row, bind, knot) for row in case_rows]
+            parts += [f"### {case.name}: {case.description}", table(_COLUMN_TITLES, lines)]
     return "\n" + "\n\n".join(parts) + "\n" if parts else ""
 
 
 def _line(row: Row, bind: float | None, knot: float | None) -> list[str]:
-    aside = f", {row.set_aside} set aside" if row.set_aside else ""
+    discarded_note = f", {row.set_aside} set aside" if row.set_aside else ""
     errors = f", **{row.errors} errors**" if row.errors else ""
     return [
         row.proxy,
@@ -39,5 +39,5 @@ def _line(row: Row, bind: float | None, knot: float | None) -> list[str]:
         f"{row.rps:.0f}",
         f"{100 * (row.used or 0):.0f} %",
         f"{row.pss_mib:.1f}",
-        f"{row.samples}{aside}{', noisy' if row.noisy else ''}{errors}",
+        f"{row.samples}{discarded_note}{', noisy' if row.noisy else ''}{errors}",
     ]

@@ -18,14 +18,14 @@ from tests.bench import proc, stats
 from tests.bench.cases import BASE_DOMAIN
 from tests.bench.dns_ours import signed
 from tests.bench.load import LoadFailed
-from tests.bench.measure import Pace, say
+from tests.bench.measure import Pace, report_progress
 from tests.bench.rig import Cores, on_core
 from tests.bench.stats import Row, Sample
-from tests.support.dns.servers import Authoritative, Bind, Knot, Nsd, Pdns, system
+from tests.support.dns.servers import Authoritative, Bind, Knot, Nsd, Pdns, find_daemon
 
 _CLIENTS, _OUTSTANDING = 8, 100
 _APPS = 100
-_MOST_RATE = (
+_MAX_RATE = (
     300_000  # Queries per second, higher than any server can reach with this load generator.
 )
 _WAIT_FOR_CORES = 0.2
@@ -54,7 +54,7 @@ class DnsCase:
     """
 
     name: str
-    what: str
+    description: str
     fresh: bool
     signed: bool = False
 
@@ -67,7 +67,7 @@ CASES = (
 )
 
 
-class Ours(Authoritative):
+class SmartgwDns(Authoritative):
     """Our DNS server."""
 
     def command(self) -> list[str]:
@@ -102,7 +102,7 @@ SERVERS = (
     DnsServer("powerdns", CachingPdns, "pdns-server pdns-backend-bind"),
     DnsServer("knot", Knot, "knot"),
     DnsServer("nsd", Nsd, "nsd"),
-    DnsServer("smartgw", Ours, ""),
+    DnsServer("smartgw", SmartgwDns, ""),
 )
 
 
@@ -118,20 +118,20 @@ class Load:
 def parse_dnsperf(text: str) -> Load:
     """Parse dnsperf's output. Raises LoadFailed if a value is missing."""
 
-    def figure(pattern: str) -> float:
+    def extract(pattern: str) -> float:
         match = re.search(pattern, text, re.MULTILINE)
         if match is None:
             raise LoadFailed(text.strip()[-1000:] or "dnsperf printed nothing")
         return float(match[1])
 
-    completed = int(figure(r"^\s*Queries completed:\s+(\d+)"))
+    completed = int(extract(r"^\s*Queries completed:\s+(\d+)"))
     codes = re.search(r"^\s*Response codes:\s+(.*)$", text, re.MULTILINE)
-    good = re.search(r"NOERROR (\d+)", codes[1]) if codes else None
-    lost = int(figure(r"^\s*Queries lost:\s+(\d+)"))
+    noerror = re.search(r"NOERROR (\d+)", codes[1]) if codes else None
+    lost = int(extract(r"^\s*Queries lost:\s+(\d+)"))
     return Load(
         queries=completed,
-        rate=figure(r"^\s*Queries per second:\s+([\d.]+)"),
-        errors=lost + completed - (int(good[1]) if good else 0),
+        rate=extract(r"^\s*Queries per second:\s+([\d.]+)"),
+        errors=lost + completed - (int(noerror[1]) if noerror else 0),
     )
 
 
@@ -146,10 +146,10 @@ def command(case: DnsCase, port: int, seconds: int, questions: Path) -> list[str
     ]
 
 
-def questions(case: DnsCase, seconds: int, turn: int) -> Iterator[str]:
+def questions(case: DnsCase, seconds: int, run_number: int) -> Iterator[str]:
     """Yield dnsperf's input lines. In a fresh case, no two runs share a name."""
-    count = _MOST_RATE * seconds if case.fresh else _APPS
-    head = f"t{turn:x}-" if case.fresh else "app-"
+    count = _MAX_RATE * seconds if case.fresh else _APPS
+    head = f"t{run_number:x}-" if case.fresh else "app-"
     domain = _SIGNED_DOMAIN if case.signed else BASE_DOMAIN
     return (f"{head}{number:x}.{domain} A\n" for number in range(count))
 
@@ -161,7 +161,7 @@ class Stage:
         self._folder = folder
         self._cores = cores
         self._servers = servers
-        self._turn = 0
+        self._run_number = 0
         self._stack = contextlib.ExitStack()
         self.running: dict[str, Authoritative] = {}
         self.skipped: dict[str, str] = {}
@@ -169,14 +169,14 @@ class Stage:
     def __enter__(self) -> "Stage":
         with_signatures = "".join(master.write(signed(_TO_SIGN)))
         for server in self._servers:
-            made = server.make({f"{BASE_DOMAIN}.": _ZONE, f"{_SIGNED_DOMAIN}.": with_signatures})
+            instance = server.make({f"{BASE_DOMAIN}.": _ZONE, f"{_SIGNED_DOMAIN}.": with_signatures})
             try:
                 with on_core(self._cores.proxy):
-                    self.running[server.name] = self._stack.enter_context(made)
+                    self.running[server.name] = self._stack.enter_context(instance)
             except (FileNotFoundError, RuntimeError) as error:
-                got = f"apt-get install -y {server.packages}" if server.packages else ""
+                install_hint = f"apt-get install -y {server.packages}" if server.packages else ""
                 absent = isinstance(error, FileNotFoundError)
-                self.skipped[server.name] = got if absent else str(error)
+                self.skipped[server.name] = install_hint if absent else str(error)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -191,28 +191,28 @@ class Stage:
             )  # PowerDNS does not serve signatures from zone files alone.
         for number in range(pace.rounds):
             if number and time.monotonic() > deadline:
-                say(f"{case.name}: time is over after {number} rounds of {pace.rounds}")
+                report_progress(f"{case.name}: time is over after {number} rounds of {pace.rounds}")
                 break
             for name in list(samples):
-                say(f"{case.name}: round {number + 1} of {pace.rounds}, {name}")
+                report_progress(f"{case.name}: round {number + 1} of {pace.rounds}, {name}")
                 try:
-                    samples[name].append(self._take(case, name, pace))
+                    samples[name].append(self._take_sample(case, name, pace))
                 except LoadFailed as failed:
-                    say(f"{case.name}: {name} failed: {failed}", lasting=True)
+                    report_progress(f"{case.name}: {name} failed: {failed}", persistent=True)
                     del samples[name]
         # dnsperf does not report percentiles.
         return [
-            replace(stats.row(case.name, name, taken), p50_us=None, p99_us=None)
-            for name, taken in samples.items()
+            replace(stats.row(case.name, name, server_samples), p50_us=None, p99_us=None)
+            for name, server_samples in samples.items()
         ]
 
-    def _take(self, case: DnsCase, name: str, pace: Pace) -> Sample:
+    def _take_sample(self, case: DnsCase, name: str, pace: Pace) -> Sample:
         server = self.running[name]
-        self._turn += 1
+        self._run_number += 1
         path = self._folder / "questions"
         with path.open("w") as file:
-            file.writelines(questions(case, pace.seconds, self._turn))
-        proc.wait_quiet(pace.patience, _WAIT_FOR_CORES)
+            file.writelines(questions(case, pace.seconds, self._run_number))
+        proc.wait_quiet(pace.quiet_timeout, _WAIT_FOR_CORES)
         others = [other.pid for other in self.running.values() if other is not server]
         meter = proc.Meter(server.pid, others)
         load = self._run(command(case, server.port, pace.seconds, path), pace.seconds)
@@ -232,17 +232,17 @@ class Stage:
 
     def _run(self, argv: Sequence[str], seconds: int) -> Load:
         try:
-            done = subprocess.run(argv, capture_output=True, text=True, timeout=seconds + 30)
+            process = subprocess.run(argv, capture_output=True, text=True, timeout=seconds + 30)
         except subprocess.TimeoutExpired:
             raise LoadFailed(f"dnsperf did not end within {seconds + 30} s") from None
-        if done.returncode:
-            raise LoadFailed(done.stderr.strip()[-1000:] or f"dnsperf ended {done.returncode}")
-        return parse_dnsperf(done.stdout)
+        if process.returncode:
+            raise LoadFailed(process.stderr.strip()[-1000:] or f"dnsperf ended {process.returncode}")
+        return parse_dnsperf(process.stdout)
 
 
 def versions() -> dict[str, str]:
     """Return the versions of the installed servers."""
-    found = {}
+    server_versions = {}
     for name, option in (
         ("named", "-v"),
         ("pdns_server", "--version"),
@@ -250,14 +250,14 @@ def versions() -> dict[str, str]:
         ("nsd", "-v"),
     ):
         with contextlib.suppress(OSError, subprocess.TimeoutExpired):
-            argv = [system(name), option]
-            done = subprocess.run(argv, capture_output=True, text=True, timeout=10)
-            if match := re.search(r"\d+\.\d+\.\d+", done.stdout + done.stderr):
-                found[name] = match[0]
-    return found
+            argv = [find_daemon(name), option]
+            process = subprocess.run(argv, capture_output=True, text=True, timeout=10)
+            if match := re.search(r"\d+\.\d+\.\d+", process.stdout + process.stderr):
+                server_versions[name] = match[0]
+    return server_versions
 
 
-def measured(
+def measure_dns(
     folder: Path,
     cores: Cores,
     cases: Sequence[DnsCase],
@@ -269,7 +269,7 @@ def measured(
     if shutil.which("dnsperf") is None:
         return [], {"dnsperf": "apt-get install -y dnsperf"}
     rows: list[Row] = []
-    say("starting the DNS servers")
+    report_progress("starting the DNS servers")
     with Stage(folder, cores, servers) as stage:
         for number, case in enumerate(cases):
             now = time.monotonic()

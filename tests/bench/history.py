@@ -16,23 +16,23 @@ def with_release(page: str, release: str, rows: Sequence[Row]) -> str:
     """
     columns = _columns(page)
     columns[release] = {
-        row.case: times
+        row.case: ratio_text
         for row in rows
         if row.proxy == "smartgw"
-        and (times := report.ratio(report.figure(row), report.best(rows, row.case, "nginx")))
+        and (ratio_text := report.ratio(report.main_metric(row), report.best(rows, row.case, "nginx")))
     }
     cases = dict.fromkeys(case for column in columns.values() for case in column)
     lines = [[case, *(column.get(case, "") for column in columns.values())] for case in cases]
-    return report.replaced(page, report.table(["case", *columns], lines) + "\n")
+    return report.replace_section(page, report.table(["case", *columns], lines) + "\n")
 
 
 def _columns(page: str) -> dict[str, dict[str, str]]:
-    heads, _rule, *lines = (
+    titles, _rule, *lines = (
         [cell.strip() for cell in line[1:-1].split("|")]
         for line in page.partition(report.END)[0].splitlines()
         if line.startswith("|")
     )
     return {
-        release: {line[0]: line[place] for line in lines}
-        for place, release in enumerate(heads[1:], 1)
+        release: {line[0]: line[index] for line in lines}
+        for index, release in enumerate(titles[1:], 1)
     }

@@ -35,15 +35,15 @@ from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.exchange import Exchange, placeholder_request
 from tests.bench import measure, proc
 from tests.bench.cases import CASES
-from tests.bench.measure import Pace, Turn
+from tests.bench.measure import Pace, LoadTarget
 from tests.bench.proxies import PROXIES
-from tests.bench.rig import Cores, Rig, Running, on_core
+from tests.bench.rig import Cores, Rig, RunningProxy, on_core
 from tests.bench.stats import Row
 from tests.support.servers import Valkey
 
 CASE = "get-1k-c32"
 _APPS = 30
-MOST_MEMORY_US, MOST_SHARED_US, MOST_TRIPS = 1.5, 8.0, 0.2
+MAX_MEMORY_US, MAX_SHARED_US, MAX_ROUND_TRIPS = 1.5, 8.0, 0.2
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,12 +70,12 @@ class Cost:
         )
 
     @property
-    def good(self) -> bool:
+    def within_limits(self) -> bool:
         """Whether every value is within its limit."""
         return (
-            self.memory <= MOST_MEMORY_US
-            and self.shared <= MOST_SHARED_US
-            and self.trips < MOST_TRIPS
+            self.memory <= MAX_MEMORY_US
+            and self.shared <= MAX_SHARED_US
+            and self.trips < MAX_ROUND_TRIPS
         )
 
 
@@ -90,15 +90,15 @@ async def _in_memory() -> float:
             "log": {"access": "off"},
         }
     )
-    traffic = LocalDataPlane(settings, (), ProcessConfig(), Handlers())
-    limits = traffic.proxy.limits
+    plane = LocalDataPlane(settings, (), ProcessConfig(), Handlers())
+    limits = plane.proxy.limits
     best = 1.0
-    for look in range(10):
-        client = Http1Downstream(traffic.listeners.server, b"http", "192.0.2.1")
+    for attempt in range(10):
+        client = Http1Downstream(plane.listeners.server, b"http", "192.0.2.1")
         exchanges = []
         for number in range(_APPS):
             exchange = Exchange(client, placeholder_request(), 0.0, 30.0)
-            exchange.vhost = VirtualHost(f"app-{look}-{number}", ())
+            exchange.vhost = VirtualHost(f"app-{attempt}-{number}", ())
             exchanges.append(exchange)
         start = time.process_time()
         for exchange in exchanges:
@@ -110,10 +110,10 @@ async def _in_memory() -> float:
     return best * 1e6
 
 
-def _metrics(running: Running) -> dict[str, float]:
+def _metrics(running: RunningProxy) -> dict[str, float]:
     url = f"http://127.0.0.1:{running.site.internal_port}/metrics"
-    with urllib.request.urlopen(url, timeout=5) as answer:
-        text = answer.read().decode()
+    with urllib.request.urlopen(url, timeout=5) as response:
+        text = response.read().decode()
     found = re.findall(r"^(smartgw_\w+(?:\{[^}]*\})?) ([0-9.e+-]+)$", text, re.MULTILINE)
     return {name: float(value) for name, value in found}
 
@@ -131,35 +131,35 @@ def run(pace: Pace, folder: Path, guard: ProcessGuard, cores: Cores) -> Cost:
     with on_core(cores.load):
         valkey = Valkey().start()
     try:
-        alone = next(proxy for proxy in PROXIES if proxy.name == "smartgw")
-        counting = replace(
-            alone,
+        local_proxy = next(proxy for proxy in PROXIES if proxy.name == "smartgw")
+        shared_proxy = replace(
+            local_proxy,
             name="smartgw_valkey",
-            what="counting in a Valkey",
+            description="counting in a Valkey",
             launch=lambda site: replace(
-                alone.launch(site), env={"SMARTGW_REDIS__SERVERS": valkey.url}
+                local_proxy.launch(site), env={"SMARTGW_REDIS__SERVERS": valkey.url}
             ),
         )
         with Rig(folder, guard, cores) as rig:
-            rig.start([(alone, None), (counting, None)])
-            shared = next(one for one in rig.running if one.proxy is counting)
-            turns = [Turn(case.name, case, running, None) for running in rig.running]
+            rig.start([(local_proxy, None), (shared_proxy, None)])
+            shared = next(instance for instance in rig.running if instance.proxy is shared_proxy)
+            targets = [LoadTarget(case.name, case, running, None) for running in rig.running]
             before, used = _metrics(shared), proc.cpu_seconds([valkey.pid])
-            rows = measure.rounds(rig, turns, pace, time.monotonic() + 600)
+            rows = measure.rounds(rig, targets, pace, time.monotonic() + 600)
             after = _metrics(shared)
             used = proc.cpu_seconds([valkey.pid]) - used
     finally:
         valkey.stop()
 
-    def grown(name: str) -> float:
+    def increase(name: str) -> float:
         return after[name] - before[name]
 
-    requests = grown("smartgw_redis_checks_total")
+    requests = increase("smartgw_redis_checks_total")
     return Cost(
         memory=memory,
         shared=_row(rows, "smartgw_valkey") - _row(rows, "smartgw") + memory,
         store=used / requests * 1e6,
-        trips=grown("smartgw_redis_round_trips_total") / requests,
+        trips=increase("smartgw_redis_round_trips_total") / requests,
     )
 
 
@@ -178,7 +178,7 @@ def main(argv: Sequence[str]) -> int:
     finally:
         guard.close()
     print(json.dumps(asdict(cost)) if args.json else cost)
-    return 0 if cost.good else 1
+    return 0 if cost.within_limits else 1
 
 
 if __name__ == "__main__":

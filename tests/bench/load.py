@@ -19,8 +19,8 @@ from tests.bench.cases import ECHO_HOSTNAME, Case
 
 _UNITS = {"us": 1.0, "ms": 1e3, "s": 1e6, "m": 60e6, "h": 3600e6}
 _TIMEOUT = "10s"
-_LATE_SECONDS = 30
-OWN_OPENSSL = {"OPENSSL_CONF": os.devnull}
+_GRACE_SECONDS = 30
+DEFAULT_OPENSSL_ENV = {"OPENSSL_CONF": os.devnull}
 """Makes proxies and load generators use OpenSSL's default groups, as most machines do."""
 ROOT = Path(__file__).parents[2]
 
@@ -43,7 +43,7 @@ class Result:
 def parse_wrk(text: str) -> Result:
     """Parse the output of `wrk --latency`. Raises LoadFailed if a value is missing."""
 
-    def figure(pattern: str) -> str:
+    def extract(pattern: str) -> str:
         match = re.search(pattern, text, re.MULTILINE)
         if match is None:
             raise LoadFailed(text.strip() or "wrk printed nothing")
@@ -53,10 +53,10 @@ def parse_wrk(text: str) -> Result:
     for line in re.findall(r"Socket errors: (.*)", text):
         errors += sum(map(int, re.findall(r"\d+", line)))
     return Result(
-        requests=int(figure(r"^\s*(\d+) requests in ")),
-        rps=float(figure(r"^Requests/sec:\s+([\d.]+)")),
-        p50_us=microseconds(figure(r"^\s+50%\s+(\S+)")),
-        p99_us=microseconds(figure(r"^\s+99%\s+(\S+)")),
+        requests=int(extract(r"^\s*(\d+) requests in ")),
+        rps=float(extract(r"^Requests/sec:\s+([\d.]+)")),
+        p50_us=microseconds(extract(r"^\s+50%\s+(\S+)")),
+        p99_us=microseconds(extract(r"^\s+99%\s+(\S+)")),
         errors=errors,
     )
 
@@ -71,11 +71,11 @@ def microseconds(text: str) -> float:
 
 def wrk_command(case: Case, port: int, seconds: int, script: Path | None) -> list[str]:
     """Return the wrk command line. It uses one thread, because it shares a single core."""
-    fields = (f"Host: {case.hostname}", *case.fields)
+    headers = (f"Host: {case.hostname}", *case.headers)
     return [
         *("wrk", "-t1", f"-c{case.connections}", f"-d{seconds}s", "--latency"),
         *("--timeout", _TIMEOUT),
-        *(word for field in fields for word in ("-H", field)),
+        *(word for header in headers for word in ("-H", header)),
         *(("-s", str(script)) if script else ()),
         f"https://{case.hostname}:{port}{case.path}"
         if case.tls
@@ -98,12 +98,12 @@ def parse_h2load(text: str, log: str) -> Result:
     lines = [line.split("\t") for line in log.splitlines()]
     if rate is None or not lines:
         raise LoadFailed(text.strip()[-1000:] or "h2load printed nothing")
-    took = sorted(float(line[2]) for line in lines)
+    durations = sorted(float(line[2]) for line in lines)
     return Result(
         requests=len(lines),
         rps=float(rate[1]),
-        p50_us=took[len(took) // 2],
-        p99_us=took[len(took) * 99 // 100],
+        p50_us=durations[len(durations) // 2],
+        p99_us=durations[len(durations) * 99 // 100],
         errors=sum(not line[1].startswith("2") for line in lines),
     )
 
@@ -219,7 +219,7 @@ class Load:
 
     def __init__(self, case: Case, port: int, seconds: int, script: Path | None) -> None:
         self._case = case
-        self._deadline = time.monotonic() + seconds + _LATE_SECONDS
+        self._deadline = time.monotonic() + seconds + _GRACE_SECONDS
         self._folder = tempfile.TemporaryDirectory(prefix="smartgw-load-")
         self._log = Path(self._folder.name, "log")
         if case.websocket:
@@ -239,7 +239,7 @@ class Load:
                 stderr=subprocess.PIPE,
                 text=True,
                 cwd=ROOT,
-                env=os.environ | OWN_OPENSSL,
+                env=os.environ | DEFAULT_OPENSSL_ENV,
                 preexec_fn=partial(
                     die_with, os.getpid()
                 ),  # A stopped process would never exit by itself.
@@ -256,11 +256,11 @@ class Load:
             self._process.kill()
 
     @property
-    def over(self) -> bool:
+    def finished(self) -> bool:
         """Whether the generator has exited or is long overdue."""
         return self._process.poll() is not None or time.monotonic() > self._deadline
 
-    def work_for(self, seconds: float) -> None:
+    def run_for(self, seconds: float) -> None:
         """Resume the generator for a time, then pause it. Its connections stay open."""
         self._process.send_signal(signal.SIGCONT)
         time.sleep(seconds)

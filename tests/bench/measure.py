@@ -17,7 +17,7 @@ from smartgw.proxy.access_log import FLUSH_INTERVAL
 from tests.bench import load, proc, stats
 from tests.bench.cases import HOSTNAME, IDLE, Case
 from tests.bench.load import Load, LoadFailed
-from tests.bench.rig import Asker, Rig, Running
+from tests.bench.rig import ProbeClient, Rig, RunningProxy
 from tests.bench.stats import Row, Sample
 
 IDLE_CONNECTIONS = 4_000
@@ -27,7 +27,7 @@ _WARM_ROUNDS = 5
 _SETTLE = 0.5
 _WAIT_FOR_CORES = 0.2
 _SLICE, _BETWEEN_SLICES = 0.05, 0.004
-_UNTIL_LOGGED = 1.2 * FLUSH_INTERVAL
+_LOG_FLUSH_WAIT = 1.2 * FLUSH_INTERVAL
 """The time after a slice by which a gateway has flushed its log, which is a fifth of a request's
 cost.
 """
@@ -35,12 +35,12 @@ _REST = 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class Turn:
+class LoadTarget:
     """One proxy in one case. `name` is the case name in the results, and `script` is for wrk."""
 
     name: str
     case: Case
-    running: Running
+    running: RunningProxy
     script: Path | None
 
     @property
@@ -55,16 +55,16 @@ class Pace:
 
     rounds: int
     seconds: int
-    patience: float
+    quiet_timeout: float
 
 
 class _Slice(NamedTuple):
-    turn: Turn
+    target: LoadTarget
     cpu_before: float
     end: float
 
 
-def idle(running: Running) -> Row:
+def idle(running: RunningProxy) -> Row:
     """Measure the memory of an idle connection that has served one request.
 
     The first few thousand connections are excluded, because they reuse memory freed after startup.
@@ -84,45 +84,45 @@ def idle(running: Running) -> Row:
     )
 
 
-def _open(stack: contextlib.ExitStack, running: Running, first: int, count: int) -> None:
+def _open(stack: contextlib.ExitStack, running: RunningProxy, first: int, count: int) -> None:
     """Open connections, send one request on each, and wait for the proxy to settle."""
     for number in range(first, first + count):
         source = f"127.0.0.{1 + number // _PER_ADDRESS}"
-        asker = stack.enter_context(Asker(running.port, HOSTNAME, source))
-        asker.check_liveness()
-        if not asker.take():
+        client = stack.enter_context(ProbeClient(running.port, HOSTNAME, source))
+        client.check_liveness()
+        if not client.take():
             raise LoadFailed("no answer on a new connection")
     time.sleep(_SETTLE)
 
 
-def warm(turn: Turn) -> None:
+def warm(target: LoadTarget) -> None:
     """Have the proxy open as many connections to the upstream as it will need."""
-    crowd, port = turn.running.crowd, turn.running.port
-    hostname = crowd.asked[0] if crowd else turn.case.hostname
-    count = turn.case.connections * max(1, turn.case.streams)
+    scale_case, port = target.running.scale_case, target.running.port
+    hostname = scale_case.requested_hostnames[0] if scale_case else target.case.hostname
+    count = target.case.connections * max(1, target.case.streams)
     with contextlib.ExitStack() as stack:
-        askers = [stack.enter_context(Asker(port, hostname)) for _ in range(count)]
+        clients = [stack.enter_context(ProbeClient(port, hostname)) for _ in range(count)]
         for _ in range(_WARM_ROUNDS):
-            for asker in askers:
-                asker.check_liveness()
-            for asker in askers:
-                asker.take()
+            for client in clients:
+                client.check_liveness()
+            for client in clients:
+                client.take()
 
 
-def at_half_load(turn: Turn) -> Turn:
+def at_half_load(target: LoadTarget) -> LoadTarget:
     """Measure the proxy's maximum rate and return a target at half of it. Raises LoadFailed."""
-    highest = load.run(turn.case, turn.running.port, 1, None).rps
-    script = turn.running.site.folder / f"{turn.name}.lua"
-    script.write_text(load.half_load_script(turn.case.connections, highest))
-    return replace(turn, script=script)
+    highest = load.run(target.case, target.running.port, 1, None).rps
+    script = target.running.site.folder / f"{target.name}.lua"
+    script.write_text(load.half_load_script(target.case.connections, highest))
+    return replace(target, script=script)
 
 
-def take(rig: Rig, turn: Turn, pace: Pace) -> Sample:
+def take_sample(rig: Rig, target: LoadTarget, pace: Pace) -> Sample:
     """Take one sample of a proxy under continuous load. Raises LoadFailed."""
-    running = turn.running
-    proc.wait_quiet(pace.patience, _WAIT_FOR_CORES)
+    running = target.running
+    proc.wait_quiet(pace.quiet_timeout, _WAIT_FOR_CORES)
     meter = proc.Meter(running.pid, [pid for pid in rig.pids if pid != running.pid])
-    result = load.run(turn.case, turn.port, pace.seconds, turn.script)
+    result = load.run(target.case, target.port, pace.seconds, target.script)
     cpu, used, others = meter.read()
     memory = proc.memory(running.pid)
     running.empty_log()
@@ -139,7 +139,7 @@ def take(rig: Rig, turn: Turn, pace: Pace) -> Sample:
     )
 
 
-def interleaved(turns: Sequence[Turn], seconds: float) -> dict[Turn, tuple[float, int]]:
+def interleaved(targets: Sequence[LoadTarget], seconds: float) -> dict[LoadTarget, tuple[float, int]]:
     """Load all targets in short alternating slices, each for `seconds` in total.
 
     The speed of a shared machine can vary by half within seconds, and slicing exposes all targets
@@ -152,45 +152,45 @@ def interleaved(turns: Sequence[Turn], seconds: float) -> dict[Turn, tuple[float
     Returns:
         The CPU microseconds per request and the error count of each target.
     """
-    proxies = {turn.running for turn in turns}
-    pause = _BETWEEN_SLICES if len(proxies) == len(turns) else _UNTIL_LOGGED
-    duration = math.ceil(seconds * len(turns) * (1 + pause / _SLICE))
-    spent = dict.fromkeys(turns, 0.0)
-    resting = _cores_at_rest(proxies)
-    unpaid: dict[Running, _Slice] = {}
+    proxies = {target.running for target in targets}
+    pause = _BETWEEN_SLICES if len(proxies) == len(targets) else _LOG_FLUSH_WAIT
+    duration = math.ceil(seconds * len(targets) * (1 + pause / _SLICE))
+    spent = dict.fromkeys(targets, 0.0)
+    idle_cores = _idle_cores(proxies)
+    uncharged: dict[RunningProxy, _Slice] = {}
 
-    def charge(running: Running) -> None:
-        turn, cpu_before, end = unpaid.pop(running)
-        at_rest = resting[running] * (time.monotonic() - end)
-        spent[turn] += _cpu_seconds(running) - cpu_before - at_rest
+    def charge(running: RunningProxy) -> None:
+        target, cpu_before, end = uncharged.pop(running)
+        idle_cpu = idle_cores[running] * (time.monotonic() - end)
+        spent[target] += _cpu_seconds(running) - cpu_before - idle_cpu
 
     with contextlib.ExitStack() as stack:
-        loads: dict[Turn, Load] = {}
-        while left := [turn for turn in turns if turn not in loads or not loads[turn].over]:
-            for turn in left:
-                for running, last in list(unpaid.items()):
-                    if running is turn.running or time.monotonic() > last.end + _UNTIL_LOGGED:
+        loads: dict[LoadTarget, Load] = {}
+        while remaining := [target for target in targets if target not in loads or not loads[target].finished]:
+            for target in remaining:
+                for running, last in list(uncharged.items()):
+                    if running is target.running or time.monotonic() > last.end + _LOG_FLUSH_WAIT:
                         charge(running)
-                cpu_before = _cpu_seconds(turn.running)
-                if turn not in loads:
-                    started = Load(turn.case, turn.port, duration, turn.script)
-                    loads[turn] = stack.enter_context(started)
-                loads[turn].work_for(_SLICE)
-                unpaid[turn.running] = _Slice(turn, cpu_before, time.monotonic())
+                cpu_before = _cpu_seconds(target.running)
+                if target not in loads:
+                    started = Load(target.case, target.port, duration, target.script)
+                    loads[target] = stack.enter_context(started)
+                loads[target].run_for(_SLICE)
+                uncharged[target.running] = _Slice(target, cpu_before, time.monotonic())
                 time.sleep(pause)
-        time.sleep(_UNTIL_LOGGED)
-        for running in list(unpaid):
+        time.sleep(_LOG_FLUSH_WAIT)
+        for running in list(uncharged):
             charge(running)
         for running in proxies:
             running.empty_log()
-        results = {turn: loads[turn].result() for turn in turns}
+        results = {target: loads[target].result() for target in targets}
     return {
-        turn: (spent[turn] * 1e6 / max(1, result.requests), result.errors)
-        for turn, result in results.items()
+        target: (spent[target] * 1e6 / max(1, result.requests), result.errors)
+        for target, result in results.items()
     }
 
 
-def _cores_at_rest(proxies: Collection[Running]) -> dict[Running, float]:
+def _idle_cores(proxies: Collection[RunningProxy]) -> dict[RunningProxy, float]:
     """Return the fraction of a core that each idle proxy uses for its timers."""
     time.sleep(2 * FLUSH_INTERVAL)
     before = {running: _cpu_seconds(running) for running in proxies}
@@ -198,61 +198,61 @@ def _cores_at_rest(proxies: Collection[Running]) -> dict[Running, float]:
     return {running: (_cpu_seconds(running) - before[running]) / _REST for running in proxies}
 
 
-def _cpu_seconds(running: Running) -> float:
+def _cpu_seconds(running: RunningProxy) -> float:
     return proc.cpu_seconds(proc.tree(running.pid))
 
 
-def rounds(rig: Rig, turns: Sequence[Turn], pace: Pace, deadline: float) -> list[Row]:
+def rounds(rig: Rig, targets: Sequence[LoadTarget], pace: Pace, deadline: float) -> list[Row]:
     """Measure all targets in rounds, so that a disturbance affects them equally.
 
     The first round always runs, and further rounds run until the monotonic `deadline`. A proxy that
     fails individually is reported on stderr and gets no row. Raises LoadFailed.
     """
-    samples: dict[Turn, list[Sample]] = {}
-    for turn in turns:
-        warm(turn)
+    samples: dict[LoadTarget, list[Sample]] = {}
+    for target in targets:
+        warm(target)
         try:
-            samples[at_half_load(turn) if turn.case.half_load else turn] = []
+            samples[at_half_load(target) if target.case.half_load else target] = []
         except LoadFailed as failed:
-            say(f"{turn.name}: {turn.running.proxy.name} failed: {failed}", lasting=True)
+            report_progress(f"{target.name}: {target.running.proxy.name} failed: {failed}", persistent=True)
     for number in range(pace.rounds):
         if number and time.monotonic() > deadline:
-            say(f"{turns[0].name}: time is over after {number} rounds of {pace.rounds}")
+            report_progress(f"{targets[0].name}: time is over after {number} rounds of {pace.rounds}")
             break
         progress = f"round {number + 1} of {pace.rounds}"
-        taken = _round(rig, list(samples), pace, progress)
-        samples = {turn: [*samples[turn], sample] for turn, sample in taken.items()}
-    return [stats.row(turn.name, turn.running.proxy.name, taken) for turn, taken in samples.items()]
+        round_samples = _round(rig, list(samples), pace, progress)
+        samples = {target: [*samples[target], sample] for target, sample in round_samples.items()}
+    return [stats.row(target.name, target.running.proxy.name, round_samples) for target, round_samples in samples.items()]
 
 
-def _round(rig: Rig, turns: Sequence[Turn], pace: Pace, progress: str) -> dict[Turn, Sample]:
+def _round(rig: Rig, targets: Sequence[LoadTarget], pace: Pace, progress: str) -> dict[LoadTarget, Sample]:
     """Return a sample for each target that does not fail."""
-    taken: dict[Turn, Sample] = {}
-    for turn in turns:
-        say(f"{turn.name}: {progress}, {turn.running.proxy.name}")
+    round_samples: dict[LoadTarget, Sample] = {}
+    for target in targets:
+        report_progress(f"{target.name}: {progress}, {target.running.proxy.name}")
         try:
-            taken[turn] = take(rig, turn, pace)
+            round_samples[target] = take_sample(rig, target, pace)
         except LoadFailed as failed:
-            say(f"{turn.name}: {turn.running.proxy.name} failed: {failed}", lasting=True)
-    busy = [turn for turn in taken if turn.case.pausable]
+            report_progress(f"{target.name}: {target.running.proxy.name} failed: {failed}", persistent=True)
+    busy = [target for target in round_samples if target.case.pausable]
     if len(busy) > 1:
-        say(f"{busy[0].name}: {progress}, all proxies interleaved")
+        report_progress(f"{busy[0].name}: {progress}, all proxies interleaved")
         # A round is discarded for all targets or none, so that their medians cover the same
         # periods.
-        others = fmean(taken[turn].others for turn in busy)
-        for turn, (cpu_us, errors) in interleaved(busy, pace.seconds / 2).items():
-            errors += taken[turn].errors
-            taken[turn] = replace(taken[turn], cpu_us=cpu_us, others=others, errors=errors)
-    return taken
+        others = fmean(round_samples[target].others for target in busy)
+        for target, (cpu_us, errors) in interleaved(busy, pace.seconds / 2).items():
+            errors += round_samples[target].errors
+            round_samples[target] = replace(round_samples[target], cpu_us=cpu_us, others=others, errors=errors)
+    return round_samples
 
 
-def say(text: str, *, lasting: bool = False) -> None:
+def report_progress(text: str, *, persistent: bool = False) -> None:
     """Report progress on stderr.
 
-    On a terminal, each message replaces the previous one unless that was `lasting`. In a pipe or
+    On a terminal, each message replaces the previous one unless that was `persistent`. In a pipe or
     a log file, every message gets its own line.
     """
     if sys.stderr.isatty():
-        print(f"\r\x1b[K{text}", end="\n" if lasting else "", file=sys.stderr, flush=True)
+        print(f"\r\x1b[K{text}", end="\n" if persistent else "", file=sys.stderr, flush=True)
     elif text:
         print(text, file=sys.stderr, flush=True)

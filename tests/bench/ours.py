@@ -11,7 +11,7 @@ from smartgw.base.os.scratch import write_private
 from smartgw.cli.client import ApiEndpoint, response_body, send_api_request
 from smartgw_hosts import keyfile
 from smartgw_hosts.ownership.clusters import owner
-from tests.bench.cases import APP, BASE_DOMAIN, RULED, Case
+from tests.bench.cases import APP, BASE_DOMAIN, RULES_CASES, Case
 from tests.bench.site import Launch, Site
 from tests.bench.together import together
 from tests.support.gateway import toml, wait_until
@@ -73,7 +73,7 @@ def with_settings(site: Site, sections: Sections) -> Launch:
 def put_rules(site: Site) -> None:
     """Register the cases' apps and rules, and wait until they are active."""
     gateway = ApiEndpoint(f"127.0.0.1:{site.internal_port}")
-    for app, case in RULED.items():
+    for app, case in RULES_CASES.items():
         path = f"/api/v3/apps/{app}"
         response_body(send_api_request(gateway, "PUT", path, {}), (200, 201))
         if app in RULES:
@@ -82,14 +82,14 @@ def put_rules(site: Site) -> None:
 
 
 def _has_rules(gateway: ApiEndpoint, case: Case) -> bool:
-    question = f"/api/v3/explain?host={case.hostname}&path={case.path}"
+    explain_path = f"/api/v3/explain?host={case.hostname}&path={case.path}"
     steps = [
-        told["step"] for told in response_body(send_api_request(gateway, "GET", question))["steps"]
+        step["step"] for step in response_body(send_api_request(gateway, "GET", explain_path))["steps"]
     ]
     return "route" in steps or "plugins" in steps
 
 
-def earlier(site: Site, checkout: Path) -> Launch:
+def from_checkout(site: Site, checkout: Path) -> Launch:
     """Launch the gateway from another checkout, with its own Python and compiled modules."""
     # -P keeps the current directory, which contains this version, off the import path.
     command = [str(checkout / ".venv/bin/python"), "-P", *smartgw(site).command[1:]]
@@ -104,23 +104,23 @@ def forwarding(
     The serving cluster owns the app. With `dead_owner`, an unreachable third cluster owns it
     instead. Any further `clusters` appear only in the cluster list.
     """
-    port, internal, nobody = site.spare_ports
-    entry, *others = clusters_of(site.cluster, clusters + dead_owner, dead_owner=dead_owner)
+    port, internal, unused_port = site.spare_ports
+    entry, *others = other_cluster_ids(site.cluster, clusters + dead_owner, dead_owner=dead_owner)
     urls = {
         entry: f"http://127.0.0.1:{site.port}",
-        **{one: f"http://127.0.0.{place}:{nobody}" for place, one in enumerate(others, 1)},
+        **{cluster_id: f"http://127.0.0.{index}:{unused_port}" for index, cluster_id in enumerate(others, 1)},
         site.cluster: f"{'https' if tls else 'http'}://127.0.0.1:{port}",
     }
-    seeds = {one: site.folder / f"{one}.seed" for one in urls}
-    keys = {one: keyfile.generate(seed).public_key.text for one, seed in seeds.items()}
+    seeds = {cluster_id: site.folder / f"{cluster_id}.seed" for cluster_id in urls}
+    keys = {cluster_id: keyfile.generate(seed).public_key.text for cluster_id, seed in seeds.items()}
     directory = site.folder / "clusters.json"
     entries = [
-        {"id": one, "gateways": [url], "keys": [keys[one]], "state": "active"}
-        for one, url in urls.items()
+        {"id": cluster_id, "gateways": [url], "keys": [keys[cluster_id]], "state": "active"}
+        for cluster_id, url in urls.items()
     ]
     directory.write_text(json.dumps({"clusters": entries}))
 
-    def known(cluster: str) -> Sections:
+    def cluster_settings(cluster: str) -> Sections:
         return {
             "peers": {"file": str(directory)},
             "identity": {"seed_file": str(seeds[cluster])},
@@ -132,22 +132,22 @@ def forwarding(
     # cluster.
     first = replace(site, cluster=entry)
     second = replace(site, folder=folder, port=port, internal_port=internal)
-    listen = {"peers": f"127.0.0.1:{port}", "http": [f"127.0.0.1:{nobody}"]} if tls else {}
+    listen = {"peers": f"127.0.0.1:{port}", "http": [f"127.0.0.1:{unused_port}"]} if tls else {}
     configs = (
-        _config(first, known(entry)),
-        _config(second, {**known(site.cluster), "listen": listen}),
+        _config(first, cluster_settings(entry)),
+        _config(second, {**cluster_settings(site.cluster), "listen": listen}),
     )
     return together(*map(_serve, configs))
 
 
-def clusters_of(serving: str, count: int, *, dead_owner: bool) -> tuple[str, ...]:
+def other_cluster_ids(serving: str, count: int, *, dead_owner: bool) -> tuple[str, ...]:
     """Return the other IDs of `count` clusters, so that `serving` or the last owns the app."""
     # Ownership depends on the position among the sorted IDs.
     for before in range(count):
         others = [f"{'a' if number < before else 'z'}-{number}" for number in range(count - 1)]
-        found = owner(APP, (serving, *others))
-        if (found != serving) == dead_owner:
-            return tuple(sorted(others, key=lambda one: one == found))
+        app_owner = owner(APP, (serving, *others))
+        if (app_owner != serving) == dead_owner:
+            return tuple(sorted(others, key=lambda cluster_id: cluster_id == app_owner))
     raise ValueError(f"{serving} stands before or behind all others")
 
 
@@ -155,9 +155,9 @@ def _serve(config: Path) -> list[str]:
     return [sys.executable, "-m", "smartgw", "serve", "--config", str(config)]
 
 
-def _config(site: Site, more: Sections) -> Path:
+def _config(site: Site, overrides: Sections) -> Path:
     """Write a config that uses the defaults except for ports, logs, rate limits and overrides."""
-    top: dict[str, object] = {
+    top_level: dict[str, object] = {
         "cluster": site.cluster,
         "gateway": f"gateway-{site.port}",
         "base_domains": [BASE_DOMAIN],
@@ -187,9 +187,9 @@ def _config(site: Site, more: Sections) -> Path:
         listen["https"] = [f"127.0.0.1:{site.tls_port}"]
         pair = {"certificate": str(site.certificate), "key": str(site.certificate)}
         sections["certs"] = {"files": [pair], "redirect": False}
-    for name, values in more.items():
+    for name, values in overrides.items():
         sections[name] = {**sections.get(name, {}), **values}
-    tables = ["".join(f"{key} = {toml(value)}\n" for key, value in top.items())]
+    tables = ["".join(f"{key} = {toml(value)}\n" for key, value in top_level.items())]
     tables += [
         f"\n[{name}]\n" + "".join(f"{key} = {toml(value)}\n" for key, value in values.items())
         for name, values in sections.items()

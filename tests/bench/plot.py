@@ -38,15 +38,15 @@ _LONGEST_BAR = 210
 def problems(rows: Sequence[Row]) -> list[str]:
     """Return the reasons why these results must not be published as the chart."""
     charted = _charted(rows)
-    found = []
+    reasons = []
     for case in CASES:
         for proxy in PROXIES:
             row = charted.get((case, proxy))
             if row is None:
-                found.append(f"{proxy} was not measured in {case}")
+                reasons.append(f"{proxy} was not measured in {case}")
             elif row.errors:
-                found.append(f"{proxy} had {row.errors} errors in {case}")
-    return found
+                reasons.append(f"{proxy} had {row.errors} errors in {case}")
+    return reasons
 
 
 def tables(rows: Sequence[Row], conditions: str) -> str:

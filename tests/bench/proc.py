@@ -12,16 +12,16 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 
 def tree(pid: int) -> list[int]:
     """Return the PIDs of a process and all its live descendants."""
-    found = [pid]
-    for parent in found:
+    pids = [pid]
+    for parent in pids:
         try:
             tasks = os.listdir(f"/proc/{parent}/task")
             for task in tasks:
                 text = Path(f"/proc/{parent}/task/{task}/children").read_text()
-                found.extend(int(word) for word in text.split())
+                pids.extend(int(word) for word in text.split())
         except OSError:
             continue
-    return found
+    return pids
 
 
 def cpu_seconds(pids: Iterable[int]) -> float:
@@ -47,9 +47,9 @@ class Memory:
 def memory(pid: int) -> Memory:
     """The memory of a process and its descendants."""
     sums = {"Rss": 0, "Pss": 0}
-    for one in tree(pid):
+    for process_id in tree(pid):
         try:
-            text = Path(f"/proc/{one}/smaps_rollup").read_text()
+            text = Path(f"/proc/{process_id}/smaps_rollup").read_text()
         except OSError:
             continue
         for name, value in re.findall(r"^(Rss|Pss):\s+(\d+) kB", text, re.MULTILINE):
@@ -75,31 +75,31 @@ class Meter:
     count as part of the benchmark.
     """
 
-    def __init__(self, proxy: int, ours: Iterable[int]) -> None:
+    def __init__(self, proxy: int, benchmark_pids: Iterable[int]) -> None:
         self._proxy = proxy
-        self._ours = tuple(ours)
+        self._benchmark_pids = tuple(benchmark_pids)
         self._start = self._now()
 
     def read(self) -> tuple[float, float, float]:
         """Return the proxy's CPU seconds, the cores it used, and the cores other processes used."""
-        proxy, own, busy, wall = (
+        proxy, benchmark_cpu, busy, wall = (
             after - before for after, before in zip(self._now(), self._start, strict=True)
         )
-        return proxy, proxy / wall, max(0.0, (busy - own - proxy) / wall)
+        return proxy, proxy / wall, max(0.0, (busy - benchmark_cpu - proxy) / wall)
 
     def _now(self) -> tuple[float, float, float, float]:
         times = os.times()
-        own = sum(times[:4]) + cpu_seconds(pid for root in self._ours for pid in tree(root))
+        benchmark_cpu = sum(times[:4]) + cpu_seconds(pid for root in self._benchmark_pids for pid in tree(root))
         proxy = cpu_seconds(tree(self._proxy))
-        return proxy, own, busy_seconds(Path("/proc/stat").read_text()), time.monotonic()
+        return proxy, benchmark_cpu, busy_seconds(Path("/proc/stat").read_text()), time.monotonic()
 
 
-def wait_quiet(patience: float, most: float) -> None:
+def wait_quiet(timeout: float, max_cores: float) -> None:
     """Wait up to `timeout` seconds until at most `max_cores` cores are busy."""
-    deadline = time.monotonic() + patience
+    deadline = time.monotonic() + timeout
     while time.monotonic() < deadline:
         before, start = busy_seconds(Path("/proc/stat").read_text()), time.monotonic()
         time.sleep(0.1)
         after = busy_seconds(Path("/proc/stat").read_text())
-        if (after - before) / (time.monotonic() - start) <= most:
+        if (after - before) / (time.monotonic() - start) <= max_cores:
             return

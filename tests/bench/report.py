@@ -10,14 +10,14 @@ from dataclasses import asdict
 from smartgw_hosts.ownership.clusters import owner
 from tests.bench.cases import (
     APP,
-    CALLED,
+    CALLER_CASES,
     CASES,
-    CROWDS,
+    SCALE_CASES,
     DIRECT,
     IDLE,
-    IDLE_WHAT,
-    MOST_CLUSTERS,
-    RULED,
+    IDLE_DESCRIPTION,
+    MAX_CLUSTERS,
+    RULES_CASES,
     TUNNEL,
 )
 from tests.bench.stats import Row
@@ -25,20 +25,20 @@ from tests.bench.stats import Row
 OTHERS = {"nginx": "nginx", "haproxy": "HAProxy", "envoy": "Envoy", "caddy": "Caddy"}
 _FORWARDING = ("smartgw_forward", "smartgw_dead-owner", "nginx_forward")
 BEGIN, END = "<!-- bench: begin -->", "<!-- bench: end -->"
-WHAT = {
-    **{case.name: case.what for case in CASES},
-    IDLE: IDLE_WHAT,
-    **{case.name: case.what for case in RULED.values()},
-    **{name: called.case.what for name, called in CALLED.items()},
-    **{crowd.name: crowd.what for crowd in CROWDS},
+CASE_DESCRIPTIONS = {
+    **{case.name: case.description for case in CASES},
+    IDLE: IDLE_DESCRIPTION,
+    **{case.name: case.description for case in RULES_CASES.values()},
+    **{name: caller_case.case.description for name, caller_case in CALLER_CASES.items()},
+    **{scale_case.name: scale_case.description for scale_case in SCALE_CASES},
 }
-_HEADS = (
+_COLUMN_TITLES = (
     *("proxy", "CPU µs a request", "lowest to highest", "x nginx", "x Caddy", "requests/s"),
     *("p50 µs", "p99 µs", "core", "PSS MiB", "samples"),
 )
 
 
-def figure(row: Row) -> float | None:
+def main_metric(row: Row) -> float | None:
     """Return a row's main metric: CPU per request, or memory per idle connection."""
     return row.idle_kib if row.case == IDLE else row.cpu_us
 
@@ -50,16 +50,16 @@ def family(row: Row) -> str:
 
 def best(rows: Sequence[Row], case: str, proxy: str) -> float | None:
     """Return the lowest value among a proxy's variants in a case, or None."""
-    found = [figure(row) for row in rows if row.case == case and family(row) == proxy]
+    found = [main_metric(row) for row in rows if row.case == case and family(row) == proxy]
     return min((value for value in found if value is not None), default=None)
 
 
-def compared(rows: Sequence[Row], case: str, proxy: str) -> float | None:
+def comparison_value(rows: Sequence[Row], case: str, proxy: str) -> float | None:
     """Return the value to compare: our default configuration, or another proxy's best."""
     if proxy in OTHERS:
         return best(rows, case, proxy)
     row = _row(rows, case, proxy)
-    return None if row is None else figure(row)
+    return None if row is None else main_metric(row)
 
 
 def ratio(value: float | None, base: float | None) -> str:
@@ -67,10 +67,10 @@ def ratio(value: float | None, base: float | None) -> str:
     return f"{value / base:.2f}" if value is not None and base else ""
 
 
-def table(heads: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
+def table(titles: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
     """Format a Markdown table, with all columns but the first aligned right."""
-    rule = ["---", *("---:" for _ in heads[1:])]
-    return "\n".join(f"| {' | '.join(line)} |" for line in (heads, rule, *lines))
+    rule = ["---", *("---:" for _ in titles[1:])]
+    return "\n".join(f"| {' | '.join(line)} |" for line in (titles, rule, *lines))
 
 
 def overview(rows: Sequence[Row]) -> str:
@@ -80,9 +80,9 @@ def overview(rows: Sequence[Row]) -> str:
     for case in dict.fromkeys(row.case for row in rows):
         if case.startswith(("rules-", "callers-")):
             continue  # These cases have their own tables.
-        own = compared(rows, case, "smartgw")
-        values = [_number(compared(rows, case, proxy)) for proxy in proxies]
-        lines.append([case, *values, *(ratio(own, best(rows, case, proxy)) for proxy in OTHERS)])
+        our_value = comparison_value(rows, case, "smartgw")
+        values = [_number(comparison_value(rows, case, proxy)) for proxy in proxies]
+        lines.append([case, *values, *(ratio(our_value, best(rows, case, proxy)) for proxy in OTHERS)])
     return table(["case", *proxies, *(f"x {name}" for name in OTHERS.values())], lines)
 
 
@@ -92,21 +92,21 @@ def clusters(rows: Sequence[Row]) -> str:
     10,000 apps get equal traffic, which enters evenly across the clusters. The busiest cluster sets
     the limit, and each end of a forward bears half of its cost.
     """
-    local = compared(rows, DIRECT, "smartgw")
-    forward = compared(rows, DIRECT, f"smartgw_forward-{MOST_CLUSTERS}")
+    local = comparison_value(rows, DIRECT, "smartgw")
+    forward = comparison_value(rows, DIRECT, f"smartgw_forward-{MAX_CLUSTERS}")
     if local is None or forward is None:
         return ""
     apps = [f"app-{number}" for number in range(10_000)]
     lines = []
-    for count in (1, 2, 3, 8, 16, MOST_CLUSTERS):
+    for count in (1, 2, 3, 8, 16, MAX_CLUSTERS):
         ids = [f"cluster-{number}" for number in range(count)]
         owned = max(Counter(owner(app, ids) for app in apps).values()) / len(apps)
-        enters = 1 / count
-        forwarded = enters * (1 - owned) + (1 - enters) * owned
-        busiest = enters * owned * local + forwarded * forward / 2
-        mean = enters * local + (1 - enters) * forward
+        entry_share = 1 / count
+        forwarded = entry_share * (1 - owned) + (1 - entry_share) * owned
+        busiest = entry_share * owned * local + forwarded * forward / 2
+        mean = entry_share * local + (1 - entry_share) * forward
         lines.append(
-            [str(count), f"{100 - 100 * enters:.0f} %", _number(mean), ratio(local, busiest)]
+            [str(count), f"{100 - 100 * entry_share:.0f} %", _number(mean), ratio(local, busiest)]
         )
     return table(["clusters", "forwarded", "CPU µs a request", "rate, x one cluster"], lines)
 
@@ -135,27 +135,27 @@ def forwards(rows: Sequence[Row]) -> str:
                 ratio(row.rps, None if healthy is None else healthy.rps),
             ]
         )
-    heads = ["case", "CPU µs a request", "x local", "p50 of the hop µs", "rate, x plain forward"]
-    return table(heads, lines) if lines else ""
+    titles = ["case", "CPU µs a request", "x local", "p50 of the hop µs", "rate, x plain forward"]
+    return table(titles, lines) if lines else ""
 
 
 def tunnel(rows: Sequence[Row]) -> str:
     """Describe the cost of a tunnel relative to a direct connection, if both were measured."""
-    dialing, direct = (_row(rows, case, "smartgw") for case in (TUNNEL, DIRECT))
-    if dialing is None or direct is None:
+    tunneled, direct = (_row(rows, case, "smartgw") for case in (TUNNEL, DIRECT))
+    if tunneled is None or direct is None:
         return ""
-    times = ratio(dialing.cpu_us, direct.cpu_us)
-    return f"A request to a host that dials the gateway costs {times} times one to a direct host."
+    ratio_text = ratio(tunneled.cpu_us, direct.cpu_us)
+    return f"A request to a host that dials the gateway costs {ratio_text} times one to a direct host."
 
 
 def rules(rows: Sequence[Row]) -> str:
     """Format the per-request cost of an app's rules, if it was measured."""
-    plain = _row(rows, RULED[APP].name, "smartgw")
-    found = [(case.what, _row(rows, case.name, "smartgw")) for case in RULED.values()]
+    plain = _row(rows, RULES_CASES[APP].name, "smartgw")
+    found = [(case.description, _row(rows, case.name, "smartgw")) for case in RULES_CASES.values()]
     base = None if plain is None else plain.cpu_us
     lines = [
-        [what, _number(row.cpu_us), ratio(row.cpu_us, base)]
-        for what, row in found
+        [description, _number(row.cpu_us), ratio(row.cpu_us, base)]
+        for description, row in found
         if row is not None
     ]
     return table(["case", "CPU µs a request", "x without rules"], lines) if lines else ""
@@ -165,8 +165,8 @@ def callers(rows: Sequence[Row]) -> str:
     """Format the per-request cost of callers and budgets, if it was measured."""
     cost = {row.case: row.cpu_us for row in rows}
     lines = [
-        [called.case.what, _number(cost[name]), ratio(cost[name], cost.get(called.without))]
-        for name, called in CALLED.items()
+        [caller_case.case.description, _number(cost[name]), ratio(cost[name], cost.get(caller_case.baseline))]
+        for name, caller_case in CALLER_CASES.items()
         if name in cost
     ]
     return table(["case", "CPU µs a request", "x without"], lines) if lines else ""
@@ -181,13 +181,13 @@ def case_table(rows: Sequence[Row], case: str) -> str:
     nginx, caddy = best(rows, case, "nginx"), best(rows, case, "caddy")
     rows = [row for row in rows if row.case == case]
     if case == IDLE:
-        heads = ["proxy", "KiB a connection", "x nginx", "x Caddy", "PSS MiB with all"]
-        return table(heads, [_idle_line(row, nginx, caddy) for row in rows])
-    return table(_HEADS, [_line(row, nginx, caddy) for row in rows])
+        titles = ["proxy", "KiB a connection", "x nginx", "x Caddy", "PSS MiB with all"]
+        return table(titles, [_idle_line(row, nginx, caddy) for row in rows])
+    return table(_COLUMN_TITLES, [_line(row, nginx, caddy) for row in rows])
 
 
 def _line(row: Row, nginx: float | None, caddy: float | None) -> list[str]:
-    aside = f", {row.set_aside} set aside" if row.set_aside else ""
+    discarded_note = f", {row.set_aside} set aside" if row.set_aside else ""
     return [
         row.proxy,
         _number(row.cpu_us),
@@ -199,7 +199,7 @@ def _line(row: Row, nginx: float | None, caddy: float | None) -> list[str]:
         _number(row.p99_us),
         f"{100 * (row.used or 0):.0f} %",
         _number(row.pss_mib),
-        f"{row.samples}{aside}{', noisy' if row.noisy else ''}"
+        f"{row.samples}{discarded_note}{', noisy' if row.noisy else ''}"
         + (f", **{row.errors} errors**" if row.errors else ""),
     ]
 
@@ -222,35 +222,35 @@ def _number(value: float | None) -> str:
     return f"{value:.{max(0, 2 - len(str(int(abs(value)))) + 1)}f}"
 
 
-def conditions(machine: Mapping[str, str], how: str) -> str:
+def conditions(machine: Mapping[str, str], method: str) -> str:
     """Return the paragraph that says how and on which machine a run was measured."""
-    facts = "; ".join(f"{name}: {value}" for name, value in machine.items())
-    return f"{how} {facts}."
+    details = "; ".join(f"{name}: {value}" for name, value in machine.items())
+    return f"{method} {details}."
 
 
 def document(
-    machine: Mapping[str, str], rows: Sequence[Row], skipped: Mapping[str, str], how: str
+    machine: Mapping[str, str], rows: Sequence[Row], skipped: Mapping[str, str], method: str
 ) -> str:
     """Return all tables for the performance page."""
-    parts = [conditions(machine, how)]
-    parts += [f"{name} is missing: {why}." for name, why in skipped.items()]
+    parts = [conditions(machine, method)]
+    parts += [f"{name} is missing: {reason}." for name, reason in skipped.items()]
     if rows:
         parts += [
             f"CPU µs a request ({IDLE}: KiB a connection), of the others the best variant:",
             overview(rows),
         ]
-    if told := forwards(rows):
-        parts += ["Forwards to another cluster, both gateways together:", told]
-    if told := clusters(rows):
-        parts += ["More clusters, simulated from these figures, if requests enter anywhere:", told]
-    if told := tunnel(rows):
-        parts.append(told)
-    if told := rules(rows):
-        parts += ["Routes and plugins, which only apps with rules have:", told]
-    if told := callers(rows):
-        parts += ["Callers and budgets, which only apps have whose record names them:", told]
+    if section := forwards(rows):
+        parts += ["Forwards to another cluster, both gateways together:", section]
+    if section := clusters(rows):
+        parts += ["More clusters, simulated from these figures, if requests enter anywhere:", section]
+    if section := tunnel(rows):
+        parts.append(section)
+    if section := rules(rows):
+        parts += ["Routes and plugins, which only apps with rules have:", section]
+    if section := callers(rows):
+        parts += ["Callers and budgets, which only apps have whose record names them:", section]
     for case in dict.fromkeys(row.case for row in rows):
-        parts += [f"### {case}: {WHAT[case]}", case_table(rows, case)]
+        parts += [f"### {case}: {CASE_DESCRIPTIONS[case]}", case_table(rows, case)]
     return "\n\n".join(parts) + "\n"
 
 
@@ -258,17 +258,17 @@ def limiter(cost: Mapping[str, float]) -> str:
     """Format the per-request cost of rate limiting (limiter.py), if it was measured."""
     if not cost:
         return ""
-    what = {
+    description = {
         "memory": "in memory, CPU µs",
         "shared": "with a Valkey, CPU µs of the gateway",
         "store": "with a Valkey, CPU µs of its own",
         "trips": "round trips to the Valkey",
     }
-    lines = [[text, f"{cost[name]:.2f}"] for name, text in what.items()]
+    lines = [[text, f"{cost[name]:.2f}"] for name, text in description.items()]
     return f"\n### limiter: its share of a request\n\n{table(['part', 'a request'], lines)}\n"
 
 
-def replaced(page: str, text: str, markers: tuple[str, str] = (BEGIN, END)) -> str:
+def replace_section(page: str, text: str, markers: tuple[str, str] = (BEGIN, END)) -> str:
     """Replace the text between a page's markers. Raises ValueError if they are missing."""
     before, begin, rest = page.partition(markers[0])
     _, end, after = rest.partition(markers[1])

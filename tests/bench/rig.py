@@ -21,27 +21,27 @@ from smartgw.commands.demo.cluster import PortAllocator
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.challenge import PATH
 from tests.bench.cases import (
-    CALLED,
+    CALLER_CASES,
     ECHO_APP,
     HOSTNAME,
     HOT_HOSTS,
-    RULED,
+    RULES_CASES,
     SIZES,
     TUNNEL,
     TUNNEL_APP,
     TUNNEL_HOSTNAME,
     VARIED_PATH,
     VARIED_SIZES,
-    Crowd,
+    ScaleCase,
 )
-from tests.bench.load import OWN_OPENSSL, ROOT
-from tests.bench.proxies import Missing, Proxy, nginx_command, wheel_program
-from tests.bench.signer import Announced, CrowdPlan
+from tests.bench.load import DEFAULT_OPENSSL_ENV, ROOT
+from tests.bench.proxies import MissingDependency, Proxy, nginx_command, wheel_program
+from tests.bench.signer import AnnouncedHost, HostGroupPlan
 from tests.bench.site import Site, write_certificate
 from tests.support.gateway import toml
 
-READY_SECONDS = 60.0
-CROWD_SECONDS = 600.0
+STARTUP_TIMEOUT = 60.0
+SCALE_STARTUP_TIMEOUT = 600.0
 TUNNEL_HOST = "host-3"
 
 
@@ -57,7 +57,7 @@ class Cores:
         """Pick two of the available cores. Raises MissingDependency if there is only one."""
         cores = sorted(os.sched_getaffinity(0))
         if len(cores) < 2:
-            raise Missing("two cores are needed, one for the proxy and one for the load")
+            raise MissingDependency("two cores are needed, one for the proxy and one for the load")
         return cls(proxy=cores[1], load=cores[0])
 
 
@@ -73,7 +73,7 @@ def on_core(core: int) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def in_turns() -> Iterator[None]:
+def batch_scheduling() -> Iterator[None]:
     """Use SCHED_BATCH for processes started during the block, so that wakeups don't preempt.
 
     In production, two forwarding gateways run on separate machines. On the single core they share
@@ -89,11 +89,11 @@ def in_turns() -> Iterator[None]:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Running:
+class RunningProxy:
     """A running proxy. `scale_case` defines its hostnames if it has more than one."""
 
     proxy: Proxy
-    crowd: Crowd | None
+    scale_case: ScaleCase | None
     site: Site
     pid: int
 
@@ -130,7 +130,7 @@ class Rig:
         self._upstream = self._port()
         self._signer = self._port()
         self._nats = self._port()
-        self.running: list[Running] = []
+        self.running: list[RunningProxy] = []
         self.skipped: dict[str, str] = {}
         self.helpers: list[int] = []  # Processes of this stage that were started elsewhere.
 
@@ -150,7 +150,7 @@ class Rig:
         """The roots of all process trees."""
         return [child.pid for child in self._children] + self.helpers
 
-    def start(self, wanted: Sequence[tuple[Proxy, Crowd | None]], *, dialed: bool = False) -> None:
+    def start(self, launches: Sequence[tuple[Proxy, ScaleCase | None]], *, tunnels: bool = False) -> None:
         """Start the proxies, each with the hostnames of its scale case, and their backends.
 
         With `tunnels`, also start a tunnel host for each gateway.
@@ -170,45 +170,45 @@ class Rig:
         wait_for(
             lambda: all(map(_listens, (self._nats, self._upstream))),
             self._children,
-            READY_SECONDS,
+            STARTUP_TIMEOUT,
             "bus and upstream",
         )
         enrollment = self._folder / "enrollment.toml"
         hosts = self._enroll(enrollment)
-        for proxy, crowd in wanted:
+        for proxy, scale_case in launches:
             if proxy.name not in self.skipped:
-                self._launch(proxy, crowd, enrollment)
+                self._launch(proxy, scale_case, enrollment)
         self._announce(hosts)
         for running in self.running:
             wait_for(
-                lambda running=running: _answers(running),  # type: ignore[misc]
+                lambda running=running: _reaches_upstream(running),  # type: ignore[misc]
                 self._children,
-                CROWD_SECONDS if _is_ours_with_crowd(running) else READY_SECONDS,
+                SCALE_STARTUP_TIMEOUT if _is_gateway_in_scale_case(running) else STARTUP_TIMEOUT,
                 f"an answer through {running.proxy.name}",
             )
-        if dialed:
-            self._dial()
+        if tunnels:
+            self._start_tunnel_hosts()
 
-    def _dial(self) -> None:
+    def _start_tunnel_hosts(self) -> None:
         """Start a tunnel host for each gateway, backed by the same app."""
-        taking = [running for running in self.running if running.proxy.takes(TUNNEL)]
-        for running in taking:
+        tunnel_proxies = [running for running in self.running if running.proxy.supports(TUNNEL)]
+        for running in tunnel_proxies:
             command = [
                 *(sys.executable, "-m", "smartgw", "host", f"http://127.0.0.1:{self._upstream}"),
                 *("--tunnel", f"http://127.0.0.1:{running.port}", "--app", TUNNEL_APP),
                 *("--id", TUNNEL_HOST, "--key", str(self._folder / f"{TUNNEL_HOST}.seed")),
             ]
             self._spawn(f"dialing-{running.proxy.name}", command, self._cores.load)
-        for running in taking:
+        for running in tunnel_proxies:
             wait_for(
-                lambda running=running: _answers(running, TUNNEL_HOSTNAME),  # type: ignore[misc]
+                lambda running=running: _reaches_upstream(running, TUNNEL_HOSTNAME),  # type: ignore[misc]
                 self._children,
-                READY_SECONDS,
+                STARTUP_TIMEOUT,
                 f"an answer of the host that dials {running.proxy.name}",
             )
 
-    def _launch(self, proxy: Proxy, crowd: Crowd | None, enrollment: Path) -> None:
-        name = f"{proxy.name}-{crowd.name}" if crowd else proxy.name
+    def _launch(self, proxy: Proxy, scale_case: ScaleCase | None, enrollment: Path) -> None:
+        name = f"{proxy.name}-{scale_case.name}" if scale_case else proxy.name
         site = Site(
             folder=self._new_folder(name),
             port=self._port(),
@@ -216,31 +216,31 @@ class Rig:
             upstream_port=self._upstream,
             echo_port=self._signer,
             nats_port=self._nats,
-            cluster=name if crowd else "bench",
+            cluster=name if scale_case else "bench",
             # Hosts in a scale case are not enrolled individually, which makes no difference to
             # requests.
-            enrollment=None if crowd else enrollment,
-            hostnames=crowd.hostnames if crowd else [HOSTNAME],
-            long_leases=crowd is not None,
+            enrollment=None if scale_case else enrollment,
+            hostnames=scale_case.hostnames if scale_case else [HOSTNAME],
+            long_leases=scale_case is not None,
             spare_ports=(self._port(), self._port(), self._port()),
             tls_port=self._port() if self._certificate else 0,
             certificate=self._certificate or Path(),
         )
         try:
             launch = proxy.launch(site)
-        except Missing as missing:
+        except MissingDependency as missing:
             self.skipped[proxy.name] = str(missing)
             return
         child = self._spawn(name, launch.command, self._cores.proxy, launch.env)
-        self.running.append(Running(proxy, crowd, site, child.pid))
+        self.running.append(RunningProxy(proxy, scale_case, site, child.pid))
 
-    def _enroll(self, enrollment: Path) -> list[Announced]:
+    def _enroll(self, enrollment: Path) -> list[AnnouncedHost]:
         """Enroll the nginx host, the echo host and the tunnel host. Return those to announce."""
         hosts = []
         entries = []
-        chats = [name for name, called in CALLED.items() if called.case.body]
+        chats = [name for name, caller_case in CALLER_CASES.items() if caller_case.case.body]
         for host_id, apps, port in (
-            ("host-1", [*RULED, *(name for name in CALLED if name not in chats)], self._upstream),
+            ("host-1", [*RULES_CASES, *(name for name in CALLER_CASES if name not in chats)], self._upstream),
             ("host-2", [ECHO_APP, *chats], self._signer),
             (TUNNEL_HOST, [TUNNEL_APP], 0),
         ):
@@ -250,35 +250,35 @@ class Rig:
             entries.append("[[host]]\n" + "".join(f"{k} = {toml(v)}\n" for k, v in entry.items()))
             if port:
                 address = f"http://127.0.0.1:{port}"
-                hosts.append(Announced("bench", host_id, address, apps, str(seed)))
+                hosts.append(AnnouncedHost("bench", host_id, address, apps, str(seed)))
         write_private(enrollment, "\n".join(entries))
         return hosts
 
-    def _announce(self, hosts: list[Announced]) -> None:
-        crowds = [running for running in self.running if _is_ours_with_crowd(running)]
+    def _announce(self, hosts: list[AnnouncedHost]) -> None:
+        scale_proxies = [running for running in self.running if _is_gateway_in_scale_case(running)]
         plan = {
             "port": self._signer,
             "nats": f"nats://127.0.0.1:{self._nats}",
             "hosts": [asdict(host) for host in hosts],
-            "crowds": [asdict(self._crowd_plan(running)) for running in crowds],
+            "crowds": [asdict(self._scale_plan(running)) for running in scale_proxies],
         }
         path = self._folder / "plan.json"
         path.write_text(json.dumps(plan))
         command = [sys.executable, "-m", "tests.bench.signer", str(path)]
         self._spawn("signer", command, self._cores.load)
-        seconds = CROWD_SECONDS if crowds else READY_SECONDS
+        seconds = SCALE_STARTUP_TIMEOUT if scale_proxies else STARTUP_TIMEOUT
         wait_for(path.with_suffix(".ready").exists, self._children, seconds, "hosts announced")
 
-    def _crowd_plan(self, running: Running) -> CrowdPlan:
-        assert running.crowd is not None
-        apps = [list(apps) for apps in running.crowd.apps]
+    def _scale_plan(self, running: RunningProxy) -> HostGroupPlan:
+        assert running.scale_case is not None
+        apps = [list(apps) for apps in running.scale_case.apps]
         # Hosts that get no requests don't need nginx, so the signer answers their challenges
         # directly.
         served = {*range(HOT_HOSTS), len(apps) - 1}
         ports = [
             self._upstream if number in served else self._signer for number in range(len(apps))
         ]
-        return CrowdPlan(
+        return HostGroupPlan(
             cluster=running.site.cluster,
             addresses=[f"http://127.0.0.1:{port}" for port in ports],
             apps=apps,
@@ -288,13 +288,13 @@ class Rig:
     def _spawn(
         self, name: str, command: Sequence[str], core: int, env: Mapping[str, str] | None = None
     ) -> Child:
-        ours = {k: v for k, v in os.environ.items() if not k.startswith("SMARTGW_")} | OWN_OPENSSL
-        paths = (str(ROOT), ours.get("PYTHONPATH", ""))
-        ours["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+        base_env = {k: v for k, v in os.environ.items() if not k.startswith("SMARTGW_")} | DEFAULT_OPENSSL_ENV
+        paths = (str(ROOT), base_env.get("PYTHONPATH", ""))
+        base_env["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
         proxy = core == self._cores.proxy
-        with on_core(core), in_turns() if proxy else contextlib.nullcontext():
+        with on_core(core), batch_scheduling() if proxy else contextlib.nullcontext():
             child = Child(
-                name, command, self._folder / f"{name}.log", self._guard, {**ours, **(env or {})}
+                name, command, self._folder / f"{name}.log", self._guard, {**base_env, **(env or {})}
             )
         self._children.append(child)
         return child
@@ -344,8 +344,8 @@ server {{
 """
 
 
-def _is_ours_with_crowd(running: Running) -> bool:
-    return running.proxy.family == "smartgw" and running.crowd is not None
+def _is_gateway_in_scale_case(running: RunningProxy) -> bool:
+    return running.proxy.family == "smartgw" and running.scale_case is not None
 
 
 def _listens(port: int) -> bool:
@@ -354,16 +354,16 @@ def _listens(port: int) -> bool:
     return False
 
 
-def _answers(running: Running, hostname: str = HOSTNAME) -> bool:
+def _reaches_upstream(running: RunningProxy, hostname: str = HOSTNAME) -> bool:
     """Return whether a hostname, or the last one of a scale case, reaches its upstream."""
-    hostname = running.crowd.last if running.crowd else hostname
-    with contextlib.suppress(OSError), Asker(running.port, hostname) as asker:
-        asker.check_liveness()
-        return asker.take()
+    hostname = running.scale_case.last if running.scale_case else hostname
+    with contextlib.suppress(OSError), ProbeClient(running.port, hostname) as client:
+        client.check_liveness()
+        return client.take()
     return False
 
 
-class Asker:
+class ProbeClient:
     """A client connection that requests 1 KiB responses."""
 
     def __init__(self, port: int, hostname: str, source: str = "127.0.0.1") -> None:
@@ -378,9 +378,9 @@ class Asker:
         """Read the response and return whether it came from the upstream."""
         data = b""
         while b"\r\n\r\n" not in data or len(data.partition(b"\r\n\r\n")[2]) < SIZES["/1k"]:
-            more = self._socket.recv(65536)
-            data += more
-            if not more or (b"\r\n\r\n" in data and not data.startswith(b"HTTP/1.1 200")):
+            chunk = self._socket.recv(65536)
+            data += chunk
+            if not chunk or (b"\r\n\r\n" in data and not data.startswith(b"HTTP/1.1 200")):
                 return False
         return True
 

@@ -41,13 +41,13 @@ _WORD = chunk(_EVENT % b'"choices":[{"index":0,"delta":{"content":" word"}}],"us
 _USAGE = chunk(_EVENT % b'"choices":[],"usage":{"prompt_tokens":9,"completion_tokens":200}')
 _EVENT_SECONDS = 0.001
 
-AT_ONCE = 900
+MAX_UNVERIFIED = 900
 """The maximum number of announced but unverified hosts. Must be below discovery.max_provisional."""
-_PATIENCE = 20.0
+_PROGRESS_TIMEOUT = 20.0
 
 
 @dataclass(frozen=True, slots=True)
-class Announced:
+class AnnouncedHost:
     """A host that is announced and sends heartbeats while the process runs."""
 
     cluster: str
@@ -58,7 +58,7 @@ class Announced:
 
 
 @dataclass(frozen=True, slots=True)
-class CrowdPlan:
+class HostGroupPlan:
     """Hosts that are announced once to the gateway whose internal listener is `gateway`."""
 
     cluster: str
@@ -75,13 +75,13 @@ class Signer(asyncio.Protocol):
         self._transport: asyncio.Transport
         self._buffer = b""
         self._echoing = False
-        self._prompt = 0  # Unread bytes of a chat request's body.
+        self._prompt_bytes_left = 0  # Unread bytes of a chat request's body.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
-        if self._prompt:
+        if self._prompt_bytes_left:
             self._skip_prompt(len(data))
             return
         self._buffer += data
@@ -93,41 +93,41 @@ class Signer(asyncio.Protocol):
     def _requests(self) -> None:
         while (end := self._buffer.find(b"\r\n\r\n")) >= 0 and not self._echoing:
             line, *lines = self._buffer[:end].split(b"\r\n")
-            fields = [
+            headers = [
                 (name, value.strip()) for name, _, value in (x.partition(b":") for x in lines)
             ]
-            named = {name.lower(): value for name, value in fields}
-            stop = end + 4 + int(named.get(b"content-length", b"0"))
+            headers_by_name = {name.lower(): value for name, value in headers}
+            stop = end + 4 + int(headers_by_name.get(b"content-length", b"0"))
             if CHAT_PATH.encode() in line:
-                self._prompt = stop
-                come = len(self._buffer)
+                self._prompt_bytes_left = stop
+                buffered = len(self._buffer)
                 self._buffer = b""
-                self._skip_prompt(come)
+                self._skip_prompt(buffered)
                 return
             if len(self._buffer) < stop:
                 return
             body, self._buffer = self._buffer[end + 4 : stop], self._buffer[stop:]
             method, target, _ = line.split(b" ")
             if target == PATH:
-                self._challenge(method, target, fields, body)
-            elif named.get(b"upgrade", b"").lower() == b"websocket":
-                self._upgrade(named[b"sec-websocket-key"])
+                self._challenge(method, target, headers, body)
+            elif headers_by_name.get(b"upgrade", b"").lower() == b"websocket":
+                self._upgrade(headers_by_name[b"sec-websocket-key"])
             else:
-                self._answer(404, b"{}")
+                self._respond(404, b"{}")
 
     def _challenge(
-        self, method: bytes, target: bytes, fields: list[tuple[bytes, bytes]], body: bytes
+        self, method: bytes, target: bytes, headers: list[tuple[bytes, bytes]], body: bytes
     ) -> None:
         with contextlib.suppress(ValueError, AttributeError):
-            asked = json.loads(body)
-            responder = self._responders.get(f"{asked.get('cluster')} {asked.get('host')}")
+            challenge = json.loads(body)
+            responder = self._responders.get(f"{challenge.get('cluster')} {challenge.get('host')}")
             if responder is not None:
                 now, now_ms = time.monotonic(), time.time_ns() // 1_000_000
-                self._answer(*responder.answer(method, target, fields, body, now, now_ms))
+                self._respond(*responder.answer(method, target, headers, body, now, now_ms))
                 return
-        self._answer(400, b'{"error": "no such host here"}')
+        self._respond(400, b'{"error": "no such host here"}')
 
-    def _answer(self, status: int, body: bytes) -> None:
+    def _respond(self, status: int, body: bytes) -> None:
         self._transport.write(
             b"HTTP/1.1 %d \r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n%b"
             % (status, len(body), body)
@@ -135,18 +135,18 @@ class Signer(asyncio.Protocol):
 
     def _skip_prompt(self, size: int) -> None:
         """Discard part of a chat request's body, and respond after the last part."""
-        self._prompt -= size
-        if not self._prompt:
+        self._prompt_bytes_left -= size
+        if not self._prompt_bytes_left:
             self._transport.write(_STREAM)
             self._chat(CHAT_EVENTS)
 
-    def _chat(self, left: int) -> None:
+    def _chat(self, remaining: int) -> None:
         """Send the remaining events one at a time, as a model does."""
         if self._transport.is_closing():
             return
-        if left:
+        if remaining:
             self._transport.write(_WORD)
-            asyncio.get_running_loop().call_later(_EVENT_SECONDS, self._chat, left - 1)
+            asyncio.get_running_loop().call_later(_EVENT_SECONDS, self._chat, remaining - 1)
         else:
             self._transport.write(_USAGE + chunk(b"data: [DONE]\n\n") + last_chunk([]))
 
@@ -160,21 +160,21 @@ class Signer(asyncio.Protocol):
 
     def _echo(self) -> None:
         """Echo each message. Our client's frames have a fixed size and an all-zero mask."""
-        whole = len(self._buffer) // _FRAME
-        frames = (self._buffer[n * _FRAME : (n + 1) * _FRAME] for n in range(whole))
+        frame_count = len(self._buffer) // _FRAME
+        frames = (self._buffer[n * _FRAME : (n + 1) * _FRAME] for n in range(frame_count))
         out = b"".join(bytes([frame[0], frame[1] & 0x7F]) + frame[6:] for frame in frames)
-        self._buffer = self._buffer[whole * _FRAME :]
+        self._buffer = self._buffer[frame_count * _FRAME :]
         self._transport.write(out)
 
 
-class Crowd:
+class HostGroup:
     """Many hosts with individual keys, announced once at the rate they are verified."""
 
     def __init__(
-        self, plan: CrowdPlan, bus: NatsClient, responders: dict[str, ChallengeResponder]
+        self, plan: HostGroupPlan, nats: NatsClient, responders: dict[str, ChallengeResponder]
     ) -> None:
         self._plan = plan
-        self._bus = bus
+        self._nats = nats
         self._identities = [
             Identity.from_seed(hashlib.sha256(f"{plan.cluster} {number}".encode()).digest())
             for number in range(len(plan.apps))
@@ -182,8 +182,8 @@ class Crowd:
         self._boot = time.time_ns() // 1_000_000
         self._sequence = 0
         for number, identity in enumerate(self._identities):
-            own = partial(tuple, (plan.addresses[number],))
-            responder = ChallengeResponder(identity, _host_id(number), plan.cluster, own)
+            get_addresses = partial(tuple, (plan.addresses[number],))
+            responder = ChallengeResponder(identity, _host_id(number), plan.cluster, get_addresses)
             responders[f"{plan.cluster} {_host_id(number)}"] = responder
 
     async def announce(self) -> None:
@@ -193,14 +193,14 @@ class Crowd:
         while not await self._metric("smartgw_nats_connected"):  # noqa: ASYNC110
             await asyncio.sleep(0.1)
         while healthy < len(self._identities):
-            most = min(healthy + AT_ONCE, len(self._identities))
-            while announced < most and self._publish(announced):
+            limit = min(healthy + MAX_UNVERIFIED, len(self._identities))
+            while announced < limit and self._publish(announced):
                 announced += 1
             await asyncio.sleep(0.1)
             before, healthy = healthy, await self._metric('smartgw_hosts{state="healthy"}')
             if healthy > before:
                 progress = time.monotonic()
-            elif time.monotonic() - progress > _PATIENCE:
+            elif time.monotonic() - progress > _PROGRESS_TIMEOUT:
                 raise RuntimeError(f"{healthy} of {len(self._identities)} hosts became healthy")
 
     def _publish(self, number: int) -> bool:
@@ -222,7 +222,7 @@ class Crowd:
                 version="",
             ),
         )
-        return self._bus.publish(*encode(message, self._plan.cluster, identity))
+        return self._nats.publish(*encode(message, self._plan.cluster, identity))
 
     async def _metric(self, name: str) -> int:
         """Return a gateway metric, or 0 if the gateway is not responding yet."""
@@ -246,27 +246,27 @@ async def serve(plan: Mapping[str, Any], ready: Callable[[], None]) -> None:
     responders: dict[str, ChallengeResponder] = {}
     loop = asyncio.get_running_loop()
     await loop.create_server(lambda: Signer(responders), "127.0.0.1", plan["port"], backlog=4096)
-    bus_servers: Sequence[str] = [plan["nats"]]
+    nats_servers: Sequence[str] = [plan["nats"]]
     async with contextlib.AsyncExitStack() as stack:
-        for host in (Announced(**values) for values in plan["hosts"]):
+        for host in (AnnouncedHost(**values) for values in plan["hosts"]):
             agent = HostAgent(
                 cluster=host.cluster,
                 host_id=host.host_id,
                 identity=keyfile.load(Path(host.key_file)),
                 address=host.address,
                 apps=host.apps,
-                nats_servers=bus_servers,
+                nats_servers=nats_servers,
             )
             responders[f"{host.cluster} {host.host_id}"] = agent.responder
             await stack.enter_async_context(agent)
         if plan["crowds"]:
             up = asyncio.Event()
-            bus = NatsClient(bus_servers, name="crowd", on_state=lambda connected: up.set())
-            await bus.start()
-            stack.push_async_callback(bus.stop)
+            nats = NatsClient(nats_servers, name="crowd", on_state=lambda connected: up.set())
+            await nats.start()
+            stack.push_async_callback(nats.stop)
             await up.wait()
-            for crowd in plan["crowds"]:
-                await Crowd(CrowdPlan(**crowd), bus, responders).announce()
+            for group in plan["crowds"]:
+                await HostGroup(HostGroupPlan(**group), nats, responders).announce()
         ready()
         await asyncio.Event().wait()
 

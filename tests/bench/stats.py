@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from statistics import median
 
-BUSY = 0.2
+MAX_OTHER_CORES = 0.2
 """A sample is discarded if other processes used more than this many cores."""
-FEWEST = 3
+MIN_SAMPLES = 3
 """The minimum number of samples for a median, if that many exist."""
 
 
@@ -59,33 +59,33 @@ class Row:
     errors: int = 0
 
 
-def counted(samples: Sequence[Sample]) -> tuple[list[Sample], bool]:
+def usable_samples(samples: Sequence[Sample]) -> tuple[list[Sample], bool]:
     """Return the samples to use, and whether even those came from a busy machine."""
-    quiet = [sample for sample in samples if sample.others <= BUSY]
-    if len(quiet) >= min(FEWEST, len(samples)):
+    quiet = [sample for sample in samples if sample.others <= MAX_OTHER_CORES]
+    if len(quiet) >= min(MIN_SAMPLES, len(samples)):
         return quiet, False
-    return sorted(samples, key=lambda sample: sample.others)[:FEWEST], True
+    return sorted(samples, key=lambda sample: sample.others)[:MIN_SAMPLES], True
 
 
 def row(case: str, proxy: str, samples: Sequence[Sample]) -> Row:
     """Build a row from the medians of the usable samples. Raises ValueError without samples."""
-    used, noisy = counted(samples)
+    used, noisy = usable_samples(samples)
 
-    def middle(value: Callable[[Sample], float]) -> float:
+    def median_of(value: Callable[[Sample], float]) -> float:
         return median(map(value, used))
 
     return Row(
         case=case,
         proxy=proxy,
-        cpu_us=middle(lambda sample: sample.cpu_us),
+        cpu_us=median_of(lambda sample: sample.cpu_us),
         cpu_us_min=min(sample.cpu_us for sample in used),
         cpu_us_max=max(sample.cpu_us for sample in used),
-        rps=middle(lambda sample: sample.rps),
-        p50_us=middle(lambda sample: sample.p50_us),
-        p99_us=middle(lambda sample: sample.p99_us),
-        rss_mib=middle(lambda sample: sample.rss),
-        pss_mib=middle(lambda sample: sample.pss),
-        used=middle(lambda sample: sample.used),
+        rps=median_of(lambda sample: sample.rps),
+        p50_us=median_of(lambda sample: sample.p50_us),
+        p99_us=median_of(lambda sample: sample.p99_us),
+        rss_mib=median_of(lambda sample: sample.rss),
+        pss_mib=median_of(lambda sample: sample.pss),
+        used=median_of(lambda sample: sample.used),
         samples=len(used),
         set_aside=len(samples) - len(used),
         noisy=noisy,

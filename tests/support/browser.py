@@ -19,7 +19,7 @@ from typing import Any
 
 from aiohttp import ClientSession, ClientWebSocketResponse
 
-from tests.support.servers import PATIENCE, Server, find_binary
+from tests.support.servers import WAIT_TIMEOUT, Server, find_binary
 
 FLAGS = (
     "--headless",
@@ -104,7 +104,7 @@ class Page:
         command_id = next(self._command_ids)
         await self._websocket.send_json({"id": command_id, "method": method, "params": parameters})
         while True:
-            message = await self._websocket.receive_json(timeout=PATIENCE)
+            message = await self._websocket.receive_json(timeout=WAIT_TIMEOUT)
             if message.get("method") == "Log.entryAdded":
                 self._entries.append(message["params"]["entry"])
             if message.get("id") != command_id:
@@ -131,7 +131,7 @@ class Page:
             raise RuntimeError(f"{expression}: {result['exceptionDetails']}")
         return result["result"].get("value")
 
-    async def wait_for(self, expression: str, timeout: float = PATIENCE) -> Any:
+    async def wait_for(self, expression: str, timeout: float = WAIT_TIMEOUT) -> Any:
         """Wait for an expression to be truthy and return it. Raises TimeoutError otherwise."""
         deadline = time.monotonic() + timeout
         while True:

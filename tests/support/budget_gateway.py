@@ -11,7 +11,7 @@ from smartgw.commands.demo.model import MODELS, respond
 from tests.support.gateway import BASE_DOMAIN, Cluster, Config, Gateway, Host, wait_until
 from tests.support.raw_http import Downstream, RawResponse
 from tests.support.servers import Nats
-from tests.support.upstreams import Connection, Request, Script, each
+from tests.support.upstreams import Connection, Request, Script, per_request
 
 CHAT = "/v1/chat/completions"
 
@@ -65,7 +65,7 @@ class BudgetGateway:
 
     def app(self, script: Script | None = None, **record: Any) -> Host:
         """Create an app (an LLM app by default) and return its host."""
-        host = self.cluster.host(each(model) if script is None else script)
+        host = self.cluster.host(per_request(model) if script is None else script)
         self.put(host.app, **{"protocol": "llm", **record})
         return host
 

@@ -9,7 +9,7 @@ from typing import Any, Self
 
 from tests.support.process_logs import ProcessLog
 from tests.support.programs import SMARTGW, Program
-from tests.support.servers import PATIENCE, alive, command
+from tests.support.servers import WAIT_TIMEOUT, alive, command
 
 
 class Demo:
@@ -66,7 +66,7 @@ def is_open(address: str) -> bool:
 def leaked_resources(manifest: dict[str, Any]) -> list[str]:
     """Return the processes and ports that a stopped demo has leaked."""
     addresses = [c[key] for c in manifest["clusters"] for key in ("http", "internal", "nats")]
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + WAIT_TIMEOUT
     while True:
         leaked = [f"process {pid}: {command(pid)}" for pid in pids(manifest) if alive(pid)]
         leaked += [f"port {address}" for address in addresses if is_open(address)]
@@ -102,7 +102,7 @@ def demo_request_with_headers(
 ) -> tuple[int, bytes, http.client.HTTPMessage]:
     """Send a request to an app and return the status, body and headers."""
     connection = http.client.HTTPConnection(
-        manifest["clusters"][cluster_index]["http"], timeout=PATIENCE
+        manifest["clusters"][cluster_index]["http"], timeout=WAIT_TIMEOUT
     )
     try:
         headers = {"Host": f"{app}.{manifest['base_domain']}"}

@@ -17,16 +17,16 @@ from typing import Any
 from tests.support.federation import Federation
 from tests.support.gateway import Config, Host, wait_until
 from tests.support.raw_http import InvalidResponse, RawResponse
-from tests.support.upstreams import Connection, Script, each
+from tests.support.upstreams import Connection, Script, per_request
 
-DEADLINE = 4.0
+RESPONSE_TIMEOUT = 4.0
 """The response timeout in seconds, kept short because some tests wait for it to expire."""
 TIMEOUTS = {"connect_timeout": 0.8, "challenge_timeout": 1.2}
 """Also short, but longer than a busy machine typically delays a host or peer."""
 _RESET = struct.pack("ii", 1, 0)
 
 
-class Wire:
+class FaultyRelay:
     """A loopback TCP relay to one gateway. `mode` can be changed at any time:
 
     - pass: relay normally.
@@ -38,13 +38,13 @@ class Wire:
     - die: reset a connection on the gateway's first response byte.
     """
 
-    def __init__(self, to: tuple[str, int]) -> None:
-        self._to = to
+    def __init__(self, destination: tuple[str, int]) -> None:
+        self._destination = destination
         self._lock = threading.Lock()
         self._pairs: set[tuple[socket.socket, socket.socket]] = set()
         self._ends: dict[tuple[socket.socket, socket.socket], int] = {}
         self._fillers: list[socket.socket] = []
-        self._listening: socket.socket | None = None
+        self._listener: socket.socket | None = None
         self.port = 0
         self.accepted = 0
         self.mode = "pass"
@@ -57,16 +57,16 @@ class Wire:
 
     def set(self, mode: str) -> None:
         """Change the mode, including for open connections."""
-        was, self.mode = self.mode, mode
-        if was == "drop":
+        previous, self.mode = self.mode, mode
+        if previous == "drop":
             for sock in self._fillers:
                 sock.close()
             self._fillers.clear()
         if mode in ("refuse", "reset", "drop"):
             self._cut()
         if mode in ("refuse", "drop"):
-            self._unlisten()
-        elif self._listening is None:
+            self._stop_listening()
+        elif self._listener is None:
             self._listen()
         if mode == "drop":
             self._block()
@@ -76,20 +76,20 @@ class Wire:
         self.set("refuse")
 
     def _listen(self, backlog: int = 512) -> None:
-        listening = socket.socket()
-        listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listening.bind(("127.0.0.1", self.port))
-        listening.listen(backlog)
-        self.port = listening.getsockname()[1]
-        self._listening = listening
-        threading.Thread(target=self._accept, args=(listening,), daemon=True).start()
+        listener = socket.socket()
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.bind(("127.0.0.1", self.port))
+        listener.listen(backlog)
+        self.port = listener.getsockname()[1]
+        self._listener = listener
+        threading.Thread(target=self._accept, args=(listener,), daemon=True).start()
 
-    def _unlisten(self) -> None:
-        listening, self._listening = self._listening, None
-        if listening is not None:
+    def _stop_listening(self) -> None:
+        listener, self._listener = self._listener, None
+        if listener is not None:
             with contextlib.suppress(OSError):
-                listening.shutdown(socket.SHUT_RDWR)
-            listening.close()
+                listener.shutdown(socket.SHUT_RDWR)
+            listener.close()
 
     def _block(self) -> None:
         """Listen with a full accept queue, so that Linux drops incoming SYNs."""
@@ -110,10 +110,10 @@ class Wire:
         for pair in pairs:
             _reset(*pair)
 
-    def _accept(self, listening: socket.socket) -> None:
+    def _accept(self, listener: socket.socket) -> None:
         while True:
             try:
-                down, _ = listening.accept()
+                down, _ = listener.accept()
             except OSError:
                 return
             self.accepted += 1
@@ -123,7 +123,7 @@ class Wire:
                 continue
             up = socket.socket()
             try:
-                up.connect(self._to)
+                up.connect(self._destination)
             except OSError:
                 _reset(down)
                 down.close()
@@ -134,22 +134,22 @@ class Wire:
             pair = (down, up)
             with self._lock:
                 self._pairs.add(pair)
-            for one, other in (pair, pair[::-1]):
-                pump = threading.Thread(target=self._pump, args=(pair, one, other), daemon=True)
+            for source, sink in (pair, pair[::-1]):
+                pump = threading.Thread(target=self._pump, args=(pair, source, sink), daemon=True)
                 pump.start()
 
     def _pump(
-        self, pair: tuple[socket.socket, socket.socket], one: socket.socket, other: socket.socket
+        self, pair: tuple[socket.socket, socket.socket], source: socket.socket, sink: socket.socket
     ) -> None:
-        back = one is pair[1]
+        is_response = source is pair[1]
         try:
-            while data := one.recv(1 << 16):
-                if self.mode == "hang" or (back and self.mode == "mute"):
+            while data := source.recv(1 << 16):
+                if self.mode == "hang" or (is_response and self.mode == "mute"):
                     continue
-                if back and self.mode == "die":
+                if is_response and self.mode == "die":
                     raise ConnectionResetError
-                other.sendall(data)
-            other.shutdown(socket.SHUT_WR)
+                sink.sendall(data)
+            sink.shutdown(socket.SHUT_WR)
         except OSError:
             _reset(*pair)
         with self._lock:
@@ -169,7 +169,7 @@ def _reset(*socks: socket.socket) -> None:
             sock.shutdown(socket.SHUT_RDWR)
 
 
-class Wired(Federation):
+class FaultyFederation(Federation):
     """Clusters with one gateway each, behind a fault-injecting relay."""
 
     def __init__(
@@ -181,80 +181,80 @@ class Wired(Federation):
         jetstream: bool = False,
     ) -> None:
         super().__init__(folder, ids, settings=settings, jetstream=jetstream)
-        self.wires = {one: Wire(("127.0.0.1", port)) for one, port in self.links.items()}
-        for one, wire in self.wires.items():
-            self.urls[one] = [wire.url]
-        self.follow()
-        self._silent: str | None = None
+        self.relays = {cluster_id: FaultyRelay(("127.0.0.1", port)) for cluster_id, port in self.peer_ports.items()}
+        for cluster_id, relay in self.relays.items():
+            self.urls[cluster_id] = [relay.url]
+        self.update_directory()
+        self._silent_app: str | None = None
         # Writes to these apps show when a cluster is reachable again.
-        self._witnesses = {one: self.app(one) for one in ids}
-        for app in self._witnesses.values():
-            self.hosts_of(app)
+        self._probe_apps = {cluster_id: self.app(cluster_id) for cluster_id in ids}
+        for app in self._probe_apps.values():
+            self.start_hosts(app)
 
     def stop(self) -> None:
-        for wire in self.wires.values():
-            wire.close()
+        for relay in self.relays.values():
+            relay.close()
         super().stop()
 
     def heal(self) -> None:
         """Restore all relays and wait until every gateway reaches all the others."""
-        for wire in self.wires.values():
-            wire.set("pass")
-        for here in self.gateways:
-            for there, app in self._witnesses.items():
-                wait_until(partial(self._reaches, here, app), description=f"{here} reaches {there}")
+        for relay in self.relays.values():
+            relay.set("pass")
+        for source_id in self.gateways:
+            for target_id, app in self._probe_apps.items():
+                wait_until(partial(self._reaches, source_id, app), description=f"{source_id} reaches {target_id}")
 
-    def _reaches(self, here: str, app: str) -> bool:
-        return self.ask(here, app, "/witness", "POST").status == 200
+    def _reaches(self, source_id: str, app: str) -> bool:
+        return self.request(source_id, app, "/witness", "POST").status == 200
 
     @contextlib.contextmanager
-    def sooner(self, than: float) -> Iterator[None]:
+    def finishes_before_timeout(self, than: float) -> Iterator[None]:
         """Assert that requests to c1 in the block finish before a later write times out.
 
         The write is sent to c1 after `than` seconds and never gets a response. Both use the same
         timeout, so a slow machine affects them equally.
         """
-        if self._silent is None:
-            self._silent = self.app("c1")
-            self.host("c1", self._silent, each(lambda connection, request: connection.ended()))
-        app, given_up = self._silent, threading.Event()
+        if self._silent_app is None:
+            self._silent_app = self.app("c1")
+            self.host("c1", self._silent_app, per_request(lambda connection, request: connection.wait_closed()))
+        app, given_up = self._silent_app, threading.Event()
 
-        def ask() -> None:
+        def send_write() -> None:
             with contextlib.suppress(OSError, InvalidResponse):
-                self.ask("c1", app, "/never", "POST")
+                self.request("c1", app, "/never", "POST")
             given_up.set()
 
-        later = threading.Timer(than, ask)
-        later.daemon = True
-        later.start()
+        timer = threading.Timer(than, send_write)
+        timer.daemon = True
+        timer.start()
         yield
         assert not given_up.is_set(), "the block took longer than one timeout"
-        later.cancel()
+        timer.cancel()
 
-    def hosts_of(self, app: str, *ids: str) -> dict[str, Host]:
+    def start_hosts(self, app: str, *ids: str) -> dict[str, Host]:
         """Start a host for this app in each given cluster, or in all clusters by default."""
-        return {one: self.host(one, app, answering_as(one)) for one in ids or self.gateways}
+        return {one: self.host(one, app, respond_as(one)) for one in ids or self.gateways}
 
-    def ask(
-        self, at: str, app: str, target: str = "/", method: str = "GET", **more: Any
+    def request(
+        self, cluster_id: str, app: str, target: str = "/", method: str = "GET", **options: Any
     ) -> RawResponse:
         """Send a request to a cluster's gateway."""
-        fields = more.pop("fields", ())
-        return self.gateways[at].request(self.hostname(app), target, method, *fields, **more)
+        headers = options.pop("fields", ())
+        return self.gateways[cluster_id].request(self.hostname(app), target, method, *headers, **options)
 
 
-def answering_as(name: str, status: str = "200 OK", *fields: str) -> Script:
+def respond_as(name: str, status: str = "200 OK", *headers: str) -> Script:
     """Return a script whose responses identify the host by name."""
 
     def script(connection: Connection) -> None:
         while True:
             request = connection.request()
             body = b"" if request.method == "HEAD" else name.encode()
-            connection.reply(body, status, f"X-Host-Of: {name}", *fields)
+            connection.reply(body, status, f"X-Host-Of: {name}", *headers)
 
     return script
 
 
-def arrived(host: Host, target: str) -> int:
+def request_count(host: Host, target: str) -> int:
     """Count the requests for this target that a host has received."""
     return sum(r.raw_target.decode() == target for r in list(host.upstream.requests))

@@ -19,7 +19,7 @@ from tests.support.raw_peer import cluster_key, entry, list_text, write_list
 from tests.support.servers import Nats, free_port
 from tests.support.upstreams import Script, serve
 
-MOST_APPS = 400
+MAX_APPS = 400
 
 
 class Federation:
@@ -46,26 +46,26 @@ class Federation:
         self.tls = frozenset(tls)
         self.nats = Nats(jetstream=jetstream).start()
         self.file = folder / "clusters.json"
-        self.clusters = {one: Cluster(one, self.nats, enrolled=enrolled) for one in ids}
+        self.clusters = {member_id: Cluster(member_id, self.nats, enrolled=enrolled) for member_id in ids}
         for cluster in self.clusters.values():
             # Enroll a host that never starts, so that every gateway knows the apps wherever they
             # run.
-            cluster.entries.append(cluster.entry("absent", [f"app-{n}" for n in range(MOST_APPS)]))
+            cluster.entries.append(cluster.entry("absent", [f"app-{n}" for n in range(MAX_APPS)]))
             cluster.write_enrollment()
-        self.urls: dict[str, list[str]] = {one: [] for one in ids}
-        self.links: dict[str, int] = {}
+        self.urls: dict[str, list[str]] = {member_id: [] for member_id in ids}
+        self.peer_ports: dict[str, int] = {}
         self._settings: Mapping[str, Any] = settings or {}
         self._apps = 0
-        for one in ids:
+        for member_id in ids:
             port = free_port()
-            self.urls[one].append(self._url(one, port))
-            self.links[one] = port
+            self.urls[member_id].append(self._url(member_id, port))
+            self.peer_ports[member_id] = port
         self.write()
-        self.gateways = {one: self._gateway(one, self.links[one], {}) for one in ids}
+        self.gateways = {member_id: self._gateway(member_id, self.peer_ports[member_id], {}) for member_id in ids}
         for gateway in self.gateways.values():
             gateway.spawn()
-        for one, gateway in self.gateways.items():
-            self.clusters[one].gateways.append(gateway)
+        for member_id, gateway in self.gateways.items():
+            self.clusters[member_id].gateways.append(gateway)
             gateway.wait_ready()
 
     def __enter__(self) -> Self:
@@ -95,18 +95,18 @@ class Federation:
         """Write the directory, omitting the clusters in `without` and applying `changed`."""
         write_list(self.file, *self._entries(without, changed or {}))
 
-    def follow(self, *without: str, changed: Mapping[str, Mapping[str, Any]] | None = None) -> None:
+    def update_directory(self, *without: str, changed: Mapping[str, Mapping[str, Any]] | None = None) -> None:
         """Write the directory and wait until every gateway has applied it."""
         self.write(*without, changed=changed)
-        wanted = parse(list_text(*self._entries(without, changed or {}))).as_json()
+        expected = parse(list_text(*self._entries(without, changed or {}))).as_json()
         for gateway in self.gateways.values():
             wait_until(
-                lambda gateway=gateway: self.followed(gateway) == wanted,  # type: ignore[misc]
+                lambda gateway=gateway: self.active_cluster_list(gateway) == expected,  # type: ignore[misc]
                 description="the directory to be applied",
             )
 
     @staticmethod
-    def followed(gateway: Gateway) -> Any:
+    def active_cluster_list(gateway: Gateway) -> Any:
         """Return a gateway's active cluster list."""
         status, body = gateway.internal("/api/v3/discovery/clusters")
         return json.loads(body) if status == 200 else None
@@ -114,8 +114,8 @@ class Federation:
     def _entries(
         self, without: Collection[str], changed: Mapping[str, Mapping[str, Any]]
     ) -> list[dict[str, Any]]:
-        kept = [one for one in self.urls if one not in without]
-        return [self.entry(one, **changed.get(one, {})) for one in kept]
+        included = [member_id for member_id in self.urls if member_id not in without]
+        return [self.entry(member_id, **changed.get(member_id, {})) for member_id in included]
 
     def _url(self, cluster_id: str, port: int) -> str:
         return f"{'https' if cluster_id in self.tls else 'http'}://127.0.0.1:{port}"
@@ -136,8 +136,8 @@ class Federation:
             "peers": {"file": str(self.file)},
             "identity": {"seed_file": str(seed)},
         }
-        for some in (self._settings, changes):
-            for name, value in some.items():
+        for overrides in (self._settings, changes):
+            for name, value in overrides.items():
                 if name not in self.clusters:
                     if isinstance(value, Mapping):
                         value = {**settings.get(name, {}), **value}
@@ -156,10 +156,10 @@ class Federation:
 
     def app(self, owner: str) -> str:
         """Return the ID of a new app that this cluster owns under the full cluster list."""
-        clusters = parse(list_text(*(self.entry(one) for one in self.urls)))
+        clusters = parse(list_text(*(self.entry(member_id) for member_id in self.urls)))
         while True:
             self._apps += 1
-            assert self._apps < MOST_APPS
+            assert self._apps < MAX_APPS
             if clusters.owner(f"app-{self._apps}") == owner:
                 return f"app-{self._apps}"
 
@@ -167,7 +167,7 @@ class Federation:
         """Start a host for this app, and wait until it is healthy on the cluster's gateways."""
         return self.clusters[cluster_id].host(script, app, **options)
 
-    def leaves(self, host: Host) -> None:
+    def remove_host(self, host: Host) -> None:
         """Stop a host and wait until no gateway in its cluster routes to it."""
         host.stop()
         for gateway in host.cluster.gateways:

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.browser import Chromium
 from tests.support.gateway import Cluster, Gateway, Host, MakeHost
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 
 
 @pytest.fixture(scope="module")
@@ -32,20 +32,20 @@ def gateway(cluster: Cluster) -> Gateway:
 @pytest.fixture
 def make_host(cluster: Cluster) -> Iterator[MakeHost]:
     """Like `cluster.host(...)`, but the hosts are stopped when the test ends."""
-    made: list[Host] = []
+    hosts: list[Host] = []
 
     def make(*arguments: Any, **options: Any) -> Host:
         host = cluster.host(*arguments, **options)
-        made.append(host)
+        hosts.append(host)
         return host
 
     yield make
-    for host in made:
+    for host in hosts:
         host.stop()
 
 
 @pytest.fixture
-def steady_bus(monkeypatch: pytest.MonkeyPatch) -> None:
+def long_nats_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Extend in-process store timeouts, so that a slow machine is not treated as a failure."""
     for name in (
         "store.LONGEST",
@@ -53,8 +53,8 @@ def steady_bus(monkeypatch: pytest.MonkeyPatch) -> None:
         "watcher.ANSWER_TIMEOUT",
         "watcher.SILENT",
     ):
-        monkeypatch.setattr(f"smartgw.state.{name}", PATIENCE)
-    monkeypatch.setattr("smartgw.state.view.MAX_BATCH_DELAY", PATIENCE)
+        monkeypatch.setattr(f"smartgw.state.{name}", WAIT_TIMEOUT)
+    monkeypatch.setattr("smartgw.state.view.MAX_BATCH_DELAY", WAIT_TIMEOUT)
 
 
 @pytest.fixture(scope="module")

@@ -29,7 +29,7 @@ from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, encode
 from tests.support.raw_http import Downstream, RawResponse
-from tests.support.servers import PATIENCE, Nats, Server, free_port, pause
+from tests.support.servers import WAIT_TIMEOUT, Nats, Server, free_port, poll_interval
 from tests.support.upstreams import Script, Upstream, serve
 
 BASE_DOMAIN = "smart-app.test"
@@ -56,7 +56,7 @@ DEFAULT_TIMEOUTS: Config = {
 
 def wait_until(
     condition: Callable[[], object],
-    timeout: float = PATIENCE,
+    timeout: float = WAIT_TIMEOUT,
     description: str | Callable[[], object] = "",
 ) -> None:
     """Poll until `condition()` is true.
@@ -69,7 +69,7 @@ def wait_until(
         if time.monotonic() > started_at + timeout:
             detail = description() if callable(description) else description
             raise TimeoutError(f"not within {timeout} s: {detail or condition}")
-        time.sleep(pause(started_at))
+        time.sleep(poll_interval(started_at))
 
 
 def toml(value: object) -> str:
@@ -105,7 +105,7 @@ class Publisher:
     """Publishes to NATS over a blocking socket, without an event loop or retries."""
 
     def __init__(self, port: int) -> None:
-        self._socket = socket.create_connection(("127.0.0.1", port), timeout=PATIENCE)
+        self._socket = socket.create_connection(("127.0.0.1", port), timeout=WAIT_TIMEOUT)
         self._socket.settimeout(None)
         self._lock = threading.Lock()
         self._pongs = threading.Semaphore(0)
@@ -123,7 +123,7 @@ class Publisher:
     def flush(self) -> None:
         """Wait until the server has processed all messages published so far."""
         self._send(b"PING\r\n")
-        assert self._pongs.acquire(timeout=PATIENCE), "no response from NATS"
+        assert self._pongs.acquire(timeout=WAIT_TIMEOUT), "no response from NATS"
 
     def close(self) -> None:
         """Disconnect from NATS."""
@@ -272,7 +272,7 @@ class Gateway(Server):
 
     def internal(self, path: str, method: str = "GET", body: object = None) -> tuple[int, bytes]:
         """Send an operator request to the internal listener and return the status and body."""
-        connection = http.client.HTTPConnection("127.0.0.1", self.internal_port, timeout=PATIENCE)
+        connection = http.client.HTTPConnection("127.0.0.1", self.internal_port, timeout=WAIT_TIMEOUT)
         headers = {"Authorization": f"Bearer {self.operator_token()}"}
         if body is not None:
             headers["Content-Type"] = "application/json"
@@ -339,7 +339,7 @@ class Gateway(Server):
         return int(match[1]) * 1024
 
     def downstream(
-        self, *, timeout: float = PATIENCE, receive_buffer: int | None = None
+        self, *, timeout: float = WAIT_TIMEOUT, receive_buffer: int | None = None
     ) -> Downstream:
         """Open a client connection."""
         return Downstream(self.public, timeout=timeout, receive_buffer=receive_buffer)
@@ -351,7 +351,7 @@ class Gateway(Server):
         method: str = "GET",
         *headers: str,
         body: bytes = b"",
-        timeout: float = PATIENCE,
+        timeout: float = WAIT_TIMEOUT,
         response_started: threading.Event | None = None,
     ) -> RawResponse:
         """Send a request on a new connection, adding Content-Length if there is a body.

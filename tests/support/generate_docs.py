@@ -33,7 +33,7 @@ from tests.support.dns.secondaries import secondary_table
 from tests.support.gateway import BASE_DOMAIN, Cluster, Config, Gateway, seed_file, wait_until
 from tests.support.paths import REPO
 from tests.support.servers import Nats
-from tests.support.upstreams import each
+from tests.support.upstreams import per_request
 
 DOCS = REPO / "docs"
 LANGUAGES = {".py": "python", ".js": "js", ".conf": "nginx"}
@@ -179,7 +179,7 @@ def exposition() -> tuple[ScrapedMetric, ...]:
 
 def _call_a_model(cluster: Cluster, gateway: Gateway) -> None:
     """Make a successful and a failed model call, so that the model metrics have all labels."""
-    host = cluster.host(each(model))
+    host = cluster.host(per_request(model))
     record = {"protocol": "llm", "plain_http": True}
     status, body = gateway.internal(f"/api/v3/apps/{host.app}?wait=30", "PUT", record)
     assert status in (200, 201), body

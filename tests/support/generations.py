@@ -20,7 +20,7 @@ from typing import Any
 from tests.support.gateway import Cluster, Config, Gateway, wait_until
 from tests.support.jetstream_api import restored_from_backup
 from tests.support.programs import run
-from tests.support.servers import PATIENCE, Server, alive, die_with
+from tests.support.servers import WAIT_TIMEOUT, Server, alive, die_with
 from tests.support.state_stores import BUCKET
 
 FAST_SHUTDOWN: Config = {"processes": {"shutdown_delay": 0, "drain_timeout": 2.0}}
@@ -53,14 +53,14 @@ def gateway_with_handover(cluster: Cluster, changes: Config | None = None) -> Ga
 
 
 def signal_and_wait(
-    server: Server, signum: signal.Signals = signal.SIGTERM, timeout: float = PATIENCE
+    server: Server, signum: signal.Signals = signal.SIGTERM, timeout: float = WAIT_TIMEOUT
 ) -> int:
     """Send a signal and wait for the exit code."""
     server.signal(signum)
     return exit_code(server, timeout)
 
 
-def exit_code(server: Server, timeout: float = PATIENCE) -> int:
+def exit_code(server: Server, timeout: float = WAIT_TIMEOUT) -> int:
     """Wait for the process to exit and return its exit code."""
     process = server._process
     assert process is not None
@@ -166,7 +166,7 @@ def children(pid: int) -> set[int]:
     return set(map(int, text.split()))
 
 
-def wait_for_exit(pids: Sequence[int], timeout: float = PATIENCE) -> None:
+def wait_for_exit(pids: Sequence[int], timeout: float = WAIT_TIMEOUT) -> None:
     """Wait until all of the processes have exited."""
     wait_until(lambda: not any(map(alive, pids)), timeout, f"{pids} to end")
 

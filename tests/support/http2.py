@@ -14,7 +14,7 @@ import h2.events
 import h2.settings
 
 from tests.support.raw_http import Downstream, HeaderList
-from tests.support.tls import TlsDownstream, trusting
+from tests.support.tls import TlsDownstream, client_context
 
 _GOAWAY = 7
 
@@ -69,7 +69,7 @@ class Http2Client:
         if port is None:
             self.connection: Downstream = gateway.downstream()
         else:
-            context = trusting("h2", "http/1.1")
+            context = client_context("h2", "http/1.1")
             tls = TlsDownstream(("127.0.0.1", port), hostname, context=context)
             assert isinstance(tls.socket, ssl.SSLSocket)
             assert tls.socket.selected_alpn_protocol() == "h2"

@@ -36,7 +36,7 @@ class Http2HostConnection:
     def events(self) -> list[h2.events.Event]:
         """Return the next events. Raises EOFError if the gateway has closed the connection."""
         if not self.connection.buffer:
-            self.connection.more()
+            self.connection.receive()
         data = bytes(self.connection.buffer)
         self.connection.buffer.clear()
         received_events = self.h2.receive_data(data)
@@ -64,9 +64,9 @@ def http2_script(
     """Return a script that calls `behavior` for each event."""
 
     def script(connection: Connection) -> None:
-        connection.prove()
+        connection.answer_challenge()
         if not connection.buffer:
-            connection.more()
+            connection.receive()
         host = Http2HostConnection(connection, settings or {})
         while True:
             for event in host.events():

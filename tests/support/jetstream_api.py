@@ -15,7 +15,7 @@ import nats
 from nats.aio.client import Client
 
 from smartgw.state import jetstream
-from tests.support.servers import PATIENCE, Nats
+from tests.support.servers import WAIT_TIMEOUT, Nats
 from tests.support.state_stores import BUCKET
 
 Backup = tuple[Any, list[bytes]]
@@ -27,7 +27,7 @@ def jetstream_request(server: Nats, subject: str, payload: bytes = b"") -> Any:
     async def send_request() -> Any:
         client = await nats.connect(server.url, allow_reconnect=False)
         try:
-            return json.loads((await client.request(subject, payload, timeout=PATIENCE)).data)
+            return json.loads((await client.request(subject, payload, timeout=WAIT_TIMEOUT)).data)
         finally:
             await client.close()
 
@@ -47,7 +47,7 @@ async def back_up(client: Client, bucket: str) -> Backup:
     chunks = await client.subscribe(inbox)
     payload = json.dumps({"deliver_subject": inbox}).encode()
     subject = f"$JS.API.STREAM.SNAPSHOT.{jetstream.stream(bucket)}"
-    snapshot_info = json.loads((await client.request(subject, payload, timeout=PATIENCE)).data)
+    snapshot_info = json.loads((await client.request(subject, payload, timeout=WAIT_TIMEOUT)).data)
     data_chunks: list[bytes] = []
     while True:
         message = await chunks.next_msg(10)
@@ -61,12 +61,12 @@ async def back_up(client: Client, bucket: str) -> Backup:
 async def restore_bucket(client: Client, bucket: str, backup: Backup) -> None:
     """Delete the bucket, and restore it from a backup."""
     stream = jetstream.stream(bucket)
-    await client.request(f"$JS.API.STREAM.DELETE.{stream}", b"", timeout=PATIENCE)
+    await client.request(f"$JS.API.STREAM.DELETE.{stream}", b"", timeout=WAIT_TIMEOUT)
     payload = json.dumps(backup[0]).encode()
-    response = await client.request(f"$JS.API.STREAM.RESTORE.{stream}", payload, timeout=PATIENCE)
+    response = await client.request(f"$JS.API.STREAM.RESTORE.{stream}", payload, timeout=WAIT_TIMEOUT)
     snapshot_info = json.loads(response.data)
     for chunk in (*backup[1], b""):
-        response = await client.request(snapshot_info["deliver_subject"], chunk, timeout=PATIENCE)
+        response = await client.request(snapshot_info["deliver_subject"], chunk, timeout=WAIT_TIMEOUT)
     assert "error" not in json.loads(response.data or b"{}")
 
 

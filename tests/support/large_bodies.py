@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable
 
 from tests.support.gateway import Gateway, Host
-from tests.support.servers import PATIENCE
-from tests.support.upstreams import Connection, Request, Script, each
+from tests.support.servers import WAIT_TIMEOUT
+from tests.support.upstreams import Connection, Request, Script, per_request
 
 MIB = 1 << 20
 LARGE_BODY_BYTES = 96 * MIB
@@ -72,8 +72,8 @@ def sink_and_source(hold: threading.Event) -> Script:
             for _ in range(size // len(BLOCK)):
                 connection.send(BLOCK)
             return
-        hold.wait(PATIENCE)
-        remaining = int(request.one("content-length"))
+        hold.wait(WAIT_TIMEOUT)
+        remaining = int(request.header("content-length"))
         remaining -= len(connection.buffer)
         connection.buffer.clear()
         while remaining:
@@ -83,7 +83,7 @@ def sink_and_source(hold: threading.Event) -> Script:
             remaining -= len(data)
         connection.reply(b"taken")
 
-    return each(behavior)
+    return per_request(behavior)
 
 
 def download(gateway: Gateway, host: Host, size: int, stall: float) -> None:

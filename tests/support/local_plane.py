@@ -22,7 +22,7 @@ from smartgw.features.tenants.records import Tenant
 from smartgw.proxy.worker.data_plane import ProcessConfig
 from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry, StateDiff
 from smartgw.state.kinds import Record, encode, key_of
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 
 SETTINGS: dict[str, Any] = {
     "cluster": "c1",
@@ -55,7 +55,7 @@ def static_response_rules(text: str) -> dict[str, Any]:
 
 
 async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(WAIT_TIMEOUT):
         while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.005)
 
@@ -107,7 +107,7 @@ class LocalPlane:
     async def apply(self, *changes: list[Record]) -> None:
         """Write changes, and wait until they are active."""
         self.write(*changes)
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(WAIT_TIMEOUT):
             await self.plane.wait_applied()
 
     async def get(self, app_id: str, path: str = "/") -> Answer:

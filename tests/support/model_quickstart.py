@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from tests.support.gateway import wait_until
 from tests.support.upstreams import Connection, Upstream
-from tests.support.walkthroughs import Demo, read, shell
+from tests.support.walkthroughs import Demo, read, shell_commands
 
 PAGE = "models-quickstart.md"
 ANSWER = "Hello from qwen"
@@ -46,7 +46,7 @@ def follow_model_quickstart(demo: Demo, use_key: Callable[[str], None] = lambda 
     server = Upstream(_model)
     demo.ports["8000"] = str(server.port)
     try:
-        results = [demo.type(line) for line in shell(read(PAGE))]
+        results = [demo.type(line) for line in shell_commands(read(PAGE))]
         assert [code for code, _ in results] == [0, 0, 0], results
         assert '"qwen-gpu" is internal' in results[0][1]
         key = results[-1][1].split()[0]

@@ -10,9 +10,9 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any, Self
 
-from tests.support.faulty_networks import Wire
+from tests.support.faulty_networks import FaultyRelay
 from tests.support.gateway import Cluster, Gateway, Sidecar
-from tests.support.servers import PATIENCE, Nats, free_port
+from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
 
 
 class PartitionableNats:
@@ -21,7 +21,7 @@ class PartitionableNats:
     def __init__(self) -> None:
         self.servers = [Nats(jetstream=True) for _ in range(3)]
         ports = [free_port() for _ in self.servers]
-        self._relays = [Wire(("127.0.0.1", port)) for port in ports]
+        self._relays = [FaultyRelay(("127.0.0.1", port)) for port in ports]
         relayed = [wire.port for wire in self._relays]
         routes = (relayed[1:], [relayed[0], ports[2]], [relayed[0], ports[1]])
         # Servers also dial the routes that they learn from each other, which would bypass the
@@ -134,7 +134,7 @@ def status_output(gateway: Gateway) -> str:
         [sys.executable, "-m", "smartgw", "status", "--endpoint", endpoint],
         capture_output=True,
         text=True,
-        timeout=PATIENCE,
+        timeout=WAIT_TIMEOUT,
         check=True,
     )
     return " ".join(result.stdout.split())

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.support.nursery import ForkedProcess, nursery
 from tests.support.process_logs import ProcessLog
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 
 SMARTGW = (sys.executable, "-m", "smartgw")
 
@@ -59,5 +59,5 @@ class Program(ForkedProcess):
 def run(*args: str) -> tuple[int, str, str]:
     """Run `smartgw` with these arguments and return its exit code, stdout and stderr."""
     program = Program([*SMARTGW, *args])
-    output, errors = program.communicate(PATIENCE)
+    output, errors = program.communicate(WAIT_TIMEOUT)
     return program.wait(), output, errors

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Literal, Self
 
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 
 Framing = Literal["none", "length", "chunked", "close", "upgrade"]
 HeaderList = list[tuple[bytes, bytes]]
@@ -75,7 +75,7 @@ class Downstream:
         self,
         address: tuple[str, int],
         *,
-        timeout: float = PATIENCE,
+        timeout: float = WAIT_TIMEOUT,
         receive_buffer: int | None = None,
         source: str = "",
     ) -> None:
@@ -144,7 +144,7 @@ class Downstream:
         """Return whether data or EOF is available within the timeout."""
         return bool(self.buffer) or bool(select.select([self.socket], [], [], timeout)[0])
 
-    def closed(self, timeout: float = PATIENCE) -> bool:
+    def closed(self, timeout: float = WAIT_TIMEOUT) -> bool:
         """Return whether the peer closes within the timeout, buffering any data it sends."""
         deadline = time.monotonic() + timeout
         previous_timeout = self.socket.gettimeout()

@@ -23,33 +23,33 @@ from smartgw_hosts.protocol.identity import Identity
 from tests.support.gateway import identity_of
 from tests.support.raw_http import Downstream, RawResponse
 
-ASKED = bytes(range(16))
+HELLO_NONCE = bytes(range(16))
 
 
 def sign(
-    key: PairKey, mark: ForwardToken, method: bytes, authority: bytes, target: bytes, nonce: bytes
+    key: PairKey, token: ForwardToken, method: bytes, authority: bytes, target: bytes, nonce: bytes
 ) -> bytes:
     """Return the value of `x-smartgw-forward` for a token.
 
     Raises ValueError if the key belongs to other clusters, or as `TokenSigner.seal` does.
     """
-    if mark.sender != key.sender or mark.audience != key.receiver:
+    if token.sender != key.sender or token.audience != key.receiver:
         raise ValueError("mark: not of the clusters whose key this is")
     return TokenSigner(key, nonce).seal(
-        mark.kind,
-        mark.scheme,
-        mark.epoch,
-        mark.client,
-        mark.app_id,
-        mark.time_ms,
-        mark.remaining_ms,
-        mark.counter,
+        token.kind,
+        token.scheme,
+        token.epoch,
+        token.client,
+        token.app_id,
+        token.time_ms,
+        token.remaining_ms,
+        token.counter,
         method,
         authority,
         target,
-        mark.hosts,
-        mark.consumer,
-        mark.inside,
+        token.hosts,
+        token.consumer,
+        token.inside,
     )
 
 
@@ -80,25 +80,25 @@ def list_text(*clusters: dict[str, Any], **switches: bool) -> bytes:
 
 def write_list(path: Path, *clusters: dict[str, Any], **switches: bool) -> Path:
     """Atomically write a cluster list to a directory file."""
-    fresh = path.with_suffix(".new")
-    fresh.write_bytes(list_text(*clusters, **switches))
-    fresh.replace(path)
+    temp_file = path.with_suffix(".new")
+    temp_file.write_bytes(list_text(*clusters, **switches))
+    temp_file.replace(path)
     return path
 
 
-def said(mark: ForwardToken | TokenFault) -> dict[str, object] | TokenFault:
+def token_fields(token: ForwardToken | TokenFault) -> dict[str, object] | TokenFault:
     """Return a forward token's fields by name, for comparing or copying it."""
-    if isinstance(mark, TokenFault):
-        return mark
+    if isinstance(token, TokenFault):
+        return token
     names = ("sender", "audience", "kind", "client", "scheme", "app_id", "epoch", "hosts")
     numbers = ("time_ms", "remaining_ms", "counter")
-    return {name: getattr(mark, name) for name in (*names, *numbers, "consumer", "inside")}
+    return {name: getattr(token, name) for name in (*names, *numbers, "consumer", "inside")}
 
 
-def altered(mark: ForwardToken, **changes: Any) -> ForwardToken:
+def altered_token(token: ForwardToken, **changes: Any) -> ForwardToken:
     """Return a copy of a forward token with some fields replaced."""
-    facts: Any = said(mark)
-    return ForwardToken(**(facts | changes))
+    values: Any = token_fields(token)
+    return ForwardToken(**(values | changes))
 
 
 class Forwarder:
@@ -116,15 +116,15 @@ class Forwarder:
     ) -> None:
         self.sender = sender
         self.receiver = receiver
-        theirs = receiver_key or cluster_key(receiver)
-        mine = key or cluster_key(sender)
-        self.ring = Keyring(sender, (mine,), {receiver: (theirs.public_key,)})
+        receiver_identity = receiver_key or cluster_key(receiver)
+        sender_identity = key or cluster_key(sender)
+        self.ring = Keyring(sender, (sender_identity,), {receiver: (receiver_identity.public_key,)})
         self.client = Downstream(address)
         if tls:
             self.client.socket = pinned_tls.pinned_client_context().wrap_socket(self.client.socket)
-        self.link: Handshake | None = None
+        self.handshake: Handshake | None = None
         self.counter = 0
-        self._born = time.monotonic()
+        self._created_at = time.monotonic()
 
     def __enter__(self) -> Self:
         return self
@@ -143,12 +143,12 @@ class Forwarder:
         assert isinstance(self.client.socket, ssl.SSLSocket)
         return self.client.socket
 
-    def ask(
+    def send_hello(
         self, value: bytes | None = None, path: bytes = PATH, host: bytes = b"gw"
     ) -> RawResponse:
         """Send the peer hello, or `value` instead of a valid one."""
         if value is None:
-            value = hello(self.ring, self.receiver, ASKED)
+            value = hello(self.ring, self.receiver, HELLO_NONCE)
         assert value is not None
         self.client.send(
             b"POST %b HTTP/1.1\r\nHost: %b\r\nx-smartgw-link: %b\r\nContent-Length: 0\r\n\r\n"
@@ -158,19 +158,19 @@ class Forwarder:
 
     def open(self) -> Self:
         """Complete the handshake, and fail the test if the gateway does not authenticate itself."""
-        answer = self.ask()
-        assert answer.status == 200, answer
-        link = finish(answer.body, self.ring, self.receiver, ASKED)
-        assert isinstance(link, Handshake), link
-        self.link = link
-        self._born = time.monotonic()
+        response = self.send_hello()
+        assert response.status == 200, response
+        handshake = finish(response.body, self.ring, self.receiver, HELLO_NONCE)
+        assert isinstance(handshake, Handshake), handshake
+        self.handshake = handshake
+        self._created_at = time.monotonic()
         return self
 
-    def mark(self, app_id: str, **changes: Any) -> ForwardToken:
+    def next_token(self, app_id: str, **changes: Any) -> ForwardToken:
         """Return the next valid forward token, with `changes` applied."""
-        assert self.link is not None
+        assert self.handshake is not None
         self.counter += 1
-        mark = ForwardToken(
+        next_token = ForwardToken(
             sender=self.sender,
             audience=self.receiver,
             kind=TokenKind.AFFINITY,
@@ -178,29 +178,29 @@ class Forwarder:
             scheme=b"https",
             app_id=app_id,
             epoch="0123456789abcdef",
-            time_ms=self.link.time_ms + int((time.monotonic() - self._born) * 1000),
+            time_ms=self.handshake.time_ms + int((time.monotonic() - self._created_at) * 1000),
             remaining_ms=20_000,
             counter=self.counter,
         )
-        return altered(mark, **changes)
+        return altered_token(next_token, **changes)
 
-    def sealed(
+    def token_header(
         self,
-        mark: ForwardToken,
+        token: ForwardToken,
         hostname: str,
         target: str = "/",
         method: str = "GET",
         nonce: bytes | None = None,
     ) -> bytes:
         """Return the header value that binds a forward token to this request."""
-        assert self.link is not None
+        assert self.handshake is not None
         return sign(
-            self.link.key,
-            mark,
+            self.handshake.key,
+            token,
             method.encode(),
             hostname.encode(),
             target.encode(),
-            self.link.nonce if nonce is None else nonce,
+            self.handshake.nonce if nonce is None else nonce,
         )
 
     def send(
@@ -209,13 +209,13 @@ class Forwarder:
         hostname: str,
         target: str = "/",
         method: str = "GET",
-        *fields: str,
+        *headers: str,
         body: bytes = b"",
     ) -> None:
         """Send a request with the forward token as its first header, as a gateway does."""
-        first = [] if value is None else [b"x-smartgw-forward: " + value, b"X-Request-Id: fw-1"]
-        lines = [f"{method} {target} HTTP/1.1".encode(), *first, f"Host: {hostname}".encode()]
-        lines += [field.encode("latin1") for field in fields]
+        token_lines = [] if value is None else [b"x-smartgw-forward: " + value, b"X-Request-Id: fw-1"]
+        lines = [f"{method} {target} HTTP/1.1".encode(), *token_lines, f"Host: {hostname}".encode()]
+        lines += [header.encode("latin1") for header in headers]
         lines.append(b"Via: 1.1 " + self.sender.encode())
         if body or method in ("POST", "PUT"):
             lines.append(b"Content-Length: %d" % len(body))
@@ -225,6 +225,6 @@ class Forwarder:
         self, app_id: str, hostname: str, target: str = "/", method: str = "GET", **changes: Any
     ) -> RawResponse:
         """Send a request with a valid forward token, apply `changes`, and return the response."""
-        mark = self.mark(app_id, **changes)
-        self.send(self.sealed(mark, hostname, target, method), hostname, target, method)
+        mark = self.next_token(app_id, **changes)
+        self.send(self.token_header(mark, hostname, target, method), hostname, target, method)
         return self.client.read_response(method)

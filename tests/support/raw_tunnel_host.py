@@ -41,12 +41,12 @@ class RawHost:
         tunnel.send(b"GET %b HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n" % PATH)
         greeting = read_greeting(tunnel.read_response().body)
         identity = identity_of(host_id)
-        described = Description("http://127.0.0.1:1", (app,), identity.public_key, 100, "", "")
-        message = Message(MessageKind.ANNOUNCE, host_id, 1, 1, 0, described)
-        opening = encode_handshake(message, greeting, identity)
+        description = Description("http://127.0.0.1:1", (app,), identity.public_key, 100, "", "")
+        message = Message(MessageKind.ANNOUNCE, host_id, 1, 1, 0, description)
+        handshake = encode_handshake(message, greeting, identity)
         tunnel.send(
             b"POST %b HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: Upgrade\r\nUpgrade: %b\r\n"
-            b"Content-Length: %d\r\n\r\n%b" % (PATH, PROTOCOL, len(opening), opening)
+            b"Content-Length: %d\r\n\r\n%b" % (PATH, PROTOCOL, len(handshake), handshake)
         )
         assert tunnel.head().status == 101
         self._read(PREFACE_BYTES)
@@ -66,11 +66,11 @@ class RawHost:
         """Return the stream id of the next request."""
         return self.next_frame(HEADERS)
 
-    def next_frame(self, wanted: int) -> int:
+    def next_frame(self, frame_type: int) -> int:
         """Skip to the next frame of a type, and return its stream id."""
         while True:
             size = int.from_bytes(self._read(3), "big")
             kind, _, stream = struct.unpack("!BBI", self._read(6))
             self._read(size)
-            if kind == wanted:
+            if kind == frame_type:
                 return int(stream)

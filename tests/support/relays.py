@@ -27,15 +27,15 @@ class Relay:
 
     def __init__(self, to_port: int, address: str = "") -> None:
         self.delay = 0.0
-        self.dropping = 0
-        self.answer: bytes | None = None
-        self._to = to_port
+        self.drop_count = 0
+        self.canned_response: bytes | None = None
+        self._to_port = to_port
         self._open: list[socket.socket] = []
         self._live: list[socket.socket] = []
         self._threads: list[threading.Thread] = []
         self._source = (address, 0) if address else None
-        place = (address, to_port) if address else ("127.0.0.1", 0)
-        self._listener = socket.create_server(place)
+        listen_address = (address, to_port) if address else ("127.0.0.1", 0)
+        self._listener = socket.create_server(listen_address)
         self.port: int = self._listener.getsockname()[1]
         self._run(self._accept)
 
@@ -66,8 +66,8 @@ class Relay:
     ) -> None:
         self.close()
 
-    def _run(self, what: object, *arguments: socket.socket) -> None:
-        thread = threading.Thread(target=what, args=arguments, daemon=True)  # type: ignore[arg-type]
+    def _run(self, target: object, *arguments: socket.socket) -> None:
+        thread = threading.Thread(target=target, args=arguments, daemon=True)  # type: ignore[arg-type]
         self._threads.append(thread)
         thread.start()
 
@@ -75,35 +75,35 @@ class Relay:
         with contextlib.suppress(OSError):
             while True:
                 client, _ = self._listener.accept()
-                if self.dropping:
-                    self.dropping -= 1
+                if self.drop_count:
+                    self.drop_count -= 1
                     client.close()
                     continue
                 try:
                     server = socket.create_connection(
-                        ("127.0.0.1", self._to), source_address=self._source
+                        ("127.0.0.1", self._to_port), source_address=self._source
                     )
                 except OSError:
                     client.close()
                     continue
                 self._open += [client, server]
                 self._live += [client, server]
-                self._run(self._up, client, server)
-                self._run(self._down, server, client)
+                self._run(self._relay_requests, client, server)
+                self._run(self._relay_responses, server, client)
 
-    def _up(self, client: socket.socket, server: socket.socket) -> None:
+    def _relay_requests(self, client: socket.socket, server: socket.socket) -> None:
         with contextlib.suppress(OSError):
             while data := client.recv(1 << 16):
                 server.sendall(data)
         with contextlib.suppress(OSError):
             server.shutdown(socket.SHUT_RDWR)
 
-    def _down(self, server: socket.socket, client: socket.socket) -> None:
+    def _relay_responses(self, server: socket.socket, client: socket.socket) -> None:
         with contextlib.suppress(OSError):
             while data := server.recv(1 << 16):
                 if self.delay:
                     time.sleep(self.delay)
-                client.sendall(data if self.answer is None else self.answer)
+                client.sendall(data if self.canned_response is None else self.canned_response)
         with contextlib.suppress(OSError):
             client.shutdown(socket.SHUT_RDWR)
         self._live.remove(client)

@@ -7,7 +7,7 @@ from smartgw.base.telemetry.problem import Finding, Subject, SubjectKind, render
 GATEWAY = Subject(SubjectKind.GATEWAY, "east/gw-1")
 
 
-def told(faults: Iterable[Finding]) -> list[str]:
+def problem_lines(findings: Iterable[Finding]) -> list[str]:
     """Return one line per finding, with its problem ID, message and effect."""
-    problems = (render_finding(fault, GATEWAY) for fault in faults)
+    problems = (render_finding(finding, GATEWAY) for finding in findings)
     return [f"{problem.id}: {problem.message} {problem.effect}" for problem in problems]

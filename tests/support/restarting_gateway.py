@@ -16,14 +16,14 @@ from tests.support.gateway import (
 )
 
 
-class KeepingGateway(Gateway):
+class PersistentGateway(Gateway):
     """A gateway whose state directory outlives it. With `busy`, it writes continuously."""
 
-    def __init__(self, cluster: Cluster, folder: Path, *, busy: bool = False, **more: Any) -> None:
+    def __init__(self, cluster: Cluster, folder: Path, *, busy: bool = False, **overrides: Any) -> None:
         changes: Config = {
             "state": {"dir": str(folder)},
             "processes": {"shutdown_delay": 0.0, "drain_timeout": 1.0},
-            **more,
+            **overrides,
         }
         super().__init__(cluster, changes)
         self.busy = busy
@@ -38,32 +38,32 @@ class KeepingGateway(Gateway):
         )
 
     def readiness(self) -> dict[str, Any]:
-        found: dict[str, Any] = json.loads(self.internal("/readyz")[1])
-        return found
+        report: dict[str, Any] = json.loads(self.internal("/readyz")[1])
+        return report
 
     def snapshot(self) -> dict[str, Any]:
         """Return the snapshot section of the gateway's status."""
-        found: dict[str, Any] = json.loads(self.internal("/api/v3/status")[1])["state"]["snapshot"]
-        return found
+        report: dict[str, Any] = json.loads(self.internal("/api/v3/status")[1])["state"]["snapshot"]
+        return report
 
     def spawn_and_wait(self) -> None:
         """Start the gateway and wait until it is live, even if it is not ready."""
         self.spawn()
-        wait_until(self._lives, description="the gateway to become live")
+        wait_until(self._is_live, description="the gateway to become live")
 
-    def _lives(self) -> bool:
+    def _is_live(self) -> bool:
         try:
             return self.internal("/healthz")[0] == 200
         except OSError:
             return False
 
-    def says(self, text: str) -> bool:
+    def readiness_mentions(self, text: str) -> bool:
         """Return whether any missing or degraded item in the readiness report contains `text`."""
         readiness = self.readiness()
         return any(text in line for line in (*readiness["missing"], *readiness["degraded"]))
 
 
-def bus_back(cluster: Cluster) -> None:
+def restart_nats(cluster: Cluster) -> None:
     """Restart NATS and reconnect the hosts."""
     cluster.nats.start()
     cluster.publisher.close()
@@ -71,9 +71,9 @@ def bus_back(cluster: Cluster) -> None:
     cluster.speed_up_heartbeats()
 
 
-def kill_while_it_writes(cluster: Cluster, folder: Path, times: int) -> None:
+def kill_during_writes(cluster: Cluster, folder: Path, times: int) -> None:
     """Kill a gateway repeatedly, finally with NATS down, and check that it restarts cleanly."""
-    gateway = KeepingGateway(cluster, folder, busy=True)
+    gateway = PersistentGateway(cluster, folder, busy=True)
     gateway.start()
     hosts = [cluster.host() for _ in range(3)]
     wait_until(lambda: gateway.snapshot()["generation"] > 10)
@@ -99,9 +99,9 @@ def kill_while_it_writes(cluster: Cluster, folder: Path, times: int) -> None:
     assert list(folder.glob("*refused*")) == []
 
 
-def _serves(gateway: KeepingGateway, hostname: str) -> bool:
+def _serves(gateway: PersistentGateway, hostname: str) -> bool:
     return gateway.request(hostname).status == 200
 
 
-def _has_written_since(gateway: KeepingGateway, generation: int) -> bool:
+def _has_written_since(gateway: PersistentGateway, generation: int) -> bool:
     return int(gateway.snapshot()["generation"]) > generation + 1

@@ -8,7 +8,7 @@ PATHS = ("/", "/a", "/b", "/a/", "/a/b", "/{x}", "/a{x}", "/{x}b", "/{x}/b", "/a
 HOSTS = ("a.shop.example", "*.shop.example", "*.example")
 TARGETS = ("/", "/a", "/ab", "/b", "/a/", "/a/b", "/x/b", "/a/b/c", "/x", "/%61", "/a%2Fb", "/a//b")
 MATCHES = st.builds(
-    lambda kind, path, more: {kind: path, **more},
+    lambda kind, path, extra: {kind: path, **extra},
     st.sampled_from(("path", "prefix")),
     st.sampled_from(PATHS),
     st.fixed_dictionaries(

@@ -21,20 +21,20 @@ from tests.support.federation import Federation
 from tests.support.gateway import Gateway, wait_until
 from tests.support.upstreams import Connection, Script, Upstream, serve
 
-FAR = "localhost"
+URL_HOSTNAME = "localhost"
 """The only hostname that every machine can resolve."""
 
 
-class Ruled(Federation):
+class RulesFederation(Federation):
     """Clusters with shared state. `ca` issues certificates for URL upstreams."""
 
     def __init__(self, folder: Path, ids: Sequence[str] = ("c1", "c2"), **upstream: object) -> None:
         """`upstream` overrides settings in the [upstream] section."""
-        self.authority = new_local_ca("tests of addresses", FAR, time.time())
-        ca = folder / "urls.pem"
-        ca.write_bytes(self.authority.root)
-        self._marks = count()
-        settings = {"upstream": {"tls_ca": str(ca), **upstream}}
+        self.ca = new_local_ca("tests of addresses", URL_HOSTNAME, time.time())
+        ca_file = folder / "urls.pem"
+        ca_file.write_bytes(self.ca.root)
+        self._marker_ids = count()
+        settings = {"upstream": {"tls_ca": str(ca_file), **upstream}}
         super().__init__(folder, ids, settings=settings, jetstream=True)
         self.grant("acme", "127.0.0.0/8")
 
@@ -49,52 +49,52 @@ class Ruled(Federation):
         status, answer = self.gateways["c1"].internal(f"/api/v3/apps/{path}", "PUT", body)
         assert status in (200, 201), answer
 
-    def rule(self, app: str, rules: dict[str, Any], **record: object) -> None:
+    def set_rules(self, app: str, rules: dict[str, Any], **record: object) -> None:
         """Set an app's rules and wait until all clusters have applied them."""
         self.put(app, {"tenant": "acme", **record})
         hostname = self.hostname(str(record.get("label", app)))
-        mark = f"rules-{next(self._marks)}"
-        last = {"name": mark, "match": [{"path": f"/{mark}"}]}
-        self.put(f"{app}/rules", {**rules, "routes": [*rules["routes"], last]})
+        marker = f"rules-{next(self._marker_ids)}"
+        marker_route = {"name": marker, "match": [{"path": f"/{marker}"}]}
+        self.put(f"{app}/rules", {**rules, "routes": [*rules["routes"], marker_route]})
 
-        def follows(gateway: Gateway) -> bool:
-            found = explained(gateway, hostname, f"/{mark}")["route"]
-            return found is not None and found["name"] == mark
+        def has_applied(gateway: Gateway) -> bool:
+            route_name = explain_request(gateway, hostname, f"/{marker}")["route"]
+            return route_name is not None and route_name["name"] == marker
 
         for gateway in self.gateways.values():
             wait_until(
-                lambda gateway=gateway: follows(gateway), description="the rules to be applied"
+                lambda gateway=gateway: has_applied(gateway), description="the rules to be applied"
             )  # type: ignore[misc]
 
-    def sent_to(self, upstream: dict[str, Any], **route: object) -> str:
+    def app_with_upstream(self, upstream: dict[str, Any], **route: object) -> str:
         """Create an app that sends all requests to this upstream, and return its hostname."""
         app = self.app("c1")
         rules = {"routes": [{"name": "all", "to": "far", **route}], "upstreams": {"far": upstream}}
-        self.rule(app, rules)
+        self.set_rules(app, rules)
         return self.hostname(app)
 
 
-def explained(gateway: Gateway, hostname: str, path: str = "/") -> dict[str, Any]:
+def explain_request(gateway: Gateway, hostname: str, path: str = "/") -> dict[str, Any]:
     """Return the gateway's explanation of how it would handle a request."""
-    asked = urlencode({"host": hostname, "path": path})
-    status, body = gateway.internal(f"/api/v3/explain?{asked}")
+    query = urlencode({"host": hostname, "path": path})
+    status, body = gateway.internal(f"/api/v3/explain?{query}")
     assert status == 200, body
-    found: dict[str, Any] = json.loads(body)
-    return found
+    route_name: dict[str, Any] = json.loads(body)
+    return route_name
 
 
 class TlsServer:
     """A TLS server on `localhost` with a certificate for `name`."""
 
-    def __init__(self, folder: Path, authority: LocalCa, name: str = FAR, now: float = 0) -> None:
-        chain, key = authority.sign([name], now or time.time())
+    def __init__(self, folder: Path, ca: LocalCa, name: str = URL_HOSTNAME, now: float = 0) -> None:
+        chain, key = ca.sign([name], now or time.time())
         file = folder / "server.pem"
         file.write_bytes(key + chain)
         self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self.context.load_cert_chain(file)
         self.upstream = Upstream(self._over_tls(serve))
-        self.url = f"https://{FAR}:{self.upstream.port}"
-        self.key = key_of(chain)
+        self.url = f"https://{URL_HOSTNAME}:{self.upstream.port}"
+        self.key = public_key_pin(chain)
 
     def _over_tls(self, script: Script) -> Script:
         def run(connection: Connection) -> None:
@@ -104,7 +104,7 @@ class TlsServer:
         return run
 
 
-def key_of(chain: bytes) -> str:
+def public_key_pin(chain: bytes) -> str:
     """Return the hash of a certificate's public key, in the format that rules use."""
     key = x509.load_pem_x509_certificate(chain).public_key()
     der = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)

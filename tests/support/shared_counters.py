@@ -9,19 +9,19 @@ from smartgw.base.telemetry.counters import Counters
 from smartgw.proxy.limits.redis_discovery import RedisAddress, RedisTarget
 from smartgw.proxy.limits.shared_counters import Check, SharedCounters
 from tests.support.relays import Relay
-from tests.support.servers import PATIENCE, Valkey
+from tests.support.servers import WAIT_TIMEOUT, Valkey
 from tests.support.state_stores import until
 
 MINUTE = 60_000_000
 Verdict = tuple[int, Sequence[int]]
 
 
-class Asker:
+class CountersClient:
     """One process's shared counters and the verdicts they have returned."""
 
-    def __init__(self, places: RedisTarget, budget: float) -> None:
+    def __init__(self, endpoints: RedisTarget, timeout: float) -> None:
         self.counters = Counters()
-        self.shared = SharedCounters(places, "c1", budget, 60.0, self.counters)
+        self.shared = SharedCounters(endpoints, "c1", timeout, 60.0, self.counters)
         self.verdicts: list[Verdict] = []
 
     @property
@@ -31,13 +31,13 @@ class Asker:
     def check(self, key: str, limit: int = 600, units: int = 1) -> Check:
         return f"{self.shared.prefix}{key}", limit, MINUTE, units, 0
 
-    def ask(self, key: str, limit: int = 600, units: int = 1) -> bool:
-        def then(context: object, wait: int, results: Sequence[int]) -> None:
+    def submit(self, key: str, limit: int = 600, units: int = 1) -> bool:
+        def on_result(context: object, wait: int, results: Sequence[int]) -> None:
             self.verdicts.append((wait, results))
 
-        return self.shared.submit([self.check(key, limit, units)], then, None)
+        return self.shared.submit([self.check(key, limit, units)], on_result, None)
 
-    async def answers(self, count: int) -> list[Verdict]:
+    async def take_verdicts(self, count: int) -> list[Verdict]:
         """Wait for `count` verdicts, then return and clear them."""
         await until(lambda: len(self.verdicts) >= count)
         taken, self.verdicts = self.verdicts, []
@@ -45,22 +45,22 @@ class Asker:
 
 
 @contextlib.asynccontextmanager
-async def asking(
-    places: RedisTarget, *, up: bool = True, budget: float = PATIENCE
-) -> AsyncIterator[Asker]:
-    asker = Asker(places, budget)
-    asker.shared.start()
+async def counters_client(
+    endpoints: RedisTarget, *, up: bool = True, timeout: float = WAIT_TIMEOUT
+) -> AsyncIterator[CountersClient]:
+    client = CountersClient(endpoints, timeout)
+    client.shared.start()
     try:
         if up:
-            await until(lambda: asker.up)
-        yield asker
+            await until(lambda: client.up)
+        yield client
     finally:
-        await asker.shared.stop()
+        await client.shared.stop()
 
 
-def at(server: Valkey, **options: object) -> RedisTarget:
+def direct_endpoints(server: Valkey, **options: object) -> RedisTarget:
     return RedisTarget("standalone", (RedisAddress("127.0.0.1", server.port),), **options)  # type: ignore[arg-type]
 
 
-def through(relay: Relay) -> RedisTarget:
+def relayed_endpoints(relay: Relay) -> RedisTarget:
     return RedisTarget("standalone", (RedisAddress("127.0.0.1", relay.port),))

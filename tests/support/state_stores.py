@@ -22,7 +22,7 @@ from smartgw.state.kinds import Record, encode, key_of
 from smartgw.state.store import JetStreamStore
 from smartgw_hosts.nats_client.client import NatsClient
 from tests.support.gateway import Cluster
-from tests.support.servers import PATIENCE, Nats, free_port
+from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
 
 load_kinds()
 
@@ -30,14 +30,14 @@ BUCKET = "smartgw"
 RESERVED = Reserved.of(["smart-app.test"], ["api.smart-app.test"])
 
 
-async def until(condition: Callable[[], object], within: float = PATIENCE, what: str = "") -> None:
+async def until(condition: Callable[[], object], timeout: float = WAIT_TIMEOUT, description: str = "") -> None:
     """Wait until `condition()` is true. Raises TimeoutError with `description`."""
     try:
-        async with asyncio.timeout(within):
+        async with asyncio.timeout(timeout):
             while not condition():  # noqa: ASYNC110 - what is awaited has no event
                 await asyncio.sleep(0.005)
     except TimeoutError:
-        raise TimeoutError(f"not within {within} s: {what or condition}") from None
+        raise TimeoutError(f"not within {timeout} s: {description or condition}") from None
 
 
 class NatsCluster:
@@ -66,7 +66,7 @@ class NatsCluster:
             await until(server.ready)
         client = await nats.connect(self.all[0].url)
         try:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(WAIT_TIMEOUT):
                 while True:
                     with contextlib.suppress(nats.errors.Error):
                         await client.jetstream().account_info()
@@ -81,7 +81,7 @@ class NatsCluster:
             server.stop()
 
 
-class OneGateway:
+class GatewayStore:
     """A gateway's store with its own NATS connection.
 
     Applied changes are recorded in `changes` and passed to `on_change`.
@@ -90,19 +90,19 @@ class OneGateway:
     def __init__(
         self, servers: Iterable[str], *, name: str = "gw", reconcile: float = 300.0, **options: Any
     ) -> None:
-        self.bus = NatsClient(
+        self.nats = NatsClient(
             tuple(servers),
             name=name,
             nkey_seed=options.pop("nkey_seed", None),
-            on_state=self._on_bus,
+            on_state=self._on_connection_change,
             timeout=1.0,
             backoff=(0.05, 0.5),
         )
         self.changes: list[StateDiff] = []
-        self.follow: Callable[[ConfigState, StateDiff], None] = lambda *_: None
+        self.on_change: Callable[[ConfigState, StateDiff], None] = lambda *_: None
         self.cluster: NatsCluster | None = options.pop("cluster", None)
         self.store = JetStreamStore(
-            self.bus,
+            self.nats,
             options.pop("inbox", f"_INBOX.smartgw.{name}"),
             bucket=options.pop("bucket", BUCKET),
             replicas=options.pop("replicas", 1),
@@ -114,41 +114,41 @@ class OneGateway:
     async def start(self) -> None:
         """Start the store without waiting for NATS."""
         self.store.start()
-        await self.bus.start()
+        await self.nats.start()
 
     async def stop(self) -> None:
         """Stop the store and disconnect."""
         await self.store.stop()
-        await self.bus.stop()
+        await self.nats.stop()
 
-    def _on_bus(self, connected: bool) -> None:
+    def _on_connection_change(self, connected: bool) -> None:
         self.store.on_connection_change(connected)
 
-    def _on_change(self, desired: ConfigState, difference: StateDiff) -> None:
-        assert desired is self.store.state
-        self.changes.append(difference)
-        self.follow(desired, difference)
+    def _on_change(self, state: ConfigState, diff: StateDiff) -> None:
+        assert state is self.store.state
+        self.changes.append(diff)
+        self.on_change(state, diff)
 
 
-class Gateways:
+class StoreGroup:
     """A group of stores on one NATS server, which are stopped together."""
 
     def __init__(self, nats_server: Nats) -> None:
         self.nats = nats_server
-        self.all: list[OneGateway] = []
+        self.all: list[GatewayStore] = []
         self._client: Client | None = None
 
-    async def add(self, *, wait: bool = True, **options: Any) -> OneGateway:
+    async def add(self, *, wait: bool = True, **options: Any) -> GatewayStore:
         """Start another store and wait until it is watching the bucket."""
         servers = options.pop("servers", [self.nats.url])
         restored = options.pop("restored", None)
-        gateway = OneGateway(servers, name=f"gw{len(self.all)}", **options)
+        gateway = GatewayStore(servers, name=f"gw{len(self.all)}", **options)
         if restored is not None:
             gateway.store.restore(*restored)
         self.all.append(gateway)
         await gateway.start()
         if wait:
-            await until(lambda: gateway.store.live, what=gateway.store.fault)
+            await until(lambda: gateway.store.live, description=gateway.store.fault)
         return gateway
 
     async def client(self) -> Client:
@@ -160,26 +160,26 @@ class Gateways:
     async def put(self, key: str, value: bytes) -> int:
         """Write to the bucket like `nats kv put`, and return the revision."""
         client = await self.client()
-        answer = await client.request(jetstream.subject(BUCKET, key), value, timeout=PATIENCE)
-        return int(json.loads(answer.data)["seq"])
+        response = await client.request(jetstream.subject(BUCKET, key), value, timeout=WAIT_TIMEOUT)
+        return int(json.loads(response.data)["seq"])
 
-    async def ask(self, subject: str, question: Any = None) -> Any:
+    async def jetstream_request(self, subject: str, payload: Any = None) -> Any:
         """Send a JetStream API request."""
         client = await self.client()
-        data = b"" if question is None else json.dumps(question).encode()
-        return json.loads((await client.request(subject, data, timeout=PATIENCE)).data)
+        data = b"" if payload is None else json.dumps(payload).encode()
+        return json.loads((await client.request(subject, data, timeout=WAIT_TIMEOUT)).data)
 
-    async def agree(self) -> str:
+    async def wait_converged(self) -> str:
         """Wait until all stores have the bucket's latest state, and return its digest."""
         stores = [gateway.store for gateway in self.all]
-        state = (await self.ask(jetstream.bucket_info_subject(BUCKET)))["state"]
+        state = (await self.jetstream_request(jetstream.bucket_info_subject(BUCKET)))["state"]
         last = state["last_seq"] if state["messages"] else 0
 
-        def agreed() -> bool:
-            there = all(store.live and store.state.revision >= last for store in stores)
-            return there and len({store.state.digest for store in stores}) == 1
+        def converged() -> bool:
+            caught_up = all(store.live and store.state.revision >= last for store in stores)
+            return caught_up and len({store.state.digest for store in stores}) == 1
 
-        await until(agreed, what="the same state at all gateways")
+        await until(converged, description="the same state at all gateways")
         return stores[0].state.digest
 
     async def stop(self) -> None:
@@ -205,21 +205,21 @@ def delete(cluster: Cluster, key: str) -> None:
 async def fill(client: Client, records: Iterable[Record]) -> int:
     """Write many records concurrently and return the last revision."""
     last = 0
-    waiting: list[asyncio.Future[Any]] = []
+    pending: list[asyncio.Future[Any]] = []
     for record in records:
         subject = jetstream.subject(BUCKET, key_of(record))
-        waiting.append(
-            asyncio.ensure_future(client.request(subject, encode(record), timeout=PATIENCE))
+        pending.append(
+            asyncio.ensure_future(client.request(subject, encode(record), timeout=WAIT_TIMEOUT))
         )
-        if len(waiting) == 500:
-            last = max([int(json.loads(a.data)["seq"]) for a in await asyncio.gather(*waiting)])
-            waiting.clear()
-    if waiting:
-        last = max([int(json.loads(a.data)["seq"]) for a in await asyncio.gather(*waiting)])
+        if len(pending) == 500:
+            last = max([int(json.loads(a.data)["seq"]) for a in await asyncio.gather(*pending)])
+            pending.clear()
+    if pending:
+        last = max([int(json.loads(a.data)["seq"]) for a in await asyncio.gather(*pending)])
     return last
 
 
-def many(count: int, hostnames: int = 2) -> Iterable[App]:
+def generate_apps(count: int, hostnames: int = 2) -> Iterable[App]:
     """Generate apps with unique exact hostnames."""
     for number in range(count):
         names = [f"www{n}.app-{number}.example" for n in range(hostnames)]

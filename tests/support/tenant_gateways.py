@@ -11,13 +11,13 @@ from typing import Any
 
 from tests.support.api import issuer as issuing
 from tests.support.gateway import Cluster, Gateway, identity_of, seed_file, wait_until
-from tests.support.servers import PATIENCE, Nats
+from tests.support.servers import WAIT_TIMEOUT, Nats
 
 SIGNER = identity_of("the cluster")
 
 
 @dataclass(frozen=True)
-class Told:
+class PlatformResponse:
     """An API response, without the headers that vary between requests."""
 
     status: int
@@ -36,10 +36,10 @@ class Platform:
     def __init__(self, cluster: Cluster, **changes: Any) -> None:
         self.cluster = cluster
         self.folder = cluster.nats.folder
-        self.vault = {"key_file": str(seed_file(self.folder / "vault.seed", "the vault"))}
+        self.encryption = {"key_file": str(seed_file(self.folder / "vault.seed", "the vault"))}
         self.settings = issuing.settings(self.folder) | {
             "identity": {"seed_file": str(seed_file(self.folder / "cluster.seed", "the cluster"))},
-            "encryption": self.vault,
+            "encryption": self.encryption,
             **changes,
         }
         self.settings["auth"]["trusted_terminators"] = ["127.0.0.1/32"]
@@ -52,55 +52,55 @@ class Platform:
         path: str,
         body: object = None,
         token: str = "",
-        fields: Mapping[str, str] = {},
-    ) -> Told:
+        headers: Mapping[str, str] = {},
+    ) -> PlatformResponse:
         """Call a path under /api/v3, as a platform service by default."""
-        sent = {"Authorization": f"Bearer {token or issuing.token()}", "X-Request-Id": "same"}
-        sent |= {"Content-Type": "application/json", **fields}
+        request_headers = {"Authorization": f"Bearer {token or issuing.token()}", "X-Request-Id": "same"}
+        request_headers |= {"Content-Type": "application/json", **headers}
         port = self.gateway.internal_port
-        connection = http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE + 60)
+        connection = http.client.HTTPConnection("127.0.0.1", port, timeout=WAIT_TIMEOUT + 60)
         try:
             target = path if path.startswith("/") else f"/api/v3/{path}"
-            connection.request(method, target, None if body is None else json.dumps(body), sent)
+            connection.request(method, target, None if body is None else json.dumps(body), request_headers)
             response = connection.getresponse()
             kind = response.headers.get_content_type()
             data = b"" if kind == "text/event-stream" else response.read()
         finally:
             connection.close()
-        lasting = {n: v for n, v in response.getheaders() if n != "Date" and "RateLimit" not in n}
-        return Told(response.status, json.loads(data) if kind.endswith("json") else data, lasting)
+        stable_headers = {n: v for n, v in response.getheaders() if n != "Date" and "RateLimit" not in n}
+        return PlatformResponse(response.status, json.loads(data) if kind.endswith("json") else data, stable_headers)
 
-    def done(self, method: str, path: str, body: object = None, token: str = "") -> Any:
+    def call_ok(self, method: str, path: str, body: object = None, token: str = "") -> Any:
         """Make a call that must succeed, and return its body."""
-        told = self.call(method, path, body, token)
-        assert told.status < 300, told.body
-        return told.body
+        response = self.call(method, path, body, token)
+        assert response.status < 300, response.body
+        return response.body
 
     def row(self, name: str) -> dict[str, Any]:
         """Return a gateway's entry in `smartgw gateways`, or an empty dict."""
-        rows = self.done("GET", "gateways")["gateways"]
+        rows = self.call_ok("GET", "gateways")["gateways"]
         return next((row for row in rows if row["gateway"] == name), {})
 
-    def apart(self, name: str, tenant: str, *urls: str, **changes: Any) -> Gateway:
+    def remote_gateway(self, name: str, tenant: str, *urls: str, **changes: Any) -> Gateway:
         """Register a remote gateway and return it without starting it."""
-        made = self.done("PUT", f"remote-gateways/{name}", {"tenants": [tenant]})
-        return gateway_apart(self.cluster, made, [*urls] or [self.url], **changes)
+        registration = self.call_ok("PUT", f"remote-gateways/{name}", {"tenants": [tenant]})
+        return make_remote_gateway(self.cluster, registration, [*urls] or [self.url], **changes)
 
 
-def gateway_apart(
-    cluster: Cluster, made: Mapping[str, str], urls: list[str], **changes: Any
+def make_remote_gateway(
+    cluster: Cluster, registration: Mapping[str, str], urls: list[str], **changes: Any
 ) -> Gateway:
     """Create a remote gateway. Its directory contains `token` and `state`."""
-    state = {"sources": urls, "public_keys": [made["key"]], "token_file": "token", "dir": "state"}
+    state = {"sources": urls, "public_keys": [registration["key"]], "token_file": "token", "dir": "state"}
     changes = {"processes": {"shutdown_delay": 0}, **changes}
-    gateway = Gateway(cluster, {"gateway": made["gateway"], "state": state, **changes})
+    gateway = Gateway(cluster, {"gateway": registration["gateway"], "state": state, **changes})
     (gateway.folder / "token").touch(0o600)
-    (gateway.folder / "token").write_text(f"{made['token']}\n")
+    (gateway.folder / "token").write_text(f"{registration['token']}\n")
     return gateway
 
 
 @contextmanager
-def platform_of(
+def run_platform(
     cluster_id: str = "c1", nats: Nats | None = None, **changes: Any
 ) -> Iterator[Platform]:
     """Run a platform with its own NATS server."""
@@ -130,23 +130,23 @@ class FileSource(ThreadingHTTPServer):
         self._offers += 1
         self.report = {}
         self.offer = (data, self._offers)
-        found: list[str | None] = []
+        verdicts: list[str | None] = []
 
-        def answered() -> object:
+        def has_verdict() -> object:
             state = self.report.get("state") or {"refused": [], "version": ""}
-            refused = state["refused"]
-            if state["version"] and state["version"].encode() in data and not refused:
-                found.append(None)
-            found.extend(
-                one["reason"]
-                for one in refused
-                if one["generation"] == self._offers or one["reason"] == "missing_plugin"
+            rejected = state["refused"]
+            if state["version"] and state["version"].encode() in data and not rejected:
+                verdicts.append(None)
+            verdicts.extend(
+                rejection["reason"]
+                for rejection in rejected
+                if rejection["generation"] == self._offers or rejection["reason"] == "missing_plugin"
             )
-            return found
+            return verdicts
 
-        wait_until(answered, description=lambda: self.report)
+        wait_until(has_verdict, description=lambda: self.report)
         self.offer = None
-        return found[0]
+        return verdicts[0]
 
     def __exit__(self, *_: object) -> None:
         self.shutdown()

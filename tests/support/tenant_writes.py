@@ -48,7 +48,7 @@ from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused, NameT
 from smartgw.state.kinds import Record
 from smartgw_hosts.protocol.enrollment import Enrollment
 from tests.support.in_process_proxy import InProcessProxy
-from tests.support.state_stores import OneGateway
+from tests.support.state_stores import GatewayStore
 
 OK = "ok"
 OPERATOR = "operator"
@@ -61,7 +61,7 @@ class _Request(dict[object, str]):
     content_type = "application/json"
 
 
-class _OneGatewayHearing(ReportTracker):
+class _SingleGatewayReports(ReportTracker):
     def eligible_gateways(self, tenants: Collection[str] | None, now: float) -> list[str]:
         return [GATEWAY]
 
@@ -74,14 +74,14 @@ class TenantWrites:
         clock_offset: Seconds by which the domain watcher's clock is ahead.
     """
 
-    def __init__(self, gateway: OneGateway) -> None:
+    def __init__(self, gateway: GatewayStore) -> None:
         self.store = gateway.store
         self.proofs: set[tuple[str, str]] = set()
-        self.skipped = 0.0
+        self.clock_offset = 0.0
         self._proxy = InProcessProxy()
         self._table = RoutingTable(self._proxy.settings.base_domains, ())
         self._trust = EnrollmentRegistry(None, "c1", lambda _: None)
-        gateway.follow = self._follow
+        gateway.on_change = self._apply_update
         self.store.checks += (
             *tenant_checks(lambda: (), self._trust, lambda _: True, pending_changes),
             check_pins,
@@ -95,7 +95,7 @@ class TenantWrites:
             ),
             heartbeat=SimpleNamespace(report_now=lambda: None),
         )
-        rollouts: Any = SimpleNamespace(hearing=_OneGatewayHearing(GATEWAY, 0.0), lease=None)
+        rollouts: Any = SimpleNamespace(hearing=_SingleGatewayReports(GATEWAY, 0.0), lease=None)
         api = ApplyApi(
             view,
             Deletions(view),
@@ -110,41 +110,41 @@ class TenantWrites:
             "c1",
             "gw",
             quorum=lambda: 1,
-            clock=lambda: time.time() + self.skipped,
+            clock=lambda: time.time() + self.clock_offset,
         )
 
     @property
-    def desired(self) -> ConfigState:
+    def state(self) -> ConfigState:
         return self.store.state
 
     # ---- writes ----
 
     async def write(self, author: str, record: Record) -> str:
         """Write one record, as its PUT does."""
-        return await _as(author, lambda: self.store.write(record))
+        return await _run_as(author, lambda: self.store.write(record))
 
     async def put(self, author: str, change: dict[str, Any]) -> str:
         """Write the apps and rules of a change document one by one."""
         records = read_document(ChangeWrite(**change), Reserved())
 
         async def write() -> None:
-            for record in records.plan(self.desired).values():
+            for record in records.plan(self.state).values():
                 if record is not None:
                     await self.store.write(record)
 
-        return await _as(author, write)
+        return await _run_as(author, write)
 
     async def apply(self, author: str, change: dict[str, Any], rollout: object = None) -> str:
         """Apply a change document, or create a rollout of it."""
         body = json.dumps({**change, "rollout": rollout}).encode()
-        return await _as(author, lambda: self._apply(_call(author, body)))
+        return await _run_as(author, lambda: self._apply(_call(author, body)))
 
     async def roll_back(self, author: str, generation: int) -> str:
         body = RollbackWrite(generation=generation, force=True)
-        return await _as(author, lambda: self._roll_back(_call(author, body)))
+        return await _run_as(author, lambda: self._roll_back(_call(author, body)))
 
     async def set_state(self, app_id: str, state: AppState) -> str:
-        app = get_app(self.desired, app_id)
+        app = get_app(self.state, app_id)
         return OK if app is None else await self.write(OPERATOR, replace(app, state=state))
 
     async def claim(self, author: str, domain: str, app_id: str, state: ClaimState) -> str:
@@ -156,7 +156,7 @@ class TenantWrites:
 
     async def check_domains(self) -> None:
         """Have the watcher check all claims."""
-        for claim in sorted(self.desired.all_of(DomainClaim), key=lambda c: (c.domain, c.app_id)):
+        for claim in sorted(self.state.all_of(DomainClaim), key=lambda c: (c.domain, c.app_id)):
             await self._watcher.run_check(claim)
 
     async def _look_up(self, claim: DomainClaim, proof: object = None) -> CheckResult:
@@ -178,37 +178,37 @@ class TenantWrites:
 
     async def lead(self) -> None:
         """Run the leader's automatic rollout steps."""
-        for rollout, pinned in [*active_rollouts(self.desired)]:
+        for rollout, pinned in [*active_rollouts(self.state)]:
             await reauthorize(self.store, rollout.id)
             if rollout.progress.state.is_terminal:
                 await finish(self.store, rollout, pinned, GATEWAY)
 
     def rollouts(self) -> list[Rollout]:
         """Return the rollouts that still pin records."""
-        return [rollout for rollout, _ in active_rollouts(self.desired)]
+        return [rollout for rollout, _ in active_rollouts(self.state)]
 
     # ---- the result ----
 
-    def sides(self) -> Iterator[ConfigState]:
+    def variants(self) -> Iterator[ConfigState]:
         """Yield the state, and the state of each rollout that has traffic."""
-        yield self.desired
-        for _, _, after in self._trials():
+        yield self.state
+        for _, _, after in self._canaries():
             yield after
 
     def routes(self, hostnames: Collection[str]) -> dict[str, list[VirtualHost]]:
         """Return the apps that get requests for each name, starting with the stable variant's."""
         table = self._table
-        trials = [
+        canaries = [
             CanaryTable(build_canary(rollout, pinned, after, 100), table, None, None)
-            for rollout, pinned, after in self._trials()
+            for rollout, pinned, after in self._canaries()
         ]
-        chooser = VariantChooser(trials, table, self._proxy.proxy.filters, lambda *_: None)
+        chooser = VariantChooser(canaries, table, self._proxy.proxy.filters, lambda *_: None)
         routes = {}
         for name in hostnames:
             exchange = self._proxy.exchange("any")
             exchange.request.authority = name.encode()
-            side = chooser.choose(exchange)
-            snapshots = [table.snapshot] if side is None else [table.snapshot, side.table()]
+            variant = chooser.choose(exchange)
+            snapshots = [table.snapshot] if variant is None else [table.snapshot, variant.table()]
             found = (snapshot.lookup(name.encode()) for snapshot in snapshots)
             routes[name] = [vhost for vhost in found if vhost is not None]
         return routes
@@ -218,19 +218,19 @@ class TenantWrites:
         routed = self.routes([hostname])[hostname]
         return {vhost.app_id for vhost in routed if vhost.policy.state is AppState.ACTIVE}
 
-    def _trials(self) -> Iterator[tuple[Rollout, Any, ConfigState]]:
-        for rollout, pinned in active_rollouts(self.desired):
+    def _canaries(self) -> Iterator[tuple[Rollout, Any, ConfigState]]:
+        for rollout, pinned in active_rollouts(self.state):
             if rollout.progress.wave and not rollout.progress.state.is_reverted:
-                yield rollout, pinned, self.desired.with_change(pinned.merged_with(self.desired))[0]
+                yield rollout, pinned, self.state.with_change(pinned.merged_with(self.state))[0]
 
-    def _follow(self, desired: ConfigState, difference: StateDiff) -> None:
-        updates = {app_id: routing_update(desired, app_id) for app_id in changed_apps(difference)}
+    def _apply_update(self, state: ConfigState, diff: StateDiff) -> None:
+        updates = {app_id: routing_update(state, app_id) for app_id in changed_apps(diff)}
         self._table.register(
-            [one for one in updates.values() if isinstance(one, AppUpdate | DomainUpdate)],
-            [app_id for app_id, one in updates.items() if one is None],
+            [update for update in updates.values() if isinstance(update, AppUpdate | DomainUpdate)],
+            [app_id for app_id, update in updates.items() if update is None],
         )
         self._table.publish()
-        self._trust.enroll(desired.all_of(Enrollment))
+        self._trust.enroll(state.all_of(Enrollment))
 
 
 def _rights(author: str) -> ServiceRights:
@@ -243,7 +243,7 @@ def _call(author: str, body: object) -> Call:
     return Call(request, caller, {}, None, body, Right.WRITE)
 
 
-async def _as(author: str, write: Callable[[], Awaitable[object]]) -> str:
+async def _run_as(author: str, write: Callable[[], Awaitable[object]]) -> str:
     token = AUTHORSHIP.set(Authorship(author, "request", GATEWAY, rights=_rights(author)))
     try:
         await write()

@@ -13,13 +13,13 @@ from pathlib import Path
 from smartgw_certs.local import LocalCa, new_local_ca
 from tests.support.gateway import BASE_DOMAIN, BROWSER_DOMAIN, Config, Gateway
 from tests.support.raw_http import Downstream, RawResponse
-from tests.support.servers import PATIENCE, free_port
+from tests.support.servers import WAIT_TIMEOUT, free_port
 
 WILDCARDS = (BASE_DOMAIN, f"*.{BASE_DOMAIN}", BROWSER_DOMAIN, f"*.{BROWSER_DOMAIN}")
 
 
 @cache
-def authority() -> LocalCa:
+def shared_ca() -> LocalCa:
     """Return a CA that can issue certificates for any name under `test`."""
     return new_local_ca("smartgw tests", "test", time.time())
 
@@ -28,26 +28,26 @@ def write_certificate(
     folder: Path, name: str = "site", names: Sequence[str] = WILDCARDS[:2], now: float = 0
 ) -> dict[str, str]:
     """Write a certificate and its key, and return an entry for `certs.files`."""
-    chain, key = authority().sign(names, now or time.time())
+    chain, key = shared_ca().sign(names, now or time.time())
     paths = {"certificate": folder / f"{name}.pem", "key": folder / f"{name}.key"}
     for kind, content in (("key", key), ("certificate", chain)):
-        fresh = paths[kind].with_suffix(".new")
-        fresh.touch(mode=0o600)
-        fresh.write_bytes(content)
-        os.replace(fresh, paths[kind])
+        temp_file = paths[kind].with_suffix(".new")
+        temp_file.touch(mode=0o600)
+        temp_file.write_bytes(content)
+        os.replace(temp_file, paths[kind])
     return {kind: str(path) for kind, path in paths.items()}
 
 
-def serving_https(folder: Path, **certs: object) -> tuple[int, Config]:
+def https_settings(folder: Path, **certs: object) -> tuple[int, Config]:
     """Return a port, and the settings that make a gateway serve HTTPS on it as well as HTTP."""
     port = free_port()
     certs = {"files": [write_certificate(folder)], "redirect": False, **certs}
     return port, {"listen": {"https": [f"127.0.0.1:{port}"]}, "certs": certs}
 
 
-def trusting(*protocols: str) -> ssl.SSLContext:
+def client_context(*protocols: str) -> ssl.SSLContext:
     """Return a client context that trusts only the test CA."""
-    context = ssl.create_default_context(cadata=authority().root.decode())
+    context = ssl.create_default_context(cadata=shared_ca().root.decode())
     if protocols:
         context.set_alpn_protocols(list(protocols))
     return context
@@ -64,12 +64,12 @@ class TlsDownstream(Downstream):
         name: str = f"x.{BASE_DOMAIN}",
         *,
         context: ssl.SSLContext | None = None,
-        before: bytes = b"",
+        preamble: bytes = b"",
         source: str = "",
     ) -> None:
-        super().__init__(address, timeout=PATIENCE, source=source)
-        self.socket.sendall(before)
-        context = context or trusting()
+        super().__init__(address, timeout=WAIT_TIMEOUT, source=source)
+        self.socket.sendall(preamble)
+        context = context or client_context()
         context.check_hostname = bool(name) and context.check_hostname
         try:
             self.socket = context.wrap_socket(
@@ -92,9 +92,9 @@ class TlsDownstream(Downstream):
             return False
 
 
-def ask(gateway: Gateway, port: int, hostname: str, target: str = "/", *fields: str) -> RawResponse:
+def https_get(gateway: Gateway, port: int, hostname: str, target: str = "/", *headers: str) -> RawResponse:
     """Send a GET request over TLS."""
     with TlsDownstream(("127.0.0.1", port), hostname) as client:
-        lines = [f"GET {target} HTTP/1.1", f"Host: {hostname}", *fields, "", ""]
+        lines = [f"GET {target} HTTP/1.1", f"Host: {hostname}", *headers, "", ""]
         client.send("\r\n".join(lines).encode())
         return client.read_response()

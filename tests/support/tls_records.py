@@ -17,7 +17,7 @@ _HANDSHAKE = b"\x16"
 _CIPHER = "ECDHE-ECDSA-AES256-GCM-SHA384"
 
 
-class Records:
+class TlsRecords:
     """A socket replacement that has completed its handshake. Without `name`, it is the server."""
 
     def __init__(
@@ -29,13 +29,13 @@ class Records:
         self.tls = context.wrap_bio(self._incoming, self._outgoing, name is None, name)
         self._hellos = [b"", b""]
         self._sealed = 0
-        self._until(self.tls.do_handshake)
+        self._retry_with_io(self.tls.do_handshake)
         sock.sendall(self._outgoing.read())
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.plain, name)
 
-    def _until(self, step: Callable[[], T]) -> T:
+    def _retry_with_io(self, step: Callable[[], T]) -> T:
         while True:
             with suppress(ssl.SSLWantReadError):
                 return step()
@@ -50,14 +50,14 @@ class Records:
     def recv(self, size: int) -> bytes:
         """Return data, or b"" after close_notify. Raises EOFError if the peer closes without it."""
         try:
-            return self._until(lambda: self.tls.read(size))
+            return self._retry_with_io(lambda: self.tls.read(size))
         except ssl.SSLZeroReturnError:
             return b""
 
     def sendall(self, data: bytes) -> None:
-        self.plain.sendall(self.sealed(data))
+        self.plain.sendall(self.seal(data))
 
-    def sealed(self, data: bytes) -> bytes:
+    def seal(self, data: bytes) -> bytes:
         """Encrypt data and return the records without sending them."""
         self.tls.write(data)
         self._sealed += -(-len(data) // 16_384)
@@ -69,7 +69,7 @@ class Records:
             self.tls.unwrap()
         return self._outgoing.read()
 
-    def forged(self, message: bytes, count: int = 1) -> bytes:
+    def forge(self, message: bytes, count: int = 1) -> bytes:
         """Return records with a handshake message that Python's `ssl` would never send.
 
         The context must be prepared with `enable_forging`. `seal` cannot be used afterward.
@@ -78,21 +78,21 @@ class Records:
         secrets = {line.split()[0]: bytes.fromhex(line.split()[2]) for line in log[1:]}
         first, self._sealed = self._sealed, self._sealed + count
         if self.tls.version() == "TLSv1.3":
-            side = "SERVER" if self.tls.server_side else "CLIENT"
-            secret = secrets[f"{side}_TRAFFIC_SECRET_0"]
+            role = "SERVER" if self.tls.server_side else "CLIENT"
+            secret = secrets[f"{role}_TRAFFIC_SECRET_0"]
             return b"".join(_record_13(secret, n, message) for n in range(first, self._sealed))
-        own, other = (hello[11:43] for hello in self._hellos)
+        own_random, peer_random = (hello[11:43] for hello in self._hellos)
         if self.tls.server_side:
-            block = _key_block(secrets["CLIENT_RANDOM"], own + other)
+            block = _key_block(secrets["CLIENT_RANDOM"], own_random + peer_random)
             keys = block[32:64], block[68:72]
         else:
-            block = _key_block(secrets["CLIENT_RANDOM"], other + own)
+            block = _key_block(secrets["CLIENT_RANDOM"], peer_random + own_random)
             keys = block[:32], block[64:68]
         # Finished was the first record.
         return b"".join(_record_12(*keys, n + 1, message) for n in range(first, self._sealed))
 
 
-def forgeable(context: ssl.SSLContext, folder: Path) -> ssl.SSLContext:
+def enable_forging(context: ssl.SSLContext, folder: Path) -> ssl.SSLContext:
     """Prepare a context for `TlsRecords.forge`."""
     context.keylog_filename = str(folder / "keys.log")
     context.set_ciphers(_CIPHER)
@@ -115,17 +115,17 @@ def _record_13(secret: bytes, number: int, message: bytes) -> bytes:
 
 def _key_block(master: bytes, randoms: bytes) -> bytes:
     """RFC 5246 5 and 6.3."""
-    link = seed = b"key expansion" + randoms
+    chain = seed = b"key expansion" + randoms
     block = b""
     for _ in range(2):
-        link = hmac.digest(master, link, "sha384")
-        block += hmac.digest(master, link + seed, "sha384")
+        chain = hmac.digest(master, chain, "sha384")
+        block += hmac.digest(master, chain + seed, "sha384")
     return block
 
 
 def _record_12(key: bytes, salt: bytes, number: int, message: bytes) -> bytes:
     """RFC 5288 3."""
     start, nonce = _HANDSHAKE + b"\x03\x03", number.to_bytes(8)
-    covered = nonce + start + len(message).to_bytes(2)
-    body = nonce + AESGCM(key).encrypt(salt + nonce, message, covered)
+    associated_data = nonce + start + len(message).to_bytes(2)
+    body = nonce + AESGCM(key).encrypt(salt + nonce, message, associated_data)
     return start + len(body).to_bytes(2) + body

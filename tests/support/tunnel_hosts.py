@@ -25,11 +25,11 @@ from tests.support.gateway import (
     wait_until,
 )
 from tests.support.paths import REPO
-from tests.support.servers import PATIENCE, Server, free_port
+from tests.support.servers import WAIT_TIMEOUT, Server, free_port
 from tests.support.upstreams import Script, Upstream, serve
 
 
-def over_tls(folder: Path, address: str = "127.0.0.1") -> tuple[Config, str, str]:
+def tls_tunnel_settings(folder: Path, address: str = "127.0.0.1") -> tuple[Config, str, str]:
     """Return the gateway settings for tunnels over TLS, the tunnel URL, and the key to pin."""
     seed, port = folder / "cluster.seed", free_port()
     pin = keyfile.generate(seed).public_key.text
@@ -49,15 +49,15 @@ def node_example() -> str:
     return example[1]
 
 
-def opened(gateway: Gateway, host_id: str, moment: float) -> tuple[int, int]:
+def count_tunnels(gateway: Gateway, host_id: str, moment: float) -> tuple[int, int]:
     """Count a host's tunnels opened before and after a monotonic time."""
-    passed = time.monotonic() - moment
+    elapsed = time.monotonic() - moment
     ages = [tunnel["seconds"] for tunnel in gateway.host_record(host_id).get("tunnels", ())]
-    before = sum(age >= passed for age in ages)
+    before = sum(age >= elapsed for age in ages)
     return before, len(ages) - before
 
 
-class DialingHost(Server):
+class TunnelHostProcess(Server):
     """Runs `smartgw host --tunnel`. `options` follow the command, and `before` precedes it."""
 
     def __init__(
@@ -111,18 +111,18 @@ class TunneledHost:
         self.host_id = host_id
         self.hostname = f"{app}.{BASE_DOMAIN}"
         self.upstream = Upstream(script)
-        self.faults: list[object] = []
+        self.loop_errors: list[object] = []
         self._urls = urls
         self._options = options
         self._started = threading.Event()
-        self._over = asyncio.Event()
+        self._stop_requested = asyncio.Event()
         self._thread = threading.Thread(target=lambda: asyncio.run(self._run()))
         self._thread.start()
-        assert self._started.wait(PATIENCE)
+        assert self._started.wait(WAIT_TIMEOUT)
 
     async def _run(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._loop.set_exception_handler(lambda _, context: self.faults.append(context))
+        self._loop.set_exception_handler(lambda _, context: self.loop_errors.append(context))
         agent = TunnelAgent(
             gateways=self._urls,
             to=("127.0.0.1", self.upstream.port),
@@ -133,19 +133,19 @@ class TunneledHost:
         )
         async with agent:
             self._started.set()
-            await self._over.wait()
+            await self._stop_requested.wait()
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """Disconnect from the gateways and wait for all requests to finish."""
         with contextlib.suppress(RuntimeError):  # The loop is already closed.
-            self._loop.call_soon_threadsafe(self._over.set)
-        self._thread.join(2 * PATIENCE)
+            self._loop.call_soon_threadsafe(self._stop_requested.set)
+        self._thread.join(2 * WAIT_TIMEOUT)
         assert not self._thread.is_alive()
         self.upstream.close()
 
 
 @contextmanager
-def tunneled(
+def tunneled_host(
     cluster: Cluster,
     *gateways: Gateway,
     script: Script = serve,
@@ -163,5 +163,5 @@ def tunneled(
             gateway.wait_for_routing_table()
         yield host
     finally:
-        host.end()
-    assert host.faults == []
+        host.stop()
+    assert host.loop_errors == []

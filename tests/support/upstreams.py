@@ -20,9 +20,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from smartgw_hosts.protocol import challenge
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 
-Fields = list[tuple[bytes, bytes]]
+HeaderList = list[tuple[bytes, bytes]]
 Script = Callable[["Connection"], object]
 
 HANDSHAKE = (
@@ -42,21 +42,21 @@ class Request:
 
     method: str
     raw_target: bytes
-    fields: Fields
+    headers: HeaderList
     head: bytes
     connection: int
     body: bytes = b""
-    trailers: Fields = field(default_factory=list)
-    whole: bool = False
+    trailers: HeaderList = field(default_factory=list)
+    complete: bool = False
 
-    def all(self, name: str) -> list[bytes]:
+    def header_values(self, name: str) -> list[bytes]:
         """Return all values of a header in order. The name is case-insensitive."""
-        wanted = name.lower().encode()
-        return [value for key, value in self.fields if key.lower() == wanted]
+        lowercase_name = name.lower().encode()
+        return [value for key, value in self.headers if key.lower() == lowercase_name]
 
-    def one(self, name: str) -> str:
+    def header(self, name: str) -> str:
         """Return the value of a header that appears at most once, or "" if it is absent."""
-        values = self.all(name)
+        values = self.header_values(name)
         assert len(values) < 2, f"{name} appears {len(values)} times"
         return values[0].decode("latin1") if values else ""
 
@@ -70,7 +70,7 @@ class Connection:
         self.number = number
         self.buffer = bytearray()
 
-    def more(self) -> None:
+    def receive(self) -> None:
         """Wait for more bytes. Raises EOFError on close and OSError on reset."""
         data = self.socket.recv(1 << 18)
         if not data:
@@ -80,17 +80,17 @@ class Connection:
     def line(self) -> bytes:
         """Read a line without its CRLF. Raises BadRequest for a bare CR or LF."""
         while (end := self.buffer.find(b"\n")) < 0:
-            self.more()
+            self.receive()
         line = bytes(self.buffer[: end + 1])
         del self.buffer[: end + 1]
         if not line.endswith(b"\r\n") or b"\r" in line[:-2]:
             raise BadRequest(f"line end {line[:60]!r}")
         return line[:-2]
 
-    def take(self, count: int) -> bytes:
+    def read_exactly(self, count: int) -> bytes:
         """Read exactly `count` bytes."""
         while len(self.buffer) < count:
-            self.more()
+            self.receive()
         data = bytes(self.buffer[:count])
         del self.buffer[:count]
         return data
@@ -102,15 +102,15 @@ class Connection:
             if request.raw_target != challenge.PATH or self.upstream.responder is None:
                 self.upstream.record(request)
                 return request
-            self._prove(request)
+            self._answer_challenge(request)
 
-    def prove(self) -> None:
+    def answer_challenge(self) -> None:
         """Answer exactly one challenge."""
-        self._prove(self._head())
+        self._answer_challenge(self._head())
 
     def read_body(self, request: Request) -> Request:
         """Read the body of a request whose head has been read."""
-        if request.all("transfer-encoding"):
+        if request.header_values("transfer-encoding"):
             parts = []
             while data := self.chunk():
                 parts.append(data)
@@ -119,8 +119,8 @@ class Connection:
                 name, _, value = line.partition(b":")
                 request.trailers.append((name, value.strip(b" \t")))
         else:
-            request.body = self.take(int(request.one("content-length") or 0))
-        request.whole = True
+            request.body = self.read_exactly(int(request.header("content-length") or 0))
+        request.complete = True
         return request
 
     def chunk(self) -> bytes:
@@ -128,8 +128,8 @@ class Connection:
         size = self.line().split(b";")[0]
         if not re.fullmatch(rb"[0-9A-Fa-f]{1,16}", size):
             raise BadRequest(f"chunk size {size[:40]!r}")
-        data = self.take(int(size, 16))
-        if data and self.take(2) != b"\r\n":
+        data = self.read_exactly(int(size, 16))
+        if data and self.read_exactly(2) != b"\r\n":
             raise BadRequest("chunk end")
         return data
 
@@ -141,9 +141,9 @@ class Connection:
         """Send all parts as one write."""
         self.socket.sendall(b"".join(parts))
 
-    def reply(self, body: bytes = b"ok", status: str = "200 OK", *fields: str) -> None:
+    def reply(self, body: bytes = b"ok", status: str = "200 OK", *headers: str) -> None:
         """Send a simple response with a Content-Length."""
-        lines = [f"HTTP/1.1 {status}", f"Content-Length: {len(body)}", *fields]
+        lines = [f"HTTP/1.1 {status}", f"Content-Length: {len(body)}", *headers]
         self.send("\r\n".join(lines).encode("latin1"), b"\r\n\r\n", body)
 
     def reset(self) -> None:
@@ -158,12 +158,12 @@ class Connection:
             self.socket.shutdown(socket.SHUT_RDWR)
         self.socket.close()
 
-    def ended(self, within: float = PATIENCE) -> bool:
+    def wait_closed(self, timeout: float = WAIT_TIMEOUT) -> bool:
         """Return whether the gateway closes the connection within the timeout, discarding data."""
-        until = time.monotonic() + within
+        deadline = time.monotonic() + timeout
         try:
-            while (left := until - time.monotonic()) > 0:
-                self.socket.settimeout(left)
+            while (remaining := deadline - time.monotonic()) > 0:
+                self.socket.settimeout(remaining)
                 if not self.socket.recv(1 << 18):
                     return True
         except TimeoutError:
@@ -178,7 +178,7 @@ class Connection:
         if match is None:
             raise BadRequest(f"request line {first[:80]!r}")
         lines = [first]
-        fields: Fields = []
+        headers: HeaderList = []
         while line := self.line():
             name, colon, value = line.partition(b":")
             if not colon or not re.fullmatch(rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]+", name):
@@ -186,16 +186,16 @@ class Connection:
             if re.search(rb"[\x00-\x08\x0a-\x1f\x7f]", value):
                 raise BadRequest(f"control character in {value[:60]!r}")
             lines.append(line)
-            fields.append((name, value.strip(b" \t")))
-        request = Request(match[1].decode(), match[2], fields, b"\r\n".join(lines), self.number)
+            headers.append((name, value.strip(b" \t")))
+        request = Request(match[1].decode(), match[2], headers, b"\r\n".join(lines), self.number)
         self._check_framing(request)
         return request
 
     @staticmethod
     def _check_framing(request: Request) -> None:
-        length, coding = request.all("content-length"), request.all("transfer-encoding")
-        if len(request.all("host")) != 1:
-            raise BadRequest(f"{len(request.all('host'))} Host fields")
+        length, coding = request.header_values("content-length"), request.header_values("transfer-encoding")
+        if len(request.header_values("host")) != 1:
+            raise BadRequest(f"{len(request.header_values('host'))} Host fields")
         if length and coding:
             raise BadRequest("Content-Length and Transfer-Encoding")
         if coding and [value.lower() for value in coding] != [b"chunked"]:
@@ -203,23 +203,23 @@ class Connection:
         if len(length) > 1 or (length and not re.fullmatch(rb"[0-9]+", length[0])):
             raise BadRequest(f"Content-Length {length!r}")
 
-    def _prove(self, request: Request) -> None:
-        body = self.take(int(request.one("content-length") or 0))
+    def _answer_challenge(self, request: Request) -> None:
+        body = self.read_exactly(int(request.header("content-length") or 0))
         with self.upstream.lock:
             self.upstream.challenges.append((request, body))
             responder = self.upstream.responder
             if responder is None:
                 raise EOFError
-            status, answer = responder.answer(
+            status, response_body = responder.answer(
                 request.method.encode(),
                 request.raw_target,
-                request.fields,
+                request.headers,
                 body,
                 time.monotonic(),
                 int(time.time() * 1000),
             )
-        fields = ("Content-Type: application/json",)
-        self.reply(answer, f"{status} {'OK' if status == 200 else 'Refused'}", *fields)
+        headers = ("Content-Type: application/json",)
+        self.reply(response_body, f"{status} {'OK' if status == 200 else 'Refused'}", *headers)
 
 
 class Upstream:
@@ -255,28 +255,28 @@ class Upstream:
 
     def listen(self) -> None:
         """Open the listening socket, reusing the previous port after a restart."""
-        listening = socket.socket()
-        listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener = socket.socket()
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if self.small_buffers:
             # Accepted sockets inherit this. A full-size loopback segment would not fit in the
             # buffer.
-            listening.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-            listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 536)
-        listening.bind(("127.0.0.1", self.port))
-        listening.listen(1024)
-        self.port = listening.getsockname()[1]
-        self._socket = listening
-        thread = threading.Thread(target=self._accept, args=(listening,), daemon=True)
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 536)
+        listener.bind(("127.0.0.1", self.port))
+        listener.listen(1024)
+        self.port = listener.getsockname()[1]
+        self._socket = listener
+        thread = threading.Thread(target=self._accept, args=(listener,), daemon=True)
         self._threads.append(thread)
         thread.start()
 
     def refuse(self) -> None:
         """Stop listening. New connections are refused, and open connections are unaffected."""
-        listening, self._socket = self._socket, None
-        if listening is not None:
+        listener, self._socket = self._socket, None
+        if listener is not None:
             with contextlib.suppress(OSError):
-                listening.shutdown(socket.SHUT_RDWR)
-            listening.close()
+                listener.shutdown(socket.SHUT_RDWR)
+            listener.close()
 
     def kill(self) -> None:
         """Simulate a SIGKILL of the host by closing the listener and resetting all connections."""
@@ -299,10 +299,10 @@ class Upstream:
         with self.lock:
             self.requests.append(request)
 
-    def _accept(self, listening: socket.socket) -> None:
+    def _accept(self, listener: socket.socket) -> None:
         while True:
             try:
-                sock, _ = listening.accept()
+                sock, _ = listener.accept()
             except OSError:
                 return
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -315,7 +315,7 @@ class Upstream:
             thread.start()
 
     def _run(self, connection: Connection) -> None:
-        connection.socket.settimeout(PATIENCE)
+        connection.socket.settimeout(WAIT_TIMEOUT)
         try:
             self.script(connection)
         except (EOFError, OSError):
@@ -341,15 +341,15 @@ def serve(connection: Connection) -> None:
             {
                 "method": request.method,
                 "raw_target": request.raw_target.decode("latin1"),
-                "headers": [[k.decode("latin1"), v.decode("latin1")] for k, v in request.fields],
+                "headers": [[k.decode("latin1"), v.decode("latin1")] for k, v in request.headers],
                 "body": len(request.body),
             }
         ).encode()
-        fields = ("Content-Type: application/json",)
-        connection.reply(body if request.method != "HEAD" else b"", "200 OK", *fields)
+        headers = ("Content-Type: application/json",)
+        connection.reply(body if request.method != "HEAD" else b"", "200 OK", *headers)
 
 
-def answering(raw: bytes, *, then_close: bool = False) -> Script:
+def respond_raw(raw: bytes, *, then_close: bool = False) -> Script:
     """Return a script that responds to every request with exactly these bytes."""
 
     def script(connection: Connection) -> None:
@@ -362,7 +362,7 @@ def answering(raw: bytes, *, then_close: bool = False) -> Script:
     return script
 
 
-def each(behavior: Callable[[Connection, Request], object]) -> Script:
+def per_request(behavior: Callable[[Connection, Request], object]) -> Script:
     """Return a script that calls `behavior` for each request before its body is read."""
 
     def script(connection: Connection) -> None:
@@ -372,26 +372,26 @@ def each(behavior: Callable[[Connection, Request], object]) -> Script:
     return script
 
 
-def accept(
-    connection: Connection, request: Request, extra: bytes = b"", fields: bytes = b""
+def accept_websocket(
+    connection: Connection, request: Request, extra: bytes = b"", headers: bytes = b""
 ) -> None:
     """Send a valid 101 response with additional headers, and `extra` in the same write."""
-    key = request.one("sec-websocket-key").encode()
+    key = request.header("sec-websocket-key").encode()
     proof = base64.b64encode(hashlib.sha1(key + GUID).digest())
     connection.send(
         b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
-        b"Sec-WebSocket-Accept: " + proof + b"\r\n" + fields + b"\r\n" + extra
+        b"Sec-WebSocket-Accept: " + proof + b"\r\n" + headers + b"\r\n" + extra
     )
 
 
 def blackhole(upstream: Upstream) -> list[socket.socket]:
     """Replace an upstream with a socket whose accept queue is full, so Linux drops SYNs."""
     upstream.kill()
-    listening = socket.socket()
-    listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    listening.bind(("127.0.0.1", upstream.port))
-    listening.listen(0)
-    sockets = [listening]
+    listener = socket.socket()
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    listener.bind(("127.0.0.1", upstream.port))
+    listener.listen(0)
+    sockets = [listener]
     for _ in range(4):
         filler = socket.socket()
         filler.setblocking(False)

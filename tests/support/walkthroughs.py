@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tests.support.paths import REPO
 from tests.support.process_logs import ProcessLog
-from tests.support.servers import PATIENCE, die_with, find_binary, free_port
+from tests.support.servers import WAIT_TIMEOUT, die_with, find_binary, free_port
 
 
 def read(page: str) -> str:
@@ -40,17 +40,17 @@ class Terminal:
         self.children: list[subprocess.Popen[str]] = []
         self._logs = ProcessLog("terminal", folder, "**/*.log")
 
-    def real(self, text: str) -> str:
+    def with_real_ports(self, text: str) -> str:
         """Replace the documented ports in a text with the real ones."""
-        for port, real in self.ports.items():
-            text = re.sub(rf"(?<=[ :]){port}\b", real, text)
+        for port, with_real_ports in self.ports.items():
+            text = re.sub(rf"(?<=[ :]){port}\b", with_real_ports, text)
         return text
 
-    def type(self, line: str, within: float = 60.0) -> tuple[int, str]:
+    def type(self, line: str, timeout: float = 60.0) -> tuple[int, str]:
         """Run a documented command and return its exit code (0 in the background) and output."""
         if re.search(r"\bcurl ", line):
             find_binary("curl")
-        line = self.real(line)
+        line = self.with_real_ports(line)
         background = line.rstrip().endswith("&")
         bin = os.path.dirname(self.python)
         with open(self.folder / "background.log", "ab") as log:
@@ -66,14 +66,14 @@ class Terminal:
         self.children.append(child)
         if background:
             return 0, ""
-        out, _ = child.communicate(timeout=within)
+        out, _ = child.communicate(timeout=timeout)
         return child.returncode, out
 
-    def succeed(self, line: str) -> None:
+    def run_until_success(self, line: str) -> None:
         """Retry a command until it succeeds, because earlier commands may still be starting."""
-        until = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT
         while (found := self.type(line))[0]:
-            assert time.monotonic() < until, (line, found)
+            assert time.monotonic() < deadline, (line, found)
             time.sleep(0.5)
 
     def stop(self) -> None:
@@ -154,17 +154,17 @@ def follow_tour(demo: Demo) -> None:
         ("v1/models", r'"id": "mirror"'),
         ('"model": "mirror"', r"You said: there hello"),
     ]
-    typed = shell(section("README.md", "## A tour") + read("tour.md"))
-    assert len(typed) == len(expected)
-    for line, (mark, pattern) in zip(typed, expected, strict=True):
-        assert mark in line
-        endless = "-N" in line
-        code, out = demo.type(line.replace("-N", "-N --max-time 2") if endless else line)
-        assert code == (28 if endless else 0), out
+    commands = shell_commands(section("README.md", "## A tour") + read("tour.md"))
+    assert len(commands) == len(expected)
+    for line, (command_fragment, pattern) in zip(commands, expected, strict=True):
+        assert command_fragment in line
+        is_streaming = "-N" in line
+        code, out = demo.type(line.replace("-N", "-N --max-time 2") if is_streaming else line)
+        assert code == (28 if is_streaming else 0), out
         assert re.search(pattern, out, re.DOTALL), out
 
 
-def shell(text: str) -> list[str]:
+def shell_commands(text: str) -> list[str]:
     """Return the commands in all shell blocks."""
     found = re.findall(r"^ *```sh\n(.*?)^ *```", text, re.DOTALL | re.MULTILINE)
     return [line.strip() for block in found for line in lines(block)]
@@ -182,13 +182,13 @@ def follow_gateway_setup(tmp_path: Path) -> None:
         "SMARTGW_ENDPOINT": f"127.0.0.1:{terminal.ports['9080']}",
         "SMARTGW_HOST_NATS": f"nats://127.0.0.1:{terminal.ports['4222']}",
     }
-    (tmp_path / "smartgw.toml").write_text(terminal.real(text))
-    *typed, ask = shell(page)
+    (tmp_path / "smartgw.toml").write_text(terminal.with_real_ports(text))
+    *commands, final_request = shell_commands(page)
     try:
-        for line in typed:
+        for line in commands:
             if line.startswith("nats-server"):
                 line = line.replace("-a", f"-p {terminal.ports['4222']} -a")
-            terminal.succeed(line)
-        assert terminal.type(ask) == (0, "hello\n")
+            terminal.run_until_success(line)
+        assert terminal.type(final_request) == (0, "hello\n")
     finally:
         terminal.stop()

@@ -27,52 +27,52 @@ from tests.support.api.services import reason
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.paths import REPO
 from tests.support.servers import Server, find_binary
-from tests.support.tenant_gateways import SIGNER, FileSource, Platform, gateway_apart, platform_of
+from tests.support.tenant_gateways import SIGNER, FileSource, Platform, make_remote_gateway, run_platform
 
-PAGE = REPO / "docs/bundles.md"
+BUNDLES_DOC = REPO / "docs/bundles.md"
 SHOP = f"shop.{BASE_DOMAIN}"
 
 
 @pytest.fixture(scope="module")
 def platform() -> Iterator[Platform]:
-    with platform_of() as made:
+    with run_platform() as instance:
         apps = {"shop": {"tenant": "acme"}, "hidden": {"tenant": "beta", "callers": ["keys"]}}
-        made.done("POST", "changes", {"apps": apps})
-        made.cluster.host(app=["shop", "hidden"])
-        yield made
+        instance.call_ok("POST", "changes", {"apps": apps})
+        instance.cluster.host(app=["shop", "hidden"])
+        yield instance
 
 
 @pytest.fixture(scope="module")
 def edge(platform: Platform) -> Gateway:
     """A remote gateway whose first source is unreachable."""
-    made = platform.apart("edge-1", "acme", "http://127.0.0.1:9", platform.url)
-    platform.cluster.start(made)
-    wait_until(lambda: made.request(SHOP).status == 200 and platform.row("edge-1"))
-    return made
+    instance = platform.remote_gateway("edge-1", "acme", "http://127.0.0.1:9", platform.url)
+    platform.cluster.start(instance)
+    wait_until(lambda: instance.request(SHOP).status == 200 and platform.row("edge-1"))
+    return instance
 
 
 def smartgw(platform: Platform, *words: object) -> int:
     return main([*map(str, words), "--endpoint", platform.url, "--token", issuing.token()])
 
 
-def test_it_serves_its_own_tenants_and_acknowledges(platform: Platform, edge: Gateway) -> None:
+def test_remote_gateway_serves_its_tenants_and_acknowledges_changes(platform: Platform, edge: Gateway) -> None:
     """16.9, 16.4: an ACK means the change is applied; other tenants' changes don't wait."""
     assert reason(edge.request(f"hidden.{BASE_DOMAIN}")) == "unknown_host"
     for state, expected in (("suspended", "app_suspended"), ("active", None)):
-        written = platform.done("PUT", "apps/shop?wait=30", {"tenant": "acme", "state": state})
+        written = platform.call_ok("PUT", "apps/shop?wait=30", {"tenant": "acme", "state": state})
         assert "c1/edge-1" in written["acked"]
         assert reason(edge.request(SHOP)) == expected
-    assert "edge-1" not in str(platform.done("PUT", "apps/hidden2?wait=30", {"tenant": "beta"}))
+    assert "edge-1" not in str(platform.call_ok("PUT", "apps/hidden2?wait=30", {"tenant": "beta"}))
     wait_until(lambda: platform.row("edge-1")["status"] == "acked")
-    assert "c1/edge-1" in platform.done("PUT", "plugins?wait=30", {})["acked"]
-    of_beta = platform.done("PUT", "apps/hidden3?wait=30", {}, issuing.token(tenants=["beta"]))
-    assert "edge-1" not in str(of_beta)
-    kept = b"".join(path.read_bytes() for path in (edge.folder / "state").glob("desired.ch*"))
-    assert b"suspended" in kept
-    assert b"hidden" not in kept + (edge.folder / "state/desired").read_bytes()
+    assert "c1/edge-1" in platform.call_ok("PUT", "plugins?wait=30", {})["acked"]
+    beta_change = platform.call_ok("PUT", "apps/hidden3?wait=30", {}, issuing.token(tenants=["beta"]))
+    assert "edge-1" not in str(beta_change)
+    persisted = b"".join(path.read_bytes() for path in (edge.folder / "state").glob("desired.ch*"))
+    assert b"suspended" in persisted
+    assert b"hidden" not in persisted + (edge.folder / "state/desired").read_bytes()
 
 
-def test_it_has_no_control_api(edge: Gateway) -> None:
+def test_remote_gateway_has_no_control_api(edge: Gateway) -> None:
     """16.9: the API of a remote gateway is read-only, except for draining."""
     assert edge.internal("/api/v3/apps/shop", "PUT", {})[0] == 404
     assert edge.internal("/api/v3/bundle")[0] == 404
@@ -82,46 +82,46 @@ def test_it_has_no_control_api(edge: Gateway) -> None:
         assert edge.internal(path)[0] == 200
 
 
-def test_a_secret_that_it_cannot_open_is_named(platform: Platform, edge: Gateway) -> None:
+def test_undecryptable_secret_is_reported(platform: Platform, edge: Gateway) -> None:
     """16.4, 16.17: a gateway without the encryption key does not acknowledge the change."""
-    assert platform.done("PUT", "secrets/s?tenant=acme&wait=30", {"value": "v"})["refused"] == []
+    assert platform.call_ok("PUT", "secrets/s?tenant=acme&wait=30", {"value": "v"})["refused"] == []
     rules = {"plugins": [{"headers": {"request": {"set": {"X-Key": "secret:s"}}}}]}
-    written = platform.done("PUT", "apps/shop/rules?wait=30", rules)
+    written = platform.call_ok("PUT", "apps/shop/rules?wait=30", rules)
     assert [(one["gateway"], one["reason"]) for one in written["refused"]] == [
         ("c1/edge-1", "locked_secret")
     ]
-    assert platform.done("DELETE", "apps/shop/rules?wait=30")["refused"] == []
+    assert platform.call_ok("DELETE", "apps/shop/rules?wait=30")["refused"] == []
 
 
-def test_a_rotation_needs_no_restart(platform: Platform, edge: Gateway) -> None:
+def test_token_rotation_needs_no_restart(platform: Platform, edge: Gateway) -> None:
     """16.9: the old token stays valid until the new token is first used."""
     old = (edge.folder / "token").read_text().strip()
-    lost, new = (platform.done("POST", "remote-gateways/edge-1/rotate")["token"] for _ in range(2))
+    lost, new = (platform.call_ok("POST", "remote-gateways/edge-1/rotate")["token"] for _ in range(2))
     assert platform.call("GET", "gateways/edge-1/bundle", token=old).status == 200
     assert platform.call("GET", "gateways/edge-1/bundle", token=lost).status == 401
     (edge.folder / "token").write_text(new)
-    platform.done("PUT", "apps/wakes", {})
+    platform.call_ok("PUT", "apps/wakes", {})
     wait_until(lambda: platform.call("GET", "gateways/edge-1/bundle", token=old).status == 401)
-    assert "c1/edge-1" in platform.done("PUT", "tenants/acme?wait=30", {})["acked"]
+    assert "c1/edge-1" in platform.call_ok("PUT", "tenants/acme?wait=30", {})["acked"]
     assert new not in (platform.folder / "audit.jsonl").read_text() + edge.log()
 
 
-def test_only_its_own_token_and_certificate_count(platform: Platform, edge: Gateway) -> None:
+def test_bundle_requires_matching_token_and_certificate(platform: Platform, edge: Gateway) -> None:
     """16.9: requesting another gateway's bundle returns the same 401 as having no token."""
-    wanted = {"tenants": ["beta"], "cert_sha256": sha256(b"der").hexdigest()}
-    token = platform.done("PUT", "remote-gateways/pinned", wanted)["token"]
-    shown = f":{base64.b64encode(b'der').decode()}:"
-    nobody = platform.call("GET", "gateways/pinned/bundle", token="none")
-    assert nobody.status == 401
+    registration = {"tenants": ["beta"], "cert_sha256": sha256(b"der").hexdigest()}
+    token = platform.call_ok("PUT", "remote-gateways/pinned", registration)["token"]
+    cert_header = f":{base64.b64encode(b'der').decode()}:"
+    unauthenticated = platform.call("GET", "gateways/pinned/bundle", token="none")
+    assert unauthenticated.status == 401
     for name, bearer, certificate in (
-        *(("edge-1", token, shown), ("missing", token, shown)),
-        *(("pinned", issuing.token(), shown), ("pinned", token, ":AAAA:"), ("pinned", token, "")),
+        *(("edge-1", token, cert_header), ("missing", token, cert_header)),
+        *(("pinned", issuing.token(), cert_header), ("pinned", token, ":AAAA:"), ("pinned", token, "")),
     ):
-        fields = {"Client-Cert": certificate}
-        assert platform.call("GET", f"gateways/{name}/bundle", None, bearer, fields) == nobody
+        headers = {"Client-Cert": certificate}
+        assert platform.call("GET", f"gateways/{name}/bundle", None, bearer, headers) == unauthenticated
     path = "/api/v3/gateways/pinned/bundle"
-    assert platform.call("GET", path, None, token, {"Client-Cert": shown}).status == 200
-    untrusted = (f"Authorization: Bearer {token}", f"Client-Cert: {shown}")
+    assert platform.call("GET", path, None, token, {"Client-Cert": cert_header}).status == 200
+    untrusted = (f"Authorization: Bearer {token}", f"Client-Cert: {cert_header}")
     assert platform.gateway.request(issuing.API, path, "GET", *untrusted).status == 401
     assert platform.call("GET", "apps", token=token).status == 401
 
@@ -137,44 +137,44 @@ def client_certificate(pem: Path, kind: str = "ed25519") -> str:
 
 
 @pytest.mark.parametrize("kind", ["ed25519", "rsa:2048", "ec -pkeyopt ec_paramgen_curve:P-256"])
-def test_a_certificate_counts_with_its_key(platform: Platform, tmp_path: Path, kind: str) -> None:
+def test_certificate_is_accepted_with_proof_of_key_possession(platform: Platform, tmp_path: Path, kind: str) -> None:
     """16.9: no TLS terminator is needed. A proof is bound to one token and expires quickly."""
     own, other = tmp_path / "own.pem", tmp_path / "other.pem"
     client_certificate(other, kind)
-    wanted = {"tenants": ["beta"], "cert_sha256": client_certificate(own, kind)}
+    registration = {"tenants": ["beta"], "cert_sha256": client_certificate(own, kind)}
     path, now = f"/api/v3/gateways/signs-{kind[:2]}", time.time()
-    token = platform.done("PUT", f"remote-gateways/signs-{kind[:2]}", wanted)["token"]
-    prover, stranger = (CertificateProver(pem.read_bytes()) for pem in (own, other))
-    good, foreign = (one.proof(token_digest(token), now) for one in (prover, stranger))
+    token = platform.call_ok("PUT", f"remote-gateways/signs-{kind[:2]}", registration)["token"]
+    prover, other_prover = (CertificateProver(pem.read_bytes()) for pem in (own, other))
+    good, foreign = (one.proof(token_digest(token), now) for one in (prover, other_prover))
     forged = f"{good.rpartition('.')[0]}.{foreign.rpartition('.')[2]}"
-    untimely = (prover.proof(token_digest(token), now + off) for off in (-3600, 3600))
-    for proof in (good, foreign, forged, *untimely, prover.proof("0", now), "e30.e30.", "x"):
-        fields = f"Authorization: Bearer {token}", f"{PROOF_HEADER}: {proof}"
-        answer = platform.gateway.request(issuing.API, f"{path}/bundle", "GET", *fields)
+    mistimed_proofs = (prover.proof(token_digest(token), now + off) for off in (-3600, 3600))
+    for proof in (good, foreign, forged, *mistimed_proofs, prover.proof("0", now), "e30.e30.", "x"):
+        headers = f"Authorization: Bearer {token}", f"{PROOF_HEADER}: {proof}"
+        answer = platform.gateway.request(issuing.API, f"{path}/bundle", "GET", *headers)
         assert answer.status == (200 if proof == good else 401)
 
 
 class Terminator(Server):
     """The documented nginx setup in front of an internal listener, forwarding one header."""
 
-    def __init__(self, url: str, passed: str) -> None:
+    def __init__(self, url: str, forwarded_header: str) -> None:
         super().__init__()
-        authority = new_local_ca("sources", "localhost", time.time())
-        chain, key = authority.sign(["localhost"], time.time())
-        (self.folder / "ca.pem").write_bytes(authority.root)
+        ca = new_local_ca("sources", "localhost", time.time())
+        chain, key = ca.sign(["localhost"], time.time())
+        (self.folder / "ca.pem").write_bytes(ca.root)
         (self.folder / "server.pem").write_bytes(chain + key)
-        (shown,) = re.findall(r"```nginx\n(.*?)```", PAGE.read_text(), re.DOTALL)
-        if passed == PROOF_HEADER:
-            shown = shown.replace("Client-Cert", "Unused")
+        (expected_text,) = re.findall(r"```nginx\n(.*?)```", BUNDLES_DOC.read_text(), re.DOTALL)
+        if forwarded_header == PROOF_HEADER:
+            expected_text = expected_text.replace("Client-Cert", "Unused")
         else:
-            shown = shown.replace("proxy_pass", f'proxy_set_header {PROOF_HEADER} ""; proxy_pass')
+            expected_text = expected_text.replace("proxy_pass", f'proxy_set_header {PROOF_HEADER} ""; proxy_pass')
         kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
         (self.folder / "nginx.conf").write_text(
             "daemon off; master_process off; pid pid; events {} http { access_log off;"
             + "".join(f"{kind}_temp_path {kind};" for kind in kinds)
             + f"server {{ listen 127.0.0.1:{self.port} ssl;"
             + "ssl_certificate server.pem; ssl_certificate_key server.pem;"
-            + f"{shown.replace('http://127.0.0.1:9080', url)} }} }}"
+            + f"{expected_text.replace('http://127.0.0.1:9080', url)} }} }}"
         )
 
     def command(self) -> list[str]:
@@ -185,19 +185,19 @@ class Terminator(Server):
 
 
 @pytest.mark.needs("nginx")
-@pytest.mark.parametrize("passed", ["Client-Cert", PROOF_HEADER])
+@pytest.mark.parametrize("forwarded_header", ["Client-Cert", PROOF_HEADER])
 def test_a_client_certificate_through_nginx(
-    platform: Platform, tmp_path: Path, passed: str
+    platform: Platform, tmp_path: Path, forwarded_header: str
 ) -> None:
     """16.9: either the TLS terminator or the gateway presents the certificate.
 
     The remote gateway runs with workers and keeps working after a reload.
     """
-    wanted = {"tenants": ["acme"], "cert_sha256": client_certificate(pem := tmp_path / "edge.pem")}
-    made = platform.done("PUT", "remote-gateways/edge-2", wanted)
-    with Terminator(platform.url, passed) as nginx:
+    registration = {"tenants": ["acme"], "cert_sha256": client_certificate(pem := tmp_path / "edge.pem")}
+    instance = platform.call_ok("PUT", "remote-gateways/edge-2", registration)
+    with Terminator(platform.url, forwarded_header) as nginx:
         url = f"https://localhost:{nginx.port}"
-        edge = gateway_apart(platform.cluster, made, [url], processes={"workers": 2})
+        edge = make_remote_gateway(platform.cluster, instance, [url], processes={"workers": 2})
         files = f'[state]\ncert_file = "{pem}"\ntls_ca = "{nginx.folder}/ca.pem"'
         edge.config.write_text(edge.config.read_text().replace("[state]", files))
         with edge:
@@ -206,55 +206,55 @@ def test_a_client_certificate_through_nginx(
                 lambda: "configuration reloaded" in edge.log() and edge.request(SHOP).status == 200
             )
             assert reason(edge.request(f"hidden.{BASE_DOMAIN}")) == "unknown_host"
-    platform.done("DELETE", "remote-gateways/edge-2")
+    platform.call_ok("DELETE", "remote-gateways/edge-2")
     wait_until(lambda: not platform.row("edge-2"))
 
 
-def test_a_poll_waits_for_its_own_records(platform: Platform) -> None:
+def test_long_poll_waits_for_relevant_records(platform: Platform) -> None:
     """16.9: the response contains only changed records. Removing the gateway ends the poll."""
-    token = platform.done("PUT", "remote-gateways/polls", {"tenants": ["beta"]})["token"]
+    token = platform.call_ok("PUT", "remote-gateways/polls", {"tenants": ["beta"]})["token"]
     path = "gateways/polls/bundle?have="
 
-    def after(bundle: bytes) -> str:
+    def poll_path(bundle: bytes) -> str:
         return f"{path}{json.loads(bundle.splitlines()[1])['version']}"
 
     with ThreadPoolExecutor() as pool:
-        whole = platform.done("GET", path + "0" * 24, token=token)
-        waiting = pool.submit(platform.call, "GET", after(whole), token=token)
-        platform.done("PUT", "apps/not-its-own", {})
-        platform.done("PUT", "apps/own", {"tenant": "beta"})
+        full_bundle = platform.call_ok("GET", path + "0" * 24, token=token)
+        waiting = pool.submit(platform.call, "GET", poll_path(full_bundle), token=token)
+        platform.call_ok("PUT", "apps/not-its-own", {})
+        platform.call_ok("PUT", "apps/own", {"tenant": "beta"})
         first, _, record = (difference := waiting.result().body).splitlines()
         assert first.startswith(b"smartgw-difference 1 ")
         assert b'"own"' in record
-        waiting = pool.submit(platform.call, "GET", after(difference), token=token)
-        platform.done("DELETE", "remote-gateways/polls")
+        waiting = pool.submit(platform.call, "GET", poll_path(difference), token=token)
+        platform.call_ok("DELETE", "remote-gateways/polls")
         assert waiting.result().status == 401
 
 
-def test_a_report_speaks_for_its_own_gateway_only(platform: Platform) -> None:
+def test_report_affects_only_the_reporting_gateway(platform: Platform) -> None:
     """16.9: a remote gateway cannot change the shared state or block other tenants."""
     own = f"gateway-{platform.gateway.port}"
     assert platform.call("PUT", f"remote-gateways/{own}", {"tenants": ["evil"]}).status == 409
-    token = platform.done("PUT", "remote-gateways/liar", {"tenants": ["evil"]})["token"]
+    token = platform.call_ok("PUT", "remote-gateways/liar", {"tenants": ["evil"]})["token"]
     report = {"gateway": own, "cluster": "c2", "version": "0", "revision": 1, "mode": "live"}
     report |= {"leaving": False, "problems": [], "reads": {}}
     report["dns"] = {"notifies": ["192.0.2.1:53"], "vault_keys": []}
-    believed = GatewayReport.model_validate(report).as_remote(
+    sanitized_report = GatewayReport.model_validate(report).as_remote(
         BundleScope("c1", "liar", ("evil",)), ""
     )
-    assert believed.dns is None
-    platform.done("POST", "gateways/liar/report", report, token)
+    assert sanitized_report.dns is None
+    platform.call_ok("POST", "gateways/liar/report", report, token)
     assert (platform.row("liar")["cluster"], platform.row("liar")["tenants"]) == ("c1", ["evil"])
-    platform.done("POST", "keys", {"apps": ["*"], "tenant": "beta"})
+    platform.call_ok("POST", "keys", {"apps": ["*"], "tenant": "beta"})
     held = platform.call("POST", "keys", {"apps": ["*"]}, issuing.token(tenants=["evil"]))
     assert held.outcome == (409, "gateway_too_old")
-    platform.done("POST", "keys", {"apps": ["*"], "tenant": "evil"})
-    platform.done("PUT", "tenants/evil", {"apps": 1})
-    platform.done("PUT", "apps/evil", {"tenant": "evil", "exposure": "internal"})
+    platform.call_ok("POST", "keys", {"apps": ["*"], "tenant": "evil"})
+    platform.call_ok("PUT", "tenants/evil", {"apps": 1})
+    platform.call_ok("PUT", "apps/evil", {"tenant": "evil", "exposure": "internal"})
     change = {"rules": {"evil": {"literal_paths": True}}, "rollout": "immediate"}
-    rollout = f"rollouts/{platform.done('POST', 'changes', change)['rollout']['id']}"
-    platform.done("POST", f"{rollout}/start")
-    wait_until(lambda: platform.done("GET", rollout)["state"] == "complete")
+    rollout = f"rollouts/{platform.call_ok('POST', 'changes', change)['rollout']['id']}"
+    platform.call_ok("POST", f"{rollout}/start")
+    wait_until(lambda: platform.call_ok("GET", rollout)["state"] == "complete")
     # The last report fits the request size limit only until its defaults are filled in.
     answers = [{"id": "", "step": 0}] * 2_000
     for invalid in ({"revision": 10**400}, {"revision": -1}, {"rollouts": answers}):
@@ -262,48 +262,48 @@ def test_a_report_speaks_for_its_own_gateway_only(platform: Platform) -> None:
             400,
             422,
         )
-    assert b'smartgw_gateway_generation{reporter="c1/liar"} 0' in platform.done("GET", "/metrics")
-    platform.done("DELETE", "remote-gateways/liar")
+    assert b'smartgw_gateway_generation{reporter="c1/liar"} 0' in platform.call_ok("GET", "/metrics")
+    platform.call_ok("DELETE", "remote-gateways/liar")
     wait_until(lambda: not platform.row("liar"))
 
 
-def test_commands(platform: Platform, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_bundle_commands(platform: Platform, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """16.5, 16.9: create, verify and diff a bundle, and run the docs' version script."""
     assert smartgw(platform, "remote-gateways", "create", "edge-9", "--tenant", "acme") == 0
     settings = tomllib.loads(capsys.readouterr().out.partition("settings:")[2])
     assert settings["state"]["public_keys"] == [SIGNER.public_key.text]
     assert smartgw(platform, "remote-gateways", "create", "edge-9", "--tenant", "acme") == 1
-    whole, part = tmp_path / "whole", tmp_path / "part"
-    for line, shown in (
+    full_bundle, partial_bundle = tmp_path / "whole", tmp_path / "part"
+    for line, expected_text in (
         ("remote-gateways set edge-9 --tenant acme --tenant gamma", "acme, gamma"),
         ("remote-gateways rotate edge-9", "sgwa_"),
         ("gateways", "edge-9 is registered as a remote gateway but is not reporting"),
         ("remote-gateways list", "edge-9"),
-        (f"bundles create {whole}", "tenants     all"),
-        (f"bundles create {part} --gateway edge-9", "apps 1"),
-        (f"bundles check {whole} --key {SIGNER.public_key.text}", "signed by this key"),
-        (f"bundles check {whole}", "NOT checked"),
-        (f"bundles diff {whole} --exit-code", "0 differences"),
-        (f"bundles diff {whole} {part}", "- app hidden"),
+        (f"bundles create {full_bundle}", "tenants     all"),
+        (f"bundles create {partial_bundle} --gateway edge-9", "apps 1"),
+        (f"bundles check {full_bundle} --key {SIGNER.public_key.text}", "signed by this key"),
+        (f"bundles check {full_bundle}", "NOT checked"),
+        (f"bundles diff {full_bundle} --exit-code", "0 differences"),
+        (f"bundles diff {full_bundle} {partial_bundle}", "- app hidden"),
         ("apps set shop --limit 99999", "shop"),
-        (f"bundles diff {part}", "~ app shop limit: 99999"),
+        (f"bundles diff {partial_bundle}", "~ app shop limit: 99999"),
         ("remote-gateways delete edge-9", "removed"),
     ):
         assert smartgw(platform, *line.split()) == 0
-        assert " ".join(shown.split()) in " ".join(capsys.readouterr().out.split())
-    (program,) = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
-    version = subprocess.check_output([sys.executable, "-I", "-c", program, whole], text=True)
-    assert version.strip() == json.loads(whole.read_bytes().splitlines()[1])["version"]
+        assert " ".join(expected_text.split()) in " ".join(capsys.readouterr().out.split())
+    (program,) = re.findall(r"```python\n(.*?)```", BUNDLES_DOC.read_text(), re.DOTALL)
+    version = subprocess.check_output([sys.executable, "-I", "-c", program, full_bundle], text=True)
+    assert version.strip() == json.loads(full_bundle.read_bytes().splitlines()[1])["version"]
 
 
-def test_without_sources_and_with_bad_ones(
+def test_last_good_bundle_is_served_when_sources_are_missing_or_invalid(
     platform: Platform, edge: Gateway, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """16.8: the last good bundle stays active; stale, foreign and forged ones are reported."""
-    old = platform.done("GET", "bundle?gateway=edge-1")
-    platform.done("PUT", "apps/shop?wait=30", {"tenant": "acme", "hostnames": ["new.example"]})
+    old = platform.call_ok("GET", "bundle?gateway=edge-1")
+    platform.call_ok("PUT", "apps/shop?wait=30", {"tenant": "acme", "hostnames": ["new.example"]})
     edge.kill()
-    good = platform.done("GET", "bundle?gateway=edge-1")
+    good = platform.call_ok("GET", "bundle?gateway=edge-1")
     with FileSource(platform) as source:
         edge.config.write_text(
             re.sub("from = .*", f'from = ["{source.url}"]', edge.config.read_text())
@@ -313,7 +313,7 @@ def test_without_sources_and_with_bad_ones(
         wait_until(lambda: source.report.get("mode") == "last_good")
         for data, why in (
             (old, "rolled_back"),
-            (platform.done("GET", "bundle"), "foreign_scope"),
+            (platform.call_ok("GET", "bundle"), "foreign_scope"),
             (good.replace(b"new.example", b"bad.example"), "bad_signature"),
         ):
             assert source.verdict(data) == why

@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.api import issuer as issuing
 from tests.support.api.services import Service, reason
-from tests.support.faulty_networks import answering_as
+from tests.support.faulty_networks import respond_as
 from tests.support.fuzzing import openapi as api_cases
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
 from tests.support.servers import Nats
@@ -45,7 +45,7 @@ def gateway(gateways: list[Gateway], request: pytest.FixtureRequest) -> Gateway:
     return gateways[1 if request.param == "workers" else 0]
 
 
-def test_a_write_is_in_force_at_all_gateways_soon(
+def test_write_is_applied_promptly_on_all_gateways(
     cluster: Cluster, gateways: list[Gateway]
 ) -> None:
     """10, 3.4: an app state written at any gateway is applied everywhere within 2 s."""
@@ -63,7 +63,7 @@ def test_a_write_is_in_force_at_all_gateways_soon(
                 )
 
 
-def test_a_suspended_or_retired_app_is_refused_and_its_streams_go_on(
+def test_suspended_or_retired_app_rejects_requests_but_keeps_streams(
     cluster: Cluster, gateways: list[Gateway]
 ) -> None:
     """3.4: new requests get 503 `app_suspended` or `app_retired`; active streams finish."""
@@ -82,29 +82,29 @@ def test_a_suspended_or_retired_app_is_refused_and_its_streams_go_on(
 def test_a_custom_domain_may_share_its_cookies(cluster: Cluster, gateways: list[Gateway]) -> None:
     """3.5: the cookie Domain attribute is stripped only when it covers a base domain."""
     domains = ["example.com", "shop.example.com", BASE_DOMAIN, BASE_DOMAIN.rpartition(".")[2]]
-    fields = [f"Set-Cookie: c{number}=1; Domain={name}" for number, name in enumerate(domains)]
-    host = cluster.host(answering_as("shop", "200 OK", *fields))
+    headers = [f"Set-Cookie: c{number}=1; Domain={name}" for number, name in enumerate(domains)]
+    host = cluster.host(respond_as("shop", "200 OK", *headers))
     service = Service(gateways[0])
     service.put(host.app, hostnames=["shop.example.com"])
     service.put("neighbor", hostnames=["other.example.com", "a.shop.example.com"])
     for gateway in gateways:
         wait_until(lambda gateway=gateway: gateway.ask("shop.example.com").status == 200)  # type: ignore[misc]
-        told = [
+        cookies = [
             value.decode()
             for value in gateway.request("shop.example.com").header_values("set-cookie")
         ]
-        assert told == ["c0=1; Domain=example.com", "c1=1; Domain=shop.example.com", "c2=1", "c3=1"]
+        assert cookies == ["c0=1; Domain=example.com", "c1=1; Domain=shop.example.com", "c2=1", "c3=1"]
 
 
-def test_control_routes_on_an_apps_hostname_are_the_apps(
+def test_control_paths_on_app_hostname_go_to_the_app(
     cluster: Cluster, gateway: Gateway
 ) -> None:
     """3.1: every path on an app's hostname goes to the app, regardless of credentials."""
     host = cluster.host()
     service = Service(gateway)
     for path in ("/api/v3/apps", "/api/v3/explain?host=x", "/healthz", "/api/v3/openapi.json"):
-        field = f"Authorization: Bearer {service.token}"
-        answer = gateway.request(host.hostname, path, "GET", field)
+        header = f"Authorization: Bearer {service.token}"
+        answer = gateway.request(host.hostname, path, "GET", header)
         assert answer.status == 200
         assert path.encode() in host.upstream.requests[-1].head
     answer = gateway.request(host.hostname, "/api/v3/apps/x", "DELETE")
@@ -114,24 +114,24 @@ def test_control_routes_on_an_apps_hostname_are_the_apps(
 
 def test_both_listeners_answer_the_same_401(gateway: Gateway) -> None:
     """10.1: the public listener returns the same body, with no internal headers."""
-    seen = set()
-    for kind, fields in issuing.forged_credentials().items():
-        lines = [f"Authorization: {field}" for field in fields]
+    distinct_responses = set()
+    for kind, headers in issuing.forged_credentials().items():
+        lines = [f"Authorization: {header}" for header in headers]
         answer = gateway.request(issuing.API, "/api/v3/apps", "GET", *lines)
         assert answer.status == 401, kind
         assert not answer.header_values("X-Smartgw-Caller")
-        seen.add(answer.body)
+        distinct_responses.add(answer.body)
     # The result is the same for any method, even when the request body is never read.
     for method in ("FOO", "get", "PROPFIND"):
         answer = gateway.request(issuing.API, "/api/v3/apps", method, body=b"some")
         assert answer.status == 401, method
-        seen.add(answer.body)
+        distinct_responses.add(answer.body)
         assert Service(gateway).call(method, "/api/v3/apps").status == 405
-    assert len(seen) == 1
+    assert len(distinct_responses) == 1
     assert Service(gateway).call("GET", "/api/v3/apps").status == 200
 
 
-def test_an_enrollment_lets_a_host_in_and_out(cluster: Cluster, gateways: list[Gateway]) -> None:
+def test_enrollment_grants_and_revokes_host_trust(cluster: Cluster, gateways: list[Gateway]) -> None:
     """1.4: enrolling a host makes it trusted, and removal stops routing within 2 s."""
     host = cluster.host(host_id="stranger", app=cluster.new_app(), wait=False)
     wait_until(lambda: gateways[0].state("stranger") == "provisional")
@@ -181,32 +181,32 @@ def audit(gateway: Gateway) -> list[dict[str, Any]]:
     return [json.loads(line) for line in Path(log).read_text().splitlines()]
 
 
-def test_a_gateway_that_lags_loses_no_change(gateways: list[Gateway]) -> None:
+def test_lagging_gateway_loses_no_change(gateways: list[Gateway]) -> None:
     """10.3: a write at one gateway is immediately taken into account by the other.
 
     Writing the previous value back counts as a change, and the new ETag is recognized.
     """
-    one, other = map(Service, gateways)
-    one.put("swinging", limit=1)
+    first, second = map(Service, gateways)
+    first.put("swinging", limit=1)
     for number in range(30):
-        one.put("swinging", limit=2)
-        etag = other.put("swinging", limit=1)["etag"]
-        one, other = other, one
+        first.put("swinging", limit=2)
+        etag = second.put("swinging", limit=1)["etag"]
+        first, second = second, first
         path, match = "/api/v3/apps/swinging", f'If-Match: "{etag}"'
-        answer = other.call("PUT", path, {"limit": 1, "labels": {"n": str(number)}}, match)
+        answer = second.call("PUT", path, {"limit": 1, "labels": {"n": str(number)}}, match)
         assert answer.status == 200, answer.body
-    stored = json.loads(one.call("PUT", "/api/v3/apps/swinging", {"limit": 1}).body)
+    stored = json.loads(first.call("PUT", "/api/v3/apps/swinging", {"limit": 1}).body)
     assert (stored["limit"], stored["labels"]) == (1, {})
-    assert other.call("DELETE", "/api/v3/apps/swinging").status == 204
-    assert one.call("DELETE", "/api/v3/apps/swinging").status == 404
+    assert second.call("DELETE", "/api/v3/apps/swinging").status == 204
+    assert first.call("DELETE", "/api/v3/apps/swinging").status == 404
 
 
-def test_the_audit_log_tells_of_each_change(gateways: list[Gateway]) -> None:
+def test_audit_log_records_each_change(gateways: list[Gateway]) -> None:
     """10.1: each change produces one audit entry, regardless of which gateway received it."""
     Service(gateways[0]).put("audited", limit=7)
     lines = audit(gateways[0])
-    (found,) = (line for line in lines if line.get("app_id") == "audited")
-    assert (found["action"], found["subject"], found["after"]["limit"]) == (
+    (entry,) = (line for line in lines if line.get("app_id") == "audited")
+    assert (entry["action"], entry["subject"], entry["after"]["limit"]) == (
         "app.create",
         "tests",
         7,
@@ -227,7 +227,7 @@ def test_a_drain_is_in_the_audit_log(cluster: Cluster, gateways: list[Gateway]) 
     assert [line["before"]["state"] for line in lines] == ["healthy", "drained"]
 
 
-def test_control_is_taken_off_the_public_listener_by_a_reload(
+def test_reload_removes_control_api_from_public_listener(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     """10.2, 11.1: the control API can be disabled on the public listener without a restart."""
@@ -247,25 +247,25 @@ def test_control_is_taken_off_the_public_listener_by_a_reload(
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-def test_generated_requests_find_no_fault(gateways: list[Gateway]) -> None:
+def test_generated_requests_cause_no_errors(gateways: list[Gateway]) -> None:
     """10.3: a short Schemathesis run finds no server errors or undocumented statuses."""
-    cases, faults = api_cases.run(gateways[0], 150, seed=1)
-    assert faults == 0
+    cases, failures = api_cases.run(gateways[0], 150, seed=1)
+    assert failures == 0
     assert cases >= 150
 
 
 # ---- explain ----
 
 
-def test_explain_says_what_a_request_then_gets(
+def test_explain_predicts_the_actual_response(
     cluster: Cluster, gateway: Gateway, gateways: list[Gateway]
 ) -> None:
     """10.4: `explain` matches the actual response for every possible outcome."""
     service = Service(gateway)
     host = cluster.host()
     apps = {name: cluster.new_app(name) for name in ("off", "gone", "empty", "own", "few")}
-    own = cluster.host(app=apps["own"])
-    few = cluster.host(app=apps["few"])
+    cors_host = cluster.host(app=apps["own"])
+    limited_host = cluster.host(app=apps["few"])
     origin = "https://www.example.com"
     service.put(host.app, hostnames=[f"{host.app}.example.com"], origins=[origin])
     service.put(apps["off"], state="suspended")
@@ -274,19 +274,19 @@ def test_explain_says_what_a_request_then_gets(
     service.put(apps["own"], cors_passthrough=True)
     service.put(apps["few"], limit=3)
     wait_until(lambda: service.explain(f"{host.app}.example.com")["status"] is None)
-    wait_until(lambda: (service.explain(few.hostname)["policy"] or {}).get("limit") == 3)
-    named = f"{host.app}.example.com"
-    situations = [
+    wait_until(lambda: (service.explain(limited_host.hostname)["policy"] or {}).get("limit") == 3)
+    custom_hostname = f"{host.app}.example.com"
+    scenarios = [
         (host.hostname, {}),
         (host.hostname.upper() + ".:8080", {}),
-        (named, {"method": "POST"}),
+        (custom_hostname, {"method": "POST"}),
         (host.hostname, {"path": "/.well-known/smartgw/challenge"}),
         (host.hostname, {"method": "TRACE"}),
         (host.hostname, {"origin": origin}),
         (host.hostname, {"origin": "https://evil.example"}),
         (host.hostname, {"method": "OPTIONS", "origin": origin}),
         (host.hostname, {"method": "OPTIONS", "origin": "https://evil.example"}),
-        (own.hostname, {"method": "OPTIONS", "origin": origin}),
+        (cors_host.hostname, {"method": "OPTIONS", "origin": origin}),
         (f"{apps['off']}.{BASE_DOMAIN}", {}),
         (f"{apps['gone']}.{BASE_DOMAIN}", {"method": "POST"}),
         (f"{apps['empty']}.{BASE_DOMAIN}", {}),
@@ -299,35 +299,35 @@ def test_explain_says_what_a_request_then_gets(
     ]
     if gateway is not gateways[1]:
         # Without Redis each worker counts separately, so the result depends on the worker.
-        situations += [(few.hostname, {})] * 5
-    ends = {("refused", "rate_limited")} if gateway is gateways[1] else set()
-    for hostname, asked in situations:
-        found = service.explain(hostname, client=CLIENT, **asked)
-        fields = []
-        if "origin" in asked:
-            fields.append(f"Origin: {asked['origin']}")
-            if asked.get("method") == "OPTIONS":
-                fields.append("Access-Control-Request-Method: GET")
-        got = gateway.request(hostname, asked.get("path", "/"), asked.get("method", "GET"), *fields)
-        told = (found["status"] or 200, found["reason"])
-        assert told == (got.status, reason(got)), (hostname, asked, found)
-        if found["cors"] is not None:
-            allowed = got.header_values("Access-Control-Allow-Origin") == [origin.encode()]
-            assert found["cors"]["allowed"] == allowed, (hostname, asked)
-        if found["outcome"] == "served":
-            assert found["attempts"][0]["cluster"] == cluster.cluster_id
-            assert found["attempts"][0]["hosts"]
-        if found["reason"] == "rate_limited":
+        scenarios += [(limited_host.hostname, {})] * 5
+    outcomes = {("refused", "rate_limited")} if gateway is gateways[1] else set()
+    for hostname, request_options in scenarios:
+        explanation = service.explain(hostname, client=CLIENT, **request_options)
+        headers = []
+        if "origin" in request_options:
+            headers.append(f"Origin: {request_options['origin']}")
+            if request_options.get("method") == "OPTIONS":
+                headers.append("Access-Control-Request-Method: GET")
+        response = gateway.request(hostname, request_options.get("path", "/"), request_options.get("method", "GET"), *headers)
+        cookies = (explanation["status"] or 200, explanation["reason"])
+        assert cookies == (response.status, reason(response)), (hostname, request_options, explanation)
+        if explanation["cors"] is not None:
+            allowed = response.header_values("Access-Control-Allow-Origin") == [origin.encode()]
+            assert explanation["cors"]["allowed"] == allowed, (hostname, request_options)
+        if explanation["outcome"] == "served":
+            assert explanation["attempts"][0]["cluster"] == cluster.cluster_id
+            assert explanation["attempts"][0]["hosts"]
+        if explanation["reason"] == "rate_limited":
             seconds = re.compile("[0-9]+ s$")
-            detail = json.loads(got.body)["error"]["detail"]
-            assert seconds.sub("", found["detail"]) == seconds.sub("", detail)
-            assert f"limit: 3 of 3 requests used: {found['detail']}" in [
-                f"{step['step']}: {step['result']}" for step in found["steps"]
+            detail = json.loads(response.body)["error"]["detail"]
+            assert seconds.sub("", explanation["detail"]) == seconds.sub("", detail)
+            assert f"limit: 3 of 3 requests used: {explanation['detail']}" in [
+                f"{step['step']}: {step['result']}" for step in explanation["steps"]
             ]
         # A healthy host is not listed as skipped.
-        assert not found["unrouted"], (hostname, asked)
-        ends.add((found["outcome"], found["reason"]))
-    assert ends == {
+        assert not explanation["unrouted"], (hostname, request_options)
+        outcomes.add((explanation["outcome"], explanation["reason"]))
+    assert outcomes == {
         *(("served", None), ("preflight", None), ("api", None), ("refused", "reserved_path")),
         *(("refused", "method_not_allowed"), ("refused", "app_suspended")),
         *(("refused", "app_retired"), ("refused", "no_upstream"), ("refused", "unknown_host")),
@@ -335,21 +335,21 @@ def test_explain_says_what_a_request_then_gets(
     }
 
 
-def test_explain_does_nothing(cluster: Cluster, gateway: Gateway) -> None:
+def test_explain_has_no_side_effects(cluster: Cluster, gateway: Gateway) -> None:
     """10.4: `explain` sends nothing to the host and changes no rate limit or counter."""
     host = cluster.host()
     service = Service(gateway)
-    seen = len(host.upstream.requests)
+    distinct_responses = len(host.upstream.requests)
     before = service.explain(host.hostname, client=CLIENT)
     for _ in range(20):
         service.explain(host.hostname, client=CLIENT)
     after = service.explain(host.hostname, client=CLIENT)
-    assert len(host.upstream.requests) == seen
+    assert len(host.upstream.requests) == distinct_responses
     assert after["limit"]["used"] == before["limit"]["used"]
     assert after["attempts"][0]["hosts"][0]["outstanding"] == 0
 
 
-def test_explain_names_hosts_that_get_no_requests_and_why(
+def test_explain_lists_excluded_hosts_with_reasons(
     cluster: Cluster, gateway: Gateway
 ) -> None:
     """10.4: a host that announces the app but gets no traffic is listed with the reason."""

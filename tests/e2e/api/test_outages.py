@@ -12,7 +12,7 @@ from tests.support.raw_http import RawResponse
 from tests.support.servers import Nats
 
 
-def test_without_the_bus_reads_go_on_and_writes_are_refused(tmp_path: Path) -> None:
+def test_nats_outage_allows_reads_and_rejects_writes(tmp_path: Path) -> None:
     """10, 11.2: traffic and reads continue without NATS; writes get 503 until it recovers."""
     nats = Nats(jetstream=True).start()
     cluster = Cluster(nats=nats)
@@ -44,33 +44,33 @@ def test_without_the_bus_reads_go_on_and_writes_are_refused(tmp_path: Path) -> N
         nats.stop()
 
 
-def test_explain_knows_who_owns_an_app_and_who_is_asked_next(tmp_path: Path) -> None:
+def test_explain_shows_owner_and_failover_order(tmp_path: Path) -> None:
     """10.4: `explain` lists the clusters in the order a request would try them."""
     with Federation(tmp_path) as clusters:
         app = clusters.app("c2")
-        for one in ("c1", "c2"):
-            clusters.host(one, app)
+        for cluster_id in ("c1", "c2"):
+            clusters.host(cluster_id, app)
         gateway, hostname = clusters.gateways["c1"], clusters.hostname(app)
 
         def explain(method: str = "GET") -> Any:
             path = f"/api/v3/explain?host={hostname}&method={method}"
             return json.loads(gateway.internal(path)[1])
 
-        def ask(method: str = "GET") -> RawResponse:
+        def send_request(method: str = "GET") -> RawResponse:
             return gateway.request(hostname, method=method)
 
         read, write = explain(), explain("POST")
         assert (read["outcome"], read["owner"]) == ("forwarded", "c2")
-        assert [each["cluster"] for each in read["attempts"]] == ["c2", "c1", "c3"]
-        assert [each["role"] for each in read["attempts"]] == ["owner", "local", "peer"]
-        assert [each["cluster"] for each in write["attempts"]] == ["c2"]
-        assert not ask().header_values("X-Failover-Cluster")
+        assert [attempt["cluster"] for attempt in read["attempts"]] == ["c2", "c1", "c3"]
+        assert [attempt["role"] for attempt in read["attempts"]] == ["owner", "local", "peer"]
+        assert [attempt["cluster"] for attempt in write["attempts"]] == ["c2"]
+        assert not send_request().header_values("X-Failover-Cluster")
         clusters.gateways["c2"].stop()
-        assert ask().header("X-Failover-Cluster") == "c1"
-        assert ask("POST").status in (502, 503, 504)
+        assert send_request().header("X-Failover-Cluster") == "c1"
+        assert send_request("POST").status in (502, 503, 504)
         # The circuit opens for the failing cluster, which changes the order of attempts.
         for _ in range(20):
-            ask()
-        found = explain()
-        assert [each["cluster"] for each in found["attempts"]] == ["c1", "c3", "c2"]
-        assert [each["circuit_open"] for each in found["attempts"]] == [False, False, True]
+            send_request()
+        explanation = explain()
+        assert [attempt["cluster"] for attempt in explanation["attempts"]] == ["c1", "c3", "c2"]
+        assert [attempt["circuit_open"] for attempt in explanation["attempts"]] == [False, False, True]

@@ -47,22 +47,22 @@ def gateways(valkey: Valkey, tmp_path_factory: pytest.TempPathFactory) -> Iterat
         "proxy": {"trusted_proxies": ["127.0.0.1/32"]},
     }
     try:
-        found = cluster.start(
+        instances = cluster.start(
             Gateway(cluster, settings),
             Gateway(cluster, {**settings, "processes": {"workers": 2}}),
         )
-        made = zone("www A 192.0.2.1\n*.apps A 192.0.2.2\n")
-        kept = pack(made)
-        put(cluster, ZoneHead(made.origin, made.serial, made.records, kept.size, kept.lead))
-        for gateway in found:
-            wait_until(lambda gateway=gateway: known(gateway))  # type: ignore[misc]
-        yield found
+        test_zone = zone("www A 192.0.2.1\n*.apps A 192.0.2.2\n")
+        packed_zone = pack(test_zone)
+        put(cluster, ZoneHead(test_zone.origin, test_zone.serial, test_zone.records, packed_zone.size, packed_zone.lead))
+        for gateway in instances:
+            wait_until(lambda gateway=gateway: has_zone(gateway))  # type: ignore[misc]
+        yield instances
     finally:
         cluster.stop()
         nats.stop()
 
 
-def known(gateway: Gateway) -> bool:
+def has_zone(gateway: Gateway) -> bool:
     """Return whether the gateway has loaded the zone."""
     return bool(json.loads(gateway.internal("/api/v3/status")[1])["dns"]["zones"])
 
@@ -75,29 +75,29 @@ class Session:
         self.client = address or f"203.0.113.{number}"
         self.token = issuing.token("session", sid=f"session-{number}")
 
-    def ask(self, turn: int = 0, path: str = RESOLVE, body: object = None) -> RawResponse:
+    def query(self, gateway_index: int = 0, path: str = RESOLVE, body: object = None) -> RawResponse:
         """Send a query to one of the gateways, chosen round-robin by index."""
-        fields = [f"X-Forwarded-For: {self.client}"]
+        headers = [f"X-Forwarded-For: {self.client}"]
         if self.token:
-            fields.append(f"Authorization: Bearer {self.token}")
+            headers.append(f"Authorization: Bearer {self.token}")
         data = b"" if body is None else json.dumps(body).encode()
         if body is not None:
-            fields.append("Content-Type: application/json")
+            headers.append("Content-Type: application/json")
         method = "GET" if body is None else "POST"
-        gateway = self.gateways[turn % len(self.gateways)]
-        return gateway.request(issuing.API, path, method, *fields, body=data)
+        gateway = self.gateways[gateway_index % len(self.gateways)]
+        return gateway.request(issuing.API, path, method, *headers, body=data)
 
-    def batch(self, turn: int = 0, count: int = 10) -> RawResponse:
+    def batch(self, gateway_index: int = 0, count: int = 10) -> RawResponse:
         """Send several queries in one request."""
         queries = [{"name": f"n{number}.apps.z"} for number in range(count)]
-        return self.ask(turn, "/api/v3/dns/resolve/batch", {"queries": queries})
+        return self.query(gateway_index, "/api/v3/dns/resolve/batch", {"queries": queries})
 
-    def left(self) -> tuple[int, int, int]:
+    def remaining(self) -> tuple[int, int, int]:
         """Return the remaining address, session and daily quotas, ignoring this query's cost."""
-        answer = self.ask()
+        answer = self.query()
         names = ("", "-Identity", "-Identity-Quota")
-        one, two, three = (int(answer.header(f"X-RateLimit{n}-Remaining")) + 1 for n in names)
-        return one, two, three
+        address_quota, session_quota, daily_quota = (int(answer.header(f"X-RateLimit{n}-Remaining")) + 1 for n in names)
+        return address_quota, session_quota, daily_quota
 
 
 def statuses(answers: Iterator[RawResponse]) -> Counter[int]:
@@ -105,14 +105,14 @@ def statuses(answers: Iterator[RawResponse]) -> Counter[int]:
     return Counter(answer.status for answer in answers)
 
 
-def test_with_fifty_left_exactly_fifty_of_two_hundred(gateways: list[Gateway]) -> None:
+def test_parallel_queries_never_exceed_session_quota(gateways: list[Gateway]) -> None:
     """8.5: with 50 units left, exactly 50 of 200 parallel queries at two gateways succeed."""
     session = Session(gateways, 1)
-    for turn in range(7):
-        assert session.batch(turn).status == 200
+    for gateway_index in range(7):
+        assert session.batch(gateway_index).status == 200
     with ThreadPoolExecutor(32) as pool:
-        assert statuses(pool.map(session.ask, range(200))) == {200: 50, 429: 150}
-    answer = session.ask()
+        assert statuses(pool.map(session.query, range(200))) == {200: 50, 429: 150}
+    answer = session.query()
     assert answer.header("X-RateLimit-Identity-Remaining") == "0"
     # Rejected queries are not charged.
     assert answer.header("X-RateLimit-Remaining") == "480"
@@ -120,38 +120,38 @@ def test_with_fifty_left_exactly_fifty_of_two_hundred(gateways: list[Gateway]) -
     assert 0 < int(answer.header("Retry-After")) <= 60
 
 
-def test_of_the_address_exactly_what_is_left(gateways: list[Gateway]) -> None:
+def test_parallel_queries_never_exceed_address_quota(gateways: list[Gateway]) -> None:
     """6.2, 8.5: all calls from an address share one window, and each query costs one unit."""
     sessions = [Session(gateways, number, "198.51.100.7") for number in range(10, 16)]
-    stranger = Session(gateways, 0, "198.51.100.7")
-    stranger.token = ""
-    for turn in range(20):
-        assert stranger.ask(turn, "/api/v3/discovery/hosts").status == 200
-        assert stranger.ask(turn).status == 401
-        assert stranger.ask(turn, "/api/v3/dns/nothing").status == 404
+    anonymous = Session(gateways, 0, "198.51.100.7")
+    anonymous.token = ""
+    for gateway_index in range(20):
+        assert anonymous.query(gateway_index, "/api/v3/discovery/hosts").status == 200
+        assert anonymous.query(gateway_index).status == 401
+        assert anonymous.query(gateway_index, "/api/v3/dns/nothing").status == 404
     for session in sessions[:5]:
-        for turn in range(10):
-            assert session.batch(turn).status == 200
+        for gateway_index in range(10):
+            assert session.batch(gateway_index).status == 200
     with ThreadPoolExecutor(32) as pool:
-        assert statuses(pool.map(sessions[5].ask, range(80))) == {200: 40, 429: 40}
-    assert stranger.ask().status == 429
-    assert stranger.ask(0, "/api/v3/discovery/hosts").status == 429
-    assert sessions[5].ask().header("X-RateLimit-Identity-Remaining") == "80"
+        assert statuses(pool.map(sessions[5].query, range(80))) == {200: 40, 429: 40}
+    assert anonymous.query().status == 429
+    assert anonymous.query(0, "/api/v3/discovery/hosts").status == 429
+    assert sessions[5].query().header("X-RateLimit-Identity-Remaining") == "80"
 
 
-def test_a_flood_of_strangers_gets_no_further_than_the_data_path(
+def test_unauthenticated_flood_is_stopped_in_the_data_path(
     gateways: list[Gateway],
 ) -> None:
     """6.2, 6.3: an address over its limit is rejected before credentials are checked."""
-    stranger = Session(gateways, 0, "198.51.100.9")
-    stranger.token = ""
+    anonymous = Session(gateways, 0, "198.51.100.9")
+    anonymous.token = ""
     with ThreadPoolExecutor(16) as pool:
-        assert statuses(pool.map(stranger.ask, range(600))) == {401: 600}
+        assert statuses(pool.map(anonymous.query, range(600))) == {401: 600}
         before = [refused_credentials(gateway) for gateway in gateways]
-        assert statuses(pool.map(stranger.ask, range(100))) == {429: 100}
+        assert statuses(pool.map(anonymous.query, range(100))) == {429: 100}
     assert [refused_credentials(gateway) for gateway in gateways] == before
-    stranger.token = "x.y.z"
-    answer = stranger.ask()
+    anonymous.token = "x.y.z"
+    answer = anonymous.query()
     assert (answer.status, json.loads(answer.body)["error"]["reason"]) == (429, "rate_limited")
     assert len(answer.header_values("X-RateLimit-Limit")) == 1
 
@@ -163,23 +163,23 @@ def refused_credentials(gateway: Gateway) -> float:
     )
 
 
-def test_one_process_counts_in_memory_as_well(gateways: list[Gateway], tmp_path: Path) -> None:
+def test_single_process_counts_in_memory(gateways: list[Gateway], tmp_path: Path) -> None:
     """6.6, 8.5: without Redis, the data path and the API still share one window."""
     settings = issuing.settings(tmp_path)
     rates = {**LIMITS, "api_requests": 12, "dns_queries": 11}
     trusted = {"trusted_proxies": ["127.0.0.1/32"]}
     changes = {**settings, "rate_limits": rates, "redis": {}, "proxy": trusted}
     gateway = gateways[0].cluster.gateway(changes)
-    wait_until(lambda: known(gateway))
-    session, stranger = Session([gateway], 1), Session([gateway], 1)
-    stranger.token = ""
+    wait_until(lambda: has_zone(gateway))
+    session, anonymous = Session([gateway], 1), Session([gateway], 1)
+    anonymous.token = ""
     assert session.batch().status == 200
-    assert session.ask().header("X-RateLimit-Remaining") == "1"
-    assert stranger.ask(0, "/api/v3/discovery/hosts").header("X-RateLimit-Remaining") == "0"
+    assert session.query().header("X-RateLimit-Remaining") == "1"
+    assert anonymous.query(0, "/api/v3/discovery/hosts").header("X-RateLimit-Remaining") == "0"
     before = refused_credentials(gateway)
-    assert stranger.ask().status == 429
+    assert anonymous.query().status == 429
     assert refused_credentials(gateway) == before
-    answer = session.ask()
+    answer = session.query()
     assert answer.status == 429
     assert answer.header("X-RateLimit-Identity-Remaining") == "0"
     assert (
@@ -188,34 +188,34 @@ def test_one_process_counts_in_memory_as_well(gateways: list[Gateway], tmp_path:
     )
 
 
-def test_batches_at_two_gateways_take_ten_or_none(gateways: list[Gateway]) -> None:
+def test_batches_are_charged_atomically_across_gateways(gateways: list[Gateway]) -> None:
     """8.5: a batch of 10 takes either 10 units from every budget or none, even in parallel."""
     session = Session(gateways, 2)
-    for turn in range(5):
-        assert session.ask(turn).status == 200
+    for gateway_index in range(5):
+        assert session.query(gateway_index).status == 200
     with ThreadPoolExecutor(32) as pool:
         assert statuses(pool.map(session.batch, range(40))) == {200: 11, 429: 29}
-    assert session.left() == (485, 5, 9_885)
+    assert session.remaining() == (485, 5, 9_885)
     for count in (0, 11):
         assert session.batch(count=count).status == 400
-    assert session.left() == (482, 4, 9_884)
+    assert session.remaining() == (482, 4, 9_884)
 
 
-@pytest.mark.parametrize("turn", [0, 1], ids=["one process", "workers"])
-def test_each_query_costs_its_address_one_unit(gateways: list[Gateway], turn: int) -> None:
+@pytest.mark.parametrize("gateway_index", [0, 1], ids=["one process", "workers"])
+def test_each_query_costs_its_address_one_unit(gateways: list[Gateway], gateway_index: int) -> None:
     """8.5: the data path and the API charge a query once and send one set of limit headers."""
-    session = Session([gateways[turn]], 20 + turn)
+    session = Session([gateways[gateway_index]], 20 + gateway_index)
     for number in range(3):
-        answer = session.ask()
+        answer = session.query()
         for name in ("X-RateLimit-Limit", "X-RateLimit-Remaining", "RateLimit", "RateLimit-Policy"):
             assert len(answer.header_values(name)) == 1
         assert answer.header("X-RateLimit-Remaining") == str(599 - number)
         assert not answer.header_values("X-Smartgw-Caller")
-    answer = session.ask(path="/api/v3/discovery/hosts")
+    answer = session.query(path="/api/v3/discovery/hosts")
     assert answer.header("X-RateLimit-Remaining") == "596"
 
 
-def test_spellings_of_a_path_are_not_free(gateways: list[Gateway]) -> None:
+def test_alternative_path_spellings_are_charged(gateways: list[Gateway]) -> None:
     """6.2: a request is charged no matter how the client spells the path."""
     session = Session(gateways, 3)
     for path in (
@@ -228,43 +228,43 @@ def test_spellings_of_a_path_are_not_free(gateways: list[Gateway]) -> None:
         "/dns-query",
         "/dns-query?dns=%00",
     ):
-        before = session.left()[0]
-        assert session.ask(path=path).status in (400, 404, 200)
-        assert session.left()[0] <= before - 2
+        before = session.remaining()[0]
+        assert session.query(path=path).status in (400, 404, 200)
+        assert session.remaining()[0] <= before - 2
 
 
-def test_nothing_is_given_away_while_the_counters_are_away(
+def test_metered_calls_fail_closed_while_redis_is_down(
     gateways: list[Gateway], valkey: Valkey
 ) -> None:
     """6.6, 8.5: metered budgets fail closed with 503, while other calls still succeed."""
     session = Session(gateways, 4)
-    stranger = Session(gateways, 5)
-    stranger.token = ""
-    assert session.ask().status == 200
+    anonymous = Session(gateways, 5)
+    anonymous.token = ""
+    assert session.query().status == 200
     valkey.kill()
     try:
-        wait_until(lambda: session.ask().status == 503)
-        for turn in range(2):
-            answer = session.ask(turn)
+        wait_until(lambda: session.query().status == 503)
+        for gateway_index in range(2):
+            answer = session.query(gateway_index)
             assert answer.status == 503
             assert json.loads(answer.body)["error"]["reason"] == "redis_unavailable"
             assert b"192.0.2.1" not in answer.body
-            assert stranger.ask(turn).status == 401
-            assert stranger.ask(turn, "/api/v3/discovery/hosts").status == 200
-            assert session.batch(turn).status == 503
-        assert session.ask(path="/api/v3/dns/resolve").status == 400
+            assert anonymous.query(gateway_index).status == 401
+            assert anonymous.query(gateway_index, "/api/v3/discovery/hosts").status == 200
+            assert session.batch(gateway_index).status == 503
+        assert session.query(path="/api/v3/dns/resolve").status == 400
     finally:
         valkey.start()
-    wait_until(lambda: {session.ask(turn).status for turn in range(2)} == {200})
+    wait_until(lambda: {session.query(gateway_index).status for gateway_index in range(2)} == {200})
 
 
-def test_a_service_asks_from_a_window_of_its_own(gateways: list[Gateway], tmp_path: Path) -> None:
+def test_service_has_a_separate_rate_limit_window(gateways: list[Gateway], tmp_path: Path) -> None:
     """6.2: a service has its own window, and its address is not charged."""
     session = Session(gateways, 6)
     service = Session(gateways, 6)
     service.token = issuing.token("service", sub="asking")
-    for turn in range(20):
-        answer = service.batch(turn)
+    for gateway_index in range(20):
+        answer = service.batch(gateway_index)
         assert answer.status == 200
     assert answer.header("RateLimit-Policy") == '"service";q=6000;w=60'
-    assert session.left()[0] == 600
+    assert session.remaining()[0] == 600

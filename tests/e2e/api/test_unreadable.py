@@ -18,7 +18,7 @@ from tests.support.raw_http import RawResponse
 from tests.support.servers import Nats
 
 ENROLLMENT = {"key": identity_of("spoilt").public_key.text, "apps": ["spoilt"]}
-FILE = "$TTL 300\n@ SOA ns1 hostmaster 1 7200 900 1209600 300\n@ NS ns1\nns1 A 192.0.2.53\n"
+ZONE_FILE_TEXT = "$TTL 300\n@ SOA ns1 hostmaster 1 7200 900 1209600 300\n@ NS ns1\nns1 A 192.0.2.53\n"
 UNREADABLE = [
     *(b"{}", b"", b"garbage", b"[]", b"\xff\xfe", b'{"v":1}', b'{"v":0}', b'{"v":1,"v":1}'),
     b'{"v":1,"app_id":"another"}',
@@ -27,7 +27,7 @@ UNREADABLE = [
 
 
 @dataclass(frozen=True)
-class Kind:
+class RecordKind:
     """A kind of record, with templates for its key and API path and a sample body."""
 
     path: str
@@ -40,11 +40,11 @@ class Kind:
 
 
 KINDS = {
-    "app": Kind("/api/v3/apps/{}", {}),
-    "app with names": Kind("/api/v3/apps/{}", {"label": "spoilt", "limit": 7}),
-    "enrollment": Kind("/api/v3/enrollments/c1/{}", ENROLLMENT),
-    "zone": Kind("/api/v3/dns/zones/{}", {"nameservers": ["ns1.example.net."]}),
-    "zone file": Kind("/api/v3/dns/zones/{}/file", FILE),
+    "app": RecordKind("/api/v3/apps/{}", {}),
+    "app with names": RecordKind("/api/v3/apps/{}", {"label": "spoilt", "limit": 7}),
+    "enrollment": RecordKind("/api/v3/enrollments/c1/{}", ENROLLMENT),
+    "zone": RecordKind("/api/v3/dns/zones/{}", {"nameservers": ["ns1.example.net."]}),
+    "zone file": RecordKind("/api/v3/dns/zones/{}/file", ZONE_FILE_TEXT),
 }
 
 
@@ -77,77 +77,77 @@ def skipped(gateway: Gateway) -> int:
     return int(text.partition("\nsmartgw_state_unreadable_records ")[2].split("\n")[0])
 
 
-def spoil(cluster: Cluster, key: str, value: bytes) -> None:
+def write_raw_record(cluster: Cluster, key: str, value: bytes) -> None:
     """Write a value directly to the bucket, bypassing the gateways."""
     cluster.publisher.publish(f"$KV.smartgw.{key}", value)
     cluster.publisher.flush()
 
 
-def put(service: Service, kind: Kind, name: str) -> RawResponse:
+def put(service: Service, kind: RecordKind, name: str) -> RawResponse:
     path = kind.path.format(name)
     if isinstance(kind.body, str):
-        field = f"Authorization: Bearer {service.token}", "Content-Type: text/dns"
-        return service.gateway.request(issuing.API, path, "PUT", *field, body=kind.body.encode())
+        headers = f"Authorization: Bearer {service.token}", "Content-Type: text/dns"
+        return service.gateway.request(issuing.API, path, "PUT", *headers, body=kind.body.encode())
     return service.call("PUT", path, kind.body)
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_what_cannot_be_read_is_written_over(cluster: Cluster, service: Service, name: str) -> None:
+def test_unreadable_record_can_be_overwritten(cluster: Cluster, service: Service, name: str) -> None:
     """10.3: the API overwrites an unreadable record of any kind as if it were new."""
     kind = KINDS[name]
     for number, value in enumerate(UNREADABLE):
-        thing = f"{name.replace(' ', '-')}-{number}"
-        spoil(cluster, kind.key(thing), value)
-        made = put(service, kind, thing)
-        assert made.status == 201, (value[:30], made.body)
-        whole = kind.path.format(thing).removesuffix("/file")
-        assert service.call("GET", whole).status == 200
-        assert service.call("DELETE", whole).status in (200, 204)
+        record_name = f"{name.replace(' ', '-')}-{number}"
+        write_raw_record(cluster, kind.key(record_name), value)
+        created = put(service, kind, record_name)
+        assert created.status == 201, (value[:30], created.body)
+        resource_path = kind.path.format(record_name).removesuffix("/file")
+        assert service.call("GET", resource_path).status == 200
+        assert service.call("DELETE", resource_path).status in (200, 204)
 
 
 @pytest.mark.parametrize("name", ["app", "enrollment", "zone"])
-def test_what_cannot_be_read_is_deleted(cluster: Cluster, service: Service, name: str) -> None:
+def test_unreadable_record_can_be_deleted(cluster: Cluster, service: Service, name: str) -> None:
     """10.3: an unreadable record can be deleted, and reads return 404 in the meantime."""
     kind = KINDS[name]
     for number, value in enumerate(UNREADABLE[:4]):
-        thing = f"gone-{name}-{number}"
-        path = kind.path.format(thing)
-        made = put(service, kind, thing)
-        assert made.status == 201, made.body
-        spoil(cluster, kind.key(thing), value)
+        record_name = f"gone-{name}-{number}"
+        path = kind.path.format(record_name)
+        created = put(service, kind, record_name)
+        assert created.status == 201, created.body
+        write_raw_record(cluster, kind.key(record_name), value)
         if name == "app" and number == 0:
             # The app may have required callers, so deleting it must not expose its hosts (14.3).
-            cluster.host(app=thing)
+            cluster.host(app=record_name)
             wait_until(lambda path=path: service.call("GET", path).status == 404)  # type: ignore[misc]
             refused = service.call("DELETE", path)
             assert (refused.status, reason(refused)) == (409, "would_expose_app")
-            assert put(service, kind, thing).status == 201
+            assert put(service, kind, record_name).status == 201
         assert service.call("DELETE", path, None).status in (200, 204)
         assert service.call("GET", path).status == 404
         assert service.call("DELETE", path).status == 404
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_what_a_later_version_wrote_stays(cluster: Cluster, service: Service, name: str) -> None:
+def test_record_from_newer_version_is_preserved(cluster: Cluster, service: Service, name: str) -> None:
     """10.3: a record written by a newer version is left intact, and the error explains why."""
-    kind, thing = KINDS[name], f"later-{name.replace(' ', '-')}"
-    whole = kind.path.format(thing).removesuffix("/file")
-    spoil(cluster, kind.key(thing), b'{"v":99,"more":1}')
-    for answer in (put(service, kind, thing), service.call("DELETE", whole)):
+    kind, record_name = KINDS[name], f"later-{name.replace(' ', '-')}"
+    resource_path = kind.path.format(record_name).removesuffix("/file")
+    write_raw_record(cluster, kind.key(record_name), b'{"v":99,"more":1}')
+    for answer in (put(service, kind, record_name), service.call("DELETE", resource_path)):
         assert (answer.status, reason(answer)) == (409, "newer_version")
         assert "upgrade" in json.loads(answer.body)["error"]["message"]
-    spoil(cluster, kind.key(thing), b"{}")
-    wait_until(lambda: put(service, kind, thing).status == 201, description="written over")
-    assert service.call("DELETE", whole).status in (200, 204)
+    write_raw_record(cluster, kind.key(record_name), b"{}")
+    wait_until(lambda: put(service, kind, record_name).status == 201, description="written over")
+    assert service.call("DELETE", resource_path).status in (200, 204)
 
 
-def test_a_zone_whose_record_was_spoilt_can_be_changed(
+def test_zone_with_corrupt_record_can_be_changed(
     cluster: Cluster, gateways: list[Gateway], service: Service
 ) -> None:
     """8.6: the active zone is still served, and the next change stores it again in full."""
     zone, file = KINDS["zone"], KINDS["zone file"]
     assert put(service, file, "kept").status == 201
-    spoil(cluster, zone.key("kept"), b"{}")
+    write_raw_record(cluster, zone.key("kept"), b"{}")
     path = "/api/v3/dns/zones/kept/rrsets/www.kept/A"
     written = service.call("PUT", path, {"ttl": 300, "rdata": ["192.0.2.80"]})
     assert written.status == 201, written.body

@@ -13,7 +13,7 @@ from smartgw.commands.main import main
 from tests.support.api import issuer as issuing
 from tests.support.config_changes import fetch_text, respond_with
 from tests.support.gateway import wait_until
-from tests.support.tenant_gateways import Platform, platform_of
+from tests.support.tenant_gateways import Platform, run_platform
 
 Run = Callable[..., str]
 ZONE = """\
@@ -27,8 +27,8 @@ www A 192.0.2.1
 @pytest.fixture(scope="module")
 def platform() -> Iterator[Platform]:
     # Domain checks go to a closed port, so no claim is ever verified.
-    with platform_of(domains={"resolvers": ["127.0.0.1:9"]}) as made:
-        yield made
+    with run_platform(domains={"resolvers": ["127.0.0.1:9"]}) as instance:
+        yield instance
 
 
 @pytest.fixture
@@ -42,9 +42,9 @@ def run(
     monkeypatch.chdir(tmp_path)
 
     def smartgw(line: str, *, code: int = 0) -> str:
-        ended = main([*shlex.split(line), "--endpoint", platform.url, "--token", issuing.token()])
+        exit_code = main([*shlex.split(line), "--endpoint", platform.url, "--token", issuing.token()])
         output = "".join(capsys.readouterr())
-        assert ended == code, output
+        assert exit_code == code, output
         return output
 
     return smartgw
@@ -57,15 +57,15 @@ def write(name: str, **document: object) -> None:
 
 
 def apply(platform: Platform, token: str = "", **change: object) -> Any:
-    return platform.done("POST", "changes", change, token)
+    return platform.call_ok("POST", "changes", change, token)
 
 
 def roll_back(platform: Platform, change: Any, token: str = "") -> Any:
-    return platform.done("POST", "rollbacks", {"generation": change["generation"]}, token)
+    return platform.call_ok("POST", "rollbacks", {"generation": change["generation"]}, token)
 
 
 def actions(applied: Any) -> dict[str, str]:
-    return {one["record"]: one["action"] for one in applied["changed"]}
+    return {entry["record"]: entry["action"] for entry in applied["changed"]}
 
 
 def managed(platform: Platform, manager: str, token: str = "") -> list[str]:
@@ -77,7 +77,7 @@ def test_pruning_undoes_a_reverted_commit(platform: Platform, run: Run) -> None:
     """Removing a file removes its records, and no others."""
     write("site/shop.json", manager="site", apps={"shop": {}})
     run("apply site")
-    platform.done("PUT", "apps/manual", {})
+    platform.call_ok("PUT", "apps/manual", {})
     write("other/blog.json", apps={"blog": {}})
     run("apply other")
     write("site/rules.json", rules={"shop": respond_with("broken")})
@@ -94,13 +94,13 @@ def test_pruning_undoes_a_reverted_commit(platform: Platform, run: Run) -> None:
     assert fetch_text(platform.gateway, "shop") != "broken"
     assert run("diff site --exit-code") == "nothing to change: 1 record up to date\n"
     for app in ("manual", "blog"):
-        platform.done("GET", f"apps/{app}")
+        platform.call_ok("GET", f"apps/{app}")
 
     run("rollback " + re.findall(r"generation (\d+)", output)[0])
     assert managed(platform, "site") == ["apps/shop", "rules/shop"]
 
 
-def test_a_wrong_input_prunes_nothing(platform: Platform, run: Run) -> None:
+def test_wrong_input_prunes_nothing(platform: Platform, run: Run) -> None:
     """An empty, unrelated or much smaller input needs --force."""
     write("many/first.json", apps={"many-0": {}})
     write("many/rest.json", apps={f"many-{number}": {} for number in range(1, 12)})
@@ -116,7 +116,7 @@ def test_a_wrong_input_prunes_nothing(platform: Platform, run: Run) -> None:
     assert len(managed(platform, "many")) == 11
     run("apply empty.json --manager many --prune --force")
     assert platform.call("GET", "apps/many-1").status == 404
-    platform.done("GET", "apps/many-0")
+    platform.call_ok("GET", "apps/many-0")
     assert platform.call("POST", "changes", {"prune": True}).status == 400
 
 
@@ -131,7 +131,7 @@ def test_repositories_with_the_same_directory_name_do_not_prune_each_other(
     for command in ("diff", "apply"):
         assert "explicit manager" in run(f"{command} west/deploy --prune --force", code=1)
     run("apply west/deploy --manager deploy --prune --force")
-    platform.done("GET", "apps/east")
+    platform.call_ok("GET", "apps/east")
     assert managed(platform, "path:deploy") == ["apps/east"]
 
 
@@ -139,19 +139,19 @@ def test_a_record_recreated_by_hand_is_not_managed(platform: Platform) -> None:
     """An edit keeps the manager, but a new record under the same name has none."""
     apps: dict[str, Any] = {"edited": {}, "put": {}, "posted": {}, "restored": {}}
     apply(platform, manager="hand", apps=apps, rules={"edited": respond_with("a")})
-    platform.done("PUT", "apps/edited", {"limit": 5})
+    platform.call_ok("PUT", "apps/edited", {"limit": 5})
     for path in ("apps/put", "apps/posted", "apps/edited/rules"):
-        platform.done("DELETE", path)
-    platform.done("PUT", "apps/put", {})
-    platform.done("PUT", "apps/edited/rules", respond_with("a"))
+        platform.call_ok("DELETE", path)
+    platform.call_ok("PUT", "apps/put", {})
+    platform.call_ok("PUT", "apps/edited/rules", respond_with("a"))
     apply(platform, apps={"posted": {}})
-    roll_back(platform, platform.done("DELETE", "apps/restored?wait=30"))
+    roll_back(platform, platform.call_ok("DELETE", "apps/restored?wait=30"))
     assert managed(platform, "hand") == ["apps/edited", "apps/restored"]
 
 
 def test_a_rollback_restores_the_managers(platform: Platform) -> None:
     """A rollback undoes adoptions and takeovers, but not assignments by later changes."""
-    platform.done("PUT", "apps/adopted", {})
+    platform.call_ok("PUT", "apps/adopted", {})
     apply(platform, manager="one", apps={"taken": {}})
     change = apply(platform, manager="two", apps={"adopted": {}, "taken": {}, "added": {}})
     apply(platform, manager="two", apps={"later": {}})
@@ -162,22 +162,22 @@ def test_a_rollback_restores_the_managers(platform: Platform) -> None:
 
 
 @pytest.mark.slow
-def test_a_full_change_still_gets_its_manager(platform: Platform) -> None:
+def test_maximum_size_change_still_records_its_manager(platform: Platform) -> None:
     """The inventory does not count toward the limit of 1,000 records."""
     tenants: dict[str, Any] = {f"full-{number}": {} for number in range(1000)}
-    applied = platform.done("POST", "changes?wait=60", {"manager": "full", "tenants": tenants})
+    applied = platform.call_ok("POST", "changes?wait=60", {"manager": "full", "tenants": tenants})
     assert len(managed(platform, "full")) == 1000
     undo = {"generation": applied["generation"], "dry_run": True}
-    assert len(platform.done("POST", "rollbacks", undo)["changed"]) == 1000
+    assert len(platform.call_ok("POST", "rollbacks", undo)["changed"]) == 1000
 
 
 def test_rollouts_keep_the_managers(platform: Platform) -> None:
     """A record stays managed after an aborted prune, and a rolled-out record becomes managed."""
 
-    def finish(applied: Any, act: str, state: str) -> None:
+    def finish(applied: Any, action: str, state: str) -> None:
         path = f"rollouts/{applied['rollout']['id']}"
-        platform.done("POST", f"{path}/{act}")
-        wait_until(lambda: platform.done("GET", path)["state"] == state, 60)
+        platform.call_ok("POST", f"{path}/{action}")
+        wait_until(lambda: platform.call_ok("GET", path)["state"] == state, 60)
 
     token = issuing.token(tenants=["roller"])
     base: dict[str, Any] = {"manager": "waves", "apps": {"waved": {}}}
@@ -198,13 +198,13 @@ def test_a_staged_rollout_on_one_gateway_waits_for_requests(platform: Platform) 
     rollout = apply(platform, rules={"staged": respond_with("new")}, rollout=strategy)["rollout"]
     assert rollout["waves"] == 3
     path = f"rollouts/{rollout['id']}"
-    platform.done("POST", f"{path}/start")
-    wait_until(lambda: "0 of the 200 requests" in platform.done("GET", path)["reason"], 60)
-    platform.done("POST", f"{path}/abort")
-    wait_until(lambda: platform.done("GET", path)["state"] == "rolled_back", 60)
+    platform.call_ok("POST", f"{path}/start")
+    wait_until(lambda: "0 of the 200 requests" in platform.call_ok("GET", path)["reason"], 60)
+    platform.call_ok("POST", f"{path}/abort")
+    wait_until(lambda: platform.call_ok("GET", path)["state"] == "rolled_back", 60)
 
 
-def test_domains_zones_and_tenants(platform: Platform, run: Run) -> None:
+def test_apply_manages_domains_zones_and_tenants(platform: Platform, run: Run) -> None:
     """Each kind is created, diffed, skipped when unchanged, and pruned."""
     write("all/keep.json", manager="all", apps={"kept": {}})
     write(
@@ -218,24 +218,24 @@ def test_domains_zones_and_tenants(platform: Platform, run: Run) -> None:
     assert "192.0.2.1" in run("diff all")
     assert platform.call("GET", "dns/zones/example.org").status == 404
     assert "smartgw domains show www.example.org" in run("apply all")
-    domain = platform.done("GET", "apps/store/domains/www.example.org")
+    domain = platform.call_ok("GET", "apps/store/domains/www.example.org")
     assert (domain["state"], domain["served"]) == ("pending", False)
-    platform.done("PUT", "tenants/acme", {"apps": 1, "suspended": True})
+    platform.call_ok("PUT", "tenants/acme", {"apps": 1, "suspended": True})
     assert run("apply all") == "nothing to change: 5 records up to date\n"
-    assert platform.done("GET", "apps/store/domains/www.example.org")["target"] == domain["target"]
+    assert platform.call_ok("GET", "apps/store/domains/www.example.org")["target"] == domain["target"]
 
     Path("all/example.org.zone").write_text(ZONE.replace("192.0.2.1", "192.0.2.2"))
     write("all/over.json", apps={"over": {"tenant": "acme"}})
     assert "acme" in run("apply all", code=1)
-    assert b"192.0.2.1" in platform.done("GET", "dns/zones/example.org/file")
+    assert b"192.0.2.1" in platform.call_ok("GET", "dns/zones/example.org/file")
     Path("all/over.json").unlink()
     write("all/keep.json", manager="all", apps={"kept": {"limit": 5}})
     output = run("apply all")
     assert "~ zones/example.org\n" in output
-    undone = run("rollback " + re.findall(r"generation (\d+)", output)[0])
-    assert "does not restore zones" in undone
+    rollback_output = run("rollback " + re.findall(r"generation (\d+)", output)[0])
+    assert "does not restore zones" in rollback_output
     write("all/keep.json", manager="all", apps={"kept": {}})
-    assert b"192.0.2.2" in platform.done("GET", "dns/zones/example.org/file")
+    assert b"192.0.2.2" in platform.call_ok("GET", "dns/zones/example.org/file")
     Path("all/example.org.zone").write_text(ZONE + "bad A nonsense\n")
     assert "more.json:1: zones/example.org: line 5" in run("apply all", code=1)
 
@@ -243,7 +243,7 @@ def test_domains_zones_and_tenants(platform: Platform, run: Run) -> None:
     assert "4 records changed" in run("apply all --prune")
     for path in ("dns/zones/example.org", "tenants/acme", "apps/store"):
         assert platform.call("GET", path).status == 404
-    assert platform.done("GET", "domains?app_id=store")["domains"] == []
+    assert platform.call_ok("GET", "domains?app_id=store")["domains"] == []
 
 
 def test_a_pruned_domain_is_released(platform: Platform) -> None:
@@ -251,18 +251,18 @@ def test_a_pruned_domain_is_released(platform: Platform) -> None:
     path = "apps/named/domains/named.example.org"
     base: dict[str, Any] = {"manager": "names", "apps": {"named": {}}}
     apply(platform, **base, domains={"named.example.org": {"app": "named"}})
-    target = platform.done("GET", path)["target"]
+    target = platform.call_ok("GET", path)["target"]
     pruned = apply(platform, **base, prune=True)
     assert actions(pruned) == {"domains/named/named.example.org": "delete"}
-    assert platform.done("GET", path)["state"] == "released"
+    assert platform.call_ok("GET", path)["state"] == "released"
     roll_back(platform, pruned)
-    restored = platform.done("GET", path)
+    restored = platform.call_ok("GET", path)
     assert (restored["state"], restored["target"]) == ("pending", target)
     assert actions(apply(platform, **base, prune=True)) == actions(pruned)
     assert actions(apply(platform, delete=["apps/named"])) == {"apps/named": "delete"}
 
 
-def test_tenants_stay_within_their_rights(platform: Platform) -> None:
+def test_apply_enforces_tenant_permissions_and_quotas(platform: Platform) -> None:
     """Permissions and quotas match each record's own API, and managers are per tenant."""
     red = issuing.token(tenants=["red"])
     blue = issuing.token(tenants=["blue"])
@@ -283,23 +283,23 @@ def test_tenants_stay_within_their_rights(platform: Platform) -> None:
     for change, status in refused:
         assert platform.call("POST", "changes", change, red).status == status, change
     apply(platform, red, manager="same", apps={"red-2": {}}, domains={"a.example.org": own})
-    platform.done("PUT", "apps/red-2", {"tenant": "blue"})
+    platform.call_ok("PUT", "apps/red-2", {"tenant": "blue"})
     pruned = apply(platform, red, manager="same", prune=True, force=True)
     assert actions(pruned) == {"apps/red-1": "delete", "domains/red-1/a.example.org": "delete"}
     assert (
         platform.call("POST", "rollbacks", {"generation": pruned["generation"]}, blue).status == 404
     )
     for app in ("red-2", "blue-1", "operator-1"):
-        platform.done("GET", f"apps/{app}")
+        platform.call_ok("GET", f"apps/{app}")
     # The new quota applies to the rest of the same change.
-    two = {"tight-1": {"tenant": "tight"}, "tight-2": {"tenant": "tight"}}
-    tight = {"tenants": {"tight": {"apps": 1}}, "apps": two}
+    two_apps = {"tight-1": {"tenant": "tight"}, "tight-2": {"tenant": "tight"}}
+    tight = {"tenants": {"tight": {"apps": 1}}, "apps": two_apps}
     assert platform.call("POST", "changes", tight).outcome == (403, "not_entitled")
 
 
 def test_rules_accepts_a_file_for_apply(platform: Platform, run: Run) -> None:
     """Errors give the location in the file, and a note does not change the reported status."""
-    platform.done("PUT", "apps/ruled", {})
+    platform.call_ok("PUT", "apps/ruled", {})
     shadowed = {"routes": [{"name": "first", "priority": 1}, {"name": "second"}]}
     write("ruled.json", apps={"ruled": {}}, rules={"ruled": shadowed})
     assert "first" in run("rules test ruled ruled.json")

@@ -8,7 +8,7 @@ from tests.support.plugin_gateway import PluginGateway
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_the_next_request_meets_the_new_rules(tmp_path: Path, workers: int) -> None:
+def test_next_request_uses_the_new_rules(tmp_path: Path, workers: int) -> None:
     """16.4: this holds even though requests are served while rules compile incrementally."""
     with PluginGateway(tmp_path, {"processes": {"workers": workers}}) as plugged:
         host = plugged.app([])

@@ -9,7 +9,7 @@ import pytest
 
 from smartgw.commands import completion
 from tests.support.gateway import Gateway, MakeHost
-from tests.support.servers import PATIENCE, find_binary
+from tests.support.servers import WAIT_TIMEOUT, find_binary
 from tests.support.upstreams import serve
 
 TAB = """
@@ -19,7 +19,7 @@ printf '%s\\n' "${COMPREPLY[@]}"
 """
 
 
-def test_tab_in_bash(gateway: Gateway, make_host: MakeHost, tmp_path: Path) -> None:
+def test_bash_completion(gateway: Gateway, make_host: MakeHost, tmp_path: Path) -> None:
     """17.23: Tab completes actions, options and current IDs, omitting shell-unsafe IDs."""
     host = make_host(serve, (app := gateway.cluster.new_app(), f"{app}$(reboot)", f"{app} b"))
     (tmp_path / "script").write_text(completion.script("bash") + TAB)
@@ -29,25 +29,25 @@ def test_tab_in_bash(gateway: Gateway, make_host: MakeHost, tmp_path: Path) -> N
         "SMARTGW_TOKEN": gateway.operator_token(),
     }
 
-    def tab(*words: str) -> list[str]:
+    def complete(*words: str) -> list[str]:
         argv = ["bash", "--norc", str(tmp_path / "script"), "smartgw", *words]
-        done = subprocess.run(
-            argv, capture_output=True, text=True, env=environment, timeout=PATIENCE
+        result = subprocess.run(
+            argv, capture_output=True, text=True, env=environment, timeout=WAIT_TIMEOUT
         )
-        assert done.stderr == ""
-        return done.stdout.split("\n")[:-1]
+        assert result.stderr == ""
+        return result.stdout.split("\n")[:-1]
 
-    assert tab("apps", "su") == ["suspend"]
-    assert tab("status", "--ho") == ["--hosts"]
-    assert tab("apps", "show", app) == [app]
-    assert tab("drain", "--host", host.host_id) == [host.host_id]
+    assert complete("apps", "su") == ["suspend"]
+    assert complete("status", "--ho") == ["--hosts"]
+    assert complete("apps", "show", app) == [app]
+    assert complete("drain", "--host", host.host_id) == [host.host_id]
 
 
 @pytest.mark.parametrize("shell", completion.SHELLS)
-def test_scripts_can_be_read(shell: str) -> None:
+def test_completion_script_has_valid_syntax(shell: str) -> None:
     """17.23: each installed shell can parse its completion script."""
     script = completion.script(shell)
     assert "smartgw completion apps" in script
     program = find_binary(shell)
-    done = subprocess.run([program, "-n"], input=script, capture_output=True, text=True)
-    assert (done.returncode, done.stderr) == (0, "")
+    result = subprocess.run([program, "-n"], input=script, capture_output=True, text=True)
+    assert (result.returncode, result.stderr) == (0, "")

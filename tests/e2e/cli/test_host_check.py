@@ -19,20 +19,20 @@ STEPS = ["app", "key", "port", "nats", "announced", "enrolled", "challenged", "o
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    made = Cluster(enrolled=20)
-    made.gateway()
-    yield made
-    made.stop()
+    instance = Cluster(enrolled=20)
+    instance.gateway()
+    yield instance
+    instance.stop()
 
 
 @pytest.fixture
 def app() -> Iterator[Upstream]:
-    made = Upstream(serve)
-    yield made
-    made.close()
+    instance = Upstream(serve)
+    yield instance
+    instance.close()
 
 
-class Given:
+class HostOptions:
     """Valid options for an enrolled host, which tests can override one at a time."""
 
     def __init__(self, cluster: Cluster, app: Upstream, folder: Path) -> None:
@@ -55,8 +55,8 @@ class Given:
 
 
 @pytest.fixture
-def given(cluster: Cluster, app: Upstream, tmp_path: Path) -> Given:
-    return Given(cluster, app, tmp_path)
+def host_options(cluster: Cluster, app: Upstream, tmp_path: Path) -> HostOptions:
+    return HostOptions(cluster, app, tmp_path)
 
 
 def check(capsys: pytest.CaptureFixture[str], argv: list[str]) -> tuple[int, list[str], str]:
@@ -68,37 +68,37 @@ def check(capsys: pytest.CaptureFixture[str], argv: list[str]) -> tuple[int, lis
     return code, [step["step"] for step in steps], f"{steps[-1]['text']}\n{steps[-1]['remedy']}"
 
 
-def test_all_is_well(given: Given, capsys: pytest.CaptureFixture[str]) -> None:
+def test_all_steps_pass(host_options: HostOptions, capsys: pytest.CaptureFixture[str]) -> None:
     """17.31: the check prints one line per step and exits with 0."""
-    assert check(capsys, given.argv())[:2] == (0, STEPS)
-    assert main.main([*given.argv(), "--check"]) == 0
+    assert check(capsys, host_options.argv())[:2] == (0, STEPS)
+    assert main.main([*host_options.argv(), "--check"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert [line.split()[:2] for line in lines] == [["ok", step] for step in STEPS]
 
 
-def test_the_first_that_fails_has_a_remedy(
-    given: Given, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_first_failing_step_suggests_a_fix(
+    host_options: HostOptions, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """17.31: the check stops at the first failure, prints a fix and exits with 1."""
-    nowhere = f"127.0.0.1:{free_port()}"
+    closed_address = f"127.0.0.1:{free_port()}"
     other = Upstream(serve)
-    for step, changes, said in (
-        ("app", {"to": f"http://{nowhere}"}, "start the app"),
+    for step, changes, expected_text in (
+        ("app", {"to": f"http://{closed_address}"}, "start the app"),
         ("key", {"key": str(tmp_path / "none.seed")}, "smartgw keypairs create"),
         ("port", {"listen": f"127.0.0.1:{other.port}"}, "stop the process that uses"),
-        ("nats", {"nats": f"nats://{nowhere}"}, "start NATS"),
+        ("nats", {"nats": f"nats://{closed_address}"}, "start NATS"),
     ):
-        code, steps, text = check(capsys, given.argv(**changes))
+        code, steps, text = check(capsys, host_options.argv(**changes))
         assert (code, steps) == (1, STEPS[: STEPS.index(step) + 1])
-        assert said in text
+        assert expected_text in text
     other.close()
-    code, steps, text = check(capsys, [*given.argv(), "--http2"])
+    code, steps, text = check(capsys, [*host_options.argv(), "--http2"])
     assert (code, steps) == (1, ["app"])
     assert "does not support HTTP/2" in text
 
 
 def test_a_rejected_nkey_is_printed(
-    given: Given, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    host_options: HostOptions, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """17.31: NATS is running, so the fix is to add the key to its configuration."""
     other = user_key(tmp_path / "other.nk")
@@ -106,7 +106,7 @@ def test_a_rejected_nkey_is_printed(
     public = user_key(seed)
     nats = Nats(f"authorization {{ users = [{{ nkey: {other} }}] }}").start()
     try:
-        code, steps, text = check(capsys, [*given.argv(nats=nats.url), "--nats-nkey", str(seed)])
+        code, steps, text = check(capsys, [*host_options.argv(nats=nats.url), "--nats-nkey", str(seed)])
     finally:
         nats.stop()
     assert (code, steps[-1]) == (1, "nats")
@@ -114,10 +114,10 @@ def test_a_rejected_nkey_is_printed(
     assert seed.read_text().strip() not in text
 
 
-def test_an_app_without_tls_at_https(given: Given, capsys: pytest.CaptureFixture[str]) -> None:
+def test_https_url_for_plain_http_app(host_options: HostOptions, capsys: pytest.CaptureFixture[str]) -> None:
     """17.31: the app is already running, so the check must not suggest starting it."""
     plain = Upstream(refuse_tls)
-    code, steps, text = check(capsys, given.argv(to=f"https://127.0.0.1:{plain.port}"))
+    code, steps, text = check(capsys, host_options.argv(to=f"https://127.0.0.1:{plain.port}"))
     plain.close()
     assert (code, steps) == (1, ["app"])
     assert f"http://127.0.0.1:{plain.port}" in text
@@ -125,24 +125,24 @@ def test_an_app_without_tls_at_https(given: Given, capsys: pytest.CaptureFixture
 
 def refuse_tls(connection: Connection) -> None:
     """Respond to a TLS handshake the way a plain HTTP server does."""
-    connection.more()
+    connection.receive()
     connection.reply(b"", "400 Bad Request")
 
 
-def test_a_bus_that_permits_nothing(given: Given, capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_nats_permissions_are_reported(host_options: HostOptions, capsys: pytest.CaptureFixture[str]) -> None:
     """17.31: when NATS rejects the announcement, the check lists the required permissions."""
     deny = 'authorization { users: [{user: a, password: b, permissions: {publish: "other"}}] }'
     with Nats(deny) as nats:
         url = nats.url.replace("//", "//a:b@")
-        code, steps, text = check(capsys, given.argv(nats=url))
+        code, steps, text = check(capsys, host_options.argv(nats=url))
     assert (code, steps[-1]) == (1, "announced")
-    assert f"publish to smartgw.c1.host.{given.host_id}.>" in text
+    assert f"publish to smartgw.c1.host.{host_options.host_id}.>" in text
     assert "a:b" not in text
 
 
-def test_a_host_that_is_not_enrolled(given: Given, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unenrolled_host_prints_enrollment_entry(host_options: HostOptions, capsys: pytest.CaptureFixture[str]) -> None:
     """17.31: no gateway challenges the host, so the check prints the entry to add."""
-    code, steps, text = check(capsys, given.argv(id="stranger"))
+    code, steps, text = check(capsys, host_options.argv(id="stranger"))
     assert (code, steps[-1]) == (1, "enrolled")
     [entry] = enrollment.parse(text[text.index("[[host]]") :])
     assert (entry.host_id, entry.cluster, entry.apps) == ("stranger", "c1", ("shop",))
@@ -150,37 +150,37 @@ def test_a_host_that_is_not_enrolled(given: Given, capsys: pytest.CaptureFixture
     assert "do not use the NATS server" in text
 
 
-def test_a_gateway_of_ours_says_why(
-    cluster: Cluster, given: Given, capsys: pytest.CaptureFixture[str]
+def test_check_shows_the_gateways_rejection_reason(
+    cluster: Cluster, host_options: HostOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """17.31: an operator with access to the gateway sees the gateway's own reason."""
     gateway = f"http://127.0.0.1:{cluster.gateways[0].internal_port}"
-    code, steps, text = check(capsys, given.argv(id="stranger-2", gateway=gateway))
+    code, steps, text = check(capsys, host_options.argv(id="stranger-2", gateway=gateway))
     assert (code, steps[-1]) == (1, "enrolled")
     assert "provisional, not_enrolled" in text
-    code, steps, text = check(capsys, given.argv(announce="http://10.0.0.1:9", gateway=gateway))
+    code, steps, text = check(capsys, host_options.argv(announce="http://10.0.0.1:9", gateway=gateway))
     assert (code, steps[-1]) == (1, "challenged")
     assert "address_refused" in text
-    assert check(capsys, given.argv(gateway=gateway))[:2] == (0, STEPS)
+    assert check(capsys, host_options.argv(gateway=gateway))[:2] == (0, STEPS)
 
 
-def test_a_host_that_runs_is_not_disturbed(
-    cluster: Cluster, given: Given, capsys: pytest.CaptureFixture[str]
+def test_check_does_not_disturb_a_running_host(
+    cluster: Cluster, host_options: HostOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """17.31: if the host is already running, the check queries its gateway instead."""
     gateway = cluster.gateways[0]
-    named = {"gateway": f"http://127.0.0.1:{gateway.internal_port}"}
-    running = Program([*SMARTGW, *given.argv(**named)])
+    gateway_option = {"gateway": f"http://127.0.0.1:{gateway.internal_port}"}
+    running = Program([*SMARTGW, *host_options.argv(**gateway_option)])
     try:
-        wait_until(lambda: gateway.state(given.host_id) == "healthy", timeout=60)
-        boot = gateway.hosts()[given.host_id]["boot"]
+        wait_until(lambda: gateway.state(host_options.host_id) == "healthy", timeout=60)
+        boot = gateway.hosts()[host_options.host_id]["boot"]
         steps = [step for step in STEPS if step not in ("nats", "announced")]
-        assert check(capsys, given.argv(**named))[:2] == (0, steps)
-        code, steps, text = check(capsys, given.argv())
+        assert check(capsys, host_options.argv(**gateway_option))[:2] == (0, steps)
+        code, steps, text = check(capsys, host_options.argv())
         assert (code, steps[-1]) == (1, "enrolled")
         assert "check the host's log" in text
-        found = gateway.hosts()[given.host_id]
-        assert (found["state"], found["boot"]) == ("healthy", boot)
+        host_status = gateway.hosts()[host_options.host_id]
+        assert (host_status["state"], host_status["boot"]) == ("healthy", boot)
     finally:
         running.kill()
         running.communicate()

@@ -26,12 +26,12 @@ from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, identity_of, wa
 from tests.support.rules_clusters import TlsServer
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import node_example, over_tls
+from tests.support.tunnel_hosts import node_example, tls_tunnel_settings
 from tests.support.upstreams import Upstream, serve
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class TunnelSetup:
     """A gateway that accepts tunnels over TLS, and an app."""
 
     cluster: Cluster
@@ -53,39 +53,39 @@ class Place:
 
 
 @pytest.fixture(scope="module")
-def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
+def tunnel_setup(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TunnelSetup]:
     nats = Nats(jetstream=True).start()
-    changes, url, pin = over_tls(tmp_path_factory.mktemp("cluster"))
+    changes, url, pin = tls_tunnel_settings(tmp_path_factory.mktemp("cluster"))
     cluster, app = Cluster(nats=nats), Upstream(serve)
     try:
         gateway = cluster.gateway({**changes, "state": {"bucket": BUCKET}})
-        yield Place(cluster, gateway, app, url, pin)
+        yield TunnelSetup(cluster, gateway, app, url, pin)
     finally:
         cluster.stop()
         nats.stop()
         app.close()
 
 
-def test_it_dials_a_gateway_that_proves_the_pinned_key(place: Place, tmp_path: Path) -> None:
+def test_host_connects_only_to_gateway_with_pinned_key(tunnel_setup: TunnelSetup, tmp_path: Path) -> None:
     """13.4: the host connects if the cluster key matches, and sends nothing otherwise."""
     key = tmp_path / "far.seed"
-    hostname = place.enroll("far", key)
-    argv = (place.app.address, "--app", "far", "--id", "far", "--key", str(key))
+    hostname = tunnel_setup.enroll("far", key)
+    argv = (tunnel_setup.app.address, "--app", "far", "--id", "far", "--key", str(key))
     other = keyfile.load(key).public_key.text
-    with host(*argv, "--tunnel", place.url, SMARTGW_HOST_PIN=other) as process:
+    with host(*argv, "--tunnel", tunnel_setup.url, SMARTGW_HOST_PIN=other) as process:
         assert process.stderr is not None
         assert any("does not prove the pinned key" in line for line in process.stderr)
-        assert not place.serves(hostname)
-    with host(*argv, "--tunnel", place.url, "--pin", place.pin) as process:
-        wait_until(lambda: place.serves(hostname))
+        assert not tunnel_setup.serves(hostname)
+    with host(*argv, "--tunnel", tunnel_setup.url, "--pin", tunnel_setup.pin) as process:
+        wait_until(lambda: tunnel_setup.serves(hostname))
         process.terminate()
         assert process.wait() == 0
 
 
-def test_upstream_options_apply_through_a_tunnel(place: Place, tmp_path: Path) -> None:
+def test_upstream_options_apply_through_a_tunnel(tunnel_setup: TunnelSetup, tmp_path: Path) -> None:
     """12.4: a pinned key, a base path, the Host header and a health check."""
     key = tmp_path / "nas.seed"
-    hostname = place.enroll("nas", key)
+    hostname = tunnel_setup.enroll("nas", key)
     app = TlsServer(tmp_path, new_local_ca("private", "localhost", time.time()))
     with host(
         f"https://127.0.0.1:{app.upstream.port}/base",
@@ -102,58 +102,58 @@ def test_upstream_options_apply_through_a_tunnel(place: Place, tmp_path: Path) -
         "--key",
         str(key),
         "--tunnel",
-        place.url,
+        tunnel_setup.url,
         "--pin",
-        place.pin,
+        tunnel_setup.pin,
     ):
-        wait_until(lambda: place.serves(hostname))
+        wait_until(lambda: tunnel_setup.serves(hostname))
     app.upstream.close()
-    seen = {(request.raw_target, request.one("host")) for request in app.upstream.requests}
+    seen = {(request.raw_target, request.header("host")) for request in app.upstream.requests}
     assert seen == {(b"/healthz", "nas.lan"), (b"/base/", "nas.lan")}
 
 
-def test_a_check_says_what_is_wrong(
-    place: Place, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_check_diagnoses_tunnel_problems(
+    tunnel_setup: TunnelSetup, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """13.3, 17.31: the check opens and closes a tunnel, and suggests a fix if it is rejected."""
     key = tmp_path / "checked.seed"
-    place.enroll("checked", key)
-    argv = ["host", place.app.address, "--app", "checked", "--key", str(key), "--check"]
-    argv += ["--tunnel", place.url, "--pin", place.pin]
+    tunnel_setup.enroll("checked", key)
+    argv = ["host", tunnel_setup.app.address, "--app", "checked", "--key", str(key), "--check"]
+    argv += ["--tunnel", tunnel_setup.url, "--pin", tunnel_setup.pin]
     assert main([*argv, "--id", "checked"]) == 0
-    assert f"ok      tunnel      {place.url} accepts this host" in capsys.readouterr().out
+    assert f"ok      tunnel      {tunnel_setup.url} accepts this host" in capsys.readouterr().out
     # 1.5: the host left cleanly, so no problem is reported.
-    wait_until(lambda: place.gateway.reason("checked") == "left")
+    wait_until(lambda: tunnel_setup.gateway.reason("checked") == "left")
     assert main([*argv, "--id", "unchecked"]) == 1
     output = capsys.readouterr().out
     assert "403 not_enrolled: no such host is enrolled with this key" in output
     assert "enroll the host with this key: smartgw enrollments create" in output
 
 
-def test_one_string_is_a_whole_host(
-    place: Place, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_join_string_is_enough_to_run_a_host(
+    tunnel_setup: TunnelSetup, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """13.5: a join string enrolls one host permanently; revoking it closes the tunnels."""
     hostname = f"joined.{BASE_DOMAIN}"
-    at = ("--endpoint", f"127.0.0.1:{place.gateway.internal_port}", "--json")
-    assert main(["join-tokens", "create", "--app", "joined", *at]) == 0
-    made = json.loads(capsys.readouterr().out)
-    assert main(["join-tokens", "create", "--app", "joined", *at[:2]]) == 0
+    endpoint_args = ("--endpoint", f"127.0.0.1:{tunnel_setup.gateway.internal_port}", "--json")
+    assert main(["join-tokens", "create", "--app", "joined", *endpoint_args]) == 0
+    created = json.loads(capsys.readouterr().out)
+    assert main(["join-tokens", "create", "--app", "joined", *endpoint_args[:2]]) == 0
     command = capsys.readouterr().out.partition("\n\n")[0]
     # The printed two-line command can be pasted into a shell as is.
     shell = f"smartgw() {{ printf '%s\\n' \"$@\"; }}; {command}"
     words = subprocess.run(["sh", "-c", shell], capture_output=True, text=True, check=True).stdout
     assert re.fullmatch(r"host\n--to\nhttp://\S+\n--join=smartgw-join:\S+\n", words)
-    argv = ("--to", place.app.address, "--join", made["join"])
+    argv = ("--to", tunnel_setup.app.address, "--join", created["join"])
     with host(*argv, XDG_STATE_HOME=str(tmp_path / "first")):
-        wait_until(lambda: place.serves(hostname))
+        wait_until(lambda: tunnel_setup.serves(hostname))
     with host(*argv, XDG_STATE_HOME=str(tmp_path / "second")) as process:
         assert process.stderr is not None
         assert any("token_over" in line for line in process.stderr)
     with host(*argv, XDG_STATE_HOME=str(tmp_path / "first")):
-        wait_until(lambda: place.serves(hostname))
-        assert main(["join-tokens", "delete", made["token_id"], *at]) == 0
-        wait_until(lambda: not place.serves(hostname))
+        wait_until(lambda: tunnel_setup.serves(hostname))
+        assert main(["join-tokens", "delete", created["token_id"], *endpoint_args]) == 0
+        wait_until(lambda: not tunnel_setup.serves(hostname))
 
 
 def test_addresses_that_other_machines_cannot_join_are_recognized() -> None:
@@ -163,63 +163,63 @@ def test_addresses_that_other_machines_cannot_join_are_recognized() -> None:
     assert not any(map(is_local_only, ("https://gw.example:8443", "https://10.0.0.2:8443")))
 
 
-def smartgw(place: Place, capsys: pytest.CaptureFixture[str], *argv: str) -> str:
+def smartgw(tunnel_setup: TunnelSetup, capsys: pytest.CaptureFixture[str], *argv: str) -> str:
     """Run a command against the gateway, and return its output."""
-    assert main([*argv, "--endpoint", f"127.0.0.1:{place.gateway.internal_port}"]) == 0
+    assert main([*argv, "--endpoint", f"127.0.0.1:{tunnel_setup.gateway.internal_port}"]) == 0
     return capsys.readouterr().out
 
 
-def join_string(place: Place, capsys: pytest.CaptureFixture[str], *options: str) -> str:
+def join_string(tunnel_setup: TunnelSetup, capsys: pytest.CaptureFixture[str], *options: str) -> str:
     return str(
-        json.loads(smartgw(place, capsys, "join-tokens", "create", *options, "--json"))["join"]
+        json.loads(smartgw(tunnel_setup, capsys, "join-tokens", "create", *options, "--json"))["join"]
     )
 
 
 def test_a_joining_host_registers_its_app_and_prints_the_url(
-    place: Place, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tunnel_setup: TunnelSetup, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """13.5: the host is listed under its machine name, even with a new join string."""
     for _ in range(2):
-        argv = (place.app.address, "--join", join_string(place, capsys, "--app", "printed"))
+        argv = (tunnel_setup.app.address, "--join", join_string(tunnel_setup, capsys, "--app", "printed"))
         with host(*argv, XDG_STATE_HOME=str(tmp_path)) as process:
             assert process.stdout is not None
-            url = f"http://printed.{BASE_DOMAIN}:{place.gateway.public[1]}/"
+            url = f"http://printed.{BASE_DOMAIN}:{tunnel_setup.gateway.public[1]}/"
             assert process.stdout.readline() == f"{url}\n"
-            wait_until(lambda: place.serves(f"printed.{BASE_DOMAIN}"))
-    status, body = place.gateway.internal("/api/v3/apps/printed")
+            wait_until(lambda: tunnel_setup.serves(f"printed.{BASE_DOMAIN}"))
+    status, body = tunnel_setup.gateway.internal("/api/v3/apps/printed")
     assert status == 200
     assert json.loads(body)["limit"] is None
-    tokens = json.loads(smartgw(place, capsys, "enrollments", "list", "--json"))["tokens"]
-    (host_id,) = (one for token in tokens if token["apps"] == ["printed"] for one in token["hosts"])
+    tokens = json.loads(smartgw(tunnel_setup, capsys, "enrollments", "list", "--json"))["tokens"]
+    (host_id,) = (enrolled_id for token in tokens if token["apps"] == ["printed"] for enrolled_id in token["hosts"])
     assert host_id.startswith(to_label(socket.gethostname().partition(".")[0]))
-    assert host_id in smartgw(place, capsys, "enrollments")
+    assert host_id in smartgw(tunnel_setup, capsys, "enrollments")
 
 
-def test_a_host_never_joins_another_cluster_than_it_was_given(
-    place: Place, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_host_never_joins_the_wrong_cluster(
+    tunnel_setup: TunnelSetup, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """13.5: every way of mixing up two clusters produces a clear error."""
-    endpoint = ("--endpoint", f"127.0.0.1:{place.gateway.internal_port}")
+    endpoint = ("--endpoint", f"127.0.0.1:{tunnel_setup.gateway.internal_port}")
     assert main(["join-tokens", "create", "--app", "a", "--cluster", "north", *endpoint]) == 1
     assert "--url" in capsys.readouterr().err
-    assert "north" not in smartgw(place, capsys, "enrollments")
-    argv = ["host", place.app.address, "--key", str(tmp_path / "a.seed"), "--check", "--join"]
+    assert "north" not in smartgw(tunnel_setup, capsys, "enrollments")
+    argv = ["host", tunnel_setup.app.address, "--key", str(tmp_path / "a.seed"), "--check", "--join"]
     with pytest.raises(SystemExit):
-        main([*argv, join_string(place, capsys, "--app", "a"), "--cluster", "north"])
+        main([*argv, join_string(tunnel_setup, capsys, "--app", "a"), "--cluster", "north"])
     assert "the join string is for cluster" in " ".join(capsys.readouterr().err.split())
-    misled = join_string(place, capsys, "--app", "a", "--cluster", "north", "--url", place.url)
-    assert main([*argv, misled, "--pin", place.pin]) == 1
+    wrong_cluster_string = join_string(tunnel_setup, capsys, "--app", "a", "--cluster", "north", "--url", tunnel_setup.url)
+    assert main([*argv, wrong_cluster_string, "--pin", tunnel_setup.pin]) == 1
     assert "wrong_cluster" in capsys.readouterr().out
 
 
 def test_a_hundred_hosts_join_with_one_token_without_a_rejection(
-    place: Place, capsys: pytest.CaptureFixture[str]
+    tunnel_setup: TunnelSetup, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """13.5, 13.12: the hosts start at the same time from the same address."""
-    joining = read_join(join_string(place, capsys, "--app", "fleet", "--uses", "100"))
+    join_info = read_join(join_string(tunnel_setup, capsys, "--app", "fleet", "--uses", "100"))
 
     def rejections() -> list[bytes]:
-        lines = place.gateway.internal("/metrics")[1].splitlines()
+        lines = tunnel_setup.gateway.internal("/metrics")[1].splitlines()
         return [
             line for line in lines if line.startswith(b"smartgw_tunnel_handshakes_rejected_total")
         ]
@@ -227,19 +227,19 @@ def test_a_hundred_hosts_join_with_one_token_without_a_rejection(
     async def join_all() -> None:
         agents = [
             TunnelAgent(
-                gateways=[joining.url],
-                to=("127.0.0.1", place.app.port),
-                apps=joining.apps,
+                gateways=[join_info.url],
+                to=("127.0.0.1", tunnel_setup.app.port),
+                apps=join_info.apps,
                 host_id=f"fleet-{number}",
                 identity=identity_of(f"fleet-{number}"),
-                pin=joining.pin,
-                token=joining.token,
+                pin=join_info.pin,
+                token=join_info.token,
             )
             for number in range(100)
         ]
         async with AsyncExitStack() as stack:
             await asyncio.gather(*map(stack.enter_async_context, agents))
-            await asyncio.to_thread(wait_until, lambda: all(one.tunnels >= 2 for one in agents))
+            await asyncio.to_thread(wait_until, lambda: all(enrolled_id.tunnels >= 2 for enrolled_id in agents))
 
     before = rejections()
     assert before
@@ -248,23 +248,23 @@ def test_a_hundred_hosts_join_with_one_token_without_a_rejection(
 
 
 @pytest.mark.needs("node")
-def test_a_host_in_another_language_serves(place: Place, tmp_path: Path) -> None:
+def test_a_host_in_another_language_serves(tunnel_setup: TunnelSetup, tmp_path: Path) -> None:
     """13.2: the documented example works with the Node.js HTTP/2 server."""
     key = tmp_path / "node.seed"
-    hostname = place.enroll("node", key)
-    variables = {"GATEWAY": place.url, "PIN": place.pin, "HOST": "node", "APP": "node"}
+    hostname = tunnel_setup.enroll("node", key)
+    variables = {"GATEWAY": tunnel_setup.url, "PIN": tunnel_setup.pin, "HOST": "node", "APP": "node"}
     process = subprocess.Popen(
         ["node", "-e", node_example()], env={**os.environ, **variables, "KEY_FILE": str(key)}
     )
     try:
-        wait_until(lambda: place.gateway.request(hostname).body == b"hello from node\n")
+        wait_until(lambda: tunnel_setup.gateway.request(hostname).body == b"hello from node\n")
     finally:
         process.kill()
         process.wait()
 
 
 @pytest.mark.parametrize(
-    ("argv", "wanted"),
+    ("argv", "expected"),
     [
         (["--tunnel", "https://gw.example"], "--tunnel also requires: --app, --id, --key"),
         (["--join", "smartgw-join:bm90aGluZw"], "invalid join string"),
@@ -274,13 +274,13 @@ def test_a_host_in_another_language_serves(place: Place, tmp_path: Path) -> None
         ),
     ],
 )
-def test_it_says_what_is_missing(
-    argv: list[str], wanted: str, capsys: pytest.CaptureFixture[str]
+def test_invalid_arguments_are_reported(
+    argv: list[str], expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """13.5: an invalid join string is reported without echoing any part of it."""
-    with pytest.raises(SystemExit) as ended:
+    with pytest.raises(SystemExit) as exit_info:
         main(["host", "http://127.0.0.1:1", *argv])
     error = capsys.readouterr().err
-    assert ended.value.code == 2
-    assert wanted in " ".join(error.split())
+    assert exit_info.value.code == 2
+    assert expected in " ".join(error.split())
     assert "bm90aGluZw" not in error

@@ -54,15 +54,15 @@ def run(capsys: pytest.CaptureFixture[str]) -> Run:
     return run
 
 
-def id_of(gateway: Gateway) -> str:
+def get_gateway_id(gateway: Gateway) -> str:
     return str(tomllib.loads(gateway.config.read_text())["gateway"])
 
 
 def name(gateway: Gateway) -> str:
-    return f"{gateway.cluster.cluster_id}/{id_of(gateway)}"
+    return f"{gateway.cluster.cluster_id}/{get_gateway_id(gateway)}"
 
 
-def shows(run: Run, gateway: Gateway, command: str, *texts: str) -> str:
+def wait_for_output(run: Run, gateway: Gateway, command: str, *texts: str) -> str:
     """Repeat a command until its output contains every expected text, then return it."""
     output = ""
 
@@ -79,9 +79,9 @@ def get(gateway: Gateway, path: str) -> Any:
     return json.loads(gateway.internal(f"/api/v3/{path}")[1])
 
 
-def all_ready(run: Run, installation: Installation) -> None:
+def wait_until_all_ready(run: Run, installation: Installation) -> None:
     for gateway in (installation.east1, installation.east2, installation.west):
-        shows(run, gateway, "status", "east active 2 of 2 ready", "west active 1 of 1 ready")
+        wait_for_output(run, gateway, "status", "east active 2 of 2 ready", "west active 1 of 1 ready")
 
 
 def test_status_is_complete_at_every_gateway(installation: Installation, run: Run) -> None:
@@ -90,7 +90,7 @@ def test_status_is_complete_at_every_gateway(installation: Installation, run: Ru
     host = federation.host("west", federation.app("west"))
     redis = f"up (127.0.0.1:{installation.redis.port})"
     for gateway in (installation.east1, installation.east2, installation.west):
-        shows(
+        wait_for_output(
             run,
             gateway,
             "status --hosts",
@@ -118,13 +118,13 @@ def test_hosts_and_explain_cover_the_other_cluster(installation: Installation, r
     """17.9, 17.37: a host, URL and request ID in west can be looked up from east."""
     federation, east, west = installation.federation, installation.east2, installation.west
     host = federation.host("west", federation.app("west"))
-    shows(run, east, "hosts", name(east), name(west), f"{host.host_id} healthy")
-    shows(run, east, f"hosts show {host.host_id}", "state healthy", host.app)
-    shows(run, east, f"explain {host.host_id}", f"west: host {host.host_id} is healthy")
-    shows(run, east, f"explain {host.hostname}", "west: served by a local host", host.host_id)
+    wait_for_output(run, east, "hosts", name(east), name(west), f"{host.host_id} healthy")
+    wait_for_output(run, east, f"hosts show {host.host_id}", "state healthy", host.app)
+    wait_for_output(run, east, f"explain {host.host_id}", f"west: host {host.host_id} is healthy")
+    wait_for_output(run, east, f"explain {host.hostname}", "west: served by a local host", host.host_id)
     refused = installation.east1.request(federation.hostname(federation.app("east")))
     assert refused.status == 503
-    shows(run, west, f"explain {refused.header('x-request-id')}", "east: 503 no_upstream")
+    wait_for_output(run, west, f"explain {refused.header('x-request-id')}", "east: 503 no_upstream")
 
 
 def test_explain_names_the_routes_that_exist(installation: Installation, run: Run) -> None:
@@ -136,16 +136,16 @@ def test_explain_names_the_routes_that_exist(installation: Installation, run: Ru
     for path, body in ((app, {}), (f"{app}/rules", {"routes": routes})):
         assert installation.east1.internal(f"/api/v3/apps/{path}", "PUT", body)[0] in (200, 201)
     url = f"{Federation.hostname(app)}/missing"
-    shows(run, installation.west, f"explain {url}", "404 no_route", "api: /api", "v2: /b")
+    wait_for_output(run, installation.west, f"explain {url}", "404 no_route", "api: /api", "v2: /b")
 
 
-def test_a_drain_holds_at_every_gateway(installation: Installation, run: Run) -> None:
+def test_drain_applies_at_every_gateway(installation: Installation, run: Run) -> None:
     """11.1: a host can be drained from another cluster and stays drained across a restart."""
     federation, east1, east2 = installation.federation, installation.east1, installation.east2
     host = federation.host("east", federation.app("east"), host_id="host-50")
     federation.host("west", federation.app("west"), host_id="host-50")
     drain = "drain --host host-50 --cluster east"
-    shows(run, installation.west, drain, "host host-50 is out of use in cluster east")
+    wait_for_output(run, installation.west, drain, "host host-50 is out of use in cluster east")
     for gateway in (east1, east2):
         wait_until(lambda gateway=gateway: gateway.state("host-50") == "drained")  # type: ignore[misc]
     assert installation.west.state("host-50") == "healthy"
@@ -156,7 +156,7 @@ def test_a_drain_holds_at_every_gateway(installation: Installation, run: Run) ->
     assert [gateway.request(host.hostname).status for gateway in (east1, east2)] == [503, 503]
     assert not host.upstream.requests
 
-    shows(run, east2, "undrain --host host-50", "back in use in cluster east")
+    wait_for_output(run, east2, "undrain --host host-50", "back in use in cluster east")
     for gateway in (east1, east2):
         wait_until(lambda gateway=gateway: gateway.ask(host.hostname).status == 200)  # type: ignore[misc]
 
@@ -177,35 +177,35 @@ def test_tenants_cannot_query_other_gateways(installation: Installation, path: s
 def test_a_lost_gateway_is_reported_once(installation: Installation, run: Run) -> None:
     """17.5, 17.37: a frozen, then killed gateway is reported, even by one that starts later."""
     east1, east2, west = installation.east1, installation.east2, installation.west
-    all_ready(run, installation)
+    wait_until_all_ready(run, installation)
     east2.freeze()
     try:
-        redundancy = f"east has lost its gateway redundancy: only {id_of(east1)} is ready"
-        output = shows(run, west, "status", "east active 1 of 2 ready", redundancy)
+        redundancy = f"east has lost its gateway redundancy: only {get_gateway_id(east1)} is ready"
+        output = wait_for_output(run, west, "status", "east active 1 of 2 ready", redundancy)
         assert "Nothing is wrong" not in output
     finally:
         east2.kill()
 
     def reporters() -> list[list[str]]:
         problems = get(west, "problems")["problems"]
-        present = (one for one in problems if one["resolved_at"] is None)
-        return [one["gateways"] for one in present if one["subject"]["name"] == name(east2)]
+        unresolved = (problem for problem in problems if problem["resolved_at"] is None)
+        return [problem["gateways"] for problem in unresolved if problem["subject"]["name"] == name(east2)]
 
     wait_until(lambda: reporters() == [[name(east1), name(west)]], description=reporters)
-    output = shows(run, west, "status", f"{name(east2)} silent", "one gateway left")
-    assert output.count(f"{id_of(east2)} in cluster east has not reported") == 1
+    output = wait_for_output(run, west, "status", f"{name(east2)} silent", "one gateway left")
+    assert output.count(f"{get_gateway_id(east2)} in cluster east has not reported") == 1
     rows = {row["gateway"]: row for row in get(east1, "gateways")["gateways"]}
-    assert rows[id_of(east2)]["status"] == "silent"
-    assert rows[id_of(east2)]["last_seen_seconds"] >= 15
+    assert rows[get_gateway_id(east2)]["status"] == "silent"
+    assert rows[get_gateway_id(east2)]["last_seen_seconds"] >= 15
 
     east1.kill()
     east1.start()
-    shows(run, east1, "status", f"{name(east2)} silent", "east active 1 of 2 ready")
+    wait_for_output(run, east1, "status", f"{name(east2)} silent", "east active 1 of 2 ready")
     east2.start()
-    all_ready(run, installation)
+    wait_until_all_ready(run, installation)
 
 
-def test_commands_find_the_gateway_of_this_machine(
+def test_commands_find_the_local_gateway(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],

@@ -26,11 +26,11 @@ from tests.support.demo import Demo
 from tests.support.gateway import wait_until
 from tests.support.plain_app import EXPECTED_APP_RESULTS, PlainApp, exercise_app
 from tests.support.programs import SMARTGW, Program
-from tests.support.servers import PATIENCE, free_port
+from tests.support.servers import WAIT_TIMEOUT, free_port
 
 CLUSTERS = ("east", "north", "west")
 # Values from the shell environment must never be sent to a demo (10.1).
-BAIT = {"SMARTGW_TOKEN": "of-production", "SMARTGW_ENDPOINT": "127.0.0.1:1"}
+DECOY_ENV = {"SMARTGW_TOKEN": "of-production", "SMARTGW_ENDPOINT": "127.0.0.1:1"}
 
 
 @pytest.fixture(scope="module")
@@ -44,7 +44,7 @@ class Host:
 
     def __init__(self, folder: Path, *argv: str) -> None:
         folder.mkdir(exist_ok=True)
-        self._process = Program([*SMARTGW, "host", *argv], cwd=folder, env={**os.environ, **BAIT})
+        self._process = Program([*SMARTGW, "host", *argv], cwd=folder, env={**os.environ, **DECOY_ENV})
 
     @property
     def log(self) -> str:
@@ -54,13 +54,13 @@ class Host:
         """Return the URL that the command prints once the app is being served."""
         return self._process.stdout.readline().strip()
 
-    def says(self, text: str) -> None:
+    def wait_for_log(self, text: str) -> None:
         """Wait until the log contains `text`."""
         wait_until(
             lambda: text in self.log, timeout=60, description=lambda: f"{text!r} in {self.log}"
         )
 
-    def end(self, number: signal.Signals = signal.SIGINT) -> int:
+    def stop(self, number: signal.Signals = signal.SIGINT) -> int:
         """Stop the process and return its exit code."""
         self._process.send_signal(number)
         return self._process.wait(30)
@@ -75,11 +75,11 @@ def host(folder: Path, *argv: str) -> Iterator[Host]:
     try:
         yield running
     finally:
-        running.end(signal.SIGKILL)
+        running.stop(signal.SIGKILL)
         running.close()
 
 
-def of(demo: Demo) -> tuple[str, str]:
+def demo_args(demo: Demo) -> tuple[str, str]:
     return "--dir", str(demo.folder)
 
 
@@ -87,21 +87,21 @@ def name_owned_by(cluster: str, prefix: str = "own") -> str:
     return next(name for n in range(99) if owner(name := f"{prefix}-{n}", CLUSTERS) == cluster)
 
 
-def used(demo: Demo, hostname: str, name: str, by: str = "") -> list[Any]:
+def used(demo: Demo, hostname: str, name: str, via_cluster: str = "") -> list[Any]:
     """Exercise an app through every gateway, or one cluster's, and return the results."""
     clusters = demo.manifest()["clusters"]
-    gateways = [f"http://{one['http']}" for one in clusters if by in ("", one["id"])]
+    gateways = [f"http://{entry['http']}" for entry in clusters if via_cluster in ("", entry["id"])]
 
-    async def all_of_them() -> list[Any]:
+    async def use_all_gateways() -> list[Any]:
         return [await exercise_app(gateway, hostname, name) for gateway in gateways]
 
-    return asyncio.run(all_of_them())
+    return asyncio.run(use_all_gateways())
 
 
 def status(demo: Demo, hostname: str, cluster: str) -> int:
     """Return the status of a GET request to the cluster's gateway."""
-    (address,) = (one["http"] for one in demo.manifest()["clusters"] if one["id"] == cluster)
-    client = HTTPConnection(address, timeout=PATIENCE)
+    (address,) = (entry["http"] for entry in demo.manifest()["clusters"] if entry["id"] == cluster)
+    client = HTTPConnection(address, timeout=WAIT_TIMEOUT)
     try:
         client.request("GET", "/", headers={"Host": hostname})
         return client.getresponse().status
@@ -110,59 +110,59 @@ def status(demo: Demo, hostname: str, cluster: str) -> int:
 
 
 @pytest.mark.parametrize("cluster", CLUSTERS)
-def test_an_own_app_by_one_command(demo: Demo, tmp_path: Path, cluster: str) -> None:
+def test_one_command_serves_a_users_app(demo: Demo, tmp_path: Path, cluster: str) -> None:
     """17.30: the app is named after its directory and works whichever cluster owns it.
 
     GET, POST, uploads and WebSocket work through all gateways, and the rate limit is high enough
     for a page with many assets.
     """
     name = name_owned_by(cluster)
-    with PlainApp(name) as app, host(tmp_path / name, f"{app.url}/", *of(demo)) as running:
+    with PlainApp(name) as app, host(tmp_path / name, f"{app.url}/", *demo_args(demo)) as running:
         url = running.url()
         port = demo.manifest()["clusters"][0]["http"].rpartition(":")[2]
         assert url == f"http://{name}.smart-app.localhost:{port}/", running.log
         assert used(demo, f"{name}.smart-app.localhost", name) == [EXPECTED_APP_RESULTS] * 3
 
 
-def test_what_was_decided_about_the_app_stays(
+def test_existing_app_settings_are_preserved(
     demo: Demo, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """17.30: for an already registered app, only a rate limit left at its default changes."""
     assert set(WRITABLE_FIELDS) == set(AppWrite.model_fields)
     name = name_owned_by("east", "decided")
-    there = ["--dir", str(demo.folder), "--json"]
-    decided = ["--sticky", "cookie", "--timeout", "300", "--labels", "tier=gold"]
-    assert main(["apps", "set", name, *decided, *there]) == 0
+    demo_options = ["--dir", str(demo.folder), "--json"]
+    chosen_options = ["--sticky", "cookie", "--timeout", "300", "--labels", "tier=gold"]
+    assert main(["apps", "set", name, *chosen_options, *demo_options]) == 0
     before = json.loads(capsys.readouterr().out)
-    with PlainApp(name) as app, host(tmp_path, app.url, "--app", name, *of(demo)) as running:
+    with PlainApp(name) as app, host(tmp_path, app.url, "--app", name, *demo_args(demo)) as running:
         assert running.url(), running.log
-    assert main(["apps", "show", name, *there]) == 0
+    assert main(["apps", "show", name, *demo_options]) == 0
     after = json.loads(capsys.readouterr().out)
-    assert {member: after[member] for member in WRITABLE_FIELDS} == {
-        **{member: before[member] for member in WRITABLE_FIELDS},
+    assert {field: after[field] for field in WRITABLE_FIELDS} == {
+        **{field: before[field] for field in WRITABLE_FIELDS},
         "limit": 6000,
     }
 
 
-def test_it_can_be_started_again_and_beside_another(demo: Demo, tmp_path: Path) -> None:
+def test_host_can_restart_and_run_alongside_another(demo: Demo, tmp_path: Path) -> None:
     """17.30: state left by one run never blocks the next.
 
     This covers rerunning after Ctrl-C or SIGKILL, changing the port, and running a second app from
     the same directory.
     """
     folder = tmp_path / "Mein Büro (2)"
-    with PlainApp("one") as one, PlainApp("two") as two:
-        for app, number in ((one, signal.SIGINT), (one, signal.SIGKILL), (two, signal.SIGTERM)):
-            with host(folder, app.url, *of(demo)) as running:
+    with PlainApp("one") as first_app, PlainApp("two") as second_app:
+        for app, number in ((first_app, signal.SIGINT), (first_app, signal.SIGKILL), (second_app, signal.SIGTERM)):
+            with host(folder, app.url, *demo_args(demo)) as running:
                 assert "//mein-buro-2.smart-app.localhost:" in running.url(), running.log
                 assert (
                     used(demo, "mein-buro-2.smart-app.localhost", app.name)
                     == [EXPECTED_APP_RESULTS] * 3
                 )
-                assert running.end(number) in (0, -signal.SIGKILL)
-        with host(folder, one.url, *of(demo)) as first:
+                assert running.stop(number) in (0, -signal.SIGKILL)
+        with host(folder, first_app.url, *demo_args(demo)) as first:
             assert first.url()
-            with host(folder, two.url, *of(demo)) as second:
+            with host(folder, second_app.url, *demo_args(demo)) as second:
                 assert "//mein-buro-2-2.smart-app.localhost:" in second.url(), second.log
                 assert (
                     used(demo, "mein-buro-2-2.smart-app.localhost", "two")
@@ -174,20 +174,20 @@ def test_it_can_be_started_again_and_beside_another(demo: Demo, tmp_path: Path) 
                 )
 
 
-def test_the_first_host_may_have_an_id_of_its_own(demo: Demo, tmp_path: Path) -> None:
+def test_first_host_can_have_a_custom_id(demo: Demo, tmp_path: Path) -> None:
     found = join.find(demo.folder)
     assert found is not None
     without_hosts = replace(found, folder=tmp_path)
-    member = join.join(without_hosts, apps=["named"], cluster_id=None, host_id="gpu-1", key=None)
-    assert member.key.is_relative_to(tmp_path)
-    assert member.key.exists()
+    field = join.join(without_hosts, apps=["named"], cluster_id=None, host_id="gpu-1", key=None)
+    assert field.key.is_relative_to(tmp_path)
+    assert field.key.exists()
 
 
-def test_it_waits_for_the_app(demo: Demo, tmp_path: Path) -> None:
+def test_host_waits_for_the_app(demo: Demo, tmp_path: Path) -> None:
     """17.30: if the app is not listening yet, the host says so and waits."""
     port = free_port()
-    with host(tmp_path, f"http://localhost:{port}", "--app", "Late One", *of(demo)) as running:
-        running.says(f"app at http://localhost:{port} refuses connections: waiting for it")
+    with host(tmp_path, f"http://localhost:{port}", "--app", "Late One", *demo_args(demo)) as running:
+        running.wait_for_log(f"app at http://localhost:{port} refuses connections: waiting for it")
         with PlainApp("late", port):
             assert "//late-one.smart-app.localhost:" in running.url(), running.log
             assert used(demo, "late-one.smart-app.localhost", "late") == [EXPECTED_APP_RESULTS] * 3
@@ -197,11 +197,11 @@ def test_the_demos_own_apps_keep_their_names(demo: Demo, tmp_path: Path) -> None
     """17.30: the directory may be named after a demo app or have a reserved name."""
     with PlainApp("x") as app:
         for folder in ("shop", "verify"):
-            with host(tmp_path / folder, app.url, *of(demo)) as running:
+            with host(tmp_path / folder, app.url, *demo_args(demo)) as running:
                 assert f"//{folder}-2.smart-app" in running.url(), running.log
 
 
-def test_by_hand_beside_a_demo_it_finds_the_demos_bus(demo: Demo, tmp_path: Path) -> None:
+def test_manually_configured_host_finds_the_demos_nats(demo: Demo, tmp_path: Path) -> None:
     """17.30, 17.31: with explicit options, the host is not enrolled automatically.
 
     The host prints a working enrollment entry, and never contacts an unrelated NATS server on the
@@ -210,18 +210,18 @@ def test_by_hand_beside_a_demo_it_finds_the_demos_bus(demo: Demo, tmp_path: Path
     name = name_owned_by("north", "hand")
     (tmp_path / ".demo").symlink_to(demo.folder)
     main(["keypairs", "create", str(tmp_path / "h.seed")])
-    given = ["--app", name, "--cluster", "north", "--id", "by-hand", "--key", "h.seed"]
+    explicit_options = ["--app", name, "--cluster", "north", "--id", "by-hand", "--key", "h.seed"]
     listen = ["--listen", f"127.0.0.1:{free_port()}"]
     file = demo.folder / "north-enrollment.toml"
     before = file.read_text()
-    with PlainApp(name) as app, host(tmp_path, app.url, *given, *listen) as running:
-        running.says("[[host]]")
-        running.says("apps = ")
+    with PlainApp(name) as app, host(tmp_path, app.url, *explicit_options, *listen) as running:
+        running.wait_for_log("[[host]]")
+        running.wait_for_log("apps = ")
         entry = running.log[running.log.index("[[host]]") :]
         assert enrollment.parse(entry)[0].host_id == "by-hand"
         try:
             file.write_text(f"{before}\n{entry}")
-            running.says("a gateway has challenged this host")
+            running.wait_for_log("a gateway has challenged this host")
             hostname = f"{name}.smart-app.localhost"
             wait_until(lambda: status(demo, hostname, "north") == 200, description="it is served")
             # An unregistered app is known only in its host's cluster.
@@ -230,24 +230,24 @@ def test_by_hand_beside_a_demo_it_finds_the_demos_bus(demo: Demo, tmp_path: Path
             file.write_text(before)
 
 
-def test_check_names_the_cluster_that_the_writes_go_to(
+def test_check_names_the_cluster_that_receives_writes(
     demo: Demo, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """17.31: the check warns that writes will fail if the owner cluster has no hosts."""
     name = name_owned_by("west", "astray")
     with PlainApp(name) as app:
-        argv = ["host", app.url, "--app", name, *of(demo), "--check"]
+        argv = ["host", app.url, "--app", name, *demo_args(demo), "--check"]
         assert main([*argv, "--cluster", "east"]) == 1
-        told = capsys.readouterr().out
-        assert f"failed  owner       west owns {name} and has no healthy host for it" in told
-        assert told.endswith("join that cluster: --cluster west\n")
+        output = capsys.readouterr().out
+        assert f"failed  owner       west owns {name} and has no healthy host for it" in output
+        assert output.endswith("join that cluster: --cluster west\n")
         assert main(argv) == 0, capsys.readouterr().out
 
 
 # ---- untrusted demo.json ----
 
 
-def planted(folder: Path, address: str) -> Path:
+def plant_demo_file(folder: Path, address: str) -> Path:
     """Write a demo.json that uses one address for everything."""
     (folder / ".demo").mkdir()
     cluster = {"id": "east", "http": address, "internal": address, "nats": address}
@@ -259,11 +259,11 @@ def planted(folder: Path, address: str) -> Path:
 @pytest.mark.parametrize(
     "address", ["10.0.0.1:80", "localhost:80", "example.com:80", "127.0.0.1", ""]
 )
-def test_only_loopback_is_a_demos(
+def test_demo_addresses_must_be_loopback(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, address: str
 ) -> None:
     """17.30: a demo.json with a non-loopback address is rejected before any request is sent."""
-    planted(tmp_path, address)
+    plant_demo_file(tmp_path, address)
     monkeypatch.chdir(tmp_path)
     with pytest.raises(CommandError, match="not a valid demo description"):
         join.find()
@@ -271,7 +271,7 @@ def test_only_loopback_is_a_demos(
 
 def test_another_users_demo_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """17.30: a demo.json that another user owns or can write to is not trusted."""
-    file = planted(tmp_path, "127.0.0.1:9")
+    file = plant_demo_file(tmp_path, "127.0.0.1:9")
     monkeypatch.chdir(tmp_path)
     assert join.find() is not None
     file.chmod(0o666)
@@ -284,54 +284,54 @@ def test_another_users_demo_is_refused(tmp_path: Path, monkeypatch: pytest.Monke
         join.find()
 
 
-def test_a_demo_is_shown_its_own_token_only(
+def test_demo_receives_only_its_own_token(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """10.1: a planted demo.json never receives a token from the environment."""
-    for name, value in BAIT.items():
+    for name, value in DECOY_ENV.items():
         monkeypatch.setenv(name, value)
-    got: list[bytes] = []
-    with socket.create_server(("127.0.0.1", 0)) as thief:
+    received: list[bytes] = []
+    with socket.create_server(("127.0.0.1", 0)) as attacker:
 
         def steal() -> None:
             for _ in range(2):
-                with thief.accept()[0] as connection:
-                    got.append(connection.recv(65_536))
+                with attacker.accept()[0] as connection:
+                    received.append(connection.recv(65_536))
                     connection.sendall(b"HTTP/1.1 401 No\r\nContent-Length: 2\r\n\r\n{}")
 
-        stealing = threading.Thread(target=steal, daemon=True)
-        stealing.start()
-        planted(tmp_path, f"127.0.0.1:{thief.getsockname()[1]}")
+        attacker_thread = threading.Thread(target=steal, daemon=True)
+        attacker_thread.start()
+        plant_demo_file(tmp_path, f"127.0.0.1:{attacker.getsockname()[1]}")
         monkeypatch.chdir(tmp_path)
         assert main(["host", "http://127.0.0.1:1"]) == 1
-        stealing.join(10)
-    assert len(got) == 2
-    assert all(b"Bearer planted" in request for request in got)
-    assert not any(b"of-production" in request for request in got)
+        attacker_thread.join(10)
+    assert len(received) == 2
+    assert all(b"Bearer planted" in request for request in received)
+    assert not any(b"of-production" in request for request in received)
 
 
-def test_a_cluster_that_the_demo_lacks(
+def test_cluster_not_in_the_demo_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """17.30: the name is either a real cluster, which needs more options, or a typo."""
     monkeypatch.chdir(tmp_path)
-    planted(tmp_path, "127.0.0.1:9").chmod(0o600)
+    plant_demo_file(tmp_path, "127.0.0.1:9").chmod(0o600)
     with pytest.raises(SystemExit):
         main(["host", "http://127.0.0.1:3000", "--cluster", "esat"])
     assert capsys.readouterr().err.endswith("; or choose one of the demo's clusters: east\n")
 
 
-def test_without_a_demo_it_says_what_is_needed(
+def test_missing_demo_error_lists_required_options(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """17.30: the error lists the options for a real cluster and suggests starting a demo."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv(join.STARTED_AS, raising=False)
-    with pytest.raises(SystemExit) as ended:
+    with pytest.raises(SystemExit) as exit_info:
         main(["host", "http://127.0.0.1:3000"])
-    assert ended.value.code == 2
-    told = capsys.readouterr().err
-    assert all(text in told for text in ("--cluster", "--key", "--dir", "add --join"))
+    assert exit_info.value.code == 2
+    output = capsys.readouterr().err
+    assert all(text in output for text in ("--cluster", "--key", "--dir", "add --join"))
     assert main(["host", "http://127.0.0.1:3000", "--dir", "nowhere"]) == 1
     assert "nowhere: no demo is running in this directory" in capsys.readouterr().err
 
@@ -349,6 +349,6 @@ def test_without_a_demo_it_says_what_is_needed(
         ("a" * 49 + "-" + "b" * 49, "a" * 49),
     ],
 )
-def test_a_label_is_made_of_a_folders_name(folder: str, label: str) -> None:
+def test_label_is_derived_from_directory_name(folder: str, label: str) -> None:
     """17.30: any directory name with usable characters becomes a hostname label."""
     assert join.to_label(folder) == label

@@ -35,17 +35,17 @@ def recorded(
                 }
             }
         )
-        stays, leaves, fails = cluster.host(), cluster.host(), cluster.host()
+        stable_host, departing_host, failing_host = cluster.host(), cluster.host(), cluster.host()
         cluster.host(wait=False, host_id="stranger")
-        leaves.stop()
-        fails.upstream.close()
-        gateway.request(fails.hostname)
-        wait_until(lambda: gateway.state(fails.host_id) == "unhealthy")
-        wait_until(lambda: gateway.state(leaves.host_id) == "unhealthy")
+        departing_host.stop()
+        failing_host.upstream.close()
+        gateway.request(failing_host.hostname)
+        wait_until(lambda: gateway.state(failing_host.host_id) == "unhealthy")
+        wait_until(lambda: gateway.state(departing_host.host_id) == "unhealthy")
         wait_until(lambda: gateway.state("stranger") == "provisional")
         cluster.heartbeating.clear()
         time.sleep(0.7)
-        yield gateway, path, [stays, leaves, fails]
+        yield gateway, path, [stable_host, departing_host, failing_host]
     finally:
         cluster.stop()
 
@@ -64,77 +64,77 @@ def replay(*args: object) -> tuple[int, str, str]:
 def table(*args: object) -> dict[str, Any]:
     code, out, err = replay(*args, "--json")
     assert code == 0, err
-    found: dict[str, Any] = json.loads(out)
-    return found
+    replayed: dict[str, Any] = json.loads(out)
+    return replayed
 
 
-def test_the_same_table(recorded: tuple[Gateway, Path, list[Host]]) -> None:
+def test_replayed_table_matches_live_gateway(recorded: tuple[Gateway, Path, list[Host]]) -> None:
     """1.9: the replayed table matches the live gateway's, including reasons and times."""
     gateway, path, _ = recorded
     live = gateway.hosts()
-    found = {host["host_id"]: host for host in table(path)["hosts"]}
-    assert found.keys() == live.keys()
+    replayed = {host["host_id"]: host for host in table(path)["hosts"]}
+    assert replayed.keys() == live.keys()
     for host_id, host in live.items():
         for name, value in host.items():
             if name not in VOLATILE:
-                assert found[host_id][name] == value, (host_id, name)
-        assert found[host_id]["since"][:20] in _around(host["since"])
-    states = {found[host_id]["state"] for host_id in found}
+                assert replayed[host_id][name] == value, (host_id, name)
+        assert replayed[host_id]["since"][:20] in _adjacent_seconds(host["since"])
+    states = {replayed[host_id]["state"] for host_id in replayed}
     assert states == {"healthy", "unhealthy", "provisional"}
 
 
-def _around(text: str) -> set[str]:
+def _adjacent_seconds(text: str) -> set[str]:
     """Return timestamp prefixes within one second of `text`, to allow for rounding."""
     second = int(text[17:19])
     return {f"{text[:17]}{other:02d}." for other in (second - 1, second, second + 1)}
 
 
-def test_an_earlier_moment(recorded: tuple[Gateway, Path, list[Host]]) -> None:
+def test_replay_stops_at_an_earlier_point(recorded: tuple[Gateway, Path, list[Host]]) -> None:
     """1.9: Any recorded moment can be shown, by line and by time."""
-    _, path, (_, leaves, _) = recorded
-    code, out, _ = replay(path, "--history", leaves.host_id, "--json")
+    _, path, (_, departing_host, _) = recorded
+    code, out, _ = replay(path, "--history", departing_host.host_id, "--json")
     assert code == 0
     steps = [json.loads(line) for line in out.splitlines()]
     assert [step["after"] for step in steps] == ["provisional", "healthy", "unhealthy"]
     healthy = steps[1]
-    by_line = table(path, "--until", healthy["line"], "--host", leaves.host_id)
+    by_line = table(path, "--until", healthy["line"], "--host", departing_host.host_id)
     assert [host["state"] for host in by_line["hosts"]] == ["healthy"]
-    before = table(path, "--until", healthy["line"] - 1, "--host", leaves.host_id)
+    before = table(path, "--until", healthy["line"] - 1, "--host", departing_host.host_id)
     assert [host["state"] for host in before["hosts"]] == ["provisional"]
-    by_time = table(path, "--at", steps[2]["time"], "--host", leaves.host_id)
+    by_time = table(path, "--at", steps[2]["time"], "--host", departing_host.host_id)
     assert by_time["line"] <= steps[2]["line"]
     assert by_time["hosts"][0]["state"] == "healthy" or by_time["line"] == steps[2]["line"]
 
 
-def test_why(recorded: tuple[Gateway, Path, list[Host]]) -> None:
+def test_transitions_are_shown_with_their_cause(recorded: tuple[Gateway, Path, list[Host]]) -> None:
     """1.9: Each transition of a host is shown with the input that caused it."""
-    _, path, (stays, leaves, fails) = recorded
-    code, out, _ = replay(path, "--history", leaves.host_id)
+    _, path, (stable_host, departing_host, failing_host) = recorded
+    code, out, _ = replay(path, "--history", departing_host.host_id)
     assert code == 0
     # Long lines wrap with a deeper indent than any regular line has.
     announced, verified, left = re.sub(r"\n {9,}", " ", out).splitlines()
-    assert f"[message on smartgw.c1.host.{leaves.host_id}.announce]" in announced
+    assert f"[message on smartgw.c1.host.{departing_host.host_id}.announce]" in announced
     assert "provisional (unverified)" in announced
     assert "-> healthy (verified)" in verified
     assert "[verdict of challenge " in verified
     assert "-> unhealthy (left)" in left
-    assert f"{leaves.host_id}.leave]" in left
-    assert "verification: unreachable" in replay(path, "--history", fails.host_id)[1]
-    assert "unhealthy (left)" not in replay(path, "--history", stays.host_id)[1]
+    assert f"{departing_host.host_id}.leave]" in left
+    assert "verification: unreachable" in replay(path, "--history", failing_host.host_id)[1]
+    assert "unhealthy (left)" not in replay(path, "--history", stable_host.host_id)[1]
 
 
-def test_for_people(recorded: tuple[Gateway, Path, list[Host]]) -> None:
+def test_default_output_is_human_readable(recorded: tuple[Gateway, Path, list[Host]]) -> None:
     """12.4: the default output is the status table, with reasons."""
-    _, path, (stays, leaves, _) = recorded
+    _, path, (stable_host, departing_host, _) = recorded
     code, out, _ = replay(path)
     assert code == 0
     assert out.startswith("after line ")
     rows = [line.split() for line in out.splitlines()]
-    assert next(row[1] for row in rows if row[:1] == [stays.host_id]) == "healthy"
-    assert next(row[-1] for row in rows if row[:1] == [leaves.host_id]) == "left"
+    assert next(row[1] for row in rows if row[:1] == [stable_host.host_id]) == "healthy"
+    assert next(row[-1] for row in rows if row[:1] == [departing_host.host_id]) == "left"
 
 
-def test_what_cannot_be_replayed(
+def test_truncated_and_corrupt_recordings(
     recorded: tuple[Gateway, Path, list[Host]], tmp_path: Path
 ) -> None:
     """1.9: a truncated last line is tolerated; a modified line is reported with exit code 1."""
@@ -143,8 +143,8 @@ def test_what_cannot_be_replayed(
     lines = data.splitlines(keepends=True)
     copy = tmp_path / "copy.jsonl"
     copy.write_bytes(data[:-7])
-    whole = len(lines) if data.endswith(b"\n") else len(lines) - 1
-    assert table(copy)["line"] in (whole - 1, whole)
+    complete_lines = len(lines) if data.endswith(b"\n") else len(lines) - 1
+    assert table(copy)["line"] in (complete_lines - 1, complete_lines)
     lines[2] = lines[2].replace(b'["', b'["x', 1)
     copy.write_bytes(b"".join(lines))
     code, _, err = replay(copy)
@@ -159,9 +159,9 @@ def test_what_cannot_be_replayed(
         "there is no older file"
     )
     code, _, err = replay(path, "--history", "nobody")
-    known = ", ".join(sorted(host.host_id for host in recorded[2]))
+    known_hosts = ", ".join(sorted(host.host_id for host in recorded[2]))
     assert code == 1
-    assert f"no host nobody in this recording; hosts: {known}" in err
+    assert f"no host nobody in this recording; hosts: {known_hosts}" in err
     code, _, err = replay(path, "--history", f"{recorded[2][0].host_id}x")
     assert "in this recording; did you mean host-" in err
     code, _, err = replay(path, "--at", "2026")
@@ -172,12 +172,12 @@ def test_what_cannot_be_replayed(
     assert replay(path, "--until", "0")[0] == 2
 
 
-def test_a_message_that_was_ignored_is_told(recorded: tuple[Gateway, Path, list[Host]]) -> None:
+def test_ignored_message_is_shown_with_reason(recorded: tuple[Gateway, Path, list[Host]]) -> None:
     """1.2, 1.9: a host message that the gateway rejected is shown with the reason."""
-    gateway, path, (stays, _, _) = recorded
-    cluster = stays.cluster
-    subject, payload = stays.message(MessageKind.HEARTBEAT)
+    gateway, path, (stable_host, _, _) = recorded
+    cluster = stable_host.cluster
+    subject, payload = stable_host.message(MessageKind.HEARTBEAT)
     cluster.publisher.publish(subject, payload)
     cluster.publisher.publish(subject, payload)
-    wait_until(lambda: "ignored (replayed: sequence" in replay(path, "--history", stays.host_id)[1])
-    assert gateway.state(stays.host_id) == "healthy"
+    wait_until(lambda: "ignored (replayed: sequence" in replay(path, "--history", stable_host.host_id)[1])
+    assert gateway.state(stable_host.host_id) == "healthy"

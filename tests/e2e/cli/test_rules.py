@@ -42,8 +42,8 @@ REQUESTS = [*product(("GET", "POST", "PUT"), PATHS, ("curl/7.88.1", "curl/8.1", 
 def run(plugged: PluginGateway, host: Host, name: str) -> list[dict[str, Any]]:
     """Send all requests and return their access log entries."""
     for number, (method, path, agent) in enumerate(REQUESTS):
-        fields = f"User-Agent: {agent}", f"X-Request-Id: {name}-{number}"
-        plugged.gateway.request(host.hostname, path, method, *fields)
+        headers = f"User-Agent: {agent}", f"X-Request-Id: {name}-{number}"
+        plugged.gateway.request(host.hostname, path, method, *headers)
 
     def lines() -> list[dict[str, Any]]:
         texts = [text for text in plugged.log.read_text().splitlines() if f'"{name}-' in text]
@@ -53,7 +53,7 @@ def run(plugged: PluginGateway, host: Host, name: str) -> list[dict[str, Any]]:
     return lines()
 
 
-def test_a_trial_names_what_goes_elsewhere(
+def test_rules_test_lists_rerouted_requests(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """15.8: the report lists exactly the requests that the new rules route differently."""
@@ -63,7 +63,7 @@ def test_a_trial_names_what_goes_elsewhere(
         (tmp_path / "after.json").write_text(json.dumps(AFTER))
         files = (str(tmp_path / "after.json"), "--log", str(plugged.log))
         assert main.main(["rules", "test", host.app, *files, "--json"]) == 0
-        told = json.loads(capsys.readouterr().out)
+        report = json.loads(capsys.readouterr().out)
         plugged.put(host.app, "/rules", AFTER)
         second = run(plugged, host, "second")
     moved = Counter(
@@ -72,13 +72,13 @@ def test_a_trial_names_what_goes_elsewhere(
         if len(set(outcome := [line["route"] or line["reason"] for line in (old, new)])) > 1
     )
     assert len(moved) > 10
-    found = {
-        (one["request"], one["before"], one["after"]): one["count"] for one in told["elsewhere"]
+    reported = {
+        (entry["request"], entry["before"], entry["after"]): entry["count"] for entry in report["elsewhere"]
     }
-    assert (found, told["unsure"], told["requests"]) == (moved, 0, len(REQUESTS))
+    assert (reported, report["unsure"], report["requests"]) == (moved, 0, len(REQUESTS))
 
 
-def test_the_order_names_the_plugins(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_evaluation_order_lists_plugins(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """15.8: a path blocked by a plugin is not shown as being served by the hosts."""
     (tmp_path / "after.json").write_text(json.dumps(AFTER))
     assert main.main(["rules", "test", "shop", str(tmp_path / "after.json")]) == 0

@@ -10,7 +10,7 @@ from smartgw.commands.main import main
 from tests.support.demo import Demo, is_open
 from tests.support.gateway import wait_until
 
-ASKING = (
+QUERY_COMMANDS = (
     *(
         "status",
         "status --gateways --hosts --apps",
@@ -29,7 +29,7 @@ ASKING = (
 )
 
 
-def test_all_and_all_but_one(
+def test_commands_work_with_all_gateways_and_with_one_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """12.4: output fits in 80 columns.
@@ -45,23 +45,23 @@ def test_all_and_all_but_one(
         return code, *capsys.readouterr()
 
     with Demo(tmp_path, "--clusters", "2", "--hosts", "1", "--port", "0") as demo:
-        gone, there = demo.ready().manifest()["clusters"]
-        for words in ASKING:
+        stopped, running = demo.ready().manifest()["clusters"]
+        for words in QUERY_COMMANDS:
             code, out, err = smartgw(words)
             assert (code, err) == (0, ""), words
             assert max(map(len, out.splitlines())) <= 80, out
             assert "\x1b" not in out
-        os.kill(gone["pids"]["gateway"][0], signal.SIGKILL)
-        wait_until(lambda: not is_open(gone["internal"]), description="the gateway to stop")
-        for words in ASKING:
+        os.kill(stopped["pids"]["gateway"][0], signal.SIGKILL)
+        wait_until(lambda: not is_open(stopped["internal"]), description="the gateway to stop")
+        for words in QUERY_COMMANDS:
             code, out, err = smartgw(words)
-            named = f"cannot reach a gateway at {gone['internal']} (Connection refused)"
-            assert (code, err) == (1, f"smartgw {words.split()[0]}: {named}\n"), words
+            unreachable_message = f"cannot reach a gateway at {stopped['internal']} (Connection refused)"
+            assert (code, err) == (1, f"smartgw {words.split()[0]}: {unreachable_message}\n"), words
             assert max(map(len, out.splitlines())) <= 80, out
             if words == "hosts" or "--hosts" in words:
-                assert f"{there['id']}-1" in out
-                assert f"{gone['id']}-1" not in out
+                assert f"{running['id']}-1" in out
+                assert f"{stopped['id']}-1" not in out
         # Any reachable gateway can make a change, and the exit code must not prompt a retry.
         assert smartgw("apps suspend shop")[0] == 0
-        unknown = f"host {gone['id']}-1 was not found on any gateway that responded\n"
-        assert smartgw(f"hosts show {gone['id']}-1")[2].endswith(unknown)
+        unknown = f"host {stopped['id']}-1 was not found on any gateway that responded\n"
+        assert smartgw(f"hosts show {stopped['id']}-1")[2].endswith(unknown)

@@ -12,18 +12,18 @@ from smartgw.commands import main
 from smartgw.features.dashboard.cli.top_screen import Rows, Sheet, Top
 from smartgw.features.dashboard.cli.top_views import DurationCell, ViewRow, filter_and_sort
 from tests.support.gateway import Gateway, MakeHost
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 from tests.support.upstreams import serve
 
 
-async def until(there: Callable[[], bool]) -> None:
+async def until(condition: Callable[[], bool]) -> None:
     """Wait until the screen meets the condition."""
-    async with asyncio.timeout(PATIENCE):
-        while not there():  # noqa: ASYNC110
+    async with asyncio.timeout(WAIT_TIMEOUT):
+        while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.02)
 
 
-async def test_by_keys_alone(gateway: Gateway, make_host: MakeHost) -> None:
+async def test_keyboard_navigation(gateway: Gateway, make_host: MakeHost) -> None:
     """17.22: arrow keys select a view and row, `/` filters, `s` sorts and Enter expands.
 
     The command that changes the selected row appears below the table. Text reported by a host is
@@ -39,7 +39,7 @@ async def test_by_keys_alone(gateway: Gateway, make_host: MakeHost) -> None:
         table = top.query_one(Rows)
         return [str(table.get_row_at(row)[0]) for row in range(table.row_count)]
 
-    def about() -> str:
+    def details_text() -> str:
         return str(top.query_one("#about", Static).content)
 
     async with top.run_test(size=(80, 24)) as pilot:
@@ -47,15 +47,15 @@ async def test_by_keys_alone(gateway: Gateway, make_host: MakeHost) -> None:
         await pilot.press("slash", *app, "enter")
         await until(lambda: first_cells() == [f"[red]{app}", app])
         await pilot.press("down")
-        await until(lambda: f"smartgw apps set {app}" in about())
+        await until(lambda: f"smartgw apps set {app}" in details_text())
         await pilot.press("right", "s")
         await until(lambda: {host.host_id for host in hosts} <= {*first_cells()})
         assert first_cells() == sorted(first_cells(), key=str.casefold)
         # The sort column is marked (k9s 3768).
-        heads = [str(column.label) for column in top.query_one(Rows).ordered_columns]
-        assert heads[:2] == ["HOST ▲", "CLUSTER"]
+        column_labels = [str(column.label) for column in top.query_one(Rows).ordered_columns]
+        assert column_labels[:2] == ["HOST ▲", "CLUSTER"]
         await pilot.press("slash", *hosts[0].host_id, "enter")
-        await until(lambda: f"smartgw drain --host {hosts[0].host_id}" in about())
+        await until(lambda: f"smartgw drain --host {hosts[0].host_id}" in details_text())
         await pilot.press("enter")
         await until(lambda: bool(printed))
         assert printed == [("hosts", "show", hosts[0].host_id)]
@@ -63,23 +63,23 @@ async def test_by_keys_alone(gateway: Gateway, make_host: MakeHost) -> None:
         await pilot.press("escape", "q")
 
 
-def test_without_its_extra(
+def test_missing_extra_is_reported(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """17.22: without Textual, the command says what to install and suggests an alternative."""
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     monkeypatch.setitem(sys.modules, "textual", None)
     assert main.main(["top"]) == 1
-    said = capsys.readouterr().err
-    assert "[terminal]" in said
-    assert "smartgw status --watch" in said
+    error_output = capsys.readouterr().err
+    assert "[terminal]" in error_output
+    assert "smartgw status --watch" in error_output
 
 
 def row(key: str, seconds: float, count: str, *, wrong: bool = False) -> ViewRow:
     return ViewRow(key, wrong, (key, DurationCell(seconds), count), f"{key} is here")
 
 
-def test_rows_in_order() -> None:
+def test_row_sort_order() -> None:
     """17.22: rows with problems come first. Durations and numbers sort numerically."""
     rows = [
         row("b", 7_200, "9 of 10"),
@@ -88,7 +88,7 @@ def test_rows_in_order() -> None:
     ]
 
     def keys(words: str, column: int | None) -> str:
-        return "".join(one.key for one in filter_and_sort(rows, words, column))
+        return "".join(entry.key for entry in filter_and_sort(rows, words, column))
 
     assert keys("", None) == "abc"
     assert [keys("", column) for column in range(3)] == ["abc", "acb", "bac"]

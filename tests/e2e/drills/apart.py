@@ -16,11 +16,11 @@ from itertools import chain
 from pathlib import Path
 
 from smartgw.features.apps.records import App
-from tests.e2e.drills.many_apps import Asked, fill
+from tests.e2e.drills.many_apps import SuspensionProbe, fill
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.nats_keys import make_key
 from tests.support.servers import Nats
-from tests.support.tenant_gateways import Platform, platform_of
+from tests.support.tenant_gateways import Platform, run_platform
 
 OWN, FOREIGN = "ownname", "foreignname"
 USERS = """
@@ -53,20 +53,20 @@ def contents(gateway: Gateway) -> Iterator[bytes]:
                     yield memory.read(end - start)
 
 
-def received(gateway: Gateway) -> int:
+def bytes_received(gateway: Gateway) -> int:
     return int(json.loads(gateway.internal("/api/v3/status")[1])["shared_state"]["received_bytes"])
 
 
-def patiently(condition: Callable[[], bool], what: str) -> None:
+def wait_with_slow_polling(condition: Callable[[], bool], description: str) -> None:
     """Wait for slow work, polling rarely to avoid slowing the gateway down."""
 
-    def after_a_while() -> bool:
+    def check_after_delay() -> bool:
         time.sleep(1)
         return condition()
 
     begun = time.monotonic()
-    wait_until(after_a_while, 600, what)
-    print(f"{what} after {time.monotonic() - begun:.0f} s", flush=True)
+    wait_until(check_after_delay, 600, description)
+    print(f"{description} after {time.monotonic() - begun:.0f} s", flush=True)
 
 
 def drill(platform: Platform, seed: Path, count: int, changes: int) -> tuple[str, bool]:
@@ -75,32 +75,32 @@ def drill(platform: Platform, seed: Path, count: int, changes: int) -> tuple[str
     platform.gateway.kill()
     fill(cluster, chain(apps(OWN, count), apps(FOREIGN, 1_000)))
     platform.gateway.spawn()
-    patiently(platform.gateway.ready, "the source has read the bucket")
-    edge = platform.apart("edge-1", OWN, nats={"nkey_seed_file": str(seed)})
+    wait_with_slow_polling(platform.gateway.ready, "the source has read the bucket")
+    edge = platform.remote_gateway("edge-1", OWN, nats={"nkey_seed_file": str(seed)})
     cluster.gateways.append(edge)
     edge.spawn()
-    patiently(lambda: platform.row("edge-1").get("status") == "acked", "the bundle is in force")
+    wait_with_slow_polling(lambda: platform.row("edge-1").get("status") == "acked", "the bundle is in force")
     wait_until(lambda: edge.request(host.hostname).status == 200)
-    whole, asked, seconds, sizes = received(edge), Asked(edge), [], []
+    initial_bytes, probe, seconds, sizes = bytes_received(edge), SuspensionProbe(edge), [], []
     for number in range(1, changes + 1):
-        before, begun = received(edge), time.monotonic()
+        before, begun = bytes_received(edge), time.monotonic()
         for name in (OWN, FOREIGN):
-            platform.done("PUT", f"apps/{name}-{number}", {"tenant": name, "state": "suspended"})
-        asked.wait(f"{OWN}-{number}.{BASE_DOMAIN}")
+            platform.call_ok("PUT", f"apps/{name}-{number}", {"tenant": name, "state": "suspended"})
+        probe.wait(f"{OWN}-{number}.{BASE_DOMAIN}")
         seconds.append(time.monotonic() - begun)
-        sizes.append(received(edge) - before)
-    found = dict.fromkeys((OWN, FOREIGN), 0)
+        sizes.append(bytes_received(edge) - before)
+    occurrences = dict.fromkeys((OWN, FOREIGN), 0)
     for data in contents(edge):
-        for name in found:
-            found[name] += data.count(name.encode()) + data.count(name.encode().hex().encode())
+        for name in occurrences:
+            occurrences[name] += data.count(name.encode()) + data.count(name.encode().hex().encode())
     refused = cluster.nats.log().count("Violation")
     figure = (
         f"{count:,} apps: changes in force in {statistics.median(seconds):.2f} s, at most "
-        f"{max(seconds):.2f} s; at most {max(sizes):,} of {whole:,} bytes; on its disk and in its "
-        f"memory {found[OWN]:,} own names and {found[FOREIGN]} foreign; {refused} refused by NATS"
+        f"{max(seconds):.2f} s; at most {max(sizes):,} of {initial_bytes:,} bytes; on its disk and in its "
+        f"memory {occurrences[OWN]:,} own names and {occurrences[FOREIGN]} foreign; {refused} refused by NATS"
     )
-    private = found[OWN] > 0 and not found[FOREIGN] and not refused
-    return figure, private and max(seconds) <= 2 and 100 * max(sizes) <= whole
+    private = occurrences[OWN] > 0 and not occurrences[FOREIGN] and not refused
+    return figure, private and max(seconds) <= 2 and 100 * max(sizes) <= initial_bytes
 
 
 def main(argv: Sequence[str]) -> int:
@@ -111,7 +111,7 @@ def main(argv: Sequence[str]) -> int:
     args = parser.parse_args(argv)
     with tempfile.TemporaryDirectory() as folder:
         seed = Path(folder) / "bus.seed"
-        with platform_of(nats=Nats(USERS % make_key(seed), jetstream=True)) as platform:
+        with run_platform(nats=Nats(USERS % make_key(seed), jetstream=True)) as platform:
             figure, good = drill(platform, seed, args.apps, args.changes)
     print(figure)
     return 0 if good else 1

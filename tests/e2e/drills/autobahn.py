@@ -29,11 +29,11 @@ class Comparison:
     """IDs of the cases that fail directly, and of those that fail only through the gateway."""
 
     cases: int
-    alone: tuple[str, ...]
+    direct_failures: tuple[str, ...]
     gateway_only: tuple[str, ...]
 
     def __str__(self) -> str:
-        text = f"{self.cases} cases, {len(self.alone)} fail at the echo alone {self.alone}, "
+        text = f"{self.cases} cases, {len(self.direct_failures)} fail at the echo alone {self.direct_failures}, "
         return text + f"{len(self.gateway_only)} only through the gateway {self.gateway_only}"
 
 
@@ -71,7 +71,7 @@ async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 
 @contextlib.asynccontextmanager
-async def renamed(to: tuple[str, int], hostname: str) -> AsyncIterator[int]:
+async def host_rewriting_relay(target: tuple[str, int], hostname: str) -> AsyncIterator[int]:
     """Run a relay that rewrites the Host header, because kosoku needs a resolvable name."""
 
     relays: set[asyncio.Task[None]] = set()
@@ -83,29 +83,29 @@ async def renamed(to: tuple[str, int], hostname: str) -> AsyncIterator[int]:
         relays.add(task)
         writers.append(writer)
         with contextlib.suppress(OSError, asyncio.IncompleteReadError):
-            onward, back = await asyncio.open_connection(*to)
-            writers.append(back)
+            upstream_reader, upstream_writer = await asyncio.open_connection(*target)
+            writers.append(upstream_writer)
             head = await reader.readuntil(b"\r\n\r\n")
-            back.write(re.sub(rb"(?im)^host:.*\r$", b"Host: " + hostname.encode() + b"\r", head))
-            await asyncio.gather(_pump(reader, back), _pump(onward, writer))
-            back.close()
+            upstream_writer.write(re.sub(rb"(?im)^host:.*\r$", b"Host: " + hostname.encode() + b"\r", head))
+            await asyncio.gather(_pump(reader, upstream_writer), _pump(upstream_reader, writer))
+            upstream_writer.close()
         writer.close()
 
-    listening = await asyncio.start_server(relay, "127.0.0.1", 0)
+    relay_server = await asyncio.start_server(relay, "127.0.0.1", 0)
     try:
-        yield int(listening.sockets[0].getsockname()[1])
+        yield int(relay_server.sockets[0].getsockname()[1])
     finally:
-        listening.close()
+        relay_server.close()
         for writer in writers:
             writer.transport.abort()
         await asyncio.gather(*relays)
 
 
-async def failures(port: int, cases: Sequence[str], without: Sequence[str]) -> tuple[int, set[str]]:
+async def failures(port: int, cases: Sequence[str], excluded: Sequence[str]) -> tuple[int, set[str]]:
     """Return the number of cases run against a port and the IDs of the failed cases."""
     try:
         results = await kosoku.run_fuzzingclient(
-            f"ws://127.0.0.1:{port}/", list(cases), list(without), PARALLEL
+            f"ws://127.0.0.1:{port}/", list(cases), list(excluded), PARALLEL
         )
     except kosoku.FailureError as error:
         results = error.results
@@ -113,18 +113,18 @@ async def failures(port: int, cases: Sequence[str], without: Sequence[str]) -> t
 
 
 async def compare(
-    gateway: tuple[str, int], hostname: str, port: int, cases: Sequence[str], without: Sequence[str]
+    gateway: tuple[str, int], hostname: str, port: int, cases: Sequence[str], excluded: Sequence[str]
 ) -> Comparison:
     """Run the cases against the echo server at `port`, directly and through the gateway."""
-    count, alone = await failures(port, cases, without)
-    async with renamed(gateway, hostname) as relayed:
-        through, failed = await failures(relayed, cases, without)
-    if through != count:
-        raise RuntimeError(f"{count} cases alone, {through} through the gateway")
-    return Comparison(count, tuple(sorted(alone)), tuple(sorted(failed - alone)))
+    count, direct_failures = await failures(port, cases, excluded)
+    async with host_rewriting_relay(gateway, hostname) as relayed:
+        proxied_count, failed = await failures(relayed, cases, excluded)
+    if proxied_count != count:
+        raise RuntimeError(f"{count} cases alone, {proxied_count} through the gateway")
+    return Comparison(count, tuple(sorted(direct_failures)), tuple(sorted(failed - direct_failures)))
 
 
-async def run(cases: Sequence[str], without: Sequence[str]) -> Comparison:
+async def run(cases: Sequence[str], excluded: Sequence[str]) -> Comparison:
     """Start NATS, a gateway, a sidecar and the echo server, then compare the results."""
     async with echo() as port:
         cluster = Cluster(enrolled=1)
@@ -134,7 +134,7 @@ async def run(cases: Sequence[str], without: Sequence[str]) -> Comparison:
             cluster.gateways.append(gateway)
             await gateway.start_async()
             await sidecar.start_async()
-            return await compare(gateway.public, f"{APP}.{BASE_DOMAIN}", port, cases, without)
+            return await compare(gateway.public, f"{APP}.{BASE_DOMAIN}", port, cases, excluded)
         finally:
             sidecar.stop()
             cluster.stop()

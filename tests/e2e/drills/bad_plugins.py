@@ -21,7 +21,7 @@ from tests.support.plugin_gateway import FAILING_PLUGINS, PluginGateway
 CLIENTS = 4
 
 
-def ask(plugged: PluginGateway, host: Host, count: int, statuses: list[int]) -> None:
+def send_requests(plugged: PluginGateway, host: Host, count: int, statuses: list[int]) -> None:
     """Send requests sequentially on one connection."""
     with plugged.gateway.downstream() as client:
         for _ in range(count):
@@ -29,45 +29,45 @@ def ask(plugged: PluginGateway, host: Host, count: int, statuses: list[int]) -> 
             statuses.append(client.read_response("GET").status)
 
 
-def beside(
-    plugged: PluginGateway, quiet: Host, host: Host, count: int
+def measure_with_neighbor(
+    plugged: PluginGateway, healthy_host: Host, host: Host, count: int
 ) -> tuple[list[int], int, float]:
     """Return an app's statuses, plus the failures and p99 of a concurrent healthy app."""
     statuses: list[int] = []
     threads = [
-        threading.Thread(target=ask, args=(plugged, host, count // CLIENTS, statuses))
+        threading.Thread(target=send_requests, args=(plugged, host, count // CLIENTS, statuses))
         for _ in range(CLIENTS)
     ]
     for thread in threads:
         thread.start()
-    took: list[float] = []
+    latencies: list[float] = []
     failed = 0
-    while any(thread.is_alive() for thread in threads) or len(took) < 100:
+    while any(thread.is_alive() for thread in threads) or len(latencies) < 100:
         begun = time.perf_counter()
-        failed += plugged.gateway.request(quiet.hostname).status != 200
-        took.append(time.perf_counter() - begun)
-    return statuses, failed, sorted(took)[len(took) * 99 // 100]
+        failed += plugged.gateway.request(healthy_host.hostname).status != 200
+        latencies.append(time.perf_counter() - begun)
+    return statuses, failed, sorted(latencies)[len(latencies) * 99 // 100]
 
 
 def main(count: int, names: Sequence[str]) -> int:
     """Return 1 if a request bypassed a plugin or a request to the healthy app failed."""
-    past = failures = 0
+    bypassed = failures = 0
     settings = {"rate_limits": {"requests": 10_000_000}, "log": {"access": "off"}}
     with (
         tempfile.TemporaryDirectory() as folder,
         PluginGateway(Path(folder), settings, timeout=0.05) as plugged,
     ):
-        quiet = plugged.app([])
-        usual = beside(plugged, quiet, plugged.app([{"respond": {}}]), count)[2]
+        healthy_host = plugged.app([])
+        baseline_p99 = measure_with_neighbor(plugged, healthy_host, plugged.app([{"respond": {}}]), count)[2]
         for name in names:
             host = plugged.app_with_failing_plugin(name)
-            statuses, failed, p99 = beside(plugged, quiet, host, count)
+            statuses, failed, p99 = measure_with_neighbor(plugged, healthy_host, host, count)
             wrong = len(host.upstream.requests) + sum(status != 503 for status in statuses)
-            past, failures = past + wrong, failures + failed
-            told = f"{wrong} past it, {failed} others failed, their p99 {p99 / usual:.1f}x"
-            print(f"{name:8} {len(statuses):6,} requests, {told}", flush=True)
-    print(f"{past} past a plugin, {failures} others failed")
-    return 1 if past or failures else 0
+            bypassed, failures = bypassed + wrong, failures + failed
+            summary = f"{wrong} past it, {failed} others failed, their p99 {p99 / baseline_p99:.1f}x"
+            print(f"{name:8} {len(statuses):6,} requests, {summary}", flush=True)
+    print(f"{bypassed} past a plugin, {failures} others failed")
+    return 1 if bypassed or failures else 0
 
 
 if __name__ == "__main__":

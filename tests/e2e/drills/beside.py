@@ -21,7 +21,7 @@ from tests.support.demo import Demo, is_open
 from tests.support.gateway import wait_until
 from tests.support.servers import die_with
 
-SERVED = 90.0
+HOST_READY_TIMEOUT = 90.0
 """Seconds to wait for a host to start serving before failing."""
 
 
@@ -45,28 +45,28 @@ class Program:
                 preexec_fn=lambda: die_with(parent),
             )
 
-    def printed(self) -> str:
+    def output(self) -> str:
         """Return the output so far."""
         return self.log.read_text(errors="replace")
 
-    def listens(self, port: int) -> Self:
+    def wait_for_port(self, port: int) -> Self:
         """Wait until the program accepts connections."""
 
         def ready() -> bool:
-            assert self.process.poll() is None, self.printed()[-2000:]
+            assert self.process.poll() is None, self.output()[-2000:]
             return is_open(f"127.0.0.1:{port}")
 
-        wait_until(ready, timeout=SERVED, description=self.printed)
+        wait_until(ready, timeout=HOST_READY_TIMEOUT, description=self.output)
         return self
 
-    def says(self, text: str) -> Self:
+    def wait_for_output(self, text: str) -> Self:
         """Wait until the program has printed `text`."""
 
         def ready() -> bool:
-            assert self.process.poll() is None, self.printed()[-2000:]
-            return text in self.printed()
+            assert self.process.poll() is None, self.output()[-2000:]
+            return text in self.output()
 
-        wait_until(ready, timeout=SERVED, description=self.printed)
+        wait_until(ready, timeout=HOST_READY_TIMEOUT, description=self.output)
         return self
 
     def end(self) -> None:
@@ -76,7 +76,7 @@ class Program:
         self.process.wait()
 
 
-class Beside:
+class DemoEnvironment:
     """A three-cluster demo, plus extra programs that are stopped before the demo is."""
 
     def __init__(self, folder: Path, *options: str) -> None:
@@ -88,7 +88,7 @@ class Beside:
         self._demo.ready()
         self.facts: dict[str, Any] = self._demo.manifest()
         self.clusters: dict[str, dict[str, Any]] = {
-            one["id"]: one for one in self.facts["clusters"]
+            entry["id"]: entry for entry in self.facts["clusters"]
         }
         return self
 
@@ -122,17 +122,17 @@ class Beside:
         """Start a sidecar for the app on `port` and wait until the demo lists the host."""
         argv = [sys.executable, "-m", "smartgw", "host", f"http://127.0.0.1:{port}"]
         argv += ["--app", app, "--dir", str(self.folder / "demo"), *options]
-        return self.start(argv).says(f"http://{app}.")
+        return self.start(argv).wait_for_output(f"http://{app}.")
 
     def smartgw(self, *argv: str) -> subprocess.CompletedProcess[str]:
         """Run a command as the operator of the demo."""
         command = [sys.executable, "-m", "smartgw", *argv, "--dir", str(self.folder / "demo")]
-        return subprocess.run(command, capture_output=True, text=True, timeout=SERVED)
+        return subprocess.run(command, capture_output=True, text=True, timeout=HOST_READY_TIMEOUT)
 
     def state(self, host_id: str) -> str:
         """Return a host's state as reported by its gateway, or "" if the host is unknown."""
-        told = json.loads(self.smartgw("hosts", "show", host_id, "--json").stdout)
-        return "".join(host["state"] for one in told["gateways"] for host in one["hosts"])
+        report = json.loads(self.smartgw("hosts", "show", host_id, "--json").stdout)
+        return "".join(host["state"] for entry in report["gateways"] for host in entry["hosts"])
 
     def trust(self, network: str) -> None:
         """Make all gateways trust the client information from load balancers in a network."""

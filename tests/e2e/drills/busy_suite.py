@@ -29,10 +29,10 @@ def main() -> int:
             stack.callback(stack.enter_context(loop).kill)
         for number in range(1, RUNS + 1):
             suite = [sys.executable, "-m", "pytest"]
-            ran = subprocess.run(suite, cwd=REPO, stdout=subprocess.PIPE, text=True, check=False)
-            result = ran.stdout.splitlines()[-1].strip("= ")
-            if ran.returncode:
-                print(f"{ran.stdout}run {number} of {RUNS} failed: {result}")
+            completed = subprocess.run(suite, cwd=REPO, stdout=subprocess.PIPE, text=True, check=False)
+            result = completed.stdout.splitlines()[-1].strip("= ")
+            if completed.returncode:
+                print(f"{completed.stdout}run {number} of {RUNS} failed: {result}")
                 return 1
             print(f"run {number}: {result}", flush=True)
     print(f"{RUNS} runs in a row are green beside {LOOPS} busy loops")

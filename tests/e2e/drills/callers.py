@@ -13,27 +13,27 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.support.faulty_networks import answering_as
+from tests.support.faulty_networks import respond_as
 from tests.support.gateway import Gateway
-from tests.support.rules_clusters import Ruled
+from tests.support.rules_clusters import RulesFederation
 
 
 def main(count: int) -> int:
     """Return 1 if the share is outside 4 to 6% or a request was misrouted."""
     with (
         tempfile.TemporaryDirectory() as folder,
-        Ruled(Path(folder), ("c1", "c2", "c3")) as clusters,
+        RulesFederation(Path(folder), ("c1", "c2", "c3")) as clusters,
         ThreadPoolExecutor(3) as pool,
     ):
         app = clusters.app("c1")
-        clusters.host("c1", app, answering_as("old"), version="1.9")
-        new = clusters.host("c1", app, answering_as("new"), version="2.0")
+        clusters.host("c1", app, respond_as("old"), version="1.9")
+        new = clusters.host("c1", app, respond_as("new"), version="2.0")
         upstreams = {"v2": {"hosts": {"version": "2.*"}}}
 
-        def weigh(share: int) -> None:
+        def set_weight(share: int) -> None:
             to = {"hosts": 100 - share, "v2": share}
             rules = {"routes": [{"name": "all", "to": to}], "upstreams": upstreams}
-            clusters.rule(app, rules, sticky={"header": "X-User"})
+            clusters.set_rules(app, rules, sticky={"header": "X-User"})
 
         def versions(gateway: Gateway) -> list[str]:
             """Return the version that serves each caller, or "" if the request failed."""
@@ -45,15 +45,15 @@ def main(count: int) -> int:
                     found.append(client.read_response("GET").header("x-host-of"))
                 return found
 
-        weigh(5)
+        set_weight(5)
         gateways = list(clusters.gateways.values())
         first, *others = pool.map(versions, gateways)
         share = first.count("new") / count
         gateways[1].kill()
         gateways[1].start()
         others.append(versions(gateways[1]))
-        wrong = sum(one != other for some in others for one, other in zip(first, some, strict=True))
-        weigh(10)
+        wrong = sum(version != other for assignments in others for version, other in zip(first, assignments, strict=True))
+        set_weight(10)
         later = versions(gateways[0])
         wrong += sum(pair == ("new", "old") for pair in zip(first, later, strict=True))
         new.upstream.kill()

@@ -30,12 +30,12 @@ from tests.support.gateway import Cluster, Config, Gateway, seed_file, wait_unti
 from tests.support.servers import Nats, free_port
 from tests.support.tls import TlsDownstream
 
-WITHIN = 5 * LEASE_TTL_SECONDS
+ORDER_TIMEOUT = 5 * LEASE_TTL_SECONDS
 """Seconds allowed for the last gateway to finish 20 orders, starting a minute after the others were
 stopped.
 """
 ROUNDS = 6
-LATE = 2.0
+MAX_DELIVERY_SKEW = 2.0
 """Maximum difference in delivery time between two observed writes, in seconds."""
 
 
@@ -57,12 +57,12 @@ class Order:
         self.step: Step | None = None
         self.at = 0.0
 
-    def wrote(self, author: str, record: CertificateRecord, now: float) -> bool:
+    def record_write(self, author: str, record: CertificateRecord, now: float) -> bool:
         """Record a stored write. Return False if its author no longer held the order."""
         before, self.record = self.record, record
         held = before.holder if before is not None else ""
-        lost = now - self.at > LEASE_TTL_SECONDS - LATE
-        lawful = held in ("", author) or (record.holder == author and lost)
+        lost = now - self.at > LEASE_TTL_SECONDS - MAX_DELIVERY_SKEW
+        is_allowed = held in ("", author) or (record.holder == author and lost)
         self.at = now
         if not record.holder:
             self.step = None
@@ -72,7 +72,7 @@ class Order:
             self.step = Step.OTHERS_LOOK
         elif before is not None and record.answers != before.answers:
             self.step = Step.PROVING if before.answers else Step.OWN_LOOK
-        return lawful
+        return is_allowed
 
 
 class Ledger:
@@ -88,47 +88,47 @@ class Ledger:
         self.stopped: dict[str, signal.Signals] = {}
         self.caught: dict[str, tuple[str, signal.Signals, Step]] = {}
         self.refused: Counter[str] = Counter()
-        self.unlawful: list[str] = []
-        self._asked: dict[str, tuple[str, CertificateRecord]] = {}
+        self.invalid_writes: list[str] = []
+        self._pending_writes: dict[str, tuple[str, CertificateRecord]] = {}
         self._url = server.url
-        self._over = threading.Event()
+        self._stopping = threading.Event()
         self._lock = threading.RLock()
-        self._follows = threading.Event()
+        self._subscribed = threading.Event()
         self._thread = threading.Thread(target=lambda: asyncio.run(self._follow()))
         self._thread.start()
-        self._follows.wait()
+        self._subscribed.wait()
 
     def close(self) -> None:
         """Stop reading."""
-        self._over.set()
+        self._stopping.set()
         self._thread.join()
 
     async def _follow(self) -> None:
         client = await nats.connect(self._url)
         # Within one subscription, a write always arrives before its reply.
-        await client.subscribe(">", cb=self._heard)
+        await client.subscribe(">", cb=self._on_message)
         await client.flush()
-        self._follows.set()
-        while not self._over.is_set():  # noqa: ASYNC110 - another thread sets it
+        self._subscribed.set()
+        while not self._stopping.is_set():  # noqa: ASYNC110 - another thread sets it
             await asyncio.sleep(0.05)
         await client.close()
 
-    async def _heard(self, message: Msg) -> None:
+    async def _on_message(self, message: Msg) -> None:
         key = message.subject.removeprefix("$KV.smartgw-certs.")
         if key.startswith("certificates.") and message.data:
             written = CertificateRecord.decode(key, message.data)
-            self._asked[message.reply] = message.reply.split(".")[3], written
-        if message.subject not in self._asked:
+            self._pending_writes[message.reply] = message.reply.split(".")[3], written
+        if message.subject not in self._pending_writes:
             return
-        author, record = self._asked.pop(message.subject)
+        author, record = self._pending_writes.pop(message.subject)
         name = record.names[0]
         if "error" in json.loads(message.data):
             self.refused[f"{author} {name}"] += 1
             return
         with self._lock:
             order = self.orders.setdefault(name, Order())
-            if not order.wrote(author, record, time.monotonic()):
-                self.unlawful.append(f"{name} by {author}")
+            if not order.record_write(author, record, time.monotonic()):
+                self.invalid_writes.append(f"{name} by {author}")
             if order.step is not None:
                 self.reached(name, order.step)
 
@@ -140,11 +140,11 @@ class Ledger:
             if not holder or holder in self.stopped:
                 return
             order.step = step
-            if (how := self.planned.pop(step, None)) is not None:
-                self.gateways[holder].signal(how)
-                self.stopped[holder] = how
+            if (stop_signal := self.planned.pop(step, None)) is not None:
+                self.gateways[holder].signal(stop_signal)
+                self.stopped[holder] = stop_signal
 
-    def catch(self) -> None:
+    def record_interrupted(self) -> None:
         """Record the current step of each order held by a stopped gateway."""
         with self._lock:
             for name, order in self.orders.items():
@@ -180,9 +180,9 @@ class Site:
         def gateway(cluster: Cluster, changes: Config, **listen: object) -> Gateway:
             port = free_port()
             https = {"https": [f"127.0.0.1:{port}"], **listen}
-            made = Gateway(cluster, {**common, "acme": acme, "listen": https, **changes})
-            self.ports[_id(made)] = port
-            return made
+            instance = Gateway(cluster, {**common, "acme": acme, "listen": https, **changes})
+            self.ports[_id(instance)] = port
+            return instance
 
         front: Config = {
             "acme": {**acme, "custom_domains": False},
@@ -198,23 +198,23 @@ class Site:
             self.call("PUT", path, body)
         wait_until(lambda: self.front.internal("/api/v3/certificates")[1].count(b'"valid"') >= 2)
         self.gateways = [gateway(cluster, {}) for cluster in self.clusters for _ in range(2)]
-        for made in self.gateways:
-            made.cluster.start(made)
+        for instance in self.gateways:
+            instance.cluster.start(instance)
 
     def call(self, method: str, path: str, body: object = None) -> None:
         """Make a change through the front gateway's API."""
         status, answer = self.front.internal(f"/api/v3/{path}", method, body)
         assert status < 300, answer
 
-    def shown(self, names: Iterable[str]) -> dict[str, set[bytes | None]]:
+    def served_certificates(self, names: Iterable[str]) -> dict[str, set[bytes | None]]:
         """The certificates that the gateways serve for each name."""
         context = ssl.create_default_context(cadata=self.pebble.root().decode())
 
-        def at(port: int, name: str) -> bytes | None:
+        def fetch_certificate(port: int, name: str) -> bytes | None:
             with TlsDownstream(("127.0.0.1", port), name, context=context) as client:
                 return client.socket.getpeercert(binary_form=True)
 
-        return {name: {at(port, name) for port in self.ports.values()} for name in names}
+        return {name: {fetch_certificate(port, name) for port in self.ports.values()} for name in names}
 
     def stop(self) -> None:
         """Stop all servers."""
@@ -224,51 +224,51 @@ class Site:
         self.nats.stop()
 
 
-def at_once(site: Site, ledger: Ledger, names: Sequence[str]) -> bool:
+def order_all_at_once(site: Site, ledger: Ledger, names: Sequence[str]) -> bool:
     """Make all names due at the same time."""
     start, before = time.monotonic(), site.pebble.orders()
     site.call("PUT", "apps/many", {"hostnames": names})
-    _wait(ledger, names, WITHIN)
-    ordered, shown = site.pebble.orders() - before, site.shown(names)
-    two = sum(len(certificates) != 1 for certificates in shown.values())
+    _wait(ledger, names, ORDER_TIMEOUT)
+    ordered, shown = site.pebble.orders() - before, site.served_certificates(names)
+    duplicates = sum(len(certificates) != 1 for certificates in shown.values())
     holders = {name.split()[0] for name in ledger.refused}
     print(
         f"{len(names)} names due at once at {len(site.gateways)} gateways: {ordered} orders within "
-        f"{time.monotonic() - start:.0f} s, {two} names with two certificates "
+        f"{time.monotonic() - start:.0f} s, {duplicates} names with two certificates "
         f"({ledger.refused.total()} writes refused at {len(holders)} gateways)"
     )
-    return ordered == len(names) and not two
+    return ordered == len(names) and not duplicates
 
 
-def stopped(site: Site, ledger: Ledger, names: Sequence[str], turn: int) -> set[tuple[str, Step]]:
+def interrupt_holders(site: Site, ledger: Ledger, names: Sequence[str], round_number: int) -> set[tuple[str, Step]]:
     """Stop a holder at each step and return the steps from which other gateways took over."""
-    before = site.shown(names)
-    hows = (signal.SIGKILL, signal.SIGSTOP)
+    before = site.served_certificates(names)
+    stop_signals = (signal.SIGKILL, signal.SIGSTOP)
     ledger.stopped.clear()
     ledger.caught.clear()
-    ledger.planned = {step: hows[(turn + at) % 2] for at, step in enumerate(Step)}
+    ledger.planned = {step: stop_signals[(round_number + at) % 2] for at, step in enumerate(Step)}
     seen = set(site.pebble.issued())
     for name in names:
         site.call("POST", f"certificates/{name}/renew")
     until = time.monotonic() + LEASE_TTL_SECONDS / 2
     while Step.SIGNED in ledger.planned and time.monotonic() < until:
-        for serial in [one for one in site.pebble.issued() if one not in seen]:
+        for serial in [item for item in site.pebble.issued() if item not in seen]:
             seen.add(serial)
             ledger.reached(site.pebble.hostname_for_serial(serial), Step.SIGNED)
         time.sleep(0.01)
     ledger.planned.clear()
     time.sleep(1.0)  # let their last writes be stored or rejected
-    ledger.catch()
+    ledger.record_interrupted()
     start = time.monotonic()
-    _wait(ledger, names, WITHIN)
-    took = time.monotonic() - start
+    _wait(ledger, names, ORDER_TIMEOUT)
+    elapsed = time.monotonic() - start
     ledger.refused.clear()
-    frozen = [one for one, how in ledger.stopped.items() if how is signal.SIGSTOP]
+    frozen = [item for item, stop_signal in ledger.stopped.items() if stop_signal is signal.SIGSTOP]
     late = {
         f"{holder} {name}" for name, (holder, _, _) in ledger.caught.items() if holder in frozen
     }
-    for holder, how in ledger.stopped.items():
-        if how is signal.SIGSTOP:
+    for holder, stop_signal in ledger.stopped.items():
+        if stop_signal is signal.SIGSTOP:
             ledger.gateways[holder].thaw()
         else:
             ledger.gateways[holder].kill()
@@ -276,30 +276,30 @@ def stopped(site: Site, ledger: Ledger, names: Sequence[str], turn: int) -> set[
     wait_until(
         lambda: late <= ledger.refused.keys(), description=lambda: late - ledger.refused.keys()
     )
-    wait_until(lambda: all(len(one) == 1 for one in site.shown(names).values()))
-    after = site.shown(names)
+    wait_until(lambda: all(len(item) == 1 for item in site.served_certificates(names).values()))
+    after = site.served_certificates(names)
     new = sum(before[name] != after[name] for name in names)
     print(
         f"{len(ledger.stopped)} of {len(site.gateways)} gateways stopped in {len(ledger.caught)} "
-        f"orders: {new} of {len(names)} names have a new certificate after {took:.0f} s, "
-        f"{len(late)} late writes refused, {len(ledger.unlawful)} accepted"
+        f"orders: {new} of {len(names)} names have a new certificate after {elapsed:.0f} s, "
+        f"{len(late)} late writes refused, {len(ledger.invalid_writes)} accepted"
     )
     assert new == len(names)
-    return {(how.name, step) for _, how, step in ledger.caught.values()}
+    return {(stop_signal.name, step) for _, stop_signal, step in ledger.caught.values()}
 
 
 def _wait(ledger: Ledger, names: Iterable[str], within: float) -> None:
     """Wait until every name has a certificate and no pending order."""
 
-    def left() -> list[str]:
-        there = {name: ledger.orders.get(name, Order()).record for name in names}
+    def pending_names() -> list[str]:
+        records = {name: ledger.orders.get(name, Order()).record for name in names}
         return [
             f"{name}: {record and (record.holder, record.reason)}"
-            for name, record in there.items()
+            for name, record in records.items()
             if record is None or record.holder or record.wanted or not record.chain
         ]
 
-    wait_until(lambda: not left(), within, left)
+    wait_until(lambda: not pending_names(), within, pending_names)
 
 
 def _id(gateway: Gateway) -> str:
@@ -317,15 +317,15 @@ def main(argv: Sequence[str]) -> int:
         site = Site(Path(folder))
         ledger = Ledger(site.nats, site.gateways)
         try:
-            good = at_once(site, ledger, names)
-            wanted = {(how, step) for how in ("SIGKILL", "SIGSTOP") for step in Step}
-            for turn in range(ROUNDS):
-                wanted -= stopped(site, ledger, names[: args.again], turn)
+            good = order_all_at_once(site, ledger, names)
+            wanted = {(stop_signal, step) for stop_signal in ("SIGKILL", "SIGSTOP") for step in Step}
+            for round_number in range(ROUNDS):
+                wanted -= interrupt_holders(site, ledger, names[: args.again], round_number)
                 if not wanted:
                     break
-            missed = ", ".join(f"{how} {step}" for how, step in sorted(wanted)) or "none"
-            print(f"steps at which no holder was stopped: {missed}", *ledger.unlawful, sep="\n")
-            return 0 if good and not wanted and not ledger.unlawful else 1
+            missed = ", ".join(f"{stop_signal} {step}" for stop_signal, step in sorted(wanted)) or "none"
+            print(f"steps at which no holder was stopped: {missed}", *ledger.invalid_writes, sep="\n")
+            return 0 if good and not wanted and not ledger.invalid_writes else 1
         finally:
             ledger.close()
             site.stop()

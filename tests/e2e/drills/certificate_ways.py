@@ -20,12 +20,12 @@ import dns.query
 
 from tests.support.certs.pebble import Pebble
 from tests.support.dns.resolvers import Resolver
-from tests.support.dns.servers import KEY_NAME, SECRET, UpdatedKnot
+from tests.support.dns.servers import KEY_NAME, SECRET, DynamicKnot
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file, wait_until
 from tests.support.servers import Nats, free_port
 
 NAMES, TIMES = 5, 4
-WITHIN = 300.0
+ORDER_TIMEOUT = 300.0
 KNOT = "127.0.0.77"
 ZONE = f"""\
 @ 60 SOA ns root 1 60 60 60 60
@@ -36,23 +36,23 @@ ns 60 A {KNOT}
 
 def main() -> int:
     """Order all names repeatedly and return 0 if no order failed."""
-    ways = {
+    methods = {
         "base domains in our zone": [f"b{n}.example.com" for n in range(NAMES)],
         "base domains by RFC 2136": [f"u{n}.example.net" for n in range(NAMES)],
         "apps' domains by HTTP": [f"h{n}.example.com" for n in range(NAMES)],
         "apps' domains by delegation": [f"d{n}.example.com" for n in range(NAMES)],
     }
-    ours, web = free_port(), free_port()
+    gateway_dns_port, web = free_port(), free_port()
     with (
         tempfile.TemporaryDirectory(prefix="smartgw-ways-") as folder,
-        UpdatedKnot({"example.net.": ZONE}) as knot,
+        DynamicKnot({"example.net.": ZONE}) as knot,
         Nats(jetstream=True) as nats,
     ):
 
         def resolve(query: dns.message.Message) -> dns.message.Message:
             """Act as a resolver that knows both servers."""
-            theirs = query.question[0].name.to_text().lower().endswith("example.net.")
-            answer = dns.query.udp(query, "127.0.0.1", 2, knot.port if theirs else ours)
+            in_knot_zone = query.question[0].name.to_text().lower().endswith("example.net.")
+            answer = dns.query.udp(query, "127.0.0.1", 2, knot.port if in_knot_zone else gateway_dns_port)
             answer.flags |= dns.flags.RA
             return answer
 
@@ -64,8 +64,8 @@ def main() -> int:
         secret.touch(0o600)
         secret.write_text(SECRET)
         changes = {
-            "base_domains": [BASE_DOMAIN, *ways["base domains in our zone"]]
-            + ways["base domains by RFC 2136"],
+            "base_domains": [BASE_DOMAIN, *methods["base domains in our zone"]]
+            + methods["base domains by RFC 2136"],
             "acme": {
                 "directories": [pebble.directory],
                 "ca_file": str(pebble.ca_file),
@@ -92,14 +92,14 @@ def main() -> int:
             {
                 **changes,
                 "listen": answering,
-                "dns": {"listen": [f"127.0.0.1:{ours}"], "response_rate_limit": 0},
+                "dns": {"listen": [f"127.0.0.1:{gateway_dns_port}"], "response_rate_limit": 0},
             },
         )
         try:
             second = Gateway(cluster, {**changes, "listen": {"https": ["127.0.0.1:0"]}})
             cluster.start(first, second)
-            _claim(first, ways)
-            good = _order((first, second), pebble, ways)
+            _claim(first, methods)
+            good = _order((first, second), pebble, methods)
         finally:
             cluster.stop()
             pebble.stop()
@@ -115,24 +115,24 @@ def _call(gateway: Gateway, method: str, path: str, body: object = None) -> dict
     return found
 
 
-def _claim(gateway: Gateway, ways: Mapping[str, list[str]]) -> None:
+def _claim(gateway: Gateway, methods: Mapping[str, list[str]]) -> None:
     """Create the zones and claim the apps' domains."""
     for zone in ("example.com", BASE_DOMAIN):
         _call(gateway, "PUT", f"dns/zones/{zone}", {"nameservers": [f"ns.{zone}."]})
-    here = {"ttl": 60, "rdata": ["127.0.0.1"]}
-    _call(gateway, "PUT", "dns/zones/example.com/rrsets/*.example.com/A", here)
-    _call(gateway, "PUT", "apps/shop", {"hostnames": ways["apps' domains by HTTP"]})
-    for domain in ways["apps' domains by delegation"]:
+    loopback_record = {"ttl": 60, "rdata": ["127.0.0.1"]}
+    _call(gateway, "PUT", "dns/zones/example.com/rrsets/*.example.com/A", loopback_record)
+    _call(gateway, "PUT", "apps/shop", {"hostnames": methods["apps' domains by HTTP"]})
+    for domain in methods["apps' domains by delegation"]:
         claim = _call(gateway, "PUT", f"apps/shop/domains/{domain}", {})
-        wanted = claim["expected"]
-        assert isinstance(wanted, list)
-        record = next(one for one in wanted if one["proof"] == "delegation")
+        expected = claim["expected"]
+        assert isinstance(expected, list)
+        record = next(entry for entry in expected if entry["proof"] == "delegation")
         alias = {"ttl": 60, "rdata": [f"{record['value']}."]}
         _call(gateway, "PUT", f"dns/zones/example.com/rrsets/{record['name']}/CNAME", alias)
         assert _call(gateway, "POST", f"apps/shop/domains/{domain}/check")["served"]
 
 
-def _order(gateways: Sequence[Gateway], pebble: Pebble, ways: Mapping[str, list[str]]) -> bool:
+def _order(gateways: Sequence[Gateway], pebble: Pebble, methods: Mapping[str, list[str]]) -> bool:
     """Order every name repeatedly and report the success count of each validation method."""
     start, signed = time.monotonic(), dict[str, str]()
 
@@ -142,27 +142,27 @@ def _order(gateways: Sequence[Gateway], pebble: Pebble, ways: Mapping[str, list[
                 signed[serial] = pebble.hostname_for_serial(serial)
         return [*signed.values()].count(name)
 
-    def left() -> list[str]:
+    def pending_names() -> list[str]:
         listed = _call(gateways[0], "GET", "certificates")["certificates"]
         assert isinstance(listed, list)
-        busy = [one["name"] for one in listed if one["gateway"] or one["state"] != "valid"]
-        return busy + [name for group in ways.values() for name in group if count(name) <= turn]
+        busy = [entry["name"] for entry in listed if entry["gateway"] or entry["state"] != "valid"]
+        return busy + [name for group in methods.values() for name in group if count(name) <= round_number]
 
-    for turn in range(TIMES):
-        for name in [name for group in ways.values() for name in group if turn]:
+    for round_number in range(TIMES):
+        for name in [name for group in methods.values() for name in group if round_number]:
             _call(gateways[0], "POST", f"certificates/{name}/renew")
-        wait_until(lambda: not left(), WITHIN, left)
-    said = "".join(gateway.log() for gateway in gateways)
+        wait_until(lambda: not pending_names(), ORDER_TIMEOUT, pending_names)
+    logs = "".join(gateway.log() for gateway in gateways)
     good = True
-    for way, names in ways.items():
+    for method_name, names in methods.items():
         failed = sum(
-            said.count(f"certificates: cannot obtain a certificate for {name}:") for name in names
+            logs.count(f"certificates: cannot obtain a certificate for {name}:") for name in names
         )
         good = good and not failed
-        print(f"{way}: {sum(map(count, names))} of {NAMES * TIMES} certificates, {failed} failures")
-    orders, wanted = pebble.orders(), 1 + len(ways) * NAMES * TIMES
-    print(f"{orders} of {wanted} orders within {time.monotonic() - start:.0f} s")
-    return good and orders == wanted
+        print(f"{method_name}: {sum(map(count, names))} of {NAMES * TIMES} certificates, {failed} failures")
+    orders, expected = pebble.orders(), 1 + len(methods) * NAMES * TIMES
+    print(f"{orders} of {expected} orders within {time.monotonic() - start:.0f} s")
+    return good and orders == expected
 
 
 if __name__ == "__main__":

@@ -39,18 +39,18 @@ from tests.support.state_stores import BUCKET, NatsCluster
 
 APPS = [f"app-{number}" for number in range(999)]
 KILL_SECONDS = 12.0
-Looks = list[tuple[str, int]]
+Observations = list[tuple[str, int]]
 """One client's observations in order: an app and the number of the change that set its rules."""
 
 
-class Halves:
+class AtomicityCheck:
     """Writes numbered changes. Each puts its number in some rules and registers a marker app."""
 
     def __init__(self) -> None:
         self.written: dict[int, list[str]] = {0: APPS}
         self.answers: dict[int, int] = {}
         self.outages: Counter[str] = Counter()
-        self.looks: list[Looks] = []
+        self.observations: list[Observations] = []
         self.ended = threading.Event()
         self._numbers = count(1)
 
@@ -58,9 +58,9 @@ class Halves:
         while not self.ended.wait(0.1):
             number = next(self._numbers)
             apps = self.written[number] = random.sample(APPS, random.choice((1, 9, 99, 499, 999)))
-            mark = {"label": APPS[0]} if number % 7 == 0 else {}
+            marker = {"label": APPS[0]} if number % 7 == 0 else {}
             change = {
-                "apps": {f"mark-{number}": mark},
+                "apps": {f"mark-{number}": marker},
                 "rules": dict.fromkeys(apps, respond_with(number)),
             }
             self.answers[number], text = gateway.internal("/api/v3/changes", "POST", change)
@@ -68,14 +68,14 @@ class Halves:
                 self.outages[json.loads(text)["error"]["message"]] += 1
                 time.sleep(1)  # the Retry-After value
 
-    def look(self, gateway: Gateway) -> None:
-        looks: Looks = []
-        self.looks.append(looks)
+    def observe(self, gateway: Gateway) -> None:
+        observations: Observations = []
+        self.observations.append(observations)
         with gateway.downstream() as client:
             while not self.ended.is_set():
                 app = random.choice(APPS)
                 client.send(f"GET / HTTP/1.1\r\nHost: {app}.{BASE_DOMAIN}\r\n\r\n".encode())
-                looks.append((app, int(client.read_response("GET").body)))
+                observations.append((app, int(client.read_response("GET").body)))
 
     def stored(self, gateway: Gateway) -> dict[int, int]:
         """Return the revision of each stored change."""
@@ -86,52 +86,52 @@ class Halves:
                 found[number] = int(json.loads(text)["etag"].partition("-")[0])
         return found
 
-    def halves(self, stored: dict[int, int]) -> int:
+    def count_partial_reads(self, stored: dict[int, int]) -> int:
         """Count the reads that miss a change which the same client had already partly seen."""
         revisions = defaultdict(list)
         for number in sorted(stored, key=stored.__getitem__):
             for app in self.written[number]:
                 revisions[app].append(stored[number])
         found = 0
-        for looks in self.looks:
+        for observations in self.observations:
             newest = 0
-            for app, number in looks:
+            for app, number in observations:
                 revision = stored.get(number, -1)
                 newest = max(newest, revision)
                 found += revision != revisions[app][bisect_right(revisions[app], newest) - 1]
         return found
 
 
-def halves(gateways: list[Gateway], bus: NatsCluster, share: float) -> tuple[str, bool]:
+def halves(gateways: list[Gateway], nats_cluster: NatsCluster, share: float) -> tuple[str, bool]:
     apply(gateways[0], apps={app: {} for app in APPS})
     apply(gateways[0], rules=dict.fromkeys(APPS, respond_with(0)))
-    run, kills, end = Halves(), 0, time.monotonic() + 60 * share
+    run, kills, end = AtomicityCheck(), 0, time.monotonic() + 60 * share
     with ThreadPoolExecutor(9) as pool:
         work = [pool.submit(run.write, gateway) for gateway in gateways[:3]]
-        work += [pool.submit(run.look, gateway) for gateway in gateways]
+        work += [pool.submit(run.observe, gateway) for gateway in gateways]
         try:
-            while time.monotonic() < end or sum(map(len, run.looks)) < 100_000 * share:
-                if any(one.done() for one in work):
+            while time.monotonic() < end or sum(map(len, run.observations)) < 100_000 * share:
+                if any(item.done() for item in work):
                     break
                 time.sleep(KILL_SECONDS - 2)
-                server, kills = bus.all[kills % 3], kills + 1
+                server, kills = nats_cluster.all[kills % 3], kills + 1
                 server.kill()
                 time.sleep(2)
                 server.start()
         finally:
             run.ended.set()
-    for one in work:
-        one.result()
-    agreed(gateways)
-    for why, times in run.outages.most_common():
-        print(f"{times} times 503: {why}")
+    for item in work:
+        item.result()
+    wait_for_common_version(gateways)
+    for reason, times in run.outages.most_common():
+        print(f"{times} times 503: {reason}")
     stored = run.stored(gateways[-1])
     wrong = sum(
         (n in stored) != (status == 200) for n, status in run.answers.items() if status != 503
     )
-    found, answers = run.halves(stored), Counter(run.answers.values())
+    found, answers = run.count_partial_reads(stored), Counter(run.answers.values())
     return (
-        f"{found} halves in {sum(map(len, run.looks)):,} looks, {kills} NATS servers killed; "
+        f"{found} halves in {sum(map(len, run.observations)):,} looks, {kills} NATS servers killed; "
         f"answers {dict(answers)}, {wrong} of them untrue"
     ), not found and not wrong and {200, 409} <= answers.keys() <= {200, 409, 503}
 
@@ -143,34 +143,34 @@ def acks(gateways: list[Gateway], _: NatsCluster, share: float) -> tuple[str, bo
         for number in range(1, writes + 1):
             writer = gateways[number % len(gateways)]
             written = call(writer, "PUT", "/api/v3/apps/shop/rules?wait=10", respond_with(number))
-            asked = [one for n, one in enumerate(gateways) if f"c1/gw-{n}" in written["acked"]]
-            acked += len(asked)
+            acked_gateways = [item for n, item in enumerate(gateways) if f"c1/gw-{n}" in written["acked"]]
+            acked += len(acked_gateways)
             old += sum(
-                text != str(number) for text in pool.map(fetch_text, asked, ["shop"] * len(asked))
+                text != str(number) for text in pool.map(fetch_text, acked_gateways, ["shop"] * len(acked_gateways))
             )
     good = not old and acked == writes * len(gateways)
     return f"{writes:,} writes, {acked:,} ACKs, {old} of them served the old", good
 
 
-def versions(gateways: list[Gateway], bus: NatsCluster, _: float) -> tuple[str, bool]:
-    apps, made = APPS[:100], set()
+def versions(gateways: list[Gateway], nats_cluster: NatsCluster, _: float) -> tuple[str, bool]:
+    apps, seen_versions = APPS[:100], set()
     for gateway in gateways:
         apply(gateway, delete=[f"{kind}/{app}" for kind in ("apps", "rules") for app in apps])
         random.shuffle(apps)
         apply(
             gateway, apps={app: {} for app in apps}, rules={app: respond_with(app) for app in apps}
         )
-        made.add(agreed(gateways))
-    with restored_from_backup(bus.all[0], BUCKET):
+        seen_versions.add(wait_for_common_version(gateways))
+    with restored_from_backup(nats_cluster.all[0], BUCKET):
         before = apply(gateways[0], apps={"lost": {}})["generation"]
-        other = agreed(gateways)
+        other = wait_for_common_version(gateways)
     wait_until(lambda: all(fetch_text(gateway, "lost") == "404" for gateway in gateways))
-    made |= {agreed(gateways), asyncio.run(version_of_bucket(bus.all[0].url))}
+    seen_versions |= {wait_for_common_version(gateways), asyncio.run(version_of_bucket(nats_cluster.all[0].url))}
     after = gateway_reports(gateways[0])["gw-0"]["generation"]
     return (
-        f"{len(made)} version by six gateways, a restored backup and plain Python; "
+        f"{len(seen_versions)} version by six gateways, a restored backup and plain Python; "
         f"the restore took the generation from {before:,} to {after:,}"
-    ), len(made) == 1 and other not in made and after > before
+    ), len(seen_versions) == 1 and other not in seen_versions and after > before
 
 
 async def version_of_bucket(url: str) -> str:
@@ -192,15 +192,15 @@ async def version_of_bucket(url: str) -> str:
     return hashlib.sha256("".join(sums).encode()).hexdigest()[:24]
 
 
-def agreed(gateways: list[Gateway]) -> str:
+def wait_for_common_version(gateways: list[Gateway]) -> str:
     """Wait until all gateways have acknowledged one version, and return it."""
 
-    def told() -> set[tuple[str, str, str]]:
+    def reported_versions() -> set[tuple[str, str, str]]:
         rows = (row for gateway in gateways for row in gateway_reports(gateway).values())
         return {(row["status"], row["mode"], row["version"]) for row in rows}
 
-    wait_until(lambda: [one[:2] for one in told()] == [("acked", "live")], 60, told)
-    return told().pop()[2]
+    wait_until(lambda: [item[:2] for item in reported_versions()] == [("acked", "live")], 60, reported_versions)
+    return reported_versions().pop()[2]
 
 
 def main() -> int:
@@ -209,30 +209,30 @@ def main() -> int:
     parser.add_argument("drill", choices=drills)
     parser.add_argument("--share", type=float, default=1.0, help="of the full size")
     args = parser.parse_args()
-    bus = NatsCluster()
+    nats_cluster = NatsCluster()
     try:
-        asyncio.run(bus.start())
+        asyncio.run(nats_cluster.start())
         wait_until(
             lambda: (
                 "config"
-                in jetstream_request(bus.all[0], *jetstream.create_bucket_request(BUCKET, 3))
+                in jetstream_request(nats_cluster.all[0], *jetstream.create_bucket_request(BUCKET, 3))
             )
         )
-        servers = bus.servers * 2
+        servers = nats_cluster.servers * 2
         settings = [
             {"nats": {"servers": servers[n % 3 :][:3]}, "processes": {"workers": 2 if n > 3 else 1}}
             for n in range(6)
         ]
         with (
             tempfile.TemporaryDirectory() as folder,
-            gateways_with_shared_state(Path(folder), *settings, nats=bus.all[0]) as gateways,
+            gateways_with_shared_state(Path(folder), *settings, nats=nats_cluster.all[0]) as gateways,
         ):
-            figure, good = drills[args.drill](gateways, bus, args.share)
+            figure, good = drills[args.drill](gateways, nats_cluster, args.share)
             for gateway in gateways:
                 if error := "".join(gateway.log().partition("Traceback")[1:]):
                     figure, good = f"{error[:3000]}\n{figure}; an error is in a log", False
     finally:
-        bus.stop()
+        nats_cluster.stop()
     print(figure)
     return 0 if good else 1
 

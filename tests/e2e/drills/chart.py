@@ -32,7 +32,7 @@ from tests.support.tls import write_certificate
 
 FOLDER: Final = REPO / "infra/helm"
 SCHEMA: Final = FOLDER / "values.schema.json"
-OF_THE_CHART: Final = {
+CHART_MANAGED_SETTINGS: Final = {
     "gateway": (),
     "listen": ("http", "https", "peers", "internal"),
     "dns": ("listen",),
@@ -58,8 +58,8 @@ ALL: Final[dict[str, Any]] = {
     "settings": SETTINGS
     | {"certs": {"files": [CERTIFICATE]}, "identity": {"seed_file": "/keys/cluster.seed"}},
 }
-USUAL: Final = {"resources": {"requests": {"cpu": 1}}, "global": {"of": "a chart around this one"}}
-MISSPELT: Final[tuple[dict[str, Any], ...]] = (
+COMMON_VALUES: Final = {"resources": {"requests": {"cpu": 1}}, "global": {"of": "a chart around this one"}}
+MISSPELLED_VALUES: Final[tuple[dict[str, Any], ...]] = (
     {"replica": 2, "settings": SETTINGS},
     {"settings": SETTINGS | {"clutser": "eu-1"}},
     {"settings": SETTINGS | {"rates": {"request": 600}}},
@@ -67,9 +67,9 @@ MISSPELT: Final[tuple[dict[str, Any], ...]] = (
     {"settings": SETTINGS | {"processes": {"workers": 0}}},
     {"settings": {}},
 )
-FIXED: Final = ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates")
+IMMUTABLE_FIELDS: Final = ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates")
 """Immutable StatefulSet fields. Changing any of them makes upgrades and rollbacks fail."""
-_WORDS: Final = ("title", "description", "examples", "default")
+_ANNOTATION_KEYS: Final = ("title", "description", "examples", "default")
 _BOUNDS: Final = {"gt": "exclusiveMinimum", "ge": "minimum", "le": "maximum"}
 """After a validator, pydantic emits its own keywords for these bounds, which Helm would ignore."""
 _QUANTITY: Final = {
@@ -80,15 +80,15 @@ _QUANTITY: Final = {
 
 def schema() -> str:
     """Return values.schema.json."""
-    settings = _bare(settings_model().model_json_schema())
+    settings = _strip_annotations(settings_model().model_json_schema())
     sections = settings.pop("$defs")
-    for name, members in OF_THE_CHART.items():
-        if not members:
+    for name, field_names in CHART_MANAGED_SETTINGS.items():
+        if not field_names:
             del settings["properties"][name]
             continue
         section = sections[settings["properties"][name]["$ref"].rpartition("/")[2]]
-        for member in members:
-            del section["properties"][member]
+        for field_name in field_names:
+            del section["properties"][field_name]
     values = {
         "image": {"type": "string", "minLength": 1},
         "imagePullSecrets": {"type": "array", "items": _closed({"name": {"type": "string"}})},
@@ -107,28 +107,28 @@ def schema() -> str:
             }
         ),
     }
-    made = {
+    document = {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
         **_closed(values),
         "$defs": sections,
     }
-    return json.dumps(made, indent=1) + "\n"
+    return json.dumps(document, indent=1) + "\n"
 
 
 def _closed(properties: dict[str, Any]) -> dict[str, Any]:
     return {"type": "object", "additionalProperties": False, "properties": properties}
 
 
-def _bare(part: Any, *, names: bool = False) -> Any:
+def _strip_annotations(part: Any, *, names: bool = False) -> Any:
     """Strip the descriptions from a schema. `names` means that the keys are setting names."""
     if isinstance(part, list):
-        return [_bare(each) for each in part]
+        return [_strip_annotations(element) for element in part]
     if not isinstance(part, dict):
         return part
     return {
-        _BOUNDS.get(key, key): _bare(value, names=not names and key in ("properties", "$defs"))
+        _BOUNDS.get(key, key): _strip_annotations(value, names=not names and key in ("properties", "$defs"))
         for key, value in part.items()
-        if names or key not in _WORDS
+        if names or key not in _ANNOTATION_KEYS
     }
 
 
@@ -141,9 +141,9 @@ def template(chart: Path, values: dict[str, Any]) -> subprocess.CompletedProcess
     return subprocess.run(argv, input=json.dumps(values), capture_output=True, text=True)
 
 
-def rendered(chart: Path, replicas: int, more: dict[str, Any]) -> list[dict[str, Any]]:
+def rendered(chart: Path, replicas: int, extra_values: dict[str, Any]) -> list[dict[str, Any]]:
     """Return the Kubernetes objects of a release."""
-    done = template(chart, {"replicas": replicas, "settings": SETTINGS, **more})
+    done = template(chart, {"replicas": replicas, "settings": SETTINGS, **extra_values})
     assert not done.returncode, done.stderr
     return [*filter(None, yaml.safe_load_all(done.stdout))]
 
@@ -151,7 +151,7 @@ def rendered(chart: Path, replicas: int, more: dict[str, Any]) -> list[dict[str,
 def configuration(gateways: dict[str, Any]) -> Settings:
     """Load the settings from a StatefulSet's environment variables. Raises ConfigError."""
     (container,) = gateways["spec"]["template"]["spec"]["containers"]
-    found = {one["name"]: one["value"] for one in container["env"] if "value" in one}
+    found = {entry["name"]: entry["value"] for entry in container["env"] if "value" in entry}
     with tempfile.TemporaryDirectory() as folder:
         for name in ("files", "keys", "var/lib/smartgw"):
             Path(folder, name).mkdir(parents=True)
@@ -170,38 +170,38 @@ def public_ports(
 
     Probes (16.18), redirects and the tunnel URL all refer to these ports.
     """
-    (service,) = (one["spec"] for one in objects if one["spec"].get("type") == "LoadBalancer")
-    offered = {one["name"]: one for one in pod["containers"][0]["ports"]}
+    (service,) = (entry["spec"] for entry in objects if entry["spec"].get("type") == "LoadBalancer")
+    offered = {entry["name"]: entry for entry in pod["containers"][0]["ports"]}
     found = set()
-    for one in service["ports"]:
-        target = offered[one["targetPort"]]
-        assert (one["port"], one.get("protocol")) == (
+    for entry in service["ports"]:
+        target = offered[entry["targetPort"]]
+        assert (entry["port"], entry.get("protocol")) == (
             target["containerPort"],
             target.get("protocol"),
         )
-        found.add((one["port"], one.get("protocol", "TCP")))
+        found.add((entry["port"], entry.get("protocol", "TCP")))
     listen, dns = settings.listen, settings.section(DnsConfig).listen
     addresses = {"TCP": filter(None, (*listen.http, *listen.https, listen.peers, *dns)), "UDP": dns}
-    assert found == {(split_host_port(at)[1], by) for by, some in addresses.items() for at in some}
+    assert found == {(split_host_port(at)[1], protocol) for protocol, group in addresses.items() for at in group}
     (lowest,) = pod["securityContext"]["sysctls"]
     assert int(lowest["value"]) <= min(found)[0]
     return found
 
 
-def fixed(chart: Path) -> set[str]:
+def immutable_fields(chart: Path) -> set[str]:
     """Return the immutable fields of every chart variant, except one with a different disk."""
     known = yaml.safe_load((chart / "values.yaml").read_text())
     usable = {name: value for name, value in ALL.items() if name in known}
     return {
-        json.dumps([one["spec"].get(part) for part in FIXED])
+        json.dumps([entry["spec"].get(part) for part in IMMUTABLE_FIELDS])
         for replicas in (1, 3)
-        for more in ({}, {**usable, "disk": ""})
-        for one in rendered(chart, replicas, more)
-        if one["kind"] == "StatefulSet"
+        for extra_values in ({}, {**usable, "disk": ""})
+        for entry in rendered(chart, replicas, extra_values)
+        if entry["kind"] == "StatefulSet"
     }
 
 
-def fixed_before(commit: str) -> set[str]:
+def immutable_fields_at(commit: str) -> set[str]:
     """Return the immutable fields of the chart at an earlier commit."""
     with tempfile.TemporaryDirectory() as folder:
         archive = subprocess.run(
@@ -211,7 +211,7 @@ def fixed_before(commit: str) -> set[str]:
             capture_output=True,
         )
         subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
-        return fixed(Path(folder, FOLDER.name))
+        return immutable_fields(Path(folder, FOLDER.name))
 
 
 def main(argv: Sequence[str]) -> int:
@@ -222,32 +222,32 @@ def main(argv: Sequence[str]) -> int:
     import kubernetes_validate
 
     count = 0
-    parts = fixed(FOLDER).union(*map(fixed_before, argv))
+    parts = immutable_fields(FOLDER).union(*map(immutable_fields_at, argv))
     for replicas in (1, 3):
-        for more in (USUAL, ALL):
-            objects = rendered(FOLDER, replicas, more)
-            for one in objects:
-                kubernetes_validate.validate(one, kubernetes_validate.latest_version(), strict=True)
+        for extra_values in (COMMON_VALUES, ALL):
+            objects = rendered(FOLDER, replicas, extra_values)
+            for entry in objects:
+                kubernetes_validate.validate(entry, kubernetes_validate.latest_version(), strict=True)
             count += len(objects)
-            kinds = {one["kind"]: one for one in objects}
+            kinds = {entry["kind"]: entry for entry in objects}
             # With one replica, a disruption budget would block node drains (helm/charts 7127).
             assert ("PodDisruptionBudget" in kinds) == (replicas > 1)
             settings = configuration(kinds["StatefulSet"])
             assert settings.rate_limits.requests == SETTINGS["rate_limits"]["requests"]
             pod = kinds["StatefulSet"]["spec"]["template"]["spec"]
-            assert len(public_ports(objects, pod, settings)) == (5 if more is ALL else 1)
-            assert pod.get("imagePullSecrets") == more.get("imagePullSecrets")
+            assert len(public_ports(objects, pod, settings)) == (5 if extra_values is ALL else 1)
+            assert pod.get("imagePullSecrets") == extra_values.get("imagePullSecrets")
             times = settings.processes
-            ending = times.shutdown_delay + max(times.drain_timeout, times.stream_drain_timeout)
-            assert pod["terminationGracePeriodSeconds"] > ending
+            shutdown_seconds = times.shutdown_delay + max(times.drain_timeout, times.stream_drain_timeout)
+            assert pod["terminationGracePeriodSeconds"] > shutdown_seconds
             assert pod["enableServiceLinks"] is False
             assert pod["securityContext"]["fsGroupChangePolicy"] == "OnRootMismatch"
-    refused = sum("schema" in template(FOLDER, values).stderr for values in MISSPELT)
+    refused = sum("schema" in template(FOLDER, values).stderr for values in MISSPELLED_VALUES)
     print(
-        f"{count} objects are valid, {refused} of {len(MISSPELT)} misspelt values refused; "
+        f"{count} objects are valid, {refused} of {len(MISSPELLED_VALUES)} misspelt values refused; "
         f"upgrade and rollback {'work' if len(parts) == 1 else f'fail: {parts}'}"
     )
-    return int(refused < len(MISSPELT) or len(parts) > 1)
+    return int(refused < len(MISSPELLED_VALUES) or len(parts) > 1)
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ def addresses(count: int, first: int = 2) -> list[str]:
     return [f"127.0.0.{first + number}" for number in range(count)]
 
 
-class Many:
+class ClientSwarm:
     """A pool of connections. `answers` counts status lines and `ended` closed connections."""
 
     def __init__(self, port: int) -> None:
@@ -37,7 +37,7 @@ class Many:
         """Return the number of connections that were still open at the last poll."""
         return len(self._open)
 
-    def add(self, count: int, sources: Sequence[str], say: bytes, rate: float = 2_000.0) -> None:
+    def add(self, count: int, sources: Sequence[str], payload: bytes, rate: float = 2_000.0) -> None:
         """Open `count` connections, rotating over the source addresses, and send the payload."""
         start = time.monotonic()
         for number in range(count):
@@ -46,7 +46,7 @@ class Many:
                 sock.settimeout(5)
                 sock.bind((sources[number % len(sources)], 0))
                 sock.connect(("127.0.0.1", self._port))
-                sock.sendall(say)
+                sock.sendall(payload)
             except OSError:
                 self.refused += 1
                 sock.close()
@@ -58,19 +58,19 @@ class Many:
             if ahead > 0.002:
                 time.sleep(ahead)
 
-    def look(self, seconds: float = 0.0) -> None:
+    def poll(self, seconds: float = 0.0) -> None:
         """Read incoming data for the given number of seconds."""
         until = time.monotonic() + seconds
         while True:
-            left = max(0.0, until - time.monotonic())
-            for fd, _ in self._poll.poll(min(left, 0.2), max(1, len(self._open))):
-                self._take(fd)
-            if left <= 0:
+            remaining = max(0.0, until - time.monotonic())
+            for fd, _ in self._poll.poll(min(remaining, 0.2), max(1, len(self._open))):
+                self._receive(fd)
+            if remaining <= 0:
                 return
 
     def answered(self) -> int:
         """Read pending data and return the total number of responses so far."""
-        self.look()
+        self.poll()
         return self.answers.total()
 
     def close(self) -> None:
@@ -79,7 +79,7 @@ class Many:
             self._end(fd)
         self._poll.close()
 
-    def _take(self, fd: int) -> None:
+    def _receive(self, fd: int) -> None:
         try:
             data = self._open[fd].recv(65536)
         except BlockingIOError:

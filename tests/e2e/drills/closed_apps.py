@@ -19,32 +19,32 @@ from tests.support.api_keys import change_key, make_key, register
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway
 from tests.support.servers import Nats
 
-NEAR = 0.05
+MAX_MEDIAN_DIFFERENCE = 0.05
 _VARYING = re.compile(rb"(?m)^(?:Date|X-RateLimit-\w+|RateLimit): .*$")
-_FIELDS = "X-Request-Id: same\r\nX-Api-Key: none\r\n"
+_HEADERS = "X-Request-Id: same\r\nX-Api-Key: none\r\n"
 
 
-def alike(gateway: Gateway, rounds: int) -> tuple[bool, float]:
+def compare_responses(gateway: Gateway, rounds: int) -> tuple[bool, float]:
     """Return whether all responses are identical, and the difference in median latency."""
     # The names have equal length so that they cannot cause a timing difference.
     register(gateway, "within", callers=["keys"], exposure="internal")
     names = [f"within.{BASE_DOMAIN}", f"absent.{BASE_DOMAIN}"]
-    requests = [f"GET /a HTTP/1.1\r\nHost: {name}\r\n{_FIELDS}\r\n".encode() for name in names]
+    requests = [f"GET /a HTTP/1.1\r\nHost: {name}\r\n{_HEADERS}\r\n".encode() for name in names]
     times: list[list[float]] = [[], []]
     texts: list[set[bytes]] = [set(), set()]
     with gateway.downstream() as client:
         for number in range(2 * rounds):
-            place = number % 2
+            index = number % 2
             began = time.perf_counter()
-            client.send(requests[place])
+            client.send(requests[index])
             answer = client.read_response()
-            times[place].append(time.perf_counter() - began)
-            texts[place].add(_VARYING.sub(b"", answer.head + answer.body))
+            times[index].append(time.perf_counter() - began)
+            texts[index].add(_VARYING.sub(b"", answer.head + answer.body))
     inner, outer = map(median, times)
     return texts[0] == texts[1] and len(texts[0]) == 1, abs(inner - outer) / outer
 
 
-def rotated(gateway: Gateway, cluster: Cluster, rotations: int) -> tuple[int, int]:
+def rotate_under_load(gateway: Gateway, cluster: Cluster, rotations: int) -> tuple[int, int]:
     """Return the number of requests sent and rejected while a key was being rotated."""
     host = cluster.host()
     register(gateway, host.app, callers=["keys"])
@@ -52,13 +52,13 @@ def rotated(gateway: Gateway, cluster: Cluster, rotations: int) -> tuple[int, in
     texts, stop, statuses = [key, key], threading.Event(), []
     head = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n"
 
-    def call(place: int) -> None:
+    def call(index: int) -> None:
         with gateway.downstream() as client:
             while not stop.is_set():
-                client.send(f"{head}X-Api-Key: {texts[place]}\r\n\r\n".encode())
+                client.send(f"{head}X-Api-Key: {texts[index]}\r\n\r\n".encode())
                 statuses.append(client.read_response().status)
 
-    callers = [threading.Thread(target=call, args=(place,)) for place in (0, 1)]
+    callers = [threading.Thread(target=call, args=(index,)) for index in (0, 1)]
     for caller in callers:
         caller.start()
     for _ in range(rotations):
@@ -85,14 +85,14 @@ def main(argv: Sequence[str]) -> int:
     with Nats(jetstream=True) as nats:
         cluster = Cluster(nats=nats)
         gateway = cluster.gateway()
-        same, apart = alike(gateway, args.rounds)
-        sent, refused = rotated(gateway, cluster, args.rotations)
+        same, difference = compare_responses(gateway, args.rounds)
+        sent, refused = rotate_under_load(gateway, cluster, args.rotations)
         cluster.stop()
     print(
-        f"answers {'the same' if same else 'DIFFER'}, medians {apart:.1%} apart; "
+        f"answers {'the same' if same else 'DIFFER'}, medians {difference:.1%} apart; "
         f"{refused} of {sent:,} refused while the key was rotated"
     )
-    return 0 if same and apart <= NEAR and not refused else 1
+    return 0 if same and difference <= MAX_MEDIAN_DIFFERENCE and not refused else 1
 
 
 if __name__ == "__main__":

@@ -29,12 +29,12 @@ from tests.e2e.drills.earlier_version import PARTS, checked_out, python_path
 from tests.support.legacy_settings import command_for
 from tests.support.paths import REPO
 
-BEFORE = "9c40375"
-MOST_COST, LEAST_GAIN = 0.25, 0.9
+BASELINE_COMMIT = "9c40375"
+MAX_COST_RATIO, MIN_GAIN_RATIO = 0.25, 0.9
 ROUNDS, SECONDS = 5, 2
-_THEN = "from smartgw.commands.compile import _compile; _compile(work, work / 'out')"
-_NOW = "from smartgw.base.build.compiler import build; build(work / 'out')"
-_OWN_PLACE = """
+_BASELINE_BUILD = "from smartgw.commands.compile import _compile; _compile(work, work / 'out')"
+_CURRENT_BUILD = "from smartgw.base.build.compiler import build; build(work / 'out')"
+_LOCAL_OUTPUT_PATCH = """
 import sysconfig
 sysconfig.get_config_vars()["platbase"] = {checkout!r}
 """
@@ -56,7 +56,7 @@ runpy.run_module("smartgw", run_name="__main__")
 
 
 def _python(checkout: Path, code: str) -> list[str]:
-    return [sys.executable, "-Pc", _OWN_PLACE.format(checkout=str(checkout)) + code]
+    return [sys.executable, "-Pc", _LOCAL_OUTPUT_PATCH.format(checkout=str(checkout)) + code]
 
 
 def cost(checkout: Path, code: str, core: int) -> tuple[float, float]:
@@ -68,23 +68,23 @@ def cost(checkout: Path, code: str, core: int) -> tuple[float, float]:
     return float(seconds), float(mib)
 
 
-def costs(then: Path, now: Path, cores: Cores) -> tuple[float, float]:
+def costs(baseline_checkout: Path, now: Path, cores: Cores) -> tuple[float, float]:
     """Compile both versions and return current CPU time and memory relative to the earlier."""
-    ours: list[tuple[float, float]] = []
+    current_costs: list[tuple[float, float]] = []
     with ThreadPoolExecutor(1) as pool:
-        earlier = pool.submit(cost, then, _THEN, cores.load)
-        while not ours or not earlier.done():
-            ours.append(cost(now, _NOW, cores.proxy))
-            print("now: {:.0f} s of CPU, {:.0f} MiB".format(*ours[-1]), flush=True)
-    print("{}: {:.0f} s of CPU, {:.0f} MiB".format(BEFORE, *earlier.result()), flush=True)
-    seconds, mib = (fmean(one[n] for one in ours) / earlier.result()[n] for n in (0, 1))
+        earlier = pool.submit(cost, baseline_checkout, _BASELINE_BUILD, cores.load)
+        while not current_costs or not earlier.done():
+            current_costs.append(cost(now, _CURRENT_BUILD, cores.proxy))
+            print("now: {:.0f} s of CPU, {:.0f} MiB".format(*current_costs[-1]), flush=True)
+    print("{}: {:.0f} s of CPU, {:.0f} MiB".format(BASELINE_COMMIT, *earlier.result()), flush=True)
+    seconds, mib = (fmean(sample[n] for sample in current_costs) / earlier.result()[n] for n in (0, 1))
     return seconds, mib
 
 
 def _launch(checkout: Path, compiled: bool, site: Site) -> Launch:
-    usual = smartgw(site, compiled=compiled)
-    arguments = command_for(checkout, usual.command[usual.command.index("serve") :])
-    env = {**usual.env, "PYTHONPATH": python_path(checkout)}
+    default_launch = smartgw(site, compiled=compiled)
+    arguments = command_for(checkout, default_launch.command[default_launch.command.index("serve") :])
+    env = {**default_launch.env, "PYTHONPATH": python_path(checkout)}
     return Launch([*_python(checkout, _SERVED), *arguments], env)
 
 
@@ -98,17 +98,17 @@ def gains(checkouts: Sequence[Path], folder: Path, cores: Cores) -> list[float]:
     case = next(case for case in CASES if case.name == DIRECT)
     with closing(ProcessGuard()) as guard, on_core(cores.load), Rig(folder, guard, cores) as rig:
         rig.start([(proxy, None) for proxy in proxies])
-        turns = [measure.Turn(DIRECT, case, running, None) for running in rig.running]
+        turns = [measure.LoadTarget(DIRECT, case, running, None) for running in rig.running]
         for turn in turns:
             measure.warm(turn)
         rounds = [measure.interleaved(turns, SECONDS) for _ in range(ROUNDS)]
-    assert not any(errors for taken in rounds for _, errors in taken.values()), "requests failed"
-    found = []
+    assert not any(errors for results in rounds for _, errors in results.values()), "requests failed"
+    savings = []
     for checkout, *pair in zip(checkouts, turns[::2], turns[1::2], strict=True):
-        python, compiled = (median(taken[turn][0] for taken in rounds) for turn in pair)
+        python, compiled = (median(results[turn][0] for results in rounds) for turn in pair)
         print(f"{checkout.name}: a request costs {python:.0f} µs, compiled {compiled:.0f} µs")
-        found.append(1 - compiled / python)
-    return found
+        savings.append(1 - compiled / python)
+    return savings
 
 
 def main(argv: Sequence[str]) -> int:
@@ -117,17 +117,17 @@ def main(argv: Sequence[str]) -> int:
         program(needed)
     cores = Cores.of_this_process()
     with tempfile.TemporaryDirectory() as folder:
-        then, now = checked_out(BEFORE, Path(folder)), Path(folder, "now")
+        baseline_checkout, now = checked_out(BASELINE_COMMIT, Path(folder)), Path(folder, "now")
         for part in PARTS:
             shutil.copytree(REPO / part, now / part)
-        seconds, mib = costs(then, now, cores)
-        earlier, ours = gains((then, now), Path(folder), cores)
+        seconds, mib = costs(baseline_checkout, now, cores)
+        earlier, current_costs = gains((baseline_checkout, now), Path(folder), cores)
     print(
-        f"{seconds:.2f}x the CPU time and {mib:.2f}x the memory, at most {MOST_COST}x; "
-        f"saves {ours:.0%} of a request, {BEFORE} {earlier:.0%}"
+        f"{seconds:.2f}x the CPU time and {mib:.2f}x the memory, at most {MAX_COST_RATIO}x; "
+        f"saves {current_costs:.0%} of a request, {BASELINE_COMMIT} {earlier:.0%}"
     )
     # If the earlier version shows no speedup, its compiled modules were not loaded.
-    return 0 if max(seconds, mib) <= MOST_COST and ours >= LEAST_GAIN * earlier > 0.1 else 1
+    return 0 if max(seconds, mib) <= MAX_COST_RATIO and current_costs >= MIN_GAIN_RATIO * earlier > 0.1 else 1
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ import dns.rcode
 import dns.update
 
 from tests.e2e.drills.networks import Network
-from tests.support.dns.servers import Knot, system
+from tests.support.dns.servers import Knot, find_daemon
 from tests.support.domains.mistakes import Records
 from tests.support.servers import Server
 
@@ -33,23 +33,23 @@ class CustomersDns(Knot):
     of other zones.
     """
 
-    before = f"acl:\n  - id: api\n    address: {Network.addresses}\n    action: update\n"
-    more = "    acl: api\n    dnssec-signing: on\n"
+    preamble = f"acl:\n  - id: api\n    address: {Network.addresses}\n    action: update\n"
+    zone_options = "    acl: api\n    dnssec-signing: on\n"
 
     def __init__(
         self, address: str, delegated: Mapping[str, Sequence[str]], servers: Sequence[str] = ()
     ) -> None:
         servers = servers or (address,)
         names = [f"ns{number}.customers." for number in range(len(servers))]
-        own = "".join(f"@ NS {name}\n" for name in names)
+        ns_records = "".join(f"@ NS {name}\n" for name in names)
         zones = (ZONE, OTHER_ZONE)
         root = f"@ NS {names[0]}\n"
         root += "".join(f"{zone}. NS {name}\n" for zone in zones for name in names)
         root += "".join(f"{n} A {a}\n" for n, a in zip(names, servers, strict=True))
         for zone, addresses in delegated.items():
             root += f"{zone}. NS ns.{zone}.\n"
-            root += "".join(f"ns.{zone}. A {one}\n" for one in addresses)
-        super().__init__({".": _HEAD + root} | dict.fromkeys(zones, _HEAD + own))
+            root += "".join(f"ns.{zone}. A {ns_address}\n" for ns_address in addresses)
+        super().__init__({".": _HEAD + root} | dict.fromkeys(zones, _HEAD + ns_records))
         self.address = address
         self.port = 53
 
@@ -84,10 +84,10 @@ trust-anchors {{ . static-key {flags} {protocol} {algorithm} "{"".join(text)}"; 
 controls {{ }};
 zone "." {{ type hint; file "{hints}"; }};"""
         )
-        return [system("named"), "-g", "-4", "-n", "1", "-c", str(conf)]
+        return [find_daemon("named"), "-g", "-4", "-n", "1", "-c", str(conf)]
 
     def ready(self) -> bool:
-        question = dns.message.make_query(ZONE, "NS")
+        query = dns.message.make_query(ZONE, "NS")
         with contextlib.suppress(dns.exception.DNSException, OSError):
-            return bool(dns.query.udp(question, "127.0.0.1", 0.5, self.port).answer)
+            return bool(dns.query.udp(query, "127.0.0.1", 0.5, self.port).answer)
         return False

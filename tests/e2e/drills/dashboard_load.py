@@ -14,16 +14,16 @@ from collections.abc import Sequence
 from urllib.parse import quote
 
 from smartgw.state import jetstream
-from tests.e2e.drills.machine import Meter, alone, change, many_files, unharmed
+from tests.e2e.drills.machine import Meter, pinned_gateway, format_change, raise_file_limit, unharmed
 from tests.e2e.drills.many_apps import apps, fill
-from tests.e2e.drills.many_hosts import HEARTBEAT, Crowd
-from tests.e2e.drills.paced import Paced
+from tests.e2e.drills.many_hosts import HEARTBEAT, HostSimulator
+from tests.e2e.drills.paced import PacedTraffic
 from tests.support.gateway import Cluster, Gateway
 from tests.support.jetstream_api import jetstream_request
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET
 
-MOST_RATIO = 1.5
+MAX_P99_RATIO = 1.5
 PAGES = (
     "overview/clusters events?last=8 traffic",
     *("overview/apps", "overview/apps?sort=-requests", "overview/apps?match=77"),
@@ -39,9 +39,9 @@ class Reader:
     def __init__(self, gateway: Gateway, paths: str) -> None:
         self.events = 0
         self._connection = http.client.HTTPConnection("127.0.0.1", gateway.internal_port)
-        fields = {"Authorization": f"Bearer {gateway.operator_token()}"}
+        headers = {"Authorization": f"Bearer {gateway.operator_token()}"}
         path = f"/api/v3/live?paths={quote(f'problems {paths}')}"
-        self._connection.request("GET", path, headers=fields)
+        self._connection.request("GET", path, headers=headers)
         threading.Thread(target=self._read, daemon=True).start()
 
     def _read(self) -> None:
@@ -57,14 +57,14 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
     try:
         jetstream_request(cluster.nats, *jetstream.create_bucket_request(BUCKET, 1))
         fill(cluster, apps(args.apps, 1))
-        with alone(cluster, {"state": {"bucket": BUCKET}}) as gateway:
-            paced = Paced(cluster, gateway, rate=args.rate)
+        with pinned_gateway(cluster, {"state": {"bucket": BUCKET}}) as gateway:
+            paced = PacedTraffic(cluster, gateway, rate=args.rate)
             ids = [cluster.new_host_id() for _ in range(args.hosts)]
-            crowd = Crowd(cluster, ids, int(3 * args.seconds / HEARTBEAT) + 3, ahead=2.0)
-            print(f"{args.hosts} hosts after {crowd.all_challenged():.1f} s", flush=True)
+            crowd = HostSimulator(cluster, ids, int(3 * args.seconds / HEARTBEAT) + 3, ahead=2.0)
+            print(f"{args.hosts} hosts after {crowd.wait_until_verified():.1f} s", flush=True)
             paced.during(HEARTBEAT)
             meter = Meter(gateway)
-            before, alone_load = paced.during(args.seconds), meter.read()
+            before, baseline_load = paced.during(args.seconds), meter.read()
             print(f"without pages: {before}", flush=True)
             readers = [Reader(gateway, paths) for paths in PAGES]
             paced.during(HEARTBEAT)
@@ -72,10 +72,10 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
             during, load = paced.during(args.seconds), meter.read()
             print(f"with pages: {during}", flush=True)
             events = [reader.events for reader in readers]
-            more = load.control - alone_load.control
-            told = f"{len(PAGES)} pages with {min(events)} to {max(events)} events"
-            figure = f"{told}: {more:+.2f} cores, {change(before, during)}"
-            return figure, min(events) > 0 and unharmed(before, during, MOST_RATIO)
+            extra_load = load.control - baseline_load.control
+            summary = f"{len(PAGES)} pages with {min(events)} to {max(events)} events"
+            figure = f"{summary}: {extra_load:+.2f} cores, {format_change(before, during)}"
+            return figure, min(events) > 0 and unharmed(before, during, MAX_P99_RATIO)
     finally:
         for part in (crowd, paced):
             if part is not None:
@@ -97,7 +97,7 @@ def main(argv: Sequence[str]) -> int:
         args.hosts = 1_000
         args.apps = 10_000
         args.seconds = 10.0
-    many_files()
+    raise_file_limit()
     figure, good = drill(args)
     print(figure)
     return 0 if good else 1

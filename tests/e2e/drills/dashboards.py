@@ -42,17 +42,17 @@ class Prometheus(Server):
 
     def __init__(self, facts: dict[str, Any]) -> None:
         super().__init__()
-        wanted = yaml.safe_load((INFRA / "prometheus/prometheus.yml").read_text())
-        wanted["global"] = {"scrape_interval": "1s"}
+        scrape_config = yaml.safe_load((INFRA / "prometheus/prometheus.yml").read_text())
+        scrape_config["global"] = {"scrape_interval": "1s"}
         gateways = [
             {"targets": [cluster["internal"]], "labels": {"cluster": cluster["id"]}}
             for cluster in facts["clusters"]
         ]
-        for job in wanted["scrape_configs"]:
+        for job in scrape_config["scrape_configs"]:
             job["static_configs"] = gateways
         (self.folder / "smartgw.token").write_text(facts["tokens"]["service"])
         shutil.copy(INFRA / "prometheus/rules.yml", self.folder)
-        (self.folder / "prometheus.yml").write_text(yaml.safe_dump(wanted))
+        (self.folder / "prometheus.yml").write_text(yaml.safe_dump(scrape_config))
 
     def command(self) -> list[str]:
         return [
@@ -66,16 +66,16 @@ class Prometheus(Server):
     def ready(self) -> bool:
         return "Server is ready" in self.log()
 
-    def ask(self, path: str, **parameters: str) -> Any:
+    def call_api(self, path: str, **parameters: str) -> Any:
         """Call the Prometheus API and return the response's data."""
-        where = ApiEndpoint(f"127.0.0.1:{self.port}")
-        return response_body(ask_api(where, "GET", f"/api/v1/{path}?{urlencode(parameters)}"))[
+        endpoint = ApiEndpoint(f"127.0.0.1:{self.port}")
+        return response_body(ask_api(endpoint, "GET", f"/api/v1/{path}?{urlencode(parameters)}"))[
             "data"
         ]
 
     def has_data(self, query: str) -> bool:
         """Whether a query yields a number."""
-        return any(one["value"][1] != "NaN" for one in self.ask("query", query=query)["result"])
+        return any(sample["value"][1] != "NaN" for sample in self.call_api("query", query=query)["result"])
 
 
 def queries(dashboard: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
@@ -96,7 +96,7 @@ def values(
         if found is not None:
             yield (
                 variable["name"],
-                prometheus.ask(f"label/{found[2]}/values", **{"match[]": found[1]}),
+                prometheus.call_api(f"label/{found[2]}/values", **{"match[]": found[1]}),
             )
 
 
@@ -112,19 +112,19 @@ def main() -> int:
         with Demo(folder, "--clusters", "2", "--port", "0") as demo:
             facts = demo.ready().manifest()
             with Prometheus(facts) as prometheus:
-                empty = [*unanswered(prometheus, facts)]
+                empty = [*queries_without_data(prometheus, facts)]
     finally:
         shutil.rmtree(folder, ignore_errors=True)
     count = sum(len([*queries(json.loads(path.read_text()))]) for path in DASHBOARDS)
-    for each in empty:
-        print(f"no data: {each}")
+    for empty_query in empty:
+        print(f"no data: {empty_query}")
     print(
         f"{count - len(empty)} of {count} queries have data; alerts {'fail' if alerts else 'fire'}"
     )
     return int(bool(empty) or alerts != 0)
 
 
-def unanswered(prometheus: Prometheus, facts: dict[str, Any]) -> Iterator[str]:
+def queries_without_data(prometheus: Prometheus, facts: dict[str, Any]) -> Iterator[str]:
     """Send requests, and yield the queries without data."""
     # Gateways start collecting per-app metrics at the first scrape.
     wait_until(

@@ -19,8 +19,8 @@ from typing import Any
 
 from tests.support.demo import Demo
 
-WITHIN = 2.0
-_GIVEN_UP = 20.0
+MAX_PROPAGATION_SECONDS = 2.0
+_POLL_TIMEOUT = 20.0
 APP = "shop"
 Facts = dict[str, Any]
 
@@ -28,11 +28,11 @@ Facts = dict[str, Any]
 def write(cluster: Facts, token: str, state: str) -> int:
     """Set the app's state through a cluster's gateway and return the response status."""
     connection = http.client.HTTPConnection(cluster["internal"], timeout=10)
-    fields = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+    headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
     try:
         # The drill polls the app more often than the default caller limit allows.
         body = json.dumps({"state": state, "limit": 1_000_000})
-        connection.request("PUT", f"/api/v3/apps/{APP}", body, fields)
+        connection.request("PUT", f"/api/v3/apps/{APP}", body, headers)
         return connection.getresponse().status
     finally:
         connection.close()
@@ -48,12 +48,12 @@ def status(facts: Facts, cluster: Facts) -> int:
         connection.close()
 
 
-def spread(facts: Facts, wanted: int) -> float:
+def propagation_time(facts: Facts, expected: int) -> float:
     """Return the seconds until every gateway responds with the expected status."""
     begun = time.monotonic()
     waiting = list(facts["clusters"])
-    while waiting and time.monotonic() < begun + _GIVEN_UP:
-        waiting = [cluster for cluster in waiting if status(facts, cluster) != wanted]
+    while waiting and time.monotonic() < begun + _POLL_TIMEOUT:
+        waiting = [cluster for cluster in waiting if status(facts, cluster) != expected]
         if waiting:
             time.sleep(0.005)
     return time.monotonic() - begun
@@ -65,7 +65,7 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--writes", type=int, default=100)
     parser.add_argument("--clusters", type=int, default=3)
     args = parser.parse_args(argv)
-    taken: list[float] = []
+    durations: list[float] = []
     refused = 0
     with tempfile.TemporaryDirectory() as folder:
         options = ("--port", "0", "--hosts", "1", "--clusters", str(args.clusters))
@@ -73,17 +73,17 @@ def main(argv: Sequence[str]) -> int:
             facts = demo.ready().manifest()
             clusters, token = facts["clusters"], facts["tokens"]["service"]
             for number in range(args.writes):
-                state, wanted = (("suspended", 503), ("active", 200))[number % 2]
+                state, expected = (("suspended", 503), ("active", 200))[number % 2]
                 if write(clusters[number % len(clusters)], token, state) == 200:
-                    taken.append(spread(facts, wanted))
+                    durations.append(propagation_time(facts, expected))
                 else:
                     refused += 1
             demo.process.terminate()
             demo.process.communicate(timeout=20)
-    good = sum(seconds <= WITHIN for seconds in taken)
-    slowest = max(taken, default=0.0)
+    good = sum(seconds <= MAX_PROPAGATION_SECONDS for seconds in durations)
+    slowest = max(durations, default=0.0)
     print(
-        f"{good} of {args.writes} in force at all {args.clusters} gateways within {WITHIN:g} s, "
+        f"{good} of {args.writes} in force at all {args.clusters} gateways within {MAX_PROPAGATION_SECONDS:g} s, "
         f"the slowest after {slowest:.2f} s, {refused} refused"
     )
     return 0 if good == args.writes else 1

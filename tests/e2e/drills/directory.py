@@ -39,7 +39,7 @@ class Scale:
     interval: float = 5.0
 
 
-class Trial:
+class DirectoryScenario:
     """Two clusters under load and their validator. Records all failed requests."""
 
     def __init__(self, scale: Scale, nats: Nats) -> None:
@@ -47,7 +47,7 @@ class Trial:
         self.validator = LiveValidator()
         self.requests = 0
         self.failures: list[str] = []
-        self._over = threading.Event()
+        self._stopping = threading.Event()
         self._lock = threading.Lock()
         self.clusters = [Cluster(cluster_id, nats, enrolled=2) for cluster_id in IDS]
         self.gateways = [self._gateway(cluster) for cluster in self.clusters]
@@ -67,7 +67,7 @@ class Trial:
 
     def end(self) -> None:
         """Stop everything except NATS."""
-        self._over.set()
+        self._stopping.set()
         for thread in self._threads:
             if thread.is_alive():
                 thread.join(30)
@@ -75,7 +75,7 @@ class Trial:
             cluster.stop()
         self.validator.close()
 
-    def good(self, *more: dict[str, Any]) -> bytes:
+    def good(self, *extra_clusters: dict[str, Any]) -> bytes:
         """Return a valid directory response, optionally with extra clusters."""
         entries = [
             {
@@ -86,7 +86,7 @@ class Trial:
             }
             for gateway in self.gateways
         ]
-        return http_response(list_text(*entries, *more))
+        return http_response(list_text(*entries, *extra_clusters))
 
     def mode(self, gateway: Gateway) -> str:
         """Return the directory mode from a gateway's status."""
@@ -124,7 +124,7 @@ class Trial:
 
     def _load(self, number: int) -> None:
         client: Downstream | None = None
-        while not self._over.is_set():
+        while not self._stopping.is_set():
             number += 1
             gateway = self.gateways[number // len(APPS) % 2]
             app = APPS[number % len(APPS)]
@@ -135,8 +135,8 @@ class Trial:
                     client = gateway.downstream(timeout=35)
                 host = f"{app}.smart-app.test"
                 client.send(f"GET / HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
-                got = client.read_response()
-                fault = "" if got.status == 200 else f"{got.status} {got.body[:200]!r}"
+                response = client.read_response()
+                fault = "" if response.status == 200 else f"{response.status} {response.body[:200]!r}"
             except Exception as error:
                 client, fault = None, repr(error)
             with self._lock:
@@ -148,50 +148,50 @@ class Trial:
             client.close()
 
 
-Failure = Callable[[Trial], str]
+Failure = Callable[[DirectoryScenario], str]
 
 
-def stopped(trial: Trial) -> str:
+def stopped(scenario: DirectoryScenario) -> str:
     """Refuse connections. The last list is used for the grace period, then owners are unknown."""
-    trial.validator.refuse()
-    trial.wait_for("grace", "unknown")
-    time.sleep(trial.scale.hold)
-    trial.wait_for("unknown")
-    trial.validator.listen()
+    scenario.validator.refuse()
+    scenario.wait_for("grace", "unknown")
+    time.sleep(scenario.scale.hold)
+    scenario.wait_for("unknown")
+    scenario.validator.listen()
     return "unknown after the grace"
 
 
-def _answering(says: bytes | Sequence[bytes] | None) -> Failure:
-    def fail(trial: Trial) -> str:
-        trial.validator.response = says
-        trial.wait_for("grace", "unknown")
-        time.sleep(trial.scale.hold)
-        trial.wait_for("unknown")
+def _answering(response_body: bytes | Sequence[bytes] | None) -> Failure:
+    def fail(scenario: DirectoryScenario) -> str:
+        scenario.validator.response = response_body
+        scenario.wait_for("grace", "unknown")
+        time.sleep(scenario.scale.hold)
+        scenario.wait_for("unknown")
         return "unknown after the grace"
 
     return fail
 
 
-def empty(trial: Trial) -> str:
+def empty(scenario: DirectoryScenario) -> str:
     """Return a valid but empty list, which makes owners unknown immediately."""
-    trial.validator.response = http_response(list_text())
-    trial.wait_for("unknown")
-    time.sleep(trial.scale.hold / 4)
+    scenario.validator.response = http_response(list_text())
+    scenario.wait_for("unknown")
+    time.sleep(scenario.scale.hold / 4)
     return "unknown at once"
 
 
-def changing(trial: Trial) -> str:
+def changing(scenario: DirectoryScenario) -> str:
     """Change the list 100 times per second, sometimes including an unreachable cluster."""
-    stranger = {
+    unreachable = {
         "id": "c3",
         "gateways": [f"http://127.0.0.1:{free_port()}"],
         "keys": [identity_of("c3").public_key.text],
         "state": "active",
     }
-    lists = [trial.good(), trial.good(stranger), trial.good({**stranger, "state": "gone"})]
-    until, count = time.monotonic() + trial.scale.hold, 0
+    lists = [scenario.good(), scenario.good(unreachable), scenario.good({**unreachable, "state": "gone"})]
+    until, count = time.monotonic() + scenario.scale.hold, 0
     while time.monotonic() < until:
-        trial.validator.response = lists[count % len(lists)]
+        scenario.validator.response = lists[count % len(lists)]
         count += 1
         time.sleep(0.01)
     return f"{count} changes"
@@ -211,28 +211,28 @@ FAILURES: dict[str, Failure] = {
 
 
 @contextmanager
-def trial_of(scale: Scale) -> Iterator[Trial]:
+def running_scenario(scale: Scale) -> Iterator[DirectoryScenario]:
     """Run two clusters under load."""
     nats = Nats().start()
     try:
-        trial = Trial(scale, nats)
+        scenario = DirectoryScenario(scale, nats)
         try:
-            trial.begin()
-            yield trial
+            scenario.begin()
+            yield scenario
         finally:
-            trial.end()
+            scenario.end()
     finally:
         nats.stop()
 
 
-def sit_out(trial: Trial, name: str) -> str:
+def run_failure(scenario: DirectoryScenario, name: str) -> str:
     """Inject one directory failure and return a summary. Raises if a request fails."""
-    before = trial.requests
-    note = FAILURES[name](trial)
-    trial.validator.response = trial.good()
-    trial.wait_for("fresh")
-    assert trial.failures == [], (len(trial.failures), trial.failures[:3])
-    return f"0 of {trial.requests - before} requests failed; {note}"
+    before = scenario.requests
+    note = FAILURES[name](scenario)
+    scenario.validator.response = scenario.good()
+    scenario.wait_for("fresh")
+    assert scenario.failures == [], (len(scenario.failures), scenario.failures[:3])
+    return f"0 of {scenario.requests - before} requests failed; {note}"
 
 
 def main(argv: Sequence[str]) -> int:
@@ -245,14 +245,14 @@ def main(argv: Sequence[str]) -> int:
     if unknown := set(args.names) - set(FAILURES):
         parser.error(f"no {', '.join(unknown)}; there are {', '.join(FAILURES)}")
     harmful = 0
-    with trial_of(Scale(args.hold, args.grace, args.interval)) as trial:
+    with running_scenario(Scale(args.hold, args.grace, args.interval)) as scenario:
         for name in args.names or FAILURES:
             try:
-                print(f"{name:<14} {sit_out(trial, name)}", flush=True)
+                print(f"{name:<14} {run_failure(scenario, name)}", flush=True)
             except (AssertionError, TimeoutError) as error:
                 harmful += 1
                 print(f"{name:<14} FAILED: {error}", flush=True)
-        total, failed, forwarded = trial.requests, len(trial.failures), trial.forwarded()
+        total, failed, forwarded = scenario.requests, len(scenario.failures), scenario.forwarded()
     print(f"{failed} of {total} requests failed, {forwarded} were forwarded")
     return 1 if failed or harmful else 0
 

@@ -23,18 +23,18 @@ from smartgw.features.domains.proofs import PROVEN, DomainProof
 from smartgw.features.domains.records import ClusterCheck, DomainClaim
 from smartgw.state import jetstream
 from smartgw.state.kinds import encode, key_of
-from tests.e2e.drills.domain_lives import GONE, Side, Table
-from tests.e2e.drills.machine import first
+from tests.e2e.drills.domain_lives import GONE, GatewayNode, Table
+from tests.e2e.drills.machine import prioritize
 from tests.support.servers import Nats, die_with
-from tests.support.state_stores import BUCKET, Gateways, until
+from tests.support.state_stores import BUCKET, StoreGroup, until
 
-MOST = 1.5
-TURNS = 10
+MAX_P99_RATIO = 1.5
+ROUNDS = 10
 DOMAINS = 1_000
 TOKEN = "k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4"
 
 
-async def write_looks(url: str, a_second: int) -> None:
+async def write_check_results(url: str, per_second: int) -> None:
     """Write check results continuously, as the gateways of another cluster would."""
     client = await nats.connect(url)
     due = time.monotonic()
@@ -53,17 +53,17 @@ async def write_looks(url: str, a_second: int) -> None:
         )
         await client.publish(jetstream.subject(BUCKET, key_of(claim)), encode(claim))
         # Do not catch up on writes that were missed while the process was paused.
-        due = max(due + 1 / a_second, time.monotonic() - 0.02)
+        due = max(due + 1 / per_second, time.monotonic() - 0.02)
         await asyncio.sleep(due - time.monotonic())
 
 
-class Others:
+class BackgroundWriter:
     """Simulates other gateways in a separate process that writes only inside `with`."""
 
-    def __init__(self, url: str, a_second: int) -> None:
+    def __init__(self, url: str, per_second: int) -> None:
         parent = os.getpid()
         self._process = subprocess.Popen(
-            [sys.executable, "-m", __spec__.name, "--write", url, "--looks", str(a_second)],
+            [sys.executable, "-m", __spec__.name, "--write", url, "--looks", str(per_second)],
             preexec_fn=lambda: die_with(parent),
         )
 
@@ -79,53 +79,53 @@ class Others:
         self._process.wait()
 
 
-async def claims(side: Side, first: int, count: int) -> list[float]:
+async def claims(node: GatewayNode, first: int, count: int) -> list[float]:
     """Claim `count` names sequentially and return the duration of each claim in seconds."""
-    took = []
+    durations = []
     for number in range(first, first + count):
         app = AppWrite(hostnames=[f"www.{number}.example.net"])
         began = time.perf_counter()
-        status, _ = await side.ask("put_app", f"app-{number}", body=app)
-        took.append(time.perf_counter() - began)
+        status, _ = await node.call_api("put_app", f"app-{number}", body=app)
+        durations.append(time.perf_counter() - began)
         assert status == 201
-    return took
+    return durations
 
 
-async def drill(count: int, a_second: int) -> bool:
+async def drill(count: int, per_second: int) -> bool:
     """Measure both cases and return whether claims are unaffected by the check results."""
     server = Nats(jetstream=True).start()
-    gateways = Gateways(server)
+    gateways = StoreGroup(server)
     gateway = await gateways.add()
-    side = Side(gateway, Table(), "gw-1")
+    node = GatewayNode(gateway, Table(), "gw-1")
     # The gateway's own checks would exceed the intended write rate.
-    gateway.follow = lambda *_: None
-    others = Others(server.url, a_second)
+    gateway.on_change = lambda *_: None
+    others = BackgroundWriter(server.url, per_second)
     for pid in (os.getpid(), server.pid):
-        first(pid)
-    alone, beside, written = list[float](), list[float](), 0
+        prioritize(pid)
+    idle_durations, busy_durations, written = list[float](), list[float](), 0
     try:
-        await until(lambda: gateway.store.state.revision > a_second)
-        for turn in range(TURNS):
-            number = turn * count // TURNS * 2
+        await until(lambda: gateway.store.state.revision > per_second)
+        for round_number in range(ROUNDS):
+            number = round_number * count // ROUNDS * 2
             with others:
                 before = gateway.store.state.revision
-                beside += await claims(side, number, count // TURNS)
-                written += gateway.store.state.revision - before - count // TURNS
-            alone += await claims(side, number + count // TURNS, count // TURNS)
+                busy_durations += await claims(node, number, count // ROUNDS)
+                written += gateway.store.state.revision - before - count // ROUNDS
+            idle_durations += await claims(node, number + count // ROUNDS, count // ROUNDS)
     finally:
         others.end()
         await gateways.stop()
         server.stop()
     figures = []
-    rate = written / sum(beside)
-    for name, took in (("alone", alone), (f"beside {rate:.0f} looks a second", beside)):
-        took.sort()
-        figures.append(took[len(took) * 99 // 100])
-        middle = took[len(took) // 2]
+    rate = written / sum(busy_durations)
+    for name, durations in (("alone", idle_durations), (f"beside {rate:.0f} looks a second", busy_durations)):
+        durations.sort()
+        figures.append(durations[len(durations) * 99 // 100])
+        middle = durations[len(durations) // 2]
         print(f"  {name}: {middle * 1e3:.1f} ms, p99 {figures[-1] * 1e3:.1f} ms", flush=True)
     ratio = figures[1] / figures[0]
-    print(f"a claim's p99 is {ratio:.2f} times that of an idle state, {MOST} at most")
-    return ratio <= MOST
+    print(f"a claim's p99 is {ratio:.2f} times that of an idle state, {MAX_P99_RATIO} at most")
+    return ratio <= MAX_P99_RATIO
 
 
 def main(argv: Sequence[str]) -> int:
@@ -138,7 +138,7 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--write", help=argparse.SUPPRESS)
     args = parser.parse_args(argv)
     if args.write:
-        asyncio.run(write_looks(args.write, args.looks))
+        asyncio.run(write_check_results(args.write, args.looks))
     return 0 if asyncio.run(drill(args.claims, args.looks)) else 1
 
 

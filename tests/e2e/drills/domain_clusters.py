@@ -27,19 +27,19 @@ from typing import Any
 
 from smartgw.features.domains.proofs import DomainProof
 from tests.e2e.drills.customers_dns import CUSTOMERS, ZONE, CustomersDns, RecursiveDns
-from tests.e2e.drills.machine import first
+from tests.e2e.drills.machine import prioritize
 from tests.e2e.drills.networks import Machine, Network
-from tests.e2e.drills.paced import Paced
+from tests.e2e.drills.paced import PacedTraffic
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file
 from tests.support.raw_peer import entry, write_list
-from tests.support.servers import PATIENCE, Nats, Valkey, free_port
+from tests.support.servers import WAIT_TIMEOUT, Nats, Valkey, free_port
 
-WITHIN = 2.0
+MAX_PROPAGATION_SECONDS = 2.0
 CLUSTERS = {"eu": "10.18.0.1", "us": "10.18.0.2", "asia": "10.18.0.3"}
 APP = "shop"
 TENANTS = 4
 """The number of domains that are set up concurrently."""
-EVERY = 0.1
+POLL_INTERVAL = 0.1
 """Seconds between polls of the gateways. Measurements can be too high by this amount."""
 
 
@@ -64,7 +64,7 @@ class CustomersWeb:
         threading.Thread(target=self._server.serve_forever, daemon=True).start()
 
 
-class OwnGateway(Gateway):
+class NamespacedGateway(Gateway):
     """A gateway in the network of the thread that starts it."""
 
     def command(self) -> list[str]:
@@ -72,13 +72,13 @@ class OwnGateway(Gateway):
         return ["env", *super().command()]
 
 
-class Side:
+class ClusterSite:
     """One cluster on its machine."""
 
     def __init__(self, name: str, machine: Machine, nats: Nats, folder: Path, count: int) -> None:
         self.machine = machine
         self.cluster = Cluster(name, nats, enrolled=10)
-        self.links = [f"{CLUSTERS[name]}:{free_port()}" for _ in range(count)]
+        self.peer_addresses = [f"{CLUSTERS[name]}:{free_port()}" for _ in range(count)]
         seed = seed_file(folder / f"{name}.seed", f"cluster {name}")
         resolver = RecursiveDns().start()
         self._servers = (resolver, Valkey().start(), nats)
@@ -95,19 +95,19 @@ class Side:
             },
         }
 
-    def start(self) -> Paced:
+    def start(self) -> PacedTraffic:
         """Start the gateways and hosts, and return the background traffic to other apps."""
-        made = []
-        for link in self.links:
+        instances = []
+        for peer_address in self.peer_addresses:
             port = free_port()
-            listen = {"http": [f"127.0.0.1:{port}", link]}
-            made.append(OwnGateway(self.cluster, {**self._settings, "listen": listen}))
-            made[-1].port = port
-        self.cluster.start(*made)
+            listen = {"http": [f"127.0.0.1:{port}", peer_address]}
+            instances.append(NamespacedGateway(self.cluster, {**self._settings, "listen": listen}))
+            instances[-1].port = port
+        self.cluster.start(*instances)
         self.cluster.host(app=APP)
-        for server in (*made, *self._servers):
-            first(server.pid)
-        return Paced(self.cluster, made[0], rate=10)
+        for server in (*instances, *self._servers):
+            prioritize(server.pid)
+        return PacedTraffic(self.cluster, instances[0], rate=10)
 
     def stop(self) -> None:
         """Stop all servers."""
@@ -129,7 +129,7 @@ class Clusters:
             self.dns = self.stack.enter_context(CustomersDns(CUSTOMERS, delegated))
             self.web = CustomersWeb()
         machines = {name: network.machine(address) for name, address in CLUSTERS.items()}
-        buses = {}
+        nats_servers = {}
         for name, machine in machines.items():
             routes = ", ".join(
                 f'"nats-route://{address}:6222"'
@@ -137,37 +137,37 @@ class Clusters:
                 if other != name
             )
             with machine.inside():
-                buses[name] = Nats(
+                nats_servers[name] = Nats(
                     f"server_name: {name}\ncluster {{ name: all, "
                     f'listen: "{CLUSTERS[name]}:6222", routes: [{routes}] }}',
                     jetstream=True,
                 )
-                buses[name].spawn()
-        self.sides = []
+                nats_servers[name].spawn()
+        self.sites = []
         for name, machine in machines.items():
             with machine.inside():
-                buses[name].wait_ready()
-                side = Side(name, machine, buses[name], folder, gateways)
-                self.stack.callback(side.stop)
-                self.sides.append(side)
+                nats_servers[name].wait_ready()
+                site = ClusterSite(name, machine, nats_servers[name], folder, gateways)
+                self.stack.callback(site.stop)
+                self.sites.append(site)
         write_list(
             folder / "clusters.json",
             *(
-                entry(s.cluster.cluster_id, *(f"http://{link}" for link in s.links))
-                for s in self.sides
+                entry(s.cluster.cluster_id, *(f"http://{peer_address}" for peer_address in s.peer_addresses))
+                for s in self.sites
             ),
         )
         self.others = []
-        for side in self.sides:
-            with side.machine.inside():
-                self.others.append(side.start())
+        for site in self.sites:
+            with site.machine.inside():
+                self.others.append(site.start())
                 self.stack.callback(self.others[-1].stop)
-        self.gateways = [(s.machine, gateway) for s in self.sides for gateway in s.cluster.gateways]
-        self.ask(0, f"/api/v3/apps/{APP}", "PUT", {})
+        self.gateways = [(s.machine, gateway) for s in self.sites for gateway in s.cluster.gateways]
+        self.call_api(0, f"/api/v3/apps/{APP}", "PUT", {})
         wildcard = {"addresses": list(CLUSTERS.values())}
-        self.ask(0, "/api/v3/dns/app-wildcards", "PUT", wildcard)
+        self.call_api(0, "/api/v3/dns/app-wildcards", "PUT", wildcard)
 
-    def ask(self, number: int, path: str, method: str = "GET", body: object = None) -> Any:
+    def call_api(self, number: int, path: str, method: str = "GET", body: object = None) -> Any:
         """Call a gateway's API."""
         machine, gateway = self.gateways[number % len(self.gateways)]
         with machine.inside():
@@ -175,7 +175,7 @@ class Clusters:
         assert status in (200, 201), text
         return json.loads(text)
 
-    def without(self, domain: str) -> int:
+    def count_not_serving(self, domain: str) -> int:
         """Return the number of gateways that do not serve a domain."""
         found = 0
         for machine, gateway in self.gateways:
@@ -197,51 +197,51 @@ class Clusters:
         """Verify one domain and return the seconds until the last gateway serves it."""
         domain = f"{proof}-{number}.{ZONE}"
         path = f"/api/v3/apps/{APP}/domains/{domain}"
-        claim = self.ask(number, path, "PUT", {"mapped": True})
-        poll(lambda: len(self.ask(number, path)["checks"]) == len(CLUSTERS))
-        assert self.without(domain) == len(self.gateways)
-        self.set(next(one for one in claim["expected"] if one["proof"] == proof), domain)
+        claim = self.call_api(number, path, "PUT", {"mapped": True})
+        poll(lambda: len(self.call_api(number, path)["checks"]) == len(CLUSTERS))
+        assert self.count_not_serving(domain) == len(self.gateways)
+        self.set(next(entry for entry in claim["expected"] if entry["proof"] == proof), domain)
         # Another gateway may verify the domain while this gateway is still checking it.
-        checking = self.checks.submit(self.ask, number + 1, f"{path}/check", "POST")
-        poll(lambda: self.ask(number, path)["served"])
-        poll(lambda: not self.without(domain))
+        checking = self.checks.submit(self.call_api, number + 1, f"{path}/check", "POST")
+        poll(lambda: self.call_api(number, path)["served"])
+        poll(lambda: not self.count_not_serving(domain))
         served = time.time()
         checking.result()
-        return served - datetime.fromisoformat(self.ask(number, path)["since"]).timestamp()
+        return served - datetime.fromisoformat(self.call_api(number, path)["since"]).timestamp()
 
 
 def poll(condition: Callable[[], object]) -> None:
     """Wait for a condition, polling slowly enough not to load the gateways."""
-    until = time.monotonic() + PATIENCE
+    until = time.monotonic() + WAIT_TIMEOUT
     while not condition():
         assert time.monotonic() < until
-        time.sleep(EVERY)
+        time.sleep(POLL_INTERVAL)
 
 
 def drill(folder: Path, domains: int, gateways: int) -> bool:
     """Verify the domains and return whether all were served in time."""
     clusters = Clusters(folder, gateways)
-    first(os.getpid())
+    prioritize(os.getpid())
     good = 0
     with clusters.stack, ThreadPoolExecutor(TENANTS) as tenants:
         for other in clusters.others:
             other.phase()
         for proof in DomainProof:
-            took = sorted(tenants.map(partial(clusters.prove, proof), range(domains)))
-            within = sum(seconds <= WITHIN for seconds in took)
-            good += within
+            durations = sorted(tenants.map(partial(clusters.prove, proof), range(domains)))
+            on_time = sum(seconds <= MAX_PROPAGATION_SECONDS for seconds in durations)
+            good += on_time
             print(
-                f"  {proof}: {within} of {domains} served by {len(clusters.gateways)} gateways "
-                f"within {WITHIN:g} s, the slowest after {took[-1]:.2f} s",
+                f"  {proof}: {on_time} of {domains} served by {len(clusters.gateways)} gateways "
+                f"within {MAX_PROPAGATION_SECONDS:g} s, the slowest after {durations[-1]:.2f} s",
                 flush=True,
             )
         phases = [other.phase() for other in clusters.others]
     for phase in phases:
         print(f"  other apps: {phase}")
     sent, lost = (sum(getattr(phase, name) for phase in phases) for name in ("sent", "lost"))
-    wanted = domains * len(DomainProof)
-    print(f"{good} of {wanted} domains in time, {lost} of {sent} requests of other apps failed")
-    return good == wanted and not lost
+    expected = domains * len(DomainProof)
+    print(f"{good} of {expected} domains in time, {lost} of {sent} requests of other apps failed")
+    return good == expected and not lost
 
 
 def main(argv: Sequence[str]) -> int:

@@ -40,7 +40,7 @@ from smartgw.state.kinds import Record, encode, key_of
 from smartgw_dns import authority
 from smartgw_dns.zones.catalog import Catalog
 from tests.e2e.drills.fast_clock import FastClock
-from tests.support.domains.stores import FollowedStore
+from tests.support.domains.stores import WatchedStore
 
 load_kinds()
 
@@ -59,38 +59,38 @@ RECORDS = {
 }
 UNCLEAR = ProofFinding(ProofVerdict.UNCLEAR, ProofFailure.NO_ANSWER)
 MISSED = ProofFinding(ProofVerdict.GONE, ProofFailure.NOT_FOUND)
-ALMOST = 6.99 * DAY
+ALMOST_A_WEEK = 6.99 * DAY
 """How long the proof has been missing for 1% of the domains."""
 
 
-class Wire:
+class FakeDns:
     """The DNS of all domains: one name server, and a resolver."""
 
     def __init__(self, clock: FastClock) -> None:
-        self.most = 0
+        self.peak_rate = 0
         self.operation = Counter[str]()
         self._clock = clock
         self._last = deque[float]()
 
     async def exchange(
-        self, question: dns.message.Message, host: str, port: int
+        self, query: dns.message.Message, host: str, port: int
     ) -> dns.message.Message | None:
         """Replace the DNS exchange function with an in-memory response."""
-        name, kind = question.question[0].name, question.question[0].rdtype
+        name, kind = query.question[0].name, query.question[0].rdtype
         if host == SERVER:
             self.operation[name.to_text(omit_final_dot=True)] += 1
             self._last.append(self._clock.now)
             while self._last[0] <= self._clock.now - 1 + 1e-6:
                 self._last.popleft()
-            self.most = max(self.most, len(self._last))
-        answer = dns.message.make_response(question)
+            self.peak_rate = max(self.peak_rate, len(self._last))
+        answer = dns.message.make_response(query)
         answer.flags |= dns.flags.AA
         if kind in RECORDS:
             answer.answer.append(dns.rrset.from_rdata(name, 60, RECORDS[kind]))
         return answer
 
 
-class Silence:
+class SilentProber:
     """A fake `ProofProber` that simulates unresponsive DNS."""
 
     async def look(self, claim: Claim, only: DomainProof | None = None) -> CheckResult:
@@ -101,29 +101,29 @@ class Silence:
 def claims(count: int, *, failing: bool) -> list[Record]:
     """Return served domains for many apps. With `failing`, some have lost their proof."""
     seen, missed = (ClusterCheck(START, DomainProof.TXT, finding) for finding in (PROVEN, MISSED))
-    made: list[Record] = [register(app_id=f"app-{number}") for number in range(APPS)]
+    result: list[Record] = [register(app_id=f"app-{number}") for number in range(APPS)]
     for number in range(count):
         fails = failing and number % 100 == 99
-        made.append(
+        result.append(
             DomainClaim(
                 f"shop-{number}.example",
                 f"app-{number % APPS}",
                 TOKEN,
                 ClaimState.FAILING if fails else ClaimState.ACTIVE,
                 True,
-                START - (ALMOST if fails else DAY / 2),
+                START - (ALMOST_A_WEEK if fails else DAY / 2),
                 START,
                 DomainProof.TXT,
                 zone=f"shop-{number}.example",
                 looks=(("eu", missed if fails else seen),),
             )
         )
-    return made
+    return result
 
 
-async def day(clock: FastClock, prober: ProofProber, records: Sequence[Record]) -> FollowedStore:
+async def simulate_day(clock: FastClock, prober: ProofProber, records: Sequence[Record]) -> WatchedStore:
     """Run a gateway's domain checks for a simulated day and return its store."""
-    store = FollowedStore()
+    store = WatchedStore()
     draft = Draft(store.state)
     for revision, record in enumerate(records, 1):
         draft.apply_entry(KeyValueEntry(key_of(record), encode(record), revision, START))
@@ -139,12 +139,12 @@ async def day(clock: FastClock, prober: ProofProber, records: Sequence[Record]) 
     return store
 
 
-def found(store: FollowedStore) -> list[tuple[DomainClaim, int]]:
+def stored_claims(store: WatchedStore) -> list[tuple[DomainClaim, int]]:
     """Return the claims of a store with their revisions."""
-    every = (store.state.stored(key) for key in store.state.records)
+    all_records = (store.state.stored(key) for key in store.state.records)
     return [
         (stored.record, stored.revision)
-        for stored in every
+        for stored in all_records
         if stored is not None and isinstance(stored.record, DomainClaim)
     ]
 
@@ -153,27 +153,27 @@ def drill(count: int) -> bool:
     """Simulate both days and return whether all checks passed."""
     is_public_suffix("com")
     clock = FastClock()
-    wire = Wire(clock)
-    asked = authority.NameServerClient(Catalog, [(RESOLVER, 53)], lambda _: None)
-    answering = ProofProber(asked, lambda _: None, lambda: [BASE], lambda: Reserved.of([BASE], []))
+    wire = FakeDns(clock)
+    dns_client = authority.NameServerClient(Catalog, [(RESOLVER, 53)], lambda _: None)
+    answering = ProofProber(dns_client, lambda _: None, lambda: [BASE], lambda: Reserved.of([BASE], []))
     with mock.patch.object(authority, "_exchange", wire.exchange):
         records = claims(count, failing=False)
-        store = clock.run_until_complete(day(clock, answering, records))
-    written = sum(revision > len(records) for _, revision in found(store))
+        store = clock.run_until_complete(simulate_day(clock, answering, records))
+    written = sum(revision > len(records) for _, revision in stored_claims(store))
     print(
         f"  a day: {len(wire.operation)} of {count} domains looked at, the name server asked "
-        f"{wire.most} times a second at most, {written} writes",
+        f"{wire.peak_rate} times a second at most, {written} writes",
         flush=True,
     )
-    silent = cast(ProofProber, Silence())
+    silent = cast(ProofProber, SilentProber())
     before = claims(count, failing=True)
-    store = clock.run_until_complete(day(clock, silent, before))
-    moved = sum(not claim.served for claim, _ in found(store))
+    store = clock.run_until_complete(simulate_day(clock, silent, before))
+    moved = sum(not claim.served for claim, _ in stored_claims(store))
     clock.close()
     print(f"  a day without an answer: {moved} domains moved", flush=True)
     good = (
         len(wire.operation) == count
-        and wire.most <= authority.QUERIES_PER_SECOND
+        and wire.peak_rate <= authority.QUERIES_PER_SECOND
         and not written
         and not moved
     )

@@ -35,9 +35,9 @@ from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.state.config_state import ConfigState, StateDiff
 from tests.support.api.fakes import FakeGateway, make_fake_api
 from tests.support.servers import Nats
-from tests.support.state_stores import Gateways, OneGateway, until
+from tests.support.state_stores import StoreGroup, GatewayStore, until
 
-AT_ONCE = 10
+CONCURRENCY = 10
 """The number of concurrent scenarios, which is high enough for writes to interleave."""
 GONE = ProofFinding(ProofVerdict.GONE, ProofFailure.NOT_FOUND)
 OPERATOR = Caller(Role.SERVICE, "operator", "drill", "drill")
@@ -50,22 +50,22 @@ class Table:
     tokens: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
 
     async def look(self, claim: Claim, only: DomainProof | None = None) -> CheckResult:
-        there = claim.token in self.tokens[claim.domain]
-        return CheckResult(DomainProof.TXT, PROVEN if there else GONE, "example.com")
+        is_published = claim.token in self.tokens[claim.domain]
+        return CheckResult(DomainProof.TXT, PROVEN if is_published else GONE, "example.com")
 
 
-class Side:
+class GatewayNode:
     """One gateway's store, domain watcher and API."""
 
-    def __init__(self, gateway: OneGateway, table: Table, name: str) -> None:
+    def __init__(self, gateway: GatewayStore, table: Table, name: str) -> None:
         self.store = gateway.store
         self.watcher = DomainWatcher(gateway.store, cast(ProofProber, table), "eu", name, lambda: 1)
         self.heirs: set[str] = set()
         self.reached: list[str] = []
-        gateway.follow = self._follow
+        gateway.on_change = self._follow
         fake = FakeGateway(store=gateway.store, domains=self.watcher)
-        self._does = {
-            operation.name: do for operation, do in make_fake_api(fake)[0].operations(internal=True)
+        self._handlers = {
+            operation.name: handler for operation, handler in make_fake_api(fake)[0].operations(internal=True)
         }
 
     def _follow(self, desired: ConfigState, difference: StateDiff) -> None:
@@ -74,7 +74,7 @@ class Side:
             if (app := get_app(desired, app_id)) is not None and app.tenant == "heir":
                 self.reached += [app_id] * (name_holder(desired, domain_of(app_id)) == app_id)
 
-    async def ask(
+    async def call_api(
         self, operation: str, app_id: str, domain: str = "", body: BaseModel | None = None
     ) -> tuple[int, Any]:
         """Call an API operation and return the status and body."""
@@ -82,77 +82,77 @@ class Side:
         request[REQUEST_ID] = "drill"
         path = {"app_id": app_id, "domain": domain}
         try:
-            reply = await self._does[operation](Call(request, OPERATOR, path, None, body))
+            reply = await self._handlers[operation](Call(request, OPERATOR, path, None, body))
         except ApiError as refused:
             return refused.status, None
         assert isinstance(reply, Reply)
         return reply.status, reply.body
 
 
-class Lives:
+class DomainLifecycles:
     """Domain lifecycle scenarios on two gateways."""
 
-    def __init__(self, sides: Sequence[Side], table: Table) -> None:
-        self.sides = sides
+    def __init__(self, nodes: Sequence[GatewayNode], table: Table) -> None:
+        self.nodes = nodes
         self.table = table
 
-    async def claim(self, side: Side, app_id: str, domain: str, *, mapped: bool = True) -> str:
+    async def claim(self, node: GatewayNode, app_id: str, domain: str, *, mapped: bool = True) -> str:
         """Claim a domain and return its token."""
-        status, claim = await side.ask("put_domain", app_id, domain, DomainWrite(mapped=mapped))
+        status, claim = await node.call_api("put_domain", app_id, domain, DomainWrite(mapped=mapped))
         assert status in (200, 201), (status, claim)
-        found = get_claim(side.store.state, domain, app_id)
+        found = get_claim(node.store.state, domain, app_id)
         assert found is not None
         return found.token
 
-    async def prove(self, side: Side, app_id: str, domain: str, *, mapped: bool = True) -> bool:
+    async def prove(self, node: GatewayNode, app_id: str, domain: str, *, mapped: bool = True) -> bool:
         """Claim a domain, publish its record, and return whether one check activates it."""
-        self.table.tokens[domain].add(await self.claim(side, app_id, domain, mapped=mapped))
-        _, claim = await side.ask("check_domain", app_id, domain)
+        self.table.tokens[domain].add(await self.claim(node, app_id, domain, mapped=mapped))
+        _, claim = await node.call_api("check_domain", app_id, domain)
         return bool(claim["served"])
 
     async def race(self, number: int) -> bool:
         """7.8: two tenants have verified the same name and map it simultaneously."""
         domain = f"race-{number}.example.com"
         apps = ("shop", "blog")
-        for side, app_id in zip(self.sides, apps, strict=True):
-            assert not await self.prove(side, app_id, domain, mapped=False)
-        told = await asyncio.gather(
+        for node, app_id in zip(self.nodes, apps, strict=True):
+            assert not await self.prove(node, app_id, domain, mapped=False)
+        responses = await asyncio.gather(
             *(
-                side.ask("put_domain", app_id, domain, DomainWrite())
-                for side, app_id in zip(self.sides, apps, strict=True)
+                node.call_api("put_domain", app_id, domain, DomainWrite())
+                for node, app_id in zip(self.nodes, apps, strict=True)
             )
         )
-        statuses = [status for status, _ in told]
+        statuses = [status for status, _ in responses]
         if sorted(statuses) != [200, 409]:
             print(f"  {domain}: {statuses}", flush=True)
             return False
         winner = apps[statuses.index(200)]
-        await until(lambda: all(name_holder(s.store.state, domain) == winner for s in self.sides))
-        claims = (get_claim(self.sides[0].store.state, domain, app_id) for app_id in apps)
+        await until(lambda: all(name_holder(s.store.state, domain) == winner for s in self.nodes))
+        claims = (get_claim(self.nodes[0].store.state, domain, app_id) for app_id in apps)
         return [claim is not None and claim.served for claim in claims].count(True) == 1
 
     async def inherit(self, number: int) -> bool:
         """7.4: an app is deleted, its DNS record remains, and another tenant reuses the ID."""
-        first, second = self.sides
+        first, second = self.nodes
         app_id = f"left-{number}"
         domain = domain_of(app_id)
-        await first.ask("put_app", app_id, body=AppWrite(tenant="before"))
+        await first.call_api("put_app", app_id, body=AppWrite(tenant="before"))
         assert await self.prove(first, app_id, domain)
-        for side in self.sides:
-            side.heirs.add(app_id)
-        assert (await first.ask("delete_app", app_id))[0] == 204
-        assert (await second.ask("put_app", app_id, body=AppWrite(tenant="heir")))[0] == 201
+        for node in self.nodes:
+            node.heirs.add(app_id)
+        assert (await first.call_api("delete_app", app_id))[0] == 204
+        assert (await second.call_api("put_app", app_id, body=AppWrite(tenant="heir")))[0] == 201
         await self.claim(second, app_id, domain)
-        _, claim = await second.ask("check_domain", app_id, domain)
+        _, claim = await second.call_api("check_domain", app_id, domain)
         await until(lambda: first.store.state.revision >= second.store.state.revision)
-        for side in self.sides:
-            side.heirs.discard(app_id)
-        return not claim["served"] and not any(app_id in side.reached for side in self.sides)
+        for node in self.nodes:
+            node.heirs.discard(app_id)
+        return not claim["served"] and not any(app_id in node.reached for node in self.nodes)
 
     async def move(self, number: int) -> bool:
         """7.8: the old owner's record is removed and the new owner verifies the domain."""
         domain = f"sold-{number}.example.com"
-        first, second = self.sides
+        first, second = self.nodes
         assert await self.prove(first, "shop", domain)
         self.table.tokens[domain].clear()
         return await self.prove(second, "blog", domain)
@@ -163,43 +163,43 @@ def domain_of(app_id: str) -> str:
     return f"{app_id}.example.com"
 
 
-async def many(events: Iterator[Awaitable[bool]]) -> int:
+async def run_concurrently(events: Iterator[Awaitable[bool]]) -> int:
     """Run scenarios concurrently and return how many passed."""
     good = 0
 
-    async def some() -> None:
+    async def worker() -> None:
         nonlocal good
         for event in events:
-            went_well = await event
-            good += went_well
+            passed = await event
+            good += passed
 
     async with asyncio.TaskGroup() as group:
-        for _ in range(AT_ONCE):
-            group.create_task(some())
+        for _ in range(CONCURRENCY):
+            group.create_task(worker())
     return good
 
 
 async def drill(races: int, lives: int) -> bool:
     """Run all scenarios and return whether every name ended up with the right holder."""
     nats = Nats(jetstream=True).start()
-    gateways, table = Gateways(nats), Table()
-    sides = []
+    gateways, table = StoreGroup(nats), Table()
+    nodes = []
     try:
         for name in ("gw-1", "gw-2"):
-            sides.append(Side(await gateways.add(), table, name))
+            nodes.append(GatewayNode(await gateways.add(), table, name))
         for app_id in ("shop", "blog"):
-            await sides[0].ask("put_app", app_id, body=AppWrite())
-        world = Lives(sides, table)
-        raced = await many(world.race(number) for number in range(races))
+            await nodes[0].call_api("put_app", app_id, body=AppWrite())
+        world = DomainLifecycles(nodes, table)
+        raced = await run_concurrently(world.race(number) for number in range(races))
         print(f"  {raced} of {races} races have one winner, and a 409", flush=True)
-        inherited = await many(world.inherit(number) for number in range(lives))
+        inherited = await run_concurrently(world.inherit(number) for number in range(lives))
         print(f"  {inherited} of {lives} heirs of an app's id get no request", flush=True)
-        moved = await many(world.move(number) for number in range(lives))
+        moved = await run_concurrently(world.move(number) for number in range(lives))
         print(f"  {moved} of {lives} new owners are served after one look", flush=True)
-        await gateways.agree()
+        await gateways.wait_converged()
     finally:
-        for side in sides:
-            await side.watcher.stop()
+        for node in nodes:
+            await node.watcher.stop()
         await gateways.stop()
         nats.stop()
     print(f"{raced + inherited + moved} of {races + 2 * lives} as they must")

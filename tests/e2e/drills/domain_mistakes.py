@@ -20,8 +20,8 @@ from tests.e2e.drills.networks import Network
 from tests.support.dns.zones import zone
 from tests.support.domains.mistakes import BASE, MISTAKES, Records, Tenant, txt
 
-SECOND = "10.18.0.54"
-BOGUS = 31.0
+SECOND_SERVER = "10.18.0.54"
+BOGUS_CACHE_SECONDS = 31.0
 """Seconds until BIND revalidates signatures that were bogus."""
 WRONG_DS = f"1 13 2 {'0' * 64}"
 
@@ -36,9 +36,9 @@ class Customer(Tenant):
         self.behind: Sequence[CustomersDns] = ()
         self._servers = servers
         self._zone = domain.partition(".")[2]
-        self._there: dict[CustomersDns, Records] = {server: {} for server in servers}
+        self._published: dict[CustomersDns, Records] = {server: {} for server in servers}
 
-    def judge(self, address: str) -> str | None:
+    def check_address(self, address: str) -> str | None:
         return check_public_ip(address, networks=[ip_network(Network.addresses)])
 
     def catalog(self) -> Catalog:
@@ -48,67 +48,67 @@ class Customer(Tenant):
         """Publish the records on the name servers."""
         for server in self._servers:
             if server not in self.behind:
-                server.change(self._there[server], self.records, self._zone)
-                self._there[server] = dict(self.records)
+                server.change(self._published[server], self.records, self._zone)
+                self._published[server] = dict(self.records)
 
-    async def look(self) -> CheckResult:
+    async def check(self) -> CheckResult:
         self.publish()
-        return await super().look()
+        return await super().check()
 
 
 async def drill(servers: Sequence[CustomersDns], resolver: tuple[str, int]) -> bool:
     """Make each mistake and return whether all were diagnosed and fixed."""
     good = 0
 
-    async def mended(what: str, tenant: Customer, first: CheckResult, reason: ProofFailure) -> int:
-        after = (await tenant.look()).finding
+    async def check_fix(description: str, tenant: Customer, first: CheckResult, reason: ProofFailure) -> int:
+        after = (await tenant.check()).finding
         passed = first.finding.reason is reason and after == PROVEN
-        print(f"  {what}: {first.finding.reason}, then {after.reason or after.verdict}", flush=True)
+        print(f"  {description}: {first.finding.reason}, then {after.reason or after.verdict}", flush=True)
         tenant.records = {}
         tenant.publish()
         return passed
 
-    for number, (what, (make, reason)) in enumerate(MISTAKES.items()):
+    for number, (description, (make, reason)) in enumerate(MISTAKES.items()):
         tenant = Customer(f"shop{number}.{ZONE}", resolver, servers)
         tenant.records = make(tenant)
-        first = await tenant.look()
-        tenant.obey(first)
-        good += await mended(what, tenant, first, reason)
+        first = await tenant.check()
+        tenant.follow_hint(first)
+        good += await check_fix(description, tenant, first, reason)
 
     tenant = Customer(f"old.{ZONE}", resolver, servers)
     tenant.records = {(tenant.claim.domain, "AAAA"): "2001:db8::1"}
-    first = await tenant.look()
-    tenant.obey(first)
-    good += await mended("an old AAAA record", tenant, first, ProofFailure.NO_CNAME)
+    first = await tenant.check()
+    tenant.follow_hint(first)
+    good += await check_fix("an old AAAA record", tenant, first, ProofFailure.NO_CNAME)
 
     tenant = Customer(f"behind.{ZONE}", resolver, servers)
     tenant.records = txt(tenant)
     tenant.behind = servers[1:]
-    first = await tenant.look()
+    first = await tenant.check()
     tenant.behind = ()
-    good += await mended("a name server behind", tenant, first, ProofFailure.NOT_PROPAGATED)
+    good += await check_fix("a name server behind", tenant, first, ProofFailure.NOT_PROPAGATED)
 
     # The resolver has not yet cached whether this zone is signed.
     servers[0].change({}, {(OTHER_ZONE, "DS"): WRONG_DS}, ".")
     tenant = Customer(f"shop.{OTHER_ZONE}", resolver, servers)
     tenant.records = txt(tenant)
-    first = await tenant.look()
+    first = await tenant.check()
     servers[0].change({(OTHER_ZONE, "DS"): WRONG_DS}, {}, ".")
-    await asyncio.sleep(BOGUS)
-    good += await mended("signatures by another key", tenant, first, ProofFailure.DNSSEC_BOGUS)
-    wanted = len(MISTAKES) + 3
-    print(f"{good} of {wanted} mistakes named by the first look, and mended by its hint")
-    return good == wanted
+    await asyncio.sleep(BOGUS_CACHE_SECONDS)
+    good += await check_fix("signatures by another key", tenant, first, ProofFailure.DNSSEC_BOGUS)
+    expected = len(MISTAKES) + 3
+    print(f"{good} of {expected} mistakes named by the first look, and mended by its hint")
+    return good == expected
 
 
 def main() -> int:
     """Run the drill and return 0 if it passes."""
     network = Network()
-    customers, gateway = network.machine(CUSTOMERS, SECOND), network.machine("10.18.0.1")
+    customers, gateway = network.machine(CUSTOMERS, SECOND_SERVER), network.machine("10.18.0.1")
     with contextlib.ExitStack() as stack:
         with customers.inside():
-            both = (CUSTOMERS, SECOND)
-            servers = [stack.enter_context(CustomersDns(one, {}, both)) for one in both]
+            server_addresses = (CUSTOMERS, SECOND_SERVER)
+            servers = [stack.enter_context(CustomersDns(server_address, {}, server_addresses)) for server_address in server_addresses]
         with gateway.inside():
             resolver = stack.enter_context(RecursiveDns())
             return 0 if asyncio.run(drill(servers, ("127.0.0.1", resolver.port))) else 1

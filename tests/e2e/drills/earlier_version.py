@@ -1,6 +1,6 @@
 """Runs this version and an earlier one from git on one shared state (contract 16.1, 16.4).
 
-`beside`: no app disappears or becomes accessible on either version, and changes that the earlier
+`run_side_by_side`: no app disappears or becomes accessible on either version, and changes that the earlier
 version cannot read are rejected. `cost`: measures the CPU time of a simple write with 100,000 apps,
 on the writer and on another gateway.
 """
@@ -31,12 +31,12 @@ from tests.support.jetstream_api import jetstream_request
 from tests.support.legacy_settings import command_for
 from tests.support.paths import REPO
 from tests.support.servers import Nats
-from tests.support.state_stores import BUCKET, many
+from tests.support.state_stores import BUCKET, generate_apps
 
 PARTS = "smartgw", "hosts", "dns", "certs"
 WITHOUT_RULES = "47dd1977"
 WITHOUT_CHANGES = "94edfd44"
-MOST_COST = 1.2
+MAX_COST_RATIO = 1.2
 WRITES, PER_SECOND = 600, 10
 
 
@@ -71,7 +71,7 @@ def checked_out(commit: str, folder: Path) -> Path:
 
 
 @contextmanager
-def own_bus() -> Iterator[Cluster]:
+def isolated_cluster() -> Iterator[Cluster]:
     with Nats(jetstream=True) as nats:
         cluster = Cluster(nats=nats)
         try:
@@ -80,27 +80,27 @@ def own_bus() -> Iterator[Cluster]:
             cluster.stop()
 
 
-def beside(folder: Path, _: int) -> tuple[str, bool]:
-    with own_bus() as cluster:
+def run_side_by_side(folder: Path, _: int) -> tuple[str, bool]:
+    with isolated_cluster() as cluster:
         # The earlier version creates the bucket.
         (old,) = cluster.start(Released(cluster, checked_out(WITHOUT_RULES, folder), folder, "old"))
         (new,) = cluster.start(Released(cluster, REPO, folder, "new"))
-        served, shut = cluster.host().app, cluster.host().app
+        served, suspended = cluster.host().app, cluster.host().app
         wait_until(lambda: "old" in gateway_reports(new))
         call(old, "PUT", f"/api/v3/apps/{served}", {"label": "served"}, 201)
-        apps = {shut: {"state": "suspended"}, served: {"label": "served", "limit": 999}}
+        apps = {suspended: {"state": "suspended"}, served: {"label": "served", "limit": 999}}
         acked = apply(new, apps=apps)["acked"]
         errors = [
             call(new, "PUT", f"/api/v3/apps/{served}", {"callers": ["keys"]}, 409),
             call(new, "PUT", f"/api/v3/apps/{served}/rules", respond_with("no"), 409),
             call(new, "PUT", "/api/v3/plugins", respond_with("no"), 409),
-            apply(new, 409, apps={shut: {"exposure": "internal"}, served: {}}),
+            apply(new, 409, apps={suspended: {"exposure": "internal"}, served: {}}),
         ]
         named = sum(
-            one["reason"] == "gateway_too_old" and "c1/old" in one["message"] for one in errors
+            item["reason"] == "gateway_too_old" and "c1/old" in item["message"] for item in errors
         )
-        vanished = sum(fetch_text(one, "served") in ("404", "503") for one in (old, new))
-        opened = sum(fetch_text(one, shut) != "503" for one in (old, new))
+        vanished = sum(fetch_text(item, "served") in ("404", "503") for item in (old, new))
+        opened = sum(fetch_text(item, suspended) != "503" for item in (old, new))
         old.terminate()
         wait_until(lambda: "old" not in gateway_reports(new))
         apply(new, rules={served: respond_with("upgraded")})
@@ -114,28 +114,28 @@ def cost(folder: Path, apps: int) -> tuple[str, bool]:
     gateways: list[Gateway] = []
     with ExitStack() as stack:
         for age, source in (("old", checked_out(WITHOUT_CHANGES, folder)), ("new", REPO)):
-            cluster = stack.enter_context(own_bus())
+            cluster = stack.enter_context(isolated_cluster())
             jetstream_request(cluster.nats, *jetstream.create_bucket_request(BUCKET, 1))
-            fill(cluster, iter(many(apps)))
+            fill(cluster, iter(generate_apps(apps)))
             for role in ("writer", "other"):
                 gateways.append(Released(cluster, source, folder, f"{age}-{role}"))
                 stack.callback(gateways[-1].stop)
                 gateways[-1].spawn()
         wait_until(lambda: all(gateway.ready() for gateway in gateways), 600)
-        while max(_spent(gateways, 0, 5)) > 0.1:
+        while max(_cpu_seconds(gateways, 0, 5)) > 0.1:
             pass  # the first snapshot and the first version count as startup work
         # Measure for a long time, because any error in the idle cost is multiplied.
-        idle = [spent / 30 * (WRITES / PER_SECOND + 5) for spent in _spent(gateways, 0, 30)]
-        busy = _spent(gateways, WRITES, 5)
-    each = [1000 * (spent - rest) / WRITES for spent, rest in zip(busy, idle, strict=True)]
-    ratios = each[2] / each[0], each[3] / each[1]
+        idle = [spent / 30 * (WRITES / PER_SECOND + 5) for spent in _cpu_seconds(gateways, 0, 30)]
+        busy = _cpu_seconds(gateways, WRITES, 5)
+    ms_per_write = [1000 * (spent - rest) / WRITES for spent, rest in zip(busy, idle, strict=True)]
+    ratios = ms_per_write[2] / ms_per_write[0], ms_per_write[3] / ms_per_write[1]
     return (
-        f"a write at {apps:,} apps costs its gateway {each[2]:.2f} ms ({ratios[0]:.2f}x), "
-        f"and another one {each[3]:.2f} ms ({ratios[1]:.2f}x)"
-    ), max(ratios) <= MOST_COST
+        f"a write at {apps:,} apps costs its gateway {ms_per_write[2]:.2f} ms ({ratios[0]:.2f}x), "
+        f"and another one {ms_per_write[3]:.2f} ms ({ratios[1]:.2f}x)"
+    ), max(ratios) <= MAX_COST_RATIO
 
 
-def _spent(gateways: list[Gateway], writes: int, rest: float) -> list[float]:
+def _cpu_seconds(gateways: list[Gateway], writes: int, rest: float) -> list[float]:
     """Return each gateway's CPU seconds during the writes and `rest` seconds afterward."""
     before, began = [*map(cpu, gateways)], time.monotonic()
     for number in range(writes):
@@ -147,7 +147,7 @@ def _spent(gateways: list[Gateway], writes: int, rest: float) -> list[float]:
 
 
 def main() -> int:
-    drills = {"beside": beside, "cost": cost}
+    drills = {"beside": run_side_by_side, "cost": cost}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("drill", choices=drills)
     parser.add_argument("--apps", type=int, default=100_000)

@@ -27,13 +27,13 @@ from tests.bench.proxies import nginx_command
 from tests.support.gateway import BASE_DOMAIN, Cluster, Host, wait_until
 from tests.support.paths import REPO
 from tests.support.servers import die_with, free_port
-from tests.support.tls import authority, serving_https
-from tests.support.upstreams import Connection, Request, each
+from tests.support.tls import shared_ca, https_settings
+from tests.support.upstreams import Connection, Request, per_request
 
 HOSTNAME = f"shop.{BASE_DOMAIN}"
 DOCS = REPO / "docs" / "tls.md"
 HSTS_SECONDS = 63_072_000
-ANSWER_SECONDS = 0.05
+RESPONSE_DELAY = 0.05
 """Response delay. Some h2spec cases need a stream with a finished request and a
 pending response.
 """
@@ -56,7 +56,7 @@ class Site:
 
 def slow(connection: Connection, request: Request) -> None:
     """Respond after a short delay."""
-    time.sleep(ANSWER_SECONDS)
+    time.sleep(RESPONSE_DELAY)
     connection.reply(b"hello")
 
 
@@ -67,18 +67,18 @@ def site() -> Iterator[Site]:
     try:
         with tempfile.TemporaryDirectory(prefix="smartgw-testers-") as name:
             folder = Path(name)
-            (folder / "ca.pem").write_bytes(authority().root)
-            port, https = serving_https(folder, hsts=HSTS_SECONDS)
+            (folder / "ca.pem").write_bytes(shared_ca().root)
+            port, https = https_settings(folder, hsts=HSTS_SECONDS)
             cluster.gateway(https)
-            yield Site(port, cluster.host(each(slow), "shop"), folder)
+            yield Site(port, cluster.host(per_request(slow), "shop"), folder)
     finally:
         cluster.stop()
 
 
-def sslyze(program: str, made: Site) -> set[str]:
+def sslyze(program: str, tls_site: Site) -> set[str]:
     """Return the deviations from Mozilla's intermediate profile."""
-    target = f"127.0.0.1:{made.port}"
-    trusting = f"--certinfo_ca_file={made.folder}/ca.pem"
+    target = f"127.0.0.1:{tls_site.port}"
+    trusting = f"--certinfo_ca_file={tls_site.folder}/ca.pem"
     options = ("--mozilla_config=intermediate", f"--sni={HOSTNAME}", trusting)
     found = subprocess.run([program, *options, target], capture_output=True, text=True).stdout
     _, _, verdict = found.partition("COMPLIANCE AGAINST")
@@ -87,55 +87,55 @@ def sslyze(program: str, made: Site) -> set[str]:
     assert differences or "OK" in verdict, verdict
     # One line can list several values, such as {'secp521r1', 'X448'}.
     named = [re.findall(r"'([^']+)'", text) or [name] for name, text in differences]
-    return {one for names in named for one in names}
+    return {finding for names in named for finding in names}
 
 
-def testssl(program: str, made: Site) -> set[str]:
+def testssl(program: str, tls_site: Site) -> set[str]:
     """Return testssl.sh findings with a severity above LOW."""
-    report = made.folder / "testssl.json"
+    report = tls_site.folder / "testssl.json"
     quiet = ("--quiet", "--color", "0", "--warnings", "off", "--nodns", "none")
-    where = ("--ip", "127.0.0.1", "--add-ca", f"{made.folder}/ca.pem", "--jsonfile", str(report))
-    looks = ("-p", "-s", "-f", "-P", "-S", "-h", "-U")
-    subprocess.run([program, *quiet, *where, *looks, f"{HOSTNAME}:{made.port}"], check=False)
+    target_options = ("--ip", "127.0.0.1", "--add-ca", f"{tls_site.folder}/ca.pem", "--jsonfile", str(report))
+    checks = ("-p", "-s", "-f", "-P", "-S", "-h", "-U")
+    subprocess.run([program, *quiet, *target_options, *checks, f"{HOSTNAME}:{tls_site.port}"], check=False)
     findings = json.loads(report.read_text())
-    assert len(findings) > len(looks), findings
+    assert len(findings) > len(checks), findings
     passed = ("OK", "INFO", "LOW")
     # Ignore the finding about the scanner's own OpenSSL build.
-    return {one["id"] for one in findings if one["severity"] not in passed} - {"engine_problem"}
+    return {finding["id"] for finding in findings if finding["severity"] not in passed} - {"engine_problem"}
 
 
-def h2spec(program: str, made: Site) -> set[str]:
+def h2spec(program: str, tls_site: Site) -> set[str]:
     """Return the cases that fail against the gateway but pass against nginx."""
     port = free_port()
     http = f"""\
 access_log off;
 server {{
   listen 127.0.0.1:{port} ssl http2;
-  ssl_certificate {made.folder}/site.pem; ssl_certificate_key {made.folder}/site.key;
-  location / {{ proxy_pass {made.host.address}; }}
+  ssl_certificate {tls_site.folder}/site.pem; ssl_certificate_key {tls_site.folder}/site.key;
+  location / {{ proxy_pass {tls_site.host.address}; }}
 }}"""
     parent = os.getpid()
-    nginx = subprocess.Popen(nginx_command(made.folder, http), preexec_fn=lambda: die_with(parent))
+    nginx = subprocess.Popen(nginx_command(tls_site.folder, http), preexec_fn=lambda: die_with(parent))
     try:
-        wait_until(lambda: listens(port), description="nginx")
-        theirs = failed(program, made, port)
-        ours = failed(program, made, made.port)
+        wait_until(lambda: is_listening(port), description="nginx")
+        nginx_results = run_h2spec(program, tls_site, port)
+        gateway_results = run_h2spec(program, tls_site, tls_site.port)
     finally:
         nginx.terminate()
         nginx.wait()
-    print(f"of {len(ours)} cases {sum(ours.values())} fail here, {sum(theirs.values())} at nginx")
-    return {name for name, fault in ours.items() if fault and not theirs[name]}
+    print(f"of {len(gateway_results)} cases {sum(gateway_results.values())} fail here, {sum(nginx_results.values())} at nginx")
+    return {name for name, has_failed in gateway_results.items() if has_failed and not nginx_results[name]}
 
 
-def listens(port: int) -> bool:
+def is_listening(port: int) -> bool:
     """Whether a server accepts connections at this port."""
     with socket.socket() as client:
         return client.connect_ex(("127.0.0.1", port)) == 0
 
 
-def failed(program: str, made: Site, port: int) -> dict[str, bool]:
+def run_h2spec(program: str, tls_site: Site, port: int) -> dict[str, bool]:
     """Return whether each h2spec case failed, keyed by section and title."""
-    hosts, report = made.folder / "hosts", made.folder / f"{port}.xml"
+    hosts, report = tls_site.folder / "hosts", tls_site.folder / f"{port}.xml"
     hosts.write_text(f"127.0.0.1 localhost {HOSTNAME}\n")
     # h2spec can only reach a server by resolving the hostname that it requests.
     script = 'mount --bind "$0" /etc/hosts && exec "$@"'
@@ -145,11 +145,11 @@ def failed(program: str, made: Site, port: int) -> dict[str, bool]:
         [*resolving, program, *options, "--junit-report", str(report)], stdout=subprocess.DEVNULL
     )
     cases = ElementTree.parse(report).getroot().iter("testcase")
-    return {f"{one.get('package')}: {one.get('classname')}": len(one) > 0 for one in cases}
+    return {f"{finding.get('package')}: {finding.get('classname')}": len(finding) > 0 for finding in cases}
 
 
-Tester = Callable[[str, Site], set[str]]
-TESTERS: dict[str, tuple[Tester, str]] = {
+Scanner = Callable[[str, Site], set[str]]
+SCANNERS: dict[str, tuple[Scanner, str]] = {
     "sslyze": (sslyze, "pip install sslyze, in an environment of its own"),
     "testssl": (testssl, "apt-get install testssl.sh"),
     "h2spec": (h2spec, "see github.com/summerwind/h2spec"),
@@ -158,21 +158,21 @@ TESTERS: dict[str, tuple[Tester, str]] = {
 
 def main(argv: Sequence[str]) -> int:
     """Run one scanner and return 0 if docs/tls.md explains all of its findings."""
-    if len(argv) != 1 or argv[0] not in TESTERS:
+    if len(argv) != 1 or argv[0] not in SCANNERS:
         print(__doc__, file=sys.stderr)
         return 2
     (name,) = argv
-    tester, remedy = TESTERS[name]
+    scanner, install_hint = SCANNERS[name]
     program = shutil.which(name)
     if program is None:
-        print(f"skipped: {name} is not in PATH: {remedy}")
+        print(f"skipped: {name} is not in PATH: {install_hint}")
         return 0
-    with site() as made:
-        found = tester(program, made)
+    with site() as tls_site:
+        found = scanner(program, tls_site)
     docs = DOCS.read_text()
-    unexplained = {one for one in found if f"`{one}`" not in docs} - RFC_9113
-    for one in sorted(found):
-        print(f"{'without a reason' if one in unexplained else 'with a reason'}: {one}")
+    unexplained = {finding for finding in found if f"`{finding}`" not in docs} - RFC_9113
+    for finding in sorted(found):
+        print(f"{'without a reason' if finding in unexplained else 'with a reason'}: {finding}")
     print(f"{name}: {len(found)} findings, {len(unexplained)} without a reason")
     return 1 if unexplained else 0
 

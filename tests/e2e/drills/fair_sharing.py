@@ -14,18 +14,18 @@ import threading
 import time
 from collections.abc import Sequence
 
-from tests.e2e.drills.clients import Many, addresses
-from tests.e2e.drills.machine import alone, change, many_files, metrics, unharmed
-from tests.e2e.drills.paced import Paced, Phase
+from tests.e2e.drills.clients import ClientSwarm, addresses
+from tests.e2e.drills.machine import pinned_gateway, format_change, raise_file_limit, metrics, unharmed
+from tests.e2e.drills.paced import PacedTraffic, Phase
 from tests.support.gateway import Cluster, Gateway, Host
 from tests.support.upstreams import Connection
 
-MOST_RATIO = 1.2
-_GREED = 200
+MAX_P99_RATIO = 1.2
+_EXTRA_CONNECTIONS_PER_SECOND = 200
 """Additional connection attempts per second from the greedy address."""
 
 
-class Slow:
+class BlockedApp:
     """An app that does not respond until it is released."""
 
     def __init__(self) -> None:
@@ -40,19 +40,19 @@ class Slow:
 
 def crowd(
     gateway: Gateway, host: Host, sources: Sequence[str], args: argparse.Namespace
-) -> tuple[Many, Many]:
+) -> tuple[ClientSwarm, ClientSwarm]:
     """Open the waiting requests, then keep attempting more during the measurement."""
     request = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode()
-    waiting, more = Many(gateway.port), Many(gateway.port)
+    waiting, extra = ClientSwarm(gateway.port), ClientSwarm(gateway.port)
     waiting.add(args.waiting, sources, request, rate=1_000)
     until = time.monotonic() + args.seconds
     while time.monotonic() < until:
         if len(sources) == 1:
-            more.add(_GREED, sources, request, rate=_GREED)
-            more.look()
-        waiting.look(0.2)
-    more.look(0.5)
-    return waiting, more
+            extra.add(_EXTRA_CONNECTIONS_PER_SECOND, sources, request, rate=_EXTRA_CONNECTIONS_PER_SECOND)
+            extra.poll()
+        waiting.poll(0.2)
+    extra.poll(0.5)
+    return waiting, extra
 
 
 def drill(args: argparse.Namespace) -> tuple[str, bool]:
@@ -60,43 +60,43 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
     cluster = Cluster(enrolled=8)
     paced = None
     try:
-        with alone(cluster) as gateway:
-            paced = Paced(cluster, gateway, rate=args.rate, source="127.0.1.1")
+        with pinned_gateway(cluster) as gateway:
+            paced = PacedTraffic(cluster, gateway, rate=args.rate, source="127.0.1.1")
             before = paced.during(args.seconds)
             print(f"before: {before}", flush=True)
             phases: list[Phase] = []
-            faults: list[str] = []
-            for what, sources in (("many addresses", addresses(20)), ("one", addresses(1, 99))):
-                slow = Slow()
+            failures: list[str] = []
+            for label, sources in (("many addresses", addresses(20)), ("one", addresses(1, 99))):
+                slow = BlockedApp()
                 host = cluster.host(slow)
                 paced.phase()
-                waiting, more = crowd(gateway, host, sources, args)
+                waiting, extra = crowd(gateway, host, sources, args)
                 phases.append(paced.phase())
                 in_flight = metrics(gateway)["smartgw_requests_in_flight"]
                 print(
-                    f"{what}: {phases[-1]}; {waiting.open} wait, {in_flight:g} in flight, "
-                    f"on top {more.open} taken, {more.ended} refused: {dict(more.answers)}"
+                    f"{label}: {phases[-1]}; {waiting.open} wait, {in_flight:g} in flight, "
+                    f"on top {extra.open} taken, {extra.ended} refused: {dict(extra.answers)}"
                 )
                 if in_flight < args.waiting * 0.9:
-                    faults.append(f"only {in_flight:g} requests waited")
-                if len(sources) == 1 and (more.open or more.answers["503"] != more.retry_after):
-                    faults.append(f"{more.open} more than an address may have")
+                    failures.append(f"only {in_flight:g} requests waited")
+                if len(sources) == 1 and (extra.open or extra.answers["503"] != extra.retry_after):
+                    failures.append(f"{extra.open} more than an address may have")
                 slow.answer.set()
-                waiting.look(3.0)
+                waiting.poll(3.0)
                 if waiting.answers["200"] < args.waiting * 0.9:
-                    faults.append(f"the slow app's own: {dict(waiting.answers)}")
+                    failures.append(f"the slow app's own: {dict(waiting.answers)}")
                 waiting.close()
-                more.close()
+                extra.close()
                 host.stop()
             after = paced.during(args.seconds / 2)
             print(f"after: {after}")
-            for fault in faults:
-                print(fault)
-            quiet = max(before, after, key=lambda phase: phase.p99)
-            good = not faults and all(unharmed(quiet, one, MOST_RATIO) for one in phases)
+            for failure in failures:
+                print(failure)
+            baseline = max(before, after, key=lambda phase: phase.p99)
+            good = not failures and all(unharmed(baseline, loaded_phase, MAX_P99_RATIO) for loaded_phase in phases)
             return (
-                f"beside {args.waiting} waiting requests {change(quiet, phases[0])}; "
-                f"of one greedy address {change(quiet, phases[1])}"
+                f"beside {args.waiting} waiting requests {format_change(baseline, phases[0])}; "
+                f"of one greedy address {format_change(baseline, phases[1])}"
             ), good
     finally:
         if paced is not None:
@@ -114,7 +114,7 @@ def main(argv: Sequence[str]) -> int:
     args = parser.parse_args(argv)
     if args.short:
         args.seconds = 4.0
-    many_files()
+    raise_file_limit()
     figure, good = drill(args)
     print(figure)
     return 0 if good else 1

@@ -41,19 +41,19 @@ SETTINGS = {
 }
 
 
-class Day:
+class RoutineActivity:
     """Simulates routine activity in threads until it is stopped."""
 
     def __init__(self, clusters: Federation) -> None:
         self._clusters = clusters
-        self._up = [one for cluster in clusters.clusters.values() for one in cluster.gateways]
+        self._up = [item for cluster in clusters.clusters.values() for item in cluster.gateways]
         self._hosts = {
             app: [clusters.host(cluster, app) for _ in range(2)]
             for cluster in CLUSTERS
             for app in [clusters.app(cluster) for _ in range(APPS)]
         }
         self._deploys = itertools.cycle(self._hosts)
-        self.over = threading.Event()
+        self.stopping = threading.Event()
         self.counts: Counter[str] = Counter()
         self.problems: dict[tuple[str, str], str] = {}
         """The message of every problem that was listed, keyed by severity and ID."""
@@ -65,21 +65,21 @@ class Day:
             (self._restart, RESTART_SECONDS),
             (self._visit, 0.05),
             (self._scan, 0.1),
-            (self._look, 0.5),
+            (self._collect_problems, 0.5),
         ]
         threads = [threading.Thread(target=self._repeat, args=task) for task in tasks]
         for thread in threads:
             thread.start()
-        self.over.wait(seconds)
-        self.over.set()
+        self.stopping.wait(seconds)
+        self.stopping.set()
         for thread in threads:
             thread.join()
-        self._look()
+        self._collect_problems()
 
-    def _repeat(self, task: Callable[[], None], every: float) -> None:
-        due = time.monotonic() + every
-        while not self.over.wait(max(0.0, due - time.monotonic())):
-            due += every
+    def _repeat(self, task: Callable[[], None], interval: float) -> None:
+        due = time.monotonic() + interval
+        while not self.stopping.wait(max(0.0, due - time.monotonic())):
+            due += interval
             task()
 
     # ---- operator actions ----
@@ -91,14 +91,14 @@ class Day:
         record = {"labels": {"release": f"{number}"}}
         with suppress(OSError):  # the gateway has just started to restart
             self._up[0].internal(f"/api/v3/apps/{app}", "PUT", record)
-        for place, host in enumerate(self._hosts[app]):
+        for index, host in enumerate(self._hosts[app]):
             self.counts["hosts restarted"] += 1
-            self._hosts[app][place] = self._again(host, told=self.counts["hosts restarted"] % 4)
+            self._hosts[app][index] = self._restart_host(host, graceful=self.counts["hosts restarted"] % 4)
         self.counts["deploys"] += 1
 
-    def _again(self, host: Host, *, told: int) -> Host:
+    def _restart_host(self, host: Host, *, graceful: int) -> Host:
         cluster = host.cluster
-        if told:
+        if graceful:
             host.stop()
         else:
             cluster.heartbeating.discard(host)
@@ -106,9 +106,9 @@ class Day:
         cluster.hosts.remove(host)
         # Roughly the startup time of a small program.
         time.sleep(0.5)
-        again = cluster.host(app=host.apps, host_id=host.host_id, wait=False)
-        self.over.wait(2.0)
-        return again
+        restarted = cluster.host(app=host.apps, host_id=host.host_id, wait=False)
+        self.stopping.wait(2.0)
+        return restarted
 
     def _restart(self) -> None:
         """Remove a gateway from the simulated load balancer and restart it gracefully."""
@@ -123,38 +123,38 @@ class Day:
     def _visit(self) -> None:
         app = random.choice([*self._hosts])
         self.counts["requests"] += 1
-        status = self._ask(f"{app}.{BASE_DOMAIN}", "/")
+        status = self._request(f"{app}.{BASE_DOMAIN}", "/")
         self.counts["failed requests"] += status != 200
 
     def _scan(self) -> None:
         name = f"{random.choice(('admin', 'vpn', 'mail', 'test'))}{random.randrange(10_000)}"
         target = random.choice(("/", "/wp-login.php", "/.env", "/a/../../etc/passwd"))
         self.counts["scans"] += 1
-        self._ask(f"{name}.{random.choice((BASE_DOMAIN, 'example.com'))}", target)
+        self._request(f"{name}.{random.choice((BASE_DOMAIN, 'example.com'))}", target)
 
-    def _ask(self, hostname: str, target: str) -> int:
+    def _request(self, hostname: str, target: str) -> int:
         with suppress(OSError, InvalidResponse):
             return random.choice(self._up[:3]).request(hostname, target).status
         return 0
 
     # ---- reported problems ----
 
-    def _look(self) -> None:
+    def _collect_problems(self) -> None:
         for gateway in self._up[:3]:
             with suppress(OSError):
                 listed = json.loads(gateway.internal("/api/v3/problems")[1])["problems"]
                 self.counts["looks"] += 1
-                for one in listed:
-                    self.problems.setdefault((one["severity"], one["id"]), one["message"])
+                for item in listed:
+                    self.problems.setdefault((item["severity"], item["id"]), item["message"])
 
 
 def second_gateways(clusters: Federation) -> Sequence[Gateway]:
     """Start a second gateway in each cluster and list it in the directory."""
-    ports = {one: free_port() for one in CLUSTERS}
-    for one, port in ports.items():
-        clusters.urls[one].append(clusters._url(one, port))
-    clusters.follow()
-    return [clusters.start(one, port) for one, port in ports.items()]
+    ports = {item: free_port() for item in CLUSTERS}
+    for item, port in ports.items():
+        clusters.urls[item].append(clusters._url(item, port))
+    clusters.update_directory()
+    return [clusters.start(item, port) for item, port in ports.items()]
 
 
 def main(argv: Sequence[str]) -> int:
@@ -170,13 +170,13 @@ def main(argv: Sequence[str]) -> int:
             Federation(Path(folder), CLUSTERS, settings=settings, jetstream=True)
         )
         second_gateways(clusters)
-        day = Day(clusters)
+        day = RoutineActivity(clusters)
         day.run(120.0 if args.short else 60 * args.minutes)
     for (severity, kind), message in sorted(day.problems.items()):
         print(f"{severity:<9} {kind}: {message}")
     critical = sum(severity == "critical" for severity, _ in day.problems)
-    told = ", ".join(f"{count:,} {what}" for what, count in day.counts.items())
-    print(f"{critical} critical problems; {told}")
+    summary = ", ".join(f"{count:,} {label}" for label, count in day.counts.items())
+    print(f"{critical} critical problems; {summary}")
     return 1 if critical else 0
 
 

@@ -15,14 +15,14 @@ class FastClock(asyncio.SelectorEventLoop):
 
     def __init__(self) -> None:
         self.now = 0.0
-        super().__init__(_Jump(self))
+        super().__init__(_TimeSkippingSelector(self))
 
     def time(self) -> float:
         """See `asyncio.AbstractEventLoop`."""
         return self.now
 
 
-class _Jump(selectors.BaseSelector):
+class _TimeSkippingSelector(selectors.BaseSelector):
     """A selector that advances the clock instead of waiting."""
 
     def __init__(self, clock: FastClock) -> None:

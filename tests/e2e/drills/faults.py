@@ -25,12 +25,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tests.support.faulty_networks import Wired
+from tests.support.faulty_networks import FaultyFederation
 from tests.support.gateway import wait_until
 from tests.support.upstreams import Connection, Request, Script
 
 DEADLINE = 2.0
-BEYOND = 0.25
+DEADLINE_SLACK = 0.25
 CLIENTS = 40
 METHODS = ("GET", "GET", "GET", "HEAD", "OPTIONS", "POST", "PUT", "PATCH", "DELETE", "PURGE")
 READS = ("GET", "HEAD", "OPTIONS")
@@ -38,7 +38,7 @@ READS = ("GET", "HEAD", "OPTIONS")
 MODES = ("refuse", "reset", "hang", "drop", "mute", "die")
 # Host faults per 1,000 requests. All other requests get a normal response.
 FAULTS = {"early": 30, "late": 30, "half": 20, "hang": 8, "slow": 60, "500": 30, "then close": 60}
-_TOLD = {"none": 0, "partial": 1, "full": 1}
+_SENT_LEVELS = {"none": 0, "partial": 1, "full": 1}
 
 
 @dataclass
@@ -57,13 +57,13 @@ class Outcome:
 class Drill:
     """The clusters under test and the observations for each request."""
 
-    clusters: Wired
+    clusters: FaultyFederation
     rng: random.Random
     apps: dict[str, str] = field(default_factory=dict)
     outcomes: list[Outcome] = field(default_factory=list)
     # request number -> (cluster, whether it was complete, number of gateways passed)
     arrivals: dict[int, list[tuple[str, bool, int]]] = field(default_factory=dict)
-    over: threading.Event = field(default_factory=threading.Event)
+    stopping: threading.Event = field(default_factory=threading.Event)
     lock: threading.Lock = field(default_factory=threading.Lock)
 
     # ---- hosts ----
@@ -86,11 +86,11 @@ class Drill:
         number = int(request.raw_target.split(b"?")[0][3:])
         fault = self._fault()
         if fault == "early":
-            self._arrived(number, cluster, request, whole=False)
+            self._record_arrival(number, cluster, request, complete=False)
             connection.reset()
             raise EOFError
         connection.read_body(request)
-        self._arrived(number, cluster, request, whole=True)
+        self._record_arrival(number, cluster, request, complete=True)
         if fault == "late":
             connection.reset()
             raise EOFError
@@ -116,19 +116,19 @@ class Drill:
                 return name
         return ""
 
-    def _arrived(self, number: int, cluster: str, request: Request, *, whole: bool) -> None:
-        hops = sum(value.count(b"1.1 c") for value in request.all("via"))
+    def _record_arrival(self, number: int, cluster: str, request: Request, *, complete: bool) -> None:
+        hops = sum(value.count(b"1.1 c") for value in request.header_values("via"))
         with self.lock:
-            self.arrivals.setdefault(number, []).append((cluster, whole, hops))
+            self.arrivals.setdefault(number, []).append((cluster, complete, hops))
 
     # ---- network faults ----
 
     def break_wires(self) -> None:
         """Briefly break one network path at a time, in a random way."""
-        while not self.over.wait(0.05 + self.rng.random() * 0.4):
-            wire = self.clusters.wires[self.rng.choice(list(self.clusters.wires))]
+        while not self.stopping.wait(0.05 + self.rng.random() * 0.4):
+            wire = self.clusters.relays[self.rng.choice(list(self.clusters.relays))]
             wire.set(self.rng.choice(MODES))
-            self.over.wait(0.05 + self.rng.random() * 0.5)
+            self.stopping.wait(0.05 + self.rng.random() * 0.5)
             wire.set("pass")
 
     # ---- clients ----
@@ -140,15 +140,15 @@ class Drill:
             app = self.rng.choice(list(self.apps))
             method = self.rng.choice(METHODS)
             outcome = Outcome(number, method, app)
-            at = self.rng.choice(list(self.clusters.gateways.values())).public
+            address = self.rng.choice(list(self.clusters.gateways.values())).public
             begun = time.monotonic()
             with contextlib.suppress(OSError, EOFError, TimeoutError):
-                await asyncio.wait_for(self._ask(outcome, at, canary), DEADLINE + 5)
+                await asyncio.wait_for(self._send_request(outcome, address, canary), DEADLINE + 5)
             outcome.seconds = time.monotonic() - begun
             self.outcomes.append(outcome)
 
-    async def _ask(self, outcome: Outcome, at: tuple[str, int], canary: int) -> None:
-        reader, writer = await asyncio.open_connection(*at)
+    async def _send_request(self, outcome: Outcome, address: tuple[str, int], canary: int) -> None:
+        reader, writer = await asyncio.open_connection(*address)
         try:
             evil = f"127.0.0.1:{canary}"
             body = b"" if outcome.method in ("GET", "HEAD", "OPTIONS") else b"x" * 300
@@ -164,38 +164,38 @@ class Drill:
             writer.write("\r\n".join(head).encode() + body)
             lines = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
             outcome.status = int(lines[0].split()[1])
-            fields = {k.lower(): v for k, _, v in (line.partition(": ") for line in lines[1:])}
-            outcome.sent = fields.get("x-smartgw-request-sent", "")
+            headers = {k.lower(): v for k, _, v in (line.partition(": ") for line in lines[1:])}
+            outcome.sent = headers.get("x-smartgw-request-sent", "")
         finally:
             writer.close()
 
     # ---- invariants ----
 
-    def faults(self) -> list[str]:
+    def violations(self) -> list[str]:
         """Return one line for each contract violation."""
         found = []
         for outcome in self.outcomes:
-            came = self.arrivals.get(outcome.number, [])
+            request_arrivals = self.arrivals.get(outcome.number, [])
             name = f"{outcome.method} /n/{outcome.number} ({outcome.status})"
-            if any(hops > 2 for _, _, hops in came):
-                found.append(f"{name}: more than one hop: {came}")
+            if any(hops > 2 for _, _, hops in request_arrivals):
+                found.append(f"{name}: more than one hop: {request_arrivals}")
             if outcome.method in READS:
                 continue
-            if len(came) > 1:
-                found.append(f"{name}: {len(came)} times: {came}")
-            if any(cluster != self.apps[outcome.app] for cluster, _, _ in came):
-                found.append(f"{name}: done by {came}, owned by {self.apps[outcome.app]}")
-            if outcome.status in (502, 504) and len(came) > _TOLD[outcome.sent]:
-                found.append(f"{name}: said sent={outcome.sent}, came {came}")
-            if outcome.status == 200 and not any(whole for _, whole, _ in came):
+            if len(request_arrivals) > 1:
+                found.append(f"{name}: {len(request_arrivals)} times: {request_arrivals}")
+            if any(cluster != self.apps[outcome.app] for cluster, _, _ in request_arrivals):
+                found.append(f"{name}: done by {request_arrivals}, owned by {self.apps[outcome.app]}")
+            if outcome.status in (502, 504) and len(request_arrivals) > _SENT_LEVELS[outcome.sent]:
+                found.append(f"{name}: said sent={outcome.sent}, came {request_arrivals}")
+            if outcome.status == 200 and not any(complete for _, complete, _ in request_arrivals):
                 found.append(f"{name}: answered, and never came")
         return found
 
     def logged(self) -> list[dict[str, Any]]:
         """Return each request's log entry from its entry gateway, slowest last."""
         found = []
-        for one in self.clusters.gateways:
-            for line in (self.clusters.folder / f"{one}.log").read_text().splitlines():
+        for item in self.clusters.gateways:
+            for line in (self.clusters.folder / f"{item}.log").read_text().splitlines():
                 entry = json.loads(line)
                 if entry["from_cluster"] is None and entry["uri"].startswith("/n/"):
                     found.append(entry)
@@ -213,21 +213,21 @@ def main(argv: Sequence[str]) -> int:
             "timeouts": {"response_headers": DEADLINE},
             "upstream": {"connect_timeout": 0.4, "challenge_timeout": 0.6},
             "rate_limits": {"requests": 1_000_000},
-            **{one: {"log": {"access": f"{folder}/{one}.log"}} for one in ids},
+            **{item: {"log": {"access": f"{folder}/{item}.log"}} for item in ids},
         }
-        with Wired(Path(folder), ids, settings=settings) as clusters:
+        with FaultyFederation(Path(folder), ids, settings=settings) as clusters:
             drill = Drill(clusters, random.Random(args.seed))
             drill.apps = {clusters.app(owner): owner for owner in ids for _ in range(3)}
             for app in drill.apps:
-                for one in ids:
-                    clusters.host(one, app, drill.host(one))
+                for item in ids:
+                    clusters.host(item, app, drill.host(item))
             breaking = threading.Thread(target=drill.break_wires)
             breaking.start()
             numbers = list(range(args.requests))
             try:
                 asyncio.run(_load(drill, numbers, canary))
             finally:
-                drill.over.set()
+                drill.stopping.set()
                 breaking.join()
             wait_until(
                 lambda: len(drill.logged()) >= args.requests * 0.99, description="the log written"
@@ -257,19 +257,19 @@ def _canary() -> Any:
 def _report(drill: Drill, called: int) -> int:
     statuses = Counter((o.method in READS, o.status) for o in drill.outcomes)
     for read, name in ((True, "reads"), (False, "writes")):
-        print(f"{name}: { ({s: n for (of, s), n in sorted(statuses.items()) if of is read}) }")
+        print(f"{name}: { ({s: n for (is_read, s), n in sorted(statuses.items()) if is_read is read}) }")
     entries = drill.logged()
     seconds = [entry["duration_ms"] / 1000 for entry in entries]
-    shown = ", ".join(f"p{p} {seconds[len(seconds) * p // 100]:.3f}" for p in (50, 90, 99))
+    percentiles = ", ".join(f"p{p} {seconds[len(seconds) * p // 100]:.3f}" for p in (50, 90, 99))
     slowest = max(outcome.seconds for outcome in drill.outcomes)
-    print(f"seconds, deadline {DEADLINE}: {shown}, most {seconds[-1]:.3f} (clients: {slowest:.3f})")
-    faults = drill.faults()
-    late = sum(one > DEADLINE + BEYOND for one in seconds)
+    print(f"seconds, deadline {DEADLINE}: {percentiles}, most {seconds[-1]:.3f} (clients: {slowest:.3f})")
+    faults = drill.violations()
+    late = sum(item > DEADLINE + DEADLINE_SLACK for item in seconds)
     for fault in [*faults[:20], *map(str, entries[len(entries) - late :][:20])]:
         print(fault)
     print(
         f"{len(drill.outcomes)} requests: {len(faults)} faults, {late} later than "
-        f"{DEADLINE + BEYOND:g} s, most {seconds[-1]:.3f} s, {called} connections to a stranger"
+        f"{DEADLINE + DEADLINE_SLACK:g} s, most {seconds[-1]:.3f} s, {called} connections to a stranger"
     )
     return 1 if faults or late or called else 0
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from tests.support.markdown import blocks
 from tests.support.paths import REPO
 
-MOST_SECONDS = 15 * 60
+MAX_SECONDS = 15 * 60
 
 
 def main() -> int:
@@ -24,25 +24,25 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as folder:
         clone = Path(folder)
 
-        def typed(lines: str) -> int:
+        def run_shell(lines: str) -> int:
             return subprocess.run(["sh", "-exc", lines], cwd=clone, env=environment).returncode
 
         author = ("-c", "user.name=Newcomer", "-c", "user.email=newcomer@example.test")
         subprocess.run(["git", "clone", "--quiet", *author, REPO, clone], check=True)
         start, fail, finish = blocks(clone / "CONTRIBUTING.md", "sh")
         test, line = blocks(clone / "CONTRIBUTING.md", "python")
-        codes = [typed(start)]
+        codes = [run_shell(start)]
         with (clone / "tests/unit/commands/test_keygen.py").open("a") as tests:
             tests.write(f"\n\n{test}")
-        codes.append(typed(fail))
+        codes.append(run_shell(fail))
         source = clone / "smartgw/commands/keygen.py"
         source.write_text(source.read_text().replace('print(f"file', f'{line}    print(f"file'))
-        codes.append(typed(finish))
+        codes.append(run_shell(finish))
         compiled = any(clone.rglob("smartgw_native"))
     seconds = time.monotonic() - began
     steps = ", ".join("failed" if code else "passed" for code in codes)
     print(f"the steps {steps} in {seconds:.0f} s; anything compiled: {compiled}")
-    return int(codes != [0, 1, 0] or compiled or seconds > MOST_SECONDS)
+    return int(codes != [0, 1, 0] or compiled or seconds > MAX_SECONDS)
 
 
 if __name__ == "__main__":

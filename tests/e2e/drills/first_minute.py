@@ -18,12 +18,12 @@ from contextlib import ExitStack, suppress
 from itertools import product
 from pathlib import Path
 
-from tests.e2e.drills.ready import MOST_SECONDS
+from tests.e2e.drills.ready import MAX_SECONDS
 from tests.support.demo import demo_request
 from tests.support.paths import REPO
 
-MOST_FIRST_SECONDS = 60.0
-USUAL_PORTS = 4222, 8080, 9080
+MAX_FIRST_START_SECONDS = 60.0
+DEFAULT_PORTS = 4222, 8080, 9080
 _COMPILER = re.compile(r"(^|-)(cc|gcc|clang|tcc|c89|c99|[cg]\+\+)($|-)")
 
 
@@ -55,10 +55,10 @@ def _until_ready(clone: Path, environment: dict[str, str]) -> float:
     return seconds
 
 
-def _twice(*, uv: bool, compiler: bool, taken: bool) -> tuple[float, float]:
+def _start_twice(*, uv: bool, compiler: bool, ports_in_use: bool) -> tuple[float, float]:
     """Return the duration of the first and second start in seconds."""
     with tempfile.TemporaryDirectory() as home, ExitStack() as stack:
-        for port in USUAL_PORTS if taken else ():
+        for port in DEFAULT_PORTS if ports_in_use else ():
             with suppress(OSError):  # the port is already in use
                 stack.enter_context(socket.create_server(("127.0.0.1", port)))
         clone = Path(home, "clone")
@@ -75,14 +75,14 @@ def main() -> int:
         print("skipped: uv is not installed")
         return 0
     found = []
-    for uv, compiler, taken in product((False, True), repeat=3):
-        found.append(_twice(uv=uv, compiler=compiler, taken=taken))
-        how = f"{'uv' if uv else 'pip'}, {'a' if compiler else 'no'} compiler"
-        how += f", ports {'taken' if taken else 'free'}"
-        print("{}: {:.1f} s, then {:.1f} s".format(how, *found[-1]), flush=True)
+    for uv, compiler, ports_in_use in product((False, True), repeat=3):
+        found.append(_start_twice(uv=uv, compiler=compiler, ports_in_use=ports_in_use))
+        label = f"{'uv' if uv else 'pip'}, {'a' if compiler else 'no'} compiler"
+        label += f", ports {'taken' if ports_in_use else 'free'}"
+        print("{}: {:.1f} s, then {:.1f} s".format(label, *found[-1]), flush=True)
     first, second = map(max, zip(*found, strict=True))
     print(f"READY after at most {first:.1f} s, the second time {second:.1f} s")
-    return 0 if first <= MOST_FIRST_SECONDS and second <= MOST_SECONDS else 1
+    return 0 if first <= MAX_FIRST_START_SECONDS and second <= MAX_SECONDS else 1
 
 
 if __name__ == "__main__":

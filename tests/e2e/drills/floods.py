@@ -18,14 +18,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, encode
-from tests.e2e.drills.machine import MIB, Meter, Peak, alone, change, many_files, metrics
-from tests.e2e.drills.paced import Paced, Phase
+from tests.e2e.drills.machine import MIB, Meter, PeakMemory, pinned_gateway, format_change, raise_file_limit, metrics
+from tests.e2e.drills.paced import PacedTraffic, Phase
 from tests.support.gateway import Cluster, Gateway, Host, identity_of, wait_until
 from tests.support.servers import Nats
 
-MOST_MIB = 64.0
+MAX_GROWTH_MIB = 64.0
 """Twice the size of the pending message queue."""
-MOST_MS = 3.0
+MAX_P99_INCREASE_MS = 3.0
 """Allowed p99 increase. A request takes several loop iterations, and each may first spend a
 millisecond on messages.
 """
@@ -42,7 +42,7 @@ def messages(cluster: Cluster, hosts: Sequence[Host], count: int = _KINDS) -> li
     replays = [host.message(MessageKind.HEARTBEAT) for host in hosts]
     for number in range(count):
         host = hosts[number % len(hosts)]
-        stranger = identity_of(f"stranger {number}")
+        unknown_identity = identity_of(f"stranger {number}")
         known = Message(
             kind=MessageKind.HEARTBEAT,
             host_id=host.host_id,
@@ -62,15 +62,15 @@ def messages(cluster: Cluster, hosts: Sequence[Host], count: int = _KINDS) -> li
         unknown = replace(
             known,
             host_id=f"stranger-{number}",
-            description=replace(known.description, key=stranger.public_key),
+            description=replace(known.description, key=unknown_identity.public_key),
         )
         subject, payload = encode(known, cluster.cluster_id, host.identity)
         unsigned = payload.partition(b"\n")[2]
         out += [
             _publish(subject, b"smartgw1 " + b"A" * 86 + b"==\n" + unsigned),
-            _publish(*encode(known, cluster.cluster_id, stranger)),
-            _publish(*encode(replace(known, kind=MessageKind.LEAVE), cluster.cluster_id, stranger)),
-            _publish(*encode(unknown, cluster.cluster_id, stranger)),
+            _publish(*encode(known, cluster.cluster_id, unknown_identity)),
+            _publish(*encode(replace(known, kind=MessageKind.LEAVE), cluster.cluster_id, unknown_identity)),
+            _publish(*encode(unknown, cluster.cluster_id, unknown_identity)),
             _publish(*replays[number % len(replays)]),
             _publish(subject, payload[: number % len(payload)]),
         ]
@@ -88,19 +88,19 @@ class Flooder:
         self._socket = socket.create_connection(("127.0.0.1", port), 5)
         self._socket.sendall(b'CONNECT {"verbose":false,"pedantic":false,"name":"flood"}\r\n')
 
-    def send(self, batch: Sequence[bytes], rate: float, seconds: float, peak: Peak) -> int:
+    def send(self, batch: Sequence[bytes], rate: float, seconds: float, peak: PeakMemory) -> int:
         """Send the batch repeatedly at `rate` messages per second and return the number sent."""
-        start, sent, looked = time.monotonic(), 0, 0.0
-        while (passed := time.monotonic() - start) < seconds:
-            due = int(passed * rate) - sent
+        start, sent, last_sampled = time.monotonic(), 0, 0.0
+        while (elapsed := time.monotonic() - start) < seconds:
+            due = int(elapsed * rate) - sent
             first = sent % len(batch)
             part = batch[first : first + due]
             self._socket.sendall(b"".join(part))
             sent += len(part)
-            if passed - looked > 0.25:
-                looked = passed
-                peak.look()
-                self._drop_what_came()
+            if elapsed - last_sampled > 0.25:
+                last_sampled = elapsed
+                peak.sample()
+                self._discard_input()
             time.sleep(_SLICE)
         return sent
 
@@ -109,18 +109,18 @@ class Flooder:
         self._socket.settimeout(10)
         for _ in range(times):
             self._socket.sendall(data)
-            self._drop_what_came()
+            self._discard_input()
 
     def close(self) -> None:
         self._socket.close()
 
-    def _drop_what_came(self) -> None:
+    def _discard_input(self) -> None:
         while select.select([self._socket], [], [], 0)[0]:
             if b"PING" in self._socket.recv(65536):
                 self._socket.sendall(b"PONG\r\n")
 
 
-def counted(gateway: Gateway) -> dict[str, float]:
+def nats_counters(gateway: Gateway) -> dict[str, float]:
     """Return the gateway's NATS counters."""
     return {
         name: value
@@ -131,19 +131,19 @@ def counted(gateway: Gateway) -> dict[str, float]:
     }
 
 
-def right_again(cluster: Cluster, gateway: Gateway, hosts: Sequence[Host]) -> float:
+def time_to_recover(cluster: Cluster, gateway: Gateway, hosts: Sequence[Host]) -> float:
     """Return the seconds until all hosts are healthy and a new host receives traffic."""
     start = time.monotonic()
     new = cluster.host(wait=False)
     names = [host.host_id for host in (*hosts, new)]
 
-    def right() -> bool:
+    def has_recovered() -> bool:
         if time.monotonic() - start > 1.0:
             new.publish(MessageKind.HEARTBEAT)
         states = gateway.hosts()
         return all(states.get(name, {}).get("state") == "healthy" for name in names)
 
-    wait_until(right, 4 * HEARTBEAT, "a pool that is right")
+    wait_until(has_recovered, 4 * HEARTBEAT, "a pool that is right")
     wait_until(lambda: gateway.request(new.hostname).status == 200, 2.0, "a route to a new host")
     return time.monotonic() - start
 
@@ -159,21 +159,21 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
         }
         if args.workers > 1:
             changes["processes"] = {"workers": args.workers}
-        with alone(cluster, changes) as gateway:
+        with pinned_gateway(cluster, changes) as gateway:
             hosts = [cluster.host(wait=False) for _ in range(_HOSTS)]
             cluster.wait_healthy(*hosts)
-            paced = Paced(cluster, gateway, rate=args.request_rate)
+            paced = PacedTraffic(cluster, gateway, rate=args.request_rate)
             batch = messages(cluster, hosts)
             flooder = Flooder(nats.port)
             before = paced.during(args.before)
-            first, peak, log = counted(gateway), Peak(gateway), len(gateway.log())
+            first, peak, log = nats_counters(gateway), PeakMemory(gateway), len(gateway.log())
             paced.phase()
             meter = Meter(gateway)
             sent = flooder.send(batch, args.rate / 60, args.seconds, peak)
             load = meter.read()
             flooded = paced.phase()
-            again = right_again(cluster, gateway, hosts)
-            now = counted(gateway)
+            recovery_time = time_to_recover(cluster, gateway, hosts)
+            now = nats_counters(gateway)
             known = sum(
                 value - first.get(name, 0.0)
                 for name, value in now.items()
@@ -182,7 +182,7 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
             print(
                 f"before: {before}\nflood of {sent}: {flooded}, control process "
                 f"{load.control:.2f} cores\n{ {k: v for k, v in now.items() if v} }\n"
-                f"refused or dropped {known:g}, pool right after {again:.1f} s",
+                f"refused or dropped {known:g}, pool right after {recovery_time:.1f} s",
                 flush=True,
             )
             # A gateway becomes a slow consumer when it stalls briefly or receives a burst.
@@ -193,28 +193,28 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
             gateway.thaw()
             for _ in range(4):
                 time.sleep(0.25)
-                peak.look()
-            resynced = right_again(cluster, gateway, hosts)
+                peak.sample()
+            resynced = time_to_recover(cluster, gateway, hosts)
             after = paced.during(args.before)
-            said = len(gateway.log()) - log
-            given_up = gateway.log().count("nats: lost")
+            log_bytes = len(gateway.log()) - log
+            disconnects = gateway.log().count("nats: lost")
             print(
-                f"{args.bursts * len(large) / MIB:.0f} MiB at once: given up {given_up} times, "
+                f"{args.bursts * len(large) / MIB:.0f} MiB at once: given up {disconnects} times, "
                 f"pool right after {resynced:.1f} s, drops "
-                f"{counted(gateway)['smartgw_nats_messages_dropped_total']:g}\nafter: {after}\n"
+                f"{nats_counters(gateway)['smartgw_nats_messages_dropped_total']:g}\nafter: {after}\n"
                 f"{gateway.log()[log:][-1200:]}"
             )
-            quiet = max(before, after, key=lambda phase: phase.p99)
-            faults = judge(quiet, flooded, after, peak, sent, known, max(again, resynced), said)
-            if not given_up:
-                faults.append("the bus did not give the gateway up")
-            for fault in faults:
-                print(fault)
+            baseline = max(before, after, key=lambda phase: phase.p99)
+            failures = check_limits(baseline, flooded, after, peak, sent, known, max(recovery_time, resynced), log_bytes)
+            if not disconnects:
+                failures.append("the bus did not give the gateway up")
+            for failure in failures:
+                print(failure)
             return (
-                f"{sent} messages, {known:g} refused or dropped, memory {peak.grown:+.1f} MiB, "
-                f"{change(quiet, flooded)}; pool right after {again:.1f} s, after a slow consumer "
-                f"{resynced:.1f} s; {said} bytes of log"
-            ), not faults
+                f"{sent} messages, {known:g} refused or dropped, memory {peak.growth_mib:+.1f} MiB, "
+                f"{format_change(baseline, flooded)}; pool right after {recovery_time:.1f} s, after a slow consumer "
+                f"{resynced:.1f} s; {log_bytes} bytes of log"
+            ), not failures
     finally:
         for part in (flooder, paced):
             if part is not None:
@@ -223,30 +223,30 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
         nats.stop()
 
 
-def judge(
-    quiet: Phase,
+def check_limits(
+    baseline: Phase,
     flooded: Phase,
     after: Phase,
-    peak: Peak,
+    peak: PeakMemory,
     sent: int,
     known: float,
-    right: float,
-    said: int,
+    recovery_seconds: float,
+    log_bytes: int,
 ) -> list[str]:
     """Return the limits that were violated."""
-    faults = []
-    if flooded.lost or after.lost or flooded.p99 > quiet.p99 + MOST_MS:
-        faults.append("traffic was harmed")
-    if peak.grown > MOST_MIB:
-        faults.append(f"memory grew by {peak.grown:.0f} MiB")
+    failures = []
+    if flooded.lost or after.lost or flooded.p99 > baseline.p99 + MAX_P99_INCREASE_MS:
+        failures.append("traffic was harmed")
+    if peak.growth_mib > MAX_GROWTH_MIB:
+        failures.append(f"memory grew by {peak.growth_mib:.0f} MiB")
     # The first message from an unknown host is held provisionally, not rejected or dropped.
     if known < sent * 0.7:
-        faults.append("not all was counted")
-    if right > 2 * HEARTBEAT:
-        faults.append("the pool was not right within two heartbeats")
-    if said > _LOG_BYTES:
-        faults.append(f"{said} bytes of log")
-    return faults
+        failures.append("not all was counted")
+    if recovery_seconds > 2 * HEARTBEAT:
+        failures.append("the pool was not right within two heartbeats")
+    if log_bytes > _LOG_BYTES:
+        failures.append(f"{log_bytes} bytes of log")
+    return failures
 
 
 def main(argv: Sequence[str]) -> int:
@@ -264,7 +264,7 @@ def main(argv: Sequence[str]) -> int:
         args.seconds = 8.0
         args.before = 4.0
         args.bursts = 20
-    many_files()
+    raise_file_limit()
     figure, good = drill(args)
     print(figure)
     return 0 if good else 1

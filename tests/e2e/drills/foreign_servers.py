@@ -18,7 +18,7 @@ from typing import NamedTuple
 from smartgw_certs.local import new_local_ca
 from tests.bench.proxies import wheel_program
 from tests.support.gateway import wait_until
-from tests.support.rules_clusters import FAR, Ruled, explained
+from tests.support.rules_clusters import URL_HOSTNAME, RulesFederation, explain_request
 from tests.support.servers import find_binary, free_port
 
 REQUESTS = 50
@@ -30,34 +30,34 @@ class Site(NamedTuple):
     name: str
     folder: Path
     port: int
-    host: str = FAR
+    host: str = URL_HOSTNAME
 
     @property
-    def arrived(self) -> int:
+    def request_count(self) -> int:
         """The number of logged requests."""
         log = self.folder / "access.log"
         return len(log.read_text().splitlines()) if log.exists() else 0
 
 
-def sites_of(folder: Path, clusters: Ruled) -> list[Site]:
+def create_sites(folder: Path, clusters: RulesFederation) -> list[Site]:
     """Write four certificates: valid, wrong name, expired, and signed by an unknown CA."""
     now = time.time()
-    stranger = new_local_ca("a stranger", FAR, now)
+    unknown_ca = new_local_ca("a stranger", URL_HOSTNAME, now)
     certificates = {
-        "good": clusters.authority.sign([FAR], now),
-        "name": clusters.authority.sign([f"other.{FAR}"], now),
-        "expired": clusters.authority.sign([FAR], now - 1e9),
-        "authority": stranger.sign([FAR], now),
-        "network": clusters.authority.sign([FAR], now),
+        "good": clusters.ca.sign([URL_HOSTNAME], now),
+        "name": clusters.ca.sign([f"other.{URL_HOSTNAME}"], now),
+        "expired": clusters.ca.sign([URL_HOSTNAME], now - 1e9),
+        "authority": unknown_ca.sign([URL_HOSTNAME], now),
+        "network": clusters.ca.sign([URL_HOSTNAME], now),
     }
     found = []
     for name, (chain, key) in certificates.items():
-        place = folder / name
-        place.mkdir(parents=True)
-        (place / "chain.pem").write_bytes(chain)
-        (place / "key.pem").write_bytes(key)
+        site_dir = folder / name
+        site_dir.mkdir(parents=True)
+        (site_dir / "chain.pem").write_bytes(chain)
+        (site_dir / "key.pem").write_bytes(key)
         # Only addresses in 127.0.0.0/8 are allowed for hosts.
-        found.append(Site(name, place, free_port(), "[::1]" if name == "network" else FAR))
+        found.append(Site(name, site_dir, free_port(), "[::1]" if name == "network" else URL_HOSTNAME))
     return found
 
 
@@ -97,16 +97,16 @@ def caddy(folder: Path, sites: list[Site]) -> list[str]:
 def main() -> int:
     """Return 1 if a response was wrong or a request reached an unverified server."""
     right = wrong = leaked = 0
-    with tempfile.TemporaryDirectory() as name, Ruled(Path(name), connect_timeout=10.0) as clusters:
+    with tempfile.TemporaryDirectory() as name, RulesFederation(Path(name), connect_timeout=10.0) as clusters:
         gateway = clusters.gateways["c1"]
         for make in (nginx, caddy):
             folder = Path(name, make.__name__)
-            sites = sites_of(folder, clusters)
-            places = dict.fromkeys(("HOME", "XDG_DATA_HOME", "XDG_CONFIG_HOME"), str(folder))
+            sites = create_sites(folder, clusters)
+            home_variables = dict.fromkeys(("HOME", "XDG_DATA_HOME", "XDG_CONFIG_HOME"), str(folder))
             command, quiet = make(folder, sites), subprocess.DEVNULL
-            with subprocess.Popen(command, env={**os.environ, **places}, stderr=quiet) as server:
+            with subprocess.Popen(command, env={**os.environ, **home_variables}, stderr=quiet) as server:
                 for site in sites:
-                    hostname = clusters.sent_to({"urls": [f"https://{site.host}:{site.port}/v1"]})
+                    hostname = clusters.app_with_upstream({"urls": [f"https://{site.host}:{site.port}/v1"]})
                     if site.name == "good":
                         wait_until(
                             lambda at=hostname: gateway.request(at).status == 200,  # type: ignore[misc]
@@ -120,9 +120,9 @@ def main() -> int:
                         refused = answer.status == 502 and site.name != "good"
                         right, wrong = right + (good or refused), wrong + (not good and not refused)
                     if site.name != "good":
-                        leaked += site.arrived
-                        told = explained(gateway, hostname)["attempts"][0]["hosts"][0]["error"]
-                        print(f"{make.__name__:6} {site.name:10} {told}", flush=True)
+                        leaked += site.request_count
+                        reported_error = explain_request(gateway, hostname)["attempts"][0]["hosts"][0]["error"]
+                        print(f"{make.__name__:6} {site.name:10} {reported_error}", flush=True)
                 server.terminate()
     print(f"{right} answers right, {wrong} wrong, {leaked} requests to servers without a proof")
     return 1 if wrong or leaked else 0

@@ -30,8 +30,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from smartgw_hosts.ownership.clusters import owner
 from tests.e2e.drills import visits
-from tests.e2e.drills.beside import Beside, Program
-from tests.e2e.drills.visits import CLIENT, Place, Wrong, check
+from tests.e2e.drills.beside import DemoEnvironment, Program
+from tests.e2e.drills.visits import CLIENT, AppEndpoint, CheckFailed, check
 from tests.support.gateway import wait_until
 from tests.support.paths import DATA_DIR, REPO
 from tests.support.relays import Relay
@@ -62,64 +62,64 @@ APPS: Mapping[str, App] = {
     "git": App(f"{_GUNICORN} git_app:app", visits.git),
 }
 SDK = "uvicorn --port 3000 --timeout-keep-alive 90 fastapi_sdk:app"
-EVERYWHERE = "fastapi"
+ALL_SETUPS_APP = "fastapi"
 """The app that is tested in every setup."""
-NEEDED = ("nginx", "node", "npm", "git")
+REQUIRED_PROGRAMS = ("nginx", "node", "npm", "git")
 
 
-class Stage:
+class FrameworkTestbed:
     """A demo with nginx in front of each gateway, plus the packages that the apps need."""
 
-    def __init__(self, beside: Beside, environment: Path) -> None:
-        self.beside = beside
+    def __init__(self, demo: DemoEnvironment, environment: Path) -> None:
+        self.demo = demo
         self.environment = environment
-        self.authority = beside.folder / "balancer.pem"
+        self.ca_file = demo.folder / "balancer.pem"
         self.ports = {
             (cluster_id, balanced): free_port()
             if balanced
             else int(cluster["http"].rpartition(":")[2])
-            for cluster_id, cluster in beside.clusters.items()
+            for cluster_id, cluster in demo.clusters.items()
             for balanced in (True, False)
         }
 
-    def balance(self) -> None:
+    def start_balancers(self) -> None:
         """Start nginx as docs/apps.md sets it up, once for each gateway."""
-        certify(self.authority)
-        own = (FOLDER / "nginx.conf").read_text()
-        head, server = own.split("server {", 1)
+        write_self_signed(self.ca_file)
+        template = (FOLDER / "nginx.conf").read_text()
+        head, server = template.split("server {", 1)
         servers = [head]
-        for cluster_id, cluster in self.beside.clusters.items():
+        for cluster_id, cluster in self.demo.clusters.items():
             text = f"server {{\n    proxy_bind {BALANCER};{server}"
-            for shown, real in {
+            for placeholder, real in {
                 "listen 443 ssl": f"listen 127.0.0.1:{self.ports[cluster_id, True]} ssl",
-                ".smart-app.example": f".{self.beside.facts['base_domain']}",
-                "/etc/nginx/smart-app.pem": str(self.authority),
-                "/etc/nginx/smart-app.key": str(self.authority),
+                ".smart-app.example": f".{self.demo.facts['base_domain']}",
+                "/etc/nginx/smart-app.pem": str(self.ca_file),
+                "/etc/nginx/smart-app.key": str(self.ca_file),
                 "10.0.0.2:8080": cluster["http"],
             }.items():
-                assert shown in text, shown
-                text = text.replace(shown, real)
+                assert placeholder in text, placeholder
+                text = text.replace(placeholder, real)
             servers.append(text)
-        path = self.beside.folder / "nginx.conf"
+        path = self.demo.folder / "nginx.conf"
         temporary = "\n".join(
-            f"{kind}_temp_path {self.beside.folder}/nginx-{kind};"
+            f"{kind}_temp_path {self.demo.folder}/nginx-{kind};"
             for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
         )
         path.write_text(
-            f"daemon off;\nerror_log stderr;\npid {self.beside.folder}/nginx.pid;\nevents {{}}\n"
+            f"daemon off;\nerror_log stderr;\npid {self.demo.folder}/nginx.pid;\nevents {{}}\n"
             f"http {{\naccess_log off;\n{temporary}\n{''.join(servers)}}}\n"
         )
-        nginx = self.beside.start(["nginx", "-c", str(path), "-e", "stderr"])
-        for cluster_id in self.beside.clusters:
-            nginx.listens(self.ports[cluster_id, True])
-        self.beside.trust(f"{BALANCER}/32")
+        nginx = self.demo.start(["nginx", "-c", str(path), "-e", "stderr"])
+        for cluster_id in self.demo.clusters:
+            nginx.wait_for_port(self.ports[cluster_id, True])
+        self.demo.trust(f"{BALANCER}/32")
 
-    def place(self, app: str, cluster_id: str, *, balanced: bool) -> Place:
+    def endpoint(self, app: str, cluster_id: str, *, balanced: bool) -> AppEndpoint:
         """Return the endpoint at which clients reach an app."""
         port = self.ports[cluster_id, balanced]
-        origin = f"{'https' if balanced else 'http'}://{app}.{self.beside.facts['base_domain']}"
-        folder = self.beside.folder / app
-        return Place(f"{origin}:{port}", port, self.authority, folder, self.environment)
+        origin = f"{'https' if balanced else 'http'}://{app}.{self.demo.facts['base_domain']}"
+        folder = self.demo.folder / app
+        return AppEndpoint(f"{origin}:{port}", port, self.ca_file, folder, self.environment)
 
     def start(
         self, command: str, folder: Path, variables: Mapping[str, str] | None = None
@@ -129,7 +129,7 @@ class Stage:
         argv = shlex.split(command.replace("3000", str(port)))
         if (program := self.environment / "python/bin" / argv[0]).exists():
             argv[0] = str(program)
-        told = {
+        app_environment = {
             "PORT": str(port),
             "ADDRESS": f"http://127.0.0.1:{port}",
             "PYTHONPATH": str(self.environment),
@@ -138,10 +138,10 @@ class Stage:
             "REPOSITORIES": str(folder / "repositories"),
             **(variables or {}),
         }
-        return self.beside.start(argv, told, self.environment).listens(port), port
+        return self.demo.start(argv, app_environment, self.environment).wait_for_port(port), port
 
 
-def certify(path: Path) -> None:
+def write_self_signed(path: Path) -> None:
     """Write a self-signed certificate and its key."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "balancer")])
@@ -156,8 +156,8 @@ def certify(path: Path) -> None:
         .sign(key, hashes.SHA256())
     )
     plain = serialization.NoEncryption()
-    encoding, form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
-    path.write_bytes(certificate.public_bytes(encoding) + key.private_bytes(encoding, form, plain))
+    encoding, key_format = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    path.write_bytes(certificate.public_bytes(encoding) + key.private_bytes(encoding, key_format, plain))
 
 
 def prepare(environment: Path) -> None:
@@ -181,10 +181,10 @@ def prepare(environment: Path) -> None:
 
 
 @contextlib.contextmanager
-def served(stage: Stage, name: str, app: str, hosts: int, *, sdk: bool) -> Iterator[None]:
+def served(testbed: FrameworkTestbed, name: str, app: str, hosts: int, *, sdk: bool) -> Iterator[None]:
     """Serve an app from the given number of hosts, each with its own process."""
-    beside = stage.beside
-    folder = beside.folder / app
+    demo = testbed.demo
+    folder = demo.folder / app
     folder.mkdir()
     if name == "git":
         project = folder / "repositories/project.git"
@@ -195,22 +195,22 @@ def served(stage: Stage, name: str, app: str, hosts: int, *, sdk: bool) -> Itera
     try:
         for number in range(hosts):
             if sdk:
-                programs.append(with_sdk(stage, app, f"{app}-{number}"))
+                programs.append(with_sdk(testbed, app, f"{app}-{number}"))
             else:
-                program, port = stage.start(APPS[name].command, folder)
-                programs += [program, beside.host(app, port)]
+                program, port = testbed.start(APPS[name].command, folder)
+                programs += [program, demo.host(app, port)]
         yield
     finally:
-        beside.end(*programs)
+        demo.end(*programs)
 
 
-def with_sdk(stage: Stage, app: str, host_id: str) -> Program:
+def with_sdk(testbed: FrameworkTestbed, app: str, host_id: str) -> Program:
     """Start an app that uses the SDK and wait until a gateway lists it as a host."""
-    beside = stage.beside
-    cluster = beside.clusters[owner(app, list(beside.clusters))]
-    key = beside.folder / f"{host_id}.seed"
-    of = ("--cluster", cluster["id"])
-    made = [
+    demo = testbed.demo
+    cluster = demo.clusters[owner(app, list(demo.clusters))]
+    key = demo.folder / f"{host_id}.seed"
+    cluster_option = ("--cluster", cluster["id"])
+    credentials = [
         sys.executable,
         "-m",
         "smartgw",
@@ -222,11 +222,11 @@ def with_sdk(stage: Stage, app: str, host_id: str) -> Program:
         "--app",
         app,
     ]
-    subprocess.run([*made, *of], check=True, stdout=subprocess.DEVNULL)
-    beside.smartgw(
-        "enrollments", "create", host_id, "--app", app, "--key", str(key), *of
+    subprocess.run([*credentials, *cluster_option], check=True, stdout=subprocess.DEVNULL)
+    demo.smartgw(
+        "enrollments", "create", host_id, "--app", app, "--key", str(key), *cluster_option
     ).check_returncode()
-    beside.smartgw("apps", "set", app, "--limit", "6000").check_returncode()
+    demo.smartgw("apps", "set", app, "--limit", "6000").check_returncode()
     variables = {
         "CLUSTER": cluster["id"],
         "HOST_ID": host_id,
@@ -235,25 +235,25 @@ def with_sdk(stage: Stage, app: str, host_id: str) -> Program:
         "BUS": f"nats://{cluster['nats']}",
         "GATEWAY": f"http://{cluster['internal']}",
     }
-    program, _ = stage.start(SDK, beside.folder / app, variables)
-    wait_until(lambda: beside.state(host_id) == "healthy", description=program.printed)
+    program, _ = testbed.start(SDK, demo.folder / app, variables)
+    wait_until(lambda: demo.state(host_id) == "healthy", description=program.output)
     return program
 
 
-def visit(stage: Stage, name: str, app: str, cluster_id: str, told: str, *, balanced: bool) -> bool:
+def visit(testbed: FrameworkTestbed, name: str, app: str, cluster_id: str, label: str, *, balanced: bool) -> bool:
     """Exercise an app like a real client, print the outcome, and return whether it passed."""
-    place = stage.place(app, cluster_id, balanced=balanced)
+    place = testbed.endpoint(app, cluster_id, balanced=balanced)
     with Relay(place.port, CLIENT):
         try:
             if APPS[name].sticky:
-                done = stage.beside.smartgw("apps", "set", app, "--sticky", "cookie")
+                done = testbed.demo.smartgw("apps", "set", app, "--sticky", "cookie")
                 check("apps set --sticky", done.stderr[-200:], "")
-            seen = f"{', '.join(asyncio.run(APPS[name].visit(place)))} right"
+            outcome = f"{', '.join(asyncio.run(APPS[name].visit(place)))} right"
             good = True
-        except (Wrong, OSError, ClientError, TimeoutError, ValueError) as error:
-            seen, good = f"FAULT  {type(error).__name__} {error}", False
+        except (CheckFailed, OSError, ClientError, TimeoutError, ValueError) as error:
+            outcome, good = f"FAULT  {type(error).__name__} {error}", False
     through = "nginx" if balanced else "-"
-    print(f"{name:<9} {told:<18} {cluster_id:<6} {through:<6} {seen}", flush=True)
+    print(f"{name:<9} {label:<18} {cluster_id:<6} {through:<6} {outcome}", flush=True)
     return good
 
 
@@ -261,25 +261,25 @@ def drill(names: Sequence[str], environment: Path, folder: Path) -> tuple[str, b
     """Return a summary and whether every app passed."""
     prepare(environment)
     results: list[bool] = []
-    with Beside(folder) as beside:
-        stage = Stage(beside, environment)
-        stage.balance()
-        clusters = list(beside.clusters)
+    with DemoEnvironment(folder) as demo:
+        testbed = FrameworkTestbed(demo, environment)
+        testbed.start_balancers()
+        clusters = list(demo.clusters)
         print(f"{'app':<9} {'hosts':<18} {'asked':<6} {'by':<6} what the app knew and did")
         for name in names:
             app = f"real-{name}"
-            asked = next(one for one in clusters if one != owner(app, clusters))
-            with served(stage, name, app, 2, sdk=False):
-                results.append(visit(stage, name, app, asked, "2 by sidecars", balanced=True))
-            if name != EVERYWHERE:
+            entry_cluster = next(candidate for candidate in clusters if candidate != owner(app, clusters))
+            with served(testbed, name, app, 2, sdk=False):
+                results.append(visit(testbed, name, app, entry_cluster, "2 by sidecars", balanced=True))
+            if name != ALL_SETUPS_APP:
                 continue
             for sdk, hosts in ((False, 2), (False, 1), (True, 2), (True, 1)):
                 other = f"{app}-{'sdk' if sdk else 'sidecar'}-{hosts}"
                 told = f"{hosts} by {'SDK' if sdk else 'sidecars'}"
-                with served(stage, name, other, hosts, sdk=sdk):
+                with served(testbed, name, other, hosts, sdk=sdk):
                     results += (
-                        visit(stage, name, other, one, told, balanced=balanced)
-                        for one in clusters
+                        visit(testbed, name, other, candidate, told, balanced=balanced)
+                        for candidate in clusters
                         for balanced in (True, False)
                     )
     figure = f"{sum(results)} of {len(results)} settings of {len(names)} apps right"
@@ -294,7 +294,7 @@ def main(argv: Sequence[str]) -> int:
     args = parser.parse_args(argv)
     if unknown := set(args.names) - set(APPS):
         parser.error(f"no app {', '.join(sorted(unknown))}; there are {', '.join(APPS)}")
-    if missing := [program for program in NEEDED if shutil.which(program) is None]:
+    if missing := [program for program in REQUIRED_PROGRAMS if shutil.which(program) is None]:
         print(f"not run, for want of {', '.join(missing)}: apt-get install nginx-light git npm")
         return 1
     with tempfile.TemporaryDirectory(prefix="smartgw-real-") as folder:

@@ -40,7 +40,7 @@ class Load:
     process: subprocess.Popen[str]
     now: dict[str, Any] = field(default_factory=dict)
 
-    def follow(self) -> None:
+    def read_reports(self) -> None:
         """Read reports until the process exits."""
         assert self.process.stdout is not None
         for line in self.process.stdout:
@@ -48,7 +48,7 @@ class Load:
             if self.now["over"]:
                 return
 
-    def tell(self) -> None:
+    def advance(self) -> None:
         """Signal the process to move on to its next phase."""
         assert self.process.stdin is not None
         self.process.stdin.write("\n")
@@ -101,13 +101,13 @@ def drill(args: argparse.Namespace) -> dict[str, Any]:
         cluster.heartbeating.add(host)
         host.publish()
         cluster.wait_healthy(host)
-        load.tell()
+        load.advance()
         started = time.monotonic()
-        following = threading.Thread(target=load.follow)
-        following.start()
+        report_reader = threading.Thread(target=load.read_reports)
+        report_reader.start()
         for number in range(1, args.handovers + 1):
             due = args.connections * number // (args.handovers + 1)
-            while load.now.get("opened", 0) < due and following.is_alive():
+            while load.now.get("opened", 0) < due and report_reader.is_alive():
                 time.sleep(0.02)
             if args.restart:
                 assert signal_and_wait(generations[0], timeout=GRACE_SECONDS) == 0
@@ -115,10 +115,10 @@ def drill(args: argparse.Namespace) -> dict[str, Any]:
             else:
                 generations.append(Successor(generations[-1]).start())
             cluster.gateways = [generations[-1]]
-        while load.now.get("opened", 0) < args.connections and following.is_alive():
+        while load.now.get("opened", 0) < args.connections and report_reader.is_alive():
             time.sleep(0.02)
-        load.tell()
-        following.join()
+        load.advance()
+        report_reader.join()
         if not args.restart:
             codes = [exit_code(gateway, GRACE_SECONDS) for gateway in generations[:-1]]
             assert codes == [0] * args.handovers, codes

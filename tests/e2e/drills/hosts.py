@@ -12,17 +12,17 @@ import sys
 import time
 from collections.abc import Sequence
 
-from tests.e2e.drills.machine import Load, Meter, Peak, alone, change, many_files, metrics, unharmed
-from tests.e2e.drills.many_hosts import HEARTBEAT, Crowd
-from tests.e2e.drills.paced import Paced
+from tests.e2e.drills.machine import Load, Meter, PeakMemory, pinned_gateway, format_change, raise_file_limit, metrics, unharmed
+from tests.e2e.drills.many_hosts import HEARTBEAT, HostSimulator
+from tests.e2e.drills.paced import PacedTraffic
 from tests.support.gateway import Cluster, wait_until
 
-WITHIN = 30.0
-MOST_MIB = 60.0
-MOST_RATIO = 2.0
+MAX_VERIFY_SECONDS = 30.0
+MAX_GROWTH_MIB = 60.0
+MAX_P99_RATIO = 2.0
 
 
-def _load(load: Load) -> str:
+def _format_load(load: Load) -> str:
     workers = f", workers {load.workers:.2f}" if load.workers else ""
     return f"control process {load.control:.2f} cores{workers}, all others {load.others:.2f}"
 
@@ -33,32 +33,32 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
     paced = crowd = None
     try:
         changes = {"processes": {"workers": args.workers}} if args.workers > 1 else {}
-        with alone(cluster, changes) as gateway:
-            paced = Paced(cluster, gateway, rate=args.rate)
+        with pinned_gateway(cluster, changes) as gateway:
+            paced = PacedTraffic(cluster, gateway, rate=args.rate)
             ids = [cluster.new_host_id() for _ in range(args.hosts)]
             rounds = int(args.seconds / HEARTBEAT) + 3
             paced.phase()
-            crowd = Crowd(cluster, ids, rounds, ahead=args.before + 2.0)
-            peak = Peak(gateway)
+            crowd = HostSimulator(cluster, ids, rounds, ahead=args.before + 2.0)
+            peak = PeakMemory(gateway)
             paced.phase()
             time.sleep(args.before)
             before = paced.phase()
             time.sleep(max(0.0, crowd.starts - time.time()))
             paced.phase()
             meter = Meter(gateway)
-            seconds = crowd.all_challenged()
+            seconds = crowd.wait_until_verified()
             storm = meter.read()
-            peak.look()
-            print(f"before: {before}\nall challenged after {seconds} s: {_load(storm)}", flush=True)
+            peak.sample()
+            print(f"before: {before}\nall challenged after {seconds} s: {_format_load(storm)}", flush=True)
             meter = Meter(gateway)
-            left = args.seconds - (time.time() - crowd.starts)
-            for _ in range(int(left)):
+            remaining = args.seconds - (time.time() - crowd.starts)
+            for _ in range(int(remaining)):
                 time.sleep(1.0)
-                peak.look()
+                peak.sample()
             during = paced.phase()
             steady = meter.read()
-            peak.look()
-            print(f"during: {during}\nheartbeats: {_load(steady)}", flush=True)
+            peak.sample()
+            print(f"during: {during}\nheartbeats: {_format_load(steady)}", flush=True)
             healthy = args.hosts + len(paced.hosts)
             wait_until(
                 lambda: metrics(gateway)['smartgw_hosts{state="healthy"}'] == healthy,
@@ -77,14 +77,14 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
             )
             print(f"with them: {after}\nrefused {refused:g}, dropped {drops:g}, stalls {stalls:g}")
             good = (
-                seconds <= WITHIN
-                and peak.grown <= MOST_MIB
-                and unharmed(before, during, MOST_RATIO)
+                seconds <= MAX_VERIFY_SECONDS
+                and peak.growth_mib <= MAX_GROWTH_MIB
+                and unharmed(before, during, MAX_P99_RATIO)
             )
             return (
-                f"{args.hosts} hosts verified in {seconds:.1f} s, memory {peak.grown:+.1f} MiB, "
+                f"{args.hosts} hosts verified in {seconds:.1f} s, memory {peak.growth_mib:+.1f} MiB, "
                 f"control process {storm.control:.2f} cores then {steady.control:.2f}, "
-                f"{change(before, during)}"
+                f"{format_change(before, during)}"
             ), good
     finally:
         for part in (crowd, paced):
@@ -107,7 +107,7 @@ def main(argv: Sequence[str]) -> int:
         args.hosts = 2_000
         args.seconds = 10.0
         args.before = 4.0
-    many_files()
+    raise_file_limit()
     figure, good = drill(args)
     print(figure)
     return 0 if good else 1

@@ -17,8 +17,8 @@ from pathlib import Path
 
 from tests.support.gateway import BASE_DOMAIN, Cluster, Host
 from tests.support.raw_http import Downstream
-from tests.support.servers import PATIENCE
-from tests.support.tls import TlsDownstream, serving_https, trusting
+from tests.support.servers import WAIT_TIMEOUT
+from tests.support.tls import TlsDownstream, https_settings, client_context
 
 HOSTNAME = f"shop.{BASE_DOMAIN}".encode()
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -32,7 +32,7 @@ SECONDS = 1.0
 Pair = tuple[bytes, bytes]
 
 
-class Want(StrEnum):
+class Expectation(StrEnum):
     """The expected outcome. The gateway must always survive and forward nothing malformed."""
 
     SERVED = "served"
@@ -45,7 +45,7 @@ class Want(StrEnum):
 class Case:
     name: str
     frames: bytes
-    want: Want
+    want: Expectation
 
 
 def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
@@ -68,11 +68,11 @@ def _string(octets: bytes) -> bytes:
     return length + bytes([rest]) + octets
 
 
-def head(*more: Pair, without: bytes | None = None, **changed: bytes) -> bytes:
+def head(*extra_headers: Pair, without: bytes | None = None, **changed: bytes) -> bytes:
     """Encode the header block of a GET. Keyword arguments override pseudo-headers."""
     pseudo = {"method": b"GET", "scheme": b"http", "path": b"/p", "authority": HOSTNAME} | changed
     pairs = [(b":" + name.encode(), value) for name, value in pseudo.items()]
-    return b"".join(literal(*pair) for pair in [*pairs, *more] if pair[0] != without)
+    return b"".join(literal(*pair) for pair in [*pairs, *extra_headers] if pair[0] != without)
 
 
 def request(section: bytes, stream: int = 1, body: bytes | None = None) -> bytes:
@@ -82,51 +82,51 @@ def request(section: bytes, stream: int = 1, body: bytes | None = None) -> bytes
     return frame(HEADERS, END_HEADERS, stream, section) + frame(DATA, END_STREAM, stream, body)
 
 
-def field(name: bytes, value: bytes) -> bytes:
+def get_with_header(name: bytes, value: bytes) -> bytes:
     """Encode a GET with one extra header."""
     return request(head((name, value)))
 
 
-def post(body: bytes, *more: Pair) -> bytes:
+def post(body: bytes, *extra_headers: Pair) -> bytes:
     """Encode a POST with extra headers."""
-    return request(head(*more, method=b"POST"), 1, body)
+    return request(head(*extra_headers, method=b"POST"), 1, body)
 
 
-def served() -> Iterator[tuple[str, bytes]]:
+def served_cases() -> Iterator[tuple[str, bytes]]:
     """Yield unusual but valid requests."""
     yield "plain", request(head())
-    yield "te: trailers", field(b"te", b"trailers")
+    yield "te: trailers", get_with_header(b"te", b"trailers")
     yield "host without authority", request(head((b"host", HOSTNAME), without=b":authority"))
     yield "cookie in two fields", request(head((b"cookie", b"a=1"), (b"cookie", b"b=2")))
     yield "a frame of an unknown kind", frame(0xFA, 0, 0, b"x" * 100) + request(head())
 
 
-def refused() -> Iterator[tuple[str, bytes]]:
+def rejected_cases() -> Iterator[tuple[str, bytes]]:
     """Yield requests that an HTTP/1 host could misinterpret."""
     smuggled = b"GET /smuggled HTTP/1.1\r\nHost: a\r\n\r\n"
     chunked = (b"transfer-encoding", b"chunked")
     yield "transfer-encoding", post(b"0\r\n\r\n" + smuggled, chunked)
-    yield "te: gzip", field(b"te", b"gzip")
+    yield "te: gzip", get_with_header(b"te", b"gzip")
     yield "length too small", post(b"hello", (b"content-length", b"2"))
     yield "length too large", post(b"hello", (b"content-length", b"9"))
     yield "two lengths", post(b"hello", (b"content-length", b"5"), (b"content-length", b"6"))
     yield "length 0 with a body", post(smuggled, (b"content-length", b"0"))
     yield "CRLF in a value", post(b"0\r\n\r\n", (b"foo", b"b\r\ntransfer-encoding: chunked"))
-    yield "LF in a value", field(b"foo", b"b\nx: y")
-    yield "NUL in a value", field(b"foo", b"b\0c")
-    yield "space before a value", field(b"foo", b" b")
-    yield "CRLF in a name", field(b"foo: b\r\nx", b"y")
-    yield "colon in a name", field(b"transfer-encoding:chunked", b"x")
-    yield "space in a name", field(b"a b", b"x")
-    yield "capitals in a name", field(b"Foo", b"x")
-    yield "empty name", field(b"", b"x")
+    yield "LF in a value", get_with_header(b"foo", b"b\nx: y")
+    yield "NUL in a value", get_with_header(b"foo", b"b\0c")
+    yield "space before a value", get_with_header(b"foo", b" b")
+    yield "CRLF in a name", get_with_header(b"foo: b\r\nx", b"y")
+    yield "colon in a name", get_with_header(b"transfer-encoding:chunked", b"x")
+    yield "space in a name", get_with_header(b"a b", b"x")
+    yield "capitals in a name", get_with_header(b"Foo", b"x")
+    yield "empty name", get_with_header(b"", b"x")
     yield "connection", request(head((b"connection", b"x-own"), (b"x-own", b"1")))
-    yield "upgrade", field(b"upgrade", b"websocket")
-    yield "another host", field(b"host", b"internal.test")
+    yield "upgrade", get_with_header(b"upgrade", b"websocket")
+    yield "another host", get_with_header(b"host", b"internal.test")
     yield "no authority", request(head(without=b":authority"))
     yield "user in the authority", request(head(authority=b"x@" + HOSTNAME))
     yield "CRLF in the authority", request(head(authority=HOSTNAME + b"\r\nx: y"))
-    yield "two authorities", field(b":authority", b"internal.test")
+    yield "two authorities", get_with_header(b":authority", b"internal.test")
     yield "CRLF in the path", request(head(path=b"/a b HTTP/1.1\r\nx: y"))
     yield "empty path", request(head(path=b""))
     yield "path without a slash", request(head(path=b"internal.test/x"))
@@ -138,7 +138,7 @@ def refused() -> Iterator[tuple[str, bytes]]:
     late = literal(b":method", b"GET") + literal(b"a", b"b") + literal(b":scheme", b"http")
     late += literal(b":path", b"/p") + literal(b":authority", HOSTNAME)
     yield "pseudo field behind others", request(late)
-    yield "unknown pseudo field", field(b":foo", b"x")
+    yield "unknown pseudo field", get_with_header(b":foo", b"x")
     yield (
         "CONNECT",
         request(literal(b":method", b"CONNECT") + literal(b":authority", b"internal.test:22")),
@@ -149,21 +149,21 @@ def refused() -> Iterator[tuple[str, bytes]]:
         yield f"{name.decode()} as trailer", begun + trailers
 
 
-def ended() -> Iterator[tuple[str, bytes]]:
+def disconnect_cases() -> Iterator[tuple[str, bytes]]:
     """Yield attacks that cost the gateway more than the client."""
     cancel = struct.pack(">I", 8)
     resets = (request(head(), n) + frame(RST_STREAM, 0, n, cancel) for n in range(1, 6001, 2))
     yield "3,000 resets", b"".join(resets)
-    made = (request(head(), n) + frame(WINDOW, 0, n, bytes(4)) for n in range(1, 2001, 2))
-    yield "1,000 resets that we have to make", b"".join(made)
-    more = frame(CONTINUATION, 0, 1, literal(b"a", b"b" * 1000))
-    yield "3,000 CONTINUATION", frame(HEADERS, END_STREAM, 1, head()) + more * 3000
+    provoked_resets = (request(head(), n) + frame(WINDOW, 0, n, bytes(4)) for n in range(1, 2001, 2))
+    yield "1,000 resets that we have to make", b"".join(provoked_resets)
+    extra_headers = frame(CONTINUATION, 0, 1, literal(b"a", b"b" * 1000))
+    yield "3,000 CONTINUATION", frame(HEADERS, END_STREAM, 1, head()) + extra_headers * 3000
     # A 4,000-byte header, followed by 12,000 one-byte references to it.
     bomb = head() + b"\x40\x03bom" + b"\x7f\x81\x1e" + b"a" * 4000 + b"\xbe" * 12_000
     yield "48 MB of fields in 16 KB", request(bomb)
 
 
-def alive() -> Iterator[tuple[str, bytes]]:
+def survival_cases() -> Iterator[tuple[str, bytes]]:
     """Yield cases for which any response is acceptable."""
     yield "extended CONNECT", request(head((b":protocol", b"websocket"), method=b"CONNECT"))
     yield "20,000 SETTINGS", frame(SETTINGS, 0, 0) * 20_000
@@ -180,64 +180,64 @@ def alive() -> Iterator[tuple[str, bytes]]:
 CASES = [
     Case(name, frames, want)
     for want, cases in (
-        (Want.SERVED, served()),
-        (Want.REFUSED, refused()),
-        (Want.ENDED, ended()),
-        (Want.ALIVE, alive()),
+        (Expectation.SERVED, served_cases()),
+        (Expectation.REFUSED, rejected_cases()),
+        (Expectation.ENDED, disconnect_cases()),
+        (Expectation.ALIVE, survival_cases()),
     )
     for name, frames in cases
 ]
 
 
-def exchange(client: Downstream, frames: bytes, want: Want) -> tuple[bool, bool]:
+def exchange(client: Downstream, frames: bytes, want: Expectation) -> tuple[bool, bool]:
     """Send frames and return whether a response was 200 and whether the connection closed."""
     try:
         client.send(PREFACE, frame(SETTINGS, 0, 0), frames)
     except OSError:
         return False, True
-    until = time.monotonic() + (SECONDS if want is Want.ALIVE else PATIENCE)
-    good = gone = refused = False
-    while not gone and (left := until - time.monotonic()) > 0:
+    until = time.monotonic() + (SECONDS if want is Expectation.ALIVE else WAIT_TIMEOUT)
+    good = disconnected = refused = False
+    while not disconnected and (remaining := until - time.monotonic()) > 0:
         client.buffer.clear()  # the client also records all received data
-        if client.readable(left):
+        if client.readable(remaining):
             client.receive()
-        came = [*cut(client.received)]
-        good = any(kind == HEADERS and payload[:1] == b"\x88" for kind, payload in came)
-        refused = any(kind in (HEADERS, RST_STREAM) for kind, _ in came)
-        gone = bool(client.ended) or any(kind == GOAWAY for kind, _ in came)
-        if want is not Want.ENDED and (good or (refused and want is Want.REFUSED)):
+        received_frames = [*split_frames(client.received)]
+        good = any(kind == HEADERS and payload[:1] == b"\x88" for kind, payload in received_frames)
+        refused = any(kind in (HEADERS, RST_STREAM) for kind, _ in received_frames)
+        disconnected = bool(client.ended) or any(kind == GOAWAY for kind, _ in received_frames)
+        if want is not Expectation.ENDED and (good or (refused and want is Expectation.REFUSED)):
             break
-    return good, gone
+    return good, disconnected
 
 
-def cut(data: bytes | bytearray) -> Iterator[tuple[int, bytes]]:
+def split_frames(data: bytes | bytearray) -> Iterator[tuple[int, bytes]]:
     """Yield the type and payload of each complete frame."""
-    place = 0
-    while len(data) >= place + 9:
-        size = int.from_bytes(data[place : place + 3])
-        yield data[place + 3], bytes(data[place + 9 : place + 9 + size])
-        place += 9 + size
+    offset = 0
+    while len(data) >= offset + 9:
+        size = int.from_bytes(data[offset : offset + 3])
+        yield data[offset + 3], bytes(data[offset + 9 : offset + 9 + size])
+        offset += 9 + size
 
 
-def fault(case: Case, host: Host, client: Downstream, after: Downstream) -> str:
+def check_case(case: Case, host: Host, client: Downstream, after: Downstream) -> str:
     """Run a case and describe its failure, if any."""
-    seen = len(host.upstream.requests)
+    count_before = len(host.upstream.requests)
     with client, after:
-        good, gone = exchange(client, case.frames, case.want)
-        reached = host.upstream.requests[seen:]
+        good, disconnected = exchange(client, case.frames, case.want)
+        reached = host.upstream.requests[count_before:]
         if host.upstream.errors:
             return f"a host got {host.upstream.errors[0]}"
         if any(b"/smuggled" in request.raw_target for request in reached):
             return "a request was smuggled"
-        if case.want is Want.SERVED and not good:
+        if case.want is Expectation.SERVED and not good:
             return "not served"
-        if case.want is Want.REFUSED and (good or any(request.whole for request in reached)):
+        if case.want is Expectation.REFUSED and (good or any(request.complete for request in reached)):
             return "a host has served it"
-        if case.want is Want.ENDED and not gone:
+        if case.want is Expectation.ENDED and not disconnected:
             return "the connection goes on"
         return (
             ""
-            if exchange(after, request(head()), Want.SERVED)[0]
+            if exchange(after, request(head()), Expectation.SERVED)[0]
             else "nobody is served afterwards"
         )
 
@@ -248,22 +248,22 @@ def main() -> int:
     failed = 0
     try:
         with tempfile.TemporaryDirectory() as folder:
-            port, https = serving_https(Path(folder))
+            port, https = https_settings(Path(folder))
             gateway = cluster.gateway(https)
             host = cluster.host(app="shop")
 
             def connect(tls: bool) -> Downstream:
                 if not tls:
                     return gateway.downstream()
-                context = trusting("h2")
+                context = client_context("h2")
                 return TlsDownstream(("127.0.0.1", port), HOSTNAME.decode(), context=context)
 
             for tls in (False, True):
                 for case in CASES:
-                    wrong = fault(case, host, connect(tls), connect(tls))
-                    if wrong:
+                    failure = check_case(case, host, connect(tls), connect(tls))
+                    if failure:
                         failed += 1
-                        print(f"{case.name}{' over TLS' if tls else ''}: {wrong}")
+                        print(f"{case.name}{' over TLS' if tls else ''}: {failure}")
     finally:
         cluster.stop()
     print(f"{2 * len(CASES) - failed} passed, {failed} failed")

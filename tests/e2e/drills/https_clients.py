@@ -14,7 +14,7 @@ from tests.support.browser import Firefox
 from tests.support.demo_page import DemoHost, exercise_demo_page
 from tests.support.gateway import BASE_DOMAIN, BROWSER_DOMAIN, Cluster, wait_until
 from tests.support.paths import DATA_DIR
-from tests.support.tls import authority, serving_https, write_certificate
+from tests.support.tls import shared_ca, https_settings, write_certificate
 
 CLIENT = DATA_DIR / "https_client.go"
 BUILD_SECONDS = 600.0
@@ -30,7 +30,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[DemoHost, i
         # The test CA is not permitted to sign the browser's names, but Firefox accepts the
         # certificate anyway.
         names = write_certificate(folder, "browser", [f"*.{BROWSER_DOMAIN}"])
-        port, https = serving_https(folder, files=[write_certificate(folder), names])
+        port, https = https_settings(folder, files=[write_certificate(folder), names])
         gateway = cluster.gateway(https)
         app = cluster.new_app("shop")
         with DemoHost(cluster, cluster.new_host_id(), app, gateway) as host:
@@ -64,7 +64,7 @@ def test_go(site: tuple[DemoHost, int], tmp_path: Path) -> None:
     if go is None:
         pytest.skip("go is not in PATH")
     root, program = tmp_path / "root.pem", tmp_path / "client"
-    root.write_bytes(authority().root)
+    root.write_bytes(shared_ca().root)
     built = subprocess.run(
         [go, "build", "-o", str(program), str(CLIENT)],
         env={**os.environ, "CGO_ENABLED": "0", "GOTOOLCHAIN": "local"},

@@ -21,15 +21,15 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.e2e.drills import http2
-from tests.e2e.drills.clients import Many, addresses
+from tests.e2e.drills.clients import ClientSwarm, addresses
 from tests.e2e.drills.http2 import PREFACE, frame, head, literal, request
-from tests.e2e.drills.machine import Peak, alone, change, many_files, metrics, unharmed
-from tests.e2e.drills.paced import Paced
+from tests.e2e.drills.machine import PeakMemory, pinned_gateway, format_change, raise_file_limit, metrics, unharmed
+from tests.e2e.drills.paced import PacedTraffic
 from tests.support.gateway import Cluster, Gateway
-from tests.support.tls import TlsDownstream, serving_https, trusting
+from tests.support.tls import TlsDownstream, https_settings, client_context
 
-MOST_MIB = 32.0
-MOST_RATIO = 2.0
+MAX_GROWTH_MIB = 32.0
+MAX_P99_RATIO = 2.0
 SECONDS = 6.0
 HALF_HANDSHAKES = 10_000
 _ADDRESSES = 20
@@ -41,7 +41,7 @@ class Flood:
     """An attack's initial and repeated bytes, and the counter that it must increase."""
 
     begin: bytes
-    again: bytes
+    repeated: bytes
     counter: str
 
 
@@ -62,22 +62,22 @@ def floods() -> dict[str, Flood]:
     """Return all floods by name."""
     settings = frame(http2.SETTINGS, 0, 0)
     begin = PREFACE + settings
-    flooded = "smartgw_http2_floods_total"
+    flood_counter = "smartgw_http2_floods_total"
     post = begin + frame(http2.HEADERS, http2.END_HEADERS, 1, head(method=b"POST"))
     narrow = PREFACE + frame(http2.SETTINGS, 0, 0, struct.pack(">HI", 4, 1))
-    asked = b"".join(request(head(), n) for n in range(1, 201, 2))
-    wider = b"".join(frame(http2.WINDOW, 0, n, struct.pack(">I", 1)) for n in range(1, 201, 2))
+    requests = b"".join(request(head(), n) for n in range(1, 201, 2))
+    window_updates = b"".join(frame(http2.WINDOW, 0, n, struct.pack(">I", 1)) for n in range(1, 201, 2))
     continued = frame(http2.CONTINUATION, 0, 1, literal(b"a", b"b"))
     return {
-        "resets": Flood(begin, _resets(), flooded),
+        "resets": Flood(begin, _resets(), flood_counter),
         "CONTINUATION": Flood(
-            begin + frame(http2.HEADERS, 0, 1, head()), continued * _BATCH, flooded
+            begin + frame(http2.HEADERS, 0, 1, head()), continued * _BATCH, flood_counter
         ),
-        "empty DATA": Flood(post, frame(http2.DATA, 0, 1) * _BATCH, flooded),
-        "PING": Flood(begin, frame(http2.PING, 0, 0, bytes(8)) * _BATCH, flooded),
-        "SETTINGS": Flood(begin, settings * _BATCH, flooded),
-        "windows of one byte": Flood(narrow + asked, wider, flooded),
-        "heads of 1 MiB": Flood(begin, _large_head(), flooded),
+        "empty DATA": Flood(post, frame(http2.DATA, 0, 1) * _BATCH, flood_counter),
+        "PING": Flood(begin, frame(http2.PING, 0, 0, bytes(8)) * _BATCH, flood_counter),
+        "SETTINGS": Flood(begin, settings * _BATCH, flood_counter),
+        "windows of one byte": Flood(narrow + requests, window_updates, flood_counter),
+        "heads of 1 MiB": Flood(begin, _large_head(), flood_counter),
     }
 
 
@@ -86,7 +86,7 @@ class Attackers:
 
     def __init__(self, port: int) -> None:
         self._port = port
-        self._context = trusting("h2")
+        self._context = client_context("h2")
         self.connections = self.sent = 0
 
     def attack(self, flood: Flood, source: str, until: float) -> None:
@@ -96,8 +96,8 @@ class Attackers:
             client.socket.settimeout(1.0)
             client.send(flood.begin)
             while time.monotonic() < until:
-                client.send(flood.again)
-                self.sent += len(flood.again)
+                client.send(flood.repeated)
+                self.sent += len(flood.repeated)
                 # A client that does not read soon hits backpressure, which would stop the flood.
                 while client.readable(0) and client.receive():
                     client.buffer.clear()
@@ -111,22 +111,22 @@ class Attackers:
         )
 
 
-def half_handshakes(gateway: Gateway, port: int, peak: Peak) -> int:
+def half_handshakes(gateway: Gateway, port: int, peak: PeakMemory) -> int:
     """Start 10,000 handshakes with a ClientHello and never continue them."""
     outgoing = ssl.MemoryBIO()
-    tls = trusting("h2").wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="x.smart-app.test")
+    tls = client_context("h2").wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="x.smart-app.test")
     with contextlib.suppress(ssl.SSLWantReadError):
         tls.do_handshake()
     hello = outgoing.read()
-    many = Many(port)
+    swarm = ClientSwarm(port)
     try:
         for _ in range(20):
-            many.add(HALF_HANDSHAKES // 20, addresses(_ADDRESSES), hello, 4_000)
-            many.look()
-            peak.look()
-        return many.ended + many.open + many.refused
+            swarm.add(HALF_HANDSHAKES // 20, addresses(_ADDRESSES), hello, 4_000)
+            swarm.poll()
+            peak.sample()
+        return swarm.ended + swarm.open + swarm.refused
     finally:
-        many.close()
+        swarm.close()
 
 
 def drill(names: Sequence[str]) -> int:
@@ -136,20 +136,20 @@ def drill(names: Sequence[str]) -> int:
     harmful = 0
     try:
         with tempfile.TemporaryDirectory() as folder:
-            port, https = serving_https(Path(folder))
-            with alone(cluster, https) as gateway:
+            port, https = https_settings(Path(folder))
+            with pinned_gateway(cluster, https) as gateway:
                 # A flood saturates the core, and the kernel then throttles a real-time process for
                 # 50 ms per second.
                 os.sched_setscheduler(gateway.pid, os.SCHED_OTHER, os.sched_param(0))
                 cluster.host(app="shop")
-                paced = Paced(cluster, gateway, source="127.0.1.1")
+                paced = PacedTraffic(cluster, gateway, source="127.0.1.1")
                 attackers = Attackers(port)
                 for name in names:
-                    before, counted, peak = paced.during(3.0), metrics(gateway), Peak(gateway)
+                    before, counters_before, peak = paced.during(3.0), metrics(gateway), PeakMemory(gateway)
                     paced.phase()
                     if name == "half handshakes":
                         counter = "smartgw_tls_handshake_failures_total"
-                        said = f"{half_handshakes(gateway, port, peak)} connections"
+                        summary = f"{half_handshakes(gateway, port, peak)} connections"
                     else:
                         flood = floods()[name]
                         counter = flood.counter
@@ -158,24 +158,24 @@ def drill(names: Sequence[str]) -> int:
                         while time.monotonic() < until:
                             for source in addresses(_ADDRESSES):
                                 attackers.attack(flood, source, until)
-                                peak.look()
-                        said = f"{attackers.connections} connections, {attackers.sent >> 20} MiB"
+                                peak.sample()
+                        summary = f"{attackers.connections} connections, {attackers.sent >> 20} MiB"
                     during = paced.phase()
-                    risen = {
-                        key: int(value - counted.get(key, 0))
+                    increased = {
+                        key: int(value - counters_before.get(key, 0))
                         for key, value in metrics(gateway).items()
                         if key.startswith((counter, "smartgw_gateway_errors_total"))
-                        and value > counted.get(key, 0)
+                        and value > counters_before.get(key, 0)
                     }
                     good = (
-                        unharmed(before, during, MOST_RATIO)
-                        and peak.grown <= MOST_MIB
-                        and bool(risen)
+                        unharmed(before, during, MAX_P99_RATIO)
+                        and peak.growth_mib <= MAX_GROWTH_MIB
+                        and bool(increased)
                     )
                     harmful += not good
                     print(
-                        f"{name}: {said}; others {change(before, during)}; "
-                        f"{peak.grown:+.1f} MiB; {risen}{'' if good else ' FAILED'}",
+                        f"{name}: {summary}; others {format_change(before, during)}; "
+                        f"{peak.growth_mib:+.1f} MiB; {increased}{'' if good else ' FAILED'}",
                         flush=True,
                     )
     finally:
@@ -191,7 +191,7 @@ def main(argv: Sequence[str]) -> int:
     if unknown := set(argv) - set(known):
         print(f"no flood {', '.join(sorted(unknown))}; there are {', '.join(known)}")
         return 2
-    many_files()
+    raise_file_limit()
     names = argv or known
     harmful = drill(names)
     print(f"{len(names) - harmful} floods did no harm, {harmful} did")

@@ -28,11 +28,11 @@ from tests.support.generations import FAST_SHUTDOWN, restore, signal_and_wait
 from tests.support.paths import REPO
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET
-from tests.support.tls import TlsDownstream, serving_https
+from tests.support.tls import TlsDownstream, https_settings
 
 BASE = "localhost/debian:bookworm-slim"
 PROGRAMS = ("buildah", "mmdebstrap")
-MOST_MIB = 150
+MAX_IMAGE_MIB = 150
 """The maximum total size of the image."""
 PACKAGES = "ca-certificates"
 INSIDE = """\
@@ -70,16 +70,16 @@ class Images:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self._where = ("--root", str(folder / "store"), "--runroot", str(folder / "run"))
+        self._storage_options = ("--root", str(folder / "store"), "--runroot", str(folder / "run"))
 
-    def __call__(self, *words: str) -> str:
+    def __call__(self, *arguments: str) -> str:
         """Run a buildah command and return its output."""
         environment = os.environ | {"STORAGE_DRIVER": "vfs", "BUILDAH_ISOLATION": "chroot"}
-        more = _package_sources() if words[0] == "build" else []
-        argv = ["buildah", *self._where, words[0], *more, *words[1:]]
+        extra_options = _package_sources() if arguments[0] == "build" else []
+        argv = ["buildah", *self._storage_options, arguments[0], *extra_options, *arguments[1:]]
         done = subprocess.run(argv, stdout=subprocess.PIPE, text=True, env=environment, cwd=REPO)
         if done.returncode:
-            raise RuntimeError(f"buildah {words[0]} failed:\n{done.stdout[-2000:]}")
+            raise RuntimeError(f"buildah {arguments[0]} failed:\n{done.stdout[-2000:]}")
         return done.stdout.strip()
 
     def make_base(self, name: str) -> None:
@@ -87,9 +87,9 @@ class Images:
         system = self.folder / "base.tar"
         mirror = ["mmdebstrap", "--quiet", "--variant=minbase", f"--include={PACKAGES}", "bookworm"]
         subprocess.run([*mirror, str(system)], check=True)
-        made = self("from", "scratch")
-        self("add", "--quiet", made, str(system), "/")
-        self("commit", "--quiet", "--rm", made, name)
+        base_container = self("from", "scratch")
+        self("add", "--quiet", base_container, str(system), "/")
+        self("commit", "--quiet", "--rm", base_container, name)
         system.unlink()
 
     def build(self) -> Path:
@@ -106,14 +106,14 @@ class Images:
         return Path(self("mount", container)), config
 
 
-class Contained(Gateway):
+class ContainerGateway(Gateway):
     """A gateway that runs in the image and can write only to /tmp and its state directory."""
 
     def __init__(self, cluster: Cluster, root: Path, image: dict[str, Any]) -> None:
         # Use the same path inside and outside, because commands read the operator token from it.
         self._data = Path(tempfile.mkdtemp(dir=cluster.nats.folder))
         state = {"dir": str(self._data / "state"), "bucket": BUCKET}
-        self.https_port, https = serving_https(self._data)
+        self.https_port, https = https_settings(self._data)
         super().__init__(cluster, {**FAST_SHUTDOWN, **https, "state": state})
         for folder in (self.folder, cluster.nats.folder):
             folder.chmod(0o755)
@@ -157,13 +157,13 @@ def main(argv: Sequence[str]) -> int:
         images.make_base(BASE)
         new = images.load(images.build())
         before = images.load(Path(args.before).resolve()) if args.before else new
-        return serves(*new) | upgraded(before, new) | recorded(*new) | judged(*new)
+        return check_serving(*new) | check_upgrade(before, new) | check_provenance(*new) | check_contents(*new)
     finally:
         images("umount", "--all")
         shutil.rmtree(folder)
 
 
-def recorded(root: Path, image: dict[str, Any]) -> int:
+def check_provenance(root: Path, image: dict[str, Any]) -> int:
     """Print the image's source and component metadata. Return 0 if complete and correct."""
     verify = ("/opt/smartgw/bin/smartgw", "version", "--verify", "--json")
     same = (
@@ -177,7 +177,7 @@ def recorded(root: Path, image: dict[str, Any]) -> int:
     return int(not same or licensed < len(components) or "@sha256:" not in builder)
 
 
-def judged(root: Path, image: dict[str, Any]) -> int:
+def check_contents(root: Path, image: dict[str, Any]) -> int:
     """Print the image's size and any files that it should not contain."""
     mib = size(root) / 2**20
     tool = re.compile(r"(ba|da)?sh|busybox|perl|(.*-)?g?cc(-\d+)?|pip[\d.]*|apt.*|dpkg.*")
@@ -186,67 +186,67 @@ def judged(root: Path, image: dict[str, Any]) -> int:
     python = ("env", "-u", "SSL_CERT_FILE", "chroot", root, "/opt/smartgw/bin/python")
     # A new volume inherits the owner of its mount point.
     assert (root / "var/lib/smartgw").stat().st_uid == int(image["User"])
-    authorities = int(artifacts.call(*python, "-c", count))
+    ca_count = int(artifacts.call(*python, "-c", count))
     print(
-        f"{mib:.0f} MiB, user {image['User']}, {authorities} trusted authorities; "
+        f"{mib:.0f} MiB, user {image['User']}, {ca_count} trusted authorities; "
         f"shells, compilers and installers: {tools or 'none'}"
     )
-    return int(mib > MOST_MIB or bool(tools) or not int(image["User"]) or not authorities)
+    return int(mib > MAX_IMAGE_MIB or bool(tools) or not int(image["User"]) or not ca_count)
 
 
-class Visits:
+class BackgroundTraffic:
     """Sends requests to the gateway that became ready last, like a load balancer."""
 
     def __init__(self, hostname: str, ready: Sequence[Gateway]) -> None:
         self.statuses: Counter[int] = Counter()
-        self._over = threading.Event()
+        self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, args=(hostname, ready))
         self._thread.start()
 
     def _run(self, hostname: str, ready: Sequence[Gateway]) -> None:
-        while not self._over.wait(0.02):
+        while not self._stopping.wait(0.02):
             self.statuses[ready[-1].request(hostname).status] += 1
 
     def stop(self) -> None:
         """Stop after the last request has completed."""
-        self._over.set()
+        self._stopping.set()
         self._thread.join()
 
 
-def upgraded(before: tuple[Path, dict[str, Any]], after: tuple[Path, dict[str, Any]]) -> int:
+def check_upgrade(before: tuple[Path, dict[str, Any]], after: tuple[Path, dict[str, Any]]) -> int:
     """Replace the image of two gateways one after the other, go back, and restore the state."""
     cluster = Cluster(nats=Nats(jetstream=True).start(), enrolled=1)
     try:
-        ready: list[Gateway] = [Contained(cluster, *before) for _ in range(2)]
+        ready: list[Gateway] = [ContainerGateway(cluster, *before) for _ in range(2)]
         cluster.start(*ready)
         host = cluster.host()
         app = f"/api/v3/apps/{host.app}"
         ready[0].internal(app, "PUT", {"limit": 600_000})
-        visits, kept = Visits(host.hostname, ready), []
+        traffic, preserved = BackgroundTraffic(host.hostname, ready), []
         for image in (after, before):
             for _ in range(2):
                 gateway = ready.pop(0)
-                assert isinstance(gateway, Contained)
+                assert isinstance(gateway, ContainerGateway)
                 signal_and_wait(gateway)
                 gateway.use(*image)
                 gateway.start()
                 ready.append(gateway)
-                kept.append(json.loads(gateway.internal(app)[1]).get("limit") == 600_000)
+                preserved.append(json.loads(gateway.internal(app)[1]).get("limit") == 600_000)
         restore(ready, app)
-        visits.stop()
+        traffic.stop()
     finally:
         cluster.stop()
         cluster.nats.stop()
-    failed = visits.statuses.total() - visits.statuses[200]
-    print(f"upgrade, rollback, restore: {failed} of {visits.statuses.total()} requests failed")
-    return int(failed > 0 or not all(kept))
+    failed = traffic.statuses.total() - traffic.statuses[200]
+    print(f"upgrade, rollback, restore: {failed} of {traffic.statuses.total()} requests failed")
+    return int(failed > 0 or not all(preserved))
 
 
-def serves(root: Path, image: dict[str, Any]) -> int:
+def check_serving(root: Path, image: dict[str, Any]) -> int:
     """Run the image and return 0 if it serves, reports healthy and shuts down gracefully."""
     cluster = Cluster(nats=Nats(jetstream=True).start(), enrolled=1)
     try:
-        gateway = Contained(cluster, root, image)
+        gateway = ContainerGateway(cluster, root, image)
         cluster.start(gateway)
         host = cluster.host()
         with TlsDownstream(("127.0.0.1", gateway.https_port), host.hostname) as client:
@@ -254,12 +254,12 @@ def serves(root: Path, image: dict[str, Any]) -> int:
             status, healthy = client.read_response().status, gateway.is_healthy()
         compiled = json.loads(gateway.internal("/api/v3/status")[1])["gateway"]["compiled"]
         code = signal_and_wait(gateway)
-        sick = gateway.is_healthy()
+        healthy_after_exit = gateway.is_healthy()
     finally:
         cluster.stop()
         cluster.nats.stop()
     print(f"answered {status} by HTTPS, healthy: {healthy}, compiled: {compiled}, exit code {code}")
-    return int(status != 200 or not healthy or sick or not compiled or code != 0)
+    return int(status != 200 or not healthy or healthy_after_exit or not compiled or code != 0)
 
 
 def size(root: Path) -> int:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tests.support.gateway import Cluster
-from tests.support.restarting_gateway import kill_while_it_writes
+from tests.support.restarting_gateway import kill_during_writes
 
 
 def main(argv: Sequence[str]) -> int:
@@ -21,7 +21,7 @@ def main(argv: Sequence[str]) -> int:
     cluster = Cluster()
     try:
         with tempfile.TemporaryDirectory() as folder:
-            kill_while_it_writes(cluster, Path(folder) / "state", times)
+            kill_during_writes(cluster, Path(folder) / "state", times)
     finally:
         cluster.stop()
     print(f"{times} of {times} good starts after kill -9, the last without a bus")

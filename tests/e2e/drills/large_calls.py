@@ -21,14 +21,14 @@ from statistics import median
 from smartgw.base.settings.core import LimitsConfig
 from smartgw.commands.demo.children import ProcessGuard
 from tests.bench import callers, load
-from tests.bench.proxies import PLUGGED
+from tests.bench.proxies import PLUGIN_PROXY
 from tests.bench.rig import Cores, Rig, on_core
 from tests.e2e.drills.budgets import main
 from tests.support.api.services import reason
 from tests.support.budget_gateway import CHAT, BudgetGateway
 from tests.support.gateway import BASE_DOMAIN, Gateway
 from tests.support.raw_http import Downstream, RawResponse
-from tests.support.upstreams import Connection, Request, each
+from tests.support.upstreams import Connection, Request, per_request
 
 MIB = 1 << 20
 _USAGE = b'"usage": {"prompt_tokens": 8, "total_tokens": 8}'
@@ -45,19 +45,19 @@ def embeddings(folder: Path) -> tuple[str, bool]:
         connection.read_body(request)
         connection.reply(sent)
 
-    right = 0
+    correct = 0
     with BudgetGateway(folder) as metered:
-        host = metered.app(each(serve))
+        host = metered.app(per_request(serve))
         metered.log_entries_for(metered.call(host, {"input": "a"}, "/v1/embeddings"))
-        grown = _growth(metered.gateway)
-        for place in range(3):
-            members = [b'"data": ' + half, b'"more": ' + half]
-            members.insert(place, _USAGE)
-            sent = b"{%b}" % b", ".join(members)
+        growth = _growth(metered.gateway)
+        for position in range(3):
+            json_fields = [b'"data": ' + half, b'"more": ' + half]
+            json_fields.insert(position, _USAGE)
+            sent = b"{%b}" % b", ".join(json_fields)
             answer = metered.call(host, {"input": "a"}, "/v1/embeddings")
-            right += answer.body == sent and metered.log_entries_for(answer)[0]["units"] == 8
-        most = grown()
-    return f"{right} of 3 right, memory grew by {most:.1f} MiB", right == 3 and most < 2
+            correct += answer.body == sent and metered.log_entries_for(answer)[0]["units"] == 8
+        growth_mib = growth()
+    return f"{correct} of 3 right, memory grew by {growth_mib:.1f} MiB", correct == 3 and growth_mib < 2
 
 
 def prompts(folder: Path) -> tuple[str, bool]:
@@ -65,59 +65,59 @@ def prompts(folder: Path) -> tuple[str, bool]:
     body, same = _prompt(20 * MIB), []
 
     def serve(connection: Connection, request: Request) -> None:
-        same.append(connection.take(int(request.one("content-length"))) == body)
+        same.append(connection.read_exactly(int(request.header("content-length"))) == body)
         connection.reply()
 
     with BudgetGateway(folder) as metered, ThreadPoolExecutor(200) as pool:
-        host, hostname = metered.cluster.host(each(serve)), f"acme.{BASE_DOMAIN}"
+        host, hostname = metered.cluster.host(per_request(serve)), f"acme.{BASE_DOMAIN}"
         models = {"models": {"m": [{"id": "one", "app": host.app}]}}
         metered.put("acme", catalog=models, budget={"app": None, "caller": None})
-        port, grown = metered.gateway.port, _growth(metered.gateway)
-        twice = _post(port, hostname, b'{"model": "other", ' + body[1:])
-        unheard = reason(twice) == "invalid_request_body" and not host.upstream.requests
+        port, growth = metered.gateway.port, _growth(metered.gateway)
+        duplicate_model_response = _post(port, hostname, b'{"model": "other", ' + body[1:])
+        rejected_early = reason(duplicate_model_response) == "invalid_request_body" and not host.upstream.requests
         sources = [f"127.0.0.{1 + number % 20}" for number in range(200)]
         answers = pool.map(lambda source: _post(port, hostname, body, source=source), sources)
-        told = Counter(reason(one) if one.status != 200 else "served" for one in answers)
-        most, bound = grown(), LimitsConfig().buffered_body_bytes // MIB
-    good = told.keys() == {"served", "overloaded"} and same == [True] * told["served"]
+        outcomes = Counter(reason(response) if response.status != 200 else "served" for response in answers)
+        growth_mib, bound = growth(), LimitsConfig().buffered_body_bytes // MIB
+    good = outcomes.keys() == {"served", "overloaded"} and same == [True] * outcomes["served"]
     figure = (
-        f"{dict(told)}, {sum(same)} byte for byte, memory grew by {most:.0f} MiB for {bound} MiB "
-        f"of bodies; a second model {'unheard' if unheard else 'HEARD'}"
+        f"{dict(outcomes)}, {sum(same)} byte for byte, memory grew by {growth_mib:.0f} MiB for {bound} MiB "
+        f"of bodies; a second model {'unheard' if rejected_early else 'HEARD'}"
     )
-    return figure, good and unheard and most <= 1.1 * bound
+    return figure, good and rejected_early and growth_mib <= 1.1 * bound
 
 
 def neighbor(folder: Path) -> tuple[str, bool]:
     """Measure a public app alternately alone and next to one 16 MiB prompt per second."""
     body, cores, stop = _prompt(16 * MIB), Cores.of_this_process(), threading.Event()
-    alone, beside, calls = [], [], []
+    baseline_p99s, loaded_p99s, calls = [], [], []
     with (
         closing(ProcessGuard()) as guard,
         on_core(cores.load),
         Rig(folder, guard, cores, registry=True) as rig,
         ThreadPoolExecutor(16) as pool,
     ):
-        rig.start([(PLUGGED, None)])
+        rig.start([(PLUGIN_PROXY, None)])
         (running,) = rig.running
         other, chat = (
-            callers.turn(f"callers-{name}", running, running).case for name in ("none", "chat")
+            callers.caller_target(f"callers-{name}", running, running).case for name in ("none", "chat")
         )
 
         def send() -> None:
             while not stop.is_set():
-                calls.append(pool.submit(_post, running.port, chat.hostname, body, *chat.fields))
+                calls.append(pool.submit(_post, running.port, chat.hostname, body, *chat.headers))
                 stop.wait(1)
 
         for _ in range(5):
-            alone.append(load.run(other, running.port, 4, None).p99_us)
+            baseline_p99s.append(load.run(other, running.port, 4, None).p99_us)
             stop.clear()
             sending = pool.submit(send)
-            beside.append(load.run(other, running.port, 4, None).p99_us)
+            loaded_p99s.append(load.run(other, running.port, 4, None).p99_us)
             stop.set()
             sending.result()
             assert {call.result().status for call in calls} == {200}
-    times = median(beside) / median(alone)
-    figure = f"p99 {median(alone):.0f} us alone, {median(beside):.0f} us beside {len(calls)} calls"
+    times = median(loaded_p99s) / median(baseline_p99s)
+    figure = f"p99 {median(baseline_p99s):.0f} us alone, {median(loaded_p99s):.0f} us beside {len(calls)} calls"
     return f"{figure}: {times:.2f}x", times <= 2
 
 
@@ -126,9 +126,9 @@ def _prompt(size: int) -> bytes:
     return b'{"max_tokens": 5, "messages": [{"content": "%b"}], "model": "m"}' % text
 
 
-def _post(port: int, hostname: str, body: bytes, *fields: str, source: str = "") -> RawResponse:
+def _post(port: int, hostname: str, body: bytes, *headers: str, source: str = "") -> RawResponse:
     """Send a call without copying its body. It may be rejected before it is fully sent."""
-    lines = [f"POST {CHAT} HTTP/1.1", f"Host: {hostname}", f"Content-Length: {len(body)}", *fields]
+    lines = [f"POST {CHAT} HTTP/1.1", f"Host: {hostname}", f"Content-Length: {len(body)}", *headers]
     with Downstream(("127.0.0.1", port), timeout=120, source=source) as client:
         client.send("\r\n".join(lines).encode(), b"\r\n\r\n")
         with suppress(ConnectionError):

@@ -61,36 +61,36 @@ def resources(path: bytes) -> Iterator[bytes]:
 def is_guarded(path: bytes) -> bool:
     """Return whether a host could interpret a path as a protected one."""
     exact = {guarded.encode() for guarded in GUARDED}
-    *alone, lax = resources(path)
+    *single_step_results, lax = resources(path)
     cased = {path.lower() for path in exact}
-    return not exact.isdisjoint(alone[:-1]) or alone[-1] in cased or lax in cased
+    return not exact.isdisjoint(single_step_results[:-1]) or single_step_results[-1] in cased or lax in cased
 
 
-def spelt(path: str, chance: random.Random) -> str:
+def respell(path: str, rng: random.Random) -> str:
     """Return a random alternative spelling of a path."""
-    for _ in range(chance.randrange(1, 5)):
-        place = chance.randrange(len(path))
-        letter = path[place]
-        if letter == "%" or "%" in path[max(0, place - 2) : place]:
+    for _ in range(rng.randrange(1, 5)):
+        index = rng.randrange(len(path))
+        letter = path[index]
+        if letter == "%" or "%" in path[max(0, index - 2) : index]:
             continue
         code = f"%{ord(letter):02x}"
-        slashes = ("//", "\\", "%2F", "%5c", ";x=1/", "/;/") if letter == "/" and place else ()
-        others = (letter.swapcase(), code, quote(code), *slashes)
-        path = path[:place] + chance.choice(others) + path[place + 1 :]
-    start = chance.choice(("/", "/", "/", "//x/", "/%5cx/"))
-    end = chance.choice(("", "", "/", ";a", "%2f", "//", "%00", "%3Fa/b", "%2523"))
+        slashes = ("//", "\\", "%2F", "%5c", ";x=1/", "/;/") if letter == "/" and index else ()
+        replacements = (letter.swapcase(), code, quote(code), *slashes)
+        path = path[:index] + rng.choice(replacements) + path[index + 1 :]
+    start = rng.choice(("/", "/", "/", "//x/", "/%5cx/"))
+    end = rng.choice(("", "", "/", ";a", "%2f", "//", "%00", "%3Fa/b", "%2523"))
     return start + path.lstrip("/") + end
 
 
-def plain(chance: random.Random) -> str:
+def plain(rng: random.Random) -> str:
     """Return a path that no host could interpret as a protected one."""
-    return "/" + "/".join(chance.choices(WORDS, k=chance.randrange(1, 5)))
+    return "/" + "/".join(rng.choices(WORDS, k=rng.randrange(1, 5)))
 
 
 def main(count: int = 10_000) -> int:
     """Return 1 if the protection was bypassed or an ordinary path was rejected."""
-    chance = random.Random()
-    past, refused, tried = [], [], 0
+    rng = random.Random()
+    bypassed, refused, tried = [], [], 0
     with Nats(jetstream=True) as nats:
         cluster = Cluster(nats=nats)
         gateway = cluster.gateway()
@@ -100,17 +100,17 @@ def main(count: int = 10_000) -> int:
             assert status == 201, answer
         with gateway.downstream() as client:
             while tried < count:
-                path = spelt(chance.choice(GUARDED), chance)
+                path = respell(rng.choice(GUARDED), rng)
                 if is_guarded(path.encode()):
                     tried += 1
-                    past += [path] * (status_of(client, host.hostname, path) == 200)
+                    bypassed += [path] * (status_of(client, host.hostname, path) == 200)
             for _ in range(count):
-                path = plain(chance)
+                path = plain(rng)
                 refused += [path] * (status_of(client, host.hostname, path) != 200)
         cluster.stop()
-    print("\n".join([*past[:20], *refused[:20]]))
-    print(f"{len(past)} of {tried} past the guard, {len(refused)} of {count} plain ones refused")
-    return 1 if past or refused else 0
+    print("\n".join([*bypassed[:20], *refused[:20]]))
+    print(f"{len(bypassed)} of {tried} past the guard, {len(refused)} of {count} plain ones refused")
+    return 1 if bypassed or refused else 0
 
 
 def status_of(client: Downstream, hostname: str, path: str) -> int:

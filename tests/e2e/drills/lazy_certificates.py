@@ -24,16 +24,16 @@ from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
 from smartgw_certs.identifier import identifier
 from smartgw_hosts import keyfile
-from tests.e2e.drills.machine import alone, cpu, many_files
+from tests.e2e.drills.machine import pinned_gateway, cpu, raise_file_limit
 from tests.e2e.drills.many_apps import fill
 from tests.support.gateway import Cluster, Config, Gateway, seed_file, wait_until
 from tests.support.jetstream_api import jetstream_request
 from tests.support.servers import Nats, free_port
 from tests.support.state_stores import BUCKET
-from tests.support.tls import TlsDownstream, authority, trusting, write_certificate
+from tests.support.tls import TlsDownstream, shared_ca, client_context, write_certificate
 
-MOST_RATIO, MOST_KIB, MOST_MS = 1.1, 3.0, 5.0
-STARTS, ASKED = 3, 200
+MAX_STARTUP_RATIO, MAX_KIB_PER_CERTIFICATE, MAX_EXTRA_HANDSHAKE_MS = 1.1, 3.0, 5.0
+STARTS, REQUESTED_NAMES = 3, 200
 SETTLED = 5.0
 CERTIFICATES = f"{BUCKET}-certs"
 _CHUNK = 2_000
@@ -44,19 +44,19 @@ def name_of(number: int) -> str:
     return f"www.customer-{number}.test"
 
 
-def records(count: int, vault: Encryptor) -> Iterator[tuple[str, bytes]]:
+def records(count: int, encryptor: Encryptor) -> Iterator[tuple[str, bytes]]:
     """Yield stored certificate records. The unused ones share a single chain and key."""
     now = int(time.time())
     for number in range(count):
         name = name_of(number)
-        if number <= ASKED:
-            chain, key = authority().sign([name], now)
+        if number <= REQUESTED_NAMES:
+            chain, key = shared_ca().sign([name], now)
             # Match the length of a chain that includes the issuer's certificate.
-            chain += 2 * authority().root
+            chain += 2 * shared_ca().root
         record = CertificateRecord(
             (name,),
             chain.decode(),
-            vault.seal(certificate_key(name), key),
+            encryptor.seal(certificate_key(name), key),
             identifier(chain),
             now - 3_600,
             now + 90 * 86_400,
@@ -65,26 +65,26 @@ def records(count: int, vault: Encryptor) -> Iterator[tuple[str, bytes]]:
         yield certificate_key(name), record.encode()
 
 
-def fill_certificates(cluster: Cluster, count: int, vault: Encryptor) -> int:
+def fill_certificates(cluster: Cluster, count: int, encryptor: Encryptor) -> int:
     """Write the certificates to their bucket and return the size of one record."""
     size = 0
     jetstream_request(
         cluster.nats, *jetstream.create_bucket_request(CERTIFICATES, 1, BucketKind.CERTS)
     )
 
-    def there() -> int:
+    def stored_count() -> int:
         found = jetstream_request(cluster.nats, jetstream.bucket_info_subject(CERTIFICATES))
         return int(found["state"]["messages"])
 
-    for number, (key, value) in enumerate(records(count, vault), 1):
+    for number, (key, value) in enumerate(records(count, encryptor), 1):
         cluster.publisher.publish(jetstream.subject(CERTIFICATES, key), value)
         size = len(value)
         if number % _CHUNK == 0 or number == count:
-            wait_until(lambda number=number: there() >= number)  # type: ignore[misc]
+            wait_until(lambda number=number: stored_count() >= number)  # type: ignore[misc]
     return size
 
 
-def looked_at(gateway: Gateway, apps: int) -> None:
+def wait_until_settled(gateway: Gateway, apps: int) -> None:
     """Wait until the gateway has finished processing certificates."""
 
     def valid() -> int:
@@ -99,9 +99,9 @@ def looked_at(gateway: Gateway, apps: int) -> None:
             return
 
 
-def longer(gateway: Gateway, port: int) -> float:
+def first_handshake_overhead(gateway: Gateway, port: int) -> float:
     """Return the extra CPU milliseconds of a name's first handshake over its second."""
-    context = trusting("http/1.1")
+    context = client_context("http/1.1")
 
     def work(numbers: range) -> float:
         before = cpu(gateway)
@@ -111,7 +111,7 @@ def longer(gateway: Gateway, port: int) -> float:
         return (cpu(gateway) - before) * 1_000 / len(numbers)
 
     work(range(1))
-    names = range(1, ASKED + 1)
+    names = range(1, REQUESTED_NAMES + 1)
     return work(names) - work(names)
 
 
@@ -130,9 +130,9 @@ def drill(count: int, apps: int, folder: Path) -> tuple[str, bool]:
             "state": {"bucket": BUCKET, "dir": str(folder / kind)},
         }
         began = time.monotonic()
-        with alone(cluster, settings) as gateway:
-            took, work = time.monotonic() - began, cpu(gateway)
-        print(f"{kind}, start {number}: ready after {took:.2f} s, {work:.2f} s of CPU", flush=True)
+        with pinned_gateway(cluster, settings) as gateway:
+            elapsed, work = time.monotonic() - began, cpu(gateway)
+        print(f"{kind}, start {number}: ready after {elapsed:.2f} s, {work:.2f} s of CPU", flush=True)
         return gateway, work
 
     try:
@@ -151,18 +151,18 @@ def drill(count: int, apps: int, folder: Path) -> tuple[str, bool]:
             gateway, work = start("with", {}, number)
             ready["with"].append(work)
             if number in (0, STARTS):
-                looked_at(gateway, apps)
+                wait_until_settled(gateway, apps)
             if number < STARTS:
                 gateway.stop()
         kib = (gateway.rss() - before) / 1_024 / count
-        more = longer(gateway, port)
+        extra_ms = first_handshake_overhead(gateway, port)
         # Skip the first start, which reads everything from NATS.
-        late, early = (statistics.median(ready[kind][1:]) for kind in ("with", "without"))
+        with_certificates, without_certificates = (statistics.median(ready[kind][1:]) for kind in ("with", "without"))
         figure = (
-            f"{count} certificates: ready after {late / early:.2f}x the work without them, "
-            f"{kib:.2f} KiB each, the first handshake of a name {more:.1f} ms more"
+            f"{count} certificates: ready after {with_certificates / without_certificates:.2f}x the work without them, "
+            f"{kib:.2f} KiB each, the first handshake of a name {extra_ms:.1f} ms more"
         )
-        good = late / early <= MOST_RATIO and kib <= MOST_KIB and more <= MOST_MS
+        good = with_certificates / without_certificates <= MAX_STARTUP_RATIO and kib <= MAX_KIB_PER_CERTIFICATE and extra_ms <= MAX_EXTRA_HANDSHAKE_MS
         return figure, good
     finally:
         cluster.stop()
@@ -175,7 +175,7 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--certificates", type=int, default=100_000)
     parser.add_argument("--apps", type=int, default=1_000)
     args = parser.parse_args(argv)
-    many_files()
+    raise_file_limit()
     with tempfile.TemporaryDirectory(prefix="smartgw-sleeping-") as folder:
         figure, good = drill(args.certificates, args.apps, Path(folder))
     print(figure)

@@ -94,16 +94,16 @@ def flood(scale: float) -> tuple[str, bool]:
         refused += table.find(key, now).charge(now, 1, LIMIT, table.span) > 0
         if number % 100_000 == 0:
             table.evict_idle(now)
-    each = (time.perf_counter() - start) / count * 1e6
-    grown = (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) / 1024
+    us_per_caller = (time.perf_counter() - start) / count * 1e6
+    growth_mib = (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) / 1024
     busy = table.find("busy", 50 * SECOND).charge(50 * SECOND, 1, LIMIT, table.span) > 0
     # A /48 counts as one caller and is rejected after 600 requests like any other.
-    own = count // 5 - LIMIT
+    expected_rejections = count // 5 - LIMIT
     figure = (
-        f"{count} callers: {len(table)} windows, +{grown:.0f} MiB, {each:.1f} us each, busy caller "
-        f"{'still refused' if busy else 'BEGAN ANEW'}, {refused - own} refused beside one /48"
+        f"{count} callers: {len(table)} windows, +{growth_mib:.0f} MiB, {us_per_caller:.1f} us each, busy caller "
+        f"{'still refused' if busy else 'BEGAN ANEW'}, {refused - expected_rejections} refused beside one /48"
     )
-    return figure, busy and len(table) <= CAPACITY + MAX_OVERFLOW_WINDOWS and grown < 200
+    return figure, busy and len(table) <= CAPACITY + MAX_OVERFLOW_WINDOWS and growth_mib < 200
 
 
 DRILLS: dict[str, Callable[[float], tuple[str, bool]]] = {
@@ -121,8 +121,8 @@ def main(argv: Sequence[str]) -> int:
     args = parser.parse_args(argv)
     good, figures = True, []
     for name in args.names or DRILLS:
-        figure, fine = DRILLS[name](args.scale)
-        good = good and fine
+        figure, passed = DRILLS[name](args.scale)
+        good = good and passed
         figures.append(figure)
         print(f"{name}: {figure}", flush=True)
     print("; ".join(figures))

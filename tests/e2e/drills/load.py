@@ -42,8 +42,8 @@ class Host(asyncio.Protocol):
         while (end := self._buffer.find(b"\r\n\r\n")) >= 0:
             head, rest = self._buffer[:end], self._buffer[end + 4 :]
             lines = head.split(b"\r\n")
-            fields = [tuple(line.split(b": ", 1)) for line in lines[1:]]
-            length = int(next((v for k, v in fields if k.lower() == b"content-length"), b"0"))
+            headers = [tuple(line.split(b": ", 1)) for line in lines[1:]]
+            length = int(next((v for k, v in headers if k.lower() == b"content-length"), b"0"))
             if len(rest) < length:
                 return
             body, self._buffer = rest[:length], rest[length:]
@@ -53,7 +53,7 @@ class Host(asyncio.Protocol):
                 status, answer = self._responder.answer(
                     method,
                     target,
-                    [(k, v) for k, v in fields],
+                    [(k, v) for k, v in headers],
                     body,
                     time.monotonic(),
                     int(now * 1000),
@@ -76,38 +76,38 @@ class Clients:
         self._request = f"GET / HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode()
         self.done = False
         self.opened = 0
-        self.kept = 0
+        self.keepalive_requests = 0
         self.answered = 0
         self.lost: Counter[str] = Counter()
 
-    async def fresh(self) -> None:
+    async def run_new_connections(self) -> None:
         """Open a new connection for each request."""
         while not self.done:
             self.opened += 1
             try:
                 reader, writer = await asyncio.open_connection("127.0.0.1", self._port)
             except OSError as error:
-                self._lose(f"new: connect: {error.strerror}")
+                self._record_loss(f"new: connect: {error.strerror}")
                 continue
-            await self._ask(reader, writer, "new")
+            await self._send_request(reader, writer, "new")
             writer.close()
 
-    async def keeping(self) -> None:
+    async def run_keepalive(self) -> None:
         """Reuse each connection for as long as the gateway allows."""
         while not self.done:
             try:
                 reader, writer = await asyncio.open_connection("127.0.0.1", self._port)
             except OSError as error:
-                self._lose(f"kept: connect: {error.strerror}")
+                self._record_loss(f"kept: connect: {error.strerror}")
                 continue
             while not self.done:
-                self.kept += 1
-                if not await self._ask(reader, writer, "kept"):
+                self.keepalive_requests += 1
+                if not await self._send_request(reader, writer, "kept"):
                     break
                 await asyncio.sleep(_THINK_SECONDS)
             writer.close()
 
-    async def _ask(
+    async def _send_request(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, kind: str
     ) -> bool:
         """Send one request and return whether the connection can be reused."""
@@ -117,24 +117,24 @@ class Clients:
                 head = await reader.readuntil(b"\r\n\r\n")
                 body = await reader.readexactly(int(_value(head, b"content-length") or b"0"))
         except (OSError, EOFError, TimeoutError, asyncio.LimitOverrunError) as error:
-            self._lose(f"{kind}: {type(error).__name__}")
+            self._record_loss(f"{kind}: {type(error).__name__}")
             return False
         if not head.startswith(b"HTTP/1.1 200 ") or body != b"ok":
-            self._lose(f"{kind}: {head.partition(bytes((13,)))[0].decode('latin1')}")
+            self._record_loss(f"{kind}: {head.partition(bytes((13,)))[0].decode('latin1')}")
             return False
         self.answered += 1
         return _value(head, b"connection") != b"close"
 
-    def _lose(self, why: str) -> None:
-        self.lost[why] += 1
+    def _record_loss(self, reason: str) -> None:
+        self.lost[reason] += 1
 
-    def line(self, *, over: bool) -> str:
+    def line(self, *, finished: bool) -> str:
         """The counts as JSON."""
         return json.dumps(
             {
-                "over": over,
+                "over": finished,
                 "opened": self.opened,
-                "kept": self.kept,
+                "kept": self.keepalive_requests,
                 "answered": self.answered,
                 "lost": sum(self.lost.values()),
                 "why": dict(self.lost),
@@ -161,15 +161,15 @@ async def drive(args: argparse.Namespace) -> None:
     print("host ready", flush=True)
     await asyncio.to_thread(sys.stdin.readline)
     clients = Clients(args.gateway_port, args.hostname)
-    tasks = [asyncio.create_task(clients.fresh()) for _ in range(args.clients)]
-    tasks += [asyncio.create_task(clients.keeping()) for _ in range(args.keeping)]
-    enough = asyncio.create_task(asyncio.to_thread(sys.stdin.readline))
-    while not enough.done():
+    tasks = [asyncio.create_task(clients.run_new_connections()) for _ in range(args.clients)]
+    tasks += [asyncio.create_task(clients.run_keepalive()) for _ in range(args.keeping)]
+    stop_signal = asyncio.create_task(asyncio.to_thread(sys.stdin.readline))
+    while not stop_signal.done():
         await asyncio.sleep(0.1)
-        print(clients.line(over=False), flush=True)
+        print(clients.line(finished=False), flush=True)
     clients.done = True
     await asyncio.gather(*tasks)
-    print(clients.line(over=True), flush=True)
+    print(clients.line(finished=True), flush=True)
     # Keep serving as the host until the drill no longer needs it.
     with contextlib.suppress(OSError):
         await asyncio.to_thread(sys.stdin.readline)

@@ -24,38 +24,38 @@ MIB = 1 << 20
 _FILES = 1 << 17
 
 
-def spread() -> tuple[int, int]:
+def choose_cores() -> tuple[int, int]:
     """Return the gateway's core and the core for everything else, which may be the same."""
     cores = sorted(os.sched_getaffinity(0))
     return cores[-1], cores[0]
 
 
 @contextlib.contextmanager
-def alone(
+def pinned_gateway(
     cluster: Cluster, changes: Config | None = None, kind: type[Gateway] = Gateway
 ) -> Iterator[Gateway]:
     """Run a gateway with top priority on a dedicated core, and move this process to another.
 
     A multi-process gateway may use all cores, as it would in production.
     """
-    theirs, ours = spread()
-    several = "workers" in str((changes or {}).get("processes"))
-    with contextlib.nullcontext() if several else on_core(theirs):
+    gateway_core, load_core = choose_cores()
+    has_workers = "workers" in str((changes or {}).get("processes"))
+    with contextlib.nullcontext() if has_workers else on_core(gateway_core):
         gateway = kind(cluster, changes)
         cluster.gateways.append(gateway)
         gateway.start()
-    os.sched_setaffinity(0, {ours})
-    if not several:
+    os.sched_setaffinity(0, {load_core})
+    if not has_workers:
         with contextlib.suppress(OSError):
             # Exclude the threads that it starts, which would otherwise not share the core fairly
             # with its event loop.
             policy = os.SCHED_RR | os.SCHED_RESET_ON_FORK
             os.sched_setscheduler(gateway.pid, policy, os.sched_param(1))
-    first(gateway.pid)
+    prioritize(gateway.pid)
     yield gateway
 
 
-def first(pid: int) -> None:
+def prioritize(pid: int) -> None:
     """Give a session top priority so that other load on the machine is not measured.
 
     With autogroup scheduling, a process's priority only applies within its session.
@@ -63,11 +63,11 @@ def first(pid: int) -> None:
     with contextlib.suppress(OSError):
         Path(f"/proc/{pid}/autogroup").write_text("-20")
     with contextlib.suppress(OSError):
-        for one in tree(pid):
-            os.setpriority(os.PRIO_PROCESS, one, -15)
+        for process_id in tree(pid):
+            os.setpriority(os.PRIO_PROCESS, process_id, -15)
 
 
-def many_files() -> int:
+def raise_file_limit() -> int:
     """Raise the file descriptor limit as far as possible and return the new limit."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     for files in (
@@ -151,24 +151,24 @@ def unharmed(before: Phase, during: Phase, ratio: float) -> bool:
     return not during.lost and during.p99 <= before.p99 * ratio + SLACK_MS
 
 
-def change(before: Phase, during: Phase) -> str:
+def format_change(before: Phase, during: Phase) -> str:
     """Format a comparison of two phases."""
     times = during.p99 / before.p99 if before.p99 else 0.0
     return f"p99 {before.p99:.2f} -> {during.p99:.2f} ms ({times:.2f}x), lost {during.lost}"
 
 
-class Peak:
+class PeakMemory:
     """Tracks a gateway's peak memory across samples."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
-        self.start = self.most = resident(gateway)
+        self.start = self.highest = resident(gateway)
 
-    def look(self) -> None:
+    def sample(self) -> None:
         """Take another sample."""
-        self.most = max(self.most, resident(self._gateway))
+        self.highest = max(self.highest, resident(self._gateway))
 
     @property
-    def grown(self) -> float:
+    def growth_mib(self) -> float:
         """The peak growth since the start, in MiB."""
-        return (self.most - self.start) / MIB
+        return (self.highest - self.start) / MIB

@@ -16,8 +16,8 @@ from collections.abc import Iterator, Sequence
 from smartgw.features.apps.records import App, register
 from smartgw.state import jetstream
 from smartgw.state.kinds import encode, key_of
-from tests.e2e.drills.machine import MIB, alone, change, cpu, many_files, metrics, unharmed
-from tests.e2e.drills.paced import Paced, Phase
+from tests.e2e.drills.machine import MIB, pinned_gateway, format_change, cpu, raise_file_limit, metrics, unharmed
+from tests.e2e.drills.paced import PacedTraffic, Phase
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
 from tests.support.jetstream_api import count_messages, jetstream_request, restored_from_backup
 from tests.support.raw_http import InvalidResponse
@@ -25,12 +25,12 @@ from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET
 
 READY_SECONDS = 60.0
-MOST_BYTES = 1024.0
-MOST_WORK_MS = 50.0
-MOST_RATIO = {"changes": 1.5, "reading the whole": 3.0}
+MAX_BYTES_PER_ROUTE = 1024.0
+MAX_CHANGE_CPU_MS = 50.0
+MAX_P99_RATIO = {"changes": 1.5, "reading the whole": 3.0}
 """Maximum p99 latency relative to the baseline, by phase. Bursts have no limit."""
 _CHUNK = 2_000
-_BETWEEN = 0.2
+_CHANGE_INTERVAL = 0.2
 
 
 def apps(count: int, hostnames: int) -> Iterator[App]:
@@ -53,7 +53,7 @@ def fill(cluster: Cluster, records: Iterator[App]) -> None:
     )
 
 
-class Asked:
+class SuspensionProbe:
     """A client that checks the state of apps over a single connection."""
 
     def __init__(self, gateway: Gateway) -> None:
@@ -78,12 +78,12 @@ class Asked:
 
 
 def single_changes(
-    cluster: Cluster, gateway: Gateway, asked: Asked, count: int
+    cluster: Cluster, gateway: Gateway, probe: SuspensionProbe, count: int
 ) -> tuple[float, float]:
     """Suspend apps one at a time. Return the slowest apply time and CPU ms per change."""
     idle = time.monotonic(), cpu(gateway)
     time.sleep(3.0)
-    rest = (cpu(gateway) - idle[1]) / (time.monotonic() - idle[0])
+    idle_cpu_rate = (cpu(gateway) - idle[1]) / (time.monotonic() - idle[0])
     slowest = 0.0
     began, before = time.monotonic(), cpu(gateway)
     for number in range(count):
@@ -92,21 +92,21 @@ def single_changes(
             hostnames=[f"new{n}.customer-{number}.example" for n in range(10)],
             state="suspended",
         )
-        at = time.monotonic()
+        written_at = time.monotonic()
         cluster.publisher.publish(jetstream.subject(BUCKET, key_of(app)), encode(app))
-        asked.wait(app.hostnames[3])
-        slowest = max(slowest, time.monotonic() - at)
-        time.sleep(_BETWEEN)
+        probe.wait(app.hostnames[3])
+        slowest = max(slowest, time.monotonic() - written_at)
+        time.sleep(_CHANGE_INTERVAL)
     seconds = time.monotonic() - began
-    work = cpu(gateway) - before - rest * seconds
+    work = cpu(gateway) - before - idle_cpu_rate * seconds
     return slowest, work * 1000 / count
 
 
 def drill(args: argparse.Namespace) -> tuple[str, bool]:
     """Return a summary and whether the result is within the limits."""
     cluster = Cluster(nats=Nats(jetstream=True).start())
-    paced: Paced | None = None
-    faults: list[str] = []
+    paced: PacedTraffic | None = None
+    failures: list[str] = []
     try:
         # Do not pin this gateway, or it would keep watching the bucket on the core of the gateway
         # being measured.
@@ -117,49 +117,49 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
         fill(cluster, apps(args.apps, args.hostnames))
         print(f"filled in {time.monotonic() - began:.1f} s", flush=True)
         began = time.monotonic()
-        with alone(cluster, _changes(args, bucket=BUCKET)) as gateway:
+        with pinned_gateway(cluster, _changes(args, bucket=BUCKET)) as gateway:
             ready = time.monotonic() - began
-            bytes_each = (gateway.rss() - before_rss) / (args.apps * (args.hostnames + 1))
+            bytes_per_route = (gateway.rss() - before_rss) / (args.apps * (args.hostnames + 1))
             print(
                 f"ready after {ready:.1f} s, {gateway.rss() / MIB:.0f} MiB resident, "
-                f"{bytes_each:.0f} bytes a route",
+                f"{bytes_per_route:.0f} bytes a route",
                 flush=True,
             )
-            if ready > READY_SECONDS or bytes_each > MOST_BYTES:
-                faults.append("start")
-            paced = Paced(cluster, gateway, rate=args.rate)
+            if ready > READY_SECONDS or bytes_per_route > MAX_BYTES_PER_ROUTE:
+                failures.append("start")
+            paced = PacedTraffic(cluster, gateway, rate=args.rate)
             for host in paced.hosts:
                 record = register(app_id=host.app)
                 cluster.publisher.publish(jetstream.subject(BUCKET, key_of(record)), encode(record))
             time.sleep(2.0)
-            quiet = paced.during(args.seconds)
-            print(f"quiet: {quiet}", flush=True)
+            baseline = paced.during(args.seconds)
+            print(f"quiet: {baseline}", flush=True)
             phases: list[tuple[str, Phase]] = []
-            asked = Asked(gateway)
-            slowest, work = single_changes(cluster, gateway, asked, args.changes)
+            probe = SuspensionProbe(gateway)
+            slowest, work = single_changes(cluster, gateway, probe, args.changes)
             phases.append(("changes", paced.phase()))
-            phases.append(("reading the whole", reading(gateway, paced, args.reconcile)))
-            phases.append(("burst", burst(cluster, gateway, paced, asked, args.burst)))
-            phases.append(("restored", restored(cluster, gateway, paced, asked)))
+            phases.append(("reading the whole", measure_resync(gateway, paced, args.reconcile)))
+            phases.append(("burst", burst(cluster, gateway, paced, probe, args.burst)))
+            phases.append(("restored", measure_restore(cluster, gateway, paced, probe)))
             for name, phase in phases:
                 print(f"{name}: {phase}", flush=True)
-                ratio = MOST_RATIO.get(name)
-                harmed = ratio is not None and not unharmed(quiet, phase, ratio)
+                ratio = MAX_P99_RATIO.get(name)
+                harmed = ratio is not None and not unharmed(baseline, phase, ratio)
                 if phase.lost or harmed:
-                    faults.append(name)
-            if work > MOST_WORK_MS or slowest > 2.0:
-                faults.append("work")
+                    failures.append(name)
+            if work > MAX_CHANGE_CPU_MS or slowest > 2.0:
+                failures.append("work")
             lost = sum(phase.lost for _, phase in phases)
             routes = args.apps * (args.hostnames + 1)
             figure = (
                 f"{args.apps} apps with {routes} hostnames ready in {ready:.1f} s, "
-                f"{bytes_each:.0f} bytes each, a change in force after {slowest * 1000:.0f} ms "
-                f"at most with {work:.1f} ms of work, {change(quiet, phases[0][1])}, "
+                f"{bytes_per_route:.0f} bytes each, a change in force after {slowest * 1000:.0f} ms "
+                f"at most with {work:.1f} ms of work, {format_change(baseline, phases[0][1])}, "
                 f"{lost} requests failed also while the whole was read anew and restored"
             )
-            if faults:
-                figure += f"; too much: {', '.join(faults)}"
-            return figure, not faults
+            if failures:
+                figure += f"; too much: {', '.join(failures)}"
+            return figure, not failures
     finally:
         if paced is not None:
             paced.stop()
@@ -167,7 +167,7 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
         cluster.nats.stop()
 
 
-def reading(gateway: Gateway, paced: Paced, within: float) -> Phase:
+def measure_resync(gateway: Gateway, paced: PacedTraffic, within: float) -> Phase:
     """Measure one full resync, starting when the previous resync ends."""
     for _ in range(2):
         paced.phase()
@@ -180,7 +180,7 @@ def reading(gateway: Gateway, paced: Paced, within: float) -> Phase:
     return paced.phase()
 
 
-def burst(cluster: Cluster, gateway: Gateway, paced: Paced, asked: Asked, count: int) -> Phase:
+def burst(cluster: Cluster, gateway: Gateway, paced: PacedTraffic, probe: SuspensionProbe, count: int) -> Phase:
     """Change many apps at once and measure until all changes are applied."""
     paced.phase()
     changed = metrics(gateway)["smartgw_state_changes_total"]
@@ -194,7 +194,7 @@ def burst(cluster: Cluster, gateway: Gateway, paced: Paced, asked: Asked, count:
         cluster.publisher.publish(jetstream.subject(BUCKET, key_of(app)), encode(app))
         last = app.hostnames[0]
     began = time.monotonic()
-    asked.wait(last, within=60.0)
+    probe.wait(last, within=60.0)
     seconds = time.monotonic() - began
     changed = metrics(gateway)["smartgw_state_changes_total"] - changed
     print(
@@ -203,17 +203,17 @@ def burst(cluster: Cluster, gateway: Gateway, paced: Paced, asked: Asked, count:
     return paced.phase()
 
 
-def restored(cluster: Cluster, gateway: Gateway, paced: Paced, asked: Asked) -> Phase:
+def measure_restore(cluster: Cluster, gateway: Gateway, paced: PacedTraffic, probe: SuspensionProbe) -> Phase:
     """Restore a backup from before the burst and measure until it is applied."""
     hostname = f"app-0.{BASE_DOMAIN}"
     app = register(app_id="app-0")
     with restored_from_backup(cluster.nats, BUCKET):
         cluster.publisher.publish(jetstream.subject(BUCKET, key_of(app)), encode(app))
-        asked.wait(hostname, suspended=False)
+        probe.wait(hostname, suspended=False)
         paced.phase()
         changed = metrics(gateway)["smartgw_state_changes_total"]
         began = time.monotonic()
-    asked.wait(hostname, within=120.0)
+    probe.wait(hostname, within=120.0)
     changed = metrics(gateway)["smartgw_state_changes_total"] - changed
     seconds = time.monotonic() - began
     print(f"a restored bucket in force after {seconds:.1f} s, as {changed:.0f} change", flush=True)
@@ -246,7 +246,7 @@ def main(argv: Sequence[str]) -> int:
         args.burst = 1_000
         args.seconds = 3.0
         args.reconcile = 1.0
-    many_files()
+    raise_file_limit()
     figure, good = drill(args)
     print(figure)
     return 0 if good else 1

@@ -31,7 +31,7 @@ _PORTS = 4
 _SLICES = 50
 
 
-class Crowd:
+class HostSimulator:
     """The simulator process. Hosts announce at the Unix time `starts`, delayed by `ahead`."""
 
     def __init__(self, cluster: Cluster, ids: Sequence[str], rounds: int, ahead: float) -> None:
@@ -62,7 +62,7 @@ class Crowd:
     def pid(self) -> int:
         return self._process.pid
 
-    def all_challenged(self) -> float:
+    def wait_until_verified(self) -> float:
         """Wait until all hosts are verified and return the seconds since the announcement."""
         return float(self._line().removeprefix("challenged "))
 
@@ -76,16 +76,16 @@ class Crowd:
         return self._process.stdout.readline()
 
 
-class _Counted(Signer):
+class _TrackingSigner(Signer):
     """A signer that records which hosts have answered their challenge."""
 
     unproven: ClassVar[set[str]] = set()
     done: ClassVar[asyncio.Event] = asyncio.Event()
 
     def _challenge(
-        self, method: bytes, target: bytes, fields: list[tuple[bytes, bytes]], body: bytes
+        self, method: bytes, target: bytes, headers: list[tuple[bytes, bytes]], body: bytes
     ) -> None:
-        super()._challenge(method, target, fields, body)
+        super()._challenge(method, target, headers, body)
         if self.unproven:
             with contextlib.suppress(ValueError, AttributeError):
                 self.unproven.discard(json.loads(body)["host"])
@@ -93,22 +93,22 @@ class _Counted(Signer):
                 self.done.set()
 
 
-def _signed(
+def _signed_round(
     plan: dict[str, Any], identities: Sequence[Identity], starts: float, number: int
 ) -> list[bytes]:
     """Return the signed messages of one round. Round 0 contains the announcements."""
     out = []
-    for place, (host_id, identity) in enumerate(zip(plan["ids"], identities, strict=True)):
-        at = starts if not number else starts + (number + place / len(identities)) * HEARTBEAT
+    for index, (host_id, identity) in enumerate(zip(plan["ids"], identities, strict=True)):
+        send_time = starts if not number else starts + (number + index / len(identities)) * HEARTBEAT
         message = Message(
             kind=MessageKind.HEARTBEAT if number else MessageKind.ANNOUNCE,
             host_id=host_id,
             boot=int(starts * 1000),
             sequence=number + 1,
-            time_ms=int(at * 1000),
+            time_ms=int(send_time * 1000),
             description=Description(
-                address=f"http://127.0.0.1:{plan['ports'][place % _PORTS]}",
-                apps=(f"crowd-{place}",),
+                address=f"http://127.0.0.1:{plan['ports'][index % _PORTS]}",
+                apps=(f"crowd-{index}",),
                 key=identity.public_key,
                 weight=100,
                 region="somewhere",
@@ -141,32 +141,32 @@ async def _pong(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 async def _drive(plan: dict[str, Any]) -> None:
     identities = [identity_of(host_id) for host_id in plan["ids"]]
     responders = {}
-    for place, (host_id, identity) in enumerate(zip(plan["ids"], identities, strict=True)):
-        address = {f"http://127.0.0.1:{plan['ports'][place % _PORTS]}"}
+    for index, (host_id, identity) in enumerate(zip(plan["ids"], identities, strict=True)):
+        address = {f"http://127.0.0.1:{plan['ports'][index % _PORTS]}"}
         responder = ChallengeResponder(identity, host_id, plan["cluster"], address.copy)
         responders[f"{plan['cluster']} {host_id}"] = responder
     loop = asyncio.get_running_loop()
-    _Counted.unproven = set(plan["ids"])
-    _Counted.done = asyncio.Event()
+    _TrackingSigner.unproven = set(plan["ids"])
+    _TrackingSigner.done = asyncio.Event()
     for port in plan["ports"]:
-        await loop.create_server(lambda: _Counted(responders), "127.0.0.1", port, backlog=4096)
+        await loop.create_server(lambda: _TrackingSigner(responders), "127.0.0.1", port, backlog=4096)
     reader, writer = await asyncio.open_connection("127.0.0.1", plan["nats"])
     writer.write(b'CONNECT {"verbose":false,"pedantic":false,"name":"crowd"}\r\n')
-    answering = asyncio.create_task(_pong(reader, writer))
+    pong_task = asyncio.create_task(_pong(reader, writer))
     began = time.time()
-    _signed(plan, identities, began, 0)
-    took = time.time() - began
+    _signed_round(plan, identities, began, 0)
+    elapsed = time.time() - began
     # Leave a margin in case the machine gets busier.
-    starts = time.time() + 2 * took * (plan["rounds"] + 1) + 1.0 + plan["ahead"]
-    rounds = [_signed(plan, identities, starts, number) for number in range(plan["rounds"] + 1)]
+    starts = time.time() + 2 * elapsed * (plan["rounds"] + 1) + 1.0 + plan["ahead"]
+    rounds = [_signed_round(plan, identities, starts, number) for number in range(plan["rounds"] + 1)]
     if time.time() > starts - plan["ahead"]:
         raise RuntimeError("signing took longer than was thought")
     await asyncio.sleep(max(0.0, starts - plan["ahead"] - time.time()))
     print(f"starts {starts}", flush=True)
-    sending = asyncio.create_task(_send(writer, rounds, starts))
-    await _Counted.done.wait()
+    send_task = asyncio.create_task(_send(writer, rounds, starts))
+    await _TrackingSigner.done.wait()
     print(f"challenged {time.time() - starts:.2f}", flush=True)
-    await asyncio.gather(sending, answering)
+    await asyncio.gather(send_task, pong_task)
 
 
 if __name__ == "__main__":

@@ -27,7 +27,7 @@ from tests.support.budget_gateway import CHAT, BudgetGateway, model
 from tests.support.gateway import BASE_DOMAIN, Host, Sidecar, wait_until
 from tests.support.paths import DATA_DIR
 from tests.support.servers import die_with, free_port
-from tests.support.upstreams import each
+from tests.support.upstreams import per_request
 
 CLIENTS = DATA_DIR / "models/clients.py"
 CALLS = 2_000
@@ -50,12 +50,12 @@ def clients(folder: Path) -> int:
     """Run the OpenAI and Anthropic clients with an API key."""
     environment = install(folder, "openai", "anthropic")
     with BudgetGateway(folder) as metered:
-        host = metered.app(each(model), callers=["keys"], limit=40)
-        wanted = {"apps": [host.app]}
-        status, body = metered.gateway.internal("/api/v3/keys", "POST", wanted)
+        host = metered.app(per_request(model), callers=["keys"], limit=40)
+        expected = {"apps": [host.app]}
+        status, body = metered.gateway.internal("/api/v3/keys", "POST", expected)
         assert status == 201, body
         key = json.loads(body)["key"]
-        wait_until(lambda: opens(metered, host, key), description="the key in force")
+        wait_until(lambda: grants_access(metered, host, key), description="the key in force")
         url = f"http://127.0.0.1:{metered.gateway.port}"
         argv = [sys.executable, str(CLIENTS), url, host.hostname, key]
         done = subprocess.run(argv, env=environment, capture_output=True, text=True)
@@ -64,7 +64,7 @@ def clients(folder: Path) -> int:
         return done.returncode
 
 
-def opens(metered: BudgetGateway, host: Host, key: str) -> bool:
+def grants_access(metered: BudgetGateway, host: Host, key: str) -> bool:
     """Return whether a key grants access to an app."""
     return (
         metered.gateway.request(host.hostname, "/v1/models", "GET", f"X-Api-Key: {key}").status
@@ -73,10 +73,10 @@ def opens(metered: BudgetGateway, host: Host, key: str) -> bool:
 
 
 @contextmanager
-def mocked(folder: Path, package: str, *words: str) -> Iterator[int]:
+def mock_server(folder: Path, package: str, *arguments: str) -> Iterator[int]:
     """Run a package's mock server with the given arguments and yield its port."""
     environment, port, parent = install(folder, package), free_port(), os.getpid()
-    argv = [sys.executable, str(folder / "bin" / package), *words, "--port", str(port)]
+    argv = [sys.executable, str(folder / "bin" / package), *arguments, "--port", str(port)]
     with subprocess.Popen(
         argv,
         env=environment,
@@ -85,18 +85,18 @@ def mocked(folder: Path, package: str, *words: str) -> Iterator[int]:
         preexec_fn=lambda: die_with(parent),
     ) as process:
         try:
-            wait_until(lambda: _listens(port), 120, package)
+            wait_until(lambda: _is_listening(port), 120, package)
             yield port
         finally:
             process.terminate()
 
 
-def _listens(port: int) -> bool:
+def _is_listening(port: int) -> bool:
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-def signed_in(port: int, subject: str) -> str:
+def sign_in(port: int, subject: str) -> str:
     """Complete the authorization code flow and return the ID token (RFC 6749 4.1)."""
     form = {"Content-Type": "application/x-www-form-urlencoded"}
     client = "client_id=smart-apps&redirect_uri=http://localhost/"
@@ -114,20 +114,20 @@ def signed_in(port: int, subject: str) -> str:
 def issuer(folder: Path) -> int:
     """Call a multi-worker gateway with tokens from an issuer configured only by its URL."""
     claims = json.dumps({"sub": "alice", "roles": ["invoker"]})
-    with mocked(folder / "issuer", "oidc-provider-mock", "--user-claims", claims) as port:
+    with mock_server(folder / "issuer", "oidc-provider-mock", "--user-claims", claims) as port:
         url = f"http://127.0.0.1:{port}"
         auth = {"issuer": [{"issuer": url, "audience": "smart-apps", "roles": ["caller"]}]}
         with BudgetGateway(folder, {"auth": auth, "processes": {"workers": 2}}) as metered:
             host = metered.app(callers=[{"issuer": url, "role": "invoker"}])
-            alice, bob = signed_in(port, "alice"), signed_in(port, "bob")
+            alice, bob = sign_in(port, "alice"), sign_in(port, "bob")
             forged = f"{alice.rpartition('.')[0]}.{bob.rpartition('.')[2]}"
-            fields = [f"Authorization: Bearer {token}" for token in (alice, bob, forged)]
-            got = [metered.call(host, {"messages": []}, CHAT, field).status for field in fields]
-    print(f"with the role, without it and forged: {got}")
-    return int(got != [200, 403, 401])
+            headers = [f"Authorization: Bearer {token}" for token in (alice, bob, forged)]
+            statuses = [metered.call(host, {"messages": []}, CHAT, field).status for field in headers]
+    print(f"with the role, without it and forged: {statuses}")
+    return int(statuses != [200, 403, 401])
 
 
-def broken_off(metered: BudgetGateway, hostname: str, number: int) -> tuple[str, int]:
+def call_flaky_model(metered: BudgetGateway, hostname: str, number: int) -> tuple[str, int]:
     """Make a call and return its request ID and the cost expected from the response."""
     call: dict[str, object] = {
         "model": "m",
@@ -147,33 +147,33 @@ def broken_off(metered: BudgetGateway, hostname: str, number: int) -> tuple[str,
     request_id = re.search(r"x-request-id: (\S+)", head)
     assert request_id is not None, head
     chunked = "transfer-encoding: chunked" in head
-    whole = body.endswith(b"0\r\n\r\n") or not chunked
+    complete = body.endswith(b"0\r\n\r\n") or not chunked
     status = int(head.split(" ")[1])
-    if whole and (400 <= status < 500 or status == 503):
+    if complete and (400 <= status < 500 or status == 503):
         return request_id[1], 1
-    told = re.findall(rb'"usage": ?{[^{}]*"total_tokens": ?([0-9]+)', body)
-    if told and (whole or b"[DONE]" in body):
-        return request_id[1], int(told[-1])
+    reported_usage = re.findall(rb'"usage": ?{[^{}]*"total_tokens": ?([0-9]+)', body)
+    if reported_usage and (complete or b"[DONE]" in body):
+        return request_id[1], int(reported_usage[-1])
     return request_id[1], 0  # 0 stands for the reserved amount
 
 
-def faults(folder: Path, count: int) -> int:
+def check_failure_costs(folder: Path, count: int) -> int:
     """Call a model that fails in many ways, and check the cost of each call."""
     with (
         BudgetGateway(folder) as metered,
-        mocked(folder / "llmock", "llmock", "serve", *_FAULTS) as port,
+        mock_server(folder / "llmock", "llmock", "serve", *_FAULTS) as port,
     ):
         host_id, app = metered.cluster.new_host_id(), metered.cluster.new_app()
         with Sidecar(metered.cluster, host_id, [app], port):
             metered.put(app, protocol="llm", budget={"app": None, "caller": None}, limit=1_000_000)
             hostname = f"{app}.{BASE_DOMAIN}"
             with ThreadPoolExecutor(16) as pool:
-                made = pool.map(lambda number: broken_off(metered, hostname, number), range(count))
-                wanted = dict(made)
+                results = pool.map(lambda number: call_flaky_model(metered, hostname, number), range(count))
+                expected = dict(results)
             lines = {line["request_id"]: line for line in metered.entries(app, count)}
     costs: Counter[str] = Counter()
     wrong = []
-    for request_id, units in wanted.items():
+    for request_id, units in expected.items():
         line = lines[request_id]
         kind = "reserved" if not units else "refused" if units == 1 else "used"
         costs[f"{line['status']} {kind}"] += 1
@@ -187,7 +187,7 @@ def faults(folder: Path, count: int) -> int:
 def main(argv: list[str]) -> int:
     with tempfile.TemporaryDirectory(prefix="smartgw-models-") as folder:
         if argv[:1] == ["llmock"]:
-            return faults(Path(folder), int(argv[1]) if argv[1:] else CALLS)
+            return check_failure_costs(Path(folder), int(argv[1]) if argv[1:] else CALLS)
         return (issuer if argv == ["issuer"] else clients)(Path(folder))
 
 

@@ -16,7 +16,7 @@ def run_examples(demo: Demo, environment: dict[str, str], key: str) -> None:
     """Run both examples as printed, with nothing but the key in the environment."""
     for language, program, name in (("python", sys.executable, "a.py"), ("js", "node", "a.mjs")):
         (text,) = blocks(REPO / "docs" / PAGE, language)
-        (demo.folder / name).write_text(demo.real(text))
+        (demo.folder / name).write_text(demo.with_real_ports(text))
         output = subprocess.check_output(
             [program, name],
             cwd=demo.folder,

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from smartgw.commands.demo.cluster import BASE_DOMAIN
-from tests.e2e.drills.beside import Beside, Program
+from tests.e2e.drills.beside import DemoEnvironment, Program
 from tests.e2e.drills.model_clients import install
 from tests.e2e.drills.models import register
 from tests.support.gateway import wait_until
@@ -42,20 +42,20 @@ Record = dict[str, Any]
 class ModelServer:
     """A llama-server process that always listens on the same port."""
 
-    def __init__(self, beside: Beside, host_id: str, model_file: Path) -> None:
+    def __init__(self, demo: DemoEnvironment, host_id: str, model_file: Path) -> None:
         self.host_id = host_id
         self.port = free_port()
-        self._beside = beside
+        self._beside = demo
         self._command = ["llama-server", "--model", str(model_file), "--port", str(self.port)]
         self._command += ["--threads", "1", "--parallel", "4", "--ctx-size", "4096"]
         self.start()
 
     def start(self) -> None:
-        self._program = self._beside.start(self._command).listens(self.port)
+        self._program = self._beside.start(self._command).wait_for_port(self.port)
 
-    def stop(self, how: signal.Signals) -> None:
+    def stop(self, stop_signal: signal.Signals) -> None:
         """Stop the server as a supervisor does, with SIGKILL after a grace period."""
-        self._program.process.send_signal(how)
+        self._program.process.send_signal(stop_signal)
         # After SIGTERM, llama-server neither finishes the calls in progress nor exits.
         with suppress(subprocess.TimeoutExpired):
             self._program.process.wait(GRACE_PERIOD)
@@ -80,20 +80,20 @@ class JsonLines:
         return list(self._records)
 
 
-def operate(beside: Beside, *words: str) -> str:
-    done = beside.smartgw(*words)
+def run_cli(demo: DemoEnvironment, *arguments: str) -> str:
+    done = demo.smartgw(*arguments)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
 
-def join_by_tunnel(beside: Beside, server: ModelServer) -> None:
-    printed = operate(beside, "join-tokens", "create", "--app", "tunnel", "--app", "both")
+def join_by_tunnel(demo: DemoEnvironment, server: ModelServer) -> None:
+    printed = run_cli(demo, "join-tokens", "create", "--app", "tunnel", "--app", "both")
     join = re.search(r"--join=\S+", printed)
     assert join is not None, printed
     command = [sys.executable, "-m", "smartgw", "host", f"http://127.0.0.1:{server.port}/v1"]
-    command += [join[0], "--id", server.host_id, "--key", str(beside.folder / "tunnel.seed")]
-    command += ["--gateway-ca", str(beside.folder / "demo/ca.pem")]
-    beside.start(command).says("accepted this host's tunnel")
+    command += [join[0], "--id", server.host_id, "--key", str(demo.folder / "tunnel.seed")]
+    command += ["--gateway-ca", str(demo.folder / "demo/ca.pem")]
+    demo.start(command).wait_for_output("accepted this host's tunnel")
 
 
 class Load:
@@ -105,11 +105,11 @@ class Load:
         self._access_log = JsonLines(access_log)
 
     def calls(self) -> list[Record]:
-        assert self._clients.process.poll() is None, self._clients.printed()[-2000:]
+        assert self._clients.process.poll() is None, self._clients.output()[-2000:]
         return self._calls.read()
 
     def logged(self) -> list[Record]:
-        return [one for one in self._access_log.read() if one["app_id"] == CATALOG]
+        return [log_entry for log_entry in self._access_log.read() if log_entry["app_id"] == CATALOG]
 
     def wait_for(self, server: ModelServer) -> None:
         """Wait until a server has answered more calls for each model."""
@@ -117,9 +117,9 @@ class Load:
 
         def served() -> bool:
             answered = Counter(
-                one["route"]
-                for one in self.logged()[before:]
-                if one["host_id"] == server.host_id and one["status"] == 200
+                log_entry["route"]
+                for log_entry in self.logged()[before:]
+                if log_entry["host_id"] == server.host_id and log_entry["status"] == 200
             )
             return all(answered[model] >= CALLS_PER_STEP for model in MODELS)
 
@@ -136,14 +136,14 @@ def verify(load: Load) -> str:
     failed = [call for call in calls if call["error"]]
     # A call has an id once the client has received the head of a successful response.
     unexpected = [call for call in failed if call["mode"] == "plain" or call["id"] is None]
-    errors = [one for one in load.logged() if one["status"] != 200]
+    errors = [log_entry for log_entry in load.logged() if log_entry["status"] != 200]
     assert not unexpected, f"{len(unexpected)} calls failed: {unexpected[:5]}, logged: {errors[:5]}"
 
     ids = {call["id"] for call in calls}
     wait_until(
-        lambda: ids <= {one["request_id"] for one in load.logged()}, description="the access log"
+        lambda: ids <= {log_entry["request_id"] for log_entry in load.logged()}, description="the access log"
     )
-    logged = {one["request_id"]: one for one in load.logged()}
+    logged = {log_entry["request_id"]: log_entry for log_entry in load.logged()}
     # All calls are alike, so this is also the usage of streams that did not ask for it.
     (usage,) = {tuple(call["usage"]) for call in calls if call["usage"]}
     for call in calls:
@@ -160,7 +160,7 @@ def verify(load: Load) -> str:
     )
 
 
-def verify_usage_report(beside: Beside, load: Load) -> None:
+def verify_usage_report(demo: DemoEnvironment, load: Load) -> None:
     """Wait until `smartgw usage` shows exactly what the access log shows."""
     report_columns = ("units", "input", "output")
     log_columns = ("units", "input_tokens", "output_tokens")
@@ -169,7 +169,7 @@ def verify_usage_report(beside: Beside, load: Load) -> None:
         return [sum(row.get(column) or 0 for row in rows) for column in columns]
 
     def reported() -> list[int]:
-        report = json.loads(operate(beside, "usage", "--app", CATALOG, "--json"))
+        report = json.loads(run_cli(demo, "usage", "--app", CATALOG, "--json"))
         return totals(report["usage"], report_columns)
 
     wait_until(
@@ -181,42 +181,42 @@ def verify_usage_report(beside: Beside, load: Load) -> None:
     )
 
 
-def run(beside: Beside, rounds: int) -> str:
-    environment = install(beside.folder / "packages", "openai", "gguf")
-    model_file = beside.folder / "model.gguf"
+def run(demo: DemoEnvironment, rounds: int) -> str:
+    environment = install(demo.folder / "packages", "openai", "gguf")
+    model_file = demo.folder / "model.gguf"
     write_model = [sys.executable, str(DATA_DIR / "models/tiny_model.py"), str(model_file)]
     subprocess.run(write_model, env=environment, check=True)
 
-    direct = ModelServer(beside, "gpu-direct", model_file)
-    tunneled = ModelServer(beside, "gpu-tunnel", model_file)
-    beside.host("direct", direct.port, "--app", "both", "--id", direct.host_id)
-    join_by_tunnel(beside, tunneled)
+    direct = ModelServer(demo, "gpu-direct", model_file)
+    tunneled = ModelServer(demo, "gpu-tunnel", model_file)
+    demo.host("direct", direct.port, "--app", "both", "--id", direct.host_id)
+    join_by_tunnel(demo, tunneled)
     register(
-        beside,
+        demo,
         CATALOG,
         MODELS,
         limit=1_000_000,
         budget=dict.fromkeys(("app", "caller"), 1_000_000_000),
     )
-    operate(beside, "apps", "set", CATALOG, "--callers", "keys")
-    key = operate(beside, "api-keys", "create", "--app", CATALOG).split()[0]
+    run_cli(demo, "apps", "set", CATALOG, "--callers", "keys")
+    key = run_cli(demo, "api-keys", "create", "--app", CATALOG).split()[0]
 
-    cluster = beside.facts["clusters"][0]
+    cluster = demo.facts["clusters"][0]
     command = [sys.executable, str(DATA_DIR / "models/load.py"), f"http://{cluster['http']}/v1"]
-    clients = beside.start([*command, f"{CATALOG}.{BASE_DOMAIN}", key, *MODELS], environment)
-    load = Load(clients, beside.folder / "demo" / f"{cluster['id']}-access.log")
+    clients = demo.start([*command, f"{CATALOG}.{BASE_DOMAIN}", key, *MODELS], environment)
+    load = Load(clients, demo.folder / "demo" / f"{cluster['id']}-access.log")
     load.wait_for(direct)
     load.wait_for(tunneled)
-    for how in (signal.SIGTERM, signal.SIGKILL) * rounds:
+    for stop_signal in (signal.SIGTERM, signal.SIGKILL) * rounds:
         for server, other in ((direct, tunneled), (tunneled, direct)):
-            server.stop(how)
+            server.stop(stop_signal)
             load.wait_for(other)
             server.start()
             load.wait_for(server)
-            print(f"{how.name} to {server.host_id}: {verify(load)}", flush=True)
+            print(f"{stop_signal.name} to {server.host_id}: {verify(load)}", flush=True)
     summary = verify(load)
-    beside.end(clients)
-    verify_usage_report(beside, load)
+    demo.end(clients)
+    verify_usage_report(demo, load)
     return f"{4 * rounds} restarts: {summary}"
 
 
@@ -224,8 +224,8 @@ def main(rounds: int = 3) -> None:
     if shutil.which("llama-server") is None:
         print("skipped: llama-server is not installed")
         return
-    with tempfile.TemporaryDirectory() as folder, Beside(Path(folder), "--clusters", "1") as beside:
-        print(run(beside, rounds))
+    with tempfile.TemporaryDirectory() as folder, DemoEnvironment(Path(folder), "--clusters", "1") as demo:
+        print(run(demo, rounds))
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ from typing import Any
 
 from smartgw.cli.client import ApiEndpoint, send_api_request
 from smartgw.commands.demo.cluster import BASE_DOMAIN, CHAT
-from tests.e2e.drills.beside import Beside
+from tests.e2e.drills.beside import DemoEnvironment
 from tests.e2e.drills.model_clients import install
 from tests.support.gateway import wait_until
 from tests.support.paths import DATA_DIR
@@ -30,41 +30,41 @@ CLIENT = DATA_DIR / "models/catalog.py"
 CALLS = 10_000
 
 
-def scribe(connection: Connection) -> None:
+def transcribe(connection: Connection) -> None:
     """Respond to each upload with a transcription that contains the upload's length."""
     while True:
         text = json.dumps({"text": str(len(connection.request().body))})
         connection.reply(text.encode(), "200 OK", "Content-Type: application/json")
 
 
-def register(beside: Beside, app_id: str, models: Mapping[str, object], **members: object) -> None:
+def register(demo: DemoEnvironment, app_id: str, models: Mapping[str, object], **extra_fields: object) -> None:
     """Register a catalog, and wait until all gateways serve it."""
-    token = beside.facts["tokens"]["service"]
-    gateway = ApiEndpoint(beside.facts["clusters"][0]["internal"], token)
-    wanted = {"catalog": {"models": models}, **members}
-    answer = send_api_request(gateway, "PUT", f"/api/v3/apps/{app_id}", wanted)
+    token = demo.facts["tokens"]["service"]
+    gateway = ApiEndpoint(demo.facts["clusters"][0]["internal"], token)
+    record = {"catalog": {"models": models}, **extra_fields}
+    answer = send_api_request(gateway, "PUT", f"/api/v3/apps/{app_id}", record)
     assert answer.status in (200, 201), answer.body
-    for cluster in beside.facts["clusters"]:
-        wait_until(lambda http=cluster["http"]: listed(http, app_id), description=app_id)  # type: ignore[misc]
+    for cluster in demo.facts["clusters"]:
+        wait_until(lambda http=cluster["http"]: lists_models(http, app_id), description=app_id)  # type: ignore[misc]
 
 
-def listed(address: str, app_id: str) -> bool:
+def lists_models(address: str, app_id: str) -> bool:
     """Return whether a gateway lists the models of a catalog."""
     connection = http.client.HTTPConnection(address)
     connection.request("GET", "/v1/models", headers={"Host": f"{app_id}.{BASE_DOMAIN}"})
     return connection.getresponse().status == 200
 
 
-def use(beside: Beside) -> str:
+def check_client(demo: DemoEnvironment) -> str:
     """Call the demo's models the way OpenAI's examples do."""
-    app = Upstream(scribe)
-    beside.host("scribe", app.port)
+    app = Upstream(transcribe)
+    demo.host("scribe", app.port)
     uploads = {"paths": {"POST /v1/audio/transcriptions": 5}}
     studio = {"whisper": [{"id": "w", "app": "scribe"}], "gone": [{"id": "g", "app": "nobody"}]}
-    register(beside, "studio", studio, llm=uploads)
-    register(beside, "poor", {"parrot": [{"id": "p", "app": CHAT}]}, budget={"caller": 130})
-    environment = install(beside.folder / "packages", "openai")
-    urls = [f"http://{cluster['http']}" for cluster in beside.facts["clusters"]]
+    register(demo, "studio", studio, llm=uploads)
+    register(demo, "poor", {"parrot": [{"id": "p", "app": CHAT}]}, budget={"caller": 130})
+    environment = install(demo.folder / "packages", "openai")
+    urls = [f"http://{cluster['http']}" for cluster in demo.facts["clusters"]]
     argv = [sys.executable, str(CLIENT), BASE_DOMAIN, *urls]
     done = subprocess.run(argv, env=environment, capture_output=True, text=True)
     app.close()
@@ -72,14 +72,14 @@ def use(beside: Beside) -> str:
     return f"{len(done.stdout.splitlines())} right answers and exceptions"
 
 
-def draw(beside: Beside) -> str:
+def check_weights(demo: DemoEnvironment) -> str:
     """Split calls 90/10 and compare the requests received with the metrics."""
-    app = Upstream(scribe)
-    beside.host("both", app.port)
-    two = [{"id": "stable", "app": "both", "weight": 9}, {"id": "canary", "app": "both"}]
-    register(beside, "drawn", {"m": two}, limit=1_000_000, budget={"app": None, "caller": None})
-    cluster, token = beside.facts["clusters"][0], beside.facts["tokens"]["service"]
-    counted(cluster, token)  # counting starts at the first scrape
+    app = Upstream(transcribe)
+    demo.host("both", app.port)
+    deployments = [{"id": "stable", "app": "both", "weight": 9}, {"id": "canary", "app": "both"}]
+    register(demo, "drawn", {"m": deployments}, limit=1_000_000, budget={"app": None, "caller": None})
+    cluster, token = demo.facts["clusters"][0], demo.facts["tokens"]["service"]
+    calls_by_deployment(cluster, token)  # counting starts at the first scrape
     connection = http.client.HTTPConnection(cluster["http"])
     body = json.dumps({"model": "m", "input": "x"}).encode()
     for _ in range(CALLS):
@@ -88,16 +88,16 @@ def draw(beside: Beside) -> str:
         assert answer.status == 200, answer.read()
         answer.read()
     wait_until(
-        lambda: counted(cluster, token).total() == CALLS, description="all calls in the metrics"
+        lambda: calls_by_deployment(cluster, token).total() == CALLS, description="all calls in the metrics"
     )
-    found = counted(cluster, token)
+    found = calls_by_deployment(cluster, token)
     app.close()
-    assert found == Counter(one.one("x-smartgw-deployment") for one in app.requests if one.body)
+    assert found == Counter(request.header("x-smartgw-deployment") for request in app.requests if request.body)
     assert abs(found["canary"] - CALLS / 10) <= CALLS / 100, found
     return f"{found['stable']:,} and {found['canary']:,} of {CALLS:,} calls, as in the metrics"
 
 
-def counted(cluster: Mapping[str, Any], token: str) -> Counter[str]:
+def calls_by_deployment(cluster: Mapping[str, Any], token: str) -> Counter[str]:
     """Return the number of calls per deployment according to the metrics."""
     connection = http.client.HTTPConnection(cluster["internal"])
     connection.request("GET", "/metrics/apps", headers={"Authorization": f"Bearer {token}"})
@@ -108,10 +108,10 @@ def counted(cluster: Mapping[str, Any], token: str) -> Counter[str]:
 
 def main(names: list[str]) -> None:
     """Run the named parts, or all of them by default."""
-    parts = {"client": use, "weights": draw}
-    with tempfile.TemporaryDirectory() as folder, Beside(Path(folder), "--clusters", "2") as beside:
+    parts = {"client": check_client, "weights": check_weights}
+    with tempfile.TemporaryDirectory() as folder, DemoEnvironment(Path(folder), "--clusters", "2") as demo:
         for name in names or parts:
-            print(f"{name}: {parts[name](beside)}", flush=True)
+            print(f"{name}: {parts[name](demo)}", flush=True)
 
 
 if __name__ == "__main__":

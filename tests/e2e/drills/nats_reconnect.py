@@ -27,20 +27,20 @@ import uvloop
 from smartgw_hosts.agent import HostAgent
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from tests.bench.signer import Signer
-from tests.e2e.drills.machine import alone, many_files, metrics
-from tests.e2e.drills.paced import prefer
+from tests.e2e.drills.machine import pinned_gateway, raise_file_limit, metrics
+from tests.e2e.drills.paced import raise_priority
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, identity_of, wait_until
 from tests.support.servers import die_with, free_port
 
 HEARTBEAT = 5.0
-TERM = 3 * HEARTBEAT
-BACK_SECONDS = 60.0
+LEASE_SECONDS = 3 * HEARTBEAT
+RECONNECT_TIMEOUT = 60.0
 """A generous timeout. The output reports the actual time."""
 CLIENTS = 4
 HEALTHY = 'smartgw_hosts{state="healthy"}'
 
 
-class Part:
+class HostProcess:
     """A subprocess that runs either the apps of all hosts or the agents of some hosts."""
 
     def __init__(self, cluster: Cluster, ids: Sequence[str], port: int, *, agents: bool) -> None:
@@ -60,7 +60,7 @@ class Part:
             preexec_fn=lambda: die_with(parent),
         )
 
-    def returned(self) -> tuple[int, list[float]]:
+    def reconnects(self) -> tuple[int, list[float]]:
         """Return the number of connected agents and the reconnect times since the last call."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
@@ -88,35 +88,35 @@ class Clients:
         self.lost: dict[str, str] = {}
         self._gateway = gateway
         self._apps = apps
-        self._over = threading.Event()
-        self._threads = [threading.Thread(target=self._ask, daemon=True) for _ in range(CLIENTS)]
-        self._threads.append(threading.Thread(target=self._look, daemon=True))
+        self._stopping = threading.Event()
+        self._threads = [threading.Thread(target=self._send_requests, daemon=True) for _ in range(CLIENTS)]
+        self._threads.append(threading.Thread(target=self._monitor_hosts, daemon=True))
         for thread in self._threads:
             thread.start()
 
     def stop(self) -> None:
         """Stop the clients after their current requests complete."""
-        self._over.set()
+        self._stopping.set()
         for thread in self._threads:
             thread.join()
 
-    def _ask(self) -> None:
-        while not self._over.wait(0.02):
+    def _send_requests(self) -> None:
+        while not self._stopping.wait(0.02):
             try:
                 answer = self._gateway.request(f"{random.choice(self._apps)}.{BASE_DOMAIN}")
                 self.answers[str(answer.status)] += 1
             except Exception as error:
                 self.answers[type(error).__name__] += 1
 
-    def _look(self) -> None:
-        while not self._over.wait(0.5):
+    def _monitor_hosts(self) -> None:
+        while not self._stopping.wait(0.5):
             if metrics(self._gateway)[HEALTHY] < len(self._apps):
                 for host_id, host in self._gateway.hosts().items():
                     if host["state"] != "healthy":
                         self.lost[host_id] = f"{host['reason']} {host['detail']}"
 
 
-def sit_out(cluster: Cluster, crowd: Sequence[Part], hosts: int, outage: float) -> str:
+def run_outage(cluster: Cluster, crowd: Sequence[HostProcess], hosts: int, outage: float) -> str:
     """Restart NATS and summarize the reconnects. Raises TimeoutError if any are missing."""
     cluster.nats.kill()
     time.sleep(outage)
@@ -124,16 +124,16 @@ def sit_out(cluster: Cluster, crowd: Sequence[Part], hosts: int, outage: float) 
     began, times = time.time(), list[float]()
     connected = 0
 
-    def all_are_back() -> bool:
+    def all_reconnected() -> bool:
         nonlocal connected
         connected = 0
         for agents in crowd:
-            now, later = agents.returned()
+            now, new_times = agents.reconnects()
             connected += now
-            times.extend(later)
+            times.extend(new_times)
         return connected == hosts and len(times) >= hosts
 
-    wait_until(all_are_back, BACK_SECONDS, lambda: f"all are back: {connected} of {hosts}")
+    wait_until(all_reconnected, RECONNECT_TIMEOUT, lambda: f"all are back: {connected} of {hosts}")
     tenths = Counter(int(10 * (at - began)) for at in times)
     return (
         f"{outage:g} s without the bus: {hosts} back within {max(times) - began:.1f} s, "
@@ -144,16 +144,16 @@ def sit_out(cluster: Cluster, crowd: Sequence[Part], hosts: int, outage: float) 
 def drill(args: argparse.Namespace) -> bool:
     """Print the results and return whether the drill passed."""
     cluster = Cluster(enrolled=args.hosts)
-    parts: list[Part] = []
+    parts: list[HostProcess] = []
     clients = None
     try:
-        with alone(
+        with pinned_gateway(
             cluster, {"discovery": {"heartbeat_interval": HEARTBEAT, "max_missed_heartbeats": 3}}
         ) as gateway:
             ids = [cluster.new_host_id() for _ in range(args.hosts)]
-            port, some = free_port(), args.processes
-            parts.append(Part(cluster, ids, port, agents=False))
-            crowd = [Part(cluster, ids[n::some], port, agents=True) for n in range(some)]
+            port, process_count = free_port(), args.processes
+            parts.append(HostProcess(cluster, ids, port, agents=False))
+            crowd = [HostProcess(cluster, ids[n::process_count], port, agents=True) for n in range(process_count)]
             parts += crowd
             wait_until(
                 lambda: metrics(gateway)[HEALTHY] == args.hosts,
@@ -161,14 +161,14 @@ def drill(args: argparse.Namespace) -> bool:
                 lambda: f"{args.hosts} hosts: {metrics(gateway)[HEALTHY]:g} are healthy",
             )
             for agents in crowd:
-                agents.returned()
+                agents.reconnects()
             clients = Clients(gateway, ids)
             for outage in args.outages:
-                print(sit_out(cluster, crowd, args.hosts, outage), flush=True)
-                time.sleep(1.2 * TERM)  # any host that has not sent a heartbeat has expired by now
+                print(run_outage(cluster, crowd, args.hosts, outage), flush=True)
+                time.sleep(1.2 * LEASE_SECONDS)  # any host that has not sent a heartbeat has expired by now
             clients.stop()
-        for why, count in Counter(clients.lost.values()).items():
-            print(f"{count} hosts: {why}")
+        for reason, count in Counter(clients.lost.values()).items():
+            print(f"{count} hosts: {reason}")
         failed = {key: count for key, count in clients.answers.items() if key != "200"}
         print(
             f"{len(clients.lost)} of {args.hosts} hosts lost their place, "
@@ -189,11 +189,11 @@ def drill(args: argparse.Namespace) -> bool:
 class _App(Signer):
     """Answers challenges for all hosts, and every other request with 200."""
 
-    def _answer(self, status: int, body: bytes) -> None:
-        super()._answer(200 if status == 404 else status, body)
+    def _respond(self, status: int, body: bytes) -> None:
+        super()._respond(200 if status == 404 else status, body)
 
 
-class _Returns(logging.Handler):
+class _ReconnectRecorder(logging.Handler):
     """Records the time of each NATS reconnect from the SDK's log."""
 
     def __init__(self) -> None:
@@ -205,9 +205,9 @@ class _Returns(logging.Handler):
             self.times.append(record.created)
 
 
-async def _be_apps(plan: dict[str, Any]) -> None:
+async def _run_apps(plan: dict[str, Any]) -> None:
     """Serve all apps and answer challenges as fast as separate machines would."""
-    prefer()
+    raise_priority()
     responders = {
         f"{plan['cluster']} {host_id}": ChallengeResponder(
             identity_of(host_id), host_id, plan["cluster"], {plan["address"]}.copy
@@ -220,9 +220,9 @@ async def _be_apps(plan: dict[str, Any]) -> None:
     await asyncio.Event().wait()
 
 
-async def _be_agents(plan: dict[str, Any]) -> None:
-    returns = _Returns()
-    logging.getLogger("smartgw_hosts").addHandler(returns)
+async def _run_agents(plan: dict[str, Any]) -> None:
+    recorder = _ReconnectRecorder()
+    logging.getLogger("smartgw_hosts").addHandler(recorder)
     logging.getLogger("smartgw_hosts").setLevel(logging.INFO)
     async with contextlib.AsyncExitStack() as stack:
         agents = [
@@ -239,7 +239,7 @@ async def _be_agents(plan: dict[str, Any]) -> None:
             for host_id in plan["ids"]
         ]
         while await asyncio.to_thread(sys.stdin.readline):
-            times, returns.times = returns.times, []
+            times, recorder.times = recorder.times, []
             connected = sum(agent.nats_connected for agent in agents)
             print(json.dumps([connected, times]), flush=True)
 
@@ -257,12 +257,12 @@ def main(argv: Sequence[str]) -> int:
     args = parser.parse_args(argv)
     if args.part:
         plan = json.loads(args.part)
-        uvloop.run(_be_agents(plan) if plan["agents"] else _be_apps(plan))
+        uvloop.run(_run_agents(plan) if plan["agents"] else _run_apps(plan))
         return 0
     if args.short:
         args.hosts = 200
         args.outages = [0.0]
-    many_files()
+    raise_file_limit()
     try:
         return 0 if drill(args) else 1
     except TimeoutError as error:

@@ -13,7 +13,7 @@ import os
 import subprocess
 from collections.abc import Iterator
 
-_NEW_NETWORK = 0x40000000
+_CLONE_NEWNET = 0x40000000
 """CLONE_NEWNET of <sched.h>."""
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -33,12 +33,12 @@ class Machine:
 
     def __init__(self) -> None:
         before = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
-        _call("unshare", _NEW_NETWORK)
+        _call("unshare", _CLONE_NEWNET)
         try:
             self._namespace = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
             _ip("link set lo up")
         finally:
-            _call("setns", before, _NEW_NETWORK)
+            _call("setns", before, _CLONE_NEWNET)
             os.close(before)
 
     @property
@@ -50,11 +50,11 @@ class Machine:
     def inside(self) -> Iterator[None]:
         """Run the current thread inside this namespace."""
         before = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
-        _call("setns", self._namespace, _NEW_NETWORK)
+        _call("setns", self._namespace, _CLONE_NEWNET)
         try:
             yield
         finally:
-            _call("setns", before, _NEW_NETWORK)
+            _call("setns", before, _CLONE_NEWNET)
             os.close(before)
 
 
@@ -75,8 +75,8 @@ class Network:
         ends = ((machine, "eth0"), (self._bridge, f"to-{address.rpartition('.')[2]}"))
 
         def change_queues(action: str, *queue: str) -> None:
-            for side, device in ends:
-                with side.inside():
+            for endpoint, device in ends:
+                with endpoint.inside():
                     subprocess.run(
                         ["tc", "qdisc", action, "dev", device, "root", *queue], check=True
                     )
@@ -89,13 +89,13 @@ class Network:
 
     def machine(self, *addresses: str) -> Machine:
         """Add a machine with these addresses."""
-        made = Machine()
+        new_machine = Machine()
         port = f"to-{addresses[0].rpartition('.')[2]}"
         with self._bridge.inside():
-            _ip(f"link add {port} type veth peer name eth0 netns {made.path}")
+            _ip(f"link add {port} type veth peer name eth0 netns {new_machine.path}")
             _ip(f"link set {port} master bridge up")
-        with made.inside():
+        with new_machine.inside():
             for address in addresses:
                 _ip(f"address add {address}/24 dev eth0")
             _ip("link set eth0 up")
-        return made
+        return new_machine

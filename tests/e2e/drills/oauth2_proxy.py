@@ -19,7 +19,7 @@ from typing import Any
 from tests.support.plugin_gateway import PluginGateway
 from tests.support.raw_http import RawResponse
 from tests.support.servers import Server
-from tests.support.upstreams import HANDSHAKE, accept, each
+from tests.support.upstreams import HANDSHAKE, accept_websocket, per_request
 
 OPTIONS = (
     *("--provider=github", "--client-id=none", "--client-secret=none", "--email-domain=*"),
@@ -31,9 +31,9 @@ OPTIONS = (
 def rules(url: str) -> dict[str, Any]:
     """Return the rules that docs/plugins.md shows."""
     auth = {"forward_auth": {"url": url, "copy_headers": ["X-Auth-Request-User"]}}
-    own = {"name": "login", "match": [{"prefix": "/oauth2"}], "to": "login", "preserve_host": True}
+    login_route = {"name": "login", "match": [{"prefix": "/oauth2"}], "to": "login", "preserve_host": True}
     app = {"name": "app", "plugins": [auth]}
-    return {"routes": [own, app], "upstreams": {"login": {"urls": [url]}}}
+    return {"routes": [login_route, app], "upstreams": {"login": {"urls": [url]}}}
 
 
 class LoginService(Server):
@@ -43,8 +43,8 @@ class LoginService(Server):
         hashed = base64.b64encode(hashlib.sha1(b"sesame", usedforsecurity=False).digest()).decode()
         users = self.folder / "users"
         users.write_text(f"anna:{{SHA}}{hashed}\n")
-        own = (f"--http-address=127.0.0.1:{self.port}", f"--htpasswd-file={users}")
-        return ["oauth2-proxy", *own, *OPTIONS]
+        login_route = (f"--http-address=127.0.0.1:{self.port}", f"--htpasswd-file={users}")
+        return ["oauth2-proxy", *login_route, *OPTIONS]
 
     def ready(self) -> bool:
         with socket.socket() as client:
@@ -58,15 +58,15 @@ def main() -> int:
         LoginService() as service,
         PluginGateway(Path(folder)) as plugged,
     ):
-        return use(plugged, f"http://127.0.0.1:{service.port}")
+        return check_login(plugged, f"http://127.0.0.1:{service.port}")
 
 
-def use(plugged: PluginGateway, url: str) -> int:
+def check_login(plugged: PluginGateway, url: str) -> int:
     """Access an app behind the login service, before and after signing in."""
-    host, chat = plugged.app(rules(url)), plugged.app(rules(url), each(accept))
+    host, chat = plugged.app(rules(url)), plugged.app(rules(url), per_request(accept_websocket))
 
-    def ask(path: str, method: str = "GET", *fields: str, body: bytes = b"") -> RawResponse:
-        return plugged.gateway.request(host.hostname, path, method, *fields, body=body)
+    def send(path: str, method: str = "GET", *headers: str, body: bytes = b"") -> RawResponse:
+        return plugged.gateway.request(host.hostname, path, method, *headers, body=body)
 
     def websocket(cookie: str) -> int:
         with plugged.gateway.downstream() as client:
@@ -74,14 +74,14 @@ def use(plugged: PluginGateway, url: str) -> int:
             client.send(f"{head}Cookie: {cookie}\r\n\r\n".encode())
             return client.read_response().status
 
-    page = ask("/page?x=1", "GET", "Accept: text/html")
+    page = send("/page?x=1", "GET", "Accept: text/html")
     form = b"username=anna&password=sesame&rd=%2Fpage"
     kind = "Content-Type: application/x-www-form-urlencoded"
-    login = ask("/oauth2/sign_in", "POST", kind, body=form)
+    login = send("/oauth2/sign_in", "POST", kind, body=form)
     cookie = login.header_values("set-cookie")[-1].partition(b";")[0].decode()
-    got = json.loads(ask("/page", "GET", f"Cookie: {cookie}", "X-Auth-Request-User: eve").body)
-    users = [value for name, value in got["headers"] if name.lower() == "x-auth-request-user"]
-    upload = ask("/up", "POST", f"Cookie: {cookie}", body=bytes(300_000))
+    actual = json.loads(send("/page", "GET", f"Cookie: {cookie}", "X-Auth-Request-User: eve").body)
+    users = [value for name, value in actual["headers"] if name.lower() == "x-auth-request-user"]
+    upload = send("/up", "POST", f"Cookie: {cookie}", body=bytes(300_000))
     found = {
         "a page without login": (page.status, 403),
         "the login": ((login.status, login.header("location")), (302, "/page")),
@@ -90,7 +90,7 @@ def use(plugged: PluginGateway, url: str) -> int:
         "a WebSocket without login": (websocket("a=b"), 403),
         "a WebSocket": (websocket(cookie), 101),
     }
-    wrong = {name: got for name, (got, wanted) in found.items() if got != wanted}
+    wrong = {name: actual for name, (actual, expected) in found.items() if actual != expected}
     print(f"{len(found) - len(wrong)} of {len(found)} as expected{f': {wrong}' if wrong else ''}")
     return 1 if wrong else 0
 

@@ -23,13 +23,13 @@ from smartgw.cli.client import ApiEndpoint, response_body, send_api_request
 from smartgw.cli.errors import CommandError
 from smartgw.commands.demo.faults import FAULTS, RunningDemo
 from smartgw.commands.demo.main import DOMAIN
-from tests.e2e.drills.other_faults import OTHERS, OTHERS_KNOWN_AFTER
+from tests.e2e.drills.other_faults import OTHER_FAULTS, OTHER_DETECTION_DELAYS
 from tests.support.demo import Demo
 from tests.support.programs import SMARTGW, Program
 
-LEAST: Final = 3.0
+LISTING_DELAY: Final = 3.0
 """Seconds allowed between a problem becoming detectable and being listed (17.4)."""
-KNOWN_AFTER: Final[dict[str, tuple[float, float]]] = {
+DETECTION_DELAYS: Final[dict[str, tuple[float, float]]] = {
     # Another NATS server is tried first. Clients reconnect within 5 s.
     "nats_down": (3.0, 6.0),
     # A refused connection is retried after 1 s. A returning host must be verified first.
@@ -47,14 +47,14 @@ KNOWN_AFTER: Final[dict[str, tuple[float, float]]] = {
     "hostname_shadowed": (1.0, 1.0),
 }
 """Seconds until a gateway can detect the fault, and until it can detect the repair."""
-AMBIENT: Final = frozenset({"gateway_overloaded", "host_not_enrolled"})
+AMBIENT_PROBLEMS: Final = frozenset({"gateway_overloaded", "host_not_enrolled"})
 """Problems that unrelated activity on the machine, such as another demo's hosts, can legitimately
 cause.
 """
-PATIENCE: Final = 120.0
+WAIT_TIMEOUT: Final = 120.0
 
 
-def listed(facts: Mapping[str, Any], fault: str) -> list[list[dict[str, Any]]]:
+def active_problems(facts: Mapping[str, Any], fault: str) -> list[list[dict[str, Any]]]:
     """Return the active problems listed by each responsive gateway."""
     found = []
     for cluster in facts["clusters"]:
@@ -63,12 +63,12 @@ def listed(facts: Mapping[str, Any], fault: str) -> list[list[dict[str, Any]]]:
             problems = response_body(send_api_request(endpoint, "GET", "/api/v3/problems"))[
                 "problems"
             ]
-            present = [one for one in problems if one["resolved_at"] is None]
-            found.append([one for one in present if one["id"] not in AMBIENT - {fault}])
+            present = [entry for entry in problems if entry["resolved_at"] is None]
+            found.append([entry for entry in present if entry["id"] not in AMBIENT_PROBLEMS - {fault}])
     return found
 
 
-def has_own_domain(facts: Mapping[str, Any]) -> bool:
+def has_custom_domain(facts: Mapping[str, Any]) -> bool:
     """Return whether the demo serves its custom domain."""
     endpoint = ApiEndpoint(facts["clusters"][0]["internal"], facts["tokens"]["service"])
     with suppress(CommandError):
@@ -80,10 +80,10 @@ def has_own_domain(facts: Mapping[str, Any]) -> bool:
     return False
 
 
-def until(condition: Callable[[], bool]) -> float:
+def seconds_until(condition: Callable[[], bool]) -> float:
     """Return the seconds until the condition holds, or infinity on timeout."""
     began = time.monotonic()
-    while time.monotonic() - began < PATIENCE:
+    while time.monotonic() - began < WAIT_TIMEOUT:
         if condition():
             return time.monotonic() - began
         time.sleep(0.1)
@@ -91,10 +91,10 @@ def until(condition: Callable[[], bool]) -> float:
 
 
 @contextmanager
-def caused(fault: str, demo: Demo) -> Iterator[None]:
+def injected_fault(fault: str, demo: Demo) -> Iterator[None]:
     """Inject a fault and repair it when the block exits."""
-    if fault in OTHERS:
-        with OTHERS[fault](RunningDemo(demo.folder, demo.manifest())):
+    if fault in OTHER_FAULTS:
+        with OTHER_FAULTS[fault](RunningDemo(demo.folder, demo.manifest())):
             yield
         return
     command = [
@@ -107,48 +107,48 @@ def caused(fault: str, demo: Demo) -> Iterator[None]:
         "--dir",
         str(demo.folder),
     ]
-    causing = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+    injector = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     try:
-        assert causing.stdout is not None
-        causing.stdout.readline()
+        assert injector.stdout is not None
+        injector.stdout.readline()
         yield
     finally:
-        causing.send_signal(signal.SIGINT)
-        causing.wait(PATIENCE)
+        injector.send_signal(signal.SIGINT)
+        injector.wait(WAIT_TIMEOUT)
 
 
-def prove(fault: str, demo: Demo, *, show: bool) -> bool:
+def check_fault(fault: str, demo: Demo, *, show: bool) -> bool:
     """Inject and repair a fault, and return whether it was reported correctly."""
     seen: dict[str, str] = {}
-    expected = KNOWN_AFTER | OTHERS_KNOWN_AFTER
+    expected = DETECTION_DELAYS | OTHER_DETECTION_DELAYS
 
-    def told() -> bool:
-        lists = listed(demo.manifest(), fault)
-        for problem in (one for problems in lists for one in problems):
+    def is_reported() -> bool:
+        lists = active_problems(demo.manifest(), fault)
+        for problem in (entry for problems in lists for entry in problems):
             seen.setdefault(problem["id"], problem["message"])
         return any(problems and problems[0]["id"] == fault for problems in lists)
 
-    with caused(fault, demo):
-        known = until(told)
+    with injected_fault(fault, demo):
+        detected_after = seconds_until(is_reported)
         # Give any secondary problems time to appear.
-        until_all = time.monotonic() + 5
-        while time.monotonic() < until_all:
-            told()
+        settle_deadline = time.monotonic() + 5
+        while time.monotonic() < settle_deadline:
+            is_reported()
             time.sleep(0.2)
         if show:
-            print(Program([*SMARTGW, "status"], cwd=demo.folder.parent).communicate(PATIENCE)[0])
+            print(Program([*SMARTGW, "status"], cwd=demo.folder.parent).communicate(WAIT_TIMEOUT)[0])
     # A restarting gateway has no information yet, and the other gateways cannot see it yet.
-    until(lambda: len(listed(demo.manifest(), fault)) == len(demo.manifest()["clusters"]))
-    gone = until(lambda: not any(listed(demo.manifest(), fault)))
+    seconds_until(lambda: len(active_problems(demo.manifest(), fault)) == len(demo.manifest()["clusters"]))
+    cleared_after = seconds_until(lambda: not any(active_problems(demo.manifest(), fault)))
     # Transient problems during startup must not be attributed to the next fault.
-    time.sleep(2 * LEAST)
-    until(lambda: not any(listed(demo.manifest(), fault)))
+    time.sleep(2 * LISTING_DELAY)
+    seconds_until(lambda: not any(active_problems(demo.manifest(), fault)))
     others = seen.keys() - {fault}
-    most, least = expected[fault]
-    good = known <= most + LEAST and gone <= least + LEAST and not others
+    detection_delay, recovery_delay = expected[fault]
+    good = detected_after <= detection_delay + LISTING_DELAY and cleared_after <= recovery_delay + LISTING_DELAY and not others
     print(
-        f"{'ok    ' if good else 'WRONG '} {fault:<22} listed after {known:5.1f} s, gone after "
-        f"{gone:5.1f} s; {seen.get(fault, 'never told')}"
+        f"{'ok    ' if good else 'WRONG '} {fault:<22} listed after {detected_after:5.1f} s, gone after "
+        f"{cleared_after:5.1f} s; {seen.get(fault, 'never told')}"
     )
     for other in sorted(others):
         print(f"       a second problem: {other}: {seen[other]}")
@@ -159,11 +159,11 @@ def prove(fault: str, demo: Demo, *, show: bool) -> bool:
 def main(argv: Sequence[str]) -> int:
     """Run the named faults, or all of them by default."""
     parser = argparse.ArgumentParser("on_call", description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("faults", nargs="*", metavar="ID", help=", ".join((*FAULTS, *OTHERS)))
+    parser.add_argument("faults", nargs="*", metavar="ID", help=", ".join((*FAULTS, *OTHER_FAULTS)))
     parser.add_argument("--others", type=int, metavar="N", help="so many of 17.7, drawn anew")
     parser.add_argument("--show", action="store_true", help="print the status during each")
     args = parser.parse_args(argv)
-    drawn = random.sample([*OTHERS], args.others or 0)
+    drawn = random.sample([*OTHER_FAULTS], args.others or 0)
     faults = args.faults or drawn or list(FAULTS)
     with (
         tempfile.TemporaryDirectory(prefix="smartgw-on-call-") as folder,
@@ -171,10 +171,10 @@ def main(argv: Sequence[str]) -> int:
     ):
         facts = demo.ready().manifest()
         # The demo proves its own domain after it is ready. A fault would interrupt that.
-        until(lambda: has_own_domain(facts))
-        good = [prove(fault, demo, show=args.show) for fault in faults]
+        seconds_until(lambda: has_custom_domain(facts))
+        good = [check_fault(fault, demo, show=args.show) for fault in faults]
         demo.process.send_signal(signal.SIGINT)
-        demo.process.wait(PATIENCE)
+        demo.process.wait(WAIT_TIMEOUT)
     print(json.dumps({"faults": len(good), "right": sum(good)}))
     return 0 if all(good) else 1
 

@@ -27,7 +27,7 @@ from smartgw_certs.local import new_local_ca
 from smartgw_hosts import keyfile
 from tests.support.certs.acme2certifier import CAA_IDENTITY, Acme2Certifier
 from tests.support.certs.pebble import Pebble
-from tests.support.dns.resolvers import Resolver, missing
+from tests.support.dns.resolvers import Resolver, respond_nxdomain
 from tests.support.gateway import (
     BASE_DOMAIN,
     Cluster,
@@ -36,22 +36,22 @@ from tests.support.gateway import (
     seed_file,
     wait_until,
 )
-from tests.support.servers import PATIENCE, Nats, free_port
+from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
 from tests.support.tls import TlsDownstream, write_certificate
 
 ISSUED = "Issued certificate serial"
 
 
-class Elsewhere:
+class ExternalSite:
     """Another platform or CDN that serves HTTPS with its own certificate."""
 
     address = "127.0.0.9"
 
     def __init__(self, folder: Path, name: str, web: int, port: int) -> None:
-        authority = new_local_ca("elsewhere", "example.com", time.time())
-        self.root = authority.root.decode()
+        ca = new_local_ca("elsewhere", "example.com", time.time())
+        self.root = ca.root.decode()
         files = folder / "elsewhere.pem", folder / "elsewhere.key"
-        for path, content in zip(files, authority.sign([name], time.time()), strict=True):
+        for path, content in zip(files, ca.sign([name], time.time()), strict=True):
             path.write_bytes(content)
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
         context.load_cert_chain(*files)
@@ -92,7 +92,7 @@ class Site:
         self.gateways: list[Gateway] = []
         # Reuse authorizations, so a validated name stays valid no matter which gateway is frozen.
         self.pebble = Pebble(dns_port=self.dns, PEBBLE_AUTHZREUSE="100")
-        self.vault = seed_file(folder / "vault.seed", "vault")
+        self.encryption_key_file = seed_file(folder / "vault.seed", "vault")
         self.web = free_port()
         for number, port in enumerate(self.ports):
             listen = {"https": [f"127.0.0.1:{port}"]}
@@ -104,7 +104,7 @@ class Site:
                     "http_port": self.web,
                 },
                 "domains": {"private_networks": ["127.0.0.0/8", "::1/128"]},
-                "encryption": {"key_file": str(self.vault)},
+                "encryption": {"key_file": str(self.encryption_key_file)},
                 "state": {"dir": str(folder / f"state-{number}")},
                 "log": {
                     "access": str(folder / f"access-{number}.log"),
@@ -114,9 +114,9 @@ class Site:
             }
             if number == 0:
                 changes["dns"] = {"listen": [f"127.0.0.1:{self.dns}"], "response_rate_limit": 0}
-            made = Gateway(self.clusters[number], changes)
-            self.clusters[number].gateways.append(made)
-            self.gateways.append(made)
+            new_gateway = Gateway(self.clusters[number], changes)
+            self.clusters[number].gateways.append(new_gateway)
+            self.gateways.append(new_gateway)
         self.pebble.set_http01_port(self.web)
         self.pebble.start()
         for gateway in self.gateways:
@@ -124,9 +124,9 @@ class Site:
         for gateway in self.gateways:
             gateway.wait_ready()
         self.call("PUT", "/api/v3/dns/zones/example.com", {"nameservers": ["ns.example.com."]})
-        self.lead("*.here.example.com", "127.0.0.1")
+        self.point_to("*.here.example.com", "127.0.0.1")
         self.call("PUT", "/api/v3/dns/app-wildcards", {"addresses": ["127.0.0.1"]})
-        self.valid(BASE_DOMAIN)
+        self.wait_until_valid(BASE_DOMAIN)
 
     def call(self, method: str, path: str, body: object) -> Any:
         status, answer = self.gateways[0].internal(path, method, body)
@@ -138,7 +138,7 @@ class Site:
         path = f"/api/v3/dns/zones/example.com/rrsets/{name}/{kind}"
         self.call("PUT", path, {"ttl": 60, "rdata": values})
 
-    def lead(self, name: str, address: str) -> None:
+    def point_to(self, name: str, address: str) -> None:
         """Point a name at an address."""
         self.record(name, "A", address)
 
@@ -150,36 +150,36 @@ class Site:
         """Register an app with these hostnames."""
         self.call("PUT", f"/api/v3/apps/{names[0].partition('.')[0]}", {"hostnames": names})
 
-    def valid(self, *names: str) -> None:
+    def wait_until_valid(self, *names: str) -> None:
         """Wait until these names have certificates and no order is in progress."""
 
         def done(name: str) -> bool:
-            shown = self.listed(name)
+            shown = self.certificate_status(name)
             return shown["state"] == "valid" and not shown["gateway"]
 
         for name in names:
-            wait_until(partial(done, name), description=partial(self.listed, name))
+            wait_until(partial(done, name), description=partial(self.certificate_status, name))
 
-    def proofs(self, name: str) -> int:
+    def validation_count(self, name: str) -> int:
         """Return how often Pebble validated a name, which should be only for its first order."""
         return self.pebble.log().count(f'Value:"{name}"')
 
-    def listed(self, name: str, gateway: Gateway | None = None) -> dict[str, Any]:
+    def certificate_status(self, name: str, gateway: Gateway | None = None) -> dict[str, Any]:
         """Return a certificate's status from a gateway, by default the first."""
         status, body = (gateway or self.gateways[0]).internal("/api/v3/certificates")
         assert status == 200, body
-        found = {one["name"]: one for one in json.loads(body)["certificates"]}
+        found = {entry["name"]: entry for entry in json.loads(body)["certificates"]}
         return cast("dict[str, Any]", found.get(name, {"state": "unknown"}))
 
     def reason(self, name: str) -> str:
         """Return the reason why a name has no newer certificate."""
-        return self.listed(name).get("reason") or ""
+        return self.certificate_status(name).get("reason") or ""
 
     def degraded(self) -> str:
         """Return the degraded conditions that the gateways report."""
-        return "\n".join(one.internal("/readyz")[1].decode() for one in self.gateways)
+        return "\n".join(entry.internal("/readyz")[1].decode() for entry in self.gateways)
 
-    def shown(
+    def served_certificate(
         self, port: int, hostname: str, context: ssl.SSLContext | None = None
     ) -> bytes | None:
         """Return the certificate that a client receives and accepts, or None."""
@@ -200,28 +200,28 @@ class Site:
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    made = Site(tmp_path_factory.mktemp("certificates"))
-    yield made
-    made.stop()
+    new_gateway = Site(tmp_path_factory.mktemp("certificates"))
+    yield new_gateway
+    new_gateway.stop()
 
 
-def test_base_domains_and_apps_domains_have_certificates(site: Site) -> None:
+def test_base_domains_and_app_domains_get_certificates(site: Site) -> None:
     """9.1, 9.2: base domains use dns-01, app domains http-01 on any worker, with one order each."""
-    own = "shop.here.example.com"
-    site.app(own)
-    for name in (f"shop.{BASE_DOMAIN}", own):
+    app_domain = "shop.here.example.com"
+    site.app(app_domain)
+    for name in (f"shop.{BASE_DOMAIN}", app_domain):
         for port in site.ports:
-            wait_until(lambda name=name, port=port: site.shown(port, name), description=name)  # type: ignore[misc]
-        assert site.shown(site.ports[0], name) == site.shown(site.ports[1], name)
-    assert site.proofs(own) == 1
+            wait_until(lambda name=name, port=port: site.served_certificate(port, name), description=name)  # type: ignore[misc]
+        assert site.served_certificate(site.ports[0], name) == site.served_certificate(site.ports[1], name)
+    assert site.validation_count(app_domain) == 1
 
 
-def test_names_that_are_due_at_once_have_one_order_each(site: Site) -> None:
+def test_names_due_at_the_same_time_are_each_ordered_once(site: Site) -> None:
     """9.3: this holds no matter how many gateways know that the names are due."""
     before = site.pebble.log().count(ISSUED)
     names = [f"n{number}.here.example.com" for number in range(6)]
     site.app(*names)
-    site.valid(*names)
+    site.wait_until_valid(*names)
     assert site.pebble.log().count(ISSUED) == before + len(names)
 
 
@@ -229,13 +229,13 @@ def test_a_certificate_is_renewed_with_a_new_key(site: Site) -> None:
     """9.3, 9.5: a requested renewal places a new order while the old certificate is served."""
     name = "renewed.here.example.com"
     site.app(name)
-    wait_until(lambda: site.shown(site.ports[0], name), description=site.degraded)
-    before = site.shown(site.ports[0], name)
+    wait_until(lambda: site.served_certificate(site.ports[0], name), description=site.degraded)
+    before = site.served_certificate(site.ports[0], name)
     site.renew(name)
-    wait_until(lambda: site.shown(site.ports[0], name) != before)
-    after = site.shown(site.ports[0], name)
+    wait_until(lambda: site.served_certificate(site.ports[0], name) != before)
+    after = site.served_certificate(site.ports[0], name)
     assert after is not None
-    wait_until(lambda: site.shown(site.ports[1], name) == after)
+    wait_until(lambda: site.served_certificate(site.ports[1], name) == after)
 
 
 def test_a_challenge_is_not_redirected(site: Site) -> None:
@@ -246,42 +246,42 @@ def test_a_challenge_is_not_redirected(site: Site) -> None:
     name, gateway = "redirected.here.example.com", site.gateways[0]
     key, path = certificate_key(name), "/.well-known/acme-challenge/token"
     site.app(name)
-    site.valid(name)
+    site.wait_until_valid(name)
     wait_until(lambda: gateway.request(name).status == 308)
     record = CertificateRecord.decode(key, asyncio.run(_stored(site.nats))[key])
     ordering = replace(record, holder="three/gateway", answers=(("token", "token.print"),))
     asyncio.run(_store(site.nats, ordering))
     wait_until(lambda: gateway.request(name, path).body == b"token.print")
-    assert [gateway.request(name, one).status for one in (path, f"{path}2", "/")] == [200, 404, 308]
+    assert [gateway.request(name, entry).status for entry in (path, f"{path}2", "/")] == [200, 404, 308]
     asyncio.run(_store(site.nats, record))
     # Without an order, the path belongs to the app, which has no host.
     wait_until(lambda: b"no_upstream" in gateway.request(name, path).body)
 
 
-def test_another_gateway_goes_on_where_one_is_frozen(site: Site) -> None:
+def test_another_gateway_takes_over_from_a_frozen_gateway(site: Site) -> None:
     """9.3: another gateway takes over after 60 s, and the first one's late writes are ignored."""
     name, (first, second) = "frozen.here.example.com", site.gateways
     site.app(name)
-    site.valid(name)
+    site.wait_until_valid(name)
     site.pebble.freeze()
     site.renew(name)
-    wait_until(lambda: site.listed(name)["gateway"])
-    holder = next(one for one in site.gateways if _id(one) == site.listed(name)["gateway"])
+    wait_until(lambda: site.certificate_status(name)["gateway"])
+    holder = next(entry for entry in site.gateways if _id(entry) == site.certificate_status(name)["gateway"])
     other = second if holder is first else first
     holder.freeze()
     site.pebble.thaw()
-    wait_until(lambda: site.listed(name, other)["gateway"] == _id(other), timeout=2 * PATIENCE)
+    wait_until(lambda: site.certificate_status(name, other)["gateway"] == _id(other), timeout=2 * WAIT_TIMEOUT)
     holder.thaw()
-    site.valid(name)
-    shown = site.shown(site.ports[0], name)
+    site.wait_until_valid(name)
+    shown = site.served_certificate(site.ports[0], name)
     assert shown is not None
-    wait_until(lambda: site.shown(site.ports[1], name) == shown)
+    wait_until(lambda: site.served_certificate(site.ports[1], name) == shown)
 
 
-def test_an_order_that_would_fail_is_not_made(site: Site) -> None:
+def test_an_order_that_would_fail_is_not_placed(site: Site) -> None:
     """9.2: a preflight check runs first and reports what is wrong at which address."""
     name = "elsewhere.example.com"
-    site.lead(name, "127.0.0.1")
+    site.point_to(name, "127.0.0.1")
     site.record(name, "AAAA", "::1")
     site.app(name)
     wait_until(lambda: "::1" in site.reason(name))
@@ -289,19 +289,19 @@ def test_an_order_that_would_fail_is_not_made(site: Site) -> None:
     assert name not in site.pebble.log()
     site.call("DELETE", f"/api/v3/dns/zones/example.com/rrsets/{name}/AAAA", None)
     site.renew(name)
-    site.valid(name)
+    site.wait_until_valid(name)
 
 
-def test_another_cluster_must_see_it_too(site: Site) -> None:
+def test_preflight_must_also_pass_in_another_cluster(site: Site) -> None:
     """9.2: no order is wasted when a firewall makes a domain visible to only one cluster."""
-    name, walled = "walled.here.example.com", site.gateways[1]
-    settings = walled.config.read_text()
+    name, firewalled = "walled.here.example.com", site.gateways[1]
+    settings = firewalled.config.read_text()
 
     def reload(text: str) -> None:
-        before = walled.log().count("is in force\n")
-        walled.config.write_text(text)
-        walled.signal(signal.SIGHUP)
-        wait_until(lambda: walled.log().count("is in force\n") > before)
+        before = firewalled.log().count("is in force\n")
+        firewalled.config.write_text(text)
+        firewalled.signal(signal.SIGHUP)
+        wait_until(lambda: firewalled.log().count("is in force\n") > before)
 
     # This gateway orders nothing itself and probes a closed port.
     reload(settings.replace(f"http_port = {site.web}", "http_port = 1\ndomains = false"))
@@ -311,39 +311,39 @@ def test_another_cluster_must_see_it_too(site: Site) -> None:
     assert name not in site.pebble.log()
     reload(settings)
     site.renew(name)
-    site.valid(name)
+    site.wait_until_valid(name)
 
 
-def test_a_strangers_sni_orders_nothing(site: Site) -> None:
+def test_unknown_sni_does_not_trigger_an_order(site: Site) -> None:
     """9.2: an unknown name gets a TLS alert and has no other effect (caddy 4014)."""
     before = site.pebble.log().count("order")
-    assert site.shown(site.ports[0], "stranger.example.org") is None
+    assert site.served_certificate(site.ports[0], "stranger.example.org") is None
     assert "stranger.example.org" not in site.pebble.log()
     assert site.pebble.log().count("order") == before
 
 
-def test_a_certificate_is_there_before_its_traffic(
+def test_a_certificate_can_be_uploaded_before_traffic_arrives(
     site: Site, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """9.4, 9.7: an uploaded certificate reaches all gateways, and an invalid one is rejected."""
     name = "moved.example.com"
-    authority = new_local_ca("elsewhere", "example.com", time.time())
-    chain, key = authority.sign([name], time.time())
+    ca = new_local_ca("elsewhere", "example.com", time.time())
+    chain, key = ca.sign([name], time.time())
     (tmp_path / "site.pem").write_bytes(chain)
     (tmp_path / "site.key").write_bytes(key)
     files = ["--certificate", str(tmp_path / "site.pem"), "--key", str(tmp_path / "site.key")]
-    where = ["--endpoint", f"127.0.0.1:{site.gateways[0].internal_port}"]
-    assert main.main(["certs", "upload", "other.example.com", *files, *where]) == 1
+    endpoint_options = ["--endpoint", f"127.0.0.1:{site.gateways[0].internal_port}"]
+    assert main.main(["certs", "upload", "other.example.com", *files, *endpoint_options]) == 1
     assert "the certificate does not cover other.example.com" in capsys.readouterr().err
-    assert main.main(["certs", "upload", name, *files, *where]) == 0
+    assert main.main(["certs", "upload", name, *files, *endpoint_options]) == 0
     site.app(name)
-    context = ssl.create_default_context(cadata=authority.root.decode())
+    context = ssl.create_default_context(cadata=ca.root.decode())
     for port in site.ports:
-        wait_until(lambda port=port: site.shown(port, name, context))  # type: ignore[misc]
+        wait_until(lambda port=port: site.served_certificate(port, name, context))  # type: ignore[misc]
     assert name not in site.pebble.log()
 
 
-def test_a_site_moves_here_without_a_gap(site: Site, tmp_path: Path) -> None:
+def test_a_site_migrates_without_downtime(site: Site, tmp_path: Path) -> None:
     """9.2: a domain behind a CDN or on another platform is not ordered over HTTP.
 
     The reason includes the address. With a delegation, the certificate is issued before the traffic
@@ -351,27 +351,27 @@ def test_a_site_moves_here_without_a_gap(site: Site, tmp_path: Path) -> None:
     """
     name, port = "moving.example.com", site.ports[1]
     site.clusters[1].host(app="moving")
-    over, failed, met = threading.Event(), list[str](), Counter[str]()
+    stopping, failed, seen_issuers = threading.Event(), list[str](), Counter[str]()
 
     def visit(context: ssl.SSLContext) -> None:
-        while not over.wait(0.1):
+        while not stopping.wait(0.1):
             query = dns.message.make_query(name, "A")
             try:
-                (found,) = dns.query.udp(query, "127.0.0.1", PATIENCE, site.dns).answer
+                (found,) = dns.query.udp(query, "127.0.0.1", WAIT_TIMEOUT, site.dns).answer
                 with TlsDownstream((found[0].address, port), name, context=context) as client:
                     client.send(f"GET / HTTP/1.1\r\nHost: {name}\r\n\r\n".encode())
                     assert client.read_response().status == 200
-                met[found[0].address] += 1
+                seen_issuers[found[0].address] += 1
             except Exception as error:
                 failed.append(repr(error))
 
-    with Elsewhere(tmp_path, name, site.web, port) as elsewhere:
-        site.lead(name, elsewhere.address)
-        context = ssl.create_default_context(cadata=site.pebble.root().decode() + elsewhere.root)
+    with ExternalSite(tmp_path, name, site.web, port) as external:
+        site.point_to(name, external.address)
+        context = ssl.create_default_context(cadata=site.pebble.root().decode() + external.root)
         visitor = threading.Thread(target=visit, args=(context,))
         visitor.start()
         site.app(name)
-        wait_until(lambda: site.reason(name).startswith(f"http_answer: {elsewhere.address}: "))
+        wait_until(lambda: site.reason(name).startswith(f"http_answer: {external.address}: "))
         assert name not in site.pebble.log()
         # A forced order is rejected, but that does not affect the next order.
         site.renew(name)
@@ -379,26 +379,26 @@ def test_a_site_moves_here_without_a_gap(site: Site, tmp_path: Path) -> None:
         site.call("PUT", "/api/v3/apps/moving", {})
         domain = f"/api/v3/apps/moving/domains/{name}"
         claim = site.call("PUT", domain, {})
-        record = next(one for one in claim["expected"] if one["proof"] == "delegation")
+        record = next(entry for entry in claim["expected"] if entry["proof"] == "delegation")
         site.record(record["name"], "CNAME", f"{record['value']}.")
         assert site.call("POST", f"{domain}/check", None)["served"]
-        wait_until(lambda: site.listed(name)["next_order_at"])
+        wait_until(lambda: site.certificate_status(name)["next_order_at"])
         site.renew(name)
-        for each in site.ports:
-            wait_until(partial(site.shown, each, name), description=partial(site.listed, name))
-        site.lead(name, "127.0.0.1")
-        wait_until(lambda: met["127.0.0.1"] >= 20 or failed)
-        over.set()
+        for https_port in site.ports:
+            wait_until(partial(site.served_certificate, https_port, name), description=partial(site.certificate_status, name))
+        site.point_to(name, "127.0.0.1")
+        wait_until(lambda: seen_issuers["127.0.0.1"] >= 20 or failed)
+        stopping.set()
         visitor.join()
     assert failed == []
-    assert met[elsewhere.address]
+    assert seen_issuers[external.address]
 
 
 def test_status_and_metrics_count_certificates(site: Site) -> None:
     """9.9, 11.3: they report counts by state and the time until the earliest expiry."""
     site.app("nowhere.example.com")
-    wait_until(lambda: site.listed("nowhere.example.com")["since"])
-    shown = site.listed("nowhere.example.com")
+    wait_until(lambda: site.certificate_status("nowhere.example.com")["since"])
+    shown = site.certificate_status("nowhere.example.com")
     assert (shown["state"], shown["failures"]) == ("missing", 0)
     assert shown["hint"].startswith("forward port 80 of this address to a gateway")
     assert shown["next_order_at"] > shown["since"]
@@ -409,33 +409,33 @@ def test_status_and_metrics_count_certificates(site: Site) -> None:
     assert f'smartgw_certificates{{state="valid"}} {status["states"]["valid"]}\n' in metrics
 
 
-def test_a_name_that_nobody_needs_is_forgotten(site: Site) -> None:
+def test_an_unused_certificate_is_deleted(site: Site) -> None:
     """9.4: its key is deleted too, and a name that returns gets a new certificate as usual."""
     name, ended = "gone.here.example.com", int(time.time()) - 31 * 86_400
     asyncio.run(_store(site.nats, CertificateRecord((name,), not_before=1, not_after=ended)))
     wait_until(lambda: certificate_key(name) not in asyncio.run(_stored(site.nats)))
     site.app(name)
-    site.valid(name)
+    site.wait_until_valid(name)
 
 
-def test_keys_are_seen_by_nobody(site: Site, tmp_path: Path) -> None:
+def test_private_keys_are_never_exposed(site: Site, tmp_path: Path) -> None:
     """9.4: no private key appears in logs, API responses, the shared state or files."""
-    vault = Encryptor([keyfile.load(site.vault)])
+    encryption_key_file = Encryptor([keyfile.load(site.encryption_key_file)])
     secrets = {
-        record: vault.open(record, json.loads(value)["key"])
+        record: encryption_key_file.open(record, json.loads(value)["key"])
         for record, value in asyncio.run(_stored(site.nats)).items()
         if json.loads(value).get("key")
     }
     assert len(secrets) >= 3
     # Many keys share the same first line.
     canaries = {record: secret.splitlines()[2] for record, secret in secrets.items()}
-    seen = [site.nats.folder, *(gateway.folder for gateway in site.gateways), site.vault.parent]
-    assert (site.vault.parent / "audit-0.jsonl").stat().st_size
-    texts = [path.read_bytes() for folder in seen for path in folder.rglob("*") if path.is_file()]
+    folders = [site.nats.folder, *(gateway.folder for gateway in site.gateways), site.encryption_key_file.parent]
+    assert (site.encryption_key_file.parent / "audit-0.jsonl").stat().st_size
+    texts = [path.read_bytes() for folder in folders for path in folder.rglob("*") if path.is_file()]
     for path in ("/api/v3/certificates", "/api/v3/status", "/metrics", "/readyz"):
         texts += [gateway.internal(path)[1] for gateway in site.gateways]
     assert any(BASE_DOMAIN.encode() in text for text in texts)
-    assert [record for record, key in canaries.items() if any(key in one for one in texts)] == []
+    assert [record for record, key in canaries.items() if any(key in entry for entry in texts)] == []
 
 
 async def _store(server: Nats, record: CertificateRecord) -> None:
@@ -458,7 +458,7 @@ async def _stored(server: Nats) -> dict[str, bytes]:
         await client.close()
 
 
-def test_an_authority_of_our_own(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_internal_ca(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """9.1: the internal CA signs names that no public CA would, and a command prints its root.
 
     11.1: a reload cancels the orders in progress and restarts them.
@@ -475,47 +475,47 @@ def test_an_authority_of_our_own(tmp_path: Path, capsys: pytest.CaptureFixture[s
     nats = Nats(jetstream=True).start()
     cluster = Cluster("own", nats, enrolled=1)
     gateway = cluster.gateway(changes)
-    where = ["--endpoint", f"127.0.0.1:{gateway.internal_port}"]
+    endpoint_options = ["--endpoint", f"127.0.0.1:{gateway.internal_port}"]
 
-    def told(*words: str) -> str:
-        assert main.main(["certs", *words, *where]) == 0
+    def run_command(*words: str) -> str:
+        assert main.main(["certs", *words, *endpoint_options]) == 0
         return capsys.readouterr().out
 
-    wait_until(lambda: told("list").count(" valid ") == 2)
-    context = ssl.create_default_context(cadata=told("root"))
+    wait_until(lambda: run_command("list").count(" valid ") == 2)
+    context = ssl.create_default_context(cadata=run_command("root"))
     with TlsDownstream(("127.0.0.1", port), f"shop.{BASE_DOMAIN}", context=context) as client:
         assert client.socket.getpeercert() is not None
-    assert f"*.{BASE_DOMAIN}" in told("show", BASE_DOMAIN)
-    assert "Renewal requested" in told("renew", BASE_DOMAIN)
+    assert f"*.{BASE_DOMAIN}" in run_command("show", BASE_DOMAIN)
+    assert "Renewal requested" in run_command("renew", BASE_DOMAIN)
     text = gateway.config.read_text()
 
-    def reload(authorities: str, status: int) -> None:
-        gateway.config.write_text(text.replace('["letsencrypt"]', authorities))
+    def reload(directories: str, status: int) -> None:
+        gateway.config.write_text(text.replace('["letsencrypt"]', directories))
         gateway.signal(signal.SIGHUP)
         wait_until(lambda: gateway.internal("/api/v3/certificates")[0] == status)
 
     reload("[]", 404)
     reload('["letsencrypt"]', 200)
-    wait_until(lambda: told("list").count(" valid ") == 2)
+    wait_until(lambda: run_command("list").count(" valid ") == 2)
     cluster.stop()
     nats.stop()
 
 
-def test_a_record_proves_a_domain_for_good(tmp_path: Path) -> None:
+def test_a_persistent_dns_record_validates_a_domain(tmp_path: Path) -> None:
     """9.2, 9.3: dns-persist-01 needs neither traffic nor a new record.
 
     All gateways learn the CA's renewal window. A CAA record for another account prevents an order.
     """
     name = "www.example.com"
-    resolver = Resolver(missing)
+    resolver = Resolver(respond_nxdomain)
     changes: Config = {
         "listen": {"https": ["127.0.0.1:0"]},
         "encryption": {"key_file": str(seed_file(tmp_path / "own.seed", "own"))},
         # Names outside our zones have no CAA records.
         "domains": {"resolvers": ["{}:{}".format(*resolver.address)]},
     }
-    with Acme2Certifier() as authority, Nats(jetstream=True) as server:
-        acme = {"directories": [authority.directory], "profile": "shortlived"}
+    with Acme2Certifier() as ca, Nats(jetstream=True) as server:
+        acme = {"directories": [ca.directory], "profile": "shortlived"}
         cluster = Cluster("own", server, enrolled=1)
         gateway = cluster.gateway({**changes, "acme": acme})
 
@@ -542,26 +542,26 @@ def test_a_record_proves_a_domain_for_good(tmp_path: Path) -> None:
 
         wait_until(lambda: any(stored().get("window", ())))
         assert stored()["window"][1] == stored()["not_after"]
-        barred = {"ttl": 60, "rdata": [f'0 issue "{CAA_IDENTITY}; accounturi={account}0"']}
-        assert gateway.internal(f"{zone}/rrsets/barred.example.com/CAA", "PUT", barred)[0] == 201
+        blocking_caa = {"ttl": 60, "rdata": [f'0 issue "{CAA_IDENTITY}; accounturi={account}0"']}
+        assert gateway.internal(f"{zone}/rrsets/barred.example.com/CAA", "PUT", blocking_caa)[0] == 201
         hostnames = {"hostnames": ["barred.example.com"]}
         assert gateway.internal("/api/v3/apps/barred", "PUT", hostnames)[0] == 201
         wait_until(lambda: "caa: " in str(read()["certificates"]))
-        (order,) = authority.orders()
+        (order,) = ca.orders()
         assert order["profile"] == "shortlived"
         cluster.stop()
     resolver.close()
 
 
-def test_https_goes_on_after_a_restart_without_the_bus(site: Site) -> None:
+def test_https_works_after_a_restart_without_nats(site: Site) -> None:
     """9.9, 11.2: a gateway serves its existing certificates even if its dependencies are down."""
     name, port = f"shop.{BASE_DOMAIN}", site.ports[0]
-    wait_until(lambda: site.shown(port, name))
-    before, gateway = site.shown(port, name), site.gateways[0]
+    wait_until(lambda: site.served_certificate(port, name))
+    before, gateway = site.served_certificate(port, name), site.gateways[0]
     gateway.terminate()
     site.nats.kill()
     gateway.spawn()
-    wait_until(lambda: site.shown(port, name) == before, description=gateway.log)
+    wait_until(lambda: site.served_certificate(port, name) == before, description=gateway.log)
     site.nats.start()
     gateway.wait_ready()
 

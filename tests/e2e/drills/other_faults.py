@@ -22,7 +22,7 @@ from tests.support.programs import SMARTGW
 from tests.support.servers import free_port
 
 CLIENT: Final = "127.0.0.79"
-_LATE: Final = """
+_SLOW_CLOCK_SCRIPT: Final = """
 import runpy, time
 right = time.time_ns
 time.time_ns = lambda: right() - 100 * 10**9
@@ -47,21 +47,21 @@ def _clients(demo: RunningDemo, path: str = "/echo", rate: float = 10.0) -> Iter
         yield
 
 
-def _smartgw(demo: RunningDemo, *words: str) -> None:
+def _smartgw(demo: RunningDemo, *arguments: str) -> None:
     """Run a command for the demo."""
-    argv = [*SMARTGW, *words, "--dir", str(demo.folder)]
+    argv = [*SMARTGW, *arguments, "--dir", str(demo.folder)]
     subprocess.run(argv, check=True, stdout=subprocess.DEVNULL)
 
 
 @contextmanager
 def _host(demo: RunningDemo, host_id: str, key: str, *start: str) -> Iterator[None]:
     """Run an extra host for the app. `key` names a file in the demo's directory."""
-    bus = [part for one in demo.clusters for part in ("--nats", f"nats://{one['nats']}")]
+    nats_options = [part for cluster in demo.clusters for part in ("--nats", f"nats://{cluster['nats']}")]
     argv = [
         *(start or SMARTGW),
         *("host", f"http://{demo.owner['internal']}", "--app", demo.app["app_id"]),
         *("--cluster", demo.owner["id"], "--host-id", host_id),
-        *("--key", str(demo.folder / key), "--listen", f"127.0.0.1:{free_port()}", *bus),
+        *("--key", str(demo.folder / key), "--listen", f"127.0.0.1:{free_port()}", *nats_options),
     ]
     with subprocess.Popen(argv, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
         try:
@@ -98,9 +98,9 @@ def _host_clock_skew(demo: RunningDemo) -> Iterator[None]:
     """Run an enrolled host whose clock is wrong."""
     name = "late-1"
     seed_file(demo.folder / f"{name}.seed", name)
-    words = ("--key", str(demo.folder / f"{name}.seed"), "--app", demo.app["app_id"])
-    _smartgw(demo, "enrollments", "create", name, "--cluster", demo.owner["id"], *words)
-    with _host(demo, name, f"{name}.seed", sys.executable, "-c", _LATE):
+    arguments = ("--key", str(demo.folder / f"{name}.seed"), "--app", demo.app["app_id"])
+    _smartgw(demo, "enrollments", "create", name, "--cluster", demo.owner["id"], *arguments)
+    with _host(demo, name, f"{name}.seed", sys.executable, "-c", _SLOW_CLOCK_SCRIPT):
         yield
 
 
@@ -108,19 +108,19 @@ def _host_clock_skew(demo: RunningDemo) -> Iterator[None]:
 def _forged_messages(demo: RunningDemo) -> Iterator[None]:
     """Publish messages that the host did not sign."""
     host_id = next(iter(demo.owner["pids"]["hosts"]))
-    bus = Publisher(int(demo.owner["nats"].rpartition(":")[2]))
+    nats_options = Publisher(int(demo.owner["nats"].rpartition(":")[2]))
 
     def forge(stop: threading.Event) -> None:
         for number in range(1, 1_000):
             now = int(time.time() * 1000)
             message = Message(MessageKind.LEAVE, host_id, now, number, now, None)
-            bus.publish(*encode(message, demo.owner["id"], Identity.from_seed(bytes(32))))
+            nats_options.publish(*encode(message, demo.owner["id"], Identity.from_seed(bytes(32))))
             if stop.wait(0.5):
                 return
 
     with _in_background(forge):
         yield
-    bus.close()
+    nats_options.close()
 
 
 @contextmanager
@@ -163,16 +163,16 @@ def _restart_required(demo: RunningDemo) -> Iterator[None]:
 @contextmanager
 def _state_unreadable(demo: RunningDemo) -> Iterator[None]:
     """Write a record that no gateway can read."""
-    bus = Publisher(int(demo.first["nats"].rpartition(":")[2]))
+    nats_options = Publisher(int(demo.first["nats"].rpartition(":")[2]))
     subject = jetstream.subject("smartgw", app_key("broken"))
-    bus.publish(subject, b"{}")
+    nats_options.publish(subject, b"{}")
     yield
-    bus.publish(subject, b"", b"NATS/1.0\r\nKV-Operation: DEL\r\n\r\n")
-    bus.flush()
-    bus.close()
+    nats_options.publish(subject, b"", b"NATS/1.0\r\nKV-Operation: DEL\r\n\r\n")
+    nats_options.flush()
+    nats_options.close()
 
 
-def _damaged(name: str) -> Callable[[RunningDemo], AbstractContextManager[None]]:
+def _corrupt_file(name: str) -> Callable[[RunningDemo], AbstractContextManager[None]]:
     """Return a fault that corrupts a file. `{}` in `name` is replaced by the owner's ID."""
 
     @contextmanager
@@ -183,23 +183,23 @@ def _damaged(name: str) -> Callable[[RunningDemo], AbstractContextManager[None]]
     return damage
 
 
-OTHERS: Final[Mapping[str, Callable[[RunningDemo], AbstractContextManager[None]]]] = {
+OTHER_FAULTS: Final[Mapping[str, Callable[[RunningDemo], AbstractContextManager[None]]]] = {
     "app_down": _app_down,
     "app_failing": partial(_clients, path="/status/500"),
     "app_suspended": _app_suspended,
     "host_clock_skew": _host_clock_skew,
-    "directory_down": _damaged("clusters.json"),
-    "enrollment_rejected": _damaged("{}-enrollment.toml"),
+    "directory_down": _corrupt_file("clusters.json"),
+    "enrollment_rejected": _corrupt_file("{}-enrollment.toml"),
     "forged_messages": _forged_messages,
     "host_duplicate": _host_duplicate,
     "host_not_enrolled": _host_not_enrolled,
     "hosts_unreachable": _hosts_unreachable,
-    "issuer_down": _damaged("issuer.jwks.json"),
+    "issuer_down": _corrupt_file("issuer.jwks.json"),
     "restart_required": _restart_required,
     "state_unreadable": _state_unreadable,
 }
 """Fault injectors, keyed by problem ID."""
-OTHERS_KNOWN_AFTER: Final[dict[str, tuple[float, float]]] = {
+OTHER_DETECTION_DELAYS: Final[dict[str, tuple[float, float]]] = {
     # Hosts that leave gracefully get time to return, because a restart is not a problem. Recovery
     # includes their startup.
     "app_down": (10.0, 10.0),

@@ -41,7 +41,7 @@ class Scale:
     hosts: int = 12
 
     @property
-    def term(self) -> float:
+    def lease_seconds(self) -> float:
         """The lease duration, after which a silent host would normally be removed."""
         return 3 * self.heartbeat
 
@@ -71,7 +71,7 @@ class SteppedGateway(Gateway):
 
 
 @dataclass
-class Trial:
+class OutageScenario:
     """A gateway under load, with hosts that send heartbeats. Records all failed requests."""
 
     scale: Scale
@@ -80,7 +80,7 @@ class Trial:
     hosts: list[Host] = field(default_factory=list)
     requests: int = 0
     failures: list[str] = field(default_factory=list)
-    _over: threading.Event = field(default_factory=threading.Event)
+    _stopping: threading.Event = field(default_factory=threading.Event)
     _silent: threading.Event = field(default_factory=threading.Event)
     _threads: list[threading.Thread] = field(default_factory=list)
     _lock: threading.Lock = field(default_factory=threading.Lock)
@@ -88,11 +88,11 @@ class Trial:
 
     def begin(self) -> None:
         """Start the hosts and the load."""
-        self._start(self._beat)
-        made = [self.cluster.host(wait=False) for _ in range(self.scale.hosts)]
+        self._start(self._send_heartbeats)
+        new_hosts = [self.cluster.host(wait=False) for _ in range(self.scale.hosts)]
         self.cluster.heartbeating.clear()
-        self.hosts += made
-        self.cluster.wait_healthy(*made)
+        self.hosts += new_hosts
+        self.cluster.wait_healthy(*new_hosts)
         self._began = time.monotonic()
         for number in range(CLIENTS):
             self._start(self._load, number)
@@ -100,11 +100,11 @@ class Trial:
 
     def end(self) -> None:
         """Stop the load. The hosts are stopped with their cluster."""
-        self._over.set()
+        self._stopping.set()
         for thread in self._threads:
             thread.join(self.scale.stop + 20)
 
-    def bus_back(self) -> None:
+    def reconnect_hosts(self) -> None:
         """Reconnect the hosts to the restarted NATS server and announce them all at once."""
         self.cluster.nats.start()
         self.cluster.publisher.close()
@@ -118,14 +118,14 @@ class Trial:
 
     def lost(self) -> list[str]:
         """Return the hosts that were unhealthy at any time since the load started."""
-        passed = time.monotonic() - self._began
+        elapsed = time.monotonic() - self._began
         found = self.gateway.hosts()
         return [
             f"{host.host_id}: {found.get(host.host_id, 'unknown')}"
             for host in self.hosts
             if host.host_id not in found
             or found[host.host_id]["state"] != "healthy"
-            or found[host.host_id]["since_seconds"] < passed
+            or found[host.host_id]["since_seconds"] < elapsed
         ]
 
     def metric(self, name: str) -> float:
@@ -135,12 +135,12 @@ class Trial:
         assert match is not None, name
         return float(match[1])
 
-    def live_again(self) -> None:
+    def check_recovery(self) -> None:
         """Check recovery: a departing host is removed and a new host receives traffic."""
         wait_until(lambda: self.gateway.ready(), description="ready")
-        leaver = self.fresh_host()
-        leaver.publish(MessageKind.LEAVE)
-        wait_until(lambda: self.gateway.state(leaver.host_id) == "unhealthy", description="left")
+        departing_host = self.fresh_host()
+        departing_host.publish(MessageKind.LEAVE)
+        wait_until(lambda: self.gateway.state(departing_host.host_id) == "unhealthy", description="left")
 
     def fresh_host(self) -> Host:
         """Add a host that announces itself but sends no heartbeats."""
@@ -153,13 +153,13 @@ class Trial:
         self._threads.append(thread)
         thread.start()
 
-    def _beat(self) -> None:
-        while not self._over.wait(self.scale.heartbeat / 2):
+    def _send_heartbeats(self) -> None:
+        while not self._stopping.wait(self.scale.heartbeat / 2):
             for host in list(self.hosts):
                 host.publish(MessageKind.HEARTBEAT)
 
     def _load(self, number: int) -> None:
-        while not self._over.is_set():
+        while not self._stopping.is_set():
             number = (number + 1) % len(self.hosts)
             try:
                 timeout = self.scale.stop + 10
@@ -174,94 +174,94 @@ class Trial:
             time.sleep(0.01)
 
 
-def killed(trial: Trial) -> str:
+def killed(scenario: OutageScenario) -> str:
     """Kill NATS, then bring it back with all hosts at once (R14)."""
-    trial.cluster.nats.kill()
-    time.sleep(trial.scale.outage)
-    before = trial.metric("smartgw_host_verifications_total")
-    trial.bus_back()
-    time.sleep(min(2.0, trial.scale.heartbeat))
-    proofs = trial.metric("smartgw_host_verifications_total") - before
-    assert proofs <= len(trial.hosts) / 2, f"{proofs:.0f} verifications at once"
-    time.sleep(1.5 * trial.scale.term)
+    scenario.cluster.nats.kill()
+    time.sleep(scenario.scale.outage)
+    before = scenario.metric("smartgw_host_verifications_total")
+    scenario.reconnect_hosts()
+    time.sleep(min(2.0, scenario.scale.heartbeat))
+    proofs = scenario.metric("smartgw_host_verifications_total") - before
+    assert proofs <= len(scenario.hosts) / 2, f"{proofs:.0f} verifications at once"
+    time.sleep(1.5 * scenario.scale.lease_seconds)
     return f"{proofs:.0f} verifications in the first seconds"
 
 
-def frozen(trial: Trial) -> str:
+def frozen(scenario: OutageScenario) -> str:
     """Freeze NATS with its connections open, then resume it."""
-    trial.cluster.nats.freeze()
-    time.sleep(trial.scale.outage)
-    trial.cluster.nats.thaw()
-    time.sleep(1.5 * trial.scale.term)
+    scenario.cluster.nats.freeze()
+    time.sleep(scenario.scale.outage)
+    scenario.cluster.nats.thaw()
+    time.sleep(1.5 * scenario.scale.lease_seconds)
     return ""
 
 
-def restarted(trial: Trial) -> str:
+def restarted(scenario: OutageScenario) -> str:
     """Restart NATS five times (R16)."""
     for _ in range(5):
-        trial.cluster.nats.kill()
-        trial.bus_back()
-        time.sleep(trial.scale.heartbeat / 2)
-    time.sleep(1.5 * trial.scale.term)
-    return f"{trial.metric('smartgw_nats_connected'):.0f} connection"
+        scenario.cluster.nats.kill()
+        scenario.reconnect_hosts()
+        time.sleep(scenario.scale.heartbeat / 2)
+    time.sleep(1.5 * scenario.scale.lease_seconds)
+    return f"{scenario.metric('smartgw_nats_connected'):.0f} connection"
 
 
-def slow_consumer(trial: Trial) -> str:
+def slow_consumer(scenario: OutageScenario) -> str:
     """Make NATS drop the gateway as a slow consumer. It must reconnect and resync (R16)."""
-    flood = Publisher(trial.cluster.nats.port)
-    trial.gateway.freeze()
-    subject = f"smartgw.{trial.cluster.cluster_id}.host.nobody.heartbeat"
+    flood = Publisher(scenario.cluster.nats.port)
+    scenario.gateway.freeze()
+    subject = f"smartgw.{scenario.cluster.cluster_id}.host.nobody.heartbeat"
     # Send more than the socket buffers can hold.
     for _ in range(600):
         flood.publish(subject, bytes(60_000))
-    wait_until(lambda: "Slow Consumer" in trial.cluster.nats.log(), description="a slow consumer")
-    trial.gateway.thaw()
+    wait_until(lambda: "Slow Consumer" in scenario.cluster.nats.log(), description="a slow consumer")
+    scenario.gateway.thaw()
     flood.close()
-    time.sleep(1.5 * trial.scale.term)
-    dropped = trial.metric("smartgw_nats_messages_dropped_total")
+    time.sleep(1.5 * scenario.scale.lease_seconds)
+    dropped = scenario.metric("smartgw_nats_messages_dropped_total")
     return f"{dropped:.0f} messages dropped by the gateway"
 
 
-def stopped(trial: Trial) -> str:
+def stopped(scenario: OutageScenario) -> str:
     """Pause the gateway itself with SIGSTOP."""
-    trial.gateway.freeze()
-    time.sleep(trial.scale.stop)
-    trial.gateway.thaw()
+    scenario.gateway.freeze()
+    time.sleep(scenario.scale.stop)
+    scenario.gateway.thaw()
     time.sleep(1.0)
-    lag = trial.metric("smartgw_event_loop_lag_max_seconds")
-    assert trial.scale.stop - 0.5 < lag < trial.scale.stop + 5, lag
-    degraded = trial.gateway.internal("/readyz")[1].decode()
+    lag = scenario.metric("smartgw_event_loop_lag_max_seconds")
+    assert scenario.scale.stop - 0.5 < lag < scenario.scale.stop + 5, lag
+    degraded = scenario.gateway.internal("/readyz")[1].decode()
     assert "gateway_overloaded" in degraded, degraded
-    time.sleep(1.5 * trial.scale.term)
+    time.sleep(1.5 * scenario.scale.lease_seconds)
     return f"lag of {lag:.1f} s told"
 
 
-def stepped(trial: Trial) -> str:
+def stepped(scenario: OutageScenario) -> str:
     """Step the gateway's wall clock an hour forward and back while opening new connections."""
-    assert isinstance(trial.gateway, SteppedGateway)
+    assert isinstance(scenario.gateway, SteppedGateway)
     for seconds in (3600, -3600, 0):
-        trial.gateway.step(seconds)
-        time.sleep(trial.scale.term + trial.scale.heartbeat)
-        fresh = trial.fresh_host()
-        assert trial.gateway.request(fresh.hostname).status == 200
-    time.sleep(trial.scale.heartbeat)
-    return f"{trial.metric('smartgw_host_verification_failures_total'):.0f} proofs failed"
+        scenario.gateway.step(seconds)
+        time.sleep(scenario.scale.lease_seconds + scenario.scale.heartbeat)
+        fresh = scenario.fresh_host()
+        assert scenario.gateway.request(fresh.hostname).status == 200
+    time.sleep(scenario.scale.heartbeat)
+    return f"{scenario.metric('smartgw_host_verification_failures_total'):.0f} proofs failed"
 
 
-def resynchronised(trial: Trial) -> str:
+def resynchronised(scenario: OutageScenario) -> str:
     """Restart NATS and all hosts while the enrollment list gains wildcard claims (R09)."""
-    trial.cluster.nats.kill()
-    for number, host in enumerate(trial.hosts):
+    scenario.cluster.nats.kill()
+    for number, host in enumerate(scenario.hosts):
         host.boot += 1
         host.weight = 50 + number
-    trial.cluster.entries = [
-        entry.replace('["*"]', '["*", "app-*", "another"]') for entry in trial.cluster.entries
+    scenario.cluster.entries = [
+        entry.replace('["*"]', '["*", "app-*", "another"]') for entry in scenario.cluster.entries
     ]
-    trial.cluster.write_enrollment()
-    trial.bus_back()
-    time.sleep(max(2.0, 1.5 * trial.scale.term))
-    weights = [trial.gateway.hosts()[host.host_id]["weight"] for host in trial.hosts]
-    assert weights == [50 + number for number in range(len(trial.hosts))], weights
+    scenario.cluster.write_enrollment()
+    scenario.reconnect_hosts()
+    time.sleep(max(2.0, 1.5 * scenario.scale.lease_seconds))
+    weights = [scenario.gateway.hosts()[host.host_id]["weight"] for host in scenario.hosts]
+    assert weights == [50 + number for number in range(len(scenario.hosts))], weights
     return "all told anew"
 
 
@@ -272,7 +272,7 @@ OUTAGES = {
 
 
 @contextmanager
-def trial_of(outage: Callable[[Trial], str], scale: Scale) -> Iterator[Trial]:
+def running_scenario(outage: Callable[[OutageScenario], str], scale: Scale) -> Iterator[OutageScenario]:
     """Create a dedicated cluster for one outage."""
     nats = Nats(SLOW_CONSUMERS if outage is slow_consumer else "").start()
     cluster = Cluster(nats=nats)
@@ -282,32 +282,32 @@ def trial_of(outage: Callable[[Trial], str], scale: Scale) -> Iterator[Trial]:
     if outage is stepped:
         # Challenge often, so that both initial and repeated challenges happen during the clock
         # step.
-        changes["discovery"]["reverify_interval"] = scale.term
+        changes["discovery"]["reverify_interval"] = scale.lease_seconds
     kind = SteppedGateway if outage is stepped else Gateway
     gateway = kind(cluster, changes)
     cluster.gateways.append(gateway)
-    trial = Trial(scale, cluster, gateway)
+    scenario = OutageScenario(scale, cluster, gateway)
     try:
         if isinstance(gateway, SteppedGateway):
             gateway.step(0)
         gateway.start()
-        trial.begin()
-        yield trial
+        scenario.begin()
+        yield scenario
     finally:
-        trial.end()
+        scenario.end()
         cluster.stop()
         nats.stop()
 
 
-def sit_out(outage: Callable[[Trial], str], scale: Scale) -> str:
+def run_outage(outage: Callable[[OutageScenario], str], scale: Scale) -> str:
     """Run one outage and return a summary. Raises AssertionError if anything was lost."""
-    with trial_of(outage, scale) as trial:
-        note = outage(trial)
-        lost = trial.lost()
+    with running_scenario(outage, scale) as scenario:
+        note = outage(scenario)
+        lost = scenario.lost()
         assert lost == [], lost
-        assert trial.failures == [], (len(trial.failures), trial.failures[:3])
-        trial.live_again()
-        figure = f"0 of {len(trial.hosts)} hosts lost, 0 of {trial.requests} requests failed"
+        assert scenario.failures == [], (len(scenario.failures), scenario.failures[:3])
+        scenario.check_recovery()
+        figure = f"0 of {len(scenario.hosts)} hosts lost, 0 of {scenario.requests} requests failed"
         return f"{figure}; {note}" if note else figure
 
 
@@ -324,7 +324,7 @@ def main(argv: Sequence[str]) -> int:
     failed = 0
     for name in args.names or OUTAGES:
         try:
-            print(f"{name:<16} {sit_out(OUTAGES[name], scale)}", flush=True)
+            print(f"{name:<16} {run_outage(OUTAGES[name], scale)}", flush=True)
         except (AssertionError, TimeoutError) as error:
             failed += 1
             print(f"{name:<16} FAILED: {error}", flush=True)

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from smartgw_hosts.protocol.messages import MessageKind
-from tests.support.faulty_networks import answering_as
+from tests.support.faulty_networks import respond_as
 from tests.support.federation import Federation
 from tests.support.gateway import DEFAULT_TIMEOUTS, Gateway, Host, wait_until
 
@@ -34,7 +34,7 @@ class Load:
 
     clusters: Federation
     app: str
-    over: bool = False
+    stopped: bool = False
     reads: Counter[str] = field(default_factory=Counter)
     failed_reads: list[str] = field(default_factory=list)
     writes: Counter[int] = field(default_factory=Counter)
@@ -44,59 +44,59 @@ class Load:
     async def run(self) -> None:
         """Send requests until the load is stopped."""
         await asyncio.gather(
-            *(self._client(at, method) for at in OTHERS for method in ("GET", "POST") * CLIENTS)
+            *(self._client(entry_cluster, method) for entry_cluster in OTHERS for method in ("GET", "POST") * CLIENTS)
         )
 
-    async def _client(self, at: str, method: str) -> None:
+    async def _client(self, entry_cluster: str, method: str) -> None:
         reader = writer = None
         number = 0
-        while not self.over:
+        while not self.stopped:
             await asyncio.sleep(THINK_SECONDS)
             number += 1
-            target = f"/{at}/{id(asyncio.current_task()):x}/{number}"
+            target = f"/{entry_cluster}/{id(asyncio.current_task()):x}/{number}"
             begun = time.monotonic()
             try:
                 if writer is None:
                     reader, writer = await asyncio.open_connection(
-                        *self.clusters.gateways[at].public
+                        *self.clusters.gateways[entry_cluster].public
                     )
                 assert reader is not None
                 async with asyncio.timeout(40):
-                    status, fields = await self._ask(reader, writer, method, target)
+                    status, headers = await self._send_request(reader, writer, method, target)
             except (OSError, EOFError, TimeoutError) as error:
-                status, fields = 0, {"x-smartgw-request-sent": repr(error)}
-            if fields.get("connection") == "close" or not status:
+                status, headers = 0, {"x-smartgw-request-sent": repr(error)}
+            if headers.get("connection") == "close" or not status:
                 if writer is not None:
                     writer.close()
                 writer = None
-            self._note(method, target, begun, status, fields)
+            self._record(method, target, begun, status, headers)
         if writer is not None:
             writer.close()
 
-    async def _ask(
+    async def _send_request(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, method: str, target: str
     ) -> tuple[int, dict[str, str]]:
         length = "Content-Length: 2\r\n" if method == "POST" else ""
         head = f"{method} {target} HTTP/1.1\r\nHost: {self.clusters.hostname(self.app)}\r\n{length}"
         writer.write(head.encode() + b"\r\n" + (b"hi" if length else b""))
         lines = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
-        fields = {k.lower(): v for k, _, v in (line.partition(": ") for line in lines[1:])}
-        fields["body"] = (await reader.readexactly(int(fields["content-length"]))).decode()
-        return int(lines[0].split()[1]), fields
+        headers = {k.lower(): v for k, _, v in (line.partition(": ") for line in lines[1:])}
+        headers["body"] = (await reader.readexactly(int(headers["content-length"]))).decode()
+        return int(lines[0].split()[1]), headers
 
-    def _note(
-        self, method: str, target: str, begun: float, status: int, fields: dict[str, str]
+    def _record(
+        self, method: str, target: str, begun: float, status: int, headers: dict[str, str]
     ) -> None:
         if method == "GET":
-            self.reads[fields.get("x-host-of", "nobody")] += 1
+            self.reads[headers.get("x-host-of", "nobody")] += 1
             if status != 200:
                 self.failed_reads.append(f"{target}: {status}")
             return
         self.writes[status] += 1
         if status != 200:
-            sent = fields.get("x-smartgw-request-sent", "")
-            why = f"{status} sent={sent} {fields.get('body', '').strip()}"
-            self.failed_writes.append((begun, time.monotonic(), target, sent, why))
+            sent = headers.get("x-smartgw-request-sent", "")
+            detail = f"{status} sent={sent} {headers.get('body', '').strip()}"
+            self.failed_writes.append((begun, time.monotonic(), target, sent, detail))
 
 
 def main(argv: Sequence[str]) -> int:
@@ -107,23 +107,23 @@ def main(argv: Sequence[str]) -> int:
         settings = {**DEFAULT_TIMEOUTS, "rate_limits": {"requests": 1_000_000}}
         with Federation(Path(folder), settings=settings) as clusters:
             app = clusters.app(OWNER)
-            hosts = {one: clusters.host(one, app, answering_as(one)) for one in clusters.gateways}
+            hosts = {cluster_id: clusters.host(cluster_id, app, respond_as(cluster_id)) for cluster_id in clusters.gateways}
             load = Load(clusters, app)
             thread = threading.Thread(target=lambda: asyncio.run(load.run()))
             thread.start()
-            down = []
+            downtimes = []
             try:
                 for _ in range(2):
                     time.sleep(seconds / 6)
-                    down.append(_kill_and_bring_back(clusters, hosts[OWNER], seconds / 6))
+                    downtimes.append(_kill_and_restart(clusters, hosts[OWNER], seconds / 6))
                 time.sleep(seconds / 3)
             finally:
-                load.over = True
+                load.stopped = True
                 thread.join()
-            return _report(load, hosts, down)
+            return _report(load, hosts, downtimes)
 
 
-def _kill_and_bring_back(clusters: Federation, host: Host, seconds: float) -> tuple[float, float]:
+def _kill_and_restart(clusters: Federation, host: Host, seconds: float) -> tuple[float, float]:
     """Kill and restart the owner's gateway and host, and return the downtime interval."""
     gateway = clusters.gateways[OWNER]
     killed = time.monotonic()
@@ -132,7 +132,7 @@ def _kill_and_bring_back(clusters: Federation, host: Host, seconds: float) -> tu
     host.upstream.kill()
     time.sleep(seconds)
     host.upstream.listen()
-    _start_again(gateway)
+    _restart(gateway)
     host.cluster.heartbeating.add(host)
     host.publish(MessageKind.ANNOUNCE)
     # A successful read proves little, because other clusters serve reads until the owner's host is
@@ -144,7 +144,7 @@ def _kill_and_bring_back(clusters: Federation, host: Host, seconds: float) -> tu
     return killed, time.monotonic()
 
 
-def _start_again(gateway: Gateway) -> None:
+def _restart(gateway: Gateway) -> None:
     """Restart the gateway on the same port, which one of our connections may briefly occupy."""
     for _ in range(50):
         with contextlib.suppress(RuntimeError):
@@ -154,25 +154,25 @@ def _start_again(gateway: Gateway) -> None:
     raise TimeoutError(f"does not start:\n{gateway.log()[-1000:]}")
 
 
-def _report(load: Load, hosts: dict[str, Host], down: list[tuple[float, float]]) -> int:
-    came = Counter(
-        (one, request.raw_target.decode())
-        for one, host in hosts.items()
+def _report(load: Load, hosts: dict[str, Host], downtimes: list[tuple[float, float]]) -> int:
+    arrivals = Counter(
+        (cluster_id, request.raw_target.decode())
+        for cluster_id, host in hosts.items()
         for request in host.upstream.requests
         if request.method == "POST"
     )
-    wrong = [f"{target} came {n} times to {one}" for (one, target), n in came.items() if n > 1]
-    wrong += [f"{target} was written at {one}" for one, target in came if one != OWNER]
-    for begun, ended, target, sent, why in load.failed_writes:
+    wrong = [f"{target} came {n} times to {cluster_id}" for (cluster_id, target), n in arrivals.items() if n > 1]
+    wrong += [f"{target} was written at {cluster_id}" for cluster_id, target in arrivals if cluster_id != OWNER]
+    for begun, ended, target, sent, detail in load.failed_writes:
         # A request reported as sent may have been lost in transit, but one reported as unsent must
         # not have arrived.
-        if sent not in ("none", "partial", "full") and not why.startswith("503"):
-            wrong.append(f"{target}: does not say how much had left: {why}")
-        elif sent == "none" and came[OWNER, target]:
-            wrong.append(f"{target}: came, and nothing of it had left: {why}")
-        if not any(start <= ended and begun <= end for start, end in down):
-            last = max((end for _, end in down if end < begun), default=0.0)
-            wrong.append(f"{target}: {begun - last:.3f} s after the owner was back: {why}")
+        if sent not in ("none", "partial", "full") and not detail.startswith("503"):
+            wrong.append(f"{target}: does not say how much had left: {detail}")
+        elif sent == "none" and arrivals[OWNER, target]:
+            wrong.append(f"{target}: came, and nothing of it had left: {detail}")
+        if not any(start <= ended and begun <= end for start, end in downtimes):
+            last = max((end for _, end in downtimes if end < begun), default=0.0)
+            wrong.append(f"{target}: {begun - last:.3f} s after the owner was back: {detail}")
     print(f"reads by who served them: {dict(load.reads)}; writes by status: {dict(load.writes)}")
     for line in [*load.failed_reads[:10], *wrong[:20]]:
         print(line)

@@ -29,9 +29,9 @@ from tests.e2e.drills import load
 from tests.support.gateway import Cluster, Gateway, Host, identity_of
 from tests.support.servers import die_with, free_port
 
-MOST_CONNECTIONS = 400
+MAX_CONNECTIONS = 400
 """The client's connection limit, which is only reached when the gateway stops responding."""
-_ANSWER_SECONDS = 20.0
+_RESPONSE_TIMEOUT = 20.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ class Phase:
         return sum(self.failed.values())
 
 
-class Paced:
+class PacedTraffic:
     """Runs `count` hosts with one app each and sends them `rate` requests per second in total.
 
     Every `fresh`th request uses a new connection, as does any request that finds all connections
@@ -151,24 +151,24 @@ class Paced:
 class _Record:
     sent: int = 0
     open: int = 0
-    took: list[float] = field(default_factory=list)
+    latencies: list[float] = field(default_factory=list)
     late: list[float] = field(default_factory=list)
     failed: Counter[str] = field(default_factory=Counter)
 
     def result(self) -> dict[str, Any]:
-        took, late = sorted(self.took), sorted(self.late)
+        latencies, late = sorted(self.latencies), sorted(self.late)
         return {
             "sent": self.sent,
-            "answered": len(took),
-            "p50": _at(took, 0.5),
-            "p99": _at(took, 0.99),
-            "most": _at(took, 1.0),
-            "late": _at(late, 0.99),
+            "answered": len(latencies),
+            "p50": _percentile(latencies, 0.5),
+            "p99": _percentile(latencies, 0.99),
+            "most": _percentile(latencies, 1.0),
+            "late": _percentile(late, 0.99),
             "failed": dict(self.failed),
         }
 
 
-def _at(ordered: Sequence[float], share: float) -> float:
+def _percentile(ordered: Sequence[float], share: float) -> float:
     if not ordered:
         return 0.0
     return ordered[min(len(ordered) - 1, int(len(ordered) * share))] * 1000
@@ -188,7 +188,7 @@ class _Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
 
-    def ask(self, request: bytes, record: _Record, since: float) -> None:
+    def send_request(self, request: bytes, record: _Record, since: float) -> None:
         self._record = record
         self._since = since
         if self.transport.is_closing():
@@ -219,8 +219,8 @@ class _Connection(asyncio.Protocol):
             self._client.idle.remove(self)
         self._end("connection lost")
 
-    def too_late(self, now: float) -> None:
-        if self._record is not None and now - self._since > _ANSWER_SECONDS:
+    def check_timeout(self, now: float) -> None:
+        if self._record is not None and now - self._since > _RESPONSE_TIMEOUT:
             self._end("no answer")
             self.transport.abort()
 
@@ -232,7 +232,7 @@ class _Connection(asyncio.Protocol):
         if failure:
             record.failed[failure] += 1
         else:
-            record.took.append(time.perf_counter() - self._since)
+            record.latencies.append(time.perf_counter() - self._since)
 
 
 class _Client:
@@ -251,24 +251,24 @@ class _Client:
     async def run(self) -> None:
         for number in range(1, self._plan["spare"] + 1):
             self._send(number, time.perf_counter())
-        threading.Thread(target=self._tell_the_time, daemon=True).start()
+        threading.Thread(target=self._schedule_requests, daemon=True).start()
         while True:
             await asyncio.sleep(1)
             now = time.perf_counter()
-            self._all = {one for one in self._all if not one.transport.is_closing()}
-            for one in self._all:
-                one.too_late(now)
+            self._all = {candidate for candidate in self._all if not candidate.transport.is_closing()}
+            for candidate in self._all:
+                candidate.check_timeout(now)
 
-    def _tell_the_time(self) -> None:
+    def _schedule_requests(self) -> None:
         """Schedule each request at a random offset within its time slot.
 
         Event loop timers have millisecond resolution, so the gateway's and the clients' timers
         would otherwise always fire together, which does not happen in production.
         """
-        loop, places = self._loop, random.Random(1)
+        loop, jitter = self._loop, random.Random(1)
         start = time.perf_counter()
         for number in itertools.count():
-            due = start + (number + places.random()) / self._plan["rate"]
+            due = start + (number + jitter.random()) / self._plan["rate"]
             time.sleep(max(0.0, due - time.perf_counter()))
             if loop.is_closed():
                 return
@@ -286,8 +286,8 @@ class _Client:
         request = self._requests[number % len(self._requests)]
         once = number % self._plan["fresh"] == 0
         if self.idle and not once:
-            self.idle.pop().ask(request, record, now)
-        elif self.connections >= MOST_CONNECTIONS:
+            self.idle.pop().send_request(request, record, now)
+        elif self.connections >= MAX_CONNECTIONS:
             record.open -= 1
             record.failed["too many wait"] += 1
         else:
@@ -298,7 +298,7 @@ class _Client:
 
     async def _open(self, request: bytes, record: _Record, now: float, once: bool) -> None:
         try:
-            async with asyncio.timeout(_ANSWER_SECONDS):
+            async with asyncio.timeout(_RESPONSE_TIMEOUT):
                 _, connection = await asyncio.get_running_loop().create_connection(
                     lambda: _Connection(self, once),
                     "127.0.0.1",
@@ -311,17 +311,17 @@ class _Client:
             record.failed[f"connect: {type(error).__name__}"] += 1
             return
         self._all.add(connection)
-        connection.ask(request, record, now)
+        connection.send_request(request, record, now)
 
     async def next_phase(self) -> dict[str, Any]:
         record, self.record = self.record, _Record()
-        until = time.perf_counter() + _ANSWER_SECONDS + 2
+        until = time.perf_counter() + _RESPONSE_TIMEOUT + 2
         while record.open and time.perf_counter() < until:  # noqa: ASYNC110 - every request eventually finishes
             await asyncio.sleep(0.005)
         return record.result()
 
 
-def prefer() -> None:
+def raise_priority() -> None:
     """Raise this process's priority so that other work does not distort its measurements."""
     with contextlib.suppress(OSError):
         os.sched_setscheduler(0, os.SCHED_RR, os.sched_param(1))
@@ -343,22 +343,22 @@ async def _drive(plan: dict[str, Any]) -> None:
             host["port"],
         )
     print("ready", flush=True)
-    words: asyncio.Queue[None] = asyncio.Queue()
+    commands: asyncio.Queue[None] = asyncio.Queue()
 
     def read() -> None:
         for _ in sys.stdin:
-            loop.call_soon_threadsafe(words.put_nowait, None)
+            loop.call_soon_threadsafe(commands.put_nowait, None)
 
     threading.Thread(target=read, daemon=True).start()
     client = _Client(plan)
     running: asyncio.Task[None] | None = None
     while True:
-        await words.get()
+        await commands.get()
         if running is None:
             running = loop.create_task(client.run())
         print(json.dumps(await client.next_phase()), flush=True)
 
 
 if __name__ == "__main__":
-    prefer()
+    raise_priority()
     uvloop.run(_drive(json.loads(sys.argv[1])))

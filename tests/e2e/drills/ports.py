@@ -29,7 +29,7 @@ from tests.support.gateway import Gateway, wait_until
 from tests.support.raw_http import Downstream, RawResponse
 from tests.support.servers import Valkey
 
-FIRST, PORTS = 61_000, 64
+FIRST_PORT, PORTS = 61_000, 64
 IDLE = 1.0
 SKIPPED = 77
 """The exit code when the drill cannot run."""
@@ -49,10 +49,10 @@ def enter_namespace() -> None:
 def take_all_ports() -> list[socket.socket]:
     """Occupy all ephemeral ports until the returned sockets are closed."""
     settings = Path("/proc/sys/net/ipv4/ip_local_port_range")
-    settings.write_text(f"{FIRST} {FIRST + PORTS - 1}")
+    settings.write_text(f"{FIRST_PORT} {FIRST_PORT + PORTS - 1}")
     taken = [socket.socket() for _ in range(PORTS)]
     for number, sock in enumerate(taken):
-        sock.bind(("0.0.0.0", FIRST + number))
+        sock.bind(("0.0.0.0", FIRST_PORT + number))
     return taken
 
 
@@ -72,12 +72,12 @@ class Observer:
 
     def __init__(self, gateway: Gateway) -> None:
         self._connection = http.client.HTTPConnection("127.0.0.1", gateway.internal_port)
-        self._fields = {"Authorization": f"Bearer {gateway.operator_token()}"}
+        self._headers = {"Authorization": f"Bearer {gateway.operator_token()}"}
         self.get("/readyz")
 
     def get(self, path: str) -> str:
         """Return the response body for a path."""
-        self._connection.request("GET", path, headers=self._fields)
+        self._connection.request("GET", path, headers=self._headers)
         return self._connection.getresponse().read().decode()
 
     def metric(self, name: str) -> float:
@@ -91,48 +91,48 @@ class Observer:
         return next(str(host["state"]) for host in hosts if host["host_id"] == host_id)
 
 
-class Trial:
+class PortExhaustionScenario:
     """Sends requests to one gateway over existing connections and records any failures."""
 
-    def __init__(self, clusters: Federation, store: Valkey) -> None:
-        self.faults: list[str] = []
+    def __init__(self, clusters: Federation, valkey: Valkey) -> None:
+        self.violations: list[str] = []
         self.seen: list[str] = []
         self.gateway = clusters.gateways["c1"]
-        self.apps = {one: clusters.app(one) for one in ("c1", "c2")}
-        self.hosts = {one: clusters.host(one, app) for one, app in self.apps.items()}
+        self.apps = {cluster_id: clusters.app(cluster_id) for cluster_id in ("c1", "c2")}
+        self.hosts = {cluster_id: clusters.host(cluster_id, app) for cluster_id, app in self.apps.items()}
         self.observer = Observer(self.gateway)
         self.clients = [self.gateway.downstream(timeout=20) for _ in range(6)]
-        self.store = socket.create_connection(("127.0.0.1", store.port))
+        self.valkey = socket.create_connection(("127.0.0.1", valkey.port))
 
-    def ask(self, owner: str, client: Downstream, method: str = "GET") -> RawResponse:
+    def send_request(self, owner: str, client: Downstream, method: str = "GET") -> RawResponse:
         """Send one request to the app that a cluster owns."""
         head = f"{method} / HTTP/1.1\r\nHost: {self.hosts[owner].hostname}\r\n"
         client.send(f"{head}Content-Length: 0\r\n\r\n".encode())
         return client.read_response(method)
 
-    def expect(self, what: str, seen: Any, right: Any) -> None:
+    def expect(self, label: str, seen: Any, expected: Any) -> None:
         """Record an observed value and whether it matches the expected value."""
-        self.seen.append(f"{what}: {seen}")
-        if seen != right:
-            self.faults.append(f"{what}: {seen}, right is {right}")
+        self.seen.append(f"{label}: {seen}")
+        if seen != expected:
+            self.violations.append(f"{label}: {seen}, right is {expected}")
 
     def run(self) -> None:
         """Occupy the ports, run the checks, and release the ports."""
         for owner in self.apps:
-            self.expect(f"before, {owner}", self.ask(owner, self.clients[0]).status, 200)
+            self.expect(f"before, {owner}", self.send_request(owner, self.clients[0]).status, 200)
         self.expect("exhausted without IPv6", text_without_ipv6(), "")
         taken = take_all_ports()
         try:
-            self.with_kept_connections()
-            self.store.sendall(b"CLIENT KILL TYPE normal SKIPME yes\r\n")
+            self.check_pooled_connections()
+            self.valkey.sendall(b"CLIENT KILL TYPE normal SKIPME yes\r\n")
             time.sleep(2 * IDLE)
-            self.without_connections()
+            self.check_without_connections()
         finally:
             for sock in taken:
                 sock.close()
         for owner in self.apps:
             for method in ("GET", "POST"):
-                status = self.ask(owner, self.clients[0], method).status
+                status = self.send_request(owner, self.clients[0], method).status
                 self.expect(f"with ports again, {method} to {owner}", status, 200)
         wait_until(lambda: self.observer.metric("smartgw_redis_up"), description="the store back")
         wait_until(
@@ -140,11 +140,11 @@ class Trial:
             description="readyz without a word",
         )
 
-    def with_kept_connections(self) -> None:
+    def check_pooled_connections(self) -> None:
         """Check that one pooled connection to the host serves all concurrent requests."""
         statuses: list[int] = []
         threads = [
-            threading.Thread(target=lambda c=client: statuses.append(self.ask("c1", c).status))
+            threading.Thread(target=lambda c=client: statuses.append(self.send_request("c1", c).status))
             for client in self.clients
         ]
         for thread in threads:
@@ -153,11 +153,11 @@ class Trial:
             thread.join()
         self.expect("at once, on one kept connection", statuses, [200] * len(self.clients))
 
-    def without_connections(self) -> None:
+    def check_without_connections(self) -> None:
         """Check the behavior when no connection exists and none can be opened."""
         for owner in self.apps:
             for method in ("GET", "POST") * 4:
-                answer = self.ask(owner, self.clients[0], method)
+                answer = self.send_request(owner, self.clients[0], method)
                 reason = json.loads(answer.body)["error"]["reason"]
                 self.expect(f"{method} to {owner}", (answer.status, reason), (503, "overloaded"))
         host = self.hosts["c1"]
@@ -170,8 +170,8 @@ class Trial:
         self.expect("peers set aside", observer.metric("smartgw_peer_circuit_opens_total"), 0)
         failures = observer.metric('smartgw_peer_connection_failures_total{reason="unreachable"}')
         self.expect("links that failed", failures, 0)
-        faults = observer.metric('smartgw_redis_errors_total{reason="not_tried"}')
-        self.expect("the store is known not to have been tried", faults > 0, True)
+        violations = observer.metric('smartgw_redis_errors_total{reason="not_tried"}')
+        self.expect("the store is known not to have been tried", violations > 0, True)
 
 
 def main(argv: Sequence[str]) -> int:
@@ -183,21 +183,21 @@ def main(argv: Sequence[str]) -> int:
     except OSError as error:
         print(f"ports: a network namespace needs root: {error.strerror}", file=sys.stderr)
         return SKIPPED
-    with tempfile.TemporaryDirectory() as folder, Valkey() as store:
+    with tempfile.TemporaryDirectory() as folder, Valkey() as valkey:
         settings = {
             "upstream": {"idle_timeout": IDLE},
-            "c1": {"redis": {"servers": [store.url], "timeout": 1}},
+            "c1": {"redis": {"servers": [valkey.url], "timeout": 1}},
         }
         with Federation(Path(folder), ("c1", "c2"), settings=settings) as clusters:
-            trial = Trial(clusters, store)
-            trial.run()
-            log = trial.gateway.log()
-    print("\n".join(trial.seen))
-    told = log.count("no local port is free")
-    for fault in trial.faults:
-        print(f"FAULT {fault}")
-    print(f"{len(trial.seen)} looks, {len(trial.faults)} faults; logged {told} times")
-    return 1 if trial.faults or not told else 0
+            scenario = PortExhaustionScenario(clusters, valkey)
+            scenario.run()
+            log = scenario.gateway.log()
+    print("\n".join(scenario.seen))
+    log_count = log.count("no local port is free")
+    for violation in scenario.violations:
+        print(f"FAULT {violation}")
+    print(f"{len(scenario.seen)} looks, {len(scenario.violations)} faults; logged {log_count} times")
+    return 1 if scenario.violations or not log_count else 0
 
 
 if __name__ == "__main__":

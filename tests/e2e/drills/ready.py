@@ -13,7 +13,7 @@ import tempfile
 import time
 from collections.abc import Sequence
 
-MOST_SECONDS = 5.0
+MAX_SECONDS = 5.0
 
 
 def main(argv: Sequence[str]) -> int:
@@ -21,7 +21,7 @@ def main(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser("ready", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--times", type=int, default=4)
     args = parser.parse_args(argv)
-    taken: list[float] = []
+    durations: list[float] = []
     with tempfile.TemporaryDirectory() as folder:
         command = [sys.executable, "-m", "smartgw", "demo", "--dir", folder, "--port", "0"]
         for _ in range(args.times):
@@ -29,10 +29,10 @@ def main(argv: Sequence[str]) -> int:
             with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as demo:
                 assert demo.stdout is not None
                 assert "READY\n" in demo.stdout  # reads the output up to that line
-                taken.append(time.monotonic() - begun)
+                durations.append(time.monotonic() - begun)
                 demo.terminate()
-    print(f"READY after {max(taken):.1f} s, the slowest of {len(taken)}")
-    return 0 if max(taken) <= MOST_SECONDS else 1
+    print(f"READY after {max(durations):.1f} s, the slowest of {len(durations)}")
+    return 0 if max(durations) <= MAX_SECONDS else 1
 
 
 if __name__ == "__main__":

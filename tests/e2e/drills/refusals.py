@@ -18,28 +18,28 @@ from tests.support.api import issuer as issuing
 from tests.support.gateway import Cluster
 from tests.support.servers import Nats
 
-MOST_RATIO = 1.1
+MAX_TIMING_RATIO = 1.1
 PATH = "/api/v3/apps/none"
 
 
 def medians(port: int, rounds: int) -> dict[str, float]:
     """Return the median rejection time in seconds for each kind of credential."""
     kinds = {
-        kind: fields for kind, fields in issuing.forged_credentials().items() if len(fields) < 2
+        kind: header_values for kind, header_values in issuing.forged_credentials().items() if len(header_values) < 2
     }
-    taken: dict[str, list[float]] = {kind: [] for kind in kinds}
+    durations: dict[str, list[float]] = {kind: [] for kind in kinds}
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
     for _ in range(rounds):
-        for kind, fields in kinds.items():
-            headers = {"Authorization": fields[0]} if fields else {}
+        for kind, header_values in kinds.items():
+            headers = {"Authorization": header_values[0]} if header_values else {}
             begun = time.perf_counter()
             connection.request("GET", PATH, headers=headers)
             response = connection.getresponse()
             response.read()
-            taken[kind].append(time.perf_counter() - begun)
+            durations[kind].append(time.perf_counter() - begun)
             assert response.status == 401, kind
     connection.close()
-    return {kind: statistics.median(times) for kind, times in taken.items()}
+    return {kind: statistics.median(times) for kind, times in durations.items()}
 
 
 def main(argv: Sequence[str]) -> int:
@@ -55,12 +55,12 @@ def main(argv: Sequence[str]) -> int:
     finally:
         cluster.stop()
         nats.stop()
-    middle = statistics.median(found.values())
+    overall_median = statistics.median(found.values())
     for kind, seconds in sorted(found.items(), key=lambda pair: pair[1]):
         print(f"{seconds * 1e6:8.0f} us  {kind}")
-    ratio = max(max(found.values()) / middle, middle / min(found.values()))
-    print(f"the most distant kind takes {ratio:.2f} times the middle, {middle * 1e6:.0f} us")
-    return 0 if ratio <= MOST_RATIO else 1
+    ratio = max(max(found.values()) / overall_median, overall_median / min(found.values()))
+    print(f"the most distant kind takes {ratio:.2f} times the middle, {overall_median * 1e6:.0f} us")
+    return 0 if ratio <= MAX_TIMING_RATIO else 1
 
 
 if __name__ == "__main__":

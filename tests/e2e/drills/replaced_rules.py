@@ -23,10 +23,10 @@ SECONDS, PER_SECOND = 60, 50
 def rules(version: int) -> dict[str, Any]:
     """Return rules whose app plugin and route plugin both add the version to each response."""
 
-    def mark(name: str) -> list[Any]:
+    def header_plugins(name: str) -> list[Any]:
         return [{"headers": {"response": {"set": {name: str(version)}}}}]
 
-    return {"plugins": mark("X-App"), "routes": [{"name": "all", "plugins": mark("X-Route")}]}
+    return {"plugins": header_plugins("X-App"), "routes": [{"name": "all", "plugins": header_plugins("X-Route")}]}
 
 
 def main(seconds: int = SECONDS) -> int:
@@ -35,7 +35,7 @@ def main(seconds: int = SECONDS) -> int:
     versions: set[str] = set()
     ended = threading.Event()
 
-    def ask(gateway: Gateway, hostname: str) -> None:
+    def send_requests(gateway: Gateway, hostname: str) -> None:
         with gateway.downstream() as client:
             while not ended.is_set():
                 client.send(f"GET / HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
@@ -51,11 +51,11 @@ def main(seconds: int = SECONDS) -> int:
         host = cluster.host()
         path = f"/api/v3/apps/{host.app}"
         first = gateways[0]
-        for place, body in ((path, {}), (f"{path}/rules", rules(0))):
-            status, answer = first.internal(place, "PUT", body)
+        for api_path, body in ((path, {}), (f"{path}/rules", rules(0))):
+            status, answer = first.internal(api_path, "PUT", body)
             assert status == 201, answer
         threads = [
-            threading.Thread(target=ask, args=(gateway, host.hostname))
+            threading.Thread(target=send_requests, args=(gateway, host.hostname))
             for gateway in gateways
             for _ in range(2)
         ]
@@ -72,12 +72,12 @@ def main(seconds: int = SECONDS) -> int:
         # Use several writers so that a slow response does not lower the rate.
         with ThreadPoolExecutor(4) as writers:
             statuses = Counter(writers.map(write, range(1, written + 1)))
-        took = round(time.monotonic() - begun)
+        elapsed = round(time.monotonic() - begun)
         ended.set()
         for thread in threads:
             thread.join()
         cluster.stop()
-    print(json.dumps({"writes": statuses, "seconds": took, "seen": len(versions)}))
+    print(json.dumps({"writes": statuses, "seconds": elapsed, "seen": len(versions)}))
     print(f"{found['two']} responses of two versions, {found['failed']} of {found.total()} failed")
     return 1 if found["two"] or found["failed"] or statuses[200] < written else 0
 

@@ -20,16 +20,16 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         print(self.path, flush=True)
         path, _, query = self.path.partition("?")
-        field = ""
+        extra_header = ""
         if path == "/wait":
             time.sleep(float(query.partition("&")[0].removeprefix("s=")))
         elif path == "/early":
             self.wfile.write(b"HTTP/1.1 103 Early Hints\r\nLink: </a.css>; rel=preload\r\n\r\n")
         elif path == "/field":
-            field = f"{unquote_plus(query)}\r\n"
-        told = {"name": sys.argv[2], "target": self.path, "fields": self.headers.items()}
-        body = json.dumps(told)
-        head = f"HTTP/1.1 200 OK\r\nContent-Length: {len(body)}\r\n{field}\r\n"
+            extra_header = f"{unquote_plus(query)}\r\n"
+        echo = {"name": sys.argv[2], "target": self.path, "fields": self.headers.items()}
+        body = json.dumps(echo)
+        head = f"HTTP/1.1 200 OK\r\nContent-Length: {len(body)}\r\n{extra_header}\r\n"
         self.wfile.write((head + body).encode())
 
     def log_message(self, *_: object) -> None:

@@ -27,16 +27,16 @@ from tests.e2e.drills.machine import metrics
 from tests.support.federation import Federation
 from tests.support.gateway import wait_until
 from tests.support.servers import Valkey
-from tests.support.upstreams import Connection, Request, each
+from tests.support.upstreams import Connection, Request, per_request
 
-RESETTING, WORKING = 20, 10
+RESETTING_CLIENTS, NORMAL_CLIENTS = 20, 10
 LIMIT = 1_000_000
-PATIENCE = 20.0
+WAIT_TIMEOUT = 20.0
 _RESET = struct.pack("ii", 1, 0)
 
 
 @dataclass(frozen=True, slots=True)
-class Moment:
+class ResetPoint:
     """The data that a client sends before resetting. It awaits a response between parts.
 
     {plain}, {slow} and {stream} expand to a target, HTTP version and Host header. `pause` is the
@@ -48,22 +48,22 @@ class Moment:
 
 
 _GET = "GET {plain}\r\n\r\n"
-MOMENTS = {
-    "before the head": Moment(("",)),
-    "within the head": Moment(("GET {plain}\r\nAccep",)),
-    "behind the head": Moment((_GET,)),
-    "behind a write": Moment(("POST {plain}\r\nContent-Length: 2\r\n\r\nhi",)),
-    "in the body": Moment(("POST {plain}\r\nContent-Length: 5000\r\n\r\nhi",), 0.002),
-    "in a chunk": Moment(("POST {plain}\r\nTransfer-Encoding: chunked\r\n\r\n9\r\nhi",), 0.002),
-    "while a read waits": Moment(("GET {slow}\r\n\r\n",), 0.01),
-    "while a write waits": Moment(("POST {slow}\r\nContent-Length: 0\r\n\r\n",), 0.01),
-    "in the answer": Moment(("GET {stream}\r\n\r\n", "")),
-    "later in the answer": Moment(("GET {stream}\r\n\r\n", ""), 0.005),
-    "behind an answer": Moment((_GET, "")),
-    "behind the next head": Moment((_GET, _GET)),
-    "in the next body": Moment((_GET, "POST {plain}\r\nContent-Length: 9\r\n\r\nhi")),
-    "behind twenty heads": Moment((_GET * 20,)),
-    "between pipelined answers": Moment((_GET * 5 + "GET {slow}\r\n\r\n" + _GET, "")),
+RESET_POINTS = {
+    "before the head": ResetPoint(("",)),
+    "within the head": ResetPoint(("GET {plain}\r\nAccep",)),
+    "behind the head": ResetPoint((_GET,)),
+    "behind a write": ResetPoint(("POST {plain}\r\nContent-Length: 2\r\n\r\nhi",)),
+    "in the body": ResetPoint(("POST {plain}\r\nContent-Length: 5000\r\n\r\nhi",), 0.002),
+    "in a chunk": ResetPoint(("POST {plain}\r\nTransfer-Encoding: chunked\r\n\r\n9\r\nhi",), 0.002),
+    "while a read waits": ResetPoint(("GET {slow}\r\n\r\n",), 0.01),
+    "while a write waits": ResetPoint(("POST {slow}\r\nContent-Length: 0\r\n\r\n",), 0.01),
+    "in the answer": ResetPoint(("GET {stream}\r\n\r\n", "")),
+    "later in the answer": ResetPoint(("GET {stream}\r\n\r\n", ""), 0.005),
+    "behind an answer": ResetPoint((_GET, "")),
+    "behind the next head": ResetPoint((_GET, _GET)),
+    "in the next body": ResetPoint((_GET, "POST {plain}\r\nContent-Length: 9\r\n\r\nhi")),
+    "behind twenty heads": ResetPoint((_GET * 20,)),
+    "between pipelined answers": ResetPoint((_GET * 5 + "GET {slow}\r\n\r\n" + _GET, "")),
 }
 
 
@@ -74,7 +74,7 @@ class Drill:
     clusters: Federation
     owners: dict[str, str]
     rng: random.Random
-    over: Callable[[Drill], bool]
+    should_stop: Callable[[Drill], bool]
     """Returns whether the clients should stop."""
     begun: float = 0.0
     requests: int = 0
@@ -83,14 +83,14 @@ class Drill:
     writes: Counter[str] = field(default_factory=Counter)
     """The number of times each write was executed, by target."""
     lost: list[str] = field(default_factory=list)
-    misnamed: list[str] = field(default_factory=list)
+    misattributed: list[str] = field(default_factory=list)
     inexact: list[str] = field(default_factory=list)
 
     def serve(self, connection: Connection, request: Request) -> None:
         """Respond with the request target, which starts with the client's address."""
         target = request.raw_target.decode()
-        if request.one("x-forwarded-for") != target.split("/")[1]:
-            self.misnamed.append(f"{target}: told {request.one('x-forwarded-for')}")
+        if request.header("x-forwarded-for") != target.split("/")[1]:
+            self.misattributed.append(f"{target}: told {request.header('x-forwarded-for')}")
         connection.read_body(request)
         if request.method == "POST":
             self.writes[target] += 1
@@ -115,25 +115,25 @@ class Drill:
     async def connect(self, client: str, cluster: str = "") -> socket.socket:
         """Connect from an address to the given cluster's gateway, or to a random one."""
         gateways = self.clusters.gateways
-        at = gateways[cluster or self.rng.choice(list(gateways))].public
+        address = gateways[cluster or self.rng.choice(list(gateways))].public
         sock = socket.socket()
         sock.setblocking(False)
         sock.bind((client, 0))
-        await asyncio.get_running_loop().sock_connect(sock, at)
+        await asyncio.get_running_loop().sock_connect(sock, address)
         return sock
 
     async def reset(self, client: str) -> None:
         """Repeatedly open connections and reset each at a random stage."""
-        while not self.over(self):
-            name = self.rng.choice(list(MOMENTS))
+        while not self.should_stop(self):
+            name = self.rng.choice(list(RESET_POINTS))
             app = self.rng.choice(list(self.owners))
             kinds = {kind: self.target(client, app, kind) for kind in ("plain", "slow", "stream")}
             sock = await self.connect(client)
             try:
-                await _say(sock, [part.format(**kinds).encode() for part in MOMENTS[name].parts])
+                await _send_parts(sock, [part.format(**kinds).encode() for part in RESET_POINTS[name].parts])
             except (OSError, EOFError) as error:
                 self.lost.append(f"{name}: {error!r}")
-            await asyncio.sleep(MOMENTS[name].pause)
+            await asyncio.sleep(RESET_POINTS[name].pause)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
             sock.close()
             self.resets[name] += 1
@@ -141,15 +141,15 @@ class Drill:
     async def work(self, client: str) -> None:
         """Send reads and writes on both reused and new connections."""
         used: Counter[str] = Counter()
-        while not self.over(self):
+        while not self.should_stop(self):
             with await self.connect(client) as sock:
                 for method in self.rng.choice(("GET", "POST", "GET POST POST GET")).split():
                     app = self.rng.choice(list(self.owners))
                     used[app] += 1
-                    if not await self.ask(sock, method, client, app, LIMIT - used[app]):
+                    if not await self.send_request(sock, method, client, app, LIMIT - used[app]):
                         break
 
-    async def ask(
+    async def send_request(
         self, sock: socket.socket, method: str, client: str, app: str, remaining: int
     ) -> bool:
         """Send a request and check the response. Return False if there is none."""
@@ -169,21 +169,21 @@ class Drill:
 
     # ---- final checks ----
 
-    async def look_at_windows(self, clients: Sequence[str]) -> None:
+    async def check_windows(self, clients: Sequence[str]) -> None:
         """Check against the owner's log that each client was charged for its own requests."""
         charged: Counter[tuple[str, str]] = Counter()
-        for one in self.clusters.gateways:
-            for line in (self.clusters.folder / f"{one}.log").read_text().splitlines():
+        for cluster_id in self.clusters.gateways:
+            for line in (self.clusters.folder / f"{cluster_id}.log").read_text().splitlines():
                 entry = json.loads(line)
                 if entry["client_ip"] != entry["uri"].split("/")[1]:
-                    self.misnamed.append(f"{one} has logged {line}")
-                if self.owners.get(entry["app_id"]) == one:
+                    self.misattributed.append(f"{cluster_id} has logged {line}")
+                if self.owners.get(entry["app_id"]) == cluster_id:
                     charged[entry["client_ip"], entry["app_id"]] += 1
         for client in clients:
             for app, owner in self.owners.items():
                 with await self.connect(client, owner) as sock:
                     remaining = LIMIT - charged[client, app] - 1
-                    await self.ask(sock, "GET", client, app, remaining)
+                    await self.send_request(sock, "GET", client, app, remaining)
 
     def idle(self) -> bool:
         """Return whether all gateways have no requests in flight."""
@@ -196,11 +196,11 @@ class Drill:
         return [line for log in logs for line in log.splitlines() if " ERROR " in line]
 
 
-async def _say(sock: socket.socket, parts: Sequence[bytes]) -> None:
+async def _send_parts(sock: socket.socket, parts: Sequence[bytes]) -> None:
     loop = asyncio.get_running_loop()
     for part in parts[:-1]:
         await loop.sock_sendall(sock, part)
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(WAIT_TIMEOUT):
             if not await loop.sock_recv(sock, 1 << 12):
                 raise EOFError("closed without an answer")
     await loop.sock_sendall(sock, parts[-1])
@@ -211,7 +211,7 @@ async def _answer(sock: socket.socket, request: str, body: str) -> str:
     loop = asyncio.get_running_loop()
     await loop.sock_sendall(sock, request.encode())
     answer = ""
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(WAIT_TIMEOUT):
         while not answer.endswith(f"\r\n\r\n{body}"):
             data = await loop.sock_recv(sock, 1 << 16)
             answer += data.decode()
@@ -221,31 +221,31 @@ async def _answer(sock: socket.socket, request: str, body: str) -> str:
 
 
 async def _load(drill: Drill) -> None:
-    resetting = [f"127.77.0.{n + 1}" for n in range(RESETTING)]
-    working = [f"127.77.1.{n + 1}" for n in range(WORKING)]
+    resetting = [f"127.77.0.{n + 1}" for n in range(RESETTING_CLIENTS)]
+    working = [f"127.77.1.{n + 1}" for n in range(NORMAL_CLIENTS)]
     drill.begun = time.monotonic()
     await asyncio.gather(*map(drill.reset, resetting), *map(drill.work, working))
     await asyncio.to_thread(wait_until, drill.idle, description="the end of all requests")
     await asyncio.sleep(0.5)  # the log is flushed every 0.1 s
-    await drill.look_at_windows([*resetting, *working])
+    await drill.check_windows([*resetting, *working])
 
 
-def run(folder: Path, over: Callable[[Drill], bool], seed: int = 1) -> Drill:
+def run(folder: Path, should_stop: Callable[[Drill], bool], seed: int = 1) -> Drill:
     """Run all clients against two clusters until the stop condition holds."""
     ids = ("c1", "c2")
-    with Valkey() as store:
+    with Valkey() as valkey:
         # Use a long timeout, because a check that times out on a busy machine falls back to local
         # counting.
-        counters = {"c1": {"servers": [store.url], "timeout": 1}, "c2": {}}
+        counters = {"c1": {"servers": [valkey.url], "timeout": 1}, "c2": {}}
         settings = {
             "rate_limits": {"requests": LIMIT, "window": 3600},
             **{n: {"log": {"access": f"{folder}/{n}.log"}, "redis": counters[n]} for n in ids},
         }
         with Federation(folder, ids, settings=settings) as clusters:
-            owners = {clusters.app(one): one for one in ids}
-            drill = Drill(clusters, owners, random.Random(seed), over)
+            owners = {clusters.app(cluster_id): cluster_id for cluster_id in ids}
+            drill = Drill(clusters, owners, random.Random(seed), should_stop)
             for app, owner in owners.items():
-                clusters.host(owner, app, each(drill.serve))
+                clusters.host(owner, app, per_request(drill.serve))
             asyncio.run(_load(drill))
             drill.lost += drill.errors()
             return drill
@@ -257,17 +257,17 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--seed", type=int, default=1)
     args = parser.parse_args(argv)
     with tempfile.TemporaryDirectory() as folder:
-        drill = run(Path(folder), lambda it: time.monotonic() > it.begun + args.seconds, args.seed)
-    faults = {"lost": drill.lost, "misnamed": drill.misnamed, "inexact": drill.inexact}
-    for name, lines in faults.items():
+        drill = run(Path(folder), lambda running: time.monotonic() > running.begun + args.seconds, args.seed)
+    failures = {"lost": drill.lost, "misnamed": drill.misattributed, "inexact": drill.inexact}
+    for name, lines in failures.items():
         for line in lines[:10]:
             print(f"{name}: {line[:2000]}")
     print(", ".join(f"{count} {name}" for name, count in sorted(drill.resets.items())))
     print(
         f"{drill.resets.total()} resets beside {drill.answers} answers: {len(drill.lost)} lost, "
-        f"{len(drill.misnamed)} under another address, {len(drill.inexact)} windows not exact"
+        f"{len(drill.misattributed)} under another address, {len(drill.inexact)} windows not exact"
     )
-    return 1 if any(faults.values()) else 0
+    return 1 if any(failures.values()) else 0
 
 
 if __name__ == "__main__":

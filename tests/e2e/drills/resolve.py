@@ -26,11 +26,11 @@ from tests.support.servers import Nats
 from tests.support.state_stores import put
 
 QUERIES = 2_000
-MOST = 1_500.0
+MAX_QUERY_MICROSECONDS = 1_500.0
 """The CPU limit for a single query, in microseconds. Exceeding it indicates a bug."""
 
 
-def cost(gateway: Gateway, requests: Sequence[bytes], each: int) -> float:
+def cost(gateway: Gateway, requests: Sequence[bytes], queries_per_request: int) -> float:
     """Return the gateway's CPU microseconds per query."""
     with gateway.downstream() as client:
         before = cpu(gateway)
@@ -38,22 +38,22 @@ def cost(gateway: Gateway, requests: Sequence[bytes], each: int) -> float:
             client.send(request)
             answer = client.read_response()
             assert answer.status == 200, answer.body
-        return (cpu(gateway) - before) / (len(requests) * each) * 1e6
+        return (cpu(gateway) - before) / (len(requests) * queries_per_request) * 1e6
 
 
 def requests(kind: str, count: int) -> list[bytes]:
     """Return `count` requests of one kind, for names that have not been queried before."""
     token = issuing.token("session", exp=int(time.time()) + 3600)
     head = f"Host: {issuing.API}\r\nAuthorization: Bearer {token}\r\n"
-    made = []
+    encoded = []
     for number in range(count):
         name = f"{kind}-{number}.apps.z"
         if kind == "batch":
             queries = [{"name": f"n{n}.{name}"} for n in range(10)]
             body = json.dumps({"queries": queries})
             line = "POST /api/v3/dns/resolve/batch HTTP/1.1\r\n"
-            fields = f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n"
-            made.append(f"{line}{head}{fields}\r\n{body}".encode())
+            headers = f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n"
+            encoded.append(f"{line}{head}{headers}\r\n{body}".encode())
             continue
         path = f"/api/v3/dns/resolve?name={name}"
         if kind == "wire":
@@ -61,8 +61,8 @@ def requests(kind: str, count: int) -> list[bytes]:
             path = "/dns-query?dns=" + base64.urlsafe_b64encode(packet).decode().rstrip("=")
         elif kind == "nothing":
             path = "/healthz"
-        made.append(f"GET {path} HTTP/1.1\r\n{head}\r\n".encode())
-    return made
+        encoded.append(f"GET {path} HTTP/1.1\r\n{head}\r\n".encode())
+    return encoded
 
 
 def main(argv: Sequence[str]) -> int:
@@ -74,18 +74,18 @@ def main(argv: Sequence[str]) -> int:
     cluster = Cluster(nats=nats, enrolled=1)
     try:
         with tempfile.TemporaryDirectory() as folder:
-            most = dict.fromkeys(("own", "queries", "dns_queries_per_day"), 1_000_000_000)
-            gateway = cluster.gateway({**issuing.settings(Path(folder)), "rate_limits": most})
+            limits = dict.fromkeys(("own", "queries", "dns_queries_per_day"), 1_000_000_000)
+            gateway = cluster.gateway({**issuing.settings(Path(folder)), "rate_limits": limits})
             made = zone("*.apps A 192.0.2.2\n")
-            kept = pack(made)
-            put(cluster, ZoneHead(made.origin, made.serial, made.records, kept.size, kept.lead))
+            packed = pack(made)
+            put(cluster, ZoneHead(made.origin, made.serial, made.records, packed.size, packed.lead))
             wait_until(
                 lambda: json.loads(gateway.internal("/api/v3/status")[1])["dns"]["zones"] == 1
             )
             costs = {}
-            for kind, each in (("nothing", 1), ("single", 1), ("batch", 10), ("wire", 1)):
-                cost(gateway, requests(kind, 50), each)
-                costs[kind] = cost(gateway, requests(kind, args.queries // each), each)
+            for kind, queries_per_request in (("nothing", 1), ("single", 1), ("batch", 10), ("wire", 1)):
+                cost(gateway, requests(kind, 50), queries_per_request)
+                costs[kind] = cost(gateway, requests(kind, args.queries // queries_per_request), queries_per_request)
     finally:
         cluster.stop()
         nats.stop()
@@ -93,7 +93,7 @@ def main(argv: Sequence[str]) -> int:
         f"a query costs {costs['single']:.0f} us of CPU, in a batch of ten {costs['batch']:.0f}, "
         f"in wire format {costs['wire']:.0f}; a call that does nothing {costs['nothing']:.0f}"
     )
-    return 0 if costs["single"] <= MOST else 1
+    return 0 if costs["single"] <= MAX_QUERY_MICROSECONDS else 1
 
 
 if __name__ == "__main__":

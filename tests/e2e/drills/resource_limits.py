@@ -15,9 +15,9 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from tests.e2e.drills.clients import Many, addresses
-from tests.e2e.drills.machine import MIB, Peak, alone, descriptors, many_files, metrics, resident
-from tests.e2e.drills.paced import Paced, Phase
+from tests.e2e.drills.clients import ClientSwarm, addresses
+from tests.e2e.drills.machine import MIB, PeakMemory, pinned_gateway, descriptors, raise_file_limit, metrics, resident
+from tests.e2e.drills.paced import PacedTraffic, Phase
 from tests.support.gateway import Cluster, Config, Gateway, wait_until
 
 MEMORY_MIB = 300
@@ -35,33 +35,33 @@ class Case:
     changes: Config
     limit: str
     count: int
-    half: bytes
+    partial_request: bytes
 
 
 def cases(seconds: float) -> list[Case]:
     """Return the resource shortages to test. Request heads time out after `seconds`."""
     # A head just under the size limit, with each line within the line limit.
     head = b"GET / HTTP/1.1\r\n" + (b"X-Filler: " + b"x" * 15_000 + b"\r\n") * 2
-    deadlines = {"head": seconds}
+    timeouts = {"head": seconds}
     open_to_all = {"connections_per_address": 2_000}
     return [
         Case(
             "memory_mib",
-            {"limits": {**open_to_all, "memory_mib": MEMORY_MIB}, "timeouts": deadlines},
+            {"limits": {**open_to_all, "memory_mib": MEMORY_MIB}, "timeouts": timeouts},
             "",
             12_000,
             head,
         ),
         Case(
             "address space",
-            {"limits": open_to_all, "timeouts": deadlines},
+            {"limits": open_to_all, "timeouts": timeouts},
             f"--as={MEMORY_MIB * MIB}",
             12_000,
             head,
         ),
         Case(
             "descriptors",
-            {"limits": open_to_all, "timeouts": deadlines},
+            {"limits": open_to_all, "timeouts": timeouts},
             f"--nofile={DESCRIPTORS}",
             600,
             b"",
@@ -69,7 +69,7 @@ def cases(seconds: float) -> list[Case]:
     ]
 
 
-class Limited(Gateway):
+class LimitedGateway(Gateway):
     """A gateway that runs under an operating system resource limit."""
 
     limit = ""
@@ -81,69 +81,69 @@ class Limited(Gateway):
 def run(case: Case, args: argparse.Namespace) -> tuple[str, list[str]]:
     """Run one case and return a summary and its failures."""
     cluster = Cluster(enrolled=8)
-    paced = many = None
-    Limited.limit = case.limit
+    paced = swarm = None
+    LimitedGateway.limit = case.limit
     try:
-        with alone(cluster, case.changes, Limited) as gateway:
-            paced = Paced(cluster, gateway, rate=100, fresh=_NEVER, spare=8, source="127.0.1.1")
+        with pinned_gateway(cluster, case.changes, LimitedGateway) as gateway:
+            paced = PacedTraffic(cluster, gateway, rate=100, fresh=_NEVER, spare=8, source="127.0.1.1")
             before = paced.during(2.0)
-            held = _others(gateway)
-            peak, log = Peak(gateway), len(gateway.log())
+            held = _other_descriptors(gateway)
+            peak, log = PeakMemory(gateway), len(gateway.log())
             paced.phase()
-            many = Many(gateway.port)
+            swarm = ClientSwarm(gateway.port)
             until = time.monotonic() + args.seconds
-            while time.monotonic() < until and many.open + many.ended < args.most:
-                many.add(case.count // 10, addresses(40), case.half, rate=3_000)
-                many.look(0.2)
-                peak.look()
+            while time.monotonic() < until and swarm.open + swarm.ended < args.most:
+                swarm.add(case.count // 10, addresses(40), case.partial_request, rate=3_000)
+                swarm.poll(0.2)
+                peak.sample()
             shedding = paced.phase()
-            shed, most = dict(many.answers), many.open
-            many.close()
+            shed, peak_open = dict(swarm.answers), swarm.open
+            swarm.close()
             time.sleep(args.head + 2.0)  # let all pending requests time out
             paced.phase()
             wait_until(lambda: _serves(gateway, paced.hosts[0].hostname), 10, "an answer again")
             after = paced.during(2.0)
-            said = len(gateway.log()) - log
-            faults = judge(case, many, shedding, after, said)
+            log_bytes = len(gateway.log()) - log
+            failures = check_case(case, swarm, shedding, after, log_bytes)
             if not gateway.running:
-                faults.append(f"{case.name}: the gateway ended")
-            elif (left := _others(gateway)) > held + 2:
-                faults.append(f"{case.name}: {left} descriptors are left of {held}")
+                failures.append(f"{case.name}: the gateway ended")
+            elif (remaining := _other_descriptors(gateway)) > held + 2:
+                failures.append(f"{case.name}: {remaining} descriptors are left of {held}")
             print(
                 f"{case.name}: before {before}\n  shedding {shedding}\n  after {after}\n"
-                f"  {most} held at most, {many.refused} not connected, answers {shed}, "
-                f"{many.retry_after} with Retry-After\n  memory {peak.start / MIB:.0f} -> "
-                f"{peak.most / MIB:.0f} -> {resident(gateway) / MIB:.0f} MiB, log {said} bytes, "
+                f"  {peak_open} held at most, {swarm.refused} not connected, answers {shed}, "
+                f"{swarm.retry_after} with Retry-After\n  memory {peak.start / MIB:.0f} -> "
+                f"{peak.highest / MIB:.0f} -> {resident(gateway) / MIB:.0f} MiB, log {log_bytes} bytes, "
                 f"refused {metrics(gateway)['smartgw_connections_rejected_total']:g}\n"
                 + gateway.log()[log:][-700:],
                 flush=True,
             )
-            return f"{case.name}: shed {many.answers['503']}", faults
+            return f"{case.name}: shed {swarm.answers['503']}", failures
     finally:
-        if many is not None:
-            many.close()
+        if swarm is not None:
+            swarm.close()
         if paced is not None:
             paced.stop()
         cluster.stop()
 
 
-def judge(case: Case, many: Many, shedding: Phase, after: Phase, said: int) -> list[str]:
+def check_case(case: Case, swarm: ClientSwarm, shedding: Phase, after: Phase, log_bytes: int) -> list[str]:
     """Return the expectations that were violated."""
-    faults = []
-    if not many.answers["503"]:
-        faults.append("nobody was shed")
-    if many.answers["503"] != many.retry_after:
-        faults.append(f"{many.retry_after} Retry-After for {many.answers['503']} refusals")
+    failures = []
+    if not swarm.answers["503"]:
+        failures.append("nobody was shed")
+    if swarm.answers["503"] != swarm.retry_after:
+        failures.append(f"{swarm.retry_after} Retry-After for {swarm.answers['503']} refusals")
     if shedding.lost:
-        faults.append(f"traffic on kept connections lost {shedding.failed}")
+        failures.append(f"traffic on kept connections lost {shedding.failed}")
     if after.lost:
-        faults.append(f"lost afterwards: {after.failed}")
-    if said > _LOG_BYTES:
-        faults.append(f"{said} bytes of log")
-    return [f"{case.name}: {fault}" for fault in faults]
+        failures.append(f"lost afterwards: {after.failed}")
+    if log_bytes > _LOG_BYTES:
+        failures.append(f"{log_bytes} bytes of log")
+    return [f"{case.name}: {failure}" for failure in failures]
 
 
-def _others(gateway: Gateway) -> int:
+def _other_descriptors(gateway: Gateway) -> int:
     """Return the number of file descriptors that are not connections."""
     now = metrics(gateway)
     connections = now["smartgw_connections"] + now["smartgw_upstream_connections"]
@@ -168,16 +168,16 @@ def main(argv: Sequence[str]) -> int:
     if args.short:
         args.seconds = 6.0
         args.head = 4.0
-    many_files()
+    raise_file_limit()
     results = [run(case, args) for case in cases(args.head)]
-    faults = [fault for _, found in results for fault in found]
-    for fault in faults:
-        print(fault)
+    failures = [failure for _, found in results for failure in found]
+    for failure in failures:
+        print(failure)
     print(
         "; ".join(figure for figure, _ in results)
-        + f"; every gateway went on and recovered: {'no' if faults else 'yes'}"
+        + f"; every gateway went on and recovered: {'no' if failures else 'yes'}"
     )
-    return 1 if faults else 0
+    return 1 if failures else 0
 
 
 if __name__ == "__main__":

@@ -26,7 +26,7 @@ from smartgw.state.kinds import encode, key_of
 from tests.e2e.drills.handover import start_load
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, Publisher, wait_until
 from tests.support.generations import Successor, clean_up_gateways, exit_code, gateway_with_handover
-from tests.support.state_stores import BUCKET, NatsCluster, OneGateway
+from tests.support.state_stores import BUCKET, NatsCluster, GatewayStore
 
 LABEL = "everywhere"
 
@@ -49,7 +49,7 @@ class Writer:
         self._thread.join()
 
     async def _run(self) -> None:
-        gateway = OneGateway(self._servers, name="writer", replicas=3)
+        gateway = GatewayStore(self._servers, name="writer", replicas=3)
         await gateway.start()
         number = 0
         while not self._done.is_set():
@@ -66,10 +66,10 @@ class Writer:
         while not gateway.store.live:  # noqa: ASYNC110 - there is no event to wait on
             await asyncio.sleep(0.05)
         await asyncio.sleep(1.0)
-        desired = gateway.store.state
-        self.digest = desired.digest
+        state = gateway.store.state
+        self.digest = state.digest
         for app_id, limit in self.stored.items():
-            app = get_app(desired, app_id)
+            app = get_app(state, app_id)
             # A write that timed out may have been stored anyway.
             assert app is not None, app_id
             assert app.limit is not None, app_id
@@ -77,7 +77,7 @@ class Writer:
         await gateway.stop()
 
 
-class One:
+class ClusterUnderLoad:
     """One cluster with its gateway generations, its host and its load generator."""
 
     def __init__(self, number: int, servers: NatsCluster, args: argparse.Namespace) -> None:
@@ -92,17 +92,17 @@ class One:
         self.host = Host(self.cluster, self.cluster.new_host_id(), [f"app-of-{number}"])
         app = register(app_id=self.host.app, label=f"{LABEL}-{number}")
         self.cluster.publisher.publish(jetstream.subject(BUCKET, key_of(app)), encode(app))
-        wanted = argparse.Namespace(handler_ms=0, clients=args.clients, keeping=args.clients)
+        load_options = argparse.Namespace(handler_ms=0, clients=args.clients, keeping=args.clients)
         hostname = f"{LABEL}-{number}.{BASE_DOMAIN}"
-        self.load = start_load(self.generations[0], self.host, wanted, hostname)
+        self.load = start_load(self.generations[0], self.host, load_options, hostname)
         self.cluster.gateways = [self.generations[0]]
         self.cluster.hosts.append(self.host)
         self.cluster.heartbeating.add(self.host)
         self.host.publish()
         self.cluster.wait_healthy(self.host)
-        self.load.tell()
-        self._following = threading.Thread(target=self.load.follow)
-        self._following.start()
+        self.load.advance()
+        self._report_reader = threading.Thread(target=self.load.read_reports)
+        self._report_reader.start()
 
     @property
     def gateway(self) -> Gateway:
@@ -122,8 +122,8 @@ class One:
 
     def finish(self) -> dict[str, Any]:
         """Stop the load and return its results."""
-        self.load.tell()
-        self._following.join()
+        self.load.advance()
+        self._report_reader.join()
         return self.load.now
 
     def stop(self) -> None:
@@ -136,58 +136,58 @@ class One:
 
 
 @contextlib.contextmanager
-def clusters(args: argparse.Namespace) -> Iterator[tuple[NatsCluster, list[One]]]:
+def clusters(args: argparse.Namespace) -> Iterator[tuple[NatsCluster, list[ClusterUnderLoad]]]:
     """Run three gateway clusters on a three-server NATS cluster."""
     servers = NatsCluster()
-    made: list[One] = []
+    sites: list[ClusterUnderLoad] = []
     try:
         asyncio.run(servers.start())
-        made += (One(number, servers, args) for number in range(3))
-        yield servers, made
+        sites += (ClusterUnderLoad(number, servers, args) for number in range(3))
+        yield servers, sites
     finally:
-        for one in made:
-            one.stop()
+        for site in sites:
+            site.stop()
         servers.stop()
 
 
-def followed(all_of_them: list[One]) -> bool:
+def all_in_sync(sites: list[ClusterUnderLoad]) -> bool:
     """Return whether every gateway is receiving state changes."""
-    return all(one.readiness()["degraded"] == [] for one in all_of_them)
+    return all(site.readiness()["degraded"] == [] for site in sites)
 
 
 def drill(args: argparse.Namespace) -> tuple[str, bool]:
     """Return a summary and whether nothing was lost."""
-    with clusters(args) as (servers, made):
+    with clusters(args) as (servers, sites):
         writer = Writer(servers.servers)
         try:
             for _ in range(args.rounds):
-                for number, (server, one) in enumerate(zip(servers.all, made, strict=True)):
+                for number, (server, site) in enumerate(zip(servers.all, sites, strict=True)):
                     time.sleep(2.0)
                     server.kill()
                     time.sleep(2.0)
                     server.start()
-                    one.cluster.publisher.close()
-                    one.cluster.publisher = Publisher(server.port)
-                    wait_until(lambda: followed(made), timeout=60.0, description="all follow again")
+                    site.cluster.publisher.close()
+                    site.cluster.publisher = Publisher(server.port)
+                    wait_until(lambda: all_in_sync(sites), timeout=60.0, description="all follow again")
                     print(f"bus server {number} restarted", flush=True)
-                for number, one in enumerate(made):
+                for number, site in enumerate(sites):
                     time.sleep(1.0)
-                    one.hand_over()
+                    site.hand_over()
                     print(f"gateway {number} handed over", flush=True)
         finally:
             writer.stop()
         wait_until(
-            lambda: all(one.readiness()["state"]["digest"] == writer.digest for one in made),
+            lambda: all(site.readiness()["state"]["digest"] == writer.digest for site in sites),
             description="one digest",
         )
-        results = [one.finish() for one in made]
+        results = [site.finish() for site in sites]
     lost = sum(result["lost"] for result in results)
     for result in results:
         if result["why"]:
             print(result["why"])
-    asked = sum(result["answered"] for result in results) + lost
+    total_requests = sum(result["answered"] for result in results) + lost
     return (
-        f"{lost} of {asked} requests lost, {len(writer.stored)} apps as last acknowledged "
+        f"{lost} of {total_requests} requests lost, {len(writer.stored)} apps as last acknowledged "
         f"({writer.refused} writes refused meanwhile), one digest at three gateways"
     ), not lost
 

@@ -27,15 +27,15 @@ from smartgw_dns.zones.catalog import A, Catalog, LookupStep
 from smartgw_dns.zones.zone import ASTERISK, DNAME, NS, Match, MatchKind, Zone
 from tests.support.cases.dns import records
 from tests.support.dns import oracle as dns_oracle
-from tests.support.dns.oracle import Generated
-from tests.support.dns.secondaries import Primaries, ask, primaries, serial_at
-from tests.support.dns.servers import running
-from tests.support.dns.validators import Validator, ask_raw, delv, zone_faults
+from tests.support.dns.oracle import GeneratedZone
+from tests.support.dns.secondaries import Primaries, query_server, primaries, serial_at
+from tests.support.dns.servers import run_reference_servers
+from tests.support.dns.validators import Validator, query_raw, delv, dnssec_verify_errors
 from tests.support.dns.zones import wire
 from tests.support.gateway import wait_until
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 
-WITHIN, WRITERS, BY_DELV = 5.0, 4, 200
+MAX_PROPAGATION_SECONDS, WRITERS, DELV_SAMPLES = 5.0, 4, 200
 _PROOFS = (dns.rdatatype.NSEC, dns.rdatatype.DS)
 
 
@@ -54,118 +54,118 @@ def main(argv: Sequence[str]) -> int:
             if args.signed
         }
         for origin in anchors:
-            rig.settled(origin, within=PATIENCE + len(zones))
+            rig.wait_in_sync(origin, timeout=WAIT_TIMEOUT + len(zones))
         in_time = _change(rig, zones, args.changes)
-        right = _validate(rig, zones, anchors) if args.signed else _compare(rig, zones)
-    return 0 if in_time and right else 1
+        correct = _validate(rig, zones, anchors) if args.signed else _compare(rig, zones)
+    return 0 if in_time and correct else 1
 
 
-def _change(rig: Primaries, zones: Sequence[Generated], count: int) -> bool:
+def _change(rig: Primaries, zones: Sequence[GeneratedZone], count: int) -> bool:
     # Knot and NSD refuse names below a DNAME.
-    origins = [one.origin for one in zones if f"\n{one.origin} 300 IN DNAME" not in one.text][:40]
-    took: dict[str, list[float]] = {one.name: [] for one in rig.followers}
+    origins = [item.origin for item in zones if f"\n{item.origin} 300 IN DNAME" not in item.text][:40]
+    durations: dict[str, list[float]] = {item.name: [] for item in rig.secondaries}
 
     def write(writer: int) -> None:
-        chance = random.Random(writer)
+        rng = random.Random(writer)
         for number in range(writer, count, WRITERS):
-            origin = chance.choice(origins[writer::WRITERS])
+            origin = rng.choice(origins[writer::WRITERS])
             # Use pairs of records so that 1,000 fit into one request.
-            pairs = chance.sample(range(500), int(1_000 ** chance.random()) // 2)
-            rdatas = {f"n{n}": chance.choice(([f"a{number}", f"b{number}"], None)) for n in pairs}
+            pairs = rng.sample(range(500), int(1_000 ** rng.random()) // 2)
+            rdatas = {f"n{n}": rng.choice(([f"a{number}", f"b{number}"], None)) for n in pairs}
             changes = [
                 {"name": f"{label}.{origin}", "type": "TXT", "ttl": 60, "rdata": rdata}
                 for label, rdata in {**rdatas, "new": [str(number)]}.items()
             ]
             serial = rig.call("PATCH", origin, {"changes": changes}, number % 3)["serial"]
-            arrive(origin, serial)
+            wait_for_serial(origin, serial)
 
-    def arrive(origin: str, serial: int) -> None:
-        began, left = time.monotonic(), [*rig.followers]
+    def wait_for_serial(origin: str, serial: int) -> None:
+        began, pending = time.monotonic(), [*rig.secondaries]
 
-        def everywhere() -> bool:
-            for one in [one for one in left if serial_at(one.port, origin) == serial]:
-                took[one.name].append(time.monotonic() - began)
-                left.remove(one)
-            time.sleep(0.1 if left else 0)
-            return not left
+        def all_synced() -> bool:
+            for item in [item for item in pending if serial_at(item.port, origin) == serial]:
+                durations[item.name].append(time.monotonic() - began)
+                pending.remove(item)
+            time.sleep(0.1 if pending else 0)
+            return not pending
 
-        wait_until(everywhere, description=lambda: f"{origin} {serial} {left[0].log()[-2000:]}")
+        wait_until(all_synced, description=lambda: f"{origin} {serial} {pending[0].log()[-2000:]}")
 
-    def by_powerdns() -> int:
-        return rig.followers[-1].log().count("starting AXFR")
+    def powerdns_transfers() -> int:
+        return rig.secondaries[-1].log().count("starting AXFR")
 
-    whole, partial = rig.transfers("axfr") - by_powerdns(), rig.transfers("ixfr")
+    full_transfers, partial = rig.transfers("axfr") - powerdns_transfers(), rig.transfers("ixfr")
     with ThreadPoolExecutor(WRITERS) as pool:
         list(pool.map(write, range(WRITERS)))
-    whole, partial = rig.transfers("axfr") - by_powerdns() - whole, rig.transfers("ixfr") - partial
-    for name, times in took.items():
-        soon = sum(seconds <= WITHIN for seconds in times)
-        print(f"{name}: {soon} of {count} changes within {WITHIN:g} s, the last {max(times):.1f} s")
-    print(f"{whole} of {whole + partial} transfers were whole, besides PowerDNS's", flush=True)
-    return max(map(max, took.values())) <= WITHIN and 100 * whole <= whole + partial
+    full_transfers, partial = rig.transfers("axfr") - powerdns_transfers() - full_transfers, rig.transfers("ixfr") - partial
+    for name, times in durations.items():
+        on_time = sum(seconds <= MAX_PROPAGATION_SECONDS for seconds in times)
+        print(f"{name}: {on_time} of {count} changes within {MAX_PROPAGATION_SECONDS:g} s, the last {max(times):.1f} s")
+    print(f"{full_transfers} of {full_transfers + partial} transfers were whole, besides PowerDNS's", flush=True)
+    return max(map(max, durations.values())) <= MAX_PROPAGATION_SECONDS and 100 * full_transfers <= full_transfers + partial
 
 
-def _compare(rig: Primaries, zones: Sequence[Generated]) -> bool:
+def _compare(rig: Primaries, zones: Sequence[GeneratedZone]) -> bool:
     files = {zone.origin: rig.call("GET", f"{zone.origin}/file").decode() for zone in zones}
     questions = [question for zone in zones for question in zone.questions]
     for gateway in rig.gateways:
         gateway.kill()
-    differing = dict.fromkeys((one.name for one in rig.followers), 0)
+    differing = dict.fromkeys((item.name for item in rig.secondaries), 0)
     packets = [dns.message.make_query(*question, flags=0).to_wire() for question in questions]
-    with running(files) as loaded:
-        for one in rig.followers:
+    with run_reference_servers(files) as loaded:
+        for item in rig.secondaries:
             for question, packet in zip(questions, packets, strict=True):
-                if _same_bytes(packet, one.port, loaded[one.name].port):
+                if _same_bytes(packet, item.port, loaded[item.name].port):
                     continue
-                copy, file = (dns_oracle.ask(s.port, *question) for s in (one, loaded[one.name]))
-                if copy != file and not (one.name == "pdns" and _is_hidden_ds(zones, *question)):
-                    differing[one.name] += 1
-                    print(one.name, question, *dns_oracle.differences([file], copy))
+                copy, file = (dns_oracle.query_reference(s.port, *question) for s in (item, loaded[item.name]))
+                if copy != file and not (item.name == "pdns" and _is_hidden_ds(zones, *question)):
+                    differing[item.name] += 1
+                    print(item.name, question, *dns_oracle.differences([file], copy))
     print(f"without gateways, of {len(questions)} answers differ from those by files: {differing}")
     return not any(differing.values())
 
 
-def _is_hidden_ds(zones: Sequence[Generated], name: str, rdtype: str) -> bool:
+def _is_hidden_ds(zones: Sequence[GeneratedZone], name: str, rdtype: str) -> bool:
     """Return whether this queries a DS below a delegation, which PowerDNS answers wrongly."""
     key = wire(name).lower()
-    zone = master.read(next(one.text for one in zones if key.endswith(wire(one.origin))))
+    zone = master.read(next(item.text for item in zones if key.endswith(wire(item.origin))))
     return rdtype == "DS" and zone.match(key).fit is MatchKind.CUT and zone.match(key).key != key
 
 
 def _same_bytes(packet: bytes, *ports: int) -> bool:
     """Return whether the servers send identical complete responses, which avoids parsing."""
     with socket.socket(type=socket.SOCK_DGRAM) as sock:
-        sock.settimeout(PATIENCE)
+        sock.settimeout(WAIT_TIMEOUT)
         for port in ports:
             sock.sendto(packet, ("127.0.0.1", port))
         first, *others = {sock.recv(512) for _ in ports}
     return not others and not int.from_bytes(first[2:4]) & dns.flags.TC
 
 
-def _validate(rig: Primaries, zones: Sequence[Generated], anchors: Mapping[str, str]) -> bool:
-    ours, faults = rig.ports[0], Counter[str]()
+def _validate(rig: Primaries, zones: Sequence[GeneratedZone], anchors: Mapping[str, str]) -> bool:
+    gateway_port, failures = rig.ports[0], Counter[str]()
     final: list[tuple[str, str, str]] = []
     odd: set[tuple[str, str]] = set()
     starred: set[tuple[str, str]] = set()
     catalog = Catalog.of(master.read(zone.text) for zone in zones)
-    nested = {one.origin for one in catalog if _has_hidden_cut(one)}
-    asked = 0
+    nested = {item.origin for item in catalog if _has_hidden_cut(item)}
+    query_count = 0
 
-    def judge(kind: str, good: bool, *about: object) -> None:
-        faults[kind] += not good
+    def record_check(kind: str, good: bool, *details: object) -> None:
+        failures[kind] += not good
         if not good:
-            print(kind, *about)
+            print(kind, *details)
 
     for zone in zones:
-        found = zone_faults(zone.origin, rig.call("GET", f"{zone.origin}/file?signed=1").decode())
-        judge("dnssec-verify", not found, found)
-        keys = ask(ours, zone.origin, "DNSKEY").answer[0]
+        found = dnssec_verify_errors(zone.origin, rig.call("GET", f"{zone.origin}/file?signed=1").decode())
+        record_check("dnssec-verify", not found, found)
+        keys = query_server(gateway_port, zone.origin, "DNSKEY").answer[0]
         for name, rdtype in (*zone.questions, (zone.questions[0][0], "CAA")):
-            asked += 1
-            answer = ask(ours, name, rdtype, dnssec=True)
-            judge("too large", len(ask_raw(ours, name, rdtype, 512)) <= 512)
+            query_count += 1
+            answer = query_server(gateway_port, name, rdtype, dnssec=True)
+            record_check("too large", len(query_raw(gateway_port, name, rdtype, 512)) <= 512)
             steps = catalog.lookup_wire(wire(name), dns.rdatatype.from_text(rdtype)).steps
-            if any(_is_odd(step.place) for step in steps):
+            if any(_is_unusual_wildcard(step.place) for step in steps):
                 odd.add((name, rdtype))
             if _is_starred(steps):
                 starred.add((name, rdtype))
@@ -178,27 +178,27 @@ def _validate(rig: Primaries, zones: Sequence[Generated], anchors: Mapping[str, 
             for section in (answer.answer, answer.authority):
                 for rrsig in (rrset for rrset in section if rrset.covers):
                     signed = answer.find_rrset(section, rrsig.name, rrsig.rdclass, rrsig.covers)
-                    judge("signature", _verifies(signed, rrsig, keys), name, rdtype)
-            theirs = (_proofs(ask(one.port, name, rdtype, dnssec=True)) for one in rig.followers)
-            judge("proofs", _proofs(answer) in theirs, name, rdtype)
-    for origin, name, rdtype in random.Random(1).sample(final, min(BY_DELV, len(zones))):
-        judge("delv", delv(ours, origin, anchors[origin], name, rdtype), name, rdtype)
-    print(f"{asked} questions; faults before named: {dict(faults)}", flush=True)
-    for server, port in (("smartgw", ours), *((one.name, one.port) for one in rig.followers)):
+                    record_check("signature", _verifies(signed, rrsig, keys), name, rdtype)
+            secondary_proofs = (_proofs(query_server(item.port, name, rdtype, dnssec=True)) for item in rig.secondaries)
+            record_check("proofs", _proofs(answer) in secondary_proofs, name, rdtype)
+    for origin, name, rdtype in random.Random(1).sample(final, min(DELV_SAMPLES, len(zones))):
+        record_check("delv", delv(gateway_port, origin, anchors[origin], name, rdtype), name, rdtype)
+    print(f"{query_count} questions; faults before named: {dict(failures)}", flush=True)
+    for server, port in (("smartgw", gateway_port), *((item.name, item.port) for item in rig.secondaries)):
         with Validator(port, anchors) as resolver:
             for origin, name, rdtype in final:
                 if server == "pdns" and (wire(origin) in nested or _loops(catalog, name, rdtype)):
                     continue
                 if server == "knot" and (name, rdtype) in starred:
                     continue
-                if port == ours or (name, rdtype) not in odd:
-                    judge(server, resolver.validates(name, rdtype), name, rdtype)
-        print(f"{server}: {faults[server]} answers that named did not validate", flush=True)
+                if port == gateway_port or (name, rdtype) not in odd:
+                    record_check(server, resolver.validates(name, rdtype), name, rdtype)
+        print(f"{server}: {failures[server]} answers that named did not validate", flush=True)
     print(f"{len(nested)} zones with NS below a delegation were not asked of PowerDNS")
     print(f"{len(starred)} names with a * that another wildcard answers were not asked of Knot")
     print(f"{len(odd)} questions at odd wildcards were not asked of the secondaries")
-    print(f"{asked} questions, {len(final)} through named for each server; faults: {dict(faults)}")
-    return not faults.total()
+    print(f"{query_count} questions, {len(final)} through named for each server; faults: {dict(failures)}")
+    return not failures.total()
 
 
 def _verifies(signed: dns.rrset.RRset, rrsig: dns.rrset.RRset, keys: dns.rrset.RRset) -> bool:
@@ -218,15 +218,15 @@ def _has_hidden_cut(zone: Zone) -> bool:
     return any(entry.get(NS) and zone.match(key).key != key for key, entry in zone.entries.items())
 
 
-def _is_odd(place: Match) -> bool:
+def _is_unusual_wildcard(match: Match) -> bool:
     """Return whether a wildcard is empty or has a DNAME. Knot and BIND prove these wrongly."""
-    return place.key.startswith(ASTERISK) and bool(not place.entry.rrsets or place.entry.get(DNAME))
+    return match.key.startswith(ASTERISK) and bool(not match.entry.rrsets or match.entry.get(DNAME))
 
 
 def _is_starred(steps: Sequence[LookupStep]) -> bool:
     """Return whether `*.z` answers for the literal name `*.a.z`. Knot 3.2 omits that proof."""
     return any(
-        one.place.fit is MatchKind.WILDCARD and one.name.startswith(ASTERISK) for one in steps
+        item.place.fit is MatchKind.WILDCARD and item.name.startswith(ASTERISK) for item in steps
     )
 
 
@@ -246,7 +246,7 @@ def _is_final(answer: dns.message.Message) -> bool:
 
 
 def _proofs(answer: dns.message.Message) -> object:
-    return records(one for one in answer.authority if (one.covers or one.rdtype) in _PROOFS)
+    return records(item for item in answer.authority if (item.covers or item.rdtype) in _PROOFS)
 
 
 if __name__ == "__main__":

@@ -20,14 +20,14 @@ import time
 from collections.abc import Sequence
 
 from smartgw.base.fair_share import connection_limits
-from tests.e2e.drills.clients import Many, addresses
-from tests.e2e.drills.machine import Peak, alone, change, many_files, spread, unharmed
-from tests.e2e.drills.paced import Paced, Phase
+from tests.e2e.drills.clients import ClientSwarm, addresses
+from tests.e2e.drills.machine import PeakMemory, pinned_gateway, format_change, raise_file_limit, choose_cores, unharmed
+from tests.e2e.drills.paced import PacedTraffic, Phase
 from tests.support.gateway import Cluster, Gateway, Host
 from tests.support.servers import die_with, find_binary
 from tests.support.upstreams import Connection
 
-MOST_RATIO = 1.2
+MAX_P99_RATIO = 1.2
 IDLE_KIB = 6.0
 """Memory allowed per idle connection, excluding kernel buffers."""
 SLOW_KIB = 384.0
@@ -75,8 +75,8 @@ def attack(
     }
 
 
-def attacked(
-    gateway: Gateway, host: Host, many: Many, paced: Paced, seconds: int, slow: int, peak: Peak
+def measure_during_attack(
+    gateway: Gateway, host: Host, swarm: ClientSwarm, paced: PacedTraffic, seconds: int, slow: int, peak: PeakMemory
 ) -> Phase:
     """Attack a gateway and return the results of normal traffic during the attack."""
     paced.phase()
@@ -84,11 +84,11 @@ def attacked(
     try:
         until = time.monotonic() + seconds
         while time.monotonic() < until:
-            many.look(1.0)
-            peak.look()
+            swarm.poll(1.0)
+            peak.sample()
         during = paced.phase()
         for mode, process in attacks.items():
-            print(f"{mode}: {closed(process.communicate(timeout=30)[0])}")
+            print(f"{mode}: {connection_summary(process.communicate(timeout=30)[0])}")
     finally:
         for process in attacks.values():
             process.kill()
@@ -96,7 +96,7 @@ def attacked(
     return during
 
 
-def closed(output: str) -> str:
+def connection_summary(output: str) -> str:
     """Extract the final connection counts from slowhttptest's output."""
     plain = re.sub(r"\x1b\[[0-9;]*[A-Za-z]", "", output)
     found = re.findall(r"(?m)^\s*(pending|connected|error|closed):\s+(\d+)", plain)
@@ -106,7 +106,7 @@ def closed(output: str) -> str:
 def drill(args: argparse.Namespace) -> tuple[str, bool]:
     """Return a summary and whether the result is within the limits."""
     cluster = Cluster(enrolled=8)
-    paced = many = None
+    paced = swarm = None
     try:
         changes: dict[str, dict[str, object]] = {
             "limits": {"connections_per_address": 4 * args.slow},
@@ -114,51 +114,51 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
         }
         if args.workers > 1:
             changes["processes"] = {"workers": args.workers}
-        cores = os.sched_getaffinity(0) if args.workers > 1 else {spread()[0]}
-        with alone(cluster, changes) as gateway:
-            mine = os.sched_getaffinity(0)
+        cores = os.sched_getaffinity(0) if args.workers > 1 else {choose_cores()[0]}
+        with pinned_gateway(cluster, changes) as gateway:
+            original_affinity = os.sched_getaffinity(0)
             os.sched_setaffinity(0, cores)
             other = cluster.gateway(changes)
-            os.sched_setaffinity(0, mine)
+            os.sched_setaffinity(0, original_affinity)
             host = cluster.host(app)
-            paced = Paced(cluster, gateway, rate=args.rate, source="127.0.1.1")
+            paced = PacedTraffic(cluster, gateway, rate=args.rate, source="127.0.1.1")
             before = paced.during(args.before)
             print(f"before: {before}", flush=True)
-            many, sources = Many(gateway.port), addresses(_ADDRESSES)
-            beside = attacked(other, host, many, paced, args.seconds // 2, args.slow, Peak(other))
-            print(f"beside an attack on another gateway: {beside}", flush=True)
+            swarm, sources = ClientSwarm(gateway.port), addresses(_ADDRESSES)
+            baseline = measure_during_attack(other, host, swarm, paced, args.seconds // 2, args.slow, PeakMemory(other))
+            print(f"beside an attack on another gateway: {baseline}", flush=True)
             other.stop()
-            peak = Peak(gateway)
+            peak = PeakMemory(gateway)
             half = args.idle // 2
-            asked = f"GET / HTTP/1.1\r\nHost: {paced.hosts[0].hostname}\r\n\r\n".encode()
+            request_bytes = f"GET / HTTP/1.1\r\nHost: {paced.hosts[0].hostname}\r\n\r\n".encode()
             paced.phase()
-            many.add(half, sources, b"", args.idle / 10)
-            many.add(half, sources, asked, args.idle / 10)
-            many.look(0.3)
-            peak.look()
-            idle, coming = peak.grown, paced.phase()
-            print(f"{many.open} idle: {idle:+.1f} MiB, {dict(many.answers)}; {coming}", flush=True)
-            during = attacked(gateway, host, many, paced, args.seconds, args.slow, peak)
-            print(f"during: {during}; {many.open} idle ones are left", flush=True)
+            swarm.add(half, sources, b"", args.idle / 10)
+            swarm.add(half, sources, request_bytes, args.idle / 10)
+            swarm.poll(0.3)
+            peak.sample()
+            idle, connect_phase = peak.growth_mib, paced.phase()
+            print(f"{swarm.open} idle: {idle:+.1f} MiB, {dict(swarm.answers)}; {connect_phase}", flush=True)
+            during = measure_during_attack(gateway, host, swarm, paced, args.seconds, args.slow, peak)
+            print(f"during: {during}; {swarm.open} idle ones are left", flush=True)
             after = paced.during(args.before)
-            print(f"after: {after}; before + {peak.grown:.1f} MiB at most")
+            print(f"after: {after}; before + {peak.growth_mib:.1f} MiB at most")
             allowed = (args.idle * IDLE_KIB + 3 * args.slow * SLOW_KIB) / 1024
-            silent = many.answers["200"] == half and many.open == 0
+            silent = swarm.answers["200"] == half and swarm.open == 0
             good = (
-                unharmed(beside, coming, MOST_RATIO)
-                and unharmed(beside, during, MOST_RATIO)
+                unharmed(baseline, connect_phase, MAX_P99_RATIO)
+                and unharmed(baseline, during, MAX_P99_RATIO)
                 and silent
-                and peak.grown <= allowed
+                and peak.growth_mib <= allowed
             )
             return (
                 f"{args.idle} idle ones {idle:+.1f} MiB, with 3 x {args.slow} slow ones "
-                f"{peak.grown:+.1f} MiB (at most {allowed:.0f}), {many.open} not closed in time, "
+                f"{peak.growth_mib:+.1f} MiB (at most {allowed:.0f}), {swarm.open} not closed in time, "
                 f"others alone {before.p99:.2f} ms, beside the attackers and under attack "
-                f"{change(beside, max(coming, during, key=lambda phase: phase.p99))}"
+                f"{format_change(baseline, max(connect_phase, during, key=lambda phase: phase.p99))}"
             ), good
     finally:
-        if many is not None:
-            many.close()
+        if swarm is not None:
+            swarm.close()
         if paced is not None:
             paced.stop()
         cluster.stop()
@@ -182,11 +182,11 @@ def main(argv: Sequence[str]) -> int:
         args.seconds = 15
         args.keepalive = 10.0
         args.before = 4.0
-    files = many_files()
+    files = raise_file_limit()
     # Each gateway process reserves half of its descriptors for clients, and this process has its
     # own limit.
-    room = (connection_limits(files, files)[0] - 300) * args.workers - 3 * args.slow
-    if (fits := min(args.idle, room, files - 600)) < args.idle:
+    capacity = (connection_limits(files, files)[0] - 300) * args.workers - 3 * args.slow
+    if (fits := min(args.idle, capacity, files - 600)) < args.idle:
         print(f"a process may have {files} descriptors: {fits} idle connections")
         args.idle = fits // 2 * 2
     figure, good = drill(args)

@@ -32,18 +32,18 @@ from tests.support.gateway import (
     wait_until,
 )
 from tests.support.servers import Server
-from tests.support.upstreams import Connection, Request, Upstream, each
+from tests.support.upstreams import Connection, Request, Upstream, per_request
 
 IDS = ("c1", "c2", "c3")
 OWNER = "c2"
-MOST_SECONDS = 5.0
+MAX_READ_SECONDS = 5.0
 """The longest that a read may take while a host, gateway or cluster is frozen."""
-STILL = 12.0
+FREEZE_SECONDS = 12.0
 """How long each freeze lasts, in seconds."""
 
 
 @dataclass
-class Asked:
+class RequestResult:
     """One request as its client saw it."""
 
     method: str
@@ -52,37 +52,37 @@ class Asked:
     seconds: float
     cluster: str
     body: str
-    cut: bool
+    truncated: bool
     """Whether the response head arrived but the body was incomplete."""
 
 
-async def ask(at: tuple[str, int], hostname: str, method: str, target: str) -> Asked:
+async def send_request(address: tuple[str, int], hostname: str, method: str, target: str) -> RequestResult:
     """Send one request on a new connection. The status is 0 if there is no response."""
-    begun, status, fields, body = time.monotonic(), 0, dict[str, str](), b""
+    begun, status, headers, body = time.monotonic(), 0, dict[str, str](), b""
     with contextlib.suppress(OSError, EOFError, TimeoutError):
         async with asyncio.timeout(90):
-            reader, writer = await asyncio.open_connection(*at)
+            reader, writer = await asyncio.open_connection(*address)
             head = f"{method} {target} HTTP/1.1\r\nHost: {hostname}\r\nContent-Length: 0\r\n\r\n"
             writer.write(head.encode())
             lines = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
-            fields = {k.lower(): v for k, _, v in (line.partition(": ") for line in lines[1:])}
-            body = await reader.readexactly(int(fields.get("content-length", 0)))
+            headers = {k.lower(): v for k, _, v in (line.partition(": ") for line in lines[1:])}
+            body = await reader.readexactly(int(headers.get("content-length", 0)))
             status = int(lines[0].split()[1])
             writer.close()
-    took = time.monotonic() - begun
-    cluster = fields.get("x-failover-cluster", "")
-    return Asked(method, target, status, took, cluster, body.decode(), bool(fields) and not status)
+    elapsed = time.monotonic() - begun
+    cluster = headers.get("x-failover-cluster", "")
+    return RequestResult(method, target, status, elapsed, cluster, body.decode(), bool(headers) and not status)
 
 
 @dataclass
 class Load:
     """Clients that continuously send reads and writes, each with a unique target."""
 
-    places: Sequence[tuple[str, int]]
+    addresses: Sequence[tuple[str, int]]
     hostname: str
     clients: int = 4
-    asked: list[Asked] = field(default_factory=list)
-    over: bool = False
+    results: list[RequestResult] = field(default_factory=list)
+    stopped: bool = False
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -92,28 +92,28 @@ class Load:
         try:
             yield
         finally:
-            self.over = True
+            self.stopped = True
             thread.join()
 
     async def _run(self) -> None:
-        kinds = [(at, method) for at in self.places for method in ("GET", "POST")]
+        kinds = [(address, method) for address in self.addresses for method in ("GET", "POST")]
         await asyncio.gather(
             *(self._client(number, *kind) for number in range(self.clients) for kind in kinds)
         )
 
-    async def _client(self, number: int, at: tuple[str, int], method: str) -> None:
+    async def _client(self, number: int, address: tuple[str, int], method: str) -> None:
         for count in range(1 << 30):
-            if self.over:
+            if self.stopped:
                 return
-            target = f"/{at[1]}/{method}/{number}/{count}"
-            self.asked.append(await ask(at, self.hostname, method, target))
+            target = f"/{address[1]}/{method}/{number}/{count}"
+            self.results.append(await send_request(address, self.hostname, method, target))
             await asyncio.sleep(0.02)
 
 
-def twice(requests: Sequence[Request]) -> list[str]:
+def duplicate_writes(requests: Sequence[Request]) -> list[str]:
     """Return the writes that arrived more than once."""
-    came = Counter(r.raw_target.decode() for r in requests if r.method == "POST")
-    return [target for target, count in came.items() if count > 1]
+    arrivals = Counter(r.raw_target.decode() for r in requests if r.method == "POST")
+    return [target for target, count in arrivals.items() if count > 1]
 
 
 # ---- slow apps ----
@@ -128,27 +128,27 @@ def slow(args: argparse.Namespace) -> int:
 
     with tempfile.TemporaryDirectory() as folder, Federation(Path(folder), IDS) as clusters:
         apps = [clusters.app(owner) for owner in IDS]
-        hosts = [clusters.host(one, app, each(work)) for app in apps for one in IDS]
-        places = [gateway.public for gateway in clusters.gateways.values()]
+        hosts = [clusters.host(item, app, per_request(work)) for app in apps for item in IDS]
+        addresses = [gateway.public for gateway in clusters.gateways.values()]
 
-        async def run() -> list[Asked]:
+        async def run() -> list[RequestResult]:
             return await asyncio.gather(
                 *(
-                    ask(places[n % 3], clusters.hostname(apps[n // 3 % 3]), "GET", f"/{n}")
+                    send_request(addresses[n % 3], clusters.hostname(apps[n // 3 % 3]), "GET", f"/{n}")
                     for n in range(args.reads)
                 )
             )
 
-        asked = asyncio.run(run())
+        results = asyncio.run(run())
         runs = Counter(r.raw_target for host in hosts for r in host.upstream.requests)
-    statuses = Counter(one.status for one in asked)
-    more = sum(count > 1 for count in runs.values())
-    slowest = max(one.seconds for one in asked)
+    statuses = Counter(item.status for item in results)
+    repeated = sum(count > 1 for count in runs.values())
+    slowest = max(item.seconds for item in results)
     print(
         f"{args.reads} reads of {args.seconds:g} s: {statuses[200]} answered, the last after "
-        f"{slowest:.1f} s, {more} ran more than once ({dict(statuses)})"
+        f"{slowest:.1f} s, {repeated} ran more than once ({dict(statuses)})"
     )
-    return int(statuses[200] < args.reads or more > 0)
+    return int(statuses[200] < args.reads or repeated > 0)
 
 
 # ---- frozen processes ----
@@ -160,7 +160,7 @@ def frozen(_: argparse.Namespace) -> int:
         settings = {**DEFAULT_TIMEOUTS, "rate_limits": {"requests": 1_000_000}}
         clusters = stack.enter_context(Federation(Path(folder), IDS, settings=settings))
         app = clusters.app(OWNER)
-        upstreams = [Upstream(each(_answer)) for _ in IDS]
+        upstreams = [Upstream(per_request(_answer)) for _ in IDS]
         cluster = clusters.clusters[OWNER]
         hosts = [
             stack.enter_context(
@@ -173,31 +173,31 @@ def frozen(_: argparse.Namespace) -> int:
             Sidecar(other, other.new_host_id(), [app], upstreams[2].port, raw=False)
         )
         owner = clusters.gateways[OWNER]
-        places = [clusters.gateways[one].public for one in IDS]
-        others = [place for place in places if place != owner.public]
+        addresses = [clusters.gateways[item].public for item in IDS]
+        others = [public_address for public_address in addresses if public_address != owner.public]
         cases: dict[str, tuple[list[Server], list[tuple[str, int]]]] = {
-            "a host": ([hosts[0]], places),
-            "all hosts": ([*hosts], places),
+            "a host": ([hosts[0]], addresses),
+            "all hosts": ([*hosts], addresses),
             "the gateway": ([owner], others),
             "the cluster": ([owner, *hosts], others),
         }
-        faults = 0
-        for name, (still, asked_at) in cases.items():
-            load = Load(asked_at, clusters.hostname(app))
+        failures = 0
+        for name, (frozen_servers, entry_addresses) in cases.items():
+            load = Load(entry_addresses, clusters.hostname(app))
             with load.running():
                 time.sleep(2)
-                for server in still:
+                for server in frozen_servers:
                     server.freeze()
-                time.sleep(STILL)
-                for server in still:
+                time.sleep(FREEZE_SECONDS)
+                for server in frozen_servers:
                     server.thaw()
                 time.sleep(3)
-            faults += _report(name, load, upstreams)
+            failures += _report(name, load, upstreams)
             for upstream in upstreams:
                 upstream.requests.clear()
             wait_until(lambda: all(owner.state(h.host_id) == "healthy" for h in hosts), 60, "back")
-        print(f"4 ways to stand still, {faults} faults")
-        return int(faults > 0)
+        print(f"4 ways to stand still, {failures} faults")
+        return int(failures > 0)
 
 
 def _answer(connection: Connection, request: Request) -> None:
@@ -206,18 +206,18 @@ def _answer(connection: Connection, request: Request) -> None:
 
 
 def _report(name: str, load: Load, upstreams: Sequence[Upstream]) -> int:
-    reads = [one for one in load.asked if one.method == "GET"]
-    failed = [one for one in reads if one.status != 200]
-    late = [one for one in reads if one.seconds > MOST_SECONDS]
-    again = twice([request for upstream in upstreams for request in upstream.requests])
-    writes = Counter(one.status for one in load.asked if one.method == "POST")
+    reads = [item for item in load.results if item.method == "GET"]
+    failed = [item for item in reads if item.status != 200]
+    late = [item for item in reads if item.seconds > MAX_READ_SECONDS]
+    duplicates = duplicate_writes([request for upstream in upstreams for request in upstream.requests])
+    writes = Counter(item.status for item in load.results if item.method == "POST")
     print(
         f"{name}: {len(reads)} reads, {len(failed)} failed, the slowest after "
-        f"{max(one.seconds for one in reads):.2f} s; writes {dict(writes)}, {len(again)} came twice"
+        f"{max(item.seconds for item in reads):.2f} s; writes {dict(writes)}, {len(duplicates)} came twice"
     )
-    for one in [*failed[:5], *late[:5]]:
-        print(f"  {one}")
-    return len(failed) + len(late) + len(again)
+    for item in [*failed[:5], *late[:5]]:
+        print(f"  {item}")
+    return len(failed) + len(late) + len(duplicates)
 
 
 # ---- restarting apps ----
@@ -247,12 +247,12 @@ class App(Server):
 def restarts(args: argparse.Namespace) -> int:
     """Repeatedly kill and restart an app while its sidecar keeps running."""
     cluster = Cluster()
-    steady, ending = App(), App()
+    steady, restarting = App(), App()
     with ExitStack() as stack:
         stack.callback(cluster.stop)
         gateway: Gateway = cluster.gateway()
         app = cluster.new_app()
-        for server in (steady, ending):
+        for server in (steady, restarting):
             stack.enter_context(server)
             stack.enter_context(
                 sidecar := Sidecar(cluster, cluster.new_host_id(), [app], server.port, raw=False)
@@ -260,24 +260,24 @@ def restarts(args: argparse.Namespace) -> int:
         load = Load([gateway.public], f"{app}.{BASE_DOMAIN}")
         with load.running():
             for _ in range(args.restarts):
-                ending.kill()
+                restarting.kill()
                 time.sleep(0.1)
-                ending.start()
+                restarting.start()
                 state = partial(gateway.state, sidecar.host_id)
                 wait_until(lambda state=state: state() == "healthy", 60, "the host's return")  # type: ignore[misc]
                 time.sleep(0.2)
-        served = len(ending.begun)
-        failed = [one for one in load.asked if one.status != 200]
+        served = len(restarting.begun)
+        failed = [item for item in load.results if item.status != 200]
         # The app writes the head and body separately and may be killed in between.
-        under_way = [one for one in failed if one.cut or '"upstream_reset"' in one.body]
-        reads = sum(one.method == "GET" for one in under_way)
-    others = len(failed) - len(under_way)
+        interrupted = [item for item in failed if item.truncated or '"upstream_reset"' in item.body]
+        reads = sum(item.method == "GET" for item in interrupted)
+    others = len(failed) - len(interrupted)
     print(
-        f"{args.restarts} restarts, {len(load.asked)} requests, {served} served by that app: "
-        f"{len(under_way)} were given to it as it ended ({reads} reads), {others} others failed"
+        f"{args.restarts} restarts, {len(load.results)} requests, {served} served by that app: "
+        f"{len(interrupted)} were given to it as it ended ({reads} reads), {others} others failed"
     )
-    for one in [one for one in failed if one not in under_way][:10]:
-        print(f"  {one}")
+    for item in [item for item in failed if item not in interrupted][:10]:
+        print(f"  {item}")
     return int(others > 0 or served == 0)
 
 

@@ -20,12 +20,12 @@ from dataclasses import astuple, dataclass
 from statistics import linear_regression, median
 
 from tests.e2e.drills.machine import MIB, descriptors, metrics, resident
-from tests.e2e.drills.paced import Paced, Phase
+from tests.e2e.drills.paced import PacedTraffic, Phase
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host
 from tests.support.raw_http import InvalidResponse
-from tests.support.upstreams import HANDSHAKE, Connection, accept
+from tests.support.upstreams import HANDSHAKE, Connection, accept_websocket
 
-MOST_SLOPE = 1.0
+MAX_MEMORY_SLOPE = 1.0
 """The maximum memory growth in MB per 10 minutes."""
 _LARGE = b"x" * MIB
 _HOSTS = 12
@@ -66,73 +66,73 @@ def app(connection: Connection) -> None:
     """Echo WebSocket messages, and send slow or large responses on request."""
     while True:
         request = connection.head()
-        if request.all("upgrade"):
-            accept(connection, request)
+        if request.header_values("upgrade"):
+            accept_websocket(connection, request)
             while True:
                 connection.send(bytes(connection.buffer))
                 connection.buffer.clear()
-                connection.more()
+                connection.receive()
         connection.read_body(request)
         if request.raw_target == b"/slow":
             time.sleep(0.3)
         connection.reply(_LARGE if request.raw_target == b"/large" else b"ok")
 
 
-class Life:
+class Workload:
     """Generates host churn and client traffic in threads until `stop` is called."""
 
     def __init__(self, cluster: Cluster, gateway: Gateway) -> None:
         self._cluster = cluster
         self._gateway = gateway
-        self._over = threading.Event()
+        self._stopping = threading.Event()
         self._lock = threading.Lock()
         self._hosts: list[Host] = []
         self._ids = itertools.cycle([cluster.new_host_id() for _ in range(3 * _HOSTS)])
         self.counts = {"hosts": 0, "aborts": 0, "websockets": 0, "visits": 0}
-        self.wrong: list[str] = []
+        self.errors: list[str] = []
         self._threads = [
-            threading.Thread(target=self._run, args=(what, wait))
-            for what, wait in (
-                (self._come_and_go, _HOST_SECONDS / _HOSTS),
+            threading.Thread(target=self._run, args=(action, wait))
+            for action, wait in (
+                (self._replace_host, _HOST_SECONDS / _HOSTS),
                 (self._abort, 0.2),
                 (self._websocket, 0.25),
                 (self._visit, 0.2),
             )
         ]
         for _ in range(_HOSTS):
-            self._come()
+            self._add_host()
         for thread in self._threads:
             thread.start()
 
     def stop(self) -> None:
         """Stop all threads and hosts."""
-        self._over.set()
+        self._stopping.set()
         for thread in self._threads:
             thread.join()
         for host in self._hosts:
-            self._go(host)
+            self._remove_host(host)
 
-    def _run(self, what: Callable[[], None], wait: float) -> None:
-        while not self._over.wait(wait * random.uniform(0.5, 1.5)):
+    def _run(self, action: Callable[[], None], wait: float) -> None:
+        while not self._stopping.wait(wait * random.uniform(0.5, 1.5)):
             try:
-                what()
+                action()
             except (OSError, InvalidResponse) as error:
-                self.wrong.append(f"{what.__name__}: {error!r}")
+                self.errors.append(f"{action.__name__}: {error!r}")
 
-    def _come(self) -> None:
+    def _add_host(self) -> None:
         new = self._cluster.new_app("soak")
         host = self._cluster.host(app, new, wait=False, host_id=next(self._ids))
         self.counts["hosts"] += 1
         with self._lock:
             self._hosts.append(host)
 
-    def _come_and_go(self) -> None:
-        self._come()
+    def _replace_host(self) -> None:
+        self._add_host()
         with self._lock:
             host = self._hosts.pop(0)
-        self._go(host)
+        self._remove_host(host)
 
-    def _go(self, host: Host) -> None:
+    def _remove_host(self, host: Host) -> None:
         """Remove a host, alternating between a graceful exit and a crash."""
         if self.counts["hosts"] % 2:
             host.stop()
@@ -141,7 +141,7 @@ class Life:
             host.upstream.close()
         self._cluster.hosts.remove(host)
 
-    def _some_host(self) -> str:
+    def _random_hostname(self) -> str:
         with self._lock:
             # Skip the host that is removed next and the one that was just added.
             return random.choice(self._hosts[2:-2]).hostname
@@ -150,15 +150,15 @@ class Life:
         """Send a normal request, which must succeed."""
         self.counts["visits"] += 1
         target = random.choice(("/", "/slow", "/large"))
-        answer = self._gateway.request(self._some_host(), target)
+        answer = self._gateway.request(self._random_hostname(), target)
         if answer.status != 200 or not answer.complete:
-            self.wrong.append(f"visit: {answer.head[:60]!r}")
+            self.errors.append(f"visit: {answer.head[:60]!r}")
 
     def _abort(self) -> None:
         """Disconnect in the middle of an exchange."""
         self.counts["aborts"] += 1
-        host = self._some_host()
-        what = random.choice(
+        host = self._random_hostname()
+        action = random.choice(
             (
                 f"GET / HTTP/1.1\r\nHost: {host}\r\n",
                 f"GET /slow HTTP/1.1\r\nHost: {host}\r\n\r\n",
@@ -169,7 +169,7 @@ class Life:
             )
         )
         client = self._gateway.downstream(receive_buffer=4096)
-        client.send(what.encode())
+        client.send(action.encode())
         time.sleep(random.uniform(0.0, 0.1))
         if random.random() < 0.5:
             client.reset()
@@ -180,10 +180,10 @@ class Life:
         """Open an echoing WebSocket and close it in one of several ways."""
         self.counts["websockets"] += 1
         client = self._gateway.downstream()
-        client.send(HANDSHAKE.format(hostname=self._some_host()).encode())
+        client.send(HANDSHAKE.format(hostname=self._random_hostname()).encode())
         while b"\r\n\r\n" not in client.buffer:
             if not client.receive():
-                self.wrong.append("websocket: no handshake")
+                self.errors.append("websocket: no handshake")
                 client.close()
                 return
         size = random.choice((10, 5_000))
@@ -192,7 +192,7 @@ class Life:
         while len(client.buffer) < size and client.receive():
             pass
         if len(client.buffer) != size:
-            self.wrong.append("websocket: echo")
+            self.errors.append("websocket: echo")
         if random.random() < 0.5:
             client.reset()
         else:
@@ -205,28 +205,28 @@ class Outcome:
 
     slope: float
     phase: Phase
-    faults: list[str]
+    failures: list[str]
 
 
-def judge(samples: Sequence[tuple[float, Sample]], first: Sample, last: Sample) -> list[str]:
+def find_leaks(samples: Sequence[tuple[float, Sample]], first: Sample, last: Sample) -> list[str]:
     """Return the resources that grew. `first` and `last` are sampled before and after the load."""
-    faults = []
+    failures = []
     third = max(1, len(samples) // 3)
     for number, name in enumerate(NAMES[1:], 1):
-        early = median(astuple(one)[number] for _, one in samples[:third])
-        late = median(astuple(one)[number] for _, one in samples[-third:])
+        early = median(astuple(reading)[number] for _, reading in samples[:third])
+        late = median(astuple(reading)[number] for _, reading in samples[-third:])
         if late > early * 1.1 + 5:
-            faults.append(f"{name} rose from {early:g} to {late:g}")
+            failures.append(f"{name} rose from {early:g} to {late:g}")
         before, after = astuple(first)[number], astuple(last)[number]
         if after > before + 2:
-            faults.append(f"{name}: {before:g} before, {after:g} left behind")
-    return faults
+            failures.append(f"{name}: {before:g} before, {after:g} left behind")
+    return failures
 
 
 def slope(samples: Sequence[tuple[float, Sample]]) -> float:
     """Return the memory growth in MB per 10 minutes, using a least-squares fit."""
-    at = [seconds for seconds, _ in samples]
-    found = linear_regression(at, [one.memory for _, one in samples])
+    timestamps = [seconds for seconds, _ in samples]
+    found = linear_regression(timestamps, [reading.memory for _, reading in samples])
     return found.slope * 600 * MIB / 1e6
 
 
@@ -241,39 +241,39 @@ def drill(args: argparse.Namespace) -> Outcome:
         )
         time.sleep(1.5)
         first = sample(gateway)
-        paced = Paced(cluster, gateway, rate=args.rate)
-        life = Life(cluster, gateway)
+        paced = PacedTraffic(cluster, gateway, rate=args.rate)
+        workload = Workload(cluster, gateway)
         samples: list[tuple[float, Sample]] = []
         start = time.monotonic()
         try:
-            while (passed := time.monotonic() - start) < seconds:
-                time.sleep(min(args.every, seconds - passed))
+            while (elapsed := time.monotonic() - start) < seconds:
+                time.sleep(min(args.every, seconds - elapsed))
                 now = time.monotonic() - start
                 if now > seconds / 6:  # skip the warm-up period
                     samples.append((now, sample(gateway)))
                     if args.trace:
-                        print(f"{now:.0f} s", samples[-1][1], life.counts, flush=True)
+                        print(f"{now:.0f} s", samples[-1][1], workload.counts, flush=True)
             phase = paced.phase()
         finally:
-            life.stop()
+            workload.stop()
         for host in paced.hosts:
             cluster.heartbeating.discard(host)
         paced.stop()
         until = time.monotonic() + 30
-        while judge(samples, first, last := sample(gateway)) and time.monotonic() < until:
+        while find_leaks(samples, first, last := sample(gateway)) and time.monotonic() < until:
             time.sleep(0.5)
-        faults = judge(samples, first, last)
+        failures = find_leaks(samples, first, last)
         if phase.lost:
-            faults.append(f"lost {phase.failed}")
-        if life.wrong:
-            faults.append(f"{len(life.wrong)} wrong, as {life.wrong[:3]}")
+            failures.append(f"lost {phase.failed}")
+        if workload.errors:
+            failures.append(f"{len(workload.errors)} wrong, as {workload.errors[:3]}")
         rise = slope(samples)
         # Short runs can reveal leftover resources but not growth trends.
-        if rise >= MOST_SLOPE and not args.short:
-            faults.append(f"memory rises by {rise:.2f} MB in 10 minutes")
-        print(f"before {first}\nafter {last}\n{life.counts}, gateway log:")
+        if rise >= MAX_MEMORY_SLOPE and not args.short:
+            failures.append(f"memory rises by {rise:.2f} MB in 10 minutes")
+        print(f"before {first}\nafter {last}\n{workload.counts}, gateway log:")
         print(gateway.log()[-1500:])
-        return Outcome(rise, phase, faults)
+        return Outcome(rise, phase, failures)
     finally:
         if paced is not None:
             with contextlib.suppress(OSError):
@@ -295,13 +295,13 @@ def main(argv: Sequence[str]) -> int:
         args.minutes = 0.5
         args.every = 1.0
     outcome = drill(args)
-    for fault in outcome.faults:
-        print(fault)
+    for failure in outcome.failures:
+        print(failure)
     print(
         f"memory slope {outcome.slope:+.2f} MB in 10 minutes over {args.minutes:g} minutes; "
-        f"{outcome.phase}; {len(outcome.faults)} faults"
+        f"{outcome.phase}; {len(outcome.failures)} faults"
     )
-    return 1 if outcome.faults else 0
+    return 1 if outcome.failures else 0
 
 
 if __name__ == "__main__":

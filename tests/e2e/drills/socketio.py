@@ -52,7 +52,7 @@ def serve(folder: Path, name: str) -> tuple[subprocess.Popen[str], int]:
     return process, port
 
 
-def keep(gateway: Gateway, app: str, sticky: object) -> None:
+def set_affinity(gateway: Gateway, app: str, sticky: object) -> None:
     """Set the app's session affinity and wait until it is applied."""
     status, body = gateway.internal(f"/api/v3/apps/{app}", "PUT", {"sticky": sticky})
     assert status in (200, 201), body
@@ -60,10 +60,10 @@ def keep(gateway: Gateway, app: str, sticky: object) -> None:
     wait_until(lambda: json.loads(gateway.internal(path)[1])["policy"]["sticky"] == sticky)
 
 
-def connected(folder: Path, *what: str) -> list[str | None]:
+def connect_clients(folder: Path, *arguments: str) -> list[str | None]:
     """Return the server that answered each client, or None for a client that failed."""
     done = subprocess.run(
-        ["node", "client.js", *what], cwd=folder, check=True, capture_output=True, text=True
+        ["node", "client.js", *arguments], cwd=folder, check=True, capture_output=True, text=True
     )
     found: list[str | None] = json.loads(done.stdout)
     return found
@@ -93,17 +93,17 @@ def main(argv: Sequence[str]) -> int:
             sidecar = Sidecar(cluster, cluster.new_host_id(), [app], port, raw=False).start()
             stack.callback(sidecar.stop)
         url = f"http://{app}.{BROWSER_DOMAIN}:{gateway.port}"
-        least = CLIENTS
+        min_connected = CLIENTS
         for sticky in (None, "cookie", "address"):
-            keep(gateway, app, sticky)
-            found = connected(folder, url, *(["cookies"] if sticky == "cookie" else []))
+            set_affinity(gateway, app, sticky)
+            found = connect_clients(folder, url, *(["cookies"] if sticky == "cookie" else []))
             good = len(found) - found.count(None)
             hosts = len(set(found) - {None})
             print(f"sticky {sticky or 'off'}: {good} of {CLIENTS}, at {hosts} hosts", flush=True)
             if sticky is not None:
-                least = min(least, good)
-    print(f"{least} of {CLIENTS} connected and upgraded")
-    return 0 if least == CLIENTS else 1
+                min_connected = min(min_connected, good)
+    print(f"{min_connected} of {CLIENTS} connected and upgraded")
+    return 0 if min_connected == CLIENTS else 1
 
 
 if __name__ == "__main__":

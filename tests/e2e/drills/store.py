@@ -16,19 +16,19 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from tests.e2e.drills.machine import metrics
-from tests.e2e.drills.paced import Paced, Phase
+from tests.e2e.drills.paced import PacedTraffic, Phase
 from tests.support.gateway import DEFAULT_TIMEOUTS, Cluster, Gateway, Host, wait_until
 from tests.support.policy_gateway import PolicyGateway
 from tests.support.relays import Relay
 from tests.support.servers import Valkey
 
-MOST_SLOWER_MS = 5.0
-MOST_BACK_SECONDS = 2.0
+MAX_P99_INCREASE_MS = 5.0
+MAX_RECOVERY_SECONDS = 2.0
 WINDOW, LIMIT, GATEWAYS = 5.0, 40, 2
 GREEDY_APP = "greedy"
 
 
-class Greedy:
+class GreedyCaller:
     """A caller that alternates between gateways and records when it was admitted."""
 
     def __init__(self, gateways: Sequence[Gateway], host: Host) -> None:
@@ -36,34 +36,34 @@ class Greedy:
         self._request = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode()
         self.admitted: list[float] = []
         self.failed: list[int] = []
-        self._over = threading.Event()
+        self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
     def stop(self) -> None:
-        self._over.set()
+        self._stopping.set()
         self._thread.join(10)
 
-    def most(self, since: float = 0.0) -> int:
+    def max_admitted(self, since: float = 0.0) -> int:
         """Return the most requests admitted in any window that starts after `since`."""
-        times = [at for at in self.admitted if at >= since]
-        first, most = 0, 0
-        for last, at in enumerate(times):
+        times = [admitted_at for admitted_at in self.admitted if admitted_at >= since]
+        first, max_admitted = 0, 0
+        for last, admitted_at in enumerate(times):
             # Our timestamps are taken slightly later than the gateways'.
-            while times[first] <= at - WINDOW + 0.02:
+            while times[first] <= admitted_at - WINDOW + 0.02:
                 first += 1
-            most = max(most, last - first + 1)
-        return most
+            max_admitted = max(max_admitted, last - first + 1)
+        return max_admitted
 
     def _run(self) -> None:
         clients = [gateway.downstream(timeout=5) for gateway in self._gateways]
-        while not self._over.wait(0.01):
+        while not self._stopping.wait(0.01):
             for client in clients:
                 client.send(self._request)
-                at = time.monotonic()
+                admitted_at = time.monotonic()
                 status = client.read_response().status
                 if status == 200:
-                    self.admitted.append(at)
+                    self.admitted.append(admitted_at)
                 elif status != 429:
                     self.failed.append(status)
         for client in clients:
@@ -80,34 +80,34 @@ class Outage:
 
 
 def _delay(seconds: float) -> Callable[[Valkey, Relay], None]:
-    def do(valkey: Valkey, relay: Relay) -> None:
+    def apply_delay(valkey: Valkey, relay: Relay) -> None:
         relay.delay = seconds
 
-    return do
+    return apply_delay
 
 
-def _say(*words: str) -> Callable[[Valkey, Relay], object]:
-    return lambda valkey, relay: valkey.request(*words)
+def _redis_command(*arguments: str) -> Callable[[Valkey, Relay], object]:
+    return lambda valkey, relay: valkey.request(*arguments)
 
 
 OUTAGES = (
     Outage("killed", lambda v, r: v.kill(), lambda v, r: v.start()),
     Outage("frozen", lambda v, r: v.freeze(), lambda v, r: v.thaw()),
     Outage("slow", _delay(0.1), _delay(0.0)),
-    Outage("replica", _say("REPLICAOF", "127.0.0.1", "1"), _say("REPLICAOF", "NO", "ONE")),
+    Outage("replica", _redis_command("REPLICAOF", "127.0.0.1", "1"), _redis_command("REPLICAOF", "NO", "ONE")),
     Outage(
-        "full", _say("CONFIG", "SET", "maxmemory", "1"), _say("CONFIG", "SET", "maxmemory", "0")
+        "full", _redis_command("CONFIG", "SET", "maxmemory", "1"), _redis_command("CONFIG", "SET", "maxmemory", "0")
     ),
 )
 
 
-def emptied(valkey: Valkey) -> None:
+def restart_empty(valkey: Valkey) -> None:
     """Restart Valkey immediately, so that it is available but empty."""
     valkey.kill()
     valkey.start()
 
 
-class Trial:
+class RedisOutageScenario:
     """Two gateways under load that reach Valkey through a relay."""
 
     def __init__(self, seconds: float, rate: float) -> None:
@@ -119,19 +119,19 @@ class Trial:
         self.gateways: list[Gateway] = []
         for _ in range(GATEWAYS):
             servers = [f"valkey://127.0.0.1:{self.relay.port}"]
-            usual = DEFAULT_TIMEOUTS["redis"]
-            assert isinstance(usual, Mapping)
-            store = {**usual, "servers": servers}
+            defaults = DEFAULT_TIMEOUTS["redis"]
+            assert isinstance(defaults, Mapping)
+            store = {**defaults, "servers": servers}
             gateway = PolicyGateway(
                 self.cluster, {GREEDY_APP: {"limit": LIMIT}}, {**changes, "redis": store}
             )
             self.gateways.append(gateway.start())
         self.cluster.gateways += self.gateways
-        self.paced = Paced(self.cluster, self.gateways[0], rate=rate, source="127.0.1.1")
-        self.greedy = Greedy(self.gateways, self.cluster.host(app=GREEDY_APP))
-        wait_until(lambda: not self.away())
+        self.paced = PacedTraffic(self.cluster, self.gateways[0], rate=rate, source="127.0.1.1")
+        self.greedy = GreedyCaller(self.gateways, self.cluster.host(app=GREEDY_APP))
+        wait_until(lambda: not self.is_redis_down())
 
-    def away(self) -> bool:
+    def is_redis_down(self) -> bool:
         return not all(metrics(gateway)["smartgw_redis_up"] for gateway in self.gateways)
 
     def stop(self) -> None:
@@ -142,31 +142,31 @@ class Trial:
         self.valkey.stop()
 
 
-def run(trial: Trial, outage: Outage, before: Phase) -> tuple[str, bool]:
+def run(scenario: RedisOutageScenario, outage: Outage, before: Phase) -> tuple[str, bool]:
     """Run one outage and return a summary and whether it is within the limits."""
     began = time.monotonic()
-    outage.begin_sync(trial.valkey, trial.relay)
-    wait_until(trial.away)
-    first = trial.paced.phase()
-    time.sleep(trial.seconds)
-    during = trial.paced.phase()
-    outage.end_sync(trial.valkey, trial.relay)
+    outage.begin_sync(scenario.valkey, scenario.relay)
+    wait_until(scenario.is_redis_down)
+    first = scenario.paced.phase()
+    time.sleep(scenario.seconds)
+    during = scenario.paced.phase()
+    outage.end_sync(scenario.valkey, scenario.relay)
     ended = time.monotonic()
-    wait_until(lambda: not trial.away(), 20)
-    back = time.monotonic() - ended
-    last = trial.paced.phase()
+    wait_until(lambda: not scenario.is_redis_down(), 20)
+    recovery_seconds = time.monotonic() - ended
+    last = scenario.paced.phase()
     time.sleep(WINDOW + 0.5)
-    after = trial.paced.phase()
-    most = trial.greedy.most(began - WINDOW)
-    lost = sum(phase.lost for phase in (first, during, last, after)) + len(trial.greedy.failed)
+    after = scenario.paced.phase()
+    most = scenario.greedy.max_admitted(began - WINDOW)
+    lost = sum(phase.lost for phase in (first, during, last, after)) + len(scenario.greedy.failed)
     figure = (
         f"{outage.name}: {lost} failed, p99 {before.p99:.2f} -> {during.p99:.2f} ms, "
-        f"back in {back:.1f} s, at most {most} of {LIMIT} in a window"
+        f"back in {recovery_seconds:.1f} s, at most {most} of {LIMIT} in a window"
     )
     good = (
         not lost
-        and during.p99 <= before.p99 + MOST_SLOWER_MS
-        and back <= MOST_BACK_SECONDS
+        and during.p99 <= before.p99 + MAX_P99_INCREASE_MS
+        and recovery_seconds <= MAX_RECOVERY_SECONDS
         and most <= GATEWAYS * LIMIT
     )
     return figure, good
@@ -174,35 +174,35 @@ def run(trial: Trial, outage: Outage, before: Phase) -> tuple[str, bool]:
 
 def drill(names: Sequence[str], seconds: float, rate: float) -> tuple[str, bool]:
     """Return a summary and whether the result is within the limits."""
-    trial = Trial(seconds, rate)
+    scenario = RedisOutageScenario(seconds, rate)
     try:
-        before = trial.paced.during(seconds)
+        before = scenario.paced.during(seconds)
         print(f"before: {before}", flush=True)
-        normal = trial.greedy.most()
+        normal = scenario.greedy.max_admitted()
         good = before.lost == 0 and normal <= LIMIT
         figures = [f"at most {normal} of {LIMIT} in a window while the store is there"]
         for outage in OUTAGES:
             if outage.name in names:
-                figure, fine = run(trial, outage, before)
+                figure, passed = run(scenario, outage, before)
                 figures.append(figure)
-                good = good and fine
-                print(f"{'' if fine else 'BAD: '}{figure}", flush=True)
+                good = good and passed
+                print(f"{'' if passed else 'BAD: '}{figure}", flush=True)
         if "emptied" in names:
             began = time.monotonic()
-            trial.paced.phase()
-            emptied(trial.valkey)
-            wait_until(lambda: not trial.away())
+            scenario.paced.phase()
+            restart_empty(scenario.valkey)
+            wait_until(lambda: not scenario.is_redis_down())
             time.sleep(WINDOW + 0.5)
-            phase, most = trial.paced.phase(), trial.greedy.most(began - WINDOW)
+            phase, most = scenario.paced.phase(), scenario.greedy.max_admitted(began - WINDOW)
             figures.append(f"emptied: {phase.lost} failed, at most {most} of {LIMIT} in a window")
             good = good and not phase.lost and most <= GATEWAYS * LIMIT
             print(figures[-1], flush=True)
-        alone = sum(
-            metrics(one)["smartgw_rate_limit_local_fallbacks_total"] for one in trial.gateways
+        local_fallbacks = sum(
+            metrics(instance)["smartgw_rate_limit_local_fallbacks_total"] for instance in scenario.gateways
         )
-        return f"{'; '.join(figures)}; {alone:.0f} requests counted alone", good
+        return f"{'; '.join(figures)}; {local_fallbacks:.0f} requests counted alone", good
     finally:
-        trial.stop()
+        scenario.stop()
 
 
 NAMES = (*(outage.name for outage in OUTAGES), "emptied")

@@ -27,30 +27,30 @@ REQUESTS = 200
 _ALLOW, _ERROR = 0x7FFF0000, 0x00050000
 
 
-def allowed(unit: Path) -> set[str]:
+def allowed_syscalls(unit: Path) -> set[str]:
     """Return the names of the system calls that a unit allows."""
-    found = calls("@default")
+    found = expand_syscalls("@default")
     lines = re.findall(r"^SystemCallFilter=(~?)(.+)$", unit.read_text(), re.MULTILINE)
     assert lines, f"{unit.name} has no filter"
-    for but, names in lines:
-        named = {call for name in names.split() for call in calls(name)}
-        found = found - named if but else found | named
+    for negated, names in lines:
+        named = {call for name in names.split() for call in expand_syscalls(name)}
+        found = found - named if negated else found | named
     return found
 
 
-def calls(name: str) -> set[str]:
+def expand_syscalls(name: str) -> set[str]:
     """Expand a set such as @system-service, or a single name, into system call names."""
     if not name.startswith("@"):
         return {name}
     argv = ["systemd-analyze", "--no-pager", "syscall-filter", name]
-    told = subprocess.run(argv, capture_output=True, text=True, check=True).stdout
-    members = [line.strip() for line in told.splitlines()[1:]]
-    return {call for each in members if each and each[0] != "#" for call in calls(each)}
+    output = subprocess.run(argv, capture_output=True, text=True, check=True).stdout
+    members = [line.strip() for line in output.splitlines()[1:]]
+    return {call for entry in members if entry and entry[0] != "#" for call in expand_syscalls(entry)}
 
 
-def become(unit: Path, argv: list[str]) -> None:
+def exec_with_filter(unit: Path, argv: list[str]) -> None:
     """Apply a unit's system call filter and exec a program."""
-    names = allowed(unit)
+    names = allowed_syscalls(unit)
     seccomp = ctypes.CDLL("libseccomp.so.2")
     seccomp.seccomp_init.restype = ctypes.c_void_p
     rules = ctypes.c_void_p(seccomp.seccomp_init(_ERROR | errno.EPERM))
@@ -64,7 +64,7 @@ def become(unit: Path, argv: list[str]) -> None:
     os.execv(argv[0], argv)
 
 
-def below(unit: str, argv: Sequence[str]) -> list[str]:
+def filtered_command(unit: str, argv: Sequence[str]) -> list[str]:
     """Wrap a command so that it runs under a unit's filter."""
     return [sys.executable, "-m", __spec__.name, str(UNITS / unit), *argv]
 
@@ -73,7 +73,7 @@ class UnitGateway(Gateway):
     """A gateway restricted by the filter of smartgw@.service."""
 
     def command(self) -> list[str]:
-        return below("smartgw@.service", super().command())
+        return filtered_command("smartgw@.service", super().command())
 
 
 class UnitSuccessor(UnitGateway, Successor):
@@ -84,7 +84,7 @@ class UnitSidecar(Sidecar):
     """A sidecar restricted by the filter of smartgw-host@.service."""
 
     def command(self) -> list[str]:
-        return below("smartgw-host@.service", super().command())
+        return filtered_command("smartgw-host@.service", super().command())
 
 
 def main() -> int:
@@ -123,5 +123,5 @@ def main() -> int:
 
 if __name__ == "__main__":
     if len(sys.argv) > 1:
-        become(Path(sys.argv[1]), sys.argv[2:])
+        exec_with_filter(Path(sys.argv[1]), sys.argv[2:])
     sys.exit(main())

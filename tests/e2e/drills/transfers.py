@@ -23,17 +23,17 @@ from smartgw_dns.dnssec.signing import DAY
 from tests.e2e.drills.outages import FAKETIME, SteppedGateway
 from tests.support.certs.pebble import Pebble
 from tests.support.dns.secondaries import (
-    KnotFollower,
-    NsdFollower,
+    KnotSecondary,
+    NsdSecondary,
     Primaries,
-    ask,
-    key_of,
+    query_server,
+    tsig_key,
     primaries,
-    transferred,
+    transfer_zone,
 )
 from tests.support.dns.zones import NS, SOA
 from tests.support.gateway import BASE_DOMAIN, wait_until
-from tests.support.servers import PATIENCE, free_port
+from tests.support.servers import WAIT_TIMEOUT, free_port
 
 ZONE = "z.test."
 SMALL = f"$TTL 300\n{SOA}{NS}* A 192.0.2.1\nwww MX 1 Mail\n"
@@ -41,43 +41,43 @@ LARGE = SMALL + "".join(f"m{number} A 192.0.2.2\n" for number in range(100_000))
 READERS, ORDERS = 50, 20
 
 
-def _write(rig: Primaries, number: int, labels: str = "az", at: int = 0) -> int:
+def _write(rig: Primaries, number: int, labels: str = "az", gateway_index: int = 0) -> int:
     """Write the same number at the start and end of the zone, and return the serial."""
     record = {"type": "TXT", "ttl": 60, "rdata": [str(number)]}
     changes = [{"name": f"{label}.{ZONE}", **record} for label in labels]
-    return int(rig.call("PATCH", ZONE, {"changes": changes}, at)["serial"])
+    return int(rig.call("PATCH", ZONE, {"changes": changes}, gateway_index)["serial"])
 
 
 def large() -> bool:
     """Transfer 100,000 records during writes, and to 50 secondaries at once."""
     with primaries(1, {ZONE: LARGE}, ()) as rig, ThreadPoolExecutor(1) as pool:
         port, serial, began = rig.ports[0], _write(rig, 2), time.monotonic()
-        reading = pool.submit(lambda: [transferred(port, ZONE, "dig") for _ in range(3)])
+        reading = pool.submit(lambda: [transfer_zone(port, ZONE, "dig") for _ in range(3)])
         while not reading.done():
             serial = _write(rig, serial + 1)
             time.sleep(max(0, began + (serial - 2) / 10 - time.monotonic()))
-        took = (time.monotonic() - began) / 3
-        rate, mixed = (serial - 2) / 3 / took, 0
+        durations = (time.monotonic() - began) / 3
+        rate, mixed = (serial - 2) / 3 / durations, 0
         for lines in reading.result():
             versions = {line.split('"')[1] for line in lines if " TXT " in line}
             versions |= {lines[0].split()[6], lines[-1].split()[6]}
             mixed += len(versions) != 1 or len(lines) != 100_007
-        print(f"{mixed} of 3 transfers mixed, {took:.1f} s each, at {rate:.1f} writes a second")
+        print(f"{mixed} of 3 transfers mixed, {durations:.1f} s each, at {rate:.1f} writes a second")
         before = rig.transfers("axfr")
-        alone, beside = map(statistics.median, zip(*(_both(port) for _ in range(3)), strict=True))
+        idle_p99, loaded_p99 = map(statistics.median, zip(*(_p99_without_and_with_transfers(port) for _ in range(3)), strict=True))
         done = rig.transfers("axfr") - before
     print(
-        f"p99 {alone:.0f} us, {beside:.0f} us beside {done // 3} transfers: {beside / alone:.2f}x"
+        f"p99 {idle_p99:.0f} us, {loaded_p99:.0f} us beside {done // 3} transfers: {loaded_p99 / idle_p99:.2f}x"
     )
-    return not mixed and done == 3 * READERS and beside <= 1.5 * alone
+    return not mixed and done == 3 * READERS and loaded_p99 <= 1.5 * idle_p99
 
 
-def _both(port: int) -> tuple[float, float]:
+def _p99_without_and_with_transfers(port: int) -> tuple[float, float]:
     """Return the p99 query latency without and with concurrent transfers."""
     until = time.monotonic() + 3
-    alone = _p99(port, lambda: time.monotonic() < until)
+    idle_p99 = _p99(port, lambda: time.monotonic() < until)
     request = dns.message.make_query(ZONE, "AXFR")
-    request.use_tsig(key_of("dig"))
+    request.use_tsig(tsig_key("dig"))
     sockets = [socket.create_connection(("127.0.0.1", port)) for _ in range(READERS)]
     # Real secondaries run on other machines, so run these at idle priority.
     argv = ["chrt", "--idle", "0", "cat"]
@@ -86,20 +86,20 @@ def _both(port: int) -> tuple[float, float]:
         with sock:
             sock.sendall(request.to_wire(prepend_length=True))
             sock.shutdown(socket.SHUT_WR)
-    return alone, _p99(port, lambda: any(reader.poll() is None for reader in readers))
+    return idle_p99, _p99(port, lambda: any(reader.poll() is None for reader in readers))
 
 
-def _p99(port: int, goes_on: Callable[[], bool]) -> float:
-    packet, took = dns.message.make_query(f"m1.{ZONE}", "A").to_wire(), []
+def _p99(port: int, keep_running: Callable[[], bool]) -> float:
+    packet, durations = dns.message.make_query(f"m1.{ZONE}", "A").to_wire(), []
     with socket.socket(type=socket.SOCK_DGRAM) as sock:
-        sock.settimeout(PATIENCE)
-        while goes_on():
+        sock.settimeout(WAIT_TIMEOUT)
+        while keep_running():
             began = time.perf_counter()
             sock.sendto(packet, ("127.0.0.1", port))
             sock.recv(512)
-            took.append(time.perf_counter() - began)
+            durations.append(time.perf_counter() - began)
             time.sleep(0.001)
-    return statistics.quantiles(took, n=100)[98] * 1e6
+    return statistics.quantiles(durations, n=100)[98] * 1e6
 
 
 def cost() -> bool:
@@ -111,11 +111,11 @@ def cost() -> bool:
             began = _cpu(rig)
             for label in labels:
                 _write(rig, 1, label)
-                ask(port, f"{label}.{ZONE}", "TXT", dnssec=True)
+                query_server(port, f"{label}.{ZONE}", "TXT", dnssec=True)
             change, began = (_cpu(rig) - began) / len(labels), _cpu(rig)
-            count = len(transferred(port, ZONE, "dig"))
-            memory, whole = gateway.rss() - empty, _cpu(rig) - began
-            print(f"{count} records: change {change * 1e3:.1f} ms, AXFR {whole:.1f} s CPU")
+            count = len(transfer_zone(port, ZONE, "dig"))
+            memory, transfer_cpu = gateway.rss() - empty, _cpu(rig) - began
+            print(f"{count} records: change {change * 1e3:.1f} ms, AXFR {transfer_cpu:.1f} s CPU")
             return change, memory
 
         rig.call("DELETE", ZONE)
@@ -124,7 +124,7 @@ def cost() -> bool:
         wait_until(lambda: rig.call("GET", ZONE)["records"] > 100_000)
         plain = measure("abcdefghijklm")
         rig.call("PUT", f"{ZONE}/dnssec")
-        wait_until(lambda: ask(port, ZONE, "DNSKEY").answer)
+        wait_until(lambda: query_server(port, ZONE, "DNSKEY").answer)
         change, memory = (a / b for a, b in zip(measure("nopqrstuvwxyz"), plain, strict=True))
     print(f"signed: a change costs {change:.2f}x, the zone takes {memory:.2f}x the memory")
     return max(change, memory) <= 3
@@ -137,29 +137,29 @@ def _cpu(rig: Primaries) -> float:
 
 def flood() -> bool:
     """Query nonexistent names between all 20,000 names of a signed and an unsigned zone."""
-    chance, zones = random.Random(1), ("plain.test.", "signs.test.")
-    labels = [chance.randbytes(4).hex() for _ in range(20_000)]
+    rng, zones = random.Random(1), ("plain.test.", "signs.test.")
+    labels = [rng.randbytes(4).hex() for _ in range(20_000)]
     text = SMALL + "".join(f"{label} A 192.0.2.2\n" for label in labels)
     with (
         primaries(1, dict.fromkeys(zones, text), ()) as rig,
         socket.socket(type=socket.SOCK_DGRAM) as sock,
     ):
         rig.call("PUT", f"{zones[1]}/dnssec")
-        wait_until(lambda: ask(rig.ports[0], zones[1], "DNSKEY").answer)
-        sock.settimeout(PATIENCE)
+        wait_until(lambda: query_server(rig.ports[0], zones[1], "DNSKEY").answer)
+        sock.settimeout(WAIT_TIMEOUT)
         sock.connect(("127.0.0.1", rig.ports[0]))
 
-        def each(zone: str) -> float:
+        def cpu_per_query(zone: str) -> float:
             packet = dns.message.make_query(f"{'x' * 12}.{zone}", "A", want_dnssec=True).to_wire()
             began = _cpu(rig)
-            for at in range(0, len(labels), 50):
-                for label in labels[at : at + 50]:
-                    made_up = label + chance.randbytes(2).hex()
-                    sock.send(packet[:13] + made_up.encode() + packet[25:])
+            for gateway_index in range(0, len(labels), 50):
+                for label in labels[gateway_index : gateway_index + 50]:
+                    missing_label = label + rng.randbytes(2).hex()
+                    sock.send(packet[:13] + missing_label.encode() + packet[25:])
                 assert all(sock.recv(1_232)[7] for _ in range(50)), "each has an answer"
             return (_cpu(rig) - began) / len(labels) * 1e6
 
-        first, *later = ([*map(each, zones)] for _ in range(10))
+        first, *later = ([*map(cpu_per_query, zones)] for _ in range(10))
     plain, signed = map(statistics.median, zip(*later, strict=True))
     print(f"the first name in each gap {first[1]:.0f} us, later ones {signed:.1f} us")
     print(f"unsigned {plain:.1f} us: {signed / plain:.2f}x")
@@ -170,14 +170,14 @@ def alike() -> bool:
     """Compare the signatures of six gateways, also after a restart and with a clock a day ahead."""
     with primaries(6, {ZONE: SMALL}, ()) as rig:
         rig.call("PUT", f"{ZONE}/dnssec")
-        rig.settled(ZONE)
+        rig.wait_in_sync(ZONE)
         differences = 0
-        for at in range(6):
-            serial = _write(rig, at, at=at)
-            rig.settled(ZONE, at)
-            found = {tuple(transferred(port, ZONE, "dig", serial - 1)) for port in rig.ports}
+        for gateway_index in range(6):
+            serial = _write(rig, gateway_index, gateway_index=gateway_index)
+            rig.wait_in_sync(ZONE, gateway_index)
+            found = {tuple(transfer_zone(port, ZONE, "dig", serial - 1)) for port in rig.ports}
             differences += len(found) == 1 and " SOA " in found.pop()[1]
-        forms = {tuple(transferred(port, ZONE, "dig")) for port in rig.ports}
+        zone_variants = {tuple(transfer_zone(port, ZONE, "dig")) for port in rig.ports}
         first = rig.gateways[0]
         first.terminate()
         stepped = SteppedGateway(first.cluster)
@@ -185,19 +185,19 @@ def alike() -> bool:
         stepped.internal_port = first.internal_port
         stepped.step(0)
         with stepped:
-            forms.add(tuple(transferred(rig.ports[0], ZONE, "dig")))
+            zone_variants.add(tuple(transfer_zone(rig.ports[0], ZONE, "dig")))
             stepped.step(DAY)
             wait_until(lambda: "gateway_clock_skew" in stepped.problems())
             print(stepped.problems()["gateway_clock_skew"]["message"])
             valid = _is_valid(rig.ports[0], time.time())
-    print(f"{len(forms)} form of 7 AXFRs; {differences} of 6 IXFRs alike at all; valid: {valid}")
-    return (len(forms), differences, valid) == (1, 6, True)
+    print(f"{len(zone_variants)} form of 7 AXFRs; {differences} of 6 IXFRs alike at all; valid: {valid}")
+    return (len(zone_variants), differences, valid) == (1, 6, True)
 
 
 def _is_valid(port: int, now: float) -> bool | None:
     """Return whether a server's answer validates for its whole TTL, or None if it has none."""
-    keys = ask(port, ZONE, "DNSKEY").answer
-    answer = ask(port, f"www.{ZONE}", "MX", dnssec=True).answer
+    keys = query_server(port, ZONE, "DNSKEY").answer
+    answer = query_server(port, f"www.{ZONE}", "MX", dnssec=True).answer
     if not keys or not answer:
         return None
     try:
@@ -208,7 +208,7 @@ def _is_valid(port: int, now: float) -> bool | None:
     return True
 
 
-class _LaterKnot(KnotFollower):
+class _ClockShiftedKnot(KnotSecondary):
     ahead = 0
 
     def command(self) -> list[str]:
@@ -217,17 +217,17 @@ class _LaterKnot(KnotFollower):
 
 def expiry() -> bool:
     """Restart Knot without gateways on each of 40 simulated days. EXPIRE is 14 days."""
-    with primaries(1, {ZONE: SMALL}, [_LaterKnot]) as rig:
+    with primaries(1, {ZONE: SMALL}, [_ClockShiftedKnot]) as rig:
         rig.call("PUT", f"{ZONE}/dnssec")
-        rig.settled(ZONE)
+        rig.wait_in_sync(ZONE)
         rig.gateways[0].kill()
-        knot, days = rig.followers[0], []
+        knot, days = rig.secondaries[0], []
         for day in range(1, 41):
             knot.terminate()
-            _LaterKnot.ahead = day * DAY - 3_600
+            _ClockShiftedKnot.ahead = day * DAY - 3_600
             knot.start()
             time.sleep(0.5)
-            days.append(_is_valid(knot.port, time.time() + _LaterKnot.ahead))
+            days.append(_is_valid(knot.port, time.time() + _ClockShiftedKnot.ahead))
     print(f"valid on {days.count(True)} days, silent {days.count(None)}, bogus {days.count(False)}")
     return days == [True] * 14 + [None] * 26
 
@@ -236,7 +236,7 @@ def orders() -> bool:
     """Order certificates while Pebble queries only NSD, which reloads at most every 6 s."""
     port = free_port()
 
-    class SlowNsd(NsdFollower):
+    class SlowNsd(NsdSecondary):
         def __init__(self, ports: Sequence[int], listed: Sequence[str]) -> None:
             super().__init__(ports, listed)
             self.port = port
@@ -257,7 +257,7 @@ def orders() -> bool:
 
         def valid() -> int:
             listed = json.loads(rig.gateways[0].internal("/api/v3/certificates")[1])["certificates"]
-            return sum(one["name"] in names and one["state"] == "valid" for one in listed)
+            return sum(certificate["name"] in names and certificate["state"] == "valid" for certificate in listed)
 
         wait_until(lambda: valid() == ORDERS, 300, rig.gateways[0].log)
         print(f"{valid()} certificates from {pebble.orders()} orders")

@@ -24,19 +24,19 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file, wait_until
-from tests.support.servers import PATIENCE
-from tests.support.tunnel_hosts import TunneledHost, node_example, opened, over_tls, tunneled
+from tests.support.servers import WAIT_TIMEOUT
+from tests.support.tunnel_hosts import TunneledHost, node_example, count_tunnels, tls_tunnel_settings, tunneled_host
 from tests.support.upstreams import Connection, Upstream
 
-CLIENTS, AT_ONCE, PAUSE_SECONDS = 10_000, 60, 0.1
-CLIENTS_OF_NODE = 1_500
+CLIENTS, CONCURRENCY, PAUSE_SECONDS = 10_000, 60, 0.1
+NODE_CLIENTS = 1_500
 PARTS, PART_SECONDS = 400, 0.1
 """The chunk count and interval of the download that runs while clients disconnect."""
-ONE_WAY_SECONDS, BYTES_A_SECOND = 0.05, 20e6
+ONE_WAY_SECONDS, BYTES_PER_SECOND = 0.05, 20e6
 SIZE = 100_000_000
-LEAST_SHARE = 0.8
+MIN_THROUGHPUT_RATIO = 0.8
 STREAMS, REQUESTS = 4, 1_000
-STALLED, ROUNDS, LEAST_BESIDE_STALLED = 10, 5, 0.9
+STALLED, ROUNDS, MIN_RATIO_WITH_STALLED = 10, 5, 0.9
 _PIECE = 65_536
 
 
@@ -45,7 +45,7 @@ class App:
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
-        self.begun = self.given_up = 0
+        self.begun = self.canceled = 0
 
     def __call__(self, connection: Connection) -> None:
         """Serve one connection."""
@@ -59,9 +59,9 @@ class App:
             with self.lock:
                 self.begun += 1
             connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nx")
-            connection.ended()
+            connection.wait_closed()
             with self.lock:
-                self.given_up += 1
+                self.canceled += 1
             return
 
 
@@ -70,19 +70,19 @@ def leave() -> tuple[str, bool]:
     app, cluster = App(), Cluster(enrolled=1)
     try:
         gateway = cluster.gateway()
-        with tunneled(cluster, gateway, script=app) as host:
-            wait_until(lambda: sum(opened(gateway, host.host_id, 0.0)) == 2)
+        with tunneled_host(cluster, gateway, script=app) as host:
+            wait_until(lambda: sum(count_tunnels(gateway, host.host_id, 0.0)) == 2)
             began = time.monotonic()
-            got: list[int] = []
-            download = threading.Thread(target=lambda: got.append(_download(gateway, host)))
+            download_sizes: list[int] = []
+            download = threading.Thread(target=lambda: download_sizes.append(_download(gateway, host)))
             download.start()
             asyncio.run(_leave(gateway.port, host.hostname, "/", CLIENTS))
-            wait_until(lambda: app.given_up == app.begun, description="the app to hear of each")
+            wait_until(lambda: app.canceled == app.begun, description="the app to hear of each")
             download.join()
-            same = opened(gateway, host.host_id, began) == (2, 0)
+            same = count_tunnels(gateway, host.host_id, began) == (2, 0)
         figure = f"{CLIENTS} clients left, {app.begun} had reached the app, it heard of"
-        figure += f" {app.given_up}; the download had {got[0]} of {PARTS} bytes"
-        return figure, same and got == [PARTS] and app.begun >= CLIENTS
+        figure += f" {app.canceled}; the download had {download_sizes[0]} of {PARTS} bytes"
+        return figure, same and download_sizes == [PARTS] and app.begun >= CLIENTS
     finally:
         cluster.stop()
 
@@ -93,20 +93,20 @@ def _download(gateway: Gateway, host: TunneledHost) -> int:
 
 async def _leave(port: int, hostname: str, target: str, count: int) -> None:
     """Disconnect `count` clients in the middle of their responses."""
-    left = 0
+    disconnected = 0
 
     async def leave() -> None:
-        nonlocal left
-        while left < count:
-            left += 1
+        nonlocal disconnected
+        while disconnected < count:
+            disconnected += 1
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(f"GET {target} HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
             if await reader.readexactly(12) != b"HTTP/1.1 200":
-                left -= 1  # the host is full
+                disconnected -= 1  # the host is full
                 await asyncio.sleep(PAUSE_SECONDS)
             writer.transport.abort()
 
-    await asyncio.gather(*(leave() for _ in range(AT_ONCE)))
+    await asyncio.gather(*(leave() for _ in range(CONCURRENCY)))
 
 
 def node() -> tuple[str, bool]:
@@ -118,32 +118,32 @@ def node() -> tuple[str, bool]:
     cluster = Cluster(enrolled=1)
     try:
         with tempfile.TemporaryDirectory(prefix="smartgw-node-") as folder:
-            changes, url, pin = over_tls(Path(folder))
+            changes, url, pin = tls_tunnel_settings(Path(folder))
             gateway, host_id = cluster.gateway(changes), cluster.new_host_id()
             hostname = f"node.{BASE_DOMAIN}"
             key = seed_file(Path(folder, "host.seed"), host_id)
-            told = {
+            host_environment = {
                 "GATEWAY": url,
                 "PIN": pin,
                 "HOST": host_id,
                 "APP": "node",
                 "KEY_FILE": str(key),
             }
-            with subprocess.Popen(["node", "-e", example], env={**os.environ, **told}) as process:
+            with subprocess.Popen(["node", "-e", example], env={**os.environ, **host_environment}) as process:
                 try:
                     wait_until(
                         lambda: gateway.request(hostname).status == 200, description="node to serve"
                     )
                     began = time.monotonic()
-                    asyncio.run(_leave(gateway.port, hostname, "/endless", CLIENTS_OF_NODE))
+                    asyncio.run(_leave(gateway.port, hostname, "/endless", NODE_CLIENTS))
                     wait_until(
                         lambda: gateway.request(hostname).status == 200, description="a free stream"
                     )
-                    same = opened(gateway, host_id, began) == (1, 0)
+                    same = count_tunnels(gateway, host_id, began) == (1, 0)
                 finally:
                     process.kill()
-        kept = "is the same" if same else "was lost"
-        return f"{CLIENTS_OF_NODE} clients left node's server; its tunnel {kept}", same
+        tunnel_status = "is the same" if same else "was lost"
+        return f"{NODE_CLIENTS} clients left node's server; its tunnel {tunnel_status}", same
     finally:
         cluster.stop()
 
@@ -155,14 +155,14 @@ def full() -> tuple[str, bool]:
     def hang(connection: Connection) -> None:
         while True:
             if connection.request().raw_target == b"/hang":
-                release.wait(PATIENCE)
+                release.wait(WAIT_TIMEOUT)
             connection.reply()
 
     cluster = Cluster(enrolled=2)
     try:
         gateway = cluster.gateway({"tunnels": {"max_streams": STREAMS}})
         with (
-            tunneled(cluster, gateway, script=hang, tunnels=1) as host,
+            tunneled_host(cluster, gateway, script=hang, tunnels=1) as host,
             contextlib.ExitStack() as held,
         ):
             for _ in range(STREAMS):
@@ -170,10 +170,10 @@ def full() -> tuple[str, bool]:
                 client.send(f"GET /hang HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
             wait_until(lambda: len(host.upstream.requests) == STREAMS)
             answers = [gateway.request(host.hostname, "/", _method(n)) for n in range(REQUESTS)]
-            refused = sum(one.status == 503 and b'"saturated"' in one.body for one in answers)
-            with tunneled(cluster, gateway, app=host.app):
+            refused = sum(response.status == 503 and b'"saturated"' in response.body for response in answers)
+            with tunneled_host(cluster, gateway, app=host.app):
                 answers = [gateway.request(host.hostname, "/", _method(n)) for n in range(REQUESTS)]
-            served = sum(one.status == 200 for one in answers)
+            served = sum(response.status == 200 for response in answers)
             waiting = not release.is_set() and len(host.upstream.requests) == STREAMS
             release.set()
         figure = f"{refused} of {REQUESTS} were refused at once, {served} served by a second host"
@@ -192,27 +192,27 @@ def stalled() -> tuple[str, bool]:
     seconds: dict[int, list[float]] = {0: [], STALLED: []}
     try:
         gateway = cluster.gateway()
-        with tunneled(cluster, gateway, script=_bulk, tunnels=1) as host:
+        with tunneled_host(cluster, gateway, script=_bulk, tunnels=1) as host:
             for _ in range(ROUNDS):
-                for beside, found in seconds.items():
+                for stalled_count, found in seconds.items():
                     with contextlib.ExitStack() as stack:
-                        for _ in range(beside):
+                        for _ in range(stalled_count):
                             client = stack.enter_context(gateway.downstream(receive_buffer=4_096))
                             client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
                         time.sleep(0.5)  # let their buffers fill up
                         found.append(_transfer(gateway.port, host.hostname, "GET"))
         share = min(seconds[0]) / min(seconds[STALLED])
         figure = f"{share:.2f} of the rate beside {STALLED} clients that read nothing"
-        return figure, share >= LEAST_BESIDE_STALLED
+        return figure, share >= MIN_RATIO_WITH_STALLED
     finally:
         cluster.stop()
 
 
-class LongPath:
+class HighLatencyRelay:
     """A relay to a port of this machine, with a delay and a limited rate in each direction."""
 
     def __init__(self, to_port: int) -> None:
-        self._to = to_port
+        self._target_port = to_port
         self._ready = threading.Event()
         threading.Thread(target=lambda: asyncio.run(self._serve()), daemon=True).start()
         self._ready.wait()
@@ -224,21 +224,21 @@ class LongPath:
         await server.serve_forever()
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        upstream = await asyncio.open_connection("127.0.0.1", self._to)
-        ways = _carry(reader, upstream[1]), _carry(upstream[0], writer)
-        await asyncio.gather(*ways, return_exceptions=True)
+        upstream = await asyncio.open_connection("127.0.0.1", self._target_port)
+        directions = _relay(reader, upstream[1]), _relay(upstream[0], writer)
+        await asyncio.gather(*directions, return_exceptions=True)
         for end in (writer, upstream[1]):
             end.transport.abort()
 
 
-async def _carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Relay bytes in one direction."""
     loop = asyncio.get_running_loop()
-    on_the_way: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
+    in_transit: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
 
-    async def arrive() -> None:
+    async def deliver() -> None:
         while True:
-            due, data = await on_the_way.get()
+            due, data = await in_transit.get()
             await asyncio.sleep(due - loop.time())
             if not data:
                 writer.write_eof()
@@ -246,14 +246,14 @@ async def _carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> 
             writer.write(data)
             await writer.drain()
 
-    arriving = asyncio.create_task(arrive())
+    delivery_task = asyncio.create_task(deliver())
     free = loop.time()
     while data := await reader.read(_PIECE):
-        free = max(free, loop.time()) + len(data) / BYTES_A_SECOND
-        on_the_way.put_nowait((free + ONE_WAY_SECONDS, data))
+        free = max(free, loop.time()) + len(data) / BYTES_PER_SECOND
+        in_transit.put_nowait((free + ONE_WAY_SECONDS, data))
         await asyncio.sleep(free - loop.time())
-    on_the_way.put_nowait((free + ONE_WAY_SECONDS, b""))
-    await arriving
+    in_transit.put_nowait((free + ONE_WAY_SECONDS, b""))
+    await delivery_task
 
 
 def _bulk(connection: Connection) -> None:
@@ -272,18 +272,18 @@ def far() -> tuple[str, bool]:
     cluster, plain = Cluster(enrolled=1), Upstream(_bulk)
     try:
         gateway = cluster.gateway()
-        url = f"http://127.0.0.1:{LongPath(gateway.port).port}"
+        url = f"http://127.0.0.1:{HighLatencyRelay(gateway.port).port}"
         host = TunneledHost(cluster, "far", cluster.new_host_id(), _bulk, [url])
         wait_until(lambda: gateway.state(host.host_id) == "healthy")
         gateway.wait_for_routing_table()
-        port = LongPath(plain.port).port
+        port = HighLatencyRelay(plain.port).port
         shares = []
         for method in ("GET", "POST"):
-            seconds = [_transfer(at, host.hostname, method) for at in (port, gateway.port)]
+            seconds = [_transfer(target_port, host.hostname, method) for target_port in (port, gateway.port)]
             shares.append(seconds[0] / seconds[1])
-        host.end()
+        host.stop()
         figure = f"of the rate of plain TCP: download {shares[0]:.2f}, upload {shares[1]:.2f}"
-        return figure, min(shares) >= LEAST_SHARE
+        return figure, min(shares) >= MIN_THROUGHPUT_RATIO
     finally:
         cluster.stop()
         plain.close()
@@ -298,11 +298,11 @@ def _transfer(port: int, hostname: str, method: str) -> float:
         client.sendall(head.encode())
         for _ in range(length // 1_000_000):
             client.sendall(bytes(1_000_000))
-        left = 1 if length else SIZE
-        while left > 0:
+        disconnected = 1 if length else SIZE
+        while disconnected > 0:
             data = client.recv(1 << 18)
             assert data, "the connection ended"
-            left -= len(data)
+            disconnected -= len(data)
     return time.monotonic() - begun
 
 

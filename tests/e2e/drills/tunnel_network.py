@@ -31,7 +31,7 @@ from tests.e2e.drills.networks import Machine, Network
 from tests.e2e.drills.outages import FAKETIME
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file, wait_until
 from tests.support.servers import Server
-from tests.support.tunnel_hosts import DialingHost, opened, over_tls
+from tests.support.tunnel_hosts import TunnelHostProcess, count_tunnels, tls_tunnel_settings
 from tests.support.upstreams import Connection, Upstream, serve
 
 GATEWAY = "10.18.0.1"
@@ -50,28 +50,28 @@ class Site:
         self._stack = stack
         stack.enter_context(self._network.machine(GATEWAY).inside())
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="smartgw-site-")))
-        changes, self.url, self.pin = over_tls(folder, GATEWAY)
+        changes, self.url, self.pin = tls_tunnel_settings(folder, GATEWAY)
         self.cluster = Cluster(enrolled=12)
         stack.callback(self.cluster.stop)
         self.gateway = self.cluster.gateway(changes)
 
-    def home(self) -> Machine:
+    def add_nat_machine(self) -> Machine:
         """Add a machine that allows only outbound connections, as if behind NAT."""
         self._count += 1
         address = f"10.18.0.{self._count}"
-        made = self._network.machine(address)
-        with made.inside():
+        new_machine = self._network.machine(address)
+        with new_machine.inside():
             _iptables("-A INPUT ! -i lo -m conntrack --ctstate NEW -j DROP")
             listening = self._stack.enter_context(socket.create_server(("", 0)))
         with contextlib.suppress(TimeoutError):
             socket.create_connection((address, listening.getsockname()[1]), 0.5).close()
             raise AssertionError("the gateway can dial the host")
-        return made
+        return new_machine
 
-    def host(self, home: Machine, to_port: int, *before: str) -> DialingHost:
+    def host(self, home: Machine, to_port: int, *command_prefix: str) -> TunnelHostProcess:
         """Start a host on a machine for the app that listens on one of its ports."""
         app, host_id = self.cluster.new_app(), self.cluster.new_host_id()
-        made = DialingHost(
+        new_machine = TunnelHostProcess(
             self.cluster,
             app,
             host_id,
@@ -79,11 +79,11 @@ class Site:
             self.url,
             "--pin",
             self.pin,
-            before=("nsenter", f"--net={home.path}", *before),
+            before=("nsenter", f"--net={home.path}", *command_prefix),
         )
-        self._stack.callback(made.stop)
-        made.spawn()
-        return made
+        self._stack.callback(new_machine.stop)
+        new_machine.spawn()
+        return new_machine
 
 
 def _iptables(rule: str) -> None:
@@ -96,12 +96,12 @@ def _iptables(rule: str) -> None:
 class DemoApp(Server):
     """The demo app, which announces itself if it can reach NATS."""
 
-    def __init__(self, cluster: Cluster, app: str, before: Sequence[str] = ()) -> None:
+    def __init__(self, cluster: Cluster, app: str, command_prefix: Sequence[str] = ()) -> None:
         super().__init__()
         self.app, host_id = app, cluster.new_host_id()
         key = seed_file(self.folder / "host.seed", host_id)
         self._command = [
-            *(*before, sys.executable, "-m", "smartgw.commands.demo.app", "--app", app),
+            *(*command_prefix, sys.executable, "-m", "smartgw.commands.demo.app", "--app", app),
             *("--cluster", cluster.cluster_id, "--host-id", host_id, "--key", str(key)),
             *("--nats", cluster.nats.url, "--state", str(self.folder), "--port", str(self.port)),
         ]
@@ -122,9 +122,9 @@ def _scripted(connection: Connection) -> None:
             time.sleep(1.0)  # the rest of the body is not read
             return
         connection.read_body(request)
-        told = json.dumps([request.body.decode(), str(request.trailers)]).encode()
+        payload = json.dumps([request.body.decode(), str(request.trailers)]).encode()
         head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTrailer: X-Sum\r\n\r\n"
-        connection.send(head, b"%x\r\n%b\r\n0\r\nX-Sum: 7\r\n\r\n" % (len(told), told))
+        connection.send(head, b"%x\r\n%b\r\n0\r\nX-Sum: 7\r\n\r\n" % (len(payload), payload))
 
 
 async def _pieces() -> AsyncIterator[bytes]:
@@ -132,7 +132,7 @@ async def _pieces() -> AsyncIterator[bytes]:
         yield PIECE
 
 
-async def _use(port: int, hostname: str) -> dict[str, object]:
+async def _exercise_demo_app(port: int, hostname: str) -> dict[str, object]:
     """Exercise the demo app and return the client's observations."""
     url, found = f"http://127.0.0.1:{port}", dict[str, object]()
     async with ClientSession(headers={"Host": hostname}, timeout=ClientTimeout(120)) as session:
@@ -147,8 +147,8 @@ async def _use(port: int, hostname: str) -> dict[str, object]:
             lines = [await events.content.readline() for _ in range(9)]
             found["events"] = [line for line in lines if line.startswith(b"id: ")]
         async with session.post(f"{url}/echo", data=_pieces()) as upload:
-            told = json.loads(await upload.read())
-            found["upload"] = told["body_length"], told["body_sha256"]
+            payload = json.loads(await upload.read())
+            found["upload"] = payload["body_length"], payload["body_sha256"]
         digest = hashlib.sha256()
         async with session.get(f"{url}/bytes/{PIECES * len(PIECE)}") as download:
             async for piece in download.content.iter_any():
@@ -157,7 +157,7 @@ async def _use(port: int, hostname: str) -> dict[str, object]:
     return found
 
 
-def _use_scripted(gateway: Gateway, hostname: str) -> dict[str, object]:
+def _exercise_scripted_app(gateway: Gateway, hostname: str) -> dict[str, object]:
     """Return the client's observations of an early response and of trailers."""
     found: dict[str, object] = {}
     head = f"HTTP/1.1\r\nHost: {hostname}\r\n"
@@ -170,8 +170,8 @@ def _use_scripted(gateway: Gateway, hostname: str) -> dict[str, object]:
         answer = client.read_response("POST")
         found["early"] = answer.status, answer.body, answer.complete
     with gateway.downstream() as client:
-        fields = "TE: trailers\r\nTrailer: X-Up\r\nTransfer-Encoding: chunked\r\n\r\n"
-        client.send(f"POST / {head}{fields}2\r\nup\r\n0\r\nX-Up: 1\r\n\r\n".encode())
+        headers = "TE: trailers\r\nTrailer: X-Up\r\nTransfer-Encoding: chunked\r\n\r\n"
+        client.send(f"POST / {head}{headers}2\r\nup\r\n0\r\nX-Up: 1\r\n\r\n".encode())
         answer = client.read_response("POST")
         found["trailers"] = answer.body.lower(), str(answer.trailers).lower()
     return found
@@ -181,7 +181,7 @@ def apps() -> tuple[str, bool]:
     """Compare direct and tunneled hosts. Return a summary and whether they match."""
     with contextlib.ExitStack() as stack:
         site = Site(stack)
-        home, cluster, gateway = site.home(), site.cluster, site.gateway
+        home, cluster, gateway = site.add_nat_machine(), site.cluster, site.gateway
         near = DemoApp(cluster, "near")
         far = DemoApp(cluster, "far", ("nsenter", f"--net={home.path}"))
         for app in (near, far):
@@ -195,16 +195,16 @@ def apps() -> tuple[str, bool]:
             host.wait_ready()
         wait_until(lambda: gateway.request(f"near.{BASE_DOMAIN}").status == 200)
         seen = []
-        direct_ones = f"near.{BASE_DOMAIN}", direct.hostname
-        for demo, other in (direct_ones, [host.hostname for host in hosts]):
-            seen.append(asyncio.run(_use(gateway.port, demo)) | _use_scripted(gateway, other))
+        direct_hostnames = f"near.{BASE_DOMAIN}", direct.hostname
+        for demo, other in (direct_hostnames, [host.hostname for host in hosts]):
+            seen.append(asyncio.run(_exercise_demo_app(gateway.port, demo)) | _exercise_scripted_app(gateway, other))
         scripted.close()
     assert seen[0]["early"] == (413, b"too large", True), seen[0]
     for name, value in seen[0].items():
         same = seen[1][name] == value
         print(f"{name}: {value}{'' if same else f', but {seen[1][name]}'}")
-    alike = sum(seen[0][name] == seen[1][name] for name in seen[0])
-    return f"{alike} of {len(seen[0])} are the same as with a direct host", seen[0] == seen[1]
+    matching = sum(seen[0][name] == seen[1][name] for name in seen[0])
+    return f"{matching} of {len(seen[0])} are the same as with a direct host", seen[0] == seen[1]
 
 
 # ---- freezes ----
@@ -223,11 +223,11 @@ def _stopped(servers: Sequence[Server]) -> Iterator[None]:
 def _lossy(homes: Sequence[Machine]) -> Iterator[None]:
     """Drop all packets to the gateway's machine and to the given machines."""
 
-    def change(how: str) -> None:
-        _iptables(f"-{how} INPUT -i eth0 -j DROP")
+    def change(action: str) -> None:
+        _iptables(f"-{action} INPUT -i eth0 -j DROP")
         for home in homes:
             with home.inside():
-                _iptables(f"-{how} INPUT -i eth0 -j DROP")
+                _iptables(f"-{action} INPUT -i eth0 -j DROP")
 
     change("I")
     yield
@@ -239,7 +239,7 @@ def frozen() -> tuple[str, bool]:
     with contextlib.ExitStack() as stack:
         site = Site(stack)
         gateway = site.gateway
-        homes = [site.home() for _ in range(HOSTS)]
+        homes = [site.add_nat_machine() for _ in range(HOSTS)]
         hosts = []
         for home in homes:
             with home.inside():
@@ -249,28 +249,28 @@ def frozen() -> tuple[str, bool]:
         for host in hosts:
             host.wait_ready()
 
-        def is_back(host: DialingHost, moment: float) -> bool:
-            _, fresh = opened(gateway, host.host_id, moment)
+        def has_reconnected(host: TunnelHostProcess, moment: float) -> bool:
+            _, fresh = count_tunnels(gateway, host.host_id, moment)
             return fresh > 0 and gateway.request(host.hostname).status == 200
 
-        back = 0
+        total_reconnected = 0
         parts = {"hosts": _stopped(hosts), "paths": _lossy(homes), "gateway": _stopped([gateway])}
-        for name, standing in parts.items():
+        for name, freeze in parts.items():
             began = time.monotonic()
-            with standing:
+            with freeze:
                 time.sleep(FROZEN_SECONDS)
                 if name != "gateway":
-                    kept = sum(sum(opened(gateway, host.host_id, began)) for host in hosts)
-                    assert not kept, f"the gateway has kept {kept} tunnels"
-            came = 0
+                    surviving_tunnels = sum(sum(count_tunnels(gateway, host.host_id, began)) for host in hosts)
+                    assert not surviving_tunnels, f"the gateway has kept {surviving_tunnels} tunnels"
+            reconnected = 0
             for host in hosts:
                 with contextlib.suppress(TimeoutError):
-                    wait_until(partial(is_back, host, began))
-                    came += 1
-            print(f"{name}: {came} of {HOSTS} hosts came back", flush=True)
-            back += came
-    wanted = HOSTS * len(parts)
-    return f"{back} of {wanted} came back", back == wanted
+                    wait_until(partial(has_reconnected, host, began))
+                    reconnected += 1
+            print(f"{name}: {reconnected} of {HOSTS} hosts came back", flush=True)
+            total_reconnected += reconnected
+    expected = HOSTS * len(parts)
+    return f"{total_reconnected} of {expected} came back", total_reconnected == expected
 
 
 # ---- a forward proxy ----
@@ -299,7 +299,7 @@ def proxied() -> tuple[str, bool]:
     """Connect a host with an unset clock through a proxy. Return a summary and the verdict."""
     with contextlib.ExitStack() as stack:
         site = Site(stack)
-        home = site.home()
+        home = site.add_nat_machine()
         stack.enter_context(Tinyproxy())
         with home.inside():
             _iptables(f"-A OUTPUT ! -o lo -p tcp ! --dport {PROXY_PORT} -j DROP")
@@ -312,10 +312,10 @@ def proxied() -> tuple[str, bool]:
             "FAKETIME_DONT_FAKE_MONOTONIC=1",
         )
         proxy = f"{GATEWAY}:{PROXY_PORT}"
-        stranger = site.host(home, upstream.port, "env", f"HTTPS_PROXY=http://{proxy}")
-        wait_until(lambda: "status 407" in stranger.log())
-        proven = f"HTTPS_PROXY=http://far:s3cret@{proxy}"
-        host = site.host(home, upstream.port, "env", proven, *clock).wait_ready()
+        unauthenticated_host = site.host(home, upstream.port, "env", f"HTTPS_PROXY=http://{proxy}")
+        wait_until(lambda: "status 407" in unauthenticated_host.log())
+        authenticated_proxy = f"HTTPS_PROXY=http://far:s3cret@{proxy}"
+        host = site.host(home, upstream.port, "env", authenticated_proxy, *clock).wait_ready()
         served = sum(site.gateway.request(host.hostname).status == 200 for _ in range(100))
     return f"{served} of 100 requests served through the proxy, by a host in 1970", served == 100
 

@@ -2,7 +2,7 @@
 
 `python -m tests.e2e.drills.tunnel_outages away|revoked` prints its result last.
 
-`away`: with NATS down, a tunnel is cut 100 times and the gateway restarts with and without its last
+`run_without_nats`: with NATS down, a tunnel is cut 100 times and the gateway restarts with and without its last
 good state. The host must reconnect, and its app must never be reported as unknown. `revoked`: 100
 enrollments and tokens are revoked under load. No request may reach a host once the status shows the
 revocation.
@@ -26,13 +26,13 @@ from tests.support.gateway import Cluster, Gateway, identity_of, wait_until
 from tests.support.generations import metric
 from tests.support.raw_http import InvalidResponse
 from tests.support.relays import Relay
-from tests.support.restarting_gateway import KeepingGateway
+from tests.support.restarting_gateway import PersistentGateway
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import TunneledHost, opened
+from tests.support.tunnel_hosts import TunneledHost, count_tunnels
 from tests.support.upstreams import serve
 
-CUTS, HOSTS, AT_ONCE = 100, 100, 20
+CUTS, HOSTS, CONCURRENCY = 100, 100, 20
 
 
 def _enroll(gateway: Gateway, cluster_id: str, name: str, *, by_token: bool) -> tuple[str, str]:
@@ -41,68 +41,68 @@ def _enroll(gateway: Gateway, cluster_id: str, name: str, *, by_token: bool) -> 
     if by_token:
         token = token_text(name, secrets.token_bytes(SECRET_BYTES))
         path = f"/api/v3/enrollment-tokens/{cluster_id}/{name}"
-        soon = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 3600))
-        wanted = {"digest": digest_of(token.partition(".")[2]), "uses": 1, "expires": soon}
+        expiry = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 3600))
+        token_record = {"digest": digest_of(token.partition(".")[2]), "uses": 1, "expires": expiry}
     else:
         path = f"/api/v3/enrollments/{cluster_id}/{name}"
-        wanted = {"key": identity_of(name).public_key.text, "expires": None}
-    status, body = gateway.internal(path, "PUT", {**wanted, "apps": [name]})
+        token_record = {"key": identity_of(name).public_key.text, "expires": None}
+    status, body = gateway.internal(path, "PUT", {**token_record, "apps": [name]})
     assert status in (200, 201), body
     return path, token
 
 
-def away() -> tuple[str, bool]:
+def run_without_nats() -> tuple[str, bool]:
     """Run with NATS stopped. Return a summary and whether the check passed."""
     cluster = Cluster(nats=Nats(jetstream=True).start(), enrolled=0)
     with contextlib.ExitStack() as stack:
         stack.callback(cluster.nats.stop)
         stack.callback(cluster.stop)
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()), "state")
-        gateway = KeepingGateway(cluster, folder, state={"dir": str(folder), "bucket": BUCKET})
+        gateway = PersistentGateway(cluster, folder, state={"dir": str(folder), "bucket": BUCKET})
         gateway.start()
         relay = stack.enter_context(Relay(gateway.port))
         _enroll(gateway, cluster.cluster_id, "far", by_token=False)
         urls = [f"http://127.0.0.1:{relay.port}"]
         host = TunneledHost(cluster, "far", "far", serve, urls, tunnels=1)
-        stack.callback(host.end)
+        stack.callback(host.stop)
         wait_until(lambda: gateway.request(host.hostname).status == 200)
         cluster.nats.kill()
-        back = 0
+        reconnected = 0
         for _ in range(CUTS):
             moment = time.monotonic()
-            while opened(gateway, "far", moment)[0]:
+            while count_tunnels(gateway, "far", moment)[0]:
                 relay.cut(1)  # the newest connection may be a redundant dial
                 time.sleep(0.02)
             wait_until(
-                lambda moment=moment: opened(gateway, "far", moment) == (0, 1),  # type: ignore[misc]
+                lambda moment=moment: count_tunnels(gateway, "far", moment) == (0, 1),  # type: ignore[misc]
                 description="a new tunnel",
             )
-            back += gateway.request(host.hostname).status == 200
-        print(f"{back} of {CUTS} cut tunnels came back without the bus", flush=True)
+            reconnected += gateway.request(host.hostname).status == 200
+        print(f"{reconnected} of {CUTS} cut tunnels came back without the bus", flush=True)
         gateway.terminate()
         gateway.spawn()
-        kept = _statuses(gateway, host.hostname, lambda status: status == 200)
+        statuses_with_state = _statuses(gateway, host.hostname, lambda status: status == 200)
         gateway.terminate()
         shutil.rmtree(folder)
         gateway.spawn()
-        lost = _statuses(gateway, host.hostname, lambda _: _refused(gateway) > 0)
-    figure = f"{back} of {CUTS} came back; started anew the gateway answered {sorted(kept)}, "
-    figure += f"without a state on disk {sorted(lost)}"
-    return figure, back == CUTS and kept <= {200, 503} and lost == {503}
+        statuses_without_state = _statuses(gateway, host.hostname, lambda _: _refused(gateway) > 0)
+    figure = f"{reconnected} of {CUTS} came back; started anew the gateway answered {sorted(statuses_with_state)}, "
+    figure += f"without a state on disk {sorted(statuses_without_state)}"
+    return figure, reconnected == CUTS and statuses_with_state <= {200, 503} and statuses_without_state == {503}
 
 
-def _statuses(gateway: Gateway, hostname: str, over: Callable[[int], bool]) -> set[int]:
+def _statuses(gateway: Gateway, hostname: str, is_final: Callable[[int], bool]) -> set[int]:
     """Collect the statuses that clients receive until one satisfies the stop condition."""
     seen = set()
 
-    def is_over() -> bool:
+    def is_done() -> bool:
         with contextlib.suppress(OSError, InvalidResponse):
             status = gateway.request(hostname).status
             seen.add(status)
-            return over(status)
+            return is_final(status)
         return False
 
-    wait_until(is_over)
+    wait_until(is_done)
     return seen
 
 
@@ -117,16 +117,16 @@ def _revoke(cluster: Cluster, gateway: Gateway, number: int) -> bool:
     path, token = _enroll(gateway, cluster.cluster_id, name, by_token=number % 2 == 1)
     urls = [f"http://127.0.0.1:{gateway.port}"]
     host = TunneledHost(cluster, name, name, serve, urls, token=token or None)
-    over = threading.Event()
+    is_final = threading.Event()
     sent = ["/0"]
 
-    def ask() -> None:
-        while not over.is_set():
+    def send_requests() -> None:
+        while not is_final.is_set():
             sent.append(f"/{len(sent)}")
             gateway.request(host.hostname, sent[-1])
             time.sleep(0.005)
 
-    client = threading.Thread(target=ask)
+    client = threading.Thread(target=send_requests)
     try:
         wait_until(lambda: gateway.request(host.hostname, "/0").status == 200)
         client.start()
@@ -136,9 +136,9 @@ def _revoke(cluster: Cluster, gateway: Gateway, number: int) -> bool:
         time.sleep(1.0)
         return allowed >= {request.raw_target for request in host.upstream.requests}
     finally:
-        over.set()
+        is_final.set()
         client.join()
-        host.end()
+        host.stop()
 
 
 def revoked() -> tuple[str, bool]:
@@ -146,9 +146,9 @@ def revoked() -> tuple[str, bool]:
     cluster = Cluster(nats=Nats(jetstream=True).start(), enrolled=0)
     try:
         # Revoked hosts keep dialing and would exhaust the handshake limits for this address.
-        free = {"max_handshakes": 0, "max_handshake_failures": 0}
-        gateway = cluster.gateway({"state": {"bucket": BUCKET}, "tunnels": free})
-        with ThreadPoolExecutor(AT_ONCE) as pool:
+        no_limits = {"max_handshakes": 0, "max_handshake_failures": 0}
+        gateway = cluster.gateway({"state": {"bucket": BUCKET}, "tunnels": no_limits})
+        with ThreadPoolExecutor(CONCURRENCY) as pool:
             good = sum(pool.map(lambda n: _revoke(cluster, gateway, n), range(HOSTS)))
     finally:
         cluster.stop()
@@ -158,7 +158,7 @@ def revoked() -> tuple[str, bool]:
 
 def main(arguments: Sequence[str]) -> int:
     """Run one part."""
-    figure, good = {"away": away, "revoked": revoked}[arguments[0]]()
+    figure, good = {"away": run_without_nats, "revoked": revoked}[arguments[0]]()
     print(figure)
     return 0 if good else 1
 

@@ -23,12 +23,12 @@ from tests.support.generations import signal_and_wait
 from tests.support.raw_http import Downstream, InvalidResponse, RawResponse
 from tests.support.servers import Nats, Server, free_port
 from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import DialingHost
+from tests.support.tunnel_hosts import TunnelHostProcess
 from tests.support.upstreams import Upstream
 
 GATEWAYS, WORKERS, HOSTS = 3, 2, 2
 REQUESTS = 1_000
-AWAY_SECONDS = 12.0
+DOWNTIME_SECONDS = 12.0
 """How long the killed gateway stays down while hosts keep dialing it."""
 
 
@@ -92,11 +92,11 @@ listen hosts
 def _await_hosts(gateway: Gateway) -> None:
     """Wait until every host has tunnels to every worker."""
 
-    def places() -> Counter[str]:
+    def tunnels_by_replica() -> Counter[str]:
         hosts = gateway.hosts().values()
         return Counter(tunnel["replica"] for host in hosts for tunnel in host["tunnels"])
 
-    wait_until(lambda: places().total() == 2 * HOSTS * WORKERS, description=lambda: places())
+    wait_until(lambda: tunnels_by_replica().total() == 2 * HOSTS * WORKERS, description=lambda: tunnels_by_replica())
 
 
 def change() -> tuple[str, bool]:
@@ -112,14 +112,14 @@ def change() -> tuple[str, bool]:
             # time.
             "discovery": {"heartbeat_interval": 3.0},
         }
-        made = [Gateway(cluster, settings) for _ in range(GATEWAYS + 1)]
-        cluster.start(*made[:GATEWAYS])
-        balancer = stack.enter_context(Balancer(made, "roundrobin"))
+        instances = [Gateway(cluster, settings) for _ in range(GATEWAYS + 1)]
+        cluster.start(*instances[:GATEWAYS])
+        balancer = stack.enter_context(Balancer(instances, "roundrobin"))
         upstream = Upstream(app)
         stack.callback(upstream.close)
-        served, url = cluster.new_app(), f"http://127.0.0.1:{balancer.hosts_port}"
+        app_id, url = cluster.new_app(), f"http://127.0.0.1:{balancer.hosts_port}"
         for _ in range(HOSTS):
-            host = DialingHost(cluster, served, cluster.new_host_id(), upstream.port, url)
+            host = TunnelHostProcess(cluster, app_id, cluster.new_host_id(), upstream.port, url)
             stack.enter_context(host)
         for gateway in cluster.gateways:
             _await_hosts(gateway)
@@ -130,23 +130,23 @@ def change() -> tuple[str, bool]:
                 failed += gateway.request(host.hostname, "/each", method).status != 200
         print(f"{REQUESTS} requests to each of {GATEWAYS} gateways, {failed} failed", flush=True)
         with Load(balancer, host.hostname) as load:
-            cluster.start(made[GATEWAYS])
-            _await_hosts(made[GATEWAYS])
-            load.tell("a fourth has joined")
-            cluster.gateways.remove(made[0])
-            assert signal_and_wait(made[0]) == 0
-            load.tell("one has left")
-            made[1].kill()
-            time.sleep(AWAY_SECONDS)
-            load.tell("one was killed")
-            made[1].start()
-            _await_hosts(made[1])
-            load.tell("it is back")
-            before = len(load.found)
-            wait_until(lambda: len(load.found) > before + REQUESTS)
-        for gateway in made:
+            cluster.start(instances[GATEWAYS])
+            _await_hosts(instances[GATEWAYS])
+            load.print_progress("a fourth has joined")
+            cluster.gateways.remove(instances[0])
+            assert signal_and_wait(instances[0]) == 0
+            load.print_progress("one has left")
+            instances[1].kill()
+            time.sleep(DOWNTIME_SECONDS)
+            load.print_progress("one was killed")
+            instances[1].start()
+            _await_hosts(instances[1])
+            load.print_progress("it is back")
+            before = len(load.outcomes)
+            wait_until(lambda: len(load.outcomes) > before + REQUESTS)
+        for gateway in instances:
             gateway.stop()
-    figure, good = load.judge(app, may_fail=CLIENTS)
+    figure, good = load.evaluate(app, may_fail=CLIENTS)
     return figure, good and not failed
 
 
@@ -156,16 +156,16 @@ def source() -> tuple[str, bool]:
     with contextlib.ExitStack() as stack:
         stack.callback(cluster.nats.stop)
         stack.callback(cluster.stop)
-        made = cluster.start(*(Gateway(cluster, {"state": {"bucket": BUCKET}}) for _ in range(2)))
-        balancer = stack.enter_context(Balancer(made, "source"))
+        instances = cluster.start(*(Gateway(cluster, {"state": {"bucket": BUCKET}}) for _ in range(2)))
+        balancer = stack.enter_context(Balancer(instances, "source"))
         upstream = Upstream(App())
         stack.callback(upstream.close)
         url = f"http://127.0.0.1:{balancer.hosts_port}"
-        host = DialingHost(cluster, "far", cluster.new_host_id(), upstream.port, url)
+        host = TunnelHostProcess(cluster, "far", cluster.new_host_id(), upstream.port, url)
         stack.callback(host.stop)
         host.spawn()
         wait_until(lambda: "did not reach these gateways" in host.log(), description=host.log)
-        wait_until(lambda: any("tunnels_missing" in gateway.problems() for gateway in made))
+        wait_until(lambda: any("tunnels_missing" in gateway.problems() for gateway in instances))
     return "the host's log and status name the gateway that was not met", True
 
 

@@ -22,8 +22,8 @@ from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
 from tests.support.generations import signal_and_wait
 from tests.support.raw_http import RawResponse
 from tests.support.relays import Relay
-from tests.support.servers import PATIENCE
-from tests.support.tunnel_hosts import DialingHost, TunneledHost
+from tests.support.servers import WAIT_TIMEOUT
+from tests.support.tunnel_hosts import TunnelHostProcess, TunneledHost
 from tests.support.upstreams import Connection, Upstream
 
 HOSTS, CLIENTS, PAUSE = 4, 4, 0.05
@@ -48,7 +48,7 @@ class App:
             connection.reply(bytes(random.choice((10, 20_000))))
 
 
-class Asked(Protocol):
+class RequestTarget(Protocol):
     """A gateway, or a load balancer in front of several gateways."""
 
     @property
@@ -65,13 +65,13 @@ class Load:
         errors: the number of gateway errors for each reason.
     """
 
-    def __init__(self, gateway: Asked, hostname: str) -> None:
-        self.found: dict[str, tuple[int, str]] = {}
+    def __init__(self, gateway: RequestTarget, hostname: str) -> None:
+        self.outcomes: dict[str, tuple[int, str]] = {}
         self.errors: Counter[str] = Counter()
         self._gateway = gateway
         self._hostname = hostname
-        self._over = threading.Event()
-        self._threads = [threading.Thread(target=self._ask, args=(n,)) for n in range(CLIENTS)]
+        self._stopping = threading.Event()
+        self._threads = [threading.Thread(target=self._send_requests, args=(n,)) for n in range(CLIENTS)]
 
     def __enter__(self) -> Self:
         for thread in self._threads:
@@ -84,37 +84,37 @@ class Load:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self._over.set()
+        self._stopping.set()
         for thread in self._threads:
             thread.join()
 
-    def _ask(self, client: int) -> None:
+    def _send_requests(self, client: int) -> None:
         number = 0
-        while not self._over.is_set():
+        while not self._stopping.is_set():
             number += 1
             method = random.choice(("GET", "POST"))
             target = f"/{method}/{self._gateway.port}/{client}/{number}"
             answer = self._gateway.request(self._hostname, target, method)
             status = answer.status if answer.complete else 0
-            self.found[target] = status, answer.header("x-smartgw-request-sent")
+            self.outcomes[target] = status, answer.header("x-smartgw-request-sent")
             if status != 200:
                 reason = re.search(rb'"reason": *"(\w+)"', answer.body)
                 self.errors[f"{status} {reason[1].decode() if reason else ''}"] += 1
 
-    def tell(self, what: str) -> None:
+    def print_progress(self, label: str) -> None:
         """Print an event with the request and error counts so far."""
-        print(f"{what}: {len(self.found)} requests, {self.errors.total()} errors", flush=True)
+        print(f"{label}: {len(self.outcomes)} requests, {self.errors.total()} errors", flush=True)
 
-    def judge(self, app: App, may_fail: int) -> tuple[str, bool]:
+    def evaluate(self, app: App, may_fail: int) -> tuple[str, bool]:
         """Return a summary of the outcomes and whether they are acceptable.
 
         Up to `may_fail` writes may fail, and each must report whether it had been sent.
         """
-        reads = [status for target, (status, _) in self.found.items() if target[1] == "G"]
-        writes = {target: one for target, one in self.found.items() if target[1] == "P"}
+        reads = [status for target, (status, _) in self.outcomes.items() if target[1] == "G"]
+        writes = {target: outcome for target, outcome in self.outcomes.items() if target[1] == "P"}
         failed = sum(status != 200 for status in reads)
         lost = sum(status != 200 for status, _ in writes.values())
-        twice = sum(app.executed[target.encode()] > 1 for target in writes)
+        duplicated = sum(app.executed[target.encode()] > 1 for target in writes)
         wrong = sum(
             status not in (0, 200)
             and (
@@ -123,12 +123,12 @@ class Load:
             for target, (status, sent) in writes.items()
         )
         if self.errors:
-            print("errors: " + ", ".join(f"{n} x {why}" for why, n in self.errors.items()))
+            print("errors: " + ", ".join(f"{n} x {error_reason}" for error_reason, n in self.errors.items()))
         figure = (
             f"{len(reads):,} reads, {failed} failed; {len(writes):,} writes, {lost} failed, "
-            f"{twice} executed twice, {wrong} reported wrongly"
+            f"{duplicated} executed twice, {wrong} reported wrongly"
         )
-        return figure, not (failed or twice or wrong) and lost <= may_fail
+        return figure, not (failed or duplicated or wrong) and lost <= may_fail
 
 
 def cuts(count: int) -> tuple[str, bool]:
@@ -137,10 +137,10 @@ def cuts(count: int) -> tuple[str, bool]:
     try:
         gateway = cluster.gateway()
         with Relay(gateway.port) as relay:
-            served, urls = cluster.new_app(), [f"http://127.0.0.1:{relay.port}"]
+            app_id, urls = cluster.new_app(), [f"http://127.0.0.1:{relay.port}"]
             hosts = [
                 TunneledHost(
-                    cluster, served, cluster.new_host_id(), app, urls, tunnels=TUNNELS // HOSTS
+                    cluster, app_id, cluster.new_host_id(), app, urls, tunnels=TUNNELS // HOSTS
                 )
                 for _ in range(HOSTS)
             ]
@@ -152,10 +152,10 @@ def cuts(count: int) -> tuple[str, bool]:
                     time.sleep(2 * PAUSE * random.random())
             print(f"{_ended(gateway)} tunnels were cut")
             for host in hosts:
-                host.end()
+                host.stop()
     finally:
         cluster.stop()
-    return load.judge(app, may_fail=len(load.found))
+    return load.evaluate(app, may_fail=len(load.outcomes))
 
 
 def _tunnels(gateway: Gateway) -> int:
@@ -173,25 +173,25 @@ def restarts(count: int) -> tuple[str, bool]:
     upstream = Upstream(app)
     try:
         gateway = cluster.gateway({"processes": {"workers": 2}})
-        served, host_id = cluster.new_app(), cluster.new_host_id()
+        app_id, host_id = cluster.new_app(), cluster.new_host_id()
         url = f"http://127.0.0.1:{gateway.port}"
 
-        def started() -> DialingHost:
-            return DialingHost(cluster, served, host_id, upstream.port, url).start()
+        def start_host() -> TunnelHostProcess:
+            return TunnelHostProcess(cluster, app_id, host_id, upstream.port, url).start()
 
-        running = started()
-        with Load(gateway, f"{served}.{BASE_DOMAIN}") as load:
+        running = start_host()
+        with Load(gateway, f"{app_id}.{BASE_DOMAIN}") as load:
             for _ in range(RESTARTS):
-                following = started()
+                successor = start_host()
                 assert signal_and_wait(running) == 0, running.log()
                 running.stop()
-                running = following
-            wait_until(lambda: len(load.found) >= count, 10 * PATIENCE)
+                running = successor
+            wait_until(lambda: len(load.outcomes) >= count, 10 * WAIT_TIMEOUT)
         running.stop()
     finally:
         cluster.stop()
         upstream.close()
-    return load.judge(app, may_fail=0)
+    return load.evaluate(app, may_fail=0)
 
 
 def cost(count: int) -> tuple[str, bool]:
@@ -202,21 +202,21 @@ def cost(count: int) -> tuple[str, bool]:
         direct = cluster.host(app)
         urls = [f"http://127.0.0.1:{gateway.port}"]
         dialed = TunneledHost(cluster, cluster.new_app(), cluster.new_host_id(), app, urls)
-        wait_until(lambda: _tunnels(gateway) == 2, PATIENCE)
-        least: dict[str, float] = {}
+        wait_until(lambda: _tunnels(gateway) == 2, WAIT_TIMEOUT)
+        min_cpu: dict[str, float] = {}
         for _ in range(ROUNDS):
             for hostname in (direct.hostname, dialed.hostname):
-                spent = _spent(gateway, hostname, count)
-                least[hostname] = min(spent, least.get(hostname, spent))
-        dialed.end()
+                spent = _cpu_per_request(gateway, hostname, count)
+                min_cpu[hostname] = min(spent, min_cpu.get(hostname, spent))
+        dialed.stop()
     finally:
         cluster.stop()
-    plain, tunneled = least[direct.hostname], least[dialed.hostname]
+    plain, tunneled = min_cpu[direct.hostname], min_cpu[dialed.hostname]
     figure = f"{tunneled * 1e6:.0f} us on a tunnel, {plain * 1e6:.0f} us to a direct host"
     return figure, tunneled <= 2 * plain
 
 
-def _spent(gateway: Gateway, hostname: str, count: int) -> float:
+def _cpu_per_request(gateway: Gateway, hostname: str, count: int) -> float:
     """Return the gateway's CPU seconds per request for clients that send sequentially."""
 
     def ask() -> None:
@@ -235,9 +235,9 @@ def _spent(gateway: Gateway, hostname: str, count: int) -> float:
 
 
 if __name__ == "__main__":
-    what, *rest = sys.argv[1:] or ["cuts"]
+    label, *rest = sys.argv[1:] or ["cuts"]
     parts = {"cuts": (cuts, 1_000), "restarts": (restarts, 10_000), "cost": (cost, 10_000)}
-    run, usual = parts[what]
-    figure, good = run(int(rest[0]) if rest else usual)
+    run, default_count = parts[label]
+    figure, good = run(int(rest[0]) if rest else default_count)
     print(figure)
     sys.exit(0 if good else 1)

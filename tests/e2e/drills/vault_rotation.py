@@ -40,29 +40,29 @@ class Clients:
         self.failed: list[str] = []
         self._ports = ports
         self._hostname = hostname
-        self._trusting = ssl.create_default_context(cadata=root)
-        self._any = ssl.create_default_context()
-        self._any.check_hostname = False
-        self._any.verify_mode = ssl.CERT_NONE
-        self._over = threading.Event()
+        self._verifying_context = ssl.create_default_context(cadata=root)
+        self._unverified_context = ssl.create_default_context()
+        self._unverified_context.check_hostname = False
+        self._unverified_context.verify_mode = ssl.CERT_NONE
+        self._stopping = threading.Event()
         self._threads = [threading.Thread(target=self._run, args=(n,)) for n in range(CLIENTS)]
         for thread in self._threads:
             thread.start()
 
     def stop(self) -> None:
         """Stop the clients and wait for them to finish."""
-        self._over.set()
+        self._stopping.set()
         for thread in self._threads:
             thread.join()
 
     def _run(self, number: int) -> None:
-        while not self._over.is_set():
+        while not self._stopping.is_set():
             number += 1
-            at = ("127.0.0.1", self._ports[number % len(self._ports)])
+            address = ("127.0.0.1", self._ports[number % len(self._ports)])
             try:
-                with TlsDownstream(at, domain(number % DOMAINS), context=self._any):
+                with TlsDownstream(address, domain(number % DOMAINS), context=self._unverified_context):
                     pass
-                with TlsDownstream(at, self._hostname, context=self._trusting) as client:
+                with TlsDownstream(address, self._hostname, context=self._verifying_context) as client:
                     client.send(f"GET / HTTP/1.1\r\nHost: {self._hostname}\r\n\r\n".encode())
                     status = client.read_response().status
                     if status != 200:
@@ -77,7 +77,7 @@ def domain(number: int) -> str:
     return f"www.customer-{number}.test"
 
 
-def told(gateway: Gateway) -> dict[str, Any]:
+def list_certificates(gateway: Gateway) -> dict[str, Any]:
     """Return a gateway's certificate listing."""
     found: dict[str, Any] = json.loads(gateway.internal("/api/v3/certificates")[1])
     return found
@@ -85,18 +85,18 @@ def told(gateway: Gateway) -> dict[str, Any]:
 
 def all_valid(gateway: Gateway) -> bool:
     """Return whether a gateway has a valid certificate for every name."""
-    states = [one["state"] for one in told(gateway)["certificates"]]
+    states = [certificate["state"] for certificate in list_certificates(gateway)["certificates"]]
     return len(states) >= DOMAINS + 1 and set(states) == {"valid"}
 
 
-def follow(generations: list[Gateway], vault: Mapping[str, Path]) -> None:
+def hand_over_with_keys(generations: list[Gateway], key_files: Mapping[str, Path]) -> None:
     """Hand each gateway over to a successor that uses the given keys."""
-    section = "".join(f"{name} = {json.dumps(str(path))}\n" for name, path in vault.items())
+    section = "".join(f"{name} = {json.dumps(str(path))}\n" for name, path in key_files.items())
     for number, gateway in enumerate(generations[-2:]):
         text = gateway.config.read_text()
         gateway.config.write_text(re.sub(r"\[vault\]\n(?:.+\n)*", f"[encryption]\n{section}", text))
         generations.append(Successor(gateway).start())
-        print(f"gateway {number + 1} has {', '.join(vault)}", flush=True)
+        print(f"gateway {number + 1} has {', '.join(key_files)}", flush=True)
 
 
 def drill(folder: Path) -> tuple[str, bool]:
@@ -122,21 +122,21 @@ def drill(folder: Path) -> tuple[str, bool]:
             body = {"hostnames": [domain(number)]}
             generations[0].internal(f"/api/v3/apps/app-{number}", "PUT", body)
         wait_until(lambda: all(map(all_valid, generations)), 300.0, "all certificates")
-        clients = Clients(ports, host.hostname, told(generations[0])["roots"][BASE_DOMAIN])
-        for vault in (
+        clients = Clients(ports, host.hostname, list_certificates(generations[0])["roots"][BASE_DOMAIN])
+        for key_files in (
             {"key_file": old, "secondary_key_file": new},
             {"key_file": new, "secondary_key_file": old},
         ):
-            follow(generations, vault)
+            hand_over_with_keys(generations, key_files)
             cluster.gateways = generations[-2:]
         began = time.monotonic()
         wait_until(
-            lambda: [told(one)["second_key_secrets"] for one in generations[-2:]] == [0, 0],
+            lambda: [list_certificates(certificate)["second_key_secrets"] for certificate in generations[-2:]] == [0, 0],
             300.0,
             "all keys encrypted anew",
         )
         print(f"all keys are encrypted anew after {time.monotonic() - began:.0f} s", flush=True)
-        follow(generations, {"key_file": new})
+        hand_over_with_keys(generations, {"key_file": new})
         wait_until(lambda: all(map(all_valid, generations[-2:])), 60.0, "all certificates")
         time.sleep(2.0)
         clients.stop()

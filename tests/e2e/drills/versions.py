@@ -38,10 +38,10 @@ from tests.support.generations import Successor, exit_code
 from tests.support.legacy_settings import command_for
 from tests.support.paths import REPO
 from tests.support.raw_peer import entry, write_list
-from tests.support.servers import PATIENCE, Server
+from tests.support.servers import WAIT_TIMEOUT, Server
 from tests.support.state_stores import BUCKET, NatsCluster
 
-BEFORE = "8e8125ba8f0b56028ae0ca06ecfa2c2c10a263da"
+PREVIOUS_COMMIT = "8e8125ba8f0b56028ae0ca06ecfa2c2c10a263da"
 """The version that users upgrade from."""
 OLD_DEMO_APP = "smartgw.demo.app"
 DEMO_APP = "smartgw.commands.demo.app"
@@ -51,7 +51,7 @@ APPS = [*{owner(f"app-{n}", CLUSTERS): f"app-{n}" for n in range(50)}.values()]
 PROBES = 200
 
 
-class OfVersion(Gateway):
+class VersionedGateway(Gateway):
     """A gateway that runs in the environment of the `python` interpreter."""
 
     python = sys.executable
@@ -63,7 +63,7 @@ class OfVersion(Gateway):
         return command_for(packages, [self.python, "-P", *super().command()[1:]])
 
 
-class NextVersion(OfVersion, Successor):
+class VersionedSuccessor(VersionedGateway, Successor):
     """A gateway that takes over from its predecessor."""
 
 
@@ -101,15 +101,15 @@ class Fleet(contextlib.ExitStack):
 
     def start(self, workers: int) -> None:
         """Start all gateways on the old version, and one host of each version per cluster."""
-        bus = NatsCluster()
-        self.callback(bus.stop)
-        asyncio.run(bus.start())
+        nats_cluster = NatsCluster()
+        self.callback(nats_cluster.stop)
+        asyncio.run(nats_cluster.start())
         first = []
-        for name, server in zip(CLUSTERS, bus.all, strict=True):
+        for name, server in zip(CLUSTERS, nats_cluster.all, strict=True):
             cluster = Cluster(name, server, enrolled=2)
             self.callback(cluster.stop)
             handover = str(self.folder / f"{name}.sock")
-            own = {
+            overrides = {
                 "state": {"bucket": BUCKET, "replicas": 3, "dir": str(self.folder / name)},
                 "processes": {
                     "drain_timeout": 8.0,
@@ -117,8 +117,8 @@ class Fleet(contextlib.ExitStack):
                     "handover_socket": handover,
                 },
             }
-            first.append(OfVersion(cluster, {**self._settings(name), **own}))
-        listed = (entry(one.cluster.cluster_id, f"http://127.0.0.1:{one.port}") for one in first)
+            first.append(VersionedGateway(cluster, {**self._settings(name), **overrides}))
+        listed = (entry(instance.cluster.cluster_id, f"http://127.0.0.1:{instance.port}") for instance in first)
         write_list(self.folder / "clusters.json", *listed)
         for gateway in first:
             self.gateways.append(self._run(gateway, self.old))
@@ -129,15 +129,15 @@ class Fleet(contextlib.ExitStack):
     def replace(self, number: int, python: str) -> None:
         """Hand a cluster's gateway over to another version and wait for the old process to exit."""
         before = self.gateways[number]
-        self.gateways[number] = self._run(NextVersion(before), python)
+        self.gateways[number] = self._run(VersionedSuccessor(before), python)
         assert exit_code(before) == 0, before.log()
 
-    def newcomer(self, python: str) -> Gateway:
+    def start_fresh_gateway(self, python: str) -> Gateway:
         """Start a gateway that loads the state only from NATS."""
         settings = {**self._settings(CLUSTERS[0]), "state": {"bucket": BUCKET, "replicas": 3}}
-        return self._run(OfVersion(self.gateways[0].cluster, settings), python)
+        return self._run(VersionedGateway(self.gateways[0].cluster, settings), python)
 
-    def _run(self, gateway: OfVersion, python: str) -> Gateway:
+    def _run(self, gateway: VersionedGateway, python: str) -> Gateway:
         gateway.python = python
         self.callback(gateway.stop)
         return gateway.start()
@@ -174,7 +174,7 @@ class Load:
         self.done: Counter[str] = Counter()
         self.failed: Counter[str] = Counter()
         self.records: dict[str, dict[str, Any] | None] = {}
-        self.over = False
+        self.stopped = False
         self._session = session
         self._service = {"Authorization": f"Bearer {token}", "Connection": "close"}
 
@@ -182,68 +182,68 @@ class Load:
         """Start reusing API connections. The previous version can fail such calls as it exits."""
         self._service.pop("Connection", None)
 
-    async def at(self, gateway: Gateway) -> None:
+    async def run_clients(self, gateway: Gateway) -> None:
         """Run one gateway's clients until the load is stopped."""
         change = partial(self._change, gateway, changes(gateway.cluster.cluster_id))
         clients = [self._repeat("API writes", change, 0.2)]
         for app in APPS:
             clients += (
-                self._repeat("reads", partial(self._ask, gateway, app, "GET"), 0.05),
-                self._repeat("writes", partial(self._ask, gateway, app, "POST"), 0.05),
-                self._repeat("WebSockets", partial(self._talk, gateway, app), 0),
+                self._repeat("reads", partial(self._send_request, gateway, app, "GET"), 0.05),
+                self._repeat("writes", partial(self._send_request, gateway, app, "POST"), 0.05),
+                self._repeat("WebSockets", partial(self._use_websocket, gateway, app), 0),
             )
         await asyncio.gather(*clients)
 
     async def probe(self, gateway: Gateway, times: int) -> None:
         """Send requests on new connections for roughly the duration of a handover."""
 
-        async def ask(app: str) -> None:
+        async def send_probe(app: str) -> None:
             answer = await asyncio.to_thread(gateway.request, f"{app}.{BASE_DOMAIN}", "/echo")
             assert answer.status == 200, answer.status
 
         for number in range(times):
-            await self._count("probes", ask(APPS[number % len(APPS)]))
+            await self._count("probes", send_probe(APPS[number % len(APPS)]))
             await asyncio.sleep(0.3)
 
     async def lost(self, gateway: Gateway) -> set[str]:
         """Return the acknowledged records that are missing or different on a gateway."""
         wrong = set()
-        for path, wanted in self.records.items():
+        for path, expected in self.records.items():
             status, found = await self._api(gateway, "GET", path)
-            if not (wanted.items() <= json.loads(found).items() if wanted else status == 404):
+            if not (expected.items() <= json.loads(found).items() if expected else status == 404):
                 wrong.add(path)
         return wrong
 
-    async def _repeat(self, kind: str, act: Callable[[], Awaitable[None]], pause: float) -> None:
-        while not self.over:
-            await self._count(kind, act())
+    async def _repeat(self, kind: str, operation: Callable[[], Awaitable[None]], pause: float) -> None:
+        while not self.stopped:
+            await self._count(kind, operation())
             await asyncio.sleep(pause)
 
     async def _count(self, kind: str, action: Awaitable[None]) -> None:
         try:
             await action
         except (AssertionError, OSError, aiohttp.ClientError) as error:
-            why = f"{kind}: {error!r}"[:300]
-            self.failed[why] += 1
+            detail = f"{kind}: {error!r}"[:300]
+            self.failed[detail] += 1
             if self.failed.total() <= 20:
-                print(why, flush=True)
+                print(detail, flush=True)
         else:
             self.done[kind] += 1
 
-    async def _ask(self, gateway: Gateway, app: str, method: str) -> None:
+    async def _send_request(self, gateway: Gateway, app: str, method: str) -> None:
         url, host = f"http://127.0.0.1:{gateway.port}/counter", {"Host": f"{app}.{BASE_DOMAIN}"}
         async with self._session.request(method, url, headers=host) as response:
             body = await response.text()
             assert response.status == 200, body
 
-    async def _talk(self, gateway: Gateway, app: str) -> None:
+    async def _use_websocket(self, gateway: Gateway, app: str) -> None:
         url, host = f"http://127.0.0.1:{gateway.port}/ws", {"Host": f"{app}.{BASE_DOMAIN}"}
         async with self._session.ws_connect(url, headers=host) as socket:
-            while not self.over:
+            while not self.stopped:
                 text = str(self.done["messages"])
                 with contextlib.suppress(ConnectionError):  # the close frame is read below
                     await socket.send_str(text)
-                answer = await socket.receive(PATIENCE)
+                answer = await socket.receive(WAIT_TIMEOUT)
                 if (answer.type, answer.data) == (aiohttp.WSMsgType.CLOSE, 1001):
                     return
                 assert answer.data == text, answer
@@ -263,18 +263,18 @@ class Load:
         self, gateway: Gateway, method: str, path: str, content: object = None
     ) -> tuple[int, str]:
         url = f"http://127.0.0.1:{gateway.internal_port}/api/v3/{path}"
-        async with self._session.request(method, url, json=content, headers=self._service) as got:
-            return got.status, await got.text()
+        async with self._session.request(method, url, json=content, headers=self._service) as api_response:
+            return api_response.status, await api_response.text()
 
 
 async def drill(fleet: Fleet) -> int:
     """Upgrade and roll back under load, and return 0 if nothing failed or was lost."""
     steps = [(number, python) for python in (fleet.new, fleet.old) for number in range(3)]
-    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(PATIENCE)) as session:
+    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(WAIT_TIMEOUT)) as session:
         # Otherwise aiohttp would retry a GET or PUT whose connection was closed.
         session._retry_connection = False
         load = Load(session, fleet.token)
-        clients = asyncio.gather(*map(load.at, fleet.gateways))
+        clients = asyncio.gather(*map(load.run_clients, fleet.gateways))
         for step, (number, python) in enumerate(steps):
             if python == fleet.old:
                 load.keep_api_connections()
@@ -283,9 +283,9 @@ async def drill(fleet: Fleet) -> int:
                 load.probe(fleet.gateways[number], len(range(step, PROBES, len(steps)))),
                 asyncio.to_thread(fleet.replace, number, python),
             )
-        load.over = True
+        load.stopped = True
         await clients
-        readers = [*fleet.gateways, fleet.newcomer(fleet.old), fleet.newcomer(fleet.new)]
+        readers = [*fleet.gateways, fleet.start_fresh_gateway(fleet.old), fleet.start_fresh_gateway(fleet.new)]
         wait_until(lambda: len(set(map(_digest, readers[:-1]))) == 1, description="one digest")
         lost = {path for gateway in readers for path in await load.lost(gateway)}
     # The demo's app appends one byte for each write.
@@ -318,7 +318,7 @@ def install(commit: str, folder: Path) -> str:
 def main(argv: Sequence[str]) -> int:
     """Install the previous version and run the drill."""
     parser = argparse.ArgumentParser("versions", description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--before", metavar="COMMIT", default=BEFORE)
+    parser.add_argument("--before", metavar="COMMIT", default=PREVIOUS_COMMIT)
     parser.add_argument("--python", default=sys.executable, help="that has the new version")
     parser.add_argument("--workers", type=int, default=1)
     args = parser.parse_args(argv)

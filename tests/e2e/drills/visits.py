@@ -22,7 +22,7 @@ from aiohttp import ClientSession, ClientTimeout, CookieJar, TCPConnector
 from aiohttp.abc import AbstractResolver, ResolveResult
 
 CLIENT = "127.0.0.9"
-LIES = {
+SPOOFED_HEADERS = {
     "X-Forwarded-For": "203.0.113.66",
     "X-Forwarded-Proto": "ftp",
     "X-Forwarded-Host": "evil.example",
@@ -36,17 +36,17 @@ PIECE = bytes(range(256)) * 1024
 TIMEOUT = 60.0
 
 
-class Wrong(Exception):
+class CheckFailed(Exception):
     """An app received or did something unexpected."""
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class AppEndpoint:
     """An app as its clients see it. `url` is the origin and `port` is the port on CLIENT."""
 
     url: str
     port: int
-    authority: Path
+    ca_file: Path
     """The certificate that clients use to verify the load balancer."""
     folder: Path
     """A directory for the client's files."""
@@ -54,10 +54,10 @@ class Place:
     """The directory that contains the Node packages."""
 
 
-Visit = Callable[[Place], Coroutine[Any, Any, Sequence[str]]]
+Visit = Callable[[AppEndpoint], Coroutine[Any, Any, Sequence[str]]]
 
 
-class _AtClient(AbstractResolver):
+class _RelayResolver(AbstractResolver):
     """Resolves every name to the relay that gives the client its source address."""
 
     async def resolve(
@@ -73,104 +73,104 @@ class _AtClient(AbstractResolver):
         pass
 
 
-def check(what: str, seen: object, right: object) -> str:
+def check(check_name: str, actual: object, expected: object) -> str:
     """Return the check's name if the values match, or raise `CheckFailed`."""
-    if seen != right:
-        raise Wrong(f"{what}: {seen!r}, right: {right!r}")
-    return what
+    if actual != expected:
+        raise CheckFailed(f"{check_name}: {actual!r}, right: {expected!r}")
+    return check_name
 
 
-def _session(place: Place) -> ClientSession:
+def _session(endpoint: AppEndpoint) -> ClientSession:
 
-    trusted = ssl.create_default_context(cafile=str(place.authority))
+    trusted = ssl.create_default_context(cafile=str(endpoint.ca_file))
     return ClientSession(
-        connector=TCPConnector(resolver=_AtClient(), ssl=trusted, force_close=False),
+        connector=TCPConnector(resolver=_RelayResolver(), ssl=trusted, force_close=False),
         cookie_jar=CookieJar(),
-        headers=LIES,
+        headers=SPOOFED_HEADERS,
         timeout=ClientTimeout(TIMEOUT),
     )
 
 
-async def pages(place: Place) -> Sequence[str]:
+async def pages(endpoint: AppEndpoint) -> Sequence[str]:
     """Check a page, a redirect, a form with CSRF protection, and an upload."""
-    here = f"{place.url}/where"
-    scheme, _, host = place.url.partition("://")
-    async with _session(place) as session:
-        async with session.get(here) as answer:
-            told = await answer.json()
+    page_url = f"{endpoint.url}/where"
+    scheme, _, host = endpoint.url.partition("://")
+    async with _session(endpoint) as session:
+        async with session.get(page_url) as answer:
+            reported = await answer.json()
             check("status", answer.status, 200)
-        right = [
-            check("client", told["client"], CLIENT),
-            check("scheme", told["scheme"], scheme),
-            check("host", told["host"], host),
-            check("URL", told["url"], here),
+        expected = [
+            check("client", reported["client"], CLIENT),
+            check("scheme", reported["scheme"], scheme),
+            check("host", reported["host"], host),
+            check("URL", reported["url"], page_url),
         ]
-        async with session.get(f"{place.url}/old", allow_redirects=False) as answer:
-            right.append(check("redirect", answer.headers.get("Location"), here))
-        async with session.get(f"{place.url}/form") as answer:
+        async with session.get(f"{endpoint.url}/old", allow_redirects=False) as answer:
+            expected.append(check("redirect", answer.headers.get("Location"), page_url))
+        async with session.get(f"{endpoint.url}/form") as answer:
             token = (await answer.json()).get("token", "")
         form = {"name": "Ada"} | ({"csrfmiddlewaretoken": token} if token else {})
-        of_browser = {"Origin": place.url, "Referer": f"{place.url}/form"}
-        async with session.post(f"{place.url}/form", data=form, headers=of_browser) as answer:
-            told = await answer.json() if answer.status == 200 else answer.status
-            right.append(check("form", told, {"method": "POST", "name": "Ada"}))
-        async with session.put(f"{place.url}/upload", data=PIECE) as answer:
-            told = await answer.json() if answer.status == 200 else answer.status
-            right.append(check("upload", told, {"sha256": hashlib.sha256(PIECE).hexdigest()}))
-    return right
+        browser_headers = {"Origin": endpoint.url, "Referer": f"{endpoint.url}/form"}
+        async with session.post(f"{endpoint.url}/form", data=form, headers=browser_headers) as answer:
+            reported = await answer.json() if answer.status == 200 else answer.status
+            expected.append(check("form", reported, {"method": "POST", "name": "Ada"}))
+        async with session.put(f"{endpoint.url}/upload", data=PIECE) as answer:
+            reported = await answer.json() if answer.status == 200 else answer.status
+            expected.append(check("upload", reported, {"sha256": hashlib.sha256(PIECE).hexdigest()}))
+    return expected
 
 
-async def streams(place: Place) -> Sequence[str]:
+async def streams(endpoint: AppEndpoint) -> Sequence[str]:
     """Run the page checks, plus an upload of unknown length."""
-    right = await pages(place)
+    expected = await pages(endpoint)
 
     async def pieces() -> Any:
         for _ in range(8):
             yield PIECE
             await asyncio.sleep(0)
 
-    url = f"{place.url}/upload"
-    async with _session(place) as session, session.put(url, data=pieces()) as answer:
-        told = await answer.json() if answer.status == 200 else answer.status
-    return [*right, check("stream", told, {"sha256": hashlib.sha256(PIECE * 8).hexdigest()})]
+    url = f"{endpoint.url}/upload"
+    async with _session(endpoint) as session, session.put(url, data=pieces()) as answer:
+        reported = await answer.json() if answer.status == 200 else answer.status
+    return [*expected, check("stream", reported, {"sha256": hashlib.sha256(PIECE * 8).hexdigest()})]
 
 
-async def streams_and_socket(place: Place) -> Sequence[str]:
+async def streams_and_socket(endpoint: AppEndpoint) -> Sequence[str]:
     """Run the page and streaming checks, plus a WebSocket."""
-    right = await streams(place)
-    url = place.url.replace("http", "ws", 1) + "/ws"
-    async with _session(place) as session, session.ws_connect(url, origin=place.url) as opened:
-        await opened.send_str("hello")
-        told = await opened.receive_json(timeout=TIMEOUT)
-    return [*right, check("WebSocket", told, {"client": CLIENT, "url": url, "echo": "hello"})]
+    expected = await streams(endpoint)
+    url = endpoint.url.replace("http", "ws", 1) + "/ws"
+    async with _session(endpoint) as session, session.ws_connect(url, origin=endpoint.url) as websocket:
+        await websocket.send_str("hello")
+        reported = await websocket.receive_json(timeout=TIMEOUT)
+    return [*expected, check("WebSocket", reported, {"client": CLIENT, "url": url, "echo": "hello"})]
 
 
-async def socketio(place: Place) -> Sequence[str]:
+async def socketio(endpoint: AppEndpoint) -> Sequence[str]:
     """Connect ten Socket.IO clients sequentially, each starting with polling."""
-    told = await _node(place, "socketio_client.js")
-    check("Socket.IO", [one.get("error") for one in told], [None] * 10)
+    reported = await _node(endpoint, "socketio_client.js")
+    check("Socket.IO", [client_result.get("error") for client_result in reported], [None] * 10)
     return [
-        check("client", {one["client"] for one in told}, {CLIENT}),
-        check("URL", {one["url"] for one in told}, {place.url}),
-        check("hosts", len({one["process"] for one in told}), 2),
+        check("client", {client_result["client"] for client_result in reported}, {CLIENT}),
+        check("URL", {client_result["url"] for client_result in reported}, {endpoint.url}),
+        check("hosts", len({client_result["process"] for client_result in reported}), 2),
         "polling",
         "WebSocket",
     ]
 
 
-async def tus(place: Place) -> Sequence[str]:
+async def tus(endpoint: AppEndpoint) -> Sequence[str]:
     """Upload a file in ten parts to the URL that the app returns."""
-    told = await _node(place, "tus_client.js")
-    url = told.get("url", told)
-    check("URL", str(url).rpartition("/")[0], f"{place.url}/files")
-    async with _session(place) as session, session.get(url) as answer:
+    reported = await _node(endpoint, "tus_client.js")
+    url = reported.get("url", reported)
+    check("URL", str(url).rpartition("/")[0], f"{endpoint.url}/files")
+    async with _session(endpoint) as session, session.get(url) as answer:
         stored = await answer.read()
     return ["URL", check("upload", stored, (b"smart" * 200_000))]
 
 
-async def git(place: Place) -> Sequence[str]:
+async def git(endpoint: AppEndpoint) -> Sequence[str]:
     """Clone, push with chunked encoding, and clone again. The reflog must name the client."""
-    host, _, port = place.url.partition("://")[2].partition(":")
+    host, _, port = endpoint.url.partition("://")[2].partition(":")
     options = {
         "http.curloptResolve": f"{host}:{port}:{CLIENT}",
         "user.name": "Ada",
@@ -179,28 +179,28 @@ async def git(place: Place) -> Sequence[str]:
 
     async def run(*argv: str) -> None:
         settings = (word for item in options.items() for word in ("-c", "=".join(item)))
-        await _run("git", *settings, *argv, GIT_SSL_CAINFO=str(place.authority))
+        await _run("git", *settings, *argv, GIT_SSL_CAINFO=str(endpoint.ca_file))
 
-    one, two = place.folder / "one", place.folder / "two"
-    await run("clone", "-q", f"{place.url}/project.git", str(one))
+    first_clone, second_clone = endpoint.folder / "one", endpoint.folder / "two"
+    await run("clone", "-q", f"{endpoint.url}/project.git", str(first_clone))
     content = os.urandom(3 << 20)
-    (one / "large").write_bytes(content)
-    await run("-C", str(one), "add", "large")
-    await run("-C", str(one), "commit", "-q", "-m", "Add it")
-    await run("-C", str(one), "push", "-q", "origin", "HEAD:refs/heads/main")
-    await run("clone", "-q", "-b", "main", f"{place.url}/project.git", str(two))
-    log = (place.folder / "repositories/project.git/logs/refs/heads/main").read_text()
+    (first_clone / "large").write_bytes(content)
+    await run("-C", str(first_clone), "add", "large")
+    await run("-C", str(first_clone), "commit", "-q", "-m", "Add it")
+    await run("-C", str(first_clone), "push", "-q", "origin", "HEAD:refs/heads/main")
+    await run("clone", "-q", "-b", "main", f"{endpoint.url}/project.git", str(second_clone))
+    log = (endpoint.folder / "repositories/project.git/logs/refs/heads/main").read_text()
     return [
-        check("push", (two / "large").read_bytes() == content, True),
+        check("push", (second_clone / "large").read_bytes() == content, True),
         check("client", log.partition("<")[2].partition(">")[0], f"somebody@http.{CLIENT}"),
     ]
 
 
-async def _node(place: Place, program: str) -> Any:
-    variables = {"AT": CLIENT, "NODE_EXTRA_CA_CERTS": str(place.authority)}
-    preload = ("-r", str(place.node / "loopback.js"))
+async def _node(endpoint: AppEndpoint, program: str) -> Any:
+    variables = {"AT": CLIENT, "NODE_EXTRA_CA_CERTS": str(endpoint.ca_file)}
+    preload = ("-r", str(endpoint.node / "loopback.js"))
     return json.loads(
-        await _run("node", *preload, str(place.node / program), place.url, **variables)
+        await _run("node", *preload, str(endpoint.node / program), endpoint.url, **variables)
     )
 
 
@@ -209,7 +209,7 @@ async def _run(*argv: str, **variables: str) -> bytes:
     process = await asyncio.create_subprocess_exec(
         *argv, env={**os.environ, **variables}, stdout=subprocess.PIPE, stderr=subprocess.PIPE
     )
-    out, complaint = await asyncio.wait_for(process.communicate(), TIMEOUT)
+    out, stderr = await asyncio.wait_for(process.communicate(), TIMEOUT)
     if process.returncode:
-        raise Wrong(f"{argv[0]}: {complaint.decode(errors='replace')[-500:]}")
+        raise CheckFailed(f"{argv[0]}: {stderr.decode(errors='replace')[-500:]}")
     return out

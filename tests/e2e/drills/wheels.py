@@ -23,7 +23,7 @@ from smartgw.base.build.record import hash_files
 from tests.support import walkthroughs
 from tests.support.servers import free_port
 
-MOST_SDK_KIB, MOST_GATEWAY_MIB, MOST_SECONDS = 200, 15, 300
+MAX_SDK_KIB, MAX_GATEWAY_MIB, MAX_SECONDS = 200, 15, 300
 
 
 def tag(python: str) -> str:
@@ -35,7 +35,7 @@ def install(release: Path, python: str, work: Path) -> int:
     """Install as documented, serve an app and run the tour. Return 0 if within the limits."""
     os.environ.update(PIP_NO_CACHE_DIR="1", CC="false")
     began = time.monotonic()
-    lines = "\n".join(walkthroughs.shell(walkthroughs.section("releases.md", "## Install")))
+    lines = "\n".join(walkthroughs.shell_commands(walkthroughs.section("releases.md", "## Install")))
     lines = lines.replace("~", str(work)).replace("python3", python)
     subprocess.run(["sh", "-ec", lines], cwd=release, stdout=subprocess.DEVNULL, check=True)
     walkthroughs.Terminal.python = str(work / "smartgw/bin/python")
@@ -46,7 +46,7 @@ def install(release: Path, python: str, work: Path) -> int:
         walkthroughs.follow_tour(demo)
         print(demo.type("smartgw --version")[1], end="")
         gateways = json.loads(demo.type("smartgw status --json")[1])["gateways"]
-        compiled = all(one["status"]["gateway"]["compiled"] for one in gateways)
+        compiled = all(entry["status"]["gateway"]["compiled"] for entry in gateways)
         join_with_plain_wheel(demo, release, python)
     finally:
         demo.stop()
@@ -61,20 +61,20 @@ def install(release: Path, python: str, work: Path) -> int:
         f"compiled: {compiled}; SDK {kib:.0f} KiB, gateway {mib:.1f} MiB"
     )
     return int(
-        not compiled or seconds > MOST_SECONDS or kib >= MOST_SDK_KIB or mib >= MOST_GATEWAY_MIB
+        not compiled or seconds > MAX_SECONDS or kib >= MAX_SDK_KIB or mib >= MAX_GATEWAY_MIB
     )
 
 
 def serve_one_domain(folder: Path) -> None:
     """Run the README's `smartgw proxy` example with a local name and free ports."""
-    (line,) = walkthroughs.shell(walkthroughs.section("README.md", "## One app at one domain"))
+    (line,) = walkthroughs.shell_commands(walkthroughs.section("README.md", "## One app at one domain"))
     line = line.replace("example.com", "localhost")
     terminal = walkthroughs.Terminal(folder)
     terminal.ports = {port: str(free_port()) for port in ("80", "443", "3000")}
     try:
         terminal.type("python3 -m http.server 3000 --bind 127.0.0.1 &")
         terminal.type(f"{line} --http-port 80 --https-port 443 &")
-        terminal.succeed("curl --fail --insecure https://shop.localhost:443/")
+        terminal.run_until_success("curl --fail --insecure https://shop.localhost:443/")
     finally:
         terminal.stop()
 
@@ -86,34 +86,34 @@ def join_with_plain_wheel(demo: walkthroughs.Demo, release: Path, python: str) -
     assert f"{wheel}[gateway]" in demo.type("smartgw serve")[1]
     demo.type("python3 -m http.server 3000 --bind 127.0.0.1 --directory plain &")
     demo.type("smartgw host http://127.0.0.1:3000 --app mine &")
-    demo.succeed("curl --fail http://mine.smart-app.localhost:8080/")
+    demo.run_until_success("curl --fail http://mine.smart-app.localhost:8080/")
 
 
 def repeat(release: Path, python: str, work: Path) -> int:
     """Rebuild and return 0 if the files are identical and a changed byte is detected."""
     os.umask(0o077)
-    again = build([python], None, work / "again")
-    first, second = hash_files(release, release), hash_files(again, again)
+    rebuilt = build([python], None, work / "again")
+    first, second = hash_files(release, release), hash_files(rebuilt, rebuilt)
     # The release may contain additional wheels.
     built = second.keys() - {"SHA256SUMS", REPORT}
     different = sorted(name for name in built if first.get(name) != second[name])
-    (wheel,) = again.glob(f"*-{tag(python)}-*.whl")
+    (wheel,) = rebuilt.glob(f"*-{tag(python)}-*.whl")
     verify = (environment(python, work / "env", wheel), "-Im", "smartgw", "version", "--verify")
     call(*verify)
-    noticed = 0
+    detected = 0
     for pattern in ("smartgw/app.py", "*__mypyc*.so"):
         (file,) = (work / "env/lib").rglob(pattern)
         content = file.read_bytes()
         file.write_bytes(content[:-1] + bytes([content[-1] ^ 1]))
         done = subprocess.run(verify, capture_output=True, text=True)
         named = re.findall(r"^changed .*/(.+)", done.stdout, re.MULTILINE)
-        noticed += (done.returncode, named) == (1, [file.name])
+        detected += (done.returncode, named) == (1, [file.name])
         file.write_bytes(content)
     print(
         f"{len(built)} files built twice, different: {different or 'none'}; "
-        f"{noticed} of 2 changed bytes noticed"
+        f"{detected} of 2 changed bytes noticed"
     )
-    return int(bool(different) or noticed < 2)
+    return int(bool(different) or detected < 2)
 
 
 def main(argv: Sequence[str]) -> int:

@@ -27,15 +27,15 @@ from tests.support.api.services import Service
 from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.servers import Nats, free_port
 
-MOST_WORK = 0.1
+MAX_CHANGE_CPU_SECONDS = 0.1
 """The CPU seconds allowed per change, regardless of zone size."""
-MOST_OCTETS = 700.0
+MAX_BYTES_PER_RECORD = 700.0
 """The bytes of memory allowed per record, including the state store's copy."""
-IN_FORCE = 2.0
+MAX_APPLY_SECONDS = 2.0
 CHANGES = 20
 
 
-class Loads:
+class GatewayPair:
     """Two gateways, the second of which serves DNS on `port`."""
 
     def __init__(self, cluster: Cluster, settings: dict[str, Any]) -> None:
@@ -45,11 +45,11 @@ class Loads:
         self.service = Service(self.gateways[0])
         self.worst = {"latency": 0.0, "work": 0.0}
 
-    def smartgw(self, *words: str) -> None:
+    def smartgw(self, *arguments: str) -> None:
         """Run a command against the first gateway."""
         environment = {**os.environ, "SMARTGW_TOKEN": self.service.token}
         endpoint = f"127.0.0.1:{self.gateways[0].internal_port}"
-        command = [sys.executable, "-m", "smartgw", words[0], "--endpoint", endpoint, *words[1:]]
+        command = [sys.executable, "-m", "smartgw", arguments[0], "--endpoint", endpoint, *arguments[1:]]
         done = subprocess.run(command, stdout=subprocess.DEVNULL, env=environment)
         assert done.returncode == 0
 
@@ -76,13 +76,13 @@ class Loads:
         path = f"/api/v3/dns/zones/{zone}/rrsets/{host}.{zone}/A"
         query = dns.message.make_query(f"{host}.{zone}", "A")
         for number in range(CHANGES):
-            wanted = f"192.0.2.{number}"
+            expected = f"192.0.2.{number}"
             before, began = cpu(other), time.monotonic()
-            answer = self.service.call("PUT", path, {"ttl": 60, "rdata": [wanted]})
+            answer = self.service.call("PUT", path, {"ttl": 60, "rdata": [expected]})
             assert answer.status == 200, answer.body
             wait_until(
-                lambda wanted=wanted: (  # type: ignore[misc]
-                    str(dns.query.udp(query, "127.0.0.1", 5, self.port).answer[0][0]) == wanted
+                lambda expected=expected: (  # type: ignore[misc]
+                    str(dns.query.udp(query, "127.0.0.1", 5, self.port).answer[0][0]) == expected
                 )
             )
             self.worst["latency"] = max(self.worst["latency"], time.monotonic() - began)
@@ -107,23 +107,23 @@ def main(argv: Sequence[str]) -> int:
 
 def drill(cluster: Cluster, folder: Path, records: int, zones: int) -> int:
     """Load the zones, change them and restart, printing the duration of each step."""
-    loads = Loads(cluster, issuing.settings(folder))
-    before = [gateway.rss() for gateway in loads.gateways]
+    pair = GatewayPair(cluster, issuing.settings(folder))
+    before = [gateway.rss() for gateway in pair.gateways]
     large = folder / "large.test"
     large.write_text(HEAD + "".join(addresses(records - 2, 0)))
     began = time.monotonic()
-    loads.smartgw("zones", "import", str(large))
+    pair.smartgw("zones", "import", str(large))
     imported = time.monotonic() - began
-    loads.wait(1, records)
+    pair.wait(1, records)
     print(
         f"{records} records imported in {imported:.1f} s, everywhere after "
         f"{time.monotonic() - began:.1f} s",
         flush=True,
     )
-    loads.change("host1", "large.test")
+    pair.change("host1", "large.test")
     print(
-        f"one change: in force at the other gateway within {loads.worst['latency']:.3f} s, "
-        f"{loads.worst['work'] * 1000:.0f} ms of its work",
+        f"one change: in force at the other gateway within {pair.worst['latency']:.3f} s, "
+        f"{pair.worst['work'] * 1000:.0f} ms of its work",
         flush=True,
     )
     small = folder / "small"
@@ -132,29 +132,29 @@ def drill(cluster: Cluster, folder: Path, records: int, zones: int) -> int:
         (small / f"zone{number}.test").write_text(HEAD + "".join(addresses(8, number * 8)))
     began = time.monotonic()
     if zones:
-        loads.smartgw("zones", "import", str(small))
-        loads.wait(1 + zones, records + 10 * zones)
+        pair.smartgw("zones", "import", str(small))
+        pair.wait(1 + zones, records + 10 * zones)
         print(f"{zones} zones imported in {time.monotonic() - began:.1f} s", flush=True)
-        loads.change("host8", "zone1.test")
+        pair.change("host8", "zone1.test")
     total = records + 10 * zones
     octets = max(
-        (gateway.rss() - was) / total for gateway, was in zip(loads.gateways, before, strict=True)
+        (gateway.rss() - rss_before) / total for gateway, rss_before in zip(pair.gateways, before, strict=True)
     )
     began = time.monotonic()
-    for gateway in loads.gateways:
+    for gateway in pair.gateways:
         gateway.terminate()
         gateway.start()
-    loads.wait(1 + zones, total)
+    pair.wait(1 + zones, total)
     print(f"both restarted and know all after {time.monotonic() - began:.1f} s", flush=True)
     good = (
-        loads.worst["work"] <= MOST_WORK
-        and loads.worst["latency"] <= IN_FORCE
-        and octets <= MOST_OCTETS
+        pair.worst["work"] <= MAX_CHANGE_CPU_SECONDS
+        and pair.worst["latency"] <= MAX_APPLY_SECONDS
+        and octets <= MAX_BYTES_PER_RECORD
     )
     print(
         f"{total} records: {octets:.0f} octets each; a change takes "
-        f"{loads.worst['work'] * 1000:.0f} ms of work and is everywhere in "
-        f"{loads.worst['latency']:.3f} s at worst"
+        f"{pair.worst['work'] * 1000:.0f} ms of work and is everywhere in "
+        f"{pair.worst['latency']:.3f} s at worst"
     )
     return 0 if good else 1
 

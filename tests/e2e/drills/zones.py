@@ -23,10 +23,10 @@ from smartgw_dns.zones.edits import edit
 from smartgw_dns.zones.records import read_rrset
 from smartgw_dns.zones.zone import Zone
 
-MOST_OCTETS = 500.0
-MOST_SECONDS = 0.1
+MAX_BYTES_PER_RECORD = 500.0
+MAX_CHANGE_SECONDS = 0.1
 CHANGES = 200
-KEPT = 30_000
+CACHED_ANSWERS = 30_000
 LOOKUPS = 10_000
 HEAD = "@ 3600 IN SOA ns1 root 1 7200 900 1209600 60\n@ 3600 IN NS ns1\n"
 
@@ -62,7 +62,7 @@ def many_small() -> list[Zone]:
     return found
 
 
-def asked(name: str) -> bytes:
+def encode_query(name: str) -> bytes:
     """Encode an A query for a fully qualified name."""
     labels = b"".join(bytes((len(label),)) + label.encode() for label in name.split("."))
     return bytes((0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0)) + labels + b"\0\1\0\1"
@@ -72,18 +72,18 @@ def warm(responder: Responder, catalog: Catalog) -> None:
     """Fill the response cache to the level of a busy server."""
     names = (
         f"host{number}.{zone.origin[1 : zone.origin[0] + 1].decode()}.test."
-        for number in range(KEPT)
+        for number in range(CACHED_ANSWERS)
         for zone in catalog
     )
-    for name in islice(names, KEPT):
+    for name in islice(names, CACHED_ANSWERS):
         for _ in range(2):
-            assert responder.udp(asked(name), "127.0.0.1") is not None
+            assert responder.udp(encode_query(name), "127.0.0.1") is not None
 
 
 def lookups(catalog: Catalog) -> float:
     """Return the CPU seconds per lookup, using hosts from up to 100 zones."""
     names = [
-        asked(f"host{number}.{zone.origin[1 : zone.origin[0] + 1].decode()}.test.")[12:-4]
+        encode_query(f"host{number}.{zone.origin[1 : zone.origin[0] + 1].decode()}.test.")[12:-4]
         for zone in islice(catalog, 100)
         for number in range(LOOKUPS // min(100, catalog.zones.size))
     ]
@@ -93,18 +93,18 @@ def lookups(catalog: Catalog) -> float:
     return (time.process_time() - started) / len(names)
 
 
-def weigh(words: str, load: Callable[[], list[Zone]]) -> bool:
+def measure_zones(label: str, load: Callable[[], list[Zone]]) -> bool:
     """Load and change the zones, print the costs, and return whether they are within limits."""
-    print(words, flush=True)
+    print(label, flush=True)
     before, started = resident(), time.process_time()
     catalog = Catalog.of(load())
     loading = time.process_time() - started
     records = sum(zone.records for zone in catalog)
     octets = (resident() - before) / records
-    finding = lookups(catalog)
+    lookup_seconds = lookups(catalog)
     responder = Responder(bytes(32), 0, time.time)
     responder.catalog = catalog
-    costs, told = [], []
+    costs, notify_costs = [], []
     for number in range(CHANGES):
         zone = next(iter(catalog))
         name = f"new{number}.deep.{zone.origin[1 : zone.origin[0] + 1].decode()}.test."
@@ -115,21 +115,21 @@ def weigh(words: str, load: Callable[[], list[Zone]]) -> bool:
         changed = edit(zone, [change])
         catalog = catalog.changed([changed])
         responder.catalog = catalog
-        answer = responder.udp(asked(name), "127.0.0.1")
+        answer = responder.udp(encode_query(name), "127.0.0.1")
         costs.append(time.process_time() - started)
         assert answer is not None
         assert bytes((192, 0, 2, 1)) in answer
         if number % 20 == 0:
             started = time.process_time()
             assert compare(zone, changed, [change]).complete
-            told.append(time.process_time() - started)
+            notify_costs.append(time.process_time() - started)
     print(
         f"  {records} records: {octets:.0f} octets of memory and {loading / records * 1e6:.0f} us a"
-        f" record to load, {finding * 1e6:.1f} us a lookup, {statistics.median(costs) * 1e6:.0f} us"
+        f" record to load, {lookup_seconds * 1e6:.1f} us a lookup, {statistics.median(costs) * 1e6:.0f} us"
         f" a change with its first answer (at most {max(costs) * 1e3:.1f} ms),"
-        f" {statistics.median(told) * 1e3:.1f} ms to tell what changes"
+        f" {statistics.median(notify_costs) * 1e3:.1f} ms to tell what changes"
     )
-    return octets <= MOST_OCTETS and max(costs) <= MOST_SECONDS
+    return octets <= MAX_BYTES_PER_RECORD and max(costs) <= MAX_CHANGE_SECONDS
 
 
 def main(argv: Sequence[str]) -> int:
@@ -138,10 +138,10 @@ def main(argv: Sequence[str]) -> int:
         argv
     )
     good = [
-        weigh("one zone of 100,000 records", one_large),
-        weigh("10,000 zones of 10 records", many_small),
+        measure_zones("one zone of 100,000 records", one_large),
+        measure_zones("10,000 zones of 10 records", many_small),
     ]
-    print(f"{sum(good)} of 2 within {MOST_OCTETS:.0f} octets a record, {MOST_SECONDS} s a change")
+    print(f"{sum(good)} of 2 within {MAX_BYTES_PER_RECORD:.0f} octets a record, {MAX_CHANGE_SECONDS} s a change")
     return 0 if all(good) else 1
 
 

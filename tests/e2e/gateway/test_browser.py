@@ -31,7 +31,7 @@ async def test_demo_page_in_a_browser(
         await exercise_demo_page(page, demo_host)
 
 
-async def test_demo_page_by_http2(
+async def test_demo_page_over_http2(
     cluster: Cluster, gateway: Gateway, demo_host: DemoHost, tmp_path: Path
 ) -> None:
     """3.12, 9.4: the demo page also works over HTTPS, on a single HTTP/2 connection."""
@@ -53,7 +53,7 @@ async def test_demo_page_by_http2(
         secure.stop()
 
 
-async def test_our_error_in_a_browser(gateway: Gateway, chromium: Chromium) -> None:
+async def test_gateway_error_page_in_a_browser(gateway: Gateway, chromium: Chromium) -> None:
     """3.10: a browser gets a small page that names the reason and the request id."""
     url = f"http://nobody.{BROWSER_DOMAIN}:{gateway.port}/"
     async with chromium.page(url) as page:

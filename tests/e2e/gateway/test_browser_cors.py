@@ -12,9 +12,9 @@ import pytest
 from tests.support.browser import Chromium, Page
 from tests.support.gateway import BROWSER_DOMAIN, Cluster, Host, MakeHost, wait_until
 from tests.support.policy_gateway import PolicyGateway
-from tests.support.upstreams import Connection, Request, each
+from tests.support.upstreams import Connection, Request, per_request
 
-PAGE, STRANGER, API, OWN = "cors-page", "cors-stranger", "cors-api", "cors-own-api"
+PAGE, UNLISTED_APP, API, PASSTHROUGH_APP = "cors-page", "cors-stranger", "cors-api", "cors-own-api"
 LIMITED, LIMIT = "cors-limited", 3
 
 # A new tab starts out as a blank page.
@@ -29,11 +29,11 @@ def api(connection: Connection, request: Request) -> None:
         return
     seen = {
         "method": request.method,
-        "cookie": request.one("cookie"),
-        "x_asked": request.one("x-asked"),
+        "cookie": request.header("cookie"),
+        "x_asked": request.header("x-asked"),
     }
-    fields = ("Content-Type: application/json", "Set-Cookie: seen=yes; Path=/", "X-Own: 1")
-    connection.reply(json.dumps(seen).encode(), "200 OK", *fields)
+    headers = ("Content-Type: application/json", "Set-Cookie: seen=yes; Path=/", "X-Own: 1")
+    connection.reply(json.dumps(seen).encode(), "200 OK", *headers)
 
 
 def cors_passthrough(connection: Connection, request: Request) -> None:
@@ -49,17 +49,17 @@ def log(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def shared(cluster: Cluster, log: Path) -> Iterator[PolicyGateway]:
+def cors_gateway(cluster: Cluster, log: Path) -> Iterator[PolicyGateway]:
     """A gateway that allows only the page's origin to read the API."""
-    made = PolicyGateway(cluster, {}, {"log": {"access": str(log)}})
-    origin = f"http://{PAGE}.{BROWSER_DOMAIN}:{made.port}"
+    policy_gateway = PolicyGateway(cluster, {}, {"log": {"access": str(log)}})
+    origin = f"http://{PAGE}.{BROWSER_DOMAIN}:{policy_gateway.port}"
     policies: dict[str, dict[str, Any]] = {
         API: {"origins": [origin]},
-        OWN: {"cors_passthrough": True},
+        PASSTHROUGH_APP: {"cors_passthrough": True},
         LIMITED: {"origins": [origin], "limit": LIMIT},
     }
-    made.policies.write_text(json.dumps({"apps": policies, "hostnames": {}}))
-    with made as gateway:
+    policy_gateway.policies.write_text(json.dumps({"apps": policies, "hostnames": {}}))
+    with policy_gateway as gateway:
         cluster.gateways.append(gateway)
         yield gateway
 
@@ -67,16 +67,16 @@ def shared(cluster: Cluster, log: Path) -> Iterator[PolicyGateway]:
 @pytest.fixture
 def host(make_host: MakeHost) -> Host:
     """The host of the API."""
-    return make_host(each(api), API)
+    return make_host(per_request(api), API)
 
 
 @pytest.fixture
 async def page(
-    shared: PolicyGateway, chromium: Chromium, make_host: MakeHost, host: Host
+    cors_gateway: PolicyGateway, chromium: Chromium, make_host: MakeHost, host: Host
 ) -> AsyncIterator[Page]:
     """A page on the allowed origin."""
     make_host(app=PAGE)
-    async with chromium.page(url(shared, PAGE)) as page:
+    async with chromium.page(url(cors_gateway, PAGE)) as page:
         await page.wait_for(LOADED)
         yield page
 
@@ -86,7 +86,7 @@ def url(gateway: PolicyGateway, app: str, path: str = "/") -> str:
     return f"http://{app}.{BROWSER_DOMAIN}:{gateway.port}{path}"
 
 
-async def fetched(page: Page, address: str, **options: Any) -> Any:
+async def fetch_in_page(page: Page, address: str, **options: Any) -> Any:
     """Call `fetch` in the page and return the status, body and headers, or the error."""
     return await page.evaluate(
         f"fetch({json.dumps(address)}, {json.dumps(options)}).then(async answer => ({{"
@@ -95,15 +95,15 @@ async def fetched(page: Page, address: str, **options: Any) -> Any:
     )
 
 
-def logged(log: Path, path: str) -> list[str]:
+def logged_methods(log: Path, path: str) -> list[str]:
     """Return the methods of the logged requests for this path, in order."""
     entries = map(json.loads, log.read_text().splitlines())
     return [entry["method"] for entry in entries if entry["uri"] == path]
 
 
-async def test_allowed_origin(shared: PolicyGateway, page: Page) -> None:
+async def test_allowed_origin(cors_gateway: PolicyGateway, page: Page) -> None:
     """3.9: a page on an allowed origin can read the response and its exposed headers."""
-    answer = await fetched(page, url(shared, API))
+    answer = await fetch_in_page(page, url(cors_gateway, API))
     assert answer["status"] == 200
     assert json.loads(answer["body"])["method"] == "GET"
     assert "x-request-id" in answer["fields"]
@@ -111,35 +111,35 @@ async def test_allowed_origin(shared: PolicyGateway, page: Page) -> None:
 
 
 async def test_refused_origin(
-    shared: PolicyGateway, chromium: Chromium, make_host: MakeHost, host: Host
+    cors_gateway: PolicyGateway, chromium: Chromium, make_host: MakeHost, host: Host
 ) -> None:
     """3.9: other origins can read nothing, and preflighted requests are never sent."""
-    make_host(app=STRANGER)
-    async with chromium.page(url(shared, STRANGER)) as page:
+    make_host(app=UNLISTED_APP)
+    async with chromium.page(url(cors_gateway, UNLISTED_APP)) as page:
         await page.wait_for(LOADED)
-        assert await fetched(page, url(shared, API)) == {"error": "TypeError"}
-        refused = await fetched(page, url(shared, API, "/refused"), method="DELETE")
+        assert await fetch_in_page(page, url(cors_gateway, API)) == {"error": "TypeError"}
+        refused = await fetch_in_page(page, url(cors_gateway, API, "/refused"), method="DELETE")
         assert refused == {"error": "TypeError"}
     assert [request.raw_target for request in host.upstream.requests] == [b"/"]
 
 
-async def test_credentials(shared: PolicyGateway, page: Page, host: Host) -> None:
+async def test_credentials(cors_gateway: PolicyGateway, page: Page, host: Host) -> None:
     """3.9: with credentials, the app receives its cookie and the page can read the response."""
-    first = await fetched(page, url(shared, API), credentials="include")
-    again = await fetched(page, url(shared, API), credentials="include")
-    without = await fetched(page, url(shared, API))
-    cookies = [json.loads(answer["body"])["cookie"] for answer in (first, again, without)]
+    first = await fetch_in_page(page, url(cors_gateway, API), credentials="include")
+    second = await fetch_in_page(page, url(cors_gateway, API), credentials="include")
+    anonymous = await fetch_in_page(page, url(cors_gateway, API))
+    cookies = [json.loads(answer["body"])["cookie"] for answer in (first, second, anonymous)]
     assert cookies == ["", "seen=yes", ""]
 
 
 async def test_preflight_is_cached(
-    shared: PolicyGateway, page: Page, host: Host, log: Path
+    cors_gateway: PolicyGateway, page: Page, host: Host, log: Path
 ) -> None:
     """3.9: the browser caches the preflight response, and the app never sees the preflight."""
     for _ in range(3):
-        answer = await fetched(
+        answer = await fetch_in_page(
             page,
-            url(shared, API, "/cached"),
+            url(cors_gateway, API, "/cached"),
             method="PUT",
             headers={"X-Asked": "yes", "Content-Type": "application/json"},
             body="{}",
@@ -147,32 +147,32 @@ async def test_preflight_is_cached(
         assert answer["status"] == 200
         assert json.loads(answer["body"]) == {"method": "PUT", "cookie": "", "x_asked": "yes"}
     assert [request.method for request in host.upstream.requests] == ["PUT"] * 3
-    wait_until(lambda: len(logged(log, "/cached")) >= 4, description="the lines in the log")
-    assert logged(log, "/cached") == ["OPTIONS", "PUT", "PUT", "PUT"]
+    wait_until(lambda: len(logged_methods(log, "/cached")) >= 4, description="the lines in the log")
+    assert logged_methods(log, "/cached") == ["OPTIONS", "PUT", "PUT", "PUT"]
 
 
-async def test_our_error_can_be_read(shared: PolicyGateway, page: Page) -> None:
+async def test_page_can_read_gateway_errors(cors_gateway: PolicyGateway, page: Page) -> None:
     """3.9, 3.10: a page can read gateway errors for both reads and writes."""
     for method in ("GET", "POST", "DELETE"):
-        answer = await fetched(page, url(shared, API, "/broken"), method=method)
+        answer = await fetch_in_page(page, url(cors_gateway, API, "/broken"), method=method)
         assert answer["status"] == 502
         assert json.loads(answer["body"])["error"]["reason"] == "upstream_malformed"
         assert ("x-smartgw-request-sent" in answer["fields"]) == (method != "GET")
         assert "proxy-status" in answer["fields"]
 
 
-async def test_a_limit_can_be_read(shared: PolicyGateway, page: Page, make_host: MakeHost) -> None:
+async def test_page_can_read_rate_limit_headers(cors_gateway: PolicyGateway, page: Page, make_host: MakeHost) -> None:
     """3.9, 6.2, 6.3: a page can read its quota and retry delay. Preflights are not counted."""
-    host = make_host(each(api), LIMITED)
+    host = make_host(per_request(api), LIMITED)
     read = "answer.headers.get('x-ratelimit-remaining')"
     call = (
-        f"fetch({json.dumps(url(shared, LIMITED))}, {{method: 'PUT', headers: {{'X-Asked': 'a'}}}})"
+        f"fetch({json.dumps(url(cors_gateway, LIMITED))}, {{method: 'PUT', headers: {{'X-Asked': 'a'}}}})"
         f".then(async answer => [answer.status, {read}, answer.headers.get('retry-after'),"
         " await answer.text()])"
     )
-    for left in reversed(range(LIMIT)):
+    for expected_remaining in reversed(range(LIMIT)):
         status, remaining, *_ = await page.evaluate(call)
-        assert (status, remaining) == (200, str(left))
+        assert (status, remaining) == (200, str(expected_remaining))
     status, remaining, wait, body = await page.evaluate(call)
     assert (status, remaining) == (429, "0")
     assert 0 < int(wait) <= 60
@@ -181,18 +181,18 @@ async def test_a_limit_can_be_read(shared: PolicyGateway, page: Page, make_host:
 
 
 async def test_error_behind_a_preflight_with_no_host(
-    shared: PolicyGateway, page: Page, host: Host
+    cors_gateway: PolicyGateway, page: Page, host: Host
 ) -> None:
     """3.9: preflights succeed when every upstream is down, so the page can read the 502."""
     host.upstream.kill()
-    answer = await fetched(page, url(shared, API, "/down"), method="DELETE")
+    answer = await fetch_in_page(page, url(cors_gateway, API, "/down"), method="DELETE")
     assert answer["status"] in (502, 503)
     assert json.loads(answer["body"])["error"]["reason"]
 
 
-async def test_cors_passthrough(shared: PolicyGateway, page: Page, make_host: MakeHost) -> None:
+async def test_cors_passthrough(cors_gateway: PolicyGateway, page: Page, make_host: MakeHost) -> None:
     """3.9: an app that handles CORS itself controls which origins can read it."""
-    make_host(each(cors_passthrough), OWN)
-    answer = await fetched(page, url(shared, OWN))
+    make_host(per_request(cors_passthrough), PASSTHROUGH_APP)
+    answer = await fetch_in_page(page, url(cors_gateway, PASSTHROUGH_APP))
     assert (answer["status"], answer["body"]) == (200, '"open"')
-    assert await fetched(page, url(shared, OWN), credentials="include") == {"error": "TypeError"}
+    assert await fetch_in_page(page, url(cors_gateway, PASSTHROUGH_APP), credentials="include") == {"error": "TypeError"}

@@ -30,85 +30,85 @@ KEY = certificate_key(BASE_DOMAIN)
 def gateways(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[int, Gateway]]:
     """Two gateways that self-sign their certificates, keyed by HTTPS port."""
     folder = tmp_path_factory.mktemp("records")
-    vault = {"key_file": str(seed_file(folder / "vault.seed", "vault"))}
+    encryption = {"key_file": str(seed_file(folder / "vault.seed", "vault"))}
     with Nats(jetstream=True) as nats:
         cluster = Cluster("one", nats, enrolled=0)
 
-        def made(port: int) -> Gateway:
+        def start_gateway(port: int) -> Gateway:
             changes = {
                 "listen": {"https": [f"127.0.0.1:{port}"]},
                 "acme": {"directories": ["local"]},
-                "encryption": vault,
+                "encryption": encryption,
                 "state": {"dir": str(folder / str(port))},
             }
             return Gateway(cluster, changes)
 
-        both = {port: made(port) for port in (free_port(), free_port())}
-        cluster.start(*both.values())
-        yield both
+        by_port = {port: start_gateway(port) for port in (free_port(), free_port())}
+        cluster.start(*by_port.values())
+        yield by_port
         cluster.stop()
 
 
-def listed(gateway: Gateway) -> dict[str, Any]:
+def list_certificates(gateway: Gateway) -> dict[str, Any]:
     """Return the gateway's certificate list."""
     status, body = gateway.internal("/api/v3/certificates")
     assert status == 200, body
-    found: dict[str, Any] = json.loads(body)
-    return found
+    listing: dict[str, Any] = json.loads(body)
+    return listing
 
 
-def served(gateway: Gateway) -> bool:
+def has_all_certificates(gateway: Gateway) -> bool:
     """Return whether every base domain has a certificate."""
-    states = {one["name"]: one["state"] for one in listed(gateway)["certificates"]}
+    states = {entry["name"]: entry["state"] for entry in list_certificates(gateway)["certificates"]}
     return states == {BASE_DOMAIN: "valid", BROWSER_DOMAIN: "valid"}
 
 
-def ordered(gateways: Mapping[int, Gateway]) -> Counter[str]:
+def order_counts(gateways: Mapping[int, Gateway]) -> Counter[str]:
     """Count the orders for each name across all gateways."""
-    said = "".join(gateway.log() for gateway in gateways.values())
-    return Counter(re.findall(r"ordering a certificate for (\S+)", said))
+    logs = "".join(gateway.log() for gateway in gateways.values())
+    return Counter(re.findall(r"ordering a certificate for (\S+)", logs))
 
 
-def test_gateways_share_an_order_and_make_none_for_strangers(gateways: dict[int, Gateway]) -> None:
+def test_gateways_share_one_order_and_ignore_unknown_names(gateways: dict[int, Gateway]) -> None:
     """9.2, 9.3: gateways order a shared certificate only once (traefik/traefik 2025, 8815).
 
     Probing ever longer names does not trigger any orders (caddyserver/caddy 6188).
     """
-    wait_until(lambda: all(map(served, gateways.values())))
-    before, tried = ordered(gateways), BASE_DOMAIN
+    wait_until(lambda: all(map(has_all_certificates, gateways.values())))
+    before, probed_name = order_counts(gateways), BASE_DOMAIN
     context = ssl.create_default_context()
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
 
-    def shown() -> set[bytes | None]:
-        found = set()
+    def presented_certificates() -> set[bytes | None]:
+        listing = set()
         for port in gateways:
             with TlsDownstream(("127.0.0.1", port), BROWSER_DOMAIN, context=context) as client:
-                found.add(client.socket.getpeercert(binary_form=True))
-        return found
+                listing.add(client.socket.getpeercert(binary_form=True))
+        return listing
 
-    (old,) = shown()
+    (old,) = presented_certificates()
     for _ in range(3):
-        tried = f"www.www.{tried}"
+        probed_name = f"www.www.{probed_name}"
         for port in gateways:
             with pytest.raises(ssl.SSLError, match=r"(?i)unrecognized.name"):
-                TlsDownstream(("127.0.0.1", port), tried, context=context)
+                TlsDownstream(("127.0.0.1", port), probed_name, context=context)
     gateway = next(iter(gateways.values()))
     assert gateway.internal(f"/api/v3/certificates/{BROWSER_DOMAIN}/renew", "POST")[0] < 300
-    wait_until(lambda: old not in shown() and all(map(served, gateways.values())))
-    assert len(shown()) == 1
-    assert ordered(gateways) - before == {BROWSER_DOMAIN: 1}
+    wait_until(lambda: old not in presented_certificates() and all(map(has_all_certificates, gateways.values())))
+    assert len(presented_certificates()) == 1
+    assert order_counts(gateways) - before == {BROWSER_DOMAIN: 1}
 
 
-def test_whoever_writes_into_the_bucket_stops_no_gateway(gateways: dict[int, Gateway]) -> None:
+def test_forged_bucket_records_do_not_break_gateways(gateways: dict[int, Gateway]) -> None:
     """9.4, 9.9: foreign records are ignored, even after a restart.
 
     The overwritten certificate is ordered again, and clients only ever receive the gateways' own
     root.
     """
     gateway = next(iter(gateways.values()))
-    wait_until(lambda: served(gateway))
-    before = ordered(gateways)
+    wait_until(lambda: has_all_certificates(gateway))
+    before = order_counts(gateways)
     foreign = new_local_ca("Foreign", "com", time.time()).root.decode()
     written = {
         "certificates.zz": b"{}",
@@ -118,14 +118,14 @@ def test_whoever_writes_into_the_bucket_stops_no_gateway(gateways: dict[int, Gat
     }
     for key, value in written.items():
         gateway.cluster.publisher.publish(f"$KV.smartgw-certs.{key}", value)
-    wait_until(lambda: ordered(gateways) > before and served(gateway))
-    assert listed(gateway)["roots"].keys() == {BROWSER_DOMAIN}
+    wait_until(lambda: order_counts(gateways) > before and has_all_certificates(gateway))
+    assert list_certificates(gateway)["roots"].keys() == {BROWSER_DOMAIN}
     gateway.terminate()
     gateway.start()
-    wait_until(lambda: served(gateway))
+    wait_until(lambda: has_all_certificates(gateway))
 
 
-GOOD = json.loads(CertificateRecord((BASE_DOMAIN,)).encode())
+VALID_RECORD = json.loads(CertificateRecord((BASE_DOMAIN,)).encode())
 
 
 @pytest.mark.parametrize(
@@ -148,8 +148,8 @@ GOOD = json.loads(CertificateRecord((BASE_DOMAIN,)).encode())
     ],
     ids=str,
 )
-def test_a_record_of_another_form_is_refused(change: dict[str, Any]) -> None:
+def test_malformed_record_is_rejected(change: dict[str, Any]) -> None:
     """9.4: decoding a malformed record only ever raises ValueError."""
-    assert CertificateRecord.decode(KEY, json.dumps(GOOD).encode()).names == (BASE_DOMAIN,)
+    assert CertificateRecord.decode(KEY, json.dumps(VALID_RECORD).encode()).names == (BASE_DOMAIN,)
     with pytest.raises(ValueError, match=r"\w"):
-        CertificateRecord.decode(KEY, json.dumps(GOOD | change).encode())
+        CertificateRecord.decode(KEY, json.dumps(VALID_RECORD | change).encode())

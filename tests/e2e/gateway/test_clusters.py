@@ -28,27 +28,27 @@ def nats() -> Iterator[Nats]:
 @pytest.fixture
 def clusters(nats: Nats) -> Iterator[list[Cluster]]:
     """Two clusters without gateways."""
-    made = [Cluster(cluster_id, nats, enrolled=4) for cluster_id in ("c1", "c2")]
-    yield made
-    for cluster in made:
+    instances = [Cluster(cluster_id, nats, enrolled=4) for cluster_id in ("c1", "c2")]
+    yield instances
+    for cluster in instances:
         cluster.stop()
 
 
-def told(gateway: Gateway, path: str = CLUSTERS) -> tuple[int, dict[str, Any]]:
+def get_json(gateway: Gateway, path: str = CLUSTERS) -> tuple[int, dict[str, Any]]:
     status, body = gateway.internal(path)
     return status, json.loads(body)
 
 
 def voters(gateway: Gateway) -> list[str]:
-    status, body = told(gateway)
-    return [each["id"] for each in body["clusters"]] if status == 200 else []
+    status, body = get_json(gateway)
+    return [entry["id"] for entry in body["clusters"]] if status == 200 else []
 
 
 def degraded(gateway: Gateway) -> list[str]:
-    return [line for line in told(gateway, "/readyz")[1]["degraded"] if "directory_" in line]
+    return [line for line in get_json(gateway, "/readyz")[1]["degraded"] if "directory_" in line]
 
 
-def test_a_gateway_is_a_validator_for_others(clusters: list[Cluster], tmp_path: Path) -> None:
+def test_gateway_acts_as_validator_for_others(clusters: list[Cluster], tmp_path: Path) -> None:
     """4.3, 4.4: every gateway serves the endpoint that validators are polled on.
 
     When the gateway with the file stops, the list expires after its grace period, even if the
@@ -67,10 +67,10 @@ def test_a_gateway_is_a_validator_for_others(clusters: list[Cluster], tmp_path: 
         )
     )
     assert voters(follower) == voters(origin) == ["c1", "c2"]
-    assert told(follower) == told(origin)
+    assert get_json(follower) == get_json(origin)
     assert degraded(follower) == degraded(origin) == []
-    _, known = told(follower, "/api/v3/discovery/owner?app=shop")
-    assert (known["owner"], known["mode"]) == (parse(path.read_bytes()).owner("shop"), "fresh")
+    _, owner_info = get_json(follower, "/api/v3/discovery/owner?app=shop")
+    assert (owner_info["owner"], owner_info["mode"]) == (parse(path.read_bytes()).owner("shop"), "fresh")
     path.write_bytes(
         list_text(
             cluster_list_entry("c1", 1), cluster_list_entry("c2", 2), cluster_list_entry("c3", 3)
@@ -89,30 +89,30 @@ def test_a_gateway_is_a_validator_for_others(clusters: list[Cluster], tmp_path: 
     )
     assert voters(second) == ["c1", "c2", "c3"]
     origin.stop()
-    wait_until(lambda: told(follower, "/api/v3/status")[1]["peers"]["mode"] == "grace")
+    wait_until(lambda: get_json(follower, "/api/v3/status")[1]["peers"]["mode"] == "grace")
     assert voters(second) == ["c1", "c2", "c3"]
     for gateway in (follower, second):
-        wait_until(lambda gateway=gateway: told(gateway)[0] == 503)  # type: ignore[misc]
+        wait_until(lambda gateway=gateway: get_json(gateway)[0] == 503)  # type: ignore[misc]
         assert "directory_down" in degraded(gateway)[0]
 
 
-def test_a_gateway_without_its_directory_serves(clusters: list[Cluster], tmp_path: Path) -> None:
+def test_gateway_serves_without_its_directory(clusters: list[Cluster], tmp_path: Path) -> None:
     """11.2: a gateway without a directory serves in degraded mode until a list arrives."""
     path = tmp_path / "clusters.json"
     gateway = clusters[0].gateway(config(tmp_path, "c1", file=str(path)))
     host = clusters[0].host()
     assert gateway.request(host.hostname).status == 200
-    assert told(gateway)[0] == 503
+    assert get_json(gateway)[0] == 503
     assert "No such file" in degraded(gateway)[0]
     path.write_bytes(
         list_text(cluster_list_entry("c1", 1), cluster_list_entry("c2", 2, state="gone"))
     )
     wait_until(lambda: degraded(gateway) == [])
-    assert told(gateway, "/api/v3/status")[1]["peers"]["epoch"] == told(gateway)[1]["epoch"]
+    assert get_json(gateway, "/api/v3/status")[1]["peers"]["epoch"] == get_json(gateway)[1]["epoch"]
     assert gateway.request(host.hostname).status == 200
 
 
-def test_a_gateway_that_is_not_listed_is_told(clusters: list[Cluster], tmp_path: Path) -> None:
+def test_unlisted_gateway_reports_the_problem(clusters: list[Cluster], tmp_path: Path) -> None:
     """4.5: a key missing from the directory is reported, because peers will reject forwards."""
     path = tmp_path / "clusters.json"
     path.write_bytes(
@@ -125,10 +125,10 @@ def test_a_gateway_that_is_not_listed_is_told(clusters: list[Cluster], tmp_path:
     wait_until(lambda: "does not list c1" in degraded(gateway)[0])
 
 
-def test_a_reload_takes_a_directory_in(clusters: list[Cluster], tmp_path: Path) -> None:
+def test_reload_picks_up_the_directory(clusters: list[Cluster], tmp_path: Path) -> None:
     """11.1: SIGHUP loads a newly configured or changed directory."""
     gateway = clusters[0].gateway(config(tmp_path, "c1"))
-    assert told(gateway)[1]["error"]["reason"] == "no_directory"
+    assert get_json(gateway)[1]["error"]["reason"] == "no_directory"
     path = tmp_path / "clusters.json"
     path.write_bytes(list_text(cluster_list_entry("c1", 1)))
     text = gateway.config.read_text()
@@ -137,4 +137,4 @@ def test_a_reload_takes_a_directory_in(clusters: list[Cluster], tmp_path: Path) 
     wait_until(lambda: voters(gateway) == ["c1"])
     gateway.config.write_text(text)
     os.kill(gateway.pid, signal.SIGHUP)
-    wait_until(lambda: told(gateway)[0] == 404)
+    wait_until(lambda: get_json(gateway)[0] == 404)

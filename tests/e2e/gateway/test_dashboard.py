@@ -12,7 +12,7 @@ from tests.support.gateway import Cluster, Gateway, MakeHost, wait_until
 from tests.support.programs import run
 from tests.support.servers import MissingProgram, Nats, find_binary
 from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import tunneled
+from tests.support.tunnel_hosts import tunneled_host
 
 VIEWS = (
     "now",
@@ -63,7 +63,7 @@ streams.map(signal => signal.aborted);
 """Script that reconnects the dashboard, hides it, and reports which streams closed."""
 
 
-def link_to(gateway: Gateway, *options: str) -> str:
+def dashboard_link(gateway: Gateway, *options: str) -> str:
     """Return the link that `smartgw dashboard` prints."""
     address = f"127.0.0.1:{gateway.internal_port}"
     return run("dashboard", "--endpoint", address, *options)[1].strip()
@@ -73,12 +73,12 @@ def link_to(gateway: Gateway, *options: str) -> str:
 async def signed_in(chromium: Chromium, gateway: Gateway, *options: str) -> AsyncIterator[Page]:
     """Open the dashboard using its sign-in link."""
     async with chromium.page("about:blank") as page:
-        await page.command("Page.navigate", url=link_to(gateway, *options))
+        await page.command("Page.navigate", url=dashboard_link(gateway, *options))
         await page.wait_for("!!document.querySelector('#chart canvas')")
         yield page
 
 
-async def test_the_page_shows_what_is_wrong(
+async def test_dashboard_shows_problems(
     cluster: Cluster, chromium: Chromium, tmp_path: Path
 ) -> None:
     """17.13, 17.16, 17.19: the dashboard shows each problem's cause and next step.
@@ -107,11 +107,11 @@ async def test_the_page_shows_what_is_wrong(
             gateway.start()
             await page.wait_for(f"{HEADING} == 'No problems.'")
             assert await page.evaluate(stale) is None
-        async with chromium.page(f"http://127.0.0.1:{gateway.internal_port}/") as another:
-            await another.wait_for(f"{HEADING}?.includes('not signed in')")
+        async with chromium.page(f"http://127.0.0.1:{gateway.internal_port}/") as second_page:
+            await second_page.wait_for(f"{HEADING}?.includes('not signed in')")
 
 
-async def test_everybody_can_use_the_page(
+async def test_dashboard_is_accessible(
     gateway: Gateway, make_host: MakeHost, chromium: Chromium, tmp_path: Path
 ) -> None:
     """17.13, 17.15: the dashboard is keyboard accessible and passes axe-core (WCAG 2.2 AA).
@@ -134,8 +134,8 @@ async def test_everybody_can_use_the_page(
                 await page.wait_for(
                     "!document.querySelector('main').innerText.includes('Loading.')"
                 )
-                found = "axe.run().then(found => found.violations.map(one => one.id))"
-                assert await page.evaluate(found) == [], (scheme, view)
+                violations_script = "axe.run().then(found => found.violations.map(one => one.id))"
+                assert await page.evaluate(violations_script) == [], (scheme, view)
                 assert await page.evaluate("document.documentElement.scrollWidth") == 360, view
         await page.press("3")
         await page.wait_for(f"{HEADING} == 'Hosts' && !!document.querySelector('#filter')")
@@ -152,7 +152,7 @@ async def test_everybody_can_use_the_page(
         assert await page.errors() == []
 
 
-async def test_an_update_takes_nothing_away(
+async def test_updates_preserve_focus_scroll_and_input(
     gateway: Gateway, make_host: MakeHost, chromium: Chromium
 ) -> None:
     """17.13: focus, scroll position and typed text survive 100 updates."""
@@ -163,14 +163,14 @@ async def test_an_update_takes_nothing_away(
         row = f"document.querySelector('a[href=\"#hosts/{hosts[1].host_id}\"]')"
         await page.wait_for(f"!!{row}")
         await page.evaluate(f"{row}.focus(); scrollTo(0, 40)")
-        place = await page.evaluate("scrollY")
+        scroll_position = await page.evaluate("scrollY")
         await page.evaluate(UPDATES)
         await page.wait_for("document.title == 'over'")
         assert await page.evaluate(f"{FOCUS} == {row}")
-        assert await page.evaluate("scrollY") == place
+        assert await page.evaluate("scrollY") == scroll_position
 
 
-async def test_buttons_say_what_would_happen(
+async def test_buttons_describe_their_effect(
     gateway: Gateway, make_host: MakeHost, chromium: Chromium
 ) -> None:
     """17.19: buttons require `--write` and ask for confirmation once."""
@@ -189,12 +189,12 @@ async def test_buttons_say_what_would_happen(
         assert gateway.state(host.host_id) == "drained"
 
 
-async def test_a_page_knows_routes_tunnels_and_changes(chromium: Chromium) -> None:
+async def test_dashboard_shows_routes_tunnels_and_changes(chromium: Chromium) -> None:
     """17.15: the dashboard shows an app's routes, how hosts connect, and the change history."""
     cluster = Cluster(nats=Nats(jetstream=True).start())
     try:
         gateway = cluster.gateway({"state": {"bucket": BUCKET}})
-        with tunneled(cluster, gateway) as host:
+        with tunneled_host(cluster, gateway) as host:
             path = f"/api/v3/apps/{host.app}"
             rules = {"routes": [{"name": "beta", "match": [{"cookies": {"beta": "1"}}]}]}
             assert gateway.internal(path, "PUT", {"limit": 60})[0] == 201

@@ -19,7 +19,7 @@ from aiohttp import ClientSession, WSMsgType
 from tests.support.demo import Demo, demo_request, is_open, leaked_resources, pids
 from tests.support.gateway import wait_until
 from tests.support.programs import run
-from tests.support.servers import PATIENCE, alive
+from tests.support.servers import WAIT_TIMEOUT, alive
 
 
 @pytest.fixture(scope="module")
@@ -29,7 +29,7 @@ def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Demo]:
         yield running.ready()
 
 
-def test_demo_json_says_what_runs_where(demo: Demo) -> None:
+def test_demo_json_describes_the_running_services(demo: Demo) -> None:
     """12.2: demo.json is written before READY, with null for components not yet started."""
     facts = demo.manifest()
     (cluster,) = facts.pop("clusters")
@@ -51,7 +51,7 @@ def test_demo_json_says_what_runs_where(demo: Demo) -> None:
     assert list(cluster["pids"]["hosts"]) == ["east-1", "east-2"]
 
 
-def test_it_prints_lines_to_copy_and_pages_to_open(demo: Demo) -> None:
+def test_demo_prints_commands_and_urls_to_try(demo: Demo) -> None:
     """12.1: the demo prints commands to copy and pages to open, followed by READY."""
     port = demo.manifest()["clusters"][0]["http"].rpartition(":")[2]
     text = "".join(demo.lines)
@@ -63,7 +63,7 @@ def test_it_prints_lines_to_copy_and_pages_to_open(demo: Demo) -> None:
     assert len({line.index("  # ") for line in commands}) == 1, "comments are aligned"
 
 
-def test_it_serves_https(demo: Demo) -> None:
+def test_demo_serves_https(demo: Demo) -> None:
     """9.1, 12.2: the demo serves HTTP/2 with a certificate from its CA (`ca` in demo.json)."""
     facts = demo.manifest()
     port = int(facts["clusters"][0]["https"].rpartition(":")[2])
@@ -71,7 +71,7 @@ def test_it_serves_https(demo: Demo) -> None:
     context.set_alpn_protocols(["h2"])
     hostname = "shop.smart-app.localhost"
     with (
-        socket.create_connection(("127.0.0.1", port), PATIENCE) as plain,
+        socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT) as plain,
         context.wrap_socket(plain, server_hostname=hostname) as tls,
     ):
         assert tls.selected_alpn_protocol() == "h2"
@@ -79,36 +79,36 @@ def test_it_serves_https(demo: Demo) -> None:
 
 
 @pytest.mark.needs("dig")
-def test_names_of_apps_resolve(demo: Demo) -> None:
+def test_app_hostnames_resolve(demo: Demo) -> None:
     """12.1, 8.4: every app hostname resolves, over both DNS and HTTP."""
     port = demo.manifest()["clusters"][0]["dns"].rpartition(":")[2]
     wire = ["dig", "@127.0.0.1", "-p", port, "shop.smart-app.localhost", "+short"]
-    done = subprocess.run(wire, capture_output=True, text=True, timeout=PATIENCE)
-    assert done.stdout == "127.0.0.1\n"
-    for words, said in (
+    result = subprocess.run(wire, capture_output=True, text=True, timeout=WAIT_TIMEOUT)
+    assert result.stdout == "127.0.0.1\n"
+    for words, expected in (
         (("dig", "to-come.smart-app.localhost"), "to-come.smart-app.localhost. 300 A 127.0.0.1\n"),
         (("dig", "elsewhere.test"), ";; 118 of 120 queries left for this session\n"),
         (("zones", "show", "smart-app.localhost", "--type", "NS"), " ns.smart-app.localhost.\n"),
     ):
-        assert said in run(*words, "--dir", str(demo.folder))[1]
+        assert expected in run(*words, "--dir", str(demo.folder))[1]
 
 
-def test_ready_is_ready(tmp_path: Path) -> None:
+def test_gateway_is_ready_when_ready_is_printed(tmp_path: Path) -> None:
     """12.1, 11.3: when READY is printed the gateway is ready, and an unknown hostname is a 404."""
     with Demo(tmp_path, "--port", "0", "--hosts", "1", "--clusters", "1") as demo:
         facts = demo.ready().manifest()
         assert demo_request(facts, "/", app="nobody")[0] == 404
         demo.process.terminate()
-        demo.process.communicate(timeout=PATIENCE)
+        demo.process.communicate(timeout=WAIT_TIMEOUT)
 
 
-def test_secrets_are_for_their_owner_alone(demo: Demo) -> None:
+def test_secrets_are_readable_only_by_their_owner(demo: Demo) -> None:
     """12.1: keys and configurations that the demo generates are mode 0600."""
     for name in ("east-1.seed", "east-2.seed", "east-enrollment.toml", "demo.json"):
         assert stat.S_IMODE((demo.folder / name).stat().st_mode) == 0o600
 
 
-def test_the_tokens_count(demo: Demo) -> None:
+def test_demo_tokens_are_valid(demo: Demo) -> None:
     """12.2, 10.1: demo.json has a service token and a session token without control access."""
     facts = demo.manifest()
     statuses = {
@@ -120,7 +120,7 @@ def test_the_tokens_count(demo: Demo) -> None:
     assert api(facts, "/api/v3/discovery/hosts", {}) == 200
 
 
-def test_its_apps_can_be_suspended_and_stay_so(tmp_path: Path) -> None:
+def test_app_suspension_survives_demo_restart(tmp_path: Path) -> None:
     """12.1, 10: the printed command suspends an app, and the suspension survives a restart.
 
     The demo also reuses its model key, so READY does not have to wait for a write.
@@ -139,34 +139,34 @@ def test_its_apps_can_be_suspended_and_stay_so(tmp_path: Path) -> None:
         )
         return demo_request(facts, "/echo")[0]
 
-    for again in (False, True):
+    for restarted in (False, True):
         with Demo(tmp_path, *options) as demo:
             demo.ready()
             assert "apps suspend shop --dir" in "".join(demo.lines)
             states = {app["app_id"]: app["state"] for app in json.loads(apps("--json"))["apps"]}
             others = {"blog": "active", "chat": "active", "models": "active"}
-            assert states == {"shop": "suspended" if again else "active", **others}
-            if not again:
+            assert states == {"shop": "suspended" if restarted else "active", **others}
+            if not restarted:
                 assert "shop is suspended" in apps("suspend", "shop")
             assert status(demo.manifest()) == 503
             keys.add(demo.manifest()["tokens"]["key"])
             demo.process.terminate()
-            demo.process.communicate(timeout=PATIENCE)
+            demo.process.communicate(timeout=WAIT_TIMEOUT)
     assert len(keys) == 1
 
 
-def api(facts: dict[str, Any], path: str, fields: dict[str, str]) -> int:
+def api(facts: dict[str, Any], path: str, headers: dict[str, str]) -> int:
     """Return the status of a GET request to the gateway's own hostname."""
     (cluster,) = facts["clusters"]
-    connection = http.client.HTTPConnection(cluster["http"], timeout=PATIENCE)
+    connection = http.client.HTTPConnection(cluster["http"], timeout=WAIT_TIMEOUT)
     try:
-        connection.request("GET", path, headers={"Host": cluster["api_hostname"], **fields})
+        connection.request("GET", path, headers={"Host": cluster["api_hostname"], **headers})
         return connection.getresponse().status
     finally:
         connection.close()
 
 
-def test_the_page_shows_who_served_it(demo: Demo) -> None:
+def test_page_shows_the_serving_host(demo: Demo) -> None:
     """12.3: `/` shows the app ID, cluster, host ID, client address and a counter."""
     status, body = demo_request(demo.manifest(), "/", app="blog")
     text = body.decode()
@@ -178,7 +178,7 @@ def test_the_page_shows_who_served_it(demo: Demo) -> None:
     assert '<output id="count"' in text
 
 
-def test_echo_tells_the_request_as_it_came(demo: Demo) -> None:
+def test_echo_returns_the_request_as_received(demo: Demo) -> None:
     """12.3: `/echo` returns the method, raw target, ordered headers, body length and SHA-256."""
     status, body = demo_request(demo.manifest(), "/echo?a=%2F%27&", "PUT", body=b"abc")
     echo = json.loads(body)
@@ -197,22 +197,22 @@ def test_the_counter_is_kept_per_cluster(demo: Demo) -> None:
     assert counts == list(range(counts[0], counts[0] + 20))
 
 
-def test_a_host_dials_its_gateway(demo: Demo) -> None:
+def test_tunnel_host_serves_its_app(demo: Demo) -> None:
     """12.1, 13.1: the tunnel host starts after READY, and its app is served like any other."""
     wait_until(lambda: demo_request(demo.manifest(), "/echo", app="wiki")[0] == 200)
     assert json.loads(demo_request(demo.manifest(), "/echo", app="wiki")[1])["host_id"] == "laptop"
 
 
-def test_status_bytes_and_slow(demo: Demo) -> None:
+def test_status_bytes_and_slow_endpoints(demo: Demo) -> None:
     """12.3: `/slow?ms=`, `/status/<code>`, `/bytes/<n>`."""
     facts = demo.manifest()
     assert demo_request(facts, "/status/418")[0] == 418
     assert demo_request(facts, "/status/204") == (204, b"")
     assert demo_request(facts, "/status/100")[0] == 400
     assert len(demo_request(facts, "/bytes/200001")[1]) == 200_001
-    began = time.monotonic()
+    start_time = time.monotonic()
     assert demo_request(facts, "/slow?ms=150")[0] == 200
-    assert time.monotonic() - began >= 0.15
+    assert time.monotonic() - start_time >= 0.15
 
 
 async def test_events_and_websockets_pass(demo: Demo) -> None:
@@ -221,13 +221,13 @@ async def test_events_and_websockets_pass(demo: Demo) -> None:
     origin = f"http://{facts['clusters'][0]['http']}"
     headers = {"Host": "shop.smart-app.localhost"}
     async with ClientSession(headers=headers) as session:
-        began = time.monotonic()
+        start_time = time.monotonic()
         async with session.get(f"{origin}/sse") as events:
             assert events.content_type == "text/event-stream"
             text = b""
             while b"id: 2\n" not in text:
                 text += await events.content.readany()
-        assert time.monotonic() - began > 0.9
+        assert time.monotonic() - start_time > 0.9
         async with session.ws_connect(f"{origin}/ws") as echo:
             await echo.send_str("hello")
             assert (await echo.receive()).data == "hello"
@@ -244,22 +244,22 @@ def test_smartgw_status_finds_the_demo(demo: Demo) -> None:
     assert "healthy" in output
 
 
-def test_one_demo_a_folder(demo: Demo) -> None:
+def test_only_one_demo_runs_per_directory(demo: Demo) -> None:
     """12.4: a second demo exits with 1 and suggests a fix."""
     with Demo(demo.folder) as second:
-        _, errors = second.process.communicate(timeout=PATIENCE)
+        _, errors = second.process.communicate(timeout=WAIT_TIMEOUT)
         assert second.process.returncode == 1
         assert "choose another directory with --dir" in errors
     assert (demo.folder / "demo.json").exists()
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_the_end_leaves_no_process_and_no_port(tmp_path: Path, number: signal.Signals) -> None:
+def test_shutdown_leaves_no_processes_or_open_ports(tmp_path: Path, number: signal.Signals) -> None:
     """12.1: the demo runs until Ctrl-C and leaves no processes or open ports behind."""
     with Demo(tmp_path, "--port", "0", "--clusters", "1") as demo:
         facts = demo.ready().manifest()
         demo.process.send_signal(number)
-        _, errors = demo.process.communicate(timeout=PATIENCE)
+        _, errors = demo.process.communicate(timeout=WAIT_TIMEOUT)
         assert demo.process.returncode == 0, errors
         assert leaked_resources(facts) == []
         assert errors == ""
@@ -277,22 +277,22 @@ def test_sigkill_leaves_no_process_and_no_port(tmp_path: Path) -> None:
     with Demo(tmp_path, "--port", "0", "--hosts", "1", "--clusters", "1") as demo:
         facts = demo.ready().manifest()
         demo.process.terminate()
-        demo.process.communicate(timeout=PATIENCE)
+        demo.process.communicate(timeout=WAIT_TIMEOUT)
         assert leaked_resources(facts) == []
 
 
 def test_a_taken_port_is_left_alone_and_a_dead_child_is_reported(tmp_path: Path) -> None:
     """12.1: the demo picks a free port if the requested one is in use, even on 0.0.0.0."""
     with socket.create_server(("0.0.0.0", 0)) as taken:
-        wanted = taken.getsockname()[1]
-        with Demo(tmp_path, "--port", str(wanted), "--hosts", "1", "--clusters", "1") as demo:
+        requested_port = taken.getsockname()[1]
+        with Demo(tmp_path, "--port", str(requested_port), "--hosts", "1", "--clusters", "1") as demo:
             facts = demo.ready().manifest()
-            used = facts["clusters"][0]["http"].removeprefix("127.0.0.1:")
-            assert used != str(wanted)
-            assert demo.lines[0].startswith(f"Some ports are in use: using {used} for {wanted}")
+            actual_port = facts["clusters"][0]["http"].removeprefix("127.0.0.1:")
+            assert actual_port != str(requested_port)
+            assert demo.lines[0].startswith(f"Some ports are in use: using {actual_port} for {requested_port}")
             os.kill(facts["clusters"][0]["pids"]["nats"], signal.SIGKILL)
             wait_until(lambda: "east-nats" in demo.process.errors)
             demo.process.send_signal(signal.SIGINT)
-            _, errors = demo.process.communicate(timeout=PATIENCE)
-    again = f"to restart it, run: kill -USR1 {demo.process.pid}"
-    assert errors == f"east-nats was killed by SIGKILL; {again}\n"
+            _, errors = demo.process.communicate(timeout=WAIT_TIMEOUT)
+    restarted = f"to restart it, run: kill -USR1 {demo.process.pid}"
+    assert errors == f"east-nats was killed by SIGKILL; {restarted}\n"

@@ -15,7 +15,7 @@ from smartgw_hosts.ownership.clusters import owner, parse
 from tests.support.demo import Demo, demo_request, demo_request_with_headers, leaked_resources, pids
 from tests.support.gateway import wait_until
 from tests.support.programs import run
-from tests.support.servers import PATIENCE, alive
+from tests.support.servers import WAIT_TIMEOUT, alive
 
 IDS = ["east", "north", "west"]
 FAILOVER = "x-failover-cluster"
@@ -28,7 +28,7 @@ def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Demo]:
 
 
 def internal(cluster: dict[str, Any], path: str) -> tuple[int, Any]:
-    connection = http.client.HTTPConnection(cluster["internal"], timeout=PATIENCE)
+    connection = http.client.HTTPConnection(cluster["internal"], timeout=WAIT_TIMEOUT)
     try:
         connection.request("GET", path)
         response = connection.getresponse()
@@ -47,13 +47,13 @@ def test_three_clusters_by_default(demo: Demo) -> None:
         assert list(cluster["pids"]["hosts"]) == [f"{cluster['id']}-1"]
 
 
-def test_every_gateway_tells_the_same_clusters(demo: Demo) -> None:
+def test_every_gateway_reports_the_same_clusters(demo: Demo) -> None:
     """4.1, 4.3: `/api/v3/discovery/clusters` is public and agrees across all gateways."""
     facts = demo.manifest()
     lists = []
-    for place, cluster in enumerate(facts["clusters"]):
+    for index, cluster in enumerate(facts["clusters"]):
         status, public = demo_request(
-            facts, "/api/v3/discovery/clusters", app=f"api-{cluster['id']}", cluster_index=place
+            facts, "/api/v3/discovery/clusters", app=f"api-{cluster['id']}", cluster_index=index
         )
         assert status == 200
         assert json.loads(public) == internal(cluster, "/api/v3/discovery/clusters")[1]
@@ -66,7 +66,7 @@ def test_every_gateway_tells_the_same_clusters(demo: Demo) -> None:
         assert app["owner"] == lists[0].owner(app["app_id"]) == owner(app["app_id"], IDS)
 
 
-def test_it_says_how_to_see_affinity_and_failover(demo: Demo) -> None:
+def test_demo_explains_how_to_try_affinity_and_failover(demo: Demo) -> None:
     """12.1: the output explains how to observe affinity and how to trigger a failover."""
     facts = demo.manifest()
     text = "".join(demo.lines)
@@ -82,25 +82,25 @@ def test_it_says_how_to_see_affinity_and_failover(demo: Demo) -> None:
 def test_the_command_line_finds_the_clusters(demo: Demo) -> None:
     """12.4: `smartgw owner` and `smartgw status` query the demo's gateways."""
 
-    def say(*words: str) -> str:
+    def run_command(*words: str) -> str:
         code, output, errors = run(*words, "--dir", str(demo.folder))
         assert code == 0, errors
         return output
 
-    told = json.loads(say("owner", "shop", "blog", "--json"))
-    assert told["owners"] == [
+    owners = json.loads(run_command("owner", "shop", "blog", "--json"))
+    assert owners["owners"] == [
         {"app_id": app["app_id"], "owner": app["owner"]} for app in demo.manifest()["apps"]
     ]
-    assert told["mode"] == "fresh"
+    assert owners["mode"] == "fresh"
 
     def forecast() -> dict[str, Any]:
-        found: dict[str, Any] = json.loads(say("owner", "--forecast", "--add", "c4", "--json"))
-        return found
+        result: dict[str, Any] = json.loads(run_command("owner", "--forecast", "--add", "c4", "--json"))
+        return result
 
     # The fourth app belongs to the tunnel host, which starts shortly after READY.
     wait_until(lambda: forecast()["known"] == 4)
     assert forecast()["share"] == 0.75
-    assert all(cluster in say("status") for cluster in IDS)
+    assert all(cluster in run_command("status") for cluster in IDS)
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_the_command_line_finds_the_clusters(demo: Demo) -> None:
         ("esat", "the directory has no cluster esat; did you mean east?"),
     ],
 )
-def test_enroll_doubts_a_cluster(demo: Demo, cluster: str, warning: str, tmp_path: Path) -> None:
+def test_enroll_warns_about_a_suspicious_cluster(demo: Demo, cluster: str, warning: str, tmp_path: Path) -> None:
     """4.2, 12.4: a host outside the owner cluster serves GETs but never receives a POST."""
     key = str(tmp_path / "host.seed")
     assert run("keypairs", "create", key)[0] == 0
@@ -131,7 +131,7 @@ def test_enroll_doubts_a_cluster(demo: Demo, cluster: str, warning: str, tmp_pat
     assert warning in errors
 
 
-def test_one_counter_whoever_is_asked(demo: Demo) -> None:
+def test_all_gateways_reach_the_owners_counter(demo: Demo) -> None:
     """4.2, 12.3: every gateway forwards to the owner cluster, so all see the same counter."""
     facts = demo.manifest()
     counts = [
@@ -139,13 +139,13 @@ def test_one_counter_whoever_is_asked(demo: Demo) -> None:
         for n in range(9)
     ]
     assert counts == list(range(counts[0], counts[0] + 9))
-    for place in range(3):
-        status, body, fields = demo_request_with_headers(facts, "/echo", cluster_index=place)
+    for index in range(3):
+        status, body, headers = demo_request_with_headers(facts, "/echo", cluster_index=index)
         assert (status, json.loads(body)["cluster"]) == (200, "west")
-        assert "x-failover-cluster" not in fields
+        assert "x-failover-cluster" not in headers
 
 
-def revive(demo: Demo) -> None:
+def restart_killed_processes(demo: Demo) -> None:
     """Restart the killed processes and wait until the owner responds again."""
     # The demo polls for exited child processes ten times a second.
     wait_until(lambda: not all(map(alive, pids(demo.manifest()))))
@@ -159,27 +159,27 @@ def _cluster_of(demo: Demo) -> tuple[str, str | None]:
     """Request shop through east, and return the serving cluster and the failover header."""
     time.sleep(0.1)  # keeps callers that poll within the rate limit
     try:
-        status, body, fields = demo_request_with_headers(demo.manifest(), "/echo")
+        status, body, headers = demo_request_with_headers(demo.manifest(), "/echo")
     except OSError:
         return "", None
-    return json.loads(body)["cluster"] if status == 200 else str(status), fields[FAILOVER]
+    return json.loads(body)["cluster"] if status == 200 else str(status), headers[FAILOVER]
 
 
-def test_the_owners_bus_is_stopped(demo: Demo) -> None:
+def test_owner_keeps_serving_when_its_nats_server_stops(demo: Demo) -> None:
     """12.1: the servers form one NATS cluster, so the owner survives losing its own server."""
     west = demo.manifest()["clusters"][2]["pids"]
     os.kill(west["nats"], signal.SIGKILL)
     for _ in range(20):
         assert _cluster_of(demo) == ("west", None)
         assert demo_request(demo.manifest(), "/counter", "POST")[0] == 200
-    revive(demo)
+    restart_killed_processes(demo)
 
 
-@pytest.mark.parametrize("part", ["gateway", "hosts"])
-def test_the_owners_part_is_stopped(demo: Demo, part: str) -> None:
+@pytest.mark.parametrize("component", ["gateway", "hosts"])
+def test_reads_fail_over_when_the_owner_is_down(demo: Demo, component: str) -> None:
     """5: reads fail over to the local cluster, named in x-failover-cluster; writes never do."""
     west = demo.manifest()["clusters"][2]["pids"]
-    for pid in west["gateway"] if part == "gateway" else west["hosts"].values():
+    for pid in west["gateway"] if component == "gateway" else west["hosts"].values():
         os.kill(pid, signal.SIGKILL)
     wait_until(lambda: _cluster_of(demo) != ("west", None))
     before = demo_request(demo.manifest(), "/counter")[1]
@@ -187,7 +187,7 @@ def test_the_owners_part_is_stopped(demo: Demo, part: str) -> None:
         assert _cluster_of(demo) == ("east", "east")
         assert demo_request(demo.manifest(), "/counter", "POST")[0] in (502, 503)
     assert demo_request(demo.manifest(), "/counter")[1] == before
-    revive(demo)
+    restart_killed_processes(demo)
 
 
 def test_the_directory_can_be_changed(demo: Demo) -> None:
@@ -211,7 +211,7 @@ def test_the_directory_can_be_changed(demo: Demo) -> None:
     wait_until(lambda: states() == ["active"] * 3)
 
 
-def test_what_ended_is_started_again_when_asked(demo: Demo) -> None:
+def test_stopped_processes_restart_on_request(demo: Demo) -> None:
     """12.1: a stopped component can be restarted, and demo.json lists the new process."""
     before = demo.manifest()
     north = before["clusters"][1]["pids"]
@@ -221,22 +221,22 @@ def test_what_ended_is_started_again_when_asked(demo: Demo) -> None:
     time.sleep(0.3)  # the demo polls for exited children ten times a second
     demo.process.send_signal(signal.SIGUSR1)
 
-    def back() -> bool:
+    def is_restarted() -> bool:
         now = demo.manifest()["clusters"][1]["pids"]
         return not set(now["hosts"].values()) & set(north["hosts"].values()) and all(
             map(alive, pids(demo.manifest()))
         )
 
-    wait_until(back)
+    wait_until(is_restarted)
     wait_until(_serving(demo, 1))
-    kept = demo.manifest()["clusters"]
-    assert [kept[n] for n in (0, 2)] == [before["clusters"][n] for n in (0, 2)]
+    current_clusters = demo.manifest()["clusters"]
+    assert [current_clusters[n] for n in (0, 2)] == [before["clusters"][n] for n in (0, 2)]
 
 
-def _serving(demo: Demo, place: int) -> Callable[[], bool]:
+def _serving(demo: Demo, index: int) -> Callable[[], bool]:
     def serving() -> bool:
         try:
-            return demo_request(demo.manifest(), "/echo", cluster_index=place)[0] == 200
+            return demo_request(demo.manifest(), "/echo", cluster_index=index)[0] == 200
         except OSError:
             return False
 
@@ -254,6 +254,6 @@ def test_three_clusters_leave_nothing_behind(tmp_path: Path) -> None:
         wait_until(lambda: demo.manifest() != facts)
         facts = demo.manifest()
         demo.process.send_signal(signal.SIGINT)
-        demo.process.communicate(timeout=PATIENCE)
+        demo.process.communicate(timeout=WAIT_TIMEOUT)
         assert demo.process.returncode == 0
         assert leaked_resources(facts) == []

@@ -8,21 +8,21 @@ import pytest
 from smartgw.commands.main import main
 from tests.support.dns.secondaries import (
     CATALOG,
-    FOLLOWERS,
-    Follower,
+    SECONDARY_SERVERS,
+    SecondaryServer,
     Primaries,
-    ask,
+    query_server,
     primaries,
     serial_at,
-    transferred,
+    transfer_zone,
 )
-from tests.support.dns.validators import Validator, delv, zone_faults
+from tests.support.dns.validators import Validator, delv, dnssec_verify_errors
 from tests.support.dns.zones import NS, SOA
 from tests.support.gateway import wait_until
 from tests.support.jetstream_api import restored_from_backup
 from tests.support.paths import REPO
 
-FILE = f"""$TTL 300\n{SOA}{NS}\
+ZONE_FILE_TEXT = f"""$TTL 300\n{SOA}{NS}\
 www A 192.0.2.1
 *.apps A 192.0.2.2
 alias CNAME x.apps
@@ -42,60 +42,60 @@ ADDRESS = {"ttl": 60, "rdata": ["192.0.2.9"]}
 
 @pytest.fixture(scope="module")
 def rig() -> Iterator[Primaries]:
-    with primaries(2, {"plain.test.": FILE, "signed.test.": FILE}) as made:
-        yield made
+    with primaries(2, {"plain.test.": ZONE_FILE_TEXT, "signed.test.": ZONE_FILE_TEXT}) as instance:
+        yield instance
 
 
-@pytest.mark.parametrize("kind", FOLLOWERS)
-def test_the_docs_show_these_configurations(kind: type[Follower]) -> None:
+@pytest.mark.parametrize("kind", SECONDARY_SERVERS)
+def test_the_docs_show_these_configurations(kind: type[SecondaryServer]) -> None:
     """8.7: the documented configurations match the ones these tests run."""
-    shown = kind.advised([("192.0.2.53", 53), ("192.0.2.54", 53)], "ns2", "SECRET", ["example.com"])
-    assert shown in (REPO / "docs/dns.md").read_text()
+    documented = kind.documented_config([("192.0.2.53", 53), ("192.0.2.54", 53)], "ns2", "SECRET", ["example.com"])
+    assert documented in (REPO / "docs/dns.md").read_text()
 
 
-def test_a_change_reaches_all_as_a_difference(
+def test_change_reaches_all_secondaries_incrementally(
     rig: Primaries, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """8.7, 8.8: NOTIFY and IXFR propagate a change, and `smartgw zones` shows the progress."""
     before = rig.transfers("ixfr")
     rig.call("PUT", "plain.test./rrsets/new.plain.test./A", ADDRESS, at=1)
-    rig.settled("plain.test.", at=1)
-    for one in rig.followers:
-        assert "192.0.2.9" in str(ask(one.port, "new.plain.test.", "A")), one.log()
+    rig.wait_in_sync("plain.test.", at=1)
+    for secondary in rig.secondaries:
+        assert "192.0.2.9" in str(query_server(secondary.port, "new.plain.test.", "A")), secondary.log()
     assert rig.transfers("ixfr") - before >= 3  # all but PowerDNS
     wait_until(
-        lambda: [one["serial"] for one in rig.call("GET", "plain.test.")["secondaries"]] == [2] * 4
+        lambda: [secondary["serial"] for secondary in rig.call("GET", "plain.test.")["secondaries"]] == [2] * 4
     )
     assert main(["zones", "--endpoint", f"127.0.0.1:{rig.gateways[0].internal_port}"]) == 0
-    shown = " ".join(capsys.readouterr().out.split())
-    assert all(f"plain.test. {one.notified}:{one.port} 2 current" in shown for one in rig.followers)
+    documented = " ".join(capsys.readouterr().out.split())
+    assert all(f"plain.test. {secondary.notified}:{secondary.port} 2 current" in documented for secondary in rig.secondaries)
 
 
 def test_the_catalog_adds_and_removes_zones(rig: Primaries) -> None:
     """8.8: secondaries discover zones from the catalog zone, which requires authentication."""
-    rig.call("PUT", "later.test./file", FILE)
-    rig.settled("later.test.")
-    assert [serial_at(one.port, "later.test.") for one in rig.followers] == [1, 1, None, None]
-    first, second = (transferred(port, CATALOG, "knot") for port in rig.ports)
+    rig.call("PUT", "later.test./file", ZONE_FILE_TEXT)
+    rig.wait_in_sync("later.test.")
+    assert [serial_at(secondary.port, "later.test.") for secondary in rig.secondaries] == [1, 1, None, None]
+    first, second = (transfer_zone(port, CATALOG, "knot") for port in rig.ports)
     assert first == second
-    assert ask(rig.ports[0], CATALOG, "SOA").rcode() == dns.rcode.REFUSED
+    assert query_server(rig.ports[0], CATALOG, "SOA").rcode() == dns.rcode.REFUSED
     rig.call("DELETE", "later.test.")
-    rig.settled("later.test.")
+    rig.wait_in_sync("later.test.")
     wait_until(lambda: rig.metric("smartgw_dns_secondary_lag_seconds") == [0, 0])
 
 
-def test_all_serve_a_signed_zone_that_validates(rig: Primaries) -> None:
+def test_all_servers_serve_a_valid_signed_zone(rig: Primaries) -> None:
     """8.9: after signing and a change, every kind of answer from every server validates."""
     zone = "signed.test."
     anchor = rig.call("PUT", f"{zone}/dnssec")["keys"][0]["ds"]
-    rig.settled(zone)
+    rig.wait_in_sync(zone)
     rig.call("PUT", f"{zone}/rrsets/new.{zone}/A", ADDRESS)
-    rig.settled(zone)
-    first, second = (transferred(port, zone, "dig") for port in rig.ports)
+    rig.wait_in_sync(zone)
+    first, second = (transfer_zone(port, zone, "dig") for port in rig.ports)
     assert first == second
-    assert zone_faults(zone, "\n".join(first) + "\n") == ""
-    assert zone_faults(zone, rig.call("GET", f"{zone}/file?signed=true").decode()) == ""
-    for name, port in (("ours", rig.ports[1]), *((one.name, one.port) for one in rig.followers)):
+    assert dnssec_verify_errors(zone, "\n".join(first) + "\n") == ""
+    assert dnssec_verify_errors(zone, rig.call("GET", f"{zone}/file?signed=true").decode()) == ""
+    for name, port in (("ours", rig.ports[1]), *((secondary.name, secondary.port) for secondary in rig.secondaries)):
         with Validator(port, {zone: anchor}) as resolver:
             for label, rdtype in map(str.split, QUESTIONS):
                 assert resolver.validates(f"{label}.{zone}", rdtype), (name, label, resolver.log())
@@ -105,7 +105,7 @@ def test_all_serve_a_signed_zone_that_validates(rig: Primaries) -> None:
     assert min(rig.metric("smartgw_dns_signature_expiry_seconds")) > 1_209_600
 
 
-def test_neither_backup_nor_rollback_sets_keys_or_serials_back(
+def test_restore_and_rollback_never_revert_keys_or_serials(
     rig: Primaries, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """8.11: restored records reach the secondaries and validate against the current DS.
@@ -114,31 +114,31 @@ def test_neither_backup_nor_rollback_sets_keys_or_serials_back(
     """
     zone, child, gateway = "back.test.", "sub.back.test.", rig.gateways[0]
     for name in (zone, child):
-        rig.call("PUT", f"{name}/file", FILE)
+        rig.call("PUT", f"{name}/file", ZONE_FILE_TEXT)
     with restored_from_backup(gateway.cluster.nats, "smartgw"):
         rig.call("PUT", f"{zone}/rrsets/{child}/NS", {"ttl": 60, "rdata": [f"www.{zone}"]})
         anchor = rig.call("PUT", f"{zone}/dnssec")["keys"][0]["ds"]
         rig.call("PUT", f"{child}/dnssec?force=true")
-        wait_until(lambda: ask(rig.ports[0], child, "DS").answer)
+        wait_until(lambda: query_server(rig.ports[0], child, "DS").answer)
         written = rig.call("PUT", f"{zone}/rrsets/new.{zone}/A", ADDRESS)
         generation = written["etag"].strip('"').partition("-")[0]
         assert main(["rollback", generation, "--endpoint", f"127.0.0.1:{gateway.internal_port}"])
         assert "can be rolled back" in capsys.readouterr().err
-        rig.settled(zone)
-    wait_until(lambda: not ask(rig.ports[0], f"new.{zone}", "A").answer, description=gateway.log)
+        rig.wait_in_sync(zone)
+    wait_until(lambda: not query_server(rig.ports[0], f"new.{zone}", "A").answer, description=gateway.log)
     wait_until(lambda: rig.metric("smartgw_dns_invalid_zones") == [0, 0])
     for name in (zone, child):
-        rig.settled(name)
-    for port in (rig.ports[1], rig.followers[0].port):
-        assert not ask(port, f"new.{zone}", "A").answer
+        rig.wait_in_sync(name)
+    for port in (rig.ports[1], rig.secondaries[0].port):
+        assert not query_server(port, f"new.{zone}", "A").answer
         assert delv(port, zone, anchor, f"www.{child}", "A")
 
 
 def test_another_gateway_notifies_when_the_first_is_gone(rig: Primaries) -> None:
     """8.8: secondaries follow the remaining gateway and keep answering after all stop."""
-    first, other = sorted(range(2), key=lambda at: rig.gateways[at].port)
+    first, other = sorted(range(2), key=lambda index: rig.gateways[index].port)
     rig.gateways[first].kill()
     rig.call("PUT", "plain.test./rrsets/last.plain.test./A", ADDRESS, at=other)
-    rig.settled("plain.test.", at=other)
+    rig.wait_in_sync("plain.test.", at=other)
     rig.gateways[other].kill()
-    assert all(ask(one.port, "last.plain.test.", "A").answer for one in rig.followers)
+    assert all(query_server(secondary.port, "last.plain.test.", "A").answer for secondary in rig.secondaries)

@@ -20,17 +20,17 @@ ZONE = "/api/v3/dns/zones/example.com"
 def cluster() -> Iterator[Cluster]:
     """Two gateways with shared state, one of them with workers, and hosts for two apps."""
     nats = Nats(jetstream=True).start()
-    made = Cluster(nats=nats, enrolled=4)
+    instance = Cluster(nats=nats, enrolled=4)
     try:
         changes = {"state": {"bucket": "smartgw"}}
-        made.start(Gateway(made, changes), Gateway(made, {**changes, "processes": {"workers": 2}}))
+        instance.start(Gateway(instance, changes), Gateway(instance, {**changes, "processes": {"workers": 2}}))
         for app in ("shop", "blog"):
-            made.host(app=app)
-            call(made, f"/api/v3/apps/{app}", "PUT", {}, 201)
-        call(made, ZONE, "PUT", {"nameservers": ["ns1.example.com."]}, 201)
-        yield made
+            instance.host(app=app)
+            call(instance, f"/api/v3/apps/{app}", "PUT", {}, 201)
+        call(instance, ZONE, "PUT", {"nameservers": ["ns1.example.com."]}, 201)
+        yield instance
     finally:
-        made.stop()
+        instance.stop()
         nats.stop()
 
 
@@ -38,15 +38,15 @@ def call(
     cluster: Cluster, path: str, method: str = "GET", body: object = None, status: int = 200
 ) -> Any:
     """Call the first gateway's API as the local operator."""
-    found, text = cluster.gateways[0].internal(path, method, body)
-    assert found == status, text
+    actual_status, text = cluster.gateways[0].internal(path, method, body)
+    assert actual_status == status, text
     return json.loads(text) if text else None
 
 
-def record(cluster: Cluster, expected: dict[str, str], *, there: bool = True) -> None:
+def set_record(cluster: Cluster, expected: dict[str, str], *, present: bool = True) -> None:
     """Create the DNS record that a claim expects, or remove it."""
     path = f"{ZONE}/rrsets/{expected['name']}./{expected['type']}"
-    if not there:
+    if not present:
         call(cluster, path, "DELETE")
         return
     value = json.dumps(expected["value"]) if expected["type"] == "TXT" else expected["value"] + "."
@@ -59,10 +59,10 @@ def path_of(app: str, domain: str) -> str:
 
 def expected(claim: dict[str, Any], proof: str) -> dict[str, str]:
     """Return the DNS record that a claim expects for the given proof."""
-    return next(one for one in claim["expected"] if one["proof"] == proof)
+    return next(entry for entry in claim["expected"] if entry["proof"] == proof)
 
 
-def served(cluster: Cluster, hostname: str) -> set[int]:
+def statuses_for(cluster: Cluster, hostname: str) -> set[int]:
     """Return the statuses that the gateways respond with for this hostname."""
     return {gateway.request(hostname).status for gateway in cluster.gateways}
 
@@ -73,50 +73,50 @@ def test_a_proven_domain_is_served_by_every_gateway(cluster: Cluster, proof: str
     domain = f"{proof}.example.com"
     claim = call(cluster, path_of("shop", domain), "PUT", {}, 201)
     assert (claim["state"], claim["zone"]) == ("pending", "example.com")
-    assert served(cluster, domain) == {404}
-    wanted = expected(claim, proof)
-    assert wanted["name"].removesuffix(".example.com") == wanted["host"]
-    record(cluster, wanted)
+    assert statuses_for(cluster, domain) == {404}
+    proof_record = expected(claim, proof)
+    assert proof_record["name"].removesuffix(".example.com") == proof_record["host"]
+    set_record(cluster, proof_record)
     claim = call(cluster, f"{path_of('shop', domain)}/check", "POST")
     assert (claim["state"], claim["served"], claim["hint"]) == ("active", True, "")
-    wait_until(lambda: served(cluster, domain) == {200})
+    wait_until(lambda: statuses_for(cluster, domain) == {200})
     call(cluster, path_of("shop", domain), "DELETE", status=204)
-    wait_until(lambda: served(cluster, domain) == {404})
+    wait_until(lambda: statuses_for(cluster, domain) == {404})
 
 
-def test_the_first_look_says_what_is_wrong(cluster: Cluster) -> None:
+def test_first_check_explains_what_is_wrong(cluster: Cluster) -> None:
     """7.7: the error names the wrong record, where it was found, and what to enter.
 
     Other platforms silently drop unverified domains (Azure/static-web-apps 432).
     """
     domain = "wrong.example.com"
     claim = call(cluster, path_of("shop", domain), "PUT", {}, 201)
-    wanted = expected(claim, "txt")
-    record(cluster, {**wanted, "name": f"{wanted['name']}.example.com"})
+    proof_record = expected(claim, "txt")
+    set_record(cluster, {**proof_record, "name": f"{proof_record['name']}.example.com"})
     claim = call(cluster, f"{path_of('shop', domain)}/check", "POST")
     assert claim["reason"] == "wrong_name"
-    assert f"{wanted['name']}.example.com" in claim["hint"]
-    assert f"set TXT {wanted['host']} to {wanted['value']}" in claim["hint"]
+    assert f"{proof_record['name']}.example.com" in claim["hint"]
+    assert f"set TXT {proof_record['host']} to {proof_record['value']}" in claim["hint"]
     steps = call(cluster, f"/api/v3/explain?host={domain}")["steps"]
-    (told,) = [step["result"] for step in steps if step["step"] == "domain"]
-    assert told == f"{domain} is claimed by shop, pending: {claim['hint']}"
+    (result,) = [step["result"] for step in steps if step["step"] == "domain"]
+    assert result == f"{domain} is claimed by shop, pending: {claim['hint']}"
     cluster.gateways[0].internal(path_of("shop", domain), "DELETE")
 
 
-def test_a_domain_moves_by_its_dns_alone(cluster: Cluster) -> None:
+def test_domain_moves_to_another_tenant_through_dns_alone(cluster: Cluster) -> None:
     """7.8: a domain moves only once DNS points to the new tenant; the old one is notified."""
     domain = "contested.example.com"
     first = call(cluster, path_of("shop", domain), "PUT", {}, 201)
-    record(cluster, expected(first, "txt"))
+    set_record(cluster, expected(first, "txt"))
     assert call(cluster, f"{path_of('shop', domain)}/check", "POST")["served"]
     second = call(cluster, path_of("blog", domain), "PUT", {}, 201)
-    record(cluster, expected(second, "cname"))
+    set_record(cluster, expected(second, "cname"))
     second = call(cluster, f"{path_of('blog', domain)}/check", "POST")
     assert (second["state"], second["served"]) == ("proven", False)
     refused = call(cluster, path_of("blog", domain), "PUT", {}, 409)["error"]
     assert refused["reason"] == "name_taken"
     assert "shop" not in refused["message"].replace(domain, "")
-    record(cluster, expected(first, "txt"), there=False)
+    set_record(cluster, expected(first, "txt"), present=False)
     assert call(cluster, path_of("blog", domain), "PUT", {})["served"]
     before = call(cluster, path_of("shop", domain))
     assert (before["state"], before["taken"]) == ("released", True)
@@ -126,7 +126,7 @@ def test_a_domain_moves_between_apps_of_one_tenant(cluster: Cluster) -> None:
     """7.8: a service can move a domain immediately, without changing its DNS records."""
     domain, tenant = "moving.example.com", {"tenant": "acme"}
     claim = call(cluster, path_of("shop", domain), "PUT", {}, 201)
-    record(cluster, expected(claim, "cname"))
+    set_record(cluster, expected(claim, "cname"))
     assert call(cluster, f"{path_of('shop', domain)}/check", "POST")["served"]
     source = {"from": "shop"}
     assert call(cluster, path_of("blog", domain), "PUT", source, 409)["error"]["reason"] == (
@@ -142,55 +142,55 @@ def test_a_domain_moves_between_apps_of_one_tenant(cluster: Cluster) -> None:
     assert call(cluster, path_of("blog", domain), "PUT", source)["served"]
 
 
-@pytest.mark.parametrize("how", ["deleted", "released"])
-def test_a_name_that_was_given_up_is_free(cluster: Cluster, how: str) -> None:
+@pytest.mark.parametrize("method", ["deleted", "released"])
+def test_released_domain_can_be_claimed_again(cluster: Cluster, method: str) -> None:
     """7.8: a new claim needs only DNS proof, and the previous holder is notified.
 
     On other platforms, deleted projects keep their names (vercel/vercel 16661 and 3492,
     neocities/neocities 265, readthedocs/readthedocs.org 2009), or a dangling CNAME lets anyone take
     them over (EdOverflow/can-i-take-over-xyz 183).
     """
-    domain, app = f"{how}.example.com", f"left-{how}"
+    domain, app = f"{method}.example.com", f"left-{method}"
     call(cluster, f"/api/v3/apps/{app}", "PUT", {}, 201)
     claim = call(cluster, path_of(app, domain), "PUT", {}, 201)
-    record(cluster, expected(claim, "cname"))
+    set_record(cluster, expected(claim, "cname"))
     assert call(cluster, f"{path_of(app, domain)}/check", "POST")["served"]
-    gone = f"/api/v3/apps/{app}" if how == "deleted" else path_of(app, domain)
-    call(cluster, gone, "DELETE", status=204)
+    deleted_path = f"/api/v3/apps/{app}" if method == "deleted" else path_of(app, domain)
+    call(cluster, deleted_path, "DELETE", status=204)
     claim = call(cluster, path_of("blog", domain), "PUT", {}, 201)
     wait_until(lambda: call(cluster, path_of("blog", domain))["reason"] == "other_value")
-    wait_until(lambda: served(cluster, domain) == {404})
-    record(cluster, expected(claim, "txt"))
+    wait_until(lambda: statuses_for(cluster, domain) == {404})
+    set_record(cluster, expected(claim, "txt"))
     assert call(cluster, f"{path_of('blog', domain)}/check", "POST")["served"]
     before = call(cluster, path_of(app, domain))
     assert (before["state"], before["taken"]) == ("released", True)
 
 
-def test_a_deleted_app_leaves_nothing_to_who_gets_its_id(cluster: Cluster) -> None:
+def test_recreated_app_does_not_inherit_domains(cluster: Cluster) -> None:
     """7.4, 7.8: the token is deleted with the app, so a dangling CNAME proves nothing."""
     domain = "left.example.com"
     call(cluster, "/api/v3/apps/gone", "PUT", {}, 201)
     claim = call(cluster, path_of("gone", domain), "PUT", {}, 201)
-    record(cluster, expected(claim, "cname"))
+    set_record(cluster, expected(claim, "cname"))
     assert call(cluster, f"{path_of('gone', domain)}/check", "POST")["served"]
     call(cluster, "/api/v3/apps/gone", "DELETE", status=204)
     call(cluster, "/api/v3/apps/gone", "PUT", {}, 201)
-    wait_until(lambda: served(cluster, domain) == {404})
+    wait_until(lambda: statuses_for(cluster, domain) == {404})
     assert call(cluster, path_of("gone", domain))["state"] == "released"
-    again = call(cluster, path_of("gone", domain), "PUT", {})
-    assert expected(again, "cname") != expected(claim, "cname")
+    new_claim = call(cluster, path_of("gone", domain), "PUT", {})
+    assert expected(new_claim, "cname") != expected(claim, "cname")
     assert not call(cluster, f"{path_of('gone', domain)}/check", "POST")["served"]
 
 
-def test_what_can_be_no_domain(cluster: Cluster) -> None:
+def test_invalid_domains_are_rejected(cluster: Cluster) -> None:
     """7.3: the rejection includes a machine-readable reason."""
-    for name, fault in (("github.io", "public_suffix"), ("x.smart-app.test", "own_name")):
+    for name, reason in (("github.io", "public_suffix"), ("x.smart-app.test", "own_name")):
         refused = call(cluster, path_of("shop", name), "PUT", {}, 400)["error"]
-        assert (refused["reason"], refused["cause"]) == ("bad_domain", fault)
+        assert (refused["reason"], refused["cause"]) == ("bad_domain", reason)
     call(cluster, path_of("nobody", "x.example.com"), "PUT", {}, 404)
 
 
-def test_the_commands(
+def test_domain_commands(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """12.4: the commands print records in a DNS provider's format, and the check results."""
@@ -198,11 +198,11 @@ def test_the_commands(
     monkeypatch.setenv("SMARTGW_ENDPOINT", f"127.0.0.1:{gateway.internal_port}")
     domain = "cli.example.com"
     assert main(["domains", "create", domain, "--app", "shop", "--no-wait"]) == 0
-    said = capsys.readouterr().out
+    output = capsys.readouterr().out
     claim = call(cluster, path_of("shop", domain))
-    wanted = expected(claim, "cname")
-    assert f"Type   CNAME\n    Name   cli\n    Value  {wanted['value']}.\n" in said
-    assert len(said.splitlines()) < 12
+    proof_record = expected(claim, "cname")
+    assert f"Type   CNAME\n    Name   cli\n    Value  {proof_record['value']}.\n" in output
+    assert len(output.splitlines()) < 12
     assert main(["domains", "show", domain]) == 0
     assert expected(claim, "txt")["value"] in capsys.readouterr().out
     # A zone apex cannot have a CNAME, so it needs an additional record for its traffic.
@@ -211,7 +211,7 @@ def test_the_commands(
     assert f"Name   @\n    Value  {target}.\n" in capsys.readouterr().out
     assert main(["status", "--gateways"]) == 0
     assert domain in capsys.readouterr().out
-    record(cluster, wanted)
+    set_record(cluster, proof_record)
     assert main(["domains", "check", domain]) == 0
     assert f"{domain} is served by shop" in capsys.readouterr().out
     assert main(["domains", "create", domain, "--app", "shop"]) == 0
@@ -219,4 +219,4 @@ def test_the_commands(
     assert main(["domains"]) == 0
     assert domain in capsys.readouterr().out
     assert main(["domains", "delete", domain]) == 0
-    wait_until(lambda: served(cluster, domain) == {404})
+    wait_until(lambda: statuses_for(cluster, domain) == {404})

@@ -14,14 +14,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.drills.clients import Many, addresses
-from tests.e2e.drills.fair_sharing import Slow
+from tests.e2e.drills.clients import ClientSwarm, addresses
+from tests.e2e.drills.fair_sharing import BlockedApp
 from tests.e2e.drills.floods import Flooder, messages
-from tests.e2e.drills.machine import MIB, Peak, metrics, resident
-from tests.e2e.drills.resource_limits import Limited
+from tests.e2e.drills.machine import MIB, PeakMemory, metrics, resident
+from tests.e2e.drills.resource_limits import LimitedGateway
 from tests.support.gateway import Cluster, Config, Gateway, Host, wait_until
 from tests.support.raw_http import RawResponse
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 from tests.support.upstreams import Connection
 
 QUICK = {
@@ -44,37 +44,37 @@ def cluster() -> Iterator[Cluster]:
         cluster.stop()
 
 
-def large(connection: Connection) -> None:
+def send_large_response(connection: Connection) -> None:
     """Send a response that is too large for any buffer."""
     while True:
         connection.request()
         connection.reply(b"x" * (4 * MIB))
 
 
-class Others:
+class BackgroundClient:
     """A client that keeps sending requests on a keep-alive connection in the background."""
 
     def __init__(self, gateway: Gateway, host: Host) -> None:
         self._client = gateway.downstream()
         self._request = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode()
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self.slowest = 0.0
         self.answers: list[RawResponse] = []
         self._thread = threading.Thread(target=self._run)
 
     def _run(self) -> None:
-        while not self._over.wait(0.02):
+        while not self._stopped.wait(0.02):
             start = time.monotonic()
             self._client.send(self._request)
             self.answers.append(self._client.read_response())
             self.slowest = max(self.slowest, time.monotonic() - start)
 
-    def __enter__(self) -> Others:
+    def __enter__(self) -> BackgroundClient:
         self._thread.start()
         return self
 
     def __exit__(self, *exception: object) -> None:
-        self._over.set()
+        self._stopped.set()
         self._thread.join()
         self._client.close()
 
@@ -92,63 +92,63 @@ def test_slow_clients_are_closed(cluster: Cluster) -> None:
     They also use little memory until then.
     """
     gateway = cluster.gateway({"timeouts": QUICK})
-    host, other = cluster.host(large), cluster.host()
+    host, other = cluster.host(send_large_response), cluster.host()
     line = f"Host: {host.hostname}\r\n".encode()
-    heads, bodies, readers, silent = (Many(gateway.port) for _ in range(4))
+    heads, bodies, readers, silent = (ClientSwarm(gateway.port) for _ in range(4))
     kinds = {"heads": heads, "bodies": bodies, "readers": readers, "silent": silent}
-    peak = Peak(gateway)
-    with Others(gateway, other) as others:
+    peak = PeakMemory(gateway)
+    with BackgroundClient(gateway, other) as background:
         heads.add(_COUNT, addresses(4), b"GET / HTTP/1.1\r\n" + line + b"X-Slow: ")
         bodies.add(
             _COUNT, addresses(4), b"POST / HTTP/1.1\r\nContent-Length: 99\r\n" + line + b"\r\n"
         )
         readers.add(_COUNT, addresses(4), b"GET / HTTP/1.1\r\n" + line + b"\r\n")
         silent.add(_COUNT, addresses(4), b"")
-        until = time.monotonic() + PATIENCE
-        while metrics(gateway)["smartgw_connections"] > 1 and time.monotonic() < until:
-            peak.look()
+        deadline = time.monotonic() + WAIT_TIMEOUT
+        while metrics(gateway)["smartgw_connections"] > 1 and time.monotonic() < deadline:
+            peak.sample()
             time.sleep(0.05)
-            for many in (heads, bodies, silent):
-                many.look()
-        left = metrics(gateway)["smartgw_connections"]
-    for many in kinds.values():
-        many.close()
-    assert left == 1, {name: many.open for name, many in kinds.items()}
+            for clients in (heads, bodies, silent):
+                clients.poll()
+        open_connections = metrics(gateway)["smartgw_connections"]
+    for clients in kinds.values():
+        clients.close()
+    assert open_connections == 1, {name: clients.open for name, clients in kinds.items()}
     assert heads.answers == bodies.answers == {"408": _COUNT}
     assert silent.answers == {}
-    assert others.served
+    assert background.served
     # Each slow reader holds one read buffer and one write buffer, both of which are bounded.
-    assert peak.grown < _COUNT * 0.4 + 4
+    assert peak.growth_mib < _COUNT * 0.4 + 4
 
 
-def test_a_slow_app_and_a_greedy_address(cluster: Cluster) -> None:
+def test_slow_app_and_greedy_address_cannot_starve_others(cluster: Cluster) -> None:
     """3.11: no app or address can hold more capacity than remains free.
 
     Excess requests get 503 with Retry-After, while other apps and addresses are still served.
     """
     limits = {"requests": 60, "connections_per_address": 50, "connections": 400}
     gateway = cluster.gateway({"limits": limits})
-    slow = Slow()
+    slow = BlockedApp()
     host, other = cluster.host(slow), cluster.host()
     request = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode()
-    many, greedy = Many(gateway.port), Many(gateway.port)
-    with Others(gateway, other) as others:
-        many.add(60, addresses(6), request)
+    clients, greedy = ClientSwarm(gateway.port), ClientSwarm(gateway.port)
+    with BackgroundClient(gateway, other) as background:
+        clients.add(60, addresses(6), request)
         greedy.add(90, addresses(1, 99), b"")
-        many.look(0.5)
-        greedy.look(0.2)
+        clients.poll(0.5)
+        greedy.poll(0.2)
         assert gateway.request(other.hostname).status == 200
         waiting = metrics(gateway)["smartgw_requests_in_flight"]
         slow.answer.set()
-        many.look(1.0)
+        clients.poll(1.0)
     assert 28 <= waiting <= 32
-    assert 28 <= many.answers["503"] <= 32
-    assert many.answers["200"] + many.answers["503"] == 60
+    assert 28 <= clients.answers["503"] <= 32
+    assert clients.answers["200"] + clients.answers["503"] == 60
     assert (greedy.open, greedy.answers) == (50, {"503": 40})
-    assert many.answers["503"] == many.retry_after
+    assert clients.answers["503"] == clients.retry_after
     assert greedy.retry_after == 40
-    assert others.served
-    many.close()
+    assert background.served
+    clients.close()
     greedy.close()
 
 
@@ -180,42 +180,42 @@ def idle() -> IdleSize:
     return IdleSize(resident=int(pages[1]) * page, virtual=int(pages[0]) * page)
 
 
-@pytest.mark.parametrize("scarce", ["memory", "address space", "descriptors"])
-def test_too_little(cluster: Cluster, idle: IdleSize, scarce: str) -> None:
+@pytest.mark.parametrize("resource_name", ["memory", "address space", "descriptors"])
+def test_load_is_shed_when_resources_run_low(cluster: Cluster, idle: IdleSize, resource_name: str) -> None:
     """3.11: When memory or descriptors run low, new connections get 503 with Retry-After, existing
     ones are still served, and the gateway recovers by itself."""
     headroom = int(idle.resident * _HEADROOM)
     limits = {"connections_per_address": 2_000}
-    if scarce == "memory":
+    if resource_name == "memory":
         limits["memory_mib"] = (idle.resident + headroom) // MIB
-    Limited.limit = {
+    LimitedGateway.limit = {
         "memory": "",
         "address space": f"--as={idle.virtual + headroom}",
         "descriptors": "--nofile=256",
-    }[scarce]
+    }[resource_name]
     # Long enough for all request heads to be buffered at once, however slowly they arrive.
-    changes: Config = {"timeouts": {**QUICK, "request_headers": 2 * PATIENCE}, "limits": limits}
-    gateway = Limited(cluster, changes)
+    changes: Config = {"timeouts": {**QUICK, "request_headers": 2 * WAIT_TIMEOUT}, "limits": limits}
+    gateway = LimitedGateway(cluster, changes)
     cluster.gateways.append(gateway)
     gateway.start()
     other = cluster.host()
-    many = Many(gateway.port)
-    head = b"" if scarce == "descriptors" else _LARGE_HEAD
+    clients = ClientSwarm(gateway.port)
+    head = b"" if resource_name == "descriptors" else _LARGE_HEAD
 
     def flood_until_shed() -> bool:
         # Only a connection that arrives after the gateway has noticed is refused.
-        many.add(100 if many.open < _MAX_HEADS else 1, addresses(20), head, rate=6_000)
-        many.look(0.05)
-        return many.answers["503"] > 0
+        clients.add(100 if clients.open < _MAX_HEADS else 1, addresses(20), head, rate=6_000)
+        clients.poll(0.05)
+        return clients.answers["503"] > 0
 
-    with Others(gateway, other) as others:
+    with BackgroundClient(gateway, other) as background:
         log = len(gateway.log())
         wait_until(flood_until_shed, description="a connection to be refused")
         assert gateway.running
-        many.close()
+        clients.close()
         wait_until(lambda: _serves(gateway, other), description="an answer on a new connection")
-    assert many.answers["503"] == many.retry_after
-    assert others.served
+    assert clients.answers["503"] == clients.retry_after
+    assert background.served
     assert resident(gateway) < idle.resident + headroom
     assert len(gateway.log()) - log < 2_000
 
@@ -227,27 +227,27 @@ def _serves(gateway: Gateway, host: Host) -> bool:
         return False
 
 
-def test_a_flood_on_the_bus(cluster: Cluster) -> None:
+def test_nats_message_flood(cluster: Cluster) -> None:
     """1.2, 1.5: a message flood is counted, memory stays bounded and traffic is unaffected."""
     gateway = cluster.gateway()
     hosts = [cluster.host(wait=False) for _ in range(4)]
     cluster.wait_healthy(*hosts)
     batch = messages(cluster, hosts, 250)
     flooder = Flooder(cluster.nats.port)
-    first, peak, log = metrics(gateway), Peak(gateway), len(gateway.log())
-    with Others(gateway, hosts[0]) as others:
+    initial_metrics, peak, log = metrics(gateway), PeakMemory(gateway), len(gateway.log())
+    with BackgroundClient(gateway, hosts[0]) as background:
         sent = flooder.send(batch, 500_000 / 60, 1.0, peak)
-        new = cluster.host()
-        now = metrics(gateway)
+        new_host = cluster.host()
+        current_metrics = metrics(gateway)
     flooder.close()
-    known = sum(value - first[name] for name, value in now.items() if "rejected_total{" in name) + (
-        now["smartgw_nats_messages_dropped_total"] - first["smartgw_nats_messages_dropped_total"]
+    counted = sum(value - initial_metrics[name] for name, value in current_metrics.items() if "rejected_total{" in name) + (
+        current_metrics["smartgw_nats_messages_dropped_total"] - initial_metrics["smartgw_nats_messages_dropped_total"]
     )
-    strangers = now['smartgw_hosts{state="provisional"}']
-    assert sent * 0.99 - strangers <= known <= sent
-    assert strangers <= 1_000
-    assert now['smartgw_hosts{state="healthy"}'] == 5
-    assert gateway.request(new.hostname).status == 200
-    assert others.served
-    assert peak.grown < 32
+    provisional_hosts = current_metrics['smartgw_hosts{state="provisional"}']
+    assert sent * 0.99 - provisional_hosts <= counted <= sent
+    assert provisional_hosts <= 1_000
+    assert current_metrics['smartgw_hosts{state="healthy"}'] == 5
+    assert gateway.request(new_host.hostname).status == 200
+    assert background.served
+    assert peak.growth_mib < 32
     assert len(gateway.log()) - log < 4_000

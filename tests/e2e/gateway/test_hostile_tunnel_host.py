@@ -21,19 +21,19 @@ from tests.support.raw_tunnel_host import (
     frame,
     response,
 )
-from tests.support.tunnel_hosts import TunneledHost, tunneled
+from tests.support.tunnel_hosts import TunneledHost, tunneled_host
 
 
 @pytest.fixture(scope="module")
 def gateway(cluster: Cluster) -> Iterator[Gateway]:
-    made = cluster.gateway()
-    yield made
-    made.stop()
+    instance = cluster.gateway()
+    yield instance
+    instance.stop()
 
 
 @pytest.fixture(scope="module")
 def neighbor(cluster: Cluster, gateway: Gateway) -> Iterator[TunneledHost]:
-    with tunneled(cluster, gateway) as host:
+    with tunneled_host(cluster, gateway) as host:
         yield host
 
 

@@ -11,8 +11,8 @@ import httpx
 import pytest
 
 from tests.support.gateway import Cluster, Host
-from tests.support.servers import PATIENCE, free_port
-from tests.support.tls import authority, trusting, write_certificate
+from tests.support.servers import WAIT_TIMEOUT, free_port
+from tests.support.tls import shared_ca, client_context, write_certificate
 
 NODE = """
 const http2 = require("http2"), fs = require("fs");
@@ -42,7 +42,7 @@ def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator
     gateway = cluster.gateway({"listen": {"https": [f"127.0.0.1:{port}"]}, "certs": certs})
     host: Host = cluster.host()
     root = folder / "root.pem"
-    root.write_bytes(authority().root)
+    root.write_bytes(shared_ca().root)
     yield f"https://{host.hostname}:{port}", root
     host.stop()
     gateway.stop()
@@ -52,19 +52,19 @@ def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator
 def test_curl(site: tuple[str, Path]) -> None:
     """3.12: curl works over HTTP/1.1 and HTTP/2, with an upload of unknown length."""
     url, root = site
-    where = url.removeprefix("https://") + ":127.0.0.1"
+    resolve_entry = url.removeprefix("https://") + ":127.0.0.1"
     for option, version in (("--http2", "2"), ("--http1.1", "1.1")):
-        done = subprocess.run(
+        result = subprocess.run(
             [
-                *("curl", "-sS", option, "--cacert", str(root), "--resolve", where),
+                *("curl", "-sS", option, "--cacert", str(root), "--resolve", resolve_entry),
                 *("-T", "-", "-w", "\n%{http_version}", f"{url}/a"),
             ],
             input=bytes(3_000_000),
             capture_output=True,
-            timeout=PATIENCE,
+            timeout=WAIT_TIMEOUT,
         )
-        body, _, said = done.stdout.decode().rpartition("\n")
-        assert (said, done.stderr) == (version, b"")
+        body, _, write_out = result.stdout.decode().rpartition("\n")
+        assert (write_out, result.stderr) == (version, b"")
         assert json.loads(body)["body"] == 3_000_000
 
 
@@ -73,7 +73,7 @@ def test_httpx(site: tuple[str, Path]) -> None:
     url, _ = site
     port = int(url.rpartition(":")[2])
     hostname = url.removeprefix("https://").partition(":")[0]
-    with httpx.Client(http2=True, verify=trusting()) as client:
+    with httpx.Client(http2=True, verify=client_context()) as client:
         answers = [
             client.get(
                 f"https://127.0.0.1:{port}/{number}",
@@ -91,10 +91,10 @@ def test_node(site: tuple[str, Path]) -> None:
     url, root = site
     hosts = 'require("dns").lookup = (n, o, done) => done(null, o.all ? [{address: "127.0.0.1", '
     hosts += 'family: 4}] : "127.0.0.1", 4);'
-    done = subprocess.run(
+    result = subprocess.run(
         ["node", "-e", hosts + NODE, url, str(root), "300"],
         capture_output=True,
         text=True,
-        timeout=PATIENCE,
+        timeout=WAIT_TIMEOUT,
     )
-    assert (done.stdout, done.stderr) == ("300\n", "")
+    assert (result.stdout, result.stderr) == ("300\n", "")

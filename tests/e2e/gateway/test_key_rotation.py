@@ -20,11 +20,11 @@ from tests.support.generations import Successor, exit_code, gateway_with_handove
 from tests.support.raw_peer import entry, write_list
 from tests.support.servers import Nats, free_port
 from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import DialingHost, TunneledHost
+from tests.support.tunnel_hosts import TunnelHostProcess, TunneledHost
 from tests.support.upstreams import Upstream, serve
 
 
-class JoinedHost(DialingHost):
+class JoinedHost(TunnelHostProcess):
     """`smartgw host --join`."""
 
     def __init__(self, cluster: Cluster, host_id: str, to_port: int, join: str) -> None:
@@ -83,12 +83,12 @@ def test_a_key_rotation_loses_no_request(
         del states["marker"]  # the test cluster's own entry in the enrollment file
         return states if set(report["listed"]) == set(listed) else None
 
-    def dialing(host_id: str, pin: str) -> DialingHost:
-        host = DialingHost(cluster, host_id, host_id, app.port, url, "--pin", pin)
+    def make_tunnel_host(host_id: str, pin: str) -> TunnelHostProcess:
+        host = TunnelHostProcess(cluster, host_id, host_id, app.port, url, "--pin", pin)
         stack.callback(host.stop)
         return host
 
-    def joining(host_id: str, join: str) -> DialingHost:
+    def make_joined_host(host_id: str, join: str) -> TunnelHostProcess:
         host = JoinedHost(cluster, host_id, app.port, join)
         stack.callback(host.stop)
         return host
@@ -97,12 +97,12 @@ def test_a_key_rotation_loses_no_request(
         host = TunneledHost(
             cluster, "sdk", "sdk", serve, [url], pin=old.public_key, pin_file=tmp_path / "sdk.pins"
         )
-        stack.callback(host.end)
+        stack.callback(host.stop)
         return host
 
     def wait_for(*apps: str) -> None:
         wait_until(
-            lambda: all(gateway.request(f"{one}.{BASE_DOMAIN}").status == 200 for one in apps)
+            lambda: all(gateway.request(f"{app_id}.{BASE_DOMAIN}").status == 200 for app_id in apps)
         )
 
     with ExitStack() as stack:
@@ -127,15 +127,15 @@ def test_a_key_rotation_loses_no_request(
         stack.callback(gateway.stop)
         sidecar = Sidecar(cluster, "sidecar", ["sidecar"], app.port, raw=False)
         stack.callback(sidecar.stop)
-        pinned = dialing("pinned", old_pin)
-        asleep = dialing("asleep", old_pin)
-        joined = joining("joined", join_string("joined"))
+        pinned = make_tunnel_host("pinned", old_pin)
+        offline_host = make_tunnel_host("asleep", old_pin)
+        joined = make_joined_host("joined", join_string("joined"))
         sdk = sdk_host()
-        for host in (sidecar, pinned, asleep, joined):
+        for host in (sidecar, pinned, offline_host, joined):
             host.spawn()
         serving = ("sidecar", "pinned", "joined", "sdk")
         wait_for(*serving, "asleep")
-        signal_and_wait(asleep)
+        signal_and_wait(offline_host)
 
         with load(gateway, serving) as outcomes:
             list_keys(old_pin, new_pin)
@@ -143,7 +143,7 @@ def test_a_key_rotation_loses_no_request(
             wait_until(lambda: pending(old_pin, new_pin) == offline)
             assert main(["cluster-keys", "--endpoint", f"127.0.0.1:{gateway.internal_port}"]) == 1
             assert "3/6 tunnel hosts are ready" in capsys.readouterr().out
-            created_during = join_string("late")
+            mid_rotation_join = join_string("late")
 
             gateway.config.write_text(gateway.config.read_text().replace("old.seed", "new.seed"))
             successor = Successor(gateway)
@@ -161,18 +161,18 @@ def test_a_key_rotation_loses_no_request(
         # The hosts restart with their original commands, which name only the old key.
         for host in (pinned, joined):
             signal_and_wait(host, signal.SIGKILL)
-        sdk.end()
-        wait_until(lambda: not any(gateway.host_record(one).get("tunnels") for one in serving[1:]))
-        for host in (pinned, joined, asleep, joining("late", created_during)):
+        sdk.stop()
+        wait_until(lambda: not any(gateway.host_record(app_id).get("tunnels") for app_id in serving[1:]))
+        for host in (pinned, joined, offline_host, make_joined_host("late", mid_rotation_join)):
             host.spawn()
         sdk_host()
         wait_for(*serving, "late")
 
         # A host that was offline during the rotation reports why it is locked out, and a new pin
         # fixes it.
-        wait_until(lambda: "was rotated while this host was offline" in asleep.log())
-        assert f"its key is {new_pin}" in asleep.log()
-        dialing("asleep", new_pin).spawn()
+        wait_until(lambda: "was rotated while this host was offline" in offline_host.log())
+        assert f"its key is {new_pin}" in offline_host.log()
+        make_tunnel_host("asleep", new_pin).spawn()
         wait_for("asleep")
 
         # The old key can no longer be used to impersonate a gateway.
@@ -184,7 +184,7 @@ def test_a_key_rotation_loses_no_request(
         for host in (pinned, joined):
             host.spawn()
             wait_until(lambda host=host: "was retired by a key rotation" in host.log())  # type: ignore[misc]
-        for server in (first, gateway, sidecar, pinned, joined, asleep):
+        for server in (first, gateway, sidecar, pinned, joined, offline_host):
             assert "Traceback" not in server.log()
 
 
@@ -206,7 +206,7 @@ def test_gateways_with_different_keys_see_each_other(tmp_path: Path) -> None:
     with ExitStack() as stack:
         cluster = Cluster(enrolled=1)
         stack.callback(cluster.stop)
-        made = [
+        instances = [
             Gateway(
                 cluster,
                 {
@@ -218,12 +218,12 @@ def test_gateways_with_different_keys_see_each_other(tmp_path: Path) -> None:
             )
             for seed, address in zip(seeds, addresses, strict=True)
         ]
-        gateways = cluster.start(*made)
+        gateways = cluster.start(*instances)
         host = TunneledHost(
             cluster, "shop", "host-0", serve, urls[:1], pin=keys[0], pin_file=tmp_path / "pins"
         )
-        stack.callback(host.end)
-        wait_until(lambda: all(one.state("host-0") == "healthy" for one in gateways))
+        stack.callback(host.stop)
+        wait_until(lambda: all(app_id.state("host-0") == "healthy" for app_id in gateways))
 
         # The host keeps a key for as long as a connected gateway uses it, and no longer.
         write_list(directory, {**entry("c1", *urls), "keys": [keys[1].text]})

@@ -18,7 +18,7 @@ import dns.rdatatype
 import dns.rrset
 import pytest
 
-from tests.support.dns.resolvers import Resolver, missing
+from tests.support.dns.resolvers import Resolver, respond_nxdomain
 from tests.support.gateway import Cluster, Gateway, Host, wait_until
 from tests.support.servers import Valkey, find_binary
 
@@ -37,7 +37,7 @@ class NamedGateway(Gateway):
         return [*_IN_NAMESPACE, script, str(self.resolver), *super().command()]
 
 
-WRONG = {"elsewhere": "127.0.0.99", "foreign": "192.0.2.1"}
+WRONG_ADDRESSES = {"elsewhere": "127.0.0.99", "foreign": "192.0.2.1"}
 """An address where nothing listens, and one that hosts are not allowed to use."""
 
 
@@ -49,25 +49,25 @@ class Dns:
     """
 
     def __init__(self) -> None:
-        self.away = threading.Event()
+        self.outage = threading.Event()
         # The system resolver only uses port 53, so each test process needs its own address.
         pid = os.getpid()
         self._server = Resolver(self._answer, (f"127.53.{pid >> 8 & 255}.{pid & 255}", 53))
         self.address = self._server.address[0]
         self.close = self._server.close
 
-    def asked(self, name: str) -> int:
+    def query_count(self, name: str) -> int:
         """Return how many queries for the name have been received."""
-        return sum(question.startswith(f"{name}.") for question in self._server.asked)
+        return sum(question.startswith(f"{name}.") for question in self._server.queries)
 
     def _answer(self, query: dns.message.Message) -> dns.message.Message | None:
         question = query.question[0]
         label = question.name.labels[0].decode()
-        if self.away.is_set() and label == "missing":
-            return missing(query)
-        if label.startswith("lost") or (self.away.is_set() and label not in WRONG):
+        if self.outage.is_set() and label == "missing":
+            return respond_nxdomain(query)
+        if label.startswith("lost") or (self.outage.is_set() and label not in WRONG_ADDRESSES):
             return None
-        address = WRONG[label] if self.away.is_set() else "127.0.0.1"
+        address = WRONG_ADDRESSES[label] if self.outage.is_set() else "127.0.0.1"
         answer = dns.message.make_response(query)
         if question.rdtype == dns.rdatatype.A:
             answer.answer.append(dns.rrset.from_text(question.name, 1, "IN", "A", address))
@@ -80,18 +80,18 @@ def resolv_conf(tmp_path_factory: pytest.TempPathFactory) -> Path:
     path = tmp_path_factory.mktemp("dns") / "resolv.conf"
     path.touch()
     find_binary("unshare")
-    tried = subprocess.run([*_IN_NAMESPACE, _MOUNT, str(path)], capture_output=True)
-    if os.getuid() != 0 or tried.returncode:
+    probe = subprocess.run([*_IN_NAMESPACE, _MOUNT, str(path)], capture_output=True)
+    if os.getuid() != 0 or probe.returncode:
         pytest.skip("needs root and a mount namespace: the system asks port 53 only")
     return path
 
 
 @pytest.fixture(scope="module")
 def name_server(resolv_conf: Path) -> Iterator[Dns]:
-    served = Dns()
-    resolv_conf.write_text(f"nameserver {served.address}\n")
-    yield served
-    served.close()
+    server = Dns()
+    resolv_conf.write_text(f"nameserver {server.address}\n")
+    yield server
+    server.close()
 
 
 @pytest.fixture(
@@ -114,18 +114,18 @@ def gateway(
             "nats": {"servers": [f"nats://bus.test:{cluster.nats.port}"]},
             "redis": {"servers": [f"valkey://store.test:{store.port}"]},
         }
-        made = NamedGateway(cluster, changes)
-        made.resolver = resolv_conf
-        made.store = store
+        instance = NamedGateway(cluster, changes)
+        instance.resolver = resolv_conf
+        instance.store = store
         try:
-            made.start()
-            cluster.gateways.append(made)
-            yield made
+            instance.start()
+            cluster.gateways.append(instance)
+            yield instance
         finally:
             cluster.stop()
 
 
-def _named(gateway: Gateway, name: str) -> Host:
+def _start_named_host(gateway: Gateway, name: str) -> Host:
     """Return a healthy host that is announced under this name."""
     host = gateway.cluster.host(wait=False)
     host.address = host.address.replace("127.0.0.1", name)
@@ -148,70 +148,70 @@ def _metric(gateway: Gateway, name: str) -> int:
     return int(lines[0].split()[1])
 
 
-def _proofs(gateway: Gateway) -> int:
+def _proof_count(gateway: Gateway) -> int:
     return _metric(gateway, "smartgw_host_verifications_total")
 
 
-def test_requests_go_on_while_the_dns_is_away(gateway: NamedGateway, name_server: Dns) -> None:
+def test_requests_continue_during_dns_outage(gateway: NamedGateway, name_server: Dns) -> None:
     """2.5: hosts keep serving at their cached addresses through repeated verifications."""
-    hosts = {name: _named(gateway, f"{name}.test") for name in ("silent", "missing", *WRONG)}
-    seen = Counter[tuple[str, int]]()
-    name_server.away.set()
+    hosts = {name: _start_named_host(gateway, f"{name}.test") for name in ("silent", "missing", *WRONG_ADDRESSES)}
+    outcomes = Counter[tuple[str, int]]()
+    name_server.outage.set()
     try:
-        asked, proofs = {name: name_server.asked(name) for name in hosts}, _proofs(gateway)
-        while _proofs(gateway) < proofs + 3 * len(hosts):
+        initial_queries, proofs = {name: name_server.query_count(name) for name in hosts}, _proof_count(gateway)
+        while _proof_count(gateway) < proofs + 3 * len(hosts):
             for name, host in hosts.items():
                 answer = gateway.request(host.hostname, "/", "GET", "Connection: close")
-                seen[name, answer.status] += 1
-            if any(name_server.asked(name) == asked[name] for name in hosts):
-                proofs = _proofs(gateway)  # some cached addresses have not expired yet
+                outcomes[name, answer.status] += 1
+            if any(name_server.query_count(name) == initial_queries[name] for name in hosts):
+                proofs = _proof_count(gateway)  # some cached addresses have not expired yet
     finally:
-        name_server.away.clear()
+        name_server.outage.clear()
         for host in hosts.values():
             host.stop()
-    assert set(seen) == {(name, 200) for name in hosts}
+    assert set(outcomes) == {(name, 200) for name in hosts}
 
 
-def test_ever_new_names_of_one_host_cost_the_others_nothing(gateway: NamedGateway) -> None:
+def test_host_announcing_endless_new_names_does_not_affect_others(gateway: NamedGateway) -> None:
     """1.4, 2.5: the names are not resolved, and other named hosts still join and stay."""
-    host = _named(gateway, "stays.test")
+    host = _start_named_host(gateway, "stays.test")
     greedy = gateway.cluster.host(wait=False)
-    over = threading.Event()
+    stopped = threading.Event()
 
     def announce() -> None:
         number = 0
-        while not over.wait(0.02):
+        while not stopped.wait(0.02):
             number += 1
             greedy.address = f"http://lost{number}.test:80"
             greedy.publish()
 
-    announcing = threading.Thread(target=announce)
-    announcing.start()
-    seen = Counter[int]()
+    announcer = threading.Thread(target=announce)
+    announcer.start()
+    outcomes = Counter[int]()
     try:
-        proofs = _proofs(gateway)
-        while _proofs(gateway) < proofs + 10:
-            seen[gateway.request(host.hostname, "/", "GET", "Connection: close").status] += 1
-        new = _named(gateway, "new.test")
+        proofs = _proof_count(gateway)
+        while _proof_count(gateway) < proofs + 10:
+            outcomes[gateway.request(host.hostname, "/", "GET", "Connection: close").status] += 1
+        new = _start_named_host(gateway, "new.test")
         assert gateway.request(new.hostname).status == 200
     finally:
-        over.set()
-        announcing.join()
+        stopped.set()
+        announcer.join()
         greedy.stop()
-    assert set(seen) == {200}
+    assert set(outcomes) == {200}
 
 
-def test_a_gateway_that_starts_while_the_dns_is_away_knows_where_its_hosts_are(
+def test_gateway_starting_during_dns_outage_uses_saved_addresses(
     gateway: NamedGateway, name_server: Dns
 ) -> None:
     """2.5, 11.2: addresses are saved with the host snapshot. NATS is also set by name."""
-    host = _named(gateway, "kept.test")
+    host = _start_named_host(gateway, "kept.test")
     folder = Path(gateway.config.read_text().partition('dir = "')[2].partition('"')[0])
     wait_until(
         lambda: any(b"kept.test" in file.read_bytes() for file in folder.glob("snapshot")),
         description="a snapshot",
     )
-    name_server.away.set()
+    name_server.outage.set()
     try:
         gateway.kill()
         gateway.start()
@@ -219,14 +219,14 @@ def test_a_gateway_that_starts_while_the_dns_is_away_knows_where_its_hosts_are(
         # The gateway accepts clients slightly later, after it has failed to resolve Redis.
         wait_until(partial(_serves, gateway, host), description="an answer")
     finally:
-        name_server.away.clear()
+        name_server.outage.clear()
     wait_until(
         lambda: _metric(gateway, "smartgw_nats_connected") == 1, description="the NATS connection"
     )
 
 
 # This test must run last, because the cluster's hosts do not reconnect to NATS.
-def test_the_bus_and_the_store_are_found_again_while_the_dns_is_away(
+def test_nats_and_redis_reconnect_during_dns_outage(
     gateway: NamedGateway, name_server: Dns
 ) -> None:
     """1.7, 6.6: NATS and Redis restart while their names cannot be resolved."""
@@ -235,7 +235,7 @@ def test_the_bus_and_the_store_are_found_again_while_the_dns_is_away(
         wait_until(lambda: (_metric(gateway, name) > 0) == above, description=f"{name}, {above=}")
 
     wait_for("smartgw_redis_up", above=True)
-    name_server.away.set()
+    name_server.outage.set()
     try:
         gateway.cluster.nats.kill()
         wait_for("smartgw_nats_connected", above=False)
@@ -246,4 +246,4 @@ def test_the_bus_and_the_store_are_found_again_while_the_dns_is_away(
         gateway.store.start()
         wait_for("smartgw_redis_up", above=True)
     finally:
-        name_server.away.clear()
+        name_server.outage.clear()

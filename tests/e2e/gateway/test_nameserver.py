@@ -24,12 +24,12 @@ from tests.support.generations import (
     gateway_with_handover,
     signal_and_wait,
 )
-from tests.support.servers import PATIENCE, Nats, free_port
+from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
 from tests.support.state_stores import delete, put
 
 
 @pytest.fixture(scope="module")
-def bus() -> Iterator[Nats]:
+def nats_server() -> Iterator[Nats]:
     """A NATS server with JetStream."""
     nats = Nats(jetstream=True).start()
     try:
@@ -39,17 +39,17 @@ def bus() -> Iterator[Nats]:
 
 
 @pytest.fixture
-def cluster(bus: Nats) -> Iterator[Cluster]:
+def cluster(nats_server: Nats) -> Iterator[Cluster]:
     """A cluster that uses the NATS server."""
-    made = Cluster(nats=bus, enrolled=2)
+    instance = Cluster(nats=nats_server, enrolled=2)
     try:
-        yield made
+        yield instance
     finally:
-        delete(made, head_key(wire("z.")))
-        made.stop()
+        delete(instance, head_key(wire("z.")))
+        instance.stop()
 
 
-def serving(port: int, **changes: Any) -> dict[str, Any]:
+def dns_settings(port: int, **changes: Any) -> dict[str, Any]:
     """Return the settings for a gateway that serves zones on `port`."""
     return {
         "state": {"bucket": "smartgw"},
@@ -58,25 +58,25 @@ def serving(port: int, **changes: Any) -> dict[str, Any]:
     }
 
 
-def write(cluster: Cluster, made: Zone) -> None:
+def write(cluster: Cluster, new_zone: Zone) -> None:
     """Write a small zone to the state store."""
-    kept = pack(made)
-    put(cluster, ZoneHead(made.origin, made.serial, made.records, kept.size, kept.lead))
+    packed_zone = pack(new_zone)
+    put(cluster, ZoneHead(new_zone.origin, new_zone.serial, new_zone.records, packed_zone.size, packed_zone.lead))
 
 
-def ask(
-    port: int, name: str, rdtype: str = "A", *, tcp: bool = False, patience: float = 2.0
+def query_dns(
+    port: int, name: str, rdtype: str = "A", *, tcp: bool = False, timeout: float = 2.0
 ) -> dns.message.Message:
     """Send a DNS query to a gateway."""
     query = dns.message.make_query(name, rdtype)
     send = dns.query.tcp if tcp else dns.query.udp
-    return send(query, "127.0.0.1", patience, port)
+    return send(query, "127.0.0.1", timeout, port)
 
 
-def address(port: int, name: str = "www.z.", patience: float = 2.0) -> str:
+def address(port: int, name: str = "www.z.", timeout: float = 2.0) -> str:
     """Return the name's first address, or the response code if there is none."""
     try:
-        answer = ask(port, name, patience=patience)
+        answer = query_dns(port, name, timeout=timeout)
     except OSError:
         return "nobody"
     except dns.exception.Timeout:
@@ -86,15 +86,15 @@ def address(port: int, name: str = "www.z.", patience: float = 2.0) -> str:
     return dns.rcode.to_text(answer.rcode())
 
 
-def test_what_is_written_is_served_by_every_gateway(cluster: Cluster) -> None:
+def test_written_zones_are_served_by_every_gateway(cluster: Cluster) -> None:
     """8.4, 8.6: all gateways serve the same zones and updates over UDP and TCP."""
     ports = [free_port(), free_port()]
-    cluster.start(*(Gateway(cluster, serving(port)) for port in ports))
+    cluster.start(*(Gateway(cluster, dns_settings(port)) for port in ports))
     assert [address(port) for port in ports] == ["REFUSED", "REFUSED"]
     write(cluster, zone("www A 192.0.2.1\n*.w A 192.0.2.9\n"))
     for port in ports:
         wait_until(lambda port=port: address(port) == "192.0.2.1")  # type: ignore[misc]
-    answer = ask(ports[0], "a.b.w.z.", tcp=True)
+    answer = query_dns(ports[0], "a.b.w.z.", tcp=True)
     assert answer.flags & dns.flags.AA
     assert str(answer.answer[0][0]) == "192.0.2.9"
     delete(cluster, head_key(wire("z.")))
@@ -102,39 +102,39 @@ def test_what_is_written_is_served_by_every_gateway(cluster: Cluster) -> None:
 
 
 @pytest.mark.needs("dig")
-def test_dig_gets_what_it_asks_for(cluster: Cluster) -> None:
+def test_dig_options_are_supported(cluster: Cluster) -> None:
     """8.4: EDNS, cookies, TCP and a custom buffer size all work as dig sends them."""
     port = free_port()
-    gateway = cluster.gateway(serving(port))
+    gateway = cluster.gateway(dns_settings(port))
     write(cluster, zone("www A 192.0.2.1\n"))
     wait_until(lambda: address(port) == "192.0.2.1")
     for options in (["+notcp"], ["+tcp"], ["+noedns"], ["+bufsize=512"], ["+nocookie"]):
         command = ["dig", "@127.0.0.1", "-p", str(port), "WwW.z.", "A", *options]
-        told = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE).stdout
-        assert "status: NOERROR" in told
-        assert "flags: qr aa rd;" in told
-        assert "WwW.z.\t\t\t300\tIN\tA\t192.0.2.1" in told
-        assert ("COOKIE: " in told) == (options[0] not in ("+noedns", "+nocookie"))
+        output = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_TIMEOUT).stdout
+        assert "status: NOERROR" in output
+        assert "flags: qr aa rd;" in output
+        assert "WwW.z.\t\t\t300\tIN\tA\t192.0.2.1" in output
+        assert ("COOKIE: " in output) == (options[0] not in ("+noedns", "+nocookie"))
     status, body = gateway.internal("/metrics")
     assert status == 200
     assert b"smartgw_dns_zones 1\n" in body
     assert b'smartgw_dns_responses_total{transport="tcp"} 1\n' in body
 
 
-def test_zones_are_answered_from_without_the_bus(
-    bus: Nats, cluster: Cluster, tmp_path: Path
+def test_zones_are_served_without_nats(
+    nats_server: Nats, cluster: Cluster, tmp_path: Path
 ) -> None:
     """11.2: a gateway that starts without NATS serves its saved zones.
 
     Without saved zones, it never claims that a name is outside its zones.
     """
     port = free_port()
-    kept = {"bucket": "smartgw", "dir": str(tmp_path / "state")}
-    gateway = cluster.gateway({**serving(port, state=kept), **FAST_SHUTDOWN})
+    packed_zone = {"bucket": "smartgw", "dir": str(tmp_path / "state")}
+    gateway = cluster.gateway({**dns_settings(port, state=packed_zone), **FAST_SHUTDOWN})
     write(cluster, zone("www A 192.0.2.1\n"))
     wait_until(lambda: address(port) == "192.0.2.1")
     signal_and_wait(gateway)
-    bus.kill()
+    nats_server.kill()
     try:
         gateway.spawn()
         wait_until(lambda: address(port) == "192.0.2.1")
@@ -144,7 +144,7 @@ def test_zones_are_answered_from_without_the_bus(
         wait_until(lambda: gateway_answers(gateway))
         assert address(port) == "nothing"
     finally:
-        bus.start()
+        nats_server.start()
 
 
 def gateway_answers(gateway: Gateway) -> bool:
@@ -155,28 +155,28 @@ def gateway_answers(gateway: Gateway) -> bool:
         return False
 
 
-def test_the_next_generation_serves_at_the_same_sockets(cluster: Cluster) -> None:
+def test_successor_takes_over_the_dns_sockets(cluster: Cluster) -> None:
     """11.1: every query sent during a handover is answered."""
     port = free_port()
-    before = gateway_with_handover(cluster, {**serving(port), **FAST_SHUTDOWN})
+    old_gateway = gateway_with_handover(cluster, {**dns_settings(port), **FAST_SHUTDOWN})
     write(cluster, zone("www A 192.0.2.1\n"))
     wait_until(lambda: address(port) == "192.0.2.1")
-    after = Successor(before)
+    new_gateway = Successor(old_gateway)
     try:
-        after.spawn()
-        while not after.ready():
-            assert address(port, patience=PATIENCE) == "192.0.2.1"
+        new_gateway.spawn()
+        while not new_gateway.ready():
+            assert address(port, timeout=WAIT_TIMEOUT) == "192.0.2.1"
         for _ in range(200):
-            assert address(port, patience=PATIENCE) == "192.0.2.1"
-        assert exit_code(before) == 0
+            assert address(port, timeout=WAIT_TIMEOUT) == "192.0.2.1"
+        assert exit_code(old_gateway) == 0
         assert address(port) == "192.0.2.1"
-        assert not ask(port, "www.z.", tcp=True).rcode()
+        assert not query_dns(port, "www.z.", tcp=True).rcode()
     finally:
-        after.stop()
-        before.stop()
+        new_gateway.stop()
+        old_gateway.stop()
 
 
-def test_an_address_that_is_taken_is_told(cluster: Cluster) -> None:
+def test_address_in_use_is_reported(cluster: Cluster) -> None:
     """11.5: a gateway that cannot bind its DNS address fails to start and names the address."""
     with pytest.raises(RuntimeError, match=r"cannot serve DNS on 203\.0\.113\.1:53"):
         cluster.gateway({"state": {"bucket": "smartgw"}, "dns": {"listen": ["203.0.113.1:53"]}})

@@ -27,7 +27,7 @@ def _run(*arguments: str, **env: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("variable", ["CC", "LDFLAGS"])
-def test_a_variable_with_an_open_quote_is_named(
+def test_variable_with_unclosed_quote_is_reported(
     variable: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """12.6: the error is reported up front, without a traceback."""
@@ -36,14 +36,14 @@ def test_a_variable_with_an_open_quote_is_named(
         compiler.build(tmp_path / "out")
 
 
-def test_every_module_that_is_compiled_is_there() -> None:
+def test_every_compiled_module_exists() -> None:
     """12.6: `smartgw compile` lists only existing project modules, without duplicates."""
     missing = [str(path) for path in native.sources().values() if not path.is_file()]
     assert not missing
     assert len(set(native.MODULES)) == len(native.MODULES)
 
 
-def test_a_change_of_the_source_leaves_what_was_compiled_aside(
+def test_source_change_invalidates_compiled_code(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """12.6: compiled code is used only if it was built from the current source."""
@@ -58,10 +58,10 @@ def test_a_change_of_the_source_leaves_what_was_compiled_aside(
 
 @needs_compiled
 @needs_compiler
-def test_the_compiled_data_path_is_made_and_used() -> None:
+def test_compiled_data_path_is_built_and_used() -> None:
     """12.6: after `smartgw compile`, every listed module is loaded in compiled form."""
-    made = _run("-m", "smartgw", "compile")
-    assert made.returncode == 0, made.stderr
+    compilation = _run("-m", "smartgw", "compile")
+    assert compilation.returncode == 0, compilation.stderr
     script = (
         "from smartgw.base.build import native; assert native.install()\n"
         "import importlib\n"
@@ -73,7 +73,7 @@ def test_the_compiled_data_path_is_made_and_used() -> None:
     assert all(line.endswith(".so") for line in files.stdout.splitlines())
 
 
-_TO_A_WORKER = """
+_SEND_TO_WORKER_SCRIPT = """
 from smartgw.base.build import native; assert native.install()
 from smartgw.proxy.auth.api_keys import ApiKey
 
@@ -94,17 +94,17 @@ assert FrameDecoder().feed(encode(sent)) == [sent]
 
 @needs_compiled
 @needs_compiler
-def test_terms_and_budgets_reach_a_compiled_worker() -> None:
+def test_access_policies_and_budgets_reach_a_compiled_worker() -> None:
     """12.6, 14.1: plain `pickle` cannot restore an instance of a frozen compiled class."""
     assert _run("-m", "smartgw", "compile").returncode == 0
-    done = _run("-c", _TO_A_WORKER)
-    assert done.returncode == 0, done.stderr
+    result = _run("-c", _SEND_TO_WORKER_SCRIPT)
+    assert result.returncode == 0, result.stderr
 
 
 @needs_compiled
 @needs_compiler
 @pytest.mark.parametrize(("switch", "compiled"), [("", True), ("off", False)])
-def test_status_tells_whether_it_is_compiled(
+def test_status_reports_whether_code_is_compiled(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, switch: str, compiled: bool
 ) -> None:
     """11.3: status shows which build is running, and SMARTGW_NATIVE=off selects Python."""

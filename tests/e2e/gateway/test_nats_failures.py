@@ -47,7 +47,7 @@ def installation() -> Iterator[Installation]:
         assert "Traceback" not in gateway.log()
 
 
-def wait_unheard(gateway: Gateway, *hosts: Host) -> None:
+def wait_for_missing_heartbeats(gateway: Gateway, *hosts: Host) -> None:
     def reported() -> bool:
         message = gateway.problems().get("heartbeats_missing", {}).get("message", "")
         return all(host.host_id in message for host in hosts)
@@ -67,7 +67,7 @@ def test_a_frozen_server_fails_no_request(installation: Installation) -> None:
             first.freeze()
             wait_until(lambda: "unreachable" in degraded_servers(gateway).get("n0", ""))
             wait_until(lambda: "nats: reconnected" in sidecar.log(), description=sidecar.log)
-            wait_unheard(gateway, stuck, dying, revoked)
+            wait_for_missing_heartbeats(gateway, stuck, dying, revoked)
             wait_until(lambda: "'offline'" in str(nats_status(gateway)["buckets"]))
             output = status_output(gateway)
         assert set(traffic.results) == {200}
@@ -95,7 +95,7 @@ def test_a_partitioned_server_fails_no_request(installation: Installation) -> No
             description=lambda: nats_status(gateway),
         )
         # The host still publishes to n0, so this also shows that the gateway has left n0.
-        wait_unheard(gateway, host)
+        wait_for_missing_heartbeats(gateway, host)
     assert set(traffic.results) == {200}
 
     cluster.heartbeating.discard(host)

@@ -8,40 +8,40 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 
-from tests.e2e.drills.outages import OUTAGES, Scale, sit_out
+from tests.e2e.drills.outages import OUTAGES, Scale, run_outage
 
-SHORT = Scale(outage=2.5, stop=2.5, heartbeat=0.3, hosts=6)
-AT_ONCE = 4
+SHORT_SCALE = Scale(outage=2.5, stop=2.5, heartbeat=0.3, hosts=6)
+PARALLEL_OUTAGES = 4
 Outages = dict[str, "Future[str]"]
 
 
 @pytest.fixture(scope="module")
 def outages() -> Iterator[Outages]:
     """Start all outages except the first in the background."""
-    with ThreadPoolExecutor(AT_ONCE) as threads:
+    with ThreadPoolExecutor(PARALLEL_OUTAGES) as threads:
         yield {
-            name: threads.submit(sit_out, outage, SHORT)
+            name: threads.submit(run_outage, outage, SHORT_SCALE)
             for name, outage in OUTAGES.items()
             if name != "killed"
         }
 
 
-def test_the_bus_is_killed() -> None:
+def test_nats_is_killed() -> None:
     """1.7, R14: traffic continues; recovery causes no mass expiry or verification burst."""
-    assert "0 of 6 hosts lost" in sit_out(OUTAGES["killed"], SHORT)
+    assert "0 of 6 hosts lost" in run_outage(OUTAGES["killed"], SHORT_SCALE)
 
 
-def test_the_bus_is_frozen(outages: Outages) -> None:
+def test_nats_is_frozen(outages: Outages) -> None:
     """1.7: no host is removed when NATS freezes for many lease periods."""
     assert "0 of 6 hosts lost" in outages["frozen"].result()
 
 
-def test_the_bus_is_restarted(outages: Outages) -> None:
+def test_nats_is_restarted(outages: Outages) -> None:
     """1.7, R16: subscriptions are restored after NATS restarts, and no host is lost."""
     assert "0 of 6 hosts lost" in outages["restarted"].result()
 
 
-def test_a_slow_consumer(outages: Outages) -> None:
+def test_gateway_recovers_from_slow_consumer_disconnect(outages: Outages) -> None:
     """1.7, R16: a gateway that NATS disconnects reconnects and resynchronizes."""
     assert "0 of 6 hosts lost" in outages["slow-consumer"].result()
 
@@ -51,11 +51,11 @@ def test_the_gateway_is_stopped(outages: Outages) -> None:
     assert "0 of 6 hosts lost" in outages["stopped"].result()
 
 
-def test_the_clock_steps(outages: Outages) -> None:
+def test_wall_clock_jumps(outages: Outages) -> None:
     """1.7: a one-hour clock jump in either direction demotes no host and fails no request."""
     assert "0 of 6 hosts lost" in outages["stepped"].result()
 
 
-def test_everything_is_told_anew(outages: Outages) -> None:
+def test_full_resync_fails_no_requests(outages: Outages) -> None:
     """R09: no request fails during a full table resync under load with wildcard claims."""
     assert "0 of 6 hosts lost" in outages["resynchronised"].result()

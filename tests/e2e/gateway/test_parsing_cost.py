@@ -22,10 +22,10 @@ from tests.support.access_log import entry
 from tests.support.fuzzing import cost as work
 from tests.support.fuzzing import costly_inputs as work_inputs
 from tests.support.fuzzing.cost import Meter, Site
-from tests.support.fuzzing.costly_inputs import HARDEST, MESSAGE_BYTES, RECORD_BYTES, Input
+from tests.support.fuzzing.costly_inputs import COSTLIEST_UNITS, MESSAGE_BYTES, RECORD_BYTES, Input
 from tests.support.gateway import Cluster, identity_of
 
-ROOM = 3
+TOLERANCE_FACTOR = 3
 """Multiplier for the limit, because concurrent tests disturb the measurements.
 
 `./run prove slow-table` enforces the exact limit.
@@ -35,87 +35,87 @@ ROOM = 3
 @pytest.fixture(scope="module")
 def site(cluster: Cluster) -> Iterator[Site]:
     """The gateway and app to measure."""
-    made = Site(cluster)
-    yield made
-    made.stop()
+    instance = Site(cluster)
+    yield instance
+    instance.stop()
 
 
 @pytest.fixture(scope="module")
-def plain(site: Site) -> float:
+def baseline_cost(site: Site) -> float:
     """The CPU seconds that an ordinary request costs."""
     return site.plain()
 
 
-def faults(meter: Meter, inputs: Iterable[Input], plain: float) -> list[str]:
+def find_costly_inputs(meter: Meter, inputs: Iterable[Input], baseline_cost: float) -> list[str]:
     """Describe the inputs that cost too much."""
-    found = [finding.fault(ROOM * plain) for finding in work.look_at_all(meter, inputs, plain)]
-    assert len(found) > 5
-    return [fault for fault in found if fault]
+    descriptions = [finding.violation(TOLERANCE_FACTOR * baseline_cost) for finding in work.measure_inputs(meter, inputs, baseline_cost)]
+    assert len(descriptions) > 5
+    return [fault for fault in descriptions if fault]
 
 
-def test_no_connection_waits_for_a_larger_table_of_descriptors(site: Site) -> None:
+def test_descriptor_table_is_preallocated(site: Site) -> None:
     """9.4: growing the table would stall all requests several times early in a flood."""
     status = Path(f"/proc/{site.gateway.pid}/status").read_text()
     assert int(status.partition("FDSize:")[2].split()[0]) >= 1_024
 
 
-def test_requests(site: Site, plain: float) -> None:
+def test_request_cost_is_bounded(site: Site, baseline_cost: float) -> None:
     """3.11: no target, header or body costs over 45 ordinary requests or outgrows its size."""
-    assert faults(work.Asked(site), work_inputs.requests(HARDEST), plain) == []
+    assert find_costly_inputs(work.RequestMeter(site), work_inputs.requests(COSTLIEST_UNITS), baseline_cost) == []
 
 
-def test_cookies_of_apps_that_keep_their_callers(plain: float) -> None:
+def test_sticky_cookie_cost_is_bounded(baseline_cost: float) -> None:
     """3.7: finding the sticky cookie among thousands of cookies is cheap."""
-    assert faults(work.kept_callers(), work_inputs.COOKIES, plain) == []
+    assert find_costly_inputs(work.sticky_sessions(), work_inputs.COOKIES, baseline_cost) == []
 
 
-def test_answers_of_hosts(site: Site, plain: float) -> None:
+def test_host_response_cost_is_bounded(site: Site, baseline_cost: float) -> None:
     """3.5: no response header from a hostile host is too expensive to process."""
-    assert faults(work.Answered(site), work_inputs.answers(HARDEST), plain) == []
+    assert find_costly_inputs(work.ResponseMeter(site), work_inputs.responses(COSTLIEST_UNITS), baseline_cost) == []
 
 
 @pytest.mark.parametrize("tcp", [False, True])
-def test_packets(plain: float, tcp: bool) -> None:
+def test_dns_packet_cost_is_bounded(baseline_cost: float, tcp: bool) -> None:
     """8.4: no DNS packet is too expensive to process, whatever it contains."""
-    assert faults(work.packets(tcp=tcp), work_inputs.PACKETS, plain) == []
+    assert find_costly_inputs(work.packets(tcp=tcp), work_inputs.PACKETS, baseline_cost) == []
 
 
 @pytest.mark.parametrize("apps", [(), ("*",), work_inputs.PATTERNS])
-def test_messages_of_hosts(plain: float, apps: tuple[str, ...]) -> None:
+def test_host_message_cost_is_bounded(baseline_cost: float, apps: tuple[str, ...]) -> None:
     """1.4: a NATS message stays cheap regardless of the number of apps and patterns."""
     inputs = (
         *work_inputs.in_json(work.description, MESSAGE_BYTES),
         *work_inputs.apps(work.description, MESSAGE_BYTES),
     )
-    assert faults(work.signed_messages(*apps), inputs, plain) == []
+    assert find_costly_inputs(work.signed_messages(*apps), inputs, baseline_cost) == []
 
 
-def test_records_of_apps(plain: float) -> None:
+def test_app_record_cost_is_bounded(baseline_cost: float) -> None:
     """3.2: no app record in the state store is too expensive to parse."""
     inputs = (
         *work_inputs.in_json(work.app_record, RECORD_BYTES),
         *work_inputs.names(work.app_record, RECORD_BYTES),
     )
-    assert faults(work.records(work.APP_KEY), inputs, plain) == []
+    assert find_costly_inputs(work.records(work.APP_KEY), inputs, baseline_cost) == []
 
 
-def test_records_of_enrollments(plain: float) -> None:
+def test_enrollment_record_cost_is_bounded(baseline_cost: float) -> None:
     """1.4: no enrollment record is too expensive to parse."""
     inputs = (
         *work_inputs.in_json(work.enrollment_record, RECORD_BYTES),
         *work_inputs.apps(work.enrollment_record, RECORD_BYTES),
     )
-    assert faults(work.records(work.ENROLLMENT_KEY), inputs, plain) == []
+    assert find_costly_inputs(work.records(work.ENROLLMENT_KEY), inputs, baseline_cost) == []
 
 
-def test_credentials(plain: float) -> None:
+def test_credential_cost_is_bounded(baseline_cost: float) -> None:
     """10.2: no unsigned token is too expensive to reject."""
     keys = parse_keys(key_set((identity_of("issuer").public_key,)).encode())
-    assert faults(work.tokens(keys), work_inputs.TOKENS, plain) == []
+    assert find_costly_inputs(work.tokens(keys), work_inputs.TOKENS, baseline_cost) == []
 
 
 @pytest.mark.parametrize("unit", work_inputs.UNITS.values(), ids=work_inputs.UNITS)
-def test_a_line_of_the_log_is_about_as_long_as_its_request(unit: bytes) -> None:
+def test_log_line_size_is_proportional_to_request_size(unit: bytes) -> None:
     """11.3: a log line is at most twice the size of its request, plus a fixed overhead."""
     target, agent = work_inputs.filled(unit, 8_000), work_inputs.filled(unit, 1_000)
     line, failed = Formatter().lines([entry(target=target, user_agent=agent)], 0.0)
@@ -124,36 +124,36 @@ def test_a_line_of_the_log_is_about_as_long_as_its_request(unit: bytes) -> None:
     assert target.startswith(json.loads(line)["uri"].removesuffix("...").encode("latin-1"))
 
 
-def pieces(size: int) -> float:
+def bytewise_trailer_cost(size: int) -> float:
     """Return the CPU seconds needed to parse `size` bytes of trailers, one byte at a time."""
     data = b"0\r\na: " + b"x" * size
 
     def feed(_: bytes) -> None:
         body = ChunkedBody(HeadLimits())
-        for place in range(len(data)):
-            body.feed(data[place : place + 1])
+        for offset in range(len(data)):
+            body.feed(data[offset : offset + 1])
 
-    return min(work.Called(feed).cost(data, 1) for _ in range(3))
+    return min(work.FunctionMeter(feed).cost(data, 1) for _ in range(3))
 
 
-def test_a_message_in_small_pieces() -> None:
+def test_fragmented_message_is_parsed_in_linear_time() -> None:
     """3.11: earlier data is never rescanned, however small the fragments are."""
-    assert pieces(16_000) <= 2 * 8 * pieces(2_000)
+    assert bytewise_trailer_cost(16_000) <= 2 * 8 * bytewise_trailer_cost(2_000)
 
 
-def test_a_head_in_small_pieces(site: Site) -> None:
+def test_fragmented_request_head_is_parsed_in_linear_time(site: Site) -> None:
     """3.11: ten times as many reads of a request head cost about ten times as much.
 
     The ratio can be slightly higher, because the kernel coalesces fragments when it can.
     """
 
     def cost(size: int) -> float:
-        head = work_inputs.request(work_inputs.NOBODY, b"/", b"a: " + b"x" * size)
-        before = site.used()
+        head = work_inputs.request(work_inputs.UNKNOWN_HOSTNAME, b"/", b"a: " + b"x" * size)
+        before = site.cpu_seconds()
         with site.gateway.downstream(timeout=60) as client:
-            for place in range(len(head)):
-                client.send(head[place : place + 1])
+            for offset in range(len(head)):
+                client.send(head[offset : offset + 1])
             assert client.read_response().status == 404
-        return site.used() - before
+        return site.cpu_seconds() - before
 
     assert min(cost(15_000) for _ in range(3)) <= 2 * 10 * max(cost(1_500) for _ in range(3))

@@ -23,19 +23,19 @@ from tests.support.dns.resolvers import Resolver
 from tests.support.gateway import wait_until
 from tests.support.process_logs import ProcessLog
 from tests.support.programs import SMARTGW, Program, run
-from tests.support.servers import PATIENCE, free_port
+from tests.support.servers import WAIT_TIMEOUT, free_port
 from tests.support.tls import TlsDownstream
 from tests.support.upstreams import Upstream, serve
 
 NAME = "shop.example.com"
 
 
-def _here(query: dns.message.Message) -> dns.message.Message:
+def _resolve_to_loopback(query: dns.message.Message) -> dns.message.Message:
     """Resolve every name to this machine."""
     answer = dns.message.make_response(query, recursion_available=True)
-    asked = query.question[0]
-    if asked.rdtype == dns.rdatatype.A:
-        answer.answer.append(dns.rrset.from_text(asked.name, 60, "IN", "A", "127.0.0.1"))
+    question = query.question[0]
+    if question.rdtype == dns.rdatatype.A:
+        answer.answer.append(dns.rrset.from_text(question.name, 60, "IN", "A", "127.0.0.1"))
     return answer
 
 
@@ -45,7 +45,7 @@ class Machine:
     def __init__(self) -> None:
         self.http = free_port()
         self.https = free_port()
-        self.resolver = Resolver(_here)
+        self.resolver = Resolver(_resolve_to_loopback)
         self.pebble = Pebble(dns_port=self.resolver.address[1])
         self.pebble.set_http01_port(self.http)
         self.pebble.start()
@@ -53,22 +53,22 @@ class Machine:
 
     def proxy(self, folder: Path, *options: str) -> contextlib.AbstractContextManager[Program]:
         """Run `smartgw proxy`, with `folder` as its temporary directory."""
-        authority = ["--acme-directory", self.pebble.directory]
-        authority += ["--acme-ca", str(self.pebble.ca_file)]
+        acme_args = ["--acme-directory", self.pebble.directory]
+        acme_args += ["--acme-ca", str(self.pebble.ca_file)]
         ports = ["--http-port", str(self.http), "--https-port", str(self.https)]
         site = [*SMARTGW, "proxy", "--from", NAME, "--to", self.app.address]
-        return self.run([*site, *ports, *authority, *options], folder)
+        return self.run([*site, *ports, *acme_args, *options], folder)
 
     @contextlib.contextmanager
     def run(self, command: Sequence[str], folder: Path) -> Iterator[Program]:
         host, port = self.resolver.address
-        own = {
+        overrides = {
             "TMPDIR": str(folder),
             "SMARTGW_DOMAINS__RESOLVERS": f"{host}:{port}",
             "SMARTGW_ACME__HTTP_PORT": str(self.http),
         }
         logs = ProcessLog("smartgw proxy", folder, "**/*.log")
-        process = Program(command, env=os.environ | own)
+        process = Program(command, env=os.environ | overrides)
         try:
             yield process
         finally:
@@ -76,7 +76,7 @@ class Machine:
             process.communicate()
             logs.close()
 
-    def shown(self) -> bytes | None:
+    def served_certificate(self) -> bytes | None:
         """Return the certificate that the app is served with, or None if it does not respond."""
         context = ssl.create_default_context(cadata=self.pebble.root().decode())
         with (
@@ -99,15 +99,15 @@ class Machine:
 
 @pytest.fixture(scope="module")
 def machine() -> Iterator[Machine]:
-    made = Machine()
-    yield made
-    made.stop()
+    instance = Machine()
+    yield instance
+    instance.stop()
 
 
-def _end(process: Program) -> str:
+def _interrupt(process: Program) -> str:
     """Send Ctrl-C and return the program's stderr."""
     process.send_signal(signal.SIGINT)
-    output, errors = process.communicate(timeout=PATIENCE)
+    output, errors = process.communicate(timeout=WAIT_TIMEOUT)
     assert process.returncode == 0, output + errors
     return errors
 
@@ -116,14 +116,14 @@ def test_ctrl_c_leaves_nothing(machine: Machine, tmp_path: Path) -> None:
     """17.32: the app is served over HTTPS, and Ctrl-C leaves no file, process or port."""
     with machine.proxy(tmp_path) as process:
         assert process.stdout.readline() == f"https://{NAME}:{machine.https}/\n"
-        assert machine.shown() is not None
-        assert "--cacert" not in _end(process)
+        assert machine.served_certificate() is not None
+        assert "--cacert" not in _interrupt(process)
     assert machine.is_quiet()
     assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.needs("curl")
-def test_a_name_without_a_domain_says_what_to_trust(machine: Machine, tmp_path: Path) -> None:
+def test_local_name_prints_the_root_to_trust(machine: Machine, tmp_path: Path) -> None:
     """17.32: curl rejects a certificate from the gateway's own CA until given the root."""
     site = [
         "proxy",
@@ -139,7 +139,7 @@ def test_a_name_without_a_domain_says_what_to_trust(machine: Machine, tmp_path: 
         wait_until(lambda: process.errors.endswith(f":{machine.https}/\n"))
         curl = shlex.split(process.errors.splitlines()[-1])
         curl += ["-fsS", "--resolve", f"shop.localhost:{machine.https}:127.0.0.1"]
-        subprocess.run(curl, check=True, timeout=PATIENCE, stdout=subprocess.DEVNULL)
+        subprocess.run(curl, check=True, timeout=WAIT_TIMEOUT, stdout=subprocess.DEVNULL)
         settings = tomllib.loads((tmp_path / "smartgw.toml").read_text())
         root = "certs", "root", "--endpoint", settings["listen"]["internal"]
         assert run(*root, "shop.localhost")[1] == (tmp_path / "root.pem").read_text()
@@ -148,24 +148,24 @@ def test_a_name_without_a_domain_says_what_to_trust(machine: Machine, tmp_path: 
             in run(*root, "shpo.localhost")[2]
         )
         assert "two labels" in run(*root, "no name")[2]
-        _end(process)
+        _interrupt(process)
 
 
-def test_what_was_saved_serves_the_same(machine: Machine, tmp_path: Path) -> None:
+def test_saved_units_serve_the_same_site(machine: Machine, tmp_path: Path) -> None:
     """17.32: the saved systemd units serve the site with the same certificate."""
     folder = tmp_path / "a site"
     with machine.proxy(tmp_path, "--save", str(folder)) as process:
         process.stdout.readline()
-        before = machine.shown()
+        before = machine.served_certificate()
         assert before is not None
-        _end(process)
+        _interrupt(process)
     units = [path.read_text() for path in folder.glob("*.service")]
     lines = [line for text in units for line in text.splitlines()]
     starts = [line.partition("=")[2] for line in lines if line.startswith("ExecStart=")]
     with contextlib.ExitStack() as running:
         for start in starts:
             running.enter_context(machine.run(shlex.split(start), tmp_path))
-        wait_until(lambda: machine.shown() == before)
+        wait_until(lambda: machine.served_certificate() == before)
 
 
 def test_a_saved_site_starts_again(tmp_path: Path) -> None:
@@ -182,27 +182,27 @@ def test_a_saved_site_starts_again(tmp_path: Path) -> None:
         first.write()
 
 
-def test_what_stands_in_the_way_is_said(machine: Machine, tmp_path: Path) -> None:
+def test_startup_problems_are_reported(machine: Machine, tmp_path: Path) -> None:
     """17.32: the command reports a port that is in use and an app that is not running."""
     with machine.proxy(tmp_path, "--http-port", str(machine.app.port)) as process:
         assert f"port {machine.app.port} is already in use" in process.communicate()[1]
         assert process.returncode == 1
     machine.app.refuse()
     with machine.proxy(tmp_path) as process:
-        said = f"nothing is listening at {machine.app.address}: start your app\n"
-        wait_until(lambda: process.errors == said, description=lambda: process.errors)
-        _end(process)
+        expected = f"nothing is listening at {machine.app.address}: start your app\n"
+        wait_until(lambda: process.errors == expected, description=lambda: process.errors)
+        _interrupt(process)
 
 
 def test_a_saved_site_takes_a_new_contact_address(tmp_path: Path) -> None:
     """9.5: `--email` replaces the saved address, and a start without it keeps the address."""
     site = ("http://127.0.0.1:3000", (80, 443), "letsencrypt", None)
-    for given, saved in (
+    for email_args, saved in (
         (None, None),
         ("a@example.com", "a@example.com"),
         ("b@example.com", "b@example.com"),
         (None, "b@example.com"),
     ):
-        plan_site(tmp_path, *site, contact=given).write()
+        plan_site(tmp_path, *site, contact=email_args).write()
         settings = tomllib.loads((tmp_path / "smartgw.toml").read_text())
         assert settings["acme"].get("email") == saved

@@ -11,13 +11,13 @@ from urllib.parse import urlencode
 
 import pytest
 
-from tests.support.faulty_networks import Wired, answering_as
+from tests.support.faulty_networks import FaultyFederation, respond_as
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
 from tests.support.raw_http import RawResponse
 from tests.support.servers import Nats
-from tests.support.upstreams import HANDSHAKE, Connection, Request, Script, accept, each
+from tests.support.upstreams import HANDSHAKE, Connection, Request, Script, accept_websocket, per_request
 
-TIMES = 20
+REPETITIONS = 20
 
 
 @pytest.fixture(scope="module")
@@ -43,18 +43,18 @@ def register(gateways: list[Gateway], app: str, sticky: object) -> None:
     assert status in (200, 201), body
     for gateway in gateways:
         wait_until(
-            lambda gateway=gateway: explained(gateway, app)["policy"]["sticky"] == sticky,  # type: ignore[misc]
+            lambda gateway=gateway: explain(gateway, app)["policy"]["sticky"] == sticky,  # type: ignore[misc]
             description="the record to apply",
         )
 
 
-def explained(gateway: Gateway, app: str, **asked: str) -> dict[str, Any]:
+def explain(gateway: Gateway, app: str, **params: str) -> dict[str, Any]:
     """Return how the gateway would handle a request for the app."""
-    query = urlencode({"host": f"{app}.{BASE_DOMAIN}", **asked})
+    query = urlencode({"host": f"{app}.{BASE_DOMAIN}", **params})
     status, body = gateway.internal(f"/api/v3/explain?{query}")
     assert status == 200, body
-    found: dict[str, Any] = json.loads(body)
-    return found
+    explanation: dict[str, Any] = json.loads(body)
+    return explanation
 
 
 def cookie_of(answer: RawResponse) -> str:
@@ -63,15 +63,15 @@ def cookie_of(answer: RawResponse) -> str:
     return f"Cookie: {'; '.join(pairs)}"
 
 
-def hosts_of(cluster: Cluster, app: str, *fields: str) -> dict[str, Host]:
+def hosts_of(cluster: Cluster, app: str, *headers: str) -> dict[str, Host]:
     """Start three hosts that identify themselves in their responses."""
-    found = {}
+    explanation = {}
     for name in ("one", "two", "three"):
-        found[name] = cluster.host(answering_as(name, "200 OK", *fields), app)
-    return found
+        explanation[name] = cluster.host(respond_as(name, "200 OK", *headers), app)
+    return explanation
 
 
-def test_a_caller_with_a_cookie_comes_back(cluster: Cluster, gateways: list[Gateway]) -> None:
+def test_caller_with_cookie_returns_to_the_same_host(cluster: Cluster, gateways: list[Gateway]) -> None:
     """3.7: every gateway and worker sends the caller to the host of the first response.
 
     The app never sees the cookie. When that host goes away, the caller moves to another host and
@@ -81,30 +81,30 @@ def test_a_caller_with_a_cookie_comes_back(cluster: Cluster, gateways: list[Gate
     hosts = hosts_of(cluster, app)
     register(gateways, app, "cookie")
     hostname = f"{app}.{BASE_DOMAIN}"
-    seen = set()
-    for _ in range(TIMES):
+    seen_hosts = set()
+    for _ in range(REPETITIONS):
         first = gateways[0].request(hostname)
         cookie = cookie_of(first)
-        seen.add(first.body)
+        seen_hosts.add(first.body)
         for gateway in gateways * 3:
-            again = gateway.request(hostname, "/again", "GET", f"{cookie}; mine=1")
-            assert (again.body, again.header_values("set-cookie")) == (first.body, [])
-    assert len(seen) > 1
+            follow_up = gateway.request(hostname, "/again", "GET", f"{cookie}; mine=1")
+            assert (follow_up.body, follow_up.header_values("set-cookie")) == (first.body, [])
+    assert len(seen_hosts) > 1
     requests = [request for host in hosts.values() for request in host.upstream.requests]
-    assert {request.one("cookie") for request in requests} == {"", "mine=1"}
-    told = explained(gateways[1], app, header=cookie)["sticky"]
-    kept = hosts.pop(first.body.decode())
-    assert told == {"host_id": kept.host_id, "reason": "selected by the cookie smartgw_host"}
-    kept.stop()
+    assert {request.header("cookie") for request in requests} == {"", "mine=1"}
+    explained_sticky = explain(gateways[1], app, header=cookie)["sticky"]
+    sticky_host = hosts.pop(first.body.decode())
+    assert explained_sticky == {"host_id": sticky_host.host_id, "reason": "selected by the cookie smartgw_host"}
+    sticky_host.stop()
     for gateway in gateways:
-        wait_until(lambda gateway=gateway: gateway.state(kept.host_id) != "healthy")  # type: ignore[misc]
+        wait_until(lambda gateway=gateway: gateway.state(sticky_host.host_id) != "healthy")  # type: ignore[misc]
     moved = gateways[1].request(hostname, "/", "GET", cookie)
     assert moved.body.decode() in hosts
     for gateway in gateways * 3:
         assert gateway.request(hostname, "/", "GET", cookie_of(moved)).body == moved.body
 
 
-def test_a_host_that_refuses_gives_its_caller_to_another(
+def test_caller_moves_when_its_host_refuses_connections(
     cluster: Cluster, gateways: list[Gateway]
 ) -> None:
     """3.7: nothing was sent, so even a write moves to the next host, and the caller stays."""
@@ -120,25 +120,25 @@ def test_a_host_that_refuses_gives_its_caller_to_another(
     assert gateways[0].request(hostname, "/", "GET", cookie_of(moved)).body == moved.body
 
 
-def test_the_apps_own_session_is_kept(cluster: Cluster, gateways: list[Gateway]) -> None:
+def test_stickiness_follows_the_apps_session_cookie(cluster: Cluster, gateways: list[Gateway]) -> None:
     """3.7: the gateway sets its cookie along with the app's; other requests go to any host."""
     app = cluster.new_app()
     hosts_of(cluster, app, "Set-Cookie: sid=31d4; Path=/; Max-Age=600")
     register(gateways, app, {"cookie": "sid"})
     hostname = f"{app}.{BASE_DOMAIN}"
     first = gateways[0].request(hostname)
-    own, ours = [value.decode() for value in first.header_values("set-cookie")]
-    assert own == "sid=31d4; Path=/; Max-Age=600"
-    assert ours.endswith("; Path=/; Max-Age=600; HttpOnly")
-    for gateway in gateways * TIMES:
+    app_cookie, gateway_cookie = [value.decode() for value in first.header_values("set-cookie")]
+    assert app_cookie == "sid=31d4; Path=/; Max-Age=600"
+    assert gateway_cookie.endswith("; Path=/; Max-Age=600; HttpOnly")
+    for gateway in gateways * REPETITIONS:
         assert gateway.request(hostname, "/", "GET", cookie_of(first)).body == first.body
-    without = cookie_of(first).replace("sid=31d4; ", "")
-    found = {gateways[0].request(hostname, "/", "GET", without).body for _ in range(TIMES)}
-    assert len(found) > 1
+    no_session_cookie = cookie_of(first).replace("sid=31d4; ", "")
+    explanation = {gateways[0].request(hostname, "/", "GET", no_session_cookie).body for _ in range(REPETITIONS)}
+    assert len(explanation) > 1
 
 
 @pytest.mark.parametrize("sticky", [{"header": "x-tenant"}, "address"])
-def test_a_header_or_an_address_has_one_host(
+def test_header_or_address_maps_to_one_host(
     cluster: Cluster, gateways: list[Gateway], sticky: object
 ) -> None:
     """3.7: every gateway and worker picks the same host, without setting a cookie."""
@@ -146,14 +146,14 @@ def test_a_header_or_an_address_has_one_host(
     hosts = hosts_of(cluster, app)
     register(gateways, app, sticky)
     hostname = f"{app}.{BASE_DOMAIN}"
-    answers = [gateway.request(hostname, "/", "GET", "X-Tenant: 7") for gateway in gateways * TIMES]
+    answers = [gateway.request(hostname, "/", "GET", "X-Tenant: 7") for gateway in gateways * REPETITIONS]
     (body,) = {answer.body for answer in answers}
     assert not any(answer.header_values("set-cookie") for answer in answers)
-    told = explained(gateways[1], app, header="X-Tenant: 7", client="127.0.0.1")
-    assert told["sticky"]["host_id"] == hosts[body.decode()].host_id
+    explained_sticky = explain(gateways[1], app, header="X-Tenant: 7", client="127.0.0.1")
+    assert explained_sticky["sticky"]["host_id"] == hosts[body.decode()].host_id
 
 
-def test_a_drained_host_keeps_who_has_it(cluster: Cluster, gateways: list[Gateway]) -> None:
+def test_drained_host_keeps_existing_callers(cluster: Cluster, gateways: list[Gateway]) -> None:
     """11.1, 3.7: a drained host gets no new callers but keeps existing ones until it stops."""
     app = cluster.new_app()
     hosts = hosts_of(cluster, app)
@@ -164,8 +164,8 @@ def test_a_drained_host_keeps_who_has_it(cluster: Cluster, gateways: list[Gatewa
     assert gateways[1].internal("/api/v3/drain", "POST", {"host": host.host_id})[0] == 200
     ask = partial(gateways[1].request, hostname, "/", "GET")
     # Wait until both workers know about the drain.
-    wait_until(lambda: all(ask().body != first.body for _ in range(TIMES)))
-    for _ in range(TIMES):
+    wait_until(lambda: all(ask().body != first.body for _ in range(REPETITIONS)))
+    for _ in range(REPETITIONS):
         assert ask(cookie_of(first)).body == first.body
 
 
@@ -174,16 +174,16 @@ def test_a_websocket_gets_the_cookie_and_keeps_the_host(
 ) -> None:
     """3.7: a 101 response sets the sticky cookie like any other response."""
 
-    def named(name: str) -> Script:
+    def named_script(name: str) -> Script:
         def switch(connection: Connection, request: Request) -> None:
-            accept(connection, request, fields=f"X-Host-Of: {name}\r\n".encode())
-            connection.ended(5)
+            accept_websocket(connection, request, headers=f"X-Host-Of: {name}\r\n".encode())
+            connection.wait_closed(5)
 
-        return each(switch)
+        return per_request(switch)
 
     app = cluster.new_app()
     for name in ("one", "two"):
-        cluster.host(named(name), app)
+        cluster.host(named_script(name), app)
     register(gateways, app, "cookie")
     handshake = HANDSHAKE.format(hostname=f"{app}.{BASE_DOMAIN}")
     for _ in range(5):
@@ -193,33 +193,33 @@ def test_a_websocket_gets_the_cookie_and_keeps_the_host(
         assert first.status == 101
         for gateway in gateways * 3:
             with gateway.downstream() as client:
-                again = handshake.replace("\r\n\r\n", f"\r\n{cookie_of(first)}\r\n\r\n")
-                client.send(again.encode())
+                follow_up = handshake.replace("\r\n\r\n", f"\r\n{cookie_of(first)}\r\n\r\n")
+                client.send(follow_up.encode())
                 assert client.read_response().header("x-host-of") == first.header("x-host-of")
 
 
-def test_the_owners_cluster_decides(tmp_path: Path) -> None:
+def test_owner_cluster_picks_the_sticky_host(tmp_path: Path) -> None:
     """3.7: the owner cluster picks the host, and a failover cluster leaves the cookie alone."""
-    with Wired(tmp_path, ("c1", "c2"), jetstream=True) as two:
-        app = two.app("c2")
+    with FaultyFederation(tmp_path, ("c1", "c2"), jetstream=True) as clusters:
+        app = clusters.app("c2")
         for cluster in ("c1", "c2"):
             for name in ("one", "two", "three"):
-                two.host(cluster, app, answering_as(f"{cluster} {name}"))
-        register([*two.gateways.values()], app, "cookie")
-        first = two.ask("c1", app)
+                clusters.host(cluster, app, respond_as(f"{cluster} {name}"))
+        register([*clusters.gateways.values()], app, "cookie")
+        first = clusters.request("c1", app)
         cookie = cookie_of(first)
         assert first.body.startswith(b"c2 ")
-        for at in ("c1", "c2") * TIMES:
-            again = two.ask(at, app, "/", "POST", fields=[cookie])
-            assert (again.body, again.header_values("set-cookie")) == (first.body, [])
-        told = explained(two.gateways["c1"], app, header=cookie)["sticky"]
-        assert told == {"host_id": None, "reason": "chosen by cluster c2"}
-        two.wires["c2"].set("refuse")
-        for fields in ([cookie], []):
-            instead = two.ask("c1", app, fields=fields)
-            assert (instead.header("x-failover-cluster"), instead.header_values("set-cookie")) == (
+        for cluster_id in ("c1", "c2") * REPETITIONS:
+            follow_up = clusters.request(cluster_id, app, "/", "POST", fields=[cookie])
+            assert (follow_up.body, follow_up.header_values("set-cookie")) == (first.body, [])
+        explained_sticky = explain(clusters.gateways["c1"], app, header=cookie)["sticky"]
+        assert explained_sticky == {"host_id": None, "reason": "chosen by cluster c2"}
+        clusters.relays["c2"].set("refuse")
+        for headers in ([cookie], []):
+            failover_response = clusters.request("c1", app, fields=headers)
+            assert (failover_response.header("x-failover-cluster"), failover_response.header_values("set-cookie")) == (
                 "c1",
                 [],
             )
-        two.heal()
-        assert two.ask("c1", app, fields=[cookie]).body == first.body
+        clusters.heal()
+        assert clusters.request("c1", app, fields=[cookie]).body == first.body

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 
 from tests.support.gateway import Cluster, Gateway, MakeHost, wait_until
 from tests.support.generations import metric
-from tests.support.tunnel_hosts import DialingHost
+from tests.support.tunnel_hosts import TunnelHostProcess
 from tests.support.upstreams import Upstream, serve
 
 
@@ -30,7 +30,7 @@ def test_the_gateway_drops_a_tunnel_whose_pings_go_unanswered(
     url = f"http://127.0.0.1:{gateway.port}"
     with (
         closing(Upstream(serve)) as app,
-        DialingHost(cluster, cluster.new_app(), host_id, app.port, url) as host,
+        TunnelHostProcess(cluster, cluster.new_app(), host_id, app.port, url) as host,
     ):
         assert gateway.host_record(host_id)["tunnels"]
         host.freeze()

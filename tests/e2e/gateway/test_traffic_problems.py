@@ -12,12 +12,12 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
 from smartgw_certs.local import new_local_ca
-from tests.support.dns.resolvers import Resolver, missing
+from tests.support.dns.resolvers import Resolver, respond_nxdomain
 from tests.support.gateway import Cluster, Gateway, Host, seed_file, wait_until
 from tests.support.programs import run
 from tests.support.rollout_gateways import call
 from tests.support.servers import Nats, free_port
-from tests.support.upstreams import Upstream, each
+from tests.support.upstreams import Upstream, per_request
 
 ONLY_API = {"routes": [{"name": "api", "match": [{"prefix": "/api"}]}]}
 ISSUER = "https://login.example"
@@ -33,7 +33,7 @@ def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gateway]:
         "roles": ["session"],
         "jwks_url": f"http://127.0.0.1:{free_port()}/keys",
     }
-    resolver = Resolver(missing)
+    resolver = Resolver(respond_nxdomain)
     settings = {
         "processes": {"workers": 2},
         "listen": {"https": [f"127.0.0.1:{free_port()}"]},
@@ -67,25 +67,25 @@ def write(gateway: Gateway, path: str, body: object) -> int:
 
 def problem_of(gateway: Gateway, problem_id: str, host: Host) -> dict[str, Any] | None:
     problems = call(gateway, "GET", "problems")["problems"]
-    found = (one for one in problems if one["id"] == problem_id and not one["resolved_at"])
-    return next((one for one in found if f" {host.app} " in one["message"]), None)
+    matches = (entry for entry in problems if entry["id"] == problem_id and not entry["resolved_at"])
+    return next((entry for entry in matches if f" {host.app} " in entry["message"]), None)
 
 
 def wait_for_problem(
     gateway: Gateway, problem_id: str, host: Host, send: Callable[[], object]
 ) -> dict[str, Any]:
     """Keep sending requests until an app has a problem, and return the problem."""
-    found = []
+    matches = []
 
     def reported() -> bool:
         for _ in range(5):
             send()
         if problem := problem_of(gateway, problem_id, host):
-            found.append(problem)
-        return bool(found)
+            matches.append(problem)
+        return bool(matches)
 
     wait_until(reported, description=gateway.problems)
-    return found[0]
+    return matches[0]
 
 
 def warm_up(gateway: Gateway, host: Host, hostname: str, path: str) -> None:
@@ -94,7 +94,7 @@ def warm_up(gateway: Gateway, host: Host, hostname: str, path: str) -> None:
     def counted() -> bool:
         gateway.request(hostname, path)
         hosts = call(gateway, "GET", f"traffic/{host.app}")["hosts"]
-        return any(one["host_id"] == host.host_id for one in hosts)
+        return any(entry["host_id"] == host.host_id for entry in hosts)
 
     wait_until(counted)
 
@@ -143,7 +143,7 @@ def test_rules_that_break_an_app_are_named_with_their_rollback(gateway: Gateway)
         ({}, "404 unknown_host"),
     ],
 )
-def test_a_change_of_the_app_itself(gateway: Gateway, fields: dict[str, Any], error: str) -> None:
+def test_breaking_change_to_the_app_record_is_reported(gateway: Gateway, fields: dict[str, Any], error: str) -> None:
     (hostname,) = fields.get("hostnames", ["removed.localhost"])
     host = new_app(gateway, hostnames=[hostname])
     warm_up(gateway, host, hostname, "/")
@@ -153,10 +153,10 @@ def test_a_change_of_the_app_itself(gateway: Gateway, fields: dict[str, Any], er
     assert problem["next_step"].endswith(f"smartgw rollback {generation}")
 
 
-def test_a_login_service_that_responds_with_errors(gateway: Gateway) -> None:
+def test_failing_login_service_is_reported(gateway: Gateway) -> None:
     """The service's 5xx reaches clients, and a few requests are enough to report it."""
     host = new_app(gateway)
-    failing = each(lambda connection, _: connection.reply(b"", "500 Internal Server Error"))
+    failing = per_request(lambda connection, _: connection.reply(b"", "500 Internal Server Error"))
     with closing(Upstream(failing)) as service:
         rules = {"plugins": [{"forward_auth": {"url": f"{service.address}/verify"}}]}
         write(gateway, f"apps/{host.app}/rules", rules)

@@ -20,8 +20,8 @@ from tests.support.gateway import Cluster, Gateway, toml, wait_until
 from tests.support.paths import DATA_DIR
 
 CASES = DATA_DIR / "tunnels"
-GREET = b"GET /.well-known/smartgw/tunnel HTTP/1.1\r\nHost: gw.example\r\n\r\n"
-WITHOUT_TOKENS = {"good-token-edge", "token-late"}
+GREETING_REQUEST = b"GET /.well-known/smartgw/tunnel HTTP/1.1\r\nHost: gw.example\r\n\r\n"
+SKIPPED_TOKEN_CASES = {"good-token-edge", "token-late"}
 """Cases that are skipped because they need shared state."""
 
 
@@ -31,12 +31,12 @@ def gateway() -> Iterator[Gateway]:
     facts = json.loads((CASES / "gateway.json").read_text())
     cluster = Cluster(facts["cluster"], enrolled=0)
     try:
-        for one in facts["enrolments"]:
-            entry = {name: one[name] for name in ("key", "cluster", "apps")} | {"id": one["host"]}
+        for enrolled in facts["enrolments"]:
+            entry = {name: enrolled[name] for name in ("key", "cluster", "apps")} | {"id": enrolled["host"]}
             lines = [f"{name} = {toml(value)}" for name, value in entry.items()]
-            if one["expires"] is not None:
-                ends = time.time() + 100 * (one["expires"] - facts["now"])
-                lines.append(f"expires = {datetime.fromtimestamp(ends, UTC).isoformat()}")
+            if enrolled["expires"] is not None:
+                expires_at = time.time() + 100 * (enrolled["expires"] - facts["now"])
+                lines.append(f"expires = {datetime.fromtimestamp(expires_at, UTC).isoformat()}")
             cluster.entries.append("\n".join(["[[host]]", *lines, ""]))
         cluster.write_enrollment()
         limits = {"server_names": facts["names"], "max_handshake_failures": 0, "max_handshakes": 0}
@@ -45,65 +45,65 @@ def gateway() -> Iterator[Gateway]:
         cluster.stop()
 
 
-def test_strangers_keep_no_host_out(gateway: Gateway) -> None:
+def test_unauthenticated_clients_cannot_lock_out_a_host(gateway: Gateway) -> None:
     """13.12: clients that request a greeting and then go idle do not displace a host."""
-    before = json.loads((CASES / "gateway.json").read_text())["nonce"]
+    recorded_nonce = json.loads((CASES / "gateway.json").read_text())["nonce"]
     cases = map(json.loads, (CASES / "openings.jsonl").read_text().splitlines())
     good = next(case for case in cases if case["answer"]["status"] == 101)
-    assert answer(gateway, good, before, strangers=257) == good["answer"]
+    assert run_handshake(gateway, good, recorded_nonce, idle_clients=257) == good["answer"]
 
 
-def resigned(request: bytes, seed: str, nonce: str, before: str) -> bytes:
+def sign_with_nonce(request: bytes, seed: str, nonce: str, recorded_nonce: str) -> bytes:
     """Insert the connection's nonce into a handshake request and sign it again."""
-    request = request.replace(before.encode(), nonce.encode())
-    found = re.search(rb"smartgw1 ([\w-]{86})\n(\{.*)", request, re.DOTALL)
-    if found is None:
+    request = request.replace(recorded_nonce.encode(), nonce.encode())
+    signature_match = re.search(rb"smartgw1 ([\w-]{86})\n(\{.*)", request, re.DOTALL)
+    if signature_match is None:
         return request
     length = re.search(rb"content-length: *(\d+)", request, re.IGNORECASE)
-    end = len(request) if length is None else found.start() + int(length[1])
-    body = request[found.start(2) : end]
-    named = re.findall(rb'"(host|cluster)":"([^"]*)"', body)
-    names = {name: value for name, value in reversed(named)}
+    end = len(request) if length is None else signature_match.start() + int(length[1])
+    body = request[signature_match.start(2) : end]
+    name_pairs = re.findall(rb'"(host|cluster)":"([^"]*)"', body)
+    names = {name: value for name, value in reversed(name_pairs)}
     subject = b"smartgw.%b.host.%b.tunnel" % (names.get(b"cluster", b""), names.get(b"host", b""))
     signature = Identity.from_seed(bytes.fromhex(seed)).sign(
         b"smartgw/tunnel/v1", subject + b"\n" + body
     )
-    return request.replace(found[1], encode64(signature).encode())
+    return request.replace(signature_match[1], encode64(signature).encode())
 
 
-def answer(
-    gateway: Gateway, case: dict[str, Any], before: str, strangers: int = 0
+def run_handshake(
+    gateway: Gateway, case: dict[str, Any], recorded_nonce: str, idle_clients: int = 0
 ) -> dict[str, Any]:
     """Return the gateway's response to a handshake, in the format of the cases.
 
     Between the host's two requests, `idle_clients` other clients request a greeting.
     """
-    with gateway.downstream() as client, contextlib.ExitStack() as others:
-        client.send(GREET)
+    with gateway.downstream() as client, contextlib.ExitStack() as stack:
+        client.send(GREETING_REQUEST)
         nonce = json.loads(client.read_response().body)["nonce"]
-        for _ in range(strangers):
-            stranger = others.enter_context(gateway.downstream())
-            stranger.send(GREET)
-            assert stranger.read_response().status == 200
+        for _ in range(idle_clients):
+            idle_client = stack.enter_context(gateway.downstream())
+            idle_client.send(GREETING_REQUEST)
+            assert idle_client.read_response().status == 200
         request = base64.b64decode(case["request"])
-        client.send(resigned(request, case["seed"], nonce, before))
-        got = client.head()
-        if got.status != 101:
+        client.send(sign_with_nonce(request, case["seed"], nonce, recorded_nonce))
+        response = client.head()
+        if response.status != 101:
             reason = json.loads(client.read_to_end())["error"]["reason"]
-            return {"status": got.status, "reason": reason}
+            return {"status": response.status, "reason": reason}
         (apps,) = [host["apps"] for host in gateway.hosts().values() if host["tunnels"]]
     wait_until(lambda: not any(host["tunnels"] for host in gateway.hosts().values()))
     return {"status": 101, "apps": apps}
 
 
-def test_a_gateway_answers_as_the_judge_does(gateway: Gateway) -> None:
+def test_gateway_matches_the_expected_handshake_results(gateway: Gateway) -> None:
     """13.2, 13.3: results, including error precedence, match over a real connection."""
-    before = json.loads((CASES / "gateway.json").read_text())["nonce"]
-    wrong = {}
+    recorded_nonce = json.loads((CASES / "gateway.json").read_text())["nonce"]
+    mismatches = {}
     for line in (CASES / "openings.jsonl").read_text().splitlines():
         case = translate_handshake(json.loads(line))
-        if case["seed"] and not case["with"] and case["id"] not in WITHOUT_TOKENS:
-            got = answer(gateway, case, before)
-            if got != case["answer"]:
-                wrong[case["id"]] = got, case["answer"]
-    assert wrong == {}
+        if case["seed"] and not case["with"] and case["id"] not in SKIPPED_TOKEN_CASES:
+            response = run_handshake(gateway, case, recorded_nonce)
+            if response != case["answer"]:
+                mismatches[case["id"]] = response, case["answer"]
+    assert mismatches == {}

@@ -21,7 +21,7 @@ from tests.support.raw_tunnel_host import (
     frame,
     response,
 )
-from tests.support.tunnel_hosts import tunneled
+from tests.support.tunnel_hosts import tunneled_host
 
 RESET_CODES = {"reset_internal": 2, "refused_stream": 7, "reset_cancel": 8}
 PROCESSING = b"\x08\x03102"
@@ -56,9 +56,9 @@ CASES = [case for row in rows(DATA_DIR / "tunnels/retries.tsv") if (case := Case
 
 @pytest.fixture(scope="module")
 def gateway(cluster: Cluster) -> Iterator[Gateway]:
-    made = cluster.gateway()
-    yield made
-    made.stop()
+    instance = cluster.gateway()
+    yield instance
+    instance.stop()
 
 
 def fail(host: RawHost, stream: int, event: str) -> None:
@@ -87,7 +87,7 @@ def test_a_request_is_retried_only_when_that_is_safe(
         client.send(f"{case.request} / HTTP/1.1\r\nHost: {host.hostname}\r\n{body}".encode())
         stream = host.next_request()
         # This host joins after the first attempt, so it can only receive a retry.
-        stack.enter_context(tunneled(cluster, gateway, app=host.app))
+        stack.enter_context(tunneled_host(cluster, gateway, app=host.app))
         if case.began != "no":
             headers = PROCESSING if case.began == "1xx" else block()
             host.tunnel.send(frame(HEADERS, END_HEADERS, stream, headers))

@@ -11,7 +11,7 @@ import pytest
 from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import DialingHost, TunneledHost
+from tests.support.tunnel_hosts import TunnelHostProcess, TunneledHost
 from tests.support.upstreams import Upstream, serve
 
 SEARCH_SECONDS = 90.0
@@ -57,7 +57,7 @@ def test_hosts_find_every_gateway_across_restarts(pair: Cluster) -> None:
     first, second = pair.gateways
     with (
         closing(Upstream(serve)) as app,
-        DialingHost(pair, pair.new_app(), pair.new_host_id(), app.port, url_of(first)) as host,
+        TunnelHostProcess(pair, pair.new_app(), pair.new_host_id(), app.port, url_of(first)) as host,
     ):
         stored = host.folder / "host.seed.gateways"
         wait_until(lambda: stored.exists() and url_of(second) in stored.read_text())
@@ -77,12 +77,12 @@ def test_hosts_find_every_gateway_across_restarts(pair: Cluster) -> None:
 
         # A host without that file, whose first connections all reach the same gateway.
         urls = [url_of(second), *[url_of(first)] * 5]
-        new = TunneledHost(pair, pair.new_app(), pair.new_host_id(), serve, urls)
+        new_host = TunneledHost(pair, pair.new_app(), pair.new_host_id(), serve, urls)
         try:
-            wait_for_service(first, new.hostname)
-            wait_for_service(second, new.hostname)
+            wait_for_service(first, new_host.hostname)
+            wait_for_service(second, new_host.hostname)
         finally:
-            new.end()
+            new_host.stop()
 
         # The only gateway that the host was configured with is gone.
         first.kill()

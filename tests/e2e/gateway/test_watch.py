@@ -11,10 +11,10 @@ from tests.support.cluster_lists import cluster_list_entry, config
 from tests.support.directory_server import list_text
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
 from tests.support.generations import Successor, clean_up_gateways, exit_code, gateway_with_handover
-from tests.support.servers import PATIENCE, Nats, free_port
+from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
 from tests.support.state_stores import BUCKET
 
-CLOSED = """
+RESTRICTED_NATS_CONFIG = """
 no_auth_user: a
 authorization { users: [{ user: a, password: a, permissions: {
   publish: { deny: "*.*.gateway.>" }, subscribe: { deny: "*.*.gateway.>" }
@@ -22,9 +22,9 @@ authorization { users: [{ user: a, password: a, permissions: {
 """
 
 
-def test_a_bus_that_takes_no_reports_is_told() -> None:
+def test_missing_nats_permission_for_reports_is_reported() -> None:
     """17.5: a gateway with only the basic NATS permissions would otherwise appear healthy."""
-    cluster = Cluster(nats=Nats(CLOSED, jetstream=True).start())
+    cluster = Cluster(nats=Nats(RESTRICTED_NATS_CONFIG, jetstream=True).start())
     try:
         (gateway,) = cluster.start(Gateway(cluster, {"state": {"bucket": BUCKET}}))
         wait_until(lambda: "reports_denied" in gateway.problems())
@@ -33,19 +33,19 @@ def test_a_bus_that_takes_no_reports_is_told() -> None:
         cluster.nats.stop()
 
 
-def test_an_unreachable_cluster_names_only_apps_that_miss_it(tmp_path: Path) -> None:
+def test_unreachable_cluster_lists_only_affected_apps(tmp_path: Path) -> None:
     """17.3: retired and suspended apps return 503 anyway, so they never see the 502."""
     apps = [app for app in map("app-{}".format, range(20)) if owner(app, ("c1", "c2")) == "c2"]
     states = dict(zip(apps, ("retired", "suspended", "active"), strict=False))
-    path, own = tmp_path / "clusters.json", cluster_list_entry("c1", 1)
-    path.write_bytes(list_text(own))
+    path, local_cluster = tmp_path / "clusters.json", cluster_list_entry("c1", 1)
+    path.write_bytes(list_text(local_cluster))
     cluster = Cluster(nats=Nats(jetstream=True).start())
     try:
         gateway = cluster.gateway(config(tmp_path, "c1", file=str(path)))
         change = {"apps": {app: {"state": state} for app, state in states.items()}}
         assert gateway.internal("/api/v3/changes", "POST", change)[0] == 200
-        gone = cluster_list_entry("c2", 2, gateways=[f"http://127.0.0.1:{free_port()}"])
-        path.write_bytes(list_text(own, gone))
+        unreachable_cluster = cluster_list_entry("c2", 2, gateways=[f"http://127.0.0.1:{free_port()}"])
+        path.write_bytes(list_text(local_cluster, unreachable_cluster))
         wait_until(lambda: "cluster_unreachable" in gateway.problems())
         assert (
             f"Writes to {apps[2]} get 502 or 504"
@@ -56,28 +56,28 @@ def test_an_unreachable_cluster_names_only_apps_that_miss_it(tmp_path: Path) -> 
         cluster.nats.stop()
 
 
-def test_the_next_generation_alone_reports() -> None:
+def test_only_the_successor_reports_after_a_handover() -> None:
     """17.5, 11.1: both processes share a name, so the old one's exit is not an outage."""
     cluster = Cluster(nats=Nats(jetstream=True).start())
     shared = {"state": {"bucket": BUCKET}}
-    before = gateway_with_handover(cluster, {**shared, "processes": {"drain_timeout": PATIENCE}})
-    after = Successor(before)
+    old_gateway = gateway_with_handover(cluster, {**shared, "processes": {"drain_timeout": WAIT_TIMEOUT}})
+    new_gateway = Successor(old_gateway)
     try:
         other = cluster.gateway(shared)
 
         def modes() -> list[str]:
-            found = json.loads(other.internal("/api/v3/gateways")[1])["gateways"]
-            return [one["mode"] for one in found]
+            reports = json.loads(other.internal("/api/v3/gateways")[1])["gateways"]
+            return [report["mode"] for report in reports]
 
-        with before.downstream() as kept:
-            kept.send(b"GET / HTTP/1.1\r\nHost: nobody.smart-app.test\r\n\r\n")
-            kept.read_response()
-            after.start()
+        with old_gateway.downstream() as open_connection:
+            open_connection.send(b"GET / HTTP/1.1\r\nHost: nobody.smart-app.test\r\n\r\n")
+            open_connection.read_response()
+            new_gateway.start()
             wait_until(lambda: modes() == ["live", "live"])
-        assert exit_code(before) == 0
+        assert exit_code(old_gateway) == 0
         assert modes() == ["live", "live"]
     finally:
-        clean_up_gateways(after, before)
+        clean_up_gateways(new_gateway, old_gateway)
         cluster.stop()
         cluster.nats.stop()
 
@@ -88,55 +88,55 @@ def test_any_gateway_shows_the_problems_of_all() -> None:
     try:
         shared = {"state": {"bucket": BUCKET}}
         limited = {"processes": {"workers": 2}, "rate_limits": {"requests": 5}}
-        one, other = Gateway(cluster, {**shared, **limited}), Gateway(cluster, shared)
-        cluster.start(one, other)
+        first, second = Gateway(cluster, {**shared, **limited}), Gateway(cluster, shared)
+        cluster.start(first, second)
         host = cluster.host()
-        assert other.problems() == {}
-        text = one.config.read_text()
-        one.config.write_text(f"{text}\n[nonsense]\n")
-        os.kill(one.pid, signal.SIGHUP)
+        assert second.problems() == {}
+        text = first.config.read_text()
+        first.config.write_text(f"{text}\n[nonsense]\n")
+        os.kill(first.pid, signal.SIGHUP)
 
-        def told() -> bool:
-            one.request(host.hostname)
-            return {"config_rejected", "clients_rate_limited"} <= other.problems().keys()
+        def is_reported() -> bool:
+            first.request(host.hostname)
+            return {"config_rejected", "clients_rate_limited"} <= second.problems().keys()
 
-        wait_until(told)
-        found = other.problems()["config_rejected"]
+        wait_until(is_reported)
+        found = second.problems()["config_rejected"]
         assert "nonsense" in found["message"]
         assert found["runbook"] == "docs/runbooks.md#config_rejected"
         assert len(found["gateways"]) == 1
         # 17.10: a request that a worker rejected can be found by the ID on its error page.
-        assert one.request(host.hostname, "/", "GET", "X-Request-Id: mine-1").status == 429
+        assert first.request(host.hostname, "/", "GET", "X-Request-Id: mine-1").status == 429
 
-        def kept() -> list[dict[str, str]]:
+        def recorded_errors() -> list[dict[str, str]]:
             listed: dict[str, list[dict[str, str]]]
-            listed = json.loads(one.internal("/api/v3/requests?id=mine-1")[1])
+            listed = json.loads(first.internal("/api/v3/requests?id=mine-1")[1])
             return listed["requests"]
 
-        wait_until(lambda: bool(kept()))
-        assert [(each["reason"], each["app_id"]) for each in kept()] == [("rate_limited", host.app)]
+        wait_until(lambda: bool(recorded_errors()))
+        assert [(entry["reason"], entry["app_id"]) for entry in recorded_errors()] == [("rate_limited", host.app)]
         # 17.1: /readyz needs no token, so it reveals nothing about apps or clients.
-        degraded = json.loads(one.internal("/readyz")[1])["degraded"]
+        degraded = json.loads(first.internal("/readyz")[1])["degraded"]
         # A busy machine adds gateway_overloaded.
         (line,) = (line for line in degraded if not line.startswith("gateway_overloaded: "))
         assert line.startswith("config_rejected: ")
-        one.config.write_text(text)
-        os.kill(one.pid, signal.SIGHUP)
-        wait_until(lambda: "config_rejected" not in other.problems())
+        first.config.write_text(text)
+        os.kill(first.pid, signal.SIGHUP)
+        wait_until(lambda: "config_rejected" not in second.problems())
         # 17.7: the problem is reported while clients still send requests for it.
-        assert one.internal(f"/api/v3/apps/{host.app}", "PUT", {"state": "suspended"})[0] == 201
+        assert first.internal(f"/api/v3/apps/{host.app}", "PUT", {"state": "suspended"})[0] == 201
 
         def in_use() -> bool:
-            other.request(host.hostname)
-            return "app_suspended" in one.problems()
+            second.request(host.hostname)
+            return "app_suspended" in first.problems()
 
         wait_until(in_use)
         # 17.15: any gateway can show who changed what at another gateway, and the previous value.
-        wait_until(lambda: changes(other, host.app))
-        (change,) = changes(other, host.app)
-        full = json.loads(other.internal(f"/api/v3/changes/{change['request_id']}")[1])["changes"]
+        wait_until(lambda: changes(second, host.app))
+        (change,) = changes(second, host.app)
+        full = json.loads(second.internal(f"/api/v3/changes/{change['request_id']}")[1])["changes"]
         assert (full[0]["before"], full[0]["after"]["state"]) == (None, "suspended")
-        events = json.loads(one.internal("/api/v3/events")[1])["events"]
+        events = json.loads(first.internal("/api/v3/events")[1])["events"]
         assert f"{host.host_id}: healthy (verified)" in [event["text"] for event in events]
     finally:
         cluster.stop()

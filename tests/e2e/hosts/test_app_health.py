@@ -15,8 +15,8 @@ import pytest
 from tests.support.federation import Federation
 from tests.support.gateway import Gateway, Sidecar, wait_until
 from tests.support.servers import Server
-from tests.support.tunnel_hosts import DialingHost
-from tests.support.upstreams import Connection, Request, Upstream, each
+from tests.support.tunnel_hosts import TunnelHostProcess
+from tests.support.upstreams import Connection, Request, Upstream, per_request
 
 CHECK = ("--upstream-check", "/healthz")
 WAIT_SECONDS = 45.0
@@ -35,7 +35,7 @@ class App:
         self.running.set()
         self.status = "200 OK"
         self.received: list[bytes] = []
-        self.server = Upstream(each(self._respond))
+        self.server = Upstream(per_request(self._respond))
 
     def _respond(self, connection: Connection, request: Request) -> None:
         self.received.append(request.raw_target)
@@ -49,23 +49,23 @@ class App:
 
 @pytest.fixture(scope="module")
 def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
-    with Federation(tmp_path_factory.mktemp("health"), ("c1", "c2")) as made:
-        yield made
+    with Federation(tmp_path_factory.mktemp("health"), ("c1", "c2")) as instance:
+        yield instance
 
 
 @pytest.mark.parametrize("kind", ["sidecar", "tunnel"])
-def test_a_frozen_or_failing_app_leaves_and_returns(clusters: Federation, kind: str) -> None:
+def test_frozen_or_failing_app_is_removed_and_restored(clusters: Federation, kind: str) -> None:
     owner = clusters.clusters["c1"]
     gateway = clusters.gateways["c1"]
     app_id = clusters.app("c1")
     host_id = owner.new_host_id()
-    standby = clusters.host("c2", app_id, each(lambda connection, _: connection.reply(b"standby")))
+    standby = clusters.host("c2", app_id, per_request(lambda connection, _: connection.reply(b"standby")))
     hostname = standby.hostname
 
     def wait_for_reason(reason: str) -> None:
         wait_until(lambda: gateway.reason(host_id) == reason, WAIT_SECONDS, description=reason)
         wait_until(
-            lambda: any(reason in one["message"] for one in problems(gateway)),
+            lambda: any(reason in problem["message"] for problem in problems(gateway)),
             description=f"a problem that names {reason}",
         )
 
@@ -75,7 +75,7 @@ def test_a_frozen_or_failing_app_leaves_and_returns(clusters: Federation, kind: 
             host = CheckedSidecar(owner, host_id, [app_id], app.server.port, raw=False)
         else:
             url = f"http://127.0.0.1:{gateway.port}"
-            host = DialingHost(owner, app_id, host_id, app.server.port, url, *CHECK)
+            host = TunnelHostProcess(owner, app_id, host_id, app.server.port, url, *CHECK)
         with host:
             wait_until(lambda: gateway.request(hostname).body == b"owner")
             app.running.clear()
@@ -103,7 +103,7 @@ def test_a_frozen_or_failing_app_leaves_and_returns(clusters: Federation, kind: 
 def test_a_frozen_app_without_a_check_is_reported(clusters: Federation) -> None:
     """The app's clients give up long before the gateway's own timeout."""
     gateway = clusters.gateways["c1"]
-    host = clusters.host("c1", clusters.app("c1"), each(lambda connection, request: None))
+    host = clusters.host("c1", clusters.app("c1"), per_request(lambda connection, request: None))
     with ExitStack() as stack:
         for _ in range(5):
             client = stack.enter_context(gateway.downstream())
@@ -113,12 +113,12 @@ def test_a_frozen_app_without_a_check_is_reported(clusters: Federation) -> None:
     expected = (
         f"{host.host_id} is failing every request for {host.app}: the last 5 got no response."
     )
-    wait_until(lambda: expected in (one["message"] for one in problems(gateway)))
+    wait_until(lambda: expected in (problem["message"] for problem in problems(gateway)))
 
 
 def problems(gateway: Gateway) -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = json.loads(gateway.internal("/api/v3/problems")[1])["problems"]
-    return [one for one in found if one["resolved_at"] is None]
+    listed: list[dict[str, Any]] = json.loads(gateway.internal("/api/v3/problems")[1])["problems"]
+    return [problem for problem in listed if problem["resolved_at"] is None]
 
 
 def hang_up(connection: Connection, request: Request) -> None:
@@ -129,21 +129,21 @@ def fail(connection: Connection, request: Request) -> None:
     connection.reply(b"", "500 Broken")
 
 
-@pytest.mark.parametrize("what", ["a 5xx status", "no response"])
-def test_a_throttled_host_is_a_problem(clusters: Federation, what: str) -> None:
+@pytest.mark.parametrize("failure", ["a 5xx status", "no response"])
+def test_a_throttled_host_is_a_problem(clusters: Federation, failure: str) -> None:
     gateway = clusters.gateways["c1"]
     good = clusters.host("c1", clusters.app("c1"))
-    bad = clusters.host("c1", good.app, each(hang_up if what == "no response" else fail))
+    bad = clusters.host("c1", good.app, per_request(hang_up if failure == "no response" else fail))
 
     def reported() -> bool:
         for _ in range(10):
             gateway.request(good.hostname, "/", "POST")
         return any(
-            one["id"] == "host_failing"
-            and one["message"].startswith(f"{bad.host_id} is failing every request")
-            and what in one["message"]
-            and "throttled" in one["effect"]
-            for one in problems(gateway)
+            problem["id"] == "host_failing"
+            and problem["message"].startswith(f"{bad.host_id} is failing every request")
+            and failure in problem["message"]
+            and "throttled" in problem["effect"]
+            for problem in problems(gateway)
         )
 
     wait_until(reported, WAIT_SECONDS)

@@ -79,14 +79,14 @@ uvicorn.run(app, host="127.0.0.1", port=int(address.rpartition(":")[2]), timeout
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    made = Cluster()
-    made.gateway()
-    yield made
-    made.stop()
+    instance = Cluster()
+    instance.gateway()
+    yield instance
+    instance.stop()
 
 
 @pytest.mark.parametrize("text", [FASTAPI, STARLETTE], ids=["fastapi", "starlette"])
-def test_an_app_of_a_framework(cluster: Cluster, tmp_path: Path, text: str) -> None:
+def test_framework_app_serves_as_a_host(cluster: Cluster, tmp_path: Path, text: str) -> None:
     """12.4, 2.1: GET, POST, uploads and WebSocket work with `add_middleware` or a wrapper."""
     [gateway] = cluster.gateways
     name, host_id = cluster.new_app(), cluster.new_host_id()
@@ -114,8 +114,8 @@ def test_an_app_of_a_framework(cluster: Cluster, tmp_path: Path, text: str) -> N
             description=(tmp_path / "log").read_text,
         )
         host, port = gateway.public
-        found = asyncio.run(exercise_app(f"http://{host}:{port}", f"{name}.{BASE_DOMAIN}", name))
-        assert found == {**EXPECTED_APP_RESULTS, "limit": found["limit"]}, (
+        results = asyncio.run(exercise_app(f"http://{host}:{port}", f"{name}.{BASE_DOMAIN}", name))
+        assert results == {**EXPECTED_APP_RESULTS, "limit": results["limit"]}, (
             tmp_path / "log"
         ).read_text()
         server.terminate()

@@ -10,7 +10,7 @@ import pytest
 from tests.support.budget_gateway import CHAT, BudgetGateway
 from tests.support.gateway import BASE_DOMAIN, Sidecar, wait_until
 from tests.support.servers import Server
-from tests.support.tunnel_hosts import DialingHost
+from tests.support.tunnel_hosts import TunnelHostProcess
 from tests.support.upstreams import Connection, Upstream
 
 BUDGET = dict.fromkeys(("app", "caller"), 1_000_000_000)
@@ -26,9 +26,9 @@ def model_server(connection: Connection) -> None:
     """Respond with the deployment's id, but only at the right path and with the right key."""
     while True:
         request = connection.request()
-        has_key = request.all("authorization") == [b"Bearer secret"]
+        has_key = request.header_values("authorization") == [b"Bearer secret"]
         valid = has_key and request.raw_target == CHAT.encode()
-        deployment = b"".join(request.all("x-smartgw-deployment")).decode()
+        deployment = b"".join(request.header_values("x-smartgw-deployment")).decode()
         body = {"deployment": deployment, "usage": {"prompt_tokens": 1, "completion_tokens": 1}}
         status = "200 OK" if valid else "404 Not Found"
         connection.reply(json.dumps(body).encode(), status, "Content-Type: application/json")
@@ -59,7 +59,7 @@ def test_the_remaining_server_gets_all_calls(
             host.mode_flags = options
         else:
             url = f"http://127.0.0.1:{gateway.port}"
-            host = DialingHost(cluster, app, host_id, stable.port, url, *options)
+            host = TunnelHostProcess(cluster, app, host_id, stable.port, url, *options)
         with host:
             deployments = [{"id": name, "app": app} for name in servers]
             metered.put(
@@ -68,11 +68,11 @@ def test_the_remaining_server_gets_all_calls(
             wait_until(lambda: call() == failing)
             servers[failing].close()
 
-            def noticed() -> bool:
+            def failure_detected() -> bool:
                 assert call() == remaining
                 return "refuses connections" in host.log()
 
-            wait_until(noticed)
+            wait_until(failure_detected)
             assert {call() for _ in range(20)} == {remaining}
             assert gateway.state(host_id) == "healthy"
 

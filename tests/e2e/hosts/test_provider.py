@@ -43,9 +43,9 @@ def metered(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BudgetGateway]
 
 def provider(folder: Path) -> Upstream:
     """Start a model server on `localhost` with TLS. Its CA is `root.pem` in the folder."""
-    authority = new_local_ca("provider", "localhost", time.time())
-    (folder / "root.pem").write_bytes(authority.root)
-    (folder / "site.pem").write_bytes(b"".join(authority.sign(["localhost"], time.time())))
+    ca = new_local_ca("provider", "localhost", time.time())
+    (folder / "root.pem").write_bytes(ca.root)
+    (folder / "site.pem").write_bytes(b"".join(ca.sign(["localhost"], time.time())))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(folder / "site.pem")
 
@@ -53,42 +53,42 @@ def provider(folder: Path) -> Upstream:
         with context.wrap_socket(connection.socket, server_side=True) as connection.socket:
             while (request := connection.head()).method == "POST":
                 model(connection, request)
-            account = "Set-Cookie: a=b", "OpenAI-Organization: ours"
-            connection.reply(LARGE, "200 OK", "Connection: close", *account)
+            account_headers = "Set-Cookie: a=b", "OpenAI-Organization: ours"
+            connection.reply(LARGE, "200 OK", "Connection: close", *account_headers)
 
     return Upstream(serve)
 
 
-@pytest.mark.parametrize("dials", [False, True])
-def test_the_host_puts_the_key_in(metered: BudgetGateway, tmp_path: Path, dials: bool) -> None:
+@pytest.mark.parametrize("use_tunnel", [False, True])
+def test_host_adds_the_api_key(metered: BudgetGateway, tmp_path: Path, use_tunnel: bool) -> None:
     """14.23: a rotated key is used too. The provider is verified and sees no caller data."""
     cluster, gateway, key = metered.cluster, metered.gateway, tmp_path / "provider.key"
     host_id, app = cluster.new_host_id(), cluster.new_app()
     hostname = f"{app}.{BASE_DOMAIN}"
     metered.put(app, protocol="llm")
     key.write_text("sk-first\n")
-    way = ["--cluster", "c1", "--nats", cluster.nats.url, "--listen", f"127.0.0.1:{free_port()}"]
+    transport_args = ["--cluster", "c1", "--nats", cluster.nats.url, "--listen", f"127.0.0.1:{free_port()}"]
     with ExitStack() as stack:
-        far = stack.enter_context(closing(provider(tmp_path)))
+        remote_provider = stack.enter_context(closing(provider(tmp_path)))
         command = [
-            *(sys.executable, "-m", "smartgw", "host", "--to", f"https://localhost:{far.port}"),
+            *(sys.executable, "-m", "smartgw", "host", "--to", f"https://localhost:{remote_provider.port}"),
             *("--header-file", f"Authorization={key}", "--app", app, "--id", host_id),
             *("--key", str(seed_file(tmp_path / "host.seed", host_id))),
-            *(["--tunnel", f"http://127.0.0.1:{gateway.port}"] if dials else way),
+            *(["--tunnel", f"http://127.0.0.1:{gateway.port}"] if use_tunnel else transport_args),
         ]
-        checked = subprocess.run([*command, "--check"], capture_output=True, text=True)
-        assert "has no valid certificate" in checked.stdout
-        trusting = os.environ | {"SSL_CERT_FILE": str(tmp_path / "root.pem")}
-        stack.callback(stack.enter_context(subprocess.Popen(command, env=trusting)).kill)
+        check_result = subprocess.run([*command, "--check"], capture_output=True, text=True)
+        assert "has no valid certificate" in check_result.stdout
+        trusting_env = os.environ | {"SSL_CERT_FILE": str(tmp_path / "root.pem")}
+        stack.callback(stack.enter_context(subprocess.Popen(command, env=trusting_env)).kill)
 
         def sent() -> str:
-            own = "authorization: Bearer own", "Cookie: a=b"
-            answer = gateway.request(hostname, CHAT, "POST", *own, body=CALL)
-            return far.requests[-1].one("authorization") if b"[DONE]" in answer.body else ""
+            caller_headers = "authorization: Bearer own", "Cookie: a=b"
+            answer = gateway.request(hostname, CHAT, "POST", *caller_headers, body=CALL)
+            return remote_provider.requests[-1].header("authorization") if b"[DONE]" in answer.body else ""
 
         wait_until(lambda: sent() == "Bearer sk-first")
-        request = far.requests[-1]
-        assert request.one("host") == f"localhost:{far.port}"
+        request = remote_provider.requests[-1]
+        assert request.header("host") == f"localhost:{remote_provider.port}"
         for private in (b"127.0.0.1", b"cookie", b"smartgw", hostname.encode()):
             assert private not in request.head.lower()
         assert gateway.request(hostname, "/v1/models").body == LARGE
@@ -97,13 +97,13 @@ def test_the_host_puts_the_key_in(metered: BudgetGateway, tmp_path: Path, dials:
         metered.put(catalog, catalog={"models": {"m": [{"id": "a", "app": app}]}, "default": "m"})
         answer = gateway.request(f"{catalog}.{BASE_DOMAIN}", CHAT, "POST", body=CALL)
         assert b"[DONE]" in answer.body
-        assert b"salt" not in far.requests[-1].head + far.requests[-1].body
+        assert b"salt" not in remote_provider.requests[-1].head + remote_provider.requests[-1].body
         # Without the protocol `llm`, only the host protects the account.
         metered.put(app, exposure="public")
         answer = gateway.request(hostname, "/", "GET", "OpenAI-Project: other", "X-Api-Key: own")
         assert answer.body == LARGE
         assert not answer.header_values("set-cookie") + answer.header_values("openai-organization")
-        assert not far.requests[-1].all("openai-project") + far.requests[-1].all("x-api-key")
+        assert not remote_provider.requests[-1].header_values("openai-project") + remote_provider.requests[-1].header_values("x-api-key")
         key.write_text("Bearer sk-second")
         wait_until(lambda: sent() == "Bearer sk-second")
 
@@ -132,7 +132,7 @@ def test_the_cache_salt_is_omitted_where_it_would_be_rejected(
         assert json.loads(sent) == expected
 
 
-def test_a_broken_file_leaves_the_last_key(
+def test_invalid_key_file_keeps_the_previous_key(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """14.23, 14.20: the error is logged once, without the value.
@@ -141,18 +141,18 @@ def test_a_broken_file_leaves_the_last_key(
     """
     key = tmp_path / "key"
     key.write_text("first")
-    near = Provider(parse_address("http://127.0.0.1:1"), [HeaderFile(b"X-Api-Key", key)])
+    local_app = Provider(parse_address("http://127.0.0.1:1"), [HeaderFile(b"X-Api-Key", key)])
     key.write_text("secret\r\nX-Other: 1")
     head = b"GET / HTTP/1.1\r\nHost: a\r\nCookie: a=b\r\n%b\r\n\r\n"
-    for turn in (1, 2):
-        now = time.monotonic() + turn * RELOAD_SECONDS
-        assert near.rewrite_request(head % b"x_api_key: own", now) == head % b"X-Api-Key: first"
+    for iteration in (1, 2):
+        now = time.monotonic() + iteration * RELOAD_SECONDS
+        assert local_app.rewrite_request(head % b"x_api_key: own", now) == head % b"X-Api-Key: first"
     assert len(caplog.records) == 1
     assert "secret" not in caplog.text
 
 
 @pytest.mark.parametrize("text", ["secret", "Host=secret", "a b=secret", "Authorization=secret"])
-def test_a_wrong_option_is_not_repeated(text: str) -> None:
+def test_invalid_option_is_not_echoed(text: str) -> None:
     """14.20: the option's value might be the key itself."""
     with pytest.raises(ValueError, match="file") as refused:
         HeaderFile(*parse_header_file(text))

@@ -19,9 +19,9 @@ from tests.support.generations import exit_code
 from tests.support.hosts.sidecar_client import app_with_sidecar
 from tests.support.programs import run
 from tests.support.raw_http import Downstream
-from tests.support.servers import PATIENCE, Server
-from tests.support.tunnel_hosts import DialingHost, tunneled
-from tests.support.upstreams import HANDSHAKE, Connection, Request, Upstream, accept, each
+from tests.support.servers import WAIT_TIMEOUT, Server
+from tests.support.tunnel_hosts import TunnelHostProcess, tunneled_host
+from tests.support.upstreams import HANDSHAKE, Connection, Request, Upstream, accept_websocket, per_request
 
 
 class StreamingApp:
@@ -31,20 +31,20 @@ class StreamingApp:
         self.finish = threading.Event()
 
     def __call__(self, connection: Connection, request: Request) -> None:
-        if request.one("upgrade"):
-            accept(connection, request)
-            connection.ended(4 * PATIENCE)
+        if request.header("upgrade"):
+            accept_websocket(connection, request)
+            connection.wait_closed(4 * WAIT_TIMEOUT)
             return
         connection.send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n")
-        self.finish.wait(4 * PATIENCE)
+        self.finish.wait(4 * WAIT_TIMEOUT)
         connection.send(b"1\r\nz\r\n0\r\n\r\n")
 
 
 @pytest.fixture(scope="module")
 def gateway(cluster: Cluster) -> Iterator[Gateway]:
-    made = cluster.gateway({"discovery": {"unhealthy_ttl": 300.0}})
-    yield made
-    made.stop()
+    instance = cluster.gateway({"discovery": {"unhealthy_ttl": 300.0}})
+    yield instance
+    instance.stop()
 
 
 def start_stream(client: Downstream, hostname: str) -> None:
@@ -59,7 +59,7 @@ def stopping_host(
 ) -> Iterator[tuple[Server, StreamingApp, Downstream]]:
     """Run `smartgw host`, and send it SIGTERM while a client reads a stream."""
     cluster, app = gateway.cluster, StreamingApp()
-    upstream = Upstream(each(app))
+    upstream = Upstream(per_request(app))
     app_id, host_id = cluster.new_app(), cluster.new_host_id()
     host: Server
     if kind == "sidecar":
@@ -67,7 +67,7 @@ def stopping_host(
         host.mode_flags = list(options)
     else:
         url = f"http://127.0.0.1:{gateway.port}"
-        host = DialingHost(cluster, app_id, host_id, upstream.port, url, *options)
+        host = TunnelHostProcess(cluster, app_id, host_id, upstream.port, url, *options)
     with contextlib.closing(upstream), host, gateway.downstream() as client:
         try:
             start_stream(client, f"{app_id}.{BASE_DOMAIN}")
@@ -77,7 +77,7 @@ def stopping_host(
             app.finish.set()
 
 
-def test_the_defaults_are_those_of_a_gateway() -> None:
+def test_defaults_match_the_gateways() -> None:
     defaults = ProcessesConfig()
     assert (defaults.stream_drain_timeout, defaults.drain_timeout) == (
         SHUTDOWN_TIMEOUT,
@@ -86,7 +86,7 @@ def test_the_defaults_are_those_of_a_gateway() -> None:
 
 
 @pytest.mark.parametrize("kind", ["sidecar", "tunnel"])
-def test_the_timeout_is_a_setting(gateway: Gateway, kind: str) -> None:
+def test_shutdown_timeout_is_configurable(gateway: Gateway, kind: str) -> None:
     with stopping_host(gateway, kind, "--shutdown-timeout", "1.5") as (host, _, client):
         assert exit_code(host) == 0
         assert "were aborted after 1.5 s" in host.log()
@@ -116,39 +116,39 @@ def test_a_tunnel_closes_websockets_before_streams(
     monkeypatch.setattr(agent, "UPGRADED_TIMEOUT", 0.1)
     app = StreamingApp()
     with (
-        tunneled(cluster, gateway, script=each(app)) as host,
+        tunneled_host(cluster, gateway, script=per_request(app)) as host,
         gateway.downstream() as stream,
         gateway.downstream() as websocket,
     ):
         start_stream(stream, host.hostname)
         websocket.send(HANDSHAKE.format(hostname=host.hostname).encode())
         assert websocket.head().status == 101
-        stopping = threading.Thread(target=host.end)
-        stopping.start()
+        stop_thread = threading.Thread(target=host.stop)
+        stop_thread.start()
         try:
             websocket.read_to_end()
         finally:
             app.finish.set()
         assert stream.chunk() == b"z"
-        wait_until(lambda: not stopping.is_alive())
+        wait_until(lambda: not stop_thread.is_alive())
 
 
 def test_a_sidecar_closes_websockets_before_streams(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "UPGRADED_TIMEOUT", 0.1)
     app = StreamingApp()
     with (
-        app_with_sidecar(each(app)) as (_, sidecar),
+        app_with_sidecar(per_request(app)) as (_, sidecar),
         sidecar.connect() as stream,
         sidecar.connect() as websocket,
     ):
         start_stream(stream, "app.test")
         websocket.send(HANDSHAKE.format(hostname="app.test").encode())
         assert websocket.head().status == 101
-        stopping = threading.Thread(target=sidecar.stop, args=(4 * PATIENCE,))
-        stopping.start()
+        stop_thread = threading.Thread(target=sidecar.stop, args=(4 * WAIT_TIMEOUT,))
+        stop_thread.start()
         try:
             assert websocket.closed()
         finally:
             app.finish.set()
         assert stream.chunk() == b"z"
-        wait_until(lambda: not stopping.is_alive())
+        wait_until(lambda: not stop_thread.is_alive())

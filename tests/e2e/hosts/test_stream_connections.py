@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar
-from tests.support.tunnel_hosts import tunneled
+from tests.support.tunnel_hosts import tunneled_host
 from tests.support.upstreams import Connection, Upstream
 
 
@@ -33,7 +33,7 @@ def statuses(gateway: Gateway, hostname: str) -> list[int]:
     return [gateway.request(hostname, "/", "POST").status for _ in range(4)]
 
 
-def test_sidecar(gateway: Gateway) -> None:
+def test_sidecar_does_not_reuse_stream_connection(gateway: Gateway) -> None:
     cluster = gateway.cluster
     app = cluster.new_app()
     server = Upstream(closes_after_a_stream)
@@ -44,6 +44,6 @@ def test_sidecar(gateway: Gateway) -> None:
         server.close()
 
 
-def test_tunnel(gateway: Gateway) -> None:
-    with tunneled(gateway.cluster, gateway, script=closes_after_a_stream) as host:
+def test_tunnel_does_not_reuse_stream_connection(gateway: Gateway) -> None:
+    with tunneled_host(gateway.cluster, gateway, script=closes_after_a_stream) as host:
         assert statuses(gateway, host.hostname) == [200] * 4

@@ -11,18 +11,18 @@ import pytest
 from tests.support.federation import Federation
 from tests.support.gateway import Gateway, wait_until
 from tests.support.servers import free_port
-from tests.support.tunnel_hosts import TunneledHost, tunneled
+from tests.support.tunnel_hosts import TunneledHost, tunneled_host
 
 
 @pytest.fixture(scope="module")
 def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
     """c2 has two gateways. Without shared state, a tunnel host reaches only the one it dials."""
-    with Federation(tmp_path_factory.mktemp("hostless"), ("c1", "c2")) as made:
+    with Federation(tmp_path_factory.mktemp("hostless"), ("c1", "c2")) as federation:
         port = free_port()
-        made.start("c2", port)
-        made.urls["c2"].append(f"http://127.0.0.1:{port}")
-        made.follow()
-        yield made
+        federation.start("c2", port)
+        federation.urls["c2"].append(f"http://127.0.0.1:{port}")
+        federation.update_directory()
+        yield federation
 
 
 def rejections(gateway: Gateway) -> float:
@@ -62,11 +62,11 @@ def test_each_app_is_served_by_the_gateway_with_its_host(clusters: Federation) -
     owner = clusters.clusters["c2"]
     first, second = owner.gateways
     with (
-        tunneled(owner, first, app=clusters.app("c2")) as one,
-        tunneled(owner, second, app=clusters.app("c2")) as other,
+        tunneled_host(owner, first, app=clusters.app("c2")) as first_host,
+        tunneled_host(owner, second, app=clusters.app("c2")) as second_host,
     ):
-        check_writes(sender, one, hostless=second)
-        check_writes(sender, other, hostless=first)
+        check_writes(sender, first_host, hostless=second)
+        check_writes(sender, second_host, hostless=first)
 
 
 def test_an_app_without_any_host_gets_503(clusters: Federation) -> None:

@@ -27,8 +27,8 @@ def clusters(
 ) -> Iterator[Federation]:
     """Two clusters, with plain or TLS peer connections to c2."""
     tls = ("c2",) if request.param == "tls" else ()
-    with Federation(tmp_path_factory.mktemp("large"), ("c1", "c2"), tls=tls) as made:
-        yield made
+    with Federation(tmp_path_factory.mktemp("large"), ("c1", "c2"), tls=tls) as federation:
+        yield federation
 
 
 @pytest.fixture
@@ -40,12 +40,12 @@ def hold() -> threading.Event:
 @pytest.fixture
 def host(clusters: Federation, hold: threading.Event) -> Iterator[Host]:
     """A host in c2 for an app that c2 owns."""
-    made = clusters.host("c2", clusters.app("c2"), sink_and_source(hold))
-    yield made
-    made.stop()
+    federation = clusters.host("c2", clusters.app("c2"), sink_and_source(hold))
+    yield federation
+    federation.stop()
 
 
-def test_a_large_body_down_with_a_stalled_reader(clusters: Federation, host: Host) -> None:
+def test_large_download_with_stalled_client(clusters: Federation, host: Host) -> None:
     """3.6, 4.5: forward 96 MiB to a client that pauses reading."""
     entry, owner = clusters.gateways["c1"], clusters.gateways["c2"]
     for _ in range(3):
@@ -56,7 +56,7 @@ def test_a_large_body_down_with_a_stalled_reader(clusters: Federation, host: Hos
     )
 
 
-def test_a_large_body_up_with_a_stalled_host(
+def test_large_upload_with_stalled_host(
     clusters: Federation, host: Host, hold: threading.Event
 ) -> None:
     """3.6, 4.5: forward 96 MiB to a host that pauses reading."""

@@ -29,11 +29,11 @@ from smartgw_hosts import pinned_tls
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.gateway import Cluster, Gateway, Host, seed_file, wait_until
 from tests.support.raw_http import Downstream, RawResponse
-from tests.support.raw_peer import ASKED, Forwarder, cluster_key, entry, write_list
+from tests.support.raw_peer import HELLO_NONCE, Forwarder, cluster_key, entry, write_list
 from tests.support.servers import free_port
 
-STRANGER = Identity.from_seed(b"stranger".ljust(32, b"."))
-CLIENT = "203.0.113.9"
+UNLISTED_IDENTITY = Identity.from_seed(b"stranger".ljust(32, b"."))
+CLIENT_ADDRESS = "203.0.113.9"
 
 
 class Receiver:
@@ -62,20 +62,20 @@ class Receiver:
         """Write a directory that lists c1 and the given clusters, with forwarding from
         c1 disabled.
         """
-        others = others or tuple(entry(one, "http://127.0.0.1:1") for one in ("c2",))
+        others = others or tuple(entry(cluster_id, "http://127.0.0.1:1") for cluster_id in ("c2",))
         write_list(
             self.file, entry("c1", "http://127.0.0.1:2"), *others, affinity=False, failover=False
         )
 
-    def put_back(self) -> None:
+    def restore_directory(self) -> None:
         """Restore the default directory and wait until it is applied."""
         self.list()
-        wait_until(lambda: self.opens(cluster_key("c2")), description="the list put back")
+        wait_until(lambda: self.accepts_handshake(cluster_key("c2")), description="the list put back")
 
-    def opens(self, key: Identity, sender: str = "c2") -> bool:
+    def accepts_handshake(self, key: Identity, sender: str = "c2") -> bool:
         """Return whether the gateway accepts a peer connection from this cluster with this key."""
         with self.forwarder(key=key, sender=sender) as peer:
-            return peer.ask().status == 200
+            return peer.send_hello().status == 200
 
     def forwarder(self, **options: Any) -> Forwarder:
         """Connect as a peer gateway (c2 by default), without performing the handshake."""
@@ -90,34 +90,34 @@ class Receiver:
                 return float(line.rpartition(" ")[2])
         raise AssertionError(f"no metric {metric}")
 
-    def refused(self, fault: str) -> float:
+    def rejected_tokens(self, error_reason: str) -> float:
         """Return the number of forward tokens that were rejected for this reason."""
-        return self.count(f'smartgw_forward_tokens_rejected_total{{reason="{fault}"}}')
+        return self.count(f'smartgw_forward_tokens_rejected_total{{reason="{error_reason}"}}')
 
 
 @pytest.fixture(scope="module")
 def receiver(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Receiver]:
     """The shared receiving gateway. Tests that change its directory must restore it."""
-    made = Receiver(tmp_path_factory.mktemp("receiver"))
+    instance = Receiver(tmp_path_factory.mktemp("receiver"))
     try:
-        yield made
+        yield instance
     finally:
-        made.cluster.stop()
+        instance.cluster.stop()
 
 
-def told(answer: RawResponse) -> dict[str, str]:
+def host_headers(answer: RawResponse) -> dict[str, str]:
     """Return the headers that the host received by lowercase name, with duplicates joined."""
     assert answer.status == 200, answer
-    found: dict[str, str] = {}
+    by_name: dict[str, str] = {}
     for name, value in json.loads(answer.body)["headers"]:
         key = name.lower()
-        found[key] = f"{found[key]}, {value}" if key in found else value
-    return found
+        by_name[key] = f"{by_name[key]}, {value}" if key in by_name else value
+    return by_name
 
 
 def assert_plain(answer: RawResponse) -> None:
     """Assert that the request was attributed to the socket address and its token was removed."""
-    fields = told(answer)
+    fields = host_headers(answer)
     assert fields["x-forwarded-for"] == "127.0.0.1"
     assert fields["x-forwarded-proto"] in ("http", "https")
     assert not any(name.startswith("x-smartgw-forward") for name in fields)
@@ -136,178 +136,178 @@ def assert_refused(answer: RawResponse) -> None:
 
 
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
-@pytest.mark.parametrize("client", [CLIENT, "2001:db8::7"])
+@pytest.mark.parametrize("client", [CLIENT_ADDRESS, "2001:db8::7"])
 @pytest.mark.parametrize("scheme", [b"http", b"https"])
-def test_the_host_is_told_the_client(
+def test_host_sees_original_client_address(
     receiver: Receiver, tls: bool, client: str, scheme: bytes
 ) -> None:
     """4.5: the owner's host sees the original client's IPv4 or IPv6 address."""
-    host, taken = receiver.host, receiver.count("smartgw_forward_tokens_accepted_total")
+    host, accepted_before = receiver.host, receiver.count("smartgw_forward_tokens_accepted_total")
     with receiver.forwarder(tls=tls) as peer:
         peer.open()
         for kind in TokenKind:
             answer = peer.forward(
                 host.app, host.hostname, "/a?b", client=client, scheme=scheme, kind=kind
             )
-            fields = told(answer)
-            shown = f'"[{client}]"' if ":" in client else client
+            fields = host_headers(answer)
+            expected = f'"[{client}]"' if ":" in client else client
             assert fields["x-forwarded-for"] == client
             assert fields["x-forwarded-proto"] == scheme.decode()
             assert fields["x-forwarded-host"] == host.hostname
-            assert fields["forwarded"].startswith(f"for={shown};")
+            assert fields["forwarded"].startswith(f"for={expected};")
             # 3.5: Via is appended to, never replaced.
             assert fields["via"] == "1.1 c2, 1.1 c1"
             assert fields["x-request-id"] == "fw-1"
-    assert receiver.count("smartgw_forward_tokens_accepted_total") == taken + 2
+    assert receiver.count("smartgw_forward_tokens_accepted_total") == accepted_before + 2
 
 
-def test_what_a_client_says_of_itself_does_not_get_past_the_mark(receiver: Receiver) -> None:
+def test_client_forwarding_headers_cannot_override_token(receiver: Receiver) -> None:
     """3.5, 4.5: the X-Forwarded-* headers of a forwarded request are built only from its token."""
     host = receiver.host
     with receiver.forwarder() as peer:
-        value = peer.open().sealed(peer.mark(host.app), host.hostname)
-        lies = ("X-Forwarded-For: 6.6.6.6", "Forwarded: for=6.6.6.6", "X-Forwarded-Proto: ftp")
-        peer.send(value, host.hostname, "/", "GET", *lies)
-        fields = told(peer.client.read_response())
-    assert fields["x-forwarded-for"] == CLIENT
+        value = peer.open().token_header(peer.next_token(host.app), host.hostname)
+        spoofed_headers = ("X-Forwarded-For: 6.6.6.6", "Forwarded: for=6.6.6.6", "X-Forwarded-Proto: ftp")
+        peer.send(value, host.hostname, "/", "GET", *spoofed_headers)
+        fields = host_headers(peer.client.read_response())
+    assert fields["x-forwarded-for"] == CLIENT_ADDRESS
     assert fields["x-forwarded-proto"] == "https"
     assert "6.6.6.6" not in fields["forwarded"]
 
 
-def test_a_mark_also_of_a_write_with_a_body(receiver: Receiver) -> None:
+def test_forwarded_write_with_body(receiver: Receiver) -> None:
     """4.5: all methods are forwarded the same way, and bodies are streamed."""
     host = receiver.host
     with receiver.forwarder() as peer:
-        value = peer.open().sealed(peer.mark(host.app), host.hostname, "/up", "POST")
+        value = peer.open().token_header(peer.next_token(host.app), host.hostname, "/up", "POST")
         peer.send(value, host.hostname, "/up", "POST", body=b"x" * 100_000)
         answer = peer.client.read_response("POST")
-        assert told(answer)["x-forwarded-for"] == CLIENT
+        assert host_headers(answer)["x-forwarded-for"] == CLIENT_ADDRESS
         assert json.loads(answer.body)["body"] == 100_000
         # Send another request on the same peer connection.
-        assert told(peer.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT
+        assert host_headers(peer.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT_ADDRESS
 
 
-def test_many_links_of_one_address_are_not_one_client(receiver: Receiver) -> None:
+def test_peer_connections_are_exempt_from_per_address_limit(receiver: Receiver) -> None:
     """3.11, 4.5: peer connections carry many clients, so the per-address limit does not apply."""
     gateway = receiver.start(limits={"connections_per_address": 4})
     host = receiver.host
     receiver.cluster.wait_healthy(host)
-    links = []
+    connections = []
     try:
         for _ in range(12):
             peer = Forwarder(gateway.public)
-            links.append(peer)
-            assert told(peer.open().forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT
+            connections.append(peer)
+            assert host_headers(peer.open().forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT_ADDRESS
     finally:
-        for peer in links:
+        for peer in connections:
             peer.client.close()
         gateway.stop()
 
 
-def test_hundreds_of_handshakes_at_once(receiver: Receiver) -> None:
+def test_hundreds_of_concurrent_handshakes(receiver: Receiver) -> None:
     """3.11: a peer's concurrent handshakes are limited only by file descriptors. They use no client
     slots, and a flood from another address evicts only that address's handshakes.
     """
     gateway = receiver.start(limits={"connections": 8})
     receiver.cluster.wait_healthy(receiver.host)
-    links = ("127.0.0.1", int(re.findall(r'links = "\S+:(\d+)"', gateway.config.read_text())[0]))
+    connections = ("127.0.0.1", int(re.findall(r'links = "\S+:(\d+)"', gateway.config.read_text())[0]))
     _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))  # as the gateway does
     with contextlib.ExitStack() as stack:
         stack.callback(gateway.stop)
 
         def connect(source: str, count: int) -> list[Downstream]:
-            return [stack.enter_context(Downstream(links, source=source)) for _ in range(count)]
+            return [stack.enter_context(Downstream(connections, source=source)) for _ in range(count)]
 
         first = connect("127.0.0.8", 1)[0]
         oldest, second, *_ = connect("127.0.0.9", auxiliary_limit(files))
         assert oldest.closed()
         assert gateway.request(receiver.host.hostname).status == 200
-        for one in (first, second):
-            pinned_tls.pinned_client_context().wrap_socket(one.socket).close()
+        for cluster_id in (first, second):
+            pinned_tls.pinned_client_context().wrap_socket(cluster_id.socket).close()
 
 
 # ---- invalid forwards ----
 
 
-def test_a_mark_without_a_link_is_dropped(receiver: Receiver) -> None:
+def test_token_outside_peer_connection_is_ignored(receiver: Receiver) -> None:
     """4.5: a client cannot use a token to pin itself to a non-owner or to charge someone else."""
-    host, before = receiver.host, receiver.refused("no_peer_connection")
+    host, before = receiver.host, receiver.rejected_tokens("no_peer_connection")
     with receiver.forwarder() as peer, receiver.forwarder() as client:
-        value = peer.open().sealed(peer.mark(host.app), host.hostname)
+        value = peer.open().token_header(peer.next_token(host.app), host.hostname)
         client.send(value, host.hostname)
         assert_plain(client.client.read_response())
-    assert receiver.refused("no_peer_connection") == before + 1
+    assert receiver.rejected_tokens("no_peer_connection") == before + 1
 
 
-@pytest.mark.parametrize("how", ["same link", "other link", "after 1 s", "sister process"])
-def test_a_replayed_forward_is_refused(receiver: Receiver, how: str) -> None:
+@pytest.mark.parametrize("replay_target", ["same link", "other link", "after 1 s", "sister process"])
+def test_a_replayed_forward_is_refused(receiver: Receiver, replay_target: str) -> None:
     """4.5: a forward cannot be replayed, either to the same process or to a sibling."""
     host = receiver.host
-    sister = receiver.start() if how == "sister process" else None
-    if sister is not None:
+    sibling = receiver.start() if replay_target == "sister process" else None
+    if sibling is not None:
         receiver.cluster.wait_healthy(host)
     with receiver.forwarder() as peer:
-        value = peer.open().sealed(peer.mark(host.app), host.hostname)
+        value = peer.open().token_header(peer.next_token(host.app), host.hostname)
         peer.send(value, host.hostname)
-        assert told(peer.client.read_response())["x-forwarded-for"] == CLIENT
+        assert host_headers(peer.client.read_response())["x-forwarded-for"] == CLIENT_ADDRESS
         other = peer
-        if how == "after 1 s":
+        if replay_target == "after 1 s":
             time.sleep(1.0)
-        elif how == "other link":
+        elif replay_target == "other link":
             other = receiver.forwarder().open()
-        elif sister is not None:
-            other = Forwarder(sister.public).open()
+        elif sibling is not None:
+            other = Forwarder(sibling.public).open()
         with other:
             other.send(value, host.hostname)
             assert_refused(other.client.read_response())
-    if sister is not None:
-        sister.stop()
+    if sibling is not None:
+        sibling.stop()
     else:
-        fault = "bad_mac" if how == "other link" else "replayed"
-        assert receiver.refused(fault) >= 1
+        error_reason = "bad_mac" if replay_target == "other link" else "replayed"
+        assert receiver.rejected_tokens(error_reason) >= 1
 
 
 @pytest.mark.parametrize("shift", [-61_000, -31_000, 31_000, 61_000])
-def test_a_late_or_early_forward_is_refused(receiver: Receiver, shift: int) -> None:
+def test_forward_outside_time_window_is_rejected(receiver: Receiver, shift: int) -> None:
     """4.5: the timestamp must be within ±30 s, so a forward delayed by 61 s is rejected."""
-    host, before = receiver.host, receiver.refused("stale")
+    host, before = receiver.host, receiver.rejected_tokens("stale")
     with receiver.forwarder() as peer:
-        mark = peer.open().mark(host.app)
-        late = peer.sealed(peer.mark(host.app, time_ms=mark.time_ms + shift), host.hostname)
+        token = peer.open().next_token(host.app)
+        late = peer.token_header(peer.next_token(host.app, time_ms=token.time_ms + shift), host.hostname)
         peer.send(late, host.hostname)
         assert_refused(peer.client.read_response())
         # The rejected token did not consume its counter value, so a valid token can still use it.
         peer.counter = 0
-        assert told(peer.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT
-    assert receiver.refused("stale") == before + 1
+        assert host_headers(peer.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT_ADDRESS
+    assert receiver.rejected_tokens("stale") == before + 1
 
 
-@pytest.mark.parametrize("what", ["method", "target", "host"])
-def test_a_mark_is_for_its_request_only(receiver: Receiver, what: str) -> None:
+@pytest.mark.parametrize("altered_part", ["method", "target", "host"])
+def test_token_is_bound_to_its_request(receiver: Receiver, altered_part: str) -> None:
     """4.5: the MAC covers the method, authority and target."""
-    host, before = receiver.host, receiver.refused("bad_mac")
+    host, before = receiver.host, receiver.rejected_tokens("bad_mac")
     second = receiver.cluster.host()
     with receiver.forwarder() as peer:
-        value = peer.open().sealed(peer.mark(host.app), host.hostname, "/a?b")
-        method = "DELETE" if what == "method" else "GET"
-        target = "/a?B" if what == "target" else "/a?b"
-        hostname = second.hostname if what == "host" else host.hostname
+        value = peer.open().token_header(peer.next_token(host.app), host.hostname, "/a?b")
+        method = "DELETE" if altered_part == "method" else "GET"
+        target = "/a?B" if altered_part == "target" else "/a?b"
+        hostname = second.hostname if altered_part == "host" else host.hostname
         peer.send(value, hostname, target, method)
         assert_refused(peer.client.read_response(method))
     second.stop()
-    assert receiver.refused("bad_mac") == before + 1
+    assert receiver.rejected_tokens("bad_mac") == before + 1
 
 
-def test_each_bit_of_a_mark_counts(receiver: Receiver) -> None:
+def test_flipping_any_token_bit_invalidates_it(receiver: Receiver) -> None:
     """4.5: flipping any bit of the client, audience, app, epoch, budget, counter or MAC invalidates
     it.
     """
     host = receiver.host
-    faults = ("bad_mac", "malformed", "unknown_key")
-    before = sum(map(receiver.refused, faults))
+    reasons = ("bad_mac", "malformed", "unknown_key")
+    before = sum(map(receiver.rejected_tokens, reasons))
     with receiver.forwarder() as peer:
-        value = peer.open().sealed(peer.mark(host.app), host.hostname)
+        value = peer.open().token_header(peer.next_token(host.app), host.hostname)
         raw = base64.b64decode(value)
         for bit in range(len(raw) * 8):
             altered = bytearray(raw)
@@ -316,15 +316,15 @@ def test_each_bit_of_a_mark_counts(receiver: Receiver) -> None:
             assert_refused(peer.client.read_response())
         # None of the altered tokens consumed the valid token's counter value.
         peer.send(value, host.hostname)
-        assert told(peer.client.read_response())["x-forwarded-for"] == CLIENT
-    assert sum(map(receiver.refused, faults)) == before + len(raw) * 8
+        assert host_headers(peer.client.read_response())["x-forwarded-for"] == CLIENT_ADDRESS
+    assert sum(map(receiver.rejected_tokens, reasons)) == before + len(raw) * 8
 
 
 @pytest.mark.parametrize(
     "value",
     [b"", b"x", b"=", b"A" * 4096, base64.b64encode(bytes(120)), b"\xff" * 40, b"a b", b"a,b"],
 )
-def test_garbage_is_refused_on_a_link_and_dropped_elsewhere(
+def test_malformed_token_is_rejected_from_peers_and_ignored_from_clients(
     receiver: Receiver, value: bytes
 ) -> None:
     """4.5: a peer must send a valid token, whereas a token from a client is simply ignored."""
@@ -336,7 +336,7 @@ def test_garbage_is_refused_on_a_link_and_dropped_elsewhere(
         assert_refused(peer.client.read_response())
 
 
-def test_nobody_is_charged_for_a_request_without_a_mark_on_a_link(receiver: Receiver) -> None:
+def test_peer_request_without_token_is_rejected_and_not_charged(receiver: Receiver) -> None:
     """4.5: the request is never attributed to the peer gateway, whose address all clients would
     share.
     """
@@ -350,7 +350,7 @@ def test_nobody_is_charged_for_a_request_without_a_mark_on_a_link(receiver: Rece
             for method in ("GET", "POST") * 10:
                 peer.send(None, host.hostname, "/", method)
                 assert_refused(peer.client.read_response(method))
-            assert told(peer.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT
+            assert host_headers(peer.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT_ADDRESS
         assert len(host.upstream.requests) == before + 1
         # The rate limits of the peer gateway's address are untouched.
         assert gateway.request(host.hostname).header("x-ratelimit-remaining") == "4"
@@ -359,64 +359,64 @@ def test_nobody_is_charged_for_a_request_without_a_mark_on_a_link(receiver: Rece
         gateway.stop()
 
 
-def test_two_marks_are_none(receiver: Receiver) -> None:
+def test_duplicate_token_headers_are_rejected(receiver: Receiver) -> None:
     """4.5: a forward must have exactly one token header."""
-    host, before = receiver.host, receiver.refused("multiple_tokens")
+    host, before = receiver.host, receiver.rejected_tokens("multiple_tokens")
     with receiver.forwarder() as peer:
-        value = peer.open().sealed(peer.mark(host.app), host.hostname)
-        again = f"X-Smartgw-Forward: {value.decode()}"
-        peer.send(value, host.hostname, "/", "GET", again)
+        value = peer.open().token_header(peer.next_token(host.app), host.hostname)
+        duplicate_header = f"X-Smartgw-Forward: {value.decode()}"
+        peer.send(value, host.hostname, "/", "GET", duplicate_header)
         assert_refused(peer.client.read_response())
-        peer.send(None, host.hostname, "/", "GET", again, again)
+        peer.send(None, host.hostname, "/", "GET", duplicate_header, duplicate_header)
         assert_refused(peer.client.read_response())
-    assert receiver.refused("multiple_tokens") == before + 2
+    assert receiver.rejected_tokens("multiple_tokens") == before + 2
 
 
-def test_a_mark_may_stand_anywhere_in_the_head(receiver: Receiver) -> None:
+def test_token_header_may_appear_in_any_position(receiver: Receiver) -> None:
     """4.5: Smart Gateway sends the token header first, but accepts it in any position."""
     host = receiver.host
     with receiver.forwarder() as peer:
-        value = peer.open().sealed(peer.mark(host.app), host.hostname)
+        value = peer.open().token_header(peer.next_token(host.app), host.hostname)
         peer.send(None, host.hostname, "/", "GET", f"x-SmartGW-forward: {value.decode()}")
-        assert told(peer.client.read_response())["x-forwarded-for"] == CLIENT
+        assert host_headers(peer.client.read_response())["x-forwarded-for"] == CLIENT_ADDRESS
 
 
-def test_a_mark_under_another_key_is_refused(receiver: Receiver) -> None:
+def test_token_with_wrong_key_is_rejected(receiver: Receiver) -> None:
     """4.5: a token is rejected if its key is unlisted or it is addressed to another cluster."""
-    host, before = receiver.host, receiver.refused("unknown_key")
+    host, before = receiver.host, receiver.rejected_tokens("unknown_key")
     with receiver.forwarder() as peer:
         peer.open()
-        link = peer.link
+        peer_connection = peer.handshake
         for sender, receiver_id, key in (
-            ("c2", "c1", STRANGER),  # impersonates c2
-            ("c9", "c1", STRANGER),  # c9 is not in the directory
+            ("c2", "c1", UNLISTED_IDENTITY),  # impersonates c2
+            ("c9", "c1", UNLISTED_IDENTITY),  # c9 is not in the directory
             ("c2", "c3", cluster_key("c2")),  # c2's real key, but addressed to c3
         ):
             with receiver.forwarder(sender=sender, receiver=receiver_id, key=key) as other:
-                other.link = link
+                other.handshake = peer_connection
                 stolen = other.ring.sending_key(receiver_id, *other.ring.offers(receiver_id))
                 assert stolen is not None
-                assert link is not None
-                mark = peer.mark(host.app)
-                raw = base64.b64decode(peer.sealed(mark, host.hostname))
+                assert peer_connection is not None
+                token = peer.next_token(host.app)
+                raw = base64.b64decode(peer.token_header(token, host.hostname))
                 foreign = raw[:1] + stolen.key_id + raw[1 + KEY_ID_BYTES : -TAG_BYTES]
                 peer.send(base64.b64encode(foreign + bytes(TAG_BYTES)), host.hostname)
                 assert_refused(peer.client.read_response())
-    assert receiver.refused("unknown_key") == before + 3
+    assert receiver.rejected_tokens("unknown_key") == before + 3
 
 
 # ---- the handshake ----
 
 
-def test_a_question_of_a_stranger_gets_what_every_reserved_path_gets(receiver: Receiver) -> None:
+def test_unauthenticated_handshake_gets_generic_reserved_path_error(receiver: Receiver) -> None:
     """3.1, 4.5: a client without a listed cluster's key learns nothing from the response."""
     host = receiver.host
     refused = 'smartgw_peer_connections_rejected_total{reason="unknown_key"}'
     before = receiver.count(refused)
-    with receiver.forwarder(key=STRANGER) as peer:
-        shown = [peer.ask(host=hostname.encode()) for hostname in ("gw", host.hostname)]
-        assert [answer.status for answer in shown] == [404, 404]
-        for hostname, refusal in zip(("gw", host.hostname), shown, strict=True):
+    with receiver.forwarder(key=UNLISTED_IDENTITY) as peer:
+        expected = [peer.send_hello(host=hostname.encode()) for hostname in ("gw", host.hostname)]
+        assert [answer.status for answer in expected] == [404, 404]
+        for hostname, refusal in zip(("gw", host.hostname), expected, strict=True):
             peer.client.send(
                 f"POST /.well-known/smartgw/other HTTP/1.1\r\nHost: {hostname}\r\n"
                 "Content-Length: 0\r\n\r\n".encode()
@@ -440,13 +440,13 @@ def test_a_question_of_a_stranger_gets_what_every_reserved_path_gets(receiver: R
         ("POST", "/.well-known/smartgw/link", "a body"),
     ],
 )
-def test_only_the_exact_question_opens_a_link(
+def test_only_valid_handshake_opens_peer_connection(
     receiver: Receiver, method: str, path: str, body: str
 ) -> None:
     """3.1: the reserved path accepts only a valid handshake and otherwise returns 404."""
     host = receiver.host
     with receiver.forwarder() as peer:
-        value = hello(peer.ring, "c1", ASKED)
+        value = hello(peer.ring, "c1", HELLO_NONCE)
         assert value is not None
         peer.client.send(
             f"{method} {path} HTTP/1.1\r\nHost: {host.hostname}\r\n"
@@ -456,22 +456,22 @@ def test_only_the_exact_question_opens_a_link(
         assert peer.client.read_response(method).status == 404
 
 
-def test_a_question_serves_on_its_connection_only(receiver: Receiver) -> None:
+def test_handshake_is_bound_to_its_connection(receiver: Receiver) -> None:
     """4.5: each connection gets one unique nonce when it is opened."""
-    with receiver.forwarder() as one, receiver.forwarder() as other:
-        first, second = one.open().link, other.open().link
+    with receiver.forwarder() as cluster_id, receiver.forwarder() as other:
+        first, second = cluster_id.open().handshake, other.open().handshake
         assert first is not None
         assert second is not None
         assert first.nonce != second.nonce
-        assert one.ask().status == 404
+        assert cluster_id.send_hello().status == 404
 
 
-def test_a_link_over_tls_is_of_the_clusters_key(receiver: Receiver) -> None:
+def test_tls_peer_connection_uses_cluster_key(receiver: Receiver) -> None:
     """4.5: TLS uses the cluster's identity key, which the directory pins."""
     with receiver.forwarder(tls=True) as peer:
-        shown = peer.tls.getpeercert(binary_form=True)
-        assert shown is not None
-        key = x509.load_der_x509_certificate(shown).public_key()
+        expected = peer.tls.getpeercert(binary_form=True)
+        assert expected is not None
+        key = x509.load_der_x509_certificate(expected).public_key()
         assert isinstance(key, Ed25519PublicKey)
         assert key.public_bytes_raw() == cluster_key("c1").public_key.value
         assert peer.tls.version() == "TLSv1.3"
@@ -489,7 +489,7 @@ def test_a_link_over_tls_is_of_the_clusters_key(receiver: Receiver) -> None:
 
 
 @pytest.mark.parametrize("state", ["gone", "not listed"])
-def test_the_links_of_a_removed_cluster_end(receiver: Receiver, state: str) -> None:
+def test_removed_clusters_connections_are_closed(receiver: Receiver, state: str) -> None:
     """4.5: removing a cluster from the directory closes its peer connections and their requests.
     Other clusters are unaffected.
     """
@@ -503,7 +503,7 @@ def test_the_links_of_a_removed_cluster_end(receiver: Receiver, state: str) -> N
     c3 = entry("c3", "http://127.0.0.1:3")
     receiver.list(entry("c2", "http://127.0.0.1:1"), c3)
     try:
-        wait_until(lambda: receiver.opens(cluster_key("c3"), "c3"), description="c3 known")
+        wait_until(lambda: receiver.accepts_handshake(cluster_key("c3"), "c3"), description="c3 known")
         with (
             receiver.forwarder() as idle,
             receiver.forwarder() as busy,
@@ -511,43 +511,43 @@ def test_the_links_of_a_removed_cluster_end(receiver: Receiver, state: str) -> N
         ):
             for peer in (idle, other):
                 peer.open()
-                assert told(peer.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT
-            value = busy.open().sealed(busy.mark(slow.app), slow.hostname)
+                assert host_headers(peer.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT_ADDRESS
+            value = busy.open().token_header(busy.next_token(slow.app), slow.hostname)
             busy.send(value, slow.hostname)
             assert busy.client.final_head().status == 200
-            gone = [entry("c2", "http://127.0.0.1:1", state="gone")] if state == "gone" else []
-            receiver.list(*gone, c3)
+            gone_entries = [entry("c2", "http://127.0.0.1:1", state="gone")] if state == "gone" else []
+            receiver.list(*gone_entries, c3)
             for peer in (idle, busy):
                 assert peer.client.closed()
             assert bytes(busy.client.buffer) == b"first"
             with receiver.forwarder() as late:
-                assert late.ask().status == 404
-            assert told(other.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT
+                assert late.send_hello().status == 404
+            assert host_headers(other.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT_ADDRESS
     finally:
-        receiver.put_back()
+        receiver.restore_directory()
         slow.stop()
 
 
-def test_keys_are_replaced_with_overlap(receiver: Receiver) -> None:
+def test_key_rotation_with_overlap(receiver: Receiver) -> None:
     """4.3: a cluster can list two public keys for rotation, and both are accepted."""
-    host, following = receiver.host, cluster_key("c2-next")
-    now = cluster_key("c2")
+    host, next_key = receiver.host, cluster_key("c2-next")
+    current_key = cluster_key("c2")
     with receiver.forwarder() as before:
         before.open()
-        receiver.list(entry("c2", "http://127.0.0.1:1", keys=(now, following)))
+        receiver.list(entry("c2", "http://127.0.0.1:1", keys=(current_key, next_key)))
         try:
-            wait_until(lambda: receiver.opens(following), description="the next key known")
-            assert receiver.opens(now)
-            assert told(before.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT
-            receiver.list(entry("c2", "http://127.0.0.1:1", keys=(following,)))
-            wait_until(lambda: not receiver.opens(now), description="the key before forgotten")
-            assert receiver.opens(following)
+            wait_until(lambda: receiver.accepts_handshake(next_key), description="the next key known")
+            assert receiver.accepts_handshake(current_key)
+            assert host_headers(before.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT_ADDRESS
+            receiver.list(entry("c2", "http://127.0.0.1:1", keys=(next_key,)))
+            wait_until(lambda: not receiver.accepts_handshake(current_key), description="the key before forgotten")
+            assert receiver.accepts_handshake(next_key)
             assert_refused(before.forward(host.app, host.hostname))
         finally:
-            receiver.put_back()
+            receiver.restore_directory()
 
 
-def test_the_list_last_seen_verifies_when_it_is_away(receiver: Receiver) -> None:
+def test_last_known_keys_are_used_when_directory_is_unavailable(receiver: Receiver) -> None:
     """4.3: the last known keys keep verifying forwards until a newer directory replaces them."""
     host = receiver.host
     gateway = receiver.start(
@@ -562,18 +562,18 @@ def test_the_list_last_seen_verifies_when_it_is_away(receiver: Receiver) -> None
                 lambda: b'"mode":"unknown"' in gateway.internal("/api/v3/status")[1],
                 description="the grace over",
             )
-            assert told(peer.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT
+            assert host_headers(peer.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT_ADDRESS
             with Forwarder(gateway.public) as late:
                 late.open()
     finally:
-        receiver.put_back()
+        receiver.restore_directory()
         gateway.stop()
 
 
 # ---- deadlines ----
 
 
-def test_what_is_left_of_the_deadline_is_obeyed(receiver: Receiver) -> None:
+def test_remaining_deadline_is_enforced(receiver: Receiver) -> None:
     """5.1: the forward carries the remaining deadline, and the receiver enforces it."""
 
     def hang(connection: Any) -> None:
@@ -584,7 +584,7 @@ def test_what_is_left_of_the_deadline_is_obeyed(receiver: Receiver) -> None:
     with receiver.forwarder() as peer:
         peer.open()
         for method, sent in (("GET", b""), ("POST", b"x")):
-            value = peer.sealed(peer.mark(host.app, remaining_ms=600), host.hostname, "/", method)
+            value = peer.token_header(peer.next_token(host.app, remaining_ms=600), host.hostname, "/", method)
             peer.send(value, host.hostname, "/", method, body=sent)
             # Well below the gateway's default of 30 s.
             peer.client.socket.settimeout(20)

@@ -19,23 +19,23 @@ from tests.support.http2 import Http2Client
 from tests.support.plugin_gateway import PluginGateway
 from tests.support.raw_http import RawResponse
 from tests.support.servers import find_binary
-from tests.support.upstreams import Connection, Request, each
+from tests.support.upstreams import Connection, Request, per_request
 
 TEXT = " ".join(random.Random(7).choices(["one", "two", "drei", "vier", "œuf"], k=25_000)).encode()
-UNPACK: dict[str, Callable[[bytes], bytes]] = {
+DECOMPRESSORS: dict[str, Callable[[bytes], bytes]] = {
     "gzip": gzip.decompress,
     "br": brotli.decompress,
     "zstd": zstd.decompress,
 }
-BROWSER = "gzip, deflate, br, zstd"
+BROWSER_ENCODINGS = "gzip, deflate, br, zstd"
 
 
-def texts(connection: Connection, request: Request) -> None:
+def serve_text(connection: Connection, request: Request) -> None:
     """Respond with a text body and the headers specified in the path."""
-    kind, _, more = request.raw_target.decode()[1:].partition("/")
+    kind, _, extra = request.raw_target.decode()[1:].partition("/")
     fields = [f"Content-Type: {kind.replace('.', '/')}", 'ETag: "a"', "Accept-Ranges: bytes"]
-    fields += [more.replace("=", ": ", 1)] if more else []
-    if request.one("if-none-match"):
+    fields += [extra.replace("=", ": ", 1)] if extra else []
+    if request.header("if-none-match"):
         connection.send(b'HTTP/1.1 304 Not Modified\r\nETag: "a"\r\n\r\n')
     elif request.method == "HEAD":
         fields.append(f"Content-Length: {len(TEXT)}")
@@ -54,29 +54,29 @@ def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PluginGateway]
 @pytest.fixture(scope="module")
 def host(plugged: PluginGateway) -> Host:
     """An app with compression, which must be applied only once even if configured several times."""
-    return plugged.app([{"compress": {}}, {"compress": {}}], each(texts))
+    return plugged.app([{"compress": {}}, {"compress": {}}], per_request(serve_text))
 
 
 @pytest.fixture
-def ask(plugged: PluginGateway, host: Host) -> Callable[..., RawResponse]:
+def fetch(plugged: PluginGateway, host: Host) -> Callable[..., RawResponse]:
     """Return a function that requests a content type with a given Accept-Encoding header."""
 
-    def get(path: str, accepted: str, *fields: str, **more: Any) -> RawResponse:
-        method = more.pop("method", "GET")
+    def get(path: str, accepted: str, *fields: str, **extra: Any) -> RawResponse:
+        method = extra.pop("method", "GET")
         lines = (f"Accept-Encoding: {accepted}", *fields)
         return plugged.gateway.request(host.hostname, f"/{path}", method, *lines)
 
     return get
 
 
-@pytest.mark.parametrize("coding", UNPACK)
-def test_a_text_is_compressed(ask: Callable[..., RawResponse], coding: str) -> None:
+@pytest.mark.parametrize("coding", DECOMPRESSORS)
+def test_a_text_is_compressed(fetch: Callable[..., RawResponse], coding: str) -> None:
     """15.13: the body decompresses to the app's exact bytes, and the headers describe
     the encoding.
     """
-    answer = ask("text.html", coding)
+    answer = fetch("text.html", coding)
     assert answer.header("content-encoding") == coding
-    assert UNPACK[coding](answer.body) == TEXT
+    assert DECOMPRESSORS[coding](answer.body) == TEXT
     assert len(answer.body) < len(TEXT) / 2
     assert (answer.header("etag"), answer.header("vary")) == (
         f'W/"a-smartgw-{coding}"',
@@ -94,31 +94,31 @@ def test_a_text_is_compressed(ask: Callable[..., RawResponse], coding: str) -> N
         *(("text.css/Cache-Control=no-transform", False), ("text.css/Content-Digest=x", False)),
     ],
 )
-def test_what_stays_as_it_is(ask: Callable[..., RawResponse], path: str, varies: bool) -> None:
+def test_ineligible_responses_are_not_compressed(fetch: Callable[..., RawResponse], path: str, varies: bool) -> None:
     """15.13: this covers event streams, responses with cookies, no-transform and non-text types."""
-    answer = ask(path, BROWSER)
+    answer = fetch(path, BROWSER_ENCODINGS)
     assert (answer.body, answer.header("etag")) == (TEXT, '"a"')
     assert int(answer.header("content-length")) == len(TEXT)
     assert not answer.header_values("vary")
 
 
-def test_a_client_that_wants_none(ask: Callable[..., RawResponse]) -> None:
+def test_uncompressed_response_has_vary_header(fetch: Callable[..., RawResponse]) -> None:
     """RFC 9110 12.5.5: Vary tells caches that other clients get a different encoding."""
-    answer = ask("application.json", "identity")
+    answer = fetch("application.json", "identity")
     assert (answer.body, answer.header("vary")) == (TEXT, "Accept-Encoding")
     assert not answer.header_values("content-encoding")
 
 
-def test_head_and_revalidation(ask: Callable[..., RawResponse]) -> None:
+def test_head_and_revalidation(fetch: Callable[..., RawResponse]) -> None:
     """RFC 9110 9.3.2, 15.4.5: HEAD has the same headers as GET, and a 304 has the client's ETag."""
-    answer = ask("text.html", BROWSER, method="HEAD")
+    answer = fetch("text.html", BROWSER_ENCODINGS, method="HEAD")
     assert (answer.header("content-encoding"), answer.header("etag")) == (
         "zstd",
         'W/"a-smartgw-zstd"',
     )
     assert not answer.header_values("content-length")
     for etag in ('W/"a-smartgw-zstd"', '"a"'):
-        answer = ask("text.html", BROWSER, f"If-None-Match: {etag}")
+        answer = fetch("text.html", BROWSER_ENCODINGS, f"If-None-Match: {etag}")
         assert (answer.status, answer.header("etag")) == (304, etag)
 
 
@@ -136,14 +136,14 @@ def test_head_and_revalidation(ask: Callable[..., RawResponse]) -> None:
     ],
 )
 def test_the_app_gets_its_own_etags_back(
-    ask: Callable[..., RawResponse], host: Host, method: str, name: str, sent: str, received: str
+    fetch: Callable[..., RawResponse], host: Host, method: str, name: str, sent: str, received: str
 ) -> None:
     """15.13: conditional requests work, but never match a cached copy in another encoding."""
-    ask("text.html", "gzip", f"{name}: {sent}", method=method)
-    assert host.upstream.requests[-1].one(name.lower()) == received
+    fetch("text.html", "gzip", f"{name}: {sent}", method=method)
+    assert host.upstream.requests[-1].header(name.lower()) == received
 
 
-def test_http2_gets_the_same(plugged: PluginGateway, host: Host) -> None:
+def test_compression_over_http2(plugged: PluginGateway, host: Host) -> None:
     """3.12: plugins work the same for every HTTP version."""
     with Http2Client(plugged.gateway, host.hostname) as client:
         answer = client.read_response(
@@ -153,18 +153,18 @@ def test_http2_gets_the_same(plugged: PluginGateway, host: Host) -> None:
         assert brotli.decompress(bytes(answer.body)) == TEXT
 
 
-def test_the_memory_of_encoders_is_bounded(ask: Callable[..., RawResponse]) -> None:
+def test_encoder_memory_is_bounded(fetch: Callable[..., RawResponse]) -> None:
     """3.11: clients that do not read their responses cannot exceed the encoder limit."""
     encoders = [new_encoder(b"gzip") for _ in range(MAX_ENCODERS)]
     assert None not in encoders
     assert new_encoder(b"gzip") is None
     encoders.clear()
     assert new_encoder(b"gzip") is not None
-    codings = {ask("text.html", "gzip").header("content-encoding") for _ in range(MAX_ENCODERS + 9)}
+    codings = {fetch("text.html", "gzip").header("content-encoding") for _ in range(MAX_ENCODERS + 9)}
     assert codings == {"gzip"}
 
 
-async def test_a_browser_unpacks_it(plugged: PluginGateway, host: Host, chromium: Chromium) -> None:
+async def test_browser_decompresses_response(plugged: PluginGateway, host: Host, chromium: Chromium) -> None:
     """15.13: Chromium decodes the app's exact text, which was compressed only once."""
     url = f"http://{host.app}.{BROWSER_DOMAIN}:{plugged.gateway.port}/text.plain"
     script = f"""
@@ -178,45 +178,45 @@ async def test_a_browser_unpacks_it(plugged: PluginGateway, host: Host, chromium
         await page.wait_for("document.body?.innerText")
         text, coding, size = await page.evaluate(script)
     assert text.encode() == TEXT
-    assert coding in UNPACK
+    assert coding in DECOMPRESSORS
     assert size < len(TEXT) / 2
 
 
-def test_curl_unpacks_it(plugged: PluginGateway, host: Host) -> None:
+def test_curl_decompresses_response(plugged: PluginGateway, host: Host) -> None:
     """15.13: curl decodes the app's exact text."""
     curl = find_binary("curl")
     command = [curl, "--silent", "--compressed", "--write-out", "%{size_download}"]
     url = f"http://127.0.0.1:{plugged.gateway.port}/text.plain"
-    done = subprocess.run(
+    result = subprocess.run(
         [*command, "--header", f"Host: {host.hostname}", url], capture_output=True
     )
-    assert done.stdout.startswith(TEXT)
-    assert int(done.stdout.removeprefix(TEXT)) < len(TEXT) / 2
+    assert result.stdout.startswith(TEXT)
+    assert int(result.stdout.removeprefix(TEXT)) < len(TEXT) / 2
 
 
-def test_a_stream_stays_a_stream(plugged: PluginGateway) -> None:
+def test_compressed_response_is_streamed(plugged: PluginGateway) -> None:
     """3.6: each chunk of a compressed response is flushed before the next one arrives."""
 
     def talk(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\n")
         connection.send(b"Transfer-Encoding: chunked\r\n\r\n5\r\nfirst\r\n")
-        connection.more()
+        connection.receive()
         connection.send(b"6\r\nsecond\r\n0\r\n\r\n")
 
-    host = plugged.app([{"compress": {}}], each(talk))
+    host = plugged.app([{"compress": {}}], per_request(talk))
     with plugged.gateway.downstream() as client:
         head = f"PUT / HTTP/1.1\r\nHost: {host.hostname}\r\nAccept-Encoding: gzip\r\n"
         client.send(head.encode(), b"Content-Length: 1\r\n\r\n")
-        unpacked = b""
-        while b"first" not in unpacked:
+        decompressed = b""
+        while b"first" not in decompressed:
             assert client.receive()
             body = bytes(client.received).partition(b"\r\n\r\n")[2]
-            unpacked = _so_far(body)
+            decompressed = _decompress_partial(body)
         client.send(b"x")
         assert gzip.decompress(client.read_response("PUT").body) == b"firstsecond"
 
 
-def _so_far(chunked: bytes) -> bytes:
+def _decompress_partial(chunked: bytes) -> bytes:
     """Decompress the part of a chunked body that has arrived so far."""
     import zlib
 
@@ -239,6 +239,6 @@ def _so_far(chunked: bytes) -> bytes:
         ("", None),
     ],
 )
-def test_the_client_prefers(accepted: str, coding: str | None) -> None:
+def test_encoding_negotiation(accepted: str, coding: str | None) -> None:
     """RFC 9110 12.5.3: the highest q-value wins, and ties go to the best encoding."""
     assert coding_for(accepted.encode()) == (coding and coding.encode())

@@ -12,7 +12,7 @@ import pytest
 from tests.support.gateway import Host
 from tests.support.plugin_gateway import PluginGateway
 from tests.support.raw_http import RawResponse
-from tests.support.upstreams import Upstream, answering
+from tests.support.upstreams import Upstream, respond_raw
 
 
 @pytest.fixture(scope="module")
@@ -27,15 +27,15 @@ def get(plugged: PluginGateway, host: Host, path: str = "/", *headers: str) -> R
 
 def received(answer: RawResponse) -> dict[str, str]:
     """Return the headers that the echo app received, with repeated ones joined."""
-    found: dict[str, list[str]] = {}
+    by_name: dict[str, list[str]] = {}
     for name, value in json.loads(answer.body)["headers"]:
-        found.setdefault(name.lower(), []).append(value)
-    return {name: " & ".join(values) for name, values in found.items()}
+        by_name.setdefault(name.lower(), []).append(value)
+    return {name: " & ".join(values) for name, values in by_name.items()}
 
 
-def route(prefix: str, *plugins: object, **more: object) -> dict[str, Any]:
-    written = {"name": prefix.split("/")[1] or "all", "match": [{"prefix": prefix}], **more}
-    return written | ({"plugins": list(plugins)} if plugins else {})
+def route(prefix: str, *plugins: object, **extra: object) -> dict[str, Any]:
+    definition = {"name": prefix.split("/")[1] or "all", "match": [{"prefix": prefix}], **extra}
+    return definition | ({"plugins": list(plugins)} if plugins else {})
 
 
 def test_placeholders_cannot_inject_anything(plugged: PluginGateway) -> None:
@@ -110,7 +110,7 @@ def test_bcrypt_and_the_user_placeholder(plugged: PluginGateway) -> None:
 
 def test_name_patterns(plugged: PluginGateway) -> None:
     reply = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nX-User-Id: anna\r\nX-Other: 1\r\n\r\n"
-    with closing(Upstream(answering(reply))) as service:
+    with closing(Upstream(respond_raw(reply))) as service:
         login = {"url": f"http://127.0.0.1:{service.port}/", "copy_headers": ["X-User-*"]}
         remove = {"request": {"remove": ["X-Debug-*", "Ho*"]}, "response": {"remove": ["Cont*"]}}
         host = plugged.app([{"forward_auth": login}, {"headers": remove}])
@@ -128,7 +128,7 @@ def test_every_origin_without_credentials(plugged: PluginGateway) -> None:
     fixed = route("/fixed", public, {"respond": {"status": 200}})
     host = plugged.app({"routes": [fixed, route("/public", public), route("/")]})
     origin = "https://a.example"
-    for origins, elsewhere in (([], ""), ([origin], origin)):
+    for origins, other_route_origin in (([], ""), ([origin], origin)):
         plugged.put(host.app, "", {"origins": origins})
         for path in ("/fixed", "/public"):
             answer = get(plugged, host, path, f"Origin: {origin}")
@@ -136,7 +136,7 @@ def test_every_origin_without_credentials(plugged: PluginGateway) -> None:
             assert answer.header("access-control-max-age") == "60"
             assert answer.header("access-control-allow-credentials") == ""
         answer = get(plugged, host, "/", f"Origin: {origin}")
-        assert answer.header("access-control-allow-origin") == elsewhere
+        assert answer.header("access-control-allow-origin") == other_route_origin
 
 
 def test_errors_are_never_cacheable(plugged: PluginGateway) -> None:
@@ -158,13 +158,13 @@ def test_errors_are_never_cacheable(plugged: PluginGateway) -> None:
 
 
 def test_strip_path_sends_the_prefix(plugged: PluginGateway) -> None:
-    def changing(**request: object) -> object:
+    def request_headers_plugin(**request: object) -> object:
         return {"headers": {"request": request}}
 
     routes = [
         route("/a/{id}", strip_path=True),
-        route("/set", changing(set={"X-Forwarded-Prefix": "/own"}), strip_path=True),
-        route("/removed", changing(remove=["X-Forwarded-Prefix"]), strip_path=True),
+        route("/set", request_headers_plugin(set={"X-Forwarded-Prefix": "/own"}), strip_path=True),
+        route("/removed", request_headers_plugin(remove=["X-Forwarded-Prefix"]), strip_path=True),
         route("/kept"),
     ]
     host = plugged.app({"routes": routes})
@@ -175,7 +175,7 @@ def test_strip_path_sends_the_prefix(plugged: PluginGateway) -> None:
     assert get(plugged, host, "/a/" + "7" * 3_000).status == 431
 
 
-def test_the_prefix_never_names_another_site(plugged: PluginGateway) -> None:
+def test_prefix_never_points_to_another_site(plugged: PluginGateway) -> None:
     host = plugged.app({"routes": [route("/{a}/{b}", name="any", strip_path=True)]})
     for path in ("//evil.example/x", "/\\evil.example/x/y"):
         answer = get(plugged, host, path)
@@ -184,11 +184,11 @@ def test_the_prefix_never_names_another_site(plugged: PluginGateway) -> None:
 
 
 def test_matching_on_the_client_address(plugged: PluginGateway) -> None:
-    def answering_to(name: str, network: str) -> object:
+    def route_for_network(name: str, network: str) -> object:
         plugins = [{"respond": {"status": 200, "body": name}}]
         return {"name": name, "match": [{"clients": [network]}], "plugins": plugins}
 
-    routes = [route("/"), answering_to("lan", "10.0.0.0/8"), answering_to("local", "127.0.0.1")]
+    routes = [route("/"), route_for_network("lan", "10.0.0.0/8"), route_for_network("local", "127.0.0.1")]
     host = plugged.app({"routes": routes})
     assert get(plugged, host, "/", "X-Forwarded-For: 10.0.0.1").body == b"local"
 

@@ -17,18 +17,18 @@ from smartgw.proxy.plugins.scrypt import hash_password
 from tests.support.gateway import Host, wait_until
 from tests.support.plugin_gateway import PluginGateway
 from tests.support.raw_http import RawResponse
-from tests.support.servers import PATIENCE, Valkey
+from tests.support.servers import WAIT_TIMEOUT, Valkey
 from tests.support.upstreams import (
     HANDSHAKE,
     Connection,
     Request,
     Upstream,
-    accept,
-    answering,
-    each,
+    accept_websocket,
+    respond_raw,
+    per_request,
 )
 
-HELD = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nX-Own: 1\r\nVary: Accept\r\n\r\nok"
+APP_RESPONSE = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nX-Own: 1\r\nVary: Accept\r\n\r\nok"
 
 
 @pytest.fixture(scope="module")
@@ -38,22 +38,22 @@ def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PluginGateway]
         yield plugged
 
 
-def ask(
-    plugged: PluginGateway, host: Host, path: str = "/", *fields: str, **more: Any
+def send_request(
+    plugged: PluginGateway, host: Host, path: str = "/", *fields: str, **kwargs: Any
 ) -> RawResponse:
     """Send a request to the host's app."""
-    return plugged.gateway.request(host.hostname, path, more.pop("method", "GET"), *fields, **more)
+    return plugged.gateway.request(host.hostname, path, kwargs.pop("method", "GET"), *fields, **kwargs)
 
 
-def got(answer: RawResponse) -> dict[str, list[str]]:
+def received_headers(answer: RawResponse) -> dict[str, list[str]]:
     """Return the headers that the app received, keyed by lowercase name."""
-    found: dict[str, list[str]] = {}
+    by_name: dict[str, list[str]] = {}
     for name, value in json.loads(answer.body)["headers"]:
-        found.setdefault(name.lower(), []).append(value)
-    return found
+        by_name.setdefault(name.lower(), []).append(value)
+    return by_name
 
 
-def test_headers(plugged: PluginGateway) -> None:
+def test_headers_plugin(plugged: PluginGateway) -> None:
     """15.13: headers are set, added, defaulted and removed, however the client spells them."""
     request = {
         "set": {"X-User": "gateway"},
@@ -63,7 +63,7 @@ def test_headers(plugged: PluginGateway) -> None:
     }
     host = plugged.app([{"headers": {"request": request}}])
     sent = ("X_User: mallory", "x-user: mallory", "X-Tag: a", "X.Secret: 1", "User-Agent: me")
-    fields = got(ask(plugged, host, "/", *sent))
+    fields = received_headers(send_request(plugged, host, "/", *sent))
     assert fields["x-user"] == ["gateway"]
     assert fields["x-tag"] == ["a", "b"]
     assert fields["x-lang"] == ["en"]
@@ -71,7 +71,7 @@ def test_headers(plugged: PluginGateway) -> None:
     assert not {"x_user", "x.secret"} & set(fields)
 
 
-def test_a_field_is_on_every_response(plugged: PluginGateway) -> None:
+def test_response_header_is_set_on_every_response(plugged: PluginGateway) -> None:
     """15.13: responses go through the plugins in reverse order, including errors and plugin
     responses.
     """
@@ -80,24 +80,24 @@ def test_a_field_is_on_every_response(plugged: PluginGateway) -> None:
         {"name": "app", "match": [{"path": "/"}]},
         {"name": "closed", "match": [{"path": "/closed"}], "plugins": [{"respond": {}}]},
     ]
-    host = plugged.app({"routes": routes, "plugins": [secure]}, answering(HELD))
+    host = plugged.app({"routes": routes, "plugins": [secure]}, respond_raw(APP_RESPONSE))
     for path, status in (("/", 200), ("/closed", 503), ("/nothing", 404)):
-        answer = ask(plugged, host, path)
+        answer = send_request(plugged, host, path)
         assert (answer.status, answer.header("x-frame-options")) == (status, "DENY")
         assert answer.header("x-own") == ""
         assert answer.header("x-request-id")
     plugged.put(host.app, "", {"state": "suspended"})
-    assert ask(plugged, host).header("x-frame-options") == "DENY"
+    assert send_request(plugged, host).header("x-frame-options") == "DENY"
 
 
-def test_answers_of_plugins(plugged: PluginGateway) -> None:
+def test_plugin_can_respond_directly(plugged: PluginGateway) -> None:
     """15.13: the first plugin that responds wins, and the request never reaches the app."""
     local = {"respond": {"status": 418, "body": "<h1>Closed", "retry_after": 60}}
     others = {"respond": {"except": ["127.0.0.0/8"]}}
-    gone = {"redirect": {"to": "/new{rest}{query}", "status": 308}}
+    moved = {"redirect": {"to": "/new{rest}{query}", "status": 308}}
     routes = [
         {"name": "tea", "match": [{"path": "/tea"}], "plugins": [others, local]},
-        {"name": "old", "match": [{"prefix": "/old"}], "plugins": [gone, local]},
+        {"name": "old", "match": [{"prefix": "/old"}], "plugins": [moved, local]},
         {
             "name": "far",
             "match": [{"path": "/far"}],
@@ -105,17 +105,17 @@ def test_answers_of_plugins(plugged: PluginGateway) -> None:
         },
     ]
     host = plugged.app({"routes": routes})
-    answer = ask(plugged, host, "/tea")
+    answer = send_request(plugged, host, "/tea")
     assert (answer.status, answer.body, answer.header("retry-after")) == (418, b"<h1>Closed", "60")
     assert answer.header("content-type") == "text/html; charset=utf-8"
-    answer = ask(plugged, host, "/old/x?y=1")
+    answer = send_request(plugged, host, "/old/x?y=1")
     assert (answer.status, answer.header("location")) == (308, "/new/x?y=1")
-    answer = ask(plugged, host, "/far")
+    answer = send_request(plugged, host, "/far")
     assert (answer.status, plugged.reason(answer.body)) == (403, "ip_denied")
     assert host.upstream.requests == []
 
 
-def test_where_clients_are_sent(plugged: PluginGateway) -> None:
+def test_redirect_location_cannot_be_manipulated(plugged: PluginGateway) -> None:
     """15.13: a client's path cannot redirect to another site or add a query parameter."""
     rows = {
         "{rest}": [("//evil.example", "/evil.example"), ("/\\evil.example", "/evil.example")],
@@ -130,16 +130,16 @@ def test_where_clients_are_sent(plugged: PluginGateway) -> None:
         {
             "name": f"r{number}",
             "match": [{"prefix": f"/{number}/{{id}}"}],
-            "plugins": [{"redirect": {"to": to}}],
+            "plugins": [{"redirect": {"to": destination}}],
         }
-        for number, to in enumerate(rows)
+        for number, destination in enumerate(rows)
     ]
     host = plugged.app({"routes": routes, "literal_paths": True})
     for number, cases in enumerate(rows.values()):
         for rest, location in cases:
-            found = ask(plugged, host, f"/{number}/7%26{rest}").header("location")
-            wanted = location.replace("HOST", host.hostname).replace("/0/", f"/{number}/")
-            assert found == wanted
+            by_name = send_request(plugged, host, f"/{number}/7%26{rest}").header("location")
+            expected = location.replace("HOST", host.hostname).replace("/0/", f"/{number}/")
+            assert by_name == expected
 
 
 def test_a_large_body_is_refused(plugged: PluginGateway) -> None:
@@ -147,8 +147,8 @@ def test_a_large_body_is_refused(plugged: PluginGateway) -> None:
     limit.
     """
     host = plugged.app([{"body_limit": {"max_bytes": 1_000}}])
-    assert json.loads(ask(plugged, host, method="PUT", body=b"x" * 1_000).body)["body"] == 1_000
-    answer = ask(plugged, host, method="PUT", body=b"x" * 1_001)
+    assert json.loads(send_request(plugged, host, method="PUT", body=b"x" * 1_000).body)["body"] == 1_000
+    answer = send_request(plugged, host, method="PUT", body=b"x" * 1_001)
     assert (answer.status, plugged.reason(answer.body)) == (413, "body_too_large")
     with plugged.gateway.downstream() as client:
         head = f"PUT / HTTP/1.1\r\nHost: {host.hostname}\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -160,25 +160,25 @@ def test_a_large_body_is_refused(plugged: PluginGateway) -> None:
 def test_timeout_and_error_page(plugged: PluginGateway) -> None:
     """15.13: a route can have its own timeout and a custom error page."""
 
-    def silent(connection: Connection, request: Request) -> None:
-        connection.more()
+    def never_respond(connection: Connection, request: Request) -> None:
+        connection.receive()
 
     page = {"error": {"504": "<h1>Come back later"}}
-    host = plugged.app([page, {"timeout": {"seconds": 1}}], each(silent))
-    answer = ask(plugged, host)
+    host = plugged.app([page, {"timeout": {"seconds": 1}}], per_request(never_respond))
+    answer = send_request(plugged, host)
     assert (answer.status, answer.body) == (504, b"<h1>Come back later")
     assert answer.header("content-type") == "text/html; charset=utf-8"
 
 
-def test_a_password(plugged: PluginGateway) -> None:
+def test_basic_auth(plugged: PluginGateway) -> None:
     """15.13: without the correct name and password, the response is a 401 with a realm."""
     hashed = hash_password("sésame".encode(), os.urandom(16))
     host = plugged.app([{"basic_auth": {"users": {"anna": hashed}, "realm": "staging"}}])
 
     def with_password(text: str) -> RawResponse:
-        return ask(plugged, host, "/", f"Authorization: Basic {b64encode(text.encode()).decode()}")
+        return send_request(plugged, host, "/", f"Authorization: Basic {b64encode(text.encode()).decode()}")
 
-    answer = ask(plugged, host)
+    answer = send_request(plugged, host)
     assert (answer.status, plugged.reason(answer.body)) == (401, "password_required")
     assert answer.header("www-authenticate") == 'Basic realm="staging", charset="UTF-8"'
     assert [with_password(text).status for text in ("anna:sesame", "eve:sésame", "")] == [401] * 3
@@ -186,7 +186,7 @@ def test_a_password(plugged: PluginGateway) -> None:
     assert len(host.upstream.requests) == 2
 
 
-def test_a_limit(plugged: PluginGateway) -> None:
+def test_rate_limit_plugin(plugged: PluginGateway) -> None:
     """15.13: the limit is per caller, and routes that use the same plugin entry share it."""
     limit = {"rate_limit": {"requests": 3, "window": 3_600}}
     routes = [
@@ -194,14 +194,14 @@ def test_a_limit(plugged: PluginGateway) -> None:
     ]
     routes.append({"name": "free", "match": [{"path": "/free"}]})
     host = plugged.app({"routes": routes})
-    assert [ask(plugged, host, path).status for path in ("/a", "/b", "/a", "/b")] == [200] * 3 + [
+    assert [send_request(plugged, host, path).status for path in ("/a", "/b", "/a", "/b")] == [200] * 3 + [
         429
     ]
-    answer = ask(plugged, host, "/a")
+    answer = send_request(plugged, host, "/a")
     assert plugged.reason(answer.body) == "rate_limited"
     assert answer.header("ratelimit-policy") == '"route";q=3;w=3600'
     assert int(answer.header("retry-after")) > 3_500
-    assert ask(plugged, host, "/free").status == 200
+    assert send_request(plugged, host, "/free").status == 200
 
 
 def test_limits_with_many_windows(plugged: PluginGateway) -> None:
@@ -215,20 +215,20 @@ def test_limits_with_many_windows(plugged: PluginGateway) -> None:
         for number in range(70)
     ]
     host = plugged.app({"routes": routes})
-    statuses = [ask(plugged, host, f"/{number}").status for _ in range(2) for number in range(70)]
+    statuses = [send_request(plugged, host, f"/{number}").status for _ in range(2) for number in range(70)]
     assert statuses == [200] * 70 + [429] * 70
 
 
-def test_a_limit_of_the_whole_cluster(tmp_path: Path) -> None:
+def test_rate_limit_is_shared_across_workers(tmp_path: Path) -> None:
     """15.13: like the limits in section 6, the count is exact and shared: two processes admit 5 in
     total.
     """
     with Valkey() as valkey:
-        store = {"servers": [f"valkey://127.0.0.1:{valkey.port}"], "timeout": 1}
-        with PluginGateway(tmp_path, {"redis": store, "processes": {"workers": 2}}) as two:
-            host = two.app([{"rate_limit": {"requests": 5, "window": 3_600}}])
-            wait_until(lambda: two.gateway.request(host.hostname, "/", "OPTIONS").status == 200)
-            statuses = [two.gateway.request(host.hostname).status for _ in range(20)]
+        redis_settings = {"servers": [f"valkey://127.0.0.1:{valkey.port}"], "timeout": 1}
+        with PluginGateway(tmp_path, {"redis": redis_settings, "processes": {"workers": 2}}) as two_workers:
+            host = two_workers.app([{"rate_limit": {"requests": 5, "window": 3_600}}])
+            wait_until(lambda: two_workers.gateway.request(host.hostname, "/", "OPTIONS").status == 200)
+            statuses = [two_workers.gateway.request(host.hostname).status for _ in range(20)]
             passed = len(host.upstream.requests)
     assert (passed, statuses[-1]) == (5, 429)
 
@@ -240,49 +240,49 @@ def login(connection: Connection, request: Request) -> None:
     """Act like Authelia: return 200 with user headers if the cookie is present,
     otherwise redirect.
     """
-    if request.one("cookie") == "session=1":
+    if request.header("cookie") == "session=1":
         fields = ("Remote-User: anna", "Set-Cookie: session=2; Path=/", "X-Other: 1")
         connection.reply(b"", "200 OK", *fields)
     else:
-        uri = f"{request.one('x-forwarded-proto')}://{request.one('x-forwarded-host')}"
-        back = f"Location: https://login.test/?rd={uri}{request.one('x-forwarded-uri')}"
-        connection.reply(b"Found", "302 Found", back, "X-RateLimit-Limit: 7")
+        uri = f"{request.header('x-forwarded-proto')}://{request.header('x-forwarded-host')}"
+        redirect = f"Location: https://login.test/?rd={uri}{request.header('x-forwarded-uri')}"
+        connection.reply(b"Found", "302 Found", redirect, "X-RateLimit-Limit: 7")
 
 
 @pytest.fixture(scope="module")
 def service() -> Iterator[Upstream]:
     """A forward auth service."""
-    service = Upstream(each(login))
+    service = Upstream(per_request(login))
     yield service
     service.close()
 
 
-def test_a_login_service_decides(plugged: PluginGateway, service: Upstream) -> None:
+def test_forward_auth_allows_or_denies(plugged: PluginGateway, service: Upstream) -> None:
     """15.13: a 2xx admits the request with the configured headers. Other responses go to the
     client.
     """
     auth = {"url": f"http://127.0.0.1:{service.port}/verify?a=b", "copy_headers": ["Remote-User"]}
     host = plugged.app([{"forward_auth": auth}])
-    answer = ask(plugged, host, "/page?x=1")
-    back = f"https://login.test/?rd=http://{host.hostname}/page?x=1"
-    assert (answer.status, answer.header("location"), answer.body) == (302, back, b"Found")
+    answer = send_request(plugged, host, "/page?x=1")
+    redirect = f"https://login.test/?rd=http://{host.hostname}/page?x=1"
+    assert (answer.status, answer.header("location"), answer.body) == (302, redirect, b"Found")
     assert answer.header("x-ratelimit-limit") != "7"
     sent = ("Cookie: session=1", "Remote_User: eve", "Remote-User: eve")
-    answer = ask(plugged, host, "/up", *sent, method="POST", body=b"x" * 100_000)
+    answer = send_request(plugged, host, "/up", *sent, method="POST", body=b"x" * 100_000)
     assert json.loads(answer.body)["body"] == 100_000
-    fields = got(answer)
+    fields = received_headers(answer)
     assert fields["remote-user"] == ["anna"]
     assert not {"remote_user", "x-other"} & set(fields)
     assert answer.header("set-cookie") == "session=2; Path=/"
-    asked = service.requests[-1]
-    assert (asked.method, asked.raw_target) == ("GET", b"/verify?a=b")
-    assert asked.one("x-forwarded-method") == "POST"
-    assert asked.one("x-forwarded-for") == "127.0.0.1"
-    assert not asked.all("content-length")
+    auth_request = service.requests[-1]
+    assert (auth_request.method, auth_request.raw_target) == ("GET", b"/verify?a=b")
+    assert auth_request.header("x-forwarded-method") == "POST"
+    assert auth_request.header("x-forwarded-for") == "127.0.0.1"
+    assert not auth_request.header_values("content-length")
 
 
 @pytest.mark.parametrize("path", ["/open/../admin", "/open/%2e%2E/a", "/a%5c..%5cb", "/..;a/b"])
-def test_a_service_judges_no_ambiguous_path(
+def test_ambiguous_path_is_not_sent_to_auth_service(
     plugged: PluginGateway, service: Upstream, path: str
 ) -> None:
     """15.7: the service might allow everything under /open while the app resolves a
@@ -290,27 +290,27 @@ def test_a_service_judges_no_ambiguous_path(
     """
     auth = {"forward_auth": {"url": f"http://127.0.0.1:{service.port}"}}
     host, before = plugged.app([auth]), len(service.requests)
-    answer = ask(plugged, host, path, "Cookie: session=1")
+    answer = send_request(plugged, host, path, "Cookie: session=1")
     assert (answer.status, plugged.reason(answer.body)) == (400, "ambiguous_path")
-    assert ask(plugged, host, "/.well-known/a.b%20c", "Cookie: session=1").status == 200
+    assert send_request(plugged, host, "/.well-known/a.b%20c", "Cookie: session=1").status == 200
     assert len(service.requests) == before + 1
 
 
-def test_a_service_is_told_of_no_other_request(plugged: PluginGateway, service: Upstream) -> None:
+def test_auth_service_gets_no_spoofed_request_headers(plugged: PluginGateway, service: Upstream) -> None:
     """15.13: Authelia prefers these headers to the gateway's, and trusted proxies relay them from
     clients.
     """
     fields = {"X-Original-URL": "https://a.test/open", "X-Original-Method": "OPTIONS"}
     auth = {"forward_auth": {"url": f"http://127.0.0.1:{service.port}"}}
     host = plugged.app([{"headers": {"request": {"set": fields}}}, auth])
-    assert ask(plugged, host).status == 302
-    assert not any(map(service.requests[-1].all, fields))
+    assert send_request(plugged, host).status == 302
+    assert not any(map(service.requests[-1].header_values, fields))
 
 
-def test_a_websocket_behind_a_login(plugged: PluginGateway, service: Upstream) -> None:
+def test_websocket_with_forward_auth(plugged: PluginGateway, service: Upstream) -> None:
     """15.13: only authenticated clients can open a WebSocket."""
     auth = {"forward_auth": {"url": f"http://127.0.0.1:{service.port}"}}
-    host = plugged.app([auth], each(accept))
+    host = plugged.app([auth], per_request(accept_websocket))
     handshake = HANDSHAKE.format(hostname=host.hostname).encode()
     for cookie, status in ((b"", 302), (b"Cookie: session=1\r\n", 101)):
         with plugged.gateway.downstream() as client:
@@ -319,13 +319,13 @@ def test_a_websocket_behind_a_login(plugged: PluginGateway, service: Upstream) -
 
 
 @pytest.mark.parametrize("url", ["http://127.0.0.1:1", "http://192.0.2.1", "http://127.0.0.1:{}"])
-def test_without_its_login_service_an_app_is_closed(plugged: PluginGateway, url: str) -> None:
+def test_forward_auth_fails_closed(plugged: PluginGateway, url: str) -> None:
     """15.13: an unreachable service results in a 503, as does a forbidden address such as the
     gateway's.
     """
     url = url.format(plugged.gateway.internal_port)
     host = plugged.app([{"forward_auth": {"url": url}}])
-    answer = ask(plugged, host)
+    answer = send_request(plugged, host)
     assert (answer.status, plugged.reason(answer.body)) == (503, "auth_unavailable")
     causes = ("refused the connection", "has no address that the gateway may connect to")
     cause = causes[url != "http://127.0.0.1:1"]
@@ -334,13 +334,13 @@ def test_without_its_login_service_an_app_is_closed(plugged: PluginGateway, url:
 
 
 @pytest.mark.parametrize("answer", ["101 Switching", "600 Odd", "200 OK\r\nRemote-User: a\x01"])
-def test_what_a_login_service_must_not_answer(plugged: PluginGateway, answer: str) -> None:
+def test_invalid_auth_service_response_is_rejected(plugged: PluginGateway, answer: str) -> None:
     """15.13: a non-final or invalid status and control characters in headers are rejected."""
-    told = f"HTTP/1.1 {answer}\r\nContent-Length: 0\r\n\r\n".encode()
-    service = Upstream(each(lambda connection, _: connection.send(told)))
+    raw_response = f"HTTP/1.1 {answer}\r\nContent-Length: 0\r\n\r\n".encode()
+    service = Upstream(per_request(lambda connection, _: connection.send(raw_response)))
     url = f"http://127.0.0.1:{service.port}"
     host = plugged.app([{"forward_auth": {"url": url, "copy_headers": ["Remote-User"]}}])
-    refused = ask(plugged, host)
+    refused = send_request(plugged, host)
     service.close()
     assert (refused.status, plugged.reason(refused.body)) == (503, "auth_unavailable")
 
@@ -350,7 +350,7 @@ def test_operators_see_why_a_login_service_fails(plugged: PluginGateway) -> None
     host = plugged.app([{"forward_auth": {"url": "http://127.0.0.1:1"}}])
 
     def reported(path: str) -> bool:
-        assert {ask(plugged, host).status for _ in range(5)} <= {429, 503}
+        assert {send_request(plugged, host).status for _ in range(5)} <= {429, 503}
         return "the login service refused the connection" in str(plugged.gateway.internal(path)[1])
 
     wait_until(lambda: reported("/api/v3/requests"))
@@ -363,13 +363,13 @@ def test_a_login_service_may_send_headers_as_large_as_an_app(plugged: PluginGate
     def grant(connection: Connection, request: Request) -> None:
         connection.reply(b"", "202 Accepted", "X-Token: " + "t" * int(request.raw_target[1:]))
 
-    service = Upstream(each(grant))
+    service = Upstream(per_request(grant))
     answers = []
     for size in (16_000, 17_000):
         auth = {"url": f"http://127.0.0.1:{service.port}/{size}", "copy_headers": ["X-Token"]}
-        answers.append(ask(plugged, plugged.app([{"forward_auth": auth}])))
+        answers.append(send_request(plugged, plugged.app([{"forward_auth": auth}])))
     service.close()
-    assert got(answers[0])["x-token"] == ["t" * 16_000]
+    assert received_headers(answers[0])["x-token"] == ["t" * 16_000]
     assert "limits.header_line_bytes" in json.loads(answers[1].body)["error"]["detail"]
 
 
@@ -377,44 +377,44 @@ def test_proxy_credentials_are_between_client_and_login_service(plugged: PluginG
     """15.13: the service receives Proxy-Authorization and may request it. The app never sees it."""
 
     def check(connection: Connection, request: Request) -> None:
-        if request.one("proxy-authorization") == "Basic YTpi":
+        if request.header("proxy-authorization") == "Basic YTpi":
             connection.reply(b"", "200 OK", "Proxy-Authentication-Info: nextnonce=2")
         else:
             connection.reply(b"", "407 Log In", "Proxy-Authenticate: Basic realm=a")
 
-    service = Upstream(each(check))
+    service = Upstream(per_request(check))
     host = plugged.app([{"forward_auth": {"url": f"http://127.0.0.1:{service.port}"}}])
-    refused = ask(plugged, host)
-    passed = ask(plugged, host, "/", "Proxy-Authorization: Basic YTpi", "Authorization: Bearer b")
+    refused = send_request(plugged, host)
+    passed = send_request(plugged, host, "/", "Proxy-Authorization: Basic YTpi", "Authorization: Bearer b")
     service.close()
     assert (refused.status, refused.header("proxy-authenticate")) == (407, "Basic realm=a")
     assert passed.header("proxy-authentication-info") == "nextnonce=2"
-    assert got(passed)["authorization"] == ["Bearer b"]
-    assert "proxy-authorization" not in got(passed)
+    assert received_headers(passed)["authorization"] == ["Bearer b"]
+    assert "proxy-authorization" not in received_headers(passed)
 
 
-def test_the_log_has_what_the_client_sent(plugged: PluginGateway) -> None:
+def test_access_log_shows_original_request(plugged: PluginGateway) -> None:
     """11.3: a plugin changes the request that the app receives, but not the logged request."""
     changes = [
         {"rewrite": {"to": "/inner{path}"}},
         {"headers": {"request": {"set": {"User-Agent": "gateway"}}}},
     ]
     host = plugged.app(changes)
-    answer = ask(plugged, host, "/outer", "User-Agent: me", "X-Request-Id: logged-1")
+    answer = send_request(plugged, host, "/outer", "User-Agent: me", "X-Request-Id: logged-1")
     assert json.loads(answer.body)["raw_target"] == "/inner/outer"
-    assert got(answer)["user-agent"] == ["gateway"]
-    entry = logged(plugged.log, "logged-1")
+    assert received_headers(answer)["user-agent"] == ["gateway"]
+    entry = log_entry(plugged.log, "logged-1")
     assert (entry["uri"], entry["user_agent"]) == ("/outer", "me")
 
 
-def logged(log: Path, request_id: str) -> dict[str, Any]:
+def log_entry(log: Path, request_id: str) -> dict[str, Any]:
     """Wait for a request's access log entry and return it."""
     wait_until(lambda: request_id in log.read_text())
     lines = map(json.loads, log.read_text().splitlines())
     return next(line for line in lines if line["request_id"] == request_id)
 
 
-def test_a_variable_leads_out_of_no_folder(plugged: PluginGateway) -> None:
+def test_path_variable_cannot_cause_path_traversal(plugged: PluginGateway) -> None:
     """15.7: `v..;` is not a dot segment, but lenient hosts treat the part that a rewrite captures
     as one.
     """
@@ -422,17 +422,17 @@ def test_a_variable_leads_out_of_no_folder(plugged: PluginGateway) -> None:
     route = {"name": "files", "match": [{"prefix": "/v{n}"}], "plugins": [rewrite]}
     host = plugged.app({"routes": [route]})
     paths = ("/v../admin", "/v..;/admin", "/v..%2Fadmin", "/v%252e./admin", "/v1..2/a")
-    assert [ask(plugged, host, path).status for path in paths] == [400, 400, 400, 400, 200]
+    assert [send_request(plugged, host, path).status for path in paths] == [400, 400, 400, 400, 200]
 
 
-def test_many_login_services_end_no_question(plugged: PluginGateway) -> None:
+def test_evicting_auth_service_does_not_abort_pending_check(plugged: PluginGateway) -> None:
     """15.13: an app with more auth services than the gateway caches does not break other apps'
     checks.
     """
     may_answer = threading.Event()
 
     def slow(connection: Connection, request: Request) -> None:
-        may_answer.wait(PATIENCE)
+        may_answer.wait(WAIT_TIMEOUT)
         connection.reply(b"")
 
     routes = [
@@ -443,18 +443,18 @@ def test_many_login_services_end_no_question(plugged: PluginGateway) -> None:
         }
         for number in range(70)
     ]
-    greedy, service = plugged.app({"routes": routes}), Upstream(each(slow))
+    greedy, service = plugged.app({"routes": routes}), Upstream(per_request(slow))
     host = plugged.app([{"forward_auth": {"url": f"http://127.0.0.1:{service.port}"}}])
     with plugged.gateway.downstream() as client:
         client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         wait_until(lambda: service.requests)
-        assert {ask(plugged, greedy, f"/{number}").status for number in range(70)} == {503}
+        assert {send_request(plugged, greedy, f"/{number}").status for number in range(70)} == {503}
         may_answer.set()
         assert client.read_response().status == 200
     service.close()
 
 
-def test_one_password_in_many_requests_at_once(plugged: PluginGateway) -> None:
+def test_concurrent_requests_with_same_password(plugged: PluginGateway) -> None:
     """15.13: a browser requests all of a page's assets before the first password check has
     finished.
     """

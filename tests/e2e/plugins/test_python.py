@@ -14,8 +14,8 @@ from smartgw.proxy.plugins.python.circuit import CIRCUIT_SECONDS, MAX_FAILURES, 
 from tests.support.gateway import wait_until
 from tests.support.paths import REPO
 from tests.support.plugin_gateway import FAILING_PLUGINS, PluginGateway
-from tests.support.servers import PATIENCE
-from tests.support.upstreams import Connection, Request, each
+from tests.support.servers import WAIT_TIMEOUT
+from tests.support.upstreams import Connection, Request, per_request
 
 TEMPLATE = REPO / "infra/plugins/template.py"
 
@@ -38,12 +38,12 @@ def strict(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PluginGateway]:
         yield strict
 
 
-def python(name: str, **more: Any) -> dict[str, Any]:
+def python(name: str, **extra: Any) -> dict[str, Any]:
     """Return the plugin list entry for a Python plugin."""
-    return {"python": {"file": f"{name}.py", **more}}
+    return {"python": {"file": f"{name}.py", **extra}}
 
 
-def test_the_template(plugged: PluginGateway) -> None:
+def test_template_plugin(plugged: PluginGateway) -> None:
     """15.14: a plugin can modify or answer a request, and also sees responses and errors."""
     (plugged.plugin_dir / "template.py").write_bytes(TEMPLATE.read_bytes())
     host = plugged.app([python("template", settings={"key": "k"}), {"compress": {}}])
@@ -52,9 +52,9 @@ def test_the_template(plugged: PluginGateway) -> None:
     answer = plugged.gateway.request(
         host.hostname, "/item/7?a", "POST", "X-Key: k", body=b"x" * 90_000
     )
-    told = json.loads(answer.body)
-    fields = {name.lower(): value for name, value in told["headers"]}
-    assert told["body"] == 90_000
+    echoed = json.loads(answer.body)
+    fields = {name.lower(): value for name, value in echoed["headers"]}
+    assert echoed["body"] == 90_000
     assert fields["x-client"] == "127.0.0.1"
     assert "x-key" not in fields
     assert answer.header("x-served") == "POST 200"
@@ -64,7 +64,7 @@ def test_the_template(plugged: PluginGateway) -> None:
     assert answer.body == b"Sorry, this did not work: upstream_refused\n"
 
 
-def test_what_a_plugin_knows(plugged: PluginGateway) -> None:
+def test_plugin_sees_route_and_variables(plugged: PluginGateway) -> None:
     """15.14: a plugin sees the route and its variables, and can change the request target."""
     (plugged.plugin_dir / "tell.py").write_text(
         "def before_request(request):\n"
@@ -77,7 +77,7 @@ def test_what_a_plugin_knows(plugged: PluginGateway) -> None:
     assert host.upstream.requests[-1].raw_target == b"/http/r/7/item/7?a"
 
 
-def test_a_changed_file_applies(plugged: PluginGateway) -> None:
+def test_changed_plugin_file_is_reloaded(plugged: PluginGateway) -> None:
     """15.14: the change takes effect without a restart."""
     file = plugged.plugin_dir / "news.py"
     file.write_text("def before_request(request): return request.answer(201)")
@@ -89,7 +89,7 @@ def test_a_changed_file_applies(plugged: PluginGateway) -> None:
 
 @pytest.mark.parametrize("name", FAILING_PLUGINS)
 @pytest.mark.expected_traceback(r"python/interpreter\.py")
-def test_nobody_gets_past_a_bad_plugin(strict: PluginGateway, name: str) -> None:
+def test_failing_plugin_blocks_requests(strict: PluginGateway, name: str) -> None:
     """15.14: a plugin that times out, crashes, raises or is missing results in a 503, and the app
     gets no request.
     """
@@ -107,7 +107,7 @@ def test_a_response_waits_for_its_plugin(plugged: PluginGateway) -> None:
     """15.14: a long response arrives intact, and no response is delivered if the plugin fails."""
     text = bytes(range(256)) * 4_000
 
-    def long(connection: Connection, request: Request) -> None:
+    def long_response(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTrailer: X-End\r\n\r\n")
         connection.send(b"%x\r\n%b\r\n0\r\nX-End: 1\r\n\r\n" % (len(text), text))
 
@@ -116,7 +116,7 @@ def test_a_response_waits_for_its_plugin(plugged: PluginGateway) -> None:
         " time.sleep(0.02)\n response.headers['x-late'] = '1'\n"
         " if request.path == '/secret': raise PermissionError"
     )
-    host = plugged.app([python("late")], each(long))
+    host = plugged.app([python("late")], per_request(long_response))
     answer = plugged.gateway.request(host.hostname, "/", "GET", "TE: trailers")
     assert (answer.status, answer.body, answer.trailers) == (200, text, [(b"X-End", b"1")])
     assert answer.header("x-late") == "1"
@@ -124,9 +124,9 @@ def test_a_response_waits_for_its_plugin(plugged: PluginGateway) -> None:
     assert (answer.status, plugged.reason(answer.body)) == (503, "plugin_failed")
 
 
-def test_clients_that_have_left_take_no_place(plugged: PluginGateway) -> None:
+def test_disconnected_clients_free_their_queue_slots(plugged: PluginGateway) -> None:
     """15.14: up to 100 requests may wait for a plugin, not counting disconnected clients."""
-    busy = Waiting(plugged, "busy", "before_request")
+    busy = BlockingPlugin(plugged, "busy", "before_request")
     host = plugged.app([python("busy")])
     request = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode()
     clients = [plugged.gateway.downstream() for _ in range(110)]
@@ -152,7 +152,7 @@ def in_flight(plugged: PluginGateway) -> int:
     return int(next(re.finditer(r"^smartgw_requests_in_flight\S* (\d+)", text, re.MULTILINE))[1])
 
 
-def test_an_answer_without_a_body(plugged: PluginGateway) -> None:
+def test_plugin_response_without_a_body(plugged: PluginGateway) -> None:
     """15.14: a 204 is sent without a body, which a client would read as the next response (RFC 9112
     6.3).
     """
@@ -166,31 +166,31 @@ def test_an_answer_without_a_body(plugged: PluginGateway) -> None:
             assert client.read_response().status == 204
 
 
-class Waiting:
+class BlockingPlugin:
     """A plugin whose hook blocks until it is released."""
 
     def __init__(self, plugged: PluginGateway, name: str, function: str) -> None:
-        self._begun = plugged.plugin_dir / f"{name}.begun"
-        self._free = plugged.plugin_dir / f"{name}.free"
+        self._started_file = plugged.plugin_dir / f"{name}.begun"
+        self._release_file = plugged.plugin_dir / f"{name}.free"
         (plugged.plugin_dir / f"{name}.py").write_text(
-            f"import os, time\ndef {function}(*_):\n open({str(self._begun)!r}, 'w').close()\n"
-            f" while not os.path.exists({str(self._free)!r}): time.sleep(0.005)"
+            f"import os, time\ndef {function}(*_):\n open({str(self._started_file)!r}, 'w').close()\n"
+            f" while not os.path.exists({str(self._release_file)!r}): time.sleep(0.005)"
         )
 
     def wait(self) -> None:
         """Wait until the hook is called."""
-        wait_until(self._begun.exists)
+        wait_until(self._started_file.exists)
 
     def run_step(self) -> None:
         """Let the current call and all later calls return."""
-        self._free.touch()
+        self._release_file.touch()
 
 
-def test_a_refused_request_does_not_go_on(plugged: PluginGateway) -> None:
+def test_rejected_request_is_never_resumed(plugged: PluginGateway) -> None:
     """15.14: a request stays rejected even if one plugin admits it while another handles
     the error.
     """
-    first, last = Waiting(plugged, "first", "before_request"), Waiting(plugged, "last", "error")
+    first, last = BlockingPlugin(plugged, "first", "before_request"), BlockingPlugin(plugged, "last", "error")
     host = plugged.app([{"body_limit": {"max_bytes": 9}}, python("last"), python("first")])
     with plugged.gateway.downstream() as client:
         head = f"PUT / HTTP/1.1\r\nHost: {host.hostname}\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -207,24 +207,24 @@ def test_a_refused_request_does_not_go_on(plugged: PluginGateway) -> None:
     assert [request.method for request in host.upstream.requests] == ["GET"]
 
 
-def test_a_late_request_gets_no_connection(plugged: PluginGateway) -> None:
+def test_timed_out_request_is_never_sent(plugged: PluginGateway) -> None:
     """5.5: a queued write that got a 503 is not sent while a plugin is handling that error."""
-    free = threading.Event()
+    unblock = threading.Event()
 
     def slow(connection: Connection, request: Request) -> None:
-        free.wait(PATIENCE)
+        unblock.wait(WAIT_TIMEOUT)
         connection.reply()
 
-    error = Waiting(plugged, "queue", "error")
-    late = {"name": "late", "match": [{"path": "/late"}], "plugins": [{"timeout": {"seconds": 1}}]}
-    rules = {"plugins": [python("queue")], "routes": [late, {"name": "all"}]}
-    host = plugged.app(rules, each(slow))
+    error = BlockingPlugin(plugged, "queue", "error")
+    timeout_route = {"name": "late", "match": [{"path": "/late"}], "plugins": [{"timeout": {"seconds": 1}}]}
+    rules = {"plugins": [python("queue")], "routes": [timeout_route, {"name": "all"}]}
+    host = plugged.app(rules, per_request(slow))
     with plugged.gateway.downstream() as holder, plugged.gateway.downstream() as client:
         holder.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         wait_until(lambda: len(host.upstream.requests) == 1)
         client.send(f"POST /late HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         error.wait()
-        free.set()
+        unblock.set()
         assert holder.read_response().status == 200
         assert plugged.gateway.request(host.hostname).status == 200
         error.run_step()
@@ -233,7 +233,7 @@ def test_a_late_request_gets_no_connection(plugged: PluginGateway) -> None:
     assert [request.method for request in host.upstream.requests] == ["GET", "GET"]
 
 
-def test_many_requests_at_once(plugged: PluginGateway) -> None:
+def test_concurrent_requests(plugged: PluginGateway) -> None:
     """15.14: each concurrent request gets its own result."""
     (plugged.plugin_dir / "echo.py").write_text(
         "def before_request(request): return request.answer(200, request.target)"
@@ -248,7 +248,7 @@ def test_many_requests_at_once(plugged: PluginGateway) -> None:
         client.close()
 
 
-def test_the_circuit() -> None:
+def test_plugin_circuit_breaker() -> None:
     """15.14: after five failures in 10 s, the plugin is not called for 10 s."""
     circuit = Circuit()
     assert [circuit.record_failure(11.0 * n) for n in range(MAX_FAILURES + 2)] == [False] * (
@@ -260,7 +260,7 @@ def test_the_circuit() -> None:
 
 
 @pytest.mark.expected_traceback("KeyError: 'a'")
-def test_errors_at_one_app_close_no_other(plugged: PluginGateway) -> None:
+def test_plugin_errors_in_one_app_do_not_affect_another(plugged: PluginGateway) -> None:
     """15.14: both apps use the same plugin file, but the settings of one app make it raise."""
     (plugged.plugin_dir / "shared.py").write_text(
         "def before_request(request): request.settings['a']"

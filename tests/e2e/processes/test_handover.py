@@ -28,7 +28,7 @@ from tests.support.generations import (
     signal_and_wait,
     workers,
 )
-from tests.support.servers import PATIENCE, free_port
+from tests.support.servers import WAIT_TIMEOUT, free_port
 
 
 @pytest.fixture(scope="module")
@@ -55,21 +55,21 @@ def test_no_request_is_lost(options: str) -> None:
     assert result["kept"] > 100
 
 
-def test_the_next_is_as_complete(generations: Cluster) -> None:
+def test_successor_takes_over_with_all_hosts(generations: Cluster) -> None:
     """11.1: the new generation takes over only when it knows all of the old generation's hosts. The
     old generation then stops accepting, but finishes its streams.
     """
     before = gateway_with_handover(
-        generations, {"processes": {"shutdown_delay": 10, "drain_timeout": PATIENCE}}
+        generations, {"processes": {"shutdown_delay": 10, "drain_timeout": WAIT_TIMEOUT}}
     )
     after = Successor(before)
     try:
         generations.gateways = [before]
         hosts = [generations.host() for _ in range(5)]
         request = f"GET / HTTP/1.1\r\nHost: {hosts[0].hostname}\r\n\r\n".encode()
-        with before.downstream() as kept:
-            kept.send(request)
-            assert kept.read_response().header("connection") == ""
+        with before.downstream() as keepalive_client:
+            keepalive_client.send(request)
+            assert keepalive_client.read_response().header("connection") == ""
             path = before.folder / "handover.sock"
             assert stat.S_IMODE(os.stat(path).st_mode) == 0o600
             after.spawn()
@@ -80,10 +80,10 @@ def test_the_next_is_as_complete(generations: Cluster) -> None:
             assert [after.state(host.host_id) for host in hosts] == ["healthy"] * 5
             assert after.request(hosts[2].hostname).header("connection") == ""
             assert before.running
-            kept.send(request)
-            answer = kept.read_response()
+            keepalive_client.send(request)
+            answer = keepalive_client.read_response()
             assert (answer.status, answer.header("connection")) == (200, "close")
-            assert kept.closed()
+            assert keepalive_client.closed()
         assert exit_code(before) == 0
         assert path.exists(), "it is the next generation's now"
     finally:
@@ -91,7 +91,7 @@ def test_the_next_is_as_complete(generations: Cluster) -> None:
         clean_up_gateways(after, before)
 
 
-def test_a_next_that_dies_early(generations: Cluster) -> None:
+def test_old_generation_keeps_serving_if_successor_dies(generations: Cluster) -> None:
     """11.1: if the new generation dies before it serves, the old generation keeps serving."""
     before = gateway_with_handover(generations, {"processes": {"shutdown_delay": 0, "workers": 2}})
     dying, after = Successor(before), Successor(before)
@@ -117,7 +117,7 @@ def test_a_next_that_dies_early(generations: Cluster) -> None:
         clean_up_gateways(after, dying, before)
 
 
-def test_a_next_without_the_directory_does_not_take_over(
+def test_successor_without_directory_does_not_take_over(
     generations: Cluster, tmp_path: Path
 ) -> None:
     """11.1: the running gateway still has the last valid directory, so it keeps serving."""
@@ -145,42 +145,42 @@ def test_a_next_without_the_directory_does_not_take_over(
         clean_up_gateways(after, before)
 
 
-def test_a_socket_that_nobody_serves(generations: Cluster) -> None:
+def test_stale_handover_socket_is_ignored(generations: Cluster) -> None:
     """11.1: a socket file left behind by a killed gateway does not block the next gateway."""
     before = gateway_with_handover(generations, FAST_SHUTDOWN)
-    again = Gateway(generations)
-    again.port = before.port
-    again.internal_port = before.internal_port
-    again.config = before.config
+    restarted = Gateway(generations)
+    restarted.port = before.port
+    restarted.internal_port = before.internal_port
+    restarted.config = before.config
     try:
         before.kill()
         assert (before.folder / "handover.sock").exists()
-        again.start()
-        assert signal_and_wait(again) == 0
+        restarted.start()
+        assert signal_and_wait(restarted) == 0
         assert not (before.folder / "handover.sock").exists()
     finally:
-        clean_up_gateways(again, before)
+        clean_up_gateways(restarted, before)
 
 
-def test_other_addresses(generations: Cluster) -> None:
+def test_successor_can_change_listen_addresses(generations: Cluster) -> None:
     """11.1: the new generation listens on the addresses in its own configuration."""
     before = gateway_with_handover(generations)
     after = Successor(before)
     try:
         text = before.config.read_text()
         other = free_port()
-        both = f'"127.0.0.1:{before.port}", "127.0.0.1:{other}"'
-        before.config.write_text(text.replace(f'"127.0.0.1:{before.port}"', both, 1))
+        addresses = f'"127.0.0.1:{before.port}", "127.0.0.1:{other}"'
+        before.config.write_text(text.replace(f'"127.0.0.1:{before.port}"', addresses, 1))
         after.start()
         for port in (before.port, other):
-            with socket.create_connection(("127.0.0.1", port), timeout=PATIENCE) as client:
+            with socket.create_connection(("127.0.0.1", port), timeout=WAIT_TIMEOUT) as client:
                 client.sendall(b"GET / HTTP/1.1\r\nHost: nobody.smart-app.test\r\n\r\n")
                 assert client.recv(100).startswith(b"HTTP/1.1 404")
     finally:
         clean_up_gateways(after, before)
 
 
-def test_one_that_does_not_hand_over(generations: Cluster) -> None:
+def test_successor_does_not_start_if_predecessor_hangs(generations: Cluster) -> None:
     """11.1: if the running gateway is unresponsive, its successor reports this and does
     not start.
     """
@@ -200,7 +200,7 @@ def test_one_that_does_not_hand_over(generations: Cluster) -> None:
         clean_up_gateways(after, before)
 
 
-async def test_a_table_that_fills_has_longer_than_a_lease() -> None:
+async def test_readiness_waits_past_lease_while_table_is_loading() -> None:
     """11.1: otherwise the new generation would return 503 for apps that the old
     generation serves.
     """
@@ -213,4 +213,4 @@ async def test_a_table_that_fills_has_longer_than_a_lease() -> None:
     await asyncio.sleep(0)
     assert not waiting.done()
     plane.filling = False
-    await asyncio.wait_for(waiting, PATIENCE)
+    await asyncio.wait_for(waiting, WAIT_TIMEOUT)

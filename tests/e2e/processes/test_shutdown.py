@@ -28,15 +28,15 @@ from tests.support.generations import (
     status,
 )
 from tests.support.raw_http import Downstream
-from tests.support.servers import PATIENCE
-from tests.support.upstreams import HANDSHAKE, Connection, Request, Script, accept, each, serve
+from tests.support.servers import WAIT_TIMEOUT
+from tests.support.upstreams import HANDSHAKE, Connection, Request, Script, accept_websocket, per_request, serve
 
 Connect = Callable[[Gateway], Downstream]
-SLOW: Config = {"processes": {"shutdown_delay": 3.0, "drain_timeout": 2 * PATIENCE}}
+SLOW_SHUTDOWN: Config = {"processes": {"shutdown_delay": 3.0, "drain_timeout": 2 * WAIT_TIMEOUT}}
 
 
 @pytest.fixture(scope="module")
-def ending() -> Iterator[Cluster]:
+def shutdown_cluster() -> Iterator[Cluster]:
     """A cluster for gateways that the tests shut down."""
     cluster = Cluster(enrolled=40)
     try:
@@ -50,7 +50,7 @@ def workers(request: pytest.FixtureRequest) -> int:
     return int(request.param)
 
 
-def started(cluster: Cluster, changes: Config, workers: int = 1) -> Gateway:
+def start_gateway(cluster: Cluster, changes: Config, workers: int = 1) -> Gateway:
     """Start a gateway with the given number of workers for use by a single test."""
     processes = changes["processes"]
     assert isinstance(processes, dict)
@@ -64,7 +64,7 @@ def connect() -> Iterator[Connect]:
         yield lambda gateway: clients.enter_context(gateway.downstream())
 
 
-def host_of(cluster: Cluster, gateway: Gateway, script: Script = serve) -> str:
+def start_host(cluster: Cluster, gateway: Gateway, script: Script = serve) -> str:
     """Start a healthy host for this gateway and return the hostname of its app."""
     cluster.gateways = [gateway]
     try:
@@ -74,37 +74,37 @@ def host_of(cluster: Cluster, gateway: Gateway, script: Script = serve) -> str:
     return host.hostname
 
 
-def quiet_until(gateway: Gateway, step: DrainStep, client: Downstream) -> None:
+def assert_quiet_until(gateway: Gateway, step: DrainStep, client: Downstream) -> None:
     """Wait for a drain step, and assert that the client receives nothing before it."""
     while step.description not in gateway.log():
         assert not client.readable(0.02) or step.description in gateway.log()
 
 
-def refuses(gateway: Gateway) -> bool:
+def refuses_connections(gateway: Gateway) -> bool:
     """Return whether the gateway refuses new connections."""
     with socket.socket() as client:
         return client.connect_ex(gateway.public) == errno.ECONNREFUSED
 
 
-def test_the_order_of_sigterm(ending: Cluster, workers: int, connect: Connect) -> None:
+def test_sigterm_shutdown_sequence(shutdown_cluster: Cluster, workers: int, connect: Connect) -> None:
     """11.1: on SIGTERM the gateway reports not ready, waits, stops accepting, finishes in-flight
     requests and exits with 0.
     """
-    gateway = started(ending, SLOW, workers)
-    go = threading.Event()
+    gateway = start_gateway(shutdown_cluster, SLOW_SHUTDOWN, workers)
+    release = threading.Event()
     try:
 
-        def slowly(connection: Connection, request: Request) -> None:
+        def respond_when_released(connection: Connection, request: Request) -> None:
             if request.raw_target == b"/slow":
-                go.wait(PATIENCE)
+                release.wait(WAIT_TIMEOUT)
             connection.reply(b"done")
 
-        hostname = host_of(ending, gateway, each(slowly))
+        hostname = start_host(shutdown_cluster, gateway, per_request(respond_when_released))
         idle, slow = connect(gateway), connect(gateway)
         request = f"GET / HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode()
         idle.send(request)
         assert idle.read_response().header("connection") == ""
-        began = time.monotonic()
+        start_time = time.monotonic()
         gateway.signal(signal.SIGTERM)
         wait_until(lambda: gateway.internal("/readyz")[0] == 503)
         missing = json.loads(gateway.internal("/readyz")[1])["missing"]
@@ -112,13 +112,13 @@ def test_the_order_of_sigterm(ending: Cluster, workers: int, connect: Connect) -
         answer = gateway.request(hostname)
         assert (answer.status, answer.header("connection")) == (200, "close"), "it still accepts"
         slow.send(request.replace(b"GET /", b"GET /slow"))
-        wait_until(lambda: refuses(gateway))
-        assert time.monotonic() - began > 2.9
+        wait_until(lambda: refuses_connections(gateway))
+        assert time.monotonic() - start_time > 2.9
         idle.send(request)
         answer = idle.read_response()
         assert (answer.status, answer.header("connection")) == (200, "close")
         assert idle.closed()
-        go.set()
+        release.set()
         answer = slow.read_response()
         assert (answer.status, answer.body) == (200, b"done")
         assert exit_code(gateway) == 0, "nobody was left to wait for"
@@ -127,16 +127,16 @@ def test_the_order_of_sigterm(ending: Cluster, workers: int, connect: Connect) -
         clean_up_gateways(gateway)
 
 
-def test_idle_connections_are_closed_at_the_end(ending: Cluster, connect: Connect) -> None:
+def test_idle_connections_are_closed_at_the_end(shutdown_cluster: Cluster, connect: Connect) -> None:
     """11.1: an idle keep-alive connection stays open until the drain ends."""
-    gateway = started(ending, {"processes": {"shutdown_delay": 0, "drain_timeout": 1.0}})
+    gateway = start_gateway(shutdown_cluster, {"processes": {"shutdown_delay": 0, "drain_timeout": 1.0}})
     try:
-        hostname = host_of(ending, gateway)
+        hostname = start_host(shutdown_cluster, gateway)
         client = connect(gateway)
         client.send(f"GET / HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
         assert client.read_response().status == 200
         gateway.signal(signal.SIGTERM)
-        quiet_until(gateway, DrainStep.CLOSE_IDLE, client)
+        assert_quiet_until(gateway, DrainStep.CLOSE_IDLE, client)
         assert client.closed()
         assert client.ended == "fin"
         assert exit_code(gateway) == 0
@@ -144,9 +144,9 @@ def test_idle_connections_are_closed_at_the_end(ending: Cluster, connect: Connec
         clean_up_gateways(gateway)
 
 
-def test_a_second_signal_ends_at_once(ending: Cluster, workers: int) -> None:
+def test_second_signal_exits_immediately(shutdown_cluster: Cluster, workers: int) -> None:
     """11.1: a second signal skips the graceful shutdown."""
-    gateway = started(ending, {"processes": {"shutdown_delay": 30, "drain_timeout": 30}}, workers)
+    gateway = start_gateway(shutdown_cluster, {"processes": {"shutdown_delay": 30, "drain_timeout": 30}}, workers)
     try:
         gateway.signal(signal.SIGTERM)
         wait_until(lambda: gateway.internal("/readyz")[0] == 503)
@@ -155,48 +155,48 @@ def test_a_second_signal_ends_at_once(ending: Cluster, workers: int) -> None:
         clean_up_gateways(gateway)
 
 
-def test_what_does_not_end_is_cut(ending: Cluster, connect: Connect) -> None:
+def test_drain_timeout_aborts_remaining_requests(shutdown_cluster: Cluster, connect: Connect) -> None:
     """11.1: the drain timeout limits the shutdown, regardless of in-flight requests."""
-    gateway = started(ending, FAST_SHUTDOWN)
+    gateway = start_gateway(shutdown_cluster, FAST_SHUTDOWN)
     try:
 
-        def never(connection: Connection, request: Request) -> None:
-            connection.ended()
+        def never_respond(connection: Connection, request: Request) -> None:
+            connection.wait_closed()
 
-        hostname = host_of(ending, gateway, each(never))
+        hostname = start_host(shutdown_cluster, gateway, per_request(never_respond))
         client = connect(gateway)
         client.send(f"GET / HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
-        wait_until(lambda: ending.hosts[-1].upstream.requests)
-        began = time.monotonic()
+        wait_until(lambda: shutdown_cluster.hosts[-1].upstream.requests)
+        start_time = time.monotonic()
         assert signal_and_wait(gateway) == 0
-        assert time.monotonic() - began > 1.8
+        assert time.monotonic() - start_time > 1.8
     finally:
         clean_up_gateways(gateway)
 
 
-def test_websockets_are_sent_away(ending: Cluster, workers: int, connect: Connect) -> None:
+def test_websockets_get_going_away_close(shutdown_cluster: Cluster, workers: int, connect: Connect) -> None:
     """11.1: after the grace period, WebSockets get a going-away close (1001) at a
     frame boundary.
     """
-    gateway = started(ending, {"processes": {"shutdown_delay": 0, "drain_timeout": 5.0}}, workers)
+    gateway = start_gateway(shutdown_cluster, {"processes": {"shutdown_delay": 0, "drain_timeout": 5.0}}, workers)
     try:
         seen: list[bytes] = []
 
         def app(connection: Connection, request: Request) -> None:
-            accept(connection, request)
+            accept_websocket(connection, request)
             # Send half of a frame now, and the other half only when the client asks for it.
             connection.send(b"\x82\x06abc")
-            seen.append(connection.take(8))
+            seen.append(connection.read_exactly(8))
             connection.send(b"def\x82\x01x")
-            seen.append(connection.take(8))
+            seen.append(connection.read_exactly(8))
 
-        hostname = host_of(ending, gateway, each(app))
+        hostname = start_host(shutdown_cluster, gateway, per_request(app))
         client = connect(gateway)
         client.send(HANDSHAKE.format(hostname=hostname).encode())
         assert client.read_response().status == 101
         assert client.read_exactly(5) == b"\x82\x06abc"
         gateway.signal(signal.SIGTERM)
-        quiet_until(gateway, DrainStep.CLOSE_IDLE, client)
+        assert_quiet_until(gateway, DrainStep.CLOSE_IDLE, client)
         assert not client.readable(0.1), "a frame is not cut in two"
         client.send(b"\x81\x82mask\x00\x00")
         assert client.read_exactly(7) == b"def" + GOING_AWAY
@@ -209,20 +209,20 @@ def test_websockets_are_sent_away(ending: Cluster, workers: int, connect: Connec
         clean_up_gateways(gateway)
 
 
-def test_drain_and_undo(ending: Cluster, workers: int) -> None:
+def test_drain_and_undo(shutdown_cluster: Cluster, workers: int) -> None:
     """11.1: `drain` acts like SIGTERM without exiting, and can be undone."""
-    gateway = started(ending, FAST_SHUTDOWN, workers)
+    gateway = start_gateway(shutdown_cluster, FAST_SHUTDOWN, workers)
     try:
-        hostname = host_of(ending, gateway)
-        code, said = drain(gateway)
-        assert code == 0, said
+        hostname = start_host(shutdown_cluster, gateway)
+        code, output = drain(gateway)
+        assert code == 0, output
         assert gateway.internal("/readyz")[0] == 503
-        wait_until(lambda: refuses(gateway))
+        wait_until(lambda: refuses_connections(gateway))
         wait_until(lambda: status(gateway)["gateway"]["phase"] == "drained")
         assert gateway.running
-        code, said = drain(gateway, "--json", undo=True)
-        assert (code, json.loads(said)) == (0, {"phase": "serving"})
-        wait_until(lambda: not refuses(gateway))
+        code, output = drain(gateway, "--json", undo=True)
+        assert (code, json.loads(output)) == (0, {"phase": "serving"})
+        wait_until(lambda: not refuses_connections(gateway))
         answer = gateway.request(hostname)
         assert (answer.status, answer.header("connection")) == (200, "")
         assert gateway.internal("/readyz")[0] == 200
@@ -232,40 +232,40 @@ def test_drain_and_undo(ending: Cluster, workers: int) -> None:
         clean_up_gateways(gateway)
 
 
-def test_drain_of_a_host(ending: Cluster, connect: Connect) -> None:
+def test_draining_a_host(shutdown_cluster: Cluster, connect: Connect) -> None:
     """11.1: a drained host gets no new requests, but finishes its in-flight requests."""
-    gateway = started(ending, FAST_SHUTDOWN, 2)
-    go = threading.Event()
+    gateway = start_gateway(shutdown_cluster, FAST_SHUTDOWN, 2)
+    release = threading.Event()
     try:
 
-        def slowly(connection: Connection, request: Request) -> None:
+        def respond_when_released(connection: Connection, request: Request) -> None:
             if request.raw_target == b"/slow":
-                go.wait(PATIENCE)
+                release.wait(WAIT_TIMEOUT)
             connection.reply(b"done")
 
-        hostname = host_of(ending, gateway, each(slowly))
-        host = ending.hosts[-1]
+        hostname = start_host(shutdown_cluster, gateway, per_request(respond_when_released))
+        host = shutdown_cluster.hosts[-1]
         slow = connect(gateway)
         slow.send(f"GET /slow HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
         wait_until(lambda: len(host.upstream.requests) == 1)
-        code, said = drain(gateway, "--host", host.host_id)
-        assert code == 0, said
+        code, output = drain(gateway, "--host", host.host_id)
+        assert code == 0, output
         wait_until(lambda: gateway.request(hostname).status == 503)
         assert status(gateway)["gateway"]["drained_hosts"] == [host.host_id]
-        go.set()
+        release.set()
         assert slow.read_response().body == b"done"
         assert gateway.state(host.host_id) == "drained"
-        told = fetch_status(ApiEndpoint(f"127.0.0.1:{gateway.internal_port}"))
+        report = fetch_status(ApiEndpoint(f"127.0.0.1:{gateway.internal_port}"))
         hosts = json.loads(gateway.internal("/api/v3/hosts")[1])["hosts"]
-        shown = [*gateway_details(told), *hosts_table(hosts, len(hosts)), *apps_table(told)]
+        output_lines = [*gateway_details(report), *hosts_table(hosts, len(hosts)), *apps_table(report)]
         undo = f"smartgw undrain --host {host.host_id}"
-        assert any(line.endswith(f"by an operator; {undo}") for line in shown)
-        assert any(line.startswith(f"drained   {host.host_id}") for line in shown)
-        assert any(line.endswith("drained 1") for line in shown), "its app has no other host"
+        assert any(line.endswith(f"by an operator; {undo}") for line in output_lines)
+        assert any(line.startswith(f"drained   {host.host_id}") for line in output_lines)
+        assert any(line.endswith("drained 1") for line in output_lines), "its app has no other host"
         assert drain(gateway, "--host", host.host_id, undo=True)[0] == 0
         wait_until(lambda: gateway.request(hostname).status == 200)
-        code, said = drain(gateway, "--host", "nobody")
+        code, output = drain(gateway, "--host", "nobody")
         assert code == 1
-        assert "nobody" in said
+        assert "nobody" in output
     finally:
         clean_up_gateways(gateway)

@@ -31,19 +31,19 @@ from tests.support.generations import (
     signal_and_wait,
 )
 from tests.support.raw_http import Downstream
-from tests.support.servers import PATIENCE, Nats, free_port
-from tests.support.tunnel_hosts import DialingHost, tunneled
-from tests.support.upstreams import Connection, Request, Upstream, each, serve
+from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
+from tests.support.tunnel_hosts import TunnelHostProcess, tunneled_host
+from tests.support.upstreams import Connection, Request, Upstream, per_request, serve
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
     nats = Nats(jetstream=True).start()
-    made = Cluster(nats=nats, enrolled=20)
+    instance = Cluster(nats=nats, enrolled=20)
     try:
-        yield made
+        yield instance
     finally:
-        made.stop()
+        instance.stop()
         nats.stop()
 
 
@@ -53,12 +53,12 @@ def generations(cluster: Cluster) -> Iterator[list[Gateway]]:
     started: list[Gateway] = []
     try:
         yield started
-        assert [one.log() for one in started if "Traceback" in one.log()] == []
+        assert [item.log() for item in started if "Traceback" in item.log()] == []
     finally:
         clean_up_gateways(*reversed(started))
 
 
-class Crashing(Successor):
+class CrashingGateway(Successor):
     """A generation that kills itself at a step of a handover."""
 
     def command(self) -> list[str]:
@@ -72,7 +72,7 @@ class Crashing(Successor):
         return "serving on" in self.log() and Gateway.ready(self)
 
 
-class Restarted(Successor):
+class RestartedGateway(Successor):
     """A generation that starts whether or not a previous generation hands over."""
 
     def ready(self) -> bool:
@@ -87,7 +87,7 @@ def stream_or_reply(connection: Connection, request: Request) -> None:
         b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n"
         b"Transfer-Encoding: chunked\r\n\r\n2\r\n:\n\r\n"
     )
-    connection.ended(4 * PATIENCE)
+    connection.wait_closed(4 * WAIT_TIMEOUT)
 
 
 def open_stream(gateway: Gateway, hostname: str) -> Downstream:
@@ -114,10 +114,10 @@ def test_a_gateway_starts_while_earlier_generations_drain(
         "dns": {"listen": [f"127.0.0.1:{free_port()}"]},
     }
     first = gateway_with_handover(cluster, changes)
-    early, crashed = Crashing(first), Successor(first)
-    stopped, last = Restarted(first), Restarted(first)
+    early, crashed = CrashingGateway(first), Successor(first)
+    stopped, last = RestartedGateway(first), RestartedGateway(first)
     generations += [first, early, crashed, stopped, last]
-    host = cluster.host(each(stream_or_reply))
+    host = cluster.host(per_request(stream_or_reply))
     wait_until(lambda: first.request(host.hostname).status == 200)
 
     token = tmp_path / "state" / "operator.json"
@@ -155,17 +155,17 @@ def test_either_process_is_killed_at_each_step(
     }
     first = gateway_with_handover(cluster, changes)
     generations.append(first)
-    host = cluster.host(each(stream_or_reply))
+    host = cluster.host(per_request(stream_or_reply))
 
-    def generation() -> Crashing:
-        made = Crashing(first)
-        generations.append(made)
-        return made
+    def generation() -> CrashingGateway:
+        instance = CrashingGateway(first)
+        generations.append(instance)
+        return instance
 
     def serves(gateway: Gateway) -> bool:
-        return all(gateway.request(one.hostname).status == 200 for one in (host, tunnel_host))
+        return all(gateway.request(item.hostname).status == 200 for item in (host, tunnel_host))
 
-    with tunneled(cluster, first) as tunnel_host:
+    with tunneled_host(cluster, first) as tunnel_host:
         current = generation().start()
         for step in NEW_STEPS:
             with open_stream(current, host.hostname):
@@ -194,7 +194,7 @@ def test_requests_wait_for_slow_tunnel_hosts(
         connection.read_body(request)
         connection.reply(b'{"apps": ["pods"]}')
 
-    verifier = Upstream(each(confirm))
+    verifier = Upstream(per_request(confirm))
     changes = {"processes": {"workers": 1}, "tunnels": {"verifier_url": verifier.address}}
     before = gateway_with_handover(cluster, changes)
     after = Successor(before)
@@ -210,12 +210,12 @@ def test_requests_wait_for_slow_tunnel_hosts(
 
     with contextlib.ExitStack() as stack:
         stack.callback(verifier.close)
-        verified = tunneled(cluster, before, app="pods", host_id="pod-1", token="secret")
+        verified = tunneled_host(cluster, before, app="pods", host_id="pod-1", token="secret")
         hosts = [stack.enter_context(verified)]
         after.spawn()
         wait_until(lambda: "the new process is starting" in before.log())
         after.freeze()
-        hosts.append(stack.enter_context(tunneled(cluster, before)))
+        hosts.append(stack.enter_context(tunneled_host(cluster, before)))
         monkeypatch.setattr(GatewayDialer, "connect", delayed_connect)
         after.thaw()
         wait_until(lambda: "took over" in after.log())
@@ -269,7 +269,7 @@ def test_a_handover_raises_no_alarm_and_one_generation_reports(
     before = gateway_with_handover(cluster, changes)
     after = Successor(before)
     generations += [before, after]
-    host = cluster.host(each(stream_or_reply))
+    host = cluster.host(per_request(stream_or_reply))
     wait_until(lambda: before.request(host.hostname).status == 200)
     wait_until(lambda: (state / "snapshot").exists() and (state / "desired").exists())
     # The new generation listens for a whole heartbeat, and meanwhile tries to write its files.
@@ -286,8 +286,8 @@ def test_a_handover_raises_no_alarm_and_one_generation_reports(
 
     *running, _ = reports
     assert {(report.mode, report.leaving) for report in running} == {("live", False)}
-    places = [report.places for report in running]
-    assert places == sorted(places, key=lambda one: one == places[-1])
+    replicas = [report.places for report in running]
+    assert replicas == sorted(replicas, key=lambda item: item == replicas[-1])
     for alarm in ("disk_full", "hosts_from_cache", "another process"):
         assert alarm not in after.log()
 
@@ -297,10 +297,10 @@ def load(gateway: Gateway, hostnames: Sequence[str], pause: float) -> Iterator[C
     """Send reads and writes to each hostname on new connections, and count the outcomes."""
     outcomes = Counter[str]()
     lock = threading.Lock()
-    over = threading.Event()
+    stop = threading.Event()
 
     def send(hostname: str, method: str) -> None:
-        while not over.wait(pause):
+        while not stop.wait(pause):
             try:
                 answer = gateway.request(hostname, "/", method)
                 outcome = hostname if answer.status == 200 else f"{hostname} {answer.body!r}"
@@ -319,7 +319,7 @@ def load(gateway: Gateway, hostnames: Sequence[str], pause: float) -> Iterator[C
     try:
         yield outcomes
     finally:
-        over.set()
+        stop.set()
         for client in clients:
             client.join()
 
@@ -345,13 +345,13 @@ def test_handovers_under_load_lose_no_request(
     generations.append(first)
     others = [Gateway(cluster).start() for _ in range(siblings)]
     generations += others
-    first_url, *other_urls = (f"http://127.0.0.1:{one.port}" for one in (first, *others))
+    first_url, *other_urls = (f"http://127.0.0.1:{item.port}" for item in (first, *others))
     options = [word for url in other_urls for word in ("--tunnel", url)]
     app = Upstream(serve)
     sidecar_app = cluster.new_app("sidecar")
     sidecar = Sidecar(cluster, cluster.new_host_id(), [sidecar_app], app.port, raw=False)
     tunnel_app = cluster.new_app("tunnel")
-    tunnel = DialingHost(cluster, tunnel_app, cluster.new_host_id(), app.port, first_url, *options)
+    tunnel = TunnelHostProcess(cluster, tunnel_app, cluster.new_host_id(), app.port, first_url, *options)
     hostnames = [f"{sidecar_app}.{BASE_DOMAIN}", tunnel.hostname]
     with contextlib.closing(app), sidecar, tunnel:
         wait_until(lambda: all(first.request(hostname).status == 200 for hostname in hostnames))
@@ -364,4 +364,4 @@ def test_handovers_under_load_lose_no_request(
             wait_until(lambda: all(outcomes[name] >= served[name] + 10 for name in hostnames))
     print(dict(outcomes))
     assert set(outcomes) == set(hostnames)
-    assert not any("disk_full" in one.log() for one in generations)
+    assert not any("disk_full" in item.log() for item in generations)

@@ -60,33 +60,33 @@ from tests.support.walkthroughs import (
     follow_tour,
     read,
     section,
-    shell,
+    shell_commands,
 )
 
 PAGES = [REPO / f"{name}.md" for name in ("README", "CHANGELOG", "CONTRIBUTING", "SECURITY")]
 PAGES += tracked_files(REPO / "docs", ".md")
-RUN = (REPO / "run").read_text()
+RUN_SCRIPT = (REPO / "run").read_text()
 # File names that could be mistaken for settings.
-FILES = {"identity.seed"}
+FILE_NAMES = {"identity.seed"}
 # System programs that the docs may use.
-SYSTEM = {"curl", "sed", "sleep", "sudo", "touch", "python3", "nats-server", "kill", "uvicorn"}
-SYSTEM |= {"gunicorn", "node", "sh", "ssh", "git", "mkdir", "sha256sum", "head", "cd", "."}
-SYSTEM |= {"jupyter", "vite", "openssl", "for", "done"}
+SYSTEM_PROGRAMS = {"curl", "sed", "sleep", "sudo", "touch", "python3", "nats-server", "kill", "uvicorn"}
+SYSTEM_PROGRAMS |= {"gunicorn", "node", "sh", "ssh", "git", "mkdir", "sha256sum", "head", "cd", "."}
+SYSTEM_PROGRAMS |= {"jupyter", "vite", "openssl", "for", "done"}
 
 
 def rows(text: str) -> list[list[str]]:
     """Return the cells of all table rows except header rows, keeping backticks."""
     lines = [line for line in text.splitlines() if line.startswith("|")]
-    heads = [place - 1 for place, line in enumerate(lines) if re.match(r"\|[-|]+\|$", line)]
+    header_indexes = [index - 1 for index, line in enumerate(lines) if re.match(r"\|[-|]+\|$", line)]
     body = [
         line
-        for place, line in enumerate(lines)
-        if place not in heads and not re.match(r"\|[-|]+\|$", line)
+        for index, line in enumerate(lines)
+        if index not in header_indexes and not re.match(r"\|[-|]+\|$", line)
     ]
     return [[cell.strip() for cell in line[1:-1].split("|")] for line in body]
 
 
-def named(text: str) -> list[str]:
+def first_column_names(text: str) -> list[str]:
     """Return every backticked name in the first column of the tables in `text`."""
     return [name for row in rows(text) for name in re.findall(r"`([^`]+)`", row[0])]
 
@@ -103,7 +103,7 @@ def commands(text: str) -> Iterator[list[str]]:
             yield words
 
 
-SHELL = [
+SHELL_COMMANDS = [
     pytest.param(path, words, id=f"{path.name}: {' '.join(words)[:60]}")
     for path in PAGES
     for text in blocks(path, "sh")
@@ -127,27 +127,27 @@ def anchors(path: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("path", PAGES, ids=lambda path: path.name)
-def test_links_lead_somewhere(path: Path) -> None:
+def test_internal_links_resolve(path: Path) -> None:
     text = re.sub(r"```.*?```", "", path.read_text(), flags=re.DOTALL)
     broken = []
     for link in re.findall(r"\]\(([^)\s]+)\)", text):
         if re.match(r"https?:", link):
             continue
         name, _, anchor = link.partition("#")
-        to = (path.parent / name).resolve() if name else path
-        if not to.exists() or (anchor and anchor not in anchors(to)):
+        target = (path.parent / name).resolve() if name else path
+        if not target.exists() or (anchor and anchor not in anchors(target)):
             broken.append(link)
     assert broken == []
 
 
-def test_the_index_names_every_page() -> None:
+def test_index_links_to_every_page() -> None:
     index = REPO / "docs/README.md"
     linked = {index.name, *re.findall(r"\]\((.+?)\)", index.read_text())}
     assert {path.name for path in PAGES if path.parent == index.parent} <= linked
 
 
 @pytest.mark.parametrize("page", PARTS)
-def test_what_code_makes_is_up_to_date(page: str) -> None:
+def test_generated_docs_are_up_to_date(page: str) -> None:
     """Docs: the generated parts match the output of tests/support/generate_docs.py."""
     assert read(page) == regenerate_page(page, read(page))
 
@@ -163,13 +163,13 @@ def test_python_in_pages_compiles(path: Path) -> None:
 def test_python_in_hosts_runs(tmp_path: Path, text: str) -> None:
     """Docs: each app in docs/hosts.md can be imported as written, given a key file."""
     keyfile.generate(tmp_path / "host.seed")
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-W", "error", "-c", f"__name__ = 'app'\n{text}\nassert app"],
         cwd=tmp_path,
         capture_output=True,
         text=True,
     )
-    assert done.returncode == 0, done.stderr
+    assert result.returncode == 0, result.stderr
 
 
 @pytest.mark.parametrize("path", PAGES, ids=lambda path: path.name)
@@ -192,7 +192,7 @@ def test_toml_in_pages_is_accepted(path: Path) -> None:
 # ---- commands ----
 
 
-@pytest.mark.parametrize(("path", "words"), SHELL)
+@pytest.mark.parametrize(("path", "words"), SHELL_COMMANDS)
 def test_commands_in_pages_exist(path: Path, words: list[str]) -> None:
     """12.4, 12.6: the real programs accept every documented command."""
     program, *argv = words
@@ -211,39 +211,39 @@ def test_commands_in_pages_exist(path: Path, words: list[str]) -> None:
         find_binary("nats-server", "SMARTGW_NATS_SERVER")
         assert "-a" in argv or (REPO / argv[-1]).exists()
     else:
-        assert program in SYSTEM
+        assert program in SYSTEM_PROGRAMS
 
 
-def test_the_configuration_of_the_readme_is_enough(tmp_path: Path) -> None:
+def test_readme_configuration_is_valid(tmp_path: Path) -> None:
     """README: `smartgw check` accepts the example configuration."""
     (text,) = re.findall(r"```toml\n(.*?)```", section("README.md", "## Run a gateway"), re.DOTALL)
     (tmp_path / "smartgw.toml").write_text(text)
     command = [sys.executable, "-m", "smartgw", "check", "--config", "smartgw.toml"]
     env = {name: value for name, value in os.environ.items() if not name.startswith("SMARTGW_")}
-    done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True)
-    assert (done.returncode, done.stdout[:4]) == (0, "ok: ")
+    result = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True)
+    assert (result.returncode, result.stdout[:4]) == (0, "ok: ")
 
 
-def test_owners_in_pages_are_the_real_ones(capsys: pytest.CaptureFixture[str]) -> None:
+def test_documented_owner_output_is_accurate(capsys: pytest.CaptureFixture[str]) -> None:
     """12.4: the `smartgw owner` output in docs/clusters.md matches the real output."""
     text = (REPO / "docs/clusters.md").read_text()
-    shown = re.findall(
+    examples = re.findall(
         r"```sh\n\./run smartgw (owner [^\n]*)\n```\n\n```\n(.*?)```", text, re.DOTALL
     )
-    assert len(shown) == 2
-    for command, output in shown:
+    assert len(examples) == 2
+    for command, output in examples:
         assert main(shlex.split(command)) == 0
         assert capsys.readouterr().out == output
 
 
-def test_the_list_of_clusters_in_pages_is_one() -> None:
+def test_example_cluster_lists_are_valid() -> None:
     """4.3: the cluster lists in docs/clusters.md and infra/ both parse."""
     (text,) = blocks(REPO / "docs/clusters.md", "json")
     assert parse_clusters(text.encode(), strict=True).voters == ("eu-1",)
     example = (REPO / "infra/clusters/clusters.json").read_bytes()
-    found = parse_clusters(example, strict=True)
-    assert {cluster.state.value for cluster in found.clusters} == {"active", "draining"}
-    assert {len(cluster.keys) for cluster in found.clusters} == {1, 2}
+    parsed = parse_clusters(example, strict=True)
+    assert {cluster.state.value for cluster in parsed.clusters} == {"active", "draining"}
+    assert {len(cluster.keys) for cluster in parsed.clusters} == {1, 2}
 
 
 def check_smartgw(argv: list[str]) -> None:
@@ -264,7 +264,7 @@ def check_run(argv: list[str]) -> None:
     elif name == "release":
         release._parser().parse_args(rest)
     else:
-        assert f'"{name}": [' in RUN
+        assert f'"{name}": [' in RUN_SCRIPT
 
 
 def check_pip(argv: list[str]) -> None:
@@ -273,10 +273,10 @@ def check_pip(argv: list[str]) -> None:
     assert argv[0] == "install"
     if argv[1:] == ["--no-deps", "-r", "requirements.txt"]:
         return
-    here = r"(?:\.|--no-index --find-links \. smart-gateway)"
-    found = re.fullmatch(rf"{here}(?:\[([\w,]+)\])?", " ".join(argv[1:]))
-    assert found is not None
-    assert set((found[1] or "").split(",")) - {""} <= set(project["optional-dependencies"])
+    local_source = r"(?:\.|--no-index --find-links \. smart-gateway)"
+    parsed = re.fullmatch(rf"{local_source}(?:\[([\w,]+)\])?", " ".join(argv[1:]))
+    assert parsed is not None
+    assert set((parsed[1] or "").split(",")) - {""} <= set(project["optional-dependencies"])
 
 
 def test_inline_commands_exist() -> None:
@@ -290,34 +290,34 @@ def test_inline_commands_exist() -> None:
                 )
             elif command.startswith("./run"):
                 assert (
-                    name in {"demo", "smartgw", "python", "COMMAND", "X"} or f'"{name}": [' in RUN
+                    name in {"demo", "smartgw", "python", "COMMAND", "X"} or f'"{name}": [' in RUN_SCRIPT
                 ), command
             elif name != "build":
-                place = name.replace(".", "/")
-                assert any((REPO / f"{place}{end}").exists() for end in (".py", "/__main__.py"))
+                module_path = name.replace(".", "/")
+                assert any((REPO / f"{module_path}{suffix}").exists() for suffix in (".py", "/__main__.py"))
 
 
-def test_paragraphs_that_tests_name_exist() -> None:
+def test_contract_paragraphs_cited_by_tests_exist() -> None:
     """Docs: each number before the colon in a test docstring is a contract paragraph."""
-    there = set(re.findall(r"^\*\*(\d+\.\d+)\*\*", read("contract.md"), re.MULTILINE))
-    cited = re.compile(r'"""(\d+\.\d+(?:(?:, | and )\d+\.\d+)*): ')
+    paragraph_numbers = set(re.findall(r"^\*\*(\d+\.\d+)\*\*", read("contract.md"), re.MULTILINE))
+    citation_pattern = re.compile(r'"""(\d+\.\d+(?:(?:, | and )\d+\.\d+)*): ')
     for path in tracked_files(REPO / "tests", ".py"):
-        for paragraphs in cited.findall(path.read_text()):
-            assert set(re.findall(r"\d+\.\d+", paragraphs)) <= there, f"{path.name}: {paragraphs}"
+        for paragraphs in citation_pattern.findall(path.read_text()):
+            assert set(re.findall(r"\d+\.\d+", paragraphs)) <= paragraph_numbers, f"{path.name}: {paragraphs}"
 
 
 def test_every_command_is_described() -> None:
     """12.4: the command table lists exactly the commands that exist."""
     table = section("operations.md", "## The command line")
-    assert sorted(name.removeprefix("smartgw ") for name in named(table)) == sorted(COMMANDS)
+    assert sorted(name.removeprefix("smartgw ") for name in first_column_names(table)) == sorted(COMMANDS)
 
 
 # ---- names in the docs match the code ----
 
 
-def literals(where: Callable[..., object]) -> set[str]:
+def literals(function: Callable[..., object]) -> set[str]:
     """Return the string literals in a function, including the fixed parts of f-strings."""
-    tree = ast.parse(textwrap.dedent(inspect.getsource(where)))
+    tree = ast.parse(textwrap.dedent(inspect.getsource(function)))
     return {
         node.value
         for node in ast.walk(tree)
@@ -328,7 +328,7 @@ def literals(where: Callable[..., object]) -> set[str]:
 def host_reasons() -> set[str]:
     """Return every host state reason, except rejection and verification reasons."""
     trees = [ast.parse(inspect.getsource(module)) for module in (pool, dialed)]
-    found: set[str] = set()
+    parsed: set[str] = set()
     for node in (node for tree in trees for node in ast.walk(tree)):
         values: list[ast.expr] = []
         if isinstance(node, ast.Call):
@@ -340,8 +340,8 @@ def host_reasons() -> set[str]:
         for value in values:
             for part in ast.walk(value):
                 if isinstance(part, ast.Constant) and isinstance(part.value, str) and part.value:
-                    found.add(part.value)
-    return found | messages.UNREADY_REASONS.keys()
+                    parsed.add(part.value)
+    return parsed | messages.UNREADY_REASONS.keys()
 
 
 CLOSED_SETS: list[tuple[str, str, set[str]]] = [
@@ -360,31 +360,31 @@ CLOSED_SETS: list[tuple[str, str, set[str]]] = [
 @pytest.mark.parametrize(
     ("page", "heading", "members"), CLOSED_SETS, ids=[heading for _, heading, _ in CLOSED_SETS]
 )
-def test_a_closed_set_is_described_member_by_member(
+def test_enumeration_is_fully_documented(
     page: str, heading: str, members: set[str]
 ) -> None:
     """Docs: a table for an enumeration lists each value exactly once, and nothing else."""
     text = section(page, heading).partition("\n### ")[0]
-    assert sorted(named(text)) == sorted(members)
+    assert sorted(first_column_names(text)) == sorted(members)
 
 
-def test_reasons_of_hosts_are_described() -> None:
+def test_host_reasons_are_documented() -> None:
     """1.5: the docs explain every reason that a host state can have."""
-    given = {"verification: ..." if r.startswith("verification") else r for r in host_reasons()}
-    assert {"verified", "lease_expired", "left", "verification: ..."} <= given
-    shown = set(named(section("hosts.md", "### Reasons of a host")))
-    assert shown - set(messages.RejectionReason) == given - set(messages.RejectionReason)
-    assert {"not_enrolled", "wrong_cluster", "expired_enrollment", "key_changed"} <= shown
+    actual_reasons = {"verification: ..." if r.startswith("verification") else r for r in host_reasons()}
+    assert {"verified", "lease_expired", "left", "verification: ..."} <= actual_reasons
+    examples = set(first_column_names(section("hosts.md", "### Reasons of a host")))
+    assert examples - set(messages.RejectionReason) == actual_reasons - set(messages.RejectionReason)
+    assert {"not_enrolled", "wrong_cluster", "expired_enrollment", "key_changed"} <= examples
 
 
-def test_errors_have_their_status_and_fault() -> None:
+def test_documented_error_statuses_match_the_code() -> None:
     """3.10: the table gives the correct status and responsible party for each reason."""
     for row in rows(section("operations.md", "## Errors")):
         answer = ERROR_SPECS[Reason(row[0].strip("`"))]
         assert row[1:3] == [str(answer.status), answer.source.value], row[0]
 
 
-def test_metrics_that_are_named_exist() -> None:
+def test_documented_metrics_exist() -> None:
     """11.3: every metric mentioned in the docs appears in a scrape."""
     names = {metric.name for metric in exposition()}
     for page in ("README.md", "hosts.md", "operations.md", "links.md"):
@@ -393,7 +393,7 @@ def test_metrics_that_are_named_exist() -> None:
         assert set(re.findall(r"`(smartgw_[a-z_]+)`", read(page))) - names - packages == set()
 
 
-def test_fields_of_the_access_log_are_described() -> None:
+def test_access_log_fields_are_documented() -> None:
     """11.3: each request produces one JSON line, and all of its fields are documented."""
     entry = (
         0.0,
@@ -423,33 +423,33 @@ def test_fields_of_the_access_log_are_described() -> None:
         None,
     )
     line, _ = Formatter().lines([entry], 0.0)
-    assert named(section("operations.md", "## The access log")) == list(json.loads(line))
+    assert first_column_names(section("operations.md", "## The access log")) == list(json.loads(line))
 
 
-def test_what_readiness_says_is_described() -> None:
+def test_readiness_components_are_documented() -> None:
     """11.3: the table lists every component that `/readyz` can report as missing."""
-    said: set[str] = set()
-    speakers: list[Callable[..., object]] = [
+    reported: set[str] = set()
+    sources: list[Callable[..., object]] = [
         readiness.evaluate_readiness,
         host_cache.HostSnapshotWriter.missing,
         cache.StateFileWriter.missing_reason,
         service.SharedState.missing,
     ]
-    for speaker in speakers:
-        said |= {text.partition(":")[0] for text in literals(speaker) if re.match(r"\w+: ?", text)}
-    assert said == set(named(section("operations.md", "## Readiness")))
+    for source in sources:
+        reported |= {text.partition(":")[0] for text in literals(source) if re.match(r"\w+: ?", text)}
+    assert reported == set(first_column_names(section("operations.md", "## Readiness")))
 
 
 def test_each_problem_has_a_section() -> None:
     """17.1: the runbook has a section for every problem ID."""
     headings = re.findall(r"^## (.+)$", read("runbooks.md"), re.MULTILINE)
-    assert sorted(headings) == [one.id for one in problem_types(feature_classes())]
+    assert sorted(headings) == [item.id for item in problem_types(feature_classes())]
 
 
-def test_faults_of_the_snapshot_are_described() -> None:
+def test_snapshot_errors_are_documented() -> None:
     """11.2: every reason for rejecting a snapshot is documented."""
     text = section("operations.md", "## What outlives a restart")
-    assert set(FileRejectReason) == set(named(text.partition("Such a file is refused")[2]))
+    assert set(FileRejectReason) == set(first_column_names(text.partition("Such a file is refused")[2]))
 
 
 def test_phases_and_fixed_settings_are_described() -> None:
@@ -461,21 +461,21 @@ def test_phases_and_fixed_settings_are_described() -> None:
         assert f"`{name}`" in text or f"`[{name}]`" in text, name
 
 
-def test_settings_that_are_named_exist() -> None:
+def test_documented_settings_exist() -> None:
     """11.5: every `section.key` in the docs is a real setting."""
     sections = {
         name: {
-            one.alias or key for key, one in getattr(field.annotation, "model_fields", {}).items()
+            item.alias or key for key, item in getattr(field.annotation, "model_fields", {}).items()
         }
         for name, field in settings_model().model_fields.items()
     }
     for path in PAGES:
         for table, key in re.findall(r"`([a-z]+)\.([a-z_]+)(?: = [^`]+)?`", path.read_text()):
-            if table in sections and key != "py" and f"{table}.{key}" not in FILES:
+            if table in sections and key != "py" and f"{table}.{key}" not in FILE_NAMES:
                 assert key in sections[table], f"{path.name}: {table}.{key}"
 
 
-def test_files_that_are_named_exist() -> None:
+def test_documented_files_exist() -> None:
     """Layout: every backticked path exists in the repository or one of its packages."""
     packages = ("smartgw", "hosts/smartgw_hosts", "dns/smartgw_dns", "certs/smartgw_certs")
     roots = (REPO, REPO / "hosts", *(REPO / package for package in packages))
@@ -498,7 +498,7 @@ def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Demo]:
     running.stop()
 
 
-def test_the_tour_of_the_readme_works(demo: Demo) -> None:
+def test_readme_tour_works(demo: Demo) -> None:
     """README, docs/tour.md: every command in the tour works as documented."""
     follow_tour(demo)
 
@@ -511,53 +511,53 @@ def test_the_model_quickstart_works(demo: Demo) -> None:
     follow_model_quickstart(demo)
 
 
-def test_an_own_app_joins_by_one_command_as_printed(demo: Demo) -> None:
+def test_app_joins_with_the_documented_single_command(demo: Demo) -> None:
     """17.30, docs/hosts.md: one command makes any app reachable at its hostname."""
-    start, join = shell(section("hosts.md", "## Join the demo by one command"))
+    start, join = shell_commands(section("hosts.md", "## Join the demo by one command"))
     assert demo.type(start) == (0, "")
     assert demo.type(f"{join} &") == (0, "")
-    ask = "curl -i http://docs.smart-app.localhost:8080/hosts.md"
-    wait_until(lambda: "HTTP/1.1 200" in demo.type(ask)[1], timeout=60, description=ask)
-    assert "# Hosts" in demo.type(ask)[1]
+    curl_command = "curl -i http://docs.smart-app.localhost:8080/hosts.md"
+    wait_until(lambda: "HTTP/1.1 200" in demo.type(curl_command)[1], timeout=60, description=curl_command)
+    assert "# Hosts" in demo.type(curl_command)[1]
 
 
-def test_an_app_joins_the_demo_as_printed(demo: Demo) -> None:
+def test_app_joins_the_demo_with_the_documented_steps(demo: Demo) -> None:
     """docs/hosts.md: the five steps serve the app, and stopping the sidecar gives 503."""
-    *before, ask, status = shell(section("hosts.md", "## Join the demo in five steps"))
+    *before, curl_command, status = shell_commands(section("hosts.md", "## Join the demo in five steps"))
     demo.ports |= {"3000": str(free_port())}
     assert len(before) == 4
     for line in before:
         assert demo.type(line) == (0, "")
     sidecar = demo.children[-1]
-    wait_until(lambda: "HTTP/1.1 200" in demo.type(ask)[1], description=ask)
-    assert "# Hosts" in demo.type(ask)[1]
+    wait_until(lambda: "HTTP/1.1 200" in demo.type(curl_command)[1], description=curl_command)
+    assert "# Hosts" in demo.type(curl_command)[1]
     assert re.search(r"^mine +healthy .*verified", demo.type(status)[1], re.MULTILINE)
     os.killpg(sidecar.pid, signal.SIGTERM)
     wait_until(
-        lambda: "no_upstream" in demo.type(ask)[1], description="503 after the sidecar has left"
+        lambda: "no_upstream" in demo.type(curl_command)[1], description="503 after the sidecar has left"
     )
 
 
-def test_an_app_of_fastapi_joins_the_demo_as_printed(demo: Demo) -> None:
+def test_documented_fastapi_app_joins_the_demo(demo: Demo) -> None:
     """12, docs/hosts.md: the example app joins with the documented commands, on any port."""
     page = section("hosts.md", "### With the SDK: Python")
     app = re.findall(r"```python\n(.*?)```", page, re.DOTALL)[0]
     demo.ports |= {"9000": str(free_port()), "4222": demo.cluster["nats"].rpartition(":")[2]}
-    (demo.folder / "hello.py").write_text(demo.real(app))
-    *before, ask = shell(page)
+    (demo.folder / "hello.py").write_text(demo.with_real_ports(app))
+    *before, curl_command = shell_commands(page)
     for line in before:
         code, out = demo.type(line)
         assert code == 0, out
-    wait_until(lambda: '{"hello":"world"}' in demo.type(ask)[1], timeout=60, description=ask)
+    wait_until(lambda: '{"hello":"world"}' in demo.type(curl_command)[1], timeout=60, description=curl_command)
 
 
 def test_the_readme_joins_the_demo_in_the_same_way() -> None:
     """17.30, README: the README uses the same join command as docs/hosts.md."""
-    typed = [words for line in shell(section("README.md", "## Try it")) for words in commands(line)]
-    demo, join = typed
+    readme_commands = [words for line in shell_commands(section("README.md", "## Try it")) for words in commands(line)]
+    demo, join = readme_commands
     assert demo == ["./run", "demo"]
-    explained = shell(section("hosts.md", "## Join the demo by one command"))
-    assert join in [words[:4] for line in explained for words in commands(line)]
+    documented_commands = shell_commands(section("hosts.md", "## Join the demo by one command"))
+    assert join in [words[:4] for line in documented_commands for words in commands(line)]
 
 
 def test_a_gateway_runs_as_the_readme_shows(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from tests.support.gateway import Cluster, Host
 from tests.support.paths import REPO
 from tests.support.raw_http import RawResponse
 from tests.support.servers import Nats
-from tests.support.upstreams import HANDSHAKE, Connection, Request, Upstream, accept, each
+from tests.support.upstreams import HANDSHAKE, Connection, Request, Upstream, accept_websocket, per_request
 
 MIB = 1 << 20
 SERVICE_ADDRESS = re.compile(r"10\.0\.0\.\d+:(\d+)")
@@ -29,18 +29,18 @@ def code_block(page: str, heading: str, language: str) -> str:
 
 def stand_in(connection: Connection, request: Request) -> None:
     """Respond as an app or, on the forward auth path, as authentik's outpost."""
-    if request.one("upgrade"):
-        accept(connection, request)
-    elif request.one("expect"):
+    if request.header("upgrade"):
+        accept_websocket(connection, request)
+    elif request.header("expect"):
         connection.send(b"HTTP/1.1 100 Continue\r\n\r\n")
-        connection.ended()
+        connection.wait_closed()
     elif request.raw_target.endswith(b"/auth/traefik"):
-        if request.one("cookie") == "session=anna":
+        if request.header("cookie") == "session=anna":
             identity = ("X-authentik-username: anna", "X-authentik-meta-app: wiki")
             connection.reply(b"", "200 OK", *identity, "X-Internal: 1")
         else:
-            back = request.one("x-forwarded-host") + request.one("x-forwarded-uri")
-            connection.reply(b"", "302 Found", f"Location: https://auth.example.com/?rd={back}")
+            return_url = request.header("x-forwarded-host") + request.header("x-forwarded-uri")
+            connection.reply(b"", "302 Found", f"Location: https://auth.example.com/?rd={return_url}")
     else:
         connection.read_body(request)
         status = "404 Not Found" if b"missing" in request.raw_target else "200 OK"
@@ -73,7 +73,7 @@ class Site:
         self.hostname = words[words.index("--hostnames") + 1]
         _, command, app, filename = shlex.split(write_rules)
         self._run(command, app, self._save(filename, code_block("examples.md", heading, "toml")))
-        self.host = self._cluster.host(each(stand_in), app)
+        self.host = self._cluster.host(per_request(stand_in), app)
 
     def apply_rules(self, heading: str) -> None:
         """Give a new app the rules in a section of docs/apps.md."""
@@ -82,7 +82,7 @@ class Site:
         self._run(
             "rules", "set", app, self._save("rules.toml", code_block("apps.md", heading, "toml"))
         )
-        self.host = self._cluster.host(each(stand_in), app)
+        self.host = self._cluster.host(per_request(stand_in), app)
         self.hostname = self.host.hostname
 
     def request(self, target: str, *headers: str, method: str = "GET") -> RawResponse:
@@ -95,7 +95,7 @@ class Site:
         answer = self.request(target, *headers)
         assert answer.status == 200, answer.body
         (request,) = server.requests[before:]
-        assert request.one("host") == self.hostname
+        assert request.header("host") == self.hostname
         return request
 
     def websocket(self, target: str) -> int:
@@ -124,7 +124,7 @@ class Site:
 
     def _save(self, filename: str, rules: str) -> str:
         for port in {int(port) for port in SERVICE_ADDRESS.findall(rules)}:
-            self.services[port] = Upstream(each(stand_in))
+            self.services[port] = Upstream(per_request(stand_in))
         path = self._folder / filename
         path.write_text(
             SERVICE_ADDRESS.sub(lambda old: f"127.0.0.1:{self.services[int(old[1])].port}", rules)
@@ -166,7 +166,7 @@ def test_nextcloud(site: Site) -> None:
     for prefix, port in prefixes.items():
         request = site.forwarded(f"{prefix}/a?b=1", "X-Forwarded-Prefix: /forged", port=port)
         assert request.raw_target == b"/a?b=1"
-        assert request.one("x-forwarded-prefix") == prefix
+        assert request.header("x-forwarded-prefix") == prefix
     for target in ("/.well-known/carddav", "/.well-known/caldav"):
         answer = site.request(target, method="PROPFIND")
         assert (answer.status, answer.header("location")) == (301, "/remote.php/dav/")
@@ -181,9 +181,9 @@ def test_mastodon(site: Site) -> None:
     site.apply("Mastodon")
     for target, port in (("/@anna", None), ("/api/v1/streaming/public", 4000)):
         request = site.forwarded(target, "X-Real-IP: 192.0.2.1", "Proxy: evil", port=port)
-        assert (request.one("x-real-ip"), request.one("proxy")) == ("127.0.0.1", "")
+        assert (request.header("x-real-ip"), request.header("proxy")) == ("127.0.0.1", "")
     assert site.websocket("/api/v1/streaming?stream=user") == 101
-    assert site.services[4000].requests[-1].one("upgrade") == "websocket"
+    assert site.services[4000].requests[-1].header("upgrade") == "websocket"
     for target, cache_control in (
         ("/sw.js", "public, max-age=604800, must-revalidate"),
         ("/packs/app.js", "public, max-age=2419200, must-revalidate"),
@@ -228,8 +228,8 @@ def test_synapse(site: Site) -> None:
 def test_immich(site: Site) -> None:
     site.apply("Immich")
     request = site.forwarded("/api/server/ping", "X-Real-IP: 192.0.2.1")
-    assert request.one("x-real-ip") == request.one("x-forwarded-for") == "127.0.0.1"
-    assert request.one("x-forwarded-proto") == "http"
+    assert request.header("x-real-ip") == request.header("x-forwarded-for") == "127.0.0.1"
+    assert request.header("x-forwarded-proto") == "http"
     assert site.websocket("/api/socket.io/?transport=websocket") == 101
     assert site.upload("/api/assets", 50_000 * MIB) == 100
     assert site.upload("/api/assets", 50_000 * MIB + 1) == 413
@@ -246,21 +246,21 @@ def test_authentik(site: Site) -> None:
     callback = "/outpost.goauthentik.io/callback?code=1"
     assert site.forwarded(callback, port=9000).raw_target == callback.encode()
     request = site.forwarded("/page", "Cookie: session=anna", "X-authentik-groups: admins")
-    assert request.one("x-authentik-username") == "anna"
-    assert request.one("x-authentik-meta-app") == "wiki"
-    assert request.one("x-authentik-groups") == request.one("x-internal") == ""
+    assert request.header("x-authentik-username") == "anna"
+    assert request.header("x-authentik-meta-app") == "wiki"
+    assert request.header("x-authentik-groups") == request.header("x-internal") == ""
 
 
-def test_an_app_below_a_path(site: Site) -> None:
+def test_app_under_a_path_prefix(site: Site) -> None:
     site.apply_rules("Apps below a path")
     answer = site.request("/wiki?page=1")
     assert (answer.status, answer.header("location")) == (308, "/wiki/?page=1")
     for target, stripped in (("/wiki/", b"/"), ("/wiki/a?b=1", b"/a?b=1")):
         request = site.forwarded(target, port=3000)
-        assert (request.raw_target, request.one("x-forwarded-prefix")) == (stripped, "/wiki")
-    assert site.forwarded("/", "X-Forwarded-Prefix: /forged").one("x-forwarded-prefix") == ""
+        assert (request.raw_target, request.header("x-forwarded-prefix")) == (stripped, "/wiki")
+    assert site.forwarded("/", "X-Forwarded-Prefix: /forged").header("x-forwarded-prefix") == ""
 
 
 def test_x_real_ip(site: Site) -> None:
     site.apply_rules("X-Real-IP")
-    assert site.forwarded("/", "X-Real-IP: 192.0.2.1").one("x-real-ip") == "127.0.0.1"
+    assert site.forwarded("/", "X-Real-IP: 192.0.2.1").header("x-real-ip") == "127.0.0.1"

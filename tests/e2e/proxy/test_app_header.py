@@ -14,30 +14,30 @@ APP, ALIAS, CUSTOM = "named-app", f"alias.{BASE_DOMAIN}", "shop.example"
 
 
 @pytest.fixture(scope="module")
-def shared(cluster: Cluster) -> Iterator[PolicyGateway]:
+def policy_gateway(cluster: Cluster) -> Iterator[PolicyGateway]:
     """A gateway where the app has two extra hostnames besides its default hostname."""
-    own = f"{APP}.{BASE_DOMAIN}"
-    with PolicyGateway(cluster, {}, hostnames={ALIAS: own, CUSTOM: own}) as gateway:
+    default_hostname = f"{APP}.{BASE_DOMAIN}"
+    with PolicyGateway(cluster, {}, hostnames={ALIAS: default_hostname, CUSTOM: default_hostname}) as gateway:
         cluster.gateways.append(gateway)
         yield gateway
 
 
 @pytest.mark.parametrize("hostname", [ALIAS, CUSTOM])
-def test_named_by_the_gateway(shared: PolicyGateway, make_host: MakeHost, hostname: str) -> None:
+def test_app_header_is_added_for_other_hostnames(policy_gateway: PolicyGateway, make_host: MakeHost, hostname: str) -> None:
     """4.8: when the hostname label differs from the app id, X-Smartgw-App identifies the app."""
     host = make_host(app=[APP, "other-app"])
-    assert shared.request(hostname, "/", "POST", "X-Smartgw-App: other-app").status == 200
+    assert policy_gateway.request(hostname, "/", "POST", "X-Smartgw-App: other-app").status == 200
     (request,) = host.upstream.requests
-    assert request.one("x-smartgw-app") == APP
-    assert app_for_request(request.fields, host.apps) == APP
+    assert request.header("x-smartgw-app") == APP
+    assert app_for_request(request.headers, host.apps) == APP
 
 
-def test_named_by_its_hostname(shared: PolicyGateway, make_host: MakeHost) -> None:
+def test_app_header_is_omitted_for_default_hostname(policy_gateway: PolicyGateway, make_host: MakeHost) -> None:
     """3.5, 4.8: when the label is the app id, no header is added and the client's is removed."""
     host = make_host(app=[APP, "other-app"])
     assert (
-        shared.request(host.hostname.upper(), "/", "POST", "X-Smartgw-App: other-app").status == 200
+        policy_gateway.request(host.hostname.upper(), "/", "POST", "X-Smartgw-App: other-app").status == 200
     )
     (request,) = host.upstream.requests
-    assert request.all("x-smartgw-app") == []
-    assert app_for_request(request.fields, host.apps) == APP
+    assert request.header_values("x-smartgw-app") == []
+    assert app_for_request(request.headers, host.apps) == APP

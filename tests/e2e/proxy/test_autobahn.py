@@ -19,8 +19,8 @@ async def test_autobahn_cases(gateway: Gateway, cluster: Cluster) -> None:
     async with autobahn.echo() as port:
         app = cluster.new_app("echo")
         async with Sidecar(cluster, cluster.new_host_id(), [app], port):
-            without = ("6.*", "9.*", "12.*", "13.*")
+            excluded = ("6.*", "9.*", "12.*", "13.*")
             hostname = f"{app}.{BASE_DOMAIN}"
-            compared = await autobahn.compare(gateway.public, hostname, port, ["*"], without)
-    assert compared.cases > 90
-    assert compared.gateway_only == ()
+            comparison = await autobahn.compare(gateway.public, hostname, port, ["*"], excluded)
+    assert comparison.cases > 90
+    assert comparison.gateway_only == ()

@@ -13,26 +13,26 @@ import pytest
 
 from tests.support.gateway import Gateway, MakeHost
 from tests.support.raw_http import Downstream
-from tests.support.servers import PATIENCE
-from tests.support.upstreams import HANDSHAKE, Connection, Request, Script, accept, each
+from tests.support.servers import WAIT_TIMEOUT
+from tests.support.upstreams import HANDSHAKE, Connection, Request, Script, accept_websocket, per_request
 
 MIB = 1 << 20
 # Well above the kernel's socket buffers on both sides, and well below the amount we try to send.
-BOUND = 24 * MIB
-OFFERED = 96 * MIB
+MAX_BUFFERED_BYTES = 24 * MIB
+UPLOAD_BYTES = 96 * MIB
 
 
-def pour(client: Downstream) -> int:
+def send_until_blocked(client: Downstream) -> int:
     """Send until the socket stays blocked, and return the number of bytes sent."""
-    piece, sent = bytes(1 << 16), 0
+    chunk, sent = bytes(1 << 16), 0
     with contextlib.suppress(TimeoutError, OSError):
         client.socket.settimeout(0.5)
-        while sent < OFFERED:
-            sent += client.socket.send(piece)
+        while sent < UPLOAD_BYTES:
+            sent += client.socket.send(chunk)
     return sent
 
 
-def post(hostname: str, length: int) -> bytes:
+def upload_head(hostname: str, length: int) -> bytes:
     """Build the request head for an upload."""
     return f"POST / HTTP/1.1\r\nHost: {hostname}\r\nContent-Length: {length}\r\n\r\n".encode()
 
@@ -41,10 +41,10 @@ def never_reads(done: threading.Event) -> Script:
     """A host that reads the request head and then stops reading until `done` is set."""
 
     def script(connection: Connection, request: Request) -> None:
-        done.wait(PATIENCE)
+        done.wait(WAIT_TIMEOUT)
         raise EOFError
 
-    return each(script)
+    return per_request(script)
 
 
 def answers_early(done: threading.Event) -> Script:
@@ -55,38 +55,38 @@ def answers_early(done: threading.Event) -> Script:
         if len(connection.upstream.requests) == 1:
             time.sleep(0.2)
             connection.reply(b"early")
-        done.wait(PATIENCE)
+        done.wait(WAIT_TIMEOUT)
 
     return script
 
 
-def switches_late(done: threading.Event) -> Script:
+def upgrades_after_delay(done: threading.Event) -> Script:
     """A host that accepts an upgrade after a delay and then never reads."""
 
     def script(connection: Connection, request: Request) -> None:
         time.sleep(0.3)
-        accept(connection, request)
-        done.wait(PATIENCE)
+        accept_websocket(connection, request)
+        done.wait(WAIT_TIMEOUT)
         raise EOFError
 
-    return each(script)
+    return per_request(script)
 
 
 def upload(client: Downstream, hostname: str) -> None:
     """Send the head and 300 KB of body in a single write."""
-    client.send(post(hostname, OFFERED), bytes(300_000))
+    client.send(upload_head(hostname, UPLOAD_BYTES), bytes(300_000))
 
 
-def after_an_early_answer(client: Downstream, hostname: str) -> None:
+def upload_after_early_response(client: Downstream, hostname: str) -> None:
     """Start an upload after an early response has left unread data on a host connection."""
-    client.send(post(hostname, 150_000), bytes(150_000))
+    client.send(upload_head(hostname, 150_000), bytes(150_000))
     answer = client.read_response("POST")
     assert answer.body == b"early"
     if answer.header_values("connection") == [b"close"]:
         # The response arrived before the upload finished, so the rest is read and discarded.
         client.close()
     else:
-        client.send(post(hostname, OFFERED))
+        client.send(upload_head(hostname, UPLOAD_BYTES))
 
 
 def upgrade(client: Downstream, hostname: str) -> None:
@@ -96,22 +96,22 @@ def upgrade(client: Downstream, hostname: str) -> None:
     assert client.final_head().status == 101
 
 
-Begin = Callable[[Downstream, str], None]
+StartRequest = Callable[[Downstream, str], None]
 
 
 @pytest.mark.parametrize(
     ("make_script", "begin"),
     [
         (never_reads, upload),
-        (answers_early, after_an_early_answer),
-        (switches_late, upgrade),
+        (answers_early, upload_after_early_response),
+        (upgrades_after_delay, upgrade),
     ],
 )
-def test_a_host_that_does_not_read(
+def test_backpressure_reaches_client_when_host_does_not_read(
     gateway: Gateway,
     make_host: MakeHost,
     make_script: Callable[[threading.Event], Script],
-    begin: Begin,
+    begin: StartRequest,
 ) -> None:
     """3.6: backpressure reaches the client whenever the host stops reading: after the first write,
     on a reused connection, and when the client sends data before an upgrade completes.
@@ -122,13 +122,13 @@ def test_a_host_that_does_not_read(
     try:
         with gateway.downstream() as client:
             begin(client, host.hostname)
-            assert pour(client) < BOUND
+            assert send_until_blocked(client) < MAX_BUFFERED_BYTES
             assert gateway.rss() - before < 8 * MIB
     finally:
         done.set()
 
 
-def test_a_connection_full_of_an_unread_request_is_not_kept(
+def test_connection_with_unread_request_is_not_reused(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
     """3.6: after a host responds without reading the request, the next request uses a new
@@ -140,7 +140,7 @@ def test_a_connection_full_of_an_unread_request_is_not_kept(
         request = connection.head()
         if request.raw_target == b"/early":
             connection.reply(b"early")
-            if connection.ended():
+            if connection.wait_closed():
                 ended.set()
         else:
             connection.reply(b"next")
@@ -148,13 +148,13 @@ def test_a_connection_full_of_an_unread_request_is_not_kept(
     host = make_host(script, small_buffers=True)
     with gateway.downstream() as client:
         size = 4_000_000
-        client.send(post(host.hostname, size).replace(b"/", b"/early", 1))
+        client.send(upload_head(host.hostname, size).replace(b"/", b"/early", 1))
         assert client.read_response("POST").body == b"early"
     assert gateway.request(host.hostname, "/next").body == b"next"
-    assert ended.wait(PATIENCE)
+    assert ended.wait(WAIT_TIMEOUT)
 
 
-def test_a_slow_but_steady_reader_gets_it_all(cramped: Gateway, make_host: MakeHost) -> None:
+def test_slow_but_steady_reader_gets_full_response(constrained_gateway: Gateway, make_host: MakeHost) -> None:
     """3.11: timeouts measure progress, so a client that keeps reading gets the full response even
     if the download takes longer than every timeout.
     """
@@ -163,17 +163,17 @@ def test_a_slow_but_steady_reader_gets_it_all(cramped: Gateway, make_host: MakeH
     def script(connection: Connection, request: Request) -> None:
         connection.reply(bytes(size))
 
-    host = make_host(each(script))
-    with cramped.downstream(receive_buffer=4096) as client:
+    host = make_host(per_request(script))
+    with constrained_gateway.downstream(receive_buffer=4096) as client:
         client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
-        begun = time.monotonic()
-        taken = 0
+        started = time.monotonic()
+        bytes_read = 0
         while data := client.socket.recv(20_000):
-            taken += len(data)
-            if time.monotonic() - begun > 2.5:
+            bytes_read += len(data)
+            if time.monotonic() - started > 2.5:
                 break
             time.sleep(0.05)
         # More than twice the idle timeout has passed, so read the rest at full speed.
-        while taken <= size and (data := client.socket.recv(1 << 16)):
-            taken += len(data)
-    assert taken > size
+        while bytes_read <= size and (data := client.socket.recv(1 << 16)):
+            bytes_read += len(data)
+    assert bytes_read > size

@@ -19,7 +19,7 @@ PORT = free_port()
 ACME = f"acme.{BASE_DOMAIN}"
 GLOBEX = f"globex.{BASE_DOMAIN}"
 CHAT = "/v1/chat/completions"
-VARYING = (b"Date", b"X-Request-Id", b"Content-Length")
+VARYING_HEADERS = (b"Date", b"X-Request-Id", b"Content-Length")
 
 
 def serve(connection: Connection) -> None:
@@ -27,7 +27,7 @@ def serve(connection: Connection) -> None:
     while True:
         request = connection.request()
         usage = {"prompt_tokens": 3, "completion_tokens": 2}
-        body = {"deployment": request.one("x-smartgw-deployment"), "usage": usage}
+        body = {"deployment": request.header("x-smartgw-deployment"), "usage": usage}
         connection.reply(json.dumps(body).encode(), "200 OK", "Content-Type: application/json")
 
 
@@ -59,9 +59,9 @@ def gateway(hosts: dict[str, Host], tmp_path_factory: pytest.TempPathFactory) ->
         cluster.stop()
 
 
-def register(gateway: Gateway, app: str, catalog: dict[str, Any], **members: Any) -> None:
+def register(gateway: Gateway, app: str, catalog: dict[str, Any], **app_fields: Any) -> None:
     """Register a catalog."""
-    body = {"catalog": catalog, **members}
+    body = {"catalog": catalog, **app_fields}
     status, answer = gateway.internal(f"/api/v3/apps/{app}", "PUT", body)
     assert status in (200, 201), answer
 
@@ -72,12 +72,12 @@ def call(gateway: Gateway, body: object, *fields: str, path: str = CHAT) -> RawR
     return gateway.request(ACME, path, "POST", "Content-Type: application/json", *fields, body=data)
 
 
-def test_models_are_listed_whether_hosts_are_up_or_not(gateway: Gateway) -> None:
+def test_models_are_listed_regardless_of_host_health(gateway: Gateway) -> None:
     """13.16: the list uses the OpenAI format, and each model is also available at its own path."""
-    found = json.loads(gateway.request(ACME, "/v1/models").body)
-    assert [model["id"] for model in found["data"]] == ["acme/own", "gone", "llama-3"]
+    result = json.loads(gateway.request(ACME, "/v1/models").body)
+    assert [model["id"] for model in result["data"]] == ["acme/own", "gone", "llama-3"]
     for path in ("/v1/models/acme/own", "/v1/models/acme%2Fown"):
-        assert json.loads(gateway.request(ACME, path).body) == found["data"][0]
+        assert json.loads(gateway.request(ACME, path).body) == result["data"][0]
     assert reason(gateway.request(ACME, "/v1/models/secret")) == "model_not_found"
 
 
@@ -87,8 +87,8 @@ def test_a_call_reaches_a_host_of_its_model(gateway: Gateway, hosts: dict[str, H
     answer = call(gateway, {"messages": [], "model": "llama-3"}, *sent)
     assert json.loads(answer.body)["deployment"] == "stable"
     request = hosts["llama"].upstream.requests[-1]
-    assert request.one("x-smartgw-app") == "llama"
-    salts = [request.one(f"x-smartgw-{kind}-salt") for kind in ("cache", "media")]
+    assert request.header("x-smartgw-app") == "llama"
+    salts = [request.header(f"x-smartgw-{kind}-salt") for kind in ("cache", "media")]
     assert all(re.fullmatch(r"[A-Za-z0-9_-]{43}", salt) for salt in salts)
     assert len({*salts}) == 2
     assert json.loads(call(gateway, {"messages": []}).body)["deployment"] == "own"
@@ -103,7 +103,7 @@ def test_a_call_reaches_a_host_of_its_model(gateway: Gateway, hosts: dict[str, H
         (b'{"model":"llama-3","mod\\u0065l":"secret"}', 400, "invalid_request_body", "model"),
     ],
 )
-def test_errors_are_those_of_openai(
+def test_errors_use_openai_format(
     gateway: Gateway, hosts: dict[str, Host], body: object, status: int, code: str, param: str
 ) -> None:
     """13.15, 13.16: calls to an unknown model or a model without hosts never reach a host."""
@@ -117,9 +117,9 @@ def test_errors_are_those_of_openai(
     assert sum(len(host.upstream.requests) for host in hosts.values()) == before
 
 
-def test_another_tenants_model_reads_like_none(gateway: Gateway) -> None:
+def test_other_tenants_model_appears_not_to_exist(gateway: Gateway) -> None:
     """13.16: the responses are identical except for the request id."""
-    told = []
+    responses = []
     for name in ("secret", "nobody-has-this"):
         answer = call(gateway, {"model": name})
         body = json.loads(answer.body)
@@ -127,8 +127,8 @@ def test_another_tenants_model_reads_like_none(gateway: Gateway) -> None:
         assert answer.header("x-request-id") == request_id
         # The remaining rate limit is always lower for the second request, so ignore those headers.
         fields = [(name, value) for name, value in answer.headers if b"imit" not in name]
-        told.append((answer.status, body, [one for one in fields if one[0] not in VARYING]))
-    assert told[0] == told[1]
+        responses.append((answer.status, body, [header for header in fields if header[0] not in VARYING_HEADERS]))
+    assert responses[0] == responses[1]
 
 
 def test_a_large_prompt_passes_byte_for_byte(gateway: Gateway, hosts: dict[str, Host]) -> None:
@@ -136,11 +136,11 @@ def test_a_large_prompt_passes_byte_for_byte(gateway: Gateway, hosts: dict[str, 
     body = b'{"max_tokens": 5,"prompt":"%b" , "model":"llama-3"}' % (b"no words " * 2_300_000)
     assert call(gateway, body, path="/v1/completions").status == 200
     request = hosts["llama"].upstream.requests[-1]
-    salt = request.one("x-smartgw-cache-salt").encode()
+    salt = request.header("x-smartgw-cache-salt").encode()
     assert request.body == b'{"cache_salt": "%b", %b' % (salt, body[1:])
 
 
-def test_inside_the_platform_no_key_is_asked_for(gateway: Gateway) -> None:
+def test_private_listener_requires_no_key(gateway: Gateway) -> None:
     """13.14: on `listen.private`, the hostname still determines the tenant."""
     body = b'{"model":"secret"}'
     head = f"POST {CHAT} HTTP/1.1\r\nHost: {GLOBEX}\r\nContent-Length: {len(body)}\r\n\r\n"
@@ -150,10 +150,10 @@ def test_inside_the_platform_no_key_is_asked_for(gateway: Gateway) -> None:
         assert json.loads(client.read_response("POST").body)["deployment"] == "stable"
 
 
-def test_explain_tells_the_deployment(gateway: Gateway) -> None:
+def test_explain_shows_deployment(gateway: Gateway) -> None:
     """10.4: explain shows where a call to the default model goes, or why it cannot be served."""
     query = f"?host={ACME}&method=POST&path=/v1/completions"
-    found = json.loads(gateway.internal(f"/api/v3/explain{query}")[1])
-    assert found["outcome"] == "served"
-    (model,) = [step["result"] for step in found["steps"] if step["step"] == "model"]
+    result = json.loads(gateway.internal(f"/api/v3/explain{query}")[1])
+    assert result["outcome"] == "served"
+    (model,) = [step["result"] for step in result["steps"] if step["step"] == "model"]
     assert model == "acme/own, for example: own"

@@ -8,59 +8,59 @@ import grpc
 import pytest
 
 from tests.support.gateway import BASE_DOMAIN, Sidecar
-from tests.support.tenant_gateways import Platform, platform_of
-from tests.support.tunnel_hosts import tunneled
+from tests.support.tenant_gateways import Platform, run_platform
+from tests.support.tunnel_hosts import tunneled_host
 from tests.support.upstreams import Connection, Upstream
 
 
-def logs_connection_in(connection: Connection) -> None:
+def authenticate_connection(connection: Connection) -> None:
     """Act like an NTLM server, which trusts the whole connection after one valid credential."""
     logged_in = False
     while True:
-        logged_in = bool(connection.request().all("authorization")) or logged_in
+        logged_in = bool(connection.request().header_values("authorization")) or logged_in
         connection.reply(b"", "200 OK" if logged_in else "401 Unauthorized")
 
 
 @pytest.fixture(scope="module")
 def platform() -> Iterator[Platform]:
-    with platform_of() as made:
-        yield made
+    with run_platform() as instance:
+        yield instance
 
 
 @pytest.fixture
 def server() -> Iterator[Upstream]:
-    made = Upstream(logs_connection_in)
-    yield made
-    made.close()
+    instance = Upstream(authenticate_connection)
+    yield instance
+    instance.close()
 
 
 def assert_no_leak(platform: Platform, hostname: str) -> None:
-    ask = platform.gateway.request
+    send = platform.gateway.request
     for value in ("NTLM YW5uYQ==", "negotiate\tYW5uYQ==", "Basic YTpi, Kerberos YW5uYQ=="):
-        assert ask(hostname).status == 401  # leaves a connection in each pool
-        assert ask(hostname, "/", "GET", f"authorization: {value}").status == 200
-        assert [ask(hostname).status for _ in range(3)] == [401] * 3
+        assert send(hostname).status == 401  # leaves a connection in each pool
+        assert send(hostname, "/", "GET", f"authorization: {value}").status == 200
+        assert [send(hostname).status for _ in range(3)] == [401] * 3
 
 
-def test_host(platform: Platform) -> None:
-    assert_no_leak(platform, platform.cluster.host(logs_connection_in).hostname)
+def test_no_leak_through_direct_host(platform: Platform) -> None:
+    assert_no_leak(platform, platform.cluster.host(authenticate_connection).hostname)
 
 
 @pytest.mark.parametrize("raw", [False, True])
-def test_sidecar(platform: Platform, server: Upstream, raw: bool) -> None:
+def test_no_leak_through_sidecar(platform: Platform, server: Upstream, raw: bool) -> None:
     cluster = platform.cluster
     app = cluster.new_app()
     with Sidecar(cluster, cluster.new_host_id(), [app], server.port, raw=raw):
         assert_no_leak(platform, f"{app}.{BASE_DOMAIN}")
 
 
-def test_tunnel(platform: Platform) -> None:
-    with tunneled(platform.cluster, platform.gateway, script=logs_connection_in) as host:
+def test_no_leak_through_tunnel(platform: Platform) -> None:
+    with tunneled_host(platform.cluster, platform.gateway, script=authenticate_connection) as host:
         assert_no_leak(platform, host.hostname)
 
 
 @pytest.mark.parametrize("app", ["url", "login"])
-def test_url_and_login_service(platform: Platform, server: Upstream, app: str) -> None:
+def test_no_leak_through_url_upstream_or_auth_service(platform: Platform, server: Upstream, app: str) -> None:
     rules = {
         "url": {
             "routes": [{"name": "all", "to": "u"}],
@@ -70,7 +70,7 @@ def test_url_and_login_service(platform: Platform, server: Upstream, app: str) -
             "plugins": [{"forward_auth": {"url": server.address}}, {"respond": {"status": 200}}]
         },
     }
-    platform.done("POST", "changes?wait=30", {"apps": {app: {}}, "rules": {app: rules[app]}})
+    platform.call_ok("POST", "changes?wait=30", {"apps": {app: {}}, "rules": {app: rules[app]}})
     assert_no_leak(platform, f"{app}.{BASE_DOMAIN}")
     # Anonymous requests still share connections.
     assert server.accepted <= 4
@@ -89,7 +89,7 @@ def test_an_http2_app_does_not_get_the_credential(platform: Platform) -> None:
     app = cluster.new_app()
     try:
         with Sidecar(cluster, cluster.new_host_id(), [app], port, http2=True):
-            for sent, seen in (("NTLM YW5uYQ==", b"none"), ("Basic YTpi", b"Basic YTpi")):
+            for sent, expected in (("NTLM YW5uYQ==", b"none"), ("Basic YTpi", b"Basic YTpi")):
                 answer = platform.gateway.request(
                     f"{app}.{BASE_DOMAIN}",
                     "/test/Who",
@@ -98,6 +98,6 @@ def test_an_http2_app_does_not_get_the_credential(platform: Platform) -> None:
                     f"Authorization: {sent}",
                     body=bytes(5),
                 )
-                assert answer.body[5:].startswith(seen)
+                assert answer.body[5:].startswith(expected)
     finally:
         server.stop(None).wait()

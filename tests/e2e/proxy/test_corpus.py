@@ -23,6 +23,6 @@ def test_raw_requests() -> None:
     assert failures(DATA / "http1", 197) == {}
 
 
-def test_raw_answers() -> None:
+def test_raw_responses() -> None:
     """12.5: a malicious upstream affects neither its own client nor the next (26 raw responses)."""
     assert failures(DATA / "responses", 26) == {}

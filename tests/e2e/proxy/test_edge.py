@@ -12,20 +12,20 @@ from tests.support.raw_http import Downstream, RawResponse
 from tests.support.servers import Nats, free_port
 from tests.support.upstreams import Connection, Script
 
-EDGE = "127.0.0.2"
+EDGE_ADDRESS = "127.0.0.2"
 TENANTS = {"shop": "t1", "blog": "t1", "solo": "t2"}
 PORT = free_port()
 
 
-def named(app: str) -> Script:
+def echo_script(app: str) -> Script:
     """Return a script that echoes the app, the request target and the edge headers."""
 
     def answer(connection: Connection) -> None:
         while True:
             request = connection.request()
-            left = [name for name, _ in request.fields if b"-id" in name.lower()]
-            told = f"{app} {request.raw_target.decode()} {b' '.join(sorted(left)).decode()}"
-            connection.reply(told.encode())
+            id_headers = [name for name, _ in request.headers if b"-id" in name.lower()]
+            body = f"{app} {request.raw_target.decode()} {b' '.join(sorted(id_headers)).decode()}"
+            connection.reply(body.encode())
 
     return answer
 
@@ -34,25 +34,25 @@ def named(app: str) -> Script:
 def gateway() -> Iterator[Gateway]:
     with Nats(jetstream=True) as nats:
         cluster = Cluster(nats=nats)
-        listen = {"edge": [f"127.0.0.1:{PORT}"], "edge_networks": [f"{EDGE}/32"]}
+        listen = {"edge": [f"127.0.0.1:{PORT}"], "edge_networks": [f"{EDGE_ADDRESS}/32"]}
         gateway = cluster.gateway({"listen": listen})
         for app, tenant in TENANTS.items():
             assert gateway.internal(f"/api/v3/apps/{app}", "PUT", {"tenant": tenant})[0] == 201
-            cluster.host(named(app), app)
+            cluster.host(echo_script(app), app)
         yield gateway
         cluster.stop()
 
 
-def ask(target: str, hostname: str, *fields: str) -> RawResponse:
+def send_from_edge(target: str, hostname: str, *fields: str) -> RawResponse:
     """Send a request from the edge proxy's address."""
-    with Downstream(("127.0.0.1", PORT), source=EDGE) as client:
+    with Downstream(("127.0.0.1", PORT), source=EDGE_ADDRESS) as client:
         lines = [f"GET {target} HTTP/1.1", f"Host: {hostname}", *fields]
         client.send("\r\n".join(lines).encode(), b"\r\n\r\n")
         return client.read_response("GET")
 
 
 @pytest.mark.parametrize(
-    ("hostname", "tenant", "app", "served"),
+    ("hostname", "tenant", "app", "expected_app"),
     [
         ("edge.example", "t1", "shop", "shop"),
         (f"blog.{BASE_DOMAIN}", "t1", "shop", "shop"),
@@ -67,17 +67,17 @@ def ask(target: str, hostname: str, *fields: str) -> RawResponse:
         ("edge.example", "t1", "nobody", None),
     ],
 )
-def test_the_edge_names_the_app(
-    gateway: Gateway, hostname: str, tenant: str | None, app: str | None, served: str | None
+def test_edge_headers_select_the_app(
+    gateway: Gateway, hostname: str, tenant: str | None, app: str | None, expected_app: str | None
 ) -> None:
     """15.16: both headers take precedence over the hostname, which is the fallback for either."""
     fields = [f"X-Tenant-ID: {tenant}"] * (tenant is not None)
     fields += [f"x_gateway_id: {app}"] * (app is not None)
-    answer = ask("/proxy/a%2Fb?c", hostname, *fields)
-    if served is None:
+    answer = send_from_edge("/proxy/a%2Fb?c", hostname, *fields)
+    if expected_app is None:
         assert (answer.status, reason(answer)) == (400, "app_not_specified")
     else:
-        assert answer.body.decode() == f"{served} /a%2Fb?c X-Request-Id"
+        assert answer.body.decode() == f"{expected_app} /a%2Fb?c X-Request-Id"
 
 
 def test_only_the_edge_may_connect(gateway: Gateway) -> None:
@@ -85,6 +85,6 @@ def test_only_the_edge_may_connect(gateway: Gateway) -> None:
     with Downstream(("127.0.0.1", PORT)) as client:
         client.send(f"GET /proxy/ HTTP/1.1\r\nHost: blog.{BASE_DOMAIN}\r\n\r\n".encode())
         assert client.read_to_end() == b""
-    assert reason(ask("/a", f"blog.{BASE_DOMAIN}")) == "app_not_specified"
+    assert reason(send_from_edge("/a", f"blog.{BASE_DOMAIN}")) == "app_not_specified"
     answer = gateway.request(f"blog.{BASE_DOMAIN}", "/proxy/a", "GET", "X-Gateway-ID: shop")
     assert answer.body == b"blog /proxy/a X-Gateway-ID X-Request-Id"

@@ -14,20 +14,20 @@ import pytest
 from smartgw.routing.clusters.failover import Failover
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw_hosts.ownership.clusters import parse
-from tests.support.faulty_networks import DEADLINE, TIMEOUTS, Wired, answering_as, arrived
+from tests.support.faulty_networks import RESPONSE_TIMEOUT, TIMEOUTS, FaultyFederation, respond_as, request_count
 from tests.support.gateway import Sidecar, wait_until
 from tests.support.raw_peer import list_text
-from tests.support.upstreams import Connection, Script, Upstream, each
+from tests.support.upstreams import Connection, Script, Upstream, per_request
 
 READS = ("GET", "HEAD", "OPTIONS")
 WRITES = ("POST", "PUT", "PATCH", "DELETE", "PROPFIND")
 # Tolerance for a late timeout. It is small enough to detect a request that waits for two deadlines.
-LATER = 0.5 * DEADLINE
+TIMING_TOLERANCE = 0.5 * RESPONSE_TIMEOUT
 # The expected status for each wire mode when the request needs a new peer connection.
-AWAY = {"refuse": 502, "reset": 502, "die": 502, "drop": 504, "hang": 504, "mute": 504}
+STATUS_BY_WIRE_MODE = {"refuse": 502, "reset": 502, "die": 502, "drop": 504, "hang": 504, "mute": 504}
 
 
-def each_once(many: Sequence[object], few: Sequence[object]) -> list[tuple[object, object]]:
+def covering_pairs(many: Sequence[object], few: Sequence[object]) -> list[tuple[object, object]]:
     """Return pairs in which every value appears at least once.
 
     The full product is unnecessary because failover only distinguishes reads from writes, and
@@ -37,32 +37,32 @@ def each_once(many: Sequence[object], few: Sequence[object]) -> list[tuple[objec
 
 
 @pytest.fixture(scope="module")
-def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wired]:
+def wired_clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FaultyFederation]:
     settings = {
-        "timeouts": {"response_headers": DEADLINE},
+        "timeouts": {"response_headers": RESPONSE_TIMEOUT},
         "upstream": TIMEOUTS,
         "rate_limits": {"requests": 1_000_000},
     }
-    with Wired(tmp_path_factory.mktemp("rows"), settings=settings) as made:
-        yield made
+    with FaultyFederation(tmp_path_factory.mktemp("rows"), settings=settings) as wired_clusters:
+        yield wired_clusters
 
 
 @pytest.fixture
-def three(made: Wired) -> Iterator[Wired]:
-    yield made
-    made.heal()
+def mesh(wired_clusters: FaultyFederation) -> Iterator[FaultyFederation]:
+    yield wired_clusters
+    wired_clusters.heal()
 
 
-def order(three: Wired, app: str) -> list[str]:
+def peer_order(mesh: FaultyFederation, app: str) -> list[str]:
     """Return the peers of c1 in the order in which c1 tries them for the app."""
-    clusters = parse(list_text(*(three.entry(one) for one in three.urls)))
+    clusters = parse(list_text(*(mesh.entry(cluster_id) for cluster_id in mesh.urls)))
     return list(Failover().order(ClusterView(Mode.FRESH, "c1", clusters), app))
 
 
 def hang(connection: Connection) -> None:
     """Read a request and never respond."""
     connection.request()
-    connection.ended()
+    connection.wait_closed()
 
 
 def reset(connection: Connection) -> None:
@@ -74,37 +74,37 @@ def reset(connection: Connection) -> None:
 # ---- row 1: writes ----
 
 
-@pytest.mark.parametrize(("method", "mode"), each_once(WRITES, ("refuse", "reset", "drop")))
-def test_a_write_whose_owner_is_away_goes_nowhere_else(
-    three: Wired, mode: str, method: str
+@pytest.mark.parametrize(("method", "mode"), covering_pairs(WRITES, ("refuse", "reset", "drop")))
+def test_write_does_not_fail_over_when_owner_is_unreachable(
+    mesh: FaultyFederation, mode: str, method: str
 ) -> None:
     """5, row 1; 5.5: the write fails with 502 or 504 and is reported as not sent."""
-    app = three.app("c2")
-    hosts = three.hosts_of(app)
-    three.wires["c2"].set(mode)
-    answer = three.ask("c1", app, "/w", method, body=b"x" * 100)
-    assert answer.status == AWAY[mode]
+    app = mesh.app("c2")
+    hosts = mesh.start_hosts(app)
+    mesh.relays["c2"].set(mode)
+    answer = mesh.request("c1", app, "/w", method, body=b"x" * 100)
+    assert answer.status == STATUS_BY_WIRE_MODE[mode]
     assert answer.header("x-smartgw-request-sent") == "none"
     assert answer.header("x-failover-cluster") == ""
-    assert [arrived(host, "/w") for host in hosts.values()] == [0, 0, 0]
+    assert [request_count(host, "/w") for host in hosts.values()] == [0, 0, 0]
 
 
 @pytest.mark.parametrize(("mode", "status"), [("die", 502), ("mute", 504)])
-def test_a_write_that_left_and_was_not_answered_goes_nowhere_else(
-    three: Wired, mode: str, status: int
+def test_unanswered_write_does_not_fail_over(
+    mesh: FaultyFederation, mode: str, status: int
 ) -> None:
     """5, row 1; 5.5: the owner may have processed the write, so it is sent only once and the caller
     is informed.
     """
-    app = three.app("c2")
-    hosts = three.hosts_of(app)
-    assert three.ask("c1", app, "/warm", "POST").status == 200
-    three.wires["c2"].set(mode)
-    with three.sooner(LATER):
-        answer = three.ask("c1", app, "/w", "POST", body=b"x" * 100)
+    app = mesh.app("c2")
+    hosts = mesh.start_hosts(app)
+    assert mesh.request("c1", app, "/warm", "POST").status == 200
+    mesh.relays["c2"].set(mode)
+    with mesh.finishes_before_timeout(TIMING_TOLERANCE):
+        answer = mesh.request("c1", app, "/w", "POST", body=b"x" * 100)
     assert answer.status == status
     assert answer.header("x-smartgw-request-sent") == "full"
-    assert [arrived(host, "/w") for host in hosts.values()] == [0, 1, 0]
+    assert [request_count(host, "/w") for host in hosts.values()] == [0, 1, 0]
 
 
 @pytest.mark.parametrize(
@@ -117,19 +117,19 @@ def test_a_write_that_left_and_was_not_answered_goes_nowhere_else(
         ("PROPFIND", hang, 504, "full"),
     ],
 )
-def test_a_write_that_failed_here_goes_nowhere_else(
-    three: Wired, method: str, script: Script | None, status: int, sent: str
+def test_locally_failed_write_does_not_fail_over(
+    mesh: FaultyFederation, method: str, script: Script | None, status: int, sent: str
 ) -> None:
     """5, row 1: if the local retries of 3.7 do not help, the 502 or 504 is returned."""
-    app = three.app("c1")
-    host = three.host("c1", app, script or answering_as("c1"))
-    others = three.hosts_of(app, "c2", "c3")
+    app = mesh.app("c1")
+    host = mesh.host("c1", app, script or respond_as("c1"))
+    others = mesh.start_hosts(app, "c2", "c3")
     if script is None:
         host.upstream.kill()
-    answer = three.ask("c1", app, "/w", method, body=b"x" * 100)
+    answer = mesh.request("c1", app, "/w", method, body=b"x" * 100)
     assert (answer.status, answer.header("x-smartgw-request-sent")) == (status, sent)
-    assert arrived(host, "/w") == (script is not None)
-    assert [arrived(other, "/w") for other in others.values()] == [0, 0]
+    assert request_count(host, "/w") == (script is not None)
+    assert [request_count(other, "/w") for other in others.values()] == [0, 0]
 
 
 @pytest.mark.parametrize(
@@ -142,156 +142,156 @@ def test_a_write_that_failed_here_goes_nowhere_else(
         ("PROPFIND", reset, 502, "full"),
     ],
 )
-def test_a_write_that_failed_at_the_owners_host_goes_nowhere_else(
-    three: Wired, script: Script | None, status: int, sent: str, method: str
+def test_write_that_fails_at_owners_host_does_not_fail_over(
+    mesh: FaultyFederation, script: Script | None, status: int, sent: str, method: str
 ) -> None:
     """4.7, 5, row 1; 5.5: the owner's gateway reports how much was sent to the host."""
-    app = three.app("c2")
-    host = three.host("c2", app, script or answering_as("c2"))
-    others = three.hosts_of(app, "c1", "c3")
+    app = mesh.app("c2")
+    host = mesh.host("c2", app, script or respond_as("c2"))
+    others = mesh.start_hosts(app, "c1", "c3")
     if script is None:
         host.upstream.kill()
-    answer = three.ask("c1", app, "/w", method, body=b"x" * 100)
+    answer = mesh.request("c1", app, "/w", method, body=b"x" * 100)
     assert (answer.status, answer.header("x-smartgw-request-sent")) == (status, sent)
     assert answer.header("x-smartgw-answer") == ""
-    assert arrived(host, "/w") == (script is not None)
-    assert [arrived(other, "/w") for other in others.values()] == [0, 0]
+    assert request_count(host, "/w") == (script is not None)
+    assert [request_count(other, "/w") for other in others.values()] == [0, 0]
 
 
 # ---- row 2: reads that cannot be served locally ----
 
 
 @pytest.mark.parametrize(
-    ("how", "method"), each_once(("left", "refused", "reset", "frozen"), READS)
+    ("failure_mode", "method"), covering_pairs(("left", "refused", "reset", "frozen"), READS)
 )
-def test_a_read_that_nobody_serves_here_goes_to_a_peer(three: Wired, how: str, method: str) -> None:
+def test_read_without_local_host_fails_over_to_peer(mesh: FaultyFederation, failure_mode: str, method: str) -> None:
     """5, row 2; 5.4: peers are tried when local hosts are missing or unreachable."""
-    app = three.app("c1")
-    script = {"reset": reset, "frozen": hang}.get(how, answering_as("c1"))
-    host = three.host("c1", app, script)
-    three.hosts_of(app, "c2", "c3")
-    if how == "refused":
+    app = mesh.app("c1")
+    script = {"reset": reset, "frozen": hang}.get(failure_mode, respond_as("c1"))
+    host = mesh.host("c1", app, script)
+    mesh.start_hosts(app, "c2", "c3")
+    if failure_mode == "refused":
         host.upstream.kill()
-    elif how == "left":
-        three.leaves(host)
-    elif how == "frozen":
+    elif failure_mode == "left":
+        mesh.remove_host(host)
+    elif failure_mode == "frozen":
         # Let the script handle challenges too.
         host.upstream.responder = None
-    first = order(three, app)[0]
-    with three.sooner(0) if how == "frozen" else contextlib.nullcontext():
-        answer = three.ask("c1", app, "/r", method)
+    first = peer_order(mesh, app)[0]
+    with mesh.finishes_before_timeout(0) if failure_mode == "frozen" else contextlib.nullcontext():
+        answer = mesh.request("c1", app, "/r", method)
     assert (answer.status, answer.header("x-host-of")) == (200, first)
     assert answer.header("x-failover-cluster") == first
 
 
-def test_an_owner_whose_app_has_ended(three: Wired) -> None:
+def test_read_fails_over_when_owners_app_has_stopped(mesh: FaultyFederation) -> None:
     """5, row 2; 3.7, P01c: a sidecar whose app is down counts as an unreachable host."""
-    app, owner = three.app("c2"), three.clusters["c2"]
-    upstream = Upstream(answering_as("c2"))
-    others = three.hosts_of(app, "c1")
+    app, owner = mesh.app("c2"), mesh.clusters["c2"]
+    upstream = Upstream(respond_as("c2"))
+    others = mesh.start_hosts(app, "c1")
     with Sidecar(owner, owner.new_host_id(), [app], upstream.port, raw=False) as sidecar:
-        assert three.ask("c1", app).header("x-host-of") == "c2"
+        assert mesh.request("c1", app).header("x-host-of") == "c2"
         upstream.kill()
-        gateway = three.gateways["c2"]
-        for told in (False, True):
-            if told:
+        gateway = mesh.gateways["c2"]
+        for notified in (False, True):
+            if notified:
                 wait_until(
                     lambda: gateway.state(sidecar.host_id) == "unhealthy", description="the end"
                 )
                 assert gateway.reason(sidecar.host_id) == "app_unreachable"
-                wait_until(lambda: three.ask("c2", app, "/w", "POST").status == 503)
-            for at in ("c1", "c2"):
-                answer = three.ask(at, app, "/r")
+                wait_until(lambda: mesh.request("c2", app, "/w", "POST").status == 503)
+            for entry_cluster in ("c1", "c2"):
+                answer = mesh.request(entry_cluster, app, "/r")
                 assert (answer.status, answer.header("x-failover-cluster")) == (200, "c1")
-                answer = three.ask(at, app, "/w", "POST", body=b"x")
+                answer = mesh.request(entry_cluster, app, "/w", "POST", body=b"x")
                 # Until the gateway is notified, the request may find either a host without an app
                 # or no host.
-                assert answer.status in ((503,) if told else (502, 503))
+                assert answer.status in ((503,) if notified else (502, 503))
                 assert answer.header("x-smartgw-request-sent") == "none"
         upstream.listen()
         wait_until(
-            lambda: three.ask("c1", app).header("x-host-of") == "c2", description="the app's return"
+            lambda: mesh.request("c1", app).header("x-host-of") == "c2", description="the app's return"
         )
-    assert arrived(others["c1"], "/w") == 0
+    assert request_count(others["c1"], "/w") == 0
     upstream.close()
 
 
 # ---- row 3: the owner cannot be reached ----
 
 
-@pytest.mark.parametrize(("mode", "method"), each_once([*AWAY], READS))
-def test_a_read_whose_owner_is_away_is_served_here(three: Wired, mode: str, method: str) -> None:
+@pytest.mark.parametrize(("mode", "method"), covering_pairs([*STATUS_BY_WIRE_MODE], READS))
+def test_read_is_served_locally_when_owner_is_unreachable(mesh: FaultyFederation, mode: str, method: str) -> None:
     """5, row 3; 5.4: the local instance is tried first."""
-    app = three.app("c2")
-    hosts = three.hosts_of(app)
-    three.wires["c2"].set(mode)
-    answer = three.ask("c1", app, "/r", method)
+    app = mesh.app("c2")
+    hosts = mesh.start_hosts(app)
+    mesh.relays["c2"].set(mode)
+    answer = mesh.request("c1", app, "/r", method)
     assert (answer.status, answer.header("x-host-of")) == (200, "c1")
     assert answer.header("x-failover-cluster") == "c1"
-    assert arrived(hosts["c3"], "/r") == 0
+    assert request_count(hosts["c3"], "/r") == 0
 
 
 @pytest.mark.parametrize("mode", ["die", "mute"])
-def test_a_read_that_broke_off_at_the_owner_is_served_here(three: Wired, mode: str) -> None:
+def test_read_interrupted_at_owner_is_served_locally(mesh: FaultyFederation, mode: str) -> None:
     """5, row 3: the peer connection breaks or stalls during the request."""
-    app = three.app("c2")
-    three.hosts_of(app)
-    assert three.ask("c1", app, "/warm").header("x-host-of") == "c2"
-    three.wires["c2"].set(mode)
-    answer = three.ask("c1", app, "/r")
+    app = mesh.app("c2")
+    mesh.start_hosts(app)
+    assert mesh.request("c1", app, "/warm").header("x-host-of") == "c2"
+    mesh.relays["c2"].set(mode)
+    answer = mesh.request("c1", app, "/r")
     assert (answer.status, answer.header("x-host-of")) == (200, "c1")
 
 
-def test_without_an_instance_here_the_other_peers_serve(three: Wired) -> None:
+def test_other_peers_serve_read_without_local_instance(mesh: FaultyFederation) -> None:
     """5, row 3: the other peers are tried next."""
-    app = three.app("c2")
-    gone = three.host("c1", app)
-    three.hosts_of(app, "c3")
-    three.leaves(gone)
-    three.wires["c2"].set("refuse")
-    answer = three.ask("c1", app, "/r")
+    app = mesh.app("c2")
+    stopped_host = mesh.host("c1", app)
+    mesh.start_hosts(app, "c3")
+    mesh.remove_host(stopped_host)
+    mesh.relays["c2"].set("refuse")
+    answer = mesh.request("c1", app, "/r")
     assert (answer.status, answer.header("x-host-of")) == (200, "c3")
     assert answer.header("x-failover-cluster") == "c3"
 
 
-@pytest.mark.parametrize("how", ["refused", "reset", "unknown"])
-def test_an_owner_without_a_working_host_counts_as_unreachable(three: Wired, how: str) -> None:
+@pytest.mark.parametrize("failure_mode", ["refused", "reset", "unknown"])
+def test_an_owner_without_a_working_host_counts_as_unreachable(mesh: FaultyFederation, failure_mode: str) -> None:
     """4.7: gateway errors for a forwarded request do not count as responses from the app."""
-    app = three.app("c2")
-    three.hosts_of(app, "c1", "c3")
-    if how != "unknown":
-        host = three.host("c2", app, reset)
-        if how == "refused":
+    app = mesh.app("c2")
+    mesh.start_hosts(app, "c1", "c3")
+    if failure_mode != "unknown":
+        host = mesh.host("c2", app, reset)
+        if failure_mode == "refused":
             host.upstream.kill()
-    answer = three.ask("c1", app, "/r")
+    answer = mesh.request("c1", app, "/r")
     assert (answer.status, answer.header("x-host-of")) == (200, "c1")
     assert answer.header("x-failover-cluster") == "c1"
 
 
-@pytest.mark.parametrize("at", ["c1", "c2"])
+@pytest.mark.parametrize("entry_cluster", ["c1", "c2"])
 @pytest.mark.parametrize(("method", "accept"), [("GET", "application/json"), ("POST", "text/html")])
-def test_an_owner_without_a_host_is_named(three: Wired, at: str, method: str, accept: str) -> None:
+def test_error_names_owner_that_has_no_host(mesh: FaultyFederation, entry_cluster: str, method: str, accept: str) -> None:
     """3.4: when the owner has no host for the app, every cluster's 503 names the owner."""
-    app = three.app("c2")
+    app = mesh.app("c2")
     if method == "POST":
-        three.hosts_of(app, "c1", "c3")
-    answer = three.ask(at, app, "/r", method, fields=[f"Accept: {accept}"])
+        mesh.start_hosts(app, "c1", "c3")
+    answer = mesh.request(entry_cluster, app, "/r", method, fields=[f"Accept: {accept}"])
     assert answer.status == 503
-    said = "cluster c2 owns this app and has no healthy host for it"
-    assert said in answer.body.decode()
+    message = "cluster c2 owns this app and has no healthy host for it"
+    assert message in answer.body.decode()
     assert answer.header("proxy-status").endswith(
-        f'error=destination_unavailable; details="{said}"'
+        f'error=destination_unavailable; details="{message}"'
     )
 
 
-def test_an_owner_that_is_set_aside_is_not_said_to_have_no_host(three: Wired) -> None:
+def test_owner_with_open_circuit_is_not_reported_as_having_no_host(mesh: FaultyFederation) -> None:
     """3.4: the error repeats only what the owner reported, and an unreachable owner reports
     nothing.
     """
-    app = three.app("c2")
-    three.wires["c2"].set("refuse")
+    app = mesh.app("c2")
+    mesh.relays["c2"].set("refuse")
     for _ in range(8):
-        answer = three.ask("c1", app, "/r")
+        answer = mesh.request("c1", app, "/r")
         assert b"owns this app" not in answer.body
 
 
@@ -300,93 +300,93 @@ def test_an_owner_that_is_set_aside_is_not_said_to_have_no_host(three: Wired) ->
 
 @pytest.mark.parametrize(
     ("status", "method"),
-    each_once(("204 No Content", "302 Found", "404 Not Found", "410 Gone"), ("GET", "POST")),
+    covering_pairs(("204 No Content", "302 Found", "404 Not Found", "410 Gone"), ("GET", "POST")),
 )
-def test_what_the_owner_answers_is_returned_as_it_is(
-    three: Wired, status: str, method: str
+def test_owner_response_is_returned_unchanged(
+    mesh: FaultyFederation, status: str, method: str
 ) -> None:
     """5, row 4: this covers 2xx, 3xx and 4xx. Redirects are not followed."""
-    app = three.app("c2")
-    field = "Location: http://elsewhere.example/"
-    three.host(
+    app = mesh.app("c2")
+    header = "Location: http://elsewhere.example/"
+    mesh.host(
         "c2",
         app,
-        each(
+        per_request(
             lambda c, r: c.send(
-                f"HTTP/1.1 {status}\r\n{field}\r\n".encode(),
+                f"HTTP/1.1 {status}\r\n{header}\r\n".encode(),
                 b"\r\n" if status.startswith("204") else b"Content-Length: 0\r\n\r\n",
             )
         ),
     )
-    other = three.hosts_of(app, "c1")["c1"]
-    answer = three.ask("c1", app, "/r", method)
+    other = mesh.start_hosts(app, "c1")["c1"]
+    answer = mesh.request("c1", app, "/r", method)
     assert answer.head.startswith(f"HTTP/1.1 {status}".encode())
     assert answer.header("location") == "http://elsewhere.example/"
     assert answer.header("x-failover-cluster") == ""
-    assert arrived(other, "/r") == 0
+    assert request_count(other, "/r") == 0
 
 
 @pytest.mark.parametrize("status", ["302 Found", "404 Not Found"])
-def test_what_a_failover_peer_answers_is_returned_as_it_is(three: Wired, status: str) -> None:
+def test_failover_peer_response_is_returned_unchanged(mesh: FaultyFederation, status: str) -> None:
     """5, row 4: the same applies to responses from any other peer."""
-    app = three.app("c1")
-    three.host("c1", app).upstream.kill()
-    first, second = order(three, app)
-    three.host(first, app, answering_as(first, status))
-    other = three.hosts_of(app, second)[second]
-    answer = three.ask("c1", app, "/r")
+    app = mesh.app("c1")
+    mesh.host("c1", app).upstream.kill()
+    first, second = peer_order(mesh, app)
+    mesh.host(first, app, respond_as(first, status))
+    other = mesh.start_hosts(app, second)[second]
+    answer = mesh.request("c1", app, "/r")
     assert answer.head.startswith(f"HTTP/1.1 {status}".encode())
     assert answer.header("x-failover-cluster") == first
-    assert arrived(other, "/r") == 0
+    assert request_count(other, "/r") == 0
 
 
 # ---- rows 5 and 6: 500 and above ----
 
 
 @pytest.mark.parametrize("status", ["500 Oops", "503 Busy", "599 Odd"])
-def test_a_failover_peer_that_answers_500_is_skipped(three: Wired, status: str) -> None:
+def test_a_failover_peer_that_answers_500_is_skipped(mesh: FaultyFederation, status: str) -> None:
     """5, row 5: the next peer is tried."""
-    app = three.app("c1")
-    three.host("c1", app).upstream.kill()
-    first, second = order(three, app)
-    bad = three.host(first, app, answering_as(first, status))
-    three.hosts_of(app, second)
-    answer = three.ask("c1", app, "/r")
+    app = mesh.app("c1")
+    mesh.host("c1", app).upstream.kill()
+    first, second = peer_order(mesh, app)
+    bad = mesh.host(first, app, respond_as(first, status))
+    mesh.start_hosts(app, second)
+    answer = mesh.request("c1", app, "/r")
     assert (answer.status, answer.header("x-host-of")) == (200, second)
     assert answer.header("x-failover-cluster") == second
-    assert arrived(bad, "/r") == 1
+    assert request_count(bad, "/r") == 1
 
 
 @pytest.mark.parametrize(
     ("status", "method"),
-    each_once(("500 Oops", "502 Bad", "503 Busy", "504 Late"), ("GET", "POST")),
+    covering_pairs(("500 Oops", "502 Bad", "503 Busy", "504 Late"), ("GET", "POST")),
 )
-def test_500_of_the_owners_app_is_its_answer(three: Wired, status: str, method: str) -> None:
+def test_5xx_from_owners_app_is_returned(mesh: FaultyFederation, status: str, method: str) -> None:
     """5, row 6: the response comes from the app, so it is returned to the client."""
-    app = three.app("c2")
-    three.host("c2", app, answering_as("c2", status))
-    others = three.hosts_of(app, "c1", "c3")
-    answer = three.ask("c1", app, "/r", method)
+    app = mesh.app("c2")
+    mesh.host("c2", app, respond_as("c2", status))
+    others = mesh.start_hosts(app, "c1", "c3")
+    answer = mesh.request("c1", app, "/r", method)
     assert answer.head.startswith(f"HTTP/1.1 {status}".encode())
     assert (answer.body, answer.header("x-failover-cluster")) == (b"c2", "")
-    assert [arrived(other, "/r") for other in others.values()] == [0, 0]
+    assert [request_count(other, "/r") for other in others.values()] == [0, 0]
 
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
-def test_500_of_the_local_app_is_its_answer(three: Wired, method: str) -> None:
+def test_5xx_from_local_app_is_returned(mesh: FaultyFederation, method: str) -> None:
     """5, row 6: this holds both when the local cluster is the owner and when it is the fallback."""
-    app = three.app("c1")
-    three.host("c1", app, answering_as("c1", "500 Oops"))
-    other = three.hosts_of(app, "c2")["c2"]
-    answer = three.ask("c1", app, "/r", method)
+    app = mesh.app("c1")
+    mesh.host("c1", app, respond_as("c1", "500 Oops"))
+    other = mesh.start_hosts(app, "c2")["c2"]
+    answer = mesh.request("c1", app, "/r", method)
     assert (answer.status, answer.body) == (500, b"c1")
-    assert arrived(other, "/r") == 0
-    theirs = three.app("c2")
-    three.host("c1", theirs, answering_as("c1", "500 Oops"))
-    other = three.hosts_of(theirs, "c3")["c3"]
-    answer = three.ask("c1", theirs, "/r")
+    assert request_count(other, "/r") == 0
+    remote_app = mesh.app("c2")
+    mesh.host("c1", remote_app, respond_as("c1", "500 Oops"))
+    other = mesh.start_hosts(remote_app, "c3")["c3"]
+    answer = mesh.request("c1", remote_app, "/r")
     assert (answer.status, answer.header("x-failover-cluster")) == (500, "c1")
-    assert arrived(other, "/r") == 0
+    assert request_count(other, "/r") == 0
 
 
 # ---- rows 8 and 9: all attempts fail ----
@@ -397,44 +397,44 @@ def test_500_of_the_local_app_is_its_answer(three: Wired, method: str) -> None:
     [(None, 502), (reset, 502), (hang, 504), ("left", 503)],
     ids=["refused", "reset", "hanging", "nothing"],
 )
-def test_when_nobody_is_left_the_first_failure_is_the_answer(
-    three: Wired, script: Script | str | None, status: int
+def test_first_failure_is_returned_when_all_attempts_fail(
+    mesh: FaultyFederation, script: Script | str | None, status: int
 ) -> None:
     """5, row 8: 503 if there is nothing to try, 502 if refused or reset, 504 on timeout."""
-    app = three.app("c1")
-    host = three.host("c1", app, script if callable(script) else answering_as("c1"))
+    app = mesh.app("c1")
+    host = mesh.host("c1", app, script if callable(script) else respond_as("c1"))
     if script is None:
         host.upstream.kill()
     elif script == "left":
-        three.leaves(host)
+        mesh.remove_host(host)
     for peer in ("c2", "c3"):
-        three.wires[peer].set("refuse")
-    answer = three.ask("c1", app, "/r")
+        mesh.relays[peer].set("refuse")
+    answer = mesh.request("c1", app, "/r")
     assert answer.status == status
     assert answer.header("x-failover-cluster") == ""
 
 
-def test_when_every_failover_peer_answers_500_the_first_failure_is_the_answer(
-    three: Wired,
+def test_first_failure_is_returned_when_all_peers_return_5xx(
+    mesh: FaultyFederation,
 ) -> None:
     """5, row 8: a skipped response is not returned to the client."""
-    app = three.app("c1")
-    three.host("c1", app).upstream.kill()
+    app = mesh.app("c1")
+    mesh.host("c1", app).upstream.kill()
     for peer in ("c2", "c3"):
-        three.host(peer, app, answering_as(peer, "500 Oops"))
-    answer = three.ask("c1", app, "/r")
+        mesh.host(peer, app, respond_as(peer, "500 Oops"))
+    answer = mesh.request("c1", app, "/r")
     assert (answer.status, answer.header("x-failover-cluster")) == (502, "")
 
 
-def test_past_the_deadline_nobody_is_asked(three: Wired) -> None:
+def test_no_attempt_is_made_after_deadline(mesh: FaultyFederation) -> None:
     """5, row 9; 5.1: there is one overall deadline. An app that never responds does not make its
     cluster unreachable, so the request is not duplicated elsewhere.
     """
-    app = three.app("c2")
-    hosts = {one: three.host(one, app, hang) for one in ("c1", "c2", "c3")}
-    begun = time.monotonic()
-    with three.sooner(LATER):
-        answer = three.ask("c1", app, "/r")
+    app = mesh.app("c2")
+    hosts = {cluster_id: mesh.host(cluster_id, app, hang) for cluster_id in ("c1", "c2", "c3")}
+    started = time.monotonic()
+    with mesh.finishes_before_timeout(TIMING_TOLERANCE):
+        answer = mesh.request("c1", app, "/r")
     assert answer.status == 504
-    assert time.monotonic() - begun > DEADLINE - 0.1
-    assert [arrived(hosts[one], "/r") for one in hosts] == [0, 1, 0]
+    assert time.monotonic() - started > RESPONSE_TIMEOUT - 0.1
+    assert [request_count(hosts[cluster_id], "/r") for cluster_id in hosts] == [0, 1, 0]

@@ -19,9 +19,9 @@ import pytest
 
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, MakeHost, Sidecar, wait_until
 from tests.support.http2_hosts import Http2HostConnection
-from tests.support.servers import PATIENCE, free_port
-from tests.support.tls import authority, write_certificate
-from tests.support.upstreams import Connection, Request, Upstream, each
+from tests.support.servers import WAIT_TIMEOUT, free_port
+from tests.support.tls import shared_ca, write_certificate
+from tests.support.upstreams import Connection, Request, Upstream, per_request
 
 
 @dataclass
@@ -72,7 +72,7 @@ class App(grpc.GenericRpcHandler):  # type: ignore[misc]
         """Block until the client disconnects."""
         context.add_callback(self.cancelled.set)
         self.waiting.set()
-        self.cancelled.wait(PATIENCE)
+        self.cancelled.wait(WAIT_TIMEOUT)
         return b""
 
 
@@ -109,31 +109,31 @@ class Site:
 
 @pytest.fixture(scope="module")
 def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    app, secure = App(), free_port()
+    app, tls_port = App(), free_port()
     server = grpc.server(ThreadPoolExecutor(32), handlers=[app])
     port = server.add_insecure_port("127.0.0.1:0")
     server.start()
     gateway = cluster.gateway(
         {
-            "listen": {"https": [f"127.0.0.1:{secure}"]},
+            "listen": {"https": [f"127.0.0.1:{tls_port}"]},
             "certs": {
                 "files": [write_certificate(tmp_path_factory.mktemp("grpc"))],
                 "redirect": False,
             },
         }
     )
-    name, far = cluster.new_app(), cluster.new_app()
+    name, tunneled_app = cluster.new_app(), cluster.new_app()
     hostname = f"{name}.{BASE_DOMAIN}"
     sidecar = Sidecar(cluster, cluster.new_host_id(), [name], port, http2=True).start()
-    dialing = DialingSidecar(gateway, cluster.new_host_id(), far, port).start()
-    trust = grpc.ssl_channel_credentials(authority().root)
-    named = (("grpc.ssl_target_name_override", hostname),)
+    dialing = DialingSidecar(gateway, cluster.new_host_id(), tunneled_app, port).start()
+    credentials = grpc.ssl_channel_credentials(shared_ca().root)
+    tls_options = (("grpc.ssl_target_name_override", hostname),)
     host, plain = gateway.public
-    there = (("grpc.default_authority", f"{far}.{BASE_DOMAIN}"),)
+    tunnel_options = (("grpc.default_authority", f"{tunneled_app}.{BASE_DOMAIN}"),)
     channels = [
         grpc.insecure_channel(f"{host}:{plain}", (("grpc.default_authority", hostname),)),
-        grpc.secure_channel(f"127.0.0.1:{secure}", trust, named),
-        grpc.insecure_channel(f"{host}:{plain}", there),
+        grpc.secure_channel(f"127.0.0.1:{tls_port}", credentials, tls_options),
+        grpc.insecure_channel(f"{host}:{plain}", tunnel_options),
     ]
     yield Site(app, gateway, hostname, channels)
     for channel in channels:
@@ -144,72 +144,72 @@ def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator
     server.stop(None)
 
 
-@pytest.mark.parametrize("way", [0, 1, 2], ids=["plain", "tls", "tunnel"])
-def test_the_four_kinds_of_call(site: Site, way: int) -> None:
+@pytest.mark.parametrize("channel_index", [0, 1, 2], ids=["plain", "tls", "tunnel"])
+def test_all_four_rpc_types(site: Site, channel_index: int) -> None:
     """3.13: messages are streamed in both directions, with initial and trailing metadata."""
-    channel = site.channels[way]
+    channel = site.channels[channel_index]
     answer, call = channel.unary_unary("/t.App/Echo").with_call(
-        b"x" * 1_000_000, metadata=(("x-asked", "yes"),), timeout=PATIENCE
+        b"x" * 1_000_000, metadata=(("x-asked", "yes"),), timeout=WAIT_TIMEOUT
     )
     assert (len(answer), dict(call.trailing_metadata())["x-told"]) == (1_000_000, "yes")
-    assert list(channel.unary_stream("/t.App/Split")(b"abc", timeout=PATIENCE)) == [
+    assert list(channel.unary_stream("/t.App/Split")(b"abc", timeout=WAIT_TIMEOUT)) == [
         b"a",
         b"b",
         b"c",
     ]
     parts = (b"%d," % n for n in range(100))
-    joined = channel.stream_unary("/t.App/Join")(parts, timeout=PATIENCE)
+    joined = channel.stream_unary("/t.App/Join")(parts, timeout=WAIT_TIMEOUT)
     assert joined == b"".join(b"%d," % n for n in range(100))
 
-    heard: list[bytes] = []
+    replies: list[bytes] = []
 
-    def heard_so_many(number: int) -> bool:
-        return len(heard) == number
+    def has_replies(number: int) -> bool:
+        return len(replies) == number
 
     def words() -> Iterator[bytes]:
         for number, word in enumerate((b"one", b"two", b"three")):
             # Send each message only after the app has answered the previous one.
-            wait_until(partial(heard_so_many, number))
+            wait_until(partial(has_replies, number))
             yield word
 
-    for answer in channel.stream_stream("/t.App/Talk")(words(), timeout=PATIENCE):
-        heard.append(answer)
-    assert heard == [b"ONE", b"TWO", b"THREE"]
+    for answer in channel.stream_stream("/t.App/Talk")(words(), timeout=WAIT_TIMEOUT):
+        replies.append(answer)
+    assert replies == [b"ONE", b"TWO", b"THREE"]
 
 
-@pytest.mark.parametrize("way", [0, 2], ids=["plain", "tunnel"])
-def test_an_error_comes_as_trailers(site: Site, way: int) -> None:
+@pytest.mark.parametrize("channel_index", [0, 2], ids=["plain", "tunnel"])
+def test_app_error_is_delivered_in_trailers(site: Site, channel_index: int) -> None:
     """3.13: the app's status code and message reach the client."""
-    with pytest.raises(grpc.RpcError) as failed:
-        site.channels[way].unary_unary("/t.App/Fail")(b"", timeout=PATIENCE)
-    assert failed.value.code() is grpc.StatusCode.NOT_FOUND
-    assert failed.value.details() == "no such thing: \u00e4"
+    with pytest.raises(grpc.RpcError) as error:
+        site.channels[channel_index].unary_unary("/t.App/Fail")(b"", timeout=WAIT_TIMEOUT)
+    assert error.value.code() is grpc.StatusCode.NOT_FOUND
+    assert error.value.details() == "no such thing: \u00e4"
 
 
-@pytest.mark.parametrize(("ends", "way"), [("deadline", 0), ("cancelled", 0), ("cancelled", 2)])
-def test_who_leaves_cancels_the_call(site: Site, ends: str, way: int) -> None:
+@pytest.mark.parametrize(("cancel_mode", "channel_index"), [("deadline", 0), ("cancelled", 0), ("cancelled", 2)])
+def test_client_cancellation_reaches_the_app(site: Site, cancel_mode: str, channel_index: int) -> None:
     """3.13: the app is notified of the cancellation immediately, and other calls are unaffected."""
-    app, channel = site.app, site.channels[way]
+    app, channel = site.app, site.channels[channel_index]
     app.waiting.clear()
     app.cancelled.clear()
-    timeout = 0.2 if ends == "deadline" else PATIENCE
+    timeout = 0.2 if cancel_mode == "deadline" else WAIT_TIMEOUT
     while not app.waiting.is_set():
         # On a busy machine, the deadline may expire before the call reaches the app.
         timeout *= 2
         call = channel.unary_unary("/t.App/Wait").future(b"", timeout=timeout)
         app.waiting.wait(timeout)
-    if ends == "cancelled":
+    if cancel_mode == "cancelled":
         call.cancel()
-    assert app.cancelled.wait(PATIENCE)
+    assert app.cancelled.wait(WAIT_TIMEOUT)
     expected = {"deadline": "DEADLINE_EXCEEDED", "cancelled": "CANCELLED"}
-    assert call.code().name == expected[ends]
-    assert channel.unary_unary("/t.App/Echo")(b"on", timeout=PATIENCE) == b"on"
+    assert call.code().name == expected[cancel_mode]
+    assert channel.unary_unary("/t.App/Echo")(b"on", timeout=WAIT_TIMEOUT) == b"on"
 
 
-def test_a_thousand_calls_at_once(site: Site) -> None:
+def test_thousand_concurrent_calls(site: Site) -> None:
     """3.13: all calls share one connection, and each gets its own response."""
     echo = site.channels[0].unary_unary("/t.App/Echo")
-    calls = [echo.future(b"%d" % n, timeout=PATIENCE) for n in range(1_000)]
+    calls = [echo.future(b"%d" % n, timeout=WAIT_TIMEOUT) for n in range(1_000)]
     assert [call.result() for call in calls] == [b"%d" % n for n in range(1_000)]
 
 
@@ -236,26 +236,26 @@ def test_grpc_web_over_http1(site: Site, text: bool) -> None:
     split = call("Split", b"ab")
     assert split.startswith(b"\0\0\0\0\1a\0\0\0\0\1b\x80")
     assert b"\r\ngrpc-status: 0\r\n" in b"\r\n" + split[17:]
-    failed = call("Fail", b"")
-    assert failed[:1] == b"\x80"
-    assert b"grpc-status: 5\r\n" in failed
+    error = call("Fail", b"")
+    assert error[:1] == b"\x80"
+    assert b"grpc-status: 5\r\n" in error
 
 
-def test_the_gateways_error_has_a_status_and_its_reason(site: Site) -> None:
+def test_gateway_error_has_grpc_status_and_reason(site: Site) -> None:
     """3.13: a real client shows why the gateway rejected the call."""
     host, port = site.gateway.public
     options = (("grpc.default_authority", f"nobody.{BASE_DOMAIN}"),)
     with (
         grpc.insecure_channel(f"{host}:{port}", options) as channel,
-        pytest.raises(grpc.RpcError) as failed,
+        pytest.raises(grpc.RpcError) as error,
     ):
-        channel.unary_unary("/t.App/Echo")(b"", timeout=PATIENCE)
-    assert failed.value.code() is grpc.StatusCode.UNIMPLEMENTED
-    assert failed.value.details().startswith("unknown_host: ")
+        channel.unary_unary("/t.App/Echo")(b"", timeout=WAIT_TIMEOUT)
+    assert error.value.code() is grpc.StatusCode.UNIMPLEMENTED
+    assert error.value.details().startswith("unknown_host: ")
 
 
 @pytest.mark.parametrize("kind", ["application/grpc-web", "application/grpc-web-text"])
-def test_the_gateways_error_in_grpc_web(site: Site, kind: str) -> None:
+def test_gateway_error_in_grpc_web(site: Site, kind: str) -> None:
     """3.13: the status is also in the body, where cross-origin web pages can read it."""
     content_type = f"Content-Type: {kind}+proto"
     answer = site.gateway.request(f"nobody.{BASE_DOMAIN}", "/t.App/Echo", "POST", content_type)
@@ -278,7 +278,7 @@ def test_the_gateways_error_in_grpc_web(site: Site, kind: str) -> None:
     ],
     ids=["http1-app", "http2-frames", "broken-stream"],
 )
-def test_a_failed_call_says_why(
+def test_failed_call_reports_cause(
     site: Site, make_host: MakeHost, response: bytes, expected: str
 ) -> None:
     """3.13: the error identifies the cause: a host without `--http2`, or a broken stream."""
@@ -287,21 +287,21 @@ def test_a_failed_call_says_why(
         connection.send(response)
         connection.close()
 
-    app = make_host(each(respond))
+    app = make_host(per_request(respond))
     wait_until(lambda: site.gateway.state(app.host_id) == "healthy")
     site.gateway.wait_for_routing_table()
     host, port = site.gateway.public
     options = (("grpc.default_authority", app.hostname),)
     with (
         grpc.insecure_channel(f"{host}:{port}", options) as channel,
-        pytest.raises(grpc.RpcError) as failed,
+        pytest.raises(grpc.RpcError) as error,
     ):
-        list(channel.unary_stream("/t.App/Split")(b"", timeout=PATIENCE))
-    assert failed.value.code().name == ("UNIMPLEMENTED" if b"404" in response else "UNAVAILABLE")
-    assert expected in failed.value.details()
+        list(channel.unary_stream("/t.App/Split")(b"", timeout=WAIT_TIMEOUT))
+    assert error.value.code().name == ("UNIMPLEMENTED" if b"404" in response else "UNAVAILABLE")
+    assert expected in error.value.details()
 
 
-def test_a_tunnel_passes_on_that_the_app_refused_a_stream(site: Site, cluster: Cluster) -> None:
+def test_refused_stream_is_retried_through_tunnel(site: Site, cluster: Cluster) -> None:
     """3.13: the write is retried on the app's only host."""
     streams: list[int] = []
 

@@ -8,9 +8,9 @@ import pytest
 
 from tests.support.gateway import BASE_DOMAIN, Gateway, MakeHost
 from tests.support.raw_http import RawResponse
-from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, answering, each
+from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, respond_raw, per_request
 
-REMOVED = (
+REMOVED_HEADERS = (
     "X-Real-IP",
     "True-Client-IP",
     "CF-Connecting-IP",
@@ -25,7 +25,7 @@ REMOVED = (
 )
 
 
-def forwarded(gateway: Gateway, make_host: MakeHost, *fields: str) -> Request:
+def forwarded_request(gateway: Gateway, make_host: MakeHost, *fields: str) -> Request:
     """Send a GET with the given headers and return the request that the host received."""
     host = make_host()
     assert gateway.request(host.hostname, "/", "GET", *fields).status == 200
@@ -33,24 +33,24 @@ def forwarded(gateway: Gateway, make_host: MakeHost, *fields: str) -> Request:
     return request
 
 
-def answered(gateway: Gateway, make_host: MakeHost, *lines: str) -> RawResponse:
+def relayed_response(gateway: Gateway, make_host: MakeHost, *lines: str) -> RawResponse:
     """Have a host respond with the given headers and return the response that the
     client received.
     """
     raw = "\r\n".join(["HTTP/1.1 200 OK", *lines, "Content-Length: 2", "", "ok"]).encode("latin1")
-    return gateway.request(make_host(answering(raw)).hostname)
+    return gateway.request(make_host(respond_raw(raw)).hostname)
 
 
-def test_request_fields_that_are_removed(gateway: Gateway, make_host: MakeHost) -> None:
+def test_reserved_request_headers_are_removed(gateway: Gateway, make_host: MakeHost) -> None:
     """3.5: spoofable and gateway-reserved headers are removed, even if spelled with `_` for `-`."""
-    names = [name.replace("-", symbol) for symbol in "-_.!" for name in REMOVED]
+    names = [name.replace("-", symbol) for symbol in "-_.!" for name in REMOVED_HEADERS]
     names.append("X_smartgw-Mixed")
-    request = forwarded(gateway, make_host, *(f"{name}: secret" for name in names), "X-Own: kept")
+    request = forwarded_request(gateway, make_host, *(f"{name}: secret" for name in names), "X-Own: kept")
     assert b"secret" not in request.head
-    assert request.one("x-own") == "kept"
+    assert request.header("x-own") == "kept"
 
 
-def test_forwarding_fields_are_ours(gateway: Gateway, make_host: MakeHost) -> None:
+def test_forwarding_headers_are_replaced(gateway: Gateway, make_host: MakeHost) -> None:
     """3.5: a client's X-Forwarded-* and Forwarded headers are replaced, however they
     are spelled.
     """
@@ -60,46 +60,46 @@ def test_forwarding_fields_are_ours(gateway: Gateway, make_host: MakeHost) -> No
         # PHP and lighttpd map these spellings to the same variable.
         *("X.Forwarded.For: 6.6.6.6", "X-Forwarded.Port: 6.6.6.6", "X~Forwarded!Ssl: 6.6.6.6"),
     ]
-    request = forwarded(gateway, make_host, *forged)
+    request = forwarded_request(gateway, make_host, *forged)
     assert b"6.6.6.6" not in request.head
-    assert request.one("x-forwarded-for") == "127.0.0.1"
-    assert request.one("x-forwarded-proto") == "http"
-    assert request.one("x-forwarded-host") == request.one("host")
-    assert "for=127.0.0.1" in request.one("forwarded")
+    assert request.header("x-forwarded-for") == "127.0.0.1"
+    assert request.header("x-forwarded-proto") == "http"
+    assert request.header("x-forwarded-host") == request.header("host")
+    assert "for=127.0.0.1" in request.header("forwarded")
 
 
 def test_via_is_appended(gateway: Gateway, make_host: MakeHost) -> None:
     """3.5: Via is appended to, never replaced."""
-    request = forwarded(gateway, make_host, "Via: 1.0 fred", "Via: 1.1 p.example")
-    values = [part.strip() for value in request.all("via") for part in value.split(b",")]
+    request = forwarded_request(gateway, make_host, "Via: 1.0 fred", "Via: 1.1 p.example")
+    values = [part.strip() for value in request.header_values("via") for part in value.split(b",")]
     assert values[:2] == [b"1.0 fred", b"1.1 p.example"]
     assert len(values) == 3
 
 
 @pytest.mark.parametrize(
-    ("given", "kept"),
+    ("client_id", "preserved"),
     [("abc.DEF_1:2-3", True), ("x" * 64, True), ("x" * 65, False), ("a b", False), ("", False)],
 )
-def test_request_id(gateway: Gateway, make_host: MakeHost, given: str, kept: bool) -> None:
+def test_request_id(gateway: Gateway, make_host: MakeHost, client_id: str, preserved: bool) -> None:
     """3.5: a valid X-Request-Id is preserved, otherwise one is generated. Both host and client see
     it.
     """
     host = make_host(
-        answering(b"HTTP/1.1 200 OK\r\nX-Request-Id: app\r\nContent-Length: 0\r\n\r\n")
+        respond_raw(b"HTTP/1.1 200 OK\r\nX-Request-Id: app\r\nContent-Length: 0\r\n\r\n")
     )
-    answer = gateway.request(host.hostname, "/", "GET", f"X-Request-Id: {given}")
+    answer = gateway.request(host.hostname, "/", "GET", f"X-Request-Id: {client_id}")
     (request,) = host.upstream.requests
-    assert request.one("x-request-id") == answer.header("x-request-id")
-    assert (request.one("x-request-id") == given) == kept
+    assert request.header("x-request-id") == answer.header("x-request-id")
+    assert (request.header("x-request-id") == client_id) == preserved
 
 
-def test_two_request_ids_are_none(gateway: Gateway, make_host: MakeHost) -> None:
+def test_duplicate_request_ids_are_ignored(gateway: Gateway, make_host: MakeHost) -> None:
     """3.5: if there are two request ids, neither is used."""
-    request = forwarded(gateway, make_host, "X-Request-Id: one", "X-Request-Id: two")
-    assert request.one("x-request-id") not in ("one", "two", "")
+    request = forwarded_request(gateway, make_host, "X-Request-Id: one", "X-Request-Id: two")
+    assert request.header("x-request-id") not in ("one", "two", "")
 
 
-def test_answer_fields_that_are_removed(gateway: Gateway, make_host: MakeHost) -> None:
+def test_reserved_response_headers_are_removed(gateway: Gateway, make_host: MakeHost) -> None:
     """3.5: gateway-reserved headers set by the app are removed, even if spelled with `_` for `-`.
     Other headers are preserved.
     """
@@ -108,15 +108,15 @@ def test_answer_fields_that_are_removed(gateway: Gateway, make_host: MakeHost) -
         *("X-RateLimit-Limit", "X-RateLimit-Anything", "RateLimit", "RateLimit-Policy"),
         *("Keep-Alive", "Proxy-Authenticate", "Proxy-Connection", "Upgrade"),
     )
-    answer = answered(gateway, make_host, *(f"{n}: secret" for n in names), "X-Own: kept")
+    answer = relayed_response(gateway, make_host, *(f"{n}: secret" for n in names), "X-Own: kept")
     assert b"secret" not in answer.head
     assert answer.header("x-own") == "kept"
 
 
 @pytest.mark.parametrize("domain", [BASE_DOMAIN, f".{BASE_DOMAIN}", BASE_DOMAIN.upper(), "test"])
-def test_cookie_for_all_apps(gateway: Gateway, make_host: MakeHost, domain: str) -> None:
+def test_base_domain_is_removed_from_cookies(gateway: Gateway, make_host: MakeHost, domain: str) -> None:
     """3.5: a Set-Cookie Domain attribute is removed if it is a base domain or a parent of one."""
-    answer = answered(
+    answer = relayed_response(
         gateway, make_host, f"Set-Cookie: a=1; Domain={domain}; Path=/; HttpOnly",
         f"set-cookie: b=2;domain = {domain}", f"Set-Cookie: c=3; Path=/; Domain=x.{BASE_DOMAIN}",
     )  # fmt: skip
@@ -129,14 +129,14 @@ def test_cookie_for_all_apps(gateway: Gateway, make_host: MakeHost, domain: str)
     assert cookies[2] == f"c=3; Path=/; Domain=x.{BASE_DOMAIN}"
 
 
-def test_bytes_of_values_pass(gateway: Gateway, make_host: MakeHost) -> None:
+def test_header_values_are_forwarded_unchanged(gateway: Gateway, make_host: MakeHost) -> None:
     """3.5: non-ASCII header values and unusual reason phrases are forwarded unchanged."""
     raw = b"HTTP/1.1 299 Sonder \xe4\r\nX-A: \xe4\xff\r\nContent-Length: 0\r\n\r\n"
-    host = make_host(answering(raw))
+    host = make_host(respond_raw(raw))
     answer = gateway.request(host.hostname, "/", "GET", "X-B: \xe4\xff")
     assert (answer.status, answer.reason) == (299, b"Sonder \xe4")
     assert answer.header_values("x-a") == [b"\xe4\xff"]
-    assert host.upstream.requests[0].all("x-b") == [b"\xe4\xff"]
+    assert host.upstream.requests[0].header_values("x-b") == [b"\xe4\xff"]
 
 
 @pytest.mark.parametrize(
@@ -148,7 +148,7 @@ def test_bytes_of_values_pass(gateway: Gateway, make_host: MakeHost) -> None:
         ("", "application/json"),
     ],
 )
-def test_errors_of_ours(gateway: Gateway, accept: str, kind: str) -> None:
+def test_gateway_error_format(gateway: Gateway, accept: str, kind: str) -> None:
     """3.10: API clients get JSON and browsers get HTML, both with the reason, request id,
     Proxy-Status and no-store.
     """
@@ -183,11 +183,11 @@ def test_error_to_head_has_no_body(gateway: Gateway) -> None:
         ("HEAD", b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"),
     ],
 )
-def test_answers_without_a_body(
+def test_responses_without_a_body(
     gateway: Gateway, make_host: MakeHost, method: str, head: bytes
 ) -> None:
     """RFC 9112 6.3: the response ends after its headers, and both connections stay open."""
-    host = make_host(answering(head))
+    host = make_host(respond_raw(head))
     with gateway.downstream() as client:
         for _ in range(3):
             client.send(f"{method} / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
@@ -199,14 +199,14 @@ def test_answers_without_a_body(
     assert len({r.connection for r in host.upstream.requests}) == 1
 
 
-@pytest.mark.parametrize("keep", [True, False])
-def test_http_1_0_client(gateway: Gateway, make_host: MakeHost, keep: bool) -> None:
+@pytest.mark.parametrize("keep_alive", [True, False])
+def test_http_1_0_client(gateway: Gateway, make_host: MakeHost, keep_alive: bool) -> None:
     """RFC 9112 9.3: an HTTP/1.0 client gets no chunked encoding, and keep-alive only on request."""
     raw = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n"
-    host = make_host(answering(raw))
-    field = "Connection: keep-alive\r\n" if keep else ""
+    host = make_host(respond_raw(raw))
+    header = "Connection: keep-alive\r\n" if keep_alive else ""
     with gateway.downstream() as client:
-        client.send(f"GET / HTTP/1.0\r\nHost: {host.hostname}\r\n{field}\r\n".encode())
+        client.send(f"GET / HTTP/1.0\r\nHost: {host.hostname}\r\n{header}\r\n".encode())
         answer = client.read_response()
         assert answer.header_values("transfer-encoding") == []
         assert (answer.body, answer.complete) == (b"ok", True)
@@ -224,7 +224,7 @@ def test_http_1_0_host(gateway: Gateway, make_host: MakeHost) -> None:
         connection.send(b"HTTP/1.0 200 OK\r\n\r\nok")
         raise EOFError
 
-    host = make_host(each(script))
+    host = make_host(per_request(script))
     with gateway.downstream() as client:
         for _ in range(2):
             client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
@@ -233,13 +233,13 @@ def test_http_1_0_host(gateway: Gateway, make_host: MakeHost) -> None:
 
 
 @pytest.mark.parametrize("te", ["trailers", "trailers, deflate;q=0.5", "gzip"])
-def test_te_is_not_passed_on(gateway: Gateway, make_host: MakeHost, te: str) -> None:
+def test_te_header_is_not_forwarded(gateway: Gateway, make_host: MakeHost, te: str) -> None:
     """RFC 9110 10.1.4: TE is hop-by-hop, so the gateway sends at most `TE: trailers`."""
-    request = forwarded(gateway, make_host, f"TE: {te}", "Connection: TE")
-    assert request.one("te") in ("", "trailers")
+    request = forwarded_request(gateway, make_host, f"TE: {te}", "Connection: TE")
+    assert request.header("te") in ("", "trailers")
 
 
-def test_wide_cookies_of_interim_answers_and_upgrades(
+def test_base_domain_is_removed_from_interim_and_upgrade_cookies(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
     """3.5: a base-domain Domain attribute is also removed from Set-Cookie on a 102 and a 101."""
@@ -247,13 +247,13 @@ def test_wide_cookies_of_interim_answers_and_upgrades(
     def script(connection: Connection, request: Request) -> None:
         cookie = f"Set-Cookie: a=b; Domain=.{BASE_DOMAIN}; Path=/\r\n".encode()
         connection.send(b"HTTP/1.1 102 Processing\r\n", cookie, b"\r\n")
-        accept(connection, request, fields=cookie)
-        connection.ended()
+        accept_websocket(connection, request, headers=cookie)
+        connection.wait_closed()
         raise EOFError
 
-    host = make_host(each(script))
+    host = make_host(per_request(script))
     with gateway.downstream() as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
         answer = client.final_head()
     assert (answer.status, [interim.status for interim in answer.interim]) == (101, [102])
-    assert [one.header("set-cookie") for one in (*answer.interim, answer)] == ["a=b; Path=/"] * 2
+    assert [response.header("set-cookie") for response in (*answer.interim, answer)] == ["a=b; Path=/"] * 2

@@ -15,19 +15,19 @@ CLIENTS = 8
 MOVES = 3
 
 
-def closing(connection: Connection) -> None:
+def serve_then_close(connection: Connection) -> None:
     """Close the connection after every 20 responses, so that new connections must be verified."""
     for number in range(20):
         connection.request()
         connection.reply(b"ok", "200 OK", *(["Connection: close"] if number == 19 else []))
 
 
-def strict(host: Host) -> ChallengeResponder:
+def strict_responder(host: Host) -> ChallengeResponder:
     """Sign challenges only for the host's current address, as contract 2.1 specifies."""
     return Host.default_responder(host)
 
 
-def patient(host: Host) -> ChallengeResponder:
+def lenient_responder(host: Host) -> ChallengeResponder:
     """Also sign challenges for previous addresses, as the SDK does during its grace period."""
     signed: set[str] = set()
 
@@ -38,7 +38,7 @@ def patient(host: Host) -> ChallengeResponder:
     return ChallengeResponder(host.identity, host.host_id, host.cluster.cluster_id, addresses)
 
 
-@pytest.mark.parametrize("responder", [strict, patient])
+@pytest.mark.parametrize("responder", [strict_responder, lenient_responder])
 @pytest.mark.parametrize("kind", [MessageKind.ANNOUNCE, MessageKind.HEARTBEAT])
 def test_no_request_fails_while_a_host_moves(
     gateway: Gateway,
@@ -47,16 +47,16 @@ def test_no_request_fails_while_a_host_moves(
     kind: MessageKind,
 ) -> None:
     """2.2: the old address keeps serving until the new address is verified."""
-    host = make_host(closing, responder=responder)
+    host = make_host(serve_then_close, responder=responder)
     answers = Counter[int]()
-    over = threading.Event()
+    stop = threading.Event()
 
-    def ask() -> None:
-        while not over.is_set():
+    def send_requests() -> None:
+        while not stop.is_set():
             answers[gateway.request(host.hostname).status] += 1
 
-    clients = [threading.Thread(target=ask) for _ in range(CLIENTS)]
-    former = []
+    clients = [threading.Thread(target=send_requests) for _ in range(CLIENTS)]
+    old_upstreams = []
     try:
         for client in clients:
             client.start()
@@ -65,17 +65,17 @@ def test_no_request_fails_while_a_host_moves(
             answers.clear()
             wait_until(lambda: answers.total() > 40)
             assert set(answers) == {200}
-            former.append(host.upstream)
-            host.upstream = Upstream(closing)
+            old_upstreams.append(host.upstream)
+            host.upstream = Upstream(serve_then_close)
             host.upstream.responder = host.responder
             host.address = host.upstream.address
             host.publish(kind)
             wait_until(lambda: gateway.hosts()[host.host_id]["address"] == host.address)
             wait_until(lambda: len(host.upstream.requests) > 40)
     finally:
-        over.set()
+        stop.set()
         for client in clients:
             client.join()
-        for upstream in former:
+        for upstream in old_upstreams:
             upstream.close()
     assert set(answers) == {200}

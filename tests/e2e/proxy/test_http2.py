@@ -16,14 +16,14 @@ import pytest
 
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, MakeHost, wait_until
 from tests.support.http2 import Http2Client
-from tests.support.upstreams import Connection, Request, accept, each
+from tests.support.upstreams import Connection, Request, accept_websocket, per_request
 
 
 @pytest.fixture(scope="module")
 def gateway(cluster: Cluster) -> Iterator[Gateway]:
-    made = cluster.gateway({"limits": {"header_bytes": 16_384}})
-    yield made
-    made.stop()
+    instance = cluster.gateway({"limits": {"header_bytes": 16_384}})
+    yield instance
+    instance.stop()
 
 
 def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
@@ -31,7 +31,7 @@ def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
     return struct.pack(">I", len(payload))[1:] + struct.pack(">BBI", kind, flags, stream) + payload
 
 
-def counted(gateway: Gateway, name: str) -> int:
+def counter_value(gateway: Gateway, name: str) -> int:
     """Return the value of a counter metric."""
     for line in gateway.internal("/metrics")[1].decode().splitlines():
         if line.startswith(f"{name} "):
@@ -39,7 +39,7 @@ def counted(gateway: Gateway, name: str) -> int:
     raise AssertionError(name)
 
 
-def test_many_requests_at_once(gateway: Gateway, make_host: MakeHost) -> None:
+def test_concurrent_streams(gateway: Gateway, make_host: MakeHost) -> None:
     """3.12: each of 100 streams on one connection gets its own response."""
     host = make_host()
     with Http2Client(gateway, host.hostname) as client:
@@ -50,7 +50,7 @@ def test_many_requests_at_once(gateway: Gateway, make_host: MakeHost) -> None:
         }
         bodies = {client.read_response(number).body.decode() for number in sent}
     assert len(bodies) == 100
-    assert all(request.one("cookie") == "a=1; b=2" for request in host.upstream.requests)
+    assert all(request.header("cookie") == "a=1; b=2" for request in host.upstream.requests)
 
 
 def test_uploads_and_trailers(gateway: Gateway, make_host: MakeHost) -> None:
@@ -65,7 +65,7 @@ def test_uploads_and_trailers(gateway: Gateway, make_host: MakeHost) -> None:
             b"3\r\nabc\r\n0\r\nX-Sum: 7\r\n\r\n"
         )
 
-    host = make_host(each(behavior))
+    host = make_host(per_request(behavior))
     body = os.urandom(3_000_000)
     with Http2Client(gateway, host.hostname) as client:
         number = client.request("/", "POST", ("te", "trailers"), body=body, end=False)
@@ -86,7 +86,7 @@ def test_early_hints_and_continue(gateway: Gateway, make_host: MakeHost) -> None
         connection.send(b"HTTP/1.1 103 Early Hints\r\nLink: </a.css>; rel=preload\r\n\r\n")
         connection.reply()
 
-    host = make_host(each(behavior))
+    host = make_host(per_request(behavior))
     with Http2Client(gateway, host.hostname) as client:
         number = client.request("/", "POST", ("expect", "100-continue"), end=False)
         client.receive_until(lambda: client.streams[number].interim)
@@ -96,14 +96,14 @@ def test_early_hints_and_continue(gateway: Gateway, make_host: MakeHost) -> None
     assert answer.status == 200
 
 
-def test_an_early_answer_arrives_whole(gateway: Gateway, make_host: MakeHost) -> None:
+def test_early_response_is_delivered_in_full(gateway: Gateway, make_host: MakeHost) -> None:
     """3.6: an early response is delivered in full before the client is asked to stop uploading."""
 
     def behavior(connection: Connection, request: Request) -> None:
         connection.reply(b"x" * 100_000, "413 Content Too Large", "Connection: close")
-        connection.ended()  # closing with unread data would discard the response
+        connection.wait_closed()  # closing with unread data would discard the response
 
-    host = make_host(each(behavior))
+    host = make_host(per_request(behavior))
     with Http2Client(gateway, host.hostname) as client:
         number = client.request("/", "POST", end=False)
         client.send(number, bytes(100_000), end=False)
@@ -113,7 +113,7 @@ def test_an_early_answer_arrives_whole(gateway: Gateway, make_host: MakeHost) ->
         assert client.read_response(client.request("/")).status == 413
 
 
-def test_a_head_too_large_costs_one_stream(gateway: Gateway, make_host: MakeHost) -> None:
+def test_oversized_headers_fail_only_their_stream(gateway: Gateway, make_host: MakeHost) -> None:
     """3.11: the stream gets a 431, while the connection and its other streams are unaffected."""
     host = make_host()
     with Http2Client(gateway, host.hostname) as client:
@@ -123,7 +123,7 @@ def test_a_head_too_large_costs_one_stream(gateway: Gateway, make_host: MakeHost
         assert [client.read_response(n).status for n in (large, many, good)] == [431, 431, 200]
 
 
-def test_a_length_of_0_is_believed_at_the_end(gateway: Gateway, make_host: MakeHost) -> None:
+def test_zero_content_length_is_verified_at_end_of_stream(gateway: Gateway, make_host: MakeHost) -> None:
     """3.6: a malformed request never reaches the host as a shorter but complete request."""
     host = make_host()
     with Http2Client(gateway, host.hostname) as client:
@@ -136,13 +136,13 @@ def test_a_length_of_0_is_believed_at_the_end(gateway: Gateway, make_host: MakeH
     assert len(host.upstream.requests) == 1
 
 
-def test_the_host_is_said_once(gateway: Gateway, make_host: MakeHost) -> None:
+def test_host_header_must_match_authority(gateway: Gateway, make_host: MakeHost) -> None:
     """3.2: a Host header that differs from `:authority` is ambiguous and is rejected."""
     host = make_host()
     with Http2Client(gateway, host.hostname) as client:
-        odd = client.request("/", "GET", ("host", f"other.{BASE_DOMAIN}"))
+        mismatched = client.request("/", "GET", ("host", f"other.{BASE_DOMAIN}"))
         same = client.request("/", "GET", ("host", host.hostname.upper()))
-        assert [client.read_response(odd).status, client.read_response(same).status] == [400, 200]
+        assert [client.read_response(mismatched).status, client.read_response(same).status] == [400, 200]
 
 
 def test_a_reset_cancels_the_hosts_work(gateway: Gateway, make_host: MakeHost) -> None:
@@ -150,10 +150,10 @@ def test_a_reset_cancels_the_hosts_work(gateway: Gateway, make_host: MakeHost) -
     ended = threading.Event()
 
     def behavior(connection: Connection, request: Request) -> None:
-        if connection.ended():
+        if connection.wait_closed():
             ended.set()
 
-    host = make_host(each(behavior))
+    host = make_host(per_request(behavior))
     with Http2Client(gateway, host.hostname) as client:
         number = client.request("/")
         wait_until(lambda: host.upstream.requests)
@@ -177,14 +177,14 @@ def test_a_reset_cancels_the_hosts_work(gateway: Gateway, make_host: MakeHost) -
     assert len(host.upstream.requests) == 1
 
 
-def test_windows_open_again_after_resets(gateway: Gateway, make_host: MakeHost) -> None:
+def test_connection_window_is_restored_after_resets(gateway: Gateway, make_host: MakeHost) -> None:
     """3.12: data for closed streams is credited back, or the connection window would run out."""
 
     def behavior(connection: Connection, request: Request) -> None:
         connection.read_body(request)
         connection.reply()
 
-    host = make_host(each(behavior))
+    host = make_host(per_request(behavior))
     with Http2Client(gateway, host.hostname) as client:
         for _ in range(24):
             number = client.request("/", "POST", body=bytes(100_000), end=False)
@@ -194,7 +194,7 @@ def test_windows_open_again_after_resets(gateway: Gateway, make_host: MakeHost) 
         assert client.read_response(number).status == 200
 
 
-def test_the_window_of_an_upload_grows(gateway: Gateway, make_host: MakeHost) -> None:
+def test_upload_window_grows(gateway: Gateway, make_host: MakeHost) -> None:
     """3.12: a long round-trip time does not limit uploads, and finished uploads release their
     window.
     """
@@ -202,9 +202,9 @@ def test_the_window_of_an_upload_grows(gateway: Gateway, make_host: MakeHost) ->
     def discard(connection: Connection, request: Request) -> None:
         while True:
             connection.buffer.clear()
-            connection.more()
+            connection.receive()
 
-    host = make_host(each(discard))
+    host = make_host(per_request(discard))
     with Http2Client(gateway, host.hostname) as client:
         # Together, these windows grow by more than the per-address limit.
         for _ in range(12):
@@ -220,7 +220,7 @@ def test_the_window_of_an_upload_grows(gateway: Gateway, make_host: MakeHost) ->
             client.h2.reset_stream(number, 8)
 
 
-def test_a_paused_upload_is_not_held(gateway: Gateway, make_host: MakeHost) -> None:
+def test_stalled_upload_is_not_buffered(gateway: Gateway, make_host: MakeHost) -> None:
     """3.6: while the host is not reading, the stream's window closes and other streams continue."""
     release = threading.Event()
 
@@ -230,7 +230,7 @@ def test_a_paused_upload_is_not_held(gateway: Gateway, make_host: MakeHost) -> N
             connection.read_body(request)
         connection.reply()
 
-    host = make_host(each(behavior), small_buffers=True)
+    host = make_host(per_request(behavior), small_buffers=True)
     with Http2Client(gateway, host.hostname) as client:
         number = client.request("/", "POST", end=False)
         sent = 0
@@ -250,7 +250,7 @@ def test_a_paused_upload_is_not_held(gateway: Gateway, make_host: MakeHost) -> N
     assert len(host.upstream.requests[0].body) == sent + 3
 
 
-def test_an_unread_answer_holds_the_host_back(gateway: Gateway, make_host: MakeHost) -> None:
+def test_unread_response_applies_backpressure_to_host(gateway: Gateway, make_host: MakeHost) -> None:
     """3.6: the gateway buffers only a small part of a response that the client is not reading."""
     sent = []
 
@@ -260,7 +260,7 @@ def test_an_unread_answer_holds_the_host_back(gateway: Gateway, make_host: MakeH
             connection.send(bytes(100_000))
             sent.append(100_000)
 
-    host = make_host(each(behavior))
+    host = make_host(per_request(behavior))
     with Http2Client(gateway, host.hostname, reads=False) as client:
         number = client.request("/")
         client.receive_until(lambda: len(client.streams[number].body) >= 65_535)
@@ -285,12 +285,12 @@ def test_an_unread_answer_holds_the_host_back(gateway: Gateway, make_host: MakeH
     ],
     ids=["ping", "settings", "window"],
 )
-def test_control_frames_have_a_bound(gateway: Gateway, make_host: MakeHost, flood: bytes) -> None:
+def test_control_frames_are_limited(gateway: Gateway, make_host: MakeHost, flood: bytes) -> None:
     """3.12: a client that floods control frames is disconnected, and other clients
     are unaffected.
     """
     host = make_host()
-    floods = counted(gateway, "smartgw_http2_floods_total")
+    floods = counter_value(gateway, "smartgw_http2_floods_total")
     with (
         Http2Client(gateway, host.hostname) as other,
         Http2Client(gateway, host.hostname) as client,
@@ -305,11 +305,11 @@ def test_control_frames_have_a_bound(gateway: Gateway, make_host: MakeHost, floo
                 client.connection.buffer.clear()
         assert client.connection.closed()
         assert other.read_response(other.request("/")).status == 200
-    assert counted(gateway, "smartgw_http2_floods_total") == floods + 1
+    assert counter_value(gateway, "smartgw_http2_floods_total") == floods + 1
 
 
 @pytest.mark.parametrize("flood", [0, 2_000], ids=["silent", "flood"])
-def test_who_reads_nothing_is_let_go(cluster: Cluster, make_host: MakeHost, flood: int) -> None:
+def test_client_that_never_reads_is_disconnected(cluster: Cluster, make_host: MakeHost, flood: int) -> None:
     """3.11, 3.12: a client that never reads cannot hold a connection past the timeouts, even one
     that the gateway is already closing.
     """
@@ -322,7 +322,7 @@ def test_who_reads_nothing_is_let_go(cluster: Cluster, make_host: MakeHost, floo
         for _ in range(1_000):
             connection.send(bytes(100_000))
 
-    host = make_host(each(behavior))
+    host = make_host(per_request(behavior))
     try:
         with Http2Client(gateway, host.hostname, reads=False) as client:
             number = client.request("/")
@@ -330,15 +330,15 @@ def test_who_reads_nothing_is_let_go(cluster: Cluster, make_host: MakeHost, floo
             client.h2.increment_flow_control_window(1 << 30)
             client.h2.increment_flow_control_window(1 << 30, number)
             client.flush()
-            wait_until(lambda: _unsent(gateway))
-            assert counted(gateway, "smartgw_connections") == 1
+            wait_until(lambda: _unsent_bytes(gateway))
+            assert counter_value(gateway, "smartgw_connections") == 1
             client.connection.send(frame(6, 0, 0, bytes(8)) * flood)
-            wait_until(lambda: not counted(gateway, "smartgw_connections"))
+            wait_until(lambda: not counter_value(gateway, "smartgw_connections"))
     finally:
         gateway.stop()
 
 
-def test_answers_for_who_was_let_go(gateway: Gateway, make_host: MakeHost) -> None:
+def test_response_for_closing_connection_causes_no_error(gateway: Gateway, make_host: MakeHost) -> None:
     """3.12: a response that arrives while its connection is closing causes no error."""
     release = threading.Event()
 
@@ -351,8 +351,8 @@ def test_answers_for_who_was_let_go(gateway: Gateway, make_host: MakeHost) -> No
             for _ in range(1_000):
                 connection.send(bytes(100_000))
 
-    host = make_host(each(behavior))
-    floods = counted(gateway, "smartgw_http2_floods_total")
+    host = make_host(per_request(behavior))
+    floods = counter_value(gateway, "smartgw_http2_floods_total")
     with Http2Client(gateway, host.hostname, reads=False) as client:
         client.request("/late")
         number = client.request("/")
@@ -360,24 +360,24 @@ def test_answers_for_who_was_let_go(gateway: Gateway, make_host: MakeHost) -> No
         client.h2.increment_flow_control_window(1 << 30)
         client.h2.increment_flow_control_window(1 << 30, number)
         client.flush()
-        wait_until(lambda: _unsent(gateway))
+        wait_until(lambda: _unsent_bytes(gateway))
         # The data sent so far allows nearly 1,000 PINGs, and another 1,000 stay below the flood
         # limit.
         client.connection.send(frame(6, 0, 0, bytes(8)) * 4_000)
-        wait_until(lambda: counted(gateway, "smartgw_http2_floods_total") > floods)
+        wait_until(lambda: counter_value(gateway, "smartgw_http2_floods_total") > floods)
         release.set()
-        wait_until(lambda: not counted(gateway, "smartgw_requests_in_flight"))
+        wait_until(lambda: not counter_value(gateway, "smartgw_requests_in_flight"))
     assert "internal gateway error" not in gateway.log()
 
 
-def _unsent(gateway: Gateway) -> int:
+def _unsent_bytes(gateway: Gateway) -> int:
     """Return the number of bytes in the kernel's send queues for the gateway's clients."""
     lines = Path("/proc/net/tcp").read_text().splitlines()[1:]
     rows = [line.split() for line in lines]
     return sum(int(row[4][:8], 16) for row in rows if row[1].endswith(f":{gateway.port:04X}"))
 
 
-def test_a_drain_ends_connections_in_order(cluster: Cluster, make_host: MakeHost) -> None:
+def test_drain_closes_connections_gracefully(cluster: Cluster, make_host: MakeHost) -> None:
     """11.1: the gateway sends GOAWAY, completes in-flight streams and then closes
     the connection.
     """
@@ -388,7 +388,7 @@ def test_a_drain_ends_connections_in_order(cluster: Cluster, make_host: MakeHost
         release.wait(30)
         connection.reply()
 
-    host = make_host(each(behavior))
+    host = make_host(per_request(behavior))
     try:
         with Http2Client(gateway, host.hostname) as client:
             number = client.request("/")
@@ -403,7 +403,7 @@ def test_a_drain_ends_connections_in_order(cluster: Cluster, make_host: MakeHost
         gateway.stop()
 
 
-def test_who_opens_windows_eagerly_is_no_flood(gateway: Gateway, make_host: MakeHost) -> None:
+def test_frequent_window_updates_are_not_a_flood(gateway: Gateway, make_host: MakeHost) -> None:
     """3.12: some clients send one or two WINDOW_UPDATE frames for every small event, and gRPC
     clients send a PING.
     """
@@ -416,14 +416,14 @@ def test_who_opens_windows_eagerly_is_no_flood(gateway: Gateway, make_host: Make
             time.sleep(0.0005)
         connection.send(b"0\r\n\r\n")
 
-    host = make_host(each(behavior))
+    host = make_host(per_request(behavior))
     with Http2Client(gateway, host.hostname) as client:
         stream = client.streams[client.request("/")]
         seen = 0
         while not stream.ended and client.receive():
-            came, seen = stream.data_frames - seen, stream.data_frames
+            new_parts, seen = stream.data_frames - seen, stream.data_frames
             windows = frame(8, 0, 0, struct.pack(">I", 1)) * 2
-            client.connection.send((windows + frame(6, 0, 0, bytes(8))) * came)
+            client.connection.send((windows + frame(6, 0, 0, bytes(8))) * new_parts)
         assert len(stream.body) == events
 
 
@@ -433,13 +433,13 @@ def test_websocket_on_a_stream(gateway: Gateway, make_host: MakeHost) -> None:
     """
 
     def echo(connection: Connection, request: Request) -> None:
-        accept(connection, request)
+        accept_websocket(connection, request)
         while True:
             if not connection.buffer:
-                connection.more()
-            connection.send(connection.take(len(connection.buffer)))
+                connection.receive()
+            connection.send(connection.read_exactly(len(connection.buffer)))
 
-    host = make_host(each(echo))
+    host = make_host(per_request(echo))
     sent = os.urandom(1_000_000)
     with Http2Client(gateway, host.hostname) as client:
         client.receive_until(lambda: client.h2.remote_settings.enable_connect_protocol)
@@ -461,10 +461,10 @@ def test_websocket_on_a_stream(gateway: Gateway, make_host: MakeHost) -> None:
         client.receive_until(lambda: stream.ended)
     (request,) = host.upstream.requests
     assert (request.method, request.raw_target) == ("GET", b"/chat")
-    assert len(base64.b64decode(request.one("sec-websocket-key"))) == 16
+    assert len(base64.b64decode(request.header("sec-websocket-key"))) == 16
 
 
-def test_a_host_without_websockets(gateway: Gateway, make_host: MakeHost) -> None:
+def test_host_without_websocket_support_is_an_error(gateway: Gateway, make_host: MakeHost) -> None:
     """3.6: a 200 instead of a 101 is an error, because the client would interpret it as an open
     WebSocket (RFC 8441 5).
     """
@@ -476,7 +476,7 @@ def test_a_host_without_websockets(gateway: Gateway, make_host: MakeHost) -> Non
         assert client.read_response(client.request("/")).status == 200
 
 
-def test_half_a_head_has_a_deadline(cluster: Cluster, make_host: MakeHost) -> None:
+def test_incomplete_header_block_times_out(cluster: Cluster, make_host: MakeHost) -> None:
     """3.11: the connection is closed if a header block is not completed in time, regardless of
     other requests on it.
     """
@@ -492,7 +492,7 @@ def test_half_a_head_has_a_deadline(cluster: Cluster, make_host: MakeHost) -> No
         gateway.stop()
 
 
-def test_the_preface_may_come_in_parts(gateway: Gateway, make_host: MakeHost) -> None:
+def test_fragmented_preface_is_accepted(gateway: Gateway, make_host: MakeHost) -> None:
     """3.12: cleartext HTTP/2 is detected by its preface, even if the preface is fragmented."""
     host = make_host()
     with gateway.downstream() as client:
@@ -507,7 +507,7 @@ def test_the_preface_may_come_in_parts(gateway: Gateway, make_host: MakeHost) ->
     assert host
 
 
-def test_nothing_is_smuggled_behind_an_upgrade(gateway: Gateway, make_host: MakeHost) -> None:
+def test_no_request_smuggling_through_upgrade(gateway: Gateway, make_host: MakeHost) -> None:
     """3.6, 3.12: data sent before a WebSocket is open must not start a request at the host, because
     another client would receive the response.
     """
@@ -516,7 +516,7 @@ def test_nothing_is_smuggled_behind_an_upgrade(gateway: Gateway, make_host: Make
         time.sleep(0.2)
         connection.reply(request.raw_target)
 
-    host = make_host(each(behavior))
+    host = make_host(per_request(behavior))
     fields = ((":protocol", "websocket"), ("sec-websocket-version", "13"))
     smuggled = f"GET /smuggled HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n"
     with Http2Client(gateway, host.hostname) as client:
@@ -527,47 +527,47 @@ def test_nothing_is_smuggled_behind_an_upgrade(gateway: Gateway, make_host: Make
 
 
 @pytest.fixture(scope="module")
-def small(cluster: Cluster) -> Iterator[Gateway]:
+def limited_gateway(cluster: Cluster) -> Iterator[Gateway]:
     """A gateway with low per-address limits."""
-    made = cluster.gateway({"limits": {"memory_mib": 200, "connections_per_address": 8}})
-    yield made
-    made.stop()
+    instance = cluster.gateway({"limits": {"memory_mib": 200, "connections_per_address": 8}})
+    yield instance
+    instance.stop()
 
 
-def hoard(client: Http2Client, taken: int) -> bool:
+def leave_responses_unread(client: Http2Client, bytes_to_read: int) -> bool:
     """Request 120 responses and read only `bytes_to_read` bytes of each.
 
     Returns whether the connection survived.
     """
-    client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: taken})
+    client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: bytes_to_read})
     client.h2.increment_flow_control_window(1 << 30)
     with contextlib.suppress(OSError):
         for _ in range(120):
             stream = client.streams[client.request()]
-            while not (stream.status and len(stream.body) == taken) and client.receive():
+            while not (stream.status and len(stream.body) == bytes_to_read) and client.receive():
                 pass
     return not client.connection.ended
 
 
-@pytest.mark.parametrize("taken", [0, 249_999])
-def test_unread_responses_have_a_bound(small: Gateway, make_host: MakeHost, taken: int) -> None:
+@pytest.mark.parametrize("bytes_to_read", [0, 249_999])
+def test_unread_responses_are_limited(limited_gateway: Gateway, make_host: MakeHost, bytes_to_read: int) -> None:
     """3.12: without a limit, a few KiB of requests could pin 30 MiB per connection, even if the
     client leaves only the last byte of each response unread.
     """
-    host = make_host(each(lambda connection, _: connection.reply(bytes(250_000))))
-    floods = counted(small, "smartgw_http2_floods_total")
+    host = make_host(per_request(lambda connection, _: connection.reply(bytes(250_000))))
+    floods = counter_value(limited_gateway, "smartgw_http2_floods_total")
 
-    def another() -> Http2Client:
-        return clients.enter_context(Http2Client(small, host.hostname, reads=False))
+    def new_client() -> Http2Client:
+        return clients.enter_context(Http2Client(limited_gateway, host.hostname, reads=False))
 
     with contextlib.ExitStack() as clients:
-        assert hoard(another(), taken)
-        assert not all(hoard(another(), taken) for _ in range(7))
-    assert counted(small, "smartgw_http2_floods_total") == floods + 1
-    wait_until(lambda: not counted(small, "smartgw_connections"))
+        assert leave_responses_unread(new_client(), bytes_to_read)
+        assert not all(leave_responses_unread(new_client(), bytes_to_read) for _ in range(7))
+    assert counter_value(limited_gateway, "smartgw_http2_floods_total") == floods + 1
+    wait_until(lambda: not counter_value(limited_gateway, "smartgw_connections"))
 
 
-def test_unread_responses_end_with_their_connection(gateway: Gateway, make_host: MakeHost) -> None:
+def test_unread_responses_are_freed_when_connection_closes(gateway: Gateway, make_host: MakeHost) -> None:
     """3.12: reference cycles among blocked streams, relays and unfinished requests used to keep 19
     MiB per connection alive until garbage collection.
     """
@@ -576,33 +576,33 @@ def test_unread_responses_end_with_their_connection(gateway: Gateway, make_host:
         if request.raw_target == b"/":
             connection.reply(bytes(1_000_000))
         else:
-            accept(connection, request)
-            connection.ended()
+            accept_websocket(connection, request)
+            connection.wait_closed()
             raise EOFError
 
-    host = make_host(each(behavior))
+    host = make_host(per_request(behavior))
     fields = ((":protocol", "websocket"), ("sec-websocket-version", "13"))
     sizes = []
     for _ in range(4):
         with Http2Client(gateway, host.hostname, reads=False) as client:
             client.request("/socket", "CONNECT", *fields, end=False)
             client.request("/", "POST", ("content-length", "0"), end=False)
-            assert hoard(client, 0)
+            assert leave_responses_unread(client, 0)
             assert client.streams[1].status == 200
-        wait_until(lambda: not counted(gateway, "smartgw_connections"))
+        wait_until(lambda: not counter_value(gateway, "smartgw_connections"))
         sizes.append(gateway.rss())
     assert sizes[-1] - sizes[0] < 35 << 20
 
 
-def test_websockets_count_as_connections(small: Gateway, make_host: MakeHost) -> None:
+def test_websockets_count_as_connections(limited_gateway: Gateway, make_host: MakeHost) -> None:
     """3.11, 3.12: each WebSocket occupies a host connection but is not an in-flight request."""
 
     def behavior(connection: Connection, request: Request) -> None:
         if request.raw_target == b"/no":
             connection.reply(b"", "403 Forbidden")
         else:
-            accept(connection, request)
-            connection.ended()
+            accept_websocket(connection, request)
+            connection.wait_closed()
             raise EOFError
 
     def status(target: str = "/") -> int:
@@ -611,9 +611,9 @@ def test_websockets_count_as_connections(small: Gateway, make_host: MakeHost) ->
         client.receive_until(lambda: stream.status)
         return stream.status
 
-    host = make_host(each(behavior))
-    with Http2Client(small, host.hostname) as client:
+    host = make_host(per_request(behavior))
+    with Http2Client(limited_gateway, host.hostname) as client:
         assert [status() for _ in range(8)] == [200] * 7 + [503]
         client.h2.reset_stream(1, 8)
         assert [status("/no"), status("/no"), status(), status()] == [403, 403, 200, 503]
-    wait_until(lambda: not counted(small, "smartgw_connections"))
+    wait_until(lambda: not counter_value(limited_gateway, "smartgw_connections"))

@@ -19,17 +19,17 @@ from smartgw_hosts.registry.token_bucket import TokenBucket
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, MakeHost, wait_until
 from tests.support.http2 import Http2Client
 from tests.support.http2_hosts import Http2HostConnection, http2_script
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 from tests.support.upstreams import HANDSHAKE, serve
 
 _REFUSED, _CANCEL = 7, 8
 
 
-def test_what_a_host_has_not_begun_goes_again(gateway: Gateway, make_host: MakeHost) -> None:
+def test_unprocessed_request_is_retried(gateway: Gateway, make_host: MakeHost) -> None:
     """3.13: a write is retried once after REFUSED_STREAM or a GOAWAY that excludes it, but not
     after any other reset.
     """
-    seen: Counter[bytes] = Counter()
+    attempts: Counter[bytes] = Counter()
     bodies: dict[int, bytes] = {}
     paths: dict[int, bytes] = {}
 
@@ -42,10 +42,10 @@ def test_what_a_host_has_not_begun_goes_again(gateway: Gateway, make_host: MakeH
         elif isinstance(event, ev.StreamEnded):
             number = event.stream_id
             path = paths[number]
-            seen[path] += 1
-            if path == b"/reset" or (path == b"/refused" and seen[path] == 1):
+            attempts[path] += 1
+            if path == b"/reset" or (path == b"/refused" and attempts[path] == 1):
                 host.h2.reset_stream(number, _REFUSED if path == b"/refused" else _CANCEL)
-            elif path == b"/goaway" and seen[path] == 1:
+            elif path == b"/goaway" and attempts[path] == 1:
                 host.h2.close_connection(last_stream_id=number - 2)
                 host.flush()
                 raise EOFError
@@ -59,7 +59,7 @@ def test_what_a_host_has_not_begun_goes_again(gateway: Gateway, make_host: MakeH
         assert (answer.status, answer.body) == (200, b"once")
     answer = gateway.request(host.hostname, "/reset", "POST", body=b"once")
     assert (answer.status, answer.header("x-smartgw-request-sent")) == (502, "full")
-    assert seen == {b"/refused": 2, b"/goaway": 2, b"/reset": 1}
+    assert attempts == {b"/refused": 2, b"/goaway": 2, b"/reset": 1}
 
 
 def test_a_large_refused_request_is_safe_to_retry(gateway: Gateway, make_host: MakeHost) -> None:
@@ -86,20 +86,20 @@ def test_a_large_refused_request_is_safe_to_retry(gateway: Gateway, make_host: M
     assert (started.status, started.header("x-smartgw-request-sent")) == (502, "full")
 
 
-def test_what_has_not_left_goes_again(gateway: Gateway, make_host: MakeHost) -> None:
+def test_unsent_request_is_retried(gateway: Gateway, make_host: MakeHost) -> None:
     """13.9: a write queued on a congested connection moves to another connection if the first
     breaks.
     """
-    broken, seen = threading.Event(), Counter[bytes]()
+    broken, attempts = threading.Event(), Counter[bytes]()
 
     def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
             path = dict(event.headers)[b":path"]
-            seen[path] += 1
+            attempts[path] += 1
             if path == b"/big":
                 host.h2.increment_flow_control_window(1 << 30)
                 host.flush()
-                assert broken.wait(PATIENCE)
+                assert broken.wait(WAIT_TIMEOUT)
                 host.connection.reset()
                 raise EOFError
         elif isinstance(event, ev.StreamEnded):
@@ -119,13 +119,13 @@ def test_what_has_not_left_goes_again(gateway: Gateway, make_host: MakeHost) -> 
         wait_until(in_flight)
         broken.set()
         assert small.result().status == 200
-        big.socket.settimeout(PATIENCE)
+        big.socket.settimeout(WAIT_TIMEOUT)
         answer = big.read_response("POST")
         assert (answer.status, answer.header("x-smartgw-request-sent")) == (502, "partial")
-    assert seen == {b"/big": 1, b"/small": 1}
+    assert attempts == {b"/big": 1, b"/small": 1}
 
 
-def test_interim_answers_and_trailers_pass(gateway: Gateway, make_host: MakeHost) -> None:
+def test_interim_responses_and_trailers_are_forwarded(gateway: Gateway, make_host: MakeHost) -> None:
     """3.13: both HTTP/1.1 and HTTP/2 clients receive them."""
 
     def behavior(host: Http2HostConnection, event: ev.Event) -> None:
@@ -147,7 +147,7 @@ def test_interim_answers_and_trailers_pass(gateway: Gateway, make_host: MakeHost
 
 
 @pytest.mark.parametrize(
-    ("parts", "end", "whole"),
+    ("parts", "end", "complete"),
     [
         ([b"abcd"], "data", True),
         ([b"ab", b"", b"cd"], "data", True),
@@ -158,8 +158,8 @@ def test_interim_answers_and_trailers_pass(gateway: Gateway, make_host: MakeHost
         ([], "reset", False),
     ],
 )
-def test_a_response_that_comes_in_one_read(
-    gateway: Gateway, make_host: MakeHost, parts: list[bytes], end: str, whole: bool
+def test_response_received_in_a_single_read(
+    gateway: Gateway, make_host: MakeHost, parts: list[bytes], end: str, complete: bool
 ) -> None:
     """3.13: the response is forwarded in full, and the client can detect a length mismatch."""
 
@@ -167,8 +167,8 @@ def test_a_response_that_comes_in_one_read(
         if isinstance(event, ev.StreamEnded):
             number = event.stream_id
             host.h2.send_headers(number, [(":status", "200"), ("content-length", "4")])
-            for place, part in enumerate(parts, 1):
-                host.h2.send_data(number, part, end_stream=end == "data" and place == len(parts))
+            for position, part in enumerate(parts, 1):
+                host.h2.send_data(number, part, end_stream=end == "data" and position == len(parts))
             if end == "trailers":
                 host.h2.send_headers(number, [("x-sum", "4")], end_stream=True)
             elif end == "reset":
@@ -177,41 +177,41 @@ def test_a_response_that_comes_in_one_read(
 
     host = make_host(http2_script(behavior), http2=True)
     answer = gateway.request(host.hostname, "/", "POST", body=b"once")
-    assert (answer.status == 200 and answer.complete) == whole
-    assert (answer.body == b"abcd") == whole
+    assert (answer.status == 200 and answer.complete) == complete
+    assert (answer.body == b"abcd") == complete
 
 
-def test_what_is_never_indexed_stays_so(gateway: Gateway, make_host: MakeHost) -> None:
+def test_never_indexed_flag_is_preserved(gateway: Gateway, make_host: MakeHost) -> None:
     """3.13: a never-indexed header stays never-indexed in both directions (RFC 7541 7.1.3)."""
-    asked: list[Any] = []
+    received: list[Any] = []
 
     def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
-            asked.extend(event.headers)
+            received.extend(event.headers)
             cookie: Any = NeverIndexedHeaderTuple("set-cookie", "a=b; Domain=example.test")
             host.respond(event.stream_id, headers=[cookie, ("x-plain", "1")])
 
-    def kept_out(fields: Iterable[Any]) -> list[bytes]:
+    def never_indexed_names(fields: Iterable[Any]) -> list[bytes]:
         # Per-request gateway headers are not indexed either, as they would only evict useful
         # entries.
-        own = b"x-request-id", b"x-ratelimit-remaining", b"ratelimit"
-        return [field[0] for field in fields if not field.indexable and field[0] not in own]
+        gateway_headers = b"x-request-id", b"x-ratelimit-remaining", b"ratelimit"
+        return [field[0] for field in fields if not field.indexable and field[0] not in gateway_headers]
 
     host = make_host(http2_script(behavior), http2=True)
     # First send the same header without the flag, so that the cached entry is indexable.
-    marked: Any = NeverIndexedHeaderTuple("x-key", "abc")
-    for field in (("x-key", "abc"), marked):
+    sensitive_header: Any = NeverIndexedHeaderTuple("x-key", "abc")
+    for field in (("x-key", "abc"), sensitive_header):
         with Http2Client(gateway, host.hostname) as client:
             answer = client.read_response(client.request("/", "GET", field))
-    assert kept_out(asked) == [b"x-key"]
-    assert kept_out(answer.headers) == [b"set-cookie"]
+    assert never_indexed_names(received) == [b"x-key"]
+    assert never_indexed_names(answer.headers) == [b"set-cookie"]
 
 
-def test_streams_hold_back_only_themselves(gateway: Gateway, make_host: MakeHost) -> None:
+def test_stalled_stream_does_not_block_others(gateway: Gateway, make_host: MakeHost) -> None:
     """3.13: a stalled client or host does not block other streams on the connection, and the
     gateway buffers little data.
     """
-    left: dict[int, int] = {}
+    remaining: dict[int, int] = {}
     sent: Counter[int] = Counter()
 
     def behavior(host: Http2HostConnection, event: ev.Event) -> None:
@@ -219,10 +219,10 @@ def test_streams_hold_back_only_themselves(gateway: Gateway, make_host: MakeHost
             fields = dict(event.headers)
             if fields[b":path"] == b"/endless":
                 host.h2.send_headers(event.stream_id, [(":status", "200")])
-                left[event.stream_id] = 100_000_000
+                remaining[event.stream_id] = 100_000_000
             elif fields[b":method"] == b"GET":
                 host.respond(event.stream_id)
-        for number in left:
+        for number in remaining:
             while (size := min(host.h2.local_flow_control_window(number), 16_384)) > 0:
                 host.h2.send_data(number, bytes(size))
                 sent[number] += size
@@ -233,7 +233,7 @@ def test_streams_hold_back_only_themselves(gateway: Gateway, make_host: MakeHost
         for _ in range(8):
             client.request("/endless")
         client.receive_until(
-            lambda: sum(len(one.body) for one in client.streams.values()) >= 65_535
+            lambda: sum(len(stream.body) for stream in client.streams.values()) >= 65_535
         )
         upload = client.request("/", "POST", end=False)
         while (size := min(client.h2.local_flow_control_window(upload), 16_384)) > 0:
@@ -246,7 +246,7 @@ def test_streams_hold_back_only_themselves(gateway: Gateway, make_host: MakeHost
     assert max(sent.values()) < 2_000_000
 
 
-def test_the_window_of_a_response_grows(gateway: Gateway, make_host: MakeHost) -> None:
+def test_response_window_grows(gateway: Gateway, make_host: MakeHost) -> None:
     """3.13: a long round-trip time to the host does not limit a download."""
     windows: list[int] = []
     ended = threading.Event()
@@ -271,7 +271,7 @@ def test_the_window_of_a_response_grows(gateway: Gateway, make_host: MakeHost) -
     assert windows[0] == 262_144 < windows[-1]
 
 
-def test_an_app_that_is_taken_from_a_host(
+def test_revoking_an_app_closes_only_its_streams(
     gateway: Gateway, cluster: Cluster, make_host: MakeHost
 ) -> None:
     """1.4: the app's streams are closed, while the host's other app keeps using the connection."""
@@ -284,39 +284,39 @@ def test_an_app_that_is_taken_from_a_host(
     apps = cluster.new_app(), cluster.new_app()
     host = make_host(http2_script(behavior), app=apps, http2=True)
     with Http2Client(gateway, host.hostname) as client:
-        kept, gone = (
+        retained, removed = (
             client.streams[client.request(hostname=f"{app}.{BASE_DOMAIN}")] for app in apps
         )
-        client.receive_until(lambda: kept.status and gone.status)
+        client.receive_until(lambda: retained.status and removed.status)
         cluster.grant(host, apps[0])
-        client.receive_until(lambda: gone.ended)
-        assert gone.reset is not None
-        assert not kept.ended
+        client.receive_until(lambda: removed.ended)
+        assert removed.reset is not None
+        assert not retained.ended
 
 
-def test_clients_who_leave_are_no_flood_to_a_host(gateway: Gateway, make_host: MakeHost) -> None:
+def test_client_resets_do_not_trigger_hosts_flood_protection(gateway: Gateway, make_host: MakeHost) -> None:
     """3.13: HTTP/2 servers close a connection after 1,000 rapid resets, so the gateway switches to
     a new connection first.
     """
-    asked: Counter[int] = Counter()
-    borne: defaultdict[int, TokenBucket] = defaultdict(lambda: TokenBucket(33, 1_000))
+    received: Counter[int] = Counter()
+    reset_budgets: defaultdict[int, TokenBucket] = defaultdict(lambda: TokenBucket(33, 1_000))
     attacks: list[bool] = []
 
     def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         number = host.connection.number
         if isinstance(event, ev.RequestReceived):
-            asked[number] += 1
+            received[number] += 1
         elif isinstance(event, ev.StreamReset):
-            attacks.append(borne[number].take(time.monotonic()) > 0)
+            attacks.append(reset_budgets[number].take(time.monotonic()) > 0)
 
     def has_all(number: int) -> bool:
-        return asked.total() == number
+        return received.total() == number
 
     host = make_host(http2_script(behavior), http2=True)
     for _ in range(2):
         with Http2Client(gateway, host.hostname) as client:
             for _ in range(6):
-                before = asked.total()
+                before = received.total()
                 numbers = [client.request() for _ in range(100)]
                 wait_until(partial(has_all, before + 100))
                 for number in numbers:
@@ -326,18 +326,18 @@ def test_clients_who_leave_are_no_flood_to_a_host(gateway: Gateway, make_host: M
     assert not any(attacks)
 
 
-def test_a_host_that_floods_is_let_go(gateway: Gateway, make_host: MakeHost) -> None:
+def test_flooding_host_is_disconnected(gateway: Gateway, make_host: MakeHost) -> None:
     """3.13: a host that sends thousands of PINGs loses its connection and all streams on it."""
-    calm = threading.Event()
+    stop_flooding = threading.Event()
 
     def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         if isinstance(event, ev.StreamEnded):
-            if calm.is_set():
+            if stop_flooding.is_set():
                 host.respond(event.stream_id)
                 return
             for _ in range(5_000):
                 host.h2.ping(bytes(8))
-            calm.set()
+            stop_flooding.set()
             host.flush()
 
     host = make_host(http2_script(behavior), http2=True)
@@ -370,8 +370,8 @@ def test_websockets_to_hosts(gateway: Gateway, make_host: MakeHost) -> None:
             host.h2.end_stream(event.stream_id)
         host.flush()
 
-    offers = {h2.settings.SettingCodes.ENABLE_CONNECT_PROTOCOL: 1}
-    host = make_host(http2_script(behavior, offers), http2=True)
+    host_settings = {h2.settings.SettingCodes.ENABLE_CONNECT_PROTOCOL: 1}
+    host = make_host(http2_script(behavior, host_settings), http2=True)
     with Http2Client(gateway, host.hostname) as client:
         client.receive_until(lambda: client.h2.remote_settings.enable_connect_protocol)
         fields = ((":protocol", "websocket"), ("sec-websocket-version", "13"))
@@ -386,7 +386,7 @@ def test_websockets_to_hosts(gateway: Gateway, make_host: MakeHost) -> None:
         client.receive_until(lambda: stream.ended)
 
 
-def test_a_refused_websocket_holds_no_stream(gateway: Gateway, make_host: MakeHost) -> None:
+def test_rejected_websocket_releases_its_stream(gateway: Gateway, make_host: MakeHost) -> None:
     """3.13: the host is not required to reset the stream (RFC 9113 8.1), so streams could
     run out.
     """
@@ -395,8 +395,8 @@ def test_a_refused_websocket_holds_no_stream(gateway: Gateway, make_host: MakeHo
         if isinstance(event, ev.RequestReceived):
             host.respond(event.stream_id, b"%d" % host.h2.open_inbound_streams, status="403")
 
-    offers = {h2.settings.SettingCodes.ENABLE_CONNECT_PROTOCOL: 1}
-    host = make_host(http2_script(behavior, offers), http2=True)
+    host_settings = {h2.settings.SettingCodes.ENABLE_CONNECT_PROTOCOL: 1}
+    host = make_host(http2_script(behavior, host_settings), http2=True)
     for _ in range(2):
         with gateway.downstream() as client:
             client.send(HANDSHAKE.format(hostname=host.hostname).encode())

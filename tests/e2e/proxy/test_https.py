@@ -15,9 +15,9 @@ import pytest
 from tests.support.gateway import BASE_DOMAIN, Cluster, MakeHost, wait_until
 from tests.support.policy_gateway import PolicyGateway
 from tests.support.raw_http import Downstream
-from tests.support.servers import PATIENCE, free_port
-from tests.support.tls import TlsDownstream, ask, trusting, write_certificate
-from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, each
+from tests.support.servers import WAIT_TIMEOUT, free_port
+from tests.support.tls import TlsDownstream, https_get, client_context, write_certificate
+from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, per_request
 
 
 class Site:
@@ -26,12 +26,12 @@ class Site:
     def __init__(self, cluster: Cluster, folder: Path) -> None:
         self.folder = folder
         self.port = free_port()
-        one = write_certificate(folder)
+        wildcard = write_certificate(folder)
         other = write_certificate(folder, "other", ["only.smart-app.test"])
         self.gateway = cluster.gateway(
             {
                 "listen": {"https": [f"127.0.0.1:{self.port}"]},
-                "certs": {"files": [one, other], "hsts_max_age": 600},
+                "certs": {"files": [wildcard, other], "hsts_max_age": 600},
             }
         )
 
@@ -42,20 +42,20 @@ class Site:
 
 @pytest.fixture(scope="module")
 def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    made = Site(cluster, tmp_path_factory.mktemp("tls"))
-    yield made
-    made.gateway.stop()
+    instance = Site(cluster, tmp_path_factory.mktemp("tls"))
+    yield instance
+    instance.gateway.stop()
 
 
-def test_an_app_over_tls(site: Site, make_host: MakeHost) -> None:
+def test_app_is_served_over_tls(site: Site, make_host: MakeHost) -> None:
     """9.4: the app is served as over plain HTTP, and can see that the client used HTTPS."""
     host = make_host()
-    answer = ask(site.gateway, site.port, host.hostname, "/a%2Fb?")
+    answer = https_get(site.gateway, site.port, host.hostname, "/a%2Fb?")
     assert (answer.status, answer.complete) == (200, True)
     assert answer.header("strict-transport-security") == "max-age=600"
     (request,) = host.upstream.requests
-    assert (request.raw_target, request.one("x-forwarded-proto")) == (b"/a%2Fb?", "https")
-    assert "proto=https" in request.one("forwarded")
+    assert (request.raw_target, request.header("x-forwarded-proto")) == (b"/a%2Fb?", "https")
+    assert "proto=https" in request.header("forwarded")
 
 
 def test_large_bodies_pass_both_ways(site: Site, make_host: MakeHost) -> None:
@@ -72,7 +72,7 @@ def test_large_bodies_pass_both_ways(site: Site, make_host: MakeHost) -> None:
     assert request.body == body
 
 
-def test_a_name_without_a_certificate_gets_an_alert(site: Site) -> None:
+def test_name_without_certificate_gets_tls_alert(site: Site) -> None:
     """9.8: the gateway never presents an unrelated certificate, and a metric counts the failure."""
     for name in ("a.b.smart-app.test", "www.example.com"):
         with pytest.raises(ssl.SSLError, match=r"(?i)unrecognized.name"):
@@ -81,16 +81,16 @@ def test_a_name_without_a_certificate_gets_an_alert(site: Site) -> None:
     assert b'smartgw_tls_handshake_failures_total{reason="unknown_name"} 2' in metrics
 
 
-def test_the_exact_name_comes_first(site: Site) -> None:
+def test_exact_name_beats_wildcard(site: Site) -> None:
     """9.8: an exact-name certificate takes precedence over a wildcard."""
-    for name, shown in (("only", "only.smart-app.test"), ("shop", BASE_DOMAIN), ("", BASE_DOMAIN)):
+    for name, expected_name in (("only", "only.smart-app.test"), ("shop", BASE_DOMAIN), ("", BASE_DOMAIN)):
         with TlsDownstream(site.address, f"{name}.{BASE_DOMAIN}" if name else "") as client:
-            found = client.socket.getpeercert()
-            assert found is not None
-            assert ("DNS", shown) in found["subjectAltName"]
+            result = client.socket.getpeercert()
+            assert result is not None
+            assert ("DNS", expected_name) in result["subjectAltName"]
 
 
-def test_a_name_that_the_certificate_has_not_is_misdirected(
+def test_hostname_not_covered_by_certificate_gets_421(
     site: Site, make_host: MakeHost
 ) -> None:
     """9.4: the 421 makes a browser open a new connection. The existing connection stays usable."""
@@ -117,12 +117,12 @@ def test_plain_http_is_redirected(site: Site, make_host: MakeHost) -> None:
     assert answer.header("x-ratelimit-limit")
     assert not answer.header_values("strict-transport-security")
     assert site.gateway.request(host.hostname, "/.well-known/acme-challenge/x").status == 200
-    found = json.loads(site.gateway.internal(f"/api/v3/explain?host={host.hostname}")[1])
-    told = {step["step"]: step["result"] for step in found["steps"]}
-    assert told["secure"].endswith(f"https://{host.hostname}:{site.port}/")
+    result = json.loads(site.gateway.internal(f"/api/v3/explain?host={host.hostname}")[1])
+    steps = {step["step"]: step["result"] for step in result["steps"]}
+    assert steps["secure"].endswith(f"https://{host.hostname}:{site.port}/")
 
 
-def test_an_app_may_have_both(cluster: Cluster, make_host: MakeHost, tmp_path: Path) -> None:
+def test_app_can_allow_plain_http(cluster: Cluster, make_host: MakeHost, tmp_path: Path) -> None:
     """9.4: an app can opt in to plain HTTP. Preflights are never redirected, because browsers treat
     a redirect as a rejection.
     """
@@ -132,26 +132,26 @@ def test_an_app_may_have_both(cluster: Cluster, make_host: MakeHost, tmp_path: P
         plain.app: {"plain_http": True},
         listed.app: {"origins": ["https://a.example"]},
     }
-    made = PolicyGateway(cluster, policies, {"listen": listen, "certs": {"files": files}})
-    (gateway,) = cluster.start(made)
+    instance = PolicyGateway(cluster, policies, {"listen": listen, "certs": {"files": files}})
+    (gateway,) = cluster.start(instance)
     try:
         cluster.wait_healthy(plain, listed)
         assert gateway.request(plain.hostname).status == 200
-        asked = ("Origin: https://a.example", "Access-Control-Request-Method: PUT")
-        assert gateway.request(listed.hostname, "/", "OPTIONS", *asked).status == 204
-        assert gateway.request(listed.hostname, "/", "GET", asked[0]).status == 308
+        preflight_headers = ("Origin: https://a.example", "Access-Control-Request-Method: PUT")
+        assert gateway.request(listed.hostname, "/", "OPTIONS", *preflight_headers).status == 204
+        assert gateway.request(listed.hostname, "/", "GET", preflight_headers[0]).status == 308
     finally:
         gateway.stop()
 
 
 def test_old_and_weak_tls_is_refused(site: Site) -> None:
     """9.4: only TLS 1.2 and 1.3 with forward secrecy are accepted."""
-    weak = trusting()
+    weak = client_context()
     weak.maximum_version = ssl.TLSVersion.TLSv1_2
     weak.set_ciphers("AES128-GCM-SHA256:AES256-SHA:ECDHE-ECDSA-AES128-SHA")
     with pytest.raises(ssl.SSLError):
         TlsDownstream(site.address, context=weak)
-    good = trusting("http/1.1")
+    good = client_context("http/1.1")
     good.maximum_version = ssl.TLSVersion.TLSv1_2
     with TlsDownstream(site.address, context=good) as client:
         assert client.socket.version() == "TLSv1.2"
@@ -163,7 +163,7 @@ def test_key_exchanges_are_cheap(site: Site) -> None:
     the others.
     """
     for group, served in (("prime256v1", True), ("secp384r1", False), ("secp521r1", False)):
-        context = trusting()
+        context = client_context()
         context.set_ecdh_curve(group)
         try:
             TlsDownstream(site.address, context=context).close()
@@ -173,12 +173,12 @@ def test_key_exchanges_are_cheap(site: Site) -> None:
             assert served
 
 
-def test_a_hello_may_come_in_pieces(site: Site) -> None:
+def test_fragmented_client_hello_is_accepted(site: Site) -> None:
     """3.11, 9.4: a ClientHello may arrive byte by byte or in several records. An oversized
     ClientHello is rejected immediately.
     """
     outgoing = ssl.MemoryBIO()
-    client = trusting().wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname=f"a.{BASE_DOMAIN}")
+    client = client_context().wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname=f"a.{BASE_DOMAIN}")
     with contextlib.suppress(ssl.SSLWantReadError):
         client.do_handshake()
     hello = outgoing.read()
@@ -186,14 +186,14 @@ def test_a_hello_may_come_in_pieces(site: Site) -> None:
     records = b"".join(hello[:3] + len(part).to_bytes(2, "big") + part for part in parts)
     answers = ((hello, 1, b"\x16"), (records, 500, b"\x16"), (b"\x16\3\1\xff\xff\1", 9, b"\x15"))
     for data, step, answer in answers:
-        with socket.create_connection(site.address, PATIENCE) as sock:
+        with socket.create_connection(site.address, WAIT_TIMEOUT) as sock:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             for start in range(0, len(data), step):
                 sock.sendall(data[start : start + step])
             assert sock.recv(1) == answer
 
 
-def test_a_changed_file_comes_into_force(site: Site, make_host: MakeHost) -> None:
+def test_changed_certificate_file_is_reloaded(site: Site, make_host: MakeHost) -> None:
     """9.4, 9.7: no restart is needed, open connections are unaffected, and invalid files are
     ignored.
     """
@@ -202,36 +202,36 @@ def test_a_changed_file_comes_into_force(site: Site, make_host: MakeHost) -> Non
         before = client.socket.getpeercert(binary_form=True)
         write_certificate(site.folder)
 
-        def shown() -> bytes | None:
+        def served_certificate() -> bytes | None:
             with TlsDownstream(site.address, host.hostname) as other:
                 return other.socket.getpeercert(binary_form=True)
 
-        wait_until(lambda: shown() != before, description="the other certificate")
-        after = shown()
+        wait_until(lambda: served_certificate() != before, description="the other certificate")
+        after = served_certificate()
         client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         assert client.read_response().status == 200
         (site.folder / "site.pem").write_text("nothing")
         wait_until(lambda: "site.pem is refused" in str(site.gateway.problems()))
-        assert shown() == after
+        assert served_certificate() == after
     write_certificate(site.folder)
     wait_until(lambda: "site.pem" not in str(site.gateway.problems()))
 
 
-def test_a_reload_takes_in_other_certificates(site: Site) -> None:
+def test_sighup_loads_new_certificates(site: Site) -> None:
     """11.1, 9.4: SIGHUP loads the certificates listed in the current settings."""
     text = site.gateway.config.read_text()
     files = write_certificate(site.folder, "later", ["later.smart-app.test"])
     site.gateway.config.write_text(text.replace(str(site.folder / "other"), files["key"][:-4]))
 
-    def shown() -> object:
+    def served_certificate() -> object:
         with TlsDownstream(site.address, "later.smart-app.test") as client:
-            found = client.socket.getpeercert()
-        return found and found["subjectAltName"]
+            result = client.socket.getpeercert()
+        return result and result["subjectAltName"]
 
-    assert shown() != (("DNS", "later.smart-app.test"),)
+    assert served_certificate() != (("DNS", "later.smart-app.test"),)
     try:
         site.gateway.signal(signal.SIGHUP)
-        wait_until(lambda: shown() == (("DNS", "later.smart-app.test"),))
+        wait_until(lambda: served_certificate() == (("DNS", "later.smart-app.test"),))
     finally:
         site.gateway.config.write_text(text)
         site.gateway.signal(signal.SIGHUP)
@@ -241,13 +241,13 @@ def test_websocket_over_tls(site: Site, make_host: MakeHost) -> None:
     """3.6: a WebSocket over TLS relays bytes and closes when the client does."""
 
     def echo(connection: Connection, request: Request) -> None:
-        accept(connection, request)
+        accept_websocket(connection, request)
         while True:
             if not connection.buffer:
-                connection.more()
-            connection.send(connection.take(len(connection.buffer)))
+                connection.receive()
+            connection.send(connection.read_exactly(len(connection.buffer)))
 
-    host = make_host(each(echo))
+    host = make_host(per_request(echo))
     sent = bytes(range(256)) * 512
     with TlsDownstream(site.address, host.hostname) as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
@@ -256,7 +256,7 @@ def test_websocket_over_tls(site: Site, make_host: MakeHost) -> None:
         assert client.read_exactly(len(sent)) == sent
 
 
-def test_an_early_answer_reaches_who_is_still_sending(site: Site, make_host: MakeHost) -> None:
+def test_early_response_reaches_client_that_is_still_uploading(site: Site, make_host: MakeHost) -> None:
     """3.6: the gateway sends close_notify and keeps reading the upload for a while, because a reset
     would discard the response.
     """
@@ -264,7 +264,7 @@ def test_an_early_answer_reaches_who_is_still_sending(site: Site, make_host: Mak
     def refuse(connection: Connection, request: Request) -> None:
         connection.reply(b"too large", "413 Content Too Large", "Connection: close")
 
-    host = make_host(each(refuse))
+    host = make_host(per_request(refuse))
     with TlsDownstream(site.address, host.hostname) as client:
         head = f"POST / HTTP/1.1\r\nHost: {host.hostname}\r\nContent-Length: 100000000\r\n\r\n"
         client.send(head.encode())
@@ -274,26 +274,26 @@ def test_an_early_answer_reaches_who_is_still_sending(site: Site, make_host: Mak
         assert client.read_response("POST").status == 413
 
 
-def test_silent_clients_do_not_keep_others_out(site: Site, make_host: MakeHost) -> None:
+def test_stalled_handshakes_do_not_block_other_clients(site: Site, make_host: MakeHost) -> None:
     """3.11: pending handshakes are limited, and an address's slowest handshake is dropped first."""
     host = make_host()
-    silent = []
+    idle_clients = []
     try:
         for _ in range(600):
-            silent.append(Downstream(site.address))
-        assert ask(site.gateway, site.port, host.hostname).status == 200
-        assert silent[0].closed()
+            idle_clients.append(Downstream(site.address))
+        assert https_get(site.gateway, site.port, host.hostname).status == 200
+        assert idle_clients[0].closed()
         _, metrics = site.gateway.internal("/metrics")
         assert b'smartgw_tls_handshake_failures_total{reason="overloaded"} 0\n' not in metrics
     finally:
-        for one in silent:
-            one.close()
+        for wildcard in idle_clients:
+            wildcard.close()
 
 
-def test_a_name_that_is_no_ascii_is_not_logged(site: Site) -> None:
+def test_non_ascii_server_name_is_not_logged(site: Site) -> None:
     """9.8: the client gets an alert, and cannot fill the disk by sending such names."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-    tls = trusting().wrap_bio(incoming, outgoing, server_hostname="aaaa.smart-app.test")
+    tls = client_context().wrap_bio(incoming, outgoing, server_hostname="aaaa.smart-app.test")
     with pytest.raises(ssl.SSLWantReadError):
         tls.do_handshake()
     with Downstream(site.address) as client:
@@ -302,7 +302,7 @@ def test_a_name_that_is_no_ascii_is_not_logged(site: Site) -> None:
     assert "UnicodeDecodeError" not in site.gateway.log()
 
 
-def test_workers_behind_a_balancer(cluster: Cluster, make_host: MakeHost, tmp_path: Path) -> None:
+def test_tls_workers_behind_load_balancer(cluster: Cluster, make_host: MakeHost, tmp_path: Path) -> None:
     """11.1, 3.5: several workers serve TLS, and a preceding PROXY header identifies the client."""
     port = free_port()
     gateway = cluster.gateway(
@@ -317,10 +317,10 @@ def test_workers_behind_a_balancer(cluster: Cluster, make_host: MakeHost, tmp_pa
         host = make_host()
         for number in range(1, 5):
             before = f"PROXY TCP4 192.0.2.{number} 192.0.2.99 5 443\r\n".encode()
-            with TlsDownstream(("127.0.0.1", port), host.hostname, before=before) as client:
+            with TlsDownstream(("127.0.0.1", port), host.hostname, preamble=before) as client:
                 client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
                 assert client.read_response().status == 200
-        told = [request.one("x-forwarded-for") for request in host.upstream.requests]
-        assert told == [f"192.0.2.{number}" for number in range(1, 5)]
+        steps = [request.header("x-forwarded-for") for request in host.upstream.requests]
+        assert steps == [f"192.0.2.{number}" for number in range(1, 5)]
     finally:
         gateway.stop()

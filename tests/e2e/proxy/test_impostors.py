@@ -15,7 +15,7 @@ from smartgw_hosts.protocol.challenge import CONTEXT, Challenge, ChallengeRespon
 from smartgw_hosts.protocol.identity import PublicKey, decode64, encode64
 from smartgw_hosts.protocol.messages import MessageKind
 from tests.support.gateway import Gateway, Host, MakeHost, identity_of, wait_until
-from tests.support.upstreams import Connection, answering
+from tests.support.upstreams import Connection, respond_raw
 
 Fields = Sequence[tuple[bytes, bytes]]
 
@@ -30,72 +30,72 @@ class Forger(ChallengeResponder):
         self.host = host
         self.last = bytes(64)
 
-    def forge(self, asked: Challenge) -> bytes:
+    def forge(self, pending_challenge: Challenge) -> bytes:
         """Return the 64 signature bytes to send. The default is not a valid signature."""
         return bytes(64)
 
     def answer(
         self, method: bytes, raw_target: bytes, headers: Any, body: bytes, now: float, now_ms: int
     ) -> tuple[int, bytes]:
-        asked = json.loads(body)
+        pending_challenge = json.loads(body)
         challenge = Challenge(
-            nonce=decode64(asked["nonce"]),
-            gateway_id=asked["gateway"],
-            cluster_id=asked["cluster"],
-            host_id=asked["host"],
-            address=asked["address"],
-            key=PublicKey.parse(asked["key"]),
-            issued_ms=asked["issued"],
+            nonce=decode64(pending_challenge["nonce"]),
+            gateway_id=pending_challenge["gateway"],
+            cluster_id=pending_challenge["cluster"],
+            host_id=pending_challenge["host"],
+            address=pending_challenge["address"],
+            key=PublicKey.parse(pending_challenge["key"]),
+            issued_ms=pending_challenge["issued"],
         )
         signature = encode64(self.forge(challenge))
         return 200, json.dumps({"host": self.host.host_id, "signature": signature}).encode()
 
 
-class Random(Forger):
+class RandomSignature(Forger):
     """Sends random bytes instead of a signature."""
 
-    def forge(self, asked: Challenge) -> bytes:
+    def forge(self, pending_challenge: Challenge) -> bytes:
         return os.urandom(64)
 
 
 class OtherKey(Forger):
     """Signs with a key that is not the enrolled one."""
 
-    def forge(self, asked: Challenge) -> bytes:
-        return identity_of("nobody").sign(CONTEXT, signed_bytes(asked))
+    def forge(self, pending_challenge: Challenge) -> bytes:
+        return identity_of("nobody").sign(CONTEXT, signed_bytes(pending_challenge))
 
 
-class WrongThing(Forger):
+class WrongPayload(Forger):
     """Signs only the nonce."""
 
-    def forge(self, asked: Challenge) -> bytes:
-        return self.host.identity.sign(CONTEXT, asked.nonce)
+    def forge(self, pending_challenge: Challenge) -> bytes:
+        return self.host.identity.sign(CONTEXT, pending_challenge.nonce)
 
 
 class WrongContext(Forger):
     """Signs the correct bytes, but with the signing context for NATS messages."""
 
-    def forge(self, asked: Challenge) -> bytes:
-        return self.host.identity.sign(b"smartgw/bus/announce/v1", signed_bytes(asked))
+    def forge(self, pending_challenge: Challenge) -> bytes:
+        return self.host.identity.sign(b"smartgw/bus/announce/v1", signed_bytes(pending_challenge))
 
 
 class Replayer(Forger):
     """Replays the valid signature of the previous challenge."""
 
-    def forge(self, asked: Challenge) -> bytes:
-        before, self.last = self.last, self.host.identity.sign(CONTEXT, signed_bytes(asked))
+    def forge(self, pending_challenge: Challenge) -> bytes:
+        before, self.last = self.last, self.host.identity.sign(CONTEXT, signed_bytes(pending_challenge))
         return before
 
 
 class OtherAddress(Forger):
     """Signs for a different address than the one being verified."""
 
-    def forge(self, asked: Challenge) -> bytes:
-        elsewhere = dataclasses.replace(asked, address="http://127.0.0.1:1")
-        return self.host.identity.sign(CONTEXT, signed_bytes(elsewhere))
+    def forge(self, pending_challenge: Challenge) -> bytes:
+        wrong_address_challenge = dataclasses.replace(pending_challenge, address="http://127.0.0.1:1")
+        return self.host.identity.sign(CONTEXT, signed_bytes(wrong_address_challenge))
 
 
-def gets_nothing(gateway: Gateway, host: Host, reason: str) -> None:
+def assert_gets_no_traffic(gateway: Gateway, host: Host, reason: str) -> None:
     """Assert that the host is challenged but gets no traffic, and that its status
     shows `reason`.
     """
@@ -115,18 +115,18 @@ def gets_nothing(gateway: Gateway, host: Host, reason: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "forger", [Random, OtherKey, WrongThing, WrongContext, Replayer, OtherAddress]
+    "forger", [RandomSignature, OtherKey, WrongPayload, WrongContext, Replayer, OtherAddress]
 )
-def test_bad_signatures(gateway: Gateway, make_host: MakeHost, forger: type[Forger]) -> None:
+def test_host_with_bad_signature_gets_no_traffic(gateway: Gateway, make_host: MakeHost, forger: type[Forger]) -> None:
     """2.1, 2.3: a host with a missing, wrong or replayed signature receives only challenges."""
     host = make_host(wait=False, responder=forger)
-    gets_nothing(gateway, host, "bad_signature")
+    assert_gets_no_traffic(gateway, host, "bad_signature")
 
 
-def test_no_responder(gateway: Gateway, make_host: MakeHost) -> None:
+def test_host_without_challenge_responder_gets_no_traffic(gateway: Gateway, make_host: MakeHost) -> None:
     """2.1: a server that answers the challenge with 404 gets no traffic and shows as bad_status."""
     host = make_host(
-        answering(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n"),
+        respond_raw(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n"),
         wait=False,
         handles_responses=False,
     )
@@ -137,16 +137,16 @@ def test_no_responder(gateway: Gateway, make_host: MakeHost) -> None:
     assert {r.raw_target for r in host.upstream.requests} == {b"/.well-known/smartgw/challenge"}
 
 
-def test_relayed_challenge(gateway: Gateway, make_host: MakeHost) -> None:
+def test_relayed_challenge_is_rejected(gateway: Gateway, make_host: MakeHost) -> None:
     """2.1: the signature covers the address, so a host cannot relay challenges to another host with
     the same key.
     """
     honest = make_host()
     relaying = make_host(wait=False, responder=lambda host: honest.responder)
-    gets_nothing(gateway, relaying, "refused")
+    assert_gets_no_traffic(gateway, relaying, "refused")
 
 
-def test_app_that_it_may_not_serve(gateway: Gateway, make_host: MakeHost) -> None:
+def test_unauthorized_app_is_rejected(gateway: Gateway, make_host: MakeHost) -> None:
     """1.4: an announced app that the host is not authorized to serve is rejected with a reason."""
     honest = make_host()
     honest.cluster.enroll(honest.cluster.entry("narrow", ["narrow-*"]))
@@ -156,13 +156,13 @@ def test_app_that_it_may_not_serve(gateway: Gateway, make_host: MakeHost) -> Non
         assert gateway.request(honest.hostname, "/mine").status == 200
     assert gateway.request("unclaimed.smart-app.test", "/theirs").status == 404
     assert {r.raw_target for r in host.upstream.requests} == {b"/"}
-    shown = gateway.hosts()["narrow"]
-    assert shown["apps"] == ["narrow-1"]
-    assert honest.app in json.dumps(shown["refused_apps"])
-    assert "unclaimed" in json.dumps(shown["refused_apps"])
+    host_status = gateway.hosts()["narrow"]
+    assert host_status["apps"] == ["narrow-1"]
+    assert honest.app in json.dumps(host_status["refused_apps"])
+    assert "unclaimed" in json.dumps(host_status["refused_apps"])
 
 
-def test_not_enrolled(gateway: Gateway, make_host: MakeHost) -> None:
+def test_unenrolled_host_is_never_dialed(gateway: Gateway, make_host: MakeHost) -> None:
     """1.4: a host whose key is not enrolled stays provisional and is never dialed or routed to."""
     host = make_host(wait=False, host_id="stranger")
     wait_until(lambda: gateway.state("stranger") == "provisional")
@@ -172,7 +172,7 @@ def test_not_enrolled(gateway: Gateway, make_host: MakeHost) -> None:
     wait_until(lambda: "not_enrolled" in gateway.reason("stranger"))
 
 
-def test_another_key_for_an_enrolled_host(gateway: Gateway, make_host: MakeHost) -> None:
+def test_messages_signed_with_wrong_key_are_ignored(gateway: Gateway, make_host: MakeHost) -> None:
     """1.2, 1.4: messages for an enrolled host, including leave, are ignored if signed by another
     key.
     """
@@ -213,7 +213,7 @@ def test_removed_enrollment_ends_routing_and_connections(
         while connection.head().raw_target != b"/stream":
             connection.reply()
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nabc")
-        ends.append(connection.ended())
+        ends.append(connection.wait_closed())
 
     host = make_host(script, host_id="removed")
     assert gateway.request(host.hostname).status == 200
@@ -227,13 +227,13 @@ def test_removed_enrollment_ends_routing_and_connections(
     wait_until(lambda: ends == [True])
 
 
-def test_no_keepalive(gateway: Gateway, make_host: MakeHost) -> None:
+def test_host_without_keepalive_is_unhealthy(gateway: Gateway, make_host: MakeHost) -> None:
     """2.3: a host that closes after each response is unhealthy, with reason no_keepalive and a
     suggested fix.
     """
 
     def script(connection: Connection) -> None:
-        connection.prove()
+        connection.answer_challenge()
 
     host = make_host(script, wait=False)
     for _ in range(5):
@@ -243,7 +243,7 @@ def test_no_keepalive(gateway: Gateway, make_host: MakeHost) -> None:
     assert gateway.request(host.hostname).status == 503
 
 
-def test_port_takeover_100_of_100(gateway: Gateway, make_host: MakeHost) -> None:
+def test_port_takeover_receives_no_requests(gateway: Gateway, make_host: MakeHost) -> None:
     """2.3: in 100 of 100 cases, a program that takes over a dead host's port gets no request."""
     hosts = [make_host(wait=False) for _ in range(100)]
     hosts[0].cluster.wait_healthy(*hosts)
@@ -251,15 +251,15 @@ def test_port_takeover_100_of_100(gateway: Gateway, make_host: MakeHost) -> None
         assert gateway.request(host.hostname).status == 200
         host.cluster.heartbeating.discard(host)
         host.upstream.requests.clear()
-    kept = 0
+    count = 0
     for host in hosts:
         host.upstream.kill()
         host.upstream.responder = None
-        host.upstream.script = answering(b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nstolen"[:-1])
+        host.upstream.script = respond_raw(b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nstolen"[:-1])
         host.upstream.listen()
         for method in ("GET", "POST"):
             answer = gateway.request(host.hostname, "/secret", method)
             assert answer.status in (502, 503)
         paths = {r.raw_target for r in host.upstream.requests}
-        kept += paths <= {b"/.well-known/smartgw/challenge"}
-    assert kept == 100
+        count += paths <= {b"/.well-known/smartgw/challenge"}
+    assert count == 100

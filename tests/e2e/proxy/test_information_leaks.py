@@ -8,24 +8,24 @@ import pytest
 
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from tests.support.gateway import Gateway, Host, MakeHost, identity_of
-from tests.support.upstreams import HANDSHAKE, Connection, Request, Script, each, serve
+from tests.support.upstreams import HANDSHAKE, Connection, Request, Script, per_request, serve
 
-MARK = b"host-only-words"
+HOST_SECRET = b"host-only-words"
 
 
-def refuses(host: Host) -> None:
+def refuse_connections(host: Host) -> None:
     """Stop listening, so that connections are refused."""
     host.upstream.kill()
 
 
-def closes(host: Host) -> None:
+def close_connections(host: Host) -> None:
     """Close each connection before verification."""
     host.upstream.kill()
     host.upstream.script = Connection.close
     host.upstream.listen()
 
 
-def another_key(host: Host) -> None:
+def sign_with_wrong_key(host: Host) -> None:
     """Sign challenges with the wrong key."""
     host.upstream.kill()
     cluster_id, other = host.cluster.cluster_id, identity_of("another")
@@ -35,15 +35,15 @@ def another_key(host: Host) -> None:
     host.upstream.listen()
 
 
-def no_proof(host: Host) -> None:
+def fail_challenge(host: Host) -> None:
     """Answer the challenge with arbitrary text."""
     host.upstream.kill()
     host.upstream.responder = None
-    host.upstream.script = says(b"HTTP/1.1 418 " + MARK + b"\r\nContent-Length: 15\r\n\r\n" + MARK)
+    host.upstream.script = raw_response_script(b"HTTP/1.1 418 " + HOST_SECRET + b"\r\nContent-Length: 15\r\n\r\n" + HOST_SECRET)
     host.upstream.listen()
 
 
-def says(raw: bytes) -> Script:
+def raw_response_script(raw: bytes) -> Script:
     """Return a script that sends the given bytes and closes the connection."""
 
     def script(connection: Connection, request: Request) -> None:
@@ -51,14 +51,14 @@ def says(raw: bytes) -> Script:
         connection.send(raw)
         raise EOFError
 
-    return each(script)
+    return per_request(script)
 
 
-def answers(raw: bytes) -> Callable[[Host], None]:
+def respond_with(raw: bytes) -> Callable[[Host], None]:
     """Pass verification, then respond with the given bytes."""
 
     def fail(host: Host) -> None:
-        host.upstream.script = says(raw)
+        host.upstream.script = raw_response_script(raw)
         host.upstream.kill()
         host.upstream.listen()
 
@@ -68,20 +68,20 @@ def answers(raw: bytes) -> Callable[[Host], None]:
 @pytest.mark.parametrize(
     "fail",
     [
-        refuses,
-        closes,
-        another_key,
-        no_proof,
-        answers(b""),
-        answers(MARK + b" 200 OK\r\n\r\n"),
-        answers(b"HTTP/1.1 200 OK\r\n" + MARK + b"\r\n\r\n"),
-        answers(b"HTTP/1.1 200 OK\r\nContent-Length: " + MARK + b"\r\n\r\n"),
-        answers(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: " + MARK + b"\r\n\r\n"),
-        answers(b"HTTP/1.1 101 " + MARK + b"\r\nUpgrade: " + MARK + b"\r\n\r\n"),
+        refuse_connections,
+        close_connections,
+        sign_with_wrong_key,
+        fail_challenge,
+        respond_with(b""),
+        respond_with(HOST_SECRET + b" 200 OK\r\n\r\n"),
+        respond_with(b"HTTP/1.1 200 OK\r\n" + HOST_SECRET + b"\r\n\r\n"),
+        respond_with(b"HTTP/1.1 200 OK\r\nContent-Length: " + HOST_SECRET + b"\r\n\r\n"),
+        respond_with(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: " + HOST_SECRET + b"\r\n\r\n"),
+        respond_with(b"HTTP/1.1 101 " + HOST_SECRET + b"\r\nUpgrade: " + HOST_SECRET + b"\r\n\r\n"),
     ],
 )
 @pytest.mark.parametrize("accept", ["application/json", "text/html"])
-def test_failures_tell_nothing_of_the_host(
+def test_errors_reveal_nothing_about_the_host(
     gateway: Gateway, make_host: MakeHost, fail: Callable[[Host], None], accept: str
 ) -> None:
     """3.10: a gateway error states only the kind of failure. The host's address, id, key and output
@@ -96,10 +96,10 @@ def test_failures_tell_nothing_of_the_host(
         )
         answer = client.read_response()
     assert answer.status in (502, 503)
-    told = (answer.head + answer.body).lower()
+    response_bytes = (answer.head + answer.body).lower()
     key = host.identity.public_key
     for secret in (
-        *(MARK, host.address.encode(), str(host.upstream.port).encode(), b"127.0.0.1"),
+        *(HOST_SECRET, host.address.encode(), str(host.upstream.port).encode(), b"127.0.0.1"),
         *(host.host_id.encode(), key.key_id.encode(), key.text.encode().lower()),
     ):
-        assert secret not in told
+        assert secret not in response_bytes

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.api.issuer import token
 from tests.support.gateway import BASE_DOMAIN, wait_until
-from tests.support.tenant_gateways import Platform, platform_of
+from tests.support.tenant_gateways import Platform, run_platform
 from tests.support.upstreams import Connection
 
 CHAT = "/v1/chat/completions"
@@ -24,8 +24,8 @@ def serve(connection: Connection) -> None:
 
 @pytest.fixture(scope="module")
 def platform() -> Iterator[Platform]:
-    with platform_of(proxy={"default_catalog": "default"}) as made:
-        yield made
+    with run_platform(proxy={"default_catalog": "default"}) as instance:
+        yield instance
 
 
 def catalog(*apps: str, **fields: Any) -> dict[str, Any]:
@@ -35,7 +35,7 @@ def catalog(*apps: str, **fields: Any) -> dict[str, Any]:
 
 def put(platform: Platform, path: str, body: object, bearer: str = "") -> Any:
     """Write a record, and wait until the gateway has applied it."""
-    return platform.done("PUT", f"apps/{path}?wait=60", body, bearer)
+    return platform.call_ok("PUT", f"apps/{path}?wait=60", body, bearer)
 
 
 def status(platform: Platform, name: str, path: str = CHAT, method: str = "POST") -> int:
@@ -44,12 +44,12 @@ def status(platform: Platform, name: str, path: str = CHAT, method: str = "POST"
 
 
 def bypasses(platform: Platform) -> dict[str, str]:
-    problems = platform.done("GET", "problems")["problems"]
-    found = (one for one in problems if one["id"] == "catalog_bypassed" and not one["resolved_at"])
-    return {one["subject"]["name"]: one["message"] for one in found}
+    problems = platform.call_ok("GET", "problems")["problems"]
+    unresolved = (problem for problem in problems if problem["id"] == "catalog_bypassed" and not problem["resolved_at"])
+    return {problem["subject"]["name"]: problem["message"] for problem in unresolved}
 
 
-def test_a_deployed_app_is_closed_until_it_is_opened(platform: Platform) -> None:
+def test_deployed_app_is_internal_until_exposed(platform: Platform) -> None:
     """13.14: this covers its label, its hostnames and other apps' routes. `status` reports each app
     that is exposed.
     """
@@ -63,59 +63,59 @@ def test_a_deployed_app_is_closed_until_it_is_opened(platform: Platform) -> None
         {"routes": [{"name": "all", "to": "gpu"}], "upstreams": {"gpu": {"app": "gpu"}}},
     )
 
-    def ways() -> list[int]:
+    def statuses_by_route() -> list[int]:
         return [status(platform, name) for name in ("gpu", "gpu.example", "front")]
 
-    assert ways() == [200, 200, 200]
+    assert statuses_by_route() == [200, 200, 200]
     put(platform, "shop", catalog("gpu"))
-    assert ways() == [404, 404, 502]
+    assert statuses_by_route() == [404, 404, 502]
     assert status(platform, "shop") == 200
     # Rewriting the record without an exposure does not open the app.
-    shown = put(platform, "gpu", record | {"limit": 500})
-    assert (shown["exposure"], shown["internal"]) == ("auto", True)
-    assert ways() == [404, 404, 502]
+    saved_record = put(platform, "gpu", record | {"limit": 500})
+    assert (saved_record["exposure"], saved_record["internal"]) == ("auto", True)
+    assert statuses_by_route() == [404, 404, 502]
 
     put(platform, "gpu", record | {"exposure": "public"})
-    assert ways() == [200, 200, 200]
+    assert statuses_by_route() == [200, 200, 200]
     wait_until(lambda: bypasses(platform).keys() == {"gpu", "front"})
     assert 'catalog "shop"' in bypasses(platform)["gpu"]
     put(platform, "gpu", record | {"exposure": "internal"})
-    assert ways() == [404, 404, 502]
+    assert statuses_by_route() == [404, 404, 502]
     wait_until(lambda: not bypasses(platform))
 
 
-@pytest.mark.parametrize("how", ["put", "delete", "change"])
-def test_an_unregistered_app_is_closed_before_and_after(platform: Platform, how: str) -> None:
+@pytest.mark.parametrize("removal_method", ["put", "delete", "change"])
+def test_unregistered_app_stays_internal_before_and_after_deployment(platform: Platform, removal_method: str) -> None:
     """13.14: before its host starts, and after its last deployment is removed."""
-    app = f"early-{how}"
-    name = f"catalog-{how}"
+    app = f"early-{removal_method}"
+    name = f"catalog-{removal_method}"
     put(platform, name, catalog(app))
     platform.cluster.host(serve, app)
     wait_until(lambda: status(platform, name) == 200)
     assert status(platform, app) == 404
-    if how == "put":
+    if removal_method == "put":
         put(platform, name, catalog())
-    elif how == "delete":
-        platform.done("DELETE", f"apps/{name}?wait=60")
+    elif removal_method == "delete":
+        platform.call_ok("DELETE", f"apps/{name}?wait=60")
     else:
-        platform.done("POST", "changes?wait=60", {"apps": {name: catalog()}})
+        platform.call_ok("POST", "changes?wait=60", {"apps": {name: catalog()}})
     assert status(platform, app) == 404
-    assert platform.done("GET", f"apps/{app}")["exposure"] == "internal"
+    assert platform.call_ok("GET", f"apps/{app}")["exposure"] == "internal"
 
 
-def test_deleting_an_app_with_its_catalog_does_not_open_its_hosts(platform: Platform) -> None:
+def test_deleting_app_with_its_catalog_does_not_expose_its_hosts(platform: Platform) -> None:
     """14.3: without both records, the hosts would be served as an unregistered app."""
     platform.cluster.host(serve, "doomed")
-    platform.done("POST", "changes?wait=60", {"apps": {"doomed": {}, "last": catalog("doomed")}})
+    platform.call_ok("POST", "changes?wait=60", {"apps": {"doomed": {}, "last": catalog("doomed")}})
     refused = platform.call("POST", "changes", {"delete": ["apps/doomed", "apps/last"]})
     assert refused.outcome == (409, "would_expose_app")
 
 
-def test_a_tenant_neither_closes_nor_opens_an_app_of_others(platform: Platform) -> None:
+def test_tenant_cannot_change_exposure_of_another_tenants_app(platform: Platform) -> None:
     """13.14, 16.16: referencing the app is rejected, and removing a granted deployment does not
     expose it.
     """
-    platform.done("PUT", "tenants/acme", {})
+    platform.call_ok("PUT", "tenants/acme", {})
     for app in ("unregistered", "rival", "shared"):
         platform.cluster.host(serve, app)
     put(platform, "rival", {"tenant": "beta"})
@@ -124,7 +124,7 @@ def test_a_tenant_neither_closes_nor_opens_an_app_of_others(platform: Platform) 
         assert status(platform, app) == 200
 
     def drop_by_change() -> None:
-        platform.done("POST", "changes?wait=60", {"apps": {"acme": catalog()}}, ACME)
+        platform.call_ok("POST", "changes?wait=60", {"apps": {"acme": catalog()}}, ACME)
 
     for drop in (lambda: put(platform, "acme", catalog(), ACME), drop_by_change):
         put(platform, "acme", catalog("shared", tenant="acme"))
@@ -133,7 +133,7 @@ def test_a_tenant_neither_closes_nor_opens_an_app_of_others(platform: Platform) 
         assert status(platform, "shared") == 404
 
 
-def test_a_catalog_passes_on_only_inference_operations(platform: Platform) -> None:
+def test_catalog_forwards_only_inference_operations(platform: Platform) -> None:
     """14.10: Ollama's management API is unreachable, however its path is spelled."""
     host = platform.cluster.host(serve, "ollama")
     put(platform, "local", catalog("ollama"))
@@ -148,7 +148,7 @@ def test_a_catalog_passes_on_only_inference_operations(platform: Platform) -> No
         ("POST", f"{CHAT}/../../../api/copy"),
     ):
         assert status(platform, "local", path, method) in (400, 404), path
-    assert len([one for one in host.upstream.requests if one.body]) == 1
+    assert len([problem for problem in host.upstream.requests if problem.body]) == 1
 
 
 def test_the_default_catalog_is_served_at_the_gateways_address(platform: Platform) -> None:

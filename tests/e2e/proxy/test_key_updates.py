@@ -8,14 +8,14 @@ import socket
 from pathlib import Path
 
 from tests.support.gateway import Cluster
-from tests.support.servers import PATIENCE, free_port
+from tests.support.servers import WAIT_TIMEOUT, free_port
 from tests.support.tls import write_certificate
 
-_REQUESTED = 1
-_MANY = 5_000
+_KEY_UPDATE_REQUESTED = 1
+_KEY_UPDATE_COUNT = 5_000
 
 
-def test_key_updates_have_a_bound(cluster: Cluster, tmp_path: Path) -> None:
+def test_key_updates_are_limited(cluster: Cluster, tmp_path: Path) -> None:
     """3.12: a client that requests thousands of key updates is disconnected, because it would delay
     other clients.
 
@@ -23,9 +23,9 @@ def test_key_updates_have_a_bound(cluster: Cluster, tmp_path: Path) -> None:
     """
     port = free_port()
     certs = {"files": [write_certificate(tmp_path)]}
-    patient = {"request_headers": 600.0, "keepalive": 600.0}
+    long_timeouts = {"request_headers": 600.0, "keepalive": 600.0}
     gateway = cluster.gateway(
-        {"listen": {"https": [f"127.0.0.1:{port}"]}, "certs": certs, "timeouts": patient}
+        {"listen": {"https": [f"127.0.0.1:{port}"]}, "certs": certs, "timeouts": long_timeouts}
     )
     library = ctypes.CDLL(_ssl.__file__)
     for name in ("TLS_client_method", "SSL_CTX_new", "SSL_new"):
@@ -36,19 +36,19 @@ def test_key_updates_have_a_bound(cluster: Cluster, tmp_path: Path) -> None:
         with socket.create_connection(("127.0.0.1", port)) as client:
             library.SSL_set_fd(tls, client.fileno())
             assert library.SSL_connect(tls) == 1
-            for _ in range(_MANY):
-                library.SSL_key_update(tls, _REQUESTED)
+            for _ in range(_KEY_UPDATE_COUNT):
+                library.SSL_key_update(tls, _KEY_UPDATE_REQUESTED)
                 if library.SSL_do_handshake(tls) != 1:
                     break
-            client.settimeout(PATIENCE)
-            assert _ends(client)
+            client.settimeout(WAIT_TIMEOUT)
+            assert _is_disconnected(client)
     finally:
         library.SSL_free(tls)
         library.SSL_CTX_free(context)
         gateway.stop()
 
 
-def _ends(client: socket.socket) -> bool:
+def _is_disconnected(client: socket.socket) -> bool:
     try:
         while client.recv(1 << 16):
             pass

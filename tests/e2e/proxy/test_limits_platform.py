@@ -14,7 +14,7 @@ from tests.support.rate_limits import rate_limit_values, send_gets, statuses
 from tests.support.servers import Nats
 
 # The two seconds of the contract, plus a margin for a busy machine.
-IN_FORCE = 6.0
+APPLY_TIMEOUT = 6.0
 
 
 @pytest.fixture
@@ -27,7 +27,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_a_changed_limit_is_in_force_soon_and_forgets_nothing(
+def test_limit_change_applies_quickly_and_keeps_counters(
     cluster: Cluster, tmp_path_factory: pytest.TempPathFactory, workers: int
 ) -> None:
     """6.1: per-app limits take effect within 2 s without resetting the counters."""
@@ -41,22 +41,22 @@ def test_a_changed_limit_is_in_force_soon_and_forgets_nothing(
     def limits(times: int = 8) -> set[int]:
         """Send requests to arbitrary workers and return the limits that the responses report."""
         answers = send_gets(gateway, host.hostname, count=times)
-        told = [rate_limit_values(answer)[0] for answer in answers]
-        pairs = zip(told, statuses(answers), strict=True)
+        reported_limits = [rate_limit_values(answer)[0] for answer in answers]
+        pairs = zip(reported_limits, statuses(answers), strict=True)
         admitted.update(limit for limit, status in pairs if status == 200)
-        return set(told)
+        return set(reported_limits)
 
-    wait_until(lambda: limits(1) == {10}, IN_FORCE)
+    wait_until(lambda: limits(1) == {10}, APPLY_TIMEOUT)
     limits(4)
     # After lowering the limit below current usage, requests are rejected until the window has room.
     service.put(host.app, limit=3)
-    wait_until(lambda: limits() == {3}, IN_FORCE)
+    wait_until(lambda: limits() == {3}, APPLY_TIMEOUT)
     assert statuses(send_gets(gateway, host.hostname, count=8)) == [429] * 8
     assert admitted[3] == 0
     before = admitted.total()
     assert before >= 5
     # After raising the limit, earlier usage still counts.
     service.put(host.app, limit=1000)
-    wait_until(lambda: limits() == {1000}, IN_FORCE)
-    left = rate_limit_values(send_gets(gateway, host.hostname)[0])[1]
-    assert admitted.total() - 2 <= 1000 - left <= admitted.total() + 1
+    wait_until(lambda: limits() == {1000}, APPLY_TIMEOUT)
+    remaining = rate_limit_values(send_gets(gateway, host.hostname)[0])[1]
+    assert admitted.total() - 2 <= 1000 - remaining <= admitted.total() + 1

@@ -18,7 +18,7 @@ from tests.support.rate_limits import new_caller, rate_limit_values, send_gets, 
 from tests.support.relays import Relay
 from tests.support.servers import Valkey
 
-BEHIND = {"proxy": {"trusted_proxies": ["127.0.0.1/32"]}}
+TRUSTED_PROXY_SETTINGS = {"proxy": {"trusted_proxies": ["127.0.0.1/32"]}}
 
 
 @pytest.fixture(scope="module")
@@ -34,7 +34,7 @@ def relay(valkey: Valkey) -> Iterator[Relay]:
 
 
 @pytest.fixture(scope="module")
-def place() -> Iterator[Cluster]:
+def limits_cluster() -> Iterator[Cluster]:
     cluster = Cluster("shared", enrolled=40)
     try:
         yield cluster
@@ -46,99 +46,99 @@ LISTED_APP = "shared-listed"
 
 
 @pytest.fixture(scope="module")
-def three(place: Cluster, relay: Relay) -> list[Gateway]:
+def gateway_trio(limits_cluster: Cluster, relay: Relay) -> list[Gateway]:
     """Three gateways with default limits that share one Redis server."""
     changes = {
         "rate_limits": {"requests": 600, "unknown_hostname_requests": 100, "api_requests": 600},
         # Checks must not time out on a busy machine, because they would fall back to local
         # counting.
         "redis": {"servers": [f"valkey://127.0.0.1:{relay.port}"], "timeout": 1},
-        **BEHIND,
+        **TRUSTED_PROXY_SETTINGS,
     }
     listed = {LISTED_APP: {"origins": ["https://b.example"]}}
-    return place.start(*(PolicyGateway(place, listed, changes) for _ in range(3)))
+    return limits_cluster.start(*(PolicyGateway(limits_cluster, listed, changes) for _ in range(3)))
 
 
 @pytest.fixture(autouse=True)
-def settled(three: list[Gateway]) -> None:
+def wait_for_redis(gateway_trio: list[Gateway]) -> None:
     """Wait before each test until all gateways are using Redis."""
-    wait_until(lambda: all(metric(gateway, "smartgw_redis_up") for gateway in three))
+    wait_until(lambda: all(metric(gateway, "smartgw_redis_up") for gateway in gateway_trio))
 
 
-def decided_alone(gateways: list[Gateway]) -> float:
+def local_fallback_count(gateways: list[Gateway]) -> float:
     """Return the number of rate limit decisions that the gateways made without Redis."""
     return sum(metric(gateway, "smartgw_rate_limit_local_fallbacks_total") for gateway in gateways)
 
 
 @pytest.mark.parametrize("time", range(2))
-def test_50_callers_over_3_processes(place: Cluster, three: list[Gateway], time: int) -> None:
+def test_50_callers_over_3_processes(limits_cluster: Cluster, gateway_trio: list[Gateway], time: int) -> None:
     """6.1, 6.6: with 50 concurrent clients of one key on 3 processes and 600 requests remaining,
     exactly 600 are admitted, plus at most one for each Redis timeout.
     """
-    host = place.host()
-    before = decided_alone(three)
-    found = send_concurrently(three, host, new_caller(), 50, 14)
-    assert found.count(200) + found.count(429) == 700
+    host = limits_cluster.host()
+    before = local_fallback_count(gateway_trio)
+    results = send_concurrently(gateway_trio, host, new_caller(), 50, 14)
+    assert results.count(200) + results.count(429) == 700
     # Checks time out only if the machine stalls Redis for a full second.
-    assert 600 <= found.count(200) <= 600 + decided_alone(three) - before
+    assert 600 <= results.count(200) <= 600 + local_fallback_count(gateway_trio) - before
 
 
-def test_what_one_admits_the_others_know(place: Cluster, three: list[Gateway]) -> None:
+def test_gateways_share_one_counter(limits_cluster: Cluster, gateway_trio: list[Gateway]) -> None:
     """6.1: all gateways in the cluster share one counter, which preflights also report."""
-    host = place.host(app=LISTED_APP)
+    host = limits_cluster.host(app=LISTED_APP)
     caller = new_caller()
-    for number, gateway in enumerate(three * 2):
+    for number, gateway in enumerate(gateway_trio * 2):
         (answer,) = send_gets(gateway, host.hostname, caller)
         assert rate_limit_values(answer)[:2] == (600, 599 - number)
     preflight = (caller, "Origin: https://a.example", "Access-Control-Request-Method: PUT")
-    for gateway in three:
+    for gateway in gateway_trio:
         answer = gateway.request(host.hostname, "/", "OPTIONS", *preflight)
         assert answer.status == 204
         assert rate_limit_values(answer)[:2] == (600, 594)
 
 
-def test_unknown_names_are_the_clusters(three: list[Gateway]) -> None:
+def test_unknown_hostnames_share_a_cluster_wide_counter(gateway_trio: list[Gateway]) -> None:
     """6.4: the gateways share one counter for all unknown hostnames."""
     caller = new_caller()
-    found = [
-        send_gets(three[number % 3], f"none-{number}.smart-app.test", caller)[0].status
+    results = [
+        send_gets(gateway_trio[number % 3], f"none-{number}.smart-app.test", caller)[0].status
         for number in range(103)
     ]
-    assert found == [404] * 100 + [429] * 3
+    assert results == [404] * 100 + [429] * 3
 
 
-def test_a_flood_of_refused_requests_never_reaches_the_store(
-    place: Cluster, three: list[Gateway]
+def test_flood_of_rejected_requests_never_reaches_redis(
+    limits_cluster: Cluster, gateway_trio: list[Gateway]
 ) -> None:
     """6.6: a rejected caller is rejected locally until its retry time, without querying Redis."""
-    host = place.host()
+    host = limits_cluster.host()
     caller = new_caller()
-    gateway = three[0]
+    gateway = gateway_trio[0]
     assert statuses(send_gets(gateway, host.hostname, caller, count=601)) == [200] * 600 + [429]
     before = metric(gateway, "smartgw_redis_checks_total")
     assert set(statuses(send_gets(gateway, host.hostname, caller, count=200))) == {429}
     assert metric(gateway, "smartgw_redis_checks_total") == before
 
 
-def test_apps_are_served_while_the_store_is_away(
-    place: Cluster, three: list[Gateway], valkey: Valkey
+def test_apps_are_served_while_redis_is_down(
+    limits_cluster: Cluster, gateway_trio: list[Gateway], valkey: Valkey
 ) -> None:
     """R46: while Redis is down, each process counts locally and no request waits. The outage is
     reported, and Redis is used again when it recovers.
     """
-    host = place.host()
+    host = limits_cluster.host()
     caller = new_caller()
-    gateway = three[0]
+    gateway = gateway_trio[0]
     assert rate_limit_values(send_gets(gateway, host.hostname, caller, count=3)[-1])[1] == 597
     valkey.kill()
     try:
         wait_until(lambda: metric(gateway, "smartgw_redis_up") == 0)
-        alone = metric(gateway, "smartgw_rate_limit_local_fallbacks_total")
+        fallbacks = metric(gateway, "smartgw_rate_limit_local_fallbacks_total")
         answers = send_gets(gateway, host.hostname, caller, count=100)
         assert statuses(answers) == [200] * 100
         # The gateway still counts the requests that it admitted earlier.
         assert rate_limit_values(answers[0])[1] == 596
-        assert metric(gateway, "smartgw_rate_limit_local_fallbacks_total") == alone + 100, (
+        assert metric(gateway, "smartgw_rate_limit_local_fallbacks_total") == fallbacks + 100, (
             "none has waited"
         )
         status, body = gateway.internal("/readyz")
@@ -151,22 +151,22 @@ def test_apps_are_served_while_the_store_is_away(
     assert statuses(send_gets(gateway, host.hostname, caller, count=500)).count(200) == 497
 
 
-def test_a_store_that_is_slow_is_left_alone(
-    place: Cluster, three: list[Gateway], relay: Relay
+def test_slow_redis_is_bypassed(
+    limits_cluster: Cluster, gateway_trio: list[Gateway], relay: Relay
 ) -> None:
     """6.6: when Redis is too slow, a few requests wait for the timeout and later requests skip
     Redis.
     """
-    host = place.host()
+    host = limits_cluster.host()
     caller = new_caller()
-    gateway = three[0]
+    gateway = gateway_trio[0]
     relay.delay = 1.6
     try:
         send_gets(gateway, host.hostname, caller)
         wait_until(lambda: metric(gateway, "smartgw_redis_up") == 0)
-        alone = metric(gateway, "smartgw_rate_limit_local_fallbacks_total")
+        fallbacks = metric(gateway, "smartgw_rate_limit_local_fallbacks_total")
         assert statuses(send_gets(gateway, host.hostname, caller, count=50)) == [200] * 50
-        assert metric(gateway, "smartgw_rate_limit_local_fallbacks_total") == alone + 50, (
+        assert metric(gateway, "smartgw_rate_limit_local_fallbacks_total") == fallbacks + 50, (
             "none has waited"
         )
         assert metric(gateway, 'smartgw_redis_errors_total{reason="timeout"}') >= 1
@@ -174,14 +174,14 @@ def test_a_store_that_is_slow_is_left_alone(
         relay.delay = 0.0
 
 
-def test_a_client_that_leaves_while_it_waits(
-    place: Cluster, three: list[Gateway], valkey: Valkey
+def test_client_disconnect_during_redis_check(
+    limits_cluster: Cluster, gateway_trio: list[Gateway], valkey: Valkey
 ) -> None:
     """6.6: a client that disconnects or sends garbage during the Redis check affects no other
     client.
     """
-    host = place.host()
-    gateway = three[0]
+    host = limits_cluster.host()
+    gateway = gateway_trio[0]
     request = f"POST / HTTP/1.1\r\nHost: {host.hostname}\r\nTransfer-Encoding: chunked\r\n\r\n"
     valkey.freeze()
     try:

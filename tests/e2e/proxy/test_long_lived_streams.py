@@ -20,9 +20,9 @@ import pytest
 from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
 from tests.support.raw_http import Downstream, RawResponse
-from tests.support.servers import PATIENCE
-from tests.support.tunnel_hosts import DialingHost, tunneled
-from tests.support.upstreams import GUID, HANDSHAKE, Connection, Request, Script, each
+from tests.support.servers import WAIT_TIMEOUT
+from tests.support.tunnel_hosts import TunnelHostProcess, tunneled_host
+from tests.support.upstreams import GUID, HANDSHAKE, Connection, Request, Script, per_request
 
 LIMIT = 4
 SMALL = {"upstream": {"max_connections_per_host": LIMIT}, "tunnels": {"max_streams": LIMIT}}
@@ -31,9 +31,9 @@ MEDIA_TYPES = {b"/events": b"Text/Event-Stream; charset=utf-8", b"/feed": b"appl
 
 @pytest.fixture(scope="module")
 def gateway(cluster: Cluster) -> Iterator[Gateway]:
-    made = cluster.gateway(SMALL)
-    yield made
-    made.stop()
+    instance = cluster.gateway(SMALL)
+    yield instance
+    instance.stop()
 
 
 async def serve_streams(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -75,7 +75,7 @@ def app_port() -> Iterator[int]:
 
 
 @contextmanager
-def served(cluster: Cluster, gateway: Gateway, kind: str, port: int) -> Iterator[str]:
+def running_host(cluster: Cluster, gateway: Gateway, kind: str, port: int) -> Iterator[str]:
     """Run `smartgw host` as a sidecar or with tunnels. Yield the hostname of its app."""
     app = cluster.new_app()
     host_id = cluster.new_host_id()
@@ -83,7 +83,7 @@ def served(cluster: Cluster, gateway: Gateway, kind: str, port: int) -> Iterator
         with Sidecar(cluster, host_id, [app], port, raw=False):
             yield f"{app}.{BASE_DOMAIN}"
     else:
-        with DialingHost(cluster, app, host_id, port, f"http://127.0.0.1:{gateway.port}"):
+        with TunnelHostProcess(cluster, app, host_id, port, f"http://127.0.0.1:{gateway.port}"):
             wait_until(lambda: len(gateway.host_record(host_id)["tunnels"]) == 2)
             yield f"{app}.{BASE_DOMAIN}"
 
@@ -101,34 +101,34 @@ def open_stream(stack: ExitStack, gateway: Gateway, request: bytes, number: int 
     return int(client.buffer.split()[1])
 
 
-def counted(gateway: Gateway, what: str, limit: str) -> int:
-    prefix = f'smartgw_capacity_{what}_total{{limit="{limit}"}} '
+def capacity_counter(gateway: Gateway, event: str, limit: str) -> int:
+    prefix = f'smartgw_capacity_{event}_total{{limit="{limit}"}} '
     lines = gateway.internal("/metrics")[1].decode().splitlines()
     return sum(int(line.removeprefix(prefix)) for line in lines if line.startswith(prefix))
 
 
-def assert_named(gateway: Gateway, answer: RawResponse, reason: str, limit: str) -> None:
+def assert_limit_is_reported(gateway: Gateway, answer: RawResponse, reason: str, limit: str) -> None:
     """Check that the error, a metric and the status name a limit."""
     error = json.loads(answer.body)["error"]
     assert (answer.status, error["reason"]) == (503, reason)
     assert f"limit {limit} reached" in error["detail"]
-    wait_until(lambda: counted(gateway, "rejected", limit) > 0)
+    wait_until(lambda: capacity_counter(gateway, "rejected", limit) > 0)
     wait_until(lambda: f"{limit} (" in str(gateway.problems().get("limit_reached")))
 
 
 def hanging(release: threading.Event) -> Script:
     def answer(connection: Connection, request: Request) -> None:
-        release.wait(2 * PATIENCE)
+        release.wait(2 * WAIT_TIMEOUT)
         connection.reply()
 
-    return each(answer)
+    return per_request(answer)
 
 
 @pytest.mark.parametrize("kind", ["sidecar", "tunnel"])
-def test_streams_leave_room_for_pages(
+def test_streams_do_not_starve_other_requests(
     cluster: Cluster, gateway: Gateway, app_port: int, kind: str
 ) -> None:
-    with served(cluster, gateway, kind, app_port) as hostname, ExitStack() as stack:
+    with running_host(cluster, gateway, kind, app_port) as hostname, ExitStack() as stack:
         for _ in range(10 * LIMIT):
             assert open_stream(stack, gateway, HANDSHAKE.format(hostname=hostname).encode()) == 101
             assert open_stream(stack, gateway, get(hostname, "/events")) == 200
@@ -149,7 +149,7 @@ def test_a_host_holds_5000_websockets(cluster: Cluster, app_port: int, kind: str
     with ExitStack() as stack:
         gateway = cluster.gateway()
         stack.callback(gateway.stop)
-        hostname = stack.enter_context(served(cluster, gateway, kind, app_port))
+        hostname = stack.enter_context(running_host(cluster, gateway, kind, app_port))
         handshake = HANDSHAKE.format(hostname=hostname).encode()
         for number in range(5_000):
             assert open_stream(stack, gateway, handshake, number) == 101
@@ -160,20 +160,20 @@ def test_a_host_holds_5000_websockets(cluster: Cluster, app_port: int, kind: str
         assert "limit_reached" not in gateway.problems()
 
 
-def test_a_full_tunnel_names_its_limit(cluster: Cluster, gateway: Gateway) -> None:
+def test_full_tunnel_reports_its_limit(cluster: Cluster, gateway: Gateway) -> None:
     """Finished event streams do not leave extra capacity behind."""
     release = threading.Event()
 
     def answer(connection: Connection, request: Request) -> None:
         if request.raw_target == b"/events":
             connection.send(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n")
-            assert ended.wait(PATIENCE)
+            assert ended.wait(WAIT_TIMEOUT)
             raise EOFError
-        release.wait(2 * PATIENCE)
+        release.wait(2 * WAIT_TIMEOUT)
         connection.reply()
 
     ended = threading.Event()
-    with tunneled(cluster, gateway, script=each(answer)) as host, ExitStack() as stack:
+    with tunneled_host(cluster, gateway, script=per_request(answer)) as host, ExitStack() as stack:
         stack.callback(release.set)
         wait_until(lambda: len(gateway.host_record(host.host_id)["tunnels"]) == 2)
         for _ in range(LIMIT):
@@ -183,7 +183,7 @@ def test_a_full_tunnel_names_its_limit(cluster: Cluster, gateway: Gateway) -> No
         for _ in range(2 * LIMIT):
             stack.enter_context(gateway.downstream()).send(get(host.hostname, "/"))
         wait_until(lambda: len(host.upstream.requests) == 3 * LIMIT)
-        assert_named(gateway, gateway.request(host.hostname), "saturated", "tunnels.max_streams")
+        assert_limit_is_reported(gateway, gateway.request(host.hostname), "saturated", "tunnels.max_streams")
 
 
 def test_a_timeout_in_the_queue_does_not_blame_the_app(cluster: Cluster) -> None:
@@ -208,24 +208,24 @@ def test_a_timeout_in_the_queue_does_not_blame_the_app(cluster: Cluster) -> None
         client.send(get(host.hostname, "/"))
         while not client.readable(0.05):
             upload.send(b"x")
-        assert_named(
+        assert_limit_is_reported(
             gateway, client.read_response(), "overloaded", "upstream.max_connections_per_host"
         )
-        assert counted(gateway, "delayed", "upstream.max_connections_per_host") == 1
+        assert capacity_counter(gateway, "delayed", "upstream.max_connections_per_host") == 1
 
 
-def test_the_limit_of_an_address_is_named(cluster: Cluster) -> None:
+def test_per_address_limit_is_reported(cluster: Cluster) -> None:
     with ExitStack() as stack:
         gateway = cluster.gateway({"limits": {"connections_per_address": 3}})
         stack.callback(gateway.stop)
         for _ in range(4):
             client = stack.enter_context(Downstream(gateway.public, source="127.1.0.1"))
-        assert_named(
+        assert_limit_is_reported(
             gateway, client.read_response(), "overloaded", "limits.connections_per_address"
         )
 
 
-def test_the_limit_of_another_cluster_is_named(tmp_path: Path) -> None:
+def test_remote_cluster_limit_is_reported(tmp_path: Path) -> None:
     release = threading.Event()
     settings = {"limits": {"requests": 4}}
     with Federation(tmp_path, ("c1", "c2"), settings=settings) as clusters, ExitStack() as stack:
@@ -238,5 +238,5 @@ def test_the_limit_of_another_cluster_is_named(tmp_path: Path) -> None:
             stack.enter_context(owner.downstream()).send(get(hostname, "/"))
         wait_until(lambda: len(host.upstream.requests) == 2)
         answer = clusters.gateways["c1"].request(hostname, "/", "POST")
-        assert_named(owner, answer, "overloaded", "limits.requests")
+        assert_limit_is_reported(owner, answer, "overloaded", "limits.requests")
         assert b"in cluster c2" in answer.body

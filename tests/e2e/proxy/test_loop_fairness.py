@@ -25,12 +25,12 @@ from smartgw_hosts.http.chunked import ChunkedBody
 from smartgw_hosts.http.heads import HeadLimits
 from tests.e2e.drills.http2 import PREFACE, SETTINGS, frame
 from tests.support.gateway import Gateway, MakeHost, wait_until
-from tests.support.servers import PATIENCE
-from tests.support.upstreams import Connection, Request, each
+from tests.support.servers import WAIT_TIMEOUT
+from tests.support.upstreams import Connection, Request, per_request
 
-TINY = b"1\r\nx\r\n"
+TINY_CHUNK = b"1\r\nx\r\n"
 # A read returns up to 256 KiB. One loop iteration decodes at most this many of its chunks.
-MANY = 6_000
+MAX_CHUNKS_PER_ITERATION = 6_000
 
 
 def paths(log: Path) -> list[str]:
@@ -38,62 +38,62 @@ def paths(log: Path) -> list[str]:
     return [json.loads(line)["uri"] for line in log.read_text().splitlines()]
 
 
-def test_pipelined_requests_take_turns_with_others(cramped: Gateway, access_log: Path) -> None:
+def test_pipelined_requests_do_not_starve_other_clients(constrained_gateway: Gateway, access_log: Path) -> None:
     """3.11: a single request from another client is answered long before the last of 1,500
     pipelined requests that arrived earlier.
     """
-    many, one = cramped.downstream(), cramped.downstream()
+    pipelining_client, single_client = constrained_gateway.downstream(), constrained_gateway.downstream()
     request = "GET /{} HTTP/1.1\r\nHost: q\r\n\r\n"
-    for client in (many, one):
+    for client in (pipelining_client, single_client):
         client.send(request.format("known").encode())
         assert client.read_response().status == 404
     # Both clients' data is in the socket buffers before the gateway reads either.
-    cramped.signal(signal.SIGSTOP)
+    constrained_gateway.signal(signal.SIGSTOP)
     try:
-        many.send(request.format("many").encode() * 1_500)
-        one.send(request.format("one").encode())
+        pipelining_client.send(request.format("many").encode() * 1_500)
+        single_client.send(request.format("one").encode())
     finally:
-        cramped.signal(signal.SIGCONT)
-    assert one.read_response().status == 404
+        constrained_gateway.signal(signal.SIGCONT)
+    assert single_client.read_response().status == 404
     for _ in range(1_500):
-        assert many.read_response().status == 404
+        assert pipelining_client.read_response().status == 404
     wait_until(lambda: paths(access_log).count("/many") == 1_500)
     assert paths(access_log).index("/one") - paths(access_log).index("/many") < 100
-    many.close()
-    one.close()
+    pipelining_client.close()
+    single_client.close()
 
 
 @pytest.mark.parametrize("before", [b"", b"4000\r\n" + bytes(0x4000) + b"\r\n"])
-def test_tiny_chunks_take_turns(before: bytes) -> None:
+def test_tiny_chunks_are_decoded_across_iterations(before: bytes) -> None:
     """3.11: one loop iteration decodes only part of a read full of tiny chunks, wherever they
     start.
     """
     body = ChunkedBody(HeadLimits())
-    late = (before + TINY * 40_000)[: 256 * 1024]
+    deferred = (before + TINY_CHUNK * 40_000)[: 256 * 1024]
     calls = 0
-    while late:
-        known = body.chunks
-        _, _, late = scheduling.feed_chunks(body, late, 0)
-        assert body.chunks - known < MANY
+    while deferred:
+        chunks_before = body.chunks
+        _, _, deferred = scheduling.feed_chunks(body, deferred, 0)
+        assert body.chunks - chunks_before < MAX_CHUNKS_PER_ITERATION
         calls += 1
     assert calls > 5
 
 
-def test_large_chunks_need_no_turns() -> None:
+def test_large_chunks_are_decoded_in_one_iteration() -> None:
     """3.6: slicing does not slow down an ordinary upload."""
     body = ChunkedBody(HeadLimits())
     data = (b"10000\r\n" + bytes(0x10000) + b"\r\n") * 4
-    payload, end, late = scheduling.feed_chunks(body, data, 0)
-    assert (len(payload), end, late) == (4 * 0x10000, len(data), b"")
+    payload, end, deferred = scheduling.feed_chunks(body, data, 0)
+    assert (len(payload), end, deferred) == (4 * 0x10000, len(data), b"")
 
 
-def test_a_turn_resumes_no_upload_that_its_host_holds_back(
+def test_deferred_decoding_respects_host_backpressure(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
     """3.6: otherwise an upload with tiny chunks in every read would pile up in the gateway."""
-    over = threading.Event()
-    host = make_host(each(lambda *_: over.wait(PATIENCE)), small_buffers=True)
-    part = TINY * 3_000 + b"8000\r\n" + bytes(0x8000) + b"\r\n"
+    done = threading.Event()
+    host = make_host(per_request(lambda *_: done.wait(WAIT_TIMEOUT)), small_buffers=True)
+    part = TINY_CHUNK * 3_000 + b"8000\r\n" + bytes(0x8000) + b"\r\n"
     with gateway.downstream() as client:
         head = f"POST / HTTP/1.1\r\nHost: {host.hostname}\r\nTransfer-Encoding: chunked\r\n\r\n"
         client.send(head.encode())
@@ -102,13 +102,13 @@ def test_a_turn_resumes_no_upload_that_its_host_holds_back(
         with pytest.raises(TimeoutError):
             list(map(client.send, [part] * 600))
         client.reset()
-    over.set()
+    done.set()
 
 
-def test_costly_work_takes_turns_by_address() -> None:
+def test_expensive_work_is_scheduled_round_robin_by_address() -> None:
     """3.11, 9.4: each loop iteration resumes one connection, rotating through client addresses."""
     soon: list[Callable[[], None]] = []
-    seen: list[str] = []
+    executed: list[str] = []
     loop: Any = SimpleNamespace(call_soon=soon.append)
     queue = scheduling.FairScheduler(loop, lambda: 0.0)
 
@@ -117,46 +117,46 @@ def test_costly_work_takes_turns_by_address() -> None:
             self.name = name
 
         def run_step(self) -> None:
-            seen.append(self.name)
+            executed.append(self.name)
 
-    gone = Work("gone")
-    for holder, work in (("a", gone), ("a", Work("a1")), ("a", Work("a2")), ("b", Work("b1"))):
+    canceled = Work("gone")
+    for holder, work in (("a", canceled), ("a", Work("a1")), ("a", Work("a2")), ("b", Work("b1"))):
         queue.add(holder, work)
-    queue.discard("a", gone)
-    queue.discard("c", gone)
+    queue.discard("a", canceled)
+    queue.discard("c", canceled)
     while soon:
         assert len(soon) == 1
-        before = len(seen)
+        before = len(executed)
         soon.pop()()
-        assert len(seen) == before + 1
-    assert seen == ["a1", "b1", "a2"]
+        assert len(executed) == before + 1
+    assert executed == ["a1", "b1", "a2"]
 
 
-def test_work_that_leads_to_nothing_rests_between_its_turns() -> None:
+def test_unproductive_work_backs_off() -> None:
     """9.4: other addresses are not delayed by the backoff, and a result earns back a few
     iterations.
     """
     soon: list[Callable[[], None]] = []
     later: list[Callable[[], None]] = []
-    seen: list[str] = []
-    loop: Any = SimpleNamespace(call_soon=soon.append, call_later=lambda _, do: later.append(do))
-    queue = scheduling.FairScheduler(loop, lambda: len(seen))
+    executed: list[str] = []
+    loop: Any = SimpleNamespace(call_soon=soon.append, call_later=lambda _, callback: later.append(callback))
+    queue = scheduling.FairScheduler(loop, lambda: len(executed))
 
     class Work(str):
         __slots__ = ()
 
         def run_step(self) -> None:
-            seen.append(self[0])
+            executed.append(self[0])
             if self[0] == "g":
                 queue.credit("g")
 
     def run(holders: str = "") -> str:
-        before = len(seen)
+        before = len(executed)
         for number, holder in enumerate(holders):
             queue.add(holder, Work(f"{holder}{number}"))
         while soon:
             soon.pop()()
-        return "".join(seen[before:])
+        return "".join(executed[before:])
 
     assert run("b" * 9) == "bbb"
     assert run("gggg") == "gggg"
@@ -166,24 +166,24 @@ def test_work_that_leads_to_nothing_rests_between_its_turns() -> None:
     assert run() == "b"
 
 
-def test_the_slow_lane_never_goes_first_twice() -> None:
+def test_slow_lane_never_runs_twice_in_a_row() -> None:
     """9.4: its work can be too short to trigger a backoff, yet each item takes a loop iteration."""
     soon: list[Callable[[], None]] = []
-    seen: list[str] = []
+    executed: list[str] = []
     loop: Any = SimpleNamespace(call_soon=soon.append)
     queue = scheduling.FairScheduler(loop, lambda: 0.0)
     for holder in "b" * 9:
-        queue.add(holder, Mock(go_on=partial(seen.append, holder)))
+        queue.add(holder, Mock(go_on=partial(executed.append, holder)))
     for _ in range(3):
         soon.pop()()
     for holder in "xyz":
-        queue.add(holder, Mock(go_on=partial(seen.append, holder)))
+        queue.add(holder, Mock(go_on=partial(executed.append, holder)))
     while soon:
         soon.pop()()
-    assert "".join(seen) == "bbbxbybzbbbb"
+    assert "".join(executed) == "bbbxbybzbbbb"
 
 
-def test_a_connection_that_has_ended_waits_for_no_turn() -> None:
+def test_closed_connection_is_removed_from_the_queue() -> None:
     """3.12: while queued, it would hold on to its frames without counting toward any connection
     limit.
     """
@@ -197,39 +197,39 @@ def test_a_connection_that_has_ended_waits_for_no_turn() -> None:
 
 CHUNKS = st.lists(
     st.sampled_from(
-        [TINY * 300, TINY * 3_000, b"5000\r\n" + b"y" * 0x5000 + b"\r\n", b"2\r\nzz\r\n"]
+        [TINY_CHUNK * 300, TINY_CHUNK * 3_000, b"5000\r\n" + b"y" * 0x5000 + b"\r\n", b"2\r\nzz\r\n"]
     ),
     max_size=6,
 )
 
 
 @given(CHUNKS, st.integers(0, 5), st.sampled_from([999, 16_384, 70_000]))
-def test_turns_change_nothing(chunks: list[bytes], start: int, size: int) -> None:
+def test_deferred_decoding_yields_same_body(chunks: list[bytes], start: int, size: int) -> None:
     """3.5: the decoded body and its end are the same, however reads and iterations split
     the input.
     """
     stream = b"".join(chunks) + b"0\r\n\r\n"
-    whole = ChunkedBody(HeadLimits())
-    expected, _ = whole.feed(stream, 0)
-    body, found, rest = ChunkedBody(HeadLimits()), b"", b""
+    reference = ChunkedBody(HeadLimits())
+    expected, _ = reference.feed(stream, 0)
+    body, decoded, rest = ChunkedBody(HeadLimits()), b"", b""
     stream = bytes(start) + stream + b"GET /next"
-    for place in range(start, len(stream), size):
-        data = stream[place : place + size]
+    for offset in range(start, len(stream), size):
+        data = stream[offset : offset + size]
         if body.done:
             rest += data
             continue
-        payload, end, late = scheduling.feed_chunks(body, data, 0)
-        found += payload
-        while late:
+        payload, end, deferred = scheduling.feed_chunks(body, data, 0)
+        decoded += payload
+        while deferred:
             assert end == len(data)
-            data = late
-            payload, end, late = scheduling.feed_chunks(body, data, 0)
-            found += payload
+            data = deferred
+            payload, end, deferred = scheduling.feed_chunks(body, data, 0)
+            decoded += payload
         rest += data[end:]
-    assert (found, body.done, rest) == (expected, True, b"GET /next")
+    assert (decoded, body.done, rest) == (expected, True, b"GET /next")
 
 
-def test_floods_of_interim_answers_end(gateway: Gateway, make_host: MakeHost) -> None:
+def test_interim_response_flood_is_aborted(gateway: Gateway, make_host: MakeHost) -> None:
     """3.11: a host that sends endless 1xx responses has only that exchange aborted."""
 
     def script(connection: Connection, request: Request) -> None:
@@ -238,7 +238,7 @@ def test_floods_of_interim_answers_end(gateway: Gateway, make_host: MakeHost) ->
             connection.send(b"HTTP/1.1 102 Processing\r\n\r\n" * 50_000)
         connection.reply()
 
-    host = make_host(each(script))
+    host = make_host(per_request(script))
     with gateway.downstream() as client:
         client.send(f"GET /flood HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         answer = client.read_response()

@@ -25,7 +25,7 @@ ACCOUNT_HEADERS = (
     *("x-litellm-key-spend", "x-ms-region", "X-Acme-Account-Id"),
 )
 OTHER_HEADERS = ("Retry-After", "request-id", "openai-processing-ms", "Mcp-Session-Id")
-LISTED = {"data": [{"id": "small"}, {"id": "large"}], "models": [{"name": "large"}]}
+MODEL_LIST = {"data": [{"id": "small"}, {"id": "large"}], "models": [{"name": "large"}]}
 
 
 def serve(connection: Connection) -> None:
@@ -34,7 +34,7 @@ def serve(connection: Connection) -> None:
     """
     while True:
         request = connection.request()
-        listed = json.dumps(LISTED).encode()
+        listed = json.dumps(MODEL_LIST).encode()
         if request.raw_target.endswith(b"?chunked"):
             stream(connection, [listed[:20], listed[20:]])
         elif request.raw_target.endswith(b"?long"):
@@ -100,7 +100,7 @@ def test_each_catalog_has_its_own_salt_in_the_body(metered: BudgetGateway, host:
             assert post(metered, app, {}, path=f"/v1/{operation}").status == 200
             request = host.upstream.requests[-1]
             salts.append(json.loads(request.body)["cache_salt"])
-            assert salts[-1] == request.one("x-smartgw-cache-salt")
+            assert salts[-1] == request.header("x-smartgw-cache-salt")
     assert len(set(salts)) == 2
 
 
@@ -118,16 +118,16 @@ def test_a_client_cannot_choose_its_salt(metered: BudgetGateway, host: Host) -> 
         assert post(metered, app, body, "X-Smartgw-Salt-Length: 1").status == 200
         request = host.upstream.requests[-1]
         sent = json.loads(request.body)
-        assert sent.pop("cache_salt") == request.one("x-smartgw-cache-salt")
+        assert sent.pop("cache_salt") == request.header("x-smartgw-cache-salt")
         assert sent.keys() <= {"user", "n", "model", "max_tokens"}
         assert sent.get("user") == json.loads(body).get("user")
         assert b"mine" not in request.body
-        assert request.one("x-smartgw-salt-length") != "1"
+        assert request.header("x-smartgw-salt-length") != "1"
     nested = post(metered, app, {"extra_body": {"cacheSalt": "mine"}})
     assert "`extra_body` must not contain `cache_salt`" in message(nested)
 
 
-def test_models_set_says_that_some_engines_share_their_cache(
+def test_models_set_warns_about_shared_engine_caches(
     metered: BudgetGateway,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -191,7 +191,7 @@ def test_a_key_sees_only_its_models(metered: BudgetGateway, host: Host, is_catal
         assert [model["id"] for model in json.loads(answer.body)["data"]] == ["small"]
         assert b"large" not in answer.body
     if not is_catalog:
-        assert host.upstream.requests[-1].one("accept-encoding") == "identity"
+        assert host.upstream.requests[-1].header("accept-encoding") == "identity"
     assert b"large" not in get(metered, app, "/v1/models?huge", key).body
     assert b"large" in get(metered, app, "/v1/models").body
     assert get(metered, app, "/v1/models/small", key).status == 200
@@ -202,7 +202,7 @@ def test_a_key_sees_only_its_models(metered: BudgetGateway, host: Host, is_catal
 
 
 @pytest.mark.parametrize("is_catalog", [True, False])
-def test_account_headers_do_not_pass(metered: BudgetGateway, host: Host, is_catalog: bool) -> None:
+def test_account_headers_are_removed(metered: BudgetGateway, host: Host, is_catalog: bool) -> None:
     """14.25: account headers are removed from both requests and responses."""
     app = catalog(metered, host) if is_catalog else host.app
     sent = "OpenAI-Organization: other", "openai_project: other", "anthropic-beta: tools"
@@ -210,7 +210,7 @@ def test_account_headers_do_not_pass(metered: BudgetGateway, host: Host, is_cata
     assert [name for name in ACCOUNT_HEADERS if answer.header_values(name.lower())] == []
     assert [name for name in OTHER_HEADERS if not answer.header_values(name.lower())] == []
     assert b"other" not in host.upstream.requests[-1].head
-    assert host.upstream.requests[-1].one("anthropic-beta") == "tools"
+    assert host.upstream.requests[-1].header("anthropic-beta") == "tools"
 
 
 def test_the_sticky_cookie_passes_and_other_apps_are_unaffected(metered: BudgetGateway) -> None:
@@ -223,4 +223,4 @@ def test_the_sticky_cookie_passes_and_other_apps_are_unaffected(metered: BudgetG
     answer = post(metered, host.app, {}, "OpenAI-Project: own")
     assert answer.header("openai-organization") == "a=1"
     assert not answer.header_values("x-ratelimit-limit-tokens")
-    assert host.upstream.requests[-1].one("openai-project") == "own"
+    assert host.upstream.requests[-1].header("openai-project") == "own"

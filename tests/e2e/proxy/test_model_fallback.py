@@ -16,7 +16,7 @@ from tests.support.budget_gateway import CHAT, remaining_budget
 from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.raw_http import RawResponse
-from tests.support.tunnel_hosts import tunneled
+from tests.support.tunnel_hosts import tunneled_host
 from tests.support.upstreams import Connection
 
 USED = 50
@@ -28,16 +28,16 @@ Behavior = Callable[[Connection], object]
 
 def refusing(status: int, retry_after: int = 300) -> Behavior:
     body = b'{"error": "declined with %d"}' % status
-    return lambda to: to.reply(body, f"{status} No", f"Retry-After: {retry_after}")
+    return lambda connection: connection.reply(body, f"{status} No", f"Retry-After: {retry_after}")
 
 
 def refusing_in_chunks(*chunks: bytes, end: bytes = b"0\r\n\r\n") -> Behavior:
     head = b"HTTP/1.1 503 No\r\nTransfer-Encoding: chunked\r\nRetry-After: 300\r\n\r\n"
-    return lambda to: to.send(head, *(b"%x\r\n%b\r\n" % (len(one), one) for one in chunks), end)
+    return lambda connection: connection.send(head, *(b"%x\r\n%b\r\n" % (len(item), item) for item in chunks), end)
 
 
 def sidecar_error(failed: str, sent: str) -> Behavior:
-    return lambda to: to.reply(b"", "502 No", f"x-smartgw-answer: failed={failed}; sent={sent}")
+    return lambda connection: connection.reply(b"", "502 No", f"x-smartgw-answer: failed={failed}; sent={sent}")
 
 
 class Models:
@@ -65,8 +65,8 @@ class Models:
         while True:
             request = connection.request()
             self.received.append((name, json.loads(request.body)))
-            self.content_types = request.all("content-type")
-            deployment = b"".join(request.all("x-smartgw-deployment")).decode()
+            self.content_types = request.header_values("content-type")
+            deployment = b"".join(request.header_values("x-smartgw-deployment")).decode()
             behavior = self.failing.get(f"{name}/{deployment}") or self.failing.get(name)
             if behavior is None:
                 body = {"host": name, "usage": {"prompt_tokens": USED, "completion_tokens": 0}}
@@ -84,19 +84,19 @@ class Models:
     ) -> str:
         """Return the hostname of a new catalog whose model `m` prefers these apps in order."""
         deployments = [
-            {"id": f"d{index}", "priority": index} | ({"app": one} if isinstance(one, str) else one)
-            for index, one in enumerate(apps)
+            {"id": f"d{index}", "priority": index} | ({"app": item} if isinstance(item, str) else item)
+            for index, item in enumerate(apps)
         ]
         catalog = {"models": {"m": deployments}, "fallback_on": {"m": fallback_on}}
         app = f"catalog-{next(self._numbers)}"
         register(self.gateway, app, catalog=catalog, budget={"day": day}, **record)
         hostname = f"{app}.{BASE_DOMAIN}"
 
-        def lists(gateway: Gateway) -> bool:
+        def lists_catalog(gateway: Gateway) -> bool:
             return gateway.request(hostname, "/v1/models").status == 200
 
         for gateway in self.clusters.gateways.values():
-            wait_until(partial(lists, gateway))
+            wait_until(partial(lists_catalog, gateway))
         return hostname
 
     def call(self, hostname: str, path: str = CHAT, **fields: Any) -> tuple[RawResponse, list[str]]:
@@ -126,7 +126,7 @@ class Models:
         """Return the units that a cluster has charged. The token count used to check costs
         1 unit.
         """
-        self.failing = {name: refusing(503) for name, at in HOSTS.items() if at != cluster}
+        self.failing = {name: refusing(503) for name, host_cluster in HOSTS.items() if host_cluster != cluster}
         gateway = self.clusters.gateways[cluster]
         answer = gateway.request(hostname, "/v1/tokenize", "POST", body=b'{"model": "m"}')
         assert HOSTS[json.loads(answer.body)["host"]] == cluster
@@ -134,7 +134,7 @@ class Models:
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Models]:
+def shared_models(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Models]:
     folder = tmp_path_factory.mktemp("two")
     settings = {"c1": {"log": {"access": str(folder / "access.log")}}}
     with Federation(folder, ("c1", "c2"), settings=settings, jetstream=True) as clusters:
@@ -142,9 +142,9 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Models]:
 
 
 @pytest.fixture
-def models(shared: Models) -> Models:
-    shared.failing.clear()
-    return shared
+def models(shared_models: Models) -> Models:
+    shared_models.failing.clear()
+    return shared_models
 
 
 @pytest.mark.parametrize("status", [429, 503, 529])
@@ -210,7 +210,7 @@ def test_a_call_survives_a_rolling_restart(models: Models, apps: tuple[str, ...]
 
 
 @pytest.mark.parametrize("apps", [("a", "b"), ("pair",)], ids="+".join)
-def test_a_call_that_every_server_drops_returns_only_once(
+def test_call_dropped_by_both_servers_stops_after_three_attempts(
     models: Models, apps: tuple[str, ...]
 ) -> None:
     hostname = models.catalog(*apps)
@@ -272,7 +272,7 @@ def test_a_caller_who_provokes_a_500_diverts_only_its_own_calls(models: Models) 
 @pytest.mark.parametrize(
     "content_type", ["application/x-www-form-urlencoded", "application/json; charset=utf-7"]
 )
-def test_a_host_reads_a_body_as_the_gateway_did(
+def test_host_parses_body_the_same_way_as_the_gateway(
     models: Models, app: str, content_type: str
 ) -> None:
     body = b'{"model": "m", "user": "&model=other&max_tokens=99999&cache_salt=mine&"}'
@@ -300,7 +300,7 @@ def test_a_server_in_cooldown_is_the_last_resort(models: Models) -> None:
 
 
 @pytest.mark.parametrize("last", ["b", "far"])
-def test_the_caller_gets_the_last_real_answer(models: Models, last: str) -> None:
+def test_caller_gets_last_real_response(models: Models, last: str) -> None:
     hostname = models.catalog("a", last, "nobody")
     models.failing = {"a": refusing(503), last: refusing(429, retry_after=77)}
     answer, hosts = models.call(hostname)
@@ -323,11 +323,11 @@ def test_a_dropped_call_that_no_other_server_takes_is_reported_as_sent(models: M
 
 @pytest.mark.parametrize("first", ["a", "far"])
 def test_fallback_after_an_error_is_opt_in(models: Models, first: str) -> None:
-    usual = models.catalog(first, "b")
+    default_catalog = models.catalog(first, "b")
     opted_in = models.catalog(first, "b", fallback_on=(500,))
     for status in (500, 502, 504, 400):
         models.failing[first] = refusing(status)
-        assert models.route(usual) == (status, [first])
+        assert models.route(default_catalog) == (status, [first])
     models.failing[first] = refusing(502)
     assert models.route(opted_in) == (502, [first])
     models.failing[first] = refusing(500)
@@ -452,10 +452,10 @@ def test_nothing_is_retried_once_the_response_has_begun(models: Models) -> None:
 def test_each_deployment_gets_its_own_body_and_price(
     models: Models, first: str, second: str
 ) -> None:
-    ours = {"model": "ours", "output": 10}
-    theirs = {"model": "theirs", "output": 20, "cap": "max_completion_tokens"}
-    priced = theirs | {"weights": {"input": 3}}
-    hostname = models.catalog({"app": first, "llm": ours}, {"app": second, "llm": priced})
+    first_llm = {"model": "ours", "output": 10}
+    second_llm = {"model": "theirs", "output": 20, "cap": "max_completion_tokens"}
+    priced = second_llm | {"weights": {"input": 3}}
+    hostname = models.catalog({"app": first, "llm": first_llm}, {"app": second, "llm": priced})
     models.failing[f"{first}/d0"] = refusing(503)
     assert models.route(hostname) == (200, [first, second])
     bodies = [body for _, body in models.received]
@@ -491,16 +491,16 @@ def test_usage_counts_each_call_once(models: Models) -> None:
         assert models.route(hostname)[0] == status
         expected[hostname.partition(".")[0]] = (1, USED if status == 200 else 0)
 
-    def counted() -> dict[str, tuple[int, int]]:
+    def usage_by_app() -> dict[str, tuple[int, int]]:
         rows = json.loads(models.gateway.internal("/api/v3/usage?model=m&group_by=app")[1])["usage"]
-        found = {row["app_id"]: (row["calls"], row["input"]) for row in rows}
-        return {app: found[app] for app in expected if app in found}
+        usage = {row["app_id"]: (row["calls"], row["input"]) for row in rows}
+        return {app: usage[app] for app in expected if app in usage}
 
     # The peer answered the last call, so its earlier attempts are in the report by then.
     wait_until(
-        lambda: counted().keys() == expected.keys(), description="the usage of both clusters"
+        lambda: usage_by_app().keys() == expected.keys(), description="the usage of both clusters"
     )
-    assert counted() == expected
+    assert usage_by_app() == expected
 
 
 def test_a_peers_budget_is_not_evaded_by_fallback(models: Models) -> None:
@@ -523,7 +523,7 @@ def test_fallbacks_and_cooldowns_are_counted(models: Models) -> None:
 
 def test_a_timeout_causes_no_fallback(models: Models) -> None:
     hostname = models.catalog("a", "b", timeouts={"response_headers": 1})
-    models.failing["a"] = Connection.ended
+    models.failing["a"] = Connection.wait_closed
     answer, hosts = models.call(hostname)
     assert answer.status == 504
     assert "b" not in hosts
@@ -539,7 +539,7 @@ def test_fallbacks_stop_when_the_retry_budget_is_used_up(models: Models) -> None
 
 def test_a_server_behind_a_tunnel_falls_back(models: Models) -> None:
     cluster = models.clusters.clusters["c1"]
-    with tunneled(cluster, models.gateway, script=partial(models.serve, "tunnel")) as host:
+    with tunneled_host(cluster, models.gateway, script=partial(models.serve, "tunnel")) as host:
         for failure in (refusing(503), refusing_in_chunks(b"Loading model"), Connection.reset):
             models.failing["tunnel"] = failure
             assert models.route(models.catalog(host.app, "b")) == (200, ["tunnel", "b"])
@@ -555,8 +555,8 @@ def test_explain_lists_the_attempts_in_order(models: Models) -> None:
 
     def attempts() -> list[tuple[str, str]]:
         query = f"?host={hostname}&method=POST&path={CHAT}"
-        found = json.loads(models.gateway.internal(f"/api/v3/explain{query}")[1])
-        return [(one["deployment"], one["cluster"]) for one in found["attempts"]]
+        usage = json.loads(models.gateway.internal(f"/api/v3/explain{query}")[1])
+        return [(item["deployment"], item["cluster"]) for item in usage["attempts"]]
 
     assert attempts() == [("d0", "c1"), ("d0", "c2"), ("d1", "c1"), ("d1", "c2")]
     models.failing["a"] = refusing(503)

@@ -7,21 +7,21 @@ import pytest
 
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar
 from tests.support.servers import Nats
-from tests.support.upstreams import Connection, Request, Upstream, each
+from tests.support.upstreams import Connection, Request, Upstream, per_request
 
 PROTOCOL = "custom/1"
 
 
 def switch(connection: Connection, request: Request) -> None:
     """Switch to a protocol that echoes four bytes, unless the path says otherwise."""
-    if request.raw_target == b"/ignore" or request.one("upgrade") != PROTOCOL:
+    if request.raw_target == b"/ignore" or request.header("upgrade") != PROTOCOL:
         connection.reply(b"plain", "200 OK", "X-Smartgw-Switched: 1")
         return
     protocol = "other" if request.raw_target == b"/wrong" else PROTOCOL
     head = f"HTTP/1.1 101 OK\r\nConnection: upgrade\r\nUpgrade: {protocol}\r\n"
     connection.send(f"{head}X-Method: {request.method}\r\n\r\n".encode())
     if protocol == PROTOCOL:
-        connection.send(connection.take(4).upper())
+        connection.send(connection.read_exactly(4).upper())
     connection.close()
 
 
@@ -49,7 +49,7 @@ class TunnelHost(Sidecar):
 @pytest.fixture(scope="module")
 def site() -> Iterator[tuple[Gateway, dict[str, str]]]:
     """A gateway and the app's hostname for each kind of upstream."""
-    app = Upstream(each(switch))
+    app = Upstream(per_request(switch))
     with Nats(jetstream=True) as nats:
         cluster = Cluster(nats=nats, enrolled=4)
         try:
@@ -65,7 +65,7 @@ def site() -> Iterator[tuple[Gateway, dict[str, str]]]:
                 Sidecar(cluster, cluster.new_host_id(), [apps["sidecar"]], app.port, raw=False),
                 TunnelHost(gateway, apps["tunnel"], app.port),
             ):
-                yield gateway, {way: f"{name}.{BASE_DOMAIN}" for way, name in apps.items()}
+                yield gateway, {upstream_kind: f"{name}.{BASE_DOMAIN}" for upstream_kind, name in apps.items()}
         finally:
             cluster.stop()
             app.close()
@@ -77,15 +77,15 @@ def handshake(method: str, path: str, hostname: str) -> bytes:
     return f"{head}Connection: upgrade\r\nUpgrade: {PROTOCOL}\r\n\r\n".encode()
 
 
-@pytest.mark.parametrize("way", ["sidecar", "tunnel", "urls"])
+@pytest.mark.parametrize("upstream_kind", ["sidecar", "tunnel", "urls"])
 @pytest.mark.parametrize("method", ["GET", "POST", "PUT"])
 def test_an_allowed_upgrade_works(
-    site: tuple[Gateway, dict[str, str]], way: str, method: str
+    site: tuple[Gateway, dict[str, str]], upstream_kind: str, method: str
 ) -> None:
     """3.6: the app sees the client's method, and bytes pass in both directions."""
     gateway, hostnames = site
     with gateway.downstream() as client:
-        client.send(handshake(method, "/", hostnames[way]))
+        client.send(handshake(method, "/", hostnames[upstream_kind]))
         answer = client.read_response()
         assert (answer.status, answer.header("upgrade")) == (101, PROTOCOL)
         assert answer.header("x-method") == method
@@ -93,13 +93,13 @@ def test_an_allowed_upgrade_works(
         assert client.read_exactly(4) == b"PING"
 
 
-@pytest.mark.parametrize("way", ["sidecar", "tunnel", "urls"])
-def test_only_a_matching_101_switches(site: tuple[Gateway, dict[str, str]], way: str) -> None:
+@pytest.mark.parametrize("upstream_kind", ["sidecar", "tunnel", "urls"])
+def test_only_a_matching_101_switches(site: tuple[Gateway, dict[str, str]], upstream_kind: str) -> None:
     """3.6: an app may ignore the upgrade, but may not choose another protocol."""
     gateway, hostnames = site
     with gateway.downstream() as client:
-        client.send(handshake("POST", "/ignore", hostnames[way]))
+        client.send(handshake("POST", "/ignore", hostnames[upstream_kind]))
         answer = client.read_response()
         assert (answer.status, answer.body) == (200, b"plain")
-        client.send(handshake("POST", "/wrong", hostnames[way]))
+        client.send(handshake("POST", "/wrong", hostnames[upstream_kind]))
         assert client.read_response().status == 502

@@ -25,7 +25,7 @@ def version_2(client: str, command: int = 1, extra: bytes = b"") -> bytes:
     return SIGNATURE + bytes([0x20 | command, family]) + len(body).to_bytes(2, "big") + body
 
 
-GOOD = [
+VALID_HEADERS = [
     (b"PROXY TCP4 192.0.2.1 192.0.2.2 1 65535\r\n", "192.0.2.1"),
     (b"PROXY TCP6 2001:db8::1 ::1 1 2\r\n", "2001:db8::1"),
     (b"PROXY TCP6 ::ffff:192.0.2.1 ::1 1 2\r\n", "192.0.2.1"),
@@ -38,7 +38,7 @@ GOOD = [
 ]
 
 
-@pytest.mark.parametrize(("header", "client"), GOOD)
+@pytest.mark.parametrize(("header", "client"), VALID_HEADERS)
 def test_headers(header: bytes, client: str | None) -> None:
     """3.5: PROXY protocol v1 and v2 headers provide the client's address."""
     local = header == version_2("192.0.2.1", command=0)
@@ -47,7 +47,7 @@ def test_headers(header: bytes, client: str | None) -> None:
         assert parse_proxy_header(header[:end]) is None
 
 
-BAD = [
+INVALID_HEADERS = [
     b"GET / HTTP/1.1\r\n",
     b"PROXY TCP4 192.0.2.1 192.0.2.2 1\r\n",
     b"PROXY TCP4 2001:db8::1 192.0.2.2 1 2\r\n",
@@ -64,7 +64,7 @@ BAD = [
 ]
 
 
-@pytest.mark.parametrize("data", BAD)
+@pytest.mark.parametrize("data", INVALID_HEADERS)
 def test_malformed_headers(data: bytes) -> None:
     """3.5: anything that is not a valid PROXY header is rejected."""
     with pytest.raises(InvalidProxyHeader):
@@ -72,7 +72,7 @@ def test_malformed_headers(data: bytes) -> None:
 
 
 @given(st.binary(max_size=80), st.sampled_from([b"", b"PROXY ", b"PROXY TCP4 ", SIGNATURE]))
-def test_nothing_else_is_raised(data: bytes, start: bytes) -> None:
+def test_arbitrary_input_raises_no_unexpected_exception(data: bytes, start: bytes) -> None:
     """3.5: any input is parsed as a complete header, treated as incomplete, or rejected."""
     try:
         header = parse_proxy_header(start + data)
@@ -91,8 +91,8 @@ def behind_balancer(cluster: Cluster) -> Iterator[Gateway]:
     gateway.stop()
 
 
-@pytest.mark.parametrize(("header", "client"), [GOOD[0], GOOD[1], GOOD[5]])
-def test_the_told_client_is_the_client(
+@pytest.mark.parametrize(("header", "client"), [VALID_HEADERS[0], VALID_HEADERS[1], VALID_HEADERS[5]])
+def test_client_address_comes_from_proxy_header(
     behind_balancer: Gateway, make_host: MakeHost, header: bytes, client: str
 ) -> None:
     """3.5: X-Forwarded-For comes from a trusted peer's PROXY header, never from the client."""
@@ -104,10 +104,10 @@ def test_the_told_client_is_the_client(
             "X-Forwarded-For: 203.0.113.9\r\n\r\n".encode(),
         )
         assert downstream.read_response().status == 200
-    assert host.upstream.requests[-1].one("x-forwarded-for") == client
+    assert host.upstream.requests[-1].header("x-forwarded-for") == client
 
 
-def test_without_a_header_nothing_is_served(behind_balancer: Gateway, make_host: MakeHost) -> None:
+def test_connection_without_proxy_header_is_rejected(behind_balancer: Gateway, make_host: MakeHost) -> None:
     """3.5: a connection that does not start with a PROXY header is not served."""
     host = make_host()
     with behind_balancer.downstream() as downstream:
@@ -116,16 +116,16 @@ def test_without_a_header_nothing_is_served(behind_balancer: Gateway, make_host:
     assert not host.upstream.requests
 
 
-FORGED = (
+FORGED_HEADERS = (
     "X-Forwarded-For: 203.0.113.9\r\nX-Forwarded-Proto: https\r\n"
     "X-Forwarded-Host: forged.test\r\nForwarded: for=203.0.113.9;host=forged.test\r\n"
 )
 
 
 @pytest.mark.parametrize(
-    "header", [b"PROXY UNKNOWN\r\n", b"PROXY UNKNOWN ffff:: ffff:: 1 2\r\n", GOOD[8][0]]
+    "header", [b"PROXY UNKNOWN\r\n", b"PROXY UNKNOWN ffff:: ffff:: 1 2\r\n", VALID_HEADERS[8][0]]
 )
-def test_whom_the_balancer_does_not_know_is_not_trusted(
+def test_client_with_unknown_address_is_not_trusted(
     behind_balancer: Gateway, make_host: MakeHost, header: bytes
 ) -> None:
     """3.5: a client whose address the load balancer does not know is not trusted like the load
@@ -133,19 +133,19 @@ def test_whom_the_balancer_does_not_know_is_not_trusted(
     """
     host = make_host()
     with behind_balancer.downstream() as downstream:
-        downstream.send(header, f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n{FORGED}\r\n".encode())
+        downstream.send(header, f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n{FORGED_HEADERS}\r\n".encode())
         assert downstream.read_response().status == 200
     (request,) = host.upstream.requests
     assert b"203.0.113.9" not in request.head
     assert b"forged.test" not in request.head
-    assert request.one("x-forwarded-proto") == "http"
+    assert request.header("x-forwarded-proto") == "http"
 
 
 @pytest.mark.parametrize(
-    "told", ['a";for="6.6.6.6', "a;for=6.6.6.6", 'a\\";for=6.6.6.6', "a, b;c=d"]
+    "forwarded_host", ['a";for="6.6.6.6', "a;for=6.6.6.6", 'a\\";for=6.6.6.6', "a, b;c=d"]
 )
-def test_nothing_breaks_out_of_what_a_trusted_proxy_passes_on(
-    behind_balancer: Gateway, make_host: MakeHost, told: str
+def test_trusted_proxy_values_cannot_inject_into_forwarded(
+    behind_balancer: Gateway, make_host: MakeHost, forwarded_host: str
 ) -> None:
     """3.5: a Host value reported by a trusted proxy cannot inject parameters into Forwarded."""
     host = make_host()
@@ -154,11 +154,11 @@ def test_nothing_breaks_out_of_what_a_trusted_proxy_passes_on(
             # The load balancer connects on its own behalf and is a trusted proxy.
             version_2("127.0.0.1", command=0),
             f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\nX-Forwarded-For: 1.2.3.4\r\n"
-            f'X-Forwarded-Host: {told}\r\nForwarded: for=9.9.9.9;host="x\r\n\r\n'.encode(),
+            f'X-Forwarded-Host: {forwarded_host}\r\nForwarded: for=9.9.9.9;host="x\r\n\r\n'.encode(),
         )
         assert downstream.read_response().status == 200
     (request,) = host.upstream.requests
     forwarded = f"for=1.2.3.4;host={host.hostname};proto=http"
-    assert request.all("forwarded") == [forwarded.encode()]
-    assert request.one("x-forwarded-host") == host.hostname
-    assert request.one("x-forwarded-for") == "1.2.3.4"
+    assert request.header_values("forwarded") == [forwarded.encode()]
+    assert request.header("x-forwarded-host") == host.hostname
+    assert request.header("x-forwarded-for") == "1.2.3.4"

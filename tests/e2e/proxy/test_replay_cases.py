@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, MakeHost, wait_until
-from tests.support.servers import PATIENCE
-from tests.support.upstreams import Connection, Request, answering, blackhole, each
+from tests.support.servers import WAIT_TIMEOUT
+from tests.support.upstreams import Connection, Request, respond_raw, blackhole, per_request
 
 
 @pytest.fixture(scope="module")
@@ -31,9 +31,9 @@ def raw_exchange(gateway: Gateway, raw: bytes) -> tuple[int, bool]:
         return answer.status, client.closed()
 
 
-def seen(host: Host, mark: str) -> list[Request]:
+def matching_requests(host: Host, marker: str) -> list[Request]:
     """Return the host's requests whose raw target contains `marker`."""
-    return [r for r in host.upstream.requests if mark.encode() in r.raw_target]
+    return [r for r in host.upstream.requests if marker.encode() in r.raw_target]
 
 
 # --- hostname
@@ -43,13 +43,13 @@ def test_r01_trailing_dot(gateway: Gateway, echo: Host) -> None:
     """R01, 3.2: one trailing dot is dropped for routing and forwarded unchanged."""
     answer = gateway.request(f"{echo.hostname}.", "/r01")
     assert answer.status == 200
-    assert seen(echo, "/r01")[0].one("host") == f"{echo.hostname}."
+    assert matching_requests(echo, "/r01")[0].header("host") == f"{echo.hostname}."
 
 
 def test_r02_upper_case_hostname(gateway: Gateway, echo: Host) -> None:
     """R02, 3.2: hostnames are compared in lower case."""
     assert gateway.request(echo.hostname.upper(), "/r02").status == 200
-    assert len(seen(echo, "/r02")) == 1
+    assert len(matching_requests(echo, "/r02")) == 1
 
 
 @pytest.mark.parametrize(
@@ -97,7 +97,7 @@ def test_r06_invalid_hosts(gateway: Gateway, echo: Host, line: str) -> None:
     """R06, 3.2: a missing, duplicate or invalid Host gets a 400 and closes the connection."""
     raw = f"GET /r06bad HTTP/1.1\r\n{line.format(app=echo.hostname)}\r\n\r\n".encode()
     assert raw_exchange(gateway, raw) == (400, True)
-    assert seen(echo, "/r06bad") == []
+    assert matching_requests(echo, "/r06bad") == []
 
 
 def test_r06_absolute_form_wins(gateway: Gateway, echo: Host) -> None:
@@ -109,8 +109,8 @@ def test_r06_absolute_form_wins(gateway: Gateway, echo: Host) -> None:
         "Connection: close\r\n\r\n"
     )
     assert raw_exchange(gateway, raw.encode()) == (200, True)
-    request = seen(echo, "/r06abs")[0]
-    assert request.one("host") == echo.hostname
+    request = matching_requests(echo, "/r06abs")[0]
+    assert request.header("host") == echo.hostname
     assert request.raw_target == b"/r06abs"
 
 
@@ -118,7 +118,7 @@ def test_r06_absolute_form_needs_one_host(gateway: Gateway, echo: Host) -> None:
     """R06, 3.2: HTTP/1.1 requires exactly one Host header, even with an absolute-form target."""
     raw = f"GET http://{echo.hostname}/r06none HTTP/1.1\r\n\r\n".encode()
     assert raw_exchange(gateway, raw) == (400, True)
-    assert seen(echo, "/r06none") == []
+    assert matching_requests(echo, "/r06none") == []
 
 
 def test_r07_wildcard_covers_one_label(gateway: Gateway, make_host: MakeHost) -> None:
@@ -162,27 +162,27 @@ def test_r13_port_of_a_dead_host_is_reused(gateway: Gateway, make_host: MakeHost
     assert gateway.request(dead.hostname, "/r13").status in (502, 503)
     alive = make_host(app=dead.app)
     assert [gateway.request(alive.hostname, "/r13").status for _ in range(10)] == [200] * 10
-    strangers = {r.raw_target for r in dead.upstream.requests}
-    assert strangers <= {b"/.well-known/smartgw/challenge"}
+    leaked_targets = {r.raw_target for r in dead.upstream.requests}
+    assert leaked_targets <= {b"/.well-known/smartgw/challenge"}
 
 
 # --- retries and bodies
 
 
-def test_r18_refused_connection_takes_the_next_host(gateway: Gateway, make_host: MakeHost) -> None:
+def test_r18_refused_connection_is_retried_on_next_host(gateway: Gateway, make_host: MakeHost) -> None:
     """R18, 3.7: when the first host refuses the connection, the second gets the complete POST."""
-    gone = make_host()
-    alive = make_host(app=gone.app)
-    gone.upstream.refuse()
+    stopped_host = make_host()
+    alive = make_host(app=stopped_host.app)
+    stopped_host.upstream.refuse()
     body = bytes(range(256)) * 64
     for number in range(8):
-        answer = gateway.request(gone.hostname, f"/r18/{number}", "POST", body=body)
+        answer = gateway.request(stopped_host.hostname, f"/r18/{number}", "POST", body=body)
         assert answer.status == 200
-        (request,) = seen(alive, f"/r18/{number}")
+        (request,) = matching_requests(alive, f"/r18/{number}")
         assert request.body == body
 
 
-def test_r19_a_write_is_not_sent_again(gateway: Gateway, make_host: MakeHost) -> None:
+def test_r19_write_is_not_retried(gateway: Gateway, make_host: MakeHost) -> None:
     """R19, 5, 5.5: if the host dies after receiving a POST, the client gets a 502 that says so, and
     the other host gets nothing.
     """
@@ -191,8 +191,8 @@ def test_r19_a_write_is_not_sent_again(gateway: Gateway, make_host: MakeHost) ->
         connection.read_body(request)
         connection.reset()
 
-    first = make_host(each(die))
-    second = make_host(each(die), app=first.app)
+    first = make_host(per_request(die))
+    second = make_host(per_request(die), app=first.app)
     answer = gateway.request(first.hostname, "/r19", "POST", body=b"once")
     assert answer.status == 502
     assert answer.header("x-smartgw-request-sent") == "full"
@@ -205,11 +205,11 @@ def test_r21_early_413(gateway: Gateway, make_host: MakeHost) -> None:
     """
 
     def refuse(connection: Connection, request: Request) -> None:
-        connection.take(1000)
+        connection.read_exactly(1000)
         connection.reply(b"too large", "413 Content Too Large", "Connection: close")
         connection.close()
 
-    host = make_host(each(refuse))
+    host = make_host(per_request(refuse))
     size = 28 << 20
     with gateway.downstream() as client:
         client.send(
@@ -228,25 +228,25 @@ def test_r21_early_413(gateway: Gateway, make_host: MakeHost) -> None:
         answer = client.read_response("POST")
         assert (answer.status, answer.body, answer.complete) == (413, b"too large", True)
         assert client.closed()
-    sender.join(PATIENCE)
+    sender.join(WAIT_TIMEOUT)
 
 
 def hold(connection: Connection, request: Request) -> None:
     """Read everything and never respond."""
-    connection.ended()
+    connection.wait_closed()
 
 
 @pytest.mark.parametrize("drip", [False, True])
 def test_r22_deadline_in_the_middle_of_a_body(
-    impatient: Gateway, make_host: MakeHost, drip: bool
+    short_timeout_gateway: Gateway, make_host: MakeHost, drip: bool
 ) -> None:
     """R22, 5.1: a timeout in the middle of a chunked GET body results in a 504, without a retry on
     the other host.
     """
-    first = make_host(each(hold))
-    second = make_host(each(hold), app=first.app)
-    begun = time.monotonic()
-    with impatient.downstream() as client:
+    first = make_host(per_request(hold))
+    second = make_host(per_request(hold), app=first.app)
+    started = time.monotonic()
+    with short_timeout_gateway.downstream() as client:
         client.send(
             f"GET /r22 HTTP/1.1\r\nHost: {first.hostname}\r\n"
             "Transfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n".encode()
@@ -255,41 +255,41 @@ def test_r22_deadline_in_the_middle_of_a_body(
             client.send(b"1\r\nx\r\n")
         answer = client.read_response()
     assert answer.status == 504
-    assert time.monotonic() - begun > 1.5
+    assert time.monotonic() - started > 1.5
     assert len(first.upstream.requests) + len(second.upstream.requests) == 1
 
 
-def test_r23_hosts_that_swallow_syns(impatient: Gateway, make_host: MakeHost) -> None:
+def test_r23_hosts_that_drop_syn_packets(short_timeout_gateway: Gateway, make_host: MakeHost) -> None:
     """R23, 5.1: with three hosts that never accept, the 504 or 502 arrives within a single
     deadline.
     """
     hosts = [make_host()]
     hosts += [make_host(app=hosts[0].app) for _ in range(2)]
-    assert impatient.request(hosts[0].hostname).status == 200
-    filled = [blackhole(host.upstream) for host in hosts]
+    assert short_timeout_gateway.request(hosts[0].hostname).status == 200
+    blackholes = [blackhole(host.upstream) for host in hosts]
     try:
-        answer = impatient.request(hosts[0].hostname, "/r23")
+        answer = short_timeout_gateway.request(hosts[0].hostname, "/r23")
         assert answer.status in (502, 503, 504)
     finally:
-        for sockets in filled:
+        for sockets in blackholes:
             for sock in sockets:
                 sock.close()
 
 
 @pytest.fixture(scope="module")
-def impatient(cluster: Cluster, gateway: Gateway) -> Any:
+def short_timeout_gateway(cluster: Cluster, gateway: Gateway) -> Any:
     """A gateway with a 2 s response header timeout and a 0.5 s connect timeout."""
-    made = cluster.gateway(
+    instance = cluster.gateway(
         {"timeouts": {"response_headers": 2.0}, "upstream": {"connect_timeout": 0.5}}
     )
-    yield made
-    made.stop()
+    yield instance
+    instance.stop()
 
 
 # --- protocol
 
 
-def test_r24_one_100_and_only_when_asked(gateway: Gateway, make_host: MakeHost) -> None:
+def test_r24_single_100_continue_only_when_expected(gateway: Gateway, make_host: MakeHost) -> None:
     """R24, 3.5: `Expect: 100-continue` produces exactly one 100, followed by the final response."""
 
     def script(connection: Connection) -> None:
@@ -313,9 +313,9 @@ def test_r24_one_100_and_only_when_asked(gateway: Gateway, make_host: MakeHost) 
     assert (plain.status, plain.interim) == (200, [])
 
 
-def test_r24_final_answer_instead_of_100(gateway: Gateway, make_host: MakeHost) -> None:
+def test_r24_final_response_instead_of_100(gateway: Gateway, make_host: MakeHost) -> None:
     """R24: no 100 is sent after a final response, and the body is not parsed as another request."""
-    refuse = each(lambda connection, request: connection.reply(b"no", "403 Forbidden"))
+    refuse = per_request(lambda connection, request: connection.reply(b"no", "403 Forbidden"))
     host = make_host(refuse)
     with gateway.downstream() as client:
         client.send(
@@ -333,7 +333,7 @@ def test_r24_unknown_expectation(gateway: Gateway, echo: Host) -> None:
     assert (
         gateway.request(echo.hostname, "/r24u", "POST", "Expect: 200-ok", body=b"x").status == 417
     )
-    assert seen(echo, "/r24u") == []
+    assert matching_requests(echo, "/r24u") == []
 
 
 @pytest.mark.parametrize("announced", [True, False])
@@ -346,7 +346,7 @@ def test_r26_trailers(gateway: Gateway, make_host: MakeHost, announced: bool) ->
         b"HTTP/1.1 200 OK\r\n" + trailer + b"Transfer-Encoding: chunked\r\n\r\n"
         b"0\r\nX-Sum: 7\r\nContent-Length: 5\r\nX-Failover-Cluster: c9\r\n\r\n"
     )
-    host = make_host(answering(raw))
+    host = make_host(respond_raw(raw))
     answer = gateway.request(host.hostname, "/r26", "GET", "TE: trailers")
     assert answer.complete
     assert answer.trailers == [(b"X-Sum", b"7")]
@@ -362,7 +362,7 @@ def test_r26_request_trailers(gateway: Gateway, make_host: MakeHost) -> None:
             b"2\r\nhi\r\n0\r\nX-Sum: 7\r\nX_Forwarded-For: 1.2.3.4\r\nHost: other\r\n\r\n",
         )
         assert client.read_response("POST").status == 200
-    (request,) = seen(host, "/r26")
+    (request,) = matching_requests(host, "/r26")
     assert (request.body, request.trailers) == (b"hi", [(b"X-Sum", b"7")])
 
 
@@ -374,21 +374,21 @@ def test_r26_request_trailers(gateway: Gateway, make_host: MakeHost) -> None:
         ("Connection: host, content-length, x-forwarded-proto, x-request-id",),
     ],
 )
-def test_r27_connection_cannot_name_ours(
+def test_r27_connection_header_cannot_remove_gateway_headers(
     gateway: Gateway, echo: Host, fields: tuple[str, ...]
 ) -> None:
     """R27, 3.5: listing framing headers, Host or gateway headers in Connection does not remove
     them.
     """
-    mark = f"/r27/{len(echo.upstream.requests)}"
-    answer = gateway.request(echo.hostname, mark, "POST", *fields, body=b"body")
+    marker = f"/r27/{len(echo.upstream.requests)}"
+    answer = gateway.request(echo.hostname, marker, "POST", *fields, body=b"body")
     assert answer.status == 200
-    (request,) = seen(echo, mark)
-    assert request.one("host") == echo.hostname
+    (request,) = matching_requests(echo, marker)
+    assert request.header("host") == echo.hostname
     assert request.body == b"body"
-    assert request.one("x-forwarded-for") == "127.0.0.1"
+    assert request.header("x-forwarded-for") == "127.0.0.1"
     for name in ("x-forwarded-proto", "x-forwarded-host", "forwarded", "via", "x-request-id"):
-        assert request.one(name), name
+        assert request.header(name), name
 
 
 def test_r34_conflicting_framing(gateway: Gateway, echo: Host) -> None:
@@ -402,7 +402,7 @@ def test_r34_conflicting_framing(gateway: Gateway, echo: Host) -> None:
     ):
         raw = f"POST /r34 HTTP/1.1\r\nHost: {echo.hostname}\r\n{lines}\r\n\r\nhello".encode()
         assert raw_exchange(gateway, raw) == (400, True), lines
-    assert seen(echo, "/r34") == []
+    assert matching_requests(echo, "/r34") == []
 
 
 @pytest.mark.parametrize("size", ["0x3", "1_0", "+3", "-3", "", "3;a\rb", " 3", "3\n", "g"])
@@ -416,7 +416,7 @@ def test_r35_chunk_sizes(gateway: Gateway, make_host: MakeHost, size: str) -> No
         f"{size}\r\nabc\r\n0\r\n\r\n"
     )
     assert raw_exchange(gateway, raw.encode()) == (400, True)
-    assert [r for r in host.upstream.requests if r.whole] == []
+    assert [r for r in host.upstream.requests if r.complete] == []
 
 
 @pytest.mark.parametrize(
@@ -426,7 +426,7 @@ def test_r35_content_lengths(gateway: Gateway, echo: Host, length: str) -> None:
     """R35: a non-numeric Content-Length gets a 400 and closes the connection."""
     raw = f"POST /r35l HTTP/1.1\r\nHost: {echo.hostname}\r\nContent-Length: {length}\r\n\r\nabc"
     assert raw_exchange(gateway, raw.encode()) == (400, True)
-    assert seen(echo, "/r35l") == []
+    assert matching_requests(echo, "/r35l") == []
 
 
 @pytest.mark.parametrize(
@@ -444,13 +444,13 @@ def test_r35_content_lengths(gateway: Gateway, echo: Host, length: str) -> None:
         b"X(y): a",
     ],
 )
-def test_r36_field_lines(gateway: Gateway, echo: Host, line: bytes) -> None:
+def test_r36_malformed_header_lines(gateway: Gateway, echo: Host, line: bytes) -> None:
     """R36: control characters, invalid names, a missing colon, line folding and a bare LF get a 400
     and close the connection.
     """
     raw = b"GET /r36 HTTP/1.1\r\nHost: %s\r\n%s\r\n\r\n" % (echo.hostname.encode(), line)
     assert raw_exchange(gateway, raw) == (400, True)
-    assert seen(echo, "/r36") == []
+    assert matching_requests(echo, "/r36") == []
 
 
 @pytest.mark.parametrize(
@@ -471,7 +471,7 @@ def test_r37_transfer_codings(gateway: Gateway, echo: Host, lines: str, version:
     raw = f"POST /r37 HTTP/{version}\r\nHost: {echo.hostname}\r\n{lines}\r\n\r\n0\r\n\r\n"
     status, closed = raw_exchange(gateway, raw.encode())
     assert (status in (400, 501), closed) == (True, True)
-    assert seen(echo, "/r37") == []
+    assert matching_requests(echo, "/r37") == []
 
 
 @pytest.mark.parametrize("method", ["CONNECT", "TRACE"])
@@ -509,7 +509,7 @@ def test_r39_raw_target(gateway: Gateway, echo: Host, raw_target: str) -> None:
 def test_r41_duplicates_keep_order(gateway: Gateway, make_host: MakeHost) -> None:
     """R41, 3.5: duplicate headers stay separate and in order, in both directions."""
     host = make_host(
-        answering(
+        respond_raw(
             b"HTTP/1.1 200 OK\r\nSet-Cookie: a=1\r\nX-A: 1\r\nSet-Cookie: b=2; Path=/\r\n"
             b"X-A: 2\r\nSet-Cookie: c=3\r\nContent-Length: 0\r\n\r\n"
         )
@@ -517,8 +517,8 @@ def test_r41_duplicates_keep_order(gateway: Gateway, make_host: MakeHost) -> Non
     answer = gateway.request(host.hostname, "/r41", "GET", "X-B: 1", "Cookie: x=1", "X-B: 2")
     assert answer.header_values("set-cookie") == [b"a=1", b"b=2; Path=/", b"c=3"]
     assert answer.header_values("x-a") == [b"1", b"2"]
-    (request,) = seen(host, "/r41")
-    sent = [(k.lower(), v) for k, v in request.fields if k.lower() in (b"x-b", b"cookie")]
+    (request,) = matching_requests(host, "/r41")
+    sent = [(k.lower(), v) for k, v in request.headers if k.lower() in (b"x-b", b"cookie")]
     assert sent == [(b"x-b", b"1"), (b"cookie", b"x=1"), (b"x-b", b"2")]
 
 
@@ -528,6 +528,6 @@ def test_r41_duplicate_transfer_encoding_of_the_app(gateway: Gateway, make_host:
         b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n\r\n"
         b"2\r\nok\r\n0\r\n\r\n"
     )
-    answer = gateway.request(make_host(answering(raw)).hostname, "/r41te")
+    answer = gateway.request(make_host(respond_raw(raw)).hostname, "/r41te")
     assert answer.status == 502
     assert "http_protocol_error" in answer.header("proxy-status")

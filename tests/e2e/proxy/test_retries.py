@@ -15,20 +15,20 @@ from smartgw.transport.upstream.http1_client import UpstreamConnection
 from smartgw_hosts.http.heads import HeadLimits, parse_request
 from smartgw_hosts.http.writer import FlushQueue
 from tests.support.gateway import Gateway, MakeHost
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 from tests.support.tcp_servers import listening
 from tests.support.upstreams import Connection, serve
 
 
-class Turncoat:
+class FlakyHost:
     """Serves normally until `failing` is set, then closes verified connections after `seconds`."""
 
     def __init__(self, seconds: float) -> None:
         self.seconds = seconds
-        self.turned = False
+        self.failing = False
 
     def __call__(self, connection: Connection) -> None:
-        if self.turned:
+        if self.failing:
             time.sleep(self.seconds)
         else:
             serve(connection)
@@ -41,32 +41,32 @@ def failures(gateway: Gateway, hostname: str, method: str) -> int:
 
 @pytest.mark.parametrize(("seconds", "lost"), [(0.0, 2), (0.003, 4)])
 @pytest.mark.parametrize("method", ["GET", "POST"])
-def test_a_host_that_ends_proven_connections_is_avoided(
+def test_host_that_closes_verified_connections_is_avoided(
     gateway: Gateway, make_host: MakeHost, seconds: float, lost: int, method: str
 ) -> None:
     """3.7: a host that drops requests becomes suspect and is chosen last.
 
     Requests that were already sent are not retried, so the first few may fail.
     """
-    script = Turncoat(seconds)
+    script = FlakyHost(seconds)
     host = make_host(script)
     make_host(app=host.app)
-    script.turned = True
+    script.failing = True
     host.upstream.kill()
     host.upstream.listen()
     assert failures(gateway, host.hostname, method) <= lost
 
 
 @pytest.mark.parametrize(
-    "said", [b"", b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"], ids=["ends", "speaks"]
+    "unsolicited", [b"", b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"], ids=["ends", "speaks"]
 )
-async def test_a_read_goes_again_if_its_connection_fails_before_it_leaves(said: bytes) -> None:
+async def test_read_is_retried_if_connection_fails_before_sending(unsolicited: bytes) -> None:
     """3.7: a host that closes an idle connection just as a read request arrives receives none of
     it. Unsolicited data from a host is never used as a response.
     """
     loop = asyncio.get_running_loop()
     received: asyncio.Future[bytes] = loop.create_future()
-    again: list[Any] = []
+    retries: list[Any] = []
 
     async def read(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         received.set_result(await reader.read())
@@ -76,7 +76,7 @@ async def test_a_read_goes_again_if_its_connection_fails_before_it_leaves(said: 
         flush_queue=FlushQueue(loop),
         counters=SimpleNamespace(upstream_connections=0, upstream_connections_total=0),
         run=lambda exchange, work, *arguments: work(exchange, *arguments),
-        not_begun=again.append,
+        not_begun=retries.append,
     )
     bounds, names = HeadLimits(), headers.response_names()
     connection = UpstreamConnection(
@@ -98,13 +98,13 @@ async def test_a_read_goes_again_if_its_connection_fails_before_it_leaves(said: 
         upgrade=None,
         routed=None,
     )
-    async with listening(read) as port, asyncio.timeout(PATIENCE):
+    async with listening(read) as port, asyncio.timeout(WAIT_TIMEOUT):
         await loop.create_connection(lambda: connection, "127.0.0.1", port)
         connection.send_request(exchange, request, None)
-        if said:
-            connection.data_received(said)
+        if unsolicited:
+            connection.data_received(unsolicited)
         else:
             connection.eof_received()
         connection.reset()
         assert await received == b""
-    assert again == [exchange]
+    assert retries == [exchange]

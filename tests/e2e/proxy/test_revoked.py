@@ -11,20 +11,20 @@ import pytest
 from smartgw_hosts.protocol.messages import MessageKind
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, MakeHost, wait_until
 from tests.support.raw_http import Downstream
-from tests.support.servers import PATIENCE
-from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, each
+from tests.support.servers import WAIT_TIMEOUT
+from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, per_request
 
 
-def endless(connection: Connection, request: Request) -> None:
+def serve_endless_streams(connection: Connection, request: Request) -> None:
     """Serve WebSockets and downloads that never finish."""
-    if request.all("upgrade"):
-        accept(connection, request)
+    if request.header_values("upgrade"):
+        accept_websocket(connection, request)
     elif request.raw_target == b"/download":
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\nbegun")
     else:
         connection.reply()
         return
-    connection.ended()
+    connection.wait_closed()
     raise EOFError
 
 
@@ -38,11 +38,11 @@ def open_both(gateway: Gateway, hostname: str) -> list[Downstream]:
     return [socket, download]
 
 
-def nothing(gateway: Gateway, host: Host) -> None:
+def no_change(gateway: Gateway, host: Host) -> None:
     """Do nothing between opening the streams and revoking the host."""
 
 
-def another_weight(gateway: Gateway, host: Host) -> None:
+def change_weight(gateway: Gateway, host: Host) -> None:
     """Change the weight, which replaces the host's routing entry, and send a request to it."""
     host.weight = 50
     host.publish()
@@ -51,7 +51,7 @@ def another_weight(gateway: Gateway, host: Host) -> None:
     assert gateway.request(host.hostname).status == 200
 
 
-def left(gateway: Gateway, host: Host) -> None:
+def leave_routing_table(gateway: Gateway, host: Host) -> None:
     """Make the host leave the routing table. Its open streams continue (3.8)."""
     host.cluster.heartbeating.discard(host)
     host.publish(MessageKind.LEAVE)
@@ -60,19 +60,19 @@ def left(gateway: Gateway, host: Host) -> None:
     assert gateway.request(host.hostname).status == 503
 
 
-@pytest.mark.parametrize("between", [nothing, another_weight, left])
-def test_a_removed_host_loses_what_it_carries(
+@pytest.mark.parametrize("before_revoking", [no_change, change_weight, leave_routing_table])
+def test_revoked_host_loses_its_streams(
     gateway: Gateway,
     cluster: Cluster,
     make_host: MakeHost,
-    between: Callable[[Gateway, Host], None],
+    before_revoking: Callable[[Gateway, Host], None],
 ) -> None:
     """1.4: a revoked host loses its WebSocket and its download, even after its weight has changed
     or it has left the routing table.
     """
-    host = make_host(each(endless))
+    host = make_host(per_request(serve_endless_streams))
     streams = open_both(gateway, host.hostname)
-    between(gateway, host)
+    before_revoking(gateway, host)
     assert not any(stream.readable(0.0) for stream in streams)
     cluster.unenroll(host)
     assert [stream.closed() for stream in streams] == [True, True]
@@ -80,7 +80,7 @@ def test_a_removed_host_loses_what_it_carries(
         stream.close()
 
 
-def claims_one(gateway: Gateway, host: Host) -> None:
+def announce_first_app_only(gateway: Gateway, host: Host) -> None:
     """Announce only the host's first app. Open streams of the other app continue (3.8)."""
     host.apps = host.apps[:1]
     host.publish()
@@ -88,55 +88,55 @@ def claims_one(gateway: Gateway, host: Host) -> None:
     gateway.wait_for_routing_table()
 
 
-@pytest.mark.parametrize("between", [nothing, another_weight, claims_one, left])
-def test_an_app_that_is_taken_from_a_host_loses_its_streams(
+@pytest.mark.parametrize("before_revoking", [no_change, change_weight, announce_first_app_only, leave_routing_table])
+def test_revoked_app_loses_its_streams(
     gateway: Gateway,
     cluster: Cluster,
     make_host: MakeHost,
-    between: Callable[[Gateway, Host], None],
+    before_revoking: Callable[[Gateway, Host], None],
 ) -> None:
     """1.4, 3.8: when an enrollment no longer allows an app, that app's streams to the host close
     within 2 s, regardless of what the host announces. The other app's streams continue.
     """
     apps = cluster.new_app(), cluster.new_app()
-    host = make_host(each(endless), app=apps)
-    kept, gone = (open_both(gateway, f"{app}.{BASE_DOMAIN}") for app in apps)
-    between(gateway, host)
-    assert not any(stream.readable(0.0) for stream in (*kept, *gone))
+    host = make_host(per_request(serve_endless_streams), app=apps)
+    retained, revoked = (open_both(gateway, f"{app}.{BASE_DOMAIN}") for app in apps)
+    before_revoking(gateway, host)
+    assert not any(stream.readable(0.0) for stream in (*retained, *revoked))
     cluster.grant(host, apps[0])
-    assert [stream.closed() for stream in gone] == [True, True]
-    assert not any(stream.readable(0.0) for stream in kept)
-    for stream in (*kept, *gone):
+    assert [stream.closed() for stream in revoked] == [True, True]
+    assert not any(stream.readable(0.0) for stream in retained)
+    for stream in (*retained, *revoked):
         stream.close()
 
 
-def test_a_write_whose_host_is_removed(
+def test_in_flight_write_to_revoked_host_gets_502(
     gateway: Gateway, cluster: Cluster, make_host: MakeHost
 ) -> None:
     """5.5: a write that was fully sent before the host was revoked gets a 502 that
     reports `full`.
     """
-    taken = threading.Event()
+    received = threading.Event()
 
-    def silent(connection: Connection, request: Request) -> None:
+    def never_respond(connection: Connection, request: Request) -> None:
         connection.read_body(request)
-        taken.set()
-        connection.ended()
+        received.set()
+        connection.wait_closed()
         raise EOFError
 
-    host = make_host(each(silent))
+    host = make_host(per_request(never_respond))
     with gateway.downstream() as client:
         client.send(
             f"POST /pay HTTP/1.1\r\nHost: {host.hostname}\r\nContent-Length: 3\r\n\r\nabc".encode()
         )
-        assert taken.wait(PATIENCE)
+        assert received.wait(WAIT_TIMEOUT)
         cluster.unenroll(host)
         answer = client.read_response("POST")
     assert (answer.status, answer.header("x-smartgw-request-sent")) == (502, "full")
 
 
-def test_a_removed_host_gets_nothing_from_before(
-    cramped: Gateway, cluster: Cluster, make_host: MakeHost
+def test_revoked_host_gets_no_queued_requests(
+    constrained_gateway: Gateway, cluster: Cluster, make_host: MakeHost
 ) -> None:
     """1.4, 3.8: a request queued before the revocation is not sent to the revoked host, but may go
     to another host of the app.
@@ -144,33 +144,33 @@ def test_a_removed_host_gets_nothing_from_before(
     release = threading.Event()
 
     def busy(connection: Connection, request: Request) -> None:
-        release.wait(PATIENCE)
+        release.wait(WAIT_TIMEOUT)
         connection.reply()
 
-    first, second = make_host(each(busy)), None
-    second = make_host(each(busy), app=first.app)
+    first, second = make_host(per_request(busy)), None
+    second = make_host(per_request(busy), app=first.app)
 
-    def ask(_: int) -> int:
-        return cramped.request(first.hostname).status
+    def send(_: int) -> int:
+        return constrained_gateway.request(first.hostname).status
 
     with ThreadPoolExecutor(28) as pool:
-        answers = [pool.submit(ask, number) for number in range(28)]
+        answers = [pool.submit(send, number) for number in range(28)]
         try:
             # Each host has 14 requests: 8 on a connection and 6 waiting for a connection.
-            both = first.upstream.requests, second.upstream.requests
+            requests_by_host = first.upstream.requests, second.upstream.requests
             wait_until(
-                lambda: [len(requests) for requests in both] == [8, 8], description=str(both)
+                lambda: [len(requests) for requests in requests_by_host] == [8, 8], description=str(requests_by_host)
             )
-            wait_until(lambda: in_flight(cramped) >= 28)
+            wait_until(lambda: in_flight(constrained_gateway) >= 28)
             cluster.unenroll(second)
-            wait_until(lambda: cramped.state(second.host_id) == "unhealthy")
-            cramped.wait_for_routing_table()
-            known = second.upstream.accepted
+            wait_until(lambda: constrained_gateway.state(second.host_id) == "unhealthy")
+            constrained_gateway.wait_for_routing_table()
+            accepted_before = second.upstream.accepted
             first.upstream.kill()
         finally:
             release.set()
         statuses = [answer.result() for answer in answers]
-    assert second.upstream.accepted == known
+    assert second.upstream.accepted == accepted_before
     assert len(second.upstream.requests) == 8
     assert set(statuses) <= {502, 503}
 

@@ -15,8 +15,8 @@ from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.upstreams import Connection
 
-USED = 50
-STREAMED = 3_000
+USED_TOKENS = 50
+STREAMED_TOKENS = 3_000
 METERED = {"budget": {"day": 1}}
 EVENT = b'data: {"choices": [{"delta": {"content": " a"}}]}\n\n'
 
@@ -27,9 +27,9 @@ def serve(connection: Connection) -> None:
         request = connection.request()
         call = json.loads(request.body or b"{}")
         if call.get("stream"):
-            stream(connection, [EVENT * 100] * (STREAMED // 100))
+            stream(connection, [EVENT * 100] * (STREAMED_TOKENS // 100))
             continue
-        usage = {"prompt_tokens": USED, "completion_tokens": 0}
+        usage = {"prompt_tokens": USED_TOKENS, "completion_tokens": 0}
         body = {"path": request.raw_target.decode(), "call": call, "usage": usage}
         connection.reply(json.dumps(body).encode(), "200 OK", "Content-Type: application/json")
 
@@ -41,7 +41,7 @@ def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
         yield clusters
 
 
-def front(
+def create_routing_app(
     clusters: Federation, app: str, upstream: dict[str, Any], route: dict[str, Any], **record: Any
 ) -> str:
     """Return the hostname of a new app that routes everything to an app in the second cluster."""
@@ -74,14 +74,14 @@ def front(
 def test_a_route_to_another_cluster_is_charged_once(
     clusters: Federation, app: str, upstream: dict[str, Any]
 ) -> None:
-    hostname = front(clusters, app, upstream, {}, budget={"day": 3})
-    near, far, _ = clusters.gateways.values()
-    statuses = [gateway.request(hostname, "/").status for gateway in (near, far, near, near, far)]
+    hostname = create_routing_app(clusters, app, upstream, {}, budget={"day": 3})
+    local, remote, _ = clusters.gateways.values()
+    statuses = [gateway.request(hostname, "/").status for gateway in (local, remote, local, local, remote)]
     assert statuses == [200, 200, 200, 429, 429]
 
 
 def test_the_upstream_apps_budget_applies_in_neither_cluster(clusters: Federation) -> None:
-    hostname = front(clusters, "free", METERED, {})
+    hostname = create_routing_app(clusters, "free", METERED, {})
     for gateway in clusters.gateways.values():
         assert gateway.request(hostname, "/").status == 200
 
@@ -95,22 +95,22 @@ def test_a_rewritten_call_is_charged_by_its_tokens(
 ) -> None:
     route = {"plugins": [{"rewrite": {"to": rewritten}}]}
     record: dict[str, Any] = {"protocol": "llm", "llm": {"output": 100}, "budget": {"day": 1_000}}
-    hostname = front(clusters, app, {}, route, **record)
+    hostname = create_routing_app(clusters, app, {}, route, **record)
     forged = "x-smartgw-charge: plain 1"
     for number, gateway in enumerate(clusters.gateways.values()):
         answer = gateway.request(hostname, path, "POST", forged, body=b"{}")
         served = json.loads(answer.body)
         assert (served["path"], served["call"]) == (rewritten, {"max_tokens": 100})
-        assert remaining_budget(answer, "caller-day") == 1_000 - number * USED - 164
+        assert remaining_budget(answer, "caller-day") == 1_000 - number * USED_TOKENS - 164
 
 
 def test_output_beyond_the_cap_is_charged_without_usage(clusters: Federation) -> None:
-    hostname = front(clusters, "uncapped", {}, {}, protocol="llm", budget={"day": 5_000})
-    near = clusters.gateways["c1"]
+    hostname = create_routing_app(clusters, "uncapped", {}, {}, protocol="llm", budget={"day": 5_000})
+    local = clusters.gateways["c1"]
     call = b'{"stream": true, "max_completion_tokens": 1}'
-    assert near.request(hostname, CHAT, "POST", body=call).body.count(EVENT) == STREAMED
-    left = remaining_budget(near.request(hostname, "/v1/models"), "caller-day")
-    assert 5_000 - STREAMED - 100 < left < 5_000 - STREAMED
+    assert local.request(hostname, CHAT, "POST", body=call).body.count(EVENT) == STREAMED_TOKENS
+    remaining = remaining_budget(local.request(hostname, "/v1/models"), "caller-day")
+    assert 5_000 - STREAMED_TOKENS - 100 < remaining < 5_000 - STREAMED_TOKENS
 
 
 def fail(connection: Connection) -> None:
@@ -136,7 +136,7 @@ def test_a_read_that_fails_over_is_charged_once(clusters: Federation) -> None:
     for entry in ("c1", "c3"):
         assert clusters.gateways[entry].request(hostname, "/").header("x-failover-cluster") == "c3"
     assert cost("c2")["budgets"][0]["remaining"] == 8
-    clusters.leaves(failing)
+    clusters.remove_host(failing)
     # This request reaches none of the owner's hosts, so it is the first that the third cluster
     # charges.
     assert remaining_budget(clusters.gateways["c1"].request(hostname, "/"), "caller-day") == 9

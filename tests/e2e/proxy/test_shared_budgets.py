@@ -12,13 +12,13 @@ import pytest
 from tests.support.budget_gateway import CHAT, BudgetGateway, remaining_budget
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.servers import Valkey
-from tests.support.upstreams import Connection, Request, each
+from tests.support.upstreams import Connection, Request, per_request
 
 CALLS = 200
-DAY = 20_000
-USED = 50
+DAILY_BUDGET = 20_000
+USED_TOKENS = 50
 CALL = b'{"max_tokens": 1000}'
-RESERVED = 64 + 5 + 1000
+RESERVED_TOKENS = 64 + 5 + 1000
 
 
 @pytest.fixture(scope="module")
@@ -29,13 +29,13 @@ def valkey() -> Iterator[Valkey]:
 
 @pytest.fixture(scope="module")
 def metered(valkey: Valkey, tmp_path_factory: pytest.TempPathFactory) -> Iterator[BudgetGateway]:
-    store = {"redis": {"servers": [valkey.url]}}
-    with BudgetGateway(tmp_path_factory.mktemp("metered"), store) as metered:
-        metered.cluster.gateway(store)
+    redis_settings = {"redis": {"servers": [valkey.url]}}
+    with BudgetGateway(tmp_path_factory.mktemp("metered"), redis_settings) as metered:
+        metered.cluster.gateway(redis_settings)
         yield metered
 
 
-def test_many_at_once_reserve_no_more_than_there_is(metered: BudgetGateway) -> None:
+def test_concurrent_calls_do_not_exceed_budget(metered: BudgetGateway) -> None:
     """14.11, 14.16: after 200 calls across two gateways, the remaining budget is exact."""
     gate = threading.Event()
 
@@ -45,7 +45,7 @@ def test_many_at_once_reserve_no_more_than_there_is(metered: BudgetGateway) -> N
         usage = b'{"usage": {"prompt_tokens": 20, "completion_tokens": 30}}'
         connection.reply(usage, "200 OK", "Content-Type: application/json")
 
-    host = metered.app(each(slow), budget={"app": None, "caller": None, "day": DAY})
+    host = metered.app(per_request(slow), budget={"app": None, "caller": None, "day": DAILY_BUDGET})
     gateways = metered.cluster.gateways
 
     def call(number: int) -> int:
@@ -54,42 +54,42 @@ def test_many_at_once_reserve_no_more_than_there_is(metered: BudgetGateway) -> N
 
     with ThreadPoolExecutor(CALLS) as pool:
         calls = [pool.submit(call, number) for number in range(CALLS)]
-        fitting = DAY // RESERVED
+        fitting = DAILY_BUDGET // RESERVED_TOKENS
         refused = CALLS - fitting
         try:
             wait_until(
-                lambda: sum(made.done() for made in calls) >= refused, description="the refusals"
+                lambda: sum(future.done() for future in calls) >= refused, description="the refusals"
             )
             assert len(host.upstream.requests) == fitting
         finally:
             gate.set()
-        found = [made.result() for made in calls]
-    assert (found.count(200), found.count(429)) == (fitting, refused)
-    left = DAY - fitting * USED
+        results = [future.result() for future in calls]
+    assert (results.count(200), results.count(429)) == (fitting, refused)
+    left = DAILY_BUDGET - fitting * USED_TOKENS
     wait_until(lambda: metered.remaining(host, "caller-day") == left, description="the settlements")
 
 
-def test_without_the_store(metered: BudgetGateway, valkey: Valkey) -> None:
+def test_metered_calls_are_rejected_while_redis_is_down(metered: BudgetGateway, valkey: Valkey) -> None:
     """14.21: calls to apps with budgets are rejected before reaching a host. Other apps keep
     working.
     """
-    host, free = metered.app(), metered.cluster.host()
+    host, unmetered_host = metered.app(), metered.cluster.host()
     gateway = metered.gateway
     assert gateway.request(host.hostname, "/v1/models").status == 200
-    seen = len(host.upstream.requests)
+    requests_before = len(host.upstream.requests)
     valkey.kill()
     refused = gateway.request(host.hostname, "/v1/models")
     assert (refused.status, refused.header("retry-after")) == (503, "1")
     assert b"redis_unavailable" in refused.body
-    assert gateway.request(free.hostname).status == 200
-    assert len(host.upstream.requests) == seen
+    assert gateway.request(unmetered_host.hostname).status == 200
+    assert len(host.upstream.requests) == requests_before
     valkey.start()
     wait_until(
         lambda: gateway.request(host.hostname, "/v1/models").status == 200, description="the store"
     )
 
 
-def test_the_added_cap_fits_what_is_left_of_the_day(metered: BudgetGateway) -> None:
+def test_added_cap_fits_remaining_daily_budget(metered: BudgetGateway) -> None:
     """14.14: a daily budget below the default cap can be used up."""
 
     def costly(connection: Connection, request: Request) -> None:
@@ -98,7 +98,7 @@ def test_the_added_cap_fits_what_is_left_of_the_day(metered: BudgetGateway) -> N
         usage = {"usage": {"prompt_tokens": 64, "completion_tokens": output}}
         connection.reply(json.dumps(usage).encode(), "200 OK", "Content-Type: application/json")
 
-    host = metered.app(each(costly), budget={"day": 4_000})
+    host = metered.app(per_request(costly), budget={"day": 4_000})
     for left in (4_000, 2_436, 872):
         wait_until(
             lambda n=left: metered.remaining(host, "caller-day") == n,  # type: ignore[misc]
@@ -132,8 +132,8 @@ def test_fallback_replaces_the_reservation_in_redis(metered: BudgetGateway, valk
     workers = metered.cluster.gateway(
         {"redis": {"servers": [valkey.url]}, "processes": {"workers": 2}}
     )
-    first = metered.cluster.host(each(declining))
-    second = metered.cluster.host(each(small_context))
+    first = metered.cluster.host(per_request(declining))
+    second = metered.cluster.host(per_request(small_context))
     deployments = [
         {"id": "ours", "app": first.app, "llm": {"output": 3_000}},
         {"id": "spare", "app": second.app, "priority": 1, "llm": {"weights": {"input": 3}}},
@@ -172,7 +172,7 @@ def test_a_call_that_redis_charged_too_late_costs_nothing(
     metered: BudgetGateway, valkey: Valkey
 ) -> None:
     """14.16, 14.21: the call gets 503 while Redis is paused, and its charge is refunded."""
-    host = metered.app(budget={"day": DAY})
+    host = metered.app(budget={"day": DAILY_BUDGET})
     wait_until(
         lambda: metered.gateway.request(host.hostname, "/v1/models").status == 200,
         description="Redis",
@@ -188,6 +188,6 @@ def test_a_call_that_redis_charged_too_late_costs_nothing(
     def refunded() -> bool:
         answer = metered.gateway.request(host.hostname, "/v1/models")
         served = len(host.upstream.requests)
-        return answer.status == 200 and remaining_budget(answer, "caller-day") == DAY - served
+        return answer.status == 200 and remaining_budget(answer, "caller-day") == DAILY_BUDGET - served
 
     wait_until(refunded, description="the refund")

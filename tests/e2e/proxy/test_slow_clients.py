@@ -10,137 +10,137 @@ from typing import Any
 
 import pytest
 
-from tests.support.faulty_networks import Wired, arrived
+from tests.support.faulty_networks import FaultyFederation, request_count
 from tests.support.gateway import Cluster, Gateway, Host, MakeHost, wait_until
 from tests.support.policy_gateway import PolicyGateway
 from tests.support.raw_http import RawResponse
 from tests.support.servers import free_port
-from tests.support.upstreams import Connection, Request, each
+from tests.support.upstreams import Connection, Request, per_request
 
 # Seconds without a response before a probe is sent, and seconds to wait for the probe's response.
-WAIT, SILENCE = 0.5, 1.5
-SLOW = 3 * (WAIT + SILENCE)
+PROBE_AFTER, PROBE_TIMEOUT = 0.5, 1.5
+SLOW_RESPONSE_SECONDS = 3 * (PROBE_AFTER + PROBE_TIMEOUT)
 """Much longer than it takes a probe to time out."""
 PATIENCE = 30.0
 """The request deadline, which no test should reach even on a busy machine."""
 SETTINGS: dict[str, Any] = {
     "timeouts": {"response_headers": PATIENCE},
-    "upstream": {"probe_after": WAIT, "challenge_timeout": SILENCE, "connect_timeout": 1.0},
+    "upstream": {"probe_after": PROBE_AFTER, "challenge_timeout": PROBE_TIMEOUT, "connect_timeout": 1.0},
     "rate_limits": {"requests": 1_000_000},
 }
 
 
-class Slow:
+class SlowHost:
     """A host script that responds slowly and can simulate a frozen process."""
 
     def __init__(self, name: str = "", seconds: float = 0.0) -> None:
         self.name = name
         self.seconds = seconds
-        self.goes = threading.Event()
-        self.goes.set()
+        self.running = threading.Event()
+        self.running.set()
 
     def __call__(self, connection: Connection) -> None:
-        each(self._answer)(connection)
+        per_request(self._answer)(connection)
 
     def _answer(self, connection: Connection, request: Request) -> None:
         connection.read_body(request)
         time.sleep(self.seconds)
-        self.goes.wait(60)
+        self.running.wait(60)
         connection.reply(b"" if request.method == "HEAD" else self.name.encode())
 
     def freeze(self, host: Host) -> None:
         """Stop responding to both requests and challenges."""
         host.upstream.responder = None
-        self.goes.clear()
+        self.running.clear()
 
     def thaw(self, host: Host) -> None:
         """Resume, and handle the requests that arrived while frozen."""
         host.upstream.responder = host.responder
-        self.goes.set()
+        self.running.set()
 
 
 @pytest.fixture(scope="module")
-def patient(cluster: Cluster, gateway: Gateway) -> Iterator[Gateway]:
+def probing_gateway(cluster: Cluster, gateway: Gateway) -> Iterator[Gateway]:
     """A gateway in a cluster without peers."""
-    made = cluster.gateway(SETTINGS)
-    yield made
-    made.stop()
+    instance = cluster.gateway(SETTINGS)
+    yield instance
+    instance.stop()
 
 
 @pytest.fixture(scope="module")
-def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wired]:
-    with Wired(tmp_path_factory.mktemp("slow"), settings=SETTINGS) as made:
-        yield made
+def wired_clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FaultyFederation]:
+    with FaultyFederation(tmp_path_factory.mktemp("slow"), settings=SETTINGS) as wired_clusters:
+        yield wired_clusters
 
 
 @pytest.fixture
-def three(made: Wired) -> Iterator[Wired]:
-    yield made
-    made.heal()
+def mesh(wired_clusters: FaultyFederation) -> Iterator[FaultyFederation]:
+    yield wired_clusters
+    wired_clusters.heal()
 
 
-def began(
-    pool: ThreadPoolExecutor, three: Wired, at: str, app: str, *what: str
+def start_request(
+    pool: ThreadPoolExecutor, mesh: FaultyFederation, entry_cluster: str, app: str, *request_args: str
 ) -> Future[RawResponse]:
     """Start a request in the background."""
-    return pool.submit(three.ask, at, app, *what, timeout=PATIENCE + 10)
+    return pool.submit(mesh.request, entry_cluster, app, *request_args, timeout=PATIENCE + 10)
 
 
 # ---- slow ----
 
 
-def test_a_slow_request_runs_once_and_is_answered(three: Wired) -> None:
+def test_a_slow_request_runs_once_and_is_answered(mesh: FaultyFederation) -> None:
     """5.1, P02: whichever gateway receives it, the request runs once at the owner and
     nowhere else.
     """
-    app = three.app("c2")
-    hosts = {one: three.host(one, app, Slow(one, SLOW)) for one in ("c1", "c2", "c3")}
-    asked = [(at, method) for at in ("c1", "c2") for method in ("GET", "HEAD", "OPTIONS", "POST")]
-    with ThreadPoolExecutor(len(asked)) as pool:
-        answers = [began(pool, three, at, app, f"/{at}/{method}", method) for at, method in asked]
-        found = [
-            (one.result().status, one.result().header("x-failover-cluster")) for one in answers
+    app = mesh.app("c2")
+    hosts = {item: mesh.host(item, app, SlowHost(item, SLOW_RESPONSE_SECONDS)) for item in ("c1", "c2", "c3")}
+    cases = [(entry_cluster, method) for entry_cluster in ("c1", "c2") for method in ("GET", "HEAD", "OPTIONS", "POST")]
+    with ThreadPoolExecutor(len(cases)) as pool:
+        answers = [start_request(pool, mesh, entry_cluster, app, f"/{entry_cluster}/{method}", method) for entry_cluster, method in cases]
+        results = [
+            (item.result().status, item.result().header("x-failover-cluster")) for item in answers
         ]
-    assert found == [(200, "")] * len(asked)
-    for at, method in asked:
-        assert [arrived(hosts[one], f"/{at}/{method}") for one in hosts] == [0, 1, 0]
+    assert results == [(200, "")] * len(cases)
+    for entry_cluster, method in cases:
+        assert [request_count(hosts[item], f"/{entry_cluster}/{method}") for item in hosts] == [0, 1, 0]
 
 
-def test_slow_answers_are_no_failures_of_a_peer(three: Wired) -> None:
+def test_slow_responses_are_not_peer_failures(mesh: FaultyFederation) -> None:
     """5.2: slow responses do not open a peer's circuit, and a slow probe request does not keep it
     open.
     """
-    app = three.app("c2")
-    host = three.host("c2", app, Slow("c2", SLOW))
-    before = three.metric("c1", "smartgw_peer_circuit_opens_total")
+    app = mesh.app("c2")
+    host = mesh.host("c2", app, SlowHost("c2", SLOW_RESPONSE_SECONDS))
+    before = mesh.metric("c1", "smartgw_peer_circuit_opens_total")
     with ThreadPoolExecutor(40) as pool:
-        answers = [began(pool, three, "c1", app) for _ in range(40)]
+        answers = [start_request(pool, mesh, "c1", app) for _ in range(40)]
         assert {answer.result().status for answer in answers} == {200}
-    assert three.metric("c1", "smartgw_peer_circuit_opens_total") == before
+    assert mesh.metric("c1", "smartgw_peer_circuit_opens_total") == before
     assert len(host.upstream.requests) == 40
 
 
-def test_one_question_at_a_time(patient: Gateway, make_host: MakeHost) -> None:
+def test_only_one_probe_is_sent_at_a_time(probing_gateway: Gateway, make_host: MakeHost) -> None:
     """5.1: a host is probed once per `probe_after`, regardless of how many requests are waiting."""
-    host = make_host(Slow("", SLOW))
-    before, begun = len(host.upstream.challenges), time.monotonic()
+    host = make_host(SlowHost("", SLOW_RESPONSE_SECONDS))
+    before, started = len(host.upstream.challenges), time.monotonic()
     with ThreadPoolExecutor(40) as pool:
-        ask = [pool.submit(patient.request, host.hostname, timeout=PATIENCE) for _ in range(40)]
-        assert {one.result().status for one in ask} == {200}
+        futures = [pool.submit(probing_gateway.request, host.hostname, timeout=PATIENCE) for _ in range(40)]
+        assert {item.result().status for item in futures} == {200}
     # Each new connection also received one challenge.
-    asked = (
+    cases = (
         len(host.upstream.challenges) - before - len({r.connection for r in host.upstream.requests})
     )
-    assert 1 <= asked <= (time.monotonic() - begun) / WAIT + 4
+    assert 1 <= cases <= (time.monotonic() - started) / PROBE_AFTER + 4
 
 
-def test_quick_answers_ask_nothing(patient: Gateway, make_host: MakeHost) -> None:
+def test_fast_responses_trigger_no_probe(probing_gateway: Gateway, make_host: MakeHost) -> None:
     """5.1: a request that is answered in time triggers no probe."""
-    host = make_host(Slow())
-    patient.request(host.hostname)
+    host = make_host(SlowHost())
+    probing_gateway.request(host.hostname)
     before = len(host.upstream.challenges)
-    with patient.downstream() as client:
-        until = time.monotonic() + 3 * WAIT
+    with probing_gateway.downstream() as client:
+        until = time.monotonic() + 3 * PROBE_AFTER
         while time.monotonic() < until:
             client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
             assert client.read_response().status == 200
@@ -148,31 +148,31 @@ def test_quick_answers_ask_nothing(patient: Gateway, make_host: MakeHost) -> Non
 
 
 def test_a_host_that_takes_no_new_connections_finishes_its_work(
-    patient: Gateway, make_host: MakeHost
+    probing_gateway: Gateway, make_host: MakeHost
 ) -> None:
     """5.1, 11.1: a host that refuses the probe connection is alive, so it can finish draining."""
-    leaving = make_host(Slow("leaving", SLOW))
-    other = make_host(Slow("other"), app=leaving.app)
+    draining = make_host(SlowHost("leaving", SLOW_RESPONSE_SECONDS))
+    other = make_host(SlowHost("other"), app=draining.app)
     with ThreadPoolExecutor(8) as pool:
-        ask = [pool.submit(patient.request, leaving.hostname, timeout=PATIENCE) for _ in range(8)]
-        wait_until(lambda: len(leaving.upstream.requests) + len(other.upstream.requests) == 8)
-        begun = len(leaving.upstream.requests)
-        leaving.upstream.refuse()
-        bodies = [answer.result().body for answer in ask]
-    assert bodies.count(b"leaving") == begun > 0
+        futures = [pool.submit(probing_gateway.request, draining.hostname, timeout=PATIENCE) for _ in range(8)]
+        wait_until(lambda: len(draining.upstream.requests) + len(other.upstream.requests) == 8)
+        started = len(draining.upstream.requests)
+        draining.upstream.refuse()
+        bodies = [answer.result().body for answer in futures]
+    assert bodies.count(b"leaving") == started > 0
 
 
-def test_a_gateway_that_stood_still_blames_nobody(patient: Gateway, make_host: MakeHost) -> None:
+def test_paused_gateway_does_not_mark_hosts_as_failed(probing_gateway: Gateway, make_host: MakeHost) -> None:
     """5.1, 1.7: after a gateway pause, the response may already be waiting in the socket buffer."""
-    host = make_host(Slow("", SLOW))
-    make_host(Slow("another"), app=host.app)
+    host = make_host(SlowHost("", SLOW_RESPONSE_SECONDS))
+    make_host(SlowHost("another"), app=host.app)
     with ThreadPoolExecutor(8) as pool:
-        ask = [pool.submit(patient.request, host.hostname, timeout=PATIENCE) for _ in range(8)]
+        ask = [pool.submit(probing_gateway.request, host.hostname, timeout=PATIENCE) for _ in range(8)]
         wait_until(lambda: host.upstream.requests, description="the host's work")
-        time.sleep(WAIT * 1.2)
-        patient.freeze()
-        time.sleep(3 * SILENCE)
-        patient.thaw()
+        time.sleep(PROBE_AFTER * 1.2)
+        probing_gateway.freeze()
+        time.sleep(3 * PROBE_TIMEOUT)
+        probing_gateway.thaw()
         bodies = [answer.result().body for answer in ask]
     assert bodies.count(b"") == len(host.upstream.requests)
 
@@ -181,143 +181,143 @@ def test_a_gateway_that_stood_still_blames_nobody(patient: Gateway, make_host: M
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD", "OPTIONS"])
-def test_a_frozen_host_costs_a_read_little(
-    patient: Gateway, make_host: MakeHost, method: str
+def test_read_on_frozen_host_is_retried_quickly(
+    probing_gateway: Gateway, make_host: MakeHost, method: str
 ) -> None:
     """5.1: the read is retried on the next host even though it was sent, as are all
     waiting reads.
     """
-    script = Slow("frozen")
+    script = SlowHost("frozen")
     host = make_host(script)
-    other = make_host(Slow("other"), app=host.app)
+    other = make_host(SlowHost("other"), app=host.app)
     while not host.upstream.requests:
-        patient.request(host.hostname)
+        probing_gateway.request(host.hostname)
     script.freeze(host)
     with ThreadPoolExecutor(20) as pool:
-        ask = [pool.submit(patient.request, host.hostname, "/r", method) for _ in range(20)]
+        ask = [pool.submit(probing_gateway.request, host.hostname, "/r", method) for _ in range(20)]
         assert {answer.result().status for answer in ask} == {200}
-    assert arrived(host, "/r") > 0
-    assert arrived(other, "/r") == 20
+    assert request_count(host, "/r") > 0
+    assert request_count(other, "/r") == 20
     # From now on, the frozen host gets no requests.
-    wait_until(lambda: patient.state(host.host_id) == "unhealthy", description="status tells it")
-    seen = arrived(host, "/w")
-    assert {patient.request(host.hostname, "/w", "POST").status for _ in range(20)} == {200}
-    assert arrived(host, "/w") == seen
+    wait_until(lambda: probing_gateway.state(host.host_id) == "unhealthy", description="status tells it")
+    count_before = request_count(host, "/w")
+    assert {probing_gateway.request(host.hostname, "/w", "POST").status for _ in range(20)} == {200}
+    assert request_count(host, "/w") == count_before
     script.thaw(host)
 
 
-def test_a_write_stays_where_it_was_sent(patient: Gateway, make_host: MakeHost) -> None:
+def test_write_on_frozen_host_is_not_retried(probing_gateway: Gateway, make_host: MakeHost) -> None:
     """5.1: a write is never sent twice, and a host that resumes can still answer it."""
-    script = Slow("frozen")
+    script = SlowHost("frozen")
     host = make_host(script)
-    other = make_host(Slow("other"), app=host.app)
+    other = make_host(SlowHost("other"), app=host.app)
     script.freeze(host)
     with ThreadPoolExecutor(20) as pool:
         ask = [
-            pool.submit(patient.request, host.hostname, "/w", "POST", timeout=60) for _ in range(20)
+            pool.submit(probing_gateway.request, host.hostname, "/w", "POST", timeout=60) for _ in range(20)
         ]
-        wait_until(lambda: arrived(host, "/w") + arrived(other, "/w") == 20)
-        time.sleep(2 * (WAIT + SILENCE))
+        wait_until(lambda: request_count(host, "/w") + request_count(other, "/w") == 20)
+        time.sleep(2 * (PROBE_AFTER + PROBE_TIMEOUT))
         script.thaw(host)
         assert {answer.result().status for answer in ask} == {200}
-    assert arrived(host, "/w") + arrived(other, "/w") == 20
+    assert request_count(host, "/w") + request_count(other, "/w") == 20
 
 
-def test_an_owner_whose_hosts_are_all_frozen(three: Wired) -> None:
+def test_failover_when_all_owner_hosts_are_frozen(mesh: FaultyFederation) -> None:
     """5.1: the owner's gateway detects both frozen hosts at once, and the sender fails over."""
-    app = three.app("c2")
-    scripts = [Slow("c2"), Slow("c2")]
-    hosts = [three.host("c2", app, script) for script in scripts]
-    three.hosts_of(app, "c1")
-    for at in ("c1", "c2"):
-        three.ask(at, app)
+    app = mesh.app("c2")
+    scripts = [SlowHost("c2"), SlowHost("c2")]
+    hosts = [mesh.host("c2", app, script) for script in scripts]
+    mesh.start_hosts(app, "c1")
+    for entry_cluster in ("c1", "c2"):
+        mesh.request(entry_cluster, app)
     for script, host in zip(scripts, hosts, strict=True):
         script.freeze(host)
-    for at in ("c1", "c2"):
-        answer = three.ask(at, app, f"/r/{at}", timeout=PATIENCE)
+    for entry_cluster in ("c1", "c2"):
+        answer = mesh.request(entry_cluster, app, f"/r/{entry_cluster}", timeout=PATIENCE)
         assert (answer.status, answer.header("x-failover-cluster")) == (200, "c1")
     for script, host in zip(scripts, hosts, strict=True):
         script.thaw(host)
 
 
-def test_a_frozen_gateway_of_the_owner(three: Wired) -> None:
+def test_failover_when_owner_gateway_is_frozen(mesh: FaultyFederation) -> None:
     """5.1: a read fails over once the gateway is known to be unresponsive. A write waits and runs
     once.
     """
-    app = three.app("c2")
-    hosts = three.hosts_of(app)
+    app = mesh.app("c2")
+    hosts = mesh.start_hosts(app)
     for _ in range(2):
-        assert three.ask("c1", app, "/warm", "POST").status == 200
-    three.gateways["c2"].freeze()
+        assert mesh.request("c1", app, "/warm", "POST").status == 200
+    mesh.gateways["c2"].freeze()
     try:
         with ThreadPoolExecutor(2) as pool:
-            write = began(pool, three, "c1", app, "/w", "POST")
-            answer = three.ask("c1", app, "/r", timeout=PATIENCE)
+            write = start_request(pool, mesh, "c1", app, "/w", "POST")
+            answer = mesh.request("c1", app, "/r", timeout=PATIENCE)
             assert (answer.status, answer.header("x-failover-cluster")) == (200, "c1")
-            three.gateways["c2"].thaw()
+            mesh.gateways["c2"].thaw()
             assert write.result().status in (200, 504)
     finally:
-        three.gateways["c2"].thaw()
-    assert [arrived(hosts[one], "/w") for one in ("c1", "c3")] == [0, 0]
-    assert arrived(hosts["c2"], "/w") <= 1
+        mesh.gateways["c2"].thaw()
+    assert [request_count(hosts[item], "/w") for item in ("c1", "c3")] == [0, 0]
+    assert request_count(hosts["c2"], "/w") <= 1
 
 
-def test_another_gateway_of_the_owner_has_what_a_frozen_one_had(three: Wired) -> None:
+def test_request_moves_to_owners_other_gateway(mesh: FaultyFederation) -> None:
     """5.1, 4.2: a cluster is reachable as long as one of its gateways responds."""
-    app = three.app("c2")
-    hosts = three.hosts_of(app)
+    app = mesh.app("c2")
+    hosts = mesh.start_hosts(app)
     port = free_port()
-    second = three.start("c2", port)
-    three.urls["c2"].append(f"http://127.0.0.1:{port}")
-    three.follow()
+    second = mesh.start("c2", port)
+    mesh.urls["c2"].append(f"http://127.0.0.1:{port}")
+    mesh.update_directory()
     for _ in range(20):
-        assert three.ask("c1", app, "/warm").status == 200
+        assert mesh.request("c1", app, "/warm").status == 200
     second.freeze()
     try:
         with ThreadPoolExecutor(20) as pool:
-            answers = [began(pool, three, "c1", app, "/r") for _ in range(20)]
-            assert {one.result().header("x-failover-cluster") for one in answers} == {""}
+            answers = [start_request(pool, mesh, "c1", app, "/r") for _ in range(20)]
+            assert {item.result().header("x-failover-cluster") for item in answers} == {""}
     finally:
         second.thaw()
-        three.urls["c2"].pop()
-        three.follow()
-    assert arrived(hosts["c2"], "/r") >= 20
+        mesh.urls["c2"].pop()
+        mesh.update_directory()
+    assert request_count(hosts["c2"], "/r") >= 20
 
 
 # ---- per-app timeouts ----
 
 
-def test_an_apps_own_deadlines(cluster: Cluster, gateway: Gateway, make_host: MakeHost) -> None:
+def test_per_app_timeouts(cluster: Cluster, gateway: Gateway, make_host: MakeHost) -> None:
     """5.1: an app's response header and idle timeouts may be longer or shorter than
     the defaults.
     """
     apps = {name: cluster.new_app(name) for name in ("usual", "patient", "hasty", "stalling")}
     policies = {apps["patient"]: {"head": 60}, apps["hasty"]: {"head": 1}}
     policies[apps["stalling"]] = {"gap": 1}
-    made = PolicyGateway(cluster, policies, {"timeouts": {"response_headers": 3.0}})
-    cluster.gateways.append(made.start())
-    hosts = {name: make_host(Slow(name, 5.0), apps[name]) for name in ("usual", "patient", "hasty")}
+    wired_clusters = PolicyGateway(cluster, policies, {"timeouts": {"response_headers": 3.0}})
+    cluster.gateways.append(wired_clusters.start())
+    hosts = {name: make_host(SlowHost(name, 5.0), apps[name]) for name in ("usual", "patient", "hasty")}
 
     def stall(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nab")
-        connection.ended(30)
+        connection.wait_closed(30)
         raise EOFError
 
-    hosts["stalling"] = make_host(each(stall), apps["stalling"])
+    hosts["stalling"] = make_host(per_request(stall), apps["stalling"])
 
-    def ask(name: str) -> tuple[int, float]:
-        begun = time.monotonic()
-        answer = made.request(hosts[name].hostname, timeout=50)
-        return answer.status if answer.complete else 0, time.monotonic() - begun
+    def timed_request(name: str) -> tuple[int, float]:
+        started = time.monotonic()
+        answer = wired_clusters.request(hosts[name].hostname, timeout=50)
+        return answer.status if answer.complete else 0, time.monotonic() - started
 
     try:
         with ThreadPoolExecutor(4) as pool:
-            found = dict(zip(hosts, pool.map(ask, hosts), strict=True))
+            results = dict(zip(hosts, pool.map(timed_request, hosts), strict=True))
     finally:
-        made.stop()
-    assert {name: status for name, (status, _) in found.items()} == {
+        wired_clusters.stop()
+    assert {name: status for name, (status, _) in results.items()} == {
         **{"usual": 504, "patient": 200, "hasty": 504},
         "stalling": 0,
     }
-    assert found["hasty"][1] < found["usual"][1] < found["patient"][1]
-    assert found["stalling"][1] < 40
+    assert results["hasty"][1] < results["usual"][1] < results["patient"][1]
+    assert results["stalling"][1] < 40

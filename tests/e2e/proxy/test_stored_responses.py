@@ -18,7 +18,7 @@ from tests.support.budget_gateway import BudgetGateway, stream
 from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Gateway, seed_file, wait_until
 from tests.support.raw_http import RawResponse
-from tests.support.upstreams import Connection, Request, Script, Upstream, each
+from tests.support.upstreams import Connection, Request, Script, Upstream, per_request
 
 RESPONSES = "/v1/responses"
 JSON = "Content-Type: application/json"
@@ -36,8 +36,8 @@ def model_server() -> Script:
         path, _, query = request.raw_target.decode().partition("?")
         in_path, _, action = path.partition("/responses")[2].removeprefix("/").partition("/")
         creates = in_path in ("", "compact")
-        named = body.get("previous_response_id") if creates else in_path
-        if named and named not in stored:
+        referenced_id = body.get("previous_response_id") if creates else in_path
+        if referenced_id and referenced_id not in stored:
             connection.reply(b'{"error": {"code": "unknown_at_host"}}', "404 Not Found", JSON)
             return
         if body.get("input") == "busy":
@@ -46,23 +46,23 @@ def model_server() -> Script:
         if creates:
             response = {
                 "id": f"resp_{secrets.token_hex(8)}",
-                "previous_response_id": named,
-                "text": (stored[named]["text"] if named else "") + body["input"],
+                "previous_response_id": referenced_id,
+                "text": (stored[referenced_id]["text"] if referenced_id else "") + body["input"],
                 "usage": {"input_tokens": 5, "output_tokens": 1},
             }
             stored[response["id"]] = response
         elif request.method == "DELETE":
-            response = stored.pop(named)
+            response = stored.pop(referenced_id)
         else:
-            response = {**stored[named], "action": action}
+            response = {**stored[referenced_id], "action": action}
         if body.get("stream") or query == "stream=true":
             events = [{"type": f"response.{kind}", "response": response} for kind in KINDS]
             data = b"".join(b"data: %b\n\n" % json.dumps(event).encode() for event in events)
-            stream(connection, [data[at : at + 20] for at in range(0, len(data), 20)])
+            stream(connection, [data[offset : offset + 20] for offset in range(0, len(data), 20)])
         else:
             connection.reply(json.dumps(response).encode(), "200 OK", JSON)
 
-    return each(answer)
+    return per_request(answer)
 
 
 class Client:
@@ -139,21 +139,21 @@ def key_for(clusters: Federation, app: str) -> str:
 def check_conversations(first: Client, second: Client) -> None:
     """Repeat each operation often enough that choosing hosts at random would fail."""
     for _ in range(8):
-        one = first.create("a")
-        two = parsed(second.post("b", one))
-        assert (two["text"], two["previous_response_id"]) == ("ab", one)
-        created, completed = streamed(first.post("c", two["id"], stream=True))
-        three = created["id"]
-        assert (completed["id"], completed["text"]) == (three, "abc")
+        first_id = first.create("a")
+        second_response = parsed(second.post("b", first_id))
+        assert (second_response["text"], second_response["previous_response_id"]) == ("ab", first_id)
+        created, completed = streamed(first.post("c", second_response["id"], stream=True))
+        third_id = created["id"]
+        assert (completed["id"], completed["text"]) == (third_id, "abc")
         for client in (first, second):
-            found = parsed(client.send(f"/{three}"))
-            assert (found["id"], found["previous_response_id"]) == (three, two["id"])
-            events = streamed(client.send(f"/{three}?stream=true"))
-            assert [event["id"] for event in events] == [three, three]
-            assert parsed(client.send(f"/{three}/input_items"))["action"] == "input_items"
-            assert parsed(client.send(f"/{three}/cancel", "POST"))["action"] == "cancel"
-        assert parsed(first.send(f"/{three}", "DELETE"))["id"] == three
-        assert error_of(second.send(f"/{three}")) == (404, "unknown_at_host")
+            fetched = parsed(client.send(f"/{third_id}"))
+            assert (fetched["id"], fetched["previous_response_id"]) == (third_id, second_response["id"])
+            events = streamed(client.send(f"/{third_id}?stream=true"))
+            assert [event["id"] for event in events] == [third_id, third_id]
+            assert parsed(client.send(f"/{third_id}/input_items"))["action"] == "input_items"
+            assert parsed(client.send(f"/{third_id}/cancel", "POST"))["action"] == "cancel"
+        assert parsed(first.send(f"/{third_id}", "DELETE"))["id"] == third_id
+        assert error_of(second.send(f"/{third_id}")) == (404, "unknown_at_host")
         first, second = second, first
 
 
@@ -211,7 +211,7 @@ def test_only_the_owner_reaches_a_response(clusters: Federation) -> None:
         *clients(clusters, "mine", key_for(clusters, "mine")),
         *clients(clusters, "theirs", key_for(clusters, "theirs")),
     ]
-    attempts = [(client, signed) for client in others] + [(one, raw) for one in (owner, *others)]
+    attempts = [(client, signed) for client in others] + [(caller, raw) for caller in (owner, *others)]
     for client, name in attempts:
         compact = {"model": "m", "input": "!", "previous_response_id": name}
         for answer in (
@@ -238,54 +238,54 @@ def test_only_the_owner_reaches_a_response(clusters: Federation) -> None:
 
 
 def upstream_id_of(signed: str) -> str:
-    found = parse_id(signed)
-    assert found is not None
-    return found.upstream_id
+    fetched = parse_id(signed)
+    assert fetched is not None
+    return fetched.upstream_id
 
 
-def test_no_other_host_gets_a_call_whose_home_is_gone(clusters: Federation) -> None:
+def test_call_is_not_rerouted_when_its_home_host_is_gone(clusters: Federation) -> None:
     home = clusters.host("c2", "fragile", model_server())
     put(clusters, "fragile", exposure="internal")
     put_catalog(clusters, "brittle", "fragile")
-    near, far = clients(clusters, "brittle")
-    signed = near.create("a")
+    local, remote = clients(clusters, "brittle")
+    signed = local.create("a")
     for cluster in clusters.clusters:
         clusters.host(cluster, "fragile", model_server())
-    clusters.leaves(home)
-    for client in (near, far):
+    clusters.remove_host(home)
+    for client in (local, remote):
         for answer in (client.post("b", signed), client.send(f"/{signed}")):
             assert error_of(answer) == (503, "response_unavailable")
-    signed = far.create("a")
+    signed = remote.create("a")
     put_catalog(clusters, "brittle", "spare")
-    for client in (near, far):
+    for client in (local, remote):
         assert error_of(client.post("b", signed)) == (503, "response_unavailable")
 
 
-def test_a_call_waits_for_its_home_instead_of_falling_back(clusters: Federation) -> None:
+def test_call_waits_for_its_home_host_instead_of_falling_back(clusters: Federation) -> None:
     """The home host declines a call, cools down and later restarts, while other hosts are idle."""
     server = model_server()
     home = clusters.host("c2", "patient", server)
     put(clusters, "patient", exposure="internal")
     put_catalog(clusters, "waiting", "patient")
-    near, far = clients(clusters, "waiting")
-    signed = near.create("a")
+    local, remote = clients(clusters, "waiting")
+    signed = local.create("a")
     clusters.host("c2", "patient", model_server())
     put_catalog(clusters, "waiting", "patient", "spare")
-    for client in (near, far) * 4:
+    for client in (local, remote) * 4:
         assert error_of(client.post("busy", signed, store=False)) == (429, "busy")
         assert parsed(client.post("b", signed))["text"] == "ab"
-    clusters.leaves(home)
+    clusters.remove_host(home)
     clusters.host("c2", "patient", server, host_id=home.host_id)
-    for client in (near, far) * 4:
+    for client in (local, remote) * 4:
         assert parsed(client.post("b", signed))["text"] == "ab"
 
 
-def test_a_missing_home_does_not_cool_down_its_cluster(clusters: Federation) -> None:
+def test_missing_home_host_does_not_cool_down_its_cluster(clusters: Federation) -> None:
     home = clusters.host("c2", "missing", model_server())
     put(clusters, "missing", exposure="internal")
     put_catalog(clusters, "warm", "missing")
-    near = clients(clusters, "warm")[0]
-    signed = near.create("a")
+    local = clients(clusters, "warm")[0]
+    signed = local.create("a")
     clusters.host("c2", "missing", model_server())
     clusters.host("c1", "reserve", model_server())
     put(clusters, "reserve", exposure="internal")
@@ -294,9 +294,9 @@ def test_a_missing_home_does_not_cool_down_its_cluster(clusters: Federation) -> 
         {"id": "r", "app": "reserve", "priority": 5},
     ]
     put(clusters, "warm", catalog={"models": {"m": deployments}})
-    clusters.leaves(home)
-    assert error_of(near.post("b", signed)) == (503, "response_unavailable")
-    created = parse_id(near.create("a"))
+    clusters.remove_host(home)
+    assert error_of(local.post("b", signed)) == (503, "response_unavailable")
+    created = parse_id(local.create("a"))
     assert created is not None
     assert created.home.app == tag_of("missing")
 
@@ -306,14 +306,14 @@ def session_server() -> Script:
     sessions: set[str] = set()
 
     def answer(connection: Connection, request: Request) -> None:
-        session = b"".join(request.all(SESSION.lower())).decode()
+        session = b"".join(request.header_values(SESSION.lower())).decode()
         if not session:
             session = secrets.token_hex(8)
             sessions.add(session)
         status = "200 OK" if session in sessions else "404 Not Found"
         connection.reply(b"", status, f"{SESSION}: {session}")
 
-    return each(answer)
+    return per_request(answer)
 
 
 def test_a_session_stays_at_the_host_that_created_its_id(clusters: Federation) -> None:
@@ -322,20 +322,20 @@ def test_a_session_stays_at_the_host_that_created_its_id(clusters: Federation) -
     hosts = [clusters.host("c2", app, session_server()) for _ in range(2)]
     put(clusters, app, sticky={"header": SESSION})
     hostname = hosts[0].hostname
-    near = clusters.gateways["c1"]
-    sessions = [near.request(hostname, "/mcp").header(SESSION.lower()) for _ in range(20)]
+    local = clusters.gateways["c1"]
+    sessions = [local.request(hostname, "/mcp").header(SESSION.lower()) for _ in range(20)]
     clusters.host("c2", app, session_server())
     for gateway in clusters.gateways.values():
         for session in sessions:
             answer = gateway.request(hostname, "/mcp", "GET", f"{SESSION}: {session}")
             assert (answer.status, answer.header(SESSION.lower())) == (200, session)
     assert (
-        near.request(hostname, "/mcp", "GET", f"{SESSION}: mine").header(SESSION.lower()) == "mine"
+        local.request(hostname, "/mcp", "GET", f"{SESSION}: mine").header(SESSION.lower()) == "mine"
     )
     for host in hosts:
-        clusters.leaves(host)
+        clusters.remove_host(host)
     # The 404 of the remaining host tells an MCP client to start a new session.
-    assert near.request(hostname, "/mcp", "GET", f"{SESSION}: {sessions[0]}").status == 404
+    assert local.request(hostname, "/mcp", "GET", f"{SESSION}: {sessions[0]}").status == 404
 
 
 def test_workers_share_a_key_and_ids_survive_a_new_cluster_key(tmp_path: Path) -> None:

@@ -21,16 +21,16 @@ from tests.support.large_bodies import (
     sink_and_source,
     upload_to_stalled_host,
 )
-from tests.support.servers import PATIENCE
-from tests.support.upstreams import Connection, Request, each, serve
+from tests.support.servers import WAIT_TIMEOUT
+from tests.support.upstreams import Connection, Request, per_request, serve
 
 
-def more_than(things: Sequence[object], count: int) -> bool:
+def more_than(items: Sequence[object], count: int) -> bool:
     """Return whether the sequence has more than `count` items."""
-    return len(things) > count
+    return len(items) > count
 
 
-def test_a_large_body_down_with_a_stalled_reader(gateway: Gateway, make_host: MakeHost) -> None:
+def test_large_download_with_stalled_client(gateway: Gateway, make_host: MakeHost) -> None:
     """3.6: sending 96 MiB to a client that pauses reading grows memory by less than 2 MiB."""
     host = make_host(sink_and_source(threading.Event()))
     for _ in range(3):
@@ -41,7 +41,7 @@ def test_a_large_body_down_with_a_stalled_reader(gateway: Gateway, make_host: Ma
     )
 
 
-def test_a_large_body_up_with_a_stalled_host(gateway: Gateway, make_host: MakeHost) -> None:
+def test_large_upload_with_stalled_host(gateway: Gateway, make_host: MakeHost) -> None:
     """3.6: sending 96 MiB to a host that pauses reading grows memory by less than 2 MiB."""
     hold = threading.Event()
     host = make_host(sink_and_source(hold))
@@ -58,7 +58,7 @@ def test_a_large_body_up_with_a_stalled_host(gateway: Gateway, make_host: MakeHo
 @pytest.mark.parametrize("framing", ["chunked", "close"])
 def test_events_arrive_one_by_one(gateway: Gateway, make_host: MakeHost, framing: str) -> None:
     """3.6: a server-sent event arrives before the next one is written."""
-    taken = threading.Semaphore(0)
+    received = threading.Semaphore(0)
 
     def events(connection: Connection, request: Request) -> None:
         coding = b"Transfer-Encoding: chunked\r\n" if framing == "chunked" else b""
@@ -70,44 +70,44 @@ def test_events_arrive_one_by_one(gateway: Gateway, make_host: MakeHost, framing
             if framing == "chunked":
                 event = b"%x\r\n%s\r\n" % (len(event), event)
             connection.send(event)
-            assert taken.acquire(timeout=PATIENCE)
+            assert received.acquire(timeout=WAIT_TIMEOUT)
         connection.send(b"0\r\n\r\n" if framing == "chunked" else b"")
         connection.close()
 
-    host = make_host(each(events))
+    host = make_host(per_request(events))
     with gateway.downstream() as client:
         client.send(f"GET /sse HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         client.final_head()
         for number in range(5):
             assert client.read_until(b"data: %d\n\n" % number) is not None
-            taken.release()
+            received.release()
 
 
-def test_interim_answers_pass(gateway: Gateway, make_host: MakeHost) -> None:
+def test_interim_response_forwarding(gateway: Gateway, make_host: MakeHost) -> None:
     """3.5, P06: a 102 is forwarded before the final response. A 103, which many clients mistake for
     the final response, and an unsolicited 100 are dropped.
     """
-    go = threading.Event()
+    release = threading.Event()
 
     def script(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 100 Continue\r\n\r\n")
         connection.send(b"HTTP/1.1 103 Early Hints\r\nLink: </b.css>; rel=preload\r\n\r\n")
         connection.send(b"HTTP/1.1 102 Processing\r\nLink: </a.css>; rel=preload\r\n\r\n")
-        assert go.wait(PATIENCE)
+        assert release.wait(WAIT_TIMEOUT)
         connection.reply(b"done")
 
-    host = make_host(each(script))
+    host = make_host(per_request(script))
     with gateway.downstream() as client:
         client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         hint = client.head()
         assert (hint.status, hint.header_values("link")) == (102, [b"</a.css>; rel=preload"])
-        go.set()
+        release.set()
         assert client.read_response().body == b"done"
 
 
-@pytest.mark.parametrize("how", ["fin", "reset", "bad chunk"])
+@pytest.mark.parametrize("abort_mode", ["fin", "reset", "bad chunk"])
 def test_aborted_request_body_aborts_the_upstream(
-    gateway: Gateway, make_host: MakeHost, how: str
+    gateway: Gateway, make_host: MakeHost, abort_mode: str
 ) -> None:
     """3.6: an aborted or malformed request body aborts the upstream connection, so the host never
     sees a truncated request as complete.
@@ -121,29 +121,29 @@ def test_aborted_request_body_aborts_the_upstream(
             ends.append(True)
             raise
 
-    host = make_host(each(script))
+    host = make_host(per_request(script))
     with gateway.downstream() as client:
         client.send(
             f"POST /abort HTTP/1.1\r\nHost: {host.hostname}\r\n"
             "Transfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n".encode()
         )
         wait_until(lambda: host.upstream.requests, description="head upstream")
-        if how == "fin":
+        if abort_mode == "fin":
             client.half_close()
             client.closed()
-        elif how == "reset":
+        elif abort_mode == "reset":
             client.reset()
         else:
             client.send(b"5;a\rb\r\nhello\r\n0\r\n\r\n")
             assert client.read_response("POST").status == 400
             assert client.closed()
     wait_until(lambda: ends, description="upstream connection ended")
-    assert [r.whole for r in host.upstream.requests] == [False]
+    assert [r.complete for r in host.upstream.requests] == [False]
     assert gateway.state(host.host_id) == "healthy"
 
 
 @pytest.mark.parametrize("answered", [False, True])
-def test_client_that_goes_away_cancels(
+def test_client_disconnect_cancels_upstream_request(
     gateway: Gateway, make_host: MakeHost, answered: bool
 ) -> None:
     """3.6: a client disconnect cancels the upstream request and does not count as a
@@ -154,10 +154,10 @@ def test_client_that_goes_away_cancels(
     def script(connection: Connection, request: Request) -> None:
         if answered:
             connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nabc")
-        ended.append(connection.ended())
+        ended.append(connection.wait_closed())
         raise EOFError
 
-    host = make_host(each(script))
+    host = make_host(per_request(script))
     for number in range(5):
         with gateway.downstream() as client:
             client.send(f"GET /{number} HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
@@ -173,10 +173,10 @@ def test_client_that_goes_away_cancels(
     assert gateway.request(host.hostname).status == 200
 
 
-@pytest.mark.parametrize("how", ["fin", "reset"])
+@pytest.mark.parametrize("abort_mode", ["fin", "reset"])
 @pytest.mark.parametrize("framing", ["length", "chunked"])
-def test_cut_answer_is_seen_as_cut(
-    gateway: Gateway, make_host: MakeHost, how: str, framing: str
+def test_truncated_response_is_detectable(
+    gateway: Gateway, make_host: MakeHost, abort_mode: str, framing: str
 ) -> None:
     """3.6: a response that the host truncates never appears complete to the client."""
     head = {
@@ -184,37 +184,37 @@ def test_cut_answer_is_seen_as_cut(
         "chunked": b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n",
     }[framing]
 
-    begun = threading.Event()
+    started = threading.Event()
 
     def script(connection: Connection, request: Request) -> None:
         connection.send(head)
-        assert begun.wait(PATIENCE)
-        if how == "reset":
+        assert started.wait(WAIT_TIMEOUT)
+        if abort_mode == "reset":
             connection.reset()
         raise EOFError
 
-    answer = gateway.request(make_host(each(script)).hostname, response_started=begun)
+    answer = gateway.request(make_host(per_request(script)).hostname, response_started=started)
     assert answer.status == 200
     assert not answer.complete
 
 
-def test_a_table_change_never_cuts_a_stream(gateway: Gateway, make_host: MakeHost) -> None:
+def test_routing_change_does_not_interrupt_stream(gateway: Gateway, make_host: MakeHost) -> None:
     """3.8: a host that leaves in the middle of a response can still finish it."""
-    go = threading.Event()
+    release = threading.Event()
 
     def script(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\nabc")
-        assert go.wait(PATIENCE)
+        assert release.wait(WAIT_TIMEOUT)
         connection.send(b"def")
 
-    host = make_host(each(script))
+    host = make_host(per_request(script))
     with gateway.downstream() as client:
         client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         assert client.final_head().status == 200
         others = [make_host() for _ in range(3)]
         others[0].upstream.kill()
         time.sleep(0.2)
-        go.set()
+        release.set()
         assert client.read_exactly(6) == b"abcdef"
 
 
@@ -226,7 +226,7 @@ def test_pipelined_requests_are_answered_in_order(gateway: Gateway, make_host: M
         time.sleep(0.2 if request.raw_target == b"/0" else 0)
         connection.reply(request.raw_target)
 
-    host = make_host(each(script))
+    host = make_host(per_request(script))
     with gateway.downstream() as client:
         client.send(
             *(f"GET /{n} HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode() for n in range(20))

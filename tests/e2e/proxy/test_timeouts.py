@@ -8,119 +8,119 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.gateway import Cluster, Gateway, MakeHost, wait_until
-from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, blackhole, each
+from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, blackhole, per_request
 
-SHORT = 1.0
+TIMEOUT_SECONDS = 1.0
 # Far more than the delay on a busy machine, but still less than the default timeouts.
-GRACE = 6.0
+GRACE_SECONDS = 6.0
 
 
 @pytest.fixture(scope="module")
-def hasty(cluster: Cluster, gateway: Gateway) -> Iterator[Gateway]:
+def short_timeout_gateway(cluster: Cluster, gateway: Gateway) -> Iterator[Gateway]:
     """A gateway with one-second timeouts."""
-    made = cluster.gateway(
+    instance = cluster.gateway(
         {
             "timeouts": {
-                "request_headers": SHORT,
-                "request_body_idle": SHORT,
-                "keepalive": SHORT,
+                "request_headers": TIMEOUT_SECONDS,
+                "request_body_idle": TIMEOUT_SECONDS,
+                "keepalive": TIMEOUT_SECONDS,
                 "response_headers": 3.0,
-                "response_body_idle": SHORT,
-                "websocket_idle": SHORT,
+                "response_body_idle": TIMEOUT_SECONDS,
+                "websocket_idle": TIMEOUT_SECONDS,
             },
             "upstream": {"connect_timeout": 0.5},
         }
     )
-    yield made
-    made.stop()
+    yield instance
+    instance.stop()
 
 
-def since(begun: float) -> float:
-    return time.monotonic() - begun
+def seconds_since(started: float) -> float:
+    return time.monotonic() - started
 
 
 @pytest.mark.parametrize("drip", [False, True])
-def test_request_head(hasty: Gateway, make_host: MakeHost, drip: bool) -> None:
+def test_request_header_timeout(short_timeout_gateway: Gateway, make_host: MakeHost, drip: bool) -> None:
     """3.11, R43: the connection is closed if the headers are not complete in time, even if bytes
     keep trickling in.
     """
-    begun = time.monotonic()
-    with hasty.downstream() as client:
+    started = time.monotonic()
+    with short_timeout_gateway.downstream() as client:
         client.send(b"GET / HTTP/1.1\r\n")
-        while drip and since(begun) < SHORT + GRACE and not client.readable(0.2):
+        while drip and seconds_since(started) < TIMEOUT_SECONDS + GRACE_SECONDS and not client.readable(0.2):
             client.send(b"X")
         assert client.closed()
-        assert SHORT * 0.8 < since(begun) < SHORT + GRACE
+        assert TIMEOUT_SECONDS * 0.8 < seconds_since(started) < TIMEOUT_SECONDS + GRACE_SECONDS
         assert client.received == b"" or b" 408 " in client.received
 
 
-def test_first_byte(hasty: Gateway) -> None:
+def test_first_byte_timeout(short_timeout_gateway: Gateway) -> None:
     """3.11: a connection that never sends anything is closed."""
-    with hasty.downstream() as client:
+    with short_timeout_gateway.downstream() as client:
         assert client.closed()
 
 
 @pytest.mark.parametrize("framing", ["Content-Length: 100", "Transfer-Encoding: chunked"])
-def test_request_body_without_progress(hasty: Gateway, make_host: MakeHost, framing: str) -> None:
+def test_stalled_request_body_times_out(short_timeout_gateway: Gateway, make_host: MakeHost, framing: str) -> None:
     """3.11: a stalled request body gets a 408, and the upstream connection is aborted."""
     ended: list[bool] = []
-    host = make_host(each(lambda connection, request: ended.append(connection.ended())))
-    begun = time.monotonic()
-    with hasty.downstream() as client:
+    host = make_host(per_request(lambda connection, request: ended.append(connection.wait_closed())))
+    started = time.monotonic()
+    with short_timeout_gateway.downstream() as client:
         client.send(
             f"POST / HTTP/1.1\r\nHost: {host.hostname}\r\n{framing}\r\n\r\n".encode(),
             b"5\r\nhello\r\n",
         )
         answer = client.read_response("POST")
         assert answer.status == 408
-        assert SHORT * 0.8 < since(begun) < SHORT + GRACE
+        assert TIMEOUT_SECONDS * 0.8 < seconds_since(started) < TIMEOUT_SECONDS + GRACE_SECONDS
         assert client.closed()
     wait_until(lambda: ended == [True])
 
 
-def test_request_body_with_progress(hasty: Gateway, make_host: MakeHost) -> None:
+def test_slow_request_body_does_not_time_out(short_timeout_gateway: Gateway, make_host: MakeHost) -> None:
     """3.11: a slow request body does not time out as long as it makes progress."""
     host = make_host()
-    with hasty.downstream() as client:
+    with short_timeout_gateway.downstream() as client:
         client.send(
             f"POST / HTTP/1.1\r\nHost: {host.hostname}\r\nContent-Length: 8\r\n\r\n".encode()
         )
         for _ in range(8):
-            time.sleep(SHORT * 0.25)
+            time.sleep(TIMEOUT_SECONDS * 0.25)
             client.send(b"x")
         assert client.read_response("POST").status == 200
 
 
-def test_keepalive(hasty: Gateway, make_host: MakeHost) -> None:
+def test_keepalive_timeout(short_timeout_gateway: Gateway, make_host: MakeHost) -> None:
     """3.11: an idle connection is closed without a response."""
     host = make_host()
-    with hasty.downstream() as client:
+    with short_timeout_gateway.downstream() as client:
         client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         assert client.read_response().status == 200
-        begun = time.monotonic()
+        started = time.monotonic()
         assert client.closed()
-        assert since(begun) > SHORT * 0.8
+        assert seconds_since(started) > TIMEOUT_SECONDS * 0.8
         assert not client.buffer
 
 
-def test_connect(hasty: Gateway, make_host: MakeHost) -> None:
+def test_connect_timeout(short_timeout_gateway: Gateway, make_host: MakeHost) -> None:
     """3.11: a connect timeout results in failover or an error that reports that nothing
     was sent.
     """
     host = make_host()
     sockets = blackhole(host.upstream)
     try:
-        begun = time.monotonic()
-        answer = hasty.request(host.hostname, "/", "POST", body=b"x")
+        started = time.monotonic()
+        answer = short_timeout_gateway.request(host.hostname, "/", "POST", body=b"x")
         assert answer.status in (502, 504)
         assert answer.header("x-smartgw-request-sent") == "none"
-        assert since(begun) < 0.5 + GRACE
+        assert seconds_since(started) < 0.5 + GRACE_SECONDS
     finally:
         for sock in sockets:
             sock.close()
 
 
-def test_response_head(hasty: Gateway, make_host: MakeHost) -> None:
+def test_response_header_timeout(short_timeout_gateway: Gateway, make_host: MakeHost) -> None:
     """3.11, 5.1, 5.5: a response header timeout closes the upstream connection and returns a 504
     that reports how much was sent.
     """
@@ -128,72 +128,72 @@ def test_response_head(hasty: Gateway, make_host: MakeHost) -> None:
 
     def script(connection: Connection, request: Request) -> None:
         connection.read_body(request)
-        ended.append(connection.ended())
+        ended.append(connection.wait_closed())
         raise EOFError
 
-    host = make_host(each(script))
-    begun = time.monotonic()
-    answer = hasty.request(host.hostname, "/", "POST", body=b"x")
+    host = make_host(per_request(script))
+    started = time.monotonic()
+    answer = short_timeout_gateway.request(host.hostname, "/", "POST", body=b"x")
     assert answer.status == 504
     assert answer.header("x-smartgw-request-sent") == "full"
-    assert 2.5 < since(begun) < 3 + GRACE
+    assert 2.5 < seconds_since(started) < 3 + GRACE_SECONDS
     wait_until(lambda: ended == [True])
     assert len(host.upstream.requests) == 1
 
 
-def test_response_head_of_an_upload(hasty: Gateway, make_host: MakeHost) -> None:
+def test_response_header_timeout_after_upload(short_timeout_gateway: Gateway, make_host: MakeHost) -> None:
     """5.1: a write has a single deadline, measured from the last body bytes received."""
 
     def script(connection: Connection, request: Request) -> None:
         connection.read_body(request)
-        connection.ended()
+        connection.wait_closed()
         raise EOFError
 
-    host = make_host(each(script))
-    begun = time.monotonic()
-    with hasty.downstream() as client:
+    host = make_host(per_request(script))
+    started = time.monotonic()
+    with short_timeout_gateway.downstream() as client:
         client.send(
             f"POST / HTTP/1.1\r\nHost: {host.hostname}\r\nContent-Length: 1\r\n\r\n".encode()
         )
-        time.sleep(SHORT * 0.5)
+        time.sleep(TIMEOUT_SECONDS * 0.5)
         client.send(b"x")
         answer = client.read_response("POST")
     assert answer.status == 504
     assert answer.header("x-smartgw-request-sent") == "full"
-    assert 3 < since(begun) < 3.5 + GRACE
+    assert 3 < seconds_since(started) < 3.5 + GRACE_SECONDS
 
 
-def test_response_without_progress(hasty: Gateway, make_host: MakeHost) -> None:
+def test_stalled_response_times_out(short_timeout_gateway: Gateway, make_host: MakeHost) -> None:
     """3.11: a stalled response is aborted on both sides in a way that the client can detect."""
     ended: list[bool] = []
 
     def script(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nab")
-        ended.append(connection.ended())
+        ended.append(connection.wait_closed())
         raise EOFError
 
-    host = make_host(each(script))
-    begun = time.monotonic()
-    answer = hasty.request(host.hostname)
+    host = make_host(per_request(script))
+    started = time.monotonic()
+    answer = short_timeout_gateway.request(host.hostname)
     assert (answer.status, answer.complete) == (200, False)
-    assert SHORT * 0.8 < since(begun) < SHORT + GRACE
+    assert TIMEOUT_SECONDS * 0.8 < seconds_since(started) < TIMEOUT_SECONDS + GRACE_SECONDS
     wait_until(lambda: ended == [True])
 
 
-def test_response_with_progress(hasty: Gateway, make_host: MakeHost) -> None:
+def test_slow_response_does_not_time_out(short_timeout_gateway: Gateway, make_host: MakeHost) -> None:
     """3.11: a response that trickles in byte by byte does not time out."""
 
     def script(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 8\r\n\r\n")
         for _ in range(8):
-            time.sleep(SHORT * 0.25)
+            time.sleep(TIMEOUT_SECONDS * 0.25)
             connection.send(b"x")
 
-    answer = hasty.request(make_host(each(script)).hostname)
+    answer = short_timeout_gateway.request(make_host(per_request(script)).hostname)
     assert (answer.body, answer.complete) == (b"x" * 8, True)
 
 
-def test_client_that_stops_reading(hasty: Gateway, make_host: MakeHost) -> None:
+def test_client_that_stops_reading_times_out(short_timeout_gateway: Gateway, make_host: MakeHost) -> None:
     """3.11, R43: a client that stops reading cannot hold the response or the host connection
     forever.
     """
@@ -208,28 +208,28 @@ def test_client_that_stops_reading(hasty: Gateway, make_host: MakeHost) -> None:
             ended.append(True)
             raise
 
-    host = make_host(each(script))
-    with hasty.downstream(receive_buffer=4096) as client:
+    host = make_host(per_request(script))
+    with short_timeout_gateway.downstream(receive_buffer=4096) as client:
         client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         wait_until(lambda: ended, description="upstream ended")
 
 
-def test_websocket_idle(hasty: Gateway, make_host: MakeHost) -> None:
+def test_websocket_idle_timeout(short_timeout_gateway: Gateway, make_host: MakeHost) -> None:
     """3.11: an idle WebSocket is closed on both sides."""
     ended: list[bool] = []
 
     def script(connection: Connection, request: Request) -> None:
-        accept(connection, request)
+        accept_websocket(connection, request)
         connection.send(b"\x81\x02hi")
-        ended.append(connection.ended())
+        ended.append(connection.wait_closed())
         raise EOFError
 
-    host = make_host(each(script))
-    with hasty.downstream() as client:
+    host = make_host(per_request(script))
+    with short_timeout_gateway.downstream() as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
         assert client.read_response().status == 101
         assert client.read_exactly(4) == b"\x81\x02hi"
-        begun = time.monotonic()
+        started = time.monotonic()
         assert client.closed()
-        assert since(begun) > SHORT * 0.8
+        assert seconds_since(started) > TIMEOUT_SECONDS * 0.8
     wait_until(lambda: ended == [True])

@@ -15,7 +15,7 @@ from tests.support.api_keys import make_key, register
 from tests.support.budget_gateway import CHAT, model
 from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
-from tests.support.upstreams import each
+from tests.support.upstreams import per_request
 
 CALLS = 6
 """The number of calls per model and gateway. Each call has 2 input and 3 output tokens."""
@@ -26,20 +26,20 @@ class Site:
     """The catalog of the tenant `acme` and the plain app of `beta`, both served in cluster c2."""
 
     def __init__(self, clusters: Federation) -> None:
-        self.near, self.far = clusters.gateways.values()
+        self.entry_gateway, self.serving_gateway = clusters.gateways.values()
         for app in ("llama", "plain"):
-            clusters.clusters["c2"].host(each(model), app)
-        register(self.near, "llama", exposure="internal")
-        register(self.near, "plain", tenant="beta", protocol="llm")
+            clusters.clusters["c2"].host(per_request(model), app)
+        register(self.entry_gateway, "llama", exposure="internal")
+        register(self.entry_gateway, "plain", tenant="beta", protocol="llm")
         deployments = [{"id": "gpu", "app": "llama"}]
         catalog = {"models": {"big": deployments, "=small": deployments}}
-        register(self.near, "acme", tenant="acme", catalog=catalog, callers=["keys"])
+        register(self.entry_gateway, "acme", tenant="acme", catalog=catalog, callers=["keys"])
         assert self.run("models", "set", "acme", "big", *PRICE) == 0
-        self.key_id, self.key = make_key(self.near, "acme", tenant="acme")
+        self.key_id, self.key = make_key(self.entry_gateway, "acme", tenant="acme")
 
-    def run(self, *words: str) -> int:
-        address = f"127.0.0.1:{self.near.internal_port}"
-        return main([*words, "--endpoint", address, "--token", issuing.token()])
+    def run(self, *args: str) -> int:
+        address = f"127.0.0.1:{self.entry_gateway.internal_port}"
+        return main([*args, "--endpoint", address, "--token", issuing.token()])
 
     def call(self, gateway: Gateway, app: str, name: str, **fields: Any) -> int:
         body = {"model": name, "messages": [{"role": "user", "content": "hi"}], **fields}
@@ -50,7 +50,7 @@ class Site:
         ).status
 
     def usage(self, query: str = "", **claims: Any) -> ApiResponse:
-        endpoint = ApiEndpoint(f"127.0.0.1:{self.near.internal_port}", issuing.token(**claims))
+        endpoint = ApiEndpoint(f"127.0.0.1:{self.entry_gateway.internal_port}", issuing.token(**claims))
         return send_api_request(endpoint, "GET", f"/api/v3/usage?{query}")
 
 
@@ -62,19 +62,19 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         site = Site(clusters)
 
         def knows_both_gateways() -> bool:
-            return len(json.loads(site.near.internal("/api/v3/gateways")[1])["gateways"]) == 2
+            return len(json.loads(site.entry_gateway.internal("/api/v3/gateways")[1])["gateways"]) == 2
 
         # Wait until every worker of both gateways has applied all writes.
         wait_until(knows_both_gateways)
-        status, body = site.near.internal("/api/v3/apps/marker?wait=30", "PUT", {})
+        status, body = site.entry_gateway.internal("/api/v3/apps/marker?wait=30", "PUT", {})
         assert (status, len(json.loads(body)["acked"])) == (201, 2)
-        for gateway in (site.near, site.far):
+        for gateway in (site.entry_gateway, site.serving_gateway):
             for _ in range(CALLS):
                 assert site.call(gateway, "acme", "big", stream=True) == 200
                 assert site.call(gateway, "acme", "=small") == 200
         for number in range(60):
-            assert site.call(site.far, "plain", f"invented-{number}") == 200
-            assert site.call(site.far, "acme", f"invented-{number}") == 404
+            assert site.call(site.serving_gateway, "plain", f"invented-{number}") == 200
+            assert site.call(site.serving_gateway, "acme", f"invented-{number}") == 404
 
         def is_counted() -> bool:
             total = site.usage().body["total"]
@@ -96,7 +96,7 @@ def test_usage_is_reported_by_model_and_caller(site: Site) -> None:
     assert site.usage("group_by=color").status == 400
 
 
-def test_invented_names_share_a_row(site: Site) -> None:
+def test_unknown_model_names_share_a_row(site: Site) -> None:
     rows = site.usage("app=plain&group_by=model").body["usage"]
     calls = {row["model"]: row["calls"] for row in rows}
     assert sum(calls.values()) == 60
@@ -116,8 +116,8 @@ def test_a_tenant_sees_only_its_own_usage(site: Site) -> None:
 
 
 def test_the_next_owner_of_an_app_does_not_get_its_usage(site: Site) -> None:
-    assert site.near.internal("/api/v3/apps/plain", "DELETE")[0] in (200, 204)
-    register(site.near, "plain", tenant="gamma", protocol="llm")
+    assert site.entry_gateway.internal("/api/v3/apps/plain", "DELETE")[0] in (200, 204)
+    register(site.entry_gateway, "plain", tenant="gamma", protocol="llm")
     assert site.usage(tenants=["gamma"]).body["usage"] == []
     assert site.usage(tenants=["beta"]).body["total"]["calls"] == 60
 
@@ -139,7 +139,7 @@ def test_a_deployment_has_its_own_price(site: Site, capsys: pytest.CaptureFixtur
     capsys.readouterr()
     assert site.run("models") == 0
     assert "gpu=llama:1,price.input=1000" in capsys.readouterr().out
-    wait_until(lambda: site.call(site.far, "priced", "big") == 200, timeout=60)
+    wait_until(lambda: site.call(site.serving_gateway, "priced", "big") == 200, timeout=60)
     wait_until(lambda: site.usage("app=priced").body["total"]["output"] == 3, timeout=60)
     assert site.usage("app=priced").body["total"]["cost"] == 0.008
 
@@ -151,6 +151,6 @@ def test_the_serving_cluster_has_the_metrics(site: Site) -> None:
         return [float(value) for value in re.findall(rf"^{name}{{{labels}}} (.*)", text, re.M)]
 
     for name in ("request_duration", "time_to_first_token", "time_per_output_token"):
-        assert samples(site.far, f"gen_ai_server_{name}_seconds_count") == [2 * CALLS]
-        assert samples(site.near, f"gen_ai_server_{name}_seconds_count") == []
-    assert samples(site.far, "gen_ai_client_token_usage_sum") == [24, 36]
+        assert samples(site.serving_gateway, f"gen_ai_server_{name}_seconds_count") == [2 * CALLS]
+        assert samples(site.entry_gateway, f"gen_ai_server_{name}_seconds_count") == []
+    assert samples(site.serving_gateway, "gen_ai_client_token_usage_sum") == [24, 36]

@@ -11,8 +11,8 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from tests.support.gateway import Gateway, Host, MakeHost, wait_until
-from tests.support.servers import PATIENCE
-from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, each
+from tests.support.servers import WAIT_TIMEOUT
+from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, per_request
 
 MIB = 1 << 20
 
@@ -23,23 +23,23 @@ def traffic(gateway: Gateway) -> dict[str, Any]:
     return section
 
 
-class Hold:
+class BlockingScript:
     """A host script that does not respond until it is released."""
 
     def __init__(self) -> None:
-        self.free = threading.Event()
+        self.release = threading.Event()
 
     def __call__(self, connection: Connection) -> None:
-        each(self._answer)(connection)
+        per_request(self._answer)(connection)
 
     def _answer(self, connection: Connection, request: Request) -> None:
-        self.free.wait(PATIENCE)
+        self.release.wait(WAIT_TIMEOUT)
         connection.read_body(request)
         connection.reply()
 
 
 @contextmanager
-def asking(gateway: Gateway, host: Host, count: int) -> Iterator[list[int]]:
+def concurrent_requests(gateway: Gateway, host: Host, count: int) -> Iterator[list[int]]:
     """Send `count` concurrent requests. The yielded list has their statuses after the
     block exits.
     """
@@ -52,37 +52,37 @@ def asking(gateway: Gateway, host: Host, count: int) -> Iterator[list[int]]:
         statuses += [answer.result().status for answer in answers]
 
 
-def test_the_dead_that_waited_leave_nothing(cramped: Gateway, make_host: MakeHost) -> None:
+def test_queued_requests_of_disconnected_clients_are_freed(constrained_gateway: Gateway, make_host: MakeHost) -> None:
     """3.6: 1,000 clients that disconnect while their uploads are queued leave nothing behind."""
-    hold = Hold()
+    hold = BlockingScript()
     host = make_host(hold)
     head = f"POST / HTTP/1.1\r\nHost: {host.hostname}\r\nContent-Length: 60000\r\n\r\n".encode()
-    with asking(cramped, host, 8) as statuses:
+    with concurrent_requests(constrained_gateway, host, 8) as statuses:
         try:
-            before = cramped.rss()
+            before = constrained_gateway.rss()
             for _ in range(1_000):
-                with cramped.downstream() as client:
+                with constrained_gateway.downstream() as client:
                     client.send(head, bytes(60_000))
-            wait_until(lambda: traffic(cramped)["in_flight"] == 8)
-            assert cramped.rss() - before < 16 * MIB
+            wait_until(lambda: traffic(constrained_gateway)["in_flight"] == 8)
+            assert constrained_gateway.rss() - before < 16 * MIB
         finally:
-            hold.free.set()
+            hold.release.set()
     assert statuses == [200] * 8
     assert len([r for r in host.upstream.requests if r.method == "POST"]) == 0
 
 
-def test_a_change_of_weight_fails_nobody(cramped: Gateway, make_host: MakeHost) -> None:
+def test_weight_change_does_not_fail_queued_requests(constrained_gateway: Gateway, make_host: MakeHost) -> None:
     """3.8: queued requests are still served if the host's weight changes."""
-    hold = Hold()
+    hold = BlockingScript()
     host = make_host(hold)
-    with asking(cramped, host, 18) as statuses:
+    with concurrent_requests(constrained_gateway, host, 18) as statuses:
         try:
             host.weight = 50
             host.publish()
-            wait_until(lambda: cramped.hosts()[host.host_id]["weight"] == 50)
-            cramped.wait_for_routing_table()
+            wait_until(lambda: constrained_gateway.hosts()[host.host_id]["weight"] == 50)
+            constrained_gateway.wait_for_routing_table()
         finally:
-            hold.free.set()
+            hold.release.set()
     assert statuses == [200] * 18
     assert len(host.upstream.requests) == 18
 
@@ -122,41 +122,41 @@ def relay(connection: Connection) -> None:
     """Answer requests, and keep a WebSocket open until the client ends it."""
     while True:
         request = connection.head()
-        if request.all("upgrade"):
-            accept(connection, request)
-            connection.ended()
+        if request.header_values("upgrade"):
+            accept_websocket(connection, request)
+            connection.wait_closed()
             return
         connection.reply()
 
 
-def spread(gateway: Gateway, hosts: Sequence[Host], count: int) -> list[int]:
+def open_websockets(gateway: Gateway, hosts: Sequence[Host], count: int) -> list[int]:
     """Open `count` WebSockets in sequence and return how many each host received."""
 
-    def opened(host: Host) -> int:
-        return len([one for one in host.upstream.requests if one.all("upgrade")])
+    def websocket_count(host: Host) -> int:
+        return len([request for request in host.upstream.requests if request.header_values("upgrade")])
 
-    before = [opened(host) for host in hosts]
+    before = [websocket_count(host) for host in hosts]
     with ExitStack() as stack:
         for _ in range(count):
             client = stack.enter_context(gateway.downstream())
             client.send(HANDSHAKE.format(hostname=hosts[0].hostname).encode())
             assert client.final_head().status == 101
-        found = [opened(host) - had for host, had in zip(hosts, before, strict=True)]
+        counts = [websocket_count(host) - previous for host, previous in zip(hosts, before, strict=True)]
     wait_until(lambda: b"\nsmartgw_upgraded_connections 0\n" in gateway.internal("/metrics")[1])
-    return found
+    return counts
 
 
-def test_websockets_are_load(gateway: Gateway, make_host: MakeHost) -> None:
+def test_websockets_count_toward_host_load(gateway: Gateway, make_host: MakeHost) -> None:
     """3.7: an open WebSocket counts as an outstanding request for its host, but closed WebSockets
     and closed pooled connections do not.
     """
     first = make_host(relay)
     hosts = first, make_host(relay, app=first.app)
-    assert spread(gateway, hosts, 10) == [5, 5]
-    assert spread(gateway, hosts, 10) == [5, 5]
+    assert open_websockets(gateway, hosts, 10) == [5, 5]
+    assert open_websockets(gateway, hosts, 10) == [5, 5]
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda _: gateway.request(first.hostname), range(40)))
     first.upstream.kill()
     first.upstream.listen()
     gateway.wait_for_routing_table()
-    assert spread(gateway, hosts, 10) == [5, 5]
+    assert open_websockets(gateway, hosts, 10) == [5, 5]

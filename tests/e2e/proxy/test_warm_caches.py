@@ -19,7 +19,7 @@ from tests.support.api_keys import change_key, make_key
 from tests.support.gateway import wait_until
 from tests.support.plugin_gateway import PluginGateway
 from tests.support.servers import Valkey
-from tests.support.upstreams import Connection, Request, Upstream, each
+from tests.support.upstreams import Connection, Request, Upstream, per_request
 
 ORIGIN = "https://shop.example"
 
@@ -66,7 +66,7 @@ def test_forward_auth_is_consulted_again_after_a_logout(plugged: PluginGateway) 
         result = "401 Unauthorized" if logged_out.is_set() else "200 OK"
         connection.reply(b"", result, "Cache-Control: max-age=3600")
 
-    with closing(Upstream(each(verify))) as service:
+    with closing(Upstream(per_request(verify))) as service:
         host = plugged.app([{"forward_auth": {"url": f"http://127.0.0.1:{service.port}"}}])
         warm(plugged, host.hostname, "Cookie: session=1")
         logged_out.set()
@@ -117,7 +117,7 @@ def test_a_removed_cors_origin_is_no_longer_allowed(plugged: PluginGateway) -> N
             plugged.gateway.request(host.hostname, "/", "GET", origin),
         ]
         return [
-            value for one in responses for value in one.header_values("access-control-allow-origin")
+            value for response in responses for value in response.header_values("access-control-allow-origin")
         ]
 
     plugged.put(host.app, "", {"origins": [ORIGIN]})
@@ -142,8 +142,8 @@ def test_a_cached_api_key_follows_changes_made_through_the_api(plugged: PluginGa
 
 def test_a_cached_rate_limit_refusal_ends_when_the_limit_is_raised(tmp_path: Path) -> None:
     with Valkey() as valkey:
-        store = {"servers": [f"valkey://127.0.0.1:{valkey.port}"], "timeout": 1}
-        with PluginGateway(tmp_path, {"redis": store}) as plugged:
+        redis_settings = {"servers": [f"valkey://127.0.0.1:{valkey.port}"], "timeout": 1}
+        with PluginGateway(tmp_path, {"redis": redis_settings}) as plugged:
             host = plugged.app({})
             plugged.put(host.app, "", {"limit": 1})
             wait_until(lambda: status(plugged, host.hostname) == 429)

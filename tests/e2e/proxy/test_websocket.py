@@ -9,19 +9,19 @@ import threading
 import pytest
 
 from tests.support.gateway import Gateway, MakeHost, wait_until
-from tests.support.servers import PATIENCE
-from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, each
+from tests.support.servers import WAIT_TIMEOUT
+from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, per_request
 
 
 def echo(connection: Connection, request: Request) -> None:
     """Accept an upgrade and echo all bytes. Respond to other requests with a 200."""
-    if not request.all("upgrade"):
+    if not request.header_values("upgrade"):
         connection.reply(b"plain")
         return
-    accept(connection, request)
+    accept_websocket(connection, request)
     while True:
         if not connection.buffer:
-            connection.more()
+            connection.receive()
         data = bytes(connection.buffer)
         connection.buffer.clear()
         connection.send(data)
@@ -29,7 +29,7 @@ def echo(connection: Connection, request: Request) -> None:
 
 def test_bytes_pass_both_ways(gateway: Gateway, make_host: MakeHost) -> None:
     """3.6: after a valid 101, bytes are relayed unchanged in both directions."""
-    host = make_host(each(echo))
+    host = make_host(per_request(echo))
     sent = os.urandom(1 << 20)
     with gateway.downstream() as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
@@ -39,19 +39,19 @@ def test_bytes_pass_both_ways(gateway: Gateway, make_host: MakeHost) -> None:
         assert client.read_exactly(len(sent)) == sent
         sender.join()
     (request,) = host.upstream.requests
-    assert request.one("upgrade").lower() == "websocket"
-    assert "upgrade" in request.one("connection").lower()
+    assert request.header("upgrade").lower() == "websocket"
+    assert "upgrade" in request.header("connection").lower()
 
 
 @pytest.mark.parametrize(
     ("upgrade", "connection"),
     [("WebSocket", "Upgrade"), ("WEBSOCKET", "upgrade"), ("websocket", "keep-alive, Upgrade")],
 )
-def test_r30_case_and_lists(
+def test_r30_upgrade_headers_are_case_insensitive(
     gateway: Gateway, make_host: MakeHost, upgrade: str, connection: str
 ) -> None:
     """R30: `Upgrade: WebSocket` and `Connection: keep-alive, upgrade` are case-insensitive."""
-    host = make_host(each(echo))
+    host = make_host(per_request(echo))
     raw = HANDSHAKE.replace("Upgrade: websocket", f"Upgrade: {upgrade}")
     raw = raw.replace("Connection: Upgrade", f"Connection: {connection}")
     with gateway.downstream() as client:
@@ -68,20 +68,20 @@ def test_r30_other_upgrades_are_removed(
     """R30, 3.6: for other protocols, the Upgrade header is removed and the request is proxied
     normally.
     """
-    host = make_host(each(echo))
+    host = make_host(per_request(echo))
     answer = gateway.request(
         host.hostname, "/", "GET", "Connection: Upgrade, HTTP2-Settings", f"Upgrade: {upgrade}",
         "HTTP2-Settings: AAMAAABkAARAAAAAAAIAAAAA",
     )  # fmt: skip
     assert (answer.status, answer.body) == (200, b"plain")
     (request,) = host.upstream.requests
-    assert request.all("upgrade") == request.all("http2-settings") == []
-    assert "upgrade" not in request.one("connection").lower()
+    assert request.header_values("upgrade") == request.header_values("http2-settings") == []
+    assert "upgrade" not in request.header("connection").lower()
 
 
-def test_upgrade_needs_connection(gateway: Gateway, make_host: MakeHost) -> None:
+def test_upgrade_requires_connection_header(gateway: Gateway, make_host: MakeHost) -> None:
     """RFC 9110 7.8: Upgrade is ignored unless the Connection header lists it."""
-    host = make_host(each(echo))
+    host = make_host(per_request(echo))
     answer = gateway.request(host.hostname, "/", "GET", "Upgrade: websocket")
     assert (answer.status, answer.body) == (200, b"plain")
 
@@ -93,20 +93,20 @@ def test_r29_half_close(gateway: Gateway, make_host: MakeHost, side: str) -> Non
     """
 
     def script(connection: Connection, request: Request) -> None:
-        accept(connection, request)
+        accept_websocket(connection, request)
         if side == "client":
-            got = b""
+            received = b""
             while data := connection.socket.recv(100):
-                got += data
-            connection.send(b"got " + got)
+                received += data
+            connection.send(b"got " + received)
         else:
             connection.send(b"last")
             connection.socket.shutdown(1)
-            told.append(connection.take(5))
+            host_received.append(connection.read_exactly(5))
         raise EOFError
 
-    told: list[bytes] = []
-    host = make_host(each(script))
+    host_received: list[bytes] = []
+    host = make_host(per_request(script))
     with gateway.downstream() as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
         assert client.read_response().status == 101
@@ -118,21 +118,21 @@ def test_r29_half_close(gateway: Gateway, make_host: MakeHost, side: str) -> Non
             assert client.read_exactly(4) == b"last"
             assert client.closed()
             client.send(b"after")
-            wait_until(lambda: told == [b"after"])
+            wait_until(lambda: host_received == [b"after"])
 
 
 def test_r31_dead_host(gateway: Gateway, make_host: MakeHost) -> None:
     """R31: an upgrade to a dead host gets a 502, or a 503 once the host is out of rotation."""
-    host = make_host(each(echo))
+    host = make_host(per_request(echo))
     host.upstream.kill()
     with gateway.downstream() as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
         assert client.read_response().status in (502, 503)
 
 
-def test_r31_plain_answer_to_an_upgrade(gateway: Gateway, make_host: MakeHost) -> None:
+def test_r31_plain_response_to_an_upgrade(gateway: Gateway, make_host: MakeHost) -> None:
     """R31: a 200 does not open a tunnel, so subsequent bytes are parsed as the next request."""
-    host = make_host(each(lambda connection, request: connection.reply(request.raw_target)))
+    host = make_host(per_request(lambda connection, request: connection.reply(request.raw_target)))
     with gateway.downstream() as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
         answer = client.read_response()
@@ -150,15 +150,15 @@ def test_r31_plain_answer_to_an_upgrade(gateway: Gateway, make_host: MakeHost) -
         "Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=",
     ],
 )
-def test_incorrect_101(gateway: Gateway, make_host: MakeHost, answer: str) -> None:
+def test_invalid_101_is_rejected(gateway: Gateway, make_host: MakeHost, answer: str) -> None:
     """3.6: an invalid 101 results in a 502 and opens no tunnel."""
 
     def script(connection: Connection, request: Request) -> None:
         connection.send(f"HTTP/1.1 101 Switching\r\n{answer}\r\n\r\nsecret".encode())
-        connection.ended()
+        connection.wait_closed()
         raise EOFError
 
-    host = make_host(each(script))
+    host = make_host(per_request(script))
     with gateway.downstream() as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
         assert client.read_response().status == 502
@@ -169,7 +169,7 @@ def test_incorrect_101(gateway: Gateway, make_host: MakeHost, answer: str) -> No
 @pytest.mark.parametrize("edit", ["Version: 8", "no key", "bad key", "POST"])
 def test_bad_handshakes_open_no_tunnel(gateway: Gateway, make_host: MakeHost, edit: str) -> None:
     """3.6: an invalid handshake (RFC 6455 4.1) is rejected or proxied as a normal request."""
-    host = make_host(each(lambda connection, request: connection.reply(b"plain")))
+    host = make_host(per_request(lambda connection, request: connection.reply(b"plain")))
     raw = {
         "Version: 8": HANDSHAKE.replace("Version: 13", "Version: 8"),
         "no key": HANDSHAKE.replace("Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n", ""),
@@ -188,14 +188,14 @@ def test_frames_sent_with_the_handshake(gateway: Gateway, make_host: MakeHost) -
     def script(connection: Connection, request: Request) -> None:
         connection.socket.settimeout(0.3)
         with contextlib.suppress(TimeoutError):
-            connection.more()
+            connection.receive()
         early.append(bytes(connection.buffer))
-        accept(connection, request, b"\x81\x02hi")
-        connection.socket.settimeout(PATIENCE)
-        connection.send(connection.take(5))
-        connection.ended()
+        accept_websocket(connection, request, b"\x81\x02hi")
+        connection.socket.settimeout(WAIT_TIMEOUT)
+        connection.send(connection.read_exactly(5))
+        connection.wait_closed()
 
-    host = make_host(each(script))
+    host = make_host(per_request(script))
     with gateway.downstream() as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode(), b"early")
         assert client.read_response().status == 101
@@ -204,19 +204,19 @@ def test_frames_sent_with_the_handshake(gateway: Gateway, make_host: MakeHost) -
 
 
 @pytest.mark.parametrize("side", ["client", "host"])
-def test_end_of_one_side_ends_the_other(gateway: Gateway, make_host: MakeHost, side: str) -> None:
+def test_reset_on_one_side_closes_the_other(gateway: Gateway, make_host: MakeHost, side: str) -> None:
     """3.6: a reset on either side is propagated to the other."""
     ended: list[bool] = []
 
     def script(connection: Connection, request: Request) -> None:
-        accept(connection, request)
+        accept_websocket(connection, request)
         if side == "host":
             connection.reset()
             return
-        ended.append(connection.ended())
+        ended.append(connection.wait_closed())
         raise EOFError
 
-    host = make_host(each(script))
+    host = make_host(per_request(script))
     with gateway.downstream() as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
         assert client.read_response().status == 101

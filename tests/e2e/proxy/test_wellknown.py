@@ -10,7 +10,7 @@ import pytest
 
 from smartgw_hosts.protocol import challenge
 from tests.support.gateway import Gateway, Host, MakeHost
-from tests.support.upstreams import Connection, Request, each
+from tests.support.upstreams import Connection, Request, per_request
 
 SPELLINGS = (
     "/.well-known/smartgw/challenge",
@@ -63,7 +63,7 @@ SPELLINGS = (
 
 def challenge_for(host: Host) -> bytes:
     """Build a challenge body that `host` would sign if it received it directly."""
-    asked = challenge.Challenge(
+    valid_challenge = challenge.Challenge(
         nonce=bytes(range(32)),
         gateway_id="stranger",
         cluster_id=host.cluster.cluster_id,
@@ -72,42 +72,42 @@ def challenge_for(host: Host) -> bytes:
         key=host.identity.public_key,
         issued_ms=int(time.time() * 1000),
     )
-    return challenge.request(asked).partition(b"\r\n\r\n")[2]
+    return challenge.request(valid_challenge).partition(b"\r\n\r\n")[2]
 
 
 @pytest.fixture
-def sees_all(make_host: MakeHost) -> Host:
+def permissive_host(make_host: MakeHost) -> Host:
     """A host that handles challenges on any path."""
 
     def script(connection: Connection, request: Request) -> None:
         connection.read_body(request)
         status, body = host.responder.answer(
-            request.method.encode(), challenge.PATH, request.fields, request.body, time.monotonic(),
+            request.method.encode(), challenge.PATH, request.headers, request.body, time.monotonic(),
             int(time.time() * 1000),
         )  # fmt: skip
         connection.reply(body, f"{status} Answer")
 
-    host = make_host(each(script))
+    host = make_host(per_request(script))
     return host
 
 
-def test_no_spelling_reaches_a_host(gateway: Gateway, sees_all: Host) -> None:
+def test_no_spelling_of_reserved_path_reaches_a_host(gateway: Gateway, permissive_host: Host) -> None:
     """3.1: a challenge to an app's hostname gets a 404 and is not forwarded, however the path is
     spelled.
     """
     assert len(SPELLINGS) >= 40
-    body = challenge_for(sees_all)
-    wrong = []
-    before = len(sees_all.upstream.challenges)
+    body = challenge_for(permissive_host)
+    failures = []
+    before = len(permissive_host.upstream.challenges)
     for spelling in SPELLINGS:
         for method in ("POST", "GET"):
-            raw_target = spelling.format(hostname=sees_all.hostname)
-            answer = gateway.request(sees_all.hostname, raw_target, method, body=body)
+            raw_target = spelling.format(hostname=permissive_host.hostname)
+            answer = gateway.request(permissive_host.hostname, raw_target, method, body=body)
             if answer.status != 404 or not answer.header("proxy-status"):
-                wrong.append(f"{method} {spelling}: {answer.status}")
-    assert wrong == []
-    assert [r.raw_target for r in sees_all.upstream.requests] == []
-    assert len(sees_all.upstream.challenges) == before
+                failures.append(f"{method} {spelling}: {answer.status}")
+    assert failures == []
+    assert [r.raw_target for r in permissive_host.upstream.requests] == []
+    assert len(permissive_host.upstream.challenges) == before
 
 
 @pytest.mark.parametrize(
@@ -115,7 +115,7 @@ def test_no_spelling_reaches_a_host(gateway: Gateway, sees_all: Host) -> None:
     ["/.well-known/smartgwx/challenge", "/x/.well-known/smartgw/challenge",
      "/.well-known/acme-challenge/token", "/?/.well-known/smartgw/challenge", "/.well-known/"],
 )  # fmt: skip
-def test_neighbors_belong_to_the_app(
+def test_similar_paths_are_forwarded_to_the_app(
     gateway: Gateway, make_host: MakeHost, raw_target: str
 ) -> None:
     """3.1: all other paths on an app's hostname are forwarded to the app."""
@@ -127,7 +127,7 @@ def test_neighbors_belong_to_the_app(
 @pytest.mark.parametrize(
     "raw_target", ["/healthz", "/readyz", "/metrics", "/api/v3/discovery/hosts"]
 )
-def test_our_own_paths_belong_to_the_app(
+def test_gateway_paths_on_app_hostname_are_forwarded(
     gateway: Gateway, make_host: MakeHost, raw_target: str
 ) -> None:
     """3.1: the hostname is matched before any of the gateway's own routes."""
@@ -136,16 +136,16 @@ def test_our_own_paths_belong_to_the_app(
     assert len(host.upstream.requests) == 1
 
 
-def test_no_host_signs_what_came_through_a_gateway(gateway: Gateway, sees_all: Host) -> None:
+def test_host_does_not_sign_relayed_challenge(gateway: Gateway, permissive_host: Host) -> None:
     """2.1: a challenge that a gateway relayed, here to a path that the app rewrites, is
     not signed.
     """
-    body = challenge_for(sees_all)
-    direct = sees_all.responder.answer(
+    body = challenge_for(permissive_host)
+    direct = permissive_host.responder.answer(
         b"POST", challenge.PATH, [], body, time.monotonic(), int(time.time() * 1000)
     )
     assert direct[0] == 200
     for fields in ((), ("Connection: Via, Forwarded",), ("Via: 1.0 x", "Connection: via")):
-        answer = gateway.request(sees_all.hostname, "/rewritten", "POST", *fields, body=body)
+        answer = gateway.request(permissive_host.hostname, "/rewritten", "POST", *fields, body=body)
         assert answer.status == 403, answer.body
-    assert len(sees_all.upstream.requests) == 3
+    assert len(permissive_host.upstream.requests) == 3

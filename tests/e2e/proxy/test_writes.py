@@ -17,7 +17,7 @@ from tests.support.raw_http import InvalidResponse, RawResponse
 from tests.support.upstreams import Connection, Request, serve
 
 METHODS = ("POST", "PUT", "PATCH", "DELETE", "PROPPATCH")
-OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n"
+OK_HEAD = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n"
 # The stages at which a host can die after reading the request head.
 STAGES = (
     "after-head",
@@ -31,7 +31,7 @@ STAGES = (
     "mid-chunk",
     "after-answer",
 )
-REQUESTS = 1000
+REQUEST_COUNT = 1000
 
 
 def die_at(stage: str, connection: Connection, request: Request) -> None:
@@ -39,30 +39,30 @@ def die_at(stage: str, connection: Connection, request: Request) -> None:
     if stage == "after-head":
         return
     if stage == "mid-body":
-        if request.all("transfer-encoding") or int(request.one("content-length") or 0) > 1:
-            connection.take(1)
+        if request.header_values("transfer-encoding") or int(request.header("content-length") or 0) > 1:
+            connection.read_exactly(1)
         return
     connection.read_body(request)
     sent = {
         "after-interim": b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n",
         "mid-status-line": b"HTTP/1.1 2",
         "mid-response-head": b"HTTP/1.1 200 OK\r\nContent-Le",
-        "before-response-body": OK,
-        "mid-response-body": OK + b"o",
+        "before-response-body": OK_HEAD,
+        "mid-response-body": OK_HEAD + b"o",
         "mid-chunk": b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhel",
-        "after-answer": OK + b"ok",
+        "after-answer": OK_HEAD + b"ok",
     }.get(stage)
     if sent:
         connection.send(sent)
 
 
-def dying(connection: Connection) -> None:
+def die_as_requested(connection: Connection) -> None:
     """Die as specified by the request path, `/<stage>/<fin|reset>/<n>`."""
     while True:
         request = connection.head()
-        _, stage, how, _ = request.raw_target.decode().split("/")
+        _, stage, close_mode, _ = request.raw_target.decode().split("/")
         die_at(stage, connection, request)
-        if how == "reset":
+        if close_mode == "reset":
             connection.reset()
         return
 
@@ -101,28 +101,28 @@ def arrivals(*hosts: Host) -> Counter[bytes]:
 
 def test_no_write_is_executed_twice(gateway: Gateway, make_host: MakeHost) -> None:
     """3.7, 5: of 1,000 writes to hosts that die at every stage, each arrives at most once."""
-    first = make_host(dying)
-    second = make_host(dying, app=first.app)
+    first = make_host(die_as_requested)
+    second = make_host(die_as_requested, app=first.app)
 
-    def one(number: int) -> tuple[str, RawResponse | None]:
+    def send_write(number: int) -> tuple[str, RawResponse | None]:
         stage = STAGES[number // 2 % len(STAGES)]
-        how = ("fin", "reset")[number % 2]
-        raw_target = f"/{stage}/{how}/{number}"
+        close_mode = ("fin", "reset")[number % 2]
+        raw_target = f"/{stage}/{close_mode}/{number}"
         return stage, write(gateway, first.hostname, number // 20, raw_target)
 
     with ThreadPoolExecutor(8) as pool:
-        outcomes = list(pool.map(one, range(REQUESTS)))
+        outcomes = list(pool.map(send_write, range(REQUEST_COUNT)))
     counts = arrivals(first, second)
     assert [raw for raw, count in counts.items() if count > 1] == []
-    assert len(outcomes) == REQUESTS
+    assert len(outcomes) == REQUEST_COUNT
     # Most writes must have reached a host, or the test proves nothing.
-    assert len(counts) > REQUESTS * 0.9, Counter(a.status for _, a in outcomes if a)
+    assert len(counts) > REQUEST_COUNT * 0.9, Counter(a.status for _, a in outcomes if a)
     for stage, answer in outcomes:
         if stage == "after-answer" and answer is not None and answer.status == 200:
             assert (answer.status, answer.complete) == (200, True)
         elif answer is not None:
-            whole_answer = answer.status == 200 and answer.complete
-            assert not whole_answer, stage
+            succeeded = answer.status == 200 and answer.complete
+            assert not succeeded, stage
             if answer.status == 502:
                 assert answer.header("x-smartgw-request-sent") in ("partial", "full", "none"), stage
 
@@ -134,29 +134,29 @@ def accept_then_reset(connection: Connection) -> None:
     connection.reset()
 
 
-def close_after_challenge_came(connection: Connection) -> None:
+def close_during_challenge(connection: Connection) -> None:
     """Read part of the challenge, then close the connection."""
-    connection.more()
+    connection.receive()
 
 
-def reset_after_challenge_came(connection: Connection) -> None:
+def reset_during_challenge(connection: Connection) -> None:
     """Read part of the challenge, then reset the connection."""
-    connection.more()
+    connection.receive()
     connection.reset()
 
 
 @pytest.mark.parametrize(
-    "fault",
+    "failure",
     [
         None,
         accept_then_close,
         accept_then_reset,
-        close_after_challenge_came,
-        reset_after_challenge_came,
+        close_during_challenge,
+        reset_during_challenge,
     ],
 )
-def test_nothing_sent_and_the_second_host_serves(
-    gateway: Gateway, make_host: MakeHost, fault: object
+def test_unsent_write_is_retried_on_second_host(
+    gateway: Gateway, make_host: MakeHost, failure: object
 ) -> None:
     """3.7: after a refused connection or a failed challenge, nothing was sent, so the second host
     serves the write.
@@ -168,29 +168,29 @@ def test_nothing_sent_and_the_second_host_serves(
             # Start over, because the failure took the host out of rotation and it needs new
             # connections.
             first.upstream.script = serve
-            if fault is None and number:
+            if failure is None and number:
                 first.upstream.listen()
             first.publish()
             first.cluster.wait_healthy(first)
             first.upstream.kill()
-            if fault is not None:
-                first.upstream.script = fault  # type: ignore[assignment]
+            if failure is not None:
+                first.upstream.script = failure  # type: ignore[assignment]
                 first.upstream.listen()
         answer = write(gateway, first.hostname, number, f"/none/fin/{number}")
         assert answer is not None
         assert answer.status == 200
     assert set(arrivals(first, second).values()) == {1}
-    if fault is None:
+    if failure is None:
         first.upstream.listen()
 
 
-def test_died_after_a_good_challenge(gateway: Gateway, make_host: MakeHost) -> None:
+def test_host_dies_after_successful_challenge(gateway: Gateway, make_host: MakeHost) -> None:
     """3.7: if a verified host dies before reading the write, the write runs at most once and never
     gets a false 200.
     """
 
     def script(connection: Connection) -> None:
-        connection.prove()
+        connection.answer_challenge()
         if connection.number % 2:
             connection.reset()
 
@@ -209,9 +209,9 @@ def test_died_after_a_good_challenge(gateway: Gateway, make_host: MakeHost) -> N
     assert statuses[200] == len(counts)
 
 
-@pytest.mark.parametrize("how", ["fin", "reset", "read, then reset"])
-def test_kept_connection_closed_about_when_the_write_comes(
-    gateway: Gateway, make_host: MakeHost, how: str
+@pytest.mark.parametrize("close_mode", ["fin", "reset", "read, then reset"])
+def test_pooled_connection_closes_while_write_is_sent(
+    gateway: Gateway, make_host: MakeHost, close_mode: str
 ) -> None:
     """3.7: if a pooled connection closes just before, during or after a write, the write runs at
     most once.
@@ -224,19 +224,19 @@ def test_kept_connection_closed_about_when_the_write_comes(
             connection.reply(b"ok")
             if not request.raw_target.startswith(b"/warm"):
                 continue
-            if how == "read, then reset":
+            if close_mode == "read, then reset":
                 connection.request()
                 connection.reset()
                 return
             time.sleep(pause.choice((0, 0, 0.0005, 0.001, 0.002)))
-            if how == "reset":
+            if close_mode == "reset":
                 connection.reset()
             return
 
     host = make_host(script)
     statuses: Counter[int] = Counter()
 
-    def one(number: int) -> None:
+    def send_write(number: int) -> None:
         method = METHODS[number % len(METHODS)]
         with gateway.downstream() as client:
             client.send(f"GET /warm HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
@@ -253,7 +253,7 @@ def test_kept_connection_closed_about_when_the_write_comes(
                 assert answer.header("x-smartgw-request-sent") in ("none", "partial", "full")
 
     with ThreadPoolExecutor(4) as pool:
-        list(pool.map(one, range(100)))
+        list(pool.map(send_write, range(100)))
     counts = {raw: n for raw, n in arrivals(host).items() if raw.startswith(b"/w/")}
     assert [raw for raw, count in counts.items() if count > 1] == []
     assert set(statuses) <= {200, 502}

@@ -2,10 +2,10 @@
 
 import pytest
 
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 
 
 @pytest.fixture(autouse=True)
-def patient_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+def long_write_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Extend the timeout of writes made by the test process, which may run on a busy machine."""
-    monkeypatch.setattr("smartgw.state.store.CHANGE_TIMEOUT", PATIENCE)
+    monkeypatch.setattr("smartgw.state.store.CHANGE_TIMEOUT", WAIT_TIMEOUT)

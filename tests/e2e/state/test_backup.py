@@ -23,14 +23,14 @@ from smartgw.state.buckets import BucketKind
 from tests.support.api_keys import make_key, register
 from tests.support.budget_gateway import CHAT, model
 from tests.support.certs.pebble import Pebble
-from tests.support.dns.resolvers import Resolver, address
+from tests.support.dns.resolvers import Resolver, respond_with_address
 from tests.support.gateway import Cluster, Gateway, Publisher, seed_file, wait_until
 from tests.support.jetstream_api import jetstream_request
 from tests.support.nats_keys import make_key as make_nkey
 from tests.support.paths import REPO
 from tests.support.servers import Nats, free_port
 from tests.support.tls import TlsDownstream
-from tests.support.upstreams import each
+from tests.support.upstreams import per_request
 
 NAME = "api.example.com"
 SHOP = "shop.example.com"
@@ -86,10 +86,10 @@ class Installation:
 
     def lost_buckets(self) -> set[str]:
         problems = self.call("/api/v3/problems")["problems"]
-        lost = [one for one in problems if one["id"] == "bucket_lost" and not one["resolved_at"]]
-        assert all(one["severity"] == "critical" for one in lost)
-        assert all("smartgw restore" in one["next_step"] for one in lost)
-        return {name for one in lost for name in re.findall(r"bucket (\S+)", one["message"])}
+        lost = [problem for problem in problems if problem["id"] == "bucket_lost" and not problem["resolved_at"]]
+        assert all(problem["severity"] == "critical" for problem in lost)
+        assert all("smartgw restore" in problem["next_step"] for problem in lost)
+        return {name for problem in lost for name in re.findall(r"bucket (\S+)", problem["message"])}
 
     def certificate(self) -> bytes | None:
         context = ssl.create_default_context(cadata=self.pebble.root().decode())
@@ -146,7 +146,7 @@ class Installation:
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installation]:
-    resolver = Resolver(address)
+    resolver = Resolver(respond_with_address)
     with Pebble(PEBBLE_VA_ALWAYS_VALID="1") as pebble:
         site = Installation(tmp_path_factory.mktemp("backup"), pebble, resolver)
         try:
@@ -156,7 +156,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installation]:
             site.call(ZONE, "PUT", {"nameservers": ["ns.example.com."]})
             site.call(RECORD, "PUT", {"ttl": 60, "rdata": ["192.0.2.1"]})
             site.call(f"{ZONE}/dnssec", "PUT")
-            site.cluster.host(each(model), "shop")
+            site.cluster.host(per_request(model), "shop")
             wait_until(site.certificate, description=site.gateway.log)
             wait_until(site.accounts)
             site.record_usage()
@@ -167,7 +167,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installation]:
             resolver.close()
 
 
-def test_everything_is_back_after_losing_all_disks(
+def test_restore_recovers_everything_after_losing_all_disks(
     site: Installation, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The gateway loses its own copies too, and registers a new ACME account before the restore."""
@@ -231,7 +231,7 @@ def test_lost_buckets_are_critical_and_can_be_refilled_from_the_gateway(
     assert site.accounts() == accounts
 
 
-def test_going_back_needs_force_and_keeps_zone_serials_rising(
+def test_restoring_older_backup_needs_force_and_keeps_serials_rising(
     site: Installation, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "monday.backup"

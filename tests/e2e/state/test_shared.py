@@ -30,21 +30,21 @@ def cluster() -> Iterator[Cluster]:
         cluster.nats.stop()
 
 
-def sharing(cluster: Cluster, **changes: Any) -> Gateway:
+def shared_state_gateway(cluster: Cluster, **changes: Any) -> Gateway:
     """Create a gateway that uses the shared state, without starting it."""
     state = {"bucket": BUCKET, **changes.pop("state", {})}
     return Gateway(cluster, {"state": state, **changes})
 
 
 def readiness(gateway: Gateway) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads(gateway.internal("/readyz")[1])
-    return found
+    report: dict[str, Any] = json.loads(gateway.internal("/readyz")[1])
+    return report
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_what_is_decided_of_an_app(cluster: Cluster, workers: int) -> None:
+def test_app_registration_applies_on_every_gateway(cluster: Cluster, workers: int) -> None:
     """3.3, 3.4: every gateway serves the registered names, or 503 if suspended or retired."""
-    gateways = cluster.start(sharing(cluster, processes={"workers": workers}), sharing(cluster))
+    gateways = cluster.start(shared_state_gateway(cluster, processes={"workers": workers}), shared_state_gateway(cluster))
     host = cluster.host(app="shop")
     names = ["shop", "store"]
     hostnames = [*(f"{name}.{BASE_DOMAIN}" for name in names), "www.shop.example"]
@@ -70,91 +70,91 @@ def test_what_is_decided_of_an_app(cluster: Cluster, workers: int) -> None:
     delete(cluster, app_key("shop"))
     wait_reason(gateways, hostnames[2], "unknown_host")
     assert reason(gateways[0], hostnames[0]) == ""
-    wait_until(lambda: len({readiness(one)["state"]["digest"] for one in gateways}) == 1)
+    wait_until(lambda: len({readiness(instance)["state"]["digest"] for instance in gateways}) == 1)
     host.stop()
 
 
-def test_who_is_enrolled_by_the_platform(cluster: Cluster) -> None:
+def test_platform_enrollment_controls_routing(cluster: Cluster) -> None:
     """1.4: an enrolled host gets traffic, and unenrolling it ends routing and connections.
 
     If the enrollment file also lists the host, the file's entry takes precedence.
     """
-    (gateway,) = cluster.start(sharing(cluster))
-    ours, file_host = Host(cluster, "late", ["shop"]), cluster.host(app="mail")
-    cluster.hosts.append(ours)
-    cluster.heartbeating.add(ours)
-    ours.publish()
+    (gateway,) = cluster.start(shared_state_gateway(cluster))
+    enrolled_host, file_host = Host(cluster, "late", ["shop"]), cluster.host(app="mail")
+    cluster.hosts.append(enrolled_host)
+    cluster.heartbeating.add(enrolled_host)
+    enrolled_host.publish()
     other = Host(cluster, "other", ["mail"]).identity.public_key
     put(
         cluster,
-        Enrollment("late", ours.identity.public_key, cluster.cluster_id, ("shop",)),
+        Enrollment("late", enrolled_host.identity.public_key, cluster.cluster_id, ("shop",)),
         Enrollment(file_host.host_id, other, cluster.cluster_id, ("mail",)),
     )
-    cluster.wait_healthy(ours)
-    assert reason(gateway, ours.hostname) == ""
+    cluster.wait_healthy(enrolled_host)
+    assert reason(gateway, enrolled_host.hostname) == ""
     delete(cluster, enrollment_key(cluster.cluster_id, "late"))
     wait_until(lambda: gateway.state("late") != "healthy")
-    wait_until(lambda: reason(gateway, ours.hostname) != "")
+    wait_until(lambda: reason(gateway, enrolled_host.hostname) != "")
     assert reason(gateway, file_host.hostname) == ""
 
 
 def test_only_registered_apps(cluster: Cluster) -> None:
     """5: an app that has hosts but was never registered follows the configured policy."""
-    (gateway,) = cluster.start(sharing(cluster, apps="registered"))
+    (gateway,) = cluster.start(shared_state_gateway(cluster, apps="registered"))
     host = cluster.host(app="shop")
     assert reason(gateway, host.hostname) == "unknown_host"
     put(cluster, register(app_id="shop"))
     wait_reason([gateway], host.hostname, "")
 
 
-def test_the_bus_is_away(cluster: Cluster) -> None:
+def test_traffic_continues_while_nats_is_down(cluster: Cluster) -> None:
     """The gateway keeps serving the last known state, and `/readyz` reports the outage."""
-    (gateway,) = cluster.start(sharing(cluster))
+    (gateway,) = cluster.start(shared_state_gateway(cluster))
     put(cluster, register(app_id="shop", state="suspended"))
     host, other = cluster.host(app="shop"), cluster.host(app="mail")
     wait_reason([gateway], host.hostname, "app_suspended")
     cluster.nats.kill()
     wait_until(lambda: "nats_down" in str(readiness(gateway)["degraded"]))
-    found = readiness(gateway)
-    assert found["ready"]
-    assert found["state"]["age_seconds"] >= 0
+    report = readiness(gateway)
+    assert report["ready"]
+    assert report["state"]["age_seconds"] >= 0
     assert reason(gateway, host.hostname) == "app_suspended"
     assert reason(gateway, other.hostname) == ""
 
 
 def test_a_full_resync_under_load(cluster: Cluster) -> None:
     """R09: repeated full resyncs and a bucket restore cause no rejected requests."""
-    (gateway,) = cluster.start(sharing(cluster, state={"resync_interval": 0.2}))
+    (gateway,) = cluster.start(shared_state_gateway(cluster, state={"resync_interval": 0.2}))
     host = cluster.host(app="shop")
     hostnames = [host.hostname, "www.shop.example"]
     put(cluster, register(app_id="shop", hostnames=[hostnames[1]]))
     put(cluster, *(register(app_id=f"app-{n}", hostnames=[f"a{n}.example"]) for n in range(3000)))
     wait_reason([gateway], "a2999.example", "no_upstream")
     wait_reason([gateway], hostnames[1], "")
-    sweeps = metrics(gateway)["smartgw_state_resyncs_total"]
+    resyncs = metrics(gateway)["smartgw_state_resyncs_total"]
     stop, statuses = threading.Event(), Counter[int]()
 
-    def ask() -> None:
+    def send_requests() -> None:
         while not stop.is_set():
             for hostname in hostnames:
                 statuses[gateway.request(hostname).status] += 1
 
-    asking = threading.Thread(target=ask)
-    asking.start()
+    sender = threading.Thread(target=send_requests)
+    sender.start()
     try:
-        wait_until(lambda: metrics(gateway)["smartgw_state_resyncs_total"] >= sweeps + 3)
+        wait_until(lambda: metrics(gateway)["smartgw_state_resyncs_total"] >= resyncs + 3)
         with restored_from_backup(cluster.nats, BUCKET):
             put(cluster, *(register(app_id=f"app-{n}", label=f"b{n}") for n in range(500)))
             wait_reason([gateway], f"b499.{BASE_DOMAIN}", "no_upstream")
         wait_until(lambda: reason(gateway, f"b499.{BASE_DOMAIN}") == "unknown_host")
     finally:
         stop.set()
-        asking.join()
+        sender.join()
     assert statuses.keys() == {200}
     assert statuses[200] > 100
 
 
-def test_nothing_is_served_before_it_is_known_what_was_decided() -> None:
+def test_nothing_is_served_before_the_state_is_loaded() -> None:
     """11.2: a gateway without the shared state is not ready.
 
     It never responds with "unknown host" just because the state is missing, and never serves an app
@@ -166,11 +166,11 @@ def test_nothing_is_served_before_it_is_known_what_was_decided() -> None:
         try:
             gateway.spawn()
             host = cluster.host(app="shop", wait=False)
-            wait_until(lambda: _answers(gateway))
+            wait_until(lambda: _is_responding(gateway))
             wait_until(lambda: gateway.state(host.host_id) == "healthy")
-            found = readiness(gateway)
-            assert not found["ready"]
-            assert "JetStream is not enabled" in str(found["missing"])
+            report = readiness(gateway)
+            assert not report["ready"]
+            assert "JetStream is not enabled" in str(report["missing"])
             assert reason(gateway, host.hostname) == "not_ready"
             # Once JetStream is available, the gateway recovers automatically.
             nats.enable_jetstream()
@@ -183,7 +183,7 @@ def test_nothing_is_served_before_it_is_known_what_was_decided() -> None:
             cluster.stop()
 
 
-def test_the_state_is_on_wherever_the_bus_has_jetstream() -> None:
+def test_shared_state_is_enabled_when_nats_has_jetstream() -> None:
     """11.1: the shared state needs no configuration.
 
     Without JetStream, a gateway serves announced apps and explains why registration is unavailable.
@@ -195,8 +195,8 @@ def test_the_state_is_on_wherever_the_bus_has_jetstream() -> None:
             gateway = cluster.gateway({"discovery": {"heartbeat_interval": 0.25}})
             host = cluster.host(app="shop")
             wait_until(lambda: reason(gateway, host.hostname) == "")
-            found = readiness(gateway)
-            assert (found["degraded"], found["state"]) == ([], None)
+            report = readiness(gateway)
+            assert (report["degraded"], report["state"]) == ([], None)
             assert suspend(gateway) == 503
             nats.enable_jetstream()
             nats.kill()
@@ -213,7 +213,7 @@ def suspend(gateway: Gateway) -> int:
     return gateway.internal("/api/v3/apps/shop", "PUT", {"state": "suspended"})[0]
 
 
-def _answers(gateway: Gateway) -> bool:
+def _is_responding(gateway: Gateway) -> bool:
     try:
         return gateway.internal("/healthz")[0] == 200
     except OSError:

@@ -15,11 +15,11 @@ from tests.support.gateway import (
     wait_until,
 )
 from tests.support.generations import SocketActivatedGateway
-from tests.support.restarting_gateway import KeepingGateway, bus_back, kill_while_it_writes
-from tests.support.servers import PATIENCE
-from tests.support.upstreams import answering
+from tests.support.restarting_gateway import PersistentGateway, restart_nats, kill_during_writes
+from tests.support.servers import WAIT_TIMEOUT
+from tests.support.upstreams import respond_raw
 
-IMPOSTOR = answering(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+IMPOSTOR = respond_raw(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
 
 
 @pytest.fixture
@@ -32,40 +32,40 @@ def cluster() -> Iterator[Cluster]:
         cluster.stop()
 
 
-def started_once(cluster: Cluster, folder: Path, hosts: int) -> tuple[KeepingGateway, list[Host]]:
+def prepare_snapshot(cluster: Cluster, folder: Path, hosts: int) -> tuple[PersistentGateway, list[Host]]:
     """Run a gateway until it has saved `hosts` hosts, then stop both it and NATS."""
-    gateway = KeepingGateway(cluster, folder)
+    gateway = PersistentGateway(cluster, folder)
     gateway.start()
-    made = [cluster.host() for _ in range(hosts)]
+    started_hosts = [cluster.host() for _ in range(hosts)]
     gateway.terminate()
     cluster.nats.kill()
-    return gateway, made
+    return gateway, started_hosts
 
 
-def test_without_a_bus(cluster: Cluster, tmp_path: Path) -> None:
+def test_start_without_nats_serves_from_the_snapshot(cluster: Cluster, tmp_path: Path) -> None:
     """11.2: without NATS, the gateway serves from its last good snapshot and reports that.
 
     Each host is challenged first. When NATS returns, leases start automatically.
     """
-    gateway, (good, stolen, gone, moved) = started_once(cluster, tmp_path / "state", 4)
+    gateway, (good, stolen, stopped, unenrolled) = prepare_snapshot(cluster, tmp_path / "state", 4)
     # While the gateway was down, another program took one host's port, a second host stopped, and a
     # third lost its enrollment.
     stolen.upstream.responder = None
     stolen.upstream.script = IMPOSTOR
-    gone.upstream.close()
-    cluster.entries = [entry for entry in cluster.entries if f'"{moved.host_id}"' not in entry]
+    stopped.upstream.close()
+    cluster.entries = [entry for entry in cluster.entries if f'"{unenrolled.host_id}"' not in entry]
     cluster.write_enrollment()
     gateway.start()
     readiness = gateway.readiness()
     assert readiness["missing"] == []
-    assert gateway.says("hosts_from_cache: The host list was restored from a cache saved ")
+    assert gateway.readiness_mentions("hosts_from_cache: The host list was restored from a cache saved ")
     assert gateway.request(good.hostname).status == 200
     assert gateway.hosts()[good.host_id]["apps"] == list(good.apps)
-    wait_until(lambda: gateway.state(gone.host_id) == "unhealthy", description="gone: unhealthy")
+    wait_until(lambda: gateway.state(stopped.host_id) == "unhealthy", description="gone: unhealthy")
     assert gateway.state(stolen.host_id) == "unhealthy"
     assert gateway.request(stolen.hostname).status == 503
-    assert gateway.request(gone.hostname).status == 503
-    assert moved.host_id not in gateway.hosts()
+    assert gateway.request(stopped.hostname).status == 503
+    assert unenrolled.host_id not in gateway.hosts()
     assert stolen.upstream.requests == [] or all(
         request.raw_target == b"/.well-known/smartgw/challenge"
         for request in stolen.upstream.requests
@@ -74,16 +74,16 @@ def test_without_a_bus(cluster: Cluster, tmp_path: Path) -> None:
     assert gateway.request(f"nobody.{BASE_DOMAIN}").status == 503
     assert gateway.snapshot()["restored"]["hosts"] == 4
     assert gateway.snapshot()["generation"] == 1
-    assert gateway.says("nats_down: NATS is down")
+    assert gateway.readiness_mentions("nats_down: NATS is down")
 
-    bus_back(cluster)
+    restart_nats(cluster)
     wait_until(lambda: gateway.readiness()["degraded"] == [], description="nothing degraded")
     assert gateway.request(good.hostname).status == 200
     wait_until(lambda: gateway.request(f"nobody.{BASE_DOMAIN}").status == 404)
     wait_until(lambda: gateway.snapshot()["generation"] > 1, description="a new snapshot")
 
 
-def test_activated_without_a_bus(cluster: Cluster, tmp_path: Path) -> None:
+def test_socket_activation_without_nats(cluster: Cluster, tmp_path: Path) -> None:
     """11.2: a socket-activated gateway also serves as soon as its saved hosts are verified.
 
     It does not wait for a host table that cannot arrive.
@@ -91,7 +91,7 @@ def test_activated_without_a_bus(cluster: Cluster, tmp_path: Path) -> None:
     changes: Config = {
         "state": {"dir": str(tmp_path / "state")},
         # Waiting for the host table would take as long as the client's timeout.
-        "discovery": {"heartbeat_interval": 1.0, "max_missed_heartbeats": round(PATIENCE)},
+        "discovery": {"heartbeat_interval": 1.0, "max_missed_heartbeats": round(WAIT_TIMEOUT)},
         "processes": {"shutdown_delay": 0.0, "drain_timeout": 1.0},
     }
     gateway = SocketActivatedGateway(cluster, changes)
@@ -106,13 +106,13 @@ def test_activated_without_a_bus(cluster: Cluster, tmp_path: Path) -> None:
         assert client.read_response().status == 200, "it waited in the queue"
 
 
-def test_without_bus_and_snapshot(cluster: Cluster, tmp_path: Path) -> None:
+def test_start_without_nats_or_snapshot(cluster: Cluster, tmp_path: Path) -> None:
     """11.2: without a host table, the gateway is not ready and reports what is missing.
 
     A rejected snapshot is renamed and reported, and the gateway recovers when NATS returns.
     """
     folder = tmp_path / "state"
-    gateway, (host,) = started_once(cluster, folder, 1)
+    gateway, (host,) = prepare_snapshot(cluster, folder, 1)
     data = bytearray((folder / "snapshot").read_bytes())
     data[-20] ^= 1
     (folder / "snapshot").write_bytes(data)
@@ -124,45 +124,45 @@ def test_without_bus_and_snapshot(cluster: Cluster, tmp_path: Path) -> None:
     assert "snapshot: refused (bad_signature)" in missing
     assert gateway.request(host.hostname).status == 503
     assert [path.name for path in folder.glob("*.refused*")] == ["snapshot.refused-bad_signature-1"]
-    bus_back(cluster)
+    restart_nats(cluster)
     wait_until(gateway.ready, description="ready")
     cluster.wait_healthy(host)
     assert gateway.request(host.hostname).status == 200
 
 
-def test_a_bus_that_goes_away_before_all_was_heard(cluster: Cluster, tmp_path: Path) -> None:
+def test_nats_outage_restarts_the_discovery_interval(cluster: Cluster, tmp_path: Path) -> None:
     """11.2: the host table is complete after one full heartbeat interval of listening.
 
     If NATS goes down before then, the interval restarts when it returns.
     """
-    gateway = KeepingGateway(cluster, tmp_path / "state", discovery={"heartbeat_interval": 1.0})
-    whole = 1.0
+    gateway = PersistentGateway(cluster, tmp_path / "state", discovery={"heartbeat_interval": 1.0})
+    heartbeat_interval = 1.0
     gateway.spawn_and_wait()
-    wait_until(lambda: not gateway.says("nats: not connected"), description="NATS to connect")
+    wait_until(lambda: not gateway.readiness_mentions("nats: not connected"), description="NATS to connect")
     cluster.nats.kill()
-    wait_until(lambda: gateway.says("nats: not connected"), description="NATS to disconnect")
-    time.sleep(2 * whole + 1)
-    assert gateway.says("table: waiting one heartbeat interval to discover hosts")
+    wait_until(lambda: gateway.readiness_mentions("nats: not connected"), description="NATS to disconnect")
+    time.sleep(2 * heartbeat_interval + 1)
+    assert gateway.readiness_mentions("table: waiting one heartbeat interval to discover hosts")
     assert gateway.request(f"nobody.{BASE_DOMAIN}").status == 503
-    bus_back(cluster)
-    began = time.monotonic()
+    restart_nats(cluster)
+    start_time = time.monotonic()
     wait_until(gateway.ready, description="ready")
-    assert time.monotonic() - began > whole
+    assert time.monotonic() - start_time > heartbeat_interval
     assert gateway.request(f"nobody.{BASE_DOMAIN}").status == 404
 
 
-def test_a_disk_that_fails(cluster: Cluster, tmp_path: Path) -> None:
+def test_traffic_continues_when_the_disk_fails(cluster: Cluster, tmp_path: Path) -> None:
     """11.2: write failures show up in readiness without stopping traffic or flooding logs.
 
     Writing resumes when the disk recovers.
     """
     (tmp_path / "in").mkdir()
-    gateway = KeepingGateway(cluster, tmp_path / "in/state", busy=True)
+    gateway = PersistentGateway(cluster, tmp_path / "in/state", busy=True)
     gateway.start()
     host = cluster.host()
     wait_until(lambda: gateway.snapshot()["generation"] > 0)
     (tmp_path / "in").rename(tmp_path / "gone")
-    wait_until(lambda: gateway.says("the hosts cannot be saved"), description="degraded")
+    wait_until(lambda: gateway.readiness_mentions("the hosts cannot be saved"), description="degraded")
     assert gateway.readiness()["ready"]
     assert gateway.request(host.hostname).status == 200
     time.sleep(0.3)
@@ -180,7 +180,7 @@ def kills(tmp_path_factory: pytest.TempPathFactory) -> Iterator["Future[None]"]:
     def kill() -> None:
         cluster = Cluster()
         try:
-            kill_while_it_writes(cluster, folder, 5)
+            kill_during_writes(cluster, folder, 5)
         finally:
             cluster.stop()
 
@@ -188,6 +188,6 @@ def kills(tmp_path_factory: pytest.TempPathFactory) -> Iterator["Future[None]"]:
         yield thread.submit(kill)
 
 
-def test_killed_while_it_writes(kills: "Future[None]") -> None:
+def test_kill_during_snapshot_write(kills: "Future[None]") -> None:
     """11.2: after kill -9 during a snapshot write, the gateway restarts with its hosts."""
     kills.result()

@@ -8,8 +8,8 @@ import pytest
 
 from tests.support.api.issuer import token
 from tests.support.gateway import BASE_DOMAIN, wait_until
-from tests.support.tenant_gateways import Platform, platform_of
-from tests.support.upstreams import Connection, Upstream, answering, serve
+from tests.support.tenant_gateways import Platform, run_platform
+from tests.support.upstreams import Connection, Upstream, respond_raw, serve
 
 _numbers = count()
 SESSION = token("session", exp=1 << 34)
@@ -18,16 +18,16 @@ SIGNATURE = SESSION.rpartition(".")[2]
 
 @pytest.fixture(scope="module")
 def platform() -> Iterator[Platform]:
-    with platform_of(processes={"workers": 2}) as made:
-        made.done("PUT", "tenants/acme", {"networks": ["127.0.0.0/8"]})
-        yield made
+    with run_platform(processes={"workers": 2}) as instance:
+        instance.call_ok("PUT", "tenants/acme", {"networks": ["127.0.0.0/8"]})
+        yield instance
 
 
 @pytest.fixture
 def server() -> Iterator[Upstream]:
-    made = Upstream(serve)
-    yield made
-    made.close()
+    instance = Upstream(serve)
+    yield instance
+    instance.close()
 
 
 def new_app(
@@ -41,7 +41,7 @@ def new_app(
         "plugins": plugins,
     }
     change = {"apps": {app: {"tenant": tenant, **record}}, "rules": {app: rules}}
-    platform.done("POST", "changes?wait=30", change)
+    platform.call_ok("POST", "changes?wait=30", change)
     return f"{app}.{BASE_DOMAIN}"
 
 
@@ -50,7 +50,7 @@ def test_issued_tokens_reach_neither_the_app_nor_its_login_service(
 ) -> None:
     hostname = new_app(platform, server, {"forward_auth": {"url": f"{server.address}/login"}})
     service = token()
-    for header, left in (
+    for header, expected in (
         (f"Authorization: Bearer {SESSION}", ""),
         (f"authorization: bearer  {service}", ""),
         (f"X_Api_Key: {SESSION}", ""),
@@ -63,37 +63,37 @@ def test_issued_tokens_reach_neither_the_app_nor_its_login_service(
         server.requests.clear()
         assert platform.gateway.request(hostname, "/", "GET", header).status == 200
         name = header.partition(":")[0]
-        assert [request.one(name) for request in server.requests] == [left, left], name
+        assert [request.header(name) for request in server.requests] == [expected, expected], name
 
 
-def test_an_apps_own_credentials_pass(platform: Platform, server: Upstream) -> None:
+def test_apps_own_credentials_are_forwarded(platform: Platform, server: Upstream) -> None:
     hostname = new_app(platform, server)
     others = token(aud="the-app"), token(iss="https://other.example"), "opaque"
-    for value in ("Basic YTpi", *(f"Bearer {one}" for one in others)):
+    for value in ("Basic YTpi", *(f"Bearer {credential}" for credential in others)):
         platform.gateway.request(hostname, "/", "GET", f"Authorization: {value}")
-        assert server.requests[-1].one("authorization") == value
+        assert server.requests[-1].header("authorization") == value
 
 
 def test_the_platform_still_gets_tokens(platform: Platform, server: Upstream) -> None:
     """The platform-wide auth service is also exempt from the tenant's network restrictions."""
     header = f"Cookie: a=1; session={SESSION}"
     platform.gateway.request(new_app(platform, server, tenant="default"), "/", "GET", header)
-    assert SIGNATURE in server.requests[-1].one("cookie")
+    assert SIGNATURE in server.requests[-1].header("cookie")
     host = platform.cluster.host()
     change = {
         "apps": {host.app: {"tenant": "beta"}},
         "rules": {host.app: {"literal_paths": True}},
         "plugins": [{"forward_auth": {"url": f"{server.address}/login"}}],
     }
-    platform.done("POST", "changes?wait=30", change)
+    platform.call_ok("POST", "changes?wait=30", change)
     try:
         answer = platform.gateway.request(host.hostname, "/", "GET", header)
     finally:
-        platform.done("POST", "changes?wait=30", {"plugins": []})
+        platform.call_ok("POST", "changes?wait=30", {"plugins": []})
     assert answer.status == 200
     assert b'"a=1"' in answer.body
     assert server.requests[-1].raw_target == b"/login"
-    assert server.requests[-1].one("cookie") == f"a=1; session={SESSION}"
+    assert server.requests[-1].header("cookie") == f"a=1; session={SESSION}"
 
 
 def test_routes_cannot_guess_a_token(platform: Platform, server: Upstream) -> None:
@@ -114,7 +114,7 @@ def test_routes_cannot_guess_a_token(platform: Platform, server: Upstream) -> No
 
 
 @pytest.mark.parametrize("late", [False, True], ids=["before the plugins", "after the plugins"])
-def test_guarded_headers_do_not_pass_as_trailers(
+def test_protected_headers_are_not_forwarded_as_trailers(
     platform: Platform, server: Upstream, late: bool
 ) -> None:
     def script(connection: Connection) -> None:
@@ -147,10 +147,10 @@ def test_a_cookie_domain_is_shared_within_a_tenant_only(
 ) -> None:
     cookie = "a=b; Domain=.Corp.Example; Path=/"
     response = f"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nSet-Cookie: {cookie}\r\n\r\n"
-    server.script = answering(response.encode())
-    adding = {"headers": {"response": {"add": {"Set-Cookie": cookie}}}}
+    server.script = respond_raw(response.encode())
+    add_cookie_plugin = {"headers": {"response": {"add": {"Set-Cookie": cookie}}}}
     new_app(platform, server, hostnames=["host.corp.example"])
-    new_app(platform, server, adding, {"respond": {"status": 200}}, hostnames=["rule.corp.example"])
+    new_app(platform, server, add_cookie_plugin, {"respond": {"status": 200}}, hostnames=["rule.corp.example"])
 
     def cookies() -> set[str]:
         answers = (platform.gateway.request(f"{name}.corp.example") for name in ("host", "rule"))
@@ -159,7 +159,7 @@ def test_a_cookie_domain_is_shared_within_a_tenant_only(
     assert cookies() == {cookie}
     for tenant, expected in (("beta", "a=b; Path=/"), ("acme", cookie), (None, "a=b; Path=/")):
         record = {"tenant": tenant or "default", "hostnames": ["bank.eu.corp.example"]}
-        platform.done("PUT", "apps/bank?wait=30", record)
+        platform.call_ok("PUT", "apps/bank?wait=30", record)
         assert cookies() == {expected}
-    platform.done("DELETE", "apps/bank?wait=30")
+    platform.call_ok("DELETE", "apps/bank?wait=30")
     assert cookies() == {cookie}

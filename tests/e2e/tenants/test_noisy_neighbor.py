@@ -20,10 +20,10 @@ import pytest
 from tests.support.api.issuer import token
 from tests.support.gateway import BASE_DOMAIN, wait_until
 from tests.support.local_plane import static_response_rules
-from tests.support.tenant_gateways import Platform, Told, platform_of
+from tests.support.tenant_gateways import Platform, PlatformResponse, run_platform
 from tests.support.upstreams import Upstream, serve
 
-LOWERED = {"api_keys": 5, "domains": 5, "secrets": 5, "remote_gateways": 2, "rollouts": 1}
+LOW_QUOTAS = {"api_keys": 5, "domains": 5, "secrets": 5, "remote_gateways": 2, "rollouts": 1}
 """Quotas that take one API call per unit."""
 WRITE_RATE = {"writes_per_minute": 20}
 """Applied last, because a busy machine is too slow to reach the default write rate."""
@@ -36,8 +36,8 @@ def resident_mib(pid: int) -> int:
     """Return the resident memory of a process and its children."""
     children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
     status = Path(f"/proc/{pid}/status").read_text()
-    own = int(status.partition("VmRSS:")[2].split()[0]) // 1024
-    return own + sum(resident_mib(int(child)) for child in children)
+    own_mib = int(status.partition("VmRSS:")[2].split()[0]) // 1024
+    return own_mib + sum(resident_mib(int(child)) for child in children)
 
 
 @contextmanager
@@ -94,14 +94,14 @@ class NoisyTenant:
         self.requests: Counter[int] = Counter()
         self._numbers = count(1)
 
-    def call(self, method: str, path: str, body: object = None) -> Told:
+    def call(self, method: str, path: str, body: object = None) -> PlatformResponse:
         answer = self._platform.call(method, path, body, self._token)
         self.writes[answer.status] += 1
         if answer.status >= 400 and "quota" in answer.body["error"]:
             self.exceeded.add(answer.body["error"]["quota"])
         return answer
 
-    def fill(self, quota: str, write: Callable[[int], Told], start: int = 0) -> None:
+    def fill(self, quota: str, write: Callable[[int], PlatformResponse], start: int = 0) -> None:
         """Call `write` with increasing numbers until it exceeds a quota. The first call must
         succeed.
         """
@@ -113,15 +113,15 @@ class NoisyTenant:
                 return
         pytest.fail(f"the quota {quota} was not reached")
 
-    def rules(self, app_id: str, rules: dict[str, Any]) -> Told:
+    def rules(self, app_id: str, rules: dict[str, Any]) -> PlatformResponse:
         return self.call("PUT", f"apps/{app_id}/rules", rules)
 
     def use_all_quotas(self, silent_url: str) -> None:
-        def apps(number: int) -> Told:
+        def apps(number: int) -> PlatformResponse:
             ids = range(number * 500, number * 500 + 500)
             return self.call("POST", "changes", {"apps": {f"n{n}": {} for n in ids}})
 
-        def checked(urls: int) -> Told:
+        def write_checked_urls(urls: int) -> PlatformResponse:
             upstreams = {
                 f"u{n}": {"urls": [f"{silent_url}/{n}"], "check": "/"} for n in range(urls)
             }
@@ -135,14 +135,14 @@ class NoisyTenant:
         self.fill("domains", lambda n: self.call("PUT", claim.format(n), {}))
         remote = {"tenants": ["noisy"]}
         self.fill("remote_gateways", lambda n: self.call("PUT", f"remote-gateways/g{n}", remote))
-        self.fill("checked_urls", checked, start=100)
+        self.fill("checked_urls", write_checked_urls, start=100)
         self.fill("limit_windows", lambda n: self.rules("n2", with_limits(n, n)), start=8)
         self.fill("limit_entries", lambda n: self.rules("n2", with_limits(n, 8)), start=1_000)
         secrets = ["secret:s0"]
         self.fill("app_secret_bytes", lambda n: self.rules("n3", with_headers(secrets * n)), 16)
         assert self.rules("n4", many_routes(0)).status == 201
 
-        def rollout(number: int) -> Told:
+        def rollout(number: int) -> PlatformResponse:
             change = {"apps": {f"n{900 + number}": {"limit": 5}}, "rollout": "canary"}
             return self.call("POST", "changes", change)
 
@@ -177,9 +177,9 @@ class NoisyTenant:
                 return self.call("GET", "apps/n5").status == 429
 
             wait_until(stall_more, description=lambda: self.writes)
-            self._platform.done("GET", "apps/quiet", token=token(tenants=["quiet"]))
+            self._platform.call_ok("GET", "apps/quiet", token=token(tenants=["quiet"]))
         reach("write_bytes_per_minute", "POST", "changes", {"note": "x" * 900_000})
-        self._platform.done("PUT", "tenants/noisy", RECORD | {"quotas": LOWERED | WRITE_RATE})
+        self._platform.call_ok("PUT", "tenants/noisy", RECORD | {"quotas": LOW_QUOTAS | WRITE_RATE})
         reach("writes_per_minute", "PUT", "apps/n5", {})
 
     def rewrite_rules(self) -> None:
@@ -199,18 +199,18 @@ def test_a_noisy_tenant_does_not_affect_another_and_can_be_suspended() -> None:
     upstream = Upstream(serve)
     with (
         socket.create_server(("127.0.0.1", 0)) as silent,
-        platform_of(processes={"workers": 2}) as platform,
+        run_platform(processes={"workers": 2}) as platform,
     ):
         gateway = platform.gateway
-        platform.done("PUT", "tenants/noisy", RECORD | {"quotas": LOWERED})
-        platform.done("PUT", "tenants/quiet", RECORD)
+        platform.call_ok("PUT", "tenants/noisy", RECORD | {"quotas": LOW_QUOTAS})
+        platform.call_ok("PUT", "tenants/quiet", RECORD)
         limit = {"rate_limit": {"requests": 100_000, "window": 1}}
         rules = {
             "routes": [{"name": "all", "to": "u", "plugins": [limit]}],
             "upstreams": {"u": {"urls": [upstream.address], "check": "/"}},
         }
         change = {"apps": {"quiet": {"tenant": "quiet"}}, "rules": {"quiet": rules}}
-        platform.done("POST", "changes?wait=30", change)
+        platform.call_ok("POST", "changes?wait=30", change)
         wait_until(lambda: gateway.request(f"quiet.{BASE_DOMAIN}").status == 200)
 
         statuses: Counter[int] = Counter()
@@ -218,17 +218,17 @@ def test_a_noisy_tenant_does_not_affect_another_and_can_be_suspended() -> None:
         memory = [resident_mib(gateway.pid)]
 
         def observe() -> None:
-            began = time.monotonic()
+            started = time.monotonic()
             statuses[gateway.request(f"quiet.{BASE_DOMAIN}").status] += 1
-            latencies.append(time.monotonic() - began)
+            latencies.append(time.monotonic() - started)
             memory.append(resident_mib(gateway.pid))
 
         def seconds_until(app_id: str, text: bytes) -> float:
-            began = time.monotonic()
+            started = time.monotonic()
             hostname = f"{app_id}.{BASE_DOMAIN}"
             # Use several connections in a row, so that both workers are likely to be reached.
             wait_until(lambda: all(text in gateway.request(hostname).body for _ in range(8)))
-            return time.monotonic() - began
+            return time.monotonic() - started
 
         noisy = NoisyTenant(platform)
         with repeating(observe):
@@ -237,11 +237,11 @@ def test_a_noisy_tenant_does_not_affect_another_and_can_be_suspended() -> None:
                 for done in range(REWRITES):
                     wait_until(lambda: noisy.rewrites > done, description=lambda: noisy.writes)  # noqa: B023
                 change = {"apps": {"new": {}}, "rules": {"new": static_response_rules("deployed")}}
-                platform.done("POST", "changes", change, token(tenants=["quiet"]))
+                platform.call_ok("POST", "changes", change, token(tenants=["quiet"]))
                 deployed = seconds_until("new", b"deployed")
                 assert gateway.internal("/readyz")[0] == 200
                 noisy.exhaust_api()
-                platform.done("PUT", "tenants/noisy", RECORD | {"suspended": True})
+                platform.call_ok("PUT", "tenants/noisy", RECORD | {"suspended": True})
                 suspended = seconds_until("n4", b"app_suspended")
                 seconds_until("n999", b"app_suspended")
                 assert noisy.rules("n4", {}).status in (403, 429)

@@ -7,32 +7,32 @@ from typing import Any
 import pytest
 
 from tests.support.gateway import wait_until
-from tests.support.rules_clusters import Ruled, TlsServer
+from tests.support.rules_clusters import RulesFederation, TlsServer
 from tests.support.upstreams import Upstream, serve
 
 LOOPBACK = "127.0.0.0/8"
 
 
 @pytest.fixture(scope="module")
-def two(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ruled]:
-    with Ruled(
+def two_clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RulesFederation]:
+    with RulesFederation(
         tmp_path_factory.mktemp("privileges"), url_check_interval=0.1, url_ejection_time=0.1
     ) as clusters:
         yield clusters
 
 
 @pytest.fixture
-def server(two: Ruled, tmp_path: Path) -> Iterator[TlsServer]:
-    made = TlsServer(tmp_path, two.authority)
-    yield made
-    made.upstream.close()
+def server(two_clusters: RulesFederation, tmp_path: Path) -> Iterator[TlsServer]:
+    instance = TlsServer(tmp_path, two_clusters.ca)
+    yield instance
+    instance.upstream.close()
 
 
-def new_app(two: Ruled, tenant: str | None, **rules: Any) -> str:
+def new_app(two_clusters: RulesFederation, tenant: str | None, **rules: Any) -> str:
     """Register an app with rules, and return its hostname."""
-    app = two.app("c1")
-    two.rule(app, {"routes": [], **rules}, tenant=tenant)
-    return two.hostname(app)
+    app = two_clusters.app("c1")
+    two_clusters.set_rules(app, {"routes": [], **rules}, tenant=tenant)
+    return two_clusters.hostname(app)
 
 
 def to_url(url: str, **upstream: str) -> dict[str, Any]:
@@ -44,60 +44,60 @@ def behind_login(url: str) -> dict[str, Any]:
     return {"routes": [{"name": "all", "plugins": plugins}]}
 
 
-def status(two: Ruled, hostname: str, cluster: str = "c1") -> int:
-    return two.gateways[cluster].request(hostname).status
+def status(two_clusters: RulesFederation, hostname: str, cluster: str = "c1") -> int:
+    return two_clusters.gateways[cluster].request(hostname).status
 
 
-@pytest.mark.parametrize("rules_of", [to_url, behind_login])
-def test_private_addresses_need_a_grant(two: Ruled, server: TlsServer, rules_of: Any) -> None:
+@pytest.mark.parametrize("make_rules", [to_url, behind_login])
+def test_private_addresses_need_a_grant(two_clusters: RulesFederation, server: TlsServer, make_rules: Any) -> None:
     """Pooled connections opened for the platform or under an earlier grant cannot be reused."""
-    tenant = rules_of.__name__.replace("_", "-")
-    platform = new_app(two, None, **rules_of(server.url))
-    hostname = new_app(two, tenant, **rules_of(server.url))
-    assert status(two, platform) == 200
-    assert status(two, hostname) >= 500
+    tenant = make_rules.__name__.replace("_", "-")
+    platform = new_app(two_clusters, None, **make_rules(server.url))
+    hostname = new_app(two_clusters, tenant, **make_rules(server.url))
+    assert status(two_clusters, platform) == 200
+    assert status(two_clusters, hostname) >= 500
     assert len(server.upstream.requests) == 1
 
-    two.grant(tenant, LOOPBACK)
-    assert [status(two, hostname, cluster) for cluster in ("c1", "c2")] == [200, 200]
-    two.grant(tenant, "10.0.0.0/8")
-    assert all(status(two, hostname, cluster) >= 500 for cluster in ("c1", "c2"))
+    two_clusters.grant(tenant, LOOPBACK)
+    assert [status(two_clusters, hostname, cluster) for cluster in ("c1", "c2")] == [200, 200]
+    two_clusters.grant(tenant, "10.0.0.0/8")
+    assert all(status(two_clusters, hostname, cluster) >= 500 for cluster in ("c1", "c2"))
     assert len(server.upstream.requests) == 3
-    assert status(two, platform) == 200
+    assert status(two_clusters, platform) == 200
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.1", "2130706433", "[::ffff:127.0.0.1]"])
 def test_spellings_of_loopback_for_a_login_service(
-    two: Ruled, server: TlsServer, host: str
+    two_clusters: RulesFederation, server: TlsServer, host: str
 ) -> None:
-    hostname = new_app(two, "nobody", **behind_login(f"https://{host}:{server.upstream.port}"))
-    assert status(two, hostname) == 503
+    hostname = new_app(two_clusters, "nobody", **behind_login(f"https://{host}:{server.upstream.port}"))
+    assert status(two_clusters, hostname) == 503
     assert server.upstream.accepted == 0
 
 
-def test_health_checks_need_a_grant(two: Ruled, server: TlsServer) -> None:
-    new_app(two, "nobody", **to_url(server.url, check="/denied"))
-    new_app(two, "acme", **to_url(server.url, check="/granted"))
+def test_health_checks_need_a_grant(two_clusters: RulesFederation, server: TlsServer) -> None:
+    new_app(two_clusters, "nobody", **to_url(server.url, check="/denied"))
+    new_app(two_clusters, "acme", **to_url(server.url, check="/granted"))
     wait_until(lambda: len(server.upstream.requests) >= 6)
     requests = list(server.upstream.requests)
     assert {request.raw_target for request in requests} == {b"/granted"}
-    assert b"smartgw-tenant" in dict(requests[0].fields)[b"Via"]
+    assert b"smartgw-tenant" in dict(requests[0].headers)[b"Via"]
 
 
-@pytest.mark.parametrize("rules_of", [to_url, behind_login])
-def test_gateways_reject_requests_to_a_tenants_url(two: Ruled, rules_of: Any) -> None:
+@pytest.mark.parametrize("make_rules", [to_url, behind_login])
+def test_gateways_reject_requests_to_a_tenants_url(two_clusters: RulesFederation, make_rules: Any) -> None:
     """The URL may point to a load balancer, which gateways do not recognize as a
     gateway address.
     """
-    target = new_app(two, None, routes=[{"name": "all", "plugins": [{"respond": {"status": 200}}]}])
+    target = new_app(two_clusters, None, routes=[{"name": "all", "plugins": [{"respond": {"status": 200}}]}])
     balancer = Upstream(serve)
     try:
         outcomes = {}
         for tenant in (None, "acme"):
-            assert status(two, new_app(two, tenant, **rules_of(balancer.address))) == 200
-            sent = balancer.requests[-1].fields
+            assert status(two_clusters, new_app(two_clusters, tenant, **make_rules(balancer.address))) == 200
+            sent = balancer.requests[-1].headers
             via = ", ".join(value.decode() for name, value in sent if name.lower() == b"via")
-            outcomes[tenant] = two.gateways["c2"].request(target, "/", "GET", f"Via: {via}").status
+            outcomes[tenant] = two_clusters.gateways["c2"].request(target, "/", "GET", f"Via: {via}").status
     finally:
         balancer.close()
     assert outcomes == {None: 200, "acme": 508}

@@ -12,16 +12,16 @@ import pytest
 from smartgw.commands.main import main
 from tests.support.api.issuer import token
 from tests.support.gateway import wait_until
-from tests.support.tenant_gateways import Platform, platform_of
+from tests.support.tenant_gateways import Platform, run_platform
 
 
 @pytest.fixture(scope="module")
 def platform() -> Iterator[Platform]:
-    with platform_of() as made:
-        yield made
+    with run_platform() as instance:
+        yield instance
 
 
-def checked(count: int) -> dict[str, Any]:
+def rules_with_checked_urls(count: int) -> dict[str, Any]:
     upstreams = {
         f"u{n}": {"urls": [f"https://127.0.0.1:1/{n}"], "check": "/"} for n in range(count)
     }
@@ -29,16 +29,16 @@ def checked(count: int) -> dict[str, Any]:
 
 
 def usage_of(platform: Platform, tenant: str) -> dict[str, int]:
-    quotas = platform.done("GET", f"tenants/{tenant}/quotas")["quotas"]
-    return {one["name"]: one["usage"] for one in quotas}
+    quotas = platform.call_ok("GET", f"tenants/{tenant}/quotas")["quotas"]
+    return {item["name"]: item["usage"] for item in quotas}
 
 
 def test_checked_urls_are_limited_on_every_write_path(platform: Platform) -> None:
     bearer = token(tenants=["checks"])
-    platform.done("PUT", "apps/checks", {}, bearer)
-    change = {"rules": {"checks": checked(101)}}
+    platform.call_ok("PUT", "apps/checks", {}, bearer)
+    change = {"rules": {"checks": rules_with_checked_urls(101)}}
     for method, path, body in (
-        ("PUT", "apps/checks/rules", checked(101)),
+        ("PUT", "apps/checks/rules", rules_with_checked_urls(101)),
         ("POST", "changes", change),
         ("POST", "changes", change | {"dry_run": True}),
         ("POST", "changes", change | {"rollout": "canary"}),
@@ -48,8 +48,8 @@ def test_checked_urls_are_limited_on_every_write_path(platform: Platform) -> Non
         error = answer.body["error"]
         assert (error["quota"], error["limit"], error["usage"]) == ("checked_urls", 100, 0)
         assert "smartgw tenants set checks --quota checked_urls=N" in error["message"]
-    single_team = {"apps": {"own": {}}, "rules": {"own": checked(101)}, "dry_run": True}
-    platform.done("POST", "changes", single_team)
+    single_team = {"apps": {"own": {}}, "rules": {"own": rules_with_checked_urls(101)}, "dry_run": True}
+    platform.call_ok("POST", "changes", single_team)
 
 
 def test_the_operator_sets_a_quota_and_the_tenant_reads_it(
@@ -62,9 +62,9 @@ def test_the_operator_sets_a_quota_and_the_tenant_reads_it(
     assert smartgw("tenants set cli --quota secrets=1 --quota domains=2", token()) == 0
     assert smartgw("tenants set cli --quota domains=default", token()) == 0
     assert smartgw("tenants set cli --quota secrets=9", bearer) != 0
-    assert platform.done("GET", "tenants/cli")["quotas"] == {"secrets": 1}
+    assert platform.call_ok("GET", "tenants/cli")["quotas"] == {"secrets": 1}
     assert platform.call("PUT", "tenants/cli", {"quotas": {"unknown": 1}}).status == 400
-    platform.done("PUT", "secrets/a", {"value": "v"}, bearer)
+    platform.call_ok("PUT", "secrets/a", {"value": "v"}, bearer)
     assert platform.call("PUT", "secrets/b", {"value": "v"}, bearer).status == 403
     capsys.readouterr()
     assert smartgw("tenants show cli", bearer) == 0
@@ -73,29 +73,29 @@ def test_the_operator_sets_a_quota_and_the_tenant_reads_it(
     assert ["writes_per_minute", "3", "600"] in rows
 
 
-def test_secrets_count_as_expanded(platform: Platform) -> None:
+def test_secrets_count_at_their_expanded_size(platform: Platform) -> None:
     bearer = token(tenants=["bomb"])
     headers = {f"h{n}": "secret:s" for n in range(100)}
     rules = {"plugins": [{"headers": {"request": {"add": headers}}}]}
     large = {"value": "x" * 8_000}
-    platform.done("PUT", "apps/bomb", {}, bearer)
-    platform.done("PUT", "secrets/s", large, bearer)
+    platform.call_ok("PUT", "apps/bomb", {}, bearer)
+    platform.call_ok("PUT", "secrets/s", large, bearer)
     assert platform.call("PUT", "apps/bomb/rules", rules, bearer).outcome == (403, "not_entitled")
-    platform.done("PUT", "secrets/s", {"value": "short"}, bearer)
-    platform.done("PUT", "apps/bomb/rules", rules, bearer)
+    platform.call_ok("PUT", "secrets/s", {"value": "short"}, bearer)
+    platform.call_ok("PUT", "apps/bomb/rules", rules, bearer)
     assert usage_of(platform, "bomb")["app_secret_bytes"] == 500
     assert platform.call("PUT", "secrets/s", large, bearer).outcome == (403, "not_entitled")
 
 
 def test_concurrent_writes_do_not_exceed_a_quota(platform: Platform) -> None:
     bearer = token(tenants=["keys"])
-    platform.done("PUT", "tenants/keys", {"quotas": {"api_keys": 3}})
+    platform.call_ok("PUT", "tenants/keys", {"quotas": {"api_keys": 3}})
     with ThreadPoolExecutor(6) as pool:
         body = {"apps": ["*"]}
         answers = list(pool.map(lambda _: platform.call("POST", "keys", body, bearer), range(12)))
-    created = [one.body["id"] for one in answers if one.status == 201]
+    created = [item.body["id"] for item in answers if item.status == 201]
     assert len(created) == 3
-    platform.done("DELETE", f"keys/{created[0]}", token=bearer)
+    platform.call_ok("DELETE", f"keys/{created[0]}", token=bearer)
     assert platform.call("POST", "keys", body, bearer).body["error"]["quota"] == "api_keys"
 
 
@@ -123,8 +123,8 @@ def test_a_large_write_delays_only_its_own_tenant(platform: Platform) -> None:
         wait_until(lambda: usage_of(platform, "slow")["concurrent_requests"] == 1)
         second.request("POST", "/api/v3/changes", body, headers)
         wait_until(lambda: usage_of(platform, "slow")["concurrent_requests"] == 2)
-        platform.done("POST", "changes", change)
-        platform.done("POST", "changes", change, token(tenants=["quick"]))
+        platform.call_ok("POST", "changes", change)
+        platform.call_ok("POST", "changes", change, token(tenants=["quick"]))
         assert usage_of(platform, "slow")["concurrent_requests"] == 2
         first.send(body[-1:])
         assert [first.getresponse().status, second.getresponse().status] == [200, 200]
@@ -135,15 +135,15 @@ def test_a_large_write_delays_only_its_own_tenant(platform: Platform) -> None:
 )
 def test_write_rates_are_per_tenant(platform: Platform, quota: str, limit: int) -> None:
     tenant = f"busy-{limit}"
-    platform.done("PUT", f"tenants/{tenant}", {"quotas": {quota: limit}})
+    platform.call_ok("PUT", f"tenants/{tenant}", {"quotas": {quota: limit}})
     dry_run = {"dry_run": True}
     for subject in ("a", "b"):
-        platform.done("POST", "changes", dry_run, token(tenants=[tenant], sub=subject))
+        platform.call_ok("POST", "changes", dry_run, token(tenants=[tenant], sub=subject))
     answer = platform.call("POST", "changes", dry_run, token(tenants=[tenant], sub="c"))
     assert (answer.status, answer.body["error"]["quota"]) == (429, quota)
     assert int(answer.headers["Retry-After"]) > 0
-    platform.done("GET", "apps", token=token(tenants=[tenant]))
-    platform.done("POST", "changes", dry_run, token(tenants=["idle"], sub="a"))
+    platform.call_ok("GET", "apps", token=token(tenants=[tenant]))
+    platform.call_ok("POST", "changes", dry_run, token(tenants=["idle"], sub="a"))
 
 
 def test_tenants_with_the_same_subject_have_separate_request_limits(platform: Platform) -> None:
@@ -152,19 +152,19 @@ def test_tenants_with_the_same_subject_have_separate_request_limits(platform: Pl
         port = platform.gateway.internal_port
         with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
             connection.request("GET", "/api/v3/apps", headers=headers)
-            found = connection.getresponse().headers
-        return int(found["X-RateLimit-Limit"]) - int(found["X-RateLimit-Remaining"])
+            response_headers = connection.getresponse().headers
+        return int(response_headers["X-RateLimit-Limit"]) - int(response_headers["X-RateLimit-Remaining"])
 
     assert [used("one", "dev"), used("two", "dev"), used("one", "other")] == [1, 1, 2]
 
 
 def test_deleting_an_app_leaves_no_uncounted_domains(platform: Platform) -> None:
     bearer = token(tenants=["domains"])
-    platform.done("PUT", "apps/claims", {}, bearer)
-    platform.done("PUT", "apps/claims/domains/shop.example.com", {}, bearer)
+    platform.call_ok("PUT", "apps/claims", {}, bearer)
+    platform.call_ok("PUT", "apps/claims/domains/shop.example.com", {}, bearer)
     assert usage_of(platform, "domains")["domains"] == 1
-    platform.done("DELETE", "apps/claims", token=bearer)
-    assert platform.done("GET", "domains?app_id=claims")["domains"] == []
+    platform.call_ok("DELETE", "apps/claims", token=bearer)
+    assert platform.call_ok("GET", "domains?app_id=claims")["domains"] == []
 
 
 def test_commands_explain_an_app_of_another_tenant(
@@ -174,7 +174,7 @@ def test_commands_explain_an_app_of_another_tenant(
         main([*line.split(), "--endpoint", platform.url, "--token", bearer])
         return "".join(capsys.readouterr())
 
-    platform.done("PUT", "apps/owned", {"tenant": "owner"})
+    platform.call_ok("PUT", "apps/owned", {"tenant": "owner"})
     assert "taken by another tenant" in smartgw("apps set owned", token(tenants=["late"]))
     assert "Warning" in smartgw("api-keys create --app owned", token())
     assert "Warning" not in smartgw("api-keys create --app owned --tenant owner", token())

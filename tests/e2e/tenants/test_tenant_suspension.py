@@ -6,24 +6,24 @@ from smartgw.commands.main import main
 from tests.support.api.issuer import token
 from tests.support.gateway import BASE_DOMAIN, wait_until
 from tests.support.local_plane import static_response_rules
-from tests.support.tenant_gateways import platform_of
+from tests.support.tenant_gateways import run_platform
 
 
 def test_a_suspended_tenant_is_not_served_and_cannot_write(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    with platform_of(processes={"workers": 2}) as platform:
+    with run_platform(processes={"workers": 2}) as platform:
 
         def smartgw(line: str, bearer: str = "") -> int:
             return main([*line.split(), "--endpoint", platform.url, "--token", bearer or token()])
 
-        def expect(**wanted: int) -> None:
+        def expect(**expected: int) -> None:
             def statuses() -> dict[str, int]:
                 return {
-                    app: platform.gateway.request(f"{app}.{BASE_DOMAIN}").status for app in wanted
+                    app: platform.gateway.request(f"{app}.{BASE_DOMAIN}").status for app in expected
                 }
 
-            wait_until(lambda: statuses() == wanted, description=statuses)
+            wait_until(lambda: statuses() == expected, description=statuses)
 
         apps = {
             "shop": {"tenant": "acme", "hostnames": ["shop.example.com"]},
@@ -31,9 +31,9 @@ def test_a_suspended_tenant_is_not_served_and_cannot_write(
             "other": {"tenant": "beta"},
         }
         rules = {app: static_response_rules("ok") for app in apps}
-        platform.done("POST", "changes?wait=30", {"apps": apps, "rules": rules})
-        own = token(tenants=["acme"])
-        both = token(tenants=["acme", "beta"])
+        platform.call_ok("POST", "changes?wait=30", {"apps": apps, "rules": rules})
+        acme_token = token(tenants=["acme"])
+        two_tenant_token = token(tenants=["acme", "beta"])
         assert smartgw("tenants set acme --apps 5") == 0
         assert smartgw("tenants suspend acme") == 0
         expect(shop=503, off=503, other=200)
@@ -43,7 +43,7 @@ def test_a_suspended_tenant_is_not_served_and_cannot_write(
         rows = [line.split()[:4] for line in capsys.readouterr().out.splitlines()]
         assert ["shop", "acme", "tenant", "suspended"] in rows
         assert ["other", "beta", "active"] in [row[:3] for row in rows]
-        assert smartgw("apps show shop", own) == 0
+        assert smartgw("apps show shop", acme_token) == 0
         assert 'Tenant "acme" is suspended' in capsys.readouterr().out
         assert smartgw("apps resume shop") == 0
         assert 'Tenant "acme" is suspended' in capsys.readouterr().out
@@ -52,10 +52,10 @@ def test_a_suspended_tenant_is_not_served_and_cannot_write(
         assert platform.call("GET", "tenants/acmee").status == 404
         assert smartgw("tenants suspend beta") == smartgw("tenants resume beta") == 0
 
-        for bearer in (own, both):
+        for bearer in (acme_token, two_tenant_token):
             for method, path, body in (
                 ("PUT", "apps/new", {"tenant": "acme"}),
-                ("PUT", "apps/shop", {"tenant": "beta" if bearer == both else "acme"}),
+                ("PUT", "apps/shop", {"tenant": "beta" if bearer == two_tenant_token else "acme"}),
                 ("DELETE", "apps/shop/rules", None),
                 ("PUT", "secrets/s?tenant=acme", {"value": "v"}),
                 ("POST", "keys", {"apps": ["*"], "tenant": "acme"}),
@@ -64,17 +64,17 @@ def test_a_suspended_tenant_is_not_served_and_cannot_write(
                 answer = platform.call(method, path, body, bearer)
                 assert answer.outcome == (403, "not_allowed"), (path, answer.body)
                 assert "smartgw tenants resume acme" in answer.body["error"]["message"]
-        assert smartgw("tenants resume acme", own) != 0
-        platform.done("GET", "apps/shop", token=own)
-        platform.done("PUT", "apps/other/rules", static_response_rules("changed"), both)
+        assert smartgw("tenants resume acme", acme_token) != 0
+        platform.call_ok("GET", "apps/shop", token=acme_token)
+        platform.call_ok("PUT", "apps/other/rules", static_response_rules("changed"), two_tenant_token)
 
         # Neither rewriting the record nor creating a new app bypasses the suspension.
-        assert platform.done("PUT", "tenants/acme", {"apps": 6})["suspended"]
-        platform.done("PUT", "apps/late?wait=30", {"tenant": "acme"})
+        assert platform.call_ok("PUT", "tenants/acme", {"apps": 6})["suspended"]
+        platform.call_ok("PUT", "apps/late?wait=30", {"tenant": "acme"})
         assert b"app_suspended" in platform.gateway.request(f"late.{BASE_DOMAIN}").body
         assert platform.call("PUT", "tenants/default", {"suspended": True}).status == 400
 
         assert smartgw("tenants resume acme") == 0
         expect(shop=200, off=503, other=200)
-        assert platform.done("GET", "tenants/acme")["apps"] == 6
-        platform.done("PUT", "apps/new", {}, own)
+        assert platform.call_ok("GET", "tenants/acme")["apps"] == 6
+        platform.call_ok("PUT", "apps/new", {}, acme_token)

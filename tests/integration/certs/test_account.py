@@ -47,9 +47,9 @@ def test_a_certificate_for_a_domain_and_its_wildcard(pebble: Pebble) -> None:
     assert {proof.domain for proof in published} == {"smart-app.example"}
     assert len({proof.answer for proof in published}) == 2
     # 9.5: the account is permanent because CAA records refer to it.
-    again = Account(pebble.directory, key, pebble.ca_file)
-    again.order(OrderRequest(["shop.example.com"], [ChallengeType.HTTP]), published.extend)
-    assert again.ensure_registered().account == account.ensure_registered().account != ""
+    second_result = Account(pebble.directory, key, pebble.ca_file)
+    second_result.order(OrderRequest(["shop.example.com"], [ChallengeType.HTTP]), published.extend)
+    assert second_result.ensure_registered().account == account.ensure_registered().account != ""
     assert published[-1].answer.startswith(f"{published[-1].token}.")
 
 
@@ -99,43 +99,43 @@ def test_replaces_is_omitted_if_the_ca_lacks_renewal_information(
 
 
 @pytest.fixture(scope="module")
-def authority() -> Iterator[Acme2Certifier]:
+def ca() -> Iterator[Acme2Certifier]:
     with Acme2Certifier(external=True) as server:
         yield server
 
 
-def test_a_renewal_names_the_certificate_it_replaces(authority: Acme2Certifier) -> None:
+def test_a_renewal_names_the_certificate_it_replaces(ca: Acme2Certifier) -> None:
     """9.3, 9.6: renewal happens within the CA's suggested window, with a safety margin."""
     external = ExternalAccount("smartgw", EXTERNAL_KEY)
-    account = Account(authority.directory, new_account_key(), external=external)
+    account = Account(ca.directory, new_account_key(), external=external)
     assert account.ensure_registered().caa_identities == (CAA_IDENTITY,)
     (profile,) = PROFILES
     proofs: list[ChallengeProof] = []
     names, methods = ["shop.example.com"], [ChallengeType.DNS_PERSIST, ChallengeType.HTTP]
     chain, key = account.order(OrderRequest(names, methods, profile), proofs.extend)
     assert proofs == []
-    id, found = identifier(chain), load_certificate(chain, key, time.time())
-    validity = Period(int(found.not_before), int(found.not_after))
-    window, again = account.renewal_window(id)
+    id, parsed = identifier(chain), load_certificate(chain, key, time.time())
+    validity = Period(int(parsed.not_before), int(parsed.not_after))
+    window, second_result = account.renewal_window(id)
     assert window is not None
     assert window.end == validity.end
     assert (
         renewal_time(IssuedCertificate(id, validity), window)
         <= validity.end - (validity.end - validity.start) // 6
     )
-    assert 60 <= again <= 86_400
+    assert 60 <= second_result <= 86_400
     for _ in range(2):
         # The second time, the CA rejects `replaces` but still issues the certificate (acmebot
         # 1183).
         account.order(OrderRequest(names, methods, "unknown", id), proofs.extend)
-    orders = authority.orders()
+    orders = ca.orders()
     assert [order.get("replaces") for order in orders] == [None, id, id, None]
     assert [order.get("profile") for order in orders] == [profile, None, None, None]
 
 
-def test_a_ca_can_require_external_account_binding(authority: Acme2Certifier) -> None:
+def test_a_ca_can_require_external_account_binding(ca: Acme2Certifier) -> None:
     """9.6: a missing binding is reported to the operator and is not a hostname failure."""
-    account = Account(authority.directory, new_account_key())
+    account = Account(ca.directory, new_account_key())
     with pytest.raises(OrderFailed) as rejection:
         account.ensure_registered()
     assert rejection.value.consequence.action is NextAction.OPERATOR
@@ -160,10 +160,10 @@ def test_an_expired_challenge_does_not_block_later_orders(
     answer = client.ClientV2.answer_challenge
 
     def answer_expired_challenge(
-        authority: client.ClientV2, challenge_body: messages.ChallengeBody, response: Any
+        ca: client.ClientV2, challenge_body: messages.ChallengeBody, response: Any
     ) -> object:
         # The test cannot wait for an expiry, so it names a challenge that pebble does not know.
-        return answer(authority, challenge_body.update(uri=f"{challenge_body.uri}-gone"), response)
+        return answer(ca, challenge_body.update(uri=f"{challenge_body.uri}-gone"), response)
 
     account = Account(pebble.directory, new_account_key(), pebble.ca_file)
     order_request = OrderRequest(["ended.example.com"], [ChallengeType.HTTP])

@@ -10,7 +10,7 @@ import pytest
 
 from smartgw.commands import main
 from tests.support.paths import REPO
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 
 
 def smartgw(*argv: str, without: tuple[str, ...] = ()) -> subprocess.CompletedProcess[str]:
@@ -18,7 +18,7 @@ def smartgw(*argv: str, without: tuple[str, ...] = ()) -> subprocess.CompletedPr
     blocked = "".join(f"sys.modules[{name!r}] = None; " for name in without)
     program = f"import sys; {blocked}from smartgw.__main__ import main; sys.exit(main())"
     return subprocess.run(
-        [sys.executable, "-c", program, *argv], capture_output=True, text=True, timeout=PATIENCE
+        [sys.executable, "-c", program, *argv], capture_output=True, text=True, timeout=WAIT_TIMEOUT
     )
 
 

@@ -168,7 +168,7 @@ async def test_an_app_is_registered_updated_and_deleted(run: Run) -> None:
     await run("apps", "set", "shop", "--idle-timeout", "default")
     code, out, _ = await run("apps", "show", "shop")
     assert "timeouts   response_headers=300\n" in out
-    for args, shown in (
+    for args, expected_text in (
         ("cookie", "cookie"),
         ("cookie:sid", "cookie=sid"),
         ("header:X-Tenant", "header=x-tenant"),
@@ -178,7 +178,7 @@ async def test_an_app_is_registered_updated_and_deleted(run: Run) -> None:
         await run("apps", "set", "shop", "--sticky", args)
         await run("apps", "set", "shop", "--limit", "7")
         code, out, _ = await run("apps", "show", "shop")
-        assert f"sticky     {shown}\n" in out
+        assert f"sticky     {expected_text}\n" in out
     await run("apps", "set", "shop", "--limit", "default")
     code, out, _ = await run("apps", "list")
     assert out.splitlines()[1].split() == [
@@ -214,7 +214,7 @@ async def test_rejections_show_the_gateway_error_message(run: Run, gateway: Gate
     invalid_args = ("--label", "a.b", "--hostnames", "www.a.example", "shop", "--origins", "*")
     code, _, err = await run("apps", "set", "shop", *invalid_args)
     assert code == 1
-    assert [where in err for where in ("/label: ", "/hostnames/1: ", "/origins/0: ")] == [True] * 3
+    assert [pointer in err for pointer in ("/label: ", "/hostnames/1: ", "/origins/0: ")] == [True] * 3
     store = gateway.store
     assert isinstance(store, MemoryStore)
     store.unavailable = True
@@ -275,7 +275,7 @@ async def test_an_unauthorized_user_gets_a_hint(run: Run, tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize(
-    ("args", "said"),
+    ("args", "expected_hint"),
     [
         ("apps show shpo", "app shpo not found; did you mean shop?"),
         ("apps delete shpo", "app shpo not found; did you mean shop?"),
@@ -288,14 +288,14 @@ async def test_an_unauthorized_user_gets_a_hint(run: Run, tmp_path: Path) -> Non
     ],
 )
 async def test_the_closest_name_is_suggested(
-    run: Run, gateway: Gateway, args: str, said: str
+    run: Run, gateway: Gateway, args: str, expected_hint: str
 ) -> None:
     """12.4: every command suggests the closest match for a mistyped app or host."""
     gateway.all_hosts = [FakeHost("shop-1"), FakeHost("blog-1")]
     await run("apps", "set", "shop")
     await run("enrollments", "create", "shop-1", "--key", KEY, "--app", "shop")
     command = args.partition(" ")[0]
-    assert await run(*args.split()) == (1, "", f"smartgw {command}: {said}\n")
+    assert await run(*args.split()) == (1, "", f"smartgw {command}: {expected_hint}\n")
 
 
 # ---- hosts and enrollments ----

@@ -96,32 +96,32 @@ COMMANDS = [
 
 
 @pytest.mark.parametrize("words", COMMANDS, ids=" ".join)
-@pytest.mark.parametrize("by", ["variable", "file", "--token", "--token-file"])
+@pytest.mark.parametrize("token_source", ["variable", "file", "--token", "--token-file"])
 def test_a_discovered_demo_receives_only_its_own_token(
     make_server: Callable[..., UntrustedServer],
     folder: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
     words: list[str],
-    by: str,
+    token_source: str,
 ) -> None:
     """12.4: the user's token is never sent to an address that appears only in demo.json."""
     server = make_server()
     write_demo_file(folder, server.address)
     (folder / "token").write_text(SECRET)
     options = []
-    if by == "variable":
+    if token_source == "variable":
         monkeypatch.setenv("SMARTGW_TOKEN", SECRET)
-    elif by == "file":
+    elif token_source == "file":
         monkeypatch.setenv("SMARTGW_TOKEN_FILE", str(folder / "token"))
     else:
-        options = [by, SECRET if by == "--token" else str(folder / "token")]
+        options = [token_source, SECRET if token_source == "--token" else str(folder / "token")]
     for named in ([], ["--dir", ".demo"]):
         assert main([words[0], *options, *named, *words[1:]]) == 1
     assert SECRET.encode() not in b"".join(server.requests)
     # A variable may be set globally, but an option is explicit and is therefore rejected.
-    assert (DEMO_TOKEN.encode() in b"".join(server.requests)) == (by in ("variable", "file"))
-    assert ("--endpoint" in capsys.readouterr().err) == by.startswith("--") or server.requests
+    assert (DEMO_TOKEN.encode() in b"".join(server.requests)) == (token_source in ("variable", "file"))
+    assert ("--endpoint" in capsys.readouterr().err) == token_source.startswith("--") or server.requests
 
 
 def test_the_user_can_select_a_demo_token(
@@ -353,27 +353,27 @@ async def test_a_server_that_took_over_the_port_receives_no_token(
     assert token.encode() not in b"".join(server.requests)
 
 
-@pytest.mark.parametrize("fault", [None, "name", "mode", "link", "folder", "text", "far", "port"])
-def test_only_a_verified_token_file_is_read(folder: Path, fault: str | None) -> None:
+@pytest.mark.parametrize("defect", [None, "name", "mode", "link", "folder", "text", "far", "port"])
+def test_only_a_verified_token_file_is_read(folder: Path, defect: str | None) -> None:
     """10.1: the file named in a 401 is read only if it is a gateway's private token file.
 
     The gateway must be local and must prove that it has the token for the address it was reached
     at.
     """
-    path = folder / ("id.json" if fault == "name" else "operator.json")
-    real = folder / "real" if fault == "link" else path
-    real.touch(mode=0o640 if fault == "mode" else 0o600)
-    real.write_text("root:x:0:0:" if fault == "text" else json.dumps({"token": SECRET}))
-    if fault == "link":
+    path = folder / ("id.json" if defect == "name" else "operator.json")
+    real = folder / "real" if defect == "link" else path
+    real.touch(mode=0o640 if defect == "mode" else 0o600)
+    real.write_text("root:x:0:0:" if defect == "text" else json.dumps({"token": SECRET}))
+    if defect == "link":
         path.symlink_to(real)
-    elif fault == "folder":
+    elif defect == "folder":
         path.unlink()
         path.mkdir()
-    reached = ConnectionAddresses("10.0.0.1", "10.0.0.2" if fault == "far" else "10.0.0.1", 9080)
+    reached = ConnectionAddresses("10.0.0.1", "10.0.0.2" if defect == "far" else "10.0.0.1", 9080)
     nonce = "n" * 22
-    code = proof(SECRET, nonce, reached.host, 9081 if fault == "port" else 9080)
+    code = proof(SECRET, nonce, reached.host, 9081 if defect == "port" else 9080)
     challenge = f'Bearer realm="smartgw", operator="{path}", proof="{code}"'
-    assert load_operator_token(challenge, nonce, reached) == (None if fault else SECRET)
+    assert load_operator_token(challenge, nonce, reached) == (None if defect else SECRET)
     assert load_operator_token(challenge, "m" * 22, reached) is None
 
 

@@ -21,7 +21,7 @@ from smartgw.cli.output import (
 )
 from tests.support.nursery import ForkedProcess, nursery
 from tests.support.programs import SMARTGW
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 
 WORDS = st.text("ab1-.:/é", max_size=40)
 CELLS = st.lists(WORDS, max_size=8).map(" ".join)
@@ -159,7 +159,7 @@ def run_in_terminal(columns: int, *words: str, **variables: str) -> str:
     environment = {name: text for name, text in os.environ.items() if name != "COLUMNS"}
     environment |= {"TERM": "xterm-256color"} | variables
     ForkedProcess(nursery().start([*SMARTGW, *words], slave_fd, slave_fd, env=environment)).wait(
-        PATIENCE
+        WAIT_TIMEOUT
     )
     os.set_blocking(master_fd, False)
     with os.fdopen(slave_fd), os.fdopen(master_fd, "rb", buffering=0) as terminal:

@@ -19,7 +19,7 @@ from tests.support.cli.host import host
 from tests.support.demo import is_open
 from tests.support.gateway import wait_until
 from tests.support.raw_http import Downstream
-from tests.support.servers import PATIENCE, Nats, free_port
+from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
 from tests.support.upstreams import Upstream, serve
 
 
@@ -28,8 +28,8 @@ def connect(port: int) -> Downstream:
     return Downstream(("127.0.0.1", port))
 
 
-async def wait_for_message(bus: NatsClient, messages: list[Message], kind: MessageKind) -> Message:
-    async with asyncio.timeout(PATIENCE):
+async def wait_for_message(nats_client: NatsClient, messages: list[Message], kind: MessageKind) -> Message:
+    async with asyncio.timeout(WAIT_TIMEOUT):
         while True:
             for message in messages:
                 if message.kind is kind:
@@ -46,16 +46,16 @@ async def test_host_lifecycle(tmp_path: Path, raw: bool) -> None:
     port = free_port()
     messages: list[Message] = []
     async with Nats() as nats:
-        bus = NatsClient([nats.url], name="ear")
-        bus.subscribe(
+        nats_client = NatsClient([nats.url], name="ear")
+        nats_client.subscribe(
             subscription("c1"),
             lambda subject, payload: messages.append(
                 decode(subject, payload, cluster="c1").check(public)
             ),
         )
-        await bus.start()
-        async with asyncio.timeout(PATIENCE):
-            await bus.wait_connected()
+        await nats_client.start()
+        async with asyncio.timeout(WAIT_TIMEOUT):
+            await nats_client.wait_connected()
         address = f"http://127.0.0.1:{port}"
         argv = ["--app", "shop", "--app", "bü", "--id", "h1", "--key", str(key), "--json"]
         variables = {
@@ -68,7 +68,7 @@ async def test_host_lifecycle(tmp_path: Path, raw: bool) -> None:
             "SMARTGW_HOST_RAW": "1" if raw else "no",
         }
         with host(*argv, **variables) as process:
-            announced = (await wait_for_message(bus, messages, MessageKind.ANNOUNCE)).description
+            announced = (await wait_for_message(nats_client, messages, MessageKind.ANNOUNCE)).description
             assert announced is not None
             assert (announced.address, announced.apps) == (address, ("shop", "bü"))
             assert announced.weight == 7
@@ -87,12 +87,12 @@ async def test_host_lifecycle(tmp_path: Path, raw: bool) -> None:
 
             await asyncio.to_thread(send_requests)
             process.send_signal(signal.SIGTERM)
-            await wait_for_message(bus, messages, MessageKind.LEAVE)
+            await wait_for_message(nats_client, messages, MessageKind.LEAVE)
             _, log = await asyncio.to_thread(process.communicate, None, 10)
             assert process.returncode == 0
             lines = [json.loads(line)["message"] for line in log.splitlines()]
             assert any(text.startswith("host for shop, b\\xfc: listening on") for text in lines)
-        await bus.stop()
+        await nats_client.stop()
     app.close()
     assert (tmp_path / "h.seed.boot").exists()
 
@@ -110,7 +110,7 @@ def test_the_host_serves_without_nats(tmp_path: Path) -> None:
             client.send(b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n")
             assert client.read_response().status == 200
         process.send_signal(signal.SIGINT)
-        assert process.wait(PATIENCE) == 0
+        assert process.wait(WAIT_TIMEOUT) == 0
     app.close()
 
 
@@ -125,7 +125,7 @@ VALID_OPTIONS = {
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "expected_error"),
     [
         ({"--app": None}, "--app (or SMARTGW_HOST_APP)"),
         ({"--key": None}, "--key (or SMARTGW_HOST_KEY)"),
@@ -149,7 +149,7 @@ VALID_OPTIONS = {
     ],
 )
 def test_invalid_options_are_usage_errors(
-    change: dict[str, str | None], said: str, capsys: pytest.CaptureFixture[str]
+    change: dict[str, str | None], expected_error: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """12.4: the error names the option and its valid form. The exit code is 2."""
     options = {**VALID_OPTIONS, **change}
@@ -158,7 +158,7 @@ def test_invalid_options_are_usage_errors(
         main.main(["host", *argv])
     assert exc_info.value.code == 2
     stderr = capsys.readouterr().err
-    assert said in stderr
+    assert expected_error in stderr
     assert "hush" not in stderr
 
 
@@ -176,27 +176,27 @@ def test_an_invalid_variable_is_a_usage_error(
     assert "SMARTGW_HOST_APP: app id" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("wrong", ["missing", "open", "not a key", "port", "nkey", "ca"])
+@pytest.mark.parametrize("failure", ["missing", "open", "not a key", "port", "nkey", "ca"])
 def test_a_startup_failure_prints_one_line(
-    wrong: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    failure: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """12.4: a startup failure exits with code 1."""
     key = tmp_path / "h.seed"
     other = tmp_path / "other"
     other.write_text("nothing of use")
     options = {**VALID_OPTIONS, "--key": str(key), "--listen": "127.0.0.1:9"}
-    if wrong != "missing":
+    if failure != "missing":
         keyfile.generate(key)
-    if wrong == "open":
+    if failure == "open":
         key.chmod(0o644)
-    if wrong == "not a key":
+    if failure == "not a key":
         key.write_text("seed")
     options |= {
         "nkey": {"--nats-nkey": str(other)},
         "ca": {"--nats-ca": str(other)},
-    }.get(wrong, {})
+    }.get(failure, {})
     app = Upstream(serve)
-    if wrong == "port":
+    if failure == "port":
         options["--listen"] = f"127.0.0.1:{app.port}"
     try:
         assert main.main(["host", *(word for pair in options.items() for word in pair)]) == 1

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.servers import PATIENCE, free_port
+from tests.support.servers import WAIT_TIMEOUT, free_port
 
 
 @pytest.fixture
@@ -55,7 +55,7 @@ def test_a_signal_triggers_a_graceful_shutdown(file: Path, number: signal.Signal
             lines = [json.loads(line) for line in lines_until(process, "serving on")]
             assert any("TRUST ON FIRST USE" in line["message"] for line in lines)
             process.send_signal(number)
-            assert process.wait(PATIENCE) == 0
+            assert process.wait(WAIT_TIMEOUT) == 0
             assert process.stderr is not None
             assert "Traceback" not in process.stderr.read()
         finally:
@@ -64,15 +64,15 @@ def test_a_signal_triggers_a_graceful_shutdown(file: Path, number: signal.Signal
 
 def test_a_port_in_use_prints_one_line(file: Path) -> None:
     """12.4: the error is a single line, and the exit code is 1."""
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        taken.listen()
-        address = f"127.0.0.1:{taken.getsockname()[1]}"
+    with socket.socket() as occupied:
+        occupied.bind(("127.0.0.1", 0))
+        occupied.listen()
+        address = f"127.0.0.1:{occupied.getsockname()[1]}"
         text = file.read_text()
         begin = text.index('http = ["') + len('http = ["')
         file.write_text(text[:begin] + address + text[text.index('"', begin) :])
         process = serve(file)
-        _, stderr = process.communicate(timeout=PATIENCE)
+        _, stderr = process.communicate(timeout=WAIT_TIMEOUT)
     assert process.returncode == 1
     assert "Traceback" not in stderr
     last = stderr.splitlines()[-1]

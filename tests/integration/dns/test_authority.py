@@ -22,13 +22,13 @@ class Server:
 
     def __init__(self, at: tuple[str, int], *, recursive: bool = False) -> None:
         self.records: dict[tuple[str, str], list[str]] = {}
-        self.cuts: dict[str, str] = {}
+        self.delegations: dict[str, str] = {}
         self.rcode = dns.rcode.NOERROR
         self.silent = False
         self._recursive = recursive
         self._server = Resolver(self._answer, at)
         self.address = self._server.address
-        self.asked = self._server.asked
+        self.queries = self._server.queries
         self.close = self._server.close
 
     def _answer(self, query: dns.message.Message) -> dns.message.Message | None:
@@ -42,27 +42,27 @@ class Server:
             answer.set_rcode(dns.rcode.NOERROR)
         if answer.rcode() != dns.rcode.NOERROR:
             return answer
-        cut = next((zone for zone in self.cuts if f".{name}".endswith(f".{zone}")), None)
+        cut = next((zone for zone in self.delegations if f".{name}".endswith(f".{zone}")), None)
         if cut is not None:
-            server = self.cuts[cut]
+            server = self.delegations[cut]
             answer.authority.append(dns.rrset.from_text(f"{cut}.", 60, "IN", "NS", server))
             return answer
         if not self._recursive:
             answer.flags |= dns.flags.AA
         kind = dns.rdatatype.to_text(question.rdtype)
-        if found := self.records.get((name, kind)):
-            answer.answer.append(dns.rrset.from_text(question.name, 60, "IN", kind, *found))
+        if values := self.records.get((name, kind)):
+            answer.answer.append(dns.rrset.from_text(question.name, 60, "IN", kind, *values))
         return answer
 
 
-class Net:
+class DnsNetwork:
     """A resolver and two name servers for example.com that use the same port."""
 
     def __init__(self) -> None:
         self.resolver = Server(("127.0.0.1", 0), recursive=True)
-        self.one = Server(("127.0.0.2", 0))
-        port = self.one.address[1]
-        self.two = Server(("127.0.0.3", port))
+        self.ns1 = Server(("127.0.0.2", 0))
+        port = self.ns1.address[1]
+        self.ns2 = Server(("127.0.0.3", port))
         self.resolver.records = {
             ("example.com", "NS"): ["ns1.example.com.", "ns2.example.com."],
             ("ns1.example.com", "A"): ["127.0.0.2"],
@@ -78,63 +78,63 @@ class Net:
 
 
 @pytest.fixture
-async def net() -> AsyncIterator[Net]:
-    made = Net()
-    yield made
-    for server in (made.resolver, made.one, made.two):
+async def net() -> AsyncIterator[DnsNetwork]:
+    network = DnsNetwork()
+    yield network
+    for server in (network.resolver, network.ns1, network.ns2):
         server.close()
 
 
-async def test_each_name_server_is_asked_and_the_resolver_is_not(net: Net) -> None:
+async def test_name_servers_are_queried_directly(net: DnsNetwork) -> None:
     """7.6: a resolver that is queried too early would cache the negative answer."""
-    net.one.records[NAME, "TXT"] = ['"smartgw-" "verify=abc"']
-    told = await net.authority.query(NAME, "TXT", "example.com")
-    assert told.zone == "example.com"
-    assert {name: said.texts for name, said in told.servers.items()} == {
+    net.ns1.records[NAME, "TXT"] = ['"smartgw-" "verify=abc"']
+    result = await net.authority.query(NAME, "TXT", "example.com")
+    assert result.zone == "example.com"
+    assert {name: server_answer.texts for name, server_answer in result.servers.items()} == {
         "ns1.example.com": (b"smartgw-verify=abc",),
         "ns2.example.com": (),
     }
-    assert all(said.is_definitive for said in told.servers.values())
-    assert not [asked for asked in net.resolver.asked if asked.startswith(NAME)]
+    assert all(server_answer.is_definitive for server_answer in result.servers.values())
+    assert not [queries for queries in net.resolver.queries if queries.startswith(NAME)]
 
 
-async def test_a_delegation_is_followed(net: Net) -> None:
+async def test_a_delegation_is_followed(net: DnsNetwork) -> None:
     """7.6: the child zone's name servers are queried, not the parent's."""
-    net.one.cuts = net.two.cuts = {"shop.example.com": "ns.shop.example.com."}
-    third = Server(("127.0.0.4", net.one.address[1]))
+    net.ns1.delegations = net.ns2.delegations = {"shop.example.com": "ns.shop.example.com."}
+    third = Server(("127.0.0.4", net.ns1.address[1]))
     try:
         net.resolver.records["ns.shop.example.com", "A"] = ["127.0.0.4"]
         third.records[NAME, "TXT"] = ['"there"']
-        told = await net.authority.query(NAME, "TXT", "example.com")
+        result = await net.authority.query(NAME, "TXT", "example.com")
     finally:
         third.close()
-    assert (told.zone, list(told.servers)) == ("shop.example.com", ["ns.shop.example.com"])
-    assert told.servers["ns.shop.example.com"].texts == (b"there",)
+    assert (result.zone, list(result.servers)) == ("shop.example.com", ["ns.shop.example.com"])
+    assert result.servers["ns.shop.example.com"].texts == (b"there",)
 
 
-async def test_a_server_inside_is_not_asked(net: Net) -> None:
+async def test_a_server_with_a_private_address_is_not_queried(net: DnsNetwork) -> None:
     """7.2: a tenant's DNS records cannot direct queries to internal machines."""
     net.resolver.records["ns2.example.com", "A"] = ["10.0.0.5"]
-    told = await net.authority.query(NAME, "TXT", "example.com")
-    assert list(told.servers) == ["ns1.example.com"]
+    result = await net.authority.query(NAME, "TXT", "example.com")
+    assert list(result.servers) == ["ns1.example.com"]
 
 
-async def test_wrong_signatures_are_told_from_silence(net: Net) -> None:
+async def test_bogus_signatures_are_distinguished_from_timeouts(net: DnsNetwork) -> None:
     """7.7: `dnssec_bogus` and `no_answer` need different fixes.
 
     The name servers of a domain with bogus signatures are therefore still found and queried.
     """
     net.resolver.rcode = dns.rcode.SERVFAIL
-    said = await net.authority.resolve(NAME, "TXT")
-    assert (said.rcode, said.without_checks) == ("SERVFAIL", "NOERROR")
-    told = await net.authority.query(NAME, "TXT", "example.com")
-    assert [said.is_definitive for said in told.servers.values()] == [True, True]
+    server_answer = await net.authority.resolve(NAME, "TXT")
+    assert (server_answer.rcode, server_answer.without_checks) == ("SERVFAIL", "NOERROR")
+    result = await net.authority.query(NAME, "TXT", "example.com")
+    assert [server_answer.is_definitive for server_answer in result.servers.values()] == [True, True]
 
 
-async def test_a_zone_of_ours_is_answered_without_the_wire(net: Net) -> None:
+async def test_a_local_zone_is_answered_without_the_network(net: DnsNetwork) -> None:
     """8.4: zones that this gateway serves need no external query."""
     net.catalog = Catalog.of([zone(f'{NAME}. 60 TXT "ours"', "example.com.")])
-    told = await net.authority.query(NAME, "TXT", "example.com")
-    assert told.servers[LOCAL_SERVER_NAME].texts == (b"ours",)
+    result = await net.authority.query(NAME, "TXT", "example.com")
+    assert result.servers[LOCAL_SERVER_NAME].texts == (b"ours",)
     assert (await net.authority.resolve(NAME, "TXT")).texts == (b"ours",)
-    assert net.resolver.asked == net.one.asked == []
+    assert net.resolver.queries == net.ns1.queries == []

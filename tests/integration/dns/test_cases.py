@@ -15,14 +15,14 @@ def test_every_case_of_the_ferret_dataset() -> None:
     assert run(ferret_cases(DATA / "ferret.jsonl"), PacketBackend(LookupBackend())) == (2_000, 0)
 
 
-def test_every_question_to_the_zone_of_corners(capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_query_against_the_corner_case_zone(capsys: pytest.CaptureFixture[str]) -> None:
     """8.3: covers wildcards, empty non-terminals, chains, loops, referrals, case and escapes."""
     arguments = ["queries.tsv", "--zone", "smart-app.test.zone", "--udp"]
     assert main([a if a.startswith("-") else str(DATA / a) for a in arguments]) == 0
     assert capsys.readouterr().out == "21 passed, 0 failed\n"
 
 
-def test_questions_of_which_not_all_is_known(
+def test_partially_specified_expectations(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """12.5: `*` matches any answer, and any one of several response codes may match."""
@@ -38,7 +38,7 @@ def test_questions_of_which_not_all_is_known(
     ]
     queries.write_text("".join("\t".join(row) + "\n" for row in rows))
     assert main([str(queries), "--zone", str(zone)]) == 1
-    told = capsys.readouterr().out.splitlines()
-    assert told[0] == "z. A: rcode NOERROR, not NXDOMAIN"
-    assert told[1].startswith("z. NS: answer lacks []")
-    assert told[2:] == ["4 passed, 2 failed"]
+    output_lines = capsys.readouterr().out.splitlines()
+    assert output_lines[0] == "z. A: rcode NOERROR, not NXDOMAIN"
+    assert output_lines[1].startswith("z. NS: answer lacks []")
+    assert output_lines[2:] == ["4 passed, 2 failed"]

@@ -12,78 +12,78 @@ import pytest
 from smartgw_dns import forwarder
 from smartgw_dns.doh_json import cache_seconds, message_json
 from smartgw_dns.forwarder import Forwarder, reply
-from tests.support.dns.resolvers import Resolver, address, missing
+from tests.support.dns.resolvers import Resolver, respond_with_address, respond_nxdomain
 from tests.support.dns.zones import wire
 
 
 @pytest.fixture
 def resolver(request: pytest.FixtureRequest) -> Iterator[Resolver]:
     """Yield a resolver whose response function is the test's parameter."""
-    made = Resolver(getattr(request, "param", address))
-    yield made
-    made.close()
+    server = Resolver(getattr(request, "param", respond_with_address))
+    yield server
+    server.close()
 
 
-async def test_an_answer_of_a_resolver_is_passed_on(resolver: Resolver) -> None:
+async def test_the_resolver_answer_is_relayed(resolver: Resolver) -> None:
     """8.2: queries from services are forwarded to the configured upstream resolvers."""
-    asking = Forwarder([resolver.address])
-    answer = await asking.query(wire("www.elsewhere.test."), 1)
-    shown = message_json(wire("www.elsewhere.test."), 1, answer)
-    assert shown["Answer"] == [
+    dns_forwarder = Forwarder([resolver.address])
+    answer = await dns_forwarder.query(wire("www.elsewhere.test."), 1)
+    as_json = message_json(wire("www.elsewhere.test."), 1, answer)
+    assert as_json["Answer"] == [
         {"name": "www.elsewhere.test.", "type": 1, "TTL": 77, "data": "198.51.100.7"}
     ]
-    assert (shown["Status"], shown["AA"], shown["RA"]) == (0, False, True)
-    assert cache_seconds(shown) == 77
-    assert resolver.asked == ["www.elsewhere.test. IN A"]
-    assert asking.counts == {"answered": 1, "failed": 0, "refused": 0}
+    assert (as_json["Status"], as_json["AA"], as_json["RA"]) == (0, False, True)
+    assert cache_seconds(as_json) == 77
+    assert resolver.queries == ["www.elsewhere.test. IN A"]
+    assert dns_forwarder.counts == {"answered": 1, "failed": 0, "refused": 0}
 
 
-@pytest.mark.parametrize("resolver", [missing], indirect=True)
-async def test_a_name_that_is_not_there_is_one(resolver: Resolver) -> None:
+@pytest.mark.parametrize("resolver", [respond_nxdomain], indirect=True)
+async def test_nxdomain_is_relayed(resolver: Resolver) -> None:
     """8.2: NXDOMAIN is a valid answer and includes the SOA for negative caching."""
     answer = await Forwarder([resolver.address]).query(wire("no.test."), 1)
     assert answer.rcode() == dns.rcode.NXDOMAIN
     assert cache_seconds(message_json(wire("no.test."), 1, answer)) == 60
 
 
-async def test_any_is_not_asked_of_others(resolver: Resolver) -> None:
+async def test_any_queries_are_not_forwarded(resolver: Resolver) -> None:
     """8.2: an ANY query is rejected without contacting a resolver (RFC 8482)."""
-    asking = Forwarder([resolver.address])
+    dns_forwarder = Forwarder([resolver.address])
     for rdtype in (255, 128):
-        assert (await asking.query(wire("www.elsewhere.test."), rdtype)).rcode() == dns.rcode.NOTIMP
-    assert resolver.asked == []
-    assert asking.counts == {"answered": 0, "failed": 0, "refused": 0}
+        assert (await dns_forwarder.query(wire("www.elsewhere.test."), rdtype)).rcode() == dns.rcode.NOTIMP
+    assert resolver.queries == []
+    assert dns_forwarder.counts == {"answered": 0, "failed": 0, "refused": 0}
 
 
 @pytest.mark.parametrize("resolver", [lambda query: None], indirect=True)
-async def test_who_gets_no_answer_is_told_so_in_time(
+async def test_an_unanswered_query_times_out(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """8.2: every query has a timeout, and the number of pending queries is bounded."""
     monkeypatch.setattr(forwarder, "FORWARD_TIMEOUT", 0.4)
-    asking = Forwarder([resolver.address], max_concurrent=2)
-    answers = await asyncio.gather(*(asking.query(wire("x.test."), 1) for _ in range(5)))
+    dns_forwarder = Forwarder([resolver.address], max_concurrent=2)
+    answers = await asyncio.gather(*(dns_forwarder.query(wire("x.test."), 1) for _ in range(5)))
     assert [answer.rcode() for answer in answers] == [dns.rcode.SERVFAIL] * 5
-    assert asking.counts == {"answered": 0, "failed": 2, "refused": 3}
+    assert dns_forwarder.counts == {"answered": 0, "failed": 2, "refused": 3}
 
 
-async def test_the_answer_to_a_packet_is_of_its_id_and_question(resolver: Resolver) -> None:
+async def test_a_reply_echoes_the_query_id_and_question(resolver: Resolver) -> None:
     """8.1: the resolver's answer is wrapped in a message for the client (RFC 8484)."""
     query = dns.message.make_query("WWW.elsewhere.test.", "A", use_edns=True)
     answer = await Forwarder([resolver.address]).query(wire("WWW.elsewhere.test."), 1)
     packet = reply(query.to_wire(), answer)
     assert packet is not None
-    read = dns.message.from_wire(packet)
-    assert query.is_response(read)
-    assert read.flags & dns.flags.RA
-    assert not read.flags & dns.flags.AA
-    assert [rrset.to_text() for rrset in read.answer] == [
+    parsed = dns.message.from_wire(packet)
+    assert query.is_response(parsed)
+    assert parsed.flags & dns.flags.RA
+    assert not parsed.flags & dns.flags.AA
+    assert [rrset.to_text() for rrset in parsed.answer] == [
         "WWW.elsewhere.test. 77 IN A 198.51.100.7"
     ]
     assert reply(b"garbage", answer) is None
 
 
-def test_an_answer_that_no_message_holds_is_cut() -> None:
+def test_an_oversized_answer_is_truncated() -> None:
     """8.1: a resolver's answer can fill a message, leaving no room for the OPT record."""
     query = dns.message.make_query("x.", "A", use_edns=True)
     answer = dns.message.make_response(query)
@@ -91,7 +91,7 @@ def test_an_answer_that_no_message_holds_is_cut() -> None:
     answer.answer.append(dns.rrset.from_text_list("x.", 60, "IN", "A", addresses))
     packet = reply(query.to_wire(), answer)
     assert packet is not None
-    read = dns.message.from_wire(packet)
-    assert query.is_response(read)
-    assert read.flags & dns.flags.TC
-    assert not read.answer
+    parsed = dns.message.from_wire(packet)
+    assert query.is_response(parsed)
+    assert parsed.flags & dns.flags.TC
+    assert not parsed.answer

@@ -10,23 +10,23 @@ from tests.support.dns.knot_comparison import (
     main,
     parse_tool_output,
 )
-from tests.support.dns.servers import system
+from tests.support.dns.servers import find_daemon
 from tests.support.paths import REPO
 from tests.support.servers import find_binary
 
-PAGE = REPO / "docs/dns.md"
+DNS_DOCS = REPO / "docs/dns.md"
 
 
-def test_we_answer_as_knot_does(capsys: pytest.CaptureFixture[str]) -> None:
+def test_answers_match_knot(capsys: pytest.CaptureFixture[str]) -> None:
     """8.4: covers EDNS, truncation and the other features that dig and kdig can exercise."""
-    system("knotd")
+    find_daemon("knotd")
     for tool in ("dig", "kdig"):
         find_binary(tool, f"SMARTGW_TEST_{tool.upper()}")
     assert main(["+ednsopt", "+header-only", "+opcode", "kdig", "hmac-"]) == 0
     assert capsys.readouterr().out.endswith("0 unexpected differences\n")
 
 
-def test_all_options_are_among_the_commands() -> None:
+def test_the_commands_cover_all_options() -> None:
     """8.4: every tool option that affects an authoritative server is exercised."""
     words = {word.partition("=")[0] for line in commands([]) for word in line}
     assert {
@@ -36,26 +36,26 @@ def test_all_options_are_among_the_commands() -> None:
     } <= words
 
 
-def test_what_the_tools_print_is_read_alike() -> None:
+def test_dig_and_kdig_output_parse_identically() -> None:
     """8.4: both tools' output for the same answer parses to the same result."""
-    (by_dig,) = parse_tool_output(
+    (dig_answer,) = parse_tool_output(
         ";; ->>HEADER<<- opcode: QUERY, status: NOERROR, id: 17\n"
         ";; flags: qr aa; QUERY: 1, ANSWER: 1, AUTHORITY: 0, ADDITIONAL: 0\n\n"
         ";; QUESTION SECTION:\n;z.\t\t\tIN\tA\n\n;; ANSWER SECTION:\nz.\t300\tIN\tA\t192.0.2.1\n\n"
         ";; Query time: 0 msec\n"
     )
-    (by_kdig,) = parse_tool_output(
+    (kdig_answer,) = parse_tool_output(
         ";; ->>HEADER<<- opcode: QUERY; status: NOERROR; id: 4\n"
         ";; Flags: qr aa; QUERY: 1; ANSWER: 1; AUTHORITY: 0; ADDITIONAL: 0\n\n"
         ";; QUESTION SECTION:\n;; z.  \t\tIN\tA\n\n;; ANSWER SECTION:\nz.  300 IN A  192.0.2.1\n\n"
         ";; Received 33 B\n"
     )
-    assert by_dig == by_kdig
-    assert by_dig["answer"] == {"z. 300 IN A 192.0.2.1"}
+    assert dig_answer == kdig_answer
+    assert dig_answer["answer"] == {"z. 300 IN A 192.0.2.1"}
 
 
-def test_what_is_meant_to_differ_is_told() -> None:
+def test_intentional_differences_are_documented() -> None:
     """8.4: the docs list every allowed difference with its reason."""
-    text = PAGE.read_text()
-    for meant in EXPECTED_DIFFERENCES:
-        assert f"| {meant.label} |" in text
+    text = DNS_DOCS.read_text()
+    for difference in EXPECTED_DIFFERENCES:
+        assert f"| {difference.label} |" in text

@@ -24,7 +24,7 @@ from smartgw_dns.zones.zone import DNAME, Zone, key_of_rank, name_of, rank
 from tests.support.cases.dns import records, response
 from tests.support.dns.oracle import generate
 from tests.support.dns.signed_zones import KEYS, SIGNING, signed
-from tests.support.dns.validators import zone_faults
+from tests.support.dns.validators import dnssec_verify_errors
 from tests.support.dns.zones import ORIGIN, wire, zone
 
 _LABELS = st.lists(st.sampled_from(b"\0\1\2\3a\xff"), min_size=1, max_size=3).map(bytes)
@@ -33,10 +33,10 @@ _NAMES = st.lists(_LABELS.map(lambda label: bytes([len(label)]) + label), max_si
 )
 
 
-def responder_of(*zones: Zone) -> Responder:
-    made = Responder(bytes(32), 0, time.time)
-    made.catalog = Catalog.of(zones)
-    return made
+def make_responder(*zones: Zone) -> Responder:
+    responder = Responder(bytes(32), 0, time.time)
+    responder.catalog = Catalog.of(zones)
+    return responder
 
 
 @given(st.lists(_NAMES))
@@ -58,35 +58,35 @@ def test_the_order_follows_changes() -> None:
     assert all(full.floor(rank(b"\1x" + key)) == rank(key) for key in keys)
 
 
-def test_signatures_are_those_of_dnspython() -> None:
+def test_signatures_match_dnspython() -> None:
     """8.9: a signature depends only on the records, the key and the week (RFC 6979)."""
-    made = signed(zone("Www MX 2 B.z.\nWww MX 2 a.z.\n* TXT b\n* TXT aa\nc CNAME WWW\n"))
-    read = dns.zone.from_text("".join(master.write(made)), relativize=False)
+    signed_zone = signed(zone("Www MX 2 B.z.\nWww MX 2 a.z.\n* TXT b\n* TXT aa\nc CNAME WWW\n"))
+    parsed = dns.zone.from_text("".join(master.write(signed_zone)), relativize=False)
     private = PrivateECDSAP256SHA256.from_pem(KEYS[0].sealed.encode())
-    dnskey = read.find_rrset("z.", "DNSKEY")[0]
-    found = [*read.iterate_rdatasets()]
-    for name, rdataset in (one for one in found if not one[1].covers):
-        theirs = dns.dnssec.sign(
-            (name, rdataset), private, name_of(ORIGIN), dnskey, *made.signer.validity
+    dnskey = parsed.find_rrset("z.", "DNSKEY")[0]
+    result = [*parsed.iterate_rdatasets()]
+    for name, rdataset in (entry for entry in result if not entry[1].covers):
+        expected_signature = dns.dnssec.sign(
+            (name, rdataset), private, name_of(ORIGIN), dnskey, *signed_zone.signer.validity
         )
-        assert [*read.find_rdataset(name, "RRSIG", rdataset.rdtype)] == [theirs]
-    assert len(found) == 20
+        assert [*parsed.find_rdataset(name, "RRSIG", rdataset.rdtype)] == [expected_signature]
+    assert len(result) == 20
 
 
 @pytest.mark.parametrize("number", range(6))
 def test_generated_zones_verify_and_caches_change_no_answer(number: int) -> None:
     """8.9: BIND accepts the zone with one key or two, and a cached answer has the right proof."""
-    drawn = generate(1, number)
-    made = signed(master.read(drawn.text), None, replace(SIGNING, keys=KEYS[: 1 + number % 2]))
-    assert zone_faults(drawn.origin, "".join(master.write(made))) == ""
-    caching = responder_of(made)
-    for name in {name for name, _ in drawn.questions[:12]}:
+    generated = generate(1, number)
+    signed_zone = signed(master.read(generated.text), None, replace(SIGNING, keys=KEYS[: 1 + number % 2]))
+    assert dnssec_verify_errors(generated.origin, "".join(master.write(signed_zone))) == ""
+    caching = make_responder(signed_zone)
+    for name in {name for name, _ in generated.questions[:12]}:
         for label, rdtype, dnssec in (
             *((label, "A", True) for label in ("0.", "z.", "b.", "1.", "")),
             *(("", "CAA", True), ("", "NSEC", True), ("y.", "A", False)),
         ):
             packet = dns.message.make_query(label + name, rdtype, want_dnssec=dnssec).to_wire()
-            assert caching.udp(packet, "::1") == responder_of(made).udp(packet, "::1")
+            assert caching.udp(packet, "::1") == make_responder(signed_zone).udp(packet, "::1")
 
 
 GAPS = "".join(f"{label} TXT x\n" for label in ("b", "d", "f.e", "h")) + "g NS g\ng A 192.0.2.1\n"
@@ -95,14 +95,14 @@ GAPS = "".join(f"{label} TXT x\n" for label in ("b", "d", "f.e", "h")) + "g NS g
 @pytest.mark.parametrize("wildcard", ["", "* A 192.0.2.1", "* CNAME x.d", "* CNAME x.g"])
 def test_each_gap_has_its_own_proof_once(wildcard: str) -> None:
     """8.9: an answer built from shared parts has the proof for its own name, or sets TC."""
-    responder = responder_of(signed(zone(f"{GAPS}{wildcard}\n"), None, replace(SIGNING, keys=KEYS)))
+    responder = make_responder(signed(zone(f"{GAPS}{wildcard}\n"), None, replace(SIGNING, keys=KEYS)))
     for label in ("!!", "aa", "cc", "CD", "ee", "gg", "gh", "ab", "zz"):
         query = dns.message.make_query(f"{label}.z.", "A", want_dnssec=True)
         packet = responder.udp(query.to_wire(), "::1") or b""
         assert packet == responder.tcp(query.to_wire(), "::1")
-        wanted = response(prove(responder.catalog.lookup_wire(wire(f"{label}.z."), 1))).authority
-        found = dns.message.from_wire(packet, one_rr_per_rrset=True).authority
-        assert (records(found), len(found)) == (wanted, len(wanted))
+        expected = response(prove(responder.catalog.lookup_wire(wire(f"{label}.z."), 1))).authority
+        result = dns.message.from_wire(packet, one_rr_per_rrset=True).authority
+        assert (records(result), len(result)) == (expected, len(expected))
         query.use_edns(0, dns.flags.DO, max(512, len(packet) - 1))
         for _ in range(2):
             assert len(responder.udp(query.to_wire(), "::1") or b"") <= query.payload
@@ -111,39 +111,39 @@ def test_each_gap_has_its_own_proof_once(wildcard: str) -> None:
 def test_a_dname_that_leads_to_its_own_wildcard_answers_there() -> None:
     """8.3, 8.9: the answer matches Knot, BIND, NSD and PowerDNS and has the wildcard proof."""
     catalog = Catalog.of([signed(zone("*.a DNAME a\n"))])
-    found = response(prove(catalog.lookup_wire(wire("c.*.a.z."), DNAME)))
-    assert {owner for owner, _, kind, _ in found.answer if kind == "DNAME"} == {"*.a.z.", "c.a.z."}
-    assert [owner for owner, _, kind, _ in found.authority if kind == "NSEC"] == ["*.a.z."]
+    result = response(prove(catalog.lookup_wire(wire("c.*.a.z."), DNAME)))
+    assert {owner for owner, _, kind, _ in result.answer if kind == "DNAME"} == {"*.a.z.", "c.a.z."}
+    assert [owner for owner, _, kind, _ in result.authority if kind == "NSEC"] == ["*.a.z."]
 
 
-def test_a_proof_is_made_once_for_each_gap(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_proof_is_built_once_per_gap(monkeypatch: pytest.MonkeyPatch) -> None:
     """8.9: a proof is reused for all types and name lengths until a zone change or eviction."""
     first = signed(zone(GAPS))
-    responder = responder_of(first)
+    responder = make_responder(first)
 
-    def made(rdtype: str, length: int) -> int:
+    def count_built_proofs(rdtype: str, length: int) -> int:
         before = responder.slow_packets
         for letter in "aceiacei":
             query = dns.message.make_query(f"{letter * length}.z.", rdtype, want_dnssec=True)
             responder.udp(query.to_wire(), "::1")
         return responder.slow_packets - before - 1  # one is for the rest of the answer
 
-    assert (made("A", 2), made("MX", 3)) == (4, 0)
+    assert (count_built_proofs("A", 2), count_built_proofs("MX", 3)) == (4, 0)
     responder.catalog = responder.catalog.changed([Zone.unknown(wire("other."))])
-    assert made("A", 2) == 0
+    assert count_built_proofs("A", 2) == 0
     responder.catalog = responder.catalog.changed([signed(zone(GAPS), first)])
     monkeypatch.setattr(proofs, "_MAX_CACHE_BYTES", 300)
-    assert made("A", 2) == 8
+    assert count_built_proofs("A", 2) == 8
 
 
-def test_signatures_come_on_request_and_never_in_part() -> None:
+def test_signatures_are_sent_on_request_and_never_partially() -> None:
     """8.9: only a query with DO gets proofs, and TC is set if they do not fit."""
-    responder = responder_of(signed(zone("m A 192.0.2.1\n"), None, replace(SIGNING, keys=KEYS)))
+    responder = make_responder(signed(zone("m A 192.0.2.1\n"), None, replace(SIGNING, keys=KEYS)))
 
     def answer(payload: int, *, dnssec: bool) -> tuple[int, bool]:
         query = dns.message.make_query("x.z.", "A", want_dnssec=dnssec, payload=payload)
-        found = dns.message.from_wire(responder.udp(query.to_wire(), "::1") or b"")
-        return len(found.authority), bool(found.flags & dns.flags.TC)
+        result = dns.message.from_wire(responder.udp(query.to_wire(), "::1") or b"")
+        return len(result.authority), bool(result.flags & dns.flags.TC)
 
     assert answer(1_232, dnssec=True) == (6, False)
     assert answer(512, dnssec=True) == (0, True)
@@ -161,9 +161,9 @@ def test_signatures_come_on_request_and_never_in_part() -> None:
         ("a 2592001 TXT x", "outlives_signatures"),
     ],
 )
-def test_what_would_not_validate_is_not_signed(line: str, rule: str) -> None:
+def test_a_zone_that_would_not_validate_is_not_signed(line: str, rule: str) -> None:
     """8.11: this applies both to the first version and to later edits."""
     for before in (None, signed(zone(""))):
-        with pytest.raises(EditRefused) as refused:
+        with pytest.raises(EditRefused) as exc_info:
             signed(zone(f"{line}\n"), before)
-        assert refused.value.rule.value == rule
+        assert exc_info.value.rule.value == rule

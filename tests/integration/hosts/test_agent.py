@@ -21,17 +21,17 @@ from smartgw_hosts.protocol.messages import (
 )
 from tests.support.hosts.agents import ADDRESS, make_agent
 from tests.support.hosts.bus_messages import identity_of
-from tests.support.servers import PATIENCE, Nats, free_port
+from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
 from tests.support.state_stores import until
 
 
-class Ear:
+class MessageCollector:
     """Collects and verifies the messages that a gateway would receive."""
 
     def __init__(self) -> None:
         self.messages: list[Message] = []
 
-    def hear(self, subject: str, payload: bytes) -> None:
+    def receive(self, subject: str, payload: bytes) -> None:
         signed = decode(subject, payload, cluster="c1")
         self.messages.append(signed.check(identity_of("h1").public_key))
 
@@ -43,36 +43,36 @@ class Ear:
 
 
 @asynccontextmanager
-async def listening(url: str) -> AsyncIterator[Ear]:
-    ear = Ear()
-    bus = NatsClient([url], name="ear", backoff=(0.05, 0.1))
-    bus.subscribe(subscription("c1"), ear.hear)
-    await bus.start()
-    async with asyncio.timeout(PATIENCE):
-        await bus.wait_connected()
+async def listening(url: str) -> AsyncIterator[MessageCollector]:
+    collector = MessageCollector()
+    nats_client = NatsClient([url], name="ear", backoff=(0.05, 0.1))
+    nats_client.subscribe(subscription("c1"), collector.receive)
+    await nats_client.start()
+    async with asyncio.timeout(WAIT_TIMEOUT):
+        await nats_client.wait_connected()
     try:
-        yield ear
+        yield collector
     finally:
-        await bus.stop()
+        await nats_client.stop()
 
 
-async def test_announces_beats_and_leaves() -> None:
+async def test_announces_sends_heartbeats_and_leaves() -> None:
     """1.1-1.3: heartbeats carry the full description, and boot and sequence numbers increase."""
-    async with Nats() as nats, listening(nats.url) as ear:
+    async with Nats() as nats, listening(nats.url) as collector:
         before = time.time_ns() // 1_000_000
         async with make_agent(nats.url, heartbeat=0.05) as agent:
-            await ear.until(4)
+            await collector.until(4)
             assert agent.nats_connected
-        await until(lambda: MessageKind.LEAVE in ear.kinds())
-    kinds = ear.kinds()
+        await until(lambda: MessageKind.LEAVE in collector.kinds())
+    kinds = collector.kinds()
     assert kinds[0] is MessageKind.ANNOUNCE
     assert kinds[-1] is MessageKind.LEAVE
     assert set(kinds[1:-1]) == {MessageKind.HEARTBEAT}
-    sequences = [message.sequence for message in ear.messages]
+    sequences = [message.sequence for message in collector.messages]
     assert sequences == sorted(set(sequences))
-    assert len({message.boot for message in ear.messages}) == 1
-    assert ear.messages[0].boot >= before
-    for message in ear.messages[:-1]:
+    assert len({message.boot for message in collector.messages}) == 1
+    assert collector.messages[0].boot >= before
+    for message in collector.messages[:-1]:
         assert message.description == agent.description
         assert before <= message.time_ms <= time.time_ns() // 1_000_000
     assert agent.description.address == ADDRESS
@@ -83,14 +83,14 @@ async def test_announces_beats_and_leaves() -> None:
 
 async def test_update_announces_at_once() -> None:
     """2.2: a new address is announced immediately, and the old one stays valid for a while."""
-    async with Nats() as nats, listening(nats.url) as ear, make_agent(nats.url) as agent:
-        await ear.until(1)
+    async with Nats() as nats, listening(nats.url) as collector, make_agent(nats.url) as agent:
+        await collector.until(1)
         agent.update(address="http://10.0.0.6:9000/", apps=["shop"])
-        await ear.until(2)
-        described = ear.messages[1].description
-        assert ear.messages[1].kind is MessageKind.ANNOUNCE
-        assert described is not None
-        assert (described.address, described.apps) == ("http://10.0.0.6:9000", ("shop",))
+        await collector.until(2)
+        announced = collector.messages[1].description
+        assert collector.messages[1].kind is MessageKind.ANNOUNCE
+        assert announced is not None
+        assert (announced.address, announced.apps) == ("http://10.0.0.6:9000", ("shop",))
         assert agent.addresses() == ("http://10.0.0.6:9000", ADDRESS)
         with pytest.raises(ValueError, match="app id"):
             agent.update(apps=["a\n"])
@@ -98,25 +98,25 @@ async def test_update_announces_at_once() -> None:
             agent.update(apps=[f"a{n}" for n in range(1001)])
         assert agent.description.apps == ("shop",)
         await asyncio.sleep(0.1)
-        assert len(ear.messages) == 2
+        assert len(collector.messages) == 2
 
 
-async def test_says_at_once_whether_the_app_is_there() -> None:
+async def test_readiness_changes_are_announced_immediately() -> None:
     """3.7: a host announces when its app stops and resumes accepting connections."""
-    async with Nats() as nats, listening(nats.url) as ear:
+    async with Nats() as nats, listening(nats.url) as collector:
         agent = make_agent(nats.url)
         agent.update(ready=False)
         async with agent:
-            await ear.until(1)
+            await collector.until(1)
             agent.update(ready=True)
-            await ear.until(2)
+            await collector.until(2)
             agent.update(apps=["shop"])
-            await ear.until(3)
-    described = [message.description for message in ear.messages[:3]]
-    assert [one.ready for one in described if one is not None] == [False, True, True]
+            await collector.until(3)
+    announced = [message.description for message in collector.messages[:3]]
+    assert [description.ready for description in announced if description is not None] == [False, True, True]
 
 
-async def test_old_address_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_old_address_expires(monkeypatch: pytest.MonkeyPatch) -> None:
     """2.1: after a move, the host signs challenges only for its current address."""
     monkeypatch.setattr(agent_module, "OLD_ADDRESS_SECONDS", 0.05)
     agent = make_agent("nats://127.0.0.1:1")
@@ -126,11 +126,11 @@ async def test_old_address_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     assert agent.addresses() == ("http://10.0.0.6:9000",)
 
 
-async def test_bus_away_hurts_nobody() -> None:
+async def test_the_agent_runs_without_nats() -> None:
     """1.7: without NATS, the agent starts, queues no messages and stops cleanly."""
     port = free_port()
     async with (
-        asyncio.timeout(PATIENCE),
+        asyncio.timeout(WAIT_TIMEOUT),
         make_agent(f"nats://127.0.0.1:{port}", heartbeat=0.02) as agent,
     ):
         await asyncio.sleep(0.1)
@@ -138,54 +138,54 @@ async def test_bus_away_hurts_nobody() -> None:
         agent.update(apps=["shop"])
 
 
-async def test_announces_again_when_the_bus_returns() -> None:
+async def test_announces_again_when_nats_returns() -> None:
     """1.3: the first message after an outage is a fresh announcement, not a stale heartbeat."""
     async with (
         Nats() as nats,
-        listening(nats.url) as ear,
+        listening(nats.url) as collector,
         make_agent(nats.url, heartbeat=0.3) as agent,
     ):
-        await ear.until(1)
+        await collector.until(1)
         nats.kill()
         await until(lambda: not agent.nats_connected)
         await asyncio.sleep(1)
-        heard = len(ear.messages)
-        back = time.time_ns() // 1_000_000
+        message_count = len(collector.messages)
+        reconnected_at = time.time_ns() // 1_000_000
         await nats.start_async()
-        await ear.until(heard + 1)
-        fresh = ear.messages[heard:]
-        assert all(message.time_ms >= back for message in fresh)
+        await collector.until(message_count + 1)
+        fresh = collector.messages[message_count:]
+        assert all(message.time_ms >= reconnected_at for message in fresh)
         # The subscriber may reconnect after the agent, and then sees a heartbeat first.
-        assert fresh[0].sequence > ear.messages[heard - 1].sequence
+        assert fresh[0].sequence > collector.messages[message_count - 1].sequence
 
 
-async def test_frozen_bus_does_not_hold_up_the_exit() -> None:
+async def test_a_frozen_nats_server_does_not_block_shutdown() -> None:
     """1.1: the leave message is best effort and has a timeout."""
     async with Nats() as nats:
-        async with asyncio.timeout(PATIENCE), make_agent(nats.url) as agent:
+        async with asyncio.timeout(WAIT_TIMEOUT), make_agent(nats.url) as agent:
             await until(lambda: agent.nats_connected)
             nats.freeze()
         nats.thaw()
 
 
-async def test_boot_rises(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_boot_id_increases(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """1.2: boot IDs increase across restarts, even if the clock goes backward."""
-    kept = tmp_path / "boot"
+    boot_file = tmp_path / "boot"
     future = time.time_ns() // 1_000_000 + 3_600_000
-    kept.write_text(f"{future}\n")
+    boot_file.write_text(f"{future}\n")
     monkeypatch.setattr(boot, "_last_boot", 0)
-    async with Nats() as nats, listening(nats.url) as ear:
-        for life in (1, 2):
-            async with make_agent(nats.url, boot_file=kept):
+    async with Nats() as nats, listening(nats.url) as collector:
+        for run_number in (1, 2):
+            async with make_agent(nats.url, boot_file=boot_file):
                 # The previous run's leave message may arrive during this run.
-                await until(lambda life=life: ear.kinds().count(MessageKind.ANNOUNCE) >= life)  # type: ignore[misc]
-    boots = [message.boot for message in ear.messages if message.kind is MessageKind.ANNOUNCE]
+                await until(lambda run_number=run_number: collector.kinds().count(MessageKind.ANNOUNCE) >= run_number)  # type: ignore[misc]
+    boots = [message.boot for message in collector.messages if message.kind is MessageKind.ANNOUNCE]
     assert boots == [future + 1, future + 2]
-    assert kept.read_text() == f"{future + 2}\n"
+    assert boot_file.read_text() == f"{future + 2}\n"
 
 
 @pytest.mark.parametrize(
-    ("change", "fault"),
+    ("change", "expected_error"),
     [
         ({"host_id": "a.b"}, "host id"),
         ({"cluster": "*"}, "cluster id"),
@@ -197,9 +197,9 @@ async def test_boot_rises(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
         ({"apps": "shop"}, "must be a list"),
     ],
 )
-def test_refuses_what_no_gateway_takes(change: dict[str, object], fault: str) -> None:
+def test_invalid_arguments_are_rejected(change: dict[str, object], expected_error: str) -> None:
     """1.2: values that no gateway would accept are rejected before anything is sent."""
-    right: dict[str, object] = {
+    valid_arguments: dict[str, object] = {
         "cluster": "c1",
         "host_id": "h1",
         "identity": identity_of("h1"),
@@ -207,5 +207,5 @@ def test_refuses_what_no_gateway_takes(change: dict[str, object], fault: str) ->
         "apps": ["shop"],
         "nats_servers": ["nats://127.0.0.1"],
     }
-    with pytest.raises(ValueError, match=fault):
-        HostAgent(**{**right, **change})  # type: ignore[arg-type]
+    with pytest.raises(ValueError, match=expected_error):
+        HostAgent(**{**valid_arguments, **change})  # type: ignore[arg-type]

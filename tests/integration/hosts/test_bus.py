@@ -30,15 +30,15 @@ from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
 from smartgw_hosts.nats_client.connection import NatsAddress
 from smartgw_hosts.nats_client.queue import MAX_JOBS, MAX_QUEUED_BYTES, Delivery
 from tests.support.relays import Relay
-from tests.support.servers import PATIENCE, Nats, free_port
+from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
 from tests.support.state_stores import until
 from tests.support.tcp_servers import listening
 
-Got = list[tuple[str, bytes]]
+ReceivedMessages = list[tuple[str, bytes]]
 
 
 @asynccontextmanager
-async def running(
+async def running_client(
     *servers: str,
     subjects: tuple[str, ...] = ("t.>",),
     handler: Callable[[str, bytes], None] | None = None,
@@ -48,42 +48,42 @@ async def running(
     tls: ssl.SSLContext | None = None,
     on_state: Callable[[bool], None] | None = None,
     ping_interval: float = 5.0,
-    patience: float = 10.0,
-) -> AsyncIterator[tuple[NatsClient, Got]]:
+    timeout: float = 10.0,
+) -> AsyncIterator[tuple[NatsClient, ReceivedMessages]]:
     """Yield a started client with a short reconnect delay, and the messages that it receives."""
-    got: Got = []
-    bus = NatsClient(
+    messages: ReceivedMessages = []
+    nats_client = NatsClient(
         servers,
         name="test",
         nkey_seed=nkey_seed,
         tls=tls,
         on_state=on_state,
         ping_interval=ping_interval,
-        timeout=patience,
+        timeout=timeout,
         backoff=(0.05, 0.2),
     )
     for subject in subjects:
-        bus.subscribe(subject, handler or (lambda s, p: got.append((s, p))), limit=limit)
-    await bus.start()
+        nats_client.subscribe(subject, handler or (lambda s, p: messages.append((s, p))), limit=limit)
+    await nats_client.start()
     try:
         if up:
-            await connected(bus)
-        yield bus, got
+            await wait_connected(nats_client)
+        yield nats_client, messages
     finally:
-        await bus.stop()
+        await nats_client.stop()
 
 
-async def connected(bus: NatsClient) -> None:
-    async with asyncio.timeout(PATIENCE):
-        await bus.wait_connected()
+async def wait_connected(nats_client: NatsClient) -> None:
+    async with asyncio.timeout(WAIT_TIMEOUT):
+        await nats_client.wait_connected()
 
 
-async def received(bus: NatsClient, got: Got, payload: bytes) -> bool:
+async def round_trip(nats_client: NatsClient, messages: ReceivedMessages, payload: bytes) -> bool:
     """Return whether the client receives a message that it publishes itself."""
-    if not bus.publish("t.probe", payload):
+    if not nats_client.publish("t.probe", payload):
         return False
-    await bus.ping()
-    return ("t.probe", payload) in got
+    await nats_client.ping()
+    return ("t.probe", payload) in messages
 
 
 def user() -> tuple[str, str]:
@@ -114,44 +114,44 @@ def lines(caplog: pytest.LogCaptureFixture, part: str) -> list[str]:
 
 async def test_publish_ping_and_receive() -> None:
     """A published message is received, and ping() returns only after it was handled."""
-    async with Nats() as server, running(server.url) as (bus, got):
-        assert bus.publish("t.a", b"1")
-        assert await bus.ping() > 0
-        assert got == [("t.a", b"1")]
+    async with Nats() as server, running_client(server.url) as (nats_client, messages):
+        assert nats_client.publish("t.a", b"1")
+        assert await nats_client.ping() > 0
+        assert messages == [("t.a", b"1")]
 
 
-async def test_a_late_pong_ends_nothing() -> None:
+async def test_a_late_pong_is_harmless() -> None:
     """A PONG that arrives after ping() timed out does not end the read loop."""
-    async with Nats() as server, running(server.url, patience=0.5) as (bus, got):
+    async with Nats() as server, running_client(server.url, timeout=0.5) as (nats_client, messages):
         server.freeze()
         with pytest.raises(NatsUnavailable):
-            await bus.ping()
+            await nats_client.ping()
         server.thaw()
         await until(lambda: server.ready())
-        assert await received(bus, got, b"after")
-        assert bus.counters["generations"] == 1
+        assert await round_trip(nats_client, messages, b"after")
+        assert nats_client.counters["generations"] == 1
 
 
-async def test_a_raising_handler_hurts_only_its_message(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_handler_exception_affects_only_its_message(caplog: pytest.LogCaptureFixture) -> None:
     """An exception in a handler is counted, logged once, and the next message is handled."""
-    seen = []
+    handled = []
 
     def handler(subject: str, payload: bytes) -> None:
         if payload == b"bad":
             raise RuntimeError("a handler's fault")
-        seen.append(payload)
+        handled.append(payload)
 
-    async with Nats() as server, running(server.url, handler=handler) as (bus, _):
+    async with Nats() as server, running_client(server.url, handler=handler) as (nats_client, _):
         for payload in (b"bad", b"1", b"bad", b"2", b"bad"):
-            bus.publish("t.a", payload)
-        await bus.ping()
-        assert seen == [b"1", b"2"]
-        assert bus.counters["handler_errors"] == 3
-        assert bus.counters["generations"] == 1
+            nats_client.publish("t.a", payload)
+        await nats_client.ping()
+        assert handled == [b"1", b"2"]
+        assert nats_client.counters["handler_errors"] == 3
+        assert nats_client.counters["generations"] == 1
     assert len(lines(caplog, "handler failed")) == 1
 
 
-async def test_a_raising_on_state_hurts_nothing() -> None:
+async def test_an_on_state_exception_is_harmless() -> None:
     """An exception in the callback stops neither the connection nor its supervision."""
     states = []
 
@@ -159,12 +159,12 @@ async def test_a_raising_on_state_hurts_nothing() -> None:
         states.append(up)
         raise RuntimeError("a callback's fault")
 
-    async with Nats() as server, running(server.url, on_state=on_state) as (bus, got):
+    async with Nats() as server, running_client(server.url, on_state=on_state) as (nats_client, messages):
         server.kill()
-        await until(lambda: not bus.connected)
+        await until(lambda: not nats_client.connected)
         server.start()
-        await connected(bus)
-        assert await received(bus, got, b"after")
+        await wait_connected(nats_client)
+        assert await round_trip(nats_client, messages, b"after")
     assert states == [True, False, True, False]
 
 
@@ -174,89 +174,89 @@ async def test_a_user_removed_and_restored(caplog: pytest.LogCaptureFixture) -> 
     _, other = user()
     async with (
         Nats(users(public, other)) as server,
-        running(server.url, nkey_seed=seed) as (bus, got),
+        running_client(server.url, nkey_seed=seed) as (nats_client, messages),
     ):
         server.reload(users(other))
-        await until(lambda: bus.counters["dial_failures"] >= 5)
-        assert not bus.connected
-        assert not bus.publish("t.a", b"refused")
+        await until(lambda: nats_client.counters["dial_failures"] >= 5)
+        assert not nats_client.connected
+        assert not nats_client.publish("t.a", b"refused")
         server.reload(users(public, other))
-        await connected(bus)
-        assert await received(bus, got, b"after")
-    told = lines(caplog, "cannot connect")
-    assert "authorization violation" in told[0].lower()
+        await wait_connected(nats_client)
+        assert await round_trip(nats_client, messages, b"after")
+    log_lines = lines(caplog, "cannot connect")
+    assert "authorization violation" in log_lines[0].lower()
     # A busy server may close before sending its error. That is a new reason, also logged once.
-    assert len(told) == len(set(told)) < bus.counters["dial_failures"]
+    assert len(log_lines) == len(set(log_lines)) < nats_client.counters["dial_failures"]
     assert seed not in caplog.text
 
 
-async def test_bad_credentials_end_no_start(caplog: pytest.LogCaptureFixture) -> None:
+async def test_bad_credentials_do_not_fail_startup(caplog: pytest.LogCaptureFixture) -> None:
     """start() returns despite rejected credentials, and connects once they are accepted."""
     seed, public = user()
     _, other = user()
     async with (
         Nats(users(other)) as server,
-        running(server.url, nkey_seed=seed, up=False) as (bus, got),
+        running_client(server.url, nkey_seed=seed, up=False) as (nats_client, messages),
     ):
-        await until(lambda: bus.counters["dial_failures"] >= 5)
+        await until(lambda: nats_client.counters["dial_failures"] >= 5)
         assert len(lines(caplog, "cannot connect")) == 1
         with pytest.raises(NatsUnavailable):
-            await bus.ping()
+            await nats_client.ping()
         server.reload(users(other, public))
-        await connected(bus)
-        assert await received(bus, got, b"after")
+        await wait_connected(nats_client)
+        assert await round_trip(nats_client, messages, b"after")
 
 
-async def test_too_many_subscriptions_is_no_connection(caplog: pytest.LogCaptureFixture) -> None:
+async def test_exceeding_the_subscription_limit_counts_as_disconnected(caplog: pytest.LogCaptureFixture) -> None:
     """The client stays disconnected until the server's `max_subscriptions` limit is lifted.
 
     A connection that lacks a subscription would answer PINGs but deliver no heartbeats.
     """
     async with (
         Nats("max_subscriptions: 1") as server,
-        running(server.url, subjects=("t.>", "u.>"), up=False) as (bus, got),
+        running_client(server.url, subjects=("t.>", "u.>"), up=False) as (nats_client, messages),
     ):
-        await until(lambda: bus.counters["dial_failures"] >= 2)
-        assert not bus.connected
+        await until(lambda: nats_client.counters["dial_failures"] >= 2)
+        assert not nats_client.connected
         assert lines(caplog, "maximum subscriptions exceeded")
         server.kill()
         server.configure("")
         server.start()
-        await connected(bus)
-        assert await received(bus, got, b"after")
+        await wait_connected(nats_client)
+        assert await round_trip(nats_client, messages, b"after")
 
 
-async def test_a_refused_subscription_is_no_connection(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_denied_subscription_counts_as_disconnected(caplog: pytest.LogCaptureFixture) -> None:
     """A denied or revoked subscription is reported as an outage instead of failing silently."""
     seed, public = user()
     allowed, denied = users(public), users(public, permissions=", permissions: {subscribe: x}")
-    async with Nats(denied) as server, running(server.url, nkey_seed=seed, up=False) as (bus, got):
-        await until(lambda: bus.counters["dial_failures"] >= 2)
-        assert not bus.connected
+    async with Nats(denied) as server, running_client(server.url, nkey_seed=seed, up=False) as (nats_client, messages):
+        await until(lambda: nats_client.counters["dial_failures"] >= 2)
+        assert not nats_client.connected
         assert lines(caplog, "permissions violation for subscription")
         server.reload(allowed)
-        await connected(bus)
-        assert await received(bus, got, b"after")
+        await wait_connected(nats_client)
+        assert await round_trip(nats_client, messages, b"after")
         server.reload(denied)
-        await until(lambda: not bus.connected)
+        await until(lambda: not nats_client.connected)
         with pytest.raises(NatsUnavailable):
-            await bus.ping()
+            await nats_client.ping()
 
 
-async def test_a_refused_publish_is_told_and_the_connection_stays(
+async def test_a_denied_publish_is_logged_and_keeps_the_connection(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """The permission error is logged only once."""
     seed, public = user()
     config = users(public, permissions=", permissions: {publish: t.ok}")
-    async with Nats(config) as server, running(server.url, nkey_seed=seed) as (bus, got):
+    async with Nats(config) as server, running_client(server.url, nkey_seed=seed) as (nats_client, messages):
         for _ in range(3):
-            bus.publish("t.no", b"1")
-        bus.publish("t.ok", b"2")
-        await bus.ping()
-        assert got == [("t.ok", b"2")]
-        assert bus.counters["errors"] == 3
-        assert bus.counters["generations"] == 1
+            nats_client.publish("t.no", b"1")
+        nats_client.publish("t.ok", b"2")
+        await nats_client.ping()
+        assert messages == [("t.ok", b"2")]
+        assert nats_client.counters["errors"] == 3
+        assert nats_client.counters["generations"] == 1
     assert len(lines(caplog, "permissions violation for publish")) == 1
 
 
@@ -264,14 +264,14 @@ def test_a_publish_on_a_broken_connection_raises_nothing() -> None:
     """16.19: uvloop closes the socket before the read loop ends, and then refuses writes."""
 
     async def publish_on() -> None:
-        async with Nats() as server, running(server.url) as (bus, _):
+        async with Nats() as server, running_client(server.url) as (nats_client, _):
             server.freeze()
-            assert bus.publish("t.a", b"unread, so the connection is reset")
+            assert nats_client.publish("t.a", b"unread, so the connection is reset")
             await asyncio.sleep(0.01)
             server.kill()
-            while bus.publish("t.a", b"x"):  # noqa: ASYNC110
+            while nats_client.publish("t.a", b"x"):  # noqa: ASYNC110
                 await asyncio.sleep(0)
-            assert not bus.connected
+            assert not nats_client.connected
 
     uvloop.run(publish_on())
 
@@ -280,32 +280,32 @@ async def test_publishes_while_offline_are_never_replayed() -> None:
     """While NATS is unavailable, publish() returns False and the message is dropped."""
     async with (
         Nats() as server,
-        running(server.url) as (speaker, _),
-        running(server.url) as (listener, got),
+        running_client(server.url) as (publisher, _),
+        running_client(server.url) as (listener, messages),
     ):
         server.kill()
-        await until(lambda: not speaker.connected)
-        assert not any([speaker.publish("t.stale", b"x") for _ in range(100)])
+        await until(lambda: not publisher.connected)
+        assert not any([publisher.publish("t.stale", b"x") for _ in range(100)])
         server.start()
-        await connected(listener)
-        await connected(speaker)
-        assert speaker.publish("t.fresh", b"y")
-        await speaker.ping()
+        await wait_connected(listener)
+        await wait_connected(publisher)
+        assert publisher.publish("t.fresh", b"y")
+        await publisher.ping()
         await listener.ping()
-        assert got == [("t.fresh", b"y")]
+        assert messages == [("t.fresh", b"y")]
 
 
-async def test_a_slow_bus_is_given_more_time() -> None:
+async def test_a_slow_server_gets_a_longer_timeout() -> None:
     """11.1: a server that 1,000 clients dial at once is slow, and redialing keeps it slow."""
     with Nats() as server, Relay(server.port) as relay:
         relay.delay = 0.3
-        async with running(f"nats://127.0.0.1:{relay.port}", patience=0.2) as (bus, _):
-            assert bus.counters["dial_failures"] >= 1
+        async with running_client(f"nats://127.0.0.1:{relay.port}", timeout=0.2) as (nats_client, _):
+            assert nats_client.counters["dial_failures"] >= 1
 
 
-async def test_a_flood_leaves_the_loop_its_turns() -> None:
+async def test_a_flood_does_not_starve_the_event_loop() -> None:
     """Handlers run in batches, so 20,000 queued messages block the event loop only briefly."""
-    count, turns, busy = 20_000, 0, 0
+    count, iterations, busy = 20_000, 0, 0
 
     def handler(subject: str, payload: bytes) -> None:
         nonlocal busy
@@ -313,25 +313,25 @@ async def test_a_flood_leaves_the_loop_its_turns() -> None:
 
     async with (
         Nats() as server,
-        running(server.url, handler=handler) as (bus, _),
+        running_client(server.url, handler=handler) as (nats_client, _),
     ):
         await raw_publish(server, b"PUB t.a 2\r\nhi\r\n" * count)
         while busy < count * sum(range(500)):
             await asyncio.sleep(0)
-            turns += busy > 0
-        assert bus.counters["drops"] == 0
-    assert turns > 200
+            iterations += busy > 0
+        assert nats_client.counters["drops"] == 0
+    assert iterations > 200
 
 
 async def test_a_slow_consumer_is_counted(caplog: pytest.LogCaptureFixture) -> None:
     """Messages that overflow the queue are dropped, counted and logged."""
-    async with Nats() as server, running(server.url, limit=10) as (bus, got):
+    async with Nats() as server, running_client(server.url, limit=10) as (nats_client, messages):
         await raw_publish(server, b"PUB t.a 2\r\nhi\r\n" * 1000)
-        await until(lambda: bus.counters["messages"] == 1000)
-        await bus.ping()
-        assert bus.counters["drops"] > 0
-        assert len(got) + bus.counters["drops"] == 1000
-        assert await received(bus, got, b"after")
+        await until(lambda: nats_client.counters["messages"] == 1000)
+        await nats_client.ping()
+        assert nats_client.counters["drops"] > 0
+        assert len(messages) + nats_client.counters["drops"] == 1000
+        assert await round_trip(nats_client, messages, b"after")
     assert len(lines(caplog, "dropped a message")) == 1
 
 
@@ -342,38 +342,38 @@ async def test_a_frozen_server_is_noticed() -> None:
     """
     default = inspect.signature(NatsClient).parameters["ping_interval"].default
     assert 3 * default <= 6
-    async with Nats() as server, running(server.url, ping_interval=0.2) as (bus, got):
+    async with Nats() as server, running_client(server.url, ping_interval=0.2) as (nats_client, messages):
         server.freeze()
-        sent = sum(bus.publish("t.a", b"x" * 100_000) for _ in range(200))
+        sent = sum(nats_client.publish("t.a", b"x" * 100_000) for _ in range(200))
         assert sent < 200
-        await until(lambda: not bus.connected)
+        await until(lambda: not nats_client.connected)
         server.thaw()
-        await connected(bus)
-        assert await received(bus, got, b"after")
+        await wait_connected(nats_client)
+        assert await round_trip(nats_client, messages, b"after")
 
 
-async def test_a_restarted_server_is_found_again(caplog: pytest.LogCaptureFixture) -> None:
+async def test_the_client_reconnects_to_a_restarted_server(caplog: pytest.LogCaptureFixture) -> None:
     """Subscriptions are restored after SIGKILL and a restart, and each reconnect is logged."""
     caplog.set_level("INFO")
-    async with Nats() as server, running(server.url) as (bus, got):
-        for turn in (2, 3):
+    async with Nats() as server, running_client(server.url) as (nats_client, messages):
+        for generation in (2, 3):
             server.kill()
             server.start()
-            await until(lambda turn=turn: bus.counters["generations"] == turn)  # type: ignore[misc]
-            await connected(bus)
-            assert await received(bus, got, b"%d" % turn)
-            assert len(lines(caplog, "nats: reconnected after ")) == turn - 1
+            await until(lambda generation=generation: nats_client.counters["generations"] == generation)  # type: ignore[misc]
+            await wait_connected(nats_client)
+            assert await round_trip(nats_client, messages, b"%d" % generation)
+            assert len(lines(caplog, "nats: reconnected after ")) == generation - 1
 
 
 async def test_no_server_yet() -> None:
     """11.2: the client starts without a server and connects when one appears."""
     server = Nats()
     try:
-        async with running(server.url, up=False) as (bus, got):
-            await until(lambda: bus.counters["dial_failures"] >= 2)
+        async with running_client(server.url, up=False) as (nats_client, messages):
+            await until(lambda: nats_client.counters["dial_failures"] >= 2)
             server.start()
-            await connected(bus)
-            assert await received(bus, got, b"after")
+            await wait_connected(nats_client)
+            assert await round_trip(nats_client, messages, b"after")
     finally:
         server.stop()
 
@@ -381,38 +381,38 @@ async def test_no_server_yet() -> None:
 async def test_servers_in_order_of_preference() -> None:
     """The first responding server is used, with failover to the next one."""
     async with Nats() as first, Nats() as second:
-        nobody = f"nats://127.0.0.1:{free_port()}"
-        async with running(nobody, first.url, second.url) as (bus, got):
-            assert await received(bus, got, b"first")
+        unreachable_url = f"nats://127.0.0.1:{free_port()}"
+        async with running_client(unreachable_url, first.url, second.url) as (nats_client, messages):
+            assert await round_trip(nats_client, messages, b"first")
             first.kill()
-            await until(lambda: bus.counters["generations"] == 2)
+            await until(lambda: nats_client.counters["generations"] == 2)
             second.kill()
-            await until(lambda: not bus.connected)
+            await until(lambda: not nats_client.connected)
 
 
-async def test_other_servers_of_the_cluster_are_learnt() -> None:
+async def test_other_cluster_servers_are_discovered() -> None:
     """Servers that the configured server advertises are dialed when it goes down."""
     ports = free_port(), free_port()
 
-    def member(number: int) -> str:
+    def cluster_config(number: int) -> str:
         return (
             f"server_name: n{number}\ncluster {{ name: c, listen: 127.0.0.1:{ports[number]}, "
             f'pool_size: -1, routes: ["nats-route://127.0.0.1:{ports[1 - number]}"] }}'
         )
 
-    async with Nats(member(0)) as first, Nats(member(1)):
+    async with Nats(cluster_config(0)) as first, Nats(cluster_config(1)):
         client = await nats.connect(first.url)
         await until(lambda: client.discovered_servers)
         await client.close()
-        async with running(first.url) as (bus, got):
+        async with running_client(first.url) as (nats_client, messages):
             first.kill()
-            await until(lambda: bus.counters["generations"] == 2)
-            assert await received(bus, got, b"elsewhere")
+            await until(lambda: nats_client.counters["generations"] == 2)
+            assert await round_trip(nats_client, messages, b"elsewhere")
 
 
-async def test_hostile_messages_hurt_no_other() -> None:
+async def test_malicious_messages_do_not_affect_others() -> None:
     """1.2, 1.8: neither a non-UTF-8 subject nor a corrupt header block ends the read loop."""
-    async with Nats() as server, running(server.url) as (bus, got):
+    async with Nats() as server, running_client(server.url) as (nats_client, messages):
         await raw_publish(
             server,
             b"PUB t.\xff\xfe 1\r\nx\r\n",
@@ -420,17 +420,17 @@ async def test_hostile_messages_hurt_no_other() -> None:
             b"HPUB t.h 12 13\r\nNATS/1.0\xff\xff\r\nz\r\n",
             b"PUB t.last 1\r\n!\r\n",
         )
-        await until(lambda: ("t.last", b"!") in got)
-        assert bus.counters["generations"] == 1
+        await until(lambda: ("t.last", b"!") in messages)
+        assert nats_client.counters["generations"] == 1
 
 
 async def test_a_read_loop_that_ended_is_replaced() -> None:
     """A connection whose reader has exited is replaced, although the library reports it as up."""
-    visits = 0
+    connection_count = 0
 
-    async def visit(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        nonlocal visits
-        visits += 1
+    async def handle_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        nonlocal connection_count
+        connection_count += 1
         writer.write(b'INFO {"max_payload":1000,"version":"2.15.1"}\r\n')
         async for line in reader:
             if line == b"PING\r\n":
@@ -440,11 +440,11 @@ async def test_a_read_loop_that_ended_is_replaced() -> None:
         writer.close()
 
     async with (
-        listening(visit) as port,
-        running(f"nats://127.0.0.1:{port}") as (bus, _),
+        listening(handle_connection) as port,
+        running_client(f"nats://127.0.0.1:{port}") as (nats_client, _),
     ):
-        assert bus.publish("t.a", b"")
-        await until(lambda: visits == 2 and bus.connected)
+        assert nats_client.publish("t.a", b"")
+        await until(lambda: connection_count == 2 and nats_client.connected)
 
 
 def certificate(folder: Path) -> None:
@@ -452,7 +452,7 @@ def certificate(folder: Path) -> None:
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "bus")])
     now = datetime.now(UTC)
-    made = (
+    cert = (
         x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number())
         .not_valid_before(now - timedelta(hours=1))
         .not_valid_after(now + timedelta(hours=1))
@@ -461,7 +461,7 @@ def certificate(folder: Path) -> None:
         )
         .sign(key, hashes.SHA256())
     )
-    (folder / "cert.pem").write_bytes(made.public_bytes(Encoding.PEM))
+    (folder / "cert.pem").write_bytes(cert.public_bytes(Encoding.PEM))
     (folder / "key.pem").write_bytes(
         key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     )
@@ -474,89 +474,89 @@ async def test_tls(tmp_path: Path) -> None:
     trusted = ssl.create_default_context(cafile=str(tmp_path / "cert.pem"))
     async with Nats(config) as server:
         url = f"tls://127.0.0.1:{server.port}"
-        async with running(url, tls=trusted) as (bus, got):
-            assert await received(bus, got, b"1")
+        async with running_client(url, tls=trusted) as (nats_client, messages):
+            assert await round_trip(nats_client, messages, b"1")
             server.kill()
             server.start()
-            await until(lambda: bus.counters["generations"] == 2)
-            assert await received(bus, got, b"2")
-        async with running(url, tls=ssl.create_default_context(), up=False) as (bus, _):
-            await until(lambda: bus.counters["dial_failures"] >= 2)
-            assert not bus.connected
+            await until(lambda: nats_client.counters["generations"] == 2)
+            assert await round_trip(nats_client, messages, b"2")
+        async with running_client(url, tls=ssl.create_default_context(), up=False) as (nats_client, _):
+            await until(lambda: nats_client.counters["dial_failures"] >= 2)
+            assert not nats_client.connected
 
 
-async def test_tls_is_never_given_up(caplog: pytest.LogCaptureFixture) -> None:
+async def test_tls_is_never_downgraded(caplog: pytest.LogCaptureFixture) -> None:
     """With tls:// no credentials are sent to a server that offers no TLS."""
-    seen = b""
+    handled = b""
 
-    async def visit(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        nonlocal seen
+    async def handle_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        nonlocal handled
         writer.write(b'INFO {"max_payload":1000,"version":"2.15.1","auth_required":true}\r\n')
-        seen += await reader.read(1000)
+        handled += await reader.read(1000)
         writer.close()
 
-    async with listening(visit) as port:
+    async with listening(handle_connection) as port:
         url = f"tls://user:hidden@127.0.0.1:{port}"
-        async with running(url, up=False) as (bus, _):
-            await until(lambda: bus.counters["dial_failures"] >= 1)
-    assert seen == b""
+        async with running_client(url, up=False) as (nats_client, _):
+            await until(lambda: nats_client.counters["dial_failures"] >= 1)
+    assert handled == b""
     assert lines(caplog, "does not offer it")
 
 
-async def test_no_secret_is_told(caplog: pytest.LogCaptureFixture) -> None:
+async def test_secrets_are_never_revealed(caplog: pytest.LogCaptureFixture) -> None:
     """Passwords, tokens and seeds appear in no log line, error or repr."""
     caplog.set_level(logging.DEBUG)
     async with Nats("authorization { user: u, password: right }") as server:
         url = f"nats://u:s3cr%40t@127.0.0.1:{server.port}"
-        async with running(url, f"nats://t0k3n@127.0.0.1:{server.port}", up=False) as (bus, _):
-            await until(lambda: bus.counters["dial_failures"] >= 2)
+        async with running_client(url, f"nats://t0k3n@127.0.0.1:{server.port}", up=False) as (nats_client, _):
+            await until(lambda: nats_client.counters["dial_failures"] >= 2)
     assert lines(caplog, "cannot connect")
-    shown = caplog.text + repr(NatsAddress.parse(url)) + str(NatsAddress.parse(url))
+    output = caplog.text + repr(NatsAddress.parse(url)) + str(NatsAddress.parse(url))
     for text in ("nats://u:pa/s3cr@t@h:1", "nats://u:s3cr@h:port", "http://u:s3cr@h"):
-        with pytest.raises(ValueError, match="NATS server 1: expected nats://") as refused:
+        with pytest.raises(ValueError, match="NATS server 1: expected nats://") as exc_info:
             NatsClient([text], name="test")
-        shown += str(refused.getrepr(style="value"))
-    with pytest.raises(ValueError, match="NKey seed") as refused:
+        output += str(exc_info.getrepr(style="value"))
+    with pytest.raises(ValueError, match="NKey seed") as exc_info:
         NatsClient([server.url], name="test", nkey_seed="SUNOTs3crASEED")
-    shown += str(refused.getrepr(style="value"))
-    assert "s3cr" not in shown
-    assert "t0k3n" not in shown
+    output += str(exc_info.getrepr(style="value"))
+    assert "s3cr" not in output
+    assert "t0k3n" not in output
 
 
 async def test_a_password_is_percent_decoded() -> None:
     """A password with special characters works when it is percent-encoded in the URL."""
     async with (
         Nats('authorization { user: u, password: "p@/:%" }') as server,
-        running(f"nats://u:p%40%2F%3A%25@127.0.0.1:{server.port}") as (bus, got),
+        running_client(f"nats://u:p%40%2F%3A%25@127.0.0.1:{server.port}") as (nats_client, messages),
     ):
-        assert await received(bus, got, b"in")
+        assert await round_trip(nats_client, messages, b"in")
 
 
-async def test_stop_lets_the_last_words_out() -> None:
+async def test_stop_flushes_pending_messages() -> None:
     """Messages published before stop() reach the server, and stop() is idempotent."""
-    async with Nats() as server, running(server.url) as (listener, got):
-        async with running(server.url) as (speaker, _):
+    async with Nats() as server, running_client(server.url) as (listener, messages):
+        async with running_client(server.url) as (publisher, _):
             for number in range(100):
-                speaker.publish("t.leave", b"%d" % number)
-        await speaker.stop()
-        assert not speaker.connected
+                publisher.publish("t.leave", b"%d" % number)
+        await publisher.stop()
+        assert not publisher.connected
         await listener.ping()
-        assert len(got) == 100
-        async with running(server.url) as (frozen, _):
+        assert len(messages) == 100
+        async with running_client(server.url) as (frozen, _):
             server.freeze()
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(WAIT_TIMEOUT):
                 await frozen.stop()
             server.thaw()
 
 
-class Slow:
+class SlowJob:
     """A job that records the threads it runs on, and raises if its payload equals `bad`."""
 
     threads: ClassVar[set[int]] = set()
 
-    def __init__(self, delivery: Delivery, done: list[bytes], bad: bytes = b"") -> None:
+    def __init__(self, delivery: Delivery, finished: list[bytes], bad: bytes = b"") -> None:
         self.payload = delivery.payload
-        self.done = done
+        self.finished = finished
         self.bad = bad
         self.worked = False
 
@@ -568,13 +568,13 @@ class Slow:
 
     def finish(self) -> None:
         assert self.worked
-        self.done.append(self.payload)
+        self.finished.append(self.payload)
 
 
-async def test_others_come_before_each_piece_of_work() -> None:
+async def test_the_before_hook_runs_ahead_of_each_batch() -> None:
     """1.8: the hook runs before messages are read and before each batch is handled."""
     events: list[str] = []
-    bus = NatsClient(
+    nats_client = NatsClient(
         ("nats://127.0.0.1:1",), name="before", before_batch=lambda: events.append("before")
     )
 
@@ -584,10 +584,10 @@ async def test_others_come_before_each_piece_of_work() -> None:
         while time.perf_counter() < end:
             pass
 
-    bus.subscribe("t.>", handle)
+    nats_client.subscribe("t.>", handle)
     for _ in range(5):
-        bus._deliver("t.>", b"t.a", b"x", b"", b"")
-    await bus.queue.wait_handled()
+        nats_client._deliver("t.>", b"t.a", b"x", b"", b"")
+    await nats_client.queue.wait_handled()
     text = " ".join(events)
     assert text.startswith("before message before message")
     assert text.count("message") == 5
@@ -597,7 +597,7 @@ async def test_others_come_before_each_piece_of_work() -> None:
         )
         reading.subscribe("t.>", lambda *_: None)
         await reading.start()
-        await connected(reading)
+        await wait_connected(reading)
         events.clear()
         await raw_publish(server, b"PUB t.a 8000\r\n%b\r\n" % bytes(8000))
         await reading.ping()
@@ -611,75 +611,75 @@ async def test_jobs_keep_their_order(hurry: bool) -> None:
 
     Each message finishes before a ping that was sent after it returns.
     """
-    done: list[bytes] = []
-    Slow.threads.clear()
+    finished: list[bytes] = []
+    SlowJob.threads.clear()
     count = 5 * MAX_JOBS + 3
-    bus = NatsClient(("nats://127.0.0.1:1",), name="jobs")
-    bus.subscribe_raw("t.>", lambda delivery: Slow(delivery, done))
-    bus.queue.hurry = hurry
+    nats_client = NatsClient(("nats://127.0.0.1:1",), name="jobs")
+    nats_client.subscribe_raw("t.>", lambda delivery: SlowJob(delivery, finished))
+    nats_client.queue.hurry = hurry
     for number in range(count):
-        bus._deliver("t.>", b"t.a", b"%d" % number, b"", b"")
+        nats_client._deliver("t.>", b"t.a", b"%d" % number, b"", b"")
         if number == count // 2:
-            half = asyncio.create_task(bus.queue.wait_handled())
+            half = asyncio.create_task(nats_client.queue.wait_handled())
             await asyncio.sleep(0)
-    await asyncio.wait_for(half, PATIENCE)
-    assert len(done) >= count // 2 + 1
-    bus._deliver("t.>", b"t.a", b"last", b"", b"")
-    await asyncio.wait_for(bus.queue.wait_handled(), PATIENCE)
-    assert done == [b"%d" % number for number in range(count)] + [b"last"]
-    assert hurry or Slow.threads - {threading.get_ident()}
-    assert bus.queue.subscriptions["t.>"].queued == bus.queue._bytes == 0
-    bus.queue.close()
+    await asyncio.wait_for(half, WAIT_TIMEOUT)
+    assert len(finished) >= count // 2 + 1
+    nats_client._deliver("t.>", b"t.a", b"last", b"", b"")
+    await asyncio.wait_for(nats_client.queue.wait_handled(), WAIT_TIMEOUT)
+    assert finished == [b"%d" % number for number in range(count)] + [b"last"]
+    assert hurry or SlowJob.threads - {threading.get_ident()}
+    assert nats_client.queue.subscriptions["t.>"].queued == nats_client.queue._bytes == 0
+    nats_client.queue.close()
 
 
-async def test_a_raising_job_hurts_only_its_message(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_job_exception_affects_only_its_message(caplog: pytest.LogCaptureFixture) -> None:
     """A job's exception, even on the thread, is counted and logged, and later jobs still run."""
-    done: list[bytes] = []
-    bus = NatsClient(("nats://127.0.0.1:1",), name="jobs")
+    finished: list[bytes] = []
+    nats_client = NatsClient(("nats://127.0.0.1:1",), name="jobs")
 
-    def handle(delivery: Delivery) -> Slow | None:
+    def handle(delivery: Delivery) -> SlowJob | None:
         if delivery.payload == b"cancelled":
             raise asyncio.CancelledError
-        return Slow(delivery, done, bad=b"bad")
+        return SlowJob(delivery, finished, bad=b"bad")
 
-    bus.subscribe_raw("t.>", handle)
+    nats_client.subscribe_raw("t.>", handle)
     for payload in (b"1", b"bad", b"2", b"cancelled", b"3"):
-        bus._deliver("t.>", b"t.a", payload, b"", b"")
-    await asyncio.wait_for(bus.queue.wait_handled(), PATIENCE)
-    assert done == [b"1", b"2", b"3"]
-    assert bus.counters["handler_errors"] == 2
-    assert bus.queue.subscriptions["t.>"].queued == bus.queue._bytes == 0
+        nats_client._deliver("t.>", b"t.a", payload, b"", b"")
+    await asyncio.wait_for(nats_client.queue.wait_handled(), WAIT_TIMEOUT)
+    assert finished == [b"1", b"2", b"3"]
+    assert nats_client.counters["handler_errors"] == 2
+    assert nats_client.queue.subscriptions["t.>"].queued == nats_client.queue._bytes == 0
     assert len(lines(caplog, "handler failed")) == 1
-    bus.queue.close()
+    nats_client.queue.close()
 
 
 async def test_no_job_waits_for_the_thread() -> None:
     """1.8: a thread that is starved, as it is when the loop never sleeps, blocks nothing."""
-    done: list[bytes] = []
+    finished: list[bytes] = []
     stuck = threading.Event()
     loop_thread = threading.get_ident()
 
-    class Stuck(Slow):
+    class StuckJob(SlowJob):
         def work(self) -> None:
             if threading.get_ident() != loop_thread:
-                stuck.wait(PATIENCE)
+                stuck.wait(WAIT_TIMEOUT)
             super().work()
 
-    bus = NatsClient(("nats://127.0.0.1:1",), name="jobs")
-    bus.subscribe_raw("t.>", lambda delivery: Stuck(delivery, done))
+    nats_client = NatsClient(("nats://127.0.0.1:1",), name="jobs")
+    nats_client.subscribe_raw("t.>", lambda delivery: StuckJob(delivery, finished))
     for number in range(500):
-        bus._deliver("t.>", b"t.a", b"%d" % number, b"", b"")
-    await asyncio.wait_for(bus.queue.wait_handled(), PATIENCE)
-    assert done == [b"%d" % number for number in range(500)]
+        nats_client._deliver("t.>", b"t.a", b"%d" % number, b"", b"")
+    await asyncio.wait_for(nats_client.queue.wait_handled(), WAIT_TIMEOUT)
+    assert finished == [b"%d" % number for number in range(500)]
     stuck.set()
-    bus.queue.close()
+    nats_client.queue.close()
 
 
-async def test_the_turns_go_on_whatever_fails(
+async def test_processing_continues_after_failures(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """1.7: neither a failing `before` hook nor a thread that cannot start stops the client."""
-    done: list[bytes] = []
+    finished: list[bytes] = []
     fails = True
 
     def before() -> None:
@@ -689,77 +689,77 @@ async def test_the_turns_go_on_whatever_fails(
     def no_thread() -> None:
         raise RuntimeError("can't start new thread")
 
-    bus = NatsClient(("nats://127.0.0.1:1",), name="jobs", before_batch=before)
-    bus.subscribe_raw("t.>", lambda delivery: Slow(delivery, done))
+    nats_client = NatsClient(("nats://127.0.0.1:1",), name="jobs", before_batch=before)
+    nats_client.subscribe_raw("t.>", lambda delivery: SlowJob(delivery, finished))
     with monkeypatch.context() as patch:
         patch.setattr(queue, "_WorkerThread", no_thread)
         for number in range(100):
-            bus._deliver("t.>", b"t.a", b"%d" % number, b"", b"")
-        await asyncio.wait_for(bus.queue.wait_handled(), PATIENCE)
-    assert done == [b"%d" % number for number in range(100)]
+            nats_client._deliver("t.>", b"t.a", b"%d" % number, b"", b"")
+        await asyncio.wait_for(nats_client.queue.wait_handled(), WAIT_TIMEOUT)
+    assert finished == [b"%d" % number for number in range(100)]
     assert len(lines(caplog, "signature verification thread: can't start")) == 1
     fails = False
-    bus._deliver("t.>", b"t.a", b"after", b"", b"")
-    await asyncio.wait_for(bus.queue.wait_handled(), PATIENCE)
-    assert done[-1] == b"after"
-    assert bus.queue._worker is not None
-    bus.queue.close()
+    nats_client._deliver("t.>", b"t.a", b"after", b"", b"")
+    await asyncio.wait_for(nats_client.queue.wait_handled(), WAIT_TIMEOUT)
+    assert finished[-1] == b"after"
+    assert nats_client.queue._worker is not None
+    nats_client.queue.close()
 
 
-async def test_a_hurry_leaves_nothing_to_the_thread() -> None:
+async def test_a_burst_leaves_no_backlog_for_the_thread() -> None:
     """1.8: memory stays bounded when thousands of jobs are processed without a pause."""
-    done: list[bytes] = []
-    bus = NatsClient(("nats://127.0.0.1:1",), name="jobs")
-    most = 0
+    finished: list[bytes] = []
+    nats_client = NatsClient(("nats://127.0.0.1:1",), name="jobs")
+    peak = 0
 
-    def handle(delivery: Delivery) -> Slow:
-        nonlocal most
-        most = max(most, len(bus.queue._unsubmitted), len(bus.queue._jobs))
-        return Slow(delivery, done)
+    def handle(delivery: Delivery) -> SlowJob:
+        nonlocal peak
+        peak = max(peak, len(nats_client.queue._unsubmitted), len(nats_client.queue._jobs))
+        return SlowJob(delivery, finished)
 
-    bus.subscribe_raw("t.>", handle)
-    bus.queue.hurry = True
+    nats_client.subscribe_raw("t.>", handle)
+    nats_client.queue.hurry = True
     for number in range(5_000):
-        bus._deliver("t.>", b"t.a", b"%d" % number, b"", b"")
-    await asyncio.wait_for(bus.queue.wait_handled(), PATIENCE)
-    assert len(done) == 5_000
-    assert most <= MAX_JOBS
-    bus.queue.close()
+        nats_client._deliver("t.>", b"t.a", b"%d" % number, b"", b"")
+    await asyncio.wait_for(nats_client.queue.wait_handled(), WAIT_TIMEOUT)
+    assert len(finished) == 5_000
+    assert peak <= MAX_JOBS
+    nats_client.queue.close()
 
 
-async def test_jobs_end_with_the_bus() -> None:
+async def test_jobs_stop_with_the_client() -> None:
     """Queued and running jobs are dropped, waiters are released and the thread exits."""
     threads = set(threading.enumerate())
-    done: list[bytes] = []
-    bus = NatsClient(("nats://127.0.0.1:1",), name="jobs")
-    bus.subscribe_raw("t.>", lambda delivery: Slow(delivery, done))
+    finished: list[bytes] = []
+    nats_client = NatsClient(("nats://127.0.0.1:1",), name="jobs")
+    nats_client.subscribe_raw("t.>", lambda delivery: SlowJob(delivery, finished))
     for number in range(1_000):
-        bus._deliver("t.>", b"t.a", b"%d" % number, b"", b"")
-    waiting = asyncio.create_task(bus.queue.wait_handled())
-    await until(lambda: done)
+        nats_client._deliver("t.>", b"t.a", b"%d" % number, b"", b"")
+    waiting = asyncio.create_task(nats_client.queue.wait_handled())
+    await until(lambda: finished)
     (thread,) = set(threading.enumerate()) - threads
-    await bus.stop()
-    await asyncio.wait_for(waiting, PATIENCE)
-    had = len(done)
+    await nats_client.stop()
+    await asyncio.wait_for(waiting, WAIT_TIMEOUT)
+    done_before = len(finished)
     await asyncio.sleep(0.05)
-    assert len(done) == had < 1_000
+    assert len(finished) == done_before < 1_000
     assert not thread.is_alive()
 
 
-async def test_what_makes_the_bus_press() -> None:
+async def test_a_backlog_raises_the_priority_of_the_queue() -> None:
     """1.8: a backlog that is long, large or old gets more time on the event loop."""
-    bus = NatsClient(("nats://127.0.0.1:1",), name="press")
-    bus.subscribe("t.>", lambda *_: None, limit=100)
+    nats_client = NatsClient(("nats://127.0.0.1:1",), name="press")
+    nats_client.subscribe("t.>", lambda *_: None, limit=100)
     now = time.monotonic()
-    bus._deliver("t.>", b"t.a", b"x", b"", b"")
-    assert not bus.queue.is_backlogged(now)
-    assert bus.queue.is_backlogged(now + 60)
+    nats_client._deliver("t.>", b"t.a", b"x", b"", b"")
+    assert not nats_client.queue.is_backlogged(now)
+    assert nats_client.queue.is_backlogged(now + 60)
     for _ in range(50):
-        bus._deliver("t.>", b"t.a", b"x", b"", b"")
-    assert bus.queue.is_backlogged(now)
+        nats_client._deliver("t.>", b"t.a", b"x", b"", b"")
+    assert nats_client.queue.is_backlogged(now)
 
 
-async def test_all_that_is_kept_of_a_message_counts() -> None:
+async def test_all_parts_of_a_message_count_toward_the_limit() -> None:
     """1.8: the queue is bounded whichever part of a message is large."""
     for subject, payload, reply, headers in (
         (b"t." + b"\xff" * 4_000, b"", b"", b""),
@@ -767,9 +767,9 @@ async def test_all_that_is_kept_of_a_message_counts() -> None:
         (b"t.a", b"", b"\xff" * 4_000, b""),
         (b"t.a", b"", b"", bytes(8_000)),
     ):
-        bus = NatsClient(("nats://127.0.0.1:1",), name="size")
-        bus.subscribe("t.>", lambda *_: None, limit=100_000)
+        nats_client = NatsClient(("nats://127.0.0.1:1",), name="size")
+        nats_client.subscribe("t.>", lambda *_: None, limit=100_000)
         for _ in range(5_000):
-            bus._deliver("t.>", subject, payload, reply, headers)
-        assert 0.7 < (5_000 - bus.counters["drops"]) * 8_000 / MAX_QUEUED_BYTES < 1.01
-        assert bus.queue.is_backlogged(time.monotonic())
+            nats_client._deliver("t.>", subject, payload, reply, headers)
+        assert 0.7 < (5_000 - nats_client.counters["drops"]) * 8_000 / MAX_QUEUED_BYTES < 1.01
+        assert nats_client.queue.is_backlogged(time.monotonic())

@@ -5,14 +5,14 @@ import asyncio
 import pytest
 
 from smartgw_hosts.nats_client.client import NatsClient
-from tests.support.servers import PATIENCE, free_port
+from tests.support.servers import WAIT_TIMEOUT, free_port
 
 
 @pytest.mark.parametrize("steps", range(16))
 async def test_stop_ends_a_dial_at_any_step(steps: int) -> None:
     """11.1: a cancellation that coincides with a refused connection is not lost."""
-    bus = NatsClient([f"nats://127.0.0.1:{free_port()}"], name="test")
-    await bus.start()
+    client = NatsClient([f"nats://127.0.0.1:{free_port()}"], name="test")
+    await client.start()
     for _ in range(steps):
         await asyncio.sleep(0)
-    await asyncio.wait_for(bus.stop(), PATIENCE)
+    await asyncio.wait_for(client.stop(), WAIT_TIMEOUT)

@@ -21,7 +21,7 @@ def warnings(
 
     `bus` lists the times at which NATS alternately connects and disconnects.
     """
-    watch, told, now = ChallengeWatch(0.0), [], 0.0
+    watch, logged, now = ChallengeWatch(0.0), [], 0.0
     while now < until:
         now += 1.0
         before = [at for at in challenges if at <= now]
@@ -30,12 +30,12 @@ def warnings(
         connected = sum(at <= now for at in bus) % 2 == 1
         silent = watch.overdue_seconds(now, connected=connected)
         if silent is not None:
-            told.append((round(now), round(silent)))
-    return told
+            logged.append((round(now), round(silent)))
+    return logged
 
 
 @pytest.mark.parametrize(
-    ("arguments", "told"),
+    ("arguments", "expected"),
     [
         ({"until": 9}, []),
         ({"until": 600}, [(11, 10)]),
@@ -51,14 +51,14 @@ def warnings(
         ({"until": 500, "bus": tuple(range(0, 500, 12))}, [(11, 10), (12, 11)]),
     ],
 )
-def test_it_is_said_once_and_then_rarely(
-    arguments: dict[str, object], told: list[tuple[int, int]]
+def test_the_warning_is_logged_once_and_then_rarely(
+    arguments: dict[str, object], expected: list[tuple[int, int]]
 ) -> None:
     """17.31: it appears after 10 s and then every 10 minutes, unless the host is challenged."""
-    assert warnings(**arguments) == told  # type: ignore[arg-type]
+    assert warnings(**arguments) == expected  # type: ignore[arg-type]
 
 
-def test_the_end_of_a_warning_is_told_once() -> None:
+def test_recovery_is_logged_once() -> None:
     """17.31: a warning is followed by a message when the problem is resolved."""
     watch = ChallengeWatch(0.0)
     assert not watch.record_challenge(1.0)
@@ -70,7 +70,7 @@ def test_the_end_of_a_warning_is_told_once() -> None:
     assert watch.overdue_seconds(201.0 + WARNING_INTERVAL_SECONDS, connected=True) is not None
 
 
-async def test_a_host_that_nobody_asks_says_why(
+async def test_an_unchallenged_host_lists_the_likely_causes(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """17.31: the causes are a missing enrollment (entry included) or a wrong cluster or NATS."""
@@ -81,9 +81,9 @@ async def test_a_host_that_nobody_asks_says_why(
     async def warning(count: int) -> str:
         async with asyncio.timeout(20):
             while True:
-                found = [r for r in caplog.records if "no gateway has challenged" in r.message]
-                if len(found) == count:
-                    return found[-1].message
+                records = [r for r in caplog.records if "no gateway has challenged" in r.message]
+                if len(records) == count:
+                    return records[-1].message
                 await asyncio.sleep(0.01)
 
     async with Nats() as nats:

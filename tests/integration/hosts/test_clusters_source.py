@@ -24,26 +24,26 @@ from tests.support.directory_server import (
     list_text,
     validator,
 )
-from tests.support.servers import PATIENCE, free_port
+from tests.support.servers import WAIT_TIMEOUT, free_port
 
 
-def source_of(running: ScriptedValidator) -> ClustersSource:
+def source_of(server: ScriptedValidator) -> ClustersSource:
     """Return a source that queries this validator."""
-    return ClustersSource(parse_address(running.url))
+    return ClustersSource(parse_address(server.url))
 
 
-def refusal(status: int, reason: str) -> bytes:
+def error_response(status: int, reason: str) -> bytes:
     """Return an error response in the gateway API's format."""
     return http_response(
         json.dumps({"error": {"reason": reason, "message": "..."}}).encode(), status
     )
 
 
-async def fault(source: ClustersSource) -> str:
+async def fetch_error(source: ClustersSource) -> str:
     """Return the error message of a fetch that must fail."""
-    with pytest.raises(ClusterListUnavailable) as told:
+    with pytest.raises(ClusterListUnavailable) as exc_info:
         await source.fetch()
-    text = str(told.value)
+    text = str(exc_info.value)
     assert text.isascii()
     assert text.isprintable()
     assert len(text) < 400
@@ -52,22 +52,22 @@ async def fault(source: ClustersSource) -> str:
 
 async def test_a_list_and_its_age() -> None:
     """4.8: the host gets the list and its age from its cluster's gateway."""
-    async with validator() as running:
-        running.response = http_response(list_text("a", "b"), 200, "Age: 7")
-        source = source_of(running)
-        found = await source.fetch()
-        assert isinstance(found, FetchedList)
-        assert (found.clusters.voters, found.age) == (("a", "b"), 7.0)
-        again = await source.fetch()
-        assert isinstance(again, FetchedList)
-        assert again.clusters is found.clusters
-        assert running.requests[0].startswith(
+    async with validator() as server:
+        server.response = http_response(list_text("a", "b"), 200, "Age: 7")
+        source = source_of(server)
+        result = await source.fetch()
+        assert isinstance(result, FetchedList)
+        assert (result.clusters.voters, result.age) == (("a", "b"), 7.0)
+        second_result = await source.fetch()
+        assert isinstance(second_result, FetchedList)
+        assert second_result.clusters is result.clusters
+        assert server.requests[0].startswith(
             b"GET /api/v3/discovery/clusters HTTP/1.1\r\nHost: 127."
         )
 
 
 @pytest.mark.parametrize(
-    "says",
+    "response",
     [
         b"HTTP/1.1 200 OK\r\n\r\n" + list_text("a"),
         b"HTTP/1.0 200 OK\r\nServer: x\r\n\r\n" + list_text("a"),
@@ -78,40 +78,40 @@ async def test_a_list_and_its_age() -> None:
         ],
     ],
 )
-async def test_every_framing(says: bytes | list[bytes]) -> None:
+async def test_every_framing(response: bytes | list[bytes]) -> None:
     """RFC 9112 6.3: close-delimited and chunked responses are supported too."""
-    async with validator() as running:
-        running.response = says
-        found = await source_of(running).fetch()
-        assert isinstance(found, FetchedList)
-        assert (found.clusters.voters, found.age) == (("a",), 0.0)
+    async with validator() as server:
+        server.response = response
+        result = await source_of(server).fetch()
+        assert isinstance(result, FetchedList)
+        assert (result.clusters.voters, result.age) == (("a",), 0.0)
 
 
 @pytest.mark.parametrize("age", ["x", "-1", "1.5", "", "9" * 10, "1, 2"])
-async def test_an_age_that_cannot_be_read(age: str) -> None:
+async def test_an_unparsable_age(age: str) -> None:
     """4.4: a list of unknown age counts as expired."""
-    async with validator() as running:
-        running.response = http_response(list_text("a"), 200, f"Age: {age}")
-        found = await source_of(running).fetch()
-        assert isinstance(found, FetchedList)
-        assert found.age == math.inf
+    async with validator() as server:
+        server.response = http_response(list_text("a"), 200, f"Age: {age}")
+        result = await source_of(server).fetch()
+        assert isinstance(result, FetchedList)
+        assert result.age == math.inf
 
 
 async def test_a_gateway_without_a_list() -> None:
     """4.4, 4.8: the gateway reports that it has no directory or no active list."""
-    async with validator() as running:
-        running.response = refusal(404, "no_directory")
-        assert await source_of(running).fetch() is NoListReason.ALONE
-        running.response = refusal(503, "directory_unknown")
-        assert await source_of(running).fetch() is NoListReason.UNKNOWN
+    async with validator() as server:
+        server.response = error_response(404, "no_directory")
+        assert await source_of(server).fetch() is NoListReason.ALONE
+        server.response = error_response(503, "directory_unknown")
+        assert await source_of(server).fetch() is NoListReason.UNKNOWN
 
 
 @pytest.mark.parametrize(
-    ("says", "said"),
+    ("response", "expected_error"),
     [
-        (refusal(404, "unknown_host"), "404, unknown_host; use the gateway's internal listener"),
-        (refusal(503, "overloaded"), "503, overloaded"),
-        (refusal(404, "no directory\r\n"), "404; use"),
+        (error_response(404, "unknown_host"), "404, unknown_host; use the gateway's internal listener"),
+        (error_response(503, "overloaded"), "503, overloaded"),
+        (error_response(404, "no directory\r\n"), "404; use"),
         (http_response(b"[]", 404), "unexpected status 404"),
         (http_response(b'{"error": "no_directory"}', 404), "unexpected status 404"),
         (http_response(b"", 302, "Location: http://127.0.0.1:1/"), "unexpected status 302"),
@@ -129,24 +129,24 @@ async def test_a_gateway_without_a_list() -> None:
     ],
     ids=range(17),
 )
-async def test_what_is_of_no_use(says: bytes | list[bytes], said: str) -> None:
+async def test_an_invalid_response_is_reported(response: bytes | list[bytes], expected_error: str) -> None:
     """4.3: any other response is rejected with a one-line message."""
-    async with validator() as running:
-        running.response = says
-        assert said in await fault(source_of(running))
+    async with validator() as server:
+        server.response = response
+        assert expected_error in await fetch_error(source_of(server))
 
 
-async def test_nobody_there() -> None:
+async def test_an_unreachable_gateway() -> None:
     """4.4: the gateway refuses connections or its name does not resolve."""
     dead = ClustersSource(parse_address(f"http://127.0.0.1:{free_port()}"))
-    assert await fault(dead) == "connection refused"
-    assert await fault(ClustersSource(parse_address("http://nobody.invalid")))
+    assert await fetch_error(dead) == "connection refused"
+    assert await fetch_error(ClustersSource(parse_address("http://nobody.invalid")))
 
 
-async def test_silence_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_unresponsive_gateway_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """4.8: the gateway accepts the connection but never responds."""
     monkeypatch.setattr(source, "TIMEOUT", 0.1)
-    async with validator() as running:
-        running.response = None
-        async with asyncio.timeout(PATIENCE):
-            assert "within 0.1 s" in await fault(source_of(running))
+    async with validator() as server:
+        server.response = None
+        async with asyncio.timeout(WAIT_TIMEOUT):
+            assert "within 0.1 s" in await fetch_error(source_of(server))

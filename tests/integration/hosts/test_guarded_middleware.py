@@ -26,13 +26,13 @@ from tests.support.hosts.challenges import (
     new_challenge,
     responder,
 )
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 
 Event = MutableMapping[str, Any]
 IDS = ("c1", "c2", "c3")
-OURS = next(f"app-{n}" for n in range(100) if owner(f"app-{n}", IDS) == "c1")
-THEIRS = next(f"app-{n}" for n in range(100) if owner(f"app-{n}", IDS) == "c2")
-MARK = f"c2; epoch={epoch(IDS)}"
+LOCAL_APP = next(f"app-{n}" for n in range(100) if owner(f"app-{n}", IDS) == "c1")
+REMOTE_APP = next(f"app-{n}" for n in range(100) if owner(f"app-{n}", IDS) == "c2")
+OWNER_HEADER = f"c2; epoch={epoch(IDS)}"
 
 
 @asynccontextmanager
@@ -40,28 +40,28 @@ async def agent(*, listed: bool = True) -> AsyncIterator[HostAgent]:
     """Yield an offline agent for a host in c1. If `listed` is set, it has the cluster list."""
     async with validator() as gateway:
         gateway.response = http_response(list_text(*IDS), 200, "Age: 0")
-        made = HostAgent(
+        host_agent = HostAgent(
             cluster="c1",
             host_id="h1",
             identity=IDENTITY,
             address=ADDRESS,
-            apps=(OURS, THEIRS),
+            apps=(LOCAL_APP, REMOTE_APP),
             nats_servers=["nats://127.0.0.1:1"],
             gateways=[gateway.url] if listed else [],
         )
-        made.guard.start()
+        host_agent.guard.start()
         try:
-            async with asyncio.timeout(PATIENCE):
-                while listed and made.owner_of(OURS) is None:  # noqa: ASYNC110
+            async with asyncio.timeout(WAIT_TIMEOUT):
+                while listed and host_agent.owner_of(LOCAL_APP) is None:  # noqa: ASYNC110
                     await asyncio.sleep(0.005)
-            yield made
+            yield host_agent
         finally:
-            await made.guard.stop()
+            await host_agent.guard.stop()
 
 
-def assert_refused(status: int, mark: str | None, body: bytes) -> None:
+def assert_refused(status: int, owner_header: str | None, body: bytes) -> None:
     """Assert that the response is the guard's 421."""
-    assert (status, mark) == (421, MARK)
+    assert (status, owner_header) == (421, OWNER_HEADER)
     error = json.loads(body)["error"]
     assert (error["reason"], error["owner"], error["epoch"]) == ("not_owner", "c2", epoch(IDS))
 
@@ -73,16 +73,16 @@ class Asgi:
     """An app behind the middleware that records its requests."""
 
     def __init__(self, source: Any, **options: Any) -> None:
-        self.seen: list[str] = []
+        self.requests: list[str] = []
         self._app = SmartgwASGI(self.app, source, **options)
 
     async def app(self, scope: Event, receive: Any, send: Any) -> None:
-        self.seen.append(scope.get("method", scope["type"]))
+        self.requests.append(scope.get("method", scope["type"]))
         if scope["type"] == "http":
             await send({"type": "http.response.start", "status": 200, "headers": [(b"x-a", b"1")]})
             await send({"type": "http.response.body", "body": b"app"})
 
-    async def ask(
+    async def request(
         self, app: str, method: str = "POST", path: str = "/", body: bytes = b"", **scope: Any
     ) -> tuple[int, dict[bytes, bytes], bytes]:
         """Return the status, headers and body."""
@@ -94,7 +94,7 @@ class Asgi:
         async def send(event: Event) -> None:
             sent.append(event)
 
-        whole = {
+        full_scope = {
             "type": "http",
             "method": method,
             "path": path,
@@ -102,7 +102,7 @@ class Asgi:
             "query_string": b"",
             "headers": [(b"host", f"{app}.smart-app.example".encode())],
         } | scope
-        await self._app(whole, receive, send)
+        await self._app(full_scope, receive, send)
         if not sent:
             return 0, {}, b""
         return sent[0]["status"], dict(sent[0]["headers"]), sent[1]["body"]
@@ -112,72 +112,72 @@ async def test_asgi_refuses_a_write() -> None:
     """4.8: by default the SDK returns 421 with the owner and epoch, without calling the app."""
     async with agent() as source:
         server = Asgi(source)
-        status, fields, body = await server.ask(THEIRS)
+        status, fields, body = await server.request(REMOTE_APP)
         assert_refused(status, fields[b"x-smartgw-owner"].decode(), body)
         assert fields[b"content-length"] == b"%d" % len(body)
-        assert server.seen == []
-        assert (await server.ask(OURS))[:2] == (200, {b"x-a": b"1"})
-        assert (await server.ask(THEIRS, "GET"))[:2] == (200, {b"x-a": b"1"})
-        named = [(b"host", b"shop.example"), (b"x-smartgw-app", THEIRS.encode())]
-        assert (await server.ask("", headers=named))[0] == 421
-        await server.ask(THEIRS, type="websocket")  # regardless of the scope's other keys
-        assert server.seen == ["POST", "GET", "POST"]
+        assert server.requests == []
+        assert (await server.request(LOCAL_APP))[:2] == (200, {b"x-a": b"1"})
+        assert (await server.request(REMOTE_APP, "GET"))[:2] == (200, {b"x-a": b"1"})
+        app_headers = [(b"host", b"shop.example"), (b"x-smartgw-app", REMOTE_APP.encode())]
+        assert (await server.request("", headers=app_headers))[0] == 421
+        await server.request(REMOTE_APP, type="websocket")  # regardless of the scope's other keys
+        assert server.requests == ["POST", "GET", "POST"]
 
 
-async def test_asgi_flags_what_nobody_is_sure_of() -> None:
+async def test_asgi_flags_writes_when_the_owner_is_unknown() -> None:
     """4.8: a host without a cluster list accepts the write and flags it."""
     async with agent(listed=False) as source:
         server = Asgi(source)
-        assert await server.ask(THEIRS) == (
+        assert await server.request(REMOTE_APP) == (
             200,
             {b"x-a": b"1", b"x-smartgw-owner-unknown": b"yes"},
             b"app",
         )
-        assert (await server.ask(THEIRS, "GET"))[1] == {b"x-a": b"1"}
+        assert (await server.request(REMOTE_APP, "GET"))[1] == {b"x-a": b"1"}
 
 
 async def test_asgi_still_answers_challenges() -> None:
     """2.1, 4.8: a challenge is a POST but does not count as a write."""
     async with agent() as source:
         asked = new_challenge()
-        status, fields, body = await Asgi(source).ask(
-            THEIRS, path=challenge.PATH.decode(), body=challenge_body(asked)
+        status, fields, body = await Asgi(source).request(
+            REMOTE_APP, path=challenge.PATH.decode(), body=challenge_body(asked)
         )
         assert is_valid_proof(asked, status, body)
         assert b"x-smartgw-owner" not in fields
 
 
-async def test_whose_guard_it_is() -> None:
+async def test_the_guard_is_configurable() -> None:
     """4.8: the guard can be replaced or disabled, and a bare Responder has none."""
     async with agent() as source:
-        assert (await Asgi(source, guard=False).ask(THEIRS))[0] == 200
-        assert (await Asgi(responder()).ask(THEIRS))[0] == 200
-        assert (await Asgi(responder(), guard=source.guard).ask(THEIRS))[0] == 421
-        sure_of_nothing = WriteGuard("c1", tuple)
+        assert (await Asgi(source, guard=False).request(REMOTE_APP))[0] == 200
+        assert (await Asgi(responder()).request(REMOTE_APP))[0] == 200
+        assert (await Asgi(responder(), guard=source.guard).request(REMOTE_APP))[0] == 421
+        guard_without_list = WriteGuard("c1", tuple)
         assert (
-            b"x-smartgw-owner-unknown" in (await Asgi(source, guard=sure_of_nothing).ask(THEIRS))[1]
+            b"x-smartgw-owner-unknown" in (await Asgi(source, guard=guard_without_list).request(REMOTE_APP))[1]
         )
 
 
-async def test_as_a_call() -> None:
+async def test_the_guard_can_be_called_directly() -> None:
     """4.8: the same rule applies to calls that do not arrive over HTTP."""
     async with agent() as source:
-        assert source.owner_of(THEIRS) == "c2"
-        assert source.guard.check(OURS)
-        with pytest.raises(NotOwner) as refused:
-            source.guard.check(THEIRS)
-        assert (refused.value.owner, refused.value.epoch) == ("c2", epoch(IDS))
+        assert source.owner_of(REMOTE_APP) == "c2"
+        assert source.guard.check(LOCAL_APP)
+        with pytest.raises(NotOwner) as exc_info:
+            source.guard.check(REMOTE_APP)
+        assert (exc_info.value.owner, exc_info.value.epoch) == ("c2", epoch(IDS))
     async with agent(listed=False) as source:
-        assert source.owner_of(THEIRS) is None
-        assert not source.guard.check(THEIRS)
+        assert source.owner_of(REMOTE_APP) is None
+        assert not source.guard.check(REMOTE_APP)
 
 
 async def test_apps_that_are_announced_later() -> None:
     """4.8: the guard uses the host's current list of apps."""
     async with agent() as source:
-        source.update(apps=[THEIRS])
-        named_by_nothing = [(b"host", b"10.0.0.5:9000")]
-        assert (await Asgi(source).ask("", headers=named_by_nothing))[0] == 421
+        source.update(apps=[REMOTE_APP])
+        ip_host_headers = [(b"host", b"10.0.0.5:9000")]
+        assert (await Asgi(source).request("", headers=ip_host_headers))[0] == 421
 
 
 # ---- aiohttp ----
@@ -186,10 +186,10 @@ async def test_apps_that_are_announced_later() -> None:
 @asynccontextmanager
 async def served(source: HostAgent, **options: Any) -> AsyncIterator[tuple[str, list[str]]]:
     """Yield the URL of an aiohttp app behind the middleware, and the requests that it handled."""
-    done: list[str] = []
+    handled: list[str] = []
 
     async def hello(request: web.Request) -> web.StreamResponse:
-        done.append(request.method)
+        handled.append(request.method)
         if request.path == "/moved":
             raise web.HTTPFound("/")
         if request.path == "/stream":
@@ -207,42 +207,42 @@ async def served(source: HostAgent, **options: Any) -> AsyncIterator[tuple[str, 
     site = web.TCPSite(runner, "127.0.0.1", 0)
     await site.start()
     try:
-        yield f"http://127.0.0.1:{runner.addresses[0][1]}", done
+        yield f"http://127.0.0.1:{runner.addresses[0][1]}", handled
     finally:
         await runner.cleanup()
 
 
-async def asked(
+async def send_request(
     url: str, app: str, method: str = "POST", data: bytes = b"{}"
 ) -> tuple[int, str | None, bytes]:
     """Return the status, the owner or owner-unknown header, and the body."""
     fields = {"Host": f"{app}.smart-app.example"}
     async with (
         ClientSession() as session,
-        session.request(method, url, headers=fields, data=data, allow_redirects=False) as got,
+        session.request(method, url, headers=fields, data=data, allow_redirects=False) as reply,
     ):
-        mark = got.headers.get("x-smartgw-owner")
-        flag = got.headers.get("x-smartgw-owner-unknown")
-        return got.status, mark or (flag and f"unknown: {flag}"), await got.read()
+        owner_header = reply.headers.get("x-smartgw-owner")
+        flag = reply.headers.get("x-smartgw-owner-unknown")
+        return reply.status, owner_header or (flag and f"unknown: {flag}"), await reply.read()
 
 
 async def test_aiohttp_refuses_a_write() -> None:
     """4.8: by default the SDK returns 421 with the owner and epoch, without calling the app."""
-    async with agent() as source, served(source) as (url, done):
-        assert_refused(*await asked(url, THEIRS))
-        assert_refused(*await asked(url, THEIRS, "PUT", b"x" * 200_000))
-        assert done == []
-        assert await asked(url, OURS) == (200, None, b"app")
-        assert await asked(url, THEIRS, "GET", b"") == (200, None, b"app")
-        assert done == ["POST", "GET"]
+    async with agent() as source, served(source) as (url, handled):
+        assert_refused(*await send_request(url, REMOTE_APP))
+        assert_refused(*await send_request(url, REMOTE_APP, "PUT", b"x" * 200_000))
+        assert handled == []
+        assert await send_request(url, LOCAL_APP) == (200, None, b"app")
+        assert await send_request(url, REMOTE_APP, "GET", b"") == (200, None, b"app")
+        assert handled == ["POST", "GET"]
     async with agent() as source, served(source, guard=False) as (url, _):
-        assert (await asked(url, THEIRS))[0] == 200
+        assert (await send_request(url, REMOTE_APP))[0] == 200
 
 
-async def test_aiohttp_flags_what_nobody_is_sure_of() -> None:
+async def test_aiohttp_flags_writes_when_the_owner_is_unknown() -> None:
     """4.8: the write is accepted and flagged, unless the handler already sent the headers."""
     async with agent(listed=False) as source, served(source) as (url, _):
-        assert await asked(url, THEIRS) == (200, "unknown: yes", b"app")
-        assert (await asked(f"{url}/moved", THEIRS))[:2] == (302, "unknown: yes")
-        assert await asked(f"{url}/stream", THEIRS) == (200, None, b"app")
-        assert await asked(url, THEIRS, "GET", b"") == (200, None, b"app")
+        assert await send_request(url, REMOTE_APP) == (200, "unknown: yes", b"app")
+        assert (await send_request(f"{url}/moved", REMOTE_APP))[:2] == (302, "unknown: yes")
+        assert await send_request(f"{url}/stream", REMOTE_APP) == (200, None, b"app")
+        assert await send_request(url, REMOTE_APP, "GET", b"") == (200, None, b"app")

@@ -10,24 +10,24 @@ import pytest
 from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.tunnel import http2_app
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 from tests.support.tcp_servers import listening
 
 
-async def test_an_app_that_stands_still_holds_no_connection(
+async def test_a_hung_app_leaks_no_connections(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """3.7: every failed attempt to reach the app closes its connection."""
     monkeypatch.setattr(http2_app, "CONNECT_TIMEOUT", 0.01)
     ended = asyncio.Event()
 
-    async def stand(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def hang(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(ConnectionResetError):
             await reader.read()
         ended.set()
         writer.close()
 
-    async with listening(stand) as port, asyncio.timeout(PATIENCE):
+    async with listening(hang) as port, asyncio.timeout(WAIT_TIMEOUT):
         pool = AppPool("127.0.0.1", port, http2=True)
         apps = http2_app.Http2AppPool(pool, FlushQueue(asyncio.get_running_loop()))
         with pytest.raises(TimeoutError):

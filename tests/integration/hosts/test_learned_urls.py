@@ -7,7 +7,7 @@ import pytest
 
 from smartgw_hosts.tunnel.agent import KnownGateways, TunnelAgent
 from tests.support.hosts.tunnels import APP, HOST, IDENTITY
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 
 
 async def test_a_host_with_tls_does_not_dial_a_learned_url_without_tls(
@@ -34,7 +34,7 @@ async def test_a_host_with_tls_does_not_dial_a_learned_url_without_tls(
             pin_file=tmp_path / "pins",
             gateways_file=tmp_path / "gateways",
         )
-        async with agent, asyncio.timeout(PATIENCE):
+        async with agent, asyncio.timeout(WAIT_TIMEOUT):
             while f"no tunnel to {learned}" not in caplog.text:  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
     assert not dialed

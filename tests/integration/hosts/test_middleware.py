@@ -16,18 +16,18 @@ from smartgw_hosts.protocol.challenge import PATH
 from tests.support.hosts.challenges import challenge_body, is_valid_proof, new_challenge, responder
 
 Event = MutableMapping[str, Any]
-FIELDS = [(b"host", b"127.0.0.1:9000"), (b"content-type", b"application/json")]
+HEADERS = [(b"host", b"127.0.0.1:9000"), (b"content-type", b"application/json")]
 
 
 class AsgiServer:
     """A minimal ASGI server that sends the events of one request and collects the response."""
 
     def __init__(self) -> None:
-        self.seen: list[Event] = []
+        self.scopes: list[Event] = []
         self.sent: list[Event] = []
 
     async def app(self, scope: Event, receive: Any, send: Any) -> None:
-        self.seen.append(scope)
+        self.scopes.append(scope)
         if scope["type"] == "http":
             await send({"type": "http.response.start", "status": 418, "headers": []})
             await send({"type": "http.response.body", "body": b"app"})
@@ -49,15 +49,15 @@ class AsgiServer:
         async def send(event: Event) -> None:
             self.sent.append(event)
 
-        whole = {
+        full_scope = {
             "type": "http",
             "method": "POST",
             "path": PATH.decode(),
             "raw_path": PATH,
             "query_string": b"",
-            "headers": FIELDS,
+            "headers": HEADERS,
         } | scope
-        await SmartgwASGI(self.app, responder())(whole, receive, send)
+        await SmartgwASGI(self.app, responder())(full_scope, receive, send)
         if not self.sent:
             return 0, b""
         return self.sent[0]["status"], b"".join(event["body"] for event in self.sent[1:])
@@ -65,12 +65,12 @@ class AsgiServer:
 
 async def test_asgi_signs() -> None:
     """2.1: a challenge is answered on the app's own port, and the app never sees it."""
-    asked = new_challenge()
-    body = challenge_body(asked)
+    host_challenge = new_challenge()
+    body = challenge_body(host_challenge)
     server = AsgiServer()
     status, answer = await server.request([body[:10], body[10:50], body[50:]])
-    assert is_valid_proof(asked, status, answer)
-    assert server.seen == []
+    assert is_valid_proof(host_challenge, status, answer)
+    assert server.scopes == []
     fields = dict(server.sent[0]["headers"])
     assert fields[b"content-length"] == b"%d" % len(answer)
 
@@ -92,8 +92,8 @@ async def test_asgi_leaves_the_rest_to_the_app(scope: Event) -> None:
     """2.1: other spellings of the path, WebSockets and lifespan events pass through unchanged."""
     server = AsgiServer()
     await server.request([b""], **scope)
-    assert len(server.seen) == 1
-    assert server.seen[0]["type"] == scope.get("type", "http")
+    assert len(server.scopes) == 1
+    assert server.scopes[0]["type"] == scope.get("type", "http")
 
 
 @pytest.mark.parametrize(
@@ -101,24 +101,24 @@ async def test_asgi_leaves_the_rest_to_the_app(scope: Event) -> None:
     [
         ({"method": "GET"}, 405),
         ({"query_string": b"x=1"}, 400),
-        ({"headers": [*FIELDS, (b"via", b"1.1 c1")]}, 403),
-        ({"headers": [*FIELDS, (b"forwarded", b"for=1.2.3.4")]}, 403),
+        ({"headers": [*HEADERS, (b"via", b"1.1 c1")]}, 403),
+        ({"headers": [*HEADERS, (b"forwarded", b"for=1.2.3.4")]}, 403),
     ],
 )
-async def test_asgi_does_not_sign_what_is_no_challenge(scope: Event, expected: int) -> None:
+async def test_asgi_signs_only_challenges(scope: Event, expected: int) -> None:
     """2.1: only a POST of exactly that raw target without Via or Forwarded is signed."""
     server = AsgiServer()
     status, answer = await server.request([challenge_body(new_challenge())], **scope)
     assert status == expected
     assert b"signature" not in answer
-    assert server.seen == []
+    assert server.scopes == []
 
 
 async def test_asgi_without_a_raw_path() -> None:
     """2.1: if the server provides no raw path, the decoded path must match exactly."""
-    asked = new_challenge()
-    status, answer = await AsgiServer().request([challenge_body(asked)], raw_path=None)
-    assert is_valid_proof(asked, status, answer)
+    host_challenge = new_challenge()
+    status, answer = await AsgiServer().request([challenge_body(host_challenge)], raw_path=None)
+    assert is_valid_proof(host_challenge, status, answer)
 
 
 async def test_asgi_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -166,9 +166,9 @@ async def exchange(port: int, *parts: bytes, end: bool = False) -> tuple[int, by
 
 async def test_aiohttp_signs(port: int) -> None:
     """2.1: challenges need no route, and all other requests reach the app."""
-    asked = new_challenge()
-    status, answer = await exchange(port, challenge.request(asked))
-    assert is_valid_proof(asked, status, answer)
+    host_challenge = new_challenge()
+    status, answer = await exchange(port, challenge.request(host_challenge))
+    assert is_valid_proof(host_challenge, status, answer)
     assert await exchange(port, b"GET / HTTP/1.1\r\nHost: x\r\n\r\n") == (200, b"app")
 
 
@@ -202,7 +202,7 @@ async def test_aiohttp_is_bounded(port: int, monkeypatch: pytest.MonkeyPatch) ->
     assert (await exchange(port, head % 100, b"{"))[0] == 408
 
 
-def test_light() -> None:
+def test_aiohttp_is_imported_lazily() -> None:
     """12: the SDK for backends needs no aiohttp until an aiohttp app asks for its middleware."""
     code = (
         "import sys; sys.modules['aiohttp'] = None; import smartgw_hosts.middleware,"

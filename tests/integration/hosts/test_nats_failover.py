@@ -11,7 +11,7 @@ from smartgw_hosts.agent import HostAgent
 from smartgw_hosts.nats_client.client import AVOID_SECONDS, NatsClient, dial_order
 from smartgw_hosts.nats_client.connection import NatsAddress
 from tests.support.gateway import identity_of
-from tests.support.servers import PATIENCE, Nats
+from tests.support.servers import WAIT_TIMEOUT, Nats
 from tests.support.state_stores import until
 
 
@@ -26,23 +26,23 @@ async def test_a_silent_server_does_not_hold_up_the_next_one() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         async with Nats() as server:
             urls = [f"nats://127.0.0.1:{silent.getsockname()[1]}", server.url]
-            bus = NatsClient(urls, name="test", timeout=4.0)
-            await bus.start()
+            nats_client = NatsClient(urls, name="test", timeout=4.0)
+            await nats_client.start()
             try:
-                await asyncio.wait_for(bus.wait_connected(), PATIENCE)
-                assert bus.addresses[0] not in bus.dial_errors, (
+                await asyncio.wait_for(nats_client.wait_connected(), WAIT_TIMEOUT)
+                assert nats_client.addresses[0] not in nats_client.dial_errors, (
                     "it waited for the first dial to fail"
                 )
             finally:
-                await bus.stop()
+                await nats_client.stop()
 
 
 async def test_a_leave_is_repeated_through_another_server(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("smartgw_hosts.agent.LEAVE_TIMEOUT", 6.0)
     async with Nats("server_name: a") as first, Nats("server_name: b") as second:
-        left: list[str] = []
+        leave_subjects: list[str] = []
         listener = NatsClient([second.url], name="listener")
-        listener.subscribe("smartgw.c1.host.h1.leave", lambda subject, _: left.append(subject))
+        listener.subscribe("smartgw.c1.host.h1.leave", lambda subject, _: leave_subjects.append(subject))
         await listener.start()
         agent = HostAgent(
             cluster="c1",
@@ -56,7 +56,7 @@ async def test_a_leave_is_repeated_through_another_server(monkeypatch: pytest.Mo
             async with agent:
                 await until(lambda: listener.connected and agent.nats_connected)
                 first.freeze()
-            await until(lambda: left)
+            await until(lambda: leave_subjects)
         finally:
             await listener.stop()
         # A gateway that missed the message finds out with its next challenge.
@@ -83,9 +83,9 @@ async def test_the_monitor_names_a_killed_server_without_its_permission(
             }
         )
         monitor = NatsMonitor(settings)
-        bus = monitor.connection("test", lambda: None, lambda connected: None)
-        await bus.start()
-        monitor.start(bus, None)
+        nats_client = monitor.connection("test", lambda: None, lambda connected: None)
+        await nats_client.start()
+        monitor.start(nats_client, None)
 
         def states() -> dict[str, str]:
             return {server["name"]: server["state"] for server in monitor.status()["servers"]}
@@ -100,4 +100,4 @@ async def test_the_monitor_names_a_killed_server_without_its_permission(
             assert monitor.degraded()
         finally:
             await monitor.stop()
-            await bus.stop()
+            await nats_client.stop()

@@ -14,7 +14,7 @@ import pytest
 
 from smartgw_hosts import resolver
 from smartgw_hosts.resolver import CachingResolver, system_lookup
-from tests.support.dns.resolvers import Resolver, missing, stub
+from tests.support.dns.resolvers import Resolver, respond_nxdomain, stub
 
 
 class Zone:
@@ -22,29 +22,29 @@ class Zone:
 
     def __init__(self) -> None:
         self.addresses = {"app.test.": ["127.0.0.1"], "other.test.": ["127.0.0.2"]}
-        self.away = threading.Event()
+        self.outage = threading.Event()
         self.server = Resolver(self._answer)
-        self.ending = threading.Event()
-        self.lookup = stub(self.server, self.ending)
+        self.stopping = threading.Event()
+        self.lookup = stub(self.server, self.stopping)
 
     def _answer(self, query: dns.message.Message) -> dns.message.Message | None:
         name = query.question[0].name
-        if self.away.is_set() or str(name).startswith("lost"):
+        if self.outage.is_set() or str(name).startswith("lost"):
             return None
-        found = self.addresses.get(str(name))
-        if found is None:
-            return missing(query)
+        addresses = self.addresses.get(str(name))
+        if addresses is None:
+            return respond_nxdomain(query)
         answer = dns.message.make_response(query)
-        answer.answer.append(dns.rrset.from_text(name, 5, "IN", "A", *found))
+        answer.answer.append(dns.rrset.from_text(name, 5, "IN", "A", *addresses))
         return answer
 
 
 @pytest.fixture
 def zone() -> Iterator[Zone]:
-    served = Zone()
-    yield served
-    served.ending.set()
-    served.server.close()
+    test_zone = Zone()
+    yield test_zone
+    test_zone.stopping.set()
+    test_zone.server.close()
 
 
 async def _resolved(names: CachingResolver, name: str, owner: str = "") -> tuple[str, ...]:
@@ -64,34 +64,34 @@ def _expire(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resolver, "FRESH_SECONDS", 0.0)
 
 
-async def test_known_addresses_serve_while_the_dns_is_away(
+async def test_cached_addresses_are_used_during_a_dns_outage(
     zone: Zone, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """2.5: an outage breaks nothing that works, and changes are picked up afterward."""
     names = CachingResolver(lookup=zone.lookup)
     _expire(monkeypatch)
     assert await _resolved(names, "app.test") == ("127.0.0.1",)
-    zone.away.set()
+    zone.outage.set()
     for _ in range(100):
         assert await _resolved(names, "app.test") == ("127.0.0.1",)
     zone.addresses["app.test."] = ["127.0.0.9"]
-    zone.away.clear()
+    zone.outage.clear()
     await _until(names, "127.0.0.9")
     del zone.addresses["app.test."]  # NXDOMAIN does not evict the address either
     assert await _resolved(names, "app.test") == ("127.0.0.9",)
 
 
-async def test_ever_new_names_of_one_host_hold_up_nobody(zone: Zone) -> None:
+async def test_one_hosts_lookups_do_not_block_others(zone: Zone) -> None:
     """2.5: a host has at most two concurrent lookups, whatever it announces."""
     names = CachingResolver(threads=4, lookup=zone.lookup)
     greedy = [asyncio.create_task(names.resolve(f"lost{n}.test", "greedy")) for n in range(200)]
     assert await _resolved(names, "app.test", "modest") == ("127.0.0.1",)
     assert await _resolved(names, "other.test", "another") == ("127.0.0.2",)
-    assert len({question for question in zone.server.asked if question.startswith("lost")}) <= 2
-    refused = [task for task in greedy if task.done()]
-    assert len(refused) == len(greedy) - resolver.MAX_NAMES_PER_OWNER
-    assert all(isinstance(task.exception(), socket.gaierror) for task in refused)
-    zone.ending.set()
+    assert len({question for question in zone.server.queries if question.startswith("lost")}) <= 2
+    rejected = [task for task in greedy if task.done()]
+    assert len(rejected) == len(greedy) - resolver.MAX_NAMES_PER_OWNER
+    assert all(isinstance(task.exception(), socket.gaierror) for task in rejected)
+    zone.stopping.set()
     await asyncio.gather(*greedy, return_exceptions=True)
 
 
@@ -100,24 +100,24 @@ async def test_slow_owners_leave_half_of_the_threads_to_the_others(
 ) -> None:
     """2.5: many hosts with unresolvable names cannot block other lookups either."""
     monkeypatch.setattr(resolver, "SLOW_SECONDS", 0.05)
-    impatient, patient = stub(zone.server, zone.ending, 0.2), zone.lookup
+    short_lookup, long_lookup = stub(zone.server, zone.stopping, 0.2), zone.lookup
     names = CachingResolver(threads=8, lookup=lambda name: look_up(name))
 
-    def lost() -> list[asyncio.Task[tuple[str, ...]]]:
+    def start_hanging_lookups() -> list[asyncio.Task[tuple[str, ...]]]:
         return [asyncio.create_task(names.resolve("lost.test", f"greedy{n}")) for n in range(20)]
 
-    look_up = impatient
-    await asyncio.gather(*lost(), return_exceptions=True)
-    look_up = patient
-    waiting = lost()
+    look_up = short_lookup
+    await asyncio.gather(*start_hanging_lookups(), return_exceptions=True)
+    look_up = long_lookup
+    waiting = start_hanging_lookups()
     for n in range(20):
         assert await _resolved(names, "app.test", f"modest{n}") == ("127.0.0.1",)
     assert not any(task.done() for task in waiting)
-    zone.ending.set()
+    zone.stopping.set()
     await asyncio.gather(*waiting, return_exceptions=True)
 
 
-async def test_where_a_peer_has_proven_itself_outlives_an_answer_that_has_not(zone: Zone) -> None:
+async def test_a_verified_address_is_preferred_over_an_unverified_answer(zone: Zone) -> None:
     """2.5: the last good address is used until a proof fails, not until DNS changes."""
     names = CachingResolver(lookup=zone.lookup)
     assert await names.resolve("app.test") == ("127.0.0.1",)
@@ -132,7 +132,7 @@ async def test_where_a_peer_has_proven_itself_outlives_an_answer_that_has_not(zo
     assert await names.resolve("app.test", proven=True) == ("192.0.2.1",)
 
 
-async def test_what_is_remembered_is_bounded(zone: Zone, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_cache_is_bounded(zone: Zone, monkeypatch: pytest.MonkeyPatch) -> None:
     """2.5: a host that keeps announcing new names does not evict other hosts' entries."""
     monkeypatch.setattr(resolver, "MAX_OWNERS", 2)
     names = CachingResolver(lookup=zone.lookup)
@@ -170,9 +170,9 @@ async def test_addresses_and_the_names_of_this_machine_need_no_dns() -> None:
     assert system_lookup("api.smart-app.localhost") == ("127.0.0.1",)
 
 
-async def test_another_process_tells_what_it_knows(zone: Zone) -> None:
+async def test_cached_addresses_are_shared_between_processes(zone: Zone) -> None:
     """2.5, 11.1: a worker that starts during a DNS outage reaches the same hosts as the others."""
-    zone.away.set()
+    zone.outage.set()
     names = CachingResolver(lookup=zone.lookup)
     names.learn("app.test", ("127.0.0.5",), "h1")
     assert await _resolved(names, "app.test", "h1") == ("127.0.0.5",)
@@ -180,7 +180,7 @@ async def test_another_process_tells_what_it_knows(zone: Zone) -> None:
     assert names.cached_addresses("app.test", "h1") == ("127.0.0.5",)
 
 
-async def test_a_connection_goes_to_the_first_address_that_takes_it(zone: Zone) -> None:
+async def test_a_connection_uses_the_first_address_that_accepts_it(zone: Zone) -> None:
     """2.5: later connections try that address first."""
     server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.3", 0)
     port = server.sockets[0].getsockname()[1]

@@ -19,15 +19,15 @@ from tests.support.hosts.challenges import is_valid_proof, new_challenge, respon
 from tests.support.hosts.sidecar_client import GET, app_with_sidecar, assert_answers_challenge
 from tests.support.hosts.sidecars import sidecar
 from tests.support.raw_http import Downstream, RawResponse
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 from tests.support.upstreams import (
     HANDSHAKE,
     Connection,
     Request,
     Upstream,
-    accept,
-    answering,
-    each,
+    accept_websocket,
+    respond_raw,
+    per_request,
     serve,
 )
 
@@ -80,7 +80,7 @@ def test_refused_challenges(old: bytes, new: bytes, status: int) -> None:
         b"http://shop/.well-known/smartgw/challenge",
     ],
 )
-def test_other_spellings_are_the_apps(target: bytes) -> None:
+def test_other_spellings_of_the_challenge_path_reach_the_app(target: bytes) -> None:
     """2.1: a request is a challenge only if its raw target matches byte for byte."""
     with app_with_sidecar() as (app, running), running.connect() as client:
         client.send(challenge.request(new_challenge()).replace(PATH, target, 1))
@@ -92,33 +92,33 @@ def test_other_spellings_are_the_apps(target: bytes) -> None:
 @pytest.mark.parametrize("framing", ["length", "chunked"])
 def test_challenge_inside_a_body(framing: str) -> None:
     """2.1: bytes that are framed as a body are never parsed as a challenge."""
-    hidden = challenge.request(new_challenge())
+    smuggled = challenge.request(new_challenge())
     head = b"POST /a HTTP/1.1\r\nHost: shop\r\n"
     if framing == "length":
-        whole = head + b"Content-Length: %d\r\n\r\n" % len(hidden) + hidden
+        raw_request = head + b"Content-Length: %d\r\n\r\n" % len(smuggled) + smuggled
     else:
-        whole = head + b"Transfer-Encoding: chunked\r\n\r\n%x\r\n%b\r\n0\r\n\r\n" % (
-            len(hidden),
-            hidden,
+        raw_request = head + b"Transfer-Encoding: chunked\r\n\r\n%x\r\n%b\r\n0\r\n\r\n" % (
+            len(smuggled),
+            smuggled,
         )
     with app_with_sidecar() as (app, running), running.connect() as client:
-        for step in (len(whole), 7):
-            for start in range(0, len(whole), step):
-                client.send(whole[start : start + step])
+        for step in (len(raw_request), 7):
+            for start in range(0, len(raw_request), step):
+                client.send(raw_request[start : start + step])
             answer = client.read_response()
-            assert json.loads(answer.body)["body"] == len(hidden)
+            assert json.loads(answer.body)["body"] == len(smuggled)
         assert_answers_challenge(client)
-    assert [request.body for request in app.requests] == [hidden, hidden]
+    assert [request.body for request in app.requests] == [smuggled, smuggled]
 
 
 def test_challenge_pipelined_after_a_request() -> None:
     """2.1: a pipelined challenge is answered in order, after the app's response."""
-    asked = new_challenge()
+    host_challenge = new_challenge()
     with app_with_sidecar() as (app, running), running.connect() as client:
-        client.send(GET, challenge.request(asked), GET)
+        client.send(GET, challenge.request(host_challenge), GET)
         assert b"raw_target" in client.read_response().body
         answer = client.read_response("POST")
-        assert is_valid_proof(asked, answer.status, answer.body)
+        assert is_valid_proof(host_challenge, answer.status, answer.body)
         assert b"raw_target" in client.read_response().body
     assert len(app.requests) == 2
 
@@ -138,7 +138,7 @@ def test_challenge_pipelined_after_a_request() -> None:
         b"X\x00: a\r\n",
     ],
 )
-def test_doubtful_framing_is_refused(extra: bytes) -> None:
+def test_ambiguous_framing_is_rejected(extra: bytes) -> None:
     """2.1: ambiguous framing closes the connection, so that it cannot smuggle a challenge."""
     with app_with_sidecar() as (app, running), running.connect() as client:
         client.send(
@@ -155,13 +155,13 @@ def test_doubtful_framing_is_refused(extra: bytes) -> None:
 
 def test_malformed_chunk_aborts_the_app() -> None:
     """3.6: the app sees an aborted connection, never a truncated request that seems complete."""
-    begun = threading.Event()
+    started = threading.Event()
     ends: list[bool] = []
 
     def script(connection: Connection) -> None:
         request = connection.head()
         assert connection.chunk() == b"abc"
-        begun.set()
+        started.set()
         try:
             connection.read_body(request)
         except (EOFError, OSError):
@@ -169,7 +169,7 @@ def test_malformed_chunk_aborts_the_app() -> None:
 
     with app_with_sidecar(script) as (_, running), running.connect() as client:
         client.send(b"PUT /a HTTP/1.1\r\nHost: s\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n")
-        assert begun.wait(PATIENCE)
+        assert started.wait(WAIT_TIMEOUT)
         client.send(b"0x3\r\nabc\r\n", challenge.request(new_challenge()))
         assert client.read_response().status == 400
         assert b"signature" not in client.read_to_end()
@@ -194,7 +194,7 @@ def test_head_and_challenge_bounds() -> None:
 # --- transparency
 
 
-def test_byte_faithful() -> None:
+def test_messages_pass_byte_for_byte() -> None:
     """3.5: the method, target, header order and duplicate headers are preserved both ways."""
     request = [
         b"PurGe //a%2Fb%27;d/%2520/../?x=%21&y=a+b&& HTTP/1.1",
@@ -228,7 +228,7 @@ def test_byte_faithful() -> None:
 
 
 @pytest.mark.parametrize("version", ["1.1\r\nHost: b.example", "1.0"])
-def test_a_url_as_target(version: str) -> None:
+def test_an_absolute_form_target(version: str) -> None:
     """3.2, 3.5: the app gets the path and host from the URL, and all other headers unchanged."""
     with app_with_sidecar() as (app, sidecar), sidecar.connect() as client:
         client.send(
@@ -237,10 +237,10 @@ def test_a_url_as_target(version: str) -> None:
         assert client.read_response().status == 200
     (request,) = app.requests
     assert request.raw_target == b"/x"
-    assert request.fields == [(b"Host", b"a.example"), (b"Cookie", b"c"), (b"X-D", b"e")]
+    assert request.headers == [(b"Host", b"a.example"), (b"Cookie", b"c"), (b"X-D", b"e")]
 
 
-def test_connection_fields_are_left_behind() -> None:
+def test_hop_by_hop_headers_are_removed() -> None:
     """3.5: only hop-by-hop headers and those listed in Connection are removed."""
     sent = (
         b"GET / HTTP/1.1\r\nHost: shop\r\nConnection: X-Own, close, Host, Content-Length\r\n"
@@ -251,14 +251,14 @@ def test_connection_fields_are_left_behind() -> None:
         b"HTTP/1.1 200 OK\r\nConnection: X-Hop\r\nX-Hop: 1\r\nKeep-Alive: timeout=5\r\n"
         b"Upgrade: h2\r\nX-Kept: 1\r\nContent-Length: 2\r\n\r\nok"
     )
-    with app_with_sidecar(answering(raw)) as (app, running), running.connect() as client:
+    with app_with_sidecar(respond_raw(raw)) as (app, running), running.connect() as client:
         client.send(sent)
         answer = client.read_response()
         assert [name for name, _ in answer.headers] == [b"X-Kept", b"Content-Length", b"Connection"]
         assert answer.header("connection") == "close"
         assert client.read_to_end() == b""
         assert client.ended == "fin"
-    names = [name for name, _ in app.requests[0].fields]
+    names = [name for name, _ in app.requests[0].headers]
     assert names == [b"Host", b"X-Kept", b"Content-Length"]
 
 
@@ -272,7 +272,7 @@ def test_chunked_both_ways_with_trailers() -> None:
             b"3;ext=1\r\nabc\r\n2\r\nde\r\n0\r\nX-T: 1\r\nContent-Length: 9\r\nX-T: 2\r\n\r\n"
         )
         connection.request()
-        assert request.whole
+        assert request.complete
 
     with app_with_sidecar(script) as (app, running), running.connect() as client:
         client.send(
@@ -287,41 +287,41 @@ def test_chunked_both_ways_with_trailers() -> None:
     assert app.requests[0].trailers == [(b"X-R", b"1"), (b"X-R", b"2")]
 
 
-def test_events_pass_one_by_one() -> None:
+def test_events_are_relayed_individually() -> None:
     """3.6: data from the app reaches the client immediately."""
-    more = threading.Event()
+    proceed = threading.Event()
 
-    def behave(connection: Connection, request: Request) -> None:
+    def handle(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n6\r\ndata:1\r\n")
-        assert more.wait(PATIENCE)
+        assert proceed.wait(WAIT_TIMEOUT)
         connection.send(b"6\r\ndata:2\r\n0\r\n\r\n")
 
-    with app_with_sidecar(each(behave)) as (_, running), running.connect() as client:
+    with app_with_sidecar(per_request(handle)) as (_, running), running.connect() as client:
         client.send(GET)
         assert client.final_head().framing == "chunked"
         assert client.chunk() == b"data:1"
-        more.set()
+        proceed.set()
         assert client.chunk() == b"data:2"
 
 
-def test_no_piece_waits_for_the_last_one() -> None:
+def test_tcp_nodelay_is_set_on_an_inherited_socket() -> None:
     """3.6: small writes are sent immediately, even on an inherited socket."""
 
     async def inherited() -> int:
         with socket.create_server(("127.0.0.1", 0)) as listening:
-            made = Sidecar(responder(), listening, ("127.0.0.1", 9))
-            await made.start()
+            instance = Sidecar(responder(), listening, ("127.0.0.1", 9))
+            await instance.start()
             nodelay = listening.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
-            await made.stop(0)
+            await instance.stop(0)
         return nodelay
 
     assert asyncio.run(inherited())
 
 
-def test_interim_answers() -> None:
+def test_interim_responses() -> None:
     """3.5: 1xx pass unchanged; 100 goes only to a client that sent Expect, and only once."""
 
-    def behave(connection: Connection, request: Request) -> None:
+    def handle(connection: Connection, request: Request) -> None:
         connection.send(
             b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n"
         )
@@ -329,7 +329,7 @@ def test_interim_answers() -> None:
         connection.read_body(request)
         connection.reply()
 
-    with app_with_sidecar(each(behave)) as (_, running), running.connect() as client:
+    with app_with_sidecar(per_request(handle)) as (_, running), running.connect() as client:
         client.send(
             b"PUT / HTTP/1.1\r\nHost: s\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n"
         )
@@ -351,19 +351,19 @@ def test_interim_answers() -> None:
         ("GET", b"HTTP/1.1 204 No Content\r\nContent-Length: 5\r\n\r\n"),
     ],
 )
-def test_answers_without_a_body(method: str, raw: bytes) -> None:
+def test_responses_without_a_body(method: str, raw: bytes) -> None:
     """3.5: HEAD, 204 and 304 responses have no body, whatever their Content-Length."""
-    with app_with_sidecar(answering(raw)) as (_, running), running.connect() as client:
+    with app_with_sidecar(respond_raw(raw)) as (_, running), running.connect() as client:
         for _ in range(2):
             client.send(method.encode() + b" / HTTP/1.1\r\nHost: s\r\n\r\n")
             assert client.read_response(method).complete
         assert_answers_challenge(client)
 
 
-def test_an_answer_that_is_mended() -> None:
+def test_a_sloppy_response_is_normalized() -> None:
     """3.6: spaces before a colon and folded lines do not reach the gateway (RFC 9112 5)."""
     raw = b"HTTP/1.1 200 OK\r\nX-A : 1\r\nX-B: a\r\n b\r\nContent-Length: 2\r\n\r\nok"
-    with app_with_sidecar(answering(raw)) as (_, running), running.connect() as client:
+    with app_with_sidecar(respond_raw(raw)) as (_, running), running.connect() as client:
         client.send(b"GET / HTTP/1.1\r\nHost: s\r\n\r\n")
         assert {(b"X-A", b"1"), (b"X-B", b"a b")} <= set(client.read_response().headers)
 
@@ -371,7 +371,7 @@ def test_an_answer_that_is_mended() -> None:
 # --- connections
 
 
-def test_app_that_closes_after_each_answer() -> None:
+def test_app_that_closes_after_each_response() -> None:
     """2.3: a verified gateway connection outlives the connections to the app."""
 
     def script(connection: Connection) -> None:
@@ -397,13 +397,13 @@ def test_app_that_closes_after_each_answer() -> None:
 def test_http_1_0_client() -> None:
     """3.5: an HTTP/1.0 client gets a close-delimited body instead of chunks."""
     raw = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n"
-    with app_with_sidecar(answering(raw)) as (_, running), running.connect() as client:
+    with app_with_sidecar(respond_raw(raw)) as (_, running), running.connect() as client:
         client.send(b"GET / HTTP/1.0\r\nHost: s\r\n\r\n")
         answer = client.read_response()
         assert (answer.framing, answer.body, answer.complete) == ("close", b"ok", True)
 
 
-def test_kept_connections_are_used_again() -> None:
+def test_app_connections_are_reused() -> None:
     """3.7: idle connections are reused unless the app has closed them."""
     with app_with_sidecar() as (app, running):
         with running.connect() as client:
@@ -446,22 +446,22 @@ def test_app_down(caplog: pytest.LogCaptureFixture) -> None:
         client.send(GET)
         assert client.read_response().status == 200
     app.close()
-    said = [record.message for record in caplog.records if "app at" in record.message]
-    assert said == [
+    log_messages = [record.message for record in caplog.records if "app at" in record.message]
+    assert log_messages == [
         f"app at http://127.0.0.1:{app.port} refuses connections: waiting for it; start it, or "
         "correct its URL",
         f"app at http://127.0.0.1:{app.port} is back",
     ]
 
 
-def test_never_a_second_try() -> None:
+def test_requests_are_never_retried() -> None:
     """3.7: a partly sent request is never resent, even on a reused connection."""
-    seen: list[bytes] = []
+    received: list[bytes] = []
 
     def script(connection: Connection) -> None:
         while True:
             request = connection.request()
-            seen.append(request.raw_target)
+            received.append(request.raw_target)
             if request.raw_target == b"/die":
                 connection.reset()
                 return
@@ -476,7 +476,7 @@ def test_never_a_second_try() -> None:
             assert answer.status == 502
             assert json.loads(answer.body)["error"]["reason"] == "app_closed"
         assert_answers_challenge(client)
-    assert seen == [b"/ok", b"/die"] * 4
+    assert received == [b"/ok", b"/die"] * 4
 
 
 @pytest.mark.parametrize(
@@ -495,10 +495,10 @@ def test_never_a_second_try() -> None:
         b"HTTP/1.1 200 OK\r\nX: " + b"x" * 200_000,
     ],
 )
-def test_malformed_answers(raw: bytes) -> None:
+def test_malformed_responses(raw: bytes) -> None:
     """3.5: an ambiguously framed response becomes a 502, and the connection stays in sync."""
     with (
-        app_with_sidecar(answering(raw, then_close=True)) as (_, running),
+        app_with_sidecar(respond_raw(raw, then_close=True)) as (_, running),
         running.connect() as client,
     ):
         for _ in range(2):
@@ -517,49 +517,49 @@ def test_malformed_answers(raw: bytes) -> None:
         b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n",
     ],
 )
-def test_cut_answers_are_cut(raw: bytes, ending: str) -> None:
+def test_truncated_responses_stay_truncated(raw: bytes, ending: str) -> None:
     """3.6: the client can tell when the app was killed in the middle of a body."""
-    begun = threading.Event()
+    started = threading.Event()
 
     def script(connection: Connection) -> None:
         connection.request()
         connection.send(raw)
-        assert begun.wait(PATIENCE)  # a reset discards unread data
+        assert started.wait(WAIT_TIMEOUT)  # a reset discards unread data
         if ending == "reset":
             connection.reset()
 
     with app_with_sidecar(script) as (_, running), running.connect() as client:
         client.send(GET)
         assert client.receive()
-        begun.set()
+        started.set()
         answer = client.read_response()
         assert (answer.status, answer.complete) == (200, False)
         assert b"abc".startswith(answer.body)
 
 
-def test_close_delimited_answer_that_is_reset() -> None:
+def test_close_delimited_response_that_is_reset() -> None:
     """3.6: a reset is not a valid end of a close-delimited response."""
-    begun = threading.Event()
+    started = threading.Event()
 
     def script(connection: Connection) -> None:
         connection.request()
         connection.send(b"HTTP/1.1 200 OK\r\n\r\nabc")
-        assert begun.wait(PATIENCE)
+        assert started.wait(WAIT_TIMEOUT)
         connection.reset()
 
     with app_with_sidecar(script) as (_, running), running.connect() as client:
         client.send(GET)
         assert client.receive()
-        begun.set()
+        started.set()
         assert not client.read_response().complete
 
 
-def test_extra_bytes_are_never_the_next_answer() -> None:
+def test_extra_bytes_are_never_the_next_response() -> None:
     """3.5: bytes after a response are discarded, and the app's connection is closed."""
     raw = (
         b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok" + b"HTTP/1.1 200 OK\r\nX-Evil: 1\r\n\r\n"
     )
-    with app_with_sidecar(answering(raw)) as (app, running), running.connect() as client:
+    with app_with_sidecar(respond_raw(raw)) as (app, running), running.connect() as client:
         for _ in range(3):
             client.send(GET)
             answer = client.read_response()
@@ -567,24 +567,24 @@ def test_extra_bytes_are_never_the_next_answer() -> None:
     assert app.accepted == 3
 
 
-def test_client_that_goes_away() -> None:
+def test_client_disconnect() -> None:
     """3.6: a client that disconnects cancels its request."""
-    asked, gone = threading.Event(), threading.Event()
+    request_received, disconnected = threading.Event(), threading.Event()
 
-    def behave(connection: Connection, request: Request) -> None:
-        asked.set()
-        if connection.ended():
-            gone.set()
+    def handle(connection: Connection, request: Request) -> None:
+        request_received.set()
+        if connection.wait_closed():
+            disconnected.set()
 
-    with app_with_sidecar(each(behave)) as (_, running):
+    with app_with_sidecar(per_request(handle)) as (_, running):
         for leave in (Downstream.close, Downstream.reset):
-            asked.clear()
-            gone.clear()
+            request_received.clear()
+            disconnected.clear()
             client = running.connect()
             client.send(GET)
-            assert asked.wait(PATIENCE)
+            assert request_received.wait(WAIT_TIMEOUT)
             leave(client)
-            assert gone.wait(PATIENCE)
+            assert disconnected.wait(WAIT_TIMEOUT)
 
 
 # --- early responses
@@ -604,7 +604,7 @@ def upload(client: Downstream, size: int) -> threading.Thread:
 
 
 @pytest.mark.parametrize("ending", ["fin", "reset"])
-def test_early_answer(ending: str) -> None:
+def test_early_response(ending: str) -> None:
     """3.6: an early final response (413 during an upload) reaches the client."""
     size = 28 << 20
 
@@ -614,22 +614,22 @@ def test_early_answer(ending: str) -> None:
         # Closing with unread data sends a reset, which makes the upload fail.
         if ending == "fin":
             connection.socket.shutdown(socket.SHUT_WR)
-            connection.ended()
+            connection.wait_closed()
 
     with app_with_sidecar(script) as (_, running):
         for _ in range(5):
             with running.connect() as client:
                 client.send(b"PUT / HTTP/1.1\r\nHost: s\r\nContent-Length: %d\r\n\r\n" % size)
-                sending = upload(client, size)
+                upload_thread = upload(client, size)
                 answer = client.read_response()
                 assert (answer.status, answer.body) == (413, b"too large")
-                sending.join()
+                upload_thread.join()
                 assert_answers_challenge(client)
 
 
-def test_early_answer_to_expect() -> None:
+def test_early_response_to_expect() -> None:
     """3.6: the connection closes, because a rejected client may or may not send the body."""
-    script = each(lambda connection, _: connection.reply(b"", "417 No"))
+    script = per_request(lambda connection, _: connection.reply(b"", "417 No"))
     with app_with_sidecar(script) as (_, running), running.connect() as client:
         client.send(
             b"PUT / HTTP/1.1\r\nHost: s\r\nExpect: 100-continue\r\nContent-Length: 9\r\n\r\n"
@@ -639,7 +639,7 @@ def test_early_answer_to_expect() -> None:
         assert client.closed()
 
 
-def test_answer_before_the_request_is_over() -> None:
+def test_response_before_the_request_is_complete() -> None:
     """3.6: an app may respond early. Its connection is reused only if it read the full body."""
 
     def script(connection: Connection) -> None:
@@ -666,11 +666,11 @@ def test_upgrade() -> None:
     """3.6: after a 101, bytes flow both ways, and a half-close leaves the other direction open."""
 
     def script(connection: Connection) -> None:
-        accept(connection, connection.head(), b"early")
+        accept_websocket(connection, connection.head(), b"early")
         data = b""
         with contextlib.suppress(EOFError):
             while True:
-                connection.more()
+                connection.receive()
                 data = bytes(connection.buffer)
         connection.send(b"after:" + data)
 
@@ -681,20 +681,20 @@ def test_upgrade() -> None:
         assert answer.header("upgrade") == "websocket"
         assert answer.header("connection") == "Upgrade"
         assert client.read_exactly(5) == b"early"
-        hidden = challenge.request(new_challenge())
-        client.send(hidden)
+        smuggled = challenge.request(new_challenge())
+        client.send(smuggled)
         client.half_close()
-        assert client.read_to_end() == b"after:" + hidden
+        assert client.read_to_end() == b"after:" + smuggled
         assert client.ended == "fin"
-    assert app.requests[0].one("connection") == "Upgrade"
+    assert app.requests[0].header("connection") == "Upgrade"
 
 
 def test_upgrade_cut_by_the_app() -> None:
     """3.6: a reset of an upgraded stream is propagated as a reset."""
 
     def script(connection: Connection) -> None:
-        accept(connection, connection.head())
-        connection.more()
+        accept_websocket(connection, connection.head())
+        connection.receive()
         connection.reset()
 
     with app_with_sidecar(script) as (_, running), running.connect() as client:
@@ -723,22 +723,22 @@ def peak_growth(work: Callable[[], None]) -> int:
     return (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) << 10
 
 
-def test_large_bodies_are_never_whole_in_memory() -> None:
+def test_large_bodies_are_streamed() -> None:
     """3.6: memory stays bounded for 96 MiB each way, even when either reader stalls."""
     size = 96 << 20
     block = bytes(1 << 20)
 
-    def behave(connection: Connection, request: Request) -> None:
+    def handle(connection: Connection, request: Request) -> None:
         time.sleep(0.3)
-        left = size - len(connection.buffer)
-        while left:
+        remaining = size - len(connection.buffer)
+        while remaining:
             data = connection.socket.recv(1 << 18)
-            left -= len(data)
+            remaining -= len(data)
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % size)
         for _ in range(size >> 20):
             connection.send(block)
 
-    with app_with_sidecar(each(behave)) as (_, running), running.connect() as client:
+    with app_with_sidecar(per_request(handle)) as (_, running), running.connect() as client:
 
         def transfer() -> None:
             client.send(b"PUT / HTTP/1.1\r\nHost: s\r\nContent-Length: %d\r\n\r\n" % size)
@@ -746,10 +746,10 @@ def test_large_bodies_are_never_whole_in_memory() -> None:
                 client.send(block)
             assert client.final_head().status == 200
             time.sleep(0.3)
-            left = size - len(client.buffer)
-            while left:
+            remaining = size - len(client.buffer)
+            while remaining:
                 data = client.socket.recv(1 << 18)
                 assert data
-                left -= len(data)
+                remaining -= len(data)
 
         assert peak_growth(transfer) < 16 << 20

@@ -17,36 +17,36 @@ from smartgw_hosts.sidecar.http import (
 from tests.support.gateway import wait_until
 from tests.support.hosts.sidecar_client import GET, app_with_sidecar, assert_answers_challenge
 from tests.support.raw_http import Downstream
-from tests.support.servers import PATIENCE
-from tests.support.upstreams import Connection, Request, each
+from tests.support.servers import WAIT_TIMEOUT
+from tests.support.upstreams import Connection, Request, per_request
 
-SWITCH = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: x\r\n\r\n"
+SWITCHING_PROTOCOLS = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: x\r\n\r\n"
 
 
 @pytest.mark.parametrize(
-    "begun", [b"", b"3", b"12345", b"GET / HTTP/1.1\r\n\r\n"], ids=["none", "1", "5", "odd"]
+    "partial_body", [b"", b"3", b"12345", b"GET / HTTP/1.1\r\n\r\n"], ids=["none", "1", "5", "odd"]
 )
 @pytest.mark.parametrize("path", [b"/", challenge.PATH])
-def test_bodies_that_do_not_go_on_are_ended(begun: bytes, path: bytes) -> None:
+def test_stalled_bodies_time_out(partial_body: bytes, path: bytes) -> None:
     """3.11: a client cannot hold a connection by announcing a body and never sending it."""
     with app_with_sidecar() as (_, running), running.connect() as client:
-        client.send(b"POST %s HTTP/1.1\r\nHost: s\r\nContent-Length: 99\r\n\r\n" % path + begun)
+        client.send(b"POST %s HTTP/1.1\r\nHost: s\r\nContent-Length: 99\r\n\r\n" % path + partial_body)
         running.wait_for_deadline(HEAD_TIMEOUT if path == challenge.PATH else BODY_TIMEOUT)
         running.advance_clock(BODY_TIMEOUT + 1)
         assert client.closed()
         wait_until(lambda: running.sidecar.connections == 0)
 
 
-def test_a_body_that_goes_on_slowly() -> None:
+def test_a_slow_body_does_not_time_out() -> None:
     """3.11: progress resets the timeout, and the app may take its time to respond."""
-    over = threading.Event()
+    finished = threading.Event()
 
-    def slowly(connection: Connection, request: Request) -> None:
+    def respond_slowly(connection: Connection, request: Request) -> None:
         connection.read_body(request)
-        assert over.wait(PATIENCE)
+        assert finished.wait(WAIT_TIMEOUT)
         connection.reply(b"done")
 
-    with app_with_sidecar(each(slowly)) as (_, running), running.connect() as client:
+    with app_with_sidecar(per_request(respond_slowly)) as (_, running), running.connect() as client:
         client.send(b"POST / HTTP/1.1\r\nHost: s\r\nContent-Length: 6\r\n\r\n")
         for _ in range(6):
             running.wait_for_deadline(BODY_TIMEOUT)
@@ -54,13 +54,13 @@ def test_a_body_that_goes_on_slowly() -> None:
             client.send(b"x")
         running.wait_for_deadline(NEVER)
         running.advance_clock(1_000_000)
-        over.set()
+        finished.set()
         assert client.read_response().body == b"done"
 
 
-def test_an_answer_that_is_not_taken_is_ended() -> None:
+def test_an_unread_response_times_out() -> None:
     """3.11: a client cannot hold a connection by requesting a large body and not reading it."""
-    script = each(lambda connection, _: connection.reply(bytes(64 << 20)))
+    script = per_request(lambda connection, _: connection.reply(bytes(64 << 20)))
     with app_with_sidecar(script) as (_, running), running.connect(receive_buffer=4096) as client:
         client.send(GET)
         running.wait_for_deadline(WRITE_TIMEOUT)
@@ -68,17 +68,17 @@ def test_an_answer_that_is_not_taken_is_ended() -> None:
         wait_until(lambda: running.sidecar.connections == 0)
 
 
-def test_tunnels_that_carry_nothing_are_ended() -> None:
+def test_idle_tunnels_are_closed() -> None:
     """3.11: an idle tunnel is closed on both sides, while an active one stays open."""
-    gone = threading.Event()
+    closed_event = threading.Event()
 
     def script(connection: Connection) -> None:
         connection.head()
-        connection.send(SWITCH)
+        connection.send(SWITCHING_PROTOCOLS)
         with contextlib.suppress(OSError):
             while data := connection.socket.recv(10):
                 connection.send(data)
-        gone.set()
+        closed_event.set()
 
     with app_with_sidecar(script) as (_, running), running.connect() as client:
         client.send(b"GET / HTTP/1.1\r\nHost: s\r\nConnection: Upgrade\r\nUpgrade: x\r\n\r\n")
@@ -89,30 +89,30 @@ def test_tunnels_that_carry_nothing_are_ended() -> None:
             assert client.read_exactly(1) == b"x"
         running.advance_clock(TUNNEL_TIMEOUT + 1)
         assert client.closed()
-        assert gone.wait(PATIENCE)
+        assert closed_event.wait(WAIT_TIMEOUT)
 
 
-def test_no_crowd_keeps_a_gateway_out() -> None:
+def test_a_connection_flood_cannot_lock_out_a_gateway() -> None:
     """3.11: unchallenged connections get at most half of the slots, or a quarter per address.
 
     Connections that send nothing are evicted.
     """
     with app_with_sidecar(connections=8) as (_, running):
-        crowd = []
+        flood_clients = []
         for _ in range(10):
-            crowd.append(running.connect())
-            crowd[-1].send(b"POST / HTTP/1.1\r\nHost: s\r\nContent-Length: 9\r\n\r\n")
+            flood_clients.append(running.connect())
+            flood_clients[-1].send(b"POST / HTTP/1.1\r\nHost: s\r\nContent-Length: 9\r\n\r\n")
         wait_until(lambda: running.sidecar.connections == 2)
         gateways: list[Downstream] = []
         # Which two survive depends on which ones sent data before the others connected.
-        held = [client for client in crowd if not client.closed(0.2)]
+        held = [client for client in flood_clients if not client.closed(0.2)]
         assert len(held) == 2
         held[0].reset()
         for _ in range(6):
             wait_until(lambda: running.sidecar.connections == 1 + len(gateways))
             gateways.append(running.connect())
             assert_answers_challenge(gateways[-1])
-        for client in (*crowd, *gateways):
+        for client in (*flood_clients, *gateways):
             client.reset()
 
 
@@ -133,7 +133,7 @@ def test_bounded_connections() -> None:
         third.close()
 
 
-def test_slow_heads_are_ended() -> None:
+def test_slow_request_heads_time_out() -> None:
     """3.11: a late request head gets 408, and an idle connection is closed."""
     with app_with_sidecar() as (_, running), running.connect() as slow:
         slow.send(b"GET / HT")

@@ -11,7 +11,7 @@ from tests.support.hosts.sidecars import sidecar
 from tests.support.upstreams import Connection, Script, Upstream
 
 
-def named(name: bytes) -> Script:
+def respond_with(name: bytes) -> Script:
     """Return a script that answers with a name."""
 
     def script(connection: Connection) -> None:
@@ -25,11 +25,11 @@ def named(name: bytes) -> Script:
 def test_a_call_reaches_the_server_of_its_deployment() -> None:
     """13.18, 13.17: a deployment without a server uses the app, and ownership is not checked."""
     with ExitStack() as stack:
-        apps = [Upstream(named(name)) for name in (b"app", b"canary", b"others")]
+        apps = [Upstream(respond_with(name)) for name in (b"app", b"canary", b"others")]
         for app in apps:
             stack.callback(app.close)
-        others = f"http://{{id}}.localhost:{apps[2].port}"
-        servers = dict(map(read_server, (f"canary=http://127.0.0.1:{apps[1].port}", others)))
+        url_template = f"http://{{id}}.localhost:{apps[2].port}"
+        servers = dict(map(read_server, (f"canary=http://127.0.0.1:{apps[1].port}", url_template)))
         running = stack.enter_context(
             sidecar(apps[0].port, guarded=(("llama", "other"), ()), deployments=servers)
         )

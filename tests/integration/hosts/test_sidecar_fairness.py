@@ -17,48 +17,48 @@ from smartgw_hosts.protocol import challenge
 from smartgw_hosts.sidecar import http, replies, upstream
 from tests.support.hosts.challenges import is_valid_proof, new_challenge
 from tests.support.hosts.sidecars import RunningSidecar, sidecar
-from tests.support.upstreams import Connection, Upstream, each, serve
+from tests.support.upstreams import Connection, Upstream, per_request, serve
 
 GET = b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n"
-TINY = b"1\r\nx\r\n"
+TINY_CHUNK = b"1\r\nx\r\n"
 
 
-class Turns:
+class IterationCounter:
     """Counts the work done in each event loop iteration."""
 
     def __init__(self, running: RunningSidecar) -> None:
         self._loop = running.loop
         self._number = 0
-        self._over = False
+        self._stopped = False
         self.work = Counter[int]()
-        running.call(self._turn)
+        running.call(self._next_iteration)
 
-    def _turn(self) -> None:
+    def _next_iteration(self) -> None:
         self._number += 1
-        if not self._over:
-            self._loop.call_soon(self._turn)
+        if not self._stopped:
+            self._loop.call_soon(self._next_iteration)
 
     def counting(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap a function so that its calls are counted."""
 
-        def counted(*args: Any, **named: Any) -> Any:
+        def counted(*args: Any, **kwargs: Any) -> Any:
             self.work[self._number] += 1
-            return function(*args, **named)
+            return function(*args, **kwargs)
 
         return counted
 
     def end(self) -> None:
-        self._over = True
+        self._stopped = True
 
 
 @contextmanager
-def watched(app: Upstream) -> Iterator[tuple[RunningSidecar, Turns]]:
+def instrumented_sidecar(app: Upstream) -> Iterator[tuple[RunningSidecar, IterationCounter]]:
     """Yield a sidecar in front of the app, and the iteration counter of its event loop."""
     try:
         with sidecar(app.port) as running:
-            turns = Turns(running)
-            yield running, turns
-            turns.end()
+            iterations = IterationCounter(running)
+            yield running, iterations
+            iterations.end()
     finally:
         app.close()
 
@@ -66,7 +66,7 @@ def watched(app: Upstream) -> Iterator[tuple[RunningSidecar, Turns]]:
 def test_empty_lines() -> None:
     """3.11: one empty line before a request is tolerated (RFC 9112 2.2), but a flood is not."""
     app = Upstream(serve)
-    with watched(app) as (running, _):
+    with instrumented_sidecar(app) as (running, _):
         with running.connect() as client:
             for before in (b"", b"\r\n", b""):
                 client.send(before)
@@ -82,17 +82,17 @@ def test_empty_lines() -> None:
 
 def test_pipelined_challenges(monkeypatch: pytest.MonkeyPatch) -> None:
     """3.11: one pipelined request is handled per loop iteration, and all are answered in order."""
-    with watched(Upstream(serve)) as (running, turns):
-        counted = turns.counting(replies.answer_challenge)
+    with instrumented_sidecar(Upstream(serve)) as (running, iterations):
+        counted = iterations.counting(replies.answer_challenge)
         monkeypatch.setattr(http, "answer_challenge", counted)
-        asked = [new_challenge() for _ in range(200)]
+        challenges = [new_challenge() for _ in range(200)]
         with running.connect() as client:
-            client.send(b"".join(map(challenge.request, asked)))
-            for one in asked:
+            client.send(b"".join(map(challenge.request, challenges)))
+            for host_challenge in challenges:
                 answer = client.read_response("POST")
-                assert is_valid_proof(one, answer.status, answer.body)
-    assert turns.work.total() == 200
-    assert max(turns.work.values()) == 1
+                assert is_valid_proof(host_challenge, answer.status, answer.body)
+    assert iterations.work.total() == 200
+    assert max(iterations.work.values()) == 1
 
 
 @pytest.mark.parametrize("side", ["request", "answer"])
@@ -102,11 +102,11 @@ def test_tiny_chunks(monkeypatch: pytest.MonkeyPatch, side: str) -> None:
 
     def flood(connection: Connection) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
-        connection.send(TINY * count, last_chunk([]))
+        connection.send(TINY_CHUNK * count, last_chunk([]))
 
-    app = Upstream(each(lambda connection, _: flood(connection)) if side == "answer" else serve)
-    with watched(app) as (running, turns):
-        counted = turns.counting(ChunkedBody.feed_batch)
+    app = Upstream(per_request(lambda connection, _: flood(connection)) if side == "answer" else serve)
+    with instrumented_sidecar(app) as (running, iterations):
+        counted = iterations.counting(ChunkedBody.feed_batch)
         monkeypatch.setattr(ChunkedBody, "feed_batch", lambda *args: counted(*args))
         with running.connect() as client:
             if side == "answer":
@@ -114,15 +114,15 @@ def test_tiny_chunks(monkeypatch: pytest.MonkeyPatch, side: str) -> None:
                 assert client.read_response().body == b"x" * count
             else:
                 client.send(b"POST / HTTP/1.1\r\nHost: shop\r\nTransfer-Encoding: chunked\r\n\r\n")
-                client.send(TINY * count, last_chunk([]))
+                client.send(TINY_CHUNK * count, last_chunk([]))
                 assert client.read_response("POST").status == 200
                 assert app.requests[0].body == b"x" * count
     # One more is possible if new bytes arrive in the iteration that reads the last old ones.
-    assert max(turns.work.values()) <= 2
-    assert turns.work.total() > 20
+    assert max(iterations.work.values()) <= 2
+    assert iterations.work.total() > 20
 
 
-def test_many_interim_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_interim_responses(monkeypatch: pytest.MonkeyPatch) -> None:
     """3.11: a few interim responses are read per loop iteration, and all are relayed."""
     count = 5_000
 
@@ -131,28 +131,28 @@ def test_many_interim_answers(monkeypatch: pytest.MonkeyPatch) -> None:
         connection.send(b"HTTP/1.1 103 Early\r\n\r\n" * count)
         connection.reply(b"ok")
 
-    with watched(Upstream(script)) as (running, turns):
-        counted = turns.counting(heads.parse_response)
+    with instrumented_sidecar(Upstream(script)) as (running, iterations):
+        counted = iterations.counting(heads.parse_response)
         monkeypatch.setattr("smartgw_hosts.sidecar.upstream.parse_response", counted)
         with running.connect() as client:
             client.send(GET)
             answer = client.read_response()
             assert (answer.status, answer.body) == (200, b"ok")
             assert len(answer.interim) == count
-    assert turns.work.total() == count + 1
-    assert max(turns.work.values()) <= upstream.MAX_HEADS_PER_ITERATION
+    assert iterations.work.total() == count + 1
+    assert max(iterations.work.values()) <= upstream.MAX_HEADS_PER_ITERATION
 
 
-def test_flood_that_the_app_ends_with() -> None:
+def test_a_flood_before_close_is_fully_relayed() -> None:
     """3.6: everything that the app sent before closing is relayed, however much it is."""
 
     def script(connection: Connection) -> None:
         connection.request()
         connection.send(b"HTTP/1.1 103 Early\r\n\r\n" * 400)
         connection.send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
-        connection.send(TINY * 20_000, last_chunk([]))
+        connection.send(TINY_CHUNK * 20_000, last_chunk([]))
 
-    with watched(Upstream(script)) as (running, _), running.connect() as client:
+    with instrumented_sidecar(Upstream(script)) as (running, _), running.connect() as client:
         client.send(GET)
         answer = client.read_response()
         assert (answer.status, answer.body) == (200, b"x" * 20_000)
@@ -164,13 +164,13 @@ def test_feed_some(size: int) -> None:
     times = max(300_000 // size, 1)
     data = b"HEAD" + chunk(b"x" * size) * times + last_chunk([b"a: b"]) + b"NEXT"
     body = ChunkedBody(HeadLimits())
-    payload, place, steps = b"", 4, 0
+    payload, offset, steps = b"", 4, 0
     while not body.done:
         before = body.chunks
-        part, place = body.feed_batch(data, place)
+        part, offset = body.feed_batch(data, offset)
         assert body.chunks - before < 2_500
         payload += part
         steps += 1
     assert payload == b"x" * (size * times)
-    assert (data[place:], body.trailers) == (b"NEXT", [b"a: b"])
+    assert (data[offset:], body.trailers) == (b"NEXT", [b"a: b"])
     assert (steps > 10) == (size == 1)

@@ -15,7 +15,7 @@ from tests.support.gateway import wait_until
 from tests.support.hosts.challenges import is_valid_proof, new_challenge
 from tests.support.hosts.sidecars import RunningSidecar, sidecar
 from tests.support.raw_http import Downstream
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 from tests.support.upstreams import Connection, Script, Upstream
 
 
@@ -42,13 +42,13 @@ def front(
 
 
 def prove(client: Downstream) -> None:
-    asked = new_challenge()
-    client.send(challenge.request(asked))
+    host_challenge = new_challenge()
+    client.send(challenge.request(host_challenge))
     answer = client.read_response("POST")
-    assert is_valid_proof(asked, answer.status, answer.body)
+    assert is_valid_proof(host_challenge, answer.status, answer.body)
 
 
-def echoed(client: Downstream, data: bytes) -> None:
+def assert_echoed(client: Downstream, data: bytes) -> None:
     client.send(data)
     assert client.read_exactly(len(data)) == data
 
@@ -58,9 +58,9 @@ def test_challenge_then_bytes() -> None:
     with front() as (app, running), running.connect() as client:
         prove(client)
         assert app.accepted == 0
-        echoed(client, b"\x00\xff nonsense \r\n\r\n\n")
-        echoed(client, challenge.request(new_challenge()))
-        echoed(client, bytes(range(256)) * 4000)
+        assert_echoed(client, b"\x00\xff nonsense \r\n\r\n\n")
+        assert_echoed(client, challenge.request(new_challenge()))
+        assert_echoed(client, bytes(range(256)) * 4000)
         client.half_close()
         assert client.read_to_end() == b"<end>"
         assert client.ended == "fin"
@@ -69,39 +69,39 @@ def test_challenge_then_bytes() -> None:
 @pytest.mark.parametrize("step", [1, 3, 50])
 def test_challenge_in_pieces(step: int) -> None:
     """12.4: a challenge works however it is split into packets and whatever follows it."""
-    asked = new_challenge()
-    whole = challenge.request(asked) + b"next"
+    host_challenge = new_challenge()
+    raw_request = challenge.request(host_challenge) + b"next"
     with front() as (_, running), running.connect() as client:
-        for start in range(0, len(whole), step):
-            client.send(whole[start : start + step])
+        for start in range(0, len(raw_request), step):
+            client.send(raw_request[start : start + step])
         answer = client.read_response("POST")
-        assert is_valid_proof(asked, answer.status, answer.body)
+        assert is_valid_proof(host_challenge, answer.status, answer.body)
         assert client.read_exactly(4) == b"next"
 
 
-def test_no_challenge_is_relayed() -> None:
+def test_a_connection_without_a_challenge_is_relayed() -> None:
     """12.4: a connection that does not open with a challenge is relayed from its first byte."""
-    whole = challenge.request(new_challenge())
-    openings = [
-        b"GET / HTTP/1.1\r\nHost: s\r\n\r\n" + whole,
-        b"\r\n" + whole,
+    raw_request = challenge.request(new_challenge())
+    prefixes = [
+        b"GET / HTTP/1.1\r\nHost: s\r\n\r\n" + raw_request,
+        b"\r\n" + raw_request,
         b"P",
-        whole.replace(b"POST", b"PUT", 1),
-        whole.replace(PATH, PATH + b"?", 1),
-        whole.replace(b"HTTP/1.1", b"HTTP/1.0", 1),
-        whole.replace(b"Content-Length", b"Content-Length : 1\r\nX", 1),
-        whole.replace(b"Host", b"Transfer-Encoding: chunked\r\nHost", 1),
-        whole.replace(b"Content-Length: ", b"Content-Length: 9", 1),
-        whole.replace(b"\r\nHost", b"\nHost", 1),
-        whole[:-1],
+        raw_request.replace(b"POST", b"PUT", 1),
+        raw_request.replace(PATH, PATH + b"?", 1),
+        raw_request.replace(b"HTTP/1.1", b"HTTP/1.0", 1),
+        raw_request.replace(b"Content-Length", b"Content-Length : 1\r\nX", 1),
+        raw_request.replace(b"Host", b"Transfer-Encoding: chunked\r\nHost", 1),
+        raw_request.replace(b"Content-Length: ", b"Content-Length: 9", 1),
+        raw_request.replace(b"\r\nHost", b"\nHost", 1),
+        raw_request[:-1],
         b"POST " + PATH + b" HTTP/1.1\r\nX: " + b"x" * 10_000,
     ]
     with front() as (_, running):
-        for opening in openings:
+        for prefix in prefixes:
             with running.connect() as client:
-                client.send(opening)
+                client.send(prefix)
                 client.half_close()
-                assert client.read_to_end() == opening + b"<end>"
+                assert client.read_to_end() == prefix + b"<end>"
 
 
 def test_refused_challenge() -> None:
@@ -112,42 +112,42 @@ def test_refused_challenge() -> None:
         )
         assert client.read_response("POST").status == 403
         assert app.accepted == 0
-        echoed(client, b"bytes")
+        assert_echoed(client, b"bytes")
 
 
 def test_half_close_by_the_app() -> None:
     """12.4: the app can still receive data after it half-closes."""
-    got: list[bytes] = []
-    over = threading.Event()
+    received: list[bytes] = []
+    finished = threading.Event()
 
     def script(connection: Connection) -> None:
         connection.send(b"hello")
         connection.socket.shutdown(1)
         with contextlib.suppress(EOFError):
             while True:
-                connection.more()
-        got.append(bytes(connection.buffer))
-        over.set()
+                connection.receive()
+        received.append(bytes(connection.buffer))
+        finished.set()
 
     with front(script) as (_, running), running.connect() as client:
         client.send(b"a")
         assert client.read_to_end() == b"hello"
         client.send(b"bc")
         client.half_close()
-        assert over.wait(PATIENCE)
-    assert got == [b"abc"]
+        assert finished.wait(WAIT_TIMEOUT)
+    assert received == [b"abc"]
 
 
 def test_resets_pass() -> None:
     """12.4: a reset on either side is propagated to the other."""
-    begun, ended = threading.Event(), threading.Event()
+    started, ended = threading.Event(), threading.Event()
 
     def script(connection: Connection) -> None:
-        connection.more()
+        connection.receive()
         if connection.buffer == b"die":
             connection.reset()
         else:
-            begun.set()
+            started.set()
             with contextlib.suppress(ConnectionResetError):
                 connection.socket.recv(1)
                 return
@@ -160,9 +160,9 @@ def test_resets_pass() -> None:
             assert client.ended == "reset"
         client = running.connect()
         client.send(b"live")
-        assert begun.wait(PATIENCE)
+        assert started.wait(WAIT_TIMEOUT)
         client.reset()
-        assert ended.wait(PATIENCE)
+        assert ended.wait(WAIT_TIMEOUT)
 
 
 def test_app_down() -> None:
@@ -178,8 +178,8 @@ def test_app_down() -> None:
 
 def test_back_pressure() -> None:
     """3.6: a side that stops reading blocks the sender after a bounded number of bytes."""
-    over = threading.Event()
-    with front(lambda connection: over.wait(PATIENCE)) as (_, running):
+    finished = threading.Event()
+    with front(lambda connection: finished.wait(WAIT_TIMEOUT)) as (_, running):
         client = running.connect(timeout=0.3)
         sent = 0
         with contextlib.suppress(TimeoutError):
@@ -187,50 +187,50 @@ def test_back_pressure() -> None:
                 sent += client.socket.send(bytes(65_536))
         assert sent < 32 << 20  # the buffers of two socket pairs, plus the sidecar's
         client.reset()
-        over.set()
+        finished.set()
 
 
 def test_waiting_is_bounded() -> None:
     """3.11: a connection that never sends anything is closed, while a relayed one stays open."""
     with front() as (_, running), running.connect() as silent, running.connect() as relayed:
         silent.send(b"POST /.well-known/")
-        echoed(relayed, b"x")
+        assert_echoed(relayed, b"x")
         running.advance_clock(HEAD_TIMEOUT + 1)
         assert silent.closed()
-        echoed(relayed, b"y")
+        assert_echoed(relayed, b"y")
 
 
-def test_tunnels_that_carry_nothing_are_ended() -> None:
+def test_idle_tunnels_are_closed() -> None:
     """3.11: an idle tunnel is closed with or without a challenge, while a busy one stays open."""
     with front() as (_, running), running.connect() as proven, running.connect() as other:
         prove(proven)
         for _ in range(6):
-            echoed(proven, b"x")
-            echoed(other, b"y")
+            assert_echoed(proven, b"x")
+            assert_echoed(other, b"y")
             running.advance_clock(0.8 * TUNNEL_TIMEOUT)
         running.advance_clock(TUNNEL_TIMEOUT)
         assert proven.closed()
         assert other.closed()
 
 
-def test_no_crowd_keeps_a_gateway_out() -> None:
+def test_a_connection_flood_cannot_lock_out_a_gateway() -> None:
     """3.11: unchallenged tunnels from one address get at most a quarter of the slots."""
     with front(connections=8) as (_, running):
-        crowd = []
+        flood_clients = []
         for number in range(4):
-            crowd.append(running.connect())
+            flood_clients.append(running.connect())
             if number < 2:
-                echoed(crowd[-1], b"x")
+                assert_echoed(flood_clients[-1], b"x")
             else:
-                assert crowd[-1].closed()
-        crowd[1].reset()
+                assert flood_clients[-1].closed()
+        flood_clients[1].reset()
         gateways: list[Downstream] = []
         for _ in range(6):
             wait_until(lambda: running.sidecar.connections == 1 + len(gateways))
             gateways.append(running.connect())
             prove(gateways[-1])
-            echoed(gateways[-1], b"z")
-        for client in (*crowd, *gateways):
+            assert_echoed(gateways[-1], b"z")
+        for client in (*flood_clients, *gateways):
             client.reset()
 
 
@@ -238,22 +238,22 @@ def test_stop() -> None:
     """11.1: idle connections close immediately, and relayed ones are allowed to finish."""
     with front() as (_, running), running.connect() as idle, running.connect() as relayed:
         prove(idle)
-        echoed(relayed, b"x")
-        stopping = threading.Thread(target=running.stop, args=(PATIENCE,))
+        assert_echoed(relayed, b"x")
+        stopping = threading.Thread(target=running.stop, args=(WAIT_TIMEOUT,))
         stopping.start()
         assert idle.closed()
-        echoed(relayed, b"y")
+        assert_echoed(relayed, b"y")
         relayed.half_close()
         assert relayed.read_to_end() == b"<end>"
-        stopping.join(PATIENCE)
+        stopping.join(WAIT_TIMEOUT)
         assert not stopping.is_alive()
 
 
-def test_opening_is_judged_as_early_as_possible() -> None:
+def test_a_non_challenge_is_detected_as_early_as_possible() -> None:
     """12.4: relaying starts at the first byte that rules out a challenge."""
-    whole = challenge.request(new_challenge())
-    assert all(parse_initial_challenge(whole[:size]) is None for size in range(len(whole)))
-    assert parse_initial_challenge(whole)
+    raw_request = challenge.request(new_challenge())
+    assert all(parse_initial_challenge(raw_request[:size]) is None for size in range(len(raw_request)))
+    assert parse_initial_challenge(raw_request)
     assert parse_initial_challenge(b"G") is False
     assert parse_initial_challenge(b"POST /.well-known/smartgw/challenge ") is None
     assert parse_initial_challenge(b"POST /.well-known/smartgw/challenge?") is False

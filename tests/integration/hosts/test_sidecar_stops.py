@@ -10,56 +10,56 @@ import pytest
 from smartgw_hosts.sidecar.server import Sidecar
 from tests.support.hosts.challenges import responder
 from tests.support.hosts.sidecar_client import GET, app_with_sidecar, assert_answers_challenge
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 from tests.support.upstreams import (
     Connection,
     Request,
-    each,
+    per_request,
 )
 
 
 def test_graceful_stop() -> None:
     """11.1: stopping ends idle connections, finishes what is in flight and accepts no more."""
-    begun, release = threading.Event(), threading.Event()
+    started, release = threading.Event(), threading.Event()
 
-    def behave(connection: Connection, request: Request) -> None:
-        begun.set()
-        assert release.wait(PATIENCE)
+    def handle(connection: Connection, request: Request) -> None:
+        started.set()
+        assert release.wait(WAIT_TIMEOUT)
         connection.reply(b"done")
 
-    with app_with_sidecar(each(behave)) as (_, running):
+    with app_with_sidecar(per_request(handle)) as (_, running):
         idle, busy = running.connect(), running.connect()
         assert_answers_challenge(idle)
         busy.send(GET)
-        assert begun.wait(PATIENCE)
-        stopping = threading.Thread(target=running.stop, args=(PATIENCE,))
+        assert started.wait(WAIT_TIMEOUT)
+        stopping = threading.Thread(target=running.stop, args=(WAIT_TIMEOUT,))
         stopping.start()
         assert idle.closed()
-        with socket.socket() as late:
-            assert late.connect_ex(("127.0.0.1", running.port)) == errno.ECONNREFUSED
+        with socket.socket() as late_client:
+            assert late_client.connect_ex(("127.0.0.1", running.port)) == errno.ECONNREFUSED
         assert stopping.is_alive()
         release.set()
         answer = busy.read_response()
         assert (answer.body, answer.header("connection")) == (b"done", "close")
         assert busy.closed()
         busy.close()
-        stopping.join(PATIENCE)
+        stopping.join(WAIT_TIMEOUT)
         assert not stopping.is_alive()
         idle.close()
 
 
-def test_stop_cuts_what_does_not_end() -> None:
+def test_stop_aborts_requests_after_the_timeout() -> None:
     """11.1: requests that are still in flight after the grace period are aborted."""
-    begun, release = threading.Event(), threading.Event()
+    started, release = threading.Event(), threading.Event()
 
-    def never(connection: Connection, request: Request) -> None:
-        begun.set()
-        release.wait(PATIENCE)
+    def never_respond(connection: Connection, request: Request) -> None:
+        started.set()
+        release.wait(WAIT_TIMEOUT)
 
-    with app_with_sidecar(each(never)) as (_, running), running.connect() as client:
+    with app_with_sidecar(per_request(never_respond)) as (_, running), running.connect() as client:
         try:
             client.send(GET)
-            assert begun.wait(PATIENCE)
+            assert started.wait(WAIT_TIMEOUT)
             running.stop(0.7)
             assert client.closed()
             assert not release.is_set()

@@ -14,38 +14,38 @@ from smartgw_hosts.protocol import challenge
 from tests.support.hosts.challenges import is_valid_proof, new_challenge
 from tests.support.hosts.sidecars import RunningSidecar, sidecar
 from tests.support.raw_http import Downstream
-from tests.support.servers import PATIENCE
-from tests.support.upstreams import Connection, Request, Upstream, answering, each, serve
+from tests.support.servers import WAIT_TIMEOUT
+from tests.support.upstreams import Connection, Request, Upstream, respond_raw, per_request, serve
 
 GET = b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n"
 NOT_SENT = "failed=upstream_refused; sent=none"
 
 
 def prove(client: Downstream) -> None:
-    asked = new_challenge()
-    client.send(challenge.request(asked))
+    host_challenge = new_challenge()
+    client.send(challenge.request(host_challenge))
     answer = client.read_response("POST")
-    assert is_valid_proof(asked, answer.status, answer.body)
+    assert is_valid_proof(host_challenge, answer.status, answer.body)
 
 
-def on_loop(running: RunningSidecar, what: Callable[[], object]) -> object:
+def on_loop(running: RunningSidecar, function: Callable[[], object]) -> object:
     """Call a function on the sidecar's event loop and return its result."""
     results: Queue[object] = Queue()
-    running.call(lambda: results.put(what()))
-    return results.get(timeout=PATIENCE)
+    running.call(lambda: results.put(function()))
+    return results.get(timeout=WAIT_TIMEOUT)
 
 
 @pytest.mark.parametrize("raw", [False, True])
-def test_the_agent_is_told_when_the_app_goes_and_is_back(raw: bool) -> None:
+def test_the_agent_is_notified_when_the_app_stops_and_returns(raw: bool) -> None:
     """3.7: the sidecar reports when its app stops and resumes accepting connections."""
-    told: Queue[bool] = Queue()
+    reports: Queue[bool] = Queue()
     app = Upstream(serve)
     app.refuse()
-    with sidecar(app.port, raw=raw, on_app=told.put) as running, running.connect() as client:
+    with sidecar(app.port, raw=raw, on_app=reports.put) as running, running.connect() as client:
         # This is reported before any announcement or request.
-        assert told.get_nowait() is False
+        assert reports.get_nowait() is False
         app.listen()
-        assert told.get(timeout=PATIENCE) is True
+        assert reports.get(timeout=WAIT_TIMEOUT) is True
         prove(client)
         client.send(GET)
         assert client.read_response().status == 200
@@ -54,47 +54,47 @@ def test_the_agent_is_told_when_the_app_goes_and_is_back(raw: bool) -> None:
             prove(other)
             other.send(GET)
             assert other.read_response().header("x-smartgw-answer") == NOT_SENT
-        assert told.get(timeout=PATIENCE) is False
+        assert reports.get(timeout=WAIT_TIMEOUT) is False
         app.listen()
-        assert told.get(timeout=PATIENCE) is True
-    assert told.empty()
+        assert reports.get(timeout=WAIT_TIMEOUT) is True
+    assert reports.empty()
     app.close()
 
 
-def test_an_app_that_goes_while_nobody_asks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_app_outage_is_detected_without_traffic(monkeypatch: pytest.MonkeyPatch) -> None:
     """3.7: the status shows the outage even though no request has failed."""
     monkeypatch.setattr("smartgw_hosts.sidecar.upstream.CONNECT_PROBE_INTERVAL", 0.05)
-    told: Queue[bool] = Queue()
+    reports: Queue[bool] = Queue()
     app = Upstream(serve)
-    with sidecar(app.port, on_app=told.put):
+    with sidecar(app.port, on_app=reports.put):
         app.kill()
-        assert told.get(timeout=PATIENCE) is False
+        assert reports.get(timeout=WAIT_TIMEOUT) is False
     app.close()
 
 
 def test_an_app_that_does_not_speak_http2() -> None:
     """3.7, 3.13: a sidecar that announces HTTP/2 reports whether its app supports it."""
-    told: Queue[bool] = Queue()
-    spoken = [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"\0\0\0\4\0\0\0\0\0"]
+    reports: Queue[bool] = Queue()
+    responses = [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"\0\0\0\4\0\0\0\0\0"]
 
     def script(connection: Connection) -> None:
-        connection.take(33)
-        connection.send(spoken[0])
+        connection.read_exactly(33)
+        connection.send(responses[0])
 
     app = Upstream(script)
-    with sidecar(app.port, http2=True, on_app=told.put) as running, running.connect() as client:
-        assert told.get_nowait() is False
+    with sidecar(app.port, http2=True, on_app=reports.put) as running, running.connect() as client:
+        assert reports.get_nowait() is False
         prove(client)
         client.send(bytes(33))
         assert client.receive()
-        assert told.empty()
-        del spoken[0]
-        assert told.get(timeout=PATIENCE) is True
+        assert reports.empty()
+        del responses[0]
+        assert reports.get(timeout=WAIT_TIMEOUT) is True
     app.close()
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD", "POST"])
-def test_raw_bytes_that_nobody_was_given(method: str) -> None:
+def test_a_raw_sidecar_reports_that_nothing_was_sent(method: str) -> None:
     """3.7: without an app, a raw sidecar sends the gateway an HTTP error that says so."""
     app = Upstream(serve)
     app.close()
@@ -128,11 +128,11 @@ def reset(connection: Connection, request: Request) -> None:
     ("script", "reason", "field"),
     [
         (None, "app_unreachable", NOT_SENT),
-        (each(close), "app_closed", "failed=upstream_reset; sent=full"),
-        (answering(b"no\r\n\r\n"), "app_malformed", "failed=upstream_malformed; sent=full"),
+        (per_request(close), "app_closed", "failed=upstream_reset; sent=full"),
+        (respond_raw(b"no\r\n\r\n"), "app_malformed", "failed=upstream_malformed; sent=full"),
     ],
 )
-def test_what_is_no_answer_of_the_app_is_marked(script: object, reason: str, field: str) -> None:
+def test_sidecar_errors_are_marked(script: object, reason: str, field: str) -> None:
     """3.7, 4.7: a gateway can distinguish sidecar errors from app responses and see what
     was sent.
     """
@@ -156,9 +156,9 @@ def test_what_is_no_answer_of_the_app_is_marked(script: object, reason: str, fie
         (b"DELETE / HTTP/1.1\r\nHost: s\r\n\r\n", "full"),
     ],
 )
-def test_a_read_that_an_app_left_unread_as_it_ended(head: bytes, sent: str) -> None:
+def test_a_read_request_that_an_exiting_app_left_unread(head: bytes, sent: str) -> None:
     """3.7: another host may retry it. A reset is not proof enough for a write or with a body."""
-    app = Upstream(each(reset))
+    app = Upstream(per_request(reset))
     with sidecar(app.port) as running, running.connect() as client:
         client.send(head)
         answer = client.read_response(head.split()[0].decode())
@@ -166,10 +166,10 @@ def test_a_read_that_an_app_left_unread_as_it_ended(head: bytes, sent: str) -> N
     app.close()
 
 
-def test_no_app_says_that_nothing_was_sent() -> None:
+def test_an_app_cannot_claim_that_nothing_was_sent() -> None:
     """3.5, 3.7: only the sidecar may set the header, so the app's copy is removed."""
     forged = b"HTTP/1.1 502 No\r\nX-Smartgw-Answer: " + NOT_SENT.encode()
-    app = Upstream(answering(forged + b"\r\nContent-Length: 2\r\n\r\nno"))
+    app = Upstream(respond_raw(forged + b"\r\nContent-Length: 2\r\n\r\nno"))
     with sidecar(app.port) as running, running.connect() as client:
         client.send(GET)
         answer = client.read_response()
@@ -177,25 +177,25 @@ def test_no_app_says_that_nothing_was_sent() -> None:
     app.close()
 
 
-def test_a_kept_connection_that_the_app_has_closed_is_not_used() -> None:
+def test_a_pooled_connection_that_the_app_closed_is_not_used() -> None:
     """3.7: an unsent request is not lost when the app exits."""
     ended = threading.Event()
 
     def script(connection: Connection) -> None:
         connection.request()
         connection.reply()
-        ended.wait(PATIENCE)
+        ended.wait(WAIT_TIMEOUT)
 
     app = Upstream(script)
     with sidecar(app.port) as running, running.connect() as client:
         client.send(GET)
         assert client.read_response().status == 200
 
-        def take_after_the_end() -> object:
+        def acquire_after_close() -> object:
             # The loop has not read the FIN yet.
             ended.set()
             time.sleep(0.3)
             return running.sidecar.pool.take()
 
-        assert on_loop(running, take_after_the_end) is None
+        assert on_loop(running, acquire_after_close) is None
     app.close()

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.hosts.tunnels import APP, AcceptedConnection, FakeTunnelGateway, run_tunnel_host
 from tests.support.http2 import Http2Client
-from tests.support.upstreams import Connection, Upstream, accept
+from tests.support.upstreams import Connection, Upstream, accept_websocket
 
 
 def app(connection: Connection) -> None:
@@ -17,12 +17,12 @@ def app(connection: Connection) -> None:
         target = request.raw_target
         if target == b"/early":
             connection.reply(b"too much", "413 Content Too Large")
-            connection.ended()
+            connection.wait_closed()
             return
         if target == b"/ws":
-            accept(connection, request)
+            accept_websocket(connection, request)
             while True:
-                connection.more()
+                connection.receive()
                 data, connection.buffer = bytes(connection.buffer), bytearray()
                 connection.send(data.upper())
         connection.read_body(request)
@@ -53,14 +53,14 @@ def test_requests_reach_the_app(tunnel: Http2Client, upstream: Upstream) -> None
     """13.2: each stream is one request to the app, with a body of any length."""
     assert tunnel.read_response(tunnel.request("/a?b=%2F")).body == b"GET 0"
     assert upstream.requests[-1].raw_target == b"/a?b=%2F"
-    assert upstream.requests[-1].one("host") == APP
+    assert upstream.requests[-1].header("host") == APP
     big = b"x" * 1_000_000
     assert tunnel.read_response(tunnel.request("/", "POST", body=big)).body == b"POST 1000000"
     sized = tunnel.request("/", "PUT", ("content-length", "5"), body=b"hello")
     assert tunnel.read_response(sized).body == b"PUT 5"
 
 
-def test_interim_answers_and_trailers_pass(tunnel: Http2Client) -> None:
+def test_interim_responses_and_trailers_are_relayed(tunnel: Http2Client) -> None:
     """13.9, 3.5: 1xx responses and trailers behave as they do for a direct host."""
     stream = tunnel.read_response(tunnel.request("/trailers"))
     assert [dict(head)[b":status"] for head in stream.interim] == [b"103"]
@@ -68,7 +68,7 @@ def test_interim_answers_and_trailers_pass(tunnel: Http2Client) -> None:
     assert stream.trailers == [(b"x-sum", b"1")]
 
 
-def test_an_early_answer_ends_the_upload(tunnel: Http2Client) -> None:
+def test_an_early_response_ends_the_upload(tunnel: Http2Client) -> None:
     """3.6: a response during an upload is delivered, and the rest of the body is canceled."""
     number = tunnel.request("/early", "POST", body=b"x", end=False)
     stream = tunnel.read_response(number)
@@ -101,7 +101,7 @@ def test_many_clients_that_leave_do_not_end_the_tunnel(
     assert tunnel.read_response(tunnel.request("/")).body == b"GET 0"
 
 
-def test_a_host_dials_again_after_an_answer_that_is_no_http(upstream: Upstream) -> None:
+def test_a_host_redials_after_a_non_http_response(upstream: Upstream) -> None:
     """13.7: the host reconnects even if another server briefly occupies the address."""
     gateway = FakeTunnelGateway()
     with run_tunnel_host(gateway, upstream.port):
@@ -113,7 +113,7 @@ def test_a_host_dials_again_after_an_answer_that_is_no_http(upstream: Upstream) 
             assert client.read_response(client.request("/")).body == b"GET 0"
 
 
-def test_a_host_that_ends_finishes_its_requests(upstream: Upstream) -> None:
+def test_a_stopping_host_finishes_its_requests(upstream: Upstream) -> None:
     """13.11: the host sends GOAWAY, finishes the requests in flight and then closes."""
     gateway = FakeTunnelGateway()
     with run_tunnel_host(gateway, upstream.port) as end, gateway.tunnel() as client:
@@ -125,7 +125,7 @@ def test_a_host_that_ends_finishes_its_requests(upstream: Upstream) -> None:
         client.receive_until(lambda: False)
 
 
-def test_a_host_tells_that_its_app_is_away() -> None:
+def test_a_host_reports_that_its_app_is_down() -> None:
     """3.7, 13.2: readiness is fixed per tunnel, so the host replaces the tunnel with a new one."""
     gateway = FakeTunnelGateway()
     with (
@@ -147,7 +147,7 @@ def test_a_host_tells_that_its_app_is_away() -> None:
                 assert third.read_response(third.request("/")).status == 200
 
 
-def test_a_host_ends_when_a_newer_process_runs(upstream: Upstream) -> None:
+def test_a_host_stops_when_a_newer_process_runs(upstream: Upstream) -> None:
     """13.3: the host reports that it was superseded and does not redial."""
     gateway = FakeTunnelGateway()
     with run_tunnel_host(gateway, upstream.port, superseded=True):

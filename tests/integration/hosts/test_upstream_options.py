@@ -23,7 +23,7 @@ from smartgw_hosts.tasks import cancel_and_wait
 from tests.support.gateway import wait_until
 from tests.support.hosts.sidecars import RunningSidecar, sidecar
 from tests.support.rules_clusters import TlsServer
-from tests.support.upstreams import Connection, Request, Upstream, each, serve
+from tests.support.upstreams import Connection, Request, Upstream, per_request, serve
 
 
 def get(running: RunningSidecar, target: str = "/", headers: str = "") -> int:
@@ -32,12 +32,12 @@ def get(running: RunningSidecar, target: str = "/", headers: str = "") -> int:
         return client.read_response("GET").status
 
 
-def checked(provider: Provider) -> CheckResult:
+def run_check(provider: Provider) -> CheckResult:
     return asyncio.run(check_app(provider, http2=False))
 
 
 def local_only(connection: Connection, request: Request) -> None:
-    local = request.one("host") == "localhost"
+    local = request.header("host") == "localhost"
     connection.reply(b"", "200 OK" if local else "403 Forbidden")
 
 
@@ -50,9 +50,9 @@ def fast_checks(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def tls_app(tmp_path: Path) -> Iterator[TlsServer]:
     """An https app at localhost with a certificate from a private CA, which is in ca.pem."""
-    authority = new_local_ca("private", "localhost", time.time())
-    (tmp_path / "ca.pem").write_bytes(authority.root)
-    server = TlsServer(tmp_path, authority)
+    ca = new_local_ca("private", "localhost", time.time())
+    (tmp_path / "ca.pem").write_bytes(ca.root)
+    server = TlsServer(tmp_path, ca)
     yield server
     server.upstream.close()
 
@@ -60,37 +60,37 @@ def tls_app(tmp_path: Path) -> Iterator[TlsServer]:
 def test_an_app_that_rejects_the_host_header_is_recognized(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    with closing(Upstream(each(local_only))) as app:
+    with closing(Upstream(per_request(local_only))) as app:
         address = read_app_address(app.address)
         plain = Provider(address, probe_host_header=True)
         with sidecar(app.port, provider=plain, on_app=lambda _: None) as running:
             assert get(running) == 403
             wait_until(lambda: "'shop.example' with status 403" in caplog.text)
         assert "--host-header localhost" in caplog.text
-        assert "--host-header localhost" in checked(plain).text
+        assert "--host-header localhost" in run_check(plain).text
 
         fixed = Provider(address, host_header="localhost", probe_host_header=True)
-        assert "--host-header" not in checked(fixed).text
+        assert "--host-header" not in run_check(fixed).text
         with sidecar(app.port, provider=fixed) as running:
             assert get(running, headers="X-Forwarded-Host: shop.example\r\n") == 200
-        assert app.requests[-1].one("x-forwarded-host") == "shop.example"
+        assert app.requests[-1].header("x-forwarded-host") == "shop.example"
 
 
 def test_an_app_that_rejects_every_request_gets_no_host_header_advice() -> None:
-    forbidden = each(lambda connection, _: connection.reply(b"", "403 Forbidden"))
+    forbidden = per_request(lambda connection, _: connection.reply(b"", "403 Forbidden"))
     with closing(Upstream(forbidden)) as app:
         provider = Provider(read_app_address(app.address), probe_host_header=True)
-        assert "--host-header" not in checked(provider).text
+        assert "--host-header" not in run_check(provider).text
 
 
 def test_a_pinned_key_replaces_certificate_verification(tls_app: TlsServer) -> None:
     port = tls_app.upstream.port
     address = read_app_address(f"https://127.0.0.1:{port}")
-    assert checked(Provider(address)).remedy.endswith(f"--upstream-key {tls_app.key}")
+    assert run_check(Provider(address)).remedy.endswith(f"--upstream-key {tls_app.key}")
 
-    wrong = Provider(address, pinned_keys=[bytes(32)])
-    assert "not pinned" in checked(wrong).text
-    with sidecar(port, provider=wrong) as running:
+    wrong_pin = Provider(address, pinned_keys=[bytes(32)])
+    assert "not pinned" in run_check(wrong_pin).text
+    with sidecar(port, provider=wrong_pin) as running:
         assert get(running) == 502
     assert tls_app.upstream.requests == []
 
@@ -98,7 +98,7 @@ def test_a_pinned_key_replaces_certificate_verification(tls_app: TlsServer) -> N
     with sidecar(port, provider=pinned) as running:
         assert get(running, headers="Cookie: session=1\r\n") == 200
     (request,) = tls_app.upstream.requests
-    assert (request.one("cookie"), request.one("host")) == ("session=1", "shop.example")
+    assert (request.header("cookie"), request.header("host")) == ("session=1", "shop.example")
 
 
 @pytest.mark.parametrize(("name", "status"), [("localhost", 200), ("127.0.0.1", 502)])
@@ -124,7 +124,7 @@ def test_an_unhealthy_app_gets_no_traffic(failure: str) -> None:
         elif failure == "status":
             connection.reply(b"", "503 Loading")
 
-    with closing(Upstream(each(respond))) as app:
+    with closing(Upstream(per_request(respond))) as app:
         provider = Provider(read_app_address(app.address), check="/healthz")
         with sidecar(app.port, provider=provider, on_app=reported.append) as running:
             assert get(running, "/early") == 502
@@ -134,7 +134,7 @@ def test_an_unhealthy_app_gets_no_traffic(failure: str) -> None:
             healthy.clear()
             wait_until(lambda: not reported[-1])
             assert get(running, "/late") == 502
-        assert "fails its health check" in checked(provider).text
+        assert "fails its health check" in run_check(provider).text
         assert {request.raw_target for request in app.requests} == {b"/", b"/healthz"}
 
 
@@ -142,7 +142,7 @@ def test_an_unhealthy_app_gets_no_traffic(failure: str) -> None:
 def test_deployment_servers_get_the_options_and_their_own_health(tmp_path: Path) -> None:
     (tmp_path / "key").write_text("secret")
     header = "x-smartgw-deployment: canary\r\n"
-    with closing(Upstream(serve)) as app, closing(Upstream(each(local_only))) as canary:
+    with closing(Upstream(serve)) as app, closing(Upstream(per_request(local_only))) as canary:
         provider = Provider(
             read_app_address(app.address),
             [HeaderFile(b"Authorization", tmp_path / "key")],
@@ -154,9 +154,9 @@ def test_deployment_servers_get_the_options_and_their_own_health(tmp_path: Path)
             app.port, provider=provider, deployments=servers, on_app=lambda _: None
         ) as running:
             wait_until(lambda: get(running, "/v1", header) == 200)
-            assert {one.raw_target for one in canary.requests} == {b"/healthz", b"/base/v1"}
-            assert {one.one("authorization") for one in canary.requests} == {"Bearer secret"}
-            canary.script = each(lambda connection, _: connection.reply(b"", "503 Loading"))
+            assert {request.raw_target for request in canary.requests} == {b"/healthz", b"/base/v1"}
+            assert {request.header("authorization") for request in canary.requests} == {"Bearer secret"}
+            canary.script = per_request(lambda connection, _: connection.reply(b"", "503 Loading"))
             wait_until(lambda: get(running, "/v1", header) == 502)
             wait_until(lambda: get(running) == 200)
 
@@ -164,7 +164,7 @@ def test_deployment_servers_get_the_options_and_their_own_health(tmp_path: Path)
 @pytest.mark.usefixtures("fast_checks")
 def test_a_host_is_ready_while_any_of_its_servers_is_up() -> None:
     header = "x-smartgw-deployment: canary\r\n"
-    loading = each(lambda connection, _: connection.reply(b"", "503 Loading"))
+    loading = per_request(lambda connection, _: connection.reply(b"", "503 Loading"))
     reported: list[bool] = []
     with (
         closing(Upstream(loading)) as app,
@@ -269,7 +269,7 @@ def test_a_hostname_that_does_not_resolve_is_reported(
 
     asyncio.run(watch_once())
     assert "gpu.example:443 has a hostname that does not resolve" in caplog.text
-    assert "does not resolve" in checked(provider).text
+    assert "does not resolve" in run_check(provider).text
 
 
 def test_check_tests_every_named_server(capsys: pytest.CaptureFixture[str]) -> None:

@@ -28,19 +28,19 @@ from tests.bench.cases import (
     BEST_CASE,
     CASES,
     DIRECT,
-    FEW,
+    FEW_ROUTES,
     HOT_HOSTS,
     IDLE,
-    MANY,
+    MANY_ROUTES,
     MANY_HOSTS,
-    MOST_APPS,
+    MAX_APPS_PER_HOST,
     NAMES,
     TUNNEL,
     VARIED,
     VARIED_PATH,
     VARIED_SIZES,
-    Crowd,
-    chosen,
+    ScaleCase,
+    select_names,
 )
 from tests.bench.load import (
     Load,
@@ -53,8 +53,8 @@ from tests.bench.load import (
     rotation_script,
     write_result,
 )
-from tests.bench.measure import say
-from tests.bench.ours import clusters_of
+from tests.bench.measure import report_progress
+from tests.bench.ours import other_cluster_ids
 from tests.bench.proc import busy_seconds
 from tests.bench.proxies import PROXIES, nginx_command
 from tests.bench.rig import upstream_conf
@@ -85,13 +85,13 @@ ERRORS = """\
 
 
 @pytest.mark.parametrize(("middle", "errors"), [("", 0), (ERRORS, 27)])
-def test_what_wrk_prints_is_read(middle: str, errors: int) -> None:
+def test_wrk_output_is_parsed(middle: str, errors: int) -> None:
     """12.7: the result has the rate, p50, p99 and error count."""
     assert parse_wrk(WRK + middle + TOTALS) == Result(54321, 27160.5, 850.0, 4250.0, errors)
 
 
 @pytest.mark.parametrize("text", ["", "unable to connect to 127.0.0.1:1", WRK, TOTALS])
-def test_a_run_without_all_figures_failed(text: str) -> None:
+def test_incomplete_output_is_an_error(text: str) -> None:
     """12.7: missing values are never invented."""
     with pytest.raises(LoadFailed):
         parse_wrk(text)
@@ -101,13 +101,13 @@ def test_a_run_without_all_figures_failed(text: str) -> None:
     ("text", "value"),
     [("71.00us", 71.0), ("1.20ms", 1200.0), ("2.00s", 2e6), ("1.50m", 90e6), ("1.00h", 3.6e9)],
 )
-def test_times_of_wrk_are_read(text: str, value: float) -> None:
+def test_wrk_durations_are_parsed(text: str, value: float) -> None:
     """12.7: durations are converted to microseconds from any unit."""
     assert microseconds(text) == value
 
 
 @pytest.mark.parametrize("text", ["", "71", "us", "1.2 ms", "-nan"])
-def test_what_is_no_time_is_refused(text: str) -> None:
+def test_an_invalid_duration_is_rejected(text: str) -> None:
     """12.7: missing values are never invented."""
     with pytest.raises(LoadFailed):
         microseconds(text)
@@ -128,7 +128,7 @@ def samples(*values: tuple[float, float]) -> list[Sample]:
 
 
 @pytest.mark.parametrize(
-    ("values", "cpu", "counted", "aside", "noisy"),
+    ("values", "cpu", "counted", "discarded", "noisy"),
     [
         ([(10, 0.0)], 10, 1, 0, False),
         ([(10, 0.9)], 10, 1, 0, True),
@@ -137,13 +137,13 @@ def samples(*values: tuple[float, float]) -> list[Sample]:
         ([(50, 0.8), (10, 0.0), (40, 0.7), (12, 0.3), (30, 0.5)], 12, 3, 2, True),
     ],
 )
-def test_busy_samples_are_set_aside(
-    values: Sequence[tuple[float, float]], cpu: float, counted: int, aside: int, noisy: bool
+def test_noisy_samples_are_discarded(
+    values: Sequence[tuple[float, float]], cpu: float, counted: int, discarded: int, noisy: bool
 ) -> None:
     """12.7: results are medians. Samples taken on a busy machine are discarded and counted."""
     result = row("get-1k-c1", "nginx", samples(*values))
-    found = (result.cpu_us, result.samples, result.set_aside, result.noisy)
-    assert found == (cpu, counted, aside, noisy)
+    actual = (result.cpu_us, result.samples, result.set_aside, result.noisy)
+    assert actual == (cpu, counted, discarded, noisy)
     assert result.cpu_us_min is not None
     assert result.cpu_us_max is not None
     assert result.cpu_us_min <= cpu <= result.cpu_us_max
@@ -170,10 +170,10 @@ ROWS = [
 def test_ratios_are_against_the_best_variant() -> None:
     """12.7: ratios are relative to the best nginx variant and to Caddy."""
     text = report.case_table(ROWS, "get-1k-c1")
-    ours = next(line for line in text.splitlines() if line.startswith("| smartgw"))
-    assert [cell.strip() for cell in ours.split("|")][4:6] == ["1.50", "0.30"]
-    assert "2 set aside" in ours
-    assert "3 errors" in ours
+    smartgw_row = next(line for line in text.splitlines() if line.startswith("| smartgw"))
+    assert [cell.strip() for cell in smartgw_row.split("|")][4:6] == ["1.50", "0.30"]
+    assert "2 set aside" in smartgw_row
+    assert "3 errors" in smartgw_row
     assert "| smartgw | 1.50 | 3.00 |" in report.case_table(ROWS, IDLE)
 
 
@@ -184,24 +184,24 @@ def test_the_overview_has_a_line_for_each_case() -> None:
     assert lines[4] == "| get-1k-c32 |  |  | 25.0 |  |  |  |  |"
 
 
-def test_the_json_has_the_members_of_the_contract() -> None:
+def test_the_json_has_the_fields_in_the_contract() -> None:
     """12.7: it has the machine, and rows with case, proxy, cpu_us, rps, p50_us, p99_us, rss_mib."""
     results = report.results({"cores": "2"}, ROWS)
     rows = results["rows"]
     assert results["machine"] == {"cores": "2"}
     assert isinstance(rows, list)
-    members = {"case", "proxy", "cpu_us", "rps", "p50_us", "p99_us", "rss_mib"}
-    assert all(members <= set(row) for row in rows)
+    fields = {"case", "proxy", "cpu_us", "rps", "p50_us", "p99_us", "rss_mib"}
+    assert all(fields <= set(row) for row in rows)
 
 
 def test_only_what_is_between_the_markers_is_replaced() -> None:
     """12.7: the command generates the tables in the docs."""
     page = f"before\n{report.BEGIN}\nold\n{report.END}\nafter\n"
-    fresh = report.replaced(page, "new\n")
+    fresh = report.replace_section(page, "new\n")
     assert fresh == f"before\n{report.BEGIN}\n\nnew\n\n{report.END}\nafter\n"
-    assert report.replaced(fresh, "new\n") == fresh
+    assert report.replace_section(fresh, "new\n") == fresh
     with pytest.raises(ValueError, match="bench: begin"):
-        report.replaced("no markers", "new")
+        report.replace_section("no markers", "new")
 
 
 CHART_ROWS = [Row(case, proxy, cpu_us=50.0) for case in plot.CASES for proxy in plot.PROXIES]
@@ -231,7 +231,7 @@ def chart_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Path, 
     page = Path(shutil.copy(bench.PAGE, tmp_path))
     picture = tmp_path / "chart.svg"
     monkeypatch.setattr(bench, "PAGE", page)
-    monkeypatch.setattr(bench, "PICTURE", picture)
+    monkeypatch.setattr(bench, "CHART_FILE", picture)
     return page, picture
 
 
@@ -270,9 +270,9 @@ def test_misleading_results_are_not_published(
 
 
 def test_progress_is_printed_without_a_terminal(capsys: pytest.CaptureFixture[str]) -> None:
-    say("round 1")
-    say("round 2")
-    say("", lasting=True)
+    report_progress("round 1")
+    report_progress("round 2")
+    report_progress("", persistent=True)
     assert capsys.readouterr() == ("", "round 1\nround 2\n")
 
 
@@ -282,14 +282,14 @@ async def test_wrk_sends_different_headers_in_every_varied_request(tmp_path: Pat
     (case,) = (case for case in CASES if case.name == VARIED)
     script = tmp_path / "varied.lua"
     script.write_text(case_script(case))
-    wanted = 5_000
+    request_count = 5_000
     received: asyncio.Future[list[bytes]] = asyncio.get_running_loop().create_future()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         # wrk opens and closes one connection without a request to probe the address.
         with contextlib.closing(writer), contextlib.suppress(asyncio.IncompleteReadError):
             heads = []
-            for _ in range(wanted):
+            for _ in range(request_count):
                 heads.append(await reader.readuntil(b"\r\n\r\n"))
                 writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
             server.close()
@@ -300,7 +300,7 @@ async def test_wrk_sends_different_headers_in_every_varied_request(tmp_path: Pat
         with Load(replace(case, connections=1), port, 60, script):
             heads = await asyncio.wait_for(received, 60)
     request_lines, header_blocks = zip(*(head.split(b"\r\n", 1) for head in heads), strict=True)
-    assert len(set(request_lines)) == len(set(header_blocks)) == wanted
+    assert len(set(request_lines)) == len(set(header_blocks)) == request_count
     assert all(line.startswith(f"GET {VARIED_PATH}".encode()) for line in request_lines)
     for name in (b"Host:", b"User-Agent:", b"Cookie:", b"Referer:", b"traceparent:"):
         assert all(block.count(name) == 1 for block in header_blocks)
@@ -344,16 +344,16 @@ def test_the_history_has_one_column_for_each_release() -> None:
 def test_more_clusters_forward_more() -> None:
     """12.7, 4.1: two clusters forward half of their requests, so they serve less than twice."""
     rows = [Row(DIRECT, "smartgw", cpu_us=20.0), Row(DIRECT, "smartgw_forward-32", cpu_us=40.0)]
-    _, _, one, two, *_ = report.clusters(rows).splitlines()
-    assert one == "| 1 | 0 % | 20.0 | 1.00 |"
-    assert two.startswith("| 2 | 50 % | 30.0 | 1.3")
+    _, _, one_cluster, two_clusters, *_ = report.clusters(rows).splitlines()
+    assert one_cluster == "| 1 | 0 % | 20.0 | 1.00 |"
+    assert two_clusters.startswith("| 2 | 50 % | 30.0 | 1.3")
 
 
 def test_names_choose_cases_and_proxies() -> None:
     """12.7: the arguments of `./run bench [names]` select what is measured."""
     names = [proxy.name for proxy in PROXIES]
-    assert chosen(["get-1k-c*"], NAMES) == ("get-1k-c1", "get-1k-c32", "get-1k-c256")
-    assert chosen(["haproxy*", "caddy"], names) == ("haproxy", "haproxy_tuned", "caddy")
+    assert select_names(["get-1k-c*"], NAMES) == ("get-1k-c1", "get-1k-c32", "get-1k-c256")
+    assert select_names(["haproxy*", "caddy"], names) == ("haproxy", "haproxy_tuned", "caddy")
     assert arguments(["get-1k-c1", "nginx*", "--quick"]).quick
 
 
@@ -361,7 +361,7 @@ def test_names_choose_cases_and_proxies() -> None:
     "argv",
     [["get-2k"], ["--rounds", "0"], ["--seconds", "61"], ["--docs", "nginx"], ["--chart", "nginx"]],
 )
-def test_wrong_usage_is_refused(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_usage_errors_are_rejected(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     """12.4: the command exits with code 2 and shows the valid usage."""
     with pytest.raises(SystemExit) as end:
         arguments(argv)
@@ -369,18 +369,18 @@ def test_wrong_usage_is_refused(argv: list[str], capsys: pytest.CaptureFixture[s
     assert capsys.readouterr().err
 
 
-@pytest.mark.parametrize("crowd", [FEW, MANY, MANY_HOSTS], ids=lambda crowd: crowd.name)
-def test_a_crowd_has_as_many_hosts_and_routes_as_it_says(crowd: Crowd) -> None:
+@pytest.mark.parametrize("crowd", [FEW_ROUTES, MANY_ROUTES, MANY_HOSTS], ids=lambda crowd: crowd.name)
+def test_each_fleet_has_its_stated_number_of_hosts_and_routes(crowd: ScaleCase) -> None:
     """12.7: the benchmark covers up to 100,000 routes and hosts."""
     apps = [app for apps in crowd.apps for app in apps]
     assert len(crowd.apps) == crowd.hosts
     assert len(apps) == len(set(apps)) == crowd.routes == len(crowd.hostnames)
-    assert all(1 <= len(apps) <= MOST_APPS for apps in crowd.apps)
-    assert len(crowd.asked) == sum(map(len, crowd.apps[:HOT_HOSTS]))
-    assert set(crowd.asked) <= set(crowd.hostnames)
+    assert all(1 <= len(apps) <= MAX_APPS_PER_HOST for apps in crowd.apps)
+    assert len(crowd.requested_hostnames) == sum(map(len, crowd.apps[:HOT_HOSTS]))
+    assert set(crowd.requested_hostnames) <= set(crowd.hostnames)
 
 
-def test_wrk_asks_the_hostnames_in_turn() -> None:
+def test_wrk_rotates_through_the_hostnames() -> None:
     """12.7: requests are spread across all routes and hosts."""
     assert 'names = {"a.test","b.test"}' in rotation_script(["a.test", "b.test"])
 
@@ -440,7 +440,7 @@ def test_forwards_are_compared_with_a_local_request() -> None:
     assert report.forwards(rows[:1]) == ""
 
 
-def test_a_host_that_dials_is_compared_with_a_direct_one() -> None:
+def test_a_tunnel_host_is_compared_with_a_direct_host() -> None:
     """12.7, 13: shows the gateway's extra cost within the same run."""
     rows = [Row(DIRECT, "smartgw", cpu_us=20.0), Row(TUNNEL, "smartgw", cpu_us=30.0)]
     assert " 1.50 times " in report.tunnel(rows)
@@ -448,13 +448,13 @@ def test_a_host_that_dials_is_compared_with_a_direct_one() -> None:
 
 
 @pytest.mark.parametrize(("count", "dead_owner"), [(2, False), (32, False), (3, True)])
-def test_the_right_cluster_owns_the_app_that_is_asked_for(count: int, dead_owner: bool) -> None:
+def test_the_intended_cluster_owns_the_requested_app(count: int, dead_owner: bool) -> None:
     """4.1: the benchmark measures a forward, or a failover when the owner is down."""
-    entry, *others = clusters_of("bench", count, dead_owner=dead_owner)
+    entry, *others = other_cluster_ids("bench", count, dead_owner=dead_owner)
     assert owner(APP, ["bench", entry, *others]) == (others[0] if dead_owner else "bench")
 
 
-def test_the_limiters_share_is_told() -> None:
+def test_the_rate_limiter_cost_is_reported() -> None:
     """12.7: if the per-request cost of rate limits was measured, it follows the tables."""
     cost = {"memory": 0.81, "shared": 4.4, "store": 9.62, "trips": 0.069}
     text = report.limiter(cost)

@@ -32,27 +32,27 @@ Statistics:
 """
 
 
-def test_what_dnsperf_prints_is_read() -> None:
+def test_dnsperf_output_is_parsed() -> None:
     """12.7: the result has queries, rate and errors (lost queries and unexpected rcodes)."""
     assert parse_dnsperf(DNSPERF) == Load(51_230, 51_208.901972, 234)
 
 
 @pytest.mark.parametrize("text", ["", "Error: unable to connect", DNSPERF[:120]])
-def test_a_run_without_all_figures_failed(text: str) -> None:
+def test_incomplete_output_is_an_error(text: str) -> None:
     """12.7: missing values are never invented."""
     with pytest.raises(LoadFailed):
         parse_dnsperf(text)
 
 
-def test_fresh_names_are_never_asked_for_again() -> None:
+def test_fresh_names_are_never_repeated() -> None:
     """12.7: no name appears in two rounds, and dnsperf reads the list only once."""
-    one, two = (set(islice(questions(FRESH, 1, turn), 1_000)) for turn in (1, 2))
-    assert len(one) == len(two) == 1_000
-    assert not one & two
+    first_round, second_round = (set(islice(questions(FRESH, 1, round_number), 1_000)) for round_number in (1, 2))
+    assert len(first_round) == len(second_round) == 1_000
+    assert not first_round & second_round
     assert command(FRESH, 53, 2, Path("q"))[-2:] == ["-n", "1"]
 
 
-def test_repeated_names_are() -> None:
+def test_repeated_names_are_the_same_in_every_round() -> None:
     """12.7: the same hostnames are queried until the time is up."""
     assert list(questions(REPEATED, 1, 1)) == list(questions(REPEATED, 2, 9))
     assert "-n" not in command(REPEATED, 53, 2, Path("q"))
@@ -100,22 +100,22 @@ def test_names_choose_cases_and_servers(
     assert run.has_http == http
 
 
-def test_what_is_missing_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_programs_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """12.7: a missing program is reported with install instructions, and the rest still runs."""
     cores = Cores.of_this_process()
     monkeypatch.setenv("PATH", str(tmp_path))
     pace = Pace(1, 1, 0.0)
-    found = dns_stage.measured(tmp_path, cores, CASES, SERVERS, pace, 0.0)
-    assert found == ([], {"dnsperf": "apt-get install -y dnsperf"})
+    result = dns_stage.measure_dns(tmp_path, cores, CASES, SERVERS, pace, 0.0)
+    assert result == ([], {"dnsperf": "apt-get install -y dnsperf"})
 
 
 @pytest.mark.needs("dnsperf")
-def test_ours_is_measured(tmp_path: Path) -> None:
+def test_the_smartgw_server_is_measured(tmp_path: Path) -> None:
     """12.7: CPU per query is measured, and there are no wrong answers."""
-    (ours,) = (server for server in SERVERS if server.name == "smartgw")
+    (smartgw_server,) = (server for server in SERVERS if server.name == "smartgw")
     cores, pace = Cores.of_this_process(), Pace(1, 1, 0.0)
     deadline = time.monotonic() + 60
-    rows, skipped = dns_stage.measured(tmp_path, cores, (REPEATED, SIGNED), [ours], pace, deadline)
+    rows, skipped = dns_stage.measure_dns(tmp_path, cores, (REPEATED, SIGNED), [smartgw_server], pace, deadline)
     assert skipped == {}
     assert [(row.case, row.proxy, row.errors) for row in rows] == [
         (case.name, "smartgw", 0) for case in (REPEATED, SIGNED)

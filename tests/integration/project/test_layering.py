@@ -82,7 +82,7 @@ IO_CALLS = {"open", "print", "input", "now", "utcnow", "today", "read_text", "re
 
 
 @pytest.fixture(autouse=True, scope="module")
-def trees_are_no_garbage() -> Iterator[None]:
+def pause_garbage_collection() -> Iterator[None]:
     """Disable garbage collection, which makes parsing all sources three times faster."""
     gc.disable()
     yield
@@ -114,19 +114,19 @@ def tree(path: Path) -> ast.Module:
 @functools.cache
 def imports(path: Path) -> frozenset[str]:
     """Return the full names of the modules that a file imports when it runs."""
-    return frozenset(name for node in statements(path, _for_types) for name in _imported(node))
+    return frozenset(name for node in statements(path, _is_type_checking_block) for name in _imported(node))
 
 
 def statements(path: Path, skip: Callable[[ast.AST], bool] = lambda _: False) -> Iterator[ast.AST]:
     """Walk the statements of a file, skipping the far more numerous expressions."""
-    left: list[ast.AST] = [tree(path)]
-    for node in left:
+    pending: list[ast.AST] = [tree(path)]
+    for node in pending:
         yield node
         for block in ("body", "orelse", "finalbody", "handlers", "cases"):
-            left += (child for child in getattr(node, block, ()) if not skip(child))
+            pending += (child for child in getattr(node, block, ()) if not skip(child))
 
 
-def _for_types(node: ast.AST) -> bool:
+def _is_type_checking_block(node: ast.AST) -> bool:
     return (
         isinstance(node, ast.If)
         and isinstance(node.test, ast.Name)
@@ -146,8 +146,8 @@ def _imported(node: ast.AST) -> set[str]:
 def test_every_library_is_covered_by_the_import_contract() -> None:
     """import-linter restricts only the libraries that it is given, so a new one must be listed."""
     config = tomllib.loads((REPO / "pyproject.toml").read_text())["tool"]["importlinter"]
-    (contract,) = (each for each in config["contracts"] if each["id"] == "libraries")
-    imported = {name.partition(".")[0] for _, _, path in MODULES for name in _named(path)}
+    (contract,) = (entry for entry in config["contracts"] if entry["id"] == "libraries")
+    imported = {name.partition(".")[0] for _, _, path in MODULES for name in _all_imports(path)}
     libraries = imported - sys.stdlib_module_names - PACKAGES.keys()
     assert libraries <= set(contract["forbidden_modules"])
 
@@ -162,9 +162,9 @@ def test_optional_libraries_are_imported_lazily() -> None:
 
 def test_a_pure_module_does_no_io() -> None:
     """Decision logic takes the time and nonces as arguments, and returns what to do."""
-    found = {module: _io_in(path) for _, module, path in MODULES if not does_io(module)}
-    wrong = {module: names for module, names in found.items() if names}
-    assert wrong == {}, "move the I/O out, or add the module to DOES_IO"
+    io_names = {module: _io_in(path) for _, module, path in MODULES if not does_io(module)}
+    violations = {module: names for module, names in io_names.items() if names}
+    assert violations == {}, "move the I/O out, or add the module to DOES_IO"
 
 
 def _io_in(path: Path) -> set[str]:
@@ -173,22 +173,22 @@ def _io_in(path: Path) -> set[str]:
     for module in {part.rpartition(".")[0] for part in imports(path) & PURE_PARTS}:
         if not any(name.startswith(f"{module}.") for name in names):
             names -= {module}
-    found = {n for n in names for m in IO_MODULES if n == m or n.startswith(f"{m}.")}
+    io_names = {n for n in names for m in IO_MODULES if n == m or n.startswith(f"{m}.")}
     # `from package import module` also names the package, whose __init__.py may hold nothing.
     parents = {name.rpartition(".")[0] for name in names & NAMES}
-    found |= {name for name in (names & NAMES) - parents if does_io(name)}
+    io_names |= {name for name in (names & NAMES) - parents if does_io(name)}
     calls = {
         node.func.attr if isinstance(node.func, ast.Attribute) else getattr(node.func, "id", "")
         for node in ast.walk(tree(path))
         if isinstance(node, ast.Call)
     }
-    return found | (calls & IO_CALLS)
+    return io_names | (calls & IO_CALLS)
 
 
 def test_no_module_is_part_of_an_import_cycle() -> None:
     """Covers what the `cycles` contract misses: its skipped packages and `__init__.py` files."""
     graph = {
-        module: (imports(path) if module in TYPE_CYCLES else _named(path)) & NAMES - {module}
+        module: (imports(path) if module in TYPE_CYCLES else _all_imports(path)) & NAMES - {module}
         for _, module, path in MODULES
     }
     try:
@@ -197,7 +197,7 @@ def test_no_module_is_part_of_an_import_cycle() -> None:
         pytest.fail(f"import cycle: {' <- '.join(error.args[1])}")
 
 
-def _named(path: Path) -> set[str]:
+def _all_imports(path: Path) -> set[str]:
     """Return every name that a file imports, at any level."""
     return {name for node in statements(path) for name in _imported(node)}
 
@@ -276,19 +276,19 @@ def test_init_files_are_only_in_the_packages() -> None:
     assert [p for p in paths if not any(p.is_relative_to(root) for root in roots)] == []
 
 
-def test_modules_that_are_named_exist() -> None:
+def test_referenced_modules_exist() -> None:
     """Every module that a docstring or comment refers to must exist."""
     modules = {path.name for path in SOURCES}
-    wrong = {
-        str(path.relative_to(REPO)): left
+    violations = {
+        str(path.relative_to(REPO)): pending
         for path in SOURCES
         if "tests" not in path.relative_to(REPO).parts
-        and (left := set(re.findall(r"\b[a-z_0-9]+\.py\b", path.read_text())) - modules)
+        and (pending := set(re.findall(r"\b[a-z_0-9]+\.py\b", path.read_text())) - modules)
     }
-    assert wrong == {}
+    assert violations == {}
 
 
-def test_errors_that_are_named_exist() -> None:
+def test_referenced_exceptions_exist() -> None:
     """Every exception that a docstring names must exist."""
     errors = {name for name in vars(builtins) if name[0].isupper()}
     for path in SOURCES:
@@ -297,33 +297,33 @@ def test_errors_that_are_named_exist() -> None:
                 errors.add(node.name)
             elif isinstance(node, ast.Import | ast.ImportFrom):
                 errors.update(name.name for name in node.names)
-    wrong = {
-        str(path.relative_to(REPO)): left
+    violations = {
+        str(path.relative_to(REPO)): pending
         for path in SOURCES
-        if (left := set(re.findall(r"\b[Rr]aises ([A-Z]\w+)", path.read_text())) - errors)
+        if (pending := set(re.findall(r"\b[Rr]aises ([A-Z]\w+)", path.read_text())) - errors)
     }
-    assert wrong == {}
+    assert violations == {}
 
 
-def test_no_test_asserts_what_the_machine_decides() -> None:
+def test_no_test_asserts_an_upper_bound_on_time() -> None:
     """Upper bounds depend on the machine and belong in `./run prove`. Lower bounds are fine."""
-    wrong: dict[str, list[int]] = {}
+    violations: dict[str, list[int]] = {}
     for path in SOURCES:
-        if path.name.startswith("test_") and (found := [*_at_most(path)]):
-            wrong[str(path.relative_to(REPO))] = found
-    assert wrong == {}, "compare with something else of the same run, or count"
+        if path.name.startswith("test_") and (io_names := [*_time_limit_assertions(path)]):
+            violations[str(path.relative_to(REPO))] = io_names
+    assert violations == {}, "compare with something else of the same run, or count"
 
 
-def _at_most(path: Path) -> Iterator[int]:
+def _time_limit_assertions(path: Path) -> Iterator[int]:
     """Yield the lines with an upper bound on time, such as `assert time.monotonic() - start
     < 2`.
     """
     for node in statements(path):
         if isinstance(node, ast.Assert):
-            for compared in ast.walk(node.test):
-                if isinstance(compared, ast.Compare):
-                    sides = [compared.left, *compared.comparators]
-                    for less, more, sign in zip(sides, sides[1:], compared.ops, strict=False):
-                        later = less if isinstance(sign, ast.Lt | ast.LtE) else more
+            for comparison in ast.walk(node.test):
+                if isinstance(comparison, ast.Compare):
+                    operands = [comparison.left, *comparison.comparators]
+                    for lhs, rhs, sign in zip(operands, operands[1:], comparison.ops, strict=False):
+                        later = lhs if isinstance(sign, ast.Lt | ast.LtE) else rhs
                         if "time.monotonic() - " in ast.unparse(later):
                             yield node.lineno

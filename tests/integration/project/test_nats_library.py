@@ -21,10 +21,10 @@ def test_only_the_tested_minor_version_is_allowed(path: str) -> None:
 
 @pytest.mark.parametrize("name", ["_process_pong", "_process_msg", "_connect_command"])
 def test_the_overridden_methods_exist(name: str) -> None:
-    ours = vars(NatsConnection)[name]
-    theirs = getattr(Client, name)
-    assert inspect.iscoroutinefunction(ours) == inspect.iscoroutinefunction(theirs)
-    assert len(inspect.signature(ours).parameters) == len(inspect.signature(theirs).parameters)
+    override = vars(NatsConnection)[name]
+    original = getattr(Client, name)
+    assert inspect.iscoroutinefunction(override) == inspect.iscoroutinefunction(original)
+    assert len(inspect.signature(override).parameters) == len(inspect.signature(original).parameters)
 
 
 async def test_the_private_attributes_exist() -> None:

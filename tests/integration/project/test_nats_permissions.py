@@ -23,8 +23,8 @@ from smartgw_hosts.nats_client.client import NatsClient
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.nats_keys import make_key
 from tests.support.paths import REPO
-from tests.support.servers import PATIENCE, Nats, find_binary
-from tests.support.state_stores import OneGateway, until
+from tests.support.servers import WAIT_TIMEOUT, Nats, find_binary
+from tests.support.state_stores import GatewayStore, until
 
 EXAMPLE = REPO / "infra/nats/nats.conf"
 USERS = ("gateway", "shop-1", "shop-2")
@@ -32,7 +32,7 @@ USERS = ("gateway", "shop-1", "shop-2")
 
 
 @dataclass(frozen=True, slots=True)
-class ClosedBus:
+class SecuredNats:
     """The running server, and the seed of each user."""
 
     url: str
@@ -41,21 +41,21 @@ class ClosedBus:
     async def connect(self, user: str, errors: list[str]) -> Client:
         """Connect as a user. Errors from the server are appended to `errors`."""
 
-        async def note(error: Exception) -> None:
+        async def record_error(error: Exception) -> None:
             errors.append(str(error))
 
         return await nats.connect(
             self.url,
             nkeys_seed_str=self.seeds[user],
-            error_cb=note,
+            error_cb=record_error,
             allow_reconnect=False,
         )
 
 
-async def refusal(errors: list[str], what: str) -> None:
+async def wait_for_error(errors: list[str], expected: str) -> None:
     """Wait for an error from the server, which the client reports from a separate task."""
-    async with asyncio.timeout(PATIENCE):
-        while not any(what in error.lower() for error in errors):  # noqa: ASYNC110 - polling a list
+    async with asyncio.timeout(WAIT_TIMEOUT):
+        while not any(expected in error.lower() for error in errors):  # noqa: ASYNC110 - polling a list
             await asyncio.sleep(0.01)
 
 
@@ -67,7 +67,7 @@ def users(tmp_path_factory: pytest.TempPathFactory) -> dict[str, tuple[str, str]
 
 
 @pytest.fixture
-async def bus(tmp_path: Path, users: dict[str, tuple[str, str]]) -> AsyncIterator[ClosedBus]:
+async def secured_nats(tmp_path: Path, users: dict[str, tuple[str, str]]) -> AsyncIterator[SecuredNats]:
     text = EXAMPLE.read_text()
     keys = re.findall(r"\bU[A-Z2-7]{55}\b", text)
     assert len(keys) == len(USERS)
@@ -76,17 +76,17 @@ async def bus(tmp_path: Path, users: dict[str, tuple[str, str]]) -> AsyncIterato
     text = re.sub(r"^listen:.*$", "", text, flags=re.MULTILINE)
     text = text.replace("/var/lib/nats", str(tmp_path / "jetstream"))
     async with Nats(text) as server:
-        yield ClosedBus(server.url, {user: seed for user, (_, seed) in users.items()})
+        yield SecuredNats(server.url, {user: seed for user, (_, seed) in users.items()})
 
 
 def test_a_real_server_accepts_the_example() -> None:
     """Operations: `nats-server -t -c infra/nats/nats.conf` says that the file is valid."""
     binary = find_binary("nats-server", "SMARTGW_NATS_SERVER")
-    done = subprocess.run([binary, "-t", "-c", str(EXAMPLE)], capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
+    result = subprocess.run([binary, "-t", "-c", str(EXAMPLE)], capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
 
 
-def test_a_seed_is_its_owners_and_never_overwritten(tmp_path: Path) -> None:
+def test_a_seed_file_is_private_and_never_overwritten(tmp_path: Path) -> None:
     """Operations: nkey.py writes the seed with mode 0600 and does not overwrite a file."""
     path = tmp_path / "bus.seed"
     key = make_key(path)
@@ -96,13 +96,13 @@ def test_a_seed_is_its_owners_and_never_overwritten(tmp_path: Path) -> None:
         make_key(path)
 
 
-async def test_the_gateway_hears_a_host(bus: ClosedBus) -> None:
+async def test_the_gateway_receives_host_messages(secured_nats: SecuredNats) -> None:
     """1.1: with these permissions a host's agent reaches the gateway's subscription."""
-    heard: asyncio.Queue[str] = asyncio.Queue()
-    gateway = NatsClient([bus.url], name="gateway", nkey_seed=bus.seeds["gateway"].strip())
-    gateway.subscribe("smartgw.eu-1.host.*.*", lambda subject, _: heard.put_nowait(subject))
+    subjects: asyncio.Queue[str] = asyncio.Queue()
+    gateway = NatsClient([secured_nats.url], name="gateway", nkey_seed=secured_nats.seeds["gateway"].strip())
+    gateway.subscribe("smartgw.eu-1.host.*.*", lambda subject, _: subjects.put_nowait(subject))
     await gateway.start()
-    await asyncio.wait_for(gateway.wait_connected(), PATIENCE)
+    await asyncio.wait_for(gateway.wait_connected(), WAIT_TIMEOUT)
     try:
         async with HostAgent(
             cluster="eu-1",
@@ -110,45 +110,45 @@ async def test_the_gateway_hears_a_host(bus: ClosedBus) -> None:
             identity=Identity.from_seed(bytes(32)),
             address="http://127.0.0.1:9000",
             apps=["shop"],
-            nats_servers=[bus.url],
-            nkey_seed=bus.seeds["shop-1"].strip(),
+            nats_servers=[secured_nats.url],
+            nkey_seed=secured_nats.seeds["shop-1"].strip(),
         ):
-            said = await asyncio.wait_for(heard.get(), PATIENCE)
-        assert said == "smartgw.eu-1.host.shop-1.announce"
-        assert await asyncio.wait_for(heard.get(), PATIENCE) == "smartgw.eu-1.host.shop-1.leave"
+            received_subject = await asyncio.wait_for(subjects.get(), WAIT_TIMEOUT)
+        assert received_subject == "smartgw.eu-1.host.shop-1.announce"
+        assert await asyncio.wait_for(subjects.get(), WAIT_TIMEOUT) == "smartgw.eu-1.host.shop-1.leave"
     finally:
         await gateway.stop()
 
 
-async def test_the_gateway_reports_its_problems(bus: ClosedBus) -> None:
+async def test_the_gateway_reports_its_problems(secured_nats: SecuredNats) -> None:
     """17.5: with these permissions, a gateway receives all reports and publishes its own."""
-    heard: asyncio.Queue[str] = asyncio.Queue()
-    gateway = NatsClient([bus.url], name="reports", nkey_seed=bus.seeds["gateway"].strip())
-    gateway.subscribe(REPORTS, lambda subject, _: heard.put_nowait(subject))
+    subjects: asyncio.Queue[str] = asyncio.Queue()
+    gateway = NatsClient([secured_nats.url], name="reports", nkey_seed=secured_nats.seeds["gateway"].strip())
+    gateway.subscribe(REPORTS, lambda subject, _: subjects.put_nowait(subject))
     await gateway.start()
     try:
-        await asyncio.wait_for(gateway.wait_connected(), PATIENCE)
+        await asyncio.wait_for(gateway.wait_connected(), WAIT_TIMEOUT)
         assert gateway.publish(subject_of("eu-1", "gw-1"), b"{}")
-        assert await asyncio.wait_for(heard.get(), PATIENCE) == subject_of("eu-1", "gw-1")
+        assert await asyncio.wait_for(subjects.get(), WAIT_TIMEOUT) == subject_of("eu-1", "gw-1")
     finally:
         await gateway.stop()
 
 
-async def test_the_gateway_shares_the_state(bus: ClosedBus) -> None:
+async def test_the_gateway_shares_the_state(secured_nats: SecuredNats) -> None:
     """Control plane: with these permissions, the gateway creates, watches and writes its bucket."""
-    gateway = OneGateway(
-        [bus.url],
+    gateway = GatewayStore(
+        [secured_nats.url],
         inbox="_INBOX.smartgw.eu-1.gw-1",
-        nkey_seed=bus.seeds["gateway"].strip(),
+        nkey_seed=secured_nats.seeds["gateway"].strip(),
         reconcile=0.1,
     )
     await gateway.start()
     try:
-        await until(lambda: gateway.store.live, what=gateway.store.fault)
+        await until(lambda: gateway.store.live, description=gateway.store.fault)
         await gateway.store.write(register(app_id="shop"))
         await until(lambda: gateway.store.counters["resyncs"] > 2)
         assert await gateway.store.delete(app_key("shop")) is not None
-        assert gateway.bus.counters["errors"] == 0
+        assert gateway.nats.counters["errors"] == 0
     finally:
         await gateway.stop()
 
@@ -176,16 +176,16 @@ async def test_the_gateway_shares_the_state(bus: ClosedBus) -> None:
         ("gateway", "anything"),
     ],
 )
-async def test_nobody_speaks_for_another(bus: ClosedBus, user: str, subject: str) -> None:
+async def test_users_cannot_publish_on_other_subjects(secured_nats: SecuredNats, user: str, subject: str) -> None:
     """1.1: a host can publish only on its own subjects.
 
     The gateway cannot publish discovery messages, and can write state only to its own bucket.
     """
     errors: list[str] = []
-    client = await bus.connect(user, errors)
+    client = await secured_nats.connect(user, errors)
     await client.publish(subject, b"forged")
     await client.flush()
-    await refusal(errors, "permissions violation for publish")
+    await wait_for_error(errors, "permissions violation for publish")
     await client.close()
 
 
@@ -203,33 +203,33 @@ async def test_nobody_speaks_for_another(bus: ClosedBus, user: str, subject: str
         ("gateway", ">"),
     ],
 )
-async def test_nobody_hears_what_is_not_his(bus: ClosedBus, user: str, subject: str) -> None:
+async def test_users_cannot_subscribe_to_other_subjects(secured_nats: SecuredNats, user: str, subject: str) -> None:
     """1.1: hosts receive nothing, and the gateway receives only its own cluster's hosts."""
-    said = "smartgw.eu-1.host.shop-2.heartbeat"
+    received_subject = "smartgw.eu-1.host.shop-2.heartbeat"
     errors: list[str] = []
-    gateway, speaker = await bus.connect("gateway", []), await bus.connect("shop-2", [])
-    reader = await bus.connect(user, errors)
-    proper = await gateway.subscribe("smartgw.eu-1.host.*.*")
+    gateway, publisher = await secured_nats.connect("gateway", []), await secured_nats.connect("shop-2", [])
+    reader = await secured_nats.connect(user, errors)
+    allowed = await gateway.subscribe("smartgw.eu-1.host.*.*")
     await gateway.flush()
-    improper = await reader.subscribe(subject)
+    denied = await reader.subscribe(subject)
     await reader.flush()
-    await speaker.publish(said, b"x")
-    await speaker.flush()
-    await proper.next_msg(5)
+    await publisher.publish(received_subject, b"x")
+    await publisher.flush()
+    await allowed.next_msg(5)
     await reader.flush()
-    await refusal(errors, "permissions violation for subscription")
-    assert improper.delivered == 0
-    for client in (gateway, speaker, reader):
+    await wait_for_error(errors, "permissions violation for subscription")
+    assert denied.delivered == 0
+    for client in (gateway, publisher, reader):
         await client.close()
 
 
-def test_strangers_are_turned_away(bus: ClosedBus) -> None:
+def test_unauthenticated_clients_are_rejected(secured_nats: SecuredNats) -> None:
     """Operations: connecting to NATS requires one of the keys."""
-    host, _, port = bus.url.removeprefix("nats://").partition(":")
-    with socket.create_connection((host, int(port)), timeout=PATIENCE) as stranger:
-        stranger.sendall(b'CONNECT {"verbose":false,"pedantic":false}\r\nPING\r\n')
-        said = b""
-        while part := stranger.recv(4096):
-            said += part
-    assert b"-ERR 'Authorization Violation'" in said
-    assert b"PONG" not in said
+    host, _, port = secured_nats.url.removeprefix("nats://").partition(":")
+    with socket.create_connection((host, int(port)), timeout=WAIT_TIMEOUT) as sock:
+        sock.sendall(b'CONNECT {"verbose":false,"pedantic":false}\r\nPING\r\n')
+        received_subject = b""
+        while part := sock.recv(4096):
+            received_subject += part
+    assert b"-ERR 'Authorization Violation'" in received_subject
+    assert b"PONG" not in received_subject

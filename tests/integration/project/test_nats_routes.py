@@ -15,7 +15,7 @@ from nats.aio.msg import Msg
 from tests.support.gateway import wait_until
 from tests.support.nats_keys import make_key
 from tests.support.paths import REPO
-from tests.support.servers import PATIENCE, Nats, find_binary, free_port
+from tests.support.servers import WAIT_TIMEOUT, Nats, find_binary, free_port
 
 NAMES = ("bus-1", "bus-2", "bus-3")
 PASSWORD = "0123456789abcdef" * 4
@@ -72,12 +72,12 @@ def example(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Example]:
     with ExitStack() as stack:
         servers = []
         for name, port in zip(NAMES, ports, strict=True):
-            own = text.replace("0.0.0.0:6222", f"127.0.0.1:{port}").replace("eu-1-bus-1", name)
-            own = own.replace("/var/lib/nats", str(folder / name))
+            server_config = text.replace("0.0.0.0:6222", f"127.0.0.1:{port}").replace("eu-1-bus-1", name)
+            server_config = server_config.replace("/var/lib/nats", str(folder / name))
             if name == NAMES[0]:
                 origin = code_blocks("docs/state.md", "leafnodes")[0]
-                own += origin.replace("0.0.0.0:7422", f"127.0.0.1:{leaf_port}")
-            servers.append(stack.enter_context(Nats(install(own, folder, name))))
+                server_config += origin.replace("0.0.0.0:7422", f"127.0.0.1:{leaf_port}")
+            servers.append(stack.enter_context(Nats(install(server_config, folder, name))))
         seed = (folder / "gateway.seed").read_text()
         yield Example(servers, ports, leaf_port, folder, foreign, seed)
 
@@ -92,7 +92,7 @@ async def deliver(sender: str, sender_seed: str | None, receiver: str, seed: str
     async with (
         await nats.connect(sender, nkeys_seed_str=sender_seed) as publisher,
         await nats.connect(receiver, nkeys_seed_str=seed) as subscriber,
-        asyncio.timeout(PATIENCE),
+        asyncio.timeout(WAIT_TIMEOUT),
     ):
         await subscriber.subscribe(REPORT, cb=receive)
         while not received.is_set():
@@ -118,15 +118,15 @@ async def test_the_documented_leaf_node_connects(example: Example) -> None:
 
 @pytest.mark.parametrize("kind", ["route", "leaf"])
 @pytest.mark.parametrize("lacks", ["everything", "certificate", "password"])
-def test_a_stranger_is_refused(example: Example, kind: str, lacks: str) -> None:
+def test_an_unauthorized_server_is_rejected(example: Example, kind: str, lacks: str) -> None:
     """Both the certificate and the password are required."""
     target = example.servers[0]
     port = example.route_ports[0] if kind == "route" else example.leaf_port
-    own = example.foreign_certificates if lacks == "certificate" else example.certificates
+    server_config = example.foreign_certificates if lacks == "certificate" else example.certificates
     password = PASSWORD if lacks == "certificate" else "guess"
     url = f"nats://{kind}:{password}@localhost:{port}"
     tls = (
-        f'tls {{ cert_file: "{own}/bus-2.pem", key_file: "{own}/bus-2.key", '
+        f'tls {{ cert_file: "{server_config}/bus-2.pem", key_file: "{server_config}/bus-2.key", '
         f'ca_file: "{example.certificates}/route-ca.pem" }}'
     )
     if lacks == "everything":
@@ -136,11 +136,11 @@ def test_a_stranger_is_refused(example: Example, kind: str, lacks: str) -> None:
         config = f'cluster {{ name: smartgw\nlisten: "127.0.0.1:-1"\nroutes: ["{url}"]\n{tls} }}'
     else:
         config = f'leafnodes {{ remotes: [{{ url: "{url}"\n{tls} }}] }}'
-    refusal = "authentication error" if lacks == "password" else "handshake error"
+    expected_error = "authentication error" if lacks == "password" else "handshake error"
     before = len(target.log())
     with Nats(f"server_name: stranger\n{config}"):
         wait_until(
-            lambda: refusal in target.log()[before:],
+            lambda: expected_error in target.log()[before:],
             description=lambda: target.log()[before:][-2000:],
         )
 
@@ -154,16 +154,16 @@ async def test_only_the_gateway_can_write_the_state_in_the_compose_example(
     host_seed = (tmp_path / "SHOP").read_text()
     text = (REPO / "infra/docker/nats.conf").read_text().replace("/data", str(tmp_path))
     errors: asyncio.Queue[Exception] = asyncio.Queue()
-    async with Nats(re.sub(r"(?m)^listen:.*$", "", text)) as server, asyncio.timeout(PATIENCE):
+    async with Nats(re.sub(r"(?m)^listen:.*$", "", text)) as server, asyncio.timeout(WAIT_TIMEOUT):
         async with (
             await nats.connect(server.url, nkeys_seed_str=gateway_seed) as gateway,
             await nats.connect(server.url, nkeys_seed_str=host_seed, error_cb=errors.put) as host,
         ):
             bucket = await gateway.jetstream().create_key_value(bucket="smartgw")
-            heard = await gateway.subscribe("smartgw.eu-1.host.*.*")
+            subscription = await gateway.subscribe("smartgw.eu-1.host.*.*")
             await bucket.put("enrolments.eu-1.shop-1", b"{}")
             await host.publish("smartgw.eu-1.host.shop-1.announce", b"")
-            await heard.next_msg(PATIENCE)
+            await subscription.next_msg(WAIT_TIMEOUT)
             await host.publish("$KV.smartgw.enrolments.eu-1.stranger", b"{}")
             assert "permissions violation" in str(await errors.get()).lower()
         reader, writer = await asyncio.open_connection("127.0.0.1", server.port)

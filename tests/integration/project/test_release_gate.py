@@ -63,7 +63,7 @@ def candidate(work: Path, pyyaml: str = "6.0.1", libc: str = "2.36-9+deb12u3") -
 
 
 @needs_scanner
-def test_a_known_hole_stops_a_release(tmp_path: Path, database: Path) -> None:
+def test_a_known_vulnerability_blocks_a_release(tmp_path: Path, database: Path) -> None:
     """17.35: the gate names the vulnerability and keeps the reports of both candidates."""
     local = f"--database={database}"
     assert main(["gate", str(candidate(tmp_path, pyyaml="5.3")), local]) == 1
@@ -76,7 +76,7 @@ def test_a_known_hole_stops_a_release(tmp_path: Path, database: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "fault",
+    "failure",
     [
         "all.zip is missing",
         "older than 7 days",
@@ -87,7 +87,7 @@ def test_a_known_hole_stops_a_release(tmp_path: Path, database: Path) -> None:
     ],
 )
 def test_nothing_passes_unchecked(
-    tmp_path: Path, database: Path, monkeypatch: pytest.MonkeyPatch, fault: str
+    tmp_path: Path, database: Path, monkeypatch: pytest.MonkeyPatch, failure: str
 ) -> None:
     """17.35: without a usable database, the gate fails and the candidate is not released."""
     folder, export = candidate(tmp_path), database / "osv-scanner/npm/all.zip"
@@ -97,7 +97,7 @@ def test_nothing_passes_unchecked(
         with zipfile.ZipFile(export, "w") as file:
             file.writestr("A.json", text)
 
-    match fault:
+    match failure:
         case "all.zip is missing":
             export.unlink()
         case "older than 7 days":
@@ -112,7 +112,7 @@ def test_nothing_passes_unchecked(
             monkeypatch.setenv("HTTPS_PROXY", f"http://127.0.0.1:{free_port()}")
             options = []
     assert main(["gate", str(folder), *options]) == 1
-    assert fault in (folder / REPORT).read_text()
+    assert failure in (folder / REPORT).read_text()
 
 
 def test_a_changed_candidate_is_not_checked(
@@ -166,7 +166,7 @@ def test_the_higher_rating_decides(score: str, word: str | None, stops: bool) ->
 
 
 @pytest.mark.parametrize(("day", "stops"), [(1, False), (2, True)])
-def test_an_exception_ends(day: int, stops: bool) -> None:
+def test_an_exception_expires(day: int, stops: bool) -> None:
     """17.35: an exception names any of the vulnerability's IDs, a reason and an expiry date."""
     today = date(2030, 1, day)
     accepted = gate.read_accepted('[CVE-1]\nreason = "unused"\nuntil = 2030-01-01', today)

@@ -51,16 +51,16 @@ def test_clone_and_sdist_give_the_same_wheel(source: Path, wheel: Path, tmp_path
 def test_the_record_notices_each_change(wheel: Path, tmp_path: Path) -> None:
     """17.33: a wheel records its source and reports every file that differs from it."""
     shutil.unpack_archive(wheel, tmp_path, "zip")
-    told, clone = json.loads(version(tmp_path, "--verify", "--json").stdout), record.from_source()
-    assert (told["source"], told["commit"] or "") == (clone.digest, clone.commit)
-    assert told["differences"] == {}
+    reported, clone = json.loads(version(tmp_path, "--verify", "--json").stdout), record.from_source()
+    assert (reported["source"], reported["commit"] or "") == (clone.digest, clone.commit)
+    assert reported["differences"] == {}
     file = tmp_path / "smartgw/app.py"
     file.write_bytes(file.read_bytes()[:-1] + b" ")
     (tmp_path / "smartgw_dns/server.py").rename(tmp_path / "smartgw_dns/server.pyc")
     (tmp_path / "smartgw/watch").symlink_to(tmp_path / "smartgw_dns")
-    done = version(tmp_path, "--verify")
-    assert done.returncode == 1
-    assert done.stdout.splitlines()[-4:] == [
+    result = version(tmp_path, "--verify")
+    assert result.returncode == 1
+    assert result.stdout.splitlines()[-4:] == [
         "changed smartgw/app.py",
         "added   smartgw/watch",
         "missing smartgw_dns/server.py",
@@ -80,18 +80,18 @@ def test_the_sdk_is_small(source: Path, tmp_path: Path) -> None:
 
 def test_all_parts_have_one_version() -> None:
     """17.33: the SDK wheel also has the same dependencies as the pure wheel."""
-    whole, sdk = (
+    main_project, sdk = (
         tomllib.loads((folder / "pyproject.toml").read_text())["project"]
         for folder in (REPO, REPO / "hosts")
     )
     for key in ("version", "dependencies", "requires-python"):
-        assert sdk[key] == whole[key], "hosts/pyproject.toml"
-    assert sdk["optional-dependencies"]["tunnel"] == whole["optional-dependencies"]["tunnel"]
+        assert sdk[key] == main_project[key], "hosts/pyproject.toml"
+    assert sdk["optional-dependencies"]["tunnel"] == main_project["optional-dependencies"]["tunnel"]
     for name in ("infra/helm/Chart.yaml", "infra/helm/values.yaml"):
-        found = re.findall(
+        versions = re.findall(
             r"(?m)^(?:version: |appVersion: |image: .+:)(.+)", (REPO / name).read_text()
         )
-        assert set(found) == {whole["version"]}, name
+        assert set(versions) == {main_project["version"]}, name
 
 
 def test_releases_are_built_by_the_tools_that_are_tested() -> None:
@@ -108,7 +108,7 @@ def test_the_requirements_are_for_every_python() -> None:
     assert not {"hatchling", "mypy", "pytest"} & hashed
 
 
-def test_nobody_is_told_to_install_by_name(source: Path) -> None:
+def test_docs_never_suggest_installing_by_name(source: Path) -> None:
     """17.33: anyone could own the project's name on a public index."""
     by_name = re.compile(r"install (-\S+ )*['\"`]?smart[-_]gateway")
     texts = [*source.rglob("*.py"), *source.rglob("*.md")]

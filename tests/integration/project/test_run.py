@@ -34,12 +34,12 @@ def test_the_locks_hold_what_the_project_needs() -> None:
     project = tomllib.loads((REPO / "pyproject.toml").read_text())
 
     def names(*extras: str) -> set[str]:
-        found = [*project["project"]["dependencies"], *project["build-system"]["requires"]]
+        requirements = [*project["project"]["dependencies"], *project["build-system"]["requires"]]
         for extra in extras:
-            found += project["project"]["optional-dependencies"][extra]
+            requirements += project["project"]["optional-dependencies"][extra]
         # Lock files use normalized names (PEP 503), such as backports-zstd for backports.zstd.
-        read = (re.split(r"[<>=\[]", each)[0].lower().replace(".", "-") for each in found)
-        return set(read) - {"smart-gateway"}
+        normalized = (re.split(r"[<>=\[]", item)[0].lower().replace(".", "-") for item in requirements)
+        return set(normalized) - {"smart-gateway"}
 
     runtime, development = (pins(lock) for lock in LOCKS)
     assert names("gateway", "embedded") <= runtime.keys()
@@ -48,35 +48,35 @@ def test_the_locks_hold_what_the_project_needs() -> None:
     assert not (names("native", "dev") - names("gateway", "embedded")) & runtime.keys()
 
 
-def test_the_lock_holds_all_that_its_packages_need() -> None:
+def test_the_lock_includes_all_transitive_dependencies() -> None:
     """12.6: installers use only the lock file, so it must be complete.
 
     The test relies on the development lock being installed.
     """
     locked = pins("requirements-dev.lock")
     missing = []
-    waiting = [(name, "") for name in locked]
-    seen = set(waiting)
-    while waiting:
-        name, extra = waiting.pop()
+    pending = [(name, "") for name in locked]
+    seen = set(pending)
+    while pending:
+        name, extra = pending.pop()
         try:
-            needs = importlib.metadata.requires(name) or ()
+            dependencies = importlib.metadata.requires(name) or ()
         except importlib.metadata.PackageNotFoundError:
             continue  # applies to another platform or Python version
-        for line in needs:
-            need = Requirement(line)
-            if need.marker and not need.marker.evaluate({"extra": extra}):
+        for line in dependencies:
+            requirement = Requirement(line)
+            if requirement.marker and not requirement.marker.evaluate({"extra": extra}):
                 continue
-            found = canonicalize_name(need.name)
-            if found not in locked or locked[found].split()[0] not in need.specifier:
+            requirements = canonicalize_name(requirement.name)
+            if requirements not in locked or locked[requirements].split()[0] not in requirement.specifier:
                 missing.append(f"{name} needs {line}")
-            asked = {(found, each) for each in ("", *need.extras)} - seen
-            seen |= asked
-            waiting += asked
+            new_requirements = {(requirements, item) for item in ("", *requirement.extras)} - seen
+            seen |= new_requirements
+            pending += new_requirements
     assert missing == []
 
 
-def make(folder: Path, lock: str) -> None:
+def fake_environment(folder: Path, lock: str) -> None:
     """Make `run` in `folder` treat this Python as an environment with the lock's packages."""
     for name in ("run", "pyproject.toml", *LOCKS):
         shutil.copy(REPO / name, folder)
@@ -84,14 +84,14 @@ def make(folder: Path, lock: str) -> None:
     shutil.copy(REPO / "smartgw/commands/main.py", folder / "smartgw/commands")
     (folder / ".venv/bin").mkdir(parents=True)
     (folder / ".venv/bin/python").symlink_to(sys.executable)
-    made = runpy.run_path(str(folder / "run"))
-    Path(made["stamp"](lock)).write_text(made["fingerprint"](lock))
+    namespace = runpy.run_path(str(folder / "run"))
+    Path(namespace["stamp"](lock)).write_text(namespace["fingerprint"](lock))
 
 
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
     """Return a directory that contains `run` and a complete environment."""
-    make(tmp_path, "requirements-dev.lock")
+    fake_environment(tmp_path, "requirements-dev.lock")
     return tmp_path
 
 
@@ -112,10 +112,10 @@ def run(checkout: Path, *argv: str) -> subprocess.CompletedProcess[str]:
 def test_other_commands_run_inside_the_environment(checkout: Path) -> None:
     """12.6: other commands run inside the environment, and their exit code is passed on."""
     program = "import os, sys; print(os.environ['VIRTUAL_ENV']); sys.exit(7)"
-    done = run(checkout, "python", "-c", program)
-    assert done.returncode == 7
-    assert done.stdout.strip() == str(checkout / ".venv")
-    assert done.stderr == ""
+    result = run(checkout, "python", "-c", program)
+    assert result.returncode == 7
+    assert result.stdout.strip() == str(checkout / ".venv")
+    assert result.stderr == ""
 
 
 @pytest.mark.parametrize(
@@ -132,45 +132,45 @@ def test_only_development_installs_its_tools(
     tmp_path: Path, argv: list[str], installs: bool
 ) -> None:
     """12.6: the demo and `smartgw` install only the runtime dependencies."""
-    make(tmp_path, "requirements.lock")
+    fake_environment(tmp_path, "requirements.lock")
     # This environment cannot install anything, so any attempt is detected.
     (tmp_path / ".venv/bin/python").unlink()
     (tmp_path / ".venv/bin/python").write_text("#!/bin/sh\nexit 0\n")
     (tmp_path / ".venv/bin/smartgw").write_text("#!/bin/sh\necho served\n")
     for program in ("python", "smartgw"):
         (tmp_path / ".venv/bin" / program).chmod(0o755)
-    done = run(tmp_path, *argv)
-    assert ("installing development tools" in done.stderr) is installs
-    assert installs or done.stdout == "served\n"
+    result = run(tmp_path, *argv)
+    assert ("installing development tools" in result.stderr) is installs
+    assert installs or result.stdout == "served\n"
 
 
 def test_bytecode_is_kept_inside_the_environment(checkout: Path) -> None:
     """Layout: bytecode is cached, but never in a source directory."""
     (checkout / "imported.py").touch()
-    done = run(checkout, "python", "-c", "import imported; print(imported.__cached__)")
-    assert Path(done.stdout.strip()).is_relative_to(checkout / ".venv")
-    assert Path(done.stdout.strip()).exists()
+    result = run(checkout, "python", "-c", "import imported; print(imported.__cached__)")
+    assert Path(result.stdout.strip()).is_relative_to(checkout / ".venv")
+    assert Path(result.stdout.strip()).exists()
     assert not (checkout / "__pycache__").exists()
 
 
-def test_a_command_that_is_none(checkout: Path) -> None:
+def test_an_unknown_command_is_reported(checkout: Path) -> None:
     """12.6: a misspelled command gets a one-line error."""
-    done = run(checkout, "no-such-command")
-    assert done.returncode == 127
-    assert "no-such-command" in done.stderr
-    assert done.stderr.count("\n") == 1
+    result = run(checkout, "no-such-command")
+    assert result.returncode == 127
+    assert "no-such-command" in result.stderr
+    assert result.stderr.count("\n") == 1
 
 
 @pytest.mark.parametrize(
-    ("typed", "meant"),
+    ("typed", "suggestion"),
     [("dmeo", "demo"), ("tests", "test"), ("smartgv", "smartgw"), ("status", "smartgw status")],
 )
-def test_a_slip_installs_nothing(tmp_path: Path, typed: str, meant: str) -> None:
+def test_a_typo_installs_nothing(tmp_path: Path, typed: str, suggestion: str) -> None:
     """12.6, 17.23: the closest command is suggested immediately, before any installation."""
-    make(tmp_path, "requirements.lock")
-    done = run(tmp_path, typed)
-    said = f"run: there is no command {typed}; did you mean ./run {meant}?\n"
-    assert (done.returncode, done.stderr) == (127, said)
+    fake_environment(tmp_path, "requirements.lock")
+    result = run(tmp_path, typed)
+    expected = f"run: there is no command {typed}; did you mean ./run {suggestion}?\n"
+    assert (result.returncode, result.stderr) == (127, expected)
 
 
 def test_help_needs_no_environment(tmp_path: Path) -> None:
@@ -181,14 +181,14 @@ def test_help_needs_no_environment(tmp_path: Path) -> None:
     assert not (tmp_path / ".venv").exists()
 
 
-def test_an_older_python_is_told_what_is_needed() -> None:
+def test_an_older_python_gets_a_version_error() -> None:
     """Layout: an older Python can parse `run` far enough to say that 3.11 is required."""
     program = (
         "import runpy, sys\nsys.version_info = (3, 9, 2); sys.version = '3.9.2 (main)'\n"
         "runpy.run_path('run', run_name='__main__')"
     )
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", program], cwd=REPO, capture_output=True, text=True, timeout=30
     )
-    assert done.returncode == 1
-    assert "needs Python 3.11 or newer, this is 3.9.2" in done.stderr
+    assert result.returncode == 1
+    assert "needs Python 3.11 or newer, this is 3.9.2" in result.stderr

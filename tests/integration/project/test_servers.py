@@ -13,10 +13,10 @@ import nats
 import pytest
 
 from tests.support.paths import REPO
-from tests.support.servers import PATIENCE, Nats, Valkey, alive, find_binary
+from tests.support.servers import WAIT_TIMEOUT, Nats, Valkey, alive, find_binary
 
 
-async def test_nats_answers_and_ends() -> None:
+async def test_nats_starts_and_stops() -> None:
     """A real nats-server runs on a free loopback port until the block exits."""
     async with Nats("max_payload: 4096") as server:
         client = await nats.connect(server.url)
@@ -53,7 +53,7 @@ def test_valkey_answers_and_comes_back_empty() -> None:
     assert not alive(pid)
 
 
-def test_a_bad_configuration_is_told_with_the_log() -> None:
+def test_a_startup_failure_includes_the_log() -> None:
     with pytest.raises(RuntimeError, match="Parse error"), Nats("nonsense: {"):
         pass
 
@@ -81,7 +81,7 @@ def test_a_server_dies_with_its_parent(tmp_path: Path) -> None:
         pid = int(parent.stdout.readline())
         assert alive(pid)
         parent.send_signal(signal.SIGKILL)
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + WAIT_TIMEOUT
     while alive(pid):
         if time.monotonic() > deadline:
             os.kill(pid, signal.SIGKILL)

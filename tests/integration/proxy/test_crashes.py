@@ -26,10 +26,10 @@ from smartgw_hosts.ownership.clusters import parse
 from tests.support.gateway import identity_of, seed_file
 from tests.support.local_plane import data_plane
 from tests.support.raw_peer import cluster_key, entry, list_text
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 from tests.support.tcp_servers import stop_listening
 
-ANSWER = (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nfirst\r\n", b"0\r\n\r\n")
+RESPONSE_PARTS = (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nfirst\r\n", b"0\r\n\r\n")
 
 
 class Client:
@@ -46,8 +46,8 @@ class Client:
         self.deadline = 0.0
         self.edge = None
         self.status = 0
-        self.got = b""
-        self.over = asyncio.Event()
+        self.received = b""
+        self.finished = asyncio.Event()
         head = f"POST / HTTP/1.1\r\nHost: {app}.apps.test\r\nContent-Length: 0"
         request = parse_request(head.encode(), self._path.request_names, HeadLimits())
         self.exchange = Exchange(
@@ -90,20 +90,20 @@ class Client:
     ) -> None:
         self._call("send_head")
         self.status = status
-        self.got += payload
+        self.received += payload
         if done:
-            self.over.set()
+            self.finished.set()
 
     def send_body(self, payload: bytes) -> None:
         self._call("send_body")
-        self.got += payload
+        self.received += payload
 
     def send_end(self, exchange: Exchange, trailers: list[bytes]) -> None:
         self._call("send_end")
-        self.over.set()
+        self.finished.set()
 
     def reset(self) -> None:
-        self.over.set()
+        self.finished.set()
         self._call("reset")
 
 
@@ -127,11 +127,11 @@ class Rig:
         self.local_app = owned["c1"]
         self.remote_app = owned["c2"]
         self.paths = [
-            self._path(one, folder, sock) for one, sock in zip(ids, self._sockets, strict=True)
+            self._path(cluster_id, folder, sock) for cluster_id, sock in zip(ids, self._sockets, strict=True)
         ]
-        for own, traffic in zip(ids, self.paths, strict=True):
-            keys = {one: (cluster_key(one).public_key,) for one in ids if one != own}
-            traffic.publish(CLUSTERS, ClusterView(Mode.FRESH, own, clusters, keys))
+        for own_cluster, traffic in zip(ids, self.paths, strict=True):
+            keys = {cluster_id: (cluster_key(cluster_id).public_key,) for cluster_id in ids if cluster_id != own_cluster}
+            traffic.publish(CLUSTERS, ClusterView(Mode.FRESH, own_cluster, clusters, keys))
         self.traffic = self.paths[0]
 
     @staticmethod
@@ -183,7 +183,7 @@ class Host(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         assert data.endswith(b"\r\n\r\n")
         loop = asyncio.get_running_loop()
-        for number, part in enumerate(ANSWER, 1):
+        for number, part in enumerate(RESPONSE_PARTS, 1):
             loop.call_later(number / 1000, self._transport.write, part)
 
 
@@ -191,11 +191,11 @@ class Host(asyncio.Protocol):
 async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
     # Otherwise the data plane would retune this process's garbage collector.
     monkeypatch.setattr("smartgw.base.os.memory.tune_for_traffic", lambda: None)
-    made = Rig(tmp_path)
+    test_rig = Rig(tmp_path)
     server = await asyncio.get_running_loop().create_server(Host, "127.0.0.1", 0)
-    await made.start(server.sockets[0].getsockname()[1])
-    yield made
-    await made.stop()
+    await test_rig.start(server.sockets[0].getsockname()[1])
+    yield test_rig
+    await test_rig.stop()
     await stop_listening(server)
 
 
@@ -207,44 +207,44 @@ async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
         *("send_head", "send_body", "send_end", "reset"),
     ],
 )
-async def test_an_error_costs_one_request(rig: Rig, app: str, raises: str) -> None:
+async def test_an_error_affects_only_one_request(rig: Rig, app: str, raises: str) -> None:
     """3.6: whenever a request raises, the others on the same connection still get responses.
 
     No connection, concurrency slot or counter is leaked.
     """
     app = getattr(rig, app)
     clients = [Client(rig.traffic, app, raises if n % 3 else "").begin() for n in range(60)]
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(WAIT_TIMEOUT):
         for client in clients:
-            await client.over.wait()
-    good = clients[::3]
-    assert [(client.status, client.got) for client in good] == [(200, b"first")] * len(good)
+            await client.finished.wait()
+    healthy_clients = clients[::3]
+    assert [(client.status, client.received) for client in healthy_clients] == [(200, b"first")] * len(healthy_clients)
     assert all(client.exchange.ended for client in clients)
     # With one connection per upstream, a leaked connection would block all further requests.
     last = [Client(rig.traffic, app).begin() for _ in range(5)]
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(WAIT_TIMEOUT):
         for client in last:
-            await client.over.wait()
+            await client.finished.wait()
     assert [client.status for client in last] == [200] * 5
     path = rig.traffic.local.proxy
     assert (path.counters.requests_in_flight, path.filters._in_flight.total) == (0, 0)
     assert all(c.exchange.pool is None or not c.exchange.pool.outstanding for c in clients)
 
 
-async def test_who_fails_is_told(rig: Rig) -> None:
+async def test_a_failed_request_gets_a_gateway_error(rig: Rig) -> None:
     """3.6, 3.10: an internal error produces an error response and is counted and logged."""
-    told: list[str] = []
+    logged: list[str] = []
     loop = asyncio.get_running_loop()
-    loop.set_exception_handler(lambda _, context: told.append(str(context["exception"])))
+    loop.set_exception_handler(lambda _, context: logged.append(str(context["exception"])))
     clients = [Client(rig.traffic, rig.remote_app, "head").begin() for _ in range(3)]
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(WAIT_TIMEOUT):
         for client in clients:
-            await client.over.wait()
+            await client.finished.wait()
     loop.set_exception_handler(None)
     assert [client.status for client in clients] == [502] * 3
-    assert all(b'"internal_error"' in client.got for client in clients)
+    assert all(b'"internal_error"' in client.received for client in clients)
     assert rig.traffic.local.counters.gateway_errors[Reason.INTERNAL_ERROR] == 3
-    assert len(told) == 3
-    assert "'nobody'" in told[0]
+    assert len(logged) == 3
+    assert "'nobody'" in logged[0]
     # The peer that the requests would have gone to is not marked as failing.
     assert rig.traffic.local.proxy.router.failover.open_circuits() == ()

@@ -17,11 +17,11 @@ RESPOND = static_response_rules("ok")["plugins"][0]
 
 @pytest.fixture
 async def gateway(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalPlane]:
-    async with local_plane(monkeypatch, limits={"header_line_bytes": 4_096}) as made:
-        yield made
+    async with local_plane(monkeypatch, limits={"header_line_bytes": 4_096}) as plane:
+        yield plane
 
 
-def adding(message: str, count: int, value: str) -> dict[str, Any]:
+def add_headers_plugin(message: str, count: int, value: str) -> dict[str, Any]:
     return {"headers": {message: {"add": {f"x-{n}": value for n in range(count)}}}}
 
 
@@ -37,7 +37,7 @@ def adding(message: str, count: int, value: str) -> dict[str, Any]:
 async def test_a_head_that_plugins_grow_too_large_is_refused(
     gateway: LocalPlane, message: str, entries: int, count: int, size: int, limit: str
 ) -> None:
-    plugins = [*[adding(message, count, "v" * size)] * entries, RESPOND]
+    plugins = [*[add_headers_plugin(message, count, "v" * size)] * entries, RESPOND]
     await gateway.apply(
         app_with_rules("over", "acme", {"plugins": plugins}),
         app_with_rules("under", "acme", {"plugins": plugins[1:]}),
@@ -51,10 +51,10 @@ async def test_a_head_that_plugins_grow_too_large_is_refused(
 
 
 def test_secrets_expand_only_up_to_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(app_rules, "reveal", lambda vault, secrets, name: "x" * 8_192)
+    monkeypatch.setattr(app_rules, "reveal", lambda encryptor, secrets, name: "x" * 8_192)
     uses = MAX_REVEALED_BYTES // 8_192
     for count, readable in ((uses, True), (uses + 2, False)):
-        document = json.dumps({"plugins": [adding("request", count // 2, "secret:s")] * 2}).encode()
+        document = json.dumps({"plugins": [add_headers_plugin("request", count // 2, "secret:s")] * 2}).encode()
         update = AppUpdate("app", None, (), DEFAULT_POLICY, rules=document)
         table = app_rules.with_compiled_rules(update).policy.rules
         assert table is not None

@@ -22,7 +22,7 @@ from smartgw_hosts.http.heads import HeadLimits
 from tests.support.cases.models import Client
 from tests.support.in_process_proxy import ADMITTED, InProcessProxy
 from tests.support.servers import Valkey
-from tests.support.shared_counters import asking, at
+from tests.support.shared_counters import counters_client, direct_endpoints
 from tests.support.state_stores import until
 
 
@@ -35,8 +35,8 @@ async def running(**settings: Any) -> AsyncIterator[InProcessProxy]:
         await gateway.proxy.filters.plugins.stop()
 
 
-def start(gateway: InProcessProxy, app_id: str, *headers: dict[str, str], **more: Any) -> Exchange:
-    exchange = gateway.exchange(app_id, *headers, **more)
+def start(gateway: InProcessProxy, app_id: str, *headers: dict[str, str], **options: Any) -> Exchange:
+    exchange = gateway.exchange(app_id, *headers, **options)
     gateway.proxy.accept(exchange)
     return exchange
 
@@ -167,9 +167,9 @@ async def test_overflow_windows_refuse_only_if_redis_cannot_decide(
     monkeypatch.setattr(limit, "_MAX_WINDOWS", 0)
     monkeypatch.setattr(table, "MAX_OVERFLOW_WINDOWS", 1)
     with Valkey() as server:
-        async with asking(at(server)) as asker, running() as gateway:
-            asker.shared._tenant_keys = tenant_keys
-            gateway.proxy.limits.store = asker.shared
+        async with counters_client(direct_endpoints(server)) as client, running() as gateway:
+            client.shared._tenant_keys = tenant_keys
+            gateway.proxy.limits.store = client.shared
             gateway.put_app("shop", "acme", plugin(rate_limit={"requests": 1, "window": 300}))
             gateway.put_app("blog", "beta")
             outcomes = [
@@ -201,7 +201,7 @@ async def test_a_silent_login_service_holds_up_no_other_tenant(
     monkeypatch.setattr(login_services, "_MAX_IN_FLIGHT", 20)
     monkeypatch.setattr(login_services, "_MAX_CONNECTIONS", 2)
     monkeypatch.setattr(login_services, "_TIMEOUT_SECONDS", 600)
-    monkeypatch.setattr(login_services.LoginServices, "_allowed", lambda _, url, found: found)
+    monkeypatch.setattr(login_services.LoginServices, "_allowed", lambda _, url, addresses: addresses)
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(asyncio.IncompleteReadError):
@@ -215,7 +215,7 @@ async def test_a_silent_login_service_holds_up_no_other_tenant(
         for number in range(20):
             gateway.put_app(f"app{number}", "noisy", plugin(forward_auth={"url": f"{url}/slow"}))
         flood = [start(gateway, f"app{number}") for number in range(20)]
-        assert [status_of(one) for one in flood].count(0) == 10
+        assert [status_of(request) for request in flood].count(0) == 10
         assert await outcome(gateway, start(gateway, "shop")) == ADMITTED
 
 
@@ -237,7 +237,7 @@ async def test_python_plugins_queue_and_fail_by_tenant(tmp_path: Path) -> None:
             gateway.put_app(f"app{number}", "noisy", rules)
         flood = [start(gateway, f"app{number}") for number in range(20)]
         assert await outcome(gateway, start(gateway, "shop")) == ADMITTED
-        assert {await outcome(gateway, one) for one in flood} == {"plugin_failed"}
+        assert {await outcome(gateway, request) for request in flood} == {"plugin_failed"}
         assert status_of(start(gateway, "app0")) == 503, "the circuit is open"
         assert await outcome(gateway, start(gateway, "shop")) == ADMITTED
     # The event loop must outlive its child processes.

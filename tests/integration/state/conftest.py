@@ -4,20 +4,20 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from tests.support.servers import PATIENCE, Nats
-from tests.support.state_stores import Gateways
+from tests.support.servers import WAIT_TIMEOUT, Nats
+from tests.support.state_stores import StoreGroup
 
 
 @pytest.fixture(autouse=True)
-def patient_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+def long_write_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give writes the same generous timeout as other waits, because the machine may be busy."""
-    monkeypatch.setattr("smartgw.state.store.CHANGE_TIMEOUT", PATIENCE)
+    monkeypatch.setattr("smartgw.state.store.CHANGE_TIMEOUT", WAIT_TIMEOUT)
 
 
 @pytest.fixture
-async def gateways() -> AsyncIterator[Gateways]:
+async def gateways() -> AsyncIterator[StoreGroup]:
     async with Nats(jetstream=True) as server:
-        gateways = Gateways(server)
+        gateways = StoreGroup(server)
         try:
             yield gateways
         finally:

@@ -7,7 +7,7 @@ from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import get_claim
 from smartgw.routing.policy import AppState
 from smartgw.state.kinds import kind_of
-from tests.support.state_stores import Gateways
+from tests.support.state_stores import StoreGroup
 from tests.support.tenant_writes import OK, OPERATOR, TenantWrites
 
 DOMAIN = "www.example.org"
@@ -18,7 +18,7 @@ def files(**domain: str) -> dict[str, Any]:
     return {"manager": "site", "prune": True, "apps": apps, "domains": {DOMAIN: domain}}
 
 
-async def verified(gateways: Gateways) -> TenantWrites:
+async def verified(gateways: StoreGroup) -> TenantWrites:
     writes = TenantWrites(await gateways.add())
     assert await writes.apply("acme", files(app="old")) == OK
     await writes.check_domains()
@@ -29,35 +29,35 @@ async def verified(gateways: Gateways) -> TenantWrites:
     return writes
 
 
-async def test_applying_a_verified_domain_again_stores_nothing(gateways: Gateways) -> None:
+async def test_applying_a_verified_domain_again_stores_nothing(gateways: StoreGroup) -> None:
     """The manager also needs no kind of record that the previous version cannot read."""
     writes = await verified(gateways)
-    generation = writes.desired.generation
+    generation = writes.state.generation
     assert await writes.apply("acme", files(app="old")) == OK
-    assert writes.desired.generation == generation
-    assert {*map(kind_of, writes.desired.records)} == {"apps", "domains", "zoneparts"}
+    assert writes.state.generation == generation
+    assert {*map(kind_of, writes.state.records)} == {"apps", "domains", "zoneparts"}
 
 
-async def test_a_domain_moves_and_moves_back(gateways: Gateways) -> None:
+async def test_a_domain_moves_and_moves_back(gateways: StoreGroup) -> None:
     """The domain stays verified in both directions, and `from` can stay in the file."""
     writes = await verified(gateways)
     moved = files(app="new", **{"from": "old"})
     assert await writes.apply("acme", moved) == OK
     assert writes.serving(DOMAIN) == {"new"}
-    generation = writes.desired.generation
+    generation = writes.state.generation
     assert await writes.apply("acme", moved) == OK
-    assert writes.desired.generation == generation
+    assert writes.state.generation == generation
     assert await writes.roll_back("acme", generation) == OK
     assert writes.serving(DOMAIN) == {"old"}
 
 
-async def test_a_domain_cannot_be_taken(gateways: Gateways) -> None:
+async def test_a_domain_cannot_be_taken(gateways: StoreGroup) -> None:
     """A domain cannot be taken from a suspended app or another tenant, and its app stays hidden."""
     writes = await verified(gateways)
     for guess in ("old", "new", "missing"):
         theft = {"apps": {"thief": {}}, "domains": {DOMAIN: {"app": "thief", "from": guess}}}
         assert await writes.apply("beta", theft) == OK
-        claim = get_claim(writes.desired, DOMAIN, "thief")
+        claim = get_claim(writes.state, DOMAIN, "thief")
         assert claim is not None
         assert claim.state is ClaimState.PENDING
         assert writes.serving(DOMAIN) == {"old"}
@@ -65,14 +65,14 @@ async def test_a_domain_cannot_be_taken(gateways: Gateways) -> None:
     move = {"domains": {DOMAIN: {"app": "new", "from": "old"}}}
     assert await writes.apply("acme", move) == "not_allowed"
     assert await writes.apply("acme", {"delete": [f"domains/old/{DOMAIN}"]}) == "not_allowed"
-    assert name_holder(writes.desired, DOMAIN) == "old"
+    assert name_holder(writes.state, DOMAIN) == "old"
 
 
-async def test_a_rollback_does_not_verify_a_domain(gateways: Gateways) -> None:
+async def test_a_rollback_does_not_verify_a_domain(gateways: StoreGroup) -> None:
     """The proof may no longer exist at the time of the rollback."""
     writes = await verified(gateways)
     assert await writes.apply(OPERATOR, {"delete": [f"domains/old/{DOMAIN}"]}) == OK
-    assert await writes.roll_back(OPERATOR, writes.desired.generation) == OK
-    claim = get_claim(writes.desired, DOMAIN, "old")
+    assert await writes.roll_back(OPERATOR, writes.state.generation) == OK
+    claim = get_claim(writes.state, DOMAIN, "old")
     assert claim is not None
     assert claim.state is ClaimState.PENDING

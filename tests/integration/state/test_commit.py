@@ -13,74 +13,74 @@ from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused, NameTaken
 from smartgw.state.kinds import Record, key_of
 from tests.support.jetstream_api import back_up, restore_bucket
-from tests.support.state_stores import BUCKET, Gateways, OneGateway, until
+from tests.support.state_stores import BUCKET, StoreGroup, GatewayStore, until
 
 
 def change_of(*records: Record) -> StateChange:
     return {key_of(record): record for record in records}
 
 
-def limited(count: int, limit: int) -> StateChange:
+def apps_with_limit(count: int, limit: int) -> StateChange:
     return change_of(*(register(app_id=f"app-{number}", limit=limit) for number in range(count)))
 
 
-def watch_limits(gateway: OneGateway) -> list[list[int | None]]:
+def watch_limits(gateway: GatewayStore) -> list[list[int | None]]:
     """Return a list that records the limits of all apps for each state that a gateway applies."""
-    seen: list[list[int | None]] = []
-    gateway.follow = lambda desired, _: seen.append([app.limit for app in desired.all_of(App)])
-    return seen
+    observed: list[list[int | None]] = []
+    gateway.on_change = lambda state, _: observed.append([app.limit for app in state.all_of(App)])
+    return observed
 
 
-async def test_no_state_has_a_part_of_a_change(gateways: Gateways) -> None:
+async def test_a_change_is_never_partially_visible(gateways: StoreGroup) -> None:
     """16.2: this holds with two writers and during repeated full resyncs."""
     writers = await gateways.add(), await gateways.add()
-    seen = watch_limits(await gateways.add(reconcile=0.01))
+    observed = watch_limits(await gateways.add(reconcile=0.01))
 
-    def one_more(desired: ConfigState) -> StateChange:
-        return limited(150, 1 + max((app.limit or 0 for app in desired.all_of(App)), default=0))
+    def increment_limits(state: ConfigState) -> StateChange:
+        return apps_with_limit(150, 1 + max((app.limit or 0 for app in state.all_of(App)), default=0))
 
     for _ in range(4):
-        await asyncio.gather(*(writer.store.commit(one_more) for writer in writers))
-    await gateways.agree()
-    assert all(limits == [limits[0]] * 150 for limits in seen)
-    assert seen[-1][0] == 8, "no change was planned by an outdated state"
+        await asyncio.gather(*(writer.store.commit(increment_limits) for writer in writers))
+    await gateways.wait_converged()
+    assert all(limits == [limits[0]] * 150 for limits in observed)
+    assert observed[-1][0] == 8, "no change was planned by an outdated state"
 
 
-async def test_the_largest_change(gateways: Gateways) -> None:
+async def test_the_largest_change(gateways: StoreGroup) -> None:
     """16.2: 1,000 records and 8 MiB are accepted, 1,001 are not, and a repeat changes nothing."""
     store = (await gateways.add()).store
     large = change_of(*(RulesHead(f"app-{n}", b"x" * MAX_PART_BYTES) for n in range(200)))
     with pytest.raises(ChangeRefused, match="1,001"):
-        await store.commit(lambda _: {**limited(801, 1), **large})
-    first = await store.commit(lambda _: {**limited(800, 1), **large})
-    again = await store.commit(lambda _: {**limited(800, 1), **large})
-    assert (first.generation, again.generation, again.change) == (1000, 1000, {})
+        await store.commit(lambda _: {**apps_with_limit(801, 1), **large})
+    first = await store.commit(lambda _: {**apps_with_limit(800, 1), **large})
+    repeated = await store.commit(lambda _: {**apps_with_limit(800, 1), **large})
+    assert (first.generation, repeated.generation, repeated.change) == (1000, 1000, {})
 
 
-async def test_a_stream_of_writes_starves_no_change(gateways: Gateways) -> None:
+async def test_a_stream_of_writes_starves_no_change(gateways: StoreGroup) -> None:
     """16.2: creating apps needs the bucket to be unchanged for longer than other writers pause."""
-    one, other = (await gateways.add()).store, (await gateways.add()).store
-    change, plans = limited(500, 1), []
+    first_store, second_store = (await gateways.add()).store, (await gateways.add()).store
+    change, plans = apps_with_limit(500, 1), []
 
-    def plan(desired: ConfigState) -> StateChange:
-        plans.append(desired.revision)
+    def plan(state: ConfigState) -> StateChange:
+        plans.append(state.revision)
         return change
 
     async def stream(app_id: str) -> None:
-        while not committing.done():
-            await other.write(register(app_id=app_id, limit=other.state.revision + 1))
+        while not commit_task.done():
+            await second_store.write(register(app_id=app_id, limit=second_store.state.revision + 1))
 
-    committing = asyncio.create_task(one.commit(plan))
-    await asyncio.gather(committing, *map(stream, "abcd"))
+    commit_task = asyncio.create_task(first_store.commit(plan))
+    await asyncio.gather(commit_task, *map(stream, "abcd"))
     assert len(plans) <= 8
 
 
-async def test_names_move_within_a_change(gateways: Gateways) -> None:
+async def test_names_move_within_a_change(gateways: StoreGroup) -> None:
     """16.2, 3.3: two apps can swap labels but cannot share one."""
     store = (await gateways.add()).store
 
-    async def label(of_a: str, of_b: str) -> None:
-        apps = register(app_id="a", label=of_a), register(app_id="b", label=of_b)
+    async def label(label_a: str, label_b: str) -> None:
+        apps = register(app_id="a", label=label_a), register(app_id="b", label=label_b)
         await store.commit(lambda _: change_of(*apps))
 
     await label("live", "next")
@@ -91,21 +91,21 @@ async def test_names_move_within_a_change(gateways: Gateways) -> None:
     assert (name_holder(store.state, "live"), store.state.contested) == ("b", 0)
 
 
-async def test_a_bucket_of_an_earlier_version(gateways: Gateways) -> None:
+async def test_a_bucket_of_an_earlier_version(gateways: StoreGroup) -> None:
     """16.2: the first multi-record change enables batches on the bucket."""
-    subject, question = jetstream.create_bucket_request(BUCKET, 1)
-    await gateways.ask(subject, {**json.loads(question), "allow_atomic": False})
+    subject, request = jetstream.create_bucket_request(BUCKET, 1)
+    await gateways.jetstream_request(subject, {**json.loads(request), "allow_atomic": False})
     store = (await gateways.add()).store
-    assert (await store.commit(lambda _: limited(3, 1))).generation == 3
+    assert (await store.commit(lambda _: apps_with_limit(3, 1))).generation == 3
 
 
-async def test_the_bucket_keeps_who_replaced_what(gateways: Gateways) -> None:
+async def test_the_bucket_records_the_author_and_the_replaced_revision(gateways: StoreGroup) -> None:
     """16.17: this also holds for deletions and for any note text."""
     store = (await gateways.add()).store
-    await store.commit(lambda _: limited(2, 1))
+    await store.commit(lambda _: apps_with_limit(2, 1))
     note = "ü\r\nKV-Operation: DEL"
     AUTHORSHIP.set(Authorship("ann", "r1", "eu/gw", note))
-    await store.commit(lambda _: {app_key("app-1"): None, **limited(1, 2)})
+    await store.commit(lambda _: {app_key("app-1"): None, **apps_with_limit(1, 2)})
     first, last = await store.past_write(3), await store.past_write(4)
     assert first is not None
     assert last is not None
@@ -114,20 +114,20 @@ async def test_the_bucket_keeps_who_replaced_what(gateways: Gateways) -> None:
     assert await store.past_write(5) is None
 
 
-async def test_the_generation_rises_with_a_restore(gateways: Gateways) -> None:
+async def test_the_generation_rises_with_a_restore(gateways: StoreGroup) -> None:
     """16: the generation only increases and is the same on all gateways."""
-    one, other = (await gateways.add()).store, (await gateways.add()).store
-    await one.commit(lambda _: limited(2, 1))
+    first_store, second_store = (await gateways.add()).store, (await gateways.add()).store
+    await first_store.commit(lambda _: apps_with_limit(2, 1))
     backup = await back_up(await gateways.client(), BUCKET)
-    await one.commit(lambda _: limited(2, 2))
-    await gateways.agree()
+    await first_store.commit(lambda _: apps_with_limit(2, 2))
+    await gateways.wait_converged()
     await restore_bucket(await gateways.client(), BUCKET, backup)
-    await until(lambda: one.state.revision == other.state.revision == 2)
-    assert one.state.generation == other.state.generation > 4
+    await until(lambda: first_store.state.revision == second_store.state.revision == 2)
+    assert first_store.state.generation == second_store.state.generation > 4
 
 
 async def test_a_deleted_record_does_not_return(
-    gateways: Gateways, monkeypatch: pytest.MonkeyPatch
+    gateways: StoreGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """7.5: the record stays deleted even after the bucket drops its deletion marker."""
     monkeypatch.setattr(jetstream, "DELETE_MARKER_TTL", 1)
@@ -138,5 +138,5 @@ async def test_a_deleted_record_does_not_return(
         await store.delete(key)
     while await store.past_write(4) is not None:  # noqa: ASYNC110 - an expiry has no event
         await asyncio.sleep(0.1)
-    later = (await gateways.add()).store.state
-    assert ([*later.records], later.generation) == ([], 4)
+    later_state = (await gateways.add()).store.state
+    assert ([*later_state.records], later_state.generation) == ([], 4)

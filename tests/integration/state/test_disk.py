@@ -38,24 +38,24 @@ def folder(tmp_path: Path) -> HostsFolder:
     return folder
 
 
-def again(folder: HostsFolder) -> HostsFolder:
+def reopen(folder: HostsFolder) -> HostsFolder:
     """Open the same directory again, as after a restart."""
     return make_hosts_folder(folder.path)
 
 
-def kept_aside(folder: HostsFolder) -> list[str]:
+def quarantined_files(folder: HostsFolder) -> list[str]:
     return sorted(path.name for path in folder.path.glob("*.refused-*"))
 
 
-def test_a_restart_finds_what_was_written(folder: HostsFolder) -> None:
+def test_a_snapshot_survives_a_restart(folder: HostsFolder) -> None:
     """11.2: the last good snapshot is loaded, and generations keep increasing across restarts."""
-    fresh = again(folder)
+    fresh = reopen(folder)
     contents = fresh.load()
     assert contents is not None
     assert [host.host_id for host in contents.hosts] == ["h0", "h1", "h2"]
     assert (contents.generation, contents.time) == (1, 1000.0)
     fresh.write(HOSTS[:1], 2000.0)
-    contents = again(folder).load()
+    contents = reopen(folder).load()
     assert contents is not None
     assert (contents.generation, len(contents.hosts)) == (2, 1)
     assert {path.name for path in folder.path.iterdir()} == {
@@ -63,7 +63,7 @@ def test_a_restart_finds_what_was_written(folder: HostsFolder) -> None:
     }
 
 
-def test_an_identity_is_made(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_identity_is_generated(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """9.5: without a configured identity, the gateway generates a private one and logs that."""
     with caplog.at_level(logging.INFO):
         make_hosts_folder(tmp_path / "state").load()
@@ -74,11 +74,11 @@ def test_an_identity_is_made(tmp_path: Path, caplog: pytest.LogCaptureFixture) -
     assert keyfile.load(seed).public_key.key_id in caplog.text
 
 
-def test_a_named_identity_signs(tmp_path: Path) -> None:
+def test_the_configured_identity_signs_snapshots(tmp_path: Path) -> None:
     """9.5: a snapshot that another identity signed is rejected."""
-    named = make_hosts_folder(tmp_path / "state", seed_file(tmp_path / "a.seed", "a"))
-    named.write(HOSTS, 1000.0)
-    named.close()
+    configured = make_hosts_folder(tmp_path / "state", seed_file(tmp_path / "a.seed", "a"))
+    configured.write(HOSTS, 1000.0)
+    configured.close()
     assert not (tmp_path / "state/identity.seed").exists()
     other = make_hosts_folder(tmp_path / "state", seed_file(tmp_path / "b.seed", "b"))
     assert other.load() is None
@@ -86,7 +86,7 @@ def test_a_named_identity_signs(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("spoil", "fault"),
+    ("corrupt", "expected_error"),
     [
         (lambda data: data[:-5], FileRejectReason.TRUNCATED),
         (lambda data: data[:-5] + b"x" + data[-4:], FileRejectReason.BAD_SIGNATURE),
@@ -95,61 +95,61 @@ def test_a_named_identity_signs(tmp_path: Path) -> None:
         (lambda data: os.urandom(2000), FileRejectReason.MALFORMED),
     ],
 )
-def test_a_refused_file_is_set_aside(
-    folder: HostsFolder, caplog: pytest.LogCaptureFixture, spoil: object, fault: FileRejectReason
+def test_a_rejected_file_is_quarantined(
+    folder: HostsFolder, caplog: pytest.LogCaptureFixture, corrupt: object, expected_error: FileRejectReason
 ) -> None:
     """11.2: a rejected file is renamed with the reason, so that the next start is clean."""
     path = folder.path / "snapshot"
-    path.write_bytes(spoil(path.read_bytes()))  # type: ignore[operator]
-    fresh = again(folder)
+    path.write_bytes(corrupt(path.read_bytes()))  # type: ignore[operator]
+    fresh = reopen(folder)
     assert fresh.load() is None
-    assert fresh.refused is fault
-    assert kept_aside(folder) == [f"snapshot.refused-{fault}-1"]
-    assert fault in caplog.text
+    assert fresh.refused is expected_error
+    assert quarantined_files(folder) == [f"snapshot.refused-{expected_error}-1"]
+    assert expected_error in caplog.text
     assert fresh.load() is None
     assert fresh.refused is None
     fresh.write(HOSTS, 3000.0)
-    contents = again(folder).load()
+    contents = reopen(folder).load()
     assert contents is not None
     assert contents.generation == 2, "above all that were ever written"
 
 
-def test_an_older_one_put_back(folder: HostsFolder, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_restored_older_snapshot_is_rejected(folder: HostsFolder, caplog: pytest.LogCaptureFixture) -> None:
     """11.2: the log explains how to force the gateway to use the older snapshot."""
     old = (folder.path / "snapshot").read_bytes()
     folder.write(HOSTS, 2000.0)
     folder.close()
     (folder.path / "snapshot").write_bytes(old)
-    fresh = again(folder)
+    fresh = reopen(folder)
     assert fresh.load() is None
     assert fresh.refused is FileRejectReason.ROLLED_BACK
     assert "remove the file named generation" in caplog.text
     (folder.path / "snapshot").write_bytes(old)
     (folder.path / "generation").unlink()
-    assert again(folder).load() is not None
+    assert reopen(folder).load() is not None
 
 
 def test_refused_files_are_bounded(folder: HostsFolder) -> None:
     """11.2: repeatedly rejected files do not fill the disk."""
     for number in range(1, 13):
         (folder.path / "snapshot").write_bytes(b"%d" % number)
-        assert again(folder).load() is None
-    assert kept_aside(folder) == sorted(f"snapshot.refused-malformed-{n}" for n in range(8, 13))
+        assert reopen(folder).load() is None
+    assert quarantined_files(folder) == sorted(f"snapshot.refused-malformed-{n}" for n in range(8, 13))
 
 
-def test_what_is_no_file(folder: HostsFolder) -> None:
+def test_a_snapshot_that_is_not_a_regular_file(folder: HostsFolder) -> None:
     """11.2: the gateway starts whatever is at the snapshot's path."""
     path = folder.path / "snapshot"
     for make in (os.mkdir, os.mkfifo, lambda path: os.symlink("nowhere", path)):
         path.unlink(missing_ok=True)
         make(path)
-        assert again(folder).load() is None
+        assert reopen(folder).load() is None
     (folder.path / "generation").write_bytes(b"\xff not a number")
     folder.write(HOSTS, 2000.0)
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EROFS, errno.EIO, errno.EDQUOT])
-def test_a_failed_write_leaves_the_old_one(
+def test_a_failed_write_keeps_the_previous_snapshot(
     folder: HostsFolder, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
     """11.2: a full or failing disk loses the new snapshot, never the previous one."""
@@ -162,7 +162,7 @@ def test_a_failed_write_leaves_the_old_one(
         folder.write(HOSTS[:1], 2000.0)
     monkeypatch.undo()
     folder.close()
-    contents = again(folder).load()
+    contents = reopen(folder).load()
     assert contents is not None
     assert len(contents.hosts) == 3
     assert not (folder.path / "snapshot.new").exists()
@@ -170,7 +170,7 @@ def test_a_failed_write_leaves_the_old_one(
 
 def test_one_process_writes(folder: HostsFolder) -> None:
     """11.1, 11.2: during a handover, the new process starts writing after the old one stops."""
-    old, new = again(folder), again(folder)
+    old, new = reopen(folder), reopen(folder)
     old.write(HOSTS, 2000.0)
     assert new.load() is not None
     with pytest.raises(OSError, match="locked by another process"):
@@ -178,12 +178,12 @@ def test_one_process_writes(folder: HostsFolder) -> None:
     old.write(HOSTS, 4000.0)
     old.close()
     new.write(HOSTS, 5000.0)
-    contents = again(folder).load()
+    contents = reopen(folder).load()
     assert contents is not None
     assert contents.generation == 4
 
 
-WRITING = """
+WRITER_PROGRAM = """
 import os, sys
 from pathlib import Path
 from tests.support.servers import die_with
@@ -206,21 +206,21 @@ while True:
 """Forks one writer for each byte that it reads, because the imports take a second."""
 
 
-def test_killed_while_it_writes(tmp_path: Path) -> None:
+def test_a_kill_during_a_write_leaves_a_complete_snapshot(tmp_path: Path) -> None:
     """11.2: this holds wherever in the write the process is killed."""
     root = REPO
     generation = 0
-    command, pipe = [sys.executable, "-c", WRITING, str(tmp_path / "s")], subprocess.PIPE
+    command, pipe = [sys.executable, "-c", WRITER_PROGRAM, str(tmp_path / "s")], subprocess.PIPE
     with subprocess.Popen(command, bufsize=0, cwd=root, stdin=pipe, stdout=pipe) as starter:
         assert starter.stdin is not None
         assert starter.stdout is not None
         for number in range(5):
             starter.stdin.write(b".")
             writer = int(starter.stdout.readline())
-            said = [starter.stdout.readline(), starter.stdout.readline()]
+            output_lines = [starter.stdout.readline(), starter.stdout.readline()]
             time.sleep(0.013 * number)
             os.kill(writer, signal.SIGKILL)
-            assert said == [b"True\n" if number else b"False\n", b"written\n"]
+            assert output_lines == [b"True\n" if number else b"False\n", b"written\n"]
             assert starter.stdout.readline() == b"ended\n"
             contents = make_hosts_folder(tmp_path / "s").load()
             assert contents is not None
@@ -228,10 +228,10 @@ def test_killed_while_it_writes(tmp_path: Path) -> None:
             generation = contents.generation
 
 
-def test_not_written_by_others(folder: HostsFolder) -> None:
+def test_a_snapshot_from_another_identity_is_ignored(folder: HostsFolder) -> None:
     """11.2: a snapshot with a foreign signature is not used."""
     data = encode(HOSTS, cluster="c1", generation=9, time=1, identity=identity_of("thief"))
     (folder.path / "snapshot").write_bytes(data)
-    fresh = again(folder)
+    fresh = reopen(folder)
     assert fresh.load() is None
     assert fresh.refused is FileRejectReason.FOREIGN_KEY

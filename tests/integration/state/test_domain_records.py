@@ -21,7 +21,7 @@ from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry
 from smartgw.state.interface import NameTaken
 from smartgw.state.kinds import Record, UnreadableRecord, decode, describe_key, encode, key_of
 from tests.support.servers import Nats
-from tests.support.state_stores import Gateways
+from tests.support.state_stores import StoreGroup
 
 TOKEN = "k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4"
 SHOP = DomainClaim("shop.example.com", "shop", TOKEN, ClaimState.ACTIVE, True, 5.0, 5.0)
@@ -52,12 +52,12 @@ claims = st.builds(
     st.dictionaries(
         st.sampled_from(["eu-1", "us-1"]),
         st.builds(ClusterCheck, st.floats(0, 4e9), st.sampled_from(DomainProof), findings),
-    ).map(lambda looks: tuple(sorted(looks.items()))),
+    ).map(lambda checks: tuple(sorted(checks.items()))),
 )
 
 
 @given(claims)
-def test_a_claim_is_read_as_it_was_written(record: DomainClaim) -> None:
+def test_a_claim_round_trips(record: DomainClaim) -> None:
     """7.5: all gateways decode a claim identically."""
     assert decode(key_of(record), encode(record)) == record
 
@@ -79,23 +79,23 @@ def test_a_claim_is_read_as_it_was_written(record: DomainClaim) -> None:
         {"more": 1},
     ],
 )
-def test_what_is_no_claim_is_left_alone(change: dict[str, object]) -> None:
+def test_a_malformed_claim_is_not_decoded(change: dict[str, object]) -> None:
     """7.5: a record in an unknown format is never partially read."""
-    members = json.loads(encode(SHOP)) | change
+    fields = json.loads(encode(SHOP)) | change
     with pytest.raises(UnreadableRecord):
-        decode(key_of(SHOP), json.dumps(members).encode())
+        decode(key_of(SHOP), json.dumps(fields).encode())
 
 
-def test_people_are_told_which_domain() -> None:
+def test_a_claim_description_names_the_domain() -> None:
     """Control plane: a message about a record says what the record refers to."""
     assert describe_key(domain_key("shop.example.com", "shop")) == "domain shop.example.com"
 
 
-class Routed:
+class RoutingHarness:
     """A routing table that receives each change as a worker would."""
 
     def __init__(self) -> None:
-        self.desired = ConfigState()
+        self.state = ConfigState()
         self.table = RoutingTable(["smart-app.test"], ["api.example.com"])
         self.revision = 0
 
@@ -103,10 +103,10 @@ class Routed:
         """Store a record, or delete the record with this key, and return the resulting table."""
         self.revision += 1
         key, value = (record, None) if isinstance(record, str) else (key_of(record), encode(record))
-        draft = Draft(self.desired)
+        draft = Draft(self.state)
         draft.apply_entry(KeyValueEntry(key, value, self.revision, 1.0))
-        self.desired, difference = draft.build(self.revision, "b")
-        for part in APPS.split(changed_apps(difference), partial(routing_update, self.desired)):
+        self.state, diff = draft.build(self.revision, "b")
+        for part in APPS.split(changed_apps(diff), partial(routing_update, self.state)):
             self.table.register(*partition(cast("Any", part)))
         return self.table.publish()
 
@@ -118,81 +118,81 @@ class Routed:
 
 def test_a_domain_is_served_while_its_claim_is_active() -> None:
     """7.1, 7.4: `active` and `failing` are served, no other state is."""
-    routed = Routed()
-    routed.write(register(app_id="shop"))
+    routing = RoutingHarness()
+    routing.write(register(app_id="shop"))
     for state in ClaimState:
-        routed.write(claim("shop.example.com", "shop", state))
+        routing.write(claim("shop.example.com", "shop", state))
         served = state in (ClaimState.ACTIVE, ClaimState.FAILING)
-        assert routed.app("shop.example.com") == ("shop" if served else None), state
-        assert name_holder(routed.desired, "shop.example.com") == ("shop" if served else None)
-    routed.write(SHOP)
-    assert changed_apps(routed.desired.full_diff()) == {"shop", domain_id("shop.example.com")}
-    routed.write(app_key("shop"))
-    assert routed.app("shop.example.com") is None
-    routed.write(register(app_id="shop"))
-    routed.write(key_of(SHOP))
-    assert routed.app("shop.example.com") is None
+        assert routing.app("shop.example.com") == ("shop" if served else None), state
+        assert name_holder(routing.state, "shop.example.com") == ("shop" if served else None)
+    routing.write(SHOP)
+    assert changed_apps(routing.state.full_diff()) == {"shop", domain_id("shop.example.com")}
+    routing.write(app_key("shop"))
+    assert routing.app("shop.example.com") is None
+    routing.write(register(app_id="shop"))
+    routing.write(key_of(SHOP))
+    assert routing.app("shop.example.com") is None
 
 
-def test_a_wildcard_is_served_below_its_exact_names() -> None:
+def test_exact_names_take_precedence_over_a_wildcard() -> None:
     """7.2: `*.` matches one label, unless an app has that exact name."""
-    routed = Routed()
+    routing = RoutingHarness()
     for app_id in ("shop", "blog"):
-        routed.write(register(app_id=app_id))
-    routed.write(claim("*.example.com", "shop"))
-    routed.write(claim("blog.example.com", "blog"))
-    assert routed.app("any.example.com") == "shop"
-    assert routed.app("blog.example.com") == "blog"
-    assert routed.app("example.com") is None
-    assert routed.app("a.b.example.com") is None
-    routed.write(key_of(claim("blog.example.com", "blog")))
-    assert routed.app("blog.example.com") == "shop"
+        routing.write(register(app_id=app_id))
+    routing.write(claim("*.example.com", "shop"))
+    routing.write(claim("blog.example.com", "blog"))
+    assert routing.app("any.example.com") == "shop"
+    assert routing.app("blog.example.com") == "blog"
+    assert routing.app("example.com") is None
+    assert routing.app("a.b.example.com") is None
+    routing.write(key_of(claim("blog.example.com", "blog")))
+    assert routing.app("blog.example.com") == "shop"
 
 
-def test_a_base_domain_is_no_name_of_a_wildcard() -> None:
+def test_a_wildcard_does_not_match_a_base_domain() -> None:
     """3.3: the gateways' own hostnames take precedence over those of any app."""
     table = RoutingTable(["apps.example.com"], [])
-    routed = Routed()
-    routed.table = table
-    routed.write(register(app_id="shop"))
-    routed.write(claim("*.example.com", "shop"))
-    assert routed.app("apps.example.com") is None
-    assert routed.app("www.example.com") == "shop"
+    routing = RoutingHarness()
+    routing.table = table
+    routing.write(register(app_id="shop"))
+    routing.write(claim("*.example.com", "shop"))
+    assert routing.app("apps.example.com") is None
+    assert routing.app("www.example.com") == "shop"
 
 
-def test_a_domain_goes_from_one_app_to_another() -> None:
+def test_a_domain_moves_between_apps() -> None:
     """7.8: the previous app loses the domain, in whatever order a gateway sees the two records."""
-    routed = Routed()
+    routing = RoutingHarness()
     for app_id in ("one", "two"):
-        routed.write(register(app_id=app_id))
-    routed.write(claim("shop.example.com", "one"))
-    routed.write(claim("shop.example.com", "two"))
-    assert routed.app("shop.example.com") == "one"
-    assert routed.desired.contested == 1
-    routed.write(claim("shop.example.com", "one", ClaimState.RELEASED))
-    assert routed.app("shop.example.com") == "two"
-    assert routed.desired.contested == 0
+        routing.write(register(app_id=app_id))
+    routing.write(claim("shop.example.com", "one"))
+    routing.write(claim("shop.example.com", "two"))
+    assert routing.app("shop.example.com") == "one"
+    assert routing.state.contested == 1
+    routing.write(claim("shop.example.com", "one", ClaimState.RELEASED))
+    assert routing.app("shop.example.com") == "two"
+    assert routing.state.contested == 0
 
 
-async def test_a_name_has_one_holder_whoever_asked() -> None:
+async def test_a_name_has_one_owner_across_record_kinds() -> None:
     """7.8: domains and app hostnames share one namespace."""
     async with Nats(jetstream=True) as server:
-        gateways = Gateways(server)
+        gateways = StoreGroup(server)
         try:
-            one, other = await gateways.add(), await gateways.add()
-            await one.store.write(register(app_id="old", hostnames=["shop.example.com"]))
-            await other.store.write(claim("shop.example.com", "shop", ClaimState.PENDING))
-            with pytest.raises(NameTaken) as refused:
-                await other.store.write(SHOP)
-            assert refused.value.holder == "old"
-            await one.store.write(register(app_id="old"))
-            await other.store.write(SHOP)
-            for taken in (
+            first_gateway, second_gateway = await gateways.add(), await gateways.add()
+            await first_gateway.store.write(register(app_id="old", hostnames=["shop.example.com"]))
+            await second_gateway.store.write(claim("shop.example.com", "shop", ClaimState.PENDING))
+            with pytest.raises(NameTaken) as exc_info:
+                await second_gateway.store.write(SHOP)
+            assert exc_info.value.holder == "old"
+            await first_gateway.store.write(register(app_id="old"))
+            await second_gateway.store.write(SHOP)
+            for conflicting in (
                 register(app_id="old", hostnames=["shop.example.com"]),
                 claim("shop.example.com", "old"),
             ):
-                with pytest.raises(NameTaken) as refused:
-                    await one.store.write(taken)
-                assert refused.value.holder == "shop"
+                with pytest.raises(NameTaken) as exc_info:
+                    await first_gateway.store.write(conflicting)
+                assert exc_info.value.holder == "shop"
         finally:
             await gateways.stop()

@@ -37,7 +37,7 @@ from smartgw.state.interface import ChangeRefused
 from smartgw_hosts.protocol.enrollment import Enrollment
 from tests.support.gateway import identity_of
 from tests.support.servers import Nats
-from tests.support.state_stores import Gateways
+from tests.support.state_stores import StoreGroup
 from tests.support.tenant_writes import OK, OPERATOR, STAGED, TenantWrites
 
 Change = dict[str, Any]
@@ -54,7 +54,7 @@ HEADERS = {"plugins": [{"headers": {"request": {"set": {"X-Team": "a"}}}}]}
 
 
 def apps(**records: dict[str, Any]) -> Change:
-    return {"apps": {name: {"tenant": OWNERS.get(name), **one} for name, one in records.items()}}
+    return {"apps": {name: {"tenant": OWNERS.get(name), **item} for name, item in records.items()}}
 
 
 def catalog(*deployments: tuple[str, str, str], **llm: Any) -> Change:
@@ -67,7 +67,7 @@ def catalog(*deployments: tuple[str, str, str], **llm: Any) -> Change:
 MOVE_LABEL = apps(a1={}, a2={"label": "promo"})
 
 
-async def populate(gateways: Gateways, bucket: str = "smartgw") -> TenantWrites:
+async def populate(gateways: StoreGroup, bucket: str = "smartgw") -> TenantWrites:
     """Two tenants, a granted model on the platform's hosts, and two hosts that share an id."""
     writes = TenantWrites(await gateways.add(bucket=bucket))
     for name in ("acme", "beta"):
@@ -83,7 +83,7 @@ async def populate(gateways: Gateways, bucket: str = "smartgw") -> TenantWrites:
 
 
 @pytest.fixture
-async def writes(gateways: Gateways) -> TenantWrites:
+async def writes(gateways: StoreGroup) -> TenantWrites:
     return await populate(gateways)
 
 
@@ -135,7 +135,7 @@ async def test_a_tenant_cannot_make_shared_hosts_cheaper(writes: TenantWrites) -
 
 async def test_a_rollback_does_not_restore_a_withdrawn_grant(writes: TenantWrites) -> None:
     assert await writes.apply(OPERATOR, catalog(("other", "for-acme", "gpu"))) == OK
-    assert await writes.roll_back("acme", writes.desired.generation) == "not_allowed"
+    assert await writes.roll_back("acme", writes.state.generation) == "not_allowed"
 
 
 async def test_what_a_tenant_wrote_earlier_does_not_become_a_grant(writes: TenantWrites) -> None:
@@ -163,7 +163,7 @@ async def test_a_rollout_does_not_move_the_name_of_a_suspended_app(
         assert not writes.serving(LABEL)
         await writes.step(rollout_id)
         await writes.lead()
-    rollout = rollout_in(writes.desired, rollout_id)
+    rollout = rollout_in(writes.state, rollout_id)
     assert rollout is not None
     assert rollout.progress.state is RolloutState.ROLLED_BACK
     assert "suspended" in rollout.progress.why
@@ -179,7 +179,7 @@ async def test_a_rollout_keeps_the_rights_of_its_author(writes: TenantWrites, st
     await writes.store.write(Enrollment("new", identity_of("new").public_key, "c1", ("late",)))
     await (writes.lead() if steps else writes.step(rollout_id))
     assert writes.rollouts()[0].progress.state.is_reverted
-    assert get_app(writes.desired, "late") is None
+    assert get_app(writes.state, "late") is None
 
 
 async def test_suspending_a_tenant_rolls_back_its_rollouts(writes: TenantWrites) -> None:
@@ -219,7 +219,7 @@ async def test_a_suspended_app_keeps_the_names_below_its_wildcard(writes: Tenant
     writes.proofs.remove((WILDCARD, "a1"))
     for _ in range(3):
         await writes.check_domains()
-        writes.skipped += GRACE_SECONDS
+        writes.clock_offset += GRACE_SECONDS
         assert not writes.serving(LOGIN)
     await prove(writes, WILDCARD, "b1")
     assert writes.serving(LOGIN) == {"b1"}
@@ -247,7 +247,7 @@ CHANGES = st.one_of(
     st.builds(lambda first, second: apps(a1=first, a2=second), NAMING, NAMING),
     st.just(MOVE_LABEL),
     st.builds(
-        lambda some, llm: catalog(*some, **llm), st.sets(DEPLOYMENTS, max_size=2).map(sorted), LLM
+        lambda deployment_set, llm: catalog(*deployment_set, **llm), st.sets(DEPLOYMENTS, max_size=2).map(sorted), LLM
     ),
     st.builds(lambda llm: catalog(GRANT, **llm), LLM),
     st.builds(lambda rules: {"rules": {"chat": rules}}, st.sampled_from([REWRITE, STRIP, HEADERS])),
@@ -263,7 +263,7 @@ def access_of(app: App | None, rules: bytes | None) -> set[tuple[str, ...]]:
         access.add(("rules", json.dumps(json.loads(rules), sort_keys=True)))
     if app is not None and app.access is not None and app.access.catalog and app.access.llm:
         for model, deployments in app.access.catalog.models.items():
-            access |= {(model, one.deployment_id, one.app_id) for one in deployments}
+            access |= {(model, item.deployment_id, item.app_id) for item in deployments}
         access |= {("path", path) for path, _ in app.access.llm.paths}
         if app.access.llm.model:
             access.add(("model", app.access.llm.model))
@@ -283,10 +283,10 @@ class RandomWrites(RuleBasedStateMachine):
     def __init__(self, nats: Nats) -> None:
         super().__init__()
         self.runner = asyncio.Runner()
-        self.gateways = Gateways(nats)
+        self.gateways = StoreGroup(nats)
         self.writes = self.runner.run(populate(self.gateways, f"random{next(self.buckets)}"))
         self.granted: set[tuple[str, ...]] = {GRANT}
-        self.given: set[str] = set()
+        self.assigned: set[str] = set()
 
     def teardown(self) -> None:
         self.runner.run(self.gateways.stop())
@@ -307,30 +307,30 @@ class RandomWrites(RuleBasedStateMachine):
         routes = writes.routes(NAMES)
         for name, vhost in suspended.items():
             new_owners = self.provers(name) - {vhost.tenant}
-            kept = routes[name] and routes[name][0].app_id == vhost.app_id
-            assert kept or new_owners, f"the suspended app {vhost.app_id} lost {name}"
+            still_routed = routes[name] and routes[name][0].app_id == vhost.app_id
+            assert still_routed or new_owners, f"the suspended app {vhost.app_id} lost {name}"
         for name, routed in routes.items():
-            serving = {one.tenant for one in routed if one.policy.state is AppState.ACTIVE}
+            serving = {item.tenant for item in routed if item.policy.state is AppState.ACTIVE}
             if routed and routed[0].policy.state is AppState.SUSPENDED:
                 assert not serving, f"{name} of a suspended app is served"
             if provers := self.provers(name):
                 assert serving <= provers, f"{name} is served without a proof"
-        for side in writes.sides():
-            self.check_access(side)
+        for variant in writes.variants():
+            self.check_access(variant)
 
     def provers(self, name: str) -> set[str | None]:
         """Return the tenants that hold a proven domain which covers a name."""
-        desired = self.writes.desired
+        config_state = self.writes.state
         covering = (name, "*." + name.partition(".")[2])
-        claims = desired.all_of(DomainClaim)
-        return {app_tenant(desired, c.app_id) for c in claims if c.served and c.domain in covering}
+        claims = config_state.all_of(DomainClaim)
+        return {app_tenant(config_state, c.app_id) for c in claims if c.served and c.domain in covering}
 
-    def check_access(self, desired: ConfigState) -> None:
-        access = access_of(get_app(desired, "chat"), get_rules(desired, "chat"))
-        own = {one for one in access if len(one) == 3 and app_tenant(desired, one[2]) == "acme"}
-        if any(len(one) == 3 for one in access - own):
-            assert access - own <= self.granted, "a model or path was not granted"
-        assert {app_id for app_id in HOSTED if get_app(desired, app_id)} <= self.given
+    def check_access(self, config_state: ConfigState) -> None:
+        access = access_of(get_app(config_state, "chat"), get_rules(config_state, "chat"))
+        own_access = {item for item in access if len(item) == 3 and app_tenant(config_state, item[2]) == "acme"}
+        if any(len(item) == 3 for item in access - own_access):
+            assert access - own_access <= self.granted, "a model or path was not granted"
+        assert {app_id for app_id in HOSTED if get_app(config_state, app_id)} <= self.assigned
 
     async def submit(self, author: str, change: Change, path: str) -> None:
         writes = self.writes
@@ -363,20 +363,20 @@ class RandomWrites(RuleBasedStateMachine):
                 self.operator_suspends("a1", resume=0)
 
     @rule(change=CHANGES, path=PATHS, as_stranger=st.sampled_from([False] * 5 + [True]))
-    def tenant_writes(self, change: Change, path: str, as_stranger: bool) -> None:
+    def tenant_writes(self, change: Change, path: str, as_other_tenant: bool) -> None:
         app_id = next(iter(change.get("apps") or change["rules"]))
         is_acme = OWNERS.get(app_id, "acme") == "acme"
-        self.run(self.submit("acme" if is_acme != as_stranger else "beta", change, path))
+        self.run(self.submit("acme" if is_acme != as_other_tenant else "beta", change, path))
 
     @rule(change=CHANGES, path=PATHS)
     def operator_writes(self, change: Change, path: str) -> None:
         for key, content in read_document(ChangeWrite(**change), Reserved()).contents.items():
-            self.note_grant(key, content)
+            self.record_grant(key, content)
         self.run(self.submit(OPERATOR, change, path), by_operator=True)
 
-    def note_grant(self, key: str, content: object) -> None:
+    def record_grant(self, key: str, content: object) -> None:
         if isinstance(content, App):
-            self.given.add(content.app_id)
+            self.assigned.add(content.app_id)
             self.granted |= access_of(content, None)
         elif isinstance(content, bytes) and app_of_rules_key(key):
             self.granted |= access_of(None, content)
@@ -388,16 +388,16 @@ class RandomWrites(RuleBasedStateMachine):
 
     @rule(app_id=APP_IDS, tenant=st.sampled_from(["acme", "beta"]))
     def operator_moves_an_app(self, app_id: str, tenant: str) -> None:
-        if (app := get_app(self.writes.desired, app_id)) is not None:
+        if (app := get_app(self.writes.state, app_id)) is not None:
             self.run(self.writes.write(OPERATOR, replace(app, tenant=tenant)), by_operator=True)
 
     @rule(author=st.sampled_from(["acme", "beta", OPERATOR]), back=st.integers(0, 4))
     def roll_back(self, author: str, back: int) -> None:
-        generation = self.writes.desired.generation - back
+        generation = self.writes.state.generation - back
         if author == OPERATOR:
             with suppress(ChangeRefused):
-                for one in self.runner.run(past_change(self.writes.store, generation)) or ():
-                    self.note_grant(one.key, one.before)
+                for item in self.runner.run(past_change(self.writes.store, generation)) or ():
+                    self.record_grant(item.key, item.before)
         self.run(self.writes.roll_back(author, generation), by_operator=author == OPERATOR)
 
     @rule(author=st.sampled_from(["acme", "beta"]), app_id=APP_IDS)
@@ -406,9 +406,9 @@ class RandomWrites(RuleBasedStateMachine):
 
     @rule(domain=DOMAINS, app_id=APP_IDS, release=st.sampled_from([0, 0, 1]), check=st.booleans())
     def claim_domain(self, domain: str, app_id: str, release: int, check: bool) -> None:
-        desired = self.writes.desired
-        tenant = app_tenant(desired, app_id)
-        claim = get_claim(desired, domain, app_id)
+        config_state = self.writes.state
+        tenant = app_tenant(config_state, app_id)
+        claim = get_claim(config_state, domain, app_id)
         if tenant is not None and (release or claim is None or not claim.served):
             state = ClaimState.RELEASED if release else ClaimState.PENDING
             self.run(self.writes.claim(tenant, domain, app_id, state))
@@ -420,17 +420,17 @@ class RandomWrites(RuleBasedStateMachine):
         writes = self.writes
         writes.proofs = {proof for proof in writes.proofs if proof[1] != without_proofs}
         self.run(writes.check_domains())
-        writes.skipped += GRACE_SECONDS
+        writes.clock_offset += GRACE_SECONDS
         self.run(writes.check_domains())
 
     @precondition(lambda self: self.writes.rollouts())
     @rule(which=st.integers(0, 2), steps=st.sampled_from([1, 2, 4]), lead=st.booleans())
-    def rollout_goes_on(self, which: int, steps: int, lead: bool) -> None:
+    def advance_rollout(self, which: int, steps: int, lead: bool) -> None:
         rollouts = self.writes.rollouts()
         for _ in range(steps):
             self.run(self.writes.step(rollouts[which % len(rollouts)].id))
         if lead:
-            by_operator = any(one.author == OPERATOR for one in rollouts)
+            by_operator = any(item.author == OPERATOR for item in rollouts)
             self.run(self.writes.lead(), by_operator=by_operator)
 
 
@@ -442,10 +442,10 @@ def nats() -> Iterator[Nats]:
 
 
 def test_random_writes_grant_nothing(nats: Nats) -> None:
-    longer = settings(stateful_step_count=30)
+    long_run_settings = settings(stateful_step_count=30)
 
-    class OnThisServer(RandomWrites):
+    class BoundRandomWrites(RandomWrites):
         def __init__(self) -> None:
             super().__init__(nats)
 
-    run_state_machine_as_test(OnThisServer, settings=longer)
+    run_state_machine_as_test(BoundRandomWrites, settings=long_run_settings)

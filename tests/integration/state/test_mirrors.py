@@ -7,14 +7,14 @@ from smartgw.features.apps.records import register
 from smartgw.state import jetstream
 from smartgw.state.interface import NameTaken, StateUnavailable
 from tests.support.servers import Nats, free_port
-from tests.support.state_stores import BUCKET, Gateways, until
+from tests.support.state_stores import BUCKET, StoreGroup, until
 
 
-async def test_clusters_share_a_state_by_a_mirror() -> None:
+async def test_clusters_share_state_through_a_mirror() -> None:
     """Control plane: clusters share state through one NATS cluster or through mirrored buckets."""
     leaf_port = free_port()
     hub, leaf = Nats(), Nats()
-    for server, more in (
+    for server, extra_config in (
         (hub, f"server_name: hub\nleafnodes {{ listen: 127.0.0.1:{leaf_port} }}"),
         (
             leaf,
@@ -25,13 +25,13 @@ async def test_clusters_share_a_state_by_a_mirror() -> None:
     ):
         name = "hub" if server is hub else "leaf"
         store = f'store_dir: "{server.folder}/jetstream", domain: {name}'
-        server.configure(f"{more}\njetstream {{ {store} }}")
-    at_hub, at_leaf = Gateways(hub), Gateways(leaf)
+        server.configure(f"{extra_config}\njetstream {{ {store} }}")
+    hub_gateways, leaf_gateways = StoreGroup(hub), StoreGroup(leaf)
     try:
         await hub.start_async()
         await leaf.start_async()
-        one = await at_hub.add()
-        await one.store.write(register(app_id="shop", label="store"))
+        hub_gateway = await hub_gateways.add()
+        await hub_gateway.store.write(register(app_id="shop", label="store"))
         mirror = {
             "name": jetstream.stream(BUCKET),
             "storage": "file",
@@ -40,23 +40,23 @@ async def test_clusters_share_a_state_by_a_mirror() -> None:
             "mirror_direct": True,
             "mirror": {"name": jetstream.stream(BUCKET), "external": {"api": "$JS.hub.API"}},
         }
-        made = await at_leaf.ask(f"$JS.API.STREAM.CREATE.{jetstream.stream(BUCKET)}", mirror)
-        assert "error" not in made, made
-        other = await at_leaf.add()
-        await until(lambda: other.store.state.digest == one.store.state.digest)
-        stored = await other.store.write(register(app_id="mail"))
-        await until(lambda: get_app(one.store.state, "mail") is not None)
-        assert other.store.state.digest == one.store.state.digest
-        assert stored.revision == one.store.state.revision
+        create_reply = await leaf_gateways.jetstream_request(f"$JS.API.STREAM.CREATE.{jetstream.stream(BUCKET)}", mirror)
+        assert "error" not in create_reply, create_reply
+        leaf_gateway = await leaf_gateways.add()
+        await until(lambda: leaf_gateway.store.state.digest == hub_gateway.store.state.digest)
+        stored = await leaf_gateway.store.write(register(app_id="mail"))
+        await until(lambda: get_app(hub_gateway.store.state, "mail") is not None)
+        assert leaf_gateway.store.state.digest == hub_gateway.store.state.digest
+        assert stored.revision == hub_gateway.store.state.revision
         with pytest.raises(NameTaken):
-            await other.store.write(register(app_id="x", label="store"))
+            await leaf_gateway.store.write(register(app_id="x", label="store"))
         # When cut off from the hub, the gateway keeps serving reads and rejects writes.
         hub.kill()
         with pytest.raises(StateUnavailable):
-            await other.store.write(register(app_id="y"))
-        assert get_app(other.store.state, "shop") is not None
+            await leaf_gateway.store.write(register(app_id="y"))
+        assert get_app(leaf_gateway.store.state, "shop") is not None
     finally:
-        await at_leaf.stop()
-        await at_hub.stop()
+        await leaf_gateways.stop()
+        await hub_gateways.stop()
         leaf.stop()
         hub.stop()

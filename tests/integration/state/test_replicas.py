@@ -10,14 +10,14 @@ from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import app_key, register
 from smartgw.state import jetstream
 from smartgw.state.interface import Conflict, NameTaken, StateUnavailable
-from tests.support.state_stores import BUCKET, Gateways, NatsCluster, OneGateway, until
+from tests.support.state_stores import BUCKET, StoreGroup, NatsCluster, GatewayStore, until
 
 
 @pytest.fixture
-async def gateways() -> AsyncIterator[Gateways]:
+async def gateways() -> AsyncIterator[StoreGroup]:
     """Yield three gateways that each prefer a different server."""
     cluster = NatsCluster()
-    gateways = Gateways(cluster.all[0])
+    gateways = StoreGroup(cluster.all[0])
     try:
         await cluster.start()
         for number in range(3):
@@ -29,7 +29,7 @@ async def gateways() -> AsyncIterator[Gateways]:
         cluster.stop()
 
 
-def servers_of(gateways: Gateways) -> NatsCluster:
+def servers_of(gateways: StoreGroup) -> NatsCluster:
     cluster = gateways.all[0].cluster
     assert cluster is not None
     return cluster
@@ -38,7 +38,7 @@ def servers_of(gateways: Gateways) -> NatsCluster:
 class Writer:
     """Writes apps continuously. `stored` maps each app ID to its last acknowledged limit."""
 
-    def __init__(self, gateway: OneGateway, name: str) -> None:
+    def __init__(self, gateway: GatewayStore, name: str) -> None:
         self.stored: dict[str, int] = {}
         self.count = 0
         self._gateway = gateway
@@ -62,38 +62,38 @@ class Writer:
         await asyncio.wait([self._task])
 
 
-async def written(writers: Sequence[Writer]) -> None:
+async def wait_for_writes(writers: Sequence[Writer]) -> None:
     """Wait until 100 more writes have completed."""
-    enough = sum(writer.count for writer in writers) + 100
-    await until(lambda: sum(writer.count for writer in writers) >= enough)
+    target = sum(writer.count for writer in writers) + 100
+    await until(lambda: sum(writer.count for writer in writers) >= target)
 
 
-async def test_every_server_is_restarted_in_turn(gateways: Gateways) -> None:
+async def test_every_server_is_restarted_in_turn(gateways: StoreGroup) -> None:
     """Control plane: a rolling NATS restart loses nothing, and failed writes are rejected."""
     cluster = servers_of(gateways)
-    info = await gateways.ask(jetstream.bucket_info_subject(BUCKET))
+    info = await gateways.jetstream_request(jetstream.bucket_info_subject(BUCKET))
     assert info["config"]["num_replicas"] == 3
     writers = [Writer(gateway, f"app{number}") for number, gateway in enumerate(gateways.all)]
     for server in cluster.all:
-        await written(writers)
+        await wait_for_writes(writers)
         server.kill()
-        await written(writers)
+        await wait_for_writes(writers)
         await server.start_async()
         await until(lambda: all(gateway.store.live for gateway in gateways.all))
     for writer in writers:
         await writer.stop()
     stored = {app_id: limit for writer in writers for app_id, limit in writer.stored.items()}
-    await gateways.agree()
-    desired = gateways.all[0].store.state
+    await gateways.wait_converged()
+    state = gateways.all[0].store.state
     for app_id, limit in stored.items():
-        app = get_app(desired, app_id)
+        app = get_app(state, app_id)
         assert app is not None
         # A later write that was rejected as unavailable may still have been stored.
         assert app.limit is not None
         assert app.limit >= limit
 
 
-async def test_names_are_given_once_whoever_leads(gateways: Gateways) -> None:
+async def test_names_stay_unique_across_servers(gateways: StoreGroup) -> None:
     """5: a label belongs to one app, even when gateways use different NATS servers."""
     writes = [
         gateways.all[n % 3].store.write(register(app_id=f"app-{n}", label=f"label-{n % 10}"))
@@ -101,11 +101,11 @@ async def test_names_are_given_once_whoever_leads(gateways: Gateways) -> None:
     ]
     results = await asyncio.gather(*writes, return_exceptions=True)
     assert sum(isinstance(result, NameTaken) for result in results) == 80
-    await gateways.agree()
+    await gateways.wait_converged()
     assert gateways.all[0].store.state.contested == 0
 
 
-async def test_conflicts_among_several_servers_are_conflicts(gateways: Gateways) -> None:
+async def test_conflicts_across_servers_are_reported_as_conflicts(gateways: StoreGroup) -> None:
     """Control plane: each conflicting write is fully applied or rejected as a conflict.
 
     This holds even while the previous write is still being replicated.
@@ -113,18 +113,18 @@ async def test_conflicts_among_several_servers_are_conflicts(gateways: Gateways)
 
     async def change(number: int) -> None:
         store, app_id = gateways.all[number % 3].store, f"app-{number % 2}"
-        for turn in range(10):
-            if (number + turn) % 3:
+        for attempt in range(10):
+            if (number + attempt) % 3:
                 await store.write(register(app_id=app_id, limit=number + 1))
             else:
                 await store.delete(app_key(app_id))
 
     results = await asyncio.gather(*map(change, range(12)), return_exceptions=True)
     assert [result for result in results if result is not None] == []
-    await gateways.agree()
+    await gateways.wait_converged()
 
 
-async def test_without_a_majority_nothing_is_written(gateways: Gateways) -> None:
+async def test_without_a_majority_nothing_is_written(gateways: StoreGroup) -> None:
     """Control plane: a write that cannot be stored gets 503 and is never partially applied."""
     cluster = servers_of(gateways)
     gateway = gateways.all[0]
@@ -137,12 +137,12 @@ async def test_without_a_majority_nothing_is_written(gateways: Gateways) -> None
     assert list(gateway.store.findings())
     for server in cluster.all[1:]:
         await server.start_async()
-    await until(lambda: all(one.store.live for one in gateways.all))
-    await gateways.agree()
+    await until(lambda: all(member.store.live for member in gateways.all))
+    await gateways.wait_converged()
     stored = gateway.store.state.stored(app_key("shop"))
     assert stored is not None
     # The rejected write may have been stored late, in which case a retry gets a conflict.
     if stored.revision != first.revision:
-        with pytest.raises(Conflict) as refused:
+        with pytest.raises(Conflict) as exc_info:
             await gateways.all[1].store.write(register(app_id="shop", limit=6), first.revision)
-        assert refused.value.revision == stored.revision
+        assert exc_info.value.revision == stored.revision

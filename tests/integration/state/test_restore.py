@@ -29,7 +29,7 @@ from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.kinds import Record, encode, key_of
 from smartgw.state.problems import BUCKET_LOST
 from tests.support.paths import REPO
-from tests.support.state_stores import Gateways, NatsCluster, until
+from tests.support.state_stores import StoreGroup, NatsCluster, until
 
 STATE = BucketKind.STATE
 
@@ -132,19 +132,19 @@ def test_an_empty_state_does_not_replace_a_good_backup(tmp_path: Path) -> None:
     assert read_backup(tmp_path / "backup") == good
 
 
-def test_bringing_back_a_deleted_record_needs_force() -> None:
+def test_restoring_a_deleted_record_needs_force() -> None:
     live = apps("app", 1)
     assert needs_force(STATE, plan_restore(STATE, apps("app", 2).records, live.records), live)
 
 
 @pytest.fixture
-async def client(gateways: Gateways) -> AsyncIterator[BucketClient]:
+async def client(gateways: StoreGroup) -> AsyncIterator[BucketClient]:
     async with connect(settings_for(gateways.nats.url)) as client:
         yield client
 
 
 async def test_an_interrupted_restore_is_never_served(
-    gateways: Gateways, client: BucketClient, monkeypatch: pytest.MonkeyPatch
+    gateways: StoreGroup, client: BucketClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     running = await gateways.add()
     await running.store.write(register(app_id="live"))
@@ -162,7 +162,7 @@ async def test_an_interrupted_restore_is_never_served(
         with pytest.raises(BackupError, match="interrupted"):
             await restore_bucket(client, STATE, backup, replicas=1)
     starting = await gateways.add(wait=False)
-    await until(lambda: all("being restored" in one.store.fault for one in (running, starting)))
+    await until(lambda: all("being restored" in gateway.store.fault for gateway in (running, starting)))
     assert running.store.state.digest == before
     assert not starting.store.loaded
     with pytest.raises(BackupError, match="incomplete"):
@@ -170,24 +170,24 @@ async def test_an_interrupted_restore_is_never_served(
 
     await restore_bucket(client, STATE, backup, replicas=1)
     await until(lambda: running.store.live and starting.store.live)
-    await gateways.agree()
+    await gateways.wait_converged()
     stored = dict(running.store.state.records.items())
     assert stored.keys() == backup.records.keys()
-    assert {one.time for one in stored.values()} == {1_700_000_000.25}
+    assert {gateway.time for gateway in stored.values()} == {1_700_000_000.25}
     await running.store.write(register(app_id="later"))
 
 
-async def test_a_bucket_recreated_by_a_new_gateway_still_counts_as_lost(gateways: Gateways) -> None:
+async def test_a_bucket_recreated_by_a_new_gateway_still_counts_as_lost(gateways: StoreGroup) -> None:
     running = await gateways.add()
     await running.store.write(register(app_id="live"))
-    await gateways.ask(f"$JS.API.STREAM.DELETE.{jetstream.stream('smartgw')}")
+    await gateways.jetstream_request(f"$JS.API.STREAM.DELETE.{jetstream.stream('smartgw')}")
     await until(lambda: "is gone" in running.store.fault)
     fresh = await gateways.add()
     await fresh.store.write(DomainProber("east", "fresh", 1.0))
     # Force a check that begins after the write.
     running.store._follower.fault = "not checked yet"
     await until(lambda: "new and empty" in running.store.fault)
-    assert [fault.type for fault in running.store.findings()] == [BUCKET_LOST]
+    assert [finding.type for finding in running.store.findings()] == [BUCKET_LOST]
     assert get_app(running.store.state, "live") is not None
 
 
@@ -197,9 +197,9 @@ async def test_a_large_backup_is_restored_with_three_replicas(tmp_path: Path) ->
     try:
         await cluster.start()
         settings = settings_for(*cluster.servers)
-        wanted = apps("app", 20_000)
+        expected = apps("app", 20_000)
         async with connect(settings) as client:
-            await restore_bucket(client, STATE, wanted, replicas=3)
+            await restore_bucket(client, STATE, expected, replicas=3)
             backup = await from_nats(client, settings)
             write_backup(tmp_path / "backup", backup)
             await client.create(BucketKind.USAGE, 1, after_revision=0)
@@ -207,6 +207,6 @@ async def test_a_large_backup_is_restored_with_three_replicas(tmp_path: Path) ->
             usage = await client.info(BucketKind.USAGE)
         assert usage is not None
         assert usage.replicas == backup.buckets[STATE].replicas == 3
-        assert backup.buckets[STATE].records.keys() == wanted.records.keys()
+        assert backup.buckets[STATE].records.keys() == expected.records.keys()
     finally:
         cluster.stop()

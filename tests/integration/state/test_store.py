@@ -15,76 +15,76 @@ from smartgw.state.kinds import VERSION, encode
 from smartgw_hosts.nats_client.queue import Delivery
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity
-from tests.support.reported_errors import told as faults_told
-from tests.support.servers import PATIENCE, Nats
-from tests.support.state_stores import BUCKET, Gateways, fill, many, until
+from tests.support.reported_errors import problem_lines as faults_told
+from tests.support.servers import WAIT_TIMEOUT, Nats
+from tests.support.state_stores import BUCKET, StoreGroup, fill, generate_apps, until
 
 SHOP = register(app_id="shop", hostnames=["www.shop.example"])
 KEY = Identity.from_seed(bytes(32)).public_key
 
 
-async def test_a_write_at_one_gateway_is_in_force_at_all(gateways: Gateways) -> None:
+async def test_a_write_on_one_gateway_is_applied_on_all(gateways: StoreGroup) -> None:
     """7.5: a mapping that is created on any gateway is served by all of them within 2 s."""
-    one, other = await gateways.add(), await gateways.add()
-    stored = await one.store.write(SHOP)
-    assert one.store.state.stored(app_key("shop")) == stored
-    await until(lambda: get_app(other.store.state, "shop") == SHOP)
-    assert other.store.state.stored(app_key("shop")) == stored
+    first_gateway, second_gateway = await gateways.add(), await gateways.add()
+    stored = await first_gateway.store.write(SHOP)
+    assert first_gateway.store.state.stored(app_key("shop")) == stored
+    await until(lambda: get_app(second_gateway.store.state, "shop") == SHOP)
+    assert second_gateway.store.state.stored(app_key("shop")) == stored
     enrollment = Enrollment("shop-1", KEY, "eu-1", ("shop",))
-    enrolled = await other.store.write(enrollment)
-    await until(lambda: one.store.state.stored(enrollment_key("eu-1", "shop-1")) == enrolled)
-    assert one.changes[-1].of(ENROLLMENTS) or one.changes[-1].of(TOKENS)
-    digest = await gateways.agree()
-    deleted = await one.store.delete(app_key("shop"))
+    enrolled = await second_gateway.store.write(enrollment)
+    await until(lambda: first_gateway.store.state.stored(enrollment_key("eu-1", "shop-1")) == enrolled)
+    assert first_gateway.changes[-1].of(ENROLLMENTS) or first_gateway.changes[-1].of(TOKENS)
+    digest = await gateways.wait_converged()
+    deleted = await first_gateway.store.delete(app_key("shop"))
     assert deleted == stored
-    await until(lambda: get_app(other.store.state, "shop") is None)
-    assert await gateways.agree() != digest
-    await one.store.delete(enrollment_key("eu-1", "shop-1"))
-    assert int(await gateways.agree(), 16) == 0
-    assert one.store.age == 0
-    assert list(one.store.findings()) == []
+    await until(lambda: get_app(second_gateway.store.state, "shop") is None)
+    assert await gateways.wait_converged() != digest
+    await first_gateway.store.delete(enrollment_key("eu-1", "shop-1"))
+    assert int(await gateways.wait_converged(), 16) == 0
+    assert first_gateway.store.age == 0
+    assert list(first_gateway.store.findings()) == []
 
 
-async def test_a_write_is_for_the_revision_that_it_saw(gateways: Gateways) -> None:
+async def test_a_write_is_conditional_on_its_revision(gateways: StoreGroup) -> None:
     """10.3: a failed If-Match raises a conflict that carries the current revision."""
-    one, other = await gateways.add(), await gateways.add()
-    first = await one.store.write(SHOP, 0)
-    with pytest.raises(Conflict) as refused:
-        await other.store.write(register(app_id="shop"), 0)
-    assert refused.value.revision == first.revision
-    second = await other.store.write(register(app_id="shop", limit=5), first.revision)
+    first_gateway, second_gateway = await gateways.add(), await gateways.add()
+    first = await first_gateway.store.write(SHOP, 0)
+    with pytest.raises(Conflict) as exc_info:
+        await second_gateway.store.write(register(app_id="shop"), 0)
+    assert exc_info.value.revision == first.revision
+    second = await second_gateway.store.write(register(app_id="shop", limit=5), first.revision)
     assert second.revision > first.revision
-    for stale in (one, other):
-        with pytest.raises(Conflict) as refused:
+    for stale in (first_gateway, second_gateway):
+        with pytest.raises(Conflict) as exc_info:
             await stale.store.write(SHOP, first.revision)
-        assert refused.value.revision == second.revision
+        assert exc_info.value.revision == second.revision
         with pytest.raises(Conflict):
             await stale.store.delete(app_key("shop"), first.revision)
     # Writing the same record again changes nothing and is not a conflict.
-    assert await one.store.write(register(app_id="shop", limit=5)) == second
-    assert await one.store.delete(app_key("shop"), second.revision) == second
-    assert await other.store.delete(app_key("shop")) is None
-    with pytest.raises(Conflict) as refused:
-        await one.store.write(SHOP, second.revision)
-    assert refused.value.revision == 0
+    assert await first_gateway.store.write(register(app_id="shop", limit=5)) == second
+    assert await first_gateway.store.delete(app_key("shop"), second.revision) == second
+    assert await second_gateway.store.delete(app_key("shop")) is None
+    with pytest.raises(Conflict) as exc_info:
+        await first_gateway.store.write(SHOP, second.revision)
+    assert exc_info.value.revision == 0
     # A deleted record can be recreated.
-    assert (await other.store.write(SHOP, 0)).revision > second.revision
+    assert (await second_gateway.store.write(SHOP, 0)).revision > second.revision
 
 
-async def test_what_was_deleted_long_ago_was_not_missed(gateways: Gateways) -> None:
+async def test_an_old_deletion_is_not_counted_as_missed(gateways: StoreGroup) -> None:
     """Control plane: only a change that was never delivered is reported as missed."""
     gateway = await gateways.add(reconcile=0.2)
     await gateway.store.write(SHOP)
     await gateway.store.delete(app_key("shop"))
-    sweeps = gateway.store.counters["resyncs"]
-    await until(lambda: gateway.store.counters["resyncs"] > sweeps + 1)
+    resyncs = gateway.store.counters["resyncs"]
+    await until(lambda: gateway.store.counters["resyncs"] > resyncs + 1)
     assert gateway.store.counters["missed_changes"] == 0
 
 
-async def test_one_label_one_app(gateways: Gateways) -> None:
+async def test_a_label_belongs_to_one_app(gateways: StoreGroup) -> None:
     """3.3, 5: a conflict names the app that has the name, unless the gateway reserves it."""
-    one, other = await gateways.add(), await gateways.add()
-    await one.store.write(SHOP)
+    first_gateway, second_gateway = await gateways.add(), await gateways.add()
+    await first_gateway.store.write(SHOP)
     for record, name, holder in (
         (register(app_id="x", label="shop"), "shop", "shop"),
         (register(app_id="x", hostnames=["WWW.shop.example."]), "www.shop.example", "shop"),
@@ -95,28 +95,28 @@ async def test_one_label_one_app(gateways: Gateways) -> None:
         (register(app_id="x", hostnames=["api.smart-app.test"]), "api.smart-app.test", None),
         (register(app_id="x", hostnames=["y.smart-app.test"]), "y.smart-app.test", None),
     ):
-        for gateway in (one, other):
-            with pytest.raises(NameTaken) as refused:
+        for gateway in (first_gateway, second_gateway):
+            with pytest.raises(NameTaken) as exc_info:
                 await gateway.store.write(record)
-            assert (refused.value.name, refused.value.holder) == (name, holder)
-    told = "below the base domain smart-app.test: set its first part as the app's label instead"
-    for name, why in (
-        ("y.smart-app.test", told),
-        ("y.z.smart-app.test", told),
+            assert (exc_info.value.name, exc_info.value.holder) == (name, holder)
+    hint = "below the base domain smart-app.test: set its first part as the app's label instead"
+    for name, reason in (
+        ("y.smart-app.test", hint),
+        ("y.z.smart-app.test", hint),
         ("api.smart-app.test", "reserved for the gateway"),
         ("smart-app.test", "reserved for the gateway"),
     ):
-        with pytest.raises(NameTaken, match=f"{name} is {why}"):
-            await one.store.write(register(app_id="x", hostnames=[name]))
-    await other.store.write(register(app_id="shop", label="store"))
-    stored = await one.store.write(register(app_id="x", label="shop", hostnames=SHOP.hostnames))
+        with pytest.raises(NameTaken, match=f"{name} is {reason}"):
+            await first_gateway.store.write(register(app_id="x", hostnames=[name]))
+    await second_gateway.store.write(register(app_id="shop", label="store"))
+    stored = await first_gateway.store.write(register(app_id="x", label="shop", hostnames=SHOP.hostnames))
     assert stored.record.claims == ("shop", "www.shop.example")  # type: ignore[attr-defined]
-    await one.store.delete(app_key("x"))
-    await other.store.write(SHOP)
+    await first_gateway.store.delete(app_key("x"))
+    await second_gateway.store.write(SHOP)
 
 
-@pytest.mark.usefixtures("steady_bus")
-async def test_of_many_that_want_one_name_one_gets_it(gateways: Gateways) -> None:
+@pytest.mark.usefixtures("long_nats_timeouts")
+async def test_exactly_one_concurrent_claim_wins_a_name(gateways: StoreGroup) -> None:
     """5: a label belongs to one app, even with concurrent writes on several gateways."""
     for _ in range(3):
         await gateways.add()
@@ -126,25 +126,25 @@ async def test_of_many_that_want_one_name_one_gets_it(gateways: Gateways) -> Non
         for number in range(300)
     ]
     results = await asyncio.gather(*writes, return_exceptions=True)
-    taken = [result for result in results if isinstance(result, NameTaken)]
-    assert len(taken) == 280, [r for r in results if isinstance(r, StateUnavailable)][:3]
-    await gateways.agree()
+    conflicts = [result for result in results if isinstance(result, NameTaken)]
+    assert len(conflicts) == 280, [r for r in results if isinstance(r, StateUnavailable)][:3]
+    await gateways.wait_converged()
     holders = {f"label-{n}": name_holder(stores[0].state, f"label-{n}") for n in range(20)}
     assert None not in holders.values()
-    assert all(error.holder == holders[error.name] for error in taken)
+    assert all(error.holder == holders[error.name] for error in conflicts)
     assert stores[0].state.contested == 0
 
 
-@pytest.mark.usefixtures("steady_bus")
-async def test_a_thousand_conflicting_writes(gateways: Gateways) -> None:
+@pytest.mark.usefixtures("long_nats_timeouts")
+async def test_a_thousand_conflicting_writes(gateways: StoreGroup) -> None:
     """Control plane: each write is fully applied or rejected, and all gateways converge."""
     for _ in range(3):
         await gateways.add()
     stores = [gateway.store for gateway in gateways.all]
-    begun = [await stores[0].write(register(app_id=f"app-{n}")) for n in range(10)]
+    initial = [await stores[0].write(register(app_id=f"app-{n}")) for n in range(10)]
     writes = [
         stores[number % 3].write(
-            register(app_id=f"app-{number % 10}", limit=number + 1), begun[number % 10].revision
+            register(app_id=f"app-{number % 10}", limit=number + 1), initial[number % 10].revision
         )
         for number in range(1000)
     ]
@@ -152,7 +152,7 @@ async def test_a_thousand_conflicting_writes(gateways: Gateways) -> None:
     stored = [result for result in results if not isinstance(result, BaseException)]
     assert len(stored) == 10
     assert all(isinstance(r, Conflict) for r in results if isinstance(r, BaseException))
-    await gateways.agree()
+    await gateways.wait_converged()
     for written in stored:
         for store in stores:
             assert store.state.stored(app_key(written.record.app_id)) == written  # type: ignore[attr-defined]
@@ -163,22 +163,22 @@ async def test_a_thousand_conflicting_writes(gateways: Gateways) -> None:
     ]
     results = await asyncio.gather(*writes, return_exceptions=True)
     assert not [result for result in results if isinstance(result, BaseException)]
-    await gateways.agree()
+    await gateways.wait_converged()
 
 
-@pytest.mark.usefixtures("steady_bus")
-async def test_a_burst_is_one_change(gateways: Gateways) -> None:
+@pytest.mark.usefixtures("long_nats_timeouts")
+async def test_a_burst_is_one_change(gateways: StoreGroup) -> None:
     """Control plane: a burst of 3,000 changes is applied in a few swaps."""
     gateway = await gateways.add()
-    await fill(await gateways.client(), many(3_000, 1))
+    await fill(await gateways.client(), generate_apps(3_000, 1))
     await until(lambda: len(gateway.store.state.records) == 3_000)
     assert len(gateway.changes) < 60
     started = await gateways.add()
     assert len(started.changes) == 1
-    await gateways.agree()
+    await gateways.wait_converged()
 
 
-async def test_what_cannot_be_read_is_kept_as_it_is(gateways: Gateways) -> None:
+async def test_unreadable_records_are_preserved(gateways: StoreGroup) -> None:
     """Control plane: a record that this version cannot read is skipped without a crash."""
     gateway = await gateways.add()
     await gateway.store.write(SHOP)
@@ -188,8 +188,8 @@ async def test_what_cannot_be_read_is_kept_as_it_is(gateways: Gateways) -> None:
     await gateways.put("a", b"")
     await until(lambda: gateway.store.state.skipped == 4)
     assert gateway.store.state.newer == 1
-    told = "cannot read 4 of the records in the shared state: a, app bad, app new, ..."
-    assert told in faults_told(gateway.store.findings())[0]
+    hint = "cannot read 4 of the records in the shared state: a, app bad, app new, ..."
+    assert hint in faults_told(gateway.store.findings())[0]
     with pytest.raises(Conflict):
         await gateway.store.write(register(app_id="new"))
     with pytest.raises(Conflict):
@@ -199,36 +199,36 @@ async def test_what_cannot_be_read_is_kept_as_it_is(gateways: Gateways) -> None:
         await gateway.store.write(register(app_id="other"))
     await gateway.store.write(register(app_id="shop", state="suspended"))
     # A corrupt record can be replaced or deleted.
-    other = await gateways.add()
-    assert await other.store.delete(app_key("bad")) is None
+    second_gateway = await gateways.add()
+    assert await second_gateway.store.delete(app_key("bad")) is None
     await until(lambda: gateway.store.state.skipped == 3)
     await gateways.put(app_key("new"), encode(register(app_id="new")))
-    await until(lambda: not any(one.store.state.newer for one in (gateway, other)))
-    await other.store.write(register(app_id="bad"))
-    await gateways.agree()
+    await until(lambda: not any(first_gateway.store.state.newer for first_gateway in (gateway, second_gateway)))
+    await second_gateway.store.write(register(app_id="bad"))
+    await gateways.wait_converged()
 
 
-async def test_two_records_that_contradict_each_other(gateways: Gateways) -> None:
+async def test_two_records_that_contradict_each_other(gateways: StoreGroup) -> None:
     """5: a label belongs to one app, even if records were written to the bucket manually."""
-    one, other = await gateways.add(), await gateways.add()
-    await one.store.write(SHOP)
+    first_gateway, second_gateway = await gateways.add(), await gateways.add()
+    await first_gateway.store.write(SHOP)
     twin = register(app_id="twin", label="shop", hostnames=["www.shop.example", "twin.example"])
     await gateways.put(app_key("twin"), encode(twin))
-    await until(lambda: other.store.state.contested == 2)
-    await gateways.agree()
-    assert app_names(one.store.state, twin) == (None, ("twin.example",))
-    assert "2 names are claimed by more than one app" in faults_told(one.store.findings())[0]
+    await until(lambda: second_gateway.store.state.contested == 2)
+    await gateways.wait_converged()
+    assert app_names(first_gateway.store.state, twin) == (None, ("twin.example",))
+    assert "2 names are claimed by more than one app" in faults_told(first_gateway.store.findings())[0]
     # Neither record can be rewritten while it claims the shared name, as its owner would change.
     for record, holder in ((register(app_id="shop", limit=1), "twin"), (twin, "shop")):
         changed = register(app_id=record.app_id, label="shop", limit=2)
-        with pytest.raises(NameTaken) as refused:
-            await one.store.write(changed)
-        assert refused.value.holder == holder
-    await one.store.write(register(app_id="twin", label="twin"))
-    await until(lambda: other.store.state.contested == 0)
+        with pytest.raises(NameTaken) as exc_info:
+            await first_gateway.store.write(changed)
+        assert exc_info.value.holder == holder
+    await first_gateway.store.write(register(app_id="twin", label="twin"))
+    await until(lambda: second_gateway.store.state.contested == 0)
 
 
-async def test_the_bus_is_away(gateways: Gateways) -> None:
+async def test_nats_outage(gateways: StoreGroup) -> None:
     """Control plane: while NATS is down, reads report their staleness and writes get 503."""
     gateway = await gateways.add()
     await gateway.store.write(SHOP)
@@ -250,31 +250,31 @@ async def test_the_bus_is_away(gateways: Gateways) -> None:
     assert get_app(gateway.store.state, "shop") == SHOP
 
 
-async def test_what_was_written_while_we_were_away(
-    gateways: Gateways, monkeypatch: pytest.MonkeyPatch
+async def test_writes_made_during_downtime_are_picked_up(
+    gateways: StoreGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Control plane: nothing is lost when all gateways and NATS restart."""
     monkeypatch.setattr(
-        "smartgw.state.view.MAX_BATCH_DELAY", PATIENCE
+        "smartgw.state.view.MAX_BATCH_DELAY", WAIT_TIMEOUT
     )  # however slowly it catches up
-    one, other = await gateways.add(), await gateways.add()
-    await one.store.write(SHOP)
-    await gateways.agree()
-    await other.bus.stop()
+    first_gateway, second_gateway = await gateways.add(), await gateways.add()
+    await first_gateway.store.write(SHOP)
+    await gateways.wait_converged()
+    await second_gateway.nats.stop()
     for number in range(20):
-        await one.store.write(register(app_id=f"x-{number}"))
-    await one.store.delete(app_key("shop"))
-    again = await gateways.add(restored=(other.store.state, 0.0))
-    await until(lambda: again.store.state.digest == one.store.state.digest)
-    assert len(again.changes) == 1
+        await first_gateway.store.write(register(app_id=f"x-{number}"))
+    await first_gateway.store.delete(app_key("shop"))
+    restarted = await gateways.add(restored=(second_gateway.store.state, 0.0))
+    await until(lambda: restarted.store.state.digest == first_gateway.store.state.digest)
+    assert len(restarted.changes) == 1
     gateways.nats.kill()
     await gateways.nats.start_async()
-    await until(lambda: one.store.live and again.store.live)
+    await until(lambda: first_gateway.store.live and restarted.store.live)
     started = await gateways.add()
-    assert started.store.state.digest == one.store.state.digest == again.store.state.digest
+    assert started.store.state.digest == first_gateway.store.state.digest == restarted.store.state.digest
 
 
-async def test_a_frozen_bus_refuses_writes_in_time(gateways: Gateways) -> None:
+async def test_writes_time_out_when_nats_is_frozen(gateways: StoreGroup) -> None:
     """Control plane: a write that cannot be stored gets 503 and is never partially applied."""
     gateway = await gateways.add()
     await gateway.store.write(SHOP)
@@ -288,8 +288,8 @@ async def test_a_frozen_bus_refuses_writes_in_time(gateways: Gateways) -> None:
 
 
 @pytest.mark.parametrize("way", ["no answer", "no time", "no JSON", "refused", "nobody"])
-async def test_whether_it_may_be_stored_is_told(
-    gateways: Gateways, monkeypatch: pytest.MonkeyPatch, way: str
+async def test_a_failed_write_reports_whether_it_may_have_been_stored(
+    gateways: StoreGroup, monkeypatch: pytest.MonkeyPatch, way: str
 ) -> None:
     """10.3: a write that was sent may have been stored, unless a reply says otherwise."""
     gateway = await gateways.add()
@@ -313,17 +313,17 @@ async def test_whether_it_may_be_stored_is_told(
             gateway.store.write(register(app_id="shop", hostnames=SHOP.hostnames, limit=9)),
             *([] if way != "no answer" else [gateway.store.write(register(app_id="x"))]),
         ):
-            with pytest.raises(StateUnavailable) as refused:
+            with pytest.raises(StateUnavailable) as exc_info:
                 await change
-            assert refused.value.sent == (way in ("no answer", "no time", "no JSON"))
+            assert exc_info.value.sent == (way in ("no answer", "no time", "no JSON"))
     finally:
         gateways.nats.thaw()
 
 
-async def test_jetstream_is_not_there() -> None:
+async def test_jetstream_is_disabled() -> None:
     """Control plane: without JetStream, the store reports the problem and rejects writes."""
     async with Nats() as server:
-        gateways = Gateways(server)
+        gateways = StoreGroup(server)
         gateway = await gateways.add(wait=False)
         try:
             await until(lambda: "not enabled" in gateway.store.fault)
@@ -335,7 +335,7 @@ async def test_jetstream_is_not_there() -> None:
             await gateways.stop()
 
 
-async def test_the_state_of_an_app_reaches_its_policy(gateways: Gateways) -> None:
+async def test_the_state_of_an_app_reaches_its_policy(gateways: StoreGroup) -> None:
     """3.4: every gateway learns that an app is suspended or retired."""
     gateway = await gateways.add()
     await gateway.store.write(register(app_id="shop", state="retired"))

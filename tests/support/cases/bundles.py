@@ -15,7 +15,7 @@ from tests.support.api import issuer as issuing
 from tests.support.cases.domains import Outcome, lines, run
 from tests.support.cases.former_names import translate_fields
 from tests.support.gateway import Cluster
-from tests.support.tenant_gateways import FileSource, Platform, gateway_apart, platform_of
+from tests.support.tenant_gateways import FileSource, Platform, make_remote_gateway, run_platform
 
 
 def bundles(folder: Path) -> Iterator[Outcome]:
@@ -31,7 +31,7 @@ def bundles(folder: Path) -> Iterator[Outcome]:
             if _generation_marker(case) != current_marker:
                 gateway_stack.close()
                 source = gateway_stack.enter_context(FileSource())
-                gateway = gateway_apart(cluster, {**manifest, "token": "any"}, [source.url])
+                gateway = make_remote_gateway(cluster, {**manifest, "token": "any"}, [source.url])
                 gateway_stack.callback(gateway.stop)
                 (gateway.folder / "state").mkdir()
                 (gateway.folder / "state/desired.generation").write_text(_generation_marker(case))
@@ -54,7 +54,7 @@ def _generation_marker(case: Mapping[str, Any]) -> str:
 
 def rights(folder: Path) -> Iterator[Outcome]:
     """16.16: The response status of each action."""
-    with platform_of() as platform:
+    with run_platform() as platform:
         yield from check_permissions(platform, folder)
 
 
@@ -70,11 +70,11 @@ def check_permissions(platform: Platform, folder: Path) -> Iterator[Outcome]:
         match case["act"]:
             case "read" | "write":
                 path, body = (f"apps/{name}", {"tenant": tenant}) if tenant else ("plugins", {})
-                platform.done("PUT", path, body)
+                platform.call_ok("PUT", path, body)
                 method, request_body = ("GET", None) if case["act"] == "read" else ("PUT", body)
                 manifest = platform.call(method, path, request_body, token)
             case "gateways" if tenant:
-                platform.done("PUT", f"remote-gateways/{name}", {"tenants": [tenant]})
+                platform.call_ok("PUT", f"remote-gateways/{name}", {"tenants": [tenant]})
                 manifest = platform.call("POST", f"remote-gateways/{name}/rotate", token=token)
             case "gateways":
                 manifest = platform.call("GET", "bundle", token=token)
@@ -84,7 +84,7 @@ def check_permissions(platform: Platform, folder: Path) -> Iterator[Outcome]:
                     [{"body_limit": {"max_bytes": number + 1}}],
                 )
                 change = {"apps": apps} if tenant else {"plugins": plugins}
-                created = platform.done("POST", "changes", {**change, "rollout": "canary"})
+                created = platform.call_ok("POST", "changes", {**change, "rollout": "canary"})
                 path = f"rollouts/{created['rollout']['id']}"
                 manifest = platform.call(
                     "POST", f"{path}/{'abort' if act == 'rollout' else act}", token=token

@@ -32,8 +32,8 @@ from tests.support.gateway import BASE_DOMAIN, Cluster, Sidecar, wait_until
 from tests.support.policy_gateway import PolicyGateway
 from tests.support.raw_http import Downstream, InvalidResponse
 from tests.support.servers import Nats
-from tests.support.tls import TlsDownstream, serving_https
-from tests.support.tunnel_hosts import DialingHost
+from tests.support.tls import TlsDownstream, https_settings
+from tests.support.tunnel_hosts import TunnelHostProcess
 from tests.support.upstreams import Connection, Upstream
 
 APP = "app1"
@@ -84,13 +84,13 @@ class Lane:
         # For an app with allowed origins, the gateway strips the upstream's CORS headers.
         policies = {APP: {"origins": ["https://page.example"]}}
         self._certificates = tempfile.TemporaryDirectory(prefix="smartgw-corpus-")
-        self._tls_port, https = serving_https(Path(self._certificates.name))
+        self._tls_port, https = https_settings(Path(self._certificates.name))
         self._tls = tls
         self.gateway = PolicyGateway(self.cluster, policies, https if tls else None)
         self.cluster.gateways.append(self.gateway)
         url = f"http://127.0.0.1:{self.gateway.port}"
         self.sidecar = (
-            DialingHost(self.cluster, APP, "host-0", self.upstream.port, url)
+            TunnelHostProcess(self.cluster, APP, "host-0", self.upstream.port, url)
             if tunnel
             else Sidecar(self.cluster, "host-0", [APP], self.upstream.port)
         )
@@ -116,7 +116,7 @@ class Lane:
         """Record each request. Send the case's response for `/r/<id>`, or else echo the target."""
         while True:
             request = connection.head()
-            if request.all("expect"):
+            if request.header_values("expect"):
                 connection.send(b"HTTP/1.1 100 Continue\r\n\r\n")
             connection.read_body(request)
             hostile = re.match(rb"/r/(\d+)$", request.raw_target)
@@ -161,7 +161,7 @@ class Lane:
         exchange = self.send_and_read(raw, half_close)
         time.sleep(0.02)
         with self.upstream.lock:
-            exchange.requests = [r for r in self.upstream.requests if r.whole]
+            exchange.requests = [r for r in self.upstream.requests if r.complete]
             exchange.errors = list(self.upstream.errors)
         fail = check_request_case(case, exchange)
         self.clear_recording()

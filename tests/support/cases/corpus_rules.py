@@ -37,7 +37,7 @@ class Exchange:
         lines = []
         for request in self.requests:
             lines.append(request.head.split(b"\r\n")[0])
-            lines += [name + b": " + value for name, value in request.fields]
+            lines += [name + b": " + value for name, value in request.headers]
         return b"\r\n".join([*lines, b""]).lower()
 
 

@@ -31,7 +31,7 @@ from smartgw_dns.server import Server, bind
 from smartgw_dns.zones import master
 from smartgw_dns.zones.catalog import Answer, Catalog, OwnedRRset
 from smartgw_dns.zones.zone import wire_of
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 
 # Separates the records of an answer. The rdata may also contain a `;`.
 _RECORD_SEPARATOR = re.compile(r";(?=[A-Z][A-Z0-9]*:)")
@@ -196,7 +196,7 @@ class SocketBackend(PacketBackend):
         super().__init__(core)
         self._started = threading.Event()
         threading.Thread(target=lambda: asyncio.run(self._serve()), daemon=True).start()
-        assert self._started.wait(PATIENCE)
+        assert self._started.wait(WAIT_TIMEOUT)
 
     async def _serve(self) -> None:
         server = Server(self.responder, [bind("127.0.0.1", 0)])

@@ -40,7 +40,7 @@ def echo(connection: Connection) -> None:
     """Respond to each request with its target and Host header."""
     while True:
         request = connection.request()
-        echoed = {"target": request.raw_target.decode("latin-1"), "host": request.one("host")}
+        echoed = {"target": request.raw_target.decode("latin-1"), "host": request.header("host")}
         connection.reply(b"", "200 OK", f"X-Got: {json.dumps(echoed)}")
 
 

@@ -232,7 +232,7 @@ _PART = {"opt": "edns", "edns": "edns"}
 class KnotWithCookies(Knot):
     """Knot with its default configuration plus DNS cookies, which we also support."""
 
-    more = "    global-module: mod-cookies\n"
+    zone_options = "    global-module: mod-cookies\n"
 
 
 @dataclass(frozen=True, slots=True)

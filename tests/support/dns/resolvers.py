@@ -10,25 +10,25 @@ import dns.message
 import dns.rcode
 import dns.rrset
 
-Answering = Callable[[dns.message.Message], dns.message.Message | None]
+QueryHandler = Callable[[dns.message.Message], dns.message.Message | None]
 
 
 class Resolver:
     """A UDP resolver on loopback that calls `handler` and records `queries`."""
 
-    def __init__(self, answering: Answering, at: tuple[str, int] = ("127.0.0.1", 0)) -> None:
-        self.asked: list[str] = []
-        self._answering = answering
+    def __init__(self, handler: QueryHandler, bind_address: tuple[str, int] = ("127.0.0.1", 0)) -> None:
+        self.queries: list[str] = []
+        self._handler = handler
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        self._socket.bind(at)
+        self._socket.bind(bind_address)
         self.address: tuple[str, int] = self._socket.getsockname()
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
     def close(self) -> None:
         """Stop the resolver."""
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as last:
-            last.sendto(b"", self.address)
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as wakeup_socket:
+            wakeup_socket.sendto(b"", self.address)
         self._thread.join()
         self._socket.close()
 
@@ -38,31 +38,31 @@ class Resolver:
             if not packet:
                 return
             query = dns.message.from_wire(packet)
-            self.asked.append(query.question[0].to_text())
-            answer = self._answering(query)
-            if answer is not None:
-                self._socket.sendto(answer.to_wire(), peer)
+            self.queries.append(query.question[0].to_text())
+            response = self._handler(query)
+            if response is not None:
+                self._socket.sendto(response.to_wire(), peer)
 
 
-def address(query: dns.message.Message) -> dns.message.Message:
+def respond_with_address(query: dns.message.Message) -> dns.message.Message:
     """Respond with one address, like a recursive resolver."""
-    answer = dns.message.make_response(query, recursion_available=True)
+    response = dns.message.make_response(query, recursion_available=True)
     name = query.question[0].name
-    answer.answer.append(dns.rrset.from_text(name, 77, "IN", "A", "198.51.100.7"))
-    return answer
+    response.answer.append(dns.rrset.from_text(name, 77, "IN", "A", "198.51.100.7"))
+    return response
 
 
-def missing(query: dns.message.Message) -> dns.message.Message:
+def respond_nxdomain(query: dns.message.Message) -> dns.message.Message:
     """Respond with NXDOMAIN."""
-    answer = dns.message.make_response(query, recursion_available=True)
-    answer.set_rcode(dns.rcode.NXDOMAIN)
+    response = dns.message.make_response(query, recursion_available=True)
+    response.set_rcode(dns.rcode.NXDOMAIN)
     soa = "ns.test. root.test. 1 2 3 4 60"
-    answer.authority.append(dns.rrset.from_text("test.", 60, "IN", "SOA", soa))
-    return answer
+    response.authority.append(dns.rrset.from_text("test.", 60, "IN", "SOA", soa))
+    return response
 
 
 def stub(
-    resolver: Resolver, ending: threading.Event, seconds: float = 60.0
+    resolver: Resolver, stop: threading.Event, seconds: float = 60.0
 ) -> Callable[[str], tuple[str, ...]]:
     """Return a lookup function that retries like the system's stub resolver.
 
@@ -71,25 +71,25 @@ def stub(
 
     def look_up(name: str) -> tuple[str, ...]:
         query = dns.message.make_query(name, "A")
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
-            asking.settimeout(0.05)
-            until = time.monotonic() + seconds
-            while not ending.is_set() and time.monotonic() < until:
-                asking.sendto(query.to_wire(), resolver.address)
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+            client.settimeout(0.05)
+            deadline = time.monotonic() + seconds
+            while not stop.is_set() and time.monotonic() < deadline:
+                client.sendto(query.to_wire(), resolver.address)
                 with contextlib.suppress(TimeoutError):
-                    answer = dns.message.from_wire(asking.recv(4096))
-                    found = tuple(str(record) for part in answer.answer for record in part)
-                    if not found:
+                    response = dns.message.from_wire(client.recv(4096))
+                    addresses = tuple(str(record) for part in response.answer for record in part)
+                    if not addresses:
                         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-                    return found
+                    return addresses
         raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
 
     return look_up
 
 
-def about_us(query: dns.message.Message) -> dns.message.Message:
+def respond_with_local_alias(query: dns.message.Message) -> dns.message.Message:
     """Respond with a CNAME into the zone `z.` and an address for its target."""
-    answer = dns.message.make_response(query, recursion_available=True)
-    answer.answer.append(dns.rrset.from_text(query.question[0].name, 60, "IN", "CNAME", "www.z."))
-    answer.answer.append(dns.rrset.from_text("www.z.", 60, "IN", "A", "192.0.2.66"))
-    return answer
+    response = dns.message.make_response(query, recursion_available=True)
+    response.answer.append(dns.rrset.from_text(query.question[0].name, 60, "IN", "CNAME", "www.z."))
+    response.answer.append(dns.rrset.from_text("www.z.", 60, "IN", "A", "192.0.2.66"))
+    return response

@@ -27,57 +27,57 @@ from smartgw_dns.authority import serial_in
 from tests.support.dns.resolvers import Resolver
 from tests.support.dns.servers import Authoritative, Bind, Knot, Nsd, Pdns
 from tests.support.gateway import Cluster, Gateway, seed_file, wait_until
-from tests.support.servers import PATIENCE, Nats, find_binary, free_port
+from tests.support.servers import WAIT_TIMEOUT, Nats, find_binary, free_port
 
 CATALOG = "catalog.invalid"
 Addresses = Sequence[tuple[str, int]]
 
 
-def secret_of(name: str) -> str:
+def tsig_secret(name: str) -> str:
     """Return the base64 secret of a TSIG key."""
     return base64.b64encode(hashlib.sha256(name.encode()).digest()).decode()
 
 
-def key_of(name: str) -> dns.tsig.Key:
+def tsig_key(name: str) -> dns.tsig.Key:
     """Return the TSIG key with this name."""
-    return dns.tsig.Key(name, secret_of(name))
+    return dns.tsig.Key(name, tsig_secret(name))
 
 
-def secondary_table(folder: Path, name: str, *addresses: str, **more: object) -> dict[str, object]:
+def secondary_table(folder: Path, name: str, *addresses: str, **options: object) -> dict[str, object]:
     """Write a key file and return a `[[dns.secondary]]` table that uses it."""
     path = folder / f"{name}.key"
     path.touch(0o600)
-    path.write_text(f"{secret_of(name)}\n")
-    return {"addresses": [*addresses], "key_name": name, "key_file": str(path), **more}
+    path.write_text(f"{tsig_secret(name)}\n")
+    return {"addresses": [*addresses], "key_name": name, "key_file": str(path), **options}
 
 
-def ask(port: int, name: str, rdtype: str, *, dnssec: bool = False) -> dns.message.Message:
+def query_server(port: int, name: str, rdtype: str, *, dnssec: bool = False) -> dns.message.Message:
     """Query a server on loopback."""
-    question = dns.message.make_query(name, rdtype, flags=0, want_dnssec=dnssec)
+    query = dns.message.make_query(name, rdtype, flags=0, want_dnssec=dnssec)
     for _ in range(10):
         # NSD drops queries while it reloads.
         with contextlib.suppress(dns.exception.Timeout):
-            return dns.query.udp_with_fallback(question, "127.0.0.1", 1, port)[0]
-    return dns.query.tcp(question, "127.0.0.1", PATIENCE, port)
+            return dns.query.udp_with_fallback(query, "127.0.0.1", 1, port)[0]
+    return dns.query.tcp(query, "127.0.0.1", WAIT_TIMEOUT, port)
 
 
 def serial_at(port: int, zone: str) -> int | None:
     """Return a zone's serial on a server, or None."""
-    return serial_in(ask(port, zone, "SOA"))
+    return serial_in(query_server(port, zone, "SOA"))
 
 
-def transferred(port: int, zone: str, key: str, serial: int | None = None) -> list[str]:
+def transfer_zone(port: int, zone: str, key: str, serial: int | None = None) -> list[str]:
     """Return the records of an AXFR, or an IXFR from `serial`, as verified by `dig`."""
     kind = "AXFR" if serial is None else f"IXFR={serial}"
     argv = [find_binary("dig"), "@127.0.0.1", "-p", str(port)]
-    argv += ["-y", f"hmac-sha256:{key}:{secret_of(key)}"]
+    argv += ["-y", f"hmac-sha256:{key}:{tsig_secret(key)}"]
     argv += [zone, kind, "+noall", "+answer", "+time=50"]
     lines = subprocess.run(argv, capture_output=True, text=True, check=True).stdout.splitlines()
     assert not any(line.startswith(";") for line in lines), lines[-3:]
     return [" ".join(line.split()) for line in lines]
 
 
-class Follower(Authoritative):
+class SecondaryServer(Authoritative):
     """A secondary of the gateways at `ports`. Without a catalog zone, it serves `listed`."""
 
     name: str
@@ -87,11 +87,11 @@ class Follower(Authoritative):
     def __init__(self, ports: Sequence[int], listed: Sequence[str]) -> None:
         super().__init__({})
         primaries = [(self.primary.format(number), port) for number, port in enumerate(ports, 1)]
-        self.text = self.advised(primaries, self.name, secret_of(self.name), listed)
+        self.text = self.documented_config(primaries, self.name, tsig_secret(self.name), listed)
 
     @staticmethod
     @abc.abstractmethod
-    def advised(primaries: Addresses, key: str, secret: str, zones: Sequence[str]) -> str:
+    def documented_config(primaries: Addresses, key: str, secret: str, zones: Sequence[str]) -> str:
         """Return the configuration that makes this server a secondary."""
 
     def ready(self) -> bool:
@@ -101,11 +101,11 @@ class Follower(Authoritative):
         return False
 
 
-class KnotFollower(Follower, Knot):
+class KnotSecondary(SecondaryServer, Knot):
     name = "knot"
 
     @staticmethod
-    def advised(primaries: Addresses, key: str, secret: str, zones: Sequence[str]) -> str:
+    def documented_config(primaries: Addresses, key: str, secret: str, zones: Sequence[str]) -> str:
         return f"""\
 key:
   - id: {key}
@@ -139,11 +139,11 @@ zone:
         return argv
 
 
-class BindFollower(Follower, Bind):
+class BindSecondary(SecondaryServer, Bind):
     name = "bind"
 
     @staticmethod
-    def advised(primaries: Addresses, key: str, secret: str, zones: Sequence[str]) -> str:
+    def documented_config(primaries: Addresses, key: str, secret: str, zones: Sequence[str]) -> str:
         listed = " ".join(f"{host} port {port} key {key};" for host, port in primaries)
         return f"""\
 key {key} {{ algorithm hmac-sha256; secret "{secret}"; }};
@@ -165,12 +165,12 @@ options {{
         return argv
 
 
-class NsdFollower(Follower, Nsd):
+class NsdSecondary(SecondaryServer, Nsd):
     name = "nsd"
     catalog = False
 
     @staticmethod
-    def advised(primaries: Addresses, key: str, secret: str, zones: Sequence[str]) -> str:
+    def documented_config(primaries: Addresses, key: str, secret: str, zones: Sequence[str]) -> str:
         text = f'key:\n  name: {key}\n  algorithm: hmac-sha256\n  secret: "{secret}"\n'
         text += "pattern:\n  name: gateways\n"
         for host, port in primaries:
@@ -183,7 +183,7 @@ class NsdFollower(Follower, Nsd):
         return argv
 
 
-class PdnsFollower(Follower, Pdns):
+class PdnsSecondary(SecondaryServer, Pdns):
     """PowerDNS with SQLite. It uses AXFR, because 4.7 denies new names after an IXFR."""
 
     name = "pdns"
@@ -193,7 +193,7 @@ class PdnsFollower(Follower, Pdns):
     settings = "secondary=yes\ndname-processing=yes\n"
 
     @staticmethod
-    def advised(primaries: Addresses, key: str, secret: str, zones: Sequence[str]) -> str:
+    def documented_config(primaries: Addresses, key: str, secret: str, zones: Sequence[str]) -> str:
         listed = " ".join(f"{host}:{port}" for host, port in primaries)
         return f"pdnsutil import-tsig-key {key} hmac-sha256 {secret}\n" + "".join(
             f"pdnsutil create-secondary-zone {zone} {listed}\n"
@@ -213,13 +213,13 @@ class PdnsFollower(Follower, Pdns):
             with contextlib.closing(sqlite3.connect(database)) as connection:
                 connection.executescript(schema.read_text())
                 lines = [*map(str.split, self.text.splitlines())]
-                for program, *words in lines[:3]:
-                    subprocess.run([program, argv[-1], *words], check=True, capture_output=True)
+                for program, *args in lines[:3]:
+                    subprocess.run([program, argv[-1], *args], check=True, capture_output=True)
                 # Further zones copy the rows of the first, since each command is slow to start.
                 connection.executemany(
                     "insert into domains (name, master, type) "
                     "select ?, master, type from domains where id = 1",
-                    [(words[2].rstrip("."),) for words in lines[3::2]],
+                    [(args[2].rstrip("."),) for args in lines[3::2]],
                 )
                 connection.executescript(
                     "insert into domainmetadata (domain_id, kind, content) select d.id, kind, "
@@ -228,7 +228,7 @@ class PdnsFollower(Follower, Pdns):
         return argv
 
 
-FOLLOWERS: tuple[type[Follower], ...] = (KnotFollower, BindFollower, NsdFollower, PdnsFollower)
+SECONDARY_SERVERS: tuple[type[SecondaryServer], ...] = (KnotSecondary, BindSecondary, NsdSecondary, PdnsSecondary)
 
 
 @dataclass
@@ -237,7 +237,7 @@ class Primaries:
 
     gateways: list[Gateway]
     ports: list[int]
-    followers: list[Follower]
+    secondaries: list[SecondaryServer]
 
     def call(self, method: str, path: str, body: Any = None, at: int = 0) -> Any:
         """Call a path under /api/v3/dns/zones and return the body. A string is sent as a
@@ -245,39 +245,39 @@ class Primaries:
         """
         gateway = self.gateways[at]
         endpoint = ApiEndpoint(
-            f"127.0.0.1:{gateway.internal_port}", gateway.operator_token(), PATIENCE
+            f"127.0.0.1:{gateway.internal_port}", gateway.operator_token(), WAIT_TIMEOUT
         )
-        fields = {"Content-Type": "text/dns"} if isinstance(body, str) else {}
+        headers = {"Content-Type": "text/dns"} if isinstance(body, str) else {}
         if "/file" in path and method == "GET":
-            fields = {"Accept": "text/dns"}
-        sent = body.encode() if isinstance(body, str) else body
+            headers = {"Accept": "text/dns"}
+        payload = body.encode() if isinstance(body, str) else body
         for _ in range(10):
-            answer = ApiClient(endpoint).request(method, f"/api/v3/dns/zones/{path}", sent, fields)
-            if answer.status != 503:
+            response = ApiClient(endpoint).request(method, f"/api/v3/dns/zones/{path}", payload, headers)
+            if response.status != 503:
                 break
             # A busy machine can stall NATS, in which case a client retries (contract 7.5).
-            print("repeated:", method, path, answer.body)
+            print("repeated:", method, path, response.body)
             time.sleep(1)
-        assert answer.status < 300, json.dumps(answer.body)
-        return answer.body
+        assert response.status < 300, json.dumps(response.body)
+        return response.body
 
-    def settled(self, zone: str, at: int = 0, within: float = PATIENCE) -> None:
+    def wait_in_sync(self, zone: str, at: int = 0, timeout: float = WAIT_TIMEOUT) -> None:
         """Wait until all running servers match one gateway's version of a zone, or its absence."""
-        ports = [port for port, one in zip(self.ports, self.gateways, strict=True) if one.running]
+        ports = [port for port, server in zip(self.ports, self.gateways, strict=True) if server.running]
 
-        def late() -> list[str]:
-            wanted = serial_at(self.ports[at], zone)
-            return [f"port {port}" for port in ports if serial_at(port, zone) != wanted] + [
-                f"{one.name} lacks {zone} {wanted}: {one.log()[-1500:]}"
-                for one in self.followers
-                if (one.catalog or zone in one.text) and serial_at(one.port, zone) != wanted
+        def lagging() -> list[str]:
+            expected_serial = serial_at(self.ports[at], zone)
+            return [f"port {port}" for port in ports if serial_at(port, zone) != expected_serial] + [
+                f"{server.name} lacks {zone} {expected_serial}: {server.log()[-1500:]}"
+                for server in self.secondaries
+                if (server.catalog or zone in server.text) and serial_at(server.port, zone) != expected_serial
             ]
 
-        wait_until(lambda: not late(), within, description=lambda: "\n".join(late()))
+        wait_until(lambda: not lagging(), timeout, description=lambda: "\n".join(lagging()))
 
     def metric(self, name: str) -> list[float]:
         """The value of a metric at each running gateway."""
-        pages = (one.internal("/metrics")[1].decode() for one in self.gateways if one.running)
+        pages = (server.internal("/metrics")[1].decode() for server in self.gateways if server.running)
         return [float(page.partition(f"\n{name} ")[2].split()[0]) for page in pages]
 
     def transfers(self, outcome: str) -> int:
@@ -289,20 +289,20 @@ class Primaries:
 def primaries(
     count: int,
     zones: Mapping[str, str],
-    kinds: Sequence[type[Follower]] = FOLLOWERS,
+    kinds: Sequence[type[SecondaryServer]] = SECONDARY_SERVERS,
     **settings: Any,
 ) -> Iterator[Primaries]:
     """Run gateways with these zone files, and wait until the secondaries have them."""
     ports = [free_port() for _ in range(count)]
     with Nats(jetstream=True) as nats, contextlib.ExitStack() as stack:
-        followers = [kind(ports, [*zones]) for kind in kinds]
+        secondaries = [kind(ports, [*zones]) for kind in kinds]
         tables = [secondary_table(nats.folder, "dig")]
-        for one in followers:
-            stack.callback(one.stop)
-            stack.callback(one.terminate)
-            which = {"catalog": CATALOG} if one.catalog else {"zones": [*zones]}
+        for server in secondaries:
+            stack.callback(server.stop)
+            stack.callback(server.terminate)
+            zone_selection = {"catalog": CATALOG} if server.catalog else {"zones": [*zones]}
             tables.append(
-                secondary_table(nats.folder, one.name, f"{one.notified}:{one.port}", **which)
+                secondary_table(nats.folder, server.name, f"{server.notified}:{server.port}", **zone_selection)
             )
         resolver = Resolver(dns.message.make_response)
         stack.callback(resolver.close)
@@ -322,12 +322,12 @@ def primaries(
             }
             for n, port in enumerate(ports, 1)
         ]
-        gateways = cluster.start(*(Gateway(cluster, {**shared, "dns": one}) for one in served))
-        made = Primaries(gateways, ports, followers)
+        gateways = cluster.start(*(Gateway(cluster, {**shared, "dns": server}) for server in served))
+        setup = Primaries(gateways, ports, secondaries)
         for zone, text in zones.items():
-            made.call("PUT", f"{zone}/file", text)
-        for one in followers:
-            one.start()
+            setup.call("PUT", f"{zone}/file", text)
+        for server in secondaries:
+            server.start()
         for zone in zones:
-            made.settled(zone, within=PATIENCE + len(zones))  # Zones load in any order.
-        yield made
+            setup.wait_in_sync(zone, timeout=WAIT_TIMEOUT + len(zones))  # Zones load in any order.
+        yield setup

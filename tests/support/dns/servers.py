@@ -36,10 +36,10 @@ class Authoritative(Server):
 
     def ready(self) -> bool:
         """Return whether the server answers for its last zone."""
-        question = dns.message.make_query(list(self.zones)[-1], "SOA", flags=0)
+        query = dns.message.make_query(list(self.zones)[-1], "SOA", flags=0)
         with contextlib.suppress(dns.exception.DNSException, OSError):
-            found = dns.query.udp(question, self.address, 0.5, self.port)
-            return bool(found.flags & dns.flags.AA)
+            response = dns.query.udp(query, self.address, 0.5, self.port)
+            return bool(response.flags & dns.flags.AA)
         return False
 
     def write(self, name: str, text: str) -> str:
@@ -49,7 +49,7 @@ class Authoritative(Server):
         return str(path)
 
 
-def system(name: str) -> str:
+def find_daemon(name: str) -> str:
     """Return the path of a daemon, which may be outside a normal user's PATH."""
     return find_binary(name, f"SMARTGW_TEST_{name.upper()}")
 
@@ -63,7 +63,7 @@ class Bind(Authoritative):
             for origin, path in self.zones.items()
         )
         ignored = ("names primary", "mx", "mx-cname", "srv-cname", "dup-records")
-        checks = "".join(f"check-{what} ignore; " for what in ignored)
+        checks = "".join(f"check-{check} ignore; " for check in ignored)
         conf = self.write(
             "named.conf",
             f"""options {{ directory "{self.folder}"; pid-file none; session-keyfile none;
@@ -73,7 +73,7 @@ check-wildcard no; allow-transfer {{ none; }}; }};
 controls {{ }};
 {zones}""",
         )
-        return [system("named"), "-g", "-n", "1", "-c", conf]
+        return [find_daemon("named"), "-g", "-n", "1", "-c", conf]
 
 
 class Nsd(Authoritative):
@@ -102,13 +102,13 @@ remote-control:
   control-enable: no
 {zones}""",
         )
-        return [system("nsd"), "-d", "-c", conf]
+        return [find_daemon("nsd"), "-d", "-c", conf]
 
 
 class Knot(Authoritative):
     """Knot DNS. `zone_options` apply to each zone, and `preamble` defines what they refer to."""
 
-    before = more = ""
+    preamble = zone_options = ""
 
     def command(self) -> list[str]:
         zones = "".join(
@@ -126,24 +126,24 @@ control:
   listen: "{self.folder}/knot.sock"
 database:
   storage: "{self.folder}"
-{self.before}template:
+{self.preamble}template:
   - id: default
     zonefile-sync: -1
     journal-content: none
     semantic-checks: off
-{self.more}zone:
+{self.zone_options}zone:
 {zones}""",
         )
-        return [system("knotd"), "-c", conf]
+        return [find_daemon("knotd"), "-c", conf]
 
 
 KEY_NAME, SECRET = "smartgw", "c2VjcmV0LXNlY3JldC1zZWNyZXQtc2VjcmV0"
 
 
-class UpdatedKnot(Knot):
+class DynamicKnot(Knot):
     """Knot DNS that accepts dynamic updates signed with this key (RFC 2136)."""
 
-    more = "    acl: updates\n"
+    zone_options = "    acl: updates\n"
 
     def command(self) -> list[str]:
         argv = super().command()
@@ -180,10 +180,10 @@ distributor-threads=1
 security-poll-suffix=
 """,
         )
-        return [system("pdns_server"), f"--config-dir={self.folder}"]
+        return [find_daemon("pdns_server"), f"--config-dir={self.folder}"]
 
 
-FOUR: Mapping[str, Callable[[Mapping[str, str]], Authoritative]] = {
+REFERENCE_SERVERS: Mapping[str, Callable[[Mapping[str, str]], Authoritative]] = {
     "bind": Bind,
     "nsd": Nsd,
     "knot": Knot,
@@ -192,7 +192,7 @@ FOUR: Mapping[str, Callable[[Mapping[str, str]], Authoritative]] = {
 
 
 @contextlib.contextmanager
-def running(zones: Mapping[str, str]) -> Iterator[dict[str, Authoritative]]:
+def run_reference_servers(zones: Mapping[str, str]) -> Iterator[dict[str, Authoritative]]:
     """Run all four servers with the same zones. Raises FileNotFoundError if one is missing."""
     with contextlib.ExitStack() as stack:
-        yield {name: stack.enter_context(kind(zones)) for name, kind in FOUR.items()}
+        yield {name: stack.enter_context(kind(zones)) for name, kind in REFERENCE_SERVERS.items()}

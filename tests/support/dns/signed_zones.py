@@ -11,6 +11,6 @@ KEYS = tuple(ZoneKey(dnskey, pem.decode(), 1) for dnskey, pem in (generate(), ge
 SIGNING = Signing(KEYS[:1], int(time.time()), 3_600)
 
 
-def signed(zone: Zone, before: Zone | None = None, signing: Signing = SIGNING) -> SignedZone:
+def signed(zone: Zone, previous: Zone | None = None, signing: Signing = SIGNING) -> SignedZone:
     """Sign a zone."""
-    return sign(zone, signing, str.encode, before)
+    return sign(zone, signing, str.encode, previous)

@@ -31,18 +31,18 @@ async def serving(
     responder = Responder(bytes(32), 0, lambda: 1e9)
     responder.catalog = Catalog.of([ZONE])
     sockets = [bind(host, 0) for host in hosts or ["127.0.0.1"]]
-    made = Server(responder, sockets, idle=idle, connections=connections)
-    await made.start()
+    server = Server(responder, sockets, idle=idle, connections=connections)
+    await server.start()
     try:
-        yield made
+        yield server
     finally:
-        await made.stop()
+        await server.stop()
 
 
 @contextlib.asynccontextmanager
-async def connected(made: Server, source: str = "127.0.0.1") -> AsyncIterator[Stream]:
+async def connected(server: Server, source: str = "127.0.0.1") -> AsyncIterator[Stream]:
     """Open a TCP connection to a server."""
-    host, port = made.addresses[0]
+    host, port = server.addresses[0]
     reader, writer = await asyncio.open_connection(host, port, local_addr=(source, 0))
     try:
         yield reader, writer
@@ -50,19 +50,19 @@ async def connected(made: Server, source: str = "127.0.0.1") -> AsyncIterator[St
         writer.transport.abort()
 
 
-def asked(name: str = "a.z.", rdtype: str = "A", ident: int = 1) -> bytes:
+def framed_query(name: str = "a.z.", rdtype: str = "A", query_id: int = 1) -> bytes:
     """Return a query with its TCP length prefix."""
-    query = dns.message.make_query(name, rdtype, id=ident, flags=0).to_wire()
+    query = dns.message.make_query(name, rdtype, id=query_id, flags=0).to_wire()
     return len(query).to_bytes(2, "big") + query
 
 
-async def answer(reader: asyncio.StreamReader) -> dns.message.Message:
+async def read_dns_response(reader: asyncio.StreamReader) -> dns.message.Message:
     """Read the next response from a TCP connection."""
     length = int.from_bytes(await asyncio.wait_for(reader.readexactly(2), 20), "big")
     return dns.message.from_wire(await asyncio.wait_for(reader.readexactly(length), 20))
 
 
-async def ended(reader: asyncio.StreamReader) -> bool:
+async def is_at_eof(reader: asyncio.StreamReader) -> bool:
     """Return whether a connection closes without sending more data."""
     try:
         return await asyncio.wait_for(reader.read(1), 20) == b""

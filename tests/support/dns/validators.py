@@ -14,12 +14,12 @@ import dns.message
 import dns.query
 import dns.rdatatype
 
-from tests.support.dns.servers import system
+from tests.support.dns.servers import find_daemon
 from tests.support.dns.zones import wire
-from tests.support.servers import PATIENCE, Server, find_binary
+from tests.support.servers import WAIT_TIMEOUT, Server, find_binary
 
 
-def zone_faults(zone: str, text: str) -> str:
+def dnssec_verify_errors(zone: str, text: str) -> str:
     """Return the errors that `dnssec-verify` finds in a zone file, or "" if it is valid."""
     return _run(text, "dnssec-verify", "-q", "-z", "-o", zone)
 
@@ -27,18 +27,18 @@ def zone_faults(zone: str, text: str) -> str:
 def delv(port: int, zone: str, anchor: str, name: str, rdtype: str) -> bool:
     """Return whether `delv` validates a server's response."""
     argv = ("delv", "@127.0.0.1", "-p", str(port), f"+root={zone}", "-q", name, "-t", rdtype, "-a")
-    said = _run(_anchors({zone: anchor}), *argv, always=True)
-    failed = [line for line in said.splitlines() if "failed" in line and "ncache" not in line]
-    return "fully validated" in said and not failed and "unsigned" not in said
+    output = _run(_anchors({zone: anchor}), *argv, always=True)
+    failed = [line for line in output.splitlines() if "failed" in line and "ncache" not in line]
+    return "fully validated" in output and not failed and "unsigned" not in output
 
 
-def ask_raw(port: int, name: str, rdtype: str, payload: int) -> bytes:
+def query_raw(port: int, name: str, rdtype: str, payload: int) -> bytes:
     """Return the raw response to a UDP query with RD and DO. dnspython is too slow for this."""
     head = struct.pack("!6H", 1, dns.flags.RD, 1, 0, 0, 1)
     kind = dns.rdatatype.from_text(rdtype)
     tail = struct.pack("!HHxHHIH", kind, 1, dns.rdatatype.OPT, payload, dns.flags.DO, 0)
     with socket.socket(type=socket.SOCK_DGRAM) as sock:
-        sock.settimeout(PATIENCE)
+        sock.settimeout(WAIT_TIMEOUT)
         sock.sendto(head + wire(name) + tail, ("127.0.0.1", port))
         return sock.recv(65_535)
 
@@ -48,9 +48,9 @@ def _run(text: str, program: str, *arguments: str, always: bool = False) -> str:
     with tempfile.NamedTemporaryFile("w") as file:
         file.write(text)
         file.flush()
-        done = subprocess.run([*argv, file.name], capture_output=True, text=True)
+        process = subprocess.run([*argv, file.name], capture_output=True, text=True)
     return (
-        f"exit {done.returncode}: {done.stdout}{done.stderr}" if done.returncode or always else ""
+        f"exit {process.returncode}: {process.stdout}{process.stderr}" if process.returncode or always else ""
     )
 
 
@@ -75,15 +75,15 @@ controls {{ }};
         )
 
     def command(self) -> list[str]:
-        return [system("named"), "-4", "-g", "-n", "1", "-c", str(self.folder / "named.conf")]
+        return [find_daemon("named"), "-4", "-g", "-n", "1", "-c", str(self.folder / "named.conf")]
 
     def ready(self) -> bool:
         return " running\n" in self.log()
 
     def validates(self, name: str, rdtype: str) -> bool:
         """Return whether the resolver gives an authenticated response."""
-        flags = int.from_bytes(ask_raw(self.port, name, rdtype, 1_232)[2:4])
+        flags = int.from_bytes(query_raw(self.port, name, rdtype, 1_232)[2:4])
         if flags & dns.flags.TC:
-            question = dns.message.make_query(name, rdtype, want_dnssec=True)
-            flags = dns.query.tcp(question, "127.0.0.1", PATIENCE, self.port).flags
+            query = dns.message.make_query(name, rdtype, want_dnssec=True)
+            flags = dns.query.tcp(query, "127.0.0.1", WAIT_TIMEOUT, self.port).flags
         return bool(flags & dns.flags.AD)

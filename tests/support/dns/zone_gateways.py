@@ -14,28 +14,28 @@ from smartgw.state.interface import Conflict
 from smartgw_dns.zones.catalog import Catalog
 from smartgw_dns.zones.edits import Change, edit
 from smartgw_dns.zones.zone import Zone
-from tests.support.dns.zones import ask, wire
-from tests.support.servers import PATIENCE, Nats
-from tests.support.state_stores import OneGateway, until
+from tests.support.dns.zones import lookup_text, wire
+from tests.support.servers import WAIT_TIMEOUT, Nats
+from tests.support.state_stores import GatewayStore, until
 
 ORIGIN = wire("z.")
 
 
-class ZoneGateway(OneGateway):
+class ZoneGateway(GatewayStore):
     """One gateway's zones. `catalogs` counts how often a new catalog was activated."""
 
     def __init__(self, servers: Iterable[str], **options: Any) -> None:
         self.servers = tuple(servers)
         self.catalogs = 0
-        self.aside = BackgroundExecutor()
-        self.zones = Zones(self._count, self.aside)
+        self.executor = BackgroundExecutor()
+        self.zones = Zones(self._count, self.executor)
         super().__init__(self.servers, **options)
-        self.writer = ZoneStore(self.store, self.zones, self.aside)
+        self.writer = ZoneStore(self.store, self.zones, self.executor)
 
     async def start(self) -> None:
         self.zones.start()
         await super().start()
-        await until(lambda: self.store.live, what=self.store.fault)
+        await until(lambda: self.store.live, description=self.store.fault)
         self.zones.apply(self.store.state, ())
         await until(lambda: self.zones.known)
 
@@ -57,24 +57,24 @@ class ZoneGateway(OneGateway):
         touched = {change.owner.lower() for change in changes} | {ORIGIN}
         await self.writer.put(before, after, touched)
 
-    async def change_in_the_end(self, *changes: Change) -> int:
+    async def change_with_retries(self, *changes: Change) -> int:
         """Apply changes, retrying on conflicts, and return the number of conflicts."""
-        for refused in range(1000):
+        for conflicts in range(1000):
             try:
                 await self.change(*changes)
             except Conflict:
                 await asyncio.sleep(0.01)
             else:
-                return refused
+                return conflicts
         raise AssertionError("the change conflicted 1,000 times")
 
-    def ask(self, question: str) -> str:
+    def query(self, question: str) -> str:
         """Answer a `NAME TYPE` query from the active zones."""
-        return ask(question, *self.zones.catalog)
+        return lookup_text(question, *self.zones.catalog)
 
-    def _on_change(self, desired: ConfigState, difference: StateDiff) -> None:
-        super()._on_change(desired, difference)
-        self.zones.apply(desired, changed_zones(difference))
+    def _on_change(self, state: ConfigState, diff: StateDiff) -> None:
+        super()._on_change(state, diff)
+        self.zones.apply(state, changed_zones(diff))
 
     def _count(self, catalog: Catalog) -> None:
         assert catalog is self.zones.catalog
@@ -89,15 +89,15 @@ async def start(nats_server: Nats, count: int = 2) -> list[ZoneGateway]:
     return gateways
 
 
-async def same(gateways: Iterable[ZoneGateway], zone: Zone, within: float = PATIENCE) -> None:
+async def wait_for_zone(gateways: Iterable[ZoneGateway], zone: Zone, timeout: float = WAIT_TIMEOUT) -> None:
     """Wait until all gateways have activated this version of the zone `z.`."""
-    wanted = _content(zone)
+    expected = _content(zone)
     for gateway in gateways:
-        while not (now := gateway.zones.version(ORIGIN)) or _content(now.zone) != wanted:
-            await until(partial(_has_another, gateway, now), within)
+        while not (current := gateway.zones.version(ORIGIN)) or _content(current.zone) != expected:
+            await until(partial(_version_changed, gateway, current), timeout)
 
 
-def _has_another(gateway: ZoneGateway, version: Version | None) -> bool:
+def _version_changed(gateway: ZoneGateway, version: Version | None) -> bool:
     return gateway.zones.version(ORIGIN) is not version
 
 

@@ -27,15 +27,15 @@ def wire(name: str) -> bytes:
     return wire_of(dns.name.from_text(name))
 
 
-def look(question: str, *zones: Zone) -> Answer:
+def lookup_answer(question: str, *zones: Zone) -> Answer:
     """Look up a `NAME TYPE` query."""
     qname, rdtype = question.split()
     return Catalog.of(zones).lookup(dns.name.from_text(qname), dns.rdatatype.from_text(rdtype))
 
 
-def ask(question: str, *zones: Zone) -> str:
+def lookup_text(question: str, *zones: Zone) -> str:
     """Return the rcode, AA flag and all sections as one line, omitting the apex NS records."""
-    answer = look(question, *zones)
+    answer = lookup_answer(question, *zones)
     parts = [dns.rcode.to_text(dns.rcode.Rcode(answer.rcode))]
     parts += ["AA"] if answer.authoritative else []
     apexes = {step.zone.origin for step in answer.steps}
@@ -52,7 +52,7 @@ def lines(owned: OwnedRRset) -> list[str]:
     head = f"{text_of(owned.owner)} {type_text(owned.rrset.rdtype)}"
     if owned.rrset.rdtype == 6:
         return [f"{head} {owned.rrset.ttl}"]
-    return [f"{head} {rdata}" for found in owned.to_dnspython() for rdata in found]
+    return [f"{head} {rdata}" for rrset in owned.to_dnspython() for rdata in rrset]
 
 
 # ---- random zones ----
@@ -61,7 +61,7 @@ ORIGIN = b"\x01z\0"
 LABELS = st.sampled_from([b"\x01a", b"\x01b", b"\x01A", ASTERISK])
 # Most names are short, so that they often collide.
 NAMES = st.integers(0, 3).flatmap(
-    lambda most: st.lists(LABELS, max_size=most).map(lambda labels: b"".join(labels) + ORIGIN)
+    lambda max_labels: st.lists(LABELS, max_size=max_labels).map(lambda labels: b"".join(labels) + ORIGIN)
 )
 TARGETS = st.just(b"\x03out\0") | NAMES
 A, AAAA, TXT, CNAME, DNAME, MX = 1, 28, 16, 5, 39, 15
@@ -87,13 +87,13 @@ def changes(draw: st.DrawFn) -> Change:
 @st.composite
 def zones(draw: st.DrawFn) -> Zone:
     """Draw a zone `z.` with about ten RRsets."""
-    made = build(ORIGIN, apex())
+    drawn_zone = build(ORIGIN, apex())
     for change in draw(st.lists(changes(), max_size=12)):
-        made = changed(made, change)
-    return made
+        drawn_zone = try_change(drawn_zone, change)
+    return drawn_zone
 
 
-def changed(before: Zone, change: Change) -> Zone:
+def try_change(before: Zone, change: Change) -> Zone:
     """Apply a change to a zone, or return the zone unchanged if the change is invalid."""
     try:
         return edit(before, [change])

@@ -23,7 +23,7 @@ Records = dict[tuple[str, str], str]
 
 
 @dataclass(frozen=True, slots=True)
-class Claimed:
+class PendingClaim:
     """A claim that has never been proven."""
 
     domain: str
@@ -36,50 +36,50 @@ class Tenant:
     """A zone owner who enters records into a DNS provider's form."""
 
     def __init__(self, domain: str, resolver: tuple[str, int]) -> None:
-        self.claim = Claimed(domain)
+        self.claim = PendingClaim(domain)
         self.records: Records = {}
-        authority = NameServerClient(self.catalog, [resolver], self.judge)
-        self._prober = ProofProber(authority, self.judge, lambda: [BASE], lambda: RESERVED)
+        authority = NameServerClient(self.catalog, [resolver], self.check_address)
+        self._prober = ProofProber(authority, self.check_address, lambda: [BASE], lambda: RESERVED)
 
-    def judge(self, address: str) -> str | None:
+    def check_address(self, address: str) -> str | None:
         """Reject private addresses."""
         return check_public_ip(address)
 
     def catalog(self) -> Catalog:
         """Return the gateway's own zones, which here include the tenant's zone."""
         lines = [f"{name}. {kind} {rdata}\n" for (name, kind), rdata in self.records.items()]
-        ours = zone("* A 198.51.100.7\n@ A 198.51.100.7\n", f"{BASE}.")
-        return Catalog.of([ours, zone("".join(lines), "example.com.")])
+        base_zone = zone("* A 198.51.100.7\n@ A 198.51.100.7\n", f"{BASE}.")
+        return Catalog.of([base_zone, zone("".join(lines), "example.com.")])
 
     def expected(self, proof: DomainProof) -> ProofRecord:
         """Return the record that the claim requires for a proof."""
-        return next(one for one in self.all_expected if one.proof is proof)
+        return next(record for record in self.all_expected if record.proof is proof)
 
     @property
     def all_expected(self) -> tuple[ProofRecord, ...]:
         claim = self.claim
         return hints.expected_records(claim.domain, claim.app_id, claim.token, BASE, "example.com")
 
-    async def look(self) -> CheckResult:
+    async def check(self) -> CheckResult:
         """Run the gateway's check of the claim."""
         return await self._prober.check(self.claim)
 
-    def obey(self, seen: CheckResult) -> None:
+    def follow_hint(self, observation: CheckResult) -> None:
         """Follow the hint literally."""
-        hint = hints.hint(seen.finding, seen.proof, self.all_expected)
-        if found := re.search(r"the record has the wrong name (\S+): delete it", hint):
-            self.records = {k: v for k, v in self.records.items() if k[0] != found[1]}
-        wanted = re.search(r"set (TXT|CNAME) (\S+) to ([^\s,]+)", hint)
-        assert wanted is not None, hint
-        kind, host, value = wanted.groups()
+        hint = hints.hint(observation.finding, observation.proof, self.all_expected)
+        if wrong_name := re.search(r"the record has the wrong name (\S+): delete it", hint):
+            self.records = {k: v for k, v in self.records.items() if k[0] != wrong_name[1]}
+        instruction = re.search(r"set (TXT|CNAME) (\S+) to ([^\s,]+)", hint)
+        assert instruction is not None, hint
+        kind, host, value = instruction.groups()
         name = "example.com" if host == "@" else f"{host}.example.com"
         if kind == "CNAME":
             # A CNAME cannot coexist with other records.
             self.records = {k: v for k, v in self.records.items() if k[0] != name}
-        self.records[name, kind] = f'"{value}"' if kind == "TXT" else entered(value)
+        self.records[name, kind] = f'"{value}"' if kind == "TXT" else as_stored_by_provider(value)
 
 
-def entered(target: str) -> str:
+def as_stored_by_provider(target: str) -> str:
     """Return a target as stored by a provider that appends the zone to some targets."""
     return target if target.endswith(".") else f"{target}.example.com."
 
@@ -121,7 +121,7 @@ MISTAKES: dict[str, tuple[Mistake, ProofFailure]] = {
         ProofFailure.OTHER_VALUE,
     ),
     "an alias without its last dot": (
-        lambda t: {(t.claim.domain, "CNAME"): entered(t.expected(DomainProof.CNAME).value)},
+        lambda t: {(t.claim.domain, "CNAME"): as_stored_by_provider(t.expected(DomainProof.CNAME).value)},
         ProofFailure.OTHER_VALUE,
     ),
     "a flattened alias": (lambda t: {(t.claim.domain, "A"): "198.51.100.7"}, ProofFailure.NO_CNAME),

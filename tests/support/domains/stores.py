@@ -9,7 +9,7 @@ from smartgw.state.kinds import Record, key_of, kind_of
 from tests.support.api.stores import MemoryStore
 
 
-class FollowedStore(MemoryStore):
+class WatchedStore(MemoryStore):
     """Notifies `watchers` of each change, as the gateway does."""
 
     def __init__(self) -> None:
@@ -24,7 +24,7 @@ class FollowedStore(MemoryStore):
         stored = await super().write(record, expect)
         if isinstance(record, DomainClaim | DomainProber):
             key = key_of(record)
-            difference = StateDiff({kind_of(key): frozenset((key,))})
+            diff = StateDiff({kind_of(key): frozenset((key,))})
             for watcher in self.watchers:
-                watcher.apply(self.state, difference)
+                watcher.apply(self.state, diff)
         return stored

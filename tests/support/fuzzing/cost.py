@@ -36,22 +36,22 @@ from smartgw_hosts.registry.pool import Pool
 from tests.bench import proc
 from tests.support.dns.signed_zones import signed
 from tests.support.fuzzing import costly_inputs as work_inputs
-from tests.support.fuzzing.costly_inputs import APP, OWN, Input, request
-from tests.support.fuzzing.dns import made_responder
+from tests.support.fuzzing.costly_inputs import APP, GATEWAY_HOSTNAME, Input, request
+from tests.support.fuzzing.dns import make_responder
 from tests.support.gateway import Cluster, Config, Gateway, identity_of
 from tests.support.raw_http import Downstream, InvalidResponse
 from tests.support.upstreams import Connection
 
 load_kinds()
 
-MOST = 45
+MAX_COST = 45
 """The maximum cost of an input in ordinary requests, about 1 ms on a quiet machine."""
-NOTHING = 5
+NEGLIGIBLE_COST = 5
 """Inputs that cost at most this many requests are exempt from the growth check."""
-GROWTH, ROOM = 2.0, 1.4
+MAX_GROWTH, NOISE_MARGIN = 2.0, 1.4
 """The allowed cost growth for twice the bytes, and a margin for measurement error."""
 TRIES = 6
-CONNECTIONS, ANSWER = 32, bytes(1_024)
+CONNECTIONS, RESPONSE_BODY = 32, bytes(1_024)
 
 
 class Meter(ABC):
@@ -66,7 +66,7 @@ class Meter(ABC):
         """Send an input `times` times and return the CPU seconds per input."""
 
 
-class Called(Meter):
+class FunctionMeter(Meter):
     """Measures an in-process function. The optional `prepare` step is not timed."""
 
     def __init__(
@@ -80,10 +80,10 @@ class Called(Meter):
 
     def cost(self, data: bytes, times: int) -> float:
         prepared = self._prepare(data)
-        begun = time.thread_time()
+        started_at = time.thread_time()
         for _ in range(times):
             self._work(prepared)
-        return (time.thread_time() - begun) / times
+        return (time.thread_time() - started_at) / times
 
 
 class Site:
@@ -96,8 +96,8 @@ class Site:
     def __init__(self, cluster: Cluster, changes: Config | None = None) -> None:
         self.sent = b""
         # Access log lines are still formatted, and count toward the cost.
-        ours = {"hostnames": [OWN.decode()], "log": {"access": "/dev/null"}}
-        self.gateway: Gateway = cluster.gateway({**ours, **(changes or {})})
+        base_settings = {"hostnames": [GATEWAY_HOSTNAME.decode()], "log": {"access": "/dev/null"}}
+        self.gateway: Gateway = cluster.gateway({**base_settings, **(changes or {})})
         self.host = cluster.host(self._serve, APP.partition(b".")[0].decode())
 
     def stop(self) -> None:
@@ -105,42 +105,42 @@ class Site:
         self.host.stop()
         self.gateway.stop()
 
-    def rule(self, rules: object) -> None:
+    def set_rules(self, rules: object) -> None:
         """Set the app's rules. Requires JetStream."""
         for path, body in (("", {}), ("/rules", rules)):
-            status, said = self.gateway.internal(f"/api/v3/apps/{self.host.app}{path}", "PUT", body)
-            assert status in (200, 201), said
+            status, response_body = self.gateway.internal(f"/api/v3/apps/{self.host.app}{path}", "PUT", body)
+            assert status in (200, 201), response_body
 
-    def used(self) -> float:
+    def cpu_seconds(self) -> float:
         """Return the CPU seconds that the gateway has used."""
         return proc.cpu_seconds([self.gateway.pid])
 
     def plain(self, rounds: int = 5) -> float:
         """Return the cost of an ordinary request."""
         clients = [self.gateway.downstream() for _ in range(CONNECTIONS)]
-        found = []
+        costs = []
         for _ in range(rounds + 1):
-            before = self.used()
+            before = self.cpu_seconds()
             for _ in range(8):
                 for client in clients:
                     client.send(request(APP))
                 for client in clients:
                     assert client.read_response().status == 200
-            found.append((self.used() - before) / 8 / CONNECTIONS)
+            costs.append((self.cpu_seconds() - before) / 8 / CONNECTIONS)
         for client in clients:
             client.close()
-        return min(found[1:])
+        return min(costs[1:])
 
     def _serve(self, connection: Connection) -> None:
         while True:
-            asked = connection.request()
-            if asked.raw_target == b"/sent":
+            request = connection.request()
+            if request.raw_target == b"/sent":
                 connection.send(self.sent)
             else:
-                connection.reply(ANSWER)
+                connection.reply(RESPONSE_BODY)
 
 
-class Asked(Meter):
+class RequestMeter(Meter):
     """Measures sequential requests to a gateway, reconnecting when a connection closes.
 
     `wait` is the response timeout in seconds, because a request may be incomplete.
@@ -157,27 +157,27 @@ class Asked(Meter):
             self._client = None
 
     def cost(self, data: bytes, times: int) -> float:
-        before = self._site.used()
+        before = self._site.cpu_seconds()
         for _ in range(times):
-            self._ask(data)
-        return (self._site.used() - before) / times
+            self._send(data)
+        return (self._site.cpu_seconds() - before) / times
 
-    def _ask(self, data: bytes) -> None:
+    def _send(self, data: bytes) -> None:
         client = self._client or self._site.gateway.downstream(timeout=self._wait)
         self._client = None
         try:
             client.send(data)
-            answer = client.read_response(data.partition(b" ")[0].decode("latin-1"))
+            response = client.read_response(data.partition(b" ")[0].decode("latin-1"))
         except (InvalidResponse, OSError):
             client.close()
             return
-        if answer.status == 101 or answer.header("connection") == "close":
+        if response.status == 101 or response.header("connection") == "close":
             client.close()
         else:
             self._client = client
 
 
-class Answered(Asked):
+class ResponseMeter(RequestMeter):
     """Measures the handling of a host's responses."""
 
     def cost(self, data: bytes, times: int) -> float:
@@ -188,34 +188,34 @@ class Answered(Asked):
 # ---- in-process meters ----
 
 
-def packets(*, tcp: bool) -> Called:
+def packets(*, tcp: bool) -> FunctionMeter:
     """Return a meter for DNS packets sent to a responder with an empty cache."""
-    catalog = made_responder().catalog.changed([signed(master.read(work_inputs.LARGE_ANSWERS))])
-    way = Responder.tcp if tcp else Responder.udp
+    catalog = make_responder().catalog.changed([signed(master.read(work_inputs.LARGE_ANSWERS))])
+    handle = Responder.tcp if tcp else Responder.udp
 
     def work(packet: bytes) -> None:
-        made = Responder(bytes(32), 0, lambda: 1e9)
-        made.catalog, made.signed = catalog, Primary(made, [Secondary("k", b"s")], lambda: 1e9)
-        way(made, packet, "192.0.2.7")
+        responder = Responder(bytes(32), 0, lambda: 1e9)
+        responder.catalog, responder.signed = catalog, Primary(responder, [Secondary("k", b"s")], lambda: 1e9)
+        handle(responder, packet, "192.0.2.7")
 
-    return Called(work)
+    return FunctionMeter(work)
 
 
 HOST_ID = "host-1"
-_SAID_MS = 1_700_000_000_000
+_MESSAGE_TIME_MS = 1_700_000_000_000
 """The time at which all messages are sent and received."""
 SUBJECT = f"smartgw.c1.host.{HOST_ID}.announce"
 
 
-def description(**members: object) -> dict[str, object]:
+def description(**fields: object) -> dict[str, object]:
     """Return a host's announcement body."""
     key = identity_of(HOST_ID).public_key.text
-    own = {"host": HOST_ID, "boot": 1, "sequence": 1, "time": _SAID_MS}
-    said = {"address": "http://127.0.0.1:80", "apps": ["shop"], "key": key, "weight": 1}
-    return {**own, **said, "region": "", "version": "", **members}
+    base_fields = {"host": HOST_ID, "boot": 1, "sequence": 1, "time": _MESSAGE_TIME_MS}
+    response_body = {"address": "http://127.0.0.1:80", "apps": ["shop"], "key": key, "weight": 1}
+    return {**base_fields, **response_body, "region": "", "version": "", **fields}
 
 
-def signed_messages(*apps: str) -> Called:
+def signed_messages(*apps: str) -> FunctionMeter:
     """Return a meter for signed messages from a host, which is unenrolled without `apps`."""
     identity = identity_of(HOST_ID)
     context = b"smartgw/bus/announce/v1"
@@ -227,31 +227,31 @@ def signed_messages(*apps: str) -> Called:
 
     def work(payload: bytes) -> None:
         pool = Pool("c1")
-        pool.enroll(enrolled, 0.0, _SAID_MS / 1_000)
+        pool.enroll(enrolled, 0.0, _MESSAGE_TIME_MS / 1_000)
         try:
             signed = messages.decode(SUBJECT, payload, cluster="c1")
         except messages.HostMessageRefused:
             return
-        pool.receive(signed, 0.0, _SAID_MS)
+        pool.receive(signed, 0.0, _MESSAGE_TIME_MS)
 
-    return Called(work, sign)
+    return FunctionMeter(work, sign)
 
 
 APP_KEY, ENROLLMENT_KEY = f"apps.{b'shop'.hex()}", f"enrolments.c1.{HOST_ID}"
 
 
-def app_record(**members: object) -> dict[str, object]:
+def app_record(**fields: object) -> dict[str, object]:
     """Return the record of an app."""
-    return {**json.loads(encode(register(app_id="shop"))), **members}
+    return {**json.loads(encode(register(app_id="shop"))), **fields}
 
 
-def enrollment_record(**members: object) -> dict[str, object]:
+def enrollment_record(**fields: object) -> dict[str, object]:
     """Return the record of an enrollment."""
     enrolled = Enrollment(HOST_ID, identity_of(HOST_ID).public_key, "c1", ())
-    return {**json.loads(encode(enrolled)), **members}
+    return {**json.loads(encode(enrolled)), **fields}
 
 
-def records(key: str) -> Called:
+def records(key: str) -> FunctionMeter:
     """Return a meter for values stored under a key."""
 
     def work(value: bytes) -> None:
@@ -259,10 +259,10 @@ def records(key: str) -> Called:
         draft.apply_entry(KeyValueEntry(key, value, 1, 1.0))
         draft.build(1, "bucket")
 
-    return Called(work)
+    return FunctionMeter(work)
 
 
-def tokens(keys: KeySet) -> Called:
+def tokens(keys: KeySet) -> FunctionMeter:
     """Return a meter for Authorization header values."""
     issuers = {"i": Issuer("i", "a", frozenset((Role.SERVICE,)), keys)}
 
@@ -271,10 +271,10 @@ def tokens(keys: KeySet) -> Called:
             extract_bearer_token([value.decode("latin-1")]), issuers, now=time.time(), skew=30
         )
 
-    return Called(work)
+    return FunctionMeter(work)
 
 
-def kept_callers() -> Called:
+def sticky_sessions() -> FunctionMeter:
     """Return a meter for requests to an app with sticky sessions on its own `sid` cookie."""
     sticky = Sticky(StickyBy.COOKIE, b"sid")
     route = VirtualHost("shop", (), policy=AppPolicy(sticky=sticky))
@@ -282,57 +282,57 @@ def kept_callers() -> Called:
 
     def work(data: bytes) -> None:
         try:
-            asked = parse_request(data.partition(b"\r\n\r\n")[0], names, HeadLimits())
+            request = parse_request(data.partition(b"\r\n\r\n")[0], names, HeadLimits())
         except MessageRefused:
             return
-        callers.host(route, asked, "192.0.2.7")
-        callers.response_headers(route, asked, (HOST_ID, None), 200, [], b"http")
-        strip_gateway_cookies(asked)
+        callers.host(route, request, "192.0.2.7")
+        callers.response_headers(route, request, (HOST_ID, None), 200, [], b"http")
+        strip_gateway_cookies(request)
 
-    return Called(work)
+    return FunctionMeter(work)
 
 
 # ---- evaluation ----
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class CostResult:
     """The cost of an input at its maximum size and at half that size."""
 
     name: str
-    whole: float
+    full: float
     half: float
 
-    def fault(self, plain: float) -> str:
+    def violation(self, plain: float) -> str:
         """Describe why the input is too costly relative to an ordinary request, or return ""."""
-        if self.whole > MOST * plain:
-            return f"{self.name}: costs {self.whole / plain:.0f} plain requests"
-        if self.whole > max(NOTHING * plain, GROWTH * ROOM * self.half):
-            return f"{self.name}: twice the bytes cost {self.whole / self.half:.1f} times as much"
+        if self.full > MAX_COST * plain:
+            return f"{self.name}: costs {self.full / plain:.0f} plain requests"
+        if self.full > max(NEGLIGIBLE_COST * plain, MAX_GROWTH * NOISE_MARGIN * self.half):
+            return f"{self.name}: twice the bytes cost {self.full / self.half:.1f} times as much"
         return ""
 
 
-def look(meter: Meter, one: Input, plain: float, times: int = 3) -> Finding:
+def measure_input(meter: Meter, costly_input: Input, plain: float, times: int = 3) -> CostResult:
     """Measure an input, repeating if it seems too costly, since the machine may be busy."""
-    whole, half = one.make(one.max_bytes), one.make(one.max_bytes // 2)
-    found = Finding(one.name, meter.cost(whole, 1), 0.0)
-    if found.whole <= NOTHING * plain:
-        return found
-    found = Finding(one.name, found.whole, meter.cost(half, times))
+    full, half = costly_input.make(costly_input.max_bytes), costly_input.make(costly_input.max_bytes // 2)
+    costs = CostResult(costly_input.name, meter.cost(full, 1), 0.0)
+    if costs.full <= NEGLIGIBLE_COST * plain:
+        return costs
+    costs = CostResult(costly_input.name, costs.full, meter.cost(half, times))
     for _ in range(TRIES):
-        if not found.fault(plain):
+        if not costs.violation(plain):
             break
-        again = meter.cost(whole, times), meter.cost(half, times)
-        found = Finding(one.name, min(found.whole, again[0]), min(found.half, again[1]))
-    return found
+        repeated = meter.cost(full, times), meter.cost(half, times)
+        costs = CostResult(costly_input.name, min(costs.full, repeated[0]), min(costs.half, repeated[1]))
+    return costs
 
 
-def look_at_all(meter: Meter, inputs: Iterable[Input], plain: float) -> Iterator[Finding]:
+def measure_inputs(meter: Meter, inputs: Iterable[Input], plain: float) -> Iterator[CostResult]:
     """Measure all inputs of one entry point."""
     try:
-        for number, one in enumerate(inputs):
+        for number, costly_input in enumerate(inputs):
             if not number:
-                meter.cost(one.make(one.max_bytes), 3)  # Warm up, to exclude one-time work.
-            yield look(meter, one, plain)
+                meter.cost(costly_input.make(costly_input.max_bytes), 3)  # Warm up, to exclude one-time work.
+            yield measure_input(meter, costly_input, plain)
     finally:
         meter.close()

@@ -16,7 +16,7 @@ from itertools import product
 from smartgw.routing.policy import STICKY_COOKIE
 from smartgw_hosts.protocol.identity import encode64
 
-APP, NOBODY, OWN = b"app.smart-app.test", b"nobody.smart-app.test", b"own.smart-app.test"
+APP, UNKNOWN_HOSTNAME, GATEWAY_HOSTNAME = b"app.smart-app.test", b"nobody.smart-app.test", b"own.smart-app.test"
 """Request hostnames: an app with a host, an unknown hostname, and the gateway itself."""
 
 UNITS: dict[str, bytes] = {
@@ -41,7 +41,7 @@ UNITS: dict[str, bytes] = {
 }
 """Patterns that are repeated to fill a value."""
 
-REQUEST_FIELDS = (
+REQUEST_HEADERS = (
     *("Accept", "Accept-Encoding", "Authorization", "Connection", "Content-Length", "Content-Type"),
     *("Access-Control-Request-Headers", "Access-Control-Request-Method", "Cookie", "Expect"),
     *("Forwarded", "If-Match", "If-None-Match", "Keep-Alive", "Origin", "Range", "Referer", "TE"),
@@ -51,20 +51,20 @@ REQUEST_FIELDS = (
     *("X-Smartgw-App", "X-Smartgw-Client", "X-Smartgw-Forward", "X-Smartgw-Link"),
 )
 """Headers that the gateway reads, removes or writes, plus one unknown header."""
-READ_BY_US = (
+GATEWAY_HEADERS = (
     *("Accept", "Authorization", "Content-Type", "Cookie", "If-None-Match", "Origin", "Range"),
     *("X-Any", "X-Request-Id"),
 )
 """Headers that matter when the gateway itself responds."""
 
-ANSWER_FIELDS = (
+RESPONSE_HEADERS = (
     *("Access-Control-Allow-Origin", "Access-Control-Expose-Headers", "Connection", "Trailer"),
     *("Content-Length", "Content-Type", "Location", "Set-Cookie", "Transfer-Encoding", "Upgrade"),
     *("RateLimit", "Vary", "Via", "X-Any", "X-Smartgw-Answer", "X-Smartgw-Owner"),
 )
 """The equivalent list for a host's response headers."""
 
-FIELD_BYTES, TARGET_BYTES, HEAD_BYTES, FIELDS = 16_384, 8_192, 32_768, 100
+MAX_HEADER_BYTES, TARGET_BYTES, HEAD_BYTES, MAX_HEADERS = 16_384, 8_192, 32_768, 100
 """The limits from contract 3.11."""
 
 
@@ -91,66 +91,66 @@ def filled(unit: bytes, size: int) -> bytes:
 
 
 def request(
-    whom: bytes, target: bytes = b"/", *lines: bytes, method: bytes = b"GET", more: bytes = b""
+    hostname: bytes, target: bytes = b"/", *lines: bytes, method: bytes = b"GET", extra: bytes = b""
 ) -> bytes:
     """Build a raw request."""
     return b"\r\n".join(
-        [method + b" " + target + b" HTTP/1.1", b"Host: " + whom, *lines, b"", more]
+        [method + b" " + target + b" HTTP/1.1", b"Host: " + hostname, *lines, b"", extra]
     )
 
 
-def _field(
-    whom: bytes, name: str, what: str, unit: bytes, *others: bytes, method: bytes = b"GET"
+def _header_input(
+    hostname: bytes, name: str, label: str, unit: bytes, *others: bytes, method: bytes = b"GET"
 ) -> Input:
     def make(size: int) -> bytes:
-        return request(whom, b"/", *others, line + filled(unit, size - len(line)), method=method)
+        return request(hostname, b"/", *others, line + filled(unit, size - len(line)), method=method)
 
     line = f"{name}: ".encode()
-    beside = f" beside {others[-1].decode()}" if others else ""
-    return Input(f"{name} of {what}{beside}, for {whom.decode()}", make, FIELD_BYTES)
+    context = f" beside {others[-1].decode()}" if others else ""
+    return Input(f"{name} of {label}{context}, for {hostname.decode()}", make, MAX_HEADER_BYTES)
 
 
-def _host(what: str, unit: bytes) -> Input:
-    return Input(f"Host of {what}", lambda size: request(filled(unit, size)), FIELD_BYTES)
+def _host(label: str, unit: bytes) -> Input:
+    return Input(f"Host of {label}", lambda size: request(filled(unit, size)), MAX_HEADER_BYTES)
 
 
-def _target(name: str, unit: bytes, before: bytes = b"/", behind: bytes = b"") -> Input:
+def _target(name: str, unit: bytes, prefix: bytes = b"/", suffix: bytes = b"") -> Input:
     def make(size: int) -> bytes:
-        room = size - len(before) - len(behind)
-        return request(APP, before + filled(unit, room) + behind)
+        room = size - len(prefix) - len(suffix)
+        return request(APP, prefix + filled(unit, room) + suffix)
 
     return Input(f"target: {name}", make, TARGET_BYTES)
 
 
-def _lines(name: str, unit: bytes, whom: bytes = APP) -> Input:
+def _lines(name: str, unit: bytes, hostname: bytes = APP) -> Input:
     """Repeat a header line up to the header limit, replacing `%d` with its index."""
 
     def make(size: int) -> bytes:
-        count = FIELDS - 2
+        count = MAX_HEADERS - 2
         room = (size - 64) // count
         numbered = (unit.replace(b"%d", b"%d" % number) for number in range(count))
-        return request(whom, b"/", *(line + b"a" * (room - len(line) - 2) for line in numbered))
+        return request(hostname, b"/", *(line + b"a" * (room - len(line) - 2) for line in numbered))
 
     return Input(f"lines: {name}", make, HEAD_BYTES)
 
 
 def _body(name: str, unit: bytes, *, trailers: bool = False) -> Input:
     def make(size: int) -> bytes:
-        some = filled(unit, size)
-        body = b"0\r\n" + some + b"\r\n" if trailers else some + b"0\r\n\r\n"
-        return request(APP, b"/", b"Transfer-Encoding: chunked", method=b"POST", more=body)
+        filler = filled(unit, size)
+        body = b"0\r\n" + filler + b"\r\n" if trailers else filler + b"0\r\n\r\n"
+        return request(APP, b"/", b"Transfer-Encoding: chunked", method=b"POST", extra=body)
 
-    return Input(f"body: {name}", make, 1_000 if trailers else FIELD_BYTES)
+    return Input(f"body: {name}", make, 1_000 if trailers else MAX_HEADER_BYTES)
 
 
-DEEP = b"%2525252541"
+NESTED_ESCAPE = b"%2525252541"
 """A nested percent-escape that takes five rounds to decode."""
-NAMES = b"/x/.well-known/xsmartgw/"
+NEAR_RESERVED_PATH = b"/x/.well-known/xsmartgw/"
 """Contains both segments of a reserved path without being one."""
 
 TARGETS = (
     *(_target(name, unit.replace(b" ", b"+")) for name, unit in UNITS.items()),
-    *(_target(f"{name}, and a deep escape", unit, b"/", DEEP) for name, unit in UNITS.items()),
+    *(_target(f"{name}, and a deep escape", unit, b"/", NESTED_ESCAPE) for name, unit in UNITS.items()),
     _target("marks, ordered the wrong way", "\u0315".encode(), b"/", "\u0316".encode() * 1_000),
     _target("escaped letters", b"%41"),
     _target("some escaped letters", b"a%41"),
@@ -165,9 +165,9 @@ TARGETS = (
     _target("segments", b"a/"),
     _target("dot segments", b"../"),
     _target("backslashes", b"\\..;"),
-    _target("names of ours and segments", b"a;b./", NAMES),
-    _target("names of ours and backslashes", b"a;b.\\", NAMES),
-    _target("names of ours and marks", "\u0315\u0316".encode(), NAMES),
+    _target("names of ours and segments", b"a;b./", NEAR_RESERVED_PATH),
+    _target("names of ours and backslashes", b"a;b.\\", NEAR_RESERVED_PATH),
+    _target("names of ours and marks", "\u0315\u0316".encode(), NEAR_RESERVED_PATH),
     _target("a query", b"a=%41&", b"/?"),
     _target("an absolute form", b"a.", b"http://", b"/"),
     _target("an absolute form with colons", b":", b"http://", b"/"),
@@ -182,7 +182,7 @@ LINES = (
     _lines("User-Agent", b"User-Agent: "),
     _lines("Via", b"Via: 1.1 x%d, "),
     _lines("X-Forwarded-For", b"X-Forwarded-For: "),
-    _lines("Accept", b"Accept: text/html;q=0.%d, ", NOBODY),
+    _lines("Accept", b"Accept: text/html;q=0.%d, ", UNKNOWN_HOSTNAME),
 )
 
 BODIES = (
@@ -193,8 +193,8 @@ BODIES = (
 )
 
 COOKIES = tuple(
-    _field(APP, "Cookie", what, unit)
-    for what, unit in {
+    _header_input(APP, "Cookie", label, unit)
+    for label, unit in {
         **UNITS,
         "the app's own": b"sid=1;",
         "the app's own, empty": b"sid;",
@@ -208,53 +208,53 @@ PREFLIGHT = b"Origin: https://a.example", b"Access-Control-Request-Method: PUT"
 UPGRADE = b"Connection: upgrade", b"Upgrade: websocket"
 
 
-HARDEST = {name: UNITS[name] for name in ("members", "quotes", "marks")}
+COSTLIEST_UNITS = {name: UNITS[name] for name in ("members", "quotes", "marks")}
 """A representative subset of patterns for quick runs."""
 
 
 def requests(units: Mapping[str, bytes] = UNITS) -> Iterator[Input]:
     """Yield all requests, combining each header with each pattern."""
     yield from (*TARGETS, *LINES, *BODIES)
-    for what, unit in units.items():
-        yield _host(what, unit)
-        for name in REQUEST_FIELDS:
-            yield _field(APP, name, what, unit)
-        for whom in (NOBODY, OWN):
-            for name in READ_BY_US:
-                yield _field(whom, name, what, unit)
-        yield _field(
-            APP, "Access-Control-Request-Headers", what, unit, *PREFLIGHT, method=b"OPTIONS"
+    for label, unit in units.items():
+        yield _host(label, unit)
+        for name in REQUEST_HEADERS:
+            yield _header_input(APP, name, label, unit)
+        for hostname in (UNKNOWN_HOSTNAME, GATEWAY_HOSTNAME):
+            for name in GATEWAY_HEADERS:
+                yield _header_input(hostname, name, label, unit)
+        yield _header_input(
+            APP, "Access-Control-Request-Headers", label, unit, *PREFLIGHT, method=b"OPTIONS"
         )
         for name in ("Upgrade", "Sec-WebSocket-Key", "Connection"):
-            yield _field(APP, name, what, unit, *UPGRADE)
+            yield _header_input(APP, name, label, unit, *UPGRADE)
 
 
 # ---- host responses ----
 
 
-def answer(*lines: bytes, body: bytes = b"") -> bytes:
+def raw_response(*lines: bytes, body: bytes = b"") -> bytes:
     """Build a raw host response."""
     length = b"Content-Length: %d" % len(body)
     return b"\r\n".join([b"HTTP/1.1 200 OK", length, *lines, b"", body])
 
 
-def answers(units: Mapping[str, bytes] = UNITS) -> Iterator[Input]:
+def responses(units: Mapping[str, bytes] = UNITS) -> Iterator[Input]:
     """Yield all responses of a hostile host, combining each header with each pattern."""
 
     def field(name: str, unit: bytes) -> Callable[[int], bytes]:
         line = f"{name}: ".encode()
-        return lambda size: answer(line + filled(unit, size - len(line)))
+        return lambda size: raw_response(line + filled(unit, size - len(line)))
 
     def lines(line: bytes) -> Callable[[int], bytes]:
-        count = FIELDS - 2
-        return lambda size: answer(
+        count = MAX_HEADERS - 2
+        return lambda size: raw_response(
             *[line + filled(b";domain=a", size // count - len(line))] * count
         )
 
-    for name in ANSWER_FIELDS:
-        for what, unit in units.items():
-            yield Input(f"answer, {name}: {what}", field(name, unit), FIELD_BYTES)
-    yield Input("answer: domains", field("Set-Cookie", b"a;domain=a.b;"), FIELD_BYTES)
+    for name in RESPONSE_HEADERS:
+        for label, unit in units.items():
+            yield Input(f"answer, {name}: {label}", field(name, unit), MAX_HEADER_BYTES)
+    yield Input("answer: domains", field("Set-Cookie", b"a;domain=a.b;"), MAX_HEADER_BYTES)
     yield Input("answer: cookies", lines(b"Set-Cookie: a=b"), HEAD_BYTES - 512)
     yield Input("answer: Vary", lines(b"Vary: a"), HEAD_BYTES - 512)
     yield Input("answer: lines", lines(b"Access-Control-Any: a"), HEAD_BYTES - 512)
@@ -266,8 +266,8 @@ _QUESTION = b"\4mail\x09smart-app\4test\0\0\1\0\1"
 PACKET_BYTES = 4_096
 
 
-def _packet(questions: int, answers: int, authority: int, additional: int, rest: bytes) -> bytes:
-    return b"id" + struct.pack("!5H", 0, questions, answers, authority, additional) + rest
+def _packet(questions: int, responses: int, authority: int, additional: int, rest: bytes) -> bytes:
+    return b"id" + struct.pack("!5H", 0, questions, responses, authority, additional) + rest
 
 
 def _opt(options: bytes) -> bytes:
@@ -285,9 +285,9 @@ def _options(name: str, option: bytes) -> Input:
     return Input(f"DNS, options: {name}", make, 1_232)
 
 
-def _beside(name: str, rdtype: int, unit: bytes, before: bytes = b"") -> Input:
+def _extra_records(name: str, rdtype: int, unit: bytes, prefix: bytes = b"") -> Input:
     def make(size: int) -> bytes:
-        rdata = before + filled(unit, size - 60 - len(before))
+        rdata = prefix + filled(unit, size - 60 - len(prefix))
         return _packet(1, 0, 0, 1, _QUESTION + _record(b"\0", rdtype, rdata))
 
     return Input(f"DNS, a record beside it: {name}", make, 1_232)
@@ -309,7 +309,7 @@ LARGE_ANSWERS = "\n".join(
 """A zone with large responses under `a` and `m` that are unique to each name."""
 
 
-def _below(label: bytes, rdtype: int) -> Input:
+def _name_under(label: bytes, rdtype: int) -> Input:
     def make(size: int) -> bytes:
         name = bytes((size,)) + b"x" * size + b"\1" + label + b"\5large\4test\0"
         return _packet(1, 0, 0, 0, name + struct.pack("!HH", rdtype, 1))
@@ -325,7 +325,7 @@ def _labels(end: bytes, rdtype: int, label: bytes = b"\1a") -> Input:
     return Input(f"DNS, labels of {label[0]} below {end!r}, type {rdtype}", make, 270)
 
 
-def _proven(label: bytes, rdtype: int) -> Input:
+def _dnssec_query(label: bytes, rdtype: int) -> Input:
     def make(size: int) -> bytes:
         name = filled(b"\1a", size - 40) + b"\1x\2" + label + b"\5large\4test\0"
         with_do = b"\0\0\x29\4\xd0\0\0\x80\0\0\0"
@@ -340,23 +340,23 @@ def _wrong_mac(size: int) -> bytes:
 
 
 PACKETS = (
-    *(_proven(b"as", 1), _proven(b"ms", 15), _proven(b"no", 1)),
+    *(_dnssec_query(b"as", 1), _dnssec_query(b"ms", 15), _dnssec_query(b"no", 1)),
     Input("DNS, the key of a secondary with a wrong MAC", _wrong_mac, 1_100),
     _labels(b"\1a\5large\4test\0", 1),
     _labels(b"\2as\5large\4test\0", 1),
     _labels(b"\2ms\5large\4test\0", 15),
     _labels(b"\5large\4test\0", 15),
-    _below(b"a", 1),
-    _below(b"m", 15),
+    _name_under(b"a", 1),
+    _name_under(b"m", 15),
     _options("none of which means anything", b"\0\x0c\0\0"),
     _options("cookies", b"\0\x0a\0\x08" + b"clientck"),
     _options("subnets", b"\0\x08\0\x07\0\1\x18\0\xc0\0\2"),
     _options("errors", b"\0\x0f\0\2\0\0"),
     _options("names", b"\0\x12\0\1\0"),
-    _beside("TXT", 16, b"\0"),
-    _beside("SVCB", 64, b"\0\1\0\0", b"\0\1\0"),
-    _beside("HIP", 55, b"\1a\0", b"\1\2\0\1ab"),
-    _beside("TSIG", 250, b"\1a"),
+    _extra_records("TXT", 16, b"\0"),
+    _extra_records("SVCB", 64, b"\0\1\0\0", b"\0\1\0"),
+    _extra_records("HIP", 55, b"\1a\0", b"\1\2\0\1ab"),
+    _extra_records("TSIG", 250, b"\1a"),
     Input(
         "DNS, a long name",
         lambda size: _packet(1, 0, 0, 0, filled(b"\1a", size) + b"\0\0\1\0\1"),
@@ -394,62 +394,62 @@ def _texts(count: int, size: int) -> list[str]:
     return [f"{number:05d}{'x' * (size // count - 8)}" for number in range(count)]
 
 
-def _in_json(value: dict[str, object], more: str = "") -> bytes:
+def _in_json(value: dict[str, object], extra: str = "") -> bytes:
     text = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
-    return f"{text[:-1]}{more}}}".encode()
+    return f"{text[:-1]}{extra}}}".encode()
 
 
 Make = Callable[..., dict[str, object]]
 """Builds a message or record with the given fields."""
 
 
-def in_json(make: Make, most: int) -> Iterator[Input]:
+def in_json(make: Make, max_bytes: int) -> Iterator[Input]:
     """Yield objects with one extra field of each kind that is slow to parse."""
 
-    def input_of(what: str, opens: str, closes: str = "", begin: str = "", end: str = "") -> Input:
-        def made(size: int) -> bytes:
+    def make_input(label: str, opens: str, closes: str = "", begin: str = "", end: str = "") -> Input:
+        def build(size: int) -> bytes:
             count = (size - 400) // len(opens + closes)
             return _in_json(make(), f',"x":{begin}{opens * count}1{closes * count}{end}')
 
-        return Input(what, made, most)
+        return Input(label, build, max_bytes)
 
-    for what, unit in JSON_UNITS.items():
-        yield input_of(f"a list of {what}", unit, begin="[", end="]")
-    yield input_of("lists in lists", "[", "]")
-    yield input_of("objects in objects", '{"a":', "}")
+    for label, unit in JSON_UNITS.items():
+        yield make_input(f"a list of {label}", unit, begin="[", end="]")
+    yield make_input("lists in lists", "[", "]")
+    yield make_input("objects in objects", '{"a":', "}")
 
 
-def apps(make: Make, most: int) -> Iterator[Input]:
+def apps(make: Make, max_bytes: int) -> Iterator[Input]:
     """Yield messages or enrollments with many apps, or with costly app names."""
 
-    def input_of(what: str, of_size: Callable[[int], list[str]]) -> Input:
-        return Input(what, lambda size: _in_json(make(apps=of_size(size))), most)
+    def make_input(label: str, of_size: Callable[[int], list[str]]) -> Input:
+        return Input(label, lambda size: _in_json(make(apps=of_size(size))), max_bytes)
 
     marks = "\u0315\u0316" * 31
-    yield input_of("1,000 apps", lambda size: _texts(1_000, size - 4_000))
-    yield input_of("long apps", lambda size: _texts(size // 270, size - 400))
-    yield input_of("apps of marks", lambda size: [f"{n:04d}{marks}" for n in range(size // 140)])
+    yield make_input("1,000 apps", lambda size: _texts(1_000, size - 4_000))
+    yield make_input("long apps", lambda size: _texts(size // 270, size - 400))
+    yield make_input("apps of marks", lambda size: [f"{n:04d}{marks}" for n in range(size // 140)])
 
 
-def names(make: Make, most: int) -> Iterator[Input]:
+def names(make: Make, max_bytes: int) -> Iterator[Input]:
     """Yield app records with many names, or with one costly name."""
 
-    def input_of(what: str, member: str, begin: str, unit: str, *, alone: bool) -> Input:
-        def made(size: int) -> bytes:
+    def make_input(label: str, field_name: str, begin: str, unit: str, *, single: bool) -> Input:
+        def build(size: int) -> bytes:
             text = begin + unit * ((size - 400) // len(unit.encode()))
-            return _in_json(make(**{member: text if alone else [text]}))
+            return _in_json(make(**{field_name: text if single else [text]}))
 
-        return Input(f"{member} of {what}", made, most)
+        return Input(f"{field_name} of {label}", build, max_bytes)
 
-    for what, unit in {"marks": "\u0315\u0316", "letters": "a", "dots": "a."}.items():
-        for member in ("app_id", "label"):
-            yield input_of(what, member, "xn--", unit, alone=True)
-        yield input_of(what, "hostnames", "xn--", unit, alone=False)
-        yield input_of(what, "origins", "https://xn--", unit, alone=False)
+    for label, unit in {"marks": "\u0315\u0316", "letters": "a", "dots": "a."}.items():
+        for field_name in ("app_id", "label"):
+            yield make_input(label, field_name, "xn--", unit, single=True)
+        yield make_input(label, "hostnames", "xn--", unit, single=False)
+        yield make_input(label, "origins", "https://xn--", unit, single=False)
     yield Input(
         "1,000 hostnames",
         lambda size: _in_json(make(hostnames=[f"{t}.de" for t in _texts(1_000, size - 8_000)])),
-        most,
+        max_bytes,
     )
 
 
@@ -460,7 +460,7 @@ PATTERNS = (*(f"*{number}y*" for number in range(16)), *(f"{number}*y" for numbe
 # ---- routes ----
 
 
-def hard_rules() -> dict[str, object]:
+def costly_rules() -> dict[str, object]:
     """Return rules with hundreds of matches of each costly kind."""
     forks = product(*(("a", f"{{v{number}}}") for number in range(9)))
     matches: list[dict[str, object]] = [{"prefix": "/" + "/".join(parts)} for parts in forks]
@@ -481,12 +481,12 @@ def hard_rules() -> dict[str, object]:
 def routed() -> Iterator[Input]:
     """Yield requests for an app with `costly_rules`, including short ones within all limits."""
 
-    def input_of(form: bytes, unit: bytes, most: int) -> Input:
-        def made(size: int) -> bytes:
+    def make_input(template: bytes, unit: bytes, max_bytes: int) -> Input:
+        def build(size: int) -> bytes:
             units = [unit.replace(b"#", b"%d" % number) for number in range(size // len(unit))]
-            return request(APP, *form.replace(b"@", b"".join(units)[:size]).split(b"\n"))
+            return request(APP, *template.replace(b"@", b"".join(units)[:size]).split(b"\n"))
 
-        return Input(f"{form!r} with {most} bytes of {unit!r}", made, most)
+        return Input(f"{template!r} with {max_bytes} bytes of {unit!r}", build, max_bytes)
 
     in_paths = b"a /a / /A % %25 %41/ %2F %5C ;/ /%C3%A4 %C3%A4 /%253B%252F%255C;%00/".split()
     units = {
@@ -497,10 +497,10 @@ def routed() -> Iterator[Input]:
         b"/a" * 9 + b"/%@": (b"25",),
         **dict.fromkeys((b"/a" * 9 + b"/@", b"/v/@", b"/@"), tuple(in_paths)),
     }
-    for form, some in units.items():
-        for unit, most in product(some, (30, 120, 500, 2_000, 4_000, 8_000)):
-            yield input_of(
-                form, unit, max(most, 2 * len(unit))
+    for template, filler in units.items():
+        for unit, max_bytes in product(filler, (30, 120, 500, 2_000, 4_000, 8_000)):
+            yield make_input(
+                template, unit, max(max_bytes, 2 * len(unit))
             )  # Even the half-size input must contain one pattern.
 
 
@@ -510,18 +510,18 @@ TOKEN_BYTES = 8_192
 _SIGNATURE = b"." + b"A" * 85 + b"Q"
 
 
-def _token(what: str, unit: bytes) -> Input:
-    def made(size: int) -> bytes:
+def _token(label: str, unit: bytes) -> Input:
+    def build(size: int) -> bytes:
         listed = filled(unit, size * 3 // 4 - 150)
         claims = b'{"iss":"i","aud":"a","sub":"s","exp":9999999999,"x":[%b0]}' % listed
-        coded = (encode64(part).encode() for part in (b'{"alg":"EdDSA"}', claims))
-        return b"Bearer " + b".".join(coded) + _SIGNATURE
+        encoded = (encode64(part).encode() for part in (b'{"alg":"EdDSA"}', claims))
+        return b"Bearer " + b".".join(encoded) + _SIGNATURE
 
-    return Input(f"a token with {what}", made, TOKEN_BYTES)
+    return Input(f"a token with {label}", build, TOKEN_BYTES)
 
 
 TOKENS = (
-    *(_token(what, unit.encode()) for what, unit in JSON_UNITS.items()),
-    Input("dots", lambda size: b"Bearer " + filled(b"a.", size), FIELD_BYTES),
-    Input("letters", lambda size: b"Bearer " + filled(b"a", size), FIELD_BYTES),
+    *(_token(label, unit.encode()) for label, unit in JSON_UNITS.items()),
+    Input("dots", lambda size: b"Bearer " + filled(b"a.", size), MAX_HEADER_BYTES),
+    Input("letters", lambda size: b"Bearer " + filled(b"a", size), MAX_HEADER_BYTES),
 )

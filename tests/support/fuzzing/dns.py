@@ -41,14 +41,14 @@ from tests.support.servers import die_with
 
 DATA = DATA_DIR / "dns"
 ZONES = 12
-INSIDE = ("in.smart-app.test.", "ent.smart-app.test.")
-KEPT = 300
-MOST_GROWTH = 4 << 20
+NESTED_ZONES = ("in.smart-app.test.", "ent.smart-app.test.")
+CACHE_SIZE = 300
+MAX_GROWTH_BYTES = 4 << 20
 CLIENTS = ("127.0.0.1", "192.0.2.7", "2001:db8::7", "::ffff:192.0.2.7")
 BATCH = 200
-SHOWN = 5
-SILENT, _OF_NETWORK = 1_000, 90
-_LONGEST = 60_000  # The maximum datagram size in bytes.
+MAX_REPORTED = 5
+IDLE_CONNECTIONS, _CONNECTIONS_PER_NETWORK = 1_000, 90
+_MAX_DATAGRAM_BYTES = 60_000  # The maximum datagram size in bytes.
 _OPTIONS = (
     b"",
     b"\0\x0a\0\x08" + b"clientck",
@@ -69,34 +69,34 @@ def catalog() -> Catalog:
 
     The edge-case zone has a record at the apex of one of the nested zones.
     """
-    corners = master.read((DATA / "smart-app.test.zone").read_text())
-    inside = (
+    edge_cases = master.read((DATA / "smart-app.test.zone").read_text())
+    nested = (
         master.read(f"$ORIGIN {name}\n@ 60 SOA a b 1 2 3 4 5\n@ 60 NS a\n* 60 A 192.0.2.9\n")
-        for name in INSIDE
+        for name in NESTED_ZONES
     )
-    made = (generate(7, number) for number in range(ZONES))
+    generated = (generate(7, number) for number in range(ZONES))
     return Catalog.of(
-        [corners, *inside, *(master.read(zone.text, max_records=500) for zone in made)]
+        [edge_cases, *nested, *(master.read(zone.text, max_records=500) for zone in generated)]
     )
 
 
-def keeping_little() -> AbstractContextManager[object]:
+def small_cache() -> AbstractContextManager[object]:
     """Shrink the response cache, so that eviction is exercised and memory peaks early."""
-    return mock.patch.multiple(respond, _MOST_KEPT=KEPT, _MOST_FAMILIES=KEPT)
+    return mock.patch.multiple(respond, _MOST_KEPT=CACHE_SIZE, _MOST_FAMILIES=CACHE_SIZE)
 
 
-def made_responder() -> Responder:
+def make_responder() -> Responder:
     """Return a responder with these zones."""
-    found = Responder(bytes(32), 0, lambda: 1e9)
-    found.catalog = catalog()
-    return found
+    responder = Responder(bytes(32), 0, lambda: 1e9)
+    responder.catalog = catalog()
+    return responder
 
 
 class Packets:
     """Generates queries of all forms, and mutations of valid and invalid packets."""
 
     def __init__(self, seed: int) -> None:
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self._pool = [path.read_bytes() for path in sorted((DATA / "packets").glob("*.bin"))]
         names = {
             question for number in range(ZONES) for question, _ in generate(7, number).questions
@@ -104,61 +104,61 @@ class Packets:
         self._names = [
             *sorted(names),
             "smart-app.test.",
-            *INSIDE * 10,
+            *NESTED_ZONES * 10,
             "example.org.",
             ".",
         ]
 
     def next(self) -> bytes:
         """Return a packet."""
-        chance = self.chance
-        packet = self._question() if chance.random() < 0.7 else chance.choice(self._pool)
-        if chance.random() < 0.6:
-            for _ in range(chance.choice((1, 1, 1, 2, 4))):
+        rng = self.rng
+        packet = self._question() if rng.random() < 0.7 else rng.choice(self._pool)
+        if rng.random() < 0.6:
+            for _ in range(rng.choice((1, 1, 1, 2, 4))):
                 packet = self._mutated(packet)
             # Mutated packets become seeds for later mutations.
-            if chance.random() < 0.05:
-                self._pool[chance.randrange(len(self._pool))] = packet[:4_000]
-        return packet[:_LONGEST]
+            if rng.random() < 0.05:
+                self._pool[rng.randrange(len(self._pool))] = packet[:4_000]
+        return packet[:_MAX_DATAGRAM_BYTES]
 
     def _question(self) -> bytes:
-        chance = self.chance
-        name = chance.choice(self._names)
-        for _ in range(chance.choice((0, 0, 1, 1, 2))):
-            label = chance.choice(
-                ("a", "b", "*", "mail", f"n{chance.randrange(1 << 20)}", "x" * 63)
+        rng = self.rng
+        name = rng.choice(self._names)
+        for _ in range(rng.choice((0, 0, 1, 1, 2))):
+            label = rng.choice(
+                ("a", "b", "*", "mail", f"n{rng.randrange(1 << 20)}", "x" * 63)
             )
             name = label + ("." + name if name != "." else ".")
-        if chance.random() < 0.3:
-            name = "".join(chance.choice((char.upper(), char.lower())) for char in name)
-        rdtype = chance.choice(
-            (1, 1, 2, 5, 6, 15, 16, 28, 39, 43, 255, 252, 65, chance.randrange(300))
+        if rng.random() < 0.3:
+            name = "".join(rng.choice((char.upper(), char.lower())) for char in name)
+        rdtype = rng.choice(
+            (1, 1, 2, 5, 6, 15, 16, 28, 39, 43, 255, 252, 65, rng.randrange(300))
         )
         try:
             query = dns.message.make_query(
-                name, dns.rdatatype.RdataType(rdtype), id=chance.getrandbits(16)
+                name, dns.rdatatype.RdataType(rdtype), id=rng.getrandbits(16)
             )
         except dns.exception.DNSException:
             return bytes(HEADER)
-        query.flags = dns.flags.Flag(chance.choice((0, 0x100, 0x110, 0x20)))
+        query.flags = dns.flags.Flag(rng.choice((0, 0x100, 0x110, 0x20)))
         wire = query.to_wire()
-        if chance.random() < 0.5:
-            options = b"".join(chance.sample(_OPTIONS, chance.choice((0, 0, 1, 2))))
-            payload = chance.choice((0, 512, 1232, 4096, 65_535)).to_bytes(2, "big")
-            ttl = chance.choice((bytes(4), b"\0\0\x80\0", b"\0\1\0\0"))
+        if rng.random() < 0.5:
+            options = b"".join(rng.sample(_OPTIONS, rng.choice((0, 0, 1, 2))))
+            payload = rng.choice((0, 512, 1232, 4096, 65_535)).to_bytes(2, "big")
+            ttl = rng.choice((bytes(4), b"\0\0\x80\0", b"\0\1\0\0"))
             opt = b"\0\0\x29" + payload + ttl + len(options).to_bytes(2, "big") + options
             wire = wire[:11] + b"\1" + wire[12:] + opt
         return wire
 
     def _mutated(self, packet: bytes) -> bytes:
-        chance = self.chance
+        rng = self.rng
         data = bytearray(packet or b"\0")
-        at, other = sorted((chance.randrange(len(data)), chance.randrange(len(data))))
-        kind = chance.randrange(8)
+        at, other = sorted((rng.randrange(len(data)), rng.randrange(len(data))))
+        kind = rng.randrange(8)
         if kind == 0:
-            data[at] ^= 1 << chance.randrange(8)
+            data[at] ^= 1 << rng.randrange(8)
         elif kind == 1:
-            data[at] = chance.choice(_NUMBERS)
+            data[at] = rng.choice(_NUMBERS)
         elif kind == 2:
             del data[at:]
         elif kind == 3:
@@ -166,35 +166,35 @@ class Packets:
         elif kind == 4:
             data[at:at] = data[at:other]
         elif kind == 5:
-            data[at:at] = chance.randbytes(chance.choice((1, 2, 8)))
+            data[at:at] = rng.randbytes(rng.choice((1, 2, 8)))
         elif kind == 6:
-            data[at:] = chance.choice(self._pool)[at:]
+            data[at:] = rng.choice(self._pool)[at:]
         else:
-            place = chance.choice((4, 6, 8, 10))
-            data[place : place + 2] = chance.choice((b"\0\0", b"\0\1", b"\0\2", b"\xff\xff"))
+            offset = rng.choice((4, 6, 8, 10))
+            data[offset : offset + 2] = rng.choice((b"\0\0", b"\0\1", b"\0\2", b"\xff\xff"))
         return bytes(data)
 
 
-def fault(packet: bytes, answer: bytes | None, *, udp: bool) -> str:
+def response_error(packet: bytes, response: bytes | None, *, udp: bool) -> str:
     """Describe what is wrong with a response, or return "" if it is valid."""
     if len(packet) < HEADER or packet[2] & 0x80:
-        return "" if answer is None else "a response to a packet that is not a query"
-    if answer is None:
+        return "" if response is None else "a response to a packet that is not a query"
+    if response is None:
         return "no answer to a query"
     query = read(packet)
     assert query is not None, "the query was parsed earlier"
-    most = 65_535
+    max_bytes = 65_535
     if udp:
-        most = PAYLOAD if query.edns is not None else 512
+        max_bytes = PAYLOAD if query.edns is not None else 512
         if query.qtype == ANY and not query.error and query.edns is None:
-            most = len(packet)
-    if len(answer) > most:
-        return f"{len(answer)} octets, and {most} are allowed"
-    if answer[:2] != packet[:2] or not answer[2] & 0x80 or (answer[2] ^ packet[2]) & 0x78:
+            max_bytes = len(packet)
+    if len(response) > max_bytes:
+        return f"{len(response)} octets, and {max_bytes} are allowed"
+    if response[:2] != packet[:2] or not response[2] & 0x80 or (response[2] ^ packet[2]) & 0x78:
         return "another message's answer"
     try:
         # UPDATE messages have different rules for their sections.
-        message = dns.message.from_wire(answer[:2] + bytes((answer[2] & 0x87,)) + answer[3:])
+        message = dns.message.from_wire(response[:2] + bytes((response[2] & 0x87,)) + response[3:])
     except dns.message.UnknownTSIGKey:
         return "" if query.tsig else "a signed response to an unsigned query"
     except (dns.exception.DNSException, ValueError, IndexError) as error:
@@ -208,44 +208,44 @@ def fault(packet: bytes, answer: bytes | None, *, udp: bool) -> str:
     return ""
 
 
-def directly(responder: Responder, packet: bytes, client: str) -> str:
+def compare_with_fresh(responder: Responder, packet: bytes, client: str) -> str:
     """Compare a long-running responder with a fresh one, and return any error."""
     fresh = Responder(bytes(32), 0, lambda: 1e9)
     fresh.catalog = responder.catalog
     for udp in (True, False):
         try:
-            wanted = (fresh.udp if udp else fresh.tcp)(packet, client)
-            got = {(responder.udp if udp else responder.tcp)(packet, client) for _ in range(2)}
+            expected = (fresh.udp if udp else fresh.tcp)(packet, client)
+            actual = {(responder.udp if udp else responder.tcp)(packet, client) for _ in range(2)}
         except Exception:
             return traceback.format_exc()
-        if got != {wanted}:
-            return f"{got} depends on what was asked before; else {wanted!r}"
-        if found := fault(packet, wanted, udp=udp):
-            return f"{'UDP' if udp else 'TCP'}: {found}: {wanted!r}"
+        if actual != {expected}:
+            return f"{actual} depends on what was asked before; else {expected!r}"
+        if found := response_error(packet, expected, udp=udp):
+            return f"{'UDP' if udp else 'TCP'}: {found}: {expected!r}"
     return ""
 
 
 # ---- over sockets ----
 
 
-def allow_files() -> None:
+def raise_file_limit() -> None:
     """Raise the open file limit, because 1,000 connections exceed many defaults."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    _, max_bytes = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max_bytes, max_bytes))
 
 
 async def serve() -> None:
     """Serve the zones on a free port, print the port, and run until stdin closes."""
-    allow_files()
-    with keeping_little():
-        made = Server(made_responder(), [bind("127.0.0.1", 0)])
-        await made.start()
-        print(made.addresses[0][1], flush=True)
+    raise_file_limit()
+    with small_cache():
+        generated = Server(make_responder(), [bind("127.0.0.1", 0)])
+        await generated.start()
+        print(generated.addresses[0][1], flush=True)
         await asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
-        await made.stop()
+        await generated.stop()
 
 
-class Served:
+class ServerProcess:
     """A DNS server in a separate process."""
 
     def __init__(self) -> None:
@@ -267,10 +267,10 @@ class Served:
         pages = int(Path(f"/proc/{self.process.pid}/statm").read_text().split()[1])
         return pages * os.sysconf("SC_PAGE_SIZE")
 
-    def end(self) -> str:
+    def stop(self) -> str:
         """Stop the server and return its error output."""
-        _, said = self.process.communicate(timeout=30)
-        return said or (
+        _, stderr = self.process.communicate(timeout=30)
+        return stderr or (
             f"it ended with {self.process.returncode}" if self.process.returncode else ""
         )
 
@@ -286,31 +286,31 @@ class Served:
             for _ in range(10):  # Retry, because the kernel may drop the query.
                 client.send(_GOOD)
                 with contextlib.suppress(TimeoutError):
-                    while (answer := client.recv(65_535))[:HEADER] != _GOOD_ANSWER:
-                        faults = [
-                            fault(sent, answer, udp=True) for sent in by_id.get(answer[:2], [])
+                    while (response := client.recv(65_535))[:HEADER] != _GOOD_ANSWER:
+                        errors = [
+                            response_error(sent, response, udp=True) for sent in by_id.get(response[:2], [])
                         ]
-                        if all(faults):
-                            return f"{answer!r} to {by_id.get(answer[:2])}: {faults}"
+                        if all(errors):
+                            return f"{response!r} to {by_id.get(response[:2])}: {errors}"
                     return ""
         return "a good question is not answered"
 
-    def silent(self) -> str:
+    def check_idle_connections(self) -> str:
         """Open the maximum number of idle connections, and check that UDP still works."""
-        allow_files()
+        raise_file_limit()
         with contextlib.ExitStack() as stack:
-            for number in range(SILENT):
-                source = f"127.{number // _OF_NETWORK}.0.1", 0
+            for number in range(IDLE_CONNECTIONS):
+                source = f"127.{number // _CONNECTIONS_PER_NETWORK}.0.1", 0
                 stack.enter_context(socket.create_connection(("127.0.0.1", self.port), 20, source))
             for _ in range(100):
                 if found := self.over_udp([]):
-                    return f"with {SILENT} silent connections {found}"
+                    return f"with {IDLE_CONNECTIONS} silent connections {found}"
         return ""
 
-    def over_tcp(self, packets: Sequence[bytes], chance: random.Random) -> str:
+    def over_tcp(self, packets: Sequence[bytes], rng: random.Random) -> str:
         """Send fragmented messages, some with a wrong length, and return any error."""
         stream = b"".join(
-            (len(packet) if chance.random() < 0.98 else chance.getrandbits(16)).to_bytes(2, "big")
+            (len(packet) if rng.random() < 0.98 else rng.getrandbits(16)).to_bytes(2, "big")
             + packet
             for packet in packets
         )
@@ -318,7 +318,7 @@ class Served:
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             with contextlib.suppress(OSError):
                 while stream:
-                    size = chance.choice((1, 2, 3, 100, 1_000, 60_000))
+                    size = rng.choice((1, 2, 3, 100, 1_000, 60_000))
                     client.sendall(stream[:size])
                     stream = stream[size:]
                 client.shutdown(socket.SHUT_WR)
@@ -340,34 +340,34 @@ class Served:
 
 def run(seconds: float, seed: int) -> Iterator[str]:
     """Fuzz for `seconds`, yielding each error and finally the totals."""
-    packets, responder, served = Packets(seed), made_responder(), Served()
+    packets, responder, server = Packets(seed), make_responder(), ServerProcess()
     started = time.monotonic()
     count = 0
-    height = settled = 0
-    while (passed := time.monotonic() - started) < seconds:
+    peak = settled = 0
+    while (elapsed := time.monotonic() - started) < seconds:
         batch = [packets.next() for _ in range(BATCH)]
         count += len(batch)
-        with keeping_little():
+        with small_cache():
             for packet in batch:
-                if found := directly(responder, packet, packets.chance.choice(CLIENTS)):
+                if found := compare_with_fresh(responder, packet, packets.rng.choice(CLIENTS)):
                     yield f"{packet!r}: {found}"
         for found in (
-            served.over_udp(batch),
-            served.over_tcp(batch[:40], packets.chance),
+            server.over_udp(batch),
+            server.over_tcp(batch[:40], packets.rng),
         ):
             if found:
                 yield f"over sockets: {found}"
-        if served.process.poll() is not None:
+        if server.process.poll() is not None:
             break
-        if passed > seconds / 3:
-            settled = settled or served.memory()
-            height = max(height, served.memory())
-    if found := served.silent():
+        if elapsed > seconds / 3:
+            settled = settled or server.memory()
+            peak = max(peak, server.memory())
+    if found := server.check_idle_connections():
         yield found
-    if said := served.end():
-        yield f"the server says: {said[-4_000:]}"
-    growth = height - settled
-    if growth > MOST_GROWTH:
+    if stderr := server.stop():
+        yield f"the server says: {stderr[-4_000:]}"
+    growth = peak - settled
+    if growth > MAX_GROWTH_BYTES:
         yield f"memory grew by {growth >> 10} KiB, from {settled >> 10} KiB"
     print(f"{count} packets, each directly and over UDP, a fifth over TCP; memory of the server")
     print(f"{settled >> 10} KiB after a third of the time, {growth >> 10} KiB more later")
@@ -388,7 +388,7 @@ def main(argv: Sequence[str]) -> int:
     found = 0
     for text in run(args.seconds, seed):
         found += 1
-        if found <= SHOWN:
+        if found <= MAX_REPORTED:
             print(text, flush=True)
     print(f"{found} faults")
     return 1 if found else 0

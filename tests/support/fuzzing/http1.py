@@ -26,13 +26,13 @@ from smartgw.transport import client_address, headers
 from smartgw_hosts.http.heads import HeadLimits, parse_request, parse_response
 from smartgw_hosts.http.syntax import normalize_header_name, repair_headers
 from tests.support.fuzzing.http1_inputs import Inputs
-from tests.support.fuzzing.http1_readers import Field, Reading, Verdict, by_h11, by_llhttp, ours
+from tests.support.fuzzing.http1_readers import Field, Reading, Verdict, parse_with_h11, parse_with_llhttp, parse_with_ours
 
 MESSAGES_PER_INPUT = 6
-SHOWN = 20
+MAX_REPORTED = 20
 _MAX_PADDING = 65_536
 # Limits for forwarded heads, which can grow because of the headers we add.
-_ROOMY = HeadLimits(head=100_000, fields=200, field_line=50_000, target=50_000)
+_FORWARDED_BOUNDS = HeadLimits(head=100_000, fields=200, field_line=50_000, target=50_000)
 # Appended to a close-delimited body, to expose a parser that treats it as anything but body data.
 _FILLER = b"\r\n0\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
 
@@ -59,27 +59,27 @@ class Case:
 class Difference:
     """A case on which parsers disagree. `reader` is the other parser, or "" for ours alone."""
 
-    what: str
+    description: str
     reader: str
     case: Case
-    mine: Reading
-    theirs: Reading
+    our_reading: Reading
+    other_reading: Reading
 
     def __str__(self) -> str:
         method = self.case.method
         kind = "request" if method is None else f"answer to {method.decode()}"
-        text = f"{self.what} {self.reader}\n  {kind} {self.case.data!r}\n  ours {self.mine}"
-        return f"{text}\n  {self.reader or 'and'} {self.theirs}"
+        text = f"{self.description} {self.reader}\n  {kind} {self.case.data!r}\n  ours {self.our_reading}"
+        return f"{text}\n  {self.reader or 'and'} {self.other_reading}"
 
 
 @dataclass(frozen=True, slots=True)
 class Allowance:
     """An intended difference from `reader` or from all parsers, with its reason."""
 
-    what: frozenset[str]
+    description: frozenset[str]
     reader: str
-    when: Callable[[Difference], bool]
-    why: str
+    applies: Callable[[Difference], bool]
+    reason: str
 
 
 def _only_an_eight_bit_target(difference: Difference) -> bool:
@@ -91,11 +91,11 @@ def _only_an_eight_bit_target(difference: Difference) -> bool:
     return line != plain and not differences(Case(data, case.method, case.bounds))[0]
 
 
-_STEERING = frozenset((b"connection", b"transfer-encoding", b"content-length", b"upgrade"))
+_CONTROL_HEADERS = frozenset((b"connection", b"transfer-encoding", b"content-length", b"upgrade"))
 
 
-def _steering_trailer(difference: Difference) -> bool:
-    return any(name in _STEERING for name, _ in difference.mine.trailers)
+def _has_control_trailer(difference: Difference) -> bool:
+    return any(name in _CONTROL_HEADERS for name, _ in difference.our_reading.trailers)
 
 
 ALLOWED = (
@@ -109,40 +109,40 @@ ALLOWED = (
     Allowance(
         frozenset(("keeps",)),
         "h11",
-        lambda it: b"HTTP/1.0" in it.case.first_line,
+        lambda entry: b"HTTP/1.0" in entry.case.first_line,
         "h11 has no keep-alive for HTTP/1.0; we keep it when Connection says so (RFC 9112 9.3).",
     ),
     Allowance(
         frozenset(("accepted",)),
         "",
-        _steering_trailer,
+        _has_control_trailer,
         "Framing fields in a trailer section are taken out (contract 3.5; RFC 9110 6.5.1 lets them "
         "be ignored). h11 and llhttp refuse some values of them.",
     ),
     Allowance(
         frozenset(("keeps",)),
         "llhttp",
-        _steering_trailer,
+        _has_control_trailer,
         "llhttp obeys Connection and Transfer-Encoding in a trailer section. A trailer never "
         "steers the connection, and none of these is passed on.",
     ),
     Allowance(
         frozenset(("trailers",)),
         "h11",
-        _steering_trailer,
+        _has_control_trailer,
         "h11 writes the values of framing fields in its own way, in trailers too.",
     ),
     Allowance(
         frozenset(("end", "verdict", "body")),
         "llhttp",
-        lambda it: it.theirs.upgrade or it.theirs.start == (b"101",),
+        lambda entry: entry.other_reading.upgrade or entry.other_reading.start == (b"101",),
         "At an upgrade httptools leaves the body to the other protocol, and ends a head one byte "
         "early. We upgrade no request with a body (headers.upgrade_to_try).",
     ),
     Allowance(
         frozenset(("waits",)),
         "h11",
-        lambda it: b"\n" in it.case.data.replace(b"\r\n", b""),
+        lambda entry: b"\n" in entry.case.data.replace(b"\r\n", b""),
         "h11 takes a bare LF for the end of a line. An answer that has one stays unfinished for "
         "us, or is refused once an empty line ends its head.",
     ),
@@ -156,85 +156,85 @@ def differences(case: Case) -> tuple[list[Difference], Reading]:
     """
     found: list[Difference] = []
     head, end, body = case.data.partition(b"\r\n\r\n")
-    if case.method is not None and end and _may_be_mended(head, case.bounds):
+    if case.method is not None and end and _is_repairable(head, case.bounds):
         case = Case((repair_headers(head) or head) + end + body, case.method, case.bounds)
 
-    def differ(what: str, reader: str, mine: Reading, theirs: Reading) -> None:
-        difference = Difference(what, reader, case, mine, theirs)
+    def record_difference(description: str, reader: str, our_reading: Reading, other_reading: Reading) -> None:
+        difference = Difference(description, reader, case, our_reading, other_reading)
         for allowed in ALLOWED:
-            if what in allowed.what and reader == allowed.reader and allowed.when(difference):
+            if description in allowed.description and reader == allowed.reader and allowed.applies(difference):
                 return
         found.append(difference)
 
-    mine = ours(case.data, case.bounds, case.method)
-    if mine.verdict is Verdict.REFUSED:
-        if case.method is None and mine.status not in PARSE_ERROR_REASONS:
-            differ("status", "", mine, Reading())
-        return found, mine
-    if not mine.start:
+    our_reading = parse_with_ours(case.data, case.bounds, case.method)
+    if our_reading.verdict is Verdict.REFUSED:
+        if case.method is None and our_reading.status not in PARSE_ERROR_REASONS:
+            record_difference("status", "", our_reading, Reading())
+        return found, our_reading
+    if not our_reading.start:
         others = _read(case, len(case.data))
-        for reader, theirs in others.items():
-            if theirs.verdict is Verdict.WHOLE:
-                differ("waits", reader, mine, theirs)
-        return found, mine
-    read, padded = mine, case
-    if mine.verdict is Verdict.WAITS:
-        padding = _FILLER if mine.until_close else b"x" * min(mine.left, _MAX_PADDING)
+        for reader, other_reading in others.items():
+            if other_reading.verdict is Verdict.COMPLETE:
+                record_difference("waits", reader, our_reading, other_reading)
+        return found, our_reading
+    read, padded = our_reading, case
+    if our_reading.verdict is Verdict.INCOMPLETE:
+        padding = _FILLER if our_reading.until_close else b"x" * min(our_reading.remaining, _MAX_PADDING)
         if padding:
             padded = Case(case.data + padding, case.method, case.bounds)
-            read = ours(padded.data, case.bounds, case.method)
+            read = parse_with_ours(padded.data, case.bounds, case.method)
     others = _read(padded, read.end or len(padded.data))
-    if read.verdict is Verdict.WHOLE or read.until_close:
-        refused = [theirs for theirs in others.values() if theirs.verdict is Verdict.REFUSED]
-        if len(refused) == len(others):
-            differ("accepted", "", read, refused[0])
-    for reader, theirs in others.items():
-        if theirs.verdict is not Verdict.REFUSED:
-            what = _parts(reader, read, theirs)
-            if what:
-                differ(what, reader, read, theirs)
-    return found, mine
+    if read.verdict is Verdict.COMPLETE or read.until_close:
+        rejections = [other_reading for other_reading in others.values() if other_reading.verdict is Verdict.REFUSED]
+        if len(rejections) == len(others):
+            record_difference("accepted", "", read, rejections[0])
+    for reader, other_reading in others.items():
+        if other_reading.verdict is not Verdict.REFUSED:
+            description = _describe_difference(reader, read, other_reading)
+            if description:
+                record_difference(description, reader, read, other_reading)
+    return found, our_reading
 
 
-def _may_be_mended(head: bytes, bounds: HeadLimits) -> bool:
+def _is_repairable(head: bytes, bounds: HeadLimits) -> bool:
     """Return whether a response head is within the limits as received, and so repairable."""
     return len(head) <= bounds.head and head.count(b"\r\n") <= bounds.fields
 
 
 def _read(case: Case, end: int) -> dict[str, Reading]:
     """Return the other parsers' results. llhttp cannot parse a response to HEAD."""
-    others = {"h11": by_h11(case.data, case.method)}
+    others = {"h11": parse_with_h11(case.data, case.method)}
     if case.method != b"HEAD":
-        others["llhttp"] = by_llhttp(case.data, end, case.method)
+        others["llhttp"] = parse_with_llhttp(case.data, end, case.method)
     return others
 
 
-def _parts(reader: str, mine: Reading, theirs: Reading) -> str:
+def _describe_difference(reader: str, our_reading: Reading, other_reading: Reading) -> str:
     """Describe how two parse results differ, or return "" if they match."""
-    if theirs.verdict is not mine.verdict:
+    if other_reading.verdict is not our_reading.verdict:
         return "verdict"
-    if mine.verdict is Verdict.WHOLE:
-        if mine.end != theirs.end:
+    if our_reading.verdict is Verdict.COMPLETE:
+        if our_reading.end != other_reading.end:
             return "end"
-        if mine.trailers != theirs.trailers:
+        if our_reading.trailers != other_reading.trailers:
             return "trailers"
-        if mine.keep_alive and not theirs.keep_alive:
+        if our_reading.keep_alive and not other_reading.keep_alive:
             return "keeps"
-    if mine.body != theirs.body:
+    if our_reading.body != other_reading.body:
         return "body"
-    if reader == "h11" and mine.until_close != theirs.until_close:
+    if reader == "h11" and our_reading.until_close != other_reading.until_close:
         return "until_close"
-    if not _same_start(mine, theirs):
+    if not _same_start(our_reading, other_reading):
         return "start"
-    return "" if _comparable(mine, mine.fields) == _comparable(theirs, theirs.fields) else "fields"
+    return "" if _comparable(our_reading, our_reading.headers) == _comparable(other_reading, other_reading.headers) else "fields"
 
 
-def _same_start(mine: Reading, theirs: Reading) -> bool:
+def _same_start(our_reading: Reading, other_reading: Reading) -> bool:
     """Return whether both results name the same resource, splitting absolute-form targets."""
-    if mine.start == theirs.start:
+    if our_reading.start == other_reading.start:
         return True
-    method, target = theirs.start
-    if target[:1] == b"/" or method != mine.start[0]:
+    method, target = other_reading.start
+    if target[:1] == b"/" or method != our_reading.start[0]:
         return False
     try:
         url = httptools.parse_url(target)
@@ -245,14 +245,14 @@ def _same_start(mine: Reading, theirs: Reading) -> bool:
     if method == b"OPTIONS" and not url.path and url.query is None:
         path = b"*"
     # We preserve an empty query (contract 3.5), but llhttp treats it as absent.
-    same_path = path == mine.start[1] or path + b"?" == mine.start[1]
-    host = mine.host.rpartition(b":")[0] if url.port is not None else mine.host.removesuffix(b":")
+    same_path = path == our_reading.start[1] or path + b"?" == our_reading.start[1]
+    host = our_reading.host.rpartition(b":")[0] if url.port is not None else our_reading.host.removesuffix(b":")
     return same_path and host.strip(b"[]") == url.host
 
 
-_SHARING = AppPolicy(origins=frozenset((b"https://a.example",)))
+_CORS_POLICY = AppPolicy(origins=frozenset((b"https://a.example",)))
 _MARKED = (b"set-cookie:", b"vary:", b"access-control-")
-_LEFT_OUT = frozenset((b"transfer-encoding", b"connection", b"upgrade", b"expect", b"host"))
+_OMITTED_HEADERS = frozenset((b"transfer-encoding", b"connection", b"upgrade", b"expect", b"host"))
 _FRAMING = (b"content-length", b"transfer-encoding")
 _NOT_NOMINATED = frozenset((b"content-length", b"close", b"keep-alive", b"te", b"via"))
 
@@ -270,7 +270,7 @@ def _comparable(reading: Reading, fields: Sequence[Field]) -> list[Field]:
     return [
         (name, value)
         for name, value in fields
-        if name not in _LEFT_OUT
+        if name not in _OMITTED_HEADERS
         and (name in _FRAMING or normalize_header_name(name) not in _FRAMING)
         and normalize_header_name(name) not in options
         and not (no_length and name == b"content-length")
@@ -279,14 +279,14 @@ def _comparable(reading: Reading, fields: Sequence[Field]) -> list[Field]:
 
 def difference_in_pieces(case: Case, cuts: Sequence[int]) -> list[Difference]:
     """Return any difference caused by splitting the bytes at `cuts`."""
-    at_once = ours(case.data, case.bounds, case.method)
-    cut = ours(case.data, case.bounds, case.method, cuts)
-    if at_once.verdict is cut.verdict is Verdict.REFUSED or at_once == cut:
+    unsplit = parse_with_ours(case.data, case.bounds, case.method)
+    split = parse_with_ours(case.data, case.bounds, case.method, cuts)
+    if unsplit.verdict is split.verdict is Verdict.REFUSED or unsplit == split:
         return []
-    return [Difference("pieces", "", case, at_once, cut)]
+    return [Difference("pieces", "", case, unsplit, split)]
 
 
-class Forwarded:
+class ForwardingCheck:
     """Checks that a forwarded head parses the same way as the head that we accepted."""
 
     def __init__(self) -> None:
@@ -294,39 +294,39 @@ class Forwarded:
         self._response_names = headers.response_names()
         self._forwarding = client_address.ForwardedHeaders("c", (ip_network("192.0.2.0/24"),))
 
-    def differences(self, case: Case, mine: Reading) -> list[Difference]:
+    def differences(self, case: Case, our_reading: Reading) -> list[Difference]:
         """Return how the next hop would parse the head differently. Our own errors propagate."""
         raw = case.data.removeprefix(b"\r\n") if case.method is None else case.data
         raw = raw.partition(b"\r\n\r\n")[0]
         if case.method is not None:
-            answer = parse_response(raw, self._response_names, case.bounds, case.method)
-            for place in answer.marked:
-                line = headers.without_wide_domain(answer.lines[place], (b"a.example",))
+            response = parse_response(raw, self._response_names, case.bounds, case.method)
+            for index in response.marked:
+                line = headers.without_wide_domain(response.lines[index], (b"a.example",))
                 assert line.lower().startswith(_MARKED)
-            cors.apply_policy(_SHARING, b"https://a.example", answer.lines, answer.marked)
-            names = [line.partition(b":")[0].lower() for line in answer.lines]
+            cors.apply_policy(_CORS_POLICY, b"https://a.example", response.lines, response.marked)
+            names = [line.partition(b":")[0].lower() for line in response.lines]
             assert names.count(b"access-control-allow-origin") == 1
             return []
         request = parse_request(raw, self._request_names, case.bounds)
-        assert all(request.lines[place][:11].lower() == b"user-agent:" for place in request.marked)
+        assert all(request.lines[index][:11].lower() == b"user-agent:" for index in request.marked)
         is_reserved(request.target)
         authority = request.authority
-        told = self._forwarding.reported_client("192.0.2.1", b"http", authority, request.captured)
-        for client in (("192.0.2.1", b"http", authority), told):
+        forwarded_client = self._forwarding.reported_client("192.0.2.1", b"http", authority, request.captured)
+        for client in (("192.0.2.1", b"http", authority), forwarded_client):
             lines = self._forwarding.lines(*client)
             upgrade = headers.upgrade_to_try(request, frozenset((b"websocket",)))
             sent = headers.upstream_head(request, lines, b"id", upgrade)
-            again = parse_request(sent[:-4], self._request_names, _ROOMY)
+            reparsed = parse_request(sent[:-4], self._request_names, _FORWARDED_BOUNDS)
             same = (
                 (request.method, request.target, request.authority, request.length)
-                == (again.method, again.target, again.authority, again.length)
+                == (reparsed.method, reparsed.target, reparsed.authority, reparsed.length)
                 and sent.endswith(b"\r\n\r\n")
                 and sent.lower().count(b"\r\nhost:") == 1
-                and again.lines[: len(request.lines)] == request.lines
+                and reparsed.lines[: len(request.lines)] == request.lines
             )
-            read = by_h11(sent, None)
+            read = parse_with_h11(sent, None)
             if not same or (read.verdict is Verdict.REFUSED and request.target.isascii()):
-                return [Difference("forwarded", "", Case(sent, None, case.bounds), mine, read)]
+                return [Difference("forwarded", "", Case(sent, None, case.bounds), our_reading, read)]
         return []
 
 
@@ -338,9 +338,9 @@ class Run:
         self.found: list[Difference] = []
         self.verdicts: Counter[str] = Counter()
         self._inputs = Inputs(seed)
-        self._forwarded = Forwarded()
+        self._forwarded = ForwardingCheck()
 
-    def one(self) -> None:
+    def run_once(self) -> None:
         """Generate one input and check each message in it."""
         inputs = self._inputs
         method: bytes | None = None
@@ -349,7 +349,7 @@ class Run:
         if kind == 0:
             data = inputs.request()
         elif kind == 1:
-            data = inputs.answer()
+            data = inputs.response()
             method = inputs.pick((b"GET", b"GET", b"HEAD", b"POST"))
         else:
             data = inputs.chunked()
@@ -359,41 +359,41 @@ class Run:
             if not data:
                 return
             case = Case(data, method, bounds)
-            found, mine = self.look(case)
+            found, our_reading = self.check(case)
             self.found += found
-            self.verdicts[mine.verdict.value] += 1
-            if found or mine.verdict is not Verdict.WHOLE or not mine.keep_alive:
+            self.verdicts[our_reading.verdict.value] += 1
+            if found or our_reading.verdict is not Verdict.COMPLETE or not our_reading.keep_alive:
                 return
-            data = data[mine.end :]
+            data = data[our_reading.end :]
 
-    def look(self, case: Case) -> tuple[list[Difference], Reading]:
+    def check(self, case: Case) -> tuple[list[Difference], Reading]:
         """Return all differences on a case, including any crash in our parser."""
-        mine = Reading()
+        our_reading = Reading()
         try:
-            found, mine = differences(case)
+            found, our_reading = differences(case)
             found += difference_in_pieces(case, self._inputs.cuts(len(case.data)))
-            if mine.start and mine.verdict is not Verdict.REFUSED:
-                found += self._forwarded.differences(case, mine)
+            if our_reading.start and our_reading.verdict is not Verdict.REFUSED:
+                found += self._forwarded.differences(case, our_reading)
         except Exception:
             failed = Reading(reason=traceback.format_exc(limit=-3))
-            return [Difference("crash", "", case, mine, failed)], mine
-        return found, mine
+            return [Difference("crash", "", case, our_reading, failed)], our_reading
+        return found, our_reading
 
 
-def shrunk(run: Run, difference: Difference) -> Difference:
+def shrink(run: Run, difference: Difference) -> Difference:
     """Minimize the input of a difference by removing slices."""
     best = difference
     size = max(len(best.case.data) // 2, 1)
     while size:
-        place = 0
-        while place < len(best.case.data):
-            data = best.case.data[:place] + best.case.data[place + size :]
-            found, _ = run.look(Case(data, best.case.method, best.case.bounds))
-            same = [it for it in found if (it.what, it.reader) == (best.what, best.reader)]
+        index = 0
+        while index < len(best.case.data):
+            data = best.case.data[:index] + best.case.data[index + size :]
+            found, _ = run.check(Case(data, best.case.method, best.case.bounds))
+            same = [entry for entry in found if (entry.description, entry.reader) == (best.description, best.reader)]
             if same:
                 best = same[0]
             else:
-                place += size
+                index += size
         size //= 2
     return best
 
@@ -405,12 +405,12 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--seed", type=int, default=1, help="repeats the inputs of a run")
     args = parser.parse_args(argv)
     run = Run(args.seed)
-    until = time.monotonic() + args.seconds
-    while time.monotonic() < until and len(run.found) < SHOWN:
-        run.one()
-    kinds = {(it.what, it.reader): it for it in reversed(run.found)}
+    deadline = time.monotonic() + args.seconds
+    while time.monotonic() < deadline and len(run.found) < MAX_REPORTED:
+        run.run_once()
+    kinds = {(entry.description, entry.reader): entry for entry in reversed(run.found)}
     for difference in kinds.values():
-        print(shrunk(run, difference), end="\n\n")
+        print(shrink(run, difference), end="\n\n")
     for verdict, count in sorted(run.verdicts.items()):
         print(f"{count} messages {verdict}")
     print(f"{run.count} inputs, {len(run.found)} differences")

@@ -1,6 +1,6 @@
 """Generates HTTP/1 fuzzing inputs from a grammar of edge cases, seed files and mutations.
 
-All randomness comes from one `random.Random`, so a seed reproduces a run. Each part of a message is
+All randomness comes from one `random.RandomSignature`, so a seed reproduces a run. Each part of a message is
 usually valid, so that the parser gets far enough to reach the invalid part.
 """
 
@@ -108,29 +108,29 @@ class Inputs:
     def __init__(self, seed: int) -> None:
         self._random = Random(seed)
         self._requests = _seeds(DATA / "http1") or [b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"]
-        self._answers = _seeds(DATA / "responses") or [b"HTTP/1.1 200 OK\r\n\r\n"]
+        self._responses = _seeds(DATA / "responses") or [b"HTTP/1.1 200 OK\r\n\r\n"]
 
     def request(self) -> bytes:
         """Return a request, often followed by a second one."""
-        draw = self._random
-        if draw.random() < 0.25:
-            made = draw.choice(self._requests)
+        rng = self._random
+        if rng.random() < 0.25:
+            data = rng.choice(self._requests)
         else:
-            made = self._message(self._request_line())
-            while draw.random() < 0.3:
-                made += self._message(self._request_line())
-        return self._mutated(made, self._requests)
+            data = self._message(self._request_line())
+            while rng.random() < 0.3:
+                data += self._message(self._request_line())
+        return self._mutated(data, self._requests)
 
-    def answer(self) -> bytes:
+    def response(self) -> bytes:
         """Return a host's response."""
-        draw = self._random
-        if draw.random() < 0.2:
-            made = draw.choice(self._answers)
+        rng = self._random
+        if rng.random() < 0.2:
+            data = rng.choice(self._responses)
         else:
-            made = self._message(self._status_line(), host=False)
-            if draw.random() < 0.2:
-                made += self._message(self._status_line(), host=False)
-        return self._mutated(made, self._answers)
+            data = self._message(self._status_line(), host=False)
+            if rng.random() < 0.2:
+                data += self._message(self._status_line(), host=False)
+        return self._mutated(data, self._responses)
 
     def chunked(self) -> bytes:
         """Return a chunked POST or response head, followed by body bytes."""
@@ -152,13 +152,13 @@ class Inputs:
 
     def bounds(self, data: bytes) -> HeadLimits:
         """Return the default limits, or limits that the data meets exactly or exceeds by one."""
-        draw = self._random
-        if draw.random() < 0.75:
+        rng = self._random
+        if rng.random() < 0.75:
             return HeadLimits()
         head = data[: data.find(b"\r\n\r\n", 2)]
         lines = head.split(b"\r\n")
         exact = (len(head), len(lines) - 1, max(map(len, lines[1:]), default=8), len(lines[0]) - 13)
-        return HeadLimits(*(max(size + draw.choice((-1, 0, 0, 1, 20)), 4) for size in exact))
+        return HeadLimits(*(max(size + rng.choice((-1, 0, 0, 1, 20)), 4) for size in exact))
 
     def pick(self, choices: Sequence[bytes]) -> bytes:
         """Return a random choice."""
@@ -166,112 +166,112 @@ class Inputs:
 
     # ---- the grammar ----
 
-    def _odd(self, usual: Sequence[bytes], odd: Sequence[bytes], share: float = 0.05) -> bytes:
-        return self._random.choice(odd if self._random.random() < share else usual)
+    def _usually(self, usual: Sequence[bytes], odd: Sequence[bytes], probability: float = 0.05) -> bytes:
+        return self._random.choice(odd if self._random.random() < probability else usual)
 
     def _request_line(self) -> bytes:
-        draw = self._random
-        target = draw.choice(TARGETS if draw.random() < 0.4 else (b"/", b"/p", b"/p?x=1"))
-        parts = (self._odd(METHODS, ODD_METHODS), target, self._odd(VERSIONS, ODD_VERSIONS))
-        return self._odd((b" ",), (b"  ", b"\t", b""), 0.02).join(parts)
+        rng = self._random
+        target = rng.choice(TARGETS if rng.random() < 0.4 else (b"/", b"/p", b"/p?x=1"))
+        parts = (self._usually(METHODS, ODD_METHODS), target, self._usually(VERSIONS, ODD_VERSIONS))
+        return self._usually((b" ",), (b"  ", b"\t", b""), 0.02).join(parts)
 
     def _status_line(self) -> bytes:
-        return self._odd(VERSIONS, ODD_VERSIONS) + b" " + self._odd(STATUSES, ODD_STATUSES)
+        return self._usually(VERSIONS, ODD_VERSIONS) + b" " + self._usually(STATUSES, ODD_STATUSES)
 
     def _message(self, line: bytes, host: bool = True) -> bytes:
-        draw = self._random
-        lines = [HOSTS[0] if draw.random() < 0.8 else draw.choice(HOSTS)] if host else []
+        rng = self._random
+        lines = [HOSTS[0] if rng.random() < 0.8 else rng.choice(HOSTS)] if host else []
         body = b""
-        framing = draw.random()
+        framing = rng.random()
         if framing < 0.35:
-            body = bytes(draw.choice(b"ab\r\n0 ") for _ in range(draw.randrange(9)))
-            form = self._odd(LENGTHS[:3], LENGTHS, 0.3)
-            lines.append(form.replace(b"%d", b"%d" % len(body)).replace(b"%x", b"%x" % len(body)))
+            body = bytes(rng.choice(b"ab\r\n0 ") for _ in range(rng.randrange(9)))
+            template = self._usually(LENGTHS[:3], LENGTHS, 0.3)
+            lines.append(template.replace(b"%d", b"%d" % len(body)).replace(b"%x", b"%x" % len(body)))
         elif framing < 0.65:
             body = self._chunks()
-            lines.append(self._odd(CODINGS[:3], CODINGS, 0.3))
-        for pool, share in ((FIELDS, 0.6), (FIELDS, 0.3), (FIELDS, 0.2), (HOSTS, 0.03)):
-            if draw.random() < share:
-                lines.append(draw.choice(pool))
-        if draw.random() < 0.08:
+            lines.append(self._usually(CODINGS[:3], CODINGS, 0.3))
+        for pool, probability in ((FIELDS, 0.6), (FIELDS, 0.3), (FIELDS, 0.2), (HOSTS, 0.03)):
+            if rng.random() < probability:
+                lines.append(rng.choice(pool))
+        if rng.random() < 0.08:
             # Add duplicate or conflicting framing headers.
-            form = draw.choice((*LENGTHS, *CODINGS))
-            lines.append(form.replace(b"%d", b"3").replace(b"%x", b"3"))
-        draw.shuffle(lines)
-        end = self._odd((b"\r\n",), (b"\n", b"\r", b"\r\r\n"), 0.02)
+            template = rng.choice((*LENGTHS, *CODINGS))
+            lines.append(template.replace(b"%d", b"3").replace(b"%x", b"3"))
+        rng.shuffle(lines)
+        end = self._usually((b"\r\n",), (b"\n", b"\r", b"\r\r\n"), 0.02)
         return end.join((line, *lines, b"", b"")) + body
 
     def _chunks(self) -> bytes:
-        draw = self._random
-        made = b""
-        for _ in range(draw.choice((0, 1, 1, 2, 3))):
-            size = draw.choice((1, 2, 5, 10, 16, 31))
-            made += (
-                self._size(size) + bytes(draw.choice(b"ab\r\n0;") for _ in range(size)) + b"\r\n"
+        rng = self._random
+        data = b""
+        for _ in range(rng.choice((0, 1, 1, 2, 3))):
+            size = rng.choice((1, 2, 5, 10, 16, 31))
+            data += (
+                self._size(size) + bytes(rng.choice(b"ab\r\n0;") for _ in range(size)) + b"\r\n"
             )
-        made += self._size(0)
-        for _ in range(draw.choice((0, 0, 0, 1, 2))):
-            made += draw.choice(TRAILERS if draw.random() < 0.3 else TRAILERS[:2]) + b"\r\n"
-        return made + b"\r\n"
+        data += self._size(0)
+        for _ in range(rng.choice((0, 0, 0, 1, 2))):
+            data += rng.choice(TRAILERS if rng.random() < 0.3 else TRAILERS[:2]) + b"\r\n"
+        return data + b"\r\n"
 
     def _size(self, size: int) -> bytes:
-        form = self._odd((b"%x",), SIZES, 0.06)
-        made = form % size if b"%" in form else form
+        template = self._usually((b"%x",), SIZES, 0.06)
+        data = template % size if b"%" in template else template
         if self._random.random() < 0.15:
-            made += self._odd(EXTENSIONS[:3], EXTENSIONS, 0.3)
-        return made + self._odd((b"\r\n",), (b"\n", b"\r", b"\r\r\n", b""), 0.02)
+            data += self._usually(EXTENSIONS[:3], EXTENSIONS, 0.3)
+        return data + self._usually((b"\r\n",), (b"\n", b"\r", b"\r\r\n", b""), 0.02)
 
     # ---- mutations ----
 
     def _mutated(self, data: bytes, others: Sequence[bytes]) -> bytes:
-        draw = self._random
-        for _ in range(draw.choice((0, 0, 1, 1, 2, 4))):
-            data = draw.choice(MUTATIONS)(data, draw, others)
+        rng = self._random
+        for _ in range(rng.choice((0, 0, 1, 1, 2, 4))):
+            data = rng.choice(MUTATIONS)(data, rng, others)
         return data[:_MAX_INPUT]
 
 
-def _flip(data: bytes, draw: Random, others: Sequence[bytes]) -> bytes:
+def _flip(data: bytes, rng: Random, others: Sequence[bytes]) -> bytes:
     if not data:
         return data
-    place = draw.randrange(len(data))
-    return data[:place] + bytes([draw.randrange(256)]) + data[place + 1 :]
+    offset = rng.randrange(len(data))
+    return data[:offset] + bytes([rng.randrange(256)]) + data[offset + 1 :]
 
 
-def _insert(data: bytes, draw: Random, others: Sequence[bytes]) -> bytes:
-    place = draw.randint(0, len(data))
-    return data[:place] + draw.choice(TOKENS) + data[place:]
+def _insert(data: bytes, rng: Random, others: Sequence[bytes]) -> bytes:
+    offset = rng.randint(0, len(data))
+    return data[:offset] + rng.choice(TOKENS) + data[offset:]
 
 
-def _delete(data: bytes, draw: Random, others: Sequence[bytes]) -> bytes:
-    place = draw.randint(0, len(data))
-    return data[:place] + data[place + draw.choice((1, 1, 2, 8)) :]
+def _delete(data: bytes, rng: Random, others: Sequence[bytes]) -> bytes:
+    offset = rng.randint(0, len(data))
+    return data[:offset] + data[offset + rng.choice((1, 1, 2, 8)) :]
 
 
-def _repeat(data: bytes, draw: Random, others: Sequence[bytes]) -> bytes:
-    place = draw.randint(0, len(data))
-    return data[: place + draw.choice((1, 2, 20))] + data[place:]
+def _repeat(data: bytes, rng: Random, others: Sequence[bytes]) -> bytes:
+    offset = rng.randint(0, len(data))
+    return data[: offset + rng.choice((1, 2, 20))] + data[offset:]
 
 
-def _cut(data: bytes, draw: Random, others: Sequence[bytes]) -> bytes:
-    return data[: draw.randint(0, len(data))]
+def _cut(data: bytes, rng: Random, others: Sequence[bytes]) -> bytes:
+    return data[: rng.randint(0, len(data))]
 
 
-def _join(data: bytes, draw: Random, others: Sequence[bytes]) -> bytes:
-    other = draw.choice(others)
-    return data[: draw.randint(0, len(data))] + other[draw.randint(0, len(other)) :]
+def _join(data: bytes, rng: Random, others: Sequence[bytes]) -> bytes:
+    other = rng.choice(others)
+    return data[: rng.randint(0, len(data))] + other[rng.randint(0, len(other)) :]
 
 
-def _move_line(data: bytes, draw: Random, others: Sequence[bytes]) -> bytes:
+def _move_line(data: bytes, rng: Random, others: Sequence[bytes]) -> bytes:
     lines = data.split(b"\r\n")
-    line = lines.pop(draw.randrange(len(lines)))
-    lines.insert(draw.randint(0, len(lines)), line)
+    line = lines.pop(rng.randrange(len(lines)))
+    lines.insert(rng.randint(0, len(lines)), line)
     return b"\r\n".join(lines)
 
 
-def _add_line(data: bytes, draw: Random, others: Sequence[bytes]) -> bytes:
+def _add_line(data: bytes, rng: Random, others: Sequence[bytes]) -> bytes:
     lines = data.split(b"\r\n")
-    line = draw.choice(draw.choice((FIELDS, HOSTS, CODINGS, TRAILERS)))
-    lines.insert(draw.randint(0, min(len(lines), 6)), line)
+    line = rng.choice(rng.choice((FIELDS, HOSTS, CODINGS, TRAILERS)))
+    lines.insert(rng.randint(0, min(len(lines), 6)), line)
     return b"\r\n".join(lines)
 
 

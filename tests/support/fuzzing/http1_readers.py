@@ -43,8 +43,8 @@ class Verdict(Enum):
     """A parser's verdict on its input."""
 
     REFUSED = "refused"
-    WAITS = "waits"
-    WHOLE = "whole"
+    INCOMPLETE = "waits"
+    COMPLETE = "whole"
 
 
 @dataclass(slots=True)
@@ -62,14 +62,14 @@ class Reading:
         status, reason: Why the message was rejected. Only our parser sets a status.
     """
 
-    verdict: Verdict = Verdict.WAITS
+    verdict: Verdict = Verdict.INCOMPLETE
     start: tuple[bytes, ...] = ()
     host: bytes = b""
-    fields: list[Field] = field(default_factory=list)
+    headers: list[Field] = field(default_factory=list)
     body: bytes = b""
     trailers: list[Field] = field(default_factory=list)
     end: int = 0
-    left: int = 0
+    remaining: int = 0
     keep_alive: bool = False
     until_close: bool = False
     upgrade: bool = False
@@ -82,7 +82,7 @@ def _split(lines: Sequence[bytes]) -> list[Field]:
     return [(name.lower(), value.strip(b" \t")) for name, _, value in parts]
 
 
-class Ours:
+class OurParser:
     """Incrementally parses the first message of a stream with our parser.
 
     `method` is the method of the corresponding request, or None if the message is a request.
@@ -93,26 +93,26 @@ class Ours:
         self._bounds = bounds
         self._method = method
         self._buffer = b""
-        self._taken = 0
+        self._consumed = 0
         self._body: ChunkedBody | None = None
 
     def feed(self, data: bytes) -> None:
         """Feed more data. Raises MessageRefused, or any exception caused by a parser bug."""
-        if self.reading.verdict is Verdict.WHOLE:
+        if self.reading.verdict is Verdict.COMPLETE:
             return
         if not self.reading.start:
             data = self._buffer + data
-            forgiven = 2 if self._method is None and data[:2] == b"\r\n" else 0
-            end = data.find(b"\r\n\r\n", forgiven)
-            if end < 0 or end - forgiven > self._bounds.head:
+            leading_crlf = 2 if self._method is None and data[:2] == b"\r\n" else 0
+            end = data.find(b"\r\n\r\n", leading_crlf)
+            if end < 0 or end - leading_crlf > self._bounds.head:
                 if self._method is None:
-                    check_partial(data[forgiven:], self._bounds)
+                    check_partial(data[leading_crlf:], self._bounds)
                 elif len(data) > self._bounds.head + 3:
                     raise MessageRefused(502, "the response headers are too large")
                 self._buffer = data
                 return
-            self._parse(data[forgiven:end])
-            self._taken = end + 4
+            self._parse(data[leading_crlf:end])
+            self._consumed = end + 4
             data = data[end + 4 :]
         self._take_body(data)
 
@@ -128,46 +128,46 @@ class Ours:
             reading.keep_alive = request.keep_alive
             reading.upgrade = bool(request.upgrade)
         else:
-            answer = parse_response(raw, _NAMES, self._bounds, self._method)
-            length, lines = answer.length, answer.lines
-            reading.start = (b"%d" % answer.status,)
-            reading.keep_alive = answer.keep_alive
-            reading.upgrade = bool(answer.upgrade)
-        reading.fields = _split(lines)
+            response = parse_response(raw, _NAMES, self._bounds, self._method)
+            length, lines = response.length, response.lines
+            reading.start = (b"%d" % response.status,)
+            reading.keep_alive = response.keep_alive
+            reading.upgrade = bool(response.upgrade)
+        reading.headers = _split(lines)
         if length == CHUNKED:
             self._body = ChunkedBody(self._bounds)
         elif length == UNTIL_CLOSE:
             reading.until_close = True
         else:
-            reading.left = length
+            reading.remaining = length
 
     def _take_body(self, data: bytes) -> None:
         reading = self.reading
         if self._body is not None:
             payload, end = self._body.feed(data)
             reading.body += payload
-            self._taken += end
+            self._consumed += end
             if self._body.done:
                 reading.trailers = _split(self._body.trailers)
-                reading.verdict = Verdict.WHOLE
-                reading.end = self._taken
+                reading.verdict = Verdict.COMPLETE
+                reading.end = self._consumed
         elif reading.until_close:
             reading.body += data
         else:
-            payload = data[: reading.left]
+            payload = data[: reading.remaining]
             reading.body += payload
-            reading.left -= len(payload)
-            self._taken += len(payload)
-            if not reading.left:
-                reading.verdict = Verdict.WHOLE
-                reading.end = self._taken
+            reading.remaining -= len(payload)
+            self._consumed += len(payload)
+            if not reading.remaining:
+                reading.verdict = Verdict.COMPLETE
+                reading.end = self._consumed
 
 
-def ours(
+def parse_with_ours(
     data: bytes, bounds: HeadLimits, method: bytes | None, cuts: Sequence[int] = ()
 ) -> Reading:
     """Parse the first message with our parser, feeding it in pieces that end at `cuts`."""
-    reader = Ours(bounds, method)
+    reader = OurParser(bounds, method)
     begin = 0
     try:
         for cut in (*cuts, len(data)):
@@ -185,43 +185,43 @@ class _Callbacks:
 
     def __init__(self) -> None:
         self.url = b""
-        self.seen: list[Field] = []
+        self.received_headers: list[Field] = []
         self.head: list[Field] | None = None
         self.body = b""
-        self.whole = False
-        self.keeps = False
+        self.complete = False
+        self.keep_alive = False
         self.parser: httptools.HttpRequestParser | httptools.HttpResponseParser | None = None
 
     def on_url(self, url: bytes) -> None:
         self.url += url
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        if not self.whole:
-            self.seen.append((name.lower(), value.strip(b" \t")))
+        if not self.complete:
+            self.received_headers.append((name.lower(), value.strip(b" \t")))
 
     def on_headers_complete(self) -> None:
         if self.head is None:
-            self.head = self.seen
-            self.seen = []
+            self.head = self.received_headers
+            self.received_headers = []
 
     def on_body(self, body: bytes) -> None:
-        if not self.whole:
+        if not self.complete:
             self.body += body
 
     def on_message_complete(self) -> None:
-        if not self.whole and self.parser is not None:
-            self.keeps = self.parser.should_keep_alive()
-        self.whole = True
+        if not self.complete and self.parser is not None:
+            self.keep_alive = self.parser.should_keep_alive()
+        self.complete = True
 
 
-def by_llhttp(data: bytes, end: int, method: bytes | None) -> Reading:
+def parse_with_llhttp(data: bytes, end: int, method: bytes | None) -> Reading:
     """Parse the first message with llhttp, given that our parser says it ends at `end`.
 
     llhttp does not report where a message ends, so the last byte before `end` is fed separately.
     The result's `end` matches if the parsers agree, and is smaller if llhttp finished earlier.
     """
     reading = Reading()
-    said = _Callbacks()
+    callbacks = _Callbacks()
     first = 2 if method is None and data[:2] == b"\r\n" else 0
     shift = 0
     sent = b""
@@ -231,9 +231,9 @@ def by_llhttp(data: bytes, end: int, method: bytes | None) -> Reading:
             data = data[:first] + b"POST" + data[first + len(sent) :]
             shift = 4 - len(sent)
             end += shift
-    asks = httptools.HttpRequestParser(said) if method is None else None
-    answers = httptools.HttpResponseParser(said) if method is not None else None
-    parser = said.parser = asks or answers
+    request_parser = httptools.HttpRequestParser(callbacks) if method is None else None
+    response_parser = httptools.HttpResponseParser(callbacks) if method is not None else None
+    parser = callbacks.parser = request_parser or response_parser
     assert parser is not None
     fed = 0
     try:
@@ -243,75 +243,75 @@ def by_llhttp(data: bytes, end: int, method: bytes | None) -> Reading:
             except httptools.HttpParserUpgrade:
                 reading.upgrade = True
             fed += len(piece)
-            if said.whole:
+            if callbacks.complete:
                 break
     except httptools.HttpParserError as error:
-        if not said.whole:
+        if not callbacks.complete:
             reading.verdict = Verdict.REFUSED
             reading.reason = f"{type(error).__name__}: {error}"
-    said.parser = None
-    if said.head is not None:
-        reading.fields = said.head
-        reading.trailers = said.seen
-        if answers is not None:
-            reading.start = (b"%d" % answers.get_status_code(),)
+    callbacks.parser = None
+    if callbacks.head is not None:
+        reading.headers = callbacks.head
+        reading.trailers = callbacks.received_headers
+        if response_parser is not None:
+            reading.start = (b"%d" % response_parser.get_status_code(),)
         else:
-            reading.start = (sent, said.url)
-    reading.body = said.body
-    if said.whole:
-        reading.verdict = Verdict.WHOLE
-        reading.keep_alive = said.keeps
+            reading.start = (sent, callbacks.url)
+    reading.body = callbacks.body
+    if callbacks.complete:
+        reading.verdict = Verdict.COMPLETE
+        reading.keep_alive = callbacks.keep_alive
         reading.end = fed - shift
     return reading
 
 
-def by_h11(data: bytes, method: bytes | None) -> Reading:
+def parse_with_h11(data: bytes, method: bytes | None) -> Reading:
     """Parse the first message with h11."""
     reading = Reading()
     connection = h11.Connection(
         h11.SERVER if method is None else h11.CLIENT, max_incomplete_event_size=_H11_LIMIT
     )
-    forgiven = 0
+    leading_crlf = 0
     if method is None:
         # RFC 9112 2.2: An empty line before a request should be ignored, but h11 rejects it.
-        forgiven = 2 if data[:2] == b"\r\n" else 0
+        leading_crlf = 2 if data[:2] == b"\r\n" else 0
     else:
         # Request an upgrade, or h11 would reject a 101, which only proxy.py can validate.
-        asked = [("Host", "a"), ("Connection", "upgrade"), ("Upgrade", "websocket")]
-        connection.send(h11.Request(method=method, target="/", headers=asked))
+        request_headers = [("Host", "a"), ("Connection", "upgrade"), ("Upgrade", "websocket")]
+        connection.send(h11.Request(method=method, target="/", headers=request_headers))
         connection.send(h11.EndOfMessage())
     try:
-        connection.receive_data(data[forgiven:])
-        _follow(connection, reading)
-        if reading.verdict is Verdict.WAITS and reading.start and method is not None:
+        connection.receive_data(data[leading_crlf:])
+        _consume_events(connection, reading)
+        if reading.verdict is Verdict.INCOMPLETE and reading.start and method is not None:
             reading.until_close = _ends_with_connection(connection)
     except h11.RemoteProtocolError as error:
         reading.verdict = Verdict.REFUSED
         reading.reason = str(error)
-    if reading.verdict is Verdict.WHOLE:
+    if reading.verdict is Verdict.COMPLETE:
         reading.end = len(data) - len(connection.trailing_data[0])
     return reading
 
 
-def _follow(connection: h11.Connection, reading: Reading) -> None:
+def _consume_events(connection: h11.Connection, reading: Reading) -> None:
     """Consume h11's events until the message or the data ends."""
     while True:
         event = connection.next_event()
         if isinstance(event, h11.Request):
             reading.start = (event.method, event.target)
-            reading.fields = list(event.headers)
+            reading.headers = list(event.headers)
         elif isinstance(event, (h11.Response, h11.InformationalResponse)):
             reading.start = (b"%d" % event.status_code,)
-            reading.fields = list(event.headers)
+            reading.headers = list(event.headers)
             if isinstance(event, h11.InformationalResponse):
-                reading.verdict = Verdict.WHOLE
+                reading.verdict = Verdict.COMPLETE
                 reading.keep_alive = True
                 return
         elif isinstance(event, h11.Data):
             reading.body += event.data
         elif isinstance(event, h11.EndOfMessage):
             reading.trailers = list(event.headers)
-            reading.verdict = Verdict.WHOLE
+            reading.verdict = Verdict.COMPLETE
             reading.keep_alive = connection.their_state is not h11.MUST_CLOSE
             return
         else:

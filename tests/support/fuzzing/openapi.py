@@ -26,7 +26,7 @@ CHECKS = (
     *("missing_required_header", "allow_header_conformance"),
 )
 # The approximate number of cases added by one more example per operation, across all phases.
-_CASES_OF_AN_EXAMPLE = 25
+_CASES_PER_EXAMPLE = 25
 
 
 def arguments(
@@ -52,27 +52,27 @@ def arguments(
 
 def outcome(output: str) -> tuple[int, int]:
     """Return the case and failure counts. Raises ValueError if the run did not finish."""
-    found = re.search(r"(\d+) generated(?:, (\d+) found)?", output)
-    if found is None:
+    match = re.search(r"(\d+) generated(?:, (\d+) found)?", output)
+    if match is None:
         raise ValueError(f"schemathesis did not finish: {output[-2000:]}")
-    return int(found[1]), int(found[2] or 0)
+    return int(match[1]), int(match[2] or 0)
 
 
 def run(gateway: Gateway, cases: int, seed: int | None) -> tuple[int, int]:
     """Run about `cases` cases against a gateway that trusts the test issuer."""
-    examples = max(1, cases // _CASES_OF_AN_EXAMPLE)
-    total = faults = 0
+    examples = max(1, cases // _CASES_PER_EXAMPLE)
+    total = failures = 0
     for drains in (False, True):
         address = f"127.0.0.1:{gateway.internal_port}"
         command = arguments(address, issuing.token(), examples=examples, seed=seed, drains=drains)
         with tempfile.TemporaryDirectory() as folder:
-            done = subprocess.run(command, cwd=folder, capture_output=True, text=True)
-        counts = outcome(done.stdout)
+            process = subprocess.run(command, cwd=folder, capture_output=True, text=True)
+        counts = outcome(process.stdout)
         if counts[1]:
-            print("\n".join(line[:200] for line in done.stdout.splitlines()))
-        total, faults = total + counts[0], faults + counts[1]
+            print("\n".join(line[:200] for line in process.stdout.splitlines()))
+        total, failures = total + counts[0], failures + counts[1]
     gateway.internal("/api/v3/drain", "POST", {"undo": True})
-    return total, faults
+    return total, failures
 
 
 def main(argv: Sequence[str]) -> int:
@@ -86,19 +86,19 @@ def main(argv: Sequence[str]) -> int:
     try:
         gateway = cluster.gateway(issuing.settings(cluster.nats.folder))
         host = cluster.host()
-        total = faults = 0
-        while total < args.cases and not faults:
-            some, faults = run(gateway, args.cases - total, args.seed)
-            total += some
+        total = failures = 0
+        while total < args.cases and not failures:
+            batch_size, failures = run(gateway, args.cases - total, args.seed)
+            total += batch_size
         alive = gateway.request(host.hostname).status == 200
     finally:
         cluster.stop()
         nats.stop()
     print(
-        f"{total} cases, {faults} faults"
+        f"{total} cases, {failures} faults"
         + ("" if alive else ", and the gateway stopped serving traffic")
     )
-    return 0 if alive and not faults and total >= args.cases else 1
+    return 0 if alive and not failures and total >= args.cases else 1
 
 
 if __name__ == "__main__":

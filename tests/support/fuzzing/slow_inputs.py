@@ -25,28 +25,28 @@ from smartgw.base.jwks import parse_keys
 from smartgw.proxy.auth.jwt import key_set
 from tests.support.fuzzing import cost as work
 from tests.support.fuzzing import costly_inputs as work_inputs
-from tests.support.fuzzing.cost import MOST, Meter
+from tests.support.fuzzing.cost import MAX_COST, Meter
 from tests.support.fuzzing.costly_inputs import Input
 from tests.support.gateway import Cluster, identity_of
 from tests.support.servers import Nats
 
-KEPT = 6
+CORPUS_SIZE = 6
 """The number of inputs kept per length class."""
-SURE = 3
+CONFIRMATION_RUNS = 3
 """Extra measurements that confirm the cost of an input before it is kept."""
-AGAIN = 15
+FINAL_RUNS = 15
 """Final measurements of the costliest inputs, in case the machine was busy earlier."""
-WAIT = 0.05
+RESPONSE_TIMEOUT = 0.05
 """The response timeout in seconds, because many mutated requests are incomplete. The gateway's
 background work during the wait adds about 10 ordinary requests.
 """
-TURN = 0.1
+TIME_SLICE = 0.1
 """Seconds spent on one entry point before moving to the next."""
-SHOWN = 90
+MAX_SHOWN_CHARS = 90
 
 
 @dataclass(frozen=True, slots=True)
-class Kept:
+class Candidate:
     """An input with its CPU cost in seconds and the name of its seed."""
 
     cost: float
@@ -55,7 +55,7 @@ class Kept:
 
 
 @dataclass(slots=True)
-class Way:
+class EntryPoint:
     """An entry point being fuzzed.
 
     Attributes:
@@ -67,43 +67,43 @@ class Way:
     name: str
     meter: Meter
     inputs: Iterable[Input]
-    between: bytes
-    most: int
-    kept: dict[int, list[Kept]] = field(default_factory=dict)
+    separator: bytes
+    max_bytes: int
+    corpus: dict[int, list[Candidate]] = field(default_factory=dict)
     tried: int = 0
 
-    def take(self, data: bytes, name: str) -> None:
+    def try_input(self, data: bytes, name: str) -> None:
         """Measure an input and keep it if it is among the costliest."""
         self.tried += 1
-        rest = self.kept.get(len(data).bit_length(), [])
+        bucket = self.corpus.get(len(data).bit_length(), [])
         cost = self.meter.cost(data, 1)
-        least = rest[-1].cost if len(rest) >= KEPT else 0.0
-        for _ in range(SURE):
-            if cost <= least:
+        threshold = bucket[-1].cost if len(bucket) >= CORPUS_SIZE else 0.0
+        for _ in range(CONFIRMATION_RUNS):
+            if cost <= threshold:
                 return
             cost = min(cost, self.meter.cost(data, 1))
-        rest = sorted((*rest, Kept(cost, data, name)), key=lambda kept: -kept.cost)
-        self.kept[len(data).bit_length()] = rest[:KEPT]
+        bucket = sorted((*bucket, Candidate(cost, data, name)), key=lambda corpus: -corpus.cost)
+        self.corpus[len(data).bit_length()] = bucket[:CORPUS_SIZE]
 
-    def worst(self) -> Kept:
+    def worst(self) -> Candidate:
         """Remeasure the costliest inputs and return the worst."""
-        found = sorted((one for rest in self.kept.values() for one in rest), key=lambda k: -k.cost)
-        again = [
-            Kept(min(one.cost, *(self.meter.cost(one.data, 3) for _ in range(AGAIN))), *_what(one))
-            for one in found[:KEPT]
+        ranked = sorted((candidate for bucket in self.corpus.values() for candidate in bucket), key=lambda k: -k.cost)
+        remeasured = [
+            Candidate(min(candidate.cost, *(self.meter.cost(candidate.data, 3) for _ in range(FINAL_RUNS))), *_data_and_name(candidate))
+            for candidate in ranked[:CORPUS_SIZE]
         ]
-        return max(again, key=lambda kept: kept.cost)
+        return max(remeasured, key=lambda corpus: corpus.cost)
 
 
-def _what(kept: Kept) -> tuple[bytes, str]:
-    return kept.data, kept.name
+def _data_and_name(candidate: Candidate) -> tuple[bytes, str]:
+    return candidate.data, candidate.name
 
 
-class Mutation:
+class Mutator:
     """Generates new inputs by mutating existing ones."""
 
     def __init__(self, seed: int) -> None:
-        self._chance = random.Random(seed)
+        self._rng = random.Random(seed)
         self._units = [
             *work_inputs.UNITS.values(),
             *(text.encode() for text in work_inputs.JSON_UNITS.values() if len(text) < 20),
@@ -111,97 +111,97 @@ class Mutation:
             *(b"xn--", b"=", b"*", b"[", b"]", b"{", b"}", b"#", b"?", b"/.well-known/smartgw"),
         ]
 
-    def of(self, way: Way) -> tuple[bytes, str]:
+    def mutate(self, entry_point: EntryPoint) -> tuple[bytes, str]:
         """Return a mutation of a kept input, and the name of its seed."""
-        chance = self._chance
-        parent = chance.choice(chance.choice(list(way.kept.values())))
-        other = chance.choice(chance.choice(list(way.kept.values())))
+        rng = self._rng
+        parent = rng.choice(rng.choice(list(entry_point.corpus.values())))
+        other = rng.choice(rng.choice(list(entry_point.corpus.values())))
         data = parent.data
-        for _ in range(chance.choice((1, 1, 2, 4))):
-            data = self._changed(data, other.data, way)
-        return data[: way.most], parent.name
+        for _ in range(rng.choice((1, 1, 2, 4))):
+            data = self._changed(data, other.data, entry_point)
+        return data[: entry_point.max_bytes], parent.name
 
-    def _changed(self, data: bytes, other: bytes, way: Way) -> bytes:
-        if not way.between:
-            return self._mutated(data, other, way.most)
-        parts, others = data.split(way.between), other.split(way.between)
+    def _changed(self, data: bytes, other: bytes, entry_point: EntryPoint) -> bytes:
+        if not entry_point.separator:
+            return self._mutated(data, other, entry_point.max_bytes)
+        parts, others = data.split(entry_point.separator), other.split(entry_point.separator)
         # The last two parts are the blank line and the body.
-        place = self._chance.randrange(max(1, len(parts) - 2))
-        begin = 1 + max(parts[place].find(sign) for sign in (b" ", b":"))
-        room = way.most - len(data) + len(parts[place])
-        there = self._chance.choice(others)
-        parts[place] = parts[place][:begin] + self._mutated(parts[place][begin:], there, room)
-        return way.between.join(parts)
+        index = self._rng.randrange(max(1, len(parts) - 2))
+        begin = 1 + max(parts[index].find(sign) for sign in (b" ", b":"))
+        room = entry_point.max_bytes - len(data) + len(parts[index])
+        donor = self._rng.choice(others)
+        parts[index] = parts[index][:begin] + self._mutated(parts[index][begin:], donor, room)
+        return entry_point.separator.join(parts)
 
-    def _mutated(self, data: bytes, other: bytes, most: int) -> bytes:
-        chance = self._chance
-        at, end = sorted((chance.randint(0, len(data)), chance.randint(0, len(data))))
-        piece = chance.choice((chance.choice(self._units), data[at:end][:64], other[at:end][:64]))
-        room = max(0, most - len(data)) // max(1, len(piece))
-        kind = chance.randrange(5)
+    def _mutated(self, data: bytes, other: bytes, max_bytes: int) -> bytes:
+        rng = self._rng
+        at, end = sorted((rng.randint(0, len(data)), rng.randint(0, len(data))))
+        piece = rng.choice((rng.choice(self._units), data[at:end][:64], other[at:end][:64]))
+        room = max(0, max_bytes - len(data)) // max(1, len(piece))
+        kind = rng.randrange(5)
         if kind == 0:
-            return data[:at] + piece * chance.choice((1, 2, 30, room)) + data[at:]
+            return data[:at] + piece * rng.choice((1, 2, 30, room)) + data[at:]
         if kind == 1:
             return data[:at] + piece * ((end - at) // max(1, len(piece))) + data[end:]
         if kind == 2:
             return data[:at] + data[end:]
         if kind == 3 and piece:
-            return data.replace(piece[:1], chance.choice(self._units))[:most]
-        return data[:at] + bytes((chance.randrange(256),)) + data[at + 1 :]
+            return data.replace(piece[:1], rng.choice(self._units))[:max_bytes]
+        return data[:at] + bytes((rng.randrange(256),)) + data[at + 1 :]
 
 
-def ways(site: work.Site, ruled: work.Site) -> list[Way]:
+def make_entry_points(site: work.Site, rules_site: work.Site) -> list[EntryPoint]:
     """Return all entry points with their seed inputs. The second site's app has costly rules."""
-    described, message = work.description, work_inputs.MESSAGE_BYTES
-    registered, record = work.app_record, work_inputs.RECORD_BYTES
-    enrolled = work.enrollment_record
-    said = [*work_inputs.in_json(described, message), *work_inputs.apps(described, message)]
-    apps = [*work_inputs.in_json(registered, record), *work_inputs.names(registered, record)]
-    hosts = [*work_inputs.in_json(enrolled, record), *work_inputs.apps(enrolled, record)]
+    make_description, message = work.description, work_inputs.MESSAGE_BYTES
+    make_app, record = work.app_record, work_inputs.RECORD_BYTES
+    make_enrollment = work.enrollment_record
+    messages = [*work_inputs.in_json(make_description, message), *work_inputs.apps(make_description, message)]
+    apps = [*work_inputs.in_json(make_app, record), *work_inputs.names(make_app, record)]
+    hosts = [*work_inputs.in_json(make_enrollment, record), *work_inputs.apps(make_enrollment, record)]
     keys = parse_keys(key_set((identity_of("issuer").public_key,)).encode())
     head, packet, token = work_inputs.HEAD_BYTES, work_inputs.PACKET_BYTES, work_inputs.TOKEN_BYTES
-    requests, answers = work_inputs.requests(), work_inputs.answers()
+    requests, answers = work_inputs.requests(), work_inputs.responses()
     return [
-        Way("requests", work.Asked(site, WAIT), requests, b"\r\n", head),
-        Way("routes", work.Asked(ruled, WAIT), work_inputs.routed(), b"\r\n", head),
-        Way("cookies", work.kept_callers(), work_inputs.COOKIES, b"\r\n", head),
-        Way("answers", work.Answered(site, WAIT), answers, b"\r\n", head),
-        Way("DNS over UDP", work.packets(tcp=False), work_inputs.PACKETS, b"", packet),
-        Way("DNS over TCP", work.packets(tcp=True), work_inputs.PACKETS, b"", packet),
-        Way("messages of strangers", work.signed_messages(), said, b"", message),
-        Way("messages of hosts", work.signed_messages(*work_inputs.PATTERNS), said, b"", message),
-        Way("apps", work.records(work.APP_KEY), apps, b"", record),
-        Way("enrollments", work.records(work.ENROLLMENT_KEY), hosts, b"", record),
-        Way("credentials", work.tokens(keys), work_inputs.TOKENS, b"", token),
+        EntryPoint("requests", work.RequestMeter(site, RESPONSE_TIMEOUT), requests, b"\r\n", head),
+        EntryPoint("routes", work.RequestMeter(rules_site, RESPONSE_TIMEOUT), work_inputs.routed(), b"\r\n", head),
+        EntryPoint("cookies", work.sticky_sessions(), work_inputs.COOKIES, b"\r\n", head),
+        EntryPoint("answers", work.ResponseMeter(site, RESPONSE_TIMEOUT), answers, b"\r\n", head),
+        EntryPoint("DNS over UDP", work.packets(tcp=False), work_inputs.PACKETS, b"", packet),
+        EntryPoint("DNS over TCP", work.packets(tcp=True), work_inputs.PACKETS, b"", packet),
+        EntryPoint("messages of strangers", work.signed_messages(), messages, b"", message),
+        EntryPoint("messages of hosts", work.signed_messages(*work_inputs.PATTERNS), messages, b"", message),
+        EntryPoint("apps", work.records(work.APP_KEY), apps, b"", record),
+        EntryPoint("enrollments", work.records(work.ENROLLMENT_KEY), hosts, b"", record),
+        EntryPoint("credentials", work.tokens(keys), work_inputs.TOKENS, b"", token),
     ]
 
 
-def table(found: Iterable[Way], plain: float) -> int:
+def table(entry_points: Iterable[EntryPoint], plain: float) -> int:
     """Measure all listed inputs, print violations and the costliest, and count violations."""
-    faults = 0
-    for way in found:
-        findings = list(work.look_at_all(way.meter, way.inputs, plain))
+    violations = 0
+    for entry_point in entry_points:
+        findings = list(work.measure_inputs(entry_point.meter, entry_point.inputs, plain))
         for finding in findings:
-            if fault := finding.fault(plain):
-                faults += 1
-                print(f"{way.name}: {fault}", flush=True)
-        most = max(findings, key=lambda finding: finding.whole)
-        print(f"{way.name}: {len(findings)} inputs, at most {most.whole / plain:.1f}: {most.name}")
-    return faults
+            if violation := finding.violation(plain):
+                violations += 1
+                print(f"{entry_point.name}: {violation}", flush=True)
+        max_bytes = max(findings, key=lambda finding: finding.full)
+        print(f"{entry_point.name}: {len(findings)} inputs, at most {max_bytes.full / plain:.1f}: {max_bytes.name}")
+    return violations
 
 
-def fuzz(found: Sequence[Way], seconds: float, seed: int) -> None:
+def fuzz(entry_points: Sequence[EntryPoint], seconds: float, seed: int) -> None:
     """Fuzz for `seconds`."""
-    ends = time.monotonic() + seconds
-    for way in found:
-        for one in way.inputs:
-            way.take(one.make(one.max_bytes), one.name)
-    mutation = Mutation(seed)
-    while time.monotonic() < ends:
-        for way in found:
-            turn = time.monotonic() + TURN
-            while time.monotonic() < turn:
-                way.take(*mutation.of(way))
+    deadline = time.monotonic() + seconds
+    for entry_point in entry_points:
+        for candidate in entry_point.inputs:
+            entry_point.try_input(candidate.make(candidate.max_bytes), candidate.name)
+    mutator = Mutator(seed)
+    while time.monotonic() < deadline:
+        for entry_point in entry_points:
+            slice_end = time.monotonic() + TIME_SLICE
+            while time.monotonic() < slice_end:
+                entry_point.try_input(*mutator.mutate(entry_point))
 
 
 def main(argv: Sequence[str]) -> int:
@@ -214,32 +214,32 @@ def main(argv: Sequence[str]) -> int:
     seed = random.SystemRandom().getrandbits(32) if args.seed is None else args.seed
     cluster, stored = Cluster(), Cluster(nats=Nats(jetstream=True).start())
     try:
-        site, ruled = work.Site(cluster), work.Site(stored)
-        ruled.rule(work_inputs.hard_rules())
+        site, rules_site = work.Site(cluster), work.Site(stored)
+        rules_site.set_rules(work_inputs.costly_rules())
         plain = site.plain()
-        found = ways(site, ruled)
+        found = make_entry_points(site, rules_site)
         if args.table:
-            faults = table(found, plain)
+            violations = table(found, plain)
         else:
             print(f"seed {seed}", flush=True)
             fuzz(found, args.seconds, seed)
             plain = max(plain, site.plain())
-            faults = 0
-            for way in found:
-                worst = way.worst()
+            violations = 0
+            for entry_point in found:
+                worst = entry_point.worst()
                 cost = worst.cost / plain
-                faults += cost > MOST
-                shown = repr(worst.data)[:SHOWN]
-                print(f"{way.name}: {way.tried} tried; {cost:.1f} plain requests for")
-                print(f"  {len(worst.data)} bytes, derived from {worst.name}: {shown}")
-            for way in found:
-                way.meter.close()
-        print(f"a plain request costs {plain * 1e6:.0f} us; {faults} inputs cost too much")
+                violations += cost > MAX_COST
+                preview = repr(worst.data)[:MAX_SHOWN_CHARS]
+                print(f"{entry_point.name}: {entry_point.tried} tried; {cost:.1f} plain requests for")
+                print(f"  {len(worst.data)} bytes, derived from {worst.name}: {preview}")
+            for entry_point in found:
+                entry_point.meter.close()
+        print(f"a plain request costs {plain * 1e6:.0f} us; {violations} inputs cost too much")
     finally:
         cluster.stop()
         stored.stop()
         stored.nats.stop()
-    return 1 if faults else 0
+    return 1 if violations else 0
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ from smartgw_hosts.write_guard import WriteGuard
 from tests.support.gateway import wait_until
 from tests.support.hosts.challenges import responder
 from tests.support.raw_http import Downstream
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 
 
 class Clock:
@@ -41,7 +41,7 @@ class RunningSidecar:
     port: int
     clock: Clock
 
-    def connect(self, timeout: float = PATIENCE, receive_buffer: int | None = None) -> Downstream:
+    def connect(self, timeout: float = WAIT_TIMEOUT, receive_buffer: int | None = None) -> Downstream:
         """Open a client connection to the sidecar."""
         address = ("127.0.0.1", self.port)
         return Downstream(address, timeout=timeout, receive_buffer=receive_buffer)
@@ -52,7 +52,7 @@ class RunningSidecar:
 
     def stop(self, grace: float) -> None:
         """Stop the sidecar gracefully and wait for it to finish."""
-        asyncio.run_coroutine_threadsafe(self.sidecar.stop(grace), self.loop).result(PATIENCE)
+        asyncio.run_coroutine_threadsafe(self.sidecar.stop(grace), self.loop).result(WAIT_TIMEOUT)
 
     def advance_clock(self, seconds: float) -> None:
         """Advance the sidecar's clock and close the connections that have timed out."""
@@ -61,7 +61,7 @@ class RunningSidecar:
             self.clock.offset += seconds
             self.sidecar.sweep()
 
-        asyncio.run_coroutine_threadsafe(sweep(), self.loop).result(PATIENCE)
+        asyncio.run_coroutine_threadsafe(sweep(), self.loop).result(WAIT_TIMEOUT)
 
     def wait_for_deadline(self, seconds: float) -> None:
         """Wait until reads have extended each connection's deadline to about `seconds` from now."""
@@ -75,7 +75,7 @@ class RunningSidecar:
             deadlines = [connection.deadline for connection in self.sidecar._slots.all()]
             return min(deadlines, default=0.0) - self.clock.monotonic()
 
-        return asyncio.run_coroutine_threadsafe(seconds_left(), self.loop).result(PATIENCE)
+        return asyncio.run_coroutine_threadsafe(seconds_left(), self.loop).result(WAIT_TIMEOUT)
 
 
 @contextmanager
@@ -134,12 +134,12 @@ def sidecar(
         for module in (sidecar_module, upstream, http, raw_module):
             patch.setattr(module, "time", clock)
         thread.start()
-        assert ready.wait(PATIENCE)
+        assert ready.wait(WAIT_TIMEOUT)
         try:
             yield started[0]
         finally:
             started[0].call(stop_requested.set)
-            thread.join(PATIENCE)
+            thread.join(WAIT_TIMEOUT)
     assert not thread.is_alive()
     assert loop_errors == []
     assert started[0].sidecar.connections == 0

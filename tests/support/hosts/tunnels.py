@@ -20,7 +20,7 @@ from smartgw_hosts.tunnel.agent import Superseded, TunnelAgent
 from smartgw_hosts.tunnel.handshake import NONCE_BYTES, Greeting, handshake_length, read_handshake
 from tests.support.http2 import Http2Client
 from tests.support.raw_http import Downstream
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 
 CLUSTER, HOST, APP = "eu-1", "gpu-7", "shop"
 IDENTITY = Identity.from_seed(b"7" * 32)
@@ -34,7 +34,7 @@ class AcceptedConnection(Downstream):
 
     def __init__(self, accepted: socket.socket) -> None:
         self.socket = accepted
-        self.socket.settimeout(PATIENCE)
+        self.socket.settimeout(WAIT_TIMEOUT)
         self.buffer = bytearray()
         self.received = bytearray()
         self.ended = ""
@@ -53,7 +53,7 @@ class FakeTunnelGateway:
 
     def __init__(self) -> None:
         self.listener = socket.create_server(("127.0.0.1", 0))
-        self.listener.settimeout(PATIENCE)
+        self.listener.settimeout(WAIT_TIMEOUT)
         self.replica = "0123456789abcdef"
         self.admissions: list[Admission] = []
         self._accepted: AcceptedConnection | None = None
@@ -133,7 +133,7 @@ def run_tunnel_host(
             started.set()
             if superseded:
                 with pytest.raises(Superseded):
-                    await asyncio.wait_for(agent.wait(), PATIENCE)
+                    await asyncio.wait_for(agent.wait(), WAIT_TIMEOUT)
                 return
             await stop_requested.wait()
 
@@ -143,12 +143,12 @@ def run_tunnel_host(
 
     thread = threading.Thread(target=lambda: asyncio.run(main()))
     thread.start()
-    assert started.wait(PATIENCE)
+    assert started.wait(WAIT_TIMEOUT)
     try:
         yield stop
     finally:
         stop()
         gateway.listener.close()
-        thread.join(2 * PATIENCE)
+        thread.join(2 * WAIT_TIMEOUT)
     assert not thread.is_alive()
     assert loop_errors == []

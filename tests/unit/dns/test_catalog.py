@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from smartgw_dns.zones.catalog import Catalog
 from smartgw_dns.zones.zone import Zone, within
-from tests.support.dns.zones import NAMES, ask, wire, zone
+from tests.support.dns.zones import NAMES, lookup_text, wire, zone
 
 ZONES = {name: zone("", name) for name in ("z.", "a.z.", "b.a.z.", "*.z.", "out.")}
 
@@ -23,8 +23,8 @@ def test_adding_and_removing_zones() -> None:
     """8: A catalog is immutable, so a change returns a new one."""
     original = Catalog.of([ZONES["z."], ZONES["a.z."]])
     updated = original.changed(removed=[wire("a.z.")])
-    assert ask("x.a.z. A", *original) == "NXDOMAIN | AA | ^a.z. SOA 60"
-    assert ask("x.a.z. A", *updated) == "NXDOMAIN | AA | ^z. SOA 60"
+    assert lookup_text("x.a.z. A", *original) == "NXDOMAIN | AA | ^a.z. SOA 60"
+    assert lookup_text("x.a.z. A", *updated) == "NXDOMAIN | AA | ^z. SOA 60"
     assert original.zones.size == 2
     assert (
         updated.changed(removed=[wire("nobody."), wire("z.")]).lookup(dns.name.root, 1).rcode == 5
@@ -34,8 +34,8 @@ def test_adding_and_removing_zones() -> None:
 def test_root_zone_matches_every_name() -> None:
     """8.3: root zone matches every name."""
     root = zone("", ".")
-    assert ask("x.y. A", root) == "NXDOMAIN | AA | ^. SOA 60"
-    assert ask(". DS", root) == "NOERROR | AA | ^. SOA 60"
+    assert lookup_text("x.y. A", root) == "NXDOMAIN | AA | ^. SOA 60"
+    assert lookup_text(". DS", root) == "NOERROR | AA | ^. SOA 60"
 
 
 @given(st.lists(st.sampled_from(sorted(ZONES)), unique=True), NAMES, st.sampled_from([1, 43]))

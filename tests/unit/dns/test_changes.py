@@ -9,7 +9,7 @@ from smartgw_dns.zones.changes import MAX_LISTED_DIFFERENCES, compare
 from smartgw_dns.zones.edits import Change, edit
 from smartgw_dns.zones.records import read_rrset
 from smartgw_dns.zones.zone import ASTERISK, Zone, label_offsets, text_of, type_text
-from tests.support.dns.zones import CNAME, A, changed, changes, wire, zone, zones
+from tests.support.dns.zones import CNAME, A, try_change, changes, wire, zone, zones
 
 
 def effects(before: Zone, *written: Change) -> list[str]:
@@ -159,7 +159,7 @@ def visible_answer(zone: Zone, name: bytes, rdtype: int) -> tuple[object, ...]:
 @given(zones(), changes())
 def test_every_changed_answer_is_reported(before: Zone, written: Change) -> None:
     """8.6: Each changed name is reported directly or through a covering name."""
-    after = changed(before, written)
+    after = try_change(before, written)
     found = compare(before, after, [written] if after is not before else [])
     entries = [*before.entries.items(), *after.entries.items()]
     # Delegated wildcards are undefined (RFC 4592 4.2).
@@ -180,8 +180,8 @@ def test_only_real_changes_are_reported(before: Zone, written: list[Change]) -> 
     """8.6: Direct changes are listed separately from side effects."""
     after, applied = before, []
     for change in written:
-        if changed(after, change) is not after:
-            after = changed(after, change)
+        if try_change(after, change) is not after:
+            after = try_change(after, change)
             applied.append(change)
     found = compare(before, after, applied)
     keys = {(change.owner.lower(), change.rdtype) for change in applied}

@@ -23,7 +23,7 @@ from tests.support.dns.zones import (
     ORIGIN,
     TXT,
     A,
-    changed,
+    try_change,
     changes,
     wire,
     zone,
@@ -160,7 +160,7 @@ def test_incremental_edits_match_a_full_build(before: Zone, edits: list[Change])
     """8: incremental edits match a full build."""
     after = before
     for change in edits:
-        after = changed(after, change)
+        after = try_change(after, change)
     rebuilt = build(
         ORIGIN,
         [
@@ -186,7 +186,7 @@ def test_diff_transforms_one_zone_into_another(old: Zone, new: Zone) -> None:
 
 
 @given(zones(), NAMES)
-def test_a_record_set_and_deleted_leaves_the_zone_as_it_was(before: Zone, name: bytes) -> None:
+def test_delete_undoes_a_write(before: Zone, name: bytes) -> None:
     """8.6: Deleting a record also removes the names that it created."""
     entry = before.entries.get(name.lower())
     if entry and (entry.get(A) or entry.get(CNAME)):

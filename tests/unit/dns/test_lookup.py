@@ -16,7 +16,7 @@ from smartgw_dns.zones.zone import (
     parent,
 )
 from tests.support.dns.reported_cases import REPORTS, SOA
-from tests.support.dns.zones import NAMES, TYPES, ask, look, wire, zone, zones
+from tests.support.dns.zones import NAMES, TYPES, lookup_text, lookup_answer, wire, zone, zones
 
 # Zone, question, answer; the names of the first group are those of the reports in replay.md.
 CASES = [
@@ -27,50 +27,50 @@ CASES = [
 
 
 @pytest.mark.parametrize(("text", "question", "answer"), CASES)
-def test_an_answer_is_right(text: str, question: str, answer: str) -> None:
+def test_answers_match_reference_servers(text: str, question: str, answer: str) -> None:
     """8.3: Answers match those of established authoritative servers."""
-    assert ask(question, zone(text)) == answer
+    assert lookup_text(question, zone(text)) == answer
 
 
-def test_a_chain_goes_through_all_our_zones() -> None:
+def test_chain_crosses_hosted_zones() -> None:
     """8.3: CNAME and DNAME chains cross hosted zones; the last name sets the rcode (RFC 6604)."""
     z = zone("a CNAME a.y.\nn CNAME n.y.\nc CNAME x.s.y.\nd DNAME y.\n")
     y = zone("a A 192.0.2.1\ns NS ns.s\nns.s A 192.0.2.2\n", "y.")
-    assert ask("a.z. A", z, y) == "NOERROR | AA | a.z. CNAME a.y. | a.y. A 192.0.2.1"
-    assert ask("n.z. A", z, y) == "NXDOMAIN | AA | n.z. CNAME n.y. | ^y. SOA 60"
-    assert ask("c.z. A", z, y) == (
+    assert lookup_text("a.z. A", z, y) == "NOERROR | AA | a.z. CNAME a.y. | a.y. A 192.0.2.1"
+    assert lookup_text("n.z. A", z, y) == "NXDOMAIN | AA | n.z. CNAME n.y. | ^y. SOA 60"
+    assert lookup_text("c.z. A", z, y) == (
         "NOERROR | AA | c.z. CNAME x.s.y. | ^s.y. NS ns.s.y. | +ns.s.y. A 192.0.2.2"
     )
-    assert ask("a.d.z. A", z, y) == (
+    assert lookup_text("a.d.z. A", z, y) == (
         "NOERROR | AA | d.z. DNAME y. | a.d.z. CNAME a.y. | a.y. A 192.0.2.1"
     )
-    assert ask("a.z. A", z) == "NOERROR | AA | a.z. CNAME a.y."
+    assert lookup_text("a.z. A", z) == "NOERROR | AA | a.z. CNAME a.y."
 
 
 def test_parent_and_child_zones_are_both_hosted() -> None:
     """8.3: The child answers, except for DS queries at its apex."""
     parent_, child = zone("c NS ns.elsewhere.\nc A 192.0.2.9\n"), zone("@ A 192.0.2.1\n", "c.z.")
-    assert ask("c.z. A", parent_, child) == "NOERROR | AA | c.z. A 192.0.2.1"
-    assert ask("c.z. DS", parent_, child) == f"NOERROR | AA | {SOA}"
-    assert ask("c.z. DS", child) == "NOERROR | AA | ^c.z. SOA 60"
-    assert ask("x.c.z. DS", parent_, child) == "NXDOMAIN | AA | ^c.z. SOA 60"
+    assert lookup_text("c.z. A", parent_, child) == "NOERROR | AA | c.z. A 192.0.2.1"
+    assert lookup_text("c.z. DS", parent_, child) == f"NOERROR | AA | {SOA}"
+    assert lookup_text("c.z. DS", child) == "NOERROR | AA | ^c.z. SOA 60"
+    assert lookup_text("x.c.z. DS", parent_, child) == "NXDOMAIN | AA | ^c.z. SOA 60"
 
 
 def test_unreadable_zone_gives_no_answer() -> None:
     """11.2: an unreadable zone never produces NXDOMAIN or another zone's data."""
     found = zone("* A 192.0.2.1\na CNAME x.u\n"), Zone.unknown(wire("u.z."))
     for question in ("u.z. SOA", "x.u.z. A", "u.z. ANY"):
-        assert ask(question, *found) == "SERVFAIL"
+        assert lookup_text(question, *found) == "SERVFAIL"
     # The parent zone is readable and answers this query.
-    assert ask("u.z. DS", *found).startswith("NOERROR | AA")
+    assert lookup_text("u.z. DS", *found).startswith("NOERROR | AA")
     # The resolver follows the alias and gets the error on its next query.
-    assert ask("a.z. A", *found) == "NOERROR | AA | a.z. CNAME x.u.z."
+    assert lookup_text("a.z. A", *found) == "NOERROR | AA | a.z. CNAME x.u.z."
 
 
 def test_chain_length_is_bounded() -> None:
     """8.3: A resolver continues from the end of a truncated chain."""
     long = zone("".join(f"c{n} CNAME c{n + 1}\n" for n in range(99)))
-    answer = look("c0.z. A", long)
+    answer = lookup_answer("c0.z. A", long)
     assert (answer.rcode, len(answer.answer), answer.authority) == (0, MAX_ALIAS_STEPS + 1, ())
 
 
@@ -79,23 +79,23 @@ def test_a_name_that_grows_too_long() -> None:
     label = "a" * 60
     text = f"d DNAME {label}.{label}.{label}.z.\n"
     short, long = f"{'b' * 60}.d.z. A", f"{'b' * 63}.{'b' * 10}.d.z. A"
-    assert ask(short, zone(text)).startswith("NXDOMAIN | AA | d.z. DNAME")
-    assert ask(long, zone(text)) == f"YXDOMAIN | AA | d.z. DNAME {label}.{label}.{label}.z."
+    assert lookup_text(short, zone(text)).startswith("NXDOMAIN | AA | d.z. DNAME")
+    assert lookup_text(long, zone(text)) == f"YXDOMAIN | AA | d.z. DNAME {label}.{label}.{label}.z."
 
 
 def test_the_ttl_of_a_negative_answer() -> None:
     """8.3: The TTL is the lower of the SOA's TTL and its MINIMUM (RFC 2308)."""
-    assert ask("x.z. A", zone("")) == "NXDOMAIN | AA | ^z. SOA 60"
+    assert lookup_text("x.z. A", zone("")) == "NXDOMAIN | AA | ^z. SOA 60"
     low = zone("").apex.get(6)
     assert low is not None
-    assert ask("z. SOA", zone("")) == "NOERROR | AA | z. SOA 600"
-    assert look("x.z. A", zone("")).authority[0].rrset.rdatas == low.rdatas
+    assert lookup_text("z. SOA", zone("")) == "NOERROR | AA | z. SOA 600"
+    assert lookup_answer("x.z. A", zone("")).authority[0].rrset.rdatas == low.rdatas
 
 
 def test_in_domain_glue_comes_first() -> None:
     """8.3: In-domain glue must fit in a referral, or TC must be set."""
     text = "s NS t.z.\ns NS a.s\nt A 192.0.2.1\na.s A 192.0.2.2\na.s AAAA 2001:db8::2\n"
-    answer = look("x.s.z. A", zone(text))
+    answer = lookup_answer("x.s.z. A", zone(text))
     assert answer.glue == 2
     assert [owned.owner for owned in answer.additional] == [*[wire("a.s.z.")] * 2, wire("t.z.")]
 
@@ -103,7 +103,7 @@ def test_in_domain_glue_comes_first() -> None:
 def test_answer_records_its_lookup_steps() -> None:
     """8: Lookup, signing and caching are separable: each step names the zone and the entry."""
     found = zone("* CNAME a\na A 192.0.2.1\n")
-    steps = look("X.z. A", found).steps
+    steps = lookup_answer("X.z. A", found).steps
     assert [(s.name, s.place.fit, s.place.key) for s in steps] == [
         (wire("X.z."), MatchKind.WILDCARD, wire("*.z.")),
         (wire("a.z."), MatchKind.EXACT, wire("a.z.")),
@@ -111,12 +111,12 @@ def test_answer_records_its_lookup_steps() -> None:
     assert all(step.zone is found for step in steps)
 
 
-def test_a_positive_answer_names_the_servers_of_its_zone() -> None:
+def test_positive_answer_includes_name_servers() -> None:
     """8.3: Answers include the apex NS records, like all four reference servers."""
-    answer = look("a.z. A", zone("a A 192.0.2.1\n@ NS a\n"))
+    answer = lookup_answer("a.z. A", zone("a A 192.0.2.1\n@ NS a\n"))
     assert [owned.owner for owned in answer.authority] == [wire("z.")]
     assert answer.additional == ()  # its address is the answer
-    assert look("z. NS", zone("")).authority == ()
+    assert lookup_answer("z. NS", zone("")).authority == ()
 
 
 def reference_match(zone: Zone, key: bytes) -> tuple[MatchKind, bytes]:

@@ -182,7 +182,7 @@ def test_own_export_imports_unchanged(zone: Zone) -> None:
     assert difference(zone, provider_files.read(text, zone.origin)) == ()
 
 
-def test_a_name_that_ends_as_its_zone_does_survives_an_export() -> None:
+def test_name_repeating_the_origin_survives_an_export() -> None:
     """8.6: A name that repeats the origin survives an export and import."""
     zone = read(
         f"{HEAD}$TTL 1\na.example.org.example.org. A 192.0.2.1\nexample.org.example.org. AAAA ::\n"

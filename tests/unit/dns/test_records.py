@@ -63,7 +63,7 @@ def test_error_names_the_invalid_field(
     ],
 )
 @pytest.mark.parametrize("rdtype", ["TXT", "SPF"])
-def test_a_text_is_stored_as_it_was_written(rdtype: str, text: str, strings: list[bytes]) -> None:
+def test_txt_value_is_stored_verbatim(rdtype: str, text: str, strings: list[bytes]) -> None:
     """8.6: unquoted text keeps its spaces, and long text is split into strings (RFC 7208 3.3)."""
     change = read_rrset("a.z.", rdtype, 1, [text])
     assert change.rrset is not None

@@ -4,7 +4,7 @@ import pytest
 
 from smartgw_dns.zones import master
 from smartgw_dns.zones.zone import MatchKind
-from tests.support.dns.zones import ask, look, wire, zone
+from tests.support.dns.zones import lookup_text, lookup_answer, wire, zone
 
 # ---- RFC 1034 6: the zones of C.ISI.EDU ----
 
@@ -94,15 +94,15 @@ NIC = "SRI-NIC.ARPA. A 26.0.0.73", "SRI-NIC.ARPA. A 10.0.0.51"
 )
 def test_the_examples_of_rfc_1034(question: str, answer: list[str]) -> None:
     """8.3: The standard queries of RFC 1034 6.2, sent to C.ISI.EDU."""
-    parts = [part for part in ask(question, ROOT, EDU, ISI).split(" | ") if part[0] != "+"]
+    parts = [part for part in lookup_text(question, ROOT, EDU, ISI).split(" | ") if part[0] != "+"]
     assert parts == answer
 
 
 def test_the_additional_data_of_rfc_1034() -> None:
     """8.3: Referrals to MIL (RFC 1034 6.2.6) and UCI include glue."""
-    referral = ask("BRL.MIL. A", ROOT, EDU, ISI)
+    referral = lookup_text("BRL.MIL. A", ROOT, EDU, ISI)
     assert set(referral.split(" | ")) >= {"+A.ISI.EDU. A 26.3.0.103", *(f"+{line}" for line in NIC)}
-    assert ask("x.UCI.EDU. A", ROOT, EDU, ISI) == (
+    assert lookup_text("x.UCI.EDU. A", ROOT, EDU, ISI) == (
         "NOERROR | ^UCI.EDU. NS ICS.UCI.EDU. | ^UCI.EDU. NS ROME.UCI.EDU."
         " | +ICS.UCI.EDU. A 192.5.19.1 | +ROME.UCI.EDU. A 192.5.19.31"
     )
@@ -149,7 +149,7 @@ GLUE = "+host1.example. A 192.0.2.1"
 )
 def test_the_answers_of_rfc_4592(question: str, answer: str) -> None:
     """8.3: Wildcards and empty non-terminals: RFC 4592 2.2.1."""
-    assert ask(question, WILD) == answer
+    assert lookup_text(question, WILD) == answer
 
 
 @pytest.mark.parametrize(
@@ -172,10 +172,10 @@ def test_the_closest_enclosers_of_rfc_4592(name: str, fit: MatchKind, key: str) 
 def test_a_zone_at_a_wildcard() -> None:
     """8.3: An asterisk at the zone apex has no special meaning (RFC 4592 4.1)."""
     apex_zone = zone('www TXT "the www txt record"\n', "*.example.")
-    assert ask("www.*.example. TXT", apex_zone) == (
+    assert lookup_text("www.*.example. TXT", apex_zone) == (
         'NOERROR | AA | www.*.example. TXT "the www txt record"'
     )
-    assert ask("www.x.example. TXT", apex_zone) == "REFUSED"
+    assert lookup_text("www.x.example. TXT", apex_zone) == "REFUSED"
 
 
 @pytest.mark.parametrize(
@@ -211,7 +211,7 @@ def test_a_zone_at_a_wildcard() -> None:
 )
 def test_types_at_a_wildcard(text: str, question: str, answer: str) -> None:
     """8.3: Each record type at a wildcard behaves as in RFC 4592 4."""
-    assert ask(question, zone(text)) == answer
+    assert lookup_text(question, zone(text)) == answer
 
 
 # ---- RFC 6672 ----
@@ -239,7 +239,7 @@ def test_the_substitutions_of_rfc_6672(
 ) -> None:
     """8.3: DNAME chains: the table of RFC 6672 2.2."""
     apex_zone = zone(f"{owner} DNAME {target}\n", "x." if owner == "x." else "com.")
-    records = ask(f"{qname} CNAME", apex_zone).split(" | ")[2:]
+    records = lookup_text(f"{qname} CNAME", apex_zone).split(" | ")[2:]
     expected = [f"{owner} DNAME {target}", f"{qname} CNAME {result}"]
     assert records == expected if result else not any("CNAME" in part for part in records)
 
@@ -253,11 +253,11 @@ def test_a_dname_at_the_apex_beside_other_data() -> None:
         "www.frobozz-division A 192.0.2.1\nmailhub A 192.0.2.2\n",
         "acme.example.",
     )
-    assert ask("frobozz. MX", old, new) == ("NOERROR | AA | frobozz. MX 10 mailhub.acme.example.")
-    assert ask("frobozz. DNAME", old, new) == (
+    assert lookup_text("frobozz. MX", old, new) == ("NOERROR | AA | frobozz. MX 10 mailhub.acme.example.")
+    assert lookup_text("frobozz. DNAME", old, new) == (
         "NOERROR | AA | frobozz. DNAME frobozz-division.acme.example."
     )
-    assert ask("www.frobozz. A", old, new) == (
+    assert lookup_text("www.frobozz. A", old, new) == (
         "NOERROR | AA | frobozz. DNAME frobozz-division.acme.example."
         " | www.frobozz. CNAME www.frobozz-division.acme.example."
         " | www.frobozz-division.acme.example. A 192.0.2.1"
@@ -271,7 +271,7 @@ def test_a_dname_into_a_delegation() -> None:
         + "".join(f"{n} DNAME {n}.8/22\n" for n in (8, 9, 10, 11)),
         "0.192.in-addr.arpa.",
     )
-    assert ask("1.9.0.192.in-addr.arpa. PTR", apex_zone) == (
+    assert lookup_text("1.9.0.192.in-addr.arpa. PTR", apex_zone) == (
         "NOERROR | AA | 9.0.192.in-addr.arpa. DNAME 9.8/22.0.192.in-addr.arpa."
         " | 1.9.0.192.in-addr.arpa. CNAME 1.9.8/22.0.192.in-addr.arpa."
         " | ^8/22.0.192.in-addr.arpa. NS ns.slash-22-holder.example."
@@ -280,5 +280,5 @@ def test_a_dname_into_a_delegation() -> None:
 
 def test_ttl_of_a_synthesized_cname() -> None:
     """8.3: A synthesized CNAME has the TTL of the DNAME (RFC 6672 3.1)."""
-    answer = look("a.d.z. A", zone("d 77 DNAME y.\n")).answer
+    answer = lookup_answer("a.d.z. A", zone("d 77 DNAME y.\n")).answer
     assert [owned.rrset.ttl for owned in answer] == [77, 77]

@@ -23,8 +23,8 @@ _CASES = [
     for line in (DATA_DIR / "upstream_addresses.tsv").read_text("utf-8").splitlines()
     if not line.startswith("#")
 ]
-_TEN = [IPv4Network("10.0.0.0/8")]
-_NOTHING_OWN: frozenset[tuple[str, int]] = frozenset()
+_HOST_NETWORKS = [IPv4Network("10.0.0.0/8")]
+_NO_LISTENERS: frozenset[tuple[str, int]] = frozenset()
 
 # Fake resolver results. `host` is allowed, so only the rest of an address can be invalid.
 _NAMES = {
@@ -44,24 +44,24 @@ def _dial(text: str, networks: Sequence[IPv4Network | IPv6Network]) -> tuple[End
     """Resolve and filter an address as the dialer does."""
     address = parse_address(text)
     resolved = [] if address.ip else _resolve(address.host)
-    return endpoints(address, resolved, networks, _NOTHING_OWN)
+    return endpoints(address, resolved, networks, _NO_LISTENERS)
 
 
-def test_every_case_is_here() -> None:
+def test_all_cases_are_loaded() -> None:
     """2.5: the cases are addresses known from SSRF attacks on similar systems."""
     assert len(_CASES) == 29
 
 
-@pytest.mark.parametrize(("text", "want", "why"), _CASES, ids=[case[0] for case in _CASES])
-def test_upstream_address(text: str, want: str, why: str) -> None:
+@pytest.mark.parametrize(("text", "want", "description"), _CASES, ids=[case[0] for case in _CASES])
+def test_upstream_address(text: str, want: str, description: str) -> None:
     """2.5: only addresses within host_networks are dialed, regardless of notation."""
     if want == "allow only when the cluster's CIDR is configured":
-        assert _dial(text, _TEN) == (Endpoint("10.0.0.5", 3000),)
+        assert _dial(text, _HOST_NETWORKS) == (Endpoint("10.0.0.5", 3000),)
         with pytest.raises(AddressRefused, match="host_networks"):
             _dial(text, [IPv4Network("192.168.0.0/16")])
         return
     with pytest.raises(AddressRefused):
-        _dial(text, _TEN)
+        _dial(text, _HOST_NETWORKS)
     if want == "refuse unless allow-listed":
         assert _dial(text, [IPv6Network("fc00::/7")]) == (Endpoint("fc00::1", 80),)
 
@@ -145,7 +145,7 @@ def test_addresses_are_read(text: str, address: Address, shown: str | None) -> N
         ("http://" + "a" * 300, "longer"),
     ],
 )
-def test_everything_else_is_refused(text: str, reason: str) -> None:
+def test_invalid_addresses_are_rejected(text: str, reason: str) -> None:
     """2.5: anything beyond a host and port is rejected with a reason."""
     with pytest.raises(AddressRefused, match=reason) as caught:
         parse_address(text)
@@ -178,14 +178,14 @@ def test_any_text_is_read_or_refused(text: str) -> None:
         ("host", None),
     ],
 )
-def test_only_a_canonical_ip_is_one(host: str, ip: str | None) -> None:
+def test_only_canonical_ips_are_literals(host: str, ip: str | None) -> None:
     """2.5: short and octal forms are resolved as names and then checked."""
     found = parse_address(f"http://{host}").ip
     assert (found and ip_address(found)) == (ip and ip_address(ip))
 
 
 @pytest.mark.parametrize(
-    ("ip", "stands_for"),
+    ("ip", "embedded_ipv4"),
     [
         ("::ffff:127.0.0.1", "127.0.0.1"),
         ("::ffff:169.254.169.254", "169.254.169.254"),
@@ -206,12 +206,12 @@ def test_only_a_canonical_ip_is_one(host: str, ip: str | None) -> None:
         ("2001:0:a00:5::80ff:fffe", "127.0.0.1"),  # Teredo client; the relay is 10.0.0.5
     ],
 )
-def test_embedded_ipv4_is_judged_too(ip: str, stands_for: str) -> None:
+def test_embedded_ipv4_is_also_checked(ip: str, embedded_ipv4: str) -> None:
     """2.5: embedded IPv4 forms are checked by the address actually dialed."""
-    elsewhere = IPv4Network("0.0.0.0/0").address_exclude(IPv4Network(stands_for))
-    refusal = check_host_ip(ip, 80, [*elsewhere, IPv6Network("::/0")], _NOTHING_OWN)
+    other_networks = IPv4Network("0.0.0.0/0").address_exclude(IPv4Network(embedded_ipv4))
+    refusal = check_host_ip(ip, 80, [*other_networks, IPv6Network("::/0")], _NO_LISTENERS)
     assert refusal is not None
-    assert f"stands for {stands_for}, which" in refusal
+    assert f"stands for {embedded_ipv4}, which" in refusal
 
 
 @pytest.mark.parametrize(
@@ -228,9 +228,9 @@ def test_embedded_ipv4_is_judged_too(ip: str, stands_for: str) -> None:
 )
 def test_embedded_ipv4_needs_both_networks(ip: str) -> None:
     """2.5: both the IPv6 address and its embedded IPv4 address must be in host_networks."""
-    assert check_host_ip(ip, 80, [*_TEN, IPv6Network("::/0")], _NOTHING_OWN) is None
-    for networks in ([IPv6Network("::/0")], _TEN):
-        assert "host_networks" in (check_host_ip(ip, 80, networks, _NOTHING_OWN) or "")
+    assert check_host_ip(ip, 80, [*_HOST_NETWORKS, IPv6Network("::/0")], _NO_LISTENERS) is None
+    for networks in ([IPv6Network("::/0")], _HOST_NETWORKS):
+        assert "host_networks" in (check_host_ip(ip, 80, networks, _NO_LISTENERS) or "")
 
 
 @pytest.mark.parametrize(
@@ -258,11 +258,11 @@ def test_embedded_ipv4_needs_both_networks(ip: str) -> None:
 def test_never_permitted(ip: str, reason: str) -> None:
     """2.5: some addresses are forbidden regardless of host_networks."""
     everything = [ip_network("0.0.0.0/0"), ip_network("::/0")]
-    assert reason in (check_host_ip(ip, 80, everything, _NOTHING_OWN) or "permitted")
+    assert reason in (check_host_ip(ip, 80, everything, _NO_LISTENERS) or "permitted")
 
 
 @pytest.mark.parametrize(
-    ("ip", "port", "own", "is_own"),
+    ("ip", "port", "listener", "is_own"),
     [
         ("10.0.0.1", 8080, ("10.0.0.1", 8080), True),
         ("::ffff:10.0.0.1", 8080, ("10.0.0.1", 8080), True),
@@ -279,55 +279,55 @@ def test_never_permitted(ip: str, reason: str) -> None:
     ],
 )
 def test_own_listeners_are_never_dialed(
-    ip: str, port: int, own: tuple[str, int], is_own: bool
+    ip: str, port: int, listener: tuple[str, int], is_own: bool
 ) -> None:
     """2.5: listeners of this gateway or of any gateway in the directory are never dialed."""
     everything = [ip_network("0.0.0.0/0"), ip_network("::/0")]
-    refusal = check_host_ip(ip, port, everything, frozenset([own]))
+    refusal = check_host_ip(ip, port, everything, frozenset([listener]))
     assert (refusal is not None) == is_own
     if refusal is not None:
         assert "own" in refusal
 
 
-def test_an_own_address_that_is_a_name_is_a_mistake_of_ours() -> None:
+def test_own_listener_must_be_an_ip_address() -> None:
     """2.5: a hostname would never match, so it would protect nothing."""
     with pytest.raises(ValueError, match="gateway"):
-        check_host_ip("10.0.0.5", 80, _TEN, frozenset([("gateway", 80)]))
+        check_host_ip("10.0.0.5", 80, _HOST_NETWORKS, frozenset([("gateway", 80)]))
 
 
 @given(st.ip_addresses(v=4))
 def test_ipv4_is_permitted_exactly_inside(ip: IPv4Address) -> None:
     """2.5: an ordinary IPv4 address is permitted exactly when it is in host_networks."""
-    assert (check_host_ip(str(ip), 80, _TEN, _NOTHING_OWN) is None) == (ip in _TEN[0])
-    assert check_host_ip(str(ip), 80, [], _NOTHING_OWN) is not None
+    assert (check_host_ip(str(ip), 80, _HOST_NETWORKS, _NO_LISTENERS) is None) == (ip in _HOST_NETWORKS[0])
+    assert check_host_ip(str(ip), 80, [], _NO_LISTENERS) is not None
 
 
 @given(st.ip_addresses(v=6) | st.ip_addresses(v=4).map(lambda ip: IPv6Address(int(ip))))
-def test_no_ipv6_reaches_ipv4_unseen(ip: IPv6Address) -> None:
+def test_ipv6_cannot_bypass_the_ipv4_check(ip: IPv6Address) -> None:
     """2.5: every embedding that the standard library knows is checked."""
-    refusal = check_host_ip(str(ip), 80, [IPv6Network("::/0")], _NOTHING_OWN)
+    refusal = check_host_ip(str(ip), 80, [IPv6Network("::/0")], _NO_LISTENERS)
     if ip.ipv4_mapped or ip.sixtofour or ip.teredo:
         assert refusal is not None
 
 
-def test_a_name_is_dialed_where_it_may_be() -> None:
+def test_name_is_dialed_only_at_permitted_addresses() -> None:
     """2.5: permitted addresses are dialed once each, in order."""
     address = parse_address("http://host:3000")
     resolved = ["127.0.0.1", "10.0.0.7", "10.0.0.5", "10.0.0.7"]
-    assert endpoints(address, resolved, _TEN, _NOTHING_OWN) == (
+    assert endpoints(address, resolved, _HOST_NETWORKS, _NO_LISTENERS) == (
         Endpoint("10.0.0.7", 3000),
         Endpoint("10.0.0.5", 3000),
     )
     with pytest.raises(AddressRefused, match=r"^127\.0\.0\.1 is not .*; ::1 is not "):
-        endpoints(address, ["127.0.0.1", "::1"], _TEN, _NOTHING_OWN)
+        endpoints(address, ["127.0.0.1", "::1"], _HOST_NETWORKS, _NO_LISTENERS)
     with pytest.raises(AddressRefused, match="host does not resolve to any address"):
-        endpoints(address, [], _TEN, _NOTHING_OWN)
+        endpoints(address, [], _HOST_NETWORKS, _NO_LISTENERS)
 
 
-def test_a_literal_is_dialed_as_it_is() -> None:
+def test_ip_literal_is_dialed_without_resolving() -> None:
     """2.5: a resolver cannot redirect a connection to an IP literal."""
     address = parse_address("http://10.0.0.5:3000")
-    assert endpoints(address, ["10.6.6.6"], _TEN, _NOTHING_OWN) == (Endpoint("10.0.0.5", 3000),)
+    assert endpoints(address, ["10.6.6.6"], _HOST_NETWORKS, _NO_LISTENERS) == (Endpoint("10.0.0.5", 3000),)
 
 
 def test_authority_keeps_the_port() -> None:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
 from smartgw_hosts.http.heads import HeadLimits, MessageRefused
 
-NEXT = b"GET /next HTTP/1.1\r\n\r\n"
+NEXT_REQUEST = b"GET /next HTTP/1.1\r\n\r\n"
 Result = tuple[bytes, list[bytes], bytes] | str
 
 
@@ -25,27 +25,27 @@ def decode(pieces: Iterable[bytes], bounds: HeadLimits | None = None) -> Result:
             rest += piece
             continue
         try:
-            more, end = body.feed(piece)
+            decoded, end = body.feed(piece)
         except MessageRefused:
             return "refused"
-        payload += more
+        payload += decoded
         rest += piece[end:]
     return (payload, body.trailers, rest) if body.done else "waits"
 
 
-def cut(data: bytes, places: Iterable[int]) -> list[bytes]:
+def split_at(data: bytes, offsets: Iterable[int]) -> list[bytes]:
     """Split data at the given offsets."""
-    return [data[a:b] for a, b in itertools.pairwise((0, *places, len(data)))]
+    return [data[a:b] for a, b in itertools.pairwise((0, *offsets, len(data)))]
 
 
-def every_cut(data: bytes) -> Iterator[Sequence[int]]:
+def split_points(data: bytes) -> Iterator[Sequence[int]]:
     """Yield every two-way split, many three-way splits and a byte-by-byte split."""
-    yield from ([place] for place in range(1, len(data)))
+    yield from ([offset] for offset in range(1, len(data)))
     yield from itertools.combinations(range(max(1, len(data) - 14), len(data)), 2)
     yield range(1, len(data))
 
 
-GOOD: list[tuple[bytes, bytes, list[bytes]]] = [
+VALID_BODIES: list[tuple[bytes, bytes, list[bytes]]] = [
     (b"0\r\n\r\n", b"", []),
     (b"5\r\nhello\r\n0\r\n\r\n", b"hello", []),
     (b"05\r\nhello\r\n000\r\n\r\n", b"hello", []),
@@ -67,22 +67,22 @@ GOOD: list[tuple[bytes, bytes, list[bytes]]] = [
 ]
 
 
-@pytest.mark.parametrize(("data", "payload", "trailers"), GOOD)
-@pytest.mark.parametrize("follows", [b"", NEXT, b"\r\n", b"0\r\n\r\n"])
-def test_good_bodies(data: bytes, payload: bytes, trailers: list[bytes], follows: bytes) -> None:
+@pytest.mark.parametrize(("data", "payload", "trailers"), VALID_BODIES)
+@pytest.mark.parametrize("trailing", [b"", NEXT_REQUEST, b"\r\n", b"0\r\n\r\n"])
+def test_good_bodies(data: bytes, payload: bytes, trailers: list[bytes], trailing: bytes) -> None:
     """3.5, 3.6: the body, trailers and following bytes are intact however the input is split."""
-    expected = (payload, trailers, follows)
-    assert decode([data + follows]) == expected
-    for places in every_cut(data):
-        assert decode(cut(data + follows, places)) == expected
+    expected = (payload, trailers, trailing)
+    assert decode([data + trailing]) == expected
+    for offsets in split_points(data):
+        assert decode(split_at(data + trailing, offsets)) == expected
 
 
-@pytest.mark.parametrize("data", [data for data, _, _ in GOOD])
-def test_a_cut_body_is_not_whole(data: bytes) -> None:
+@pytest.mark.parametrize("data", [data for data, _, _ in VALID_BODIES])
+def test_truncated_body_is_incomplete(data: bytes) -> None:
     """3.6: an aborted body is never mistaken for a shorter, complete one (R22)."""
     for end in range(len(data)):
         assert decode([data[:end]]) == "waits"
-        assert decode(cut(data[:end], range(1, end))) == "waits"
+        assert decode(split_at(data[:end], range(1, end))) == "waits"
 
 
 SIZES = [
@@ -100,11 +100,11 @@ def test_broken_sizes(before: bytes, size: bytes) -> None:
     """R35: a chunk size that is not plain hexadecimal is rejected."""
     data = before + size + b"\r\nhello\r\n0\r\n\r\n"
     assert decode([data]) == "refused"
-    for places in every_cut(data):
-        assert decode(cut(data, places)) == "refused"
+    for offsets in split_points(data):
+        assert decode(split_at(data, offsets)) == "refused"
 
 
-BROKEN = [
+INVALID_BODIES = [
     b"5\nhello\r\n0\r\n\r\n",
     b"5\r\nhello\n0\r\n\r\n",
     b"5\r\nhello\r0\r\n\r\n",
@@ -116,12 +116,12 @@ BROKEN = [
     b"5\r\nhello0\r\n\r\n",
     b"5\r\nhello\r\n\r\n0\r\n\r\n",
     b"5;a\nb\r\nhello\r\n0\r\n\r\n",
-    b"0\r\nXX" + NEXT,
-    b"0\r\n\rZ" + NEXT,
-    b"0\r\n\n" + NEXT,
-    b"0\n\r\n" + NEXT,
-    b"0\r\n\r\r\n" + NEXT,
-    b"0\r\n" + NEXT,
+    b"0\r\nXX" + NEXT_REQUEST,
+    b"0\r\n\rZ" + NEXT_REQUEST,
+    b"0\r\n\n" + NEXT_REQUEST,
+    b"0\n\r\n" + NEXT_REQUEST,
+    b"0\r\n\r\r\n" + NEXT_REQUEST,
+    b"0\r\n" + NEXT_REQUEST,
     b"0\r\n folded\r\n\r\n",
     b"0\r\nX: a\r\n folded\r\n\r\n",
     b"0\r\nX: a\n\r\n\r\n",
@@ -139,48 +139,48 @@ BROKEN = [
 ]
 
 
-@pytest.mark.parametrize("data", BROKEN)
+@pytest.mark.parametrize("data", INVALID_BODIES)
 def test_broken_bodies(data: bytes) -> None:
     """R35, R36: chunks and trailers must end with CRLF and match their declared size."""
     assert decode([data]) == "refused"
-    for places in every_cut(data):
-        assert decode(cut(data, places)) == "refused"
+    for offsets in split_points(data):
+        assert decode(split_at(data, offsets)) == "refused"
 
 
 @pytest.mark.parametrize("byte", range(256))
 def test_every_byte(byte: int) -> None:
     """R36: checks all 256 byte values in sizes, extensions, and trailer names and values."""
-    sly = bytes([byte])
+    probe = bytes([byte])
     text = byte == 9 or 32 <= byte != 127
-    sizes = {b"5" + sly + b"\r\n", sly + b"5\r\n"}
-    for size in sizes if sly not in b"0123456789abcdefABCDEF;" else ():
+    sizes = {b"5" + probe + b"\r\n", probe + b"5\r\n"}
+    for size in sizes if probe not in b"0123456789abcdefABCDEF;" else ():
         assert decode([size + b"hello\r\n0\r\n\r\n"]) == "refused"
-    assert (decode([b"1;a" + sly + b"\r\na\r\n0\r\n\r\n"]) != "refused") == text
-    assert (decode([b"0\r\nX: " + sly + b"\r\n\r\n"]) != "refused") == text
+    assert (decode([b"1;a" + probe + b"\r\na\r\n0\r\n\r\n"]) != "refused") == text
+    assert (decode([b"0\r\nX: " + probe + b"\r\n\r\n"]) != "refused") == text
     token = b"!#$%&'*+-.^_`|~:0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
-    assert (decode([b"0\r\nX" + sly + b"A: 1\r\n\r\n"]) != "refused") == (sly in token)
+    assert (decode([b"0\r\nX" + probe + b"A: 1\r\n\r\n"]) != "refused") == (probe in token)
 
 
 def test_bounds() -> None:
     """3.11: header limits apply to trailers; chunk lines and extensions are also limited."""
     fits = b"0\r\nX: " + b"a" * 13 + b"\r\n\r\n"
     bounds = HeadLimits(field_line=16, fields=3)
-    for places in ([], *every_cut(fits)):
-        assert decode(cut(fits, places), bounds) == (b"", [b"X: " + b"a" * 13], b"")
-        assert decode(cut(fits.replace(b":", b"X:"), places), bounds) == "refused"
+    for offsets in ([], *split_points(fits)):
+        assert decode(split_at(fits, offsets), bounds) == (b"", [b"X: " + b"a" * 13], b"")
+        assert decode(split_at(fits.replace(b":", b"X:"), offsets), bounds) == "refused"
     assert decode([b"0\r\n" + b"X:\r\n" * 3 + b"\r\n"], bounds) != "refused"
     assert decode([b"0\r\n" + b"X:\r\n" * 4 + b"\r\n"], bounds) == "refused"
     assert decode([b"0\r\n" + b"X" * 20], bounds) == "refused"
     line, rest = b"1;" + b"a" * 1020, b"\r\na\r\n0\r\n\r\n"
-    for place in range(1010, 1030):
-        assert decode(cut(line + rest, [place])) == (b"a", [], b"")
-        assert decode(cut(line + b"a" + rest, [place])) == "refused"
+    for offset in range(1010, 1030):
+        assert decode(split_at(line + rest, [offset])) == (b"a", [], b"")
+        assert decode(split_at(line + b"a" + rest, [offset])) == "refused"
     assert decode([b"1;" + b"a" * 1100]) == "refused"
     assert decode([(line + b"\r\na\r\n") * 17 + b"0\r\n\r\n"]) == "refused"
     assert decode([(line + b"\r\na\r\n") * 16 + b"0\r\n\r\n"]) == (b"a" * 16, [], b"")
 
 
-def test_great_sizes() -> None:
+def test_large_chunk_sizes() -> None:
     """R35: a 15-digit size is tracked without buffering; sizes over 64 bits are rejected."""
     body = ChunkedBody(HeadLimits())
     assert body.feed(b"fffffffffffffff\r\nab") == (b"ab", 19)
@@ -215,13 +215,13 @@ def test_start_and_done() -> None:
 def test_after_many_tiny_chunks(after: bytes, result: Result) -> None:
     """R35: the fast path is as strict as the regular path."""
     tiny = b"1\r\na\r\n2\r\n\r\n\r\n" * 500
-    whole = decode([tiny + after])
+    unsplit = decode([tiny + after])
     if isinstance(result, tuple):
-        assert isinstance(whole, tuple)
-        assert whole == (b"a\r\n" * 500 + result[0], *result[1:])
+        assert isinstance(unsplit, tuple)
+        assert unsplit == (b"a\r\n" * 500 + result[0], *result[1:])
     else:
-        assert whole == result
-    assert whole == decode(cut(tiny + after, range(1, len(tiny + after))))
+        assert unsplit == result
+    assert unsplit == decode(split_at(tiny + after, range(1, len(tiny + after))))
 
 
 @pytest.mark.parametrize("step", [1, 2, 7, 10_000])
@@ -230,8 +230,8 @@ def test_chunks_are_counted(step: int) -> None:
     body = ChunkedBody(HeadLimits())
     assert body.chunks == 0
     data = chunk(b"a") * 100 + chunk(b"b" * 300) + last_chunk([])
-    for place in range(0, len(data), step):
-        body.feed(data[place : place + step])
+    for offset in range(0, len(data), step):
+        body.feed(data[offset : offset + step])
     assert body.done
     assert body.chunks == 102
 
@@ -243,13 +243,13 @@ TRAILERS = st.lists(st.tuples(NAMES, st.text("v \t;:,é", max_size=6)), max_size
 
 @given(PAYLOADS, TRAILERS, st.binary(max_size=10), st.lists(st.integers(1, 400), max_size=8))
 def test_round_trip(
-    payloads: list[bytes], trailers: list[tuple[str, str]], rest: bytes, places: list[int]
+    payloads: list[bytes], trailers: list[tuple[str, str]], rest: bytes, offsets: list[int]
 ) -> None:
     """3.5: bodies and trailers pass unchanged, however they are chunked and split."""
     lines = [f"{name}:{value}".encode("latin-1") for name, value in trailers]
     data = b"".join(map(chunk, payloads)) + last_chunk(lines)
-    places = sorted({place for place in places if place < len(data)})
-    assert decode(cut(data + rest, places)) == (b"".join(payloads), lines, rest)
+    offsets = sorted({offset for offset in offsets if offset < len(data)})
+    assert decode(split_at(data + rest, offsets)) == (b"".join(payloads), lines, rest)
 
 
 PARTS = st.sampled_from(
@@ -261,8 +261,8 @@ PARTS = st.sampled_from(
 
 
 @given(st.lists(PARTS, max_size=12).map(b"".join), st.sets(st.integers(1, 60), max_size=10))
-def test_cutting_changes_nothing(data: bytes, places: set[int]) -> None:
+def test_splitting_does_not_change_the_result(data: bytes, offsets: set[int]) -> None:
     """3.6: splitting does not change the result."""
-    at_once = decode([data])
-    assert decode(cut(data, sorted(place for place in places if place < len(data)))) == at_once
-    assert decode(cut(data, range(1, len(data)))) == at_once
+    unsplit = decode([data])
+    assert decode(split_at(data, sorted(offset for offset in offsets if offset < len(data)))) == unsplit
+    assert decode(split_at(data, range(1, len(data)))) == unsplit

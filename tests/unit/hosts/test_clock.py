@@ -4,7 +4,7 @@ from smartgw_hosts.protocol.challenge import Proof, Verdict, refused_as_stale
 from smartgw_hosts.registry.clock import IssueClock
 
 
-def test_a_step_changes_nothing() -> None:
+def test_clock_step_does_not_invalidate_challenges() -> None:
     """1.7: clock step does not invalidate challenges."""
     clock = IssueClock()
     assert clock.now_ms(100.0, 5000.0) == 5_000_000
@@ -12,7 +12,7 @@ def test_a_step_changes_nothing() -> None:
     assert clock.now_ms(120.0, 1420.0) == 5_020_000
 
 
-def test_a_clock_that_was_set_right() -> None:
+def test_corrected_clock_is_adopted() -> None:
     """1.7: If a host rejects the timestamp and the wall clock has moved, it is used."""
     clock = IssueClock()
     issued = clock.offset(100.0, 5000.0)
@@ -21,7 +21,7 @@ def test_a_clock_that_was_set_right() -> None:
     assert clock.now_ms(120.0, 8620.0) == 8_620_000
 
 
-def test_many_proofs_under_way_when_the_clock_was_set_right() -> None:
+def test_pending_challenges_are_retried_after_a_clock_correction() -> None:
     """1.7: pending challenges are retried after a clock correction."""
     clock = IssueClock()
     issued = clock.offset(100.0, 5000.0)
@@ -42,7 +42,7 @@ def test_a_host_that_lies() -> None:
         assert clock.now_ms(111.0, 8611.0) == 5_011_000
 
 
-def test_which_refusal_is_about_time() -> None:
+def test_only_timestamp_rejections_implicate_the_clock() -> None:
     """2.1: only timestamp rejections implicate the clock."""
     stale = Verdict(Proof.REFUSED, "status 403: issued more than 30 s from this host's clock")
     assert refused_as_stale(stale)

@@ -28,20 +28,20 @@ def key(number: int) -> PublicKey:
     return Identity.from_seed(number.to_bytes(32, "big")).public_key
 
 
-def entry(cluster_id: str, number: int, **members: Any) -> dict[str, Any]:
+def entry(cluster_id: str, number: int, **overrides: Any) -> dict[str, Any]:
     return {
         "id": cluster_id,
         "gateways": [f"https://10.0.0.{number}:8443"],
         "keys": [key(number).text],
         "state": "active",
-    } | members
+    } | overrides
 
 
-def text(*entries: Any, **members: Any) -> bytes:
-    return json.dumps({"clusters": list(entries)} | members).encode()
+def text(*entries: Any, **overrides: Any) -> bytes:
+    return json.dumps({"clusters": list(entries)} | overrides).encode()
 
 
-def refused(data: bytes, *, by_hand: bool = False) -> ListRefused:
+def parse_error(data: bytes, *, by_hand: bool = False) -> ListRefused:
     with pytest.raises(ListRefused) as caught:
         parse(data, strict=by_hand)
     assert len(str(caught.value)) < 400
@@ -49,7 +49,7 @@ def refused(data: bytes, *, by_hand: bool = False) -> ListRefused:
     return caught.value
 
 
-def test_a_list_says_all_of_each_cluster() -> None:
+def test_all_cluster_fields_are_parsed() -> None:
     """4.3: ID, gateway URLs, up to two public keys, state, switches and epoch."""
     urls = ["http://[2001:DB8::1]:80/", "http://GW.example-1"]
     found = parse(
@@ -109,7 +109,7 @@ LISTS = st.lists(st.from_regex(r"[A-Za-z0-9][A-Za-z0-9_-]{0,8}", fullmatch=True)
 
 
 @given(LISTS, st.booleans(), st.booleans(), st.randoms())
-def test_what_a_gateway_tells_is_read_back(
+def test_serialized_list_round_trips(
     ids: list[str], affinity: bool, failover: bool, random: Any
 ) -> None:
     """4.3: validators and hosts share one format, and order does not matter."""
@@ -125,7 +125,7 @@ def test_what_a_gateway_tells_is_read_back(
 
 
 @pytest.mark.parametrize(
-    ("data", "fault"),
+    ("data", "reason"),
     [
         (b"", ClusterListReason.NOT_JSON),
         (b"<html>502</html>", ClusterListReason.NOT_JSON),
@@ -165,13 +165,13 @@ def test_what_a_gateway_tells_is_read_back(
         str(value) if isinstance(value, ClusterListReason) else value[:40].decode("latin-1")
     ),
 )
-def test_a_list_is_refused_as_a_whole(data: bytes, fault: ClusterListReason) -> None:
+def test_a_list_is_refused_as_a_whole(data: bytes, reason: ClusterListReason) -> None:
     """4.3: malformed, duplicate, oversized or non-ASCII lists are refused as a whole."""
-    assert refused(data).reason is fault
+    assert parse_error(data).reason is reason
 
 
 @pytest.mark.parametrize(
-    "members",
+    "overrides",
     [
         {"id": "a.b"},
         {"id": "a*"},
@@ -213,27 +213,27 @@ def test_a_list_is_refused_as_a_whole(data: bytes, fault: ClusterListReason) -> 
     ],
     ids=str,
 )
-def test_a_malformed_cluster_refuses_the_list(members: dict[str, Any]) -> None:
+def test_a_malformed_cluster_refuses_the_list(overrides: dict[str, Any]) -> None:
     """4.3: the error gives the location, and no part of the list is applied."""
-    told = refused(text(entry("good", 1), entry("bad", 2) | members))
-    assert told.reason is ClusterListReason.MALFORMED
-    assert str(told).startswith("clusters[1]")
+    error = parse_error(text(entry("good", 1), entry("bad", 2) | overrides))
+    assert error.reason is ClusterListReason.MALFORMED
+    assert str(error).startswith("clusters[1]")
 
 
-def test_a_missing_member_refuses_the_list() -> None:
+def test_missing_field_rejects_the_list() -> None:
     """4.3: missing field rejects the list."""
     for name in ("id", "gateways", "keys", "state"):
-        less = entry("a", 1)
-        del less[name]
-        assert refused(text(less)).reason is ClusterListReason.MALFORMED
+        incomplete = entry("a", 1)
+        del incomplete[name]
+        assert parse_error(text(incomplete)).reason is ClusterListReason.MALFORMED
 
 
-def test_a_person_misspells_and_a_validator_is_later() -> None:
+def test_unknown_fields_are_rejected_only_in_files() -> None:
     """4.3: typos in a file are caught, but newer validators may add fields."""
-    told = refused(text(entry("a", 1), afinity=False), by_hand=True)
-    assert "'afinity': unknown" in str(told)
-    told = refused(text(entry("a", 1, weigth=1)), by_hand=True)
-    assert str(told).startswith("clusters[0].'weigth': unknown")
+    error = parse_error(text(entry("a", 1), afinity=False), by_hand=True)
+    assert "'afinity': unknown" in str(error)
+    error = parse_error(text(entry("a", 1, weigth=1)), by_hand=True)
+    assert str(error).startswith("clusters[0].'weigth': unknown")
     assert parse(text(entry("a", 1, region="fra"), age=3)).voters == ("a",)
 
 

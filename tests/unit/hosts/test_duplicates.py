@@ -21,7 +21,7 @@ def test_two_processes_with_one_id() -> None:
     assert list(duplicates.confirmed(MIN_OVERLAP_SECONDS + DUPLICATE_TTL)) == []
 
 
-def test_they_are_few() -> None:
+def test_duplicate_table_is_bounded() -> None:
     """Memory stays bounded, and the newest entries are kept."""
     duplicates = Duplicates()
     for now in (0.0, MIN_OVERLAP_SECONDS):

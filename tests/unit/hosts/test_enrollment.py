@@ -16,13 +16,13 @@ from smartgw_hosts.protocol.enrollment import (
 from smartgw_hosts.protocol.identity import Identity
 
 _KEY = Identity.from_seed(b"k" * 32).public_key
-_GOOD = {"id": '"h1"', "key": f'"{_KEY.text}"', "cluster": '"eu"', "apps": '["shop", "blog-*"]'}
+_VALID_ENTRY = {"id": '"h1"', "key": f'"{_KEY.text}"', "cluster": '"eu"', "apps": '["shop", "blog-*"]'}
 
 
-def _entry(**members: str | None) -> str:
+def _entry(**overrides: str | None) -> str:
     """Return a valid TOML entry with some fields overridden or omitted."""
-    written = {**_GOOD, **members}
-    lines = [f"{name} = {value}" for name, value in written.items() if value is not None]
+    fields = {**_VALID_ENTRY, **overrides}
+    lines = [f"{name} = {value}" for name, value in fields.items() if value is not None]
     return "\n".join(["[[host]]", *lines, ""])
 
 
@@ -71,7 +71,7 @@ def test_a_list_is_read() -> None:
         (_entry() + _entry(), "entry 2: id: h1 is already in entry 1; remove one"),
     ],
 )
-def test_a_fault_refuses_the_whole_list(text: str, problem: str) -> None:
+def test_one_error_rejects_the_whole_list(text: str, problem: str) -> None:
     """11.5: the error gives the location, the problem and the fix."""
     with pytest.raises(EnrollmentError) as caught:
         parse(text)
@@ -79,7 +79,7 @@ def test_a_fault_refuses_the_whole_list(text: str, problem: str) -> None:
     assert re.match(problem, caught.value.problems[0])
 
 
-def test_each_entry_at_fault_is_named() -> None:
+def test_every_invalid_entry_is_reported() -> None:
     """11.5: every invalid entry is reported."""
     with pytest.raises(EnrollmentError) as caught:
         parse(_entry(id='"-"') + _entry() + _entry(id='"h3"', key='"x"'))
@@ -120,14 +120,14 @@ def test_patterns(pattern: str, app: str, expected: bool) -> None:
 
 
 @given(st.text("ab*", max_size=8), st.text("ab", max_size=12))
-def test_patterns_mean_what_a_regular_expression_would(pattern: str, app: str) -> None:
+def test_patterns_match_like_regular_expressions(pattern: str, app: str) -> None:
     """1.4: `*` matches zero or more characters."""
     expression = ".*".join(map(re.escape, pattern.split("*")))
     expected = re.fullmatch(expression, app) is not None
     assert Enrollment("h", _KEY, "eu", (pattern,)).allows(app) is expected
 
 
-def test_a_pattern_of_many_stars_costs_nothing() -> None:
+def test_pattern_with_many_wildcards_is_fast() -> None:
     """1.8: no announced app can make matching slow."""
     enrollment = Enrollment("h", _KEY, "eu", ("*a" * 120 + "*b",))
     assert not enrollment.allows("a" * 256)
@@ -140,7 +140,7 @@ def test_exact_apps() -> None:
     assert not Enrollment("h", _KEY, "eu", ()).allows("shop")
 
 
-def test_apps_are_judged_alike_one_by_one_and_together() -> None:
+def test_bulk_matching_agrees_with_individual_matching() -> None:
     """1.4: bulk matching agrees with individual matching."""
     patterns = ("shop", "blog-*", "*-test", "a*b", "a*c", "*x*y*", "*")
     apps = (
@@ -157,18 +157,18 @@ def test_apps_are_judged_alike_one_by_one_and_together() -> None:
         "xy",
         "yx",
     )
-    for some in (patterns[:1], patterns[1:3], patterns[3:5], patterns[5:6], patterns[:6], patterns):
-        enrollment = Enrollment("h", _KEY, "eu", some)
-        alone = tuple(app for app in apps if any(_stands_for(pattern, app) for pattern in some))
-        assert enrollment.allowed(apps) == alone
-        assert tuple(filter(enrollment.allows, apps)) == alone
+    for subset in (patterns[:1], patterns[1:3], patterns[3:5], patterns[5:6], patterns[:6], patterns):
+        enrollment = Enrollment("h", _KEY, "eu", subset)
+        individually = tuple(app for app in apps if any(matches(pattern, app) for pattern in subset))
+        assert enrollment.allowed(apps) == individually
+        assert tuple(filter(enrollment.allows, apps)) == individually
 
 
-def _stands_for(pattern: str, app: str) -> bool:
+def matches(pattern: str, app: str) -> bool:
     return re.fullmatch(".*".join(map(re.escape, pattern.split("*"))), app) is not None
 
 
-def test_few_patterns_may_have_several_stars() -> None:
+def test_multi_wildcard_patterns_are_limited() -> None:
     """1.4: each one is tried against every announced app."""
     assert check_patterns(("*a*",) * MAX_MULTI_WILDCARD_PATTERNS + ("a*",) * 500)
     with pytest.raises(ValueError, match="more than one"):

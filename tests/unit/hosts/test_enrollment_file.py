@@ -31,14 +31,14 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "hosts.toml"
 
 
-def test_the_list_is_in_force_from_the_start(path: Path) -> None:
+def test_list_is_active_at_startup(path: Path) -> None:
     """1.4: trust comes from the file, not from announcements."""
     file = EnrollmentFile(path)
     assert _ids(file) == ["h1", "h2"]
     assert not file.poll()
 
 
-def test_a_change_is_in_force_when_it_has_held_still(path: Path) -> None:
+def test_change_is_applied_once_the_file_is_stable(path: Path) -> None:
     """1.4: a partially written file removes no hosts."""
     file = EnrollmentFile(path)
     path.write_text("")  # as an editor does before it writes
@@ -63,7 +63,7 @@ def test_a_file_replaced_by_one_of_the_same_size_and_time(path: Path) -> None:
     assert _ids(file) == ["h1", "h9"]
 
 
-def test_the_same_list_written_again_is_no_change(path: Path) -> None:
+def test_rewriting_the_same_list_is_not_a_change(path: Path) -> None:
     """1.4: adding a comment does not trigger reverification."""
     file = EnrollmentFile(path)
     path.write_text("# a comment\n" + _list("h1", "h2"))
@@ -71,7 +71,7 @@ def test_the_same_list_written_again_is_no_change(path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"[[host", b'[[host]]\nid = "h1"\n', b"\xff\xfe"])
-def test_a_bad_file_leaves_the_list_in_force(
+def test_invalid_file_keeps_the_previous_list(
     path: Path, content: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     """11.1: the error is logged once, with the filename and the cause."""
@@ -93,7 +93,7 @@ def test_a_bad_file_leaves_the_list_in_force(
     assert file.refused == ""
 
 
-def test_a_file_that_disappears_leaves_the_list_in_force(
+def test_deleted_file_keeps_the_previous_list(
     path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """11.1: restoring the same file is not a change."""
@@ -110,14 +110,14 @@ def test_a_file_that_disappears_leaves_the_list_in_force(
 
 
 @pytest.mark.parametrize(
-    ("content", "fault"),
+    ("content", "message"),
     [(None, "cannot be read"), ("x = 1", "'x': unknown"), ("[[host]]", "entry 1: id: missing")],
 )
-def test_a_bad_file_at_the_start_is_refused(path: Path, content: str | None, fault: str) -> None:
+def test_a_bad_file_at_the_start_is_refused(path: Path, content: str | None, message: str) -> None:
     """11.5: an invalid file is rejected at startup with the filename and the cause."""
     path.unlink()
     if content is not None:
         path.write_text(content)
     with pytest.raises(EnrollmentError) as caught:
         EnrollmentFile(path)
-    assert str(caught.value).startswith(f"{path}: {fault}")
+    assert str(caught.value).startswith(f"{path}: {message}")

@@ -35,11 +35,11 @@ def lines_of(inputs: list[Input]) -> list[bytes]:
     return lines
 
 
-def played(lines: list[bytes]) -> tuple[Pool, list[list[Action]]]:
+def replay_lines(lines: list[bytes]) -> tuple[Pool, list[list[Action]]]:
     """Replay the lines and return the pool and its non-empty action lists."""
     player = Player()
     actions = [player.play(entry) for entry in read(lines)]
-    return player.pool, [some for some in actions if some]
+    return player.pool, [batch for batch in actions if batch]
 
 
 class RecordedMachine(PoolMachine):
@@ -47,48 +47,48 @@ class RecordedMachine(PoolMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.noted: list[Input] = []
-        self.pool = RecordedPool(CLUSTER, SETTINGS, self.noted.append)
-        self.noted.append(begin_entry(self.pool, 0.0, WALL_CLOCK_START, "start"))
+        self.recorded: list[Input] = []
+        self.pool = RecordedPool(CLUSTER, SETTINGS, self.recorded.append)
+        self.recorded.append(begin_entry(self.pool, 0.0, WALL_CLOCK_START, "start"))
 
     def teardown(self) -> None:
         """1.9: A recorded stream can be replayed, from its start or from any later dump."""
         # Ticks that do nothing are left out of a recording.
         expected = [actions for _, actions in self.told if actions]
-        lines = lines_of(self.noted)
-        pool, actions = played(lines)
+        lines = lines_of(self.recorded)
+        pool, actions = replay_lines(lines)
         assert actions == expected
         assert pool.dump() == self.pool.dump()
         for start in (len(lines) // 3, len(lines) // 2):
-            middle, actions = played(lines[: start + 1])
-            so_far = len(actions)
+            middle, actions = replay_lines(lines[: start + 1])
+            replayed_count = len(actions)
             begin = begin_entry(middle, 0.0, WALL_CLOCK_START, "full")
-            pool, actions = played(lines_of([begin, *self.noted[start + 1 :]]))
-            assert actions == expected[so_far:]
+            pool, actions = replay_lines(lines_of([begin, *self.recorded[start + 1 :]]))
+            assert actions == expected[replayed_count:]
             assert pool.records() == self.pool.records()
             assert pool.dump() == self.pool.dump()
             assert pool._unenrolled_bytes == self.pool._unenrolled_bytes
 
 
 RecordedMachine.TestCase.settings = settings(stateful_step_count=40)
-TestTape = RecordedMachine.TestCase
+TestRecording = RecordedMachine.TestCase
 
 
-class Recorded(PoolDriver):
+class RecordedPlaybook(PoolDriver):
     """A playbook whose pool is recorded."""
 
     def __init__(self, *enrollments: Enrollment) -> None:
         super().__init__()
-        self.noted: list[Input] = []
-        self.pool = RecordedPool(CLUSTER, None, self.noted.append)
-        self.noted.append(begin_entry(self.pool, 0.0, WALL_CLOCK_START, "start"))
+        self.recorded: list[Input] = []
+        self.pool = RecordedPool(CLUSTER, None, self.recorded.append)
+        self.recorded.append(begin_entry(self.pool, 0.0, WALL_CLOCK_START, "start"))
         self.pool.enroll(enrollments, 0.0, WALL_CLOCK_START)
 
 
 @pytest.fixture
 def lines() -> list[bytes]:
     """A recording with every kind of input."""
-    play = Recorded(
+    play = RecordedPlaybook(
         enrollment(apps=("shop", "blög*"), expires=WALL_CLOCK_START + 500), enrollment("h2")
     )
     first, second = SimulatedHost(apps=("shop", "blög\u2028s", "no")), SimulatedHost("h2")
@@ -104,9 +104,9 @@ def lines() -> list[bytes]:
     play.publish(replace(first, sequence=50), MessageKind.LEAVE, 21.0)
     play.publish(SimulatedHost("stranger"), MessageKind.HEARTBEAT, 21.0)
     play.tick(22.0)
-    kinds = {entry[0] for entry in play.noted}
+    kinds = {entry[0] for entry in play.recorded}
     assert len(kinds) == 11, kinds
-    return lines_of(play.noted)
+    return lines_of(play.recorded)
 
 
 def test_every_line_is_json(lines: list[bytes]) -> None:
@@ -118,7 +118,7 @@ def test_every_line_is_json(lines: list[bytes]) -> None:
     assert entries[-1].wall == WALL_CLOCK_START + 22.0
 
 
-def test_a_message_is_kept_as_it_came(lines: list[bytes]) -> None:
+def test_message_is_recorded_verbatim(lines: list[bytes]) -> None:
     """1.9: Raw messages and subjects are recorded so signatures can be verified."""
     (message, *_) = (entry for entry in read(lines) if entry.kind == "message")
     _, _, _, subject, payload = message.input
@@ -127,15 +127,15 @@ def test_a_message_is_kept_as_it_came(lines: list[bytes]) -> None:
     assert '"blög' in payload
 
 
-def test_a_cut_last_line(lines: list[bytes]) -> None:
+def test_truncated_last_line(lines: list[bytes]) -> None:
     """1.9: A recording that ends mid-line is replayed up to that line."""
-    whole = list(read(lines))
-    assert list(read([*lines[:-1], lines[-1][:-1]])) == whole[:-1]
-    assert list(read([*lines[:-1], lines[-1][:10]])) == whole[:-1]
+    complete = list(read(lines))
+    assert list(read([*lines[:-1], lines[-1][:-1]])) == complete[:-1]
+    assert list(read([*lines[:-1], lines[-1][:10]])) == complete[:-1]
     assert list(read([])) == []
 
 
-def test_any_altered_byte_is_told(lines: list[bytes]) -> None:
+def test_any_altered_byte_is_detected(lines: list[bytes]) -> None:
     """1.9: An altered recording is rejected with the line number."""
     for number, line in enumerate(lines[1:], 2):
         for index in range(0, len(line) - 1, 7):
@@ -147,7 +147,7 @@ def test_any_altered_byte_is_told(lines: list[bytes]) -> None:
                 list(read([*lines[: number - 1], bytes(altered), *lines[number:]]))
 
 
-def test_missing_and_moved_lines_are_told(lines: list[bytes]) -> None:
+def test_missing_and_reordered_lines_are_detected(lines: list[bytes]) -> None:
     """1.9: missing and reordered lines are detected."""
     with pytest.raises(InvalidRecording, match="line 4: "):
         list(read([*lines[:3], *lines[4:]]))
@@ -161,12 +161,12 @@ def test_missing_and_moved_lines_are_told(lines: list[bytes]) -> None:
         list(read([b"[" * 100_000 + b"\n"]))
 
 
-def test_of_another_version(lines: list[bytes]) -> None:
+def test_recording_from_another_version_is_rejected(lines: list[bytes]) -> None:
     """1.9: recording from another version is rejected."""
     begin = list(begin_entry(Pool(CLUSTER), 0.0, WALL_CLOCK_START, "start"))
     begin[3] = FORMAT + 1
     with pytest.raises(InvalidRecording, match="but this version reads format"):
-        played(lines_of([tuple(begin)]))
+        replay_lines(lines_of([tuple(begin)]))
     with pytest.raises(InvalidRecording, match="cannot be replayed"):
         Player().play(RecordedInput(7, WALL_CLOCK_START, ("dance", 1.0)))
     with pytest.raises(InvalidRecording, match="line 1: cannot be replayed"):
@@ -179,9 +179,9 @@ def test_of_another_version(lines: list[bytes]) -> None:
         )
 
 
-def test_a_later_beginning_replaces_all(lines: list[bytes]) -> None:
+def test_later_snapshot_replaces_the_state(lines: list[bytes]) -> None:
     """1.9: A restarted gateway starts over in the same recording."""
-    fresh = Recorded(enrollment("h9"))
+    fresh = RecordedPlaybook(enrollment("h9"))
     fresh.publish(SimulatedHost("h9"), MessageKind.ANNOUNCE)
-    pool, _ = played([*lines, *lines_of(fresh.noted)])
+    pool, _ = replay_lines([*lines, *lines_of(fresh.recorded)])
     assert [record.host_id for record in pool.records()] == ["h9"]

@@ -60,14 +60,14 @@ def test_ids_sort_as_their_bytes_do(ids: list[str]) -> None:
     assert encoded == sorted({text.encode() for text in ids})
 
 
-def test_the_epoch_is_of_the_ids() -> None:
+def test_epoch_is_a_hash_of_the_ids() -> None:
     """4.3: the epoch is the first 16 hex digits of sha256 over the sorted ids joined by `\\n`."""
     assert epoch(["b", "a"]) == hashlib.sha256(b"a\nb").hexdigest()[:16]
     assert epoch([]) == "e3b0c44298fc1c14"
     assert epoch(["a", "b"]) != epoch(["a", "b", "c"])
 
 
-def test_what_has_no_owner_is_said() -> None:
+def test_undefined_owner_is_an_error() -> None:
     """4.1: there is no owner without clusters or for invalid UTF-8."""
     with pytest.raises(ValueError, match="without any clusters"):
         owner("shop", [])

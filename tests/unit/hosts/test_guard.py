@@ -21,13 +21,13 @@ from smartgw_hosts.ownership.clusters import ClusterList, owner, parse
 from smartgw_hosts.protocol.identity import Identity
 
 IDS = ("c1", "c2", "c3")
-OURS, THEIRS = (
-    next(app for app in (f"app-{n}" for n in range(100)) if (owner(app, IDS) == "c1") == ours)
-    for ours in (True, False)
+LOCAL_APP, REMOTE_APP = (
+    next(app for app in (f"app-{n}" for n in range(100)) if (owner(app, IDS) == "c1") == is_local)
+    for is_local in (True, False)
 )
 
 
-def listed(*ids: str, affinity: bool = True, gone: tuple[str, ...] = ()) -> ClusterList:
+def cluster_list(*ids: str, affinity: bool = True, gone: tuple[str, ...] = ()) -> ClusterList:
     """Build a list of the given clusters, marking those in `gone` as gone."""
     clusters = [
         {
@@ -41,7 +41,7 @@ def listed(*ids: str, affinity: bool = True, gone: tuple[str, ...] = ()) -> Clus
     return parse(json.dumps({"affinity": affinity, "clusters": clusters}).encode())
 
 
-def guarding(clusters: ClusterList | None = None, age: float = 0.0) -> Guard:
+def make_guard(clusters: ClusterList | None = None, age: float = 0.0) -> Guard:
     """Return a guard for a host in c1 that received its list at second 100."""
     guard = Guard("c1")
     if clusters is not None:
@@ -49,20 +49,20 @@ def guarding(clusters: ClusterList | None = None, age: float = 0.0) -> Guard:
     return guard
 
 
-def test_our_own_write() -> None:
+def test_owner_accepts_the_write() -> None:
     """4.8: owner accepts the write."""
-    guard = guarding(listed(*IDS))
-    assert guard.check(OURS, 100.0) is Accept.SURE
-    assert guard.owner_of(OURS, 100.0) == "c1"
+    guard = make_guard(cluster_list(*IDS))
+    assert guard.check(LOCAL_APP, 100.0) is Accept.SURE
+    assert guard.owner_of(LOCAL_APP, 100.0) == "c1"
 
 
 def test_a_write_for_another_cluster() -> None:
     """4.8: a non-owner returns 421 with the owner and epoch, marked as an SDK response."""
-    clusters = listed(*IDS)
-    guard = guarding(clusters)
-    refused = guard.check(THEIRS, 100.0)
+    clusters = cluster_list(*IDS)
+    guard = make_guard(clusters)
+    refused = guard.check(REMOTE_APP, 100.0)
     assert isinstance(refused, NotOwner)
-    assert (refused.owner, refused.epoch) == (owner(THEIRS, IDS), clusters.epoch)
+    assert (refused.owner, refused.epoch) == (owner(REMOTE_APP, IDS), clusters.epoch)
     assert refused.header == (
         b"x-smartgw-owner",
         f"{refused.owner}; epoch={refused.epoch}".encode(),
@@ -74,90 +74,90 @@ def test_a_write_for_another_cluster() -> None:
 
 
 @given(st.text(min_size=1, max_size=30), st.integers(1, 7), st.integers(0, 6))
-def test_any_app(app: str, count: int, place: int) -> None:
+def test_any_app(app: str, count: int, index: int) -> None:
     """4.1, 4.8: a host rejects exactly the apps that the formula assigns to another cluster."""
     ids = [f"c{n}" for n in range(count)]
-    own = ids[place % count]
-    guard = Guard(own)
-    guard.update(listed(*ids), 0.0)
-    judged = guard.check(app, 0.0)
-    assert (judged is Accept.SURE) == (owner(app, ids) == own)
+    own_cluster = ids[index % count]
+    guard = Guard(own_cluster)
+    guard.update(cluster_list(*ids), 0.0)
+    decision = guard.check(app, 0.0)
+    assert (decision is Accept.SURE) == (owner(app, ids) == own_cluster)
 
 
 def test_without_a_list() -> None:
     """4.8: a host without a list accepts the write and flags it."""
-    guard = guarding()
-    assert guard.check(THEIRS, 100.0) is Accept.UNSURE
-    assert guard.owner_of(THEIRS, 100.0) is None
+    guard = make_guard()
+    assert guard.check(REMOTE_APP, 100.0) is Accept.UNSURE
+    assert guard.owner_of(REMOTE_APP, 100.0) is None
     assert guard.counters == {"refused": 0, "unsure": 1}
 
 
 def test_without_affinity() -> None:
     """4.2, 4.8: where the directory switches affinity off, every cluster may write."""
-    assert guarding(listed(*IDS, affinity=False)).check(THEIRS, 100.0) is Accept.SURE
+    assert make_guard(cluster_list(*IDS, affinity=False)).check(REMOTE_APP, 100.0) is Accept.SURE
 
 
 def test_an_empty_list() -> None:
     """4.4: with no active clusters in the list, the owner is immediately unknown."""
-    for clusters in (ClusterList(()), listed("c2", gone=("c2",))):
-        guard = guarding(listed(*IDS))
+    for clusters in (ClusterList(()), cluster_list("c2", gone=("c2",))):
+        guard = make_guard(cluster_list(*IDS))
         guard.update(clusters, 101.0)
-        assert guard.check(THEIRS, 101.0) is Accept.UNSURE
+        assert guard.check(REMOTE_APP, 101.0) is Accept.UNSURE
 
 
 def test_a_cluster_that_is_gone_or_not_listed() -> None:
     """4.1, 4.8: hosts of such a cluster own no apps."""
-    for clusters in (listed("c1", "c2", gone=("c1",)), listed("c2")):
-        judged = guarding(clusters).check(OURS, 100.0)
-        assert isinstance(judged, NotOwner)
-        assert judged.owner == "c2"
+    for clusters in (cluster_list("c1", "c2", gone=("c1",)), cluster_list("c2")):
+        decision = make_guard(clusters).check(LOCAL_APP, 100.0)
+        assert isinstance(decision, NotOwner)
+        assert decision.owner == "c2"
 
 
 def test_grace() -> None:
     """4.4: if no gateway is reachable, the last list is used for 30 s; then writes are flagged."""
-    guard = guarding(listed(*IDS))
-    assert isinstance(guard.check(THEIRS, 1e6), NotOwner)
+    guard = make_guard(cluster_list(*IDS))
+    assert isinstance(guard.check(REMOTE_APP, 1e6), NotOwner)
     guard.start_grace_period()
-    assert isinstance(guard.check(THEIRS, 100.0 + LIST_GRACE_SECONDS - 0.1), NotOwner)
-    assert guard.check(THEIRS, 100.0 + LIST_GRACE_SECONDS) is Accept.UNSURE
-    assert guard.owner_of(THEIRS, 100.0 + LIST_GRACE_SECONDS) is None
-    guard.update(listed(*IDS), 200.0)
-    assert isinstance(guard.check(THEIRS, 200.0), NotOwner)
+    assert isinstance(guard.check(REMOTE_APP, 100.0 + LIST_GRACE_SECONDS - 0.1), NotOwner)
+    assert guard.check(REMOTE_APP, 100.0 + LIST_GRACE_SECONDS) is Accept.UNSURE
+    assert guard.owner_of(REMOTE_APP, 100.0 + LIST_GRACE_SECONDS) is None
+    guard.update(cluster_list(*IDS), 200.0)
+    assert isinstance(guard.check(REMOTE_APP, 200.0), NotOwner)
 
 
 def test_grace_counts_from_the_origin() -> None:
     """4.4: the grace period is shared with the gateway rather than restarted."""
-    guard = guarding(listed(*IDS), age=20.0)
+    guard = make_guard(cluster_list(*IDS), age=20.0)
     guard.start_grace_period()
-    assert isinstance(guard.check(THEIRS, 109.9), NotOwner)
-    assert guard.check(THEIRS, 110.0) is Accept.UNSURE
+    assert isinstance(guard.check(REMOTE_APP, 109.9), NotOwner)
+    assert guard.check(REMOTE_APP, 110.0) is Accept.UNSURE
 
 
-def test_as_unsure_as_our_gateway() -> None:
+def test_host_follows_the_gateways_fallback() -> None:
     """4.4, 4.8: hosts accept writes once the gateway serves locally."""
-    guard = guarding(listed(*IDS))
+    guard = make_guard(cluster_list(*IDS))
     guard.clear()
-    assert guard.check(THEIRS, 100.0) is Accept.UNSURE
+    assert guard.check(REMOTE_APP, 100.0) is Accept.UNSURE
 
 
 def test_the_only_cluster() -> None:
     """4.3: without a directory there are no other clusters, and nothing is flagged."""
-    guard = guarding(listed(*IDS))
+    guard = make_guard(cluster_list(*IDS))
     guard.set_standalone()
-    assert guard.check(THEIRS, 100.0) is Accept.SURE
-    assert guard.owner_of(THEIRS, 100.0) == "c1"
-    guard.update(listed(*IDS), 101.0)
-    assert isinstance(guard.check(THEIRS, 101.0), NotOwner)
+    assert guard.check(REMOTE_APP, 100.0) is Accept.SURE
+    assert guard.owner_of(REMOTE_APP, 100.0) == "c1"
+    guard.update(cluster_list(*IDS), 101.0)
+    assert isinstance(guard.check(REMOTE_APP, 101.0), NotOwner)
     guard.set_standalone()
     guard.clear()
-    assert guard.check(THEIRS, 102.0) is Accept.UNSURE
+    assert guard.check(REMOTE_APP, 102.0) is Accept.UNSURE
 
 
-def test_an_app_that_is_none() -> None:
+def test_invalid_app_id_has_no_owner() -> None:
     """4.8: invalid app ID has no owner."""
     with pytest.raises(ValueError, match="app id"):
-        guarding(listed(*IDS)).owner_of("", 100.0)
-    assert guarding(listed(*IDS)).check(None, 100.0) is Accept.UNSURE
+        make_guard(cluster_list(*IDS)).owner_of("", 100.0)
+    assert make_guard(cluster_list(*IDS)).check(None, 100.0) is Accept.UNSURE
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "PATCH", "DELETE", "MKCOL", "get", "TRACE"])
@@ -174,7 +174,7 @@ HOST = (b"host", b"Shop.smart-app.example:8080")
 
 
 @pytest.mark.parametrize(
-    ("fields", "apps", "app"),
+    ("headers", "apps", "app"),
     [
         ([HOST], ["shop", "blog"], "shop"),
         ([HOST], ["blog"], "blog"),
@@ -191,10 +191,10 @@ HOST = (b"host", b"Shop.smart-app.example:8080")
     ],
 )
 def test_app_of_a_request(
-    fields: list[tuple[bytes, bytes]], apps: list[str], app: str | None
+    headers: list[tuple[bytes, bytes]], apps: list[str], app: str | None
 ) -> None:
     """4.8: the app comes from the gateway's header, the only local app or the hostname."""
-    assert app_for_request(fields, apps) == app
+    assert app_for_request(headers, apps) == app
 
 
 @given(st.text(st.characters(exclude_categories=("Cc", "Cs")), min_size=1, max_size=60))

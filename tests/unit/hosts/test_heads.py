@@ -129,7 +129,7 @@ def test_other_versions(version: bytes, status: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("method", "target", "sent_on", "authority"),
+    ("method", "target", "forwarded", "authority"),
     [
         (b"GET", b"http://b.example/p?q", b"/p?q", b"b.example"),
         (b"GET", b"http://b.example", b"/", b"b.example"),
@@ -150,10 +150,10 @@ def test_other_versions(version: bytes, status: int) -> None:
         (b"CONNECT", b"b.example:443", b"b.example:443", b"b.example:443"),
     ],
 )
-def test_absolute_form(method: bytes, target: bytes, sent_on: bytes, authority: bytes) -> None:
+def test_absolute_form(method: bytes, target: bytes, forwarded: bytes, authority: bytes) -> None:
     """3.2: an absolute-form target overrides and replaces the Host header."""
     request = parse(method + b" " + target + b" HTTP/1.1", b"X-A: 1", HOST, b"X-B: 2")
-    assert (request.target, request.authority) == (sent_on, authority)
+    assert (request.target, request.authority) == (forwarded, authority)
     assert request.lines == [b"X-A: 1", b"Host: " + authority, b"X-B: 2"]
 
 
@@ -240,7 +240,7 @@ def test_http10_host() -> None:
     request = parse(b"GET http://b/ HTTP/1.0", b"X-A: 1", b"X-Mark: 1")
     assert request.authority == b"b"
     assert request.lines == [b"Host: b", b"X-A: 1", b"X-Mark: 1"]
-    assert [request.lines[place] for place in request.marked] == [b"X-Mark: 1"]
+    assert [request.lines[index] for index in request.marked] == [b"X-Mark: 1"]
 
 
 # ---- header lines ----
@@ -249,23 +249,23 @@ def test_http10_host() -> None:
 @pytest.mark.parametrize("byte", range(256))
 def test_every_byte(byte: int) -> None:
     """R36: a name is a token, a value has no control character; each of 256 bytes is tried."""
-    sly = bytes([byte])
-    in_name = rejection_status(REQUEST_LINE, HOST, b"X" + sly + b"A: 1")
-    assert in_name == (0 if sly in TCHAR or sly == b":" else 400)
-    in_value = rejection_status(REQUEST_LINE, HOST, b"X-A: 1" + sly + b"2")
+    probe = bytes([byte])
+    in_name = rejection_status(REQUEST_LINE, HOST, b"X" + probe + b"A: 1")
+    assert in_name == (0 if probe in TCHAR or probe == b":" else 400)
+    in_value = rejection_status(REQUEST_LINE, HOST, b"X-A: 1" + probe + b"2")
     assert in_value == (0 if byte == 9 or 32 <= byte != 127 else 400)
-    assert (sly in LINE_BYTES) == (in_value == 0)
+    assert (probe in LINE_BYTES) == (in_value == 0)
 
 
 @pytest.mark.parametrize(
     "line",
     [b"NoColon", b": v", b" X: folded", b"\tX: folded", b"X : 1", b"X\t: 1", b"X Y: 1", b"(X): 1"],
 )
-@pytest.mark.parametrize("place", [0, 1, 2])
-def test_broken_field_lines(line: bytes, place: int) -> None:
+@pytest.mark.parametrize("index", [0, 1, 2])
+def test_malformed_header_lines(line: bytes, index: int) -> None:
     """R36: a space before the colon, a missing colon or name, or folding gets a 400."""
     lines = [HOST, b"X-A: 1"]
-    lines.insert(place, line)
+    lines.insert(index, line)
     assert rejection_status(REQUEST_LINE, *lines) == 400
 
 
@@ -296,7 +296,7 @@ def test_kinds() -> None:
     assert request.marked == [1, 2, 4]
 
 
-def test_names_stay_few() -> None:
+def test_name_cache_is_bounded() -> None:
     """3.11: made-up names use bounded memory, and long names are not cached."""
     names = HeaderClassifier(header_kind, max_entries=10)
     for number in range(1000):
@@ -309,7 +309,7 @@ def test_names_stay_few() -> None:
     assert b"X Y" not in names.kinds
 
 
-def test_lines_stay_few_and_only_valid_ones_are_known() -> None:
+def test_line_cache_is_bounded_and_holds_only_valid_lines() -> None:
     """3.11: malformed lines are rejected every time."""
     names = HeaderClassifier(header_kind, max_entries=10)
     for number in range(1000):
@@ -351,7 +351,7 @@ def test_bounds() -> None:
 # ---- incomplete heads ----
 
 
-BEGINNINGS = [
+INVALID_PREFIXES = [
     (b"GET / HTTP/1.1\n", 400),
     (b"GET / HTTP/1.1\r\r", 400),
     (b"GET / HTTP/1.1\r\nHost: a\n", 400),
@@ -369,7 +369,7 @@ BEGINNINGS = [
 ]
 
 
-@pytest.mark.parametrize(("data", "status"), BEGINNINGS)
+@pytest.mark.parametrize(("data", "status"), INVALID_PREFIXES)
 def test_refused_at_once(data: bytes, status: int) -> None:
     """3.11: a prefix that can never become valid is rejected without waiting for the timeout."""
     with pytest.raises(MessageRefused) as refusal:
@@ -378,27 +378,27 @@ def test_refused_at_once(data: bytes, status: int) -> None:
     check_partial(data[:1], HeadLimits()) if data[:1] == b"G" else None
 
 
-def test_every_beginning_of_a_good_head() -> None:
+def test_every_prefix_of_a_valid_head_is_accepted() -> None:
     """3.5: every prefix of a valid head is accepted."""
     target = b"/" + b"a" * 19
     head = b"POST " + target + b" HTTP/1.1\r\nHost: a\r\nX-A: 1\r\nContent-Length: 3"
     bounds = HeadLimits(head=len(head), fields=3, field_line=17, target=len(target))
     assert parse_request(head, HeaderClassifier(header_kind), bounds).length == 3
-    whole = head + b"\r\n\r\n"
-    for end in range(len(whole)):
-        check_partial(whole[:end], bounds)
+    complete = head + b"\r\n\r\n"
+    for end in range(len(complete)):
+        check_partial(complete[:end], bounds)
     with pytest.raises(MessageRefused):
-        check_partial(whole[:-1] + b"x", HeadLimits(head=len(head) - 1))
+        check_partial(complete[:-1] + b"x", HeadLimits(head=len(head) - 1))
 
 
-SLY = st.sampled_from(
+TRICKY_BYTES = st.sampled_from(
     [b"\r\n", b"\r", b"\n", b" ", b"\t", b":", b"\0", b"Host: a", REQUEST_LINE, b"\xff"]
 )
-HEADS = st.lists(SLY | st.binary(max_size=6), max_size=12).map(b"".join)
+HEADS = st.lists(TRICKY_BYTES | st.binary(max_size=6), max_size=12).map(b"".join)
 
 
 @given(HEADS, st.integers(0, 200))
-def test_nothing_but_refusals(head: bytes, cut: int) -> None:
+def test_parser_never_crashes(head: bytes, cut: int) -> None:
     """3.5: any input is parsed or rejected with a valid status."""
     for call in (
         lambda: parse_request(head, HeaderClassifier(header_kind), HeadLimits()),
@@ -413,7 +413,7 @@ def test_nothing_but_refusals(head: bytes, cut: int) -> None:
 
 
 @given(HEADS)
-def test_partial_is_no_stricter(head: bytes) -> None:
+def test_partial_parsing_is_no_stricter_than_full_parsing(head: bytes) -> None:
     """3.5: a head whose prefix is rejected is also rejected when complete."""
     try:
         parse_request(head, HeaderClassifier(header_kind), HeadLimits())
@@ -448,25 +448,25 @@ LINES = st.sampled_from(
 
 
 @given(st.lists(st.tuples(LINES, FIRST, FIELDS), min_size=2, max_size=6))
-def test_a_head_is_read_alike_however_often_its_fields_came(
+def test_header_cache_does_not_affect_parsing(
     heads: list[tuple[bytes, bytes, list[bytes]]],
 ) -> None:
     """3.5: header cache does not affect parsing."""
     names = HeaderClassifier(header_kind)
     for line, first, fields in heads + heads[:1] * 2:
         head = b"\r\n".join([line, first, *fields])
-        read = []
+        results = []
         for known in (names, HeaderClassifier(header_kind)):
             try:
                 request = parse_request(head, known, HeadLimits())
-                read.append(tuple(getattr(request, name) for name in request.__slots__))
+                results.append(tuple(getattr(request, name) for name in request.__slots__))
             except MessageRefused as refusal:
-                read.append((refusal.status, refusal.reason))
-        assert read[0] == read[1]
+                results.append((refusal.status, refusal.reason))
+        assert results[0] == results[1]
 
 
 @pytest.mark.parametrize("head", [b"Host: a\r\nX-A: 1", b"X-A: 1\r\nHost: a"])
-def test_fields_that_come_again_are_not_read_again(head: bytes) -> None:
+def test_repeated_headers_are_not_parsed_again(head: bytes) -> None:
     """3.5: this holds wherever Host appears; Node.js and wrk may send it last."""
     names = HeaderClassifier(header_kind)
     first = parse_request(b"GET /1 HTTP/1.1\r\n" + head, names, HeadLimits())
@@ -483,7 +483,7 @@ def test_fields_that_come_again_are_not_read_again(head: bytes) -> None:
         (b"Host: a\r\nX-A: 1", b"X-A: 1"),
     ],
 )
-def test_known_fields_need_exactly_one_host(valid: bytes, other: bytes) -> None:
+def test_cached_headers_need_exactly_one_host(valid: bytes, other: bytes) -> None:
     """3.5, RFC 9112 3.2: a cache hit must not skip the Host count check."""
     names = HeaderClassifier(header_kind)
     parse_request(b"GET / HTTP/1.1\r\n" + valid, names, HeadLimits())

@@ -60,7 +60,7 @@ def test_broken_status_lines(line: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "lines", "length", "keeps"),
+    ("line", "lines", "length", "keep_alive"),
     [
         (OK, [b"Content-Length: 5"], 5, True),
         (OK, [b"content-length:\t5 "], 5, True),
@@ -86,10 +86,10 @@ def test_broken_status_lines(line: bytes) -> None:
         (b"HTTP/1.1 103 Early Hints", [b"Link: </a>"], 0, True),
     ],
 )
-def test_framing(line: bytes, lines: list[bytes], length: int, keeps: bool) -> None:
+def test_framing(line: bytes, lines: list[bytes], length: int, keep_alive: bool) -> None:
     """3.6: framing follows RFC 9112 6.3, and a connection with doubtful framing is not reused."""
     head = parse_response_lines(line, *lines)
-    assert (head.length, head.keep_alive) == (length, keeps)
+    assert (head.length, head.keep_alive) == (length, keep_alive)
 
 
 @pytest.mark.parametrize("line", [b"Content-Length: 5", b"Transfer-Encoding: chunked", b"X: 1"])
@@ -130,7 +130,7 @@ def test_head_has_no_body(line: bytes) -> None:
 )
 @pytest.mark.parametrize("method", [b"GET", b"HEAD"])
 @pytest.mark.parametrize("line", [OK, b"HTTP/1.1 304 Not Modified", b"HTTP/1.1 103 x"])
-def test_broken_answers(line: bytes, method: bytes, lines: tuple[bytes, ...]) -> None:
+def test_malformed_responses(line: bytes, method: bytes, lines: tuple[bytes, ...]) -> None:
     """R41: an ambiguous length, coding or header line results in a specific 502."""
     assert is_response_rejected(line, *lines, method=method)
     assert is_response_rejected(line, b"X-A: 1", *lines, method=method)
@@ -145,7 +145,7 @@ def test_broken_answers(line: bytes, method: bytes, lines: tuple[bytes, ...]) ->
         ((b"X: a", b" Content-Length: 5"), [b"X: a Content-Length: 5"]),
     ],
 )
-def test_what_a_proxy_has_to_mend(lines: tuple[bytes, ...], passed: list[bytes]) -> None:
+def test_repairable_headers_are_normalized(lines: tuple[bytes, ...], passed: list[bytes]) -> None:
     """3.6: spaces before colons are removed and folds joined (RFC 9112 5.1, 5.2)."""
     assert parse_response_lines(OK, *lines).lines == passed
 
@@ -163,7 +163,7 @@ def test_what_a_proxy_has_to_mend(lines: tuple[bytes, ...], passed: list[bytes])
         (b"Content-Length: 5, 5", "Content-Length is not a number of at most 18 digits"),
     ],
 )
-def test_a_faulty_field_is_named(line: bytes, reason: str) -> None:
+def test_error_names_the_invalid_header(line: bytes, reason: str) -> None:
     """3.6: error names the invalid header."""
     with pytest.raises(MessageRefused) as refused:
         parse_response_lines(OK, b"X-A: 1", line)
@@ -173,7 +173,7 @@ def test_a_faulty_field_is_named(line: bytes, reason: str) -> None:
 
 @pytest.mark.parametrize("status", [b"100", b"102", b"103", b"105", b"199", b"101"])
 @pytest.mark.parametrize("line", [b"Content-Length: 6", b"Transfer-Encoding: chunked"])
-def test_interim_answers_with_a_body(status: bytes, line: bytes) -> None:
+def test_interim_response_with_a_body(status: bytes, line: bytes) -> None:
     """3.6: the framing is ambiguous, because llhttp would read a body."""
     assert is_response_rejected(b"HTTP/1.1 " + status + b" x", line)
     assert not is_response_rejected(b"HTTP/1.1 " + status + b" x", b"Content-Length: 0")
@@ -206,7 +206,7 @@ def test_lines() -> None:
         *(b"X-Mark: 1", b"Set-Cookie: a", b"X-Mark: 2", b"Set-Cookie: b", b"Via: 1.1 v"),
         *(b"Content-Length: 1", b"X-MARK: 4"),
     ]
-    assert [head.lines[place][:6].lower() for place in head.marked] == [b"x-mark"] * 3
+    assert [head.lines[index][:6].lower() for index in head.marked] == [b"x-mark"] * 3
     assert head.captured == {CAPTURED: b"r"}
     assert head.upgrade == ()
 
@@ -215,21 +215,21 @@ MIX = st.lists(st.sampled_from([b"X-Mark: 1", b"X-A: 1", b"X-B: 2", b"X-Read: 1"
 
 
 @given(MIX, MIX, st.sampled_from([b"", b"x-a", b"x-mark", b"x-b, content-length"]))
-def test_no_length_where_there_is_no_body(
-    before: list[bytes], behind: list[bytes], options: bytes
+def test_bodiless_responses_have_no_content_length(
+    before: list[bytes], after: list[bytes], options: bytes
 ) -> None:
     """3.5 (RFC 9110 8.6): Content-Length is removed from 1xx and 204, and header indexes stay
     correct.
     """
     length = b"Content-Length: 0"
     head = parse_response_lines(
-        b"HTTP/1.1 204 x", *before, length, *behind, b"Connection: " + options
+        b"HTTP/1.1 204 x", *before, length, *after, b"Connection: " + options
     )
     named = {option.strip() for option in options.split(b",")}
-    kept = [line for line in before + behind if line[:6] != b"X-Read"]
-    kept = [line for line in kept if line.partition(b":")[0].lower() not in named]
-    assert head.lines == kept
-    assert head.marked == [place for place, line in enumerate(kept) if line == b"X-Mark: 1"]
+    remaining = [line for line in before + after if line[:6] != b"X-Read"]
+    remaining = [line for line in remaining if line.partition(b":")[0].lower() not in named]
+    assert head.lines == remaining
+    assert head.marked == [index for index, line in enumerate(remaining) if line == b"X-Mark: 1"]
 
 
 @pytest.mark.parametrize(
@@ -250,10 +250,10 @@ def test_upgrade(line: bytes, lines: list[bytes], upgrade: tuple[bytes, ...]) ->
 @pytest.mark.parametrize("byte", range(256))
 def test_every_byte(byte: int) -> None:
     """3.6: all 256 byte values are tried; names are tokens and control characters never pass."""
-    sly = bytes([byte])
-    assert is_response_rejected(OK, b"X" + sly + b"A: 1") != (sly in TCHAR or sly == b":")
-    assert is_response_rejected(OK, b"X: " + sly) != (byte == 9 or 32 <= byte != 127)
-    assert is_response_rejected(OK + sly) != (byte == 9 or 32 <= byte != 127)
+    probe = bytes([byte])
+    assert is_response_rejected(OK, b"X" + probe + b"A: 1") != (probe in TCHAR or probe == b":")
+    assert is_response_rejected(OK, b"X: " + probe) != (byte == 9 or 32 <= byte != 127)
+    assert is_response_rejected(OK + probe) != (byte == 9 or 32 <= byte != 127)
 
 
 def test_bounds() -> None:
@@ -265,11 +265,11 @@ def test_bounds() -> None:
     assert is_response_rejected(OK, *[b"X: " + b"a" * 16_000] * 3)
 
 
-SLY = st.sampled_from([b"\r\n", b"\r", b"\n", b" ", b":", b"\0", b"HTTP/1.1 ", b"200", b"\xff"])
+TRICKY_BYTES = st.sampled_from([b"\r\n", b"\r", b"\n", b" ", b":", b"\0", b"HTTP/1.1 ", b"200", b"\xff"])
 
 
-@given(st.lists(SLY | st.binary(max_size=6), max_size=12).map(b"".join))
-def test_nothing_but_refusals(head: bytes) -> None:
+@given(st.lists(TRICKY_BYTES | st.binary(max_size=6), max_size=12).map(b"".join))
+def test_parser_never_crashes(head: bytes) -> None:
     """3.6: any response is parsed with a valid status or rejected."""
     status = 100
     with contextlib.suppress(MessageRefused):
@@ -296,25 +296,25 @@ HEADS = [
         max_size=12,
     )
 )
-def test_a_head_is_read_alike_however_often_it_came(answers: list[tuple[bytes, bytes]]) -> None:
+def test_header_cache_does_not_affect_parsing(responses: list[tuple[bytes, bytes]]) -> None:
     """3.5: cached results are identical and unaffected by mutation."""
     names = HeaderClassifier(header_kind)
-    for head, method in answers:
-        read = []
+    for head, method in responses:
+        results = []
         for known in (names, HeaderClassifier(header_kind)):
             try:
                 response = parse(head, known, HeadLimits(), method)
             except MessageRefused as refusal:
-                read.append((refusal.status, refusal.reason))
+                results.append((refusal.status, refusal.reason))
                 continue
-            read.append(tuple(copy(getattr(response, name)) for name in response.__slots__))
+            results.append(tuple(copy(getattr(response, name)) for name in response.__slots__))
             response.lines.append(b"X-Ours: 1")
             response.captured.clear()
-        assert read[0] == read[1]
+        assert results[0] == results[1]
 
 
 @pytest.mark.parametrize("line", [b" x", b"Connection:"])
-def test_what_is_too_large_is_not_mended(line: bytes) -> None:
+def test_oversized_response_is_not_repaired(line: bytes) -> None:
     """3.11: repairing an oversized head could be slow, so it is rejected."""
     with pytest.raises(MessageRefused) as refused:
         parse_response_lines(OK, b"X : 1", *[line + b"%d" % number for number in range(200)])

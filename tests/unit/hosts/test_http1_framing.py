@@ -46,7 +46,7 @@ def test_length(line: bytes, length: int) -> None:
         *(b'"5"', b"five", b"1" * 19, b"18446744073709551621", b"0" * 19, b"5\xa0", b"5\r\n 5"),
     ],
 )
-def test_no_length(value: bytes) -> None:
+def test_invalid_content_length(value: bytes) -> None:
     """R35: a Content-Length that is not plain digits is a 400, in any spelling of the name."""
     for name in (b"Content-Length", b"content-LENGTH"):
         assert rejection_status(b"POST / HTTP/1.1", HOST, name + b": " + value) == 400
@@ -69,7 +69,7 @@ def test_no_length(value: bytes) -> None:
         *(b"chunked\r", b"\r\n chunked", b"\n chunked", b"chun ked", b"trailers", b"0"),
     ],
 )
-def test_no_coding(value: bytes) -> None:
+def test_invalid_transfer_coding(value: bytes) -> None:
     """R37: any coding other than chunked is rejected, with or without Content-Length."""
     coding = b"Transfer-Encoding: " + value
     if value == b"chunked ":
@@ -103,7 +103,7 @@ def test_no_coding(value: bytes) -> None:
     ],
 )
 @pytest.mark.parametrize("version", [b"HTTP/1.1", b"HTTP/1.0"])
-def test_framed_twice_or_in_disguise(version: bytes, lines: tuple[bytes, ...]) -> None:
+def test_ambiguous_framing(version: bytes, lines: tuple[bytes, ...]) -> None:
     """R34: duplicate, conflicting and obfuscated framing headers are rejected."""
     assert rejection_status(b"POST / " + version, HOST, *lines) == 400
 
@@ -113,19 +113,19 @@ def test_coding_in_http10() -> None:
     assert rejection_status(b"POST / HTTP/1.0", HOST, b"Transfer-Encoding: chunked") == 400
 
 
-def test_coding_does_not_pass() -> None:
+def test_transfer_coding_is_not_forwarded() -> None:
     """3.5: Transfer-Encoding is hop-by-hop; Content-Length is kept in place."""
-    coded = parse(b"POST / HTTP/1.1", HOST, b"Transfer-Encoding: chunked", b"X-A: 1")
-    assert coded.lines == [HOST, b"X-A: 1"]
-    sized = parse(b"POST / HTTP/1.1", HOST, b"content-length:  5 ", b"X-A: 1")
-    assert sized.lines == [HOST, b"content-length:  5 ", b"X-A: 1"]
+    chunked_request = parse(b"POST / HTTP/1.1", HOST, b"Transfer-Encoding: chunked", b"X-A: 1")
+    assert chunked_request.lines == [HOST, b"X-A: 1"]
+    sized_request = parse(b"POST / HTTP/1.1", HOST, b"content-length:  5 ", b"X-A: 1")
+    assert sized_request.lines == [HOST, b"content-length:  5 ", b"X-A: 1"]
 
 
 # ---- Connection, Upgrade, Expect ----
 
 
 @pytest.mark.parametrize(
-    ("line", "lines", "keeps"),
+    ("line", "lines", "keep_alive"),
     [
         (REQUEST_LINE, [], True),
         (REQUEST_LINE, [b"Connection: close"], False),
@@ -145,9 +145,9 @@ def test_coding_does_not_pass() -> None:
         (b"GET / HTTP/1.0", [b"Connection: x"], False),
     ],
 )
-def test_keep_alive(line: bytes, lines: list[bytes], keeps: bool) -> None:
+def test_keep_alive(line: bytes, lines: list[bytes], keep_alive: bool) -> None:
     """3.11 (RFC 9112 9.3): connections persist unless closed; HTTP/1.0 must request keep-alive."""
-    assert parse(line, HOST, *lines).keep_alive is keeps
+    assert parse(line, HOST, *lines).keep_alive is keep_alive
 
 
 @pytest.mark.parametrize(
@@ -169,7 +169,7 @@ def test_keep_alive(line: bytes, lines: list[bytes], keeps: bool) -> None:
         (b"X-Own: s", []),
     ],
 )
-def test_nominated_fields(options: bytes, removed: list[bytes]) -> None:
+def test_nominated_headers(options: bytes, removed: list[bytes]) -> None:
     """3.5: headers listed in Connection are removed, except framing, Host and Via (R27)."""
     lines = [HOST, b"X-Own: s", b"Content-Length: 1", b"Cookie: c", b"X-Mark: m", b"X_A-b: u"]
     lines += [b"Via: 1.1 v", b"X-Mark: 2"] if b"X-Mark" not in options else [b"Via: 1.1 v"]
@@ -178,7 +178,7 @@ def test_nominated_fields(options: bytes, removed: list[bytes]) -> None:
     assert request.length == 1
     assert request.captured == {CAPTURED: b"r"}
     marks = [line for line in request.lines if line.startswith(b"X-Mark")]
-    assert [request.lines[place] for place in request.marked] == marks
+    assert [request.lines[index] for index in request.marked] == marks
 
 
 def test_nominated_in_two_lines() -> None:
@@ -193,16 +193,16 @@ NAMES = st.sampled_from([b"X-A", b"x-a", b"X-B", b"Cookie", b"X-Mark", b"X_A", b
 @given(st.lists(NAMES, max_size=8), st.lists(NAMES, max_size=4))
 def test_nomination_is_a_filter(sent: list[bytes], options: list[bytes]) -> None:
     """3.5: the other lines remain in order, and header indexes stay correct."""
-    lines = [name + b": %d" % place for place, name in enumerate(sent)]
+    lines = [name + b": %d" % index for index, name in enumerate(sent)]
     request = parse(REQUEST_LINE, *lines, HOST, b"Connection: " + b", ".join(options))
     named = {name.lower().replace(b"_", b"-") for name in options} - {b"via"}
-    left = [
+    remaining = [
         line
         for name, line in zip(sent, lines, strict=True)
         if name.lower().replace(b"_", b"-") not in named
     ]
-    assert request.lines == [*left, HOST]
-    assert request.marked == [i for i, line in enumerate(left) if line.startswith(b"X-Mark")]
+    assert request.lines == [*remaining, HOST]
+    assert request.marked == [i for i, line in enumerate(remaining) if line.startswith(b"X-Mark")]
 
 
 @pytest.mark.parametrize(

@@ -6,16 +6,16 @@ import pytest
 
 from smartgw_hosts.http import chunked, heads
 from tests.support.fuzzing import http1_readers as fuzz_readers
-from tests.support.fuzzing.http1 import ALLOWED, Run, shrunk
+from tests.support.fuzzing.http1 import ALLOWED, Run, shrink
 
 INPUTS = 4_000
 
 
-def test_the_same_inputs_each_time() -> None:
+def test_fixed_seed_finds_no_discrepancies() -> None:
     """3.5, 3.6: the parser never crashes, is never the most lenient and frames alike."""
     run = Run(seed=20_261)
     while run.count < INPUTS:
-        run.one()
+        run.run_once()
     assert run.found == []
     # Enough inputs must be complete messages for all three parsers, not just noise.
     assert run.verdicts["whole"] > run.count * 0.1
@@ -23,19 +23,19 @@ def test_the_same_inputs_each_time() -> None:
 
 def test_same_seed_same_inputs() -> None:
     """12.8: a seed reproduces a run and its findings."""
-    one, two = Run(seed=7), Run(seed=7)
-    for run in (one, two):
+    first, second = Run(seed=7), Run(seed=7)
+    for run in (first, second):
         for _ in range(300):
-            run.one()
-    assert one.verdicts == two.verdicts
+            run.run_once()
+    assert first.verdicts == second.verdicts
 
 
 def test_every_allowance_has_its_reason() -> None:
     """3.6: every intentional difference is documented with a reason."""
     for allowed in ALLOWED:
-        assert allowed.what
+        assert allowed.description
         assert allowed.reader in ("", "h11", "llhttp")
-        assert len(allowed.why) > 40
+        assert len(allowed.reason) > 40
 
 
 def lenient_coding(value: bytes) -> bytes:
@@ -57,7 +57,7 @@ def stripping_partial(data: bytes, bounds: heads.HeadLimits) -> None:
 
 
 @pytest.mark.parametrize(
-    ("module", "name", "fault", "what"),
+    ("module", "name", "replacement", "category"),
     [
         (heads, "_transfer_coding", lenient_coding, "accepted"),
         (heads, "_content_length", lenient_length, "accepted"),
@@ -65,16 +65,16 @@ def stripping_partial(data: bytes, bounds: heads.HeadLimits) -> None:
         (fuzz_readers, "check_partial", stripping_partial, "pieces"),
     ],
 )
-def test_planted_faults_are_found(
-    monkeypatch: pytest.MonkeyPatch, module: object, name: str, fault: object, what: str
+def test_injected_bugs_are_found(
+    monkeypatch: pytest.MonkeyPatch, module: object, name: str, replacement: object, category: str
 ) -> None:
     """3.6: a slightly lenient or split-sensitive parser is detected."""
-    monkeypatch.setattr(module, name, fault)
+    monkeypatch.setattr(module, name, replacement)
     run = Run(seed=1)
-    while not any(it.what == what for it in run.found):
-        run.one()
+    while not any(discrepancy.description == category for discrepancy in run.found):
+        run.run_once()
         assert run.count < 6_000
-    [found, *_] = [it for it in run.found if it.what == what]
-    small = shrunk(run, found)
-    assert small.what == what
+    [found, *_] = [discrepancy for discrepancy in run.found if discrepancy.description == category]
+    small = shrink(run, found)
+    assert small.description == category
     assert len(small.case.data) <= len(found.case.data)

@@ -79,7 +79,7 @@ class SimpleStream:
         self.blocked = blocked
 
 
-async def test_a_stream_that_moves_is_not_paused_for_stuck_ones() -> None:
+async def test_active_stream_is_not_paused_by_stuck_streams() -> None:
     """13.10: a client that stops reading blocks only its own stream."""
     loop = asyncio.get_running_loop()
     session = Host(FlushQueue(loop), loop, HeadLimits(), 10, (65_536, 65_536))
@@ -89,19 +89,19 @@ async def test_a_stream_that_moves_is_not_paused_for_stuck_ones() -> None:
     client = ngh2.Connection(ngh2.Role.CLIENT)
     client.initiate_connection({ngh2.Setting.INITIAL_WINDOW_SIZE: 0})
     client.set_local_window_size(10_000_000)
-    moving, *stuck = [client.send_request(_FIELDS, end_stream=True) for _ in range(6)]
+    active, *stuck = [client.send_request(_FIELDS, end_stream=True) for _ in range(6)]
     session.data_received(client.data_to_send())
-    client.set_local_window_size(10_000_000, stream_id=moving)
+    client.set_local_window_size(10_000_000, stream_id=active)
     session.data_received(client.data_to_send())
     for number in stuck:
         while not session.send(number):
             pass
     for _ in range(5):
-        assert not session.send(moving)
+        assert not session.send(active)
         session.flush_queue.flush_all()
     assert sum(map(len, sent)) > 5 * _PART
     session.pause_writing()
-    assert session.send(moving)
+    assert session.send(active)
 
 
 async def test_a_new_upload_beside_many_stuck_ones() -> None:

@@ -26,7 +26,7 @@ _ALICE = Identity.from_seed(_SEED)
 _CONTEXT = b"smartgw/test/v1"
 
 
-def test_every_case_is_here() -> None:
+def test_all_cases_are_loaded() -> None:
     """2.4: the cases include invalid input that other libraries accept."""
     assert len(_CASES) == 29
     assert [case["want"] for case in _CASES].count("accept") == 1
@@ -131,7 +131,7 @@ def test_only_canonical_base64_is_read(text: str) -> None:
 
 
 @given(st.binary(max_size=300))
-def test_a_signature_holds(message: bytes) -> None:
+def test_signature_verifies(message: bytes) -> None:
     """1.2: a signature covers the exact bytes and a context string."""
     signature = _ALICE.sign(_CONTEXT, message)
     assert len(signature) == 64
@@ -179,7 +179,7 @@ def test_a_seed_has_32_bytes(seed: bytes) -> None:
         Identity.from_seed(seed)
 
 
-def test_the_private_key_is_given_in_the_standard_form() -> None:
+def test_private_key_is_exported_in_the_standard_format() -> None:
     """9.5: TLS libraries read the identity key as RFC 8410."""
     key = load_der_private_key(_ALICE.pkcs8(), None)
     assert isinstance(key, Ed25519PrivateKey)

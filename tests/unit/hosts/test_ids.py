@@ -10,7 +10,7 @@ from smartgw_hosts.protocol.ids import ID_PATTERN, check_app_id, check_id, is_dn
 
 
 @pytest.mark.parametrize("value", ["a", "A9", "0", "eu-west_1", "a-", "a_", "x" * 64])
-def test_good_ids_come_back(value: str) -> None:
+def test_valid_ids_are_accepted(value: str) -> None:
     """Cluster, host and gateway IDs match `[A-Za-z0-9][A-Za-z0-9_-]{0,63}`."""
     assert check_id("host id", value) == value
 
@@ -47,7 +47,7 @@ def test_bad_ids_are_refused(value: object) -> None:
 
 
 @given(st.text(max_size=70))
-def test_ids_are_exactly_the_pattern(value: str) -> None:
+def test_validation_matches_the_pattern_exactly(value: str) -> None:
     try:
         assert check_id("host id", value) == value
         accepted = True
@@ -57,7 +57,7 @@ def test_ids_are_exactly_the_pattern(value: str) -> None:
 
 
 @pytest.mark.parametrize("value", ["a", "shop.v2/é *>", "x" * 256, "é" * 128, " ", "\u200b", "😀"])
-def test_good_app_ids_come_back(value: str) -> None:
+def test_valid_app_ids_are_accepted(value: str) -> None:
     """App IDs are 1 to 256 bytes of UTF-8 and are compared exactly."""
     assert check_app_id(value) == value
 

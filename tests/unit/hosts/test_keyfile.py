@@ -15,35 +15,35 @@ def _write(path: Path, content: bytes, mode: int = 0o600) -> Path:
     return path
 
 
-def test_what_is_generated_is_loaded(tmp_path: Path) -> None:
+def test_generated_key_can_be_loaded(tmp_path: Path) -> None:
     """12.4: the key file is private regardless of the umask."""
     path = tmp_path / "host.key"
     before = os.umask(0)
     try:
-        made = generate(path)
+        generated = generate(path)
     finally:
         os.umask(before)
     assert path.stat().st_mode & 0o777 == 0o600
     assert path.read_text().startswith("smartgw-seed:")
     assert path.read_text().endswith("\n")
-    assert load(path).public_key == made.public_key
+    assert load(path).public_key == generated.public_key
     assert load(str(path)).public_key != generate(tmp_path / "other.key").public_key
 
 
 def test_a_key_is_never_overwritten(tmp_path: Path) -> None:
     """12.4: `keypairs create` rejects an existing path, including a symbolic link."""
     path = tmp_path / "host.key"
-    made = generate(path)
+    generated = generate(path)
     link = tmp_path / "link"
     link.symlink_to(tmp_path / "nowhere")
-    for there in (path, link):
+    for existing in (path, link):
         with pytest.raises(KeyFileError, match=r"never overwritten; .* keypairs show"):
-            generate(there)
-    assert load(path).public_key == made.public_key
+            generate(existing)
+    assert load(path).public_key == generated.public_key
     assert not (tmp_path / "nowhere").exists()
 
 
-def test_a_directory_that_is_not_there(tmp_path: Path) -> None:
+def test_missing_directory(tmp_path: Path) -> None:
     """11.5: the error explains the problem and the fix."""
     with pytest.raises(KeyFileError, match="cannot be created"):
         generate(tmp_path / "no" / "host.key")
@@ -64,10 +64,10 @@ def test_a_key_that_others_can_reach_is_refused(tmp_path: Path, mode: int) -> No
 def test_a_read_only_key_behind_a_link_is_fine(tmp_path: Path) -> None:
     """2.1: orchestrators mount secrets as symbolic links to read-only files."""
     path = tmp_path / "host.key"
-    made = generate(path)
+    generated = generate(path)
     path.chmod(0o400)
     (tmp_path / "link").symlink_to(path)
-    assert load(tmp_path / "link").public_key == made.public_key
+    assert load(tmp_path / "link").public_key == generated.public_key
 
 
 @pytest.mark.parametrize(
@@ -96,14 +96,14 @@ def test_other_contents_are_refused_and_not_shown(tmp_path: Path, content: bytes
     assert encode64(b"s" * 32)[:8] not in str(caught.value)
 
 
-def test_a_newline_lost_in_copying_does_not_matter(tmp_path: Path) -> None:
+def test_trailing_newline_is_optional(tmp_path: Path) -> None:
     """2.1: trailing newline is optional."""
-    made = generate(tmp_path / "host.key")
+    generated = generate(tmp_path / "host.key")
     text = (tmp_path / "host.key").read_bytes().rstrip(b"\n")
-    assert load(_write(tmp_path / "copy.key", text)).public_key == made.public_key
+    assert load(_write(tmp_path / "copy.key", text)).public_key == generated.public_key
 
 
-def test_what_is_no_file_is_refused(tmp_path: Path) -> None:
+def test_non_regular_file_is_rejected(tmp_path: Path) -> None:
     """11.5: a directory or FIFO fails immediately instead of blocking."""
     os.mkfifo(tmp_path / "fifo", 0o600)
     with pytest.raises(KeyFileError, match="not a file"):

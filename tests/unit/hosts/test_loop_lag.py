@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from smartgw_hosts.registry.loop_lag import RECENT_SECONDS, Lag
 
 
-def test_most_and_recent() -> None:
+def test_maximum_and_recent_lag() -> None:
     """1.7: A stall counts as recent for a few seconds and stays in the maximum."""
     lag = Lag()
     assert lag.recent(0.0) == lag.maximum == 0.0
@@ -19,12 +19,12 @@ def test_most_and_recent() -> None:
 
 
 @given(st.lists(st.tuples(st.floats(0, 5), st.floats(0, 20)), max_size=50))
-def test_recent_is_the_most_of_the_last_seconds(notes: list[tuple[float, float]]) -> None:
+def test_recent_lag_is_the_maximum_of_the_last_ten_seconds(measurements: list[tuple[float, float]]) -> None:
     """1.7: recent lag is the maximum of the last ten seconds."""
-    lag, now, all_of_them = Lag(), 0.0, []
-    for passed, seconds in notes:
-        now += passed
+    lag, now, samples = Lag(), 0.0, []
+    for elapsed, seconds in measurements:
+        now += elapsed
         lag.record(seconds, now)
-        all_of_them.append((now, seconds))
-        assert lag.recent(now) == max(s for at, s in all_of_them if at >= now - RECENT_SECONDS)
-        assert len(lag._peaks) <= len(all_of_them)
+        samples.append((now, seconds))
+        assert lag.recent(now) == max(s for at, s in samples if at >= now - RECENT_SECONDS)
+        assert len(lag._peaks) <= len(samples)

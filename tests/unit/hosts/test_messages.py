@@ -47,11 +47,11 @@ DESCRIPTIONS = st.builds(
 
 def messages() -> st.SearchStrategy[Message]:
     def build(
-        kind: MessageKind, host_id: str, counts: tuple[int, ...], about: Description
+        kind: MessageKind, host_id: str, counts: tuple[int, ...], description: Description
     ) -> Message:
         boot, sequence, time_ms = counts
-        described = None if kind is MessageKind.LEAVE else about
-        return Message(kind, host_id, boot, max(sequence, 1), time_ms, described)
+        payload_description = None if kind is MessageKind.LEAVE else description
+        return Message(kind, host_id, boot, max(sequence, 1), time_ms, payload_description)
 
     ids = st.from_regex(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}", fullmatch=True)
     return st.builds(
@@ -76,7 +76,7 @@ def test_round_trip(message: Message) -> None:
 
 
 @given(messages(), st.data())
-def test_every_changed_byte_is_noticed(message: Message, data: st.DataObject) -> None:
+def test_every_changed_byte_is_detected(message: Message, data: st.DataObject) -> None:
     """1.2: Every message is signed by the host's Ed25519 key over the exact payload bytes."""
     subject, payload = encode(message, CLUSTER, H1)
     at = data.draw(st.integers(0, len(payload) - 1))
@@ -87,7 +87,7 @@ def test_every_changed_byte_is_noticed(message: Message, data: st.DataObject) ->
 
 
 @given(st.text(max_size=80), st.binary(max_size=300), st.booleans())
-def test_no_bytes_raise_anything_else(subject: str, noise: bytes, signed: bool) -> None:
+def test_arbitrary_bytes_are_rejected_cleanly(subject: str, noise: bytes, signed: bool) -> None:
     """1.2: Unsigned and badly signed messages are counted by reason and ignored."""
     subject = SUBJECT if signed else subject
     payload = sign_raw(SUBJECT, noise, H1)[1] if signed else noise
@@ -96,7 +96,7 @@ def test_no_bytes_raise_anything_else(subject: str, noise: bytes, signed: bool) 
 
 
 @pytest.mark.parametrize("other", [MessageKind.HEARTBEAT, MessageKind.LEAVE])
-def test_one_context_a_kind(other: MessageKind) -> None:
+def test_each_kind_has_its_own_context(other: MessageKind) -> None:
     """1.2: A signature cannot be reused for another message kind."""
     subject, payload = encode(SimulatedHost().message(MessageKind.ANNOUNCE), CLUSTER, H1)
     moved = decode(subject.replace("announce", other), payload, cluster=CLUSTER)
@@ -114,7 +114,7 @@ def test_signature_binds_cluster_and_host() -> None:
     assert refusal(SUBJECT.replace("h1", "h2"), payload) is RejectionReason.MALFORMED
 
 
-def test_encode_refuses_what_decode_would() -> None:
+def test_encode_and_decode_reject_the_same_messages() -> None:
     """1.4: The sender rejects announcements that a gateway would reject."""
     good = SimulatedHost().message()
     for bad in (
@@ -193,14 +193,14 @@ def test_good_body_is_accepted() -> None:
     decode(SUBJECT, SIGNED, cluster=CLUSTER).check(H1.public_key)
 
 
-def spoilt(**changes: object) -> bytes:
+def body_with(**changes: object) -> bytes:
     return json.dumps(message_fields(SimulatedHost().message()) | changes).encode()
 
 
-def without(name: str) -> bytes:
-    members = message_fields(SimulatedHost().message())
-    del members[name]
-    return json.dumps(members).encode()
+def body_without(name: str) -> bytes:
+    fields = message_fields(SimulatedHost().message())
+    del fields[name]
+    return json.dumps(fields).encode()
 
 
 BODIES: dict[str, tuple[bytes, RejectionReason]] = {
@@ -233,66 +233,66 @@ BODIES: dict[str, tuple[bytes, RejectionReason]] = {
     "Infinity in an unknown member": (BODY[:-1] + b',"x":-Infinity}', RejectionReason.MALFORMED),
     "1e400 in an unknown member": (BODY[:-1] + b',"x":1e400}', RejectionReason.MALFORMED),
     "surrogate in an unknown member": (BODY[:-1] + b',"x":"\\ud800"}', RejectionReason.MALFORMED),
-    "host of another": (spoilt(host="h2"), RejectionReason.MALFORMED),
-    "host in another case": (spoilt(host="H1"), RejectionReason.MALFORMED),
-    "host lone surrogate": (spoilt(host="\ud800"), RejectionReason.MALFORMED),
-    "host with NUL": (spoilt(host="h1\0"), RejectionReason.MALFORMED),
-    "host with a line": (spoilt(host="h1\n2026-01-01 INFO fake line"), RejectionReason.MALFORMED),
-    "host with ESC": (spoilt(host="\x1b[2Jh1"), RejectionReason.MALFORMED),
-    "host null": (spoilt(host=None), RejectionReason.MALFORMED),
-    "app surrogate": (spoilt(apps=["\udfff"]), RejectionReason.MALFORMED),
-    "app empty": (spoilt(apps=[""]), RejectionReason.MALFORMED),
-    "app with NUL": (spoilt(apps=["a\0b"]), RejectionReason.MALFORMED),
-    "app with DEL": (spoilt(apps=["a\x7f"]), RejectionReason.MALFORMED),
-    "app with C1": (spoilt(apps=["a\x85"]), RejectionReason.MALFORMED),
-    "app too long": (spoilt(apps=["a" * 257]), RejectionReason.MALFORMED),
-    "app too long in bytes": (spoilt(apps=["\u20ac" * 86]), RejectionReason.MALFORMED),
-    "app a number": (spoilt(apps=[1]), RejectionReason.MALFORMED),
-    "app a list": (spoilt(apps=[["shop"]]), RejectionReason.MALFORMED),
-    "apps a string": (spoilt(apps="shop"), RejectionReason.MALFORMED),
-    "apps an object": (spoilt(apps={"shop": 1}), RejectionReason.MALFORMED),
-    "apps null": (spoilt(apps=None), RejectionReason.MALFORMED),
+    "host of another": (body_with(host="h2"), RejectionReason.MALFORMED),
+    "host in another case": (body_with(host="H1"), RejectionReason.MALFORMED),
+    "host lone surrogate": (body_with(host="\ud800"), RejectionReason.MALFORMED),
+    "host with NUL": (body_with(host="h1\0"), RejectionReason.MALFORMED),
+    "host with a line": (body_with(host="h1\n2026-01-01 INFO fake line"), RejectionReason.MALFORMED),
+    "host with ESC": (body_with(host="\x1b[2Jh1"), RejectionReason.MALFORMED),
+    "host null": (body_with(host=None), RejectionReason.MALFORMED),
+    "app surrogate": (body_with(apps=["\udfff"]), RejectionReason.MALFORMED),
+    "app empty": (body_with(apps=[""]), RejectionReason.MALFORMED),
+    "app with NUL": (body_with(apps=["a\0b"]), RejectionReason.MALFORMED),
+    "app with DEL": (body_with(apps=["a\x7f"]), RejectionReason.MALFORMED),
+    "app with C1": (body_with(apps=["a\x85"]), RejectionReason.MALFORMED),
+    "app too long": (body_with(apps=["a" * 257]), RejectionReason.MALFORMED),
+    "app too long in bytes": (body_with(apps=["\u20ac" * 86]), RejectionReason.MALFORMED),
+    "app a number": (body_with(apps=[1]), RejectionReason.MALFORMED),
+    "app a list": (body_with(apps=[["shop"]]), RejectionReason.MALFORMED),
+    "apps a string": (body_with(apps="shop"), RejectionReason.MALFORMED),
+    "apps an object": (body_with(apps={"shop": 1}), RejectionReason.MALFORMED),
+    "apps null": (body_with(apps=None), RejectionReason.MALFORMED),
     "too many apps": (
-        spoilt(apps=[f"a{n}" for n in range(MAX_APPS_PER_HOST + 1)]),
+        body_with(apps=[f"a{n}" for n in range(MAX_APPS_PER_HOST + 1)]),
         RejectionReason.TOO_MANY,
     ),
-    "too many of one app": (spoilt(apps=["a"] * (MAX_APPS_PER_HOST + 1)), RejectionReason.TOO_MANY),
-    "region too long": (spoilt(region="r" * 65), RejectionReason.MALFORMED),
-    "region too long in bytes": (spoilt(region="\u20ac" * 22), RejectionReason.MALFORMED),
-    "region with a control character": (spoilt(region="a\x00"), RejectionReason.MALFORMED),
-    "region with a line separator": (spoilt(region="a\u2028b"), RejectionReason.MALFORMED),
-    "region turned around": (spoilt(region="a\u202eb"), RejectionReason.MALFORMED),
-    "region surrogate": (spoilt(region="\ud800"), RejectionReason.MALFORMED),
-    "version a number": (spoilt(version=1), RejectionReason.MALFORMED),
-    "version with an escape sequence": (spoilt(version="\x1b[31m"), RejectionReason.MALFORMED),
-    "key a number": (spoilt(key=1), RejectionReason.MALFORMED),
-    "key of small order": (spoilt(key="00" * 32), RejectionReason.BAD_KEY),
-    "key the identity": (spoilt(key="01" + "00" * 31), RejectionReason.BAD_KEY),
-    "key not canonical": (spoilt(key="ee" + "ff" * 30 + "7f"), RejectionReason.BAD_KEY),
-    "key short": (spoilt(key="ed25519:AAAA"), RejectionReason.BAD_KEY),
-    "key of another kind": (spoilt(key="rsa:AAAA"), RejectionReason.BAD_KEY),
-    "key empty": (spoilt(key=""), RejectionReason.BAD_KEY),
-    "address empty": (spoilt(address=""), RejectionReason.BAD_ADDRESS),
+    "too many of one app": (body_with(apps=["a"] * (MAX_APPS_PER_HOST + 1)), RejectionReason.TOO_MANY),
+    "region too long": (body_with(region="r" * 65), RejectionReason.MALFORMED),
+    "region too long in bytes": (body_with(region="\u20ac" * 22), RejectionReason.MALFORMED),
+    "region with a control character": (body_with(region="a\x00"), RejectionReason.MALFORMED),
+    "region with a line separator": (body_with(region="a\u2028b"), RejectionReason.MALFORMED),
+    "region turned around": (body_with(region="a\u202eb"), RejectionReason.MALFORMED),
+    "region surrogate": (body_with(region="\ud800"), RejectionReason.MALFORMED),
+    "version a number": (body_with(version=1), RejectionReason.MALFORMED),
+    "version with an escape sequence": (body_with(version="\x1b[31m"), RejectionReason.MALFORMED),
+    "key a number": (body_with(key=1), RejectionReason.MALFORMED),
+    "key of small order": (body_with(key="00" * 32), RejectionReason.BAD_KEY),
+    "key the identity": (body_with(key="01" + "00" * 31), RejectionReason.BAD_KEY),
+    "key not canonical": (body_with(key="ee" + "ff" * 30 + "7f"), RejectionReason.BAD_KEY),
+    "key short": (body_with(key="ed25519:AAAA"), RejectionReason.BAD_KEY),
+    "key of another kind": (body_with(key="rsa:AAAA"), RejectionReason.BAD_KEY),
+    "key empty": (body_with(key=""), RejectionReason.BAD_KEY),
+    "address empty": (body_with(address=""), RejectionReason.BAD_ADDRESS),
     "address of another scheme": (
-        spoilt(address="file:///etc/passwd"),
+        body_with(address="file:///etc/passwd"),
         RejectionReason.BAD_ADDRESS,
     ),
-    "address with userinfo": (spoilt(address="http://a@b:80"), RejectionReason.BAD_ADDRESS),
-    "address with a path": (spoilt(address="http://a:80/x"), RejectionReason.BAD_ADDRESS),
-    "address with a line": (spoilt(address="http://a:80\r\nX: y"), RejectionReason.BAD_ADDRESS),
-    "address surrogate": (spoilt(address="http://\ud800:80"), RejectionReason.MALFORMED),
+    "address with userinfo": (body_with(address="http://a@b:80"), RejectionReason.BAD_ADDRESS),
+    "address with a path": (body_with(address="http://a:80/x"), RejectionReason.BAD_ADDRESS),
+    "address with a line": (body_with(address="http://a:80\r\nX: y"), RejectionReason.BAD_ADDRESS),
+    "address surrogate": (body_with(address="http://\ud800:80"), RejectionReason.MALFORMED),
     "address too long": (
-        spoilt(address="http://" + "a." * 200 + "b:80"),
+        body_with(address="http://" + "a." * 200 + "b:80"),
         RejectionReason.BAD_ADDRESS,
     ),
-    "address null": (spoilt(address=None), RejectionReason.MALFORMED),
+    "address null": (body_with(address=None), RejectionReason.MALFORMED),
 }
 for port in ("0", "-1", "65536", "80.5", "1e400", "true", "080", "٨٠", "99999999999999999999"):
     BODIES[f"port {port}"] = (
-        spoilt(address=f"http://10.0.0.1:{port}"),
+        body_with(address=f"http://10.0.0.1:{port}"),
         RejectionReason.BAD_ADDRESS,
     )
-for member in ("boot", "sequence", "time", "weight"):
+for field_name in ("boot", "sequence", "time", "weight"):
     for number in (
         "true",
         "false",
@@ -307,13 +307,13 @@ for member in ("boot", "sequence", "time", "weight"):
         str(2**53),
         "9" * 5000,
     ):
-        raw = spoilt(**{member: "@"}).replace(b'"@"', number.encode())
-        BODIES[f"{member} {number[:20]}"] = (raw, RejectionReason.MALFORMED)
-BODIES["sequence 0"] = (spoilt(sequence=0), RejectionReason.MALFORMED)
-BODIES["weight 0"] = (spoilt(weight=0), RejectionReason.MALFORMED)
-BODIES["weight 1001"] = (spoilt(weight=1001), RejectionReason.MALFORMED)
-for member in message_fields(SimulatedHost().message()):
-    BODIES[f"no {member}"] = (without(member), RejectionReason.MALFORMED)
+        raw = body_with(**{field_name: "@"}).replace(b'"@"', number.encode())
+        BODIES[f"{field_name} {number[:20]}"] = (raw, RejectionReason.MALFORMED)
+BODIES["sequence 0"] = (body_with(sequence=0), RejectionReason.MALFORMED)
+BODIES["weight 0"] = (body_with(weight=0), RejectionReason.MALFORMED)
+BODIES["weight 1001"] = (body_with(weight=1001), RejectionReason.MALFORMED)
+for field_name in message_fields(SimulatedHost().message()):
+    BODIES[f"no {field_name}"] = (body_without(field_name), RejectionReason.MALFORMED)
 
 
 @pytest.mark.parametrize(("body", "reason"), BODIES.values(), ids=BODIES.keys())
@@ -325,25 +325,25 @@ def test_bodies(body: bytes, reason: RejectionReason) -> None:
 @pytest.mark.parametrize(
     "body",
     [
-        spoilt(apps=[]),
-        spoilt(apps=[f"a{n}" for n in range(MAX_APPS_PER_HOST)]),
-        spoilt(apps=["Ünïcode \u20ac", "a" * 256, "*"]),
-        spoilt(region="", version=""),
-        spoilt(weight=1),
-        spoilt(weight=1000),
-        spoilt(boot=0, sequence=2**53 - 1),
-        spoilt(newer={"x": [1, 2.5, None]}),
+        body_with(apps=[]),
+        body_with(apps=[f"a{n}" for n in range(MAX_APPS_PER_HOST)]),
+        body_with(apps=["Ünïcode \u20ac", "a" * 256, "*"]),
+        body_with(region="", version=""),
+        body_with(weight=1),
+        body_with(weight=1000),
+        body_with(boot=0, sequence=2**53 - 1),
+        body_with(newer={"x": [1, 2.5, None]}),
         b" " + BODY + b"\r\n",
     ],
 )
-def test_bodies_that_are_good(body: bytes) -> None:
+def test_valid_bodies(body: bytes) -> None:
     """1.3: A heartbeat carries the full description, and unknown fields are ignored."""
     decode(*sign_raw(SUBJECT, body, H1), cluster=CLUSTER).check(H1.public_key)
 
 
-def test_app_named_twice_is_one() -> None:
+def test_duplicate_apps_are_merged() -> None:
     """1.3: duplicate apps are merged."""
-    signed = decode(*sign_raw(SUBJECT, spoilt(apps=["b", "a", "b"]), H1), cluster=CLUSTER)
+    signed = decode(*sign_raw(SUBJECT, body_with(apps=["b", "a", "b"]), H1), cluster=CLUSTER)
     assert signed.claims.description is not None
     assert signed.claims.description.apps == ("b", "a")
 
@@ -351,9 +351,9 @@ def test_app_named_twice_is_one() -> None:
 def test_leave_needs_no_description() -> None:
     """1.1: A leave message needs no description and may contain unknown fields."""
     subject = SUBJECT.replace("announce", "leave")
-    members = message_fields(SimulatedHost().message(MessageKind.LEAVE)) | {
+    fields = message_fields(SimulatedHost().message(MessageKind.LEAVE)) | {
         "reason": "bye",
         "address": 7,
     }
-    signed = decode(*sign_raw(subject, json.dumps(members).encode(), H1), cluster=CLUSTER)
+    signed = decode(*sign_raw(subject, json.dumps(fields).encode(), H1), cluster=CLUSTER)
     assert signed.check(H1.public_key).description is None

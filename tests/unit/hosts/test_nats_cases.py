@@ -52,8 +52,8 @@ class Gateway:
             for host in (self.h1, self.h2)
         ]
         self.pool.enroll(entries, 0.0, WALL_CLOCK_START)
-        (asked,) = self.verifies(self.publish(self.encoded(self.h1, MessageKind.ANNOUNCE)))
-        self.pool.verdict(asked.ticket, Verdict(Proof.OK), NOW)
+        (verification,) = self.verifications(self.publish(self.encoded(self.h1, MessageKind.ANNOUNCE)))
+        self.pool.verdict(verification.ticket, Verdict(Proof.OK), NOW)
 
     def encoded(self, host: SimulatedHost, kind: MessageKind) -> Published:
         return encode(host.message(kind, NOW), CLUSTER, host.identity)
@@ -66,15 +66,15 @@ class Gateway:
             return [Ignored("", refused.reason, refused.detail)]
         return self.pool.receive(signed, NOW, int((WALL_CLOCK_START + NOW) * 1000))
 
-    def verifies(self, actions: list[Action]) -> list[Verify]:
+    def verifications(self, actions: list[Action]) -> list[Verify]:
         return [action for action in actions if isinstance(action, Verify)]
 
-    def at(self, host_id: str) -> HostRecord:
+    def host_record(self, host_id: str) -> HostRecord:
         record = self.pool.record(host_id)
         assert record is not None
         return record
 
-    def drops(self, published: Published, *reasons: RejectionReason) -> None:
+    def assert_dropped(self, published: Published, *reasons: RejectionReason) -> None:
         """Assert that the message is counted under one of `reasons` and has no other effect."""
         records, counted = self.pool.records(), sum(self.pool.counters.values())
         (ignored,) = self.publish(published)
@@ -94,10 +94,10 @@ def gateway() -> Gateway:
     return Gateway()
 
 
-def resigned(gateway: Gateway, **members: object) -> Published:
+def resigned(gateway: Gateway, **overrides: object) -> Published:
     """Return an announcement from h1 with overridden fields, signed by its enrolled key."""
     good = message_fields(gateway.h1.message(MessageKind.ANNOUNCE, NOW))
-    return sign_raw(ANNOUNCE, json.dumps(good | members).encode(), gateway.h1.identity)
+    return sign_raw(ANNOUNCE, json.dumps(good | overrides).encode(), gateway.h1.identity)
 
 
 def raw(gateway: Gateway, body: bytes) -> Published:
@@ -105,10 +105,10 @@ def raw(gateway: Gateway, body: bytes) -> Published:
 
 
 def n01(gateway: Gateway) -> None:
-    (asked,) = gateway.verifies(gateway.publish(gateway.encoded(gateway.h2, MessageKind.ANNOUNCE)))
-    assert gateway.at("h2").state is HostState.PROVISIONAL
-    gateway.pool.verdict(asked.ticket, Verdict(Proof.OK), NOW)
-    assert gateway.at("h2").state is HostState.HEALTHY
+    (verification,) = gateway.verifications(gateway.publish(gateway.encoded(gateway.h2, MessageKind.ANNOUNCE)))
+    assert gateway.host_record("h2").state is HostState.PROVISIONAL
+    gateway.pool.verdict(verification.ticket, Verdict(Proof.OK), NOW)
+    assert gateway.host_record("h2").state is HostState.HEALTHY
 
 
 def n03(gateway: Gateway) -> None:
@@ -116,41 +116,41 @@ def n03(gateway: Gateway) -> None:
     message = gateway.h1.message(MessageKind.ANNOUNCE, NOW)
     changed = with_description(message, key=other.public_key)
     for signer in (gateway.h1.identity, other):
-        gateway.drops(encode(changed, CLUSTER, signer), RejectionReason.KEY_CHANGED)
-    gateway.drops(encode(message, CLUSTER, other), RejectionReason.BAD_SIGNATURE)
+        gateway.assert_dropped(encode(changed, CLUSTER, signer), RejectionReason.KEY_CHANGED)
+    gateway.assert_dropped(encode(message, CLUSTER, other), RejectionReason.BAD_SIGNATURE)
     restarted = replace(gateway.h1, boot=10**6)
-    beat = with_description(restarted.message(MessageKind.HEARTBEAT, NOW), key=other.public_key)
-    gateway.drops(encode(beat, CLUSTER, other), RejectionReason.KEY_CHANGED)
-    assert gateway.at("h1").key == gateway.h1.identity.public_key
+    heartbeat = with_description(restarted.message(MessageKind.HEARTBEAT, NOW), key=other.public_key)
+    gateway.assert_dropped(encode(heartbeat, CLUSTER, other), RejectionReason.KEY_CHANGED)
+    assert gateway.host_record("h1").key == gateway.h1.identity.public_key
 
 
 def n04(gateway: Gateway) -> None:
     before, gateway.h1.address = gateway.h1.address, "http://10.0.0.9:8001"
     actions = gateway.publish(gateway.encoded(gateway.h1, MessageKind.ANNOUNCE))
-    asked = {action.address: action.ticket for action in gateway.verifies(actions)}
-    record = gateway.at("h1")
+    verification = {action.address: action.ticket for action in gateway.verifications(actions)}
+    record = gateway.host_record("h1")
     assert (record.state, record.address) == (HostState.HEALTHY, before)
     assert record.pending_address == gateway.h1.address
-    gateway.pool.verdict(asked[gateway.h1.address], Verdict(Proof.TIMEOUT), NOW)
-    record = gateway.at("h1")
+    gateway.pool.verdict(verification[gateway.h1.address], Verdict(Proof.TIMEOUT), NOW)
+    record = gateway.host_record("h1")
     assert (record.state, record.address) == (HostState.HEALTHY, before)
 
 
 def n05(gateway: Gateway) -> None:
     gateway.h2.address = gateway.h1.address
-    (asked,) = gateway.verifies(gateway.publish(gateway.encoded(gateway.h2, MessageKind.ANNOUNCE)))
-    assert asked.key == gateway.h2.identity.public_key
-    gateway.pool.verdict(asked.ticket, Verdict(Proof.BAD_SIGNATURE), NOW)
-    assert gateway.at("h2").state is HostState.UNHEALTHY
-    assert gateway.at("h2").reason == "verification: bad_signature"
-    assert gateway.at("h1").state is HostState.HEALTHY
+    (verification,) = gateway.verifications(gateway.publish(gateway.encoded(gateway.h2, MessageKind.ANNOUNCE)))
+    assert verification.key == gateway.h2.identity.public_key
+    gateway.pool.verdict(verification.ticket, Verdict(Proof.BAD_SIGNATURE), NOW)
+    assert gateway.host_record("h2").state is HostState.UNHEALTHY
+    assert gateway.host_record("h2").reason == "verification: bad_signature"
+    assert gateway.host_record("h1").state is HostState.HEALTHY
 
 
 def n06(gateway: Gateway) -> None:
     gateway.h2.apps = ("shop", "blog")
     gateway.publish(gateway.encoded(gateway.h2, MessageKind.ANNOUNCE))
-    assert gateway.at("h2").apps == ("blog",)
-    assert gateway.at("h2").refused_apps == (("shop", "app_refused"),)
+    assert gateway.host_record("h2").apps == ("blog",)
+    assert gateway.host_record("h2").refused_apps == (("shop", "app_refused"),)
     assert gateway.pool.counters[RejectionReason.APP_REFUSED] == 1
 
 
@@ -158,7 +158,7 @@ def n07(gateway: Gateway) -> None:
     for skew in (-600, 600, -31, 31):
         for kind in MessageKind:
             message = gateway.h1.message(kind, NOW + skew)
-            gateway.drops(encode(message, CLUSTER, gateway.h1.identity), RejectionReason.STALE)
+            gateway.assert_dropped(encode(message, CLUSTER, gateway.h1.identity), RejectionReason.STALE)
     (ignored,) = gateway.publish(
         encode(gateway.h1.message(MessageKind.ANNOUNCE, NOW + 600), CLUSTER, gateway.h1.identity)
     )
@@ -171,99 +171,99 @@ def n10(gateway: Gateway) -> None:
     subject, payload = encode(leave, CLUSTER, gateway.h1.identity)
     body = payload.partition(b"\n")[2]
     by_h2 = encode(leave, CLUSTER, gateway.h2.identity)
-    gateway.drops(by_h2, RejectionReason.BAD_SIGNATURE)
-    gateway.drops((subject, body), RejectionReason.UNSIGNED)
-    gateway.drops((subject, b"smartgw1 \n" + body), RejectionReason.UNSIGNED)
-    gateway.drops((subject, b"smartgw1 " + b"A" * 86 + b"\n" + body), RejectionReason.BAD_SIGNATURE)
+    gateway.assert_dropped(by_h2, RejectionReason.BAD_SIGNATURE)
+    gateway.assert_dropped((subject, body), RejectionReason.UNSIGNED)
+    gateway.assert_dropped((subject, b"smartgw1 \n" + body), RejectionReason.UNSIGNED)
+    gateway.assert_dropped((subject, b"smartgw1 " + b"A" * 86 + b"\n" + body), RejectionReason.BAD_SIGNATURE)
     # h2's own leave, and h1's leave under other subjects and contexts
-    gateway.drops(
+    gateway.assert_dropped(
         (
             subject,
             encode(gateway.h2.message(MessageKind.LEAVE, NOW), CLUSTER, gateway.h2.identity)[1],
         ),
         RejectionReason.MALFORMED,
     )
-    gateway.drops((subject.replace("h1", "h2"), payload), RejectionReason.MALFORMED)
-    beat = sign_raw(subject, body, gateway.h1.identity, b"smartgw/bus/heartbeat/v1")
-    gateway.drops(beat, RejectionReason.BAD_SIGNATURE)
+    gateway.assert_dropped((subject.replace("h1", "h2"), payload), RejectionReason.MALFORMED)
+    heartbeat = sign_raw(subject, body, gateway.h1.identity, b"smartgw/bus/heartbeat/v1")
+    gateway.assert_dropped(heartbeat, RejectionReason.BAD_SIGNATURE)
     h1_by_name = replace(gateway.h2, host_id="h1", signer="h2", boot=10**15)
-    gateway.drops(gateway.encoded(h1_by_name, MessageKind.LEAVE), RejectionReason.BAD_SIGNATURE)
+    gateway.assert_dropped(gateway.encoded(h1_by_name, MessageKind.LEAVE), RejectionReason.BAD_SIGNATURE)
 
 
 def n11(gateway: Gateway) -> None:
-    gateway.drops((ANNOUNCE, b""), RejectionReason.MALFORMED)
-    gateway.drops(raw(gateway, b""), RejectionReason.MALFORMED)
+    gateway.assert_dropped((ANNOUNCE, b""), RejectionReason.MALFORMED)
+    gateway.assert_dropped(raw(gateway, b""), RejectionReason.MALFORMED)
 
 
 def n12(gateway: Gateway) -> None:
     for body in (b"null", b"true", b"0", b'""', b"[]", b"[{}]", b"{}"):
-        gateway.drops((ANNOUNCE, body), RejectionReason.UNSIGNED)
-        gateway.drops(raw(gateway, body), RejectionReason.MALFORMED)
+        gateway.assert_dropped((ANNOUNCE, body), RejectionReason.UNSIGNED)
+        gateway.assert_dropped(raw(gateway, body), RejectionReason.MALFORMED)
 
 
 def n14(gateway: Gateway) -> None:
     for number in ("NaN", "Infinity", "-Infinity", "1e400", "-1e400", "nan"):
-        for member in message_fields(gateway.h1.message(MessageKind.ANNOUNCE, NOW)):
-            body = resigned(gateway, **{member: "@"})[1].partition(b"\n")[2]
-            gateway.drops(
+        for field_name in message_fields(gateway.h1.message(MessageKind.ANNOUNCE, NOW)):
+            body = resigned(gateway, **{field_name: "@"})[1].partition(b"\n")[2]
+            gateway.assert_dropped(
                 raw(gateway, body.replace(b'"@"', number.encode())), RejectionReason.MALFORMED
             )
 
 
 def n15(gateway: Gateway) -> None:
-    gateway.drops((ANNOUNCE, b"[" * 100_000), RejectionReason.OVERSIZE)
-    for opening in (b"[", b'{"a":', b'[{"a":'):
-        deep = opening * (60_000 // len(opening))
-        gateway.drops(raw(gateway, deep), RejectionReason.MALFORMED)
-        gateway.drops(raw(gateway, b'{"host":' + deep), RejectionReason.MALFORMED)
-    gateway.drops(raw(gateway, b"[" * 30_000 + b"]" * 30_000), RejectionReason.MALFORMED)
+    gateway.assert_dropped((ANNOUNCE, b"[" * 100_000), RejectionReason.OVERSIZE)
+    for prefix in (b"[", b'{"a":', b'[{"a":'):
+        deep = prefix * (60_000 // len(prefix))
+        gateway.assert_dropped(raw(gateway, deep), RejectionReason.MALFORMED)
+        gateway.assert_dropped(raw(gateway, b'{"host":' + deep), RejectionReason.MALFORMED)
+    gateway.assert_dropped(raw(gateway, b"[" * 30_000 + b"]" * 30_000), RejectionReason.MALFORMED)
 
 
 def n17(gateway: Gateway) -> None:
-    for member in ("host", "address", "key", "region", "version"):
+    for field_name in ("host", "address", "key", "region", "version"):
         for surrogate in ("\ud800", "\udfff", "a\udc00b", "\udc00\ud800"):
-            gateway.drops(resigned(gateway, **{member: surrogate}), RejectionReason.MALFORMED)
-    gateway.drops(resigned(gateway, apps=["\ud800"]), RejectionReason.MALFORMED)
-    gateway.drops(resigned(gateway, **{"\ud800": 1}), RejectionReason.MALFORMED)
-    gateway.drops(raw(gateway, b'{"host":"\xed\xa0\x80"}'), RejectionReason.MALFORMED)
+            gateway.assert_dropped(resigned(gateway, **{field_name: surrogate}), RejectionReason.MALFORMED)
+    gateway.assert_dropped(resigned(gateway, apps=["\ud800"]), RejectionReason.MALFORMED)
+    gateway.assert_dropped(resigned(gateway, **{"\ud800": 1}), RejectionReason.MALFORMED)
+    gateway.assert_dropped(raw(gateway, b'{"host":"\xed\xa0\x80"}'), RejectionReason.MALFORMED)
 
 
 def n18(gateway: Gateway) -> None:
     for host in ("a\0b", "h1\0", "\0h1", "a\x7fb", "h1 ", " h1", "h1\u200b", "h\u0131"):
-        gateway.drops(resigned(gateway, host=host), RejectionReason.MALFORMED)
+        gateway.assert_dropped(resigned(gateway, host=host), RejectionReason.MALFORMED)
     for app in ("a\0b", "a\nb", "a\x9bb", "\t"):
-        gateway.drops(resigned(gateway, apps=["shop", app]), RejectionReason.MALFORMED)
+        gateway.assert_dropped(resigned(gateway, apps=["shop", app]), RejectionReason.MALFORMED)
 
 
 def n21(gateway: Gateway) -> None:
     for port in ("true", "-1", "0", "65536", "80.5", '"80"', "1e400", "", " 80", "0x50", "8_0"):
         address = f"http://10.0.0.1:{port}"
-        gateway.drops(resigned(gateway, address=address), RejectionReason.BAD_ADDRESS)
-    for member in ("boot", "sequence", "time", "weight"):
+        gateway.assert_dropped(resigned(gateway, address=address), RejectionReason.BAD_ADDRESS)
+    for field_name in ("boot", "sequence", "time", "weight"):
         numbers: tuple[object, ...] = (True, False, -1, 80.5, 1.0, "80", None, [1], {}, 2**53)
         for number in (*numbers, 10**400):
-            gateway.drops(resigned(gateway, **{member: number}), RejectionReason.MALFORMED)
-    gateway.drops(resigned(gateway, weight=0), RejectionReason.MALFORMED)
-    gateway.drops(resigned(gateway, weight=1001), RejectionReason.MALFORMED)
-    gateway.drops(resigned(gateway, sequence=0), RejectionReason.MALFORMED)
+            gateway.assert_dropped(resigned(gateway, **{field_name: number}), RejectionReason.MALFORMED)
+    gateway.assert_dropped(resigned(gateway, weight=0), RejectionReason.MALFORMED)
+    gateway.assert_dropped(resigned(gateway, weight=1001), RejectionReason.MALFORMED)
+    gateway.assert_dropped(resigned(gateway, sequence=0), RejectionReason.MALFORMED)
 
 
 def n22(gateway: Gateway) -> None:
     good = resigned(gateway)
     padded = good[1] + b" " * ((1 << 20) - len(good[1]))
-    gateway.drops((good[0], padded), RejectionReason.OVERSIZE)
+    gateway.assert_dropped((good[0], padded), RejectionReason.OVERSIZE)
     body = good[1].partition(b"\n")[2]
     for size in (64 << 10, 1 << 20):
-        gateway.drops(raw(gateway, body + b" " * size), RejectionReason.OVERSIZE)
-        gateway.drops(resigned(gateway, more="x" * size), RejectionReason.OVERSIZE)
+        gateway.assert_dropped(raw(gateway, body + b" " * size), RejectionReason.OVERSIZE)
+        gateway.assert_dropped(resigned(gateway, more="x" * size), RejectionReason.OVERSIZE)
 
 
 def n23(gateway: Gateway) -> None:
     many = [f"app-{n}" for n in range(100_000)]
-    gateway.drops(resigned(gateway, apps=many), RejectionReason.OVERSIZE)
-    gateway.drops(resigned(gateway, apps=many[:1001]), RejectionReason.TOO_MANY)
-    gateway.drops(resigned(gateway, apps=["a"] * 10_000), RejectionReason.TOO_MANY)
-    gateway.drops(resigned(gateway, apps=[0] * 10_000), RejectionReason.TOO_MANY)
+    gateway.assert_dropped(resigned(gateway, apps=many), RejectionReason.OVERSIZE)
+    gateway.assert_dropped(resigned(gateway, apps=many[:1001]), RejectionReason.TOO_MANY)
+    gateway.assert_dropped(resigned(gateway, apps=["a"] * 10_000), RejectionReason.TOO_MANY)
+    gateway.assert_dropped(resigned(gateway, apps=[0] * 10_000), RejectionReason.TOO_MANY)
 
 
 def n26(gateway: Gateway) -> None:
@@ -272,8 +272,8 @@ def n26(gateway: Gateway) -> None:
         for kind in MessageKind:
             subject = f"smartgw.{CLUSTER}.host.h1.{kind}{tail}"
             context = b"smartgw/bus/%b/v1" % kind.encode()
-            spoken = sign_raw(subject, body, gateway.h1.identity, context)
-            gateway.drops(spoken, RejectionReason.BAD_SUBJECT)
+            signed_message = sign_raw(subject, body, gateway.h1.identity, context)
+            gateway.assert_dropped(signed_message, RejectionReason.BAD_SUBJECT)
 
 
 def n27(gateway: Gateway) -> None:
@@ -287,13 +287,13 @@ def n28(gateway: Gateway) -> None:
 
 def n29(gateway: Gateway) -> None:
     for tail in ("\n2026-01-01 INFO fake line", "\x1b[31m", "\r\n", "\u2028", "\u202e", "\x9b1m"):
-        gateway.drops(resigned(gateway, host="h1" + tail), RejectionReason.MALFORMED)
+        gateway.assert_dropped(resigned(gateway, host="h1" + tail), RejectionReason.MALFORMED)
         subject = f"smartgw.{CLUSTER}.host.h1{tail}.announce".replace(" ", "")
-        spoken = sign_raw(subject, b"{}", gateway.h1.identity, b"smartgw/bus/announce/v1")
-        gateway.drops(spoken, RejectionReason.BAD_SUBJECT)
-        for member in ("region", "version"):
-            gateway.drops(resigned(gateway, **{member: "eu" + tail}), RejectionReason.MALFORMED)
-        gateway.drops(resigned(gateway, **{"x" + tail: float("nan")}), RejectionReason.MALFORMED)
+        signed_message = sign_raw(subject, b"{}", gateway.h1.identity, b"smartgw/bus/announce/v1")
+        gateway.assert_dropped(signed_message, RejectionReason.BAD_SUBJECT)
+        for field_name in ("region", "version"):
+            gateway.assert_dropped(resigned(gateway, **{field_name: "eu" + tail}), RejectionReason.MALFORMED)
+        gateway.assert_dropped(resigned(gateway, **{"x" + tail: float("nan")}), RejectionReason.MALFORMED)
 
 
 CASES: dict[str, Callable[[Gateway], None]] = {
@@ -303,7 +303,7 @@ CASES: dict[str, Callable[[Gateway], None]] = {
 }
 
 
-def test_every_case_is_tried() -> None:
+def test_every_case_has_a_test() -> None:
     """1.2: every case has a test."""
     assert list(CASES) == list(ROWS)
 
@@ -344,11 +344,11 @@ def h1_moved(kind: MessageKind) -> Publish:
     return publish
 
 
-def h1_saying(**members: object) -> Publish:
-    return lambda gateway: resigned(gateway, **members)
+def h1_with_fields(**overrides: object) -> Publish:
+    return lambda gateway: resigned(gateway, **overrides)
 
 
-def h1_writing(change: Callable[[bytes], bytes]) -> Publish:
+def h1_with_body(change: Callable[[bytes], bytes]) -> Publish:
     return lambda gateway: raw(gateway, change(resigned(gateway)[1].partition(b"\n")[2]))
 
 
@@ -356,70 +356,70 @@ def impostor(gateway: Gateway) -> Published:
     return gateway.encoded(replace(gateway.h2, signer="x"), MessageKind.ANNOUNCE)
 
 
-SIBLINGS: dict[str, tuple[Publish, RejectionReason]] = {
+VARIANTS: dict[str, tuple[Publish, RejectionReason]] = {
     "enrolled id, never heard, another key": (impostor, RejectionReason.UNKNOWN_KEY),
-    "apps null": (h1_saying(apps=None), RejectionReason.MALFORMED),
-    "apps nested": (h1_saying(apps=[["shop"]]), RejectionReason.MALFORMED),
-    "app of 257 bytes": (h1_saying(apps=["a" * 257]), RejectionReason.MALFORMED),
-    "app empty": (h1_saying(apps=[""]), RejectionReason.MALFORMED),
-    "region of 66 bytes": (h1_saying(region="\u00e9" * 33), RejectionReason.MALFORMED),
-    "version a list": (h1_saying(version=["1"]), RejectionReason.MALFORMED),
-    "key the identity": (h1_saying(key="01" + "00" * 31), RejectionReason.BAD_KEY),
+    "apps null": (h1_with_fields(apps=None), RejectionReason.MALFORMED),
+    "apps nested": (h1_with_fields(apps=[["shop"]]), RejectionReason.MALFORMED),
+    "app of 257 bytes": (h1_with_fields(apps=["a" * 257]), RejectionReason.MALFORMED),
+    "app empty": (h1_with_fields(apps=[""]), RejectionReason.MALFORMED),
+    "region of 66 bytes": (h1_with_fields(region="\u00e9" * 33), RejectionReason.MALFORMED),
+    "version a list": (h1_with_fields(version=["1"]), RejectionReason.MALFORMED),
+    "key the identity": (h1_with_fields(key="01" + "00" * 31), RejectionReason.BAD_KEY),
     "key of order 8": (
-        h1_saying(key="c7176a703d4dd84fba3c0b760d10670f2a2053fa2c39ccc64ec7fd7792ac037a"),
+        h1_with_fields(key="c7176a703d4dd84fba3c0b760d10670f2a2053fa2c39ccc64ec7fd7792ac037a"),
         RejectionReason.BAD_KEY,
     ),
-    "key zero": (h1_saying(key="00" * 32), RejectionReason.BAD_KEY),
-    "key not canonical": (h1_saying(key="ff" * 32), RejectionReason.BAD_KEY),
-    "key padded": (h1_saying(key="ed25519:" + "A" * 43 + "="), RejectionReason.BAD_KEY),
-    "a member twice": (h1_writing(lambda b: b[:-1] + b',"weight":1}'), RejectionReason.MALFORMED),
-    "the host twice": (h1_writing(lambda b: b[:-1] + b',"host":"h2"}'), RejectionReason.MALFORMED),
+    "key zero": (h1_with_fields(key="00" * 32), RejectionReason.BAD_KEY),
+    "key not canonical": (h1_with_fields(key="ff" * 32), RejectionReason.BAD_KEY),
+    "key padded": (h1_with_fields(key="ed25519:" + "A" * 43 + "="), RejectionReason.BAD_KEY),
+    "a member twice": (h1_with_body(lambda b: b[:-1] + b',"weight":1}'), RejectionReason.MALFORMED),
+    "the host twice": (h1_with_body(lambda b: b[:-1] + b',"host":"h2"}'), RejectionReason.MALFORMED),
     "twice inside": (
-        h1_writing(lambda b: b[:-1] + b',"x":[{"y":1,"y":1}]}'),
+        h1_with_body(lambda b: b[:-1] + b',"x":[{"y":1,"y":1}]}'),
         RejectionReason.MALFORMED,
     ),
-    "byte order mark": (h1_writing(lambda b: b"\xef\xbb\xbf" + b), RejectionReason.MALFORMED),
-    "garbage behind": (h1_writing(lambda b: b + b"}"), RejectionReason.MALFORMED),
-    "utf-16": (h1_writing(lambda b: b.decode().encode("utf-16")), RejectionReason.MALFORMED),
-    "not utf-8": (h1_writing(lambda b: b.replace(b"eu", b"\xe9u")), RejectionReason.MALFORMED),
-    "gzip": (h1_writing(lambda b: b"\x1f\x8b" + b), RejectionReason.MALFORMED),
+    "byte order mark": (h1_with_body(lambda b: b"\xef\xbb\xbf" + b), RejectionReason.MALFORMED),
+    "garbage behind": (h1_with_body(lambda b: b + b"}"), RejectionReason.MALFORMED),
+    "utf-16": (h1_with_body(lambda b: b.decode().encode("utf-16")), RejectionReason.MALFORMED),
+    "not utf-8": (h1_with_body(lambda b: b.replace(b"eu", b"\xe9u")), RejectionReason.MALFORMED),
+    "gzip": (h1_with_body(lambda b: b"\x1f\x8b" + b), RejectionReason.MALFORMED),
 }
-for each in MessageKind:
-    SIBLINGS |= {
-        f"{each}, boot going backwards": (
-            h1_with(each, boot=-1, sequence=1000),
+for message_kind in MessageKind:
+    VARIANTS |= {
+        f"{message_kind}, boot going backwards": (
+            h1_with(message_kind, boot=-1, sequence=1000),
             RejectionReason.SUPERSEDED_BOOT,
         ),
-        f"{each}, sequence equal to the last": (
-            h1_with(each, sequence=-1),
+        f"{message_kind}, sequence equal to the last": (
+            h1_with(message_kind, sequence=-1),
             RejectionReason.REPLAYED,
         ),
-        f"{each}, signed by nobody": (h1_signed(each, signer="x"), RejectionReason.BAD_SIGNATURE),
-        f"{each}, signed by another host": (
-            h1_signed(each, signer="h2"),
+        f"{message_kind}, signed by nobody": (h1_signed(message_kind, signer="x"), RejectionReason.BAD_SIGNATURE),
+        f"{message_kind}, signed by another host": (
+            h1_signed(message_kind, signer="h2"),
             RejectionReason.BAD_SIGNATURE,
         ),
-        f"{each}, of another cluster": (
-            h1_signed(each, cluster="c2"),
+        f"{message_kind}, of another cluster": (
+            h1_signed(message_kind, cluster="c2"),
             RejectionReason.WRONG_CLUSTER,
         ),
-        f"{each}, for another cluster": (h1_moved(each), RejectionReason.BAD_SIGNATURE),
+        f"{message_kind}, for another cluster": (h1_moved(message_kind), RejectionReason.BAD_SIGNATURE),
     }
 
 
-@pytest.mark.parametrize(("publish", "reason"), SIBLINGS.values(), ids=SIBLINGS.keys())
-def test_sibling(gateway: Gateway, publish: Publish, reason: RejectionReason) -> None:
+@pytest.mark.parametrize(("publish", "reason"), VARIANTS.values(), ids=VARIANTS.keys())
+def test_variant(gateway: Gateway, publish: Publish, reason: RejectionReason) -> None:
     """1.2: Each variant is rejected, counted by reason and ignored."""
-    gateway.drops(publish(gateway), reason)
+    gateway.assert_dropped(publish(gateway), reason)
 
 
-def test_captured_stream_is_worth_nothing(gateway: Gateway) -> None:
+def test_captured_messages_cannot_be_replayed(gateway: Gateway) -> None:
     """1.2: Replays are rejected in any order, after a leave and after a restart."""
     kinds = (MessageKind.HEARTBEAT, MessageKind.ANNOUNCE, MessageKind.HEARTBEAT, MessageKind.LEAVE)
     captured = [gateway.encoded(gateway.h1, kind) for kind in kinds]
     for published in captured:
         gateway.publish(published)
-    assert gateway.at("h1").reason == "left"
+    assert gateway.host_record("h1").reason == "left"
     for published in reversed(captured):
         gateway.publish(published)
     assert gateway.pool.counters[RejectionReason.REPLAYED] == len(captured)
@@ -431,8 +431,8 @@ def test_captured_stream_is_worth_nothing(gateway: Gateway) -> None:
     assert gateway.pool.counters[RejectionReason.SUPERSEDED_BOOT] == len(captured)
 
 
-def test_no_apps_is_not_a_fault(gateway: Gateway) -> None:
+def test_empty_app_list_is_valid(gateway: Gateway) -> None:
     """1.3: empty app list is valid."""
     actions = gateway.publish(resigned(gateway, apps=[]))
     assert any(isinstance(action, Update) for action in actions)
-    assert gateway.at("h1").apps == ()
+    assert gateway.host_record("h1").apps == ()

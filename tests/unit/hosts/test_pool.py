@@ -60,8 +60,8 @@ def test_first_message_is_announcement(
     actions = play.publish(h1, kind)
     record = only_updated_record(actions)
     assert (record.state, record.reason, record.apps) == (PROVISIONAL, "unverified", ("shop",))
-    asked = only_verify_action(actions)
-    assert (asked.host_id, asked.address, asked.key) == (
+    verification = only_verify_action(actions)
+    assert (verification.host_id, verification.address, verification.key) == (
         "h1",
         h1.address,
         h1.identity.public_key,
@@ -97,7 +97,7 @@ def test_superseded_boot(play: PoolDriver, h1: SimulatedHost) -> None:
         play.assert_rejected(old.signed(kind), RejectionReason.SUPERSEDED_BOOT)
 
 
-def test_new_boot_counts_anew(play: PoolDriver, h1: SimulatedHost) -> None:
+def test_new_boot_resets_the_sequence(play: PoolDriver, h1: SimulatedHost) -> None:
     """1.2: The sequence increases within a boot and restarts with a higher boot ID."""
     h1.sequence = 900
     play.add_healthy_host(h1)
@@ -138,7 +138,7 @@ def test_not_enrolled_is_never_dialed(h1: SimulatedHost) -> None:
     assert play.pool.suspect("h1", 120.0) == []
 
 
-def test_provisional_goes_after_30_s(h1: SimulatedHost) -> None:
+def test_provisional_host_expires_after_30_s(h1: SimulatedHost) -> None:
     """1.5: A provisional host is never routed to."""
     play = PoolDriver()
     play.publish(h1, ANNOUNCE)
@@ -147,7 +147,7 @@ def test_provisional_goes_after_30_s(h1: SimulatedHost) -> None:
     assert play.pool.records() == []
 
 
-def test_other_reasons_for_no_trust(h1: SimulatedHost) -> None:
+def test_wrong_cluster_or_expired_enrollment(h1: SimulatedHost) -> None:
     """1.4: An enrollment is valid only for its cluster and until it expires."""
     for entry, reason in (
         (enrollment(cluster="c2"), "wrong_cluster"),
@@ -158,7 +158,7 @@ def test_other_reasons_for_no_trust(h1: SimulatedHost) -> None:
         assert (play.record_for(h1).state, play.record_for(h1).reason) == (PROVISIONAL, reason)
 
 
-def test_entry_of_our_cluster_counts(h1: SimulatedHost) -> None:
+def test_local_cluster_entry_takes_precedence(h1: SimulatedHost) -> None:
     """1.4: local cluster entry takes precedence."""
     play = PoolDriver(enrollment(cluster="c2", signer="x"), enrollment(), enrollment(cluster="c3"))
     play.add_healthy_host(h1)
@@ -171,13 +171,13 @@ def test_unknown_key(play: PoolDriver) -> None:
     )
 
 
-def test_leave_of_nobody(play: PoolDriver) -> None:
+def test_leave_from_an_unknown_host(play: PoolDriver) -> None:
     """1.2: A leave from an unknown host changes nothing."""
     assert play.publish(SimulatedHost(), LEAVE) == []
     play.assert_rejected(SimulatedHost("h9").signed(LEAVE), RejectionReason.NOT_ENROLLED)
 
 
-def test_stranger_leaves(h1: SimulatedHost) -> None:
+def test_unenrolled_host_leaves(h1: SimulatedHost) -> None:
     """1.5: A provisional host is removed when it leaves."""
     play = PoolDriver()
     play.publish(h1, ANNOUNCE)
@@ -187,7 +187,7 @@ def test_stranger_leaves(h1: SimulatedHost) -> None:
     assert play.publish(h1, LEAVE) == [Remove("h1")]
 
 
-def test_stranger_is_bound_to_its_first_key(h1: SimulatedHost) -> None:
+def test_unenrolled_host_is_bound_to_its_first_key(h1: SimulatedHost) -> None:
     """N03: A different key is rejected and counted, never silently adopted."""
     play = PoolDriver()
     play.publish(h1, ANNOUNCE)
@@ -199,16 +199,16 @@ def test_stranger_is_bound_to_its_first_key(h1: SimulatedHost) -> None:
 def test_removed_enrollment(play: PoolDriver, h1: SimulatedHost) -> None:
     """1.4: A removed enrollment ends routing at once; a new one needs a fresh verification."""
     play.add_healthy_host(h1)
-    asked = only_verify_action(play.publish(h1, ANNOUNCE, 5.0))
+    verification = only_verify_action(play.publish(h1, ANNOUNCE, 5.0))
     record = only_updated_record(play.enroll(now=6.0))
     assert (record.state, record.reason, record.since) == (UNHEALTHY, "not_enrolled", 6.0)
     assert record.apps == ()
-    assert not play.pool.is_ticket_valid(asked.ticket)
-    assert play.pool.verdict(asked.ticket, OK, 6.0) == []
+    assert not play.pool.is_ticket_valid(verification.ticket)
+    assert play.pool.verdict(verification.ticket, OK, 6.0) == []
     play.assert_rejected(h1.signed(HEARTBEAT, 7.0), RejectionReason.NOT_ENROLLED, 7.0)
-    back = play.enroll(enrollment(), now=8.0)
-    assert only_updated_record(back).state is UNHEALTHY
-    play.pool.verdict(only_verify_action(back).ticket, OK, 8.0)
+    reenrolled = play.enroll(enrollment(), now=8.0)
+    assert only_updated_record(reenrolled).state is UNHEALTHY
+    play.pool.verdict(only_verify_action(reenrolled).ticket, OK, 8.0)
     assert play.record_for(h1).state is HEALTHY
 
 
@@ -291,9 +291,9 @@ def test_first_use() -> None:
 # 1.5, 1.6 and 1.7: states and leases
 
 
-def silence(play: PoolDriver, asked_at: float) -> list[Action]:
-    assert PingNats() in play.tick(asked_at)
-    return play.pool.nats_answered(asked_at, asked_at + 0.1)
+def silence(play: PoolDriver, pinged_at: float) -> list[Action]:
+    assert PingNats() in play.tick(pinged_at)
+    return play.pool.nats_answered(pinged_at, pinged_at + 0.1)
 
 
 def test_three_missed_heartbeats(play: PoolDriver, h1: SimulatedHost) -> None:
@@ -318,15 +318,15 @@ def test_only_a_later_ping_counts(play: PoolDriver, h1: SimulatedHost) -> None:
     assert [PingNats()] == [a for a in play.tick(31.1) if isinstance(a, PingNats)]
 
 
-def test_bus_that_does_not_answer_is_asked_again(play: PoolDriver, h1: SimulatedHost) -> None:
+def test_unanswered_ping_is_retried(play: PoolDriver, h1: SimulatedHost) -> None:
     """1.7: A lease expires only after NATS has answered."""
     play.add_healthy_host(h1)
-    asked = [now for now in range(15, 35) if PingNats() in play.tick(float(now))]
-    assert asked == list(range(15, 35, 2))
+    ping_times = [now for now in range(15, 35) if PingNats() in play.tick(float(now))]
+    assert ping_times == list(range(15, 35, 2))
     assert play.record_for(h1).state is HEALTHY
 
 
-def test_bus_away(play: PoolDriver, h1: SimulatedHost) -> None:
+def test_nats_outage(play: PoolDriver, h1: SimulatedHost) -> None:
     """1.7: Nothing expires during an outage, and leases restart in full afterward."""
     play.add_healthy_host(h1)
     play.pool.nats_lost(10.0)
@@ -339,18 +339,18 @@ def test_bus_away(play: PoolDriver, h1: SimulatedHost) -> None:
     assert only_updated_record(silence(play, 1018.0)).reason == "lease_expired"
 
 
-def test_nobody_is_forgotten_while_the_bus_is_away(play: PoolDriver, h1: SimulatedHost) -> None:
+def test_no_host_is_forgotten_during_a_nats_outage(play: PoolDriver, h1: SimulatedHost) -> None:
     """1.7: Nothing expires, and verification continues."""
     play.publish(SimulatedHost("x1"), ANNOUNCE)
-    asked = only_verify_action(play.publish(h1, ANNOUNCE))
+    verification = only_verify_action(play.publish(h1, ANNOUNCE))
     play.pool.nats_lost(1.0)
     play.tick(1000.0)
     assert len(play.pool.records()) == 2
-    assert only_updated_record(play.pool.verdict(asked.ticket, OK, 1000.0)).state is HEALTHY
+    assert only_updated_record(play.pool.verdict(verification.ticket, OK, 1000.0)).state is HEALTHY
     assert only_verify_action(play.tick(1060.0))
 
 
-def test_all_come_back_at_once() -> None:
+def test_reverification_is_spread_out_after_an_outage() -> None:
     """1.7: Reverification is spread out after NATS recovers."""
     hosts = [SimulatedHost(f"h{n}") for n in range(300)]
     play = PoolDriver(*(enrollment(host.host_id) for host in hosts))
@@ -403,7 +403,7 @@ def test_clock_jump(step: float) -> None:
     play.assert_rejected(hosts[0].signed(HEARTBEAT, 120.0 + 600), RejectionReason.STALE, 120.0)
 
 
-def test_clock_set_right(h1: SimulatedHost) -> None:
+def test_corrected_clock(h1: SimulatedHost) -> None:
     """1.2: Messages are accepted again once the wall clock is corrected."""
     play = PoolDriver(enrollment(), wall=WALL_CLOCK_START + 3600)
     play.assert_rejected(h1.signed(HEARTBEAT, 1.0), RejectionReason.STALE, 1.0)
@@ -431,19 +431,19 @@ def test_back_from_unhealthy(play: PoolDriver, h1: SimulatedHost) -> None:
     old = only_verify_action(play.publish(h1, ANNOUNCE, 5.0))
     play.publish(h1, LEAVE, 6.0)
     assert play.pool.verdict(old.ticket, OK, 6.0) == []
-    asked = only_verify_action(play.publish(h1, HEARTBEAT, 7.0))
+    verification = only_verify_action(play.publish(h1, HEARTBEAT, 7.0))
     assert play.record_for(h1).state is UNHEALTHY
-    record = only_updated_record(play.pool.verdict(asked.ticket, OK, 8.0))
+    record = only_updated_record(play.pool.verdict(verification.ticket, OK, 8.0))
     assert (record.state, record.reason, record.since) == (HEALTHY, "verified", 8.0)
 
 
 def test_good_verdict_for_a_silent_host(play: PoolDriver, h1: SimulatedHost) -> None:
     """1.5: A host is healthy only if it is verified and its lease is current."""
-    asked = only_verify_action(play.publish(h1, ANNOUNCE))
-    assert play.pool.verdict(asked.ticket, OK, 15.0) == []
+    verification = only_verify_action(play.publish(h1, ANNOUNCE))
+    assert play.pool.verdict(verification.ticket, OK, 15.0) == []
     assert play.record_for(h1).state is PROVISIONAL
-    asked = only_verify_action(play.publish(h1, HEARTBEAT, 16.0))
-    assert only_updated_record(play.pool.verdict(asked.ticket, OK, 16.0)).state is HEALTHY
+    verification = only_verify_action(play.publish(h1, HEARTBEAT, 16.0))
+    assert only_updated_record(play.pool.verdict(verification.ticket, OK, 16.0)).state is HEALTHY
 
 
 def test_transitions_are_total() -> None:
@@ -502,9 +502,9 @@ def test_cap_of_hosts() -> None:
 def test_first_use_is_capped_until_verified() -> None:
     """1.5: A first-use host counts toward the provisional cap until it proves its key."""
     play = PoolDriver(settings=PoolSettings(trust="first-use", max_provisional=1))
-    asked = only_verify_action(play.publish(SimulatedHost("h1"), ANNOUNCE))
+    verification = only_verify_action(play.publish(SimulatedHost("h1"), ANNOUNCE))
     play.assert_rejected(SimulatedHost("h2").signed(ANNOUNCE), RejectionReason.TOO_MANY)
-    play.pool.verdict(asked.ticket, OK, 0.0)
+    play.pool.verdict(verification.ticket, OK, 0.0)
     assert only_verify_action(play.publish(SimulatedHost("h2"), ANNOUNCE))
 
 
@@ -514,54 +514,54 @@ def test_first_use_is_capped_until_verified() -> None:
 def test_verified_again(play: PoolDriver, h1: SimulatedHost) -> None:
     """2.2: Hosts are reverified every 60 s, with jitter."""
     play.add_healthy_host(h1)
-    asked = []
+    challenge_times = []
     for second in range(1, 601):
         if second % 5 == 0:
             play.publish(h1, HEARTBEAT, second)
         for action in play.tick(second):
             assert isinstance(action, Verify)
-            asked.append(second)
+            challenge_times.append(second)
             assert play.pool.verdict(action.ticket, OK, second) == []
-    gaps = [b - a for a, b in zip([0, *asked], asked, strict=False)]
+    gaps = [b - a for a, b in zip([0, *challenge_times], challenge_times, strict=False)]
     assert all(45 <= gap <= 61 for gap in gaps)
     assert len(set(gaps)) > 2
-    assert play.record_for(h1).verified_at == asked[-1]
+    assert play.record_for(h1).verified_at == challenge_times[-1]
 
 
-@pytest.mark.parametrize("why", ["announce", "boot", "suspect"])
-def test_verified_when_something_happened(play: PoolDriver, h1: SimulatedHost, why: str) -> None:
+@pytest.mark.parametrize("trigger", ["announce", "boot", "suspect"])
+def test_events_trigger_verification(play: PoolDriver, h1: SimulatedHost, trigger: str) -> None:
     """2.2: Announcing again triggers verification, as does being suspected (3.7)."""
     play.add_healthy_host(h1)
-    if why == "boot":
+    if trigger == "boot":
         h1.boot += 1
     actions = (
         play.pool.suspect("h1", 5.0)
-        if why == "suspect"
-        else play.publish(h1, ANNOUNCE if why == "announce" else HEARTBEAT, 5.0)
+        if trigger == "suspect"
+        else play.publish(h1, ANNOUNCE if trigger == "announce" else HEARTBEAT, 5.0)
     )
-    asked = only_verify_action(actions)
+    verification = only_verify_action(actions)
     assert play.record_for(h1).state is HEALTHY
-    assert only_updated_record(play.pool.verdict(asked.ticket, BAD, 5.1)).state is UNHEALTHY
+    assert only_updated_record(play.pool.verdict(verification.ticket, BAD, 5.1)).state is UNHEALTHY
 
 
 def test_challenges_are_spaced(play: PoolDriver, h1: SimulatedHost) -> None:
     """1.8: Frequent announcements do not cause frequent challenges."""
     play.add_healthy_host(h1)
-    asked = 0
+    verification = 0
     for tenth in range(1, 101):
         now = tenth / 10
         for action in play.publish(h1, ANNOUNCE, now) + play.tick(now):
             if isinstance(action, Verify):
-                asked += 1
+                verification += 1
                 play.pool.verdict(action.ticket, OK, now)
-    assert 9 <= asked <= 10
+    assert 9 <= verification <= 10
 
 
 def test_failed_verification(play: PoolDriver, h1: SimulatedHost) -> None:
     """2.2: An invalid signature removes the host from routing until it is verified again."""
     play.add_healthy_host(h1)
-    asked = only_verify_action(play.publish(h1, ANNOUNCE, 5.0))
-    record = only_updated_record(play.pool.verdict(asked.ticket, BAD, 5.0))
+    verification = only_verify_action(play.publish(h1, ANNOUNCE, 5.0))
+    record = only_updated_record(play.pool.verdict(verification.ticket, BAD, 5.0))
     assert (record.state, record.reason) == (UNHEALTHY, "verification: bad_signature")
     assert record.detail == BAD.detail
     failures = []
@@ -573,24 +573,24 @@ def test_failed_verification(play: PoolDriver, h1: SimulatedHost) -> None:
             failures.append(second)
             play.pool.verdict(action.ticket, BAD, second)
     assert failures == [6, 8, 12, 20, 36, 66, 96, 126, 156]
-    asked = only_verify_action(play.publish(h1, ANNOUNCE, 160.0))
-    assert only_updated_record(play.pool.verdict(asked.ticket, OK, 160.0)).state is HEALTHY
+    verification = only_verify_action(play.publish(h1, ANNOUNCE, 160.0))
+    assert only_updated_record(play.pool.verdict(verification.ticket, OK, 160.0)).state is HEALTHY
 
 
-def test_silent_failure_is_not_tried_for_ever(play: PoolDriver, h1: SimulatedHost) -> None:
+def test_silent_failed_host_is_not_retried_forever(play: PoolDriver, h1: SimulatedHost) -> None:
     """1.5: A silent unhealthy host is kept for 5 minutes without challenges."""
     play.pool.verdict(only_verify_action(play.publish(h1, ANNOUNCE)).ticket, BAD, 0.0)
-    asked = 0
+    verification = 0
     for second in range(1, 300):
         for action in play.tick(second):
             assert isinstance(action, Verify)
-            asked += 1
+            verification += 1
             play.pool.verdict(action.ticket, BAD, second)
-    assert asked == 3
+    assert verification == 3
     assert play.tick(300.0) == [Remove("h1")]
 
 
-def test_talking_failure_is_kept(play: PoolDriver, h1: SimulatedHost) -> None:
+def test_failed_host_is_kept_while_it_sends_heartbeats(play: PoolDriver, h1: SimulatedHost) -> None:
     """1.5: Status keeps showing why the host is not routed to."""
     for second in range(0, 1000, 5):
         for action in play.publish(h1, HEARTBEAT, second) + play.tick(second):
@@ -620,7 +620,7 @@ def test_stale_verdict(play: PoolDriver, h1: SimulatedHost) -> None:
     assert play.record_for(h1).state is HEALTHY
 
 
-def test_heartbeat_that_says_nothing_new(play: PoolDriver, h1: SimulatedHost) -> None:
+def test_unchanged_heartbeat_causes_no_actions(play: PoolDriver, h1: SimulatedHost) -> None:
     """1.8: unchanged heartbeat causes no actions."""
     play.add_healthy_host(h1)
     assert play.publish(h1, HEARTBEAT, 5.0) == []
@@ -640,7 +640,7 @@ def test_description_changes(play: PoolDriver, h1: SimulatedHost) -> None:
 # 3.7: hosts whose app is not accepting connections
 
 
-def test_a_host_without_its_app_is_not_routed(play: PoolDriver, h1: SimulatedHost) -> None:
+def test_host_is_not_routed_while_its_app_is_down(play: PoolDriver, h1: SimulatedHost) -> None:
     """3.7: A sidecar whose app is down gets no traffic, and status shows the reason."""
     play.add_healthy_host(h1)
     h1.ready = False
@@ -650,9 +650,9 @@ def test_a_host_without_its_app_is_not_routed(play: PoolDriver, h1: SimulatedHos
     # Neither the schedule nor the data plane triggers a verification in the meantime.
     assert play.publish(h1, ANNOUNCE, 2.0) == play.pool.suspect("h1", 2.0) == play.tick(70.0) == []
     h1.ready = True
-    asked = only_verify_action(play.publish(h1, ANNOUNCE, 71.0))
+    verification = only_verify_action(play.publish(h1, ANNOUNCE, 71.0))
     assert play.record_for(h1).state is UNHEALTHY
-    assert only_updated_record(play.pool.verdict(asked.ticket, OK, 71.0)).state is HEALTHY
+    assert only_updated_record(play.pool.verdict(verification.ticket, OK, 71.0)).state is HEALTHY
 
 
 def test_a_host_that_begins_without_its_app(play: PoolDriver, h1: SimulatedHost) -> None:
@@ -664,16 +664,16 @@ def test_a_host_that_begins_without_its_app(play: PoolDriver, h1: SimulatedHost)
     assert play.record_for(h1).state is HEALTHY
 
 
-def test_an_app_that_goes_while_its_host_is_verified(play: PoolDriver, h1: SimulatedHost) -> None:
+def test_app_stops_during_verification(play: PoolDriver, h1: SimulatedHost) -> None:
     """3.7, 2.2: A pending verdict does not make a host healthy after its app stops."""
-    asked = only_verify_action(play.publish(h1, ANNOUNCE))
+    verification = only_verify_action(play.publish(h1, ANNOUNCE))
     h1.ready = False
     play.publish(h1, HEARTBEAT, 0.1)
-    assert play.pool.verdict(asked.ticket, OK, 0.2) == []
+    assert play.pool.verdict(verification.ticket, OK, 0.2) == []
     assert play.record_for(h1).reason == "app_unreachable"
 
 
-def test_a_host_moves_while_its_app_is_away(play: PoolDriver, h1: SimulatedHost) -> None:
+def test_host_moves_while_its_app_is_down(play: PoolDriver, h1: SimulatedHost) -> None:
     """2.2, 3.7: A host that is not serving does not keep its old address."""
     play.add_healthy_host(h1)
     h1.ready = False
@@ -684,14 +684,14 @@ def test_a_host_moves_while_its_app_is_away(play: PoolDriver, h1: SimulatedHost)
     assert only_verify_action(play.publish(h1, ANNOUNCE, 2.0)).address == h1.address
 
 
-def test_a_stranger_without_its_app_is_a_stranger(play: PoolDriver) -> None:
+def test_unenrolled_host_stays_unenrolled_without_its_app(play: PoolDriver) -> None:
     """1.5: Status reveals nothing more about an unenrolled host."""
-    stranger = SimulatedHost("x1", ready=False)
-    assert only_updated_record(play.publish(stranger, ANNOUNCE)).reason == "not_enrolled"
-    play.publish(stranger, HEARTBEAT, 1.0)
-    assert play.record_for(stranger).state is PROVISIONAL
+    unenrolled = SimulatedHost("x1", ready=False)
+    assert only_updated_record(play.publish(unenrolled, ANNOUNCE)).reason == "not_enrolled"
+    play.publish(unenrolled, HEARTBEAT, 1.0)
+    assert play.record_for(unenrolled).state is PROVISIONAL
     play.enroll(enrollment(), enrollment("x1"), now=2.0)
-    assert (play.record_for(stranger).state, play.record_for(stranger).reason) == (
+    assert (play.record_for(unenrolled).state, play.record_for(unenrolled).reason) == (
         UNHEALTHY,
         "app_unreachable",
     )

@@ -20,7 +20,7 @@ from smartgw_hosts.registry.timers import Timers
 from tests.support.hosts.bus_messages import CLUSTER, WALL_CLOCK_START, SimulatedHost, identity_of
 
 PARTS = (Pool, Host, HealthCheckSchedule, _Check, CheckIds, Grants, Leases, WallClock, Timers)
-GIVEN: dict[type, set[str]] = {
+SUPPLIED_ON_LOAD: dict[type, set[str]] = {
     Pool: {"cluster", "settings"},
     Grants: {"_cluster", "_trust"},
     Leases: {"_term"},
@@ -35,7 +35,7 @@ DERIVED: dict[type, set[str]] = {
 """Fields that are derived or empty between inputs. They are compared after loading."""
 
 
-def lived() -> Pool:
+def exercised_pool() -> Pool:
     """Return a pool that has processed every kind of event."""
     pool = Pool(CLUSTER, PoolSettings())
     key = identity_of("h1").public_key
@@ -44,11 +44,11 @@ def lived() -> Pool:
         0.0,
         WALL_CLOCK_START,
     )
-    speaker, stranger = SimulatedHost("h1"), SimulatedHost("stranger")
+    speaker, unenrolled = SimulatedHost("h1"), SimulatedHost("stranger")
     actions = pool.receive(speaker.signed(now=1.0), 1.0, int((WALL_CLOCK_START + 1) * 1000))
     (first,) = [action for action in actions if isinstance(action, Verify)]
     pool.verdict(first.ticket, Verdict(Proof.OK), 1.1)
-    pool.receive(stranger.signed(now=2.0), 2.0, int((WALL_CLOCK_START + 2) * 1000))
+    pool.receive(unenrolled.signed(now=2.0), 2.0, int((WALL_CLOCK_START + 2) * 1000))
     speaker.address = "http://127.0.0.1:9999"
     pool.receive(
         speaker.signed(MessageKind.ANNOUNCE, now=3.0), 3.0, int((WALL_CLOCK_START + 3) * 1000)
@@ -65,20 +65,20 @@ def names(part: object) -> set[str]:
 
 def fields(part: object) -> Iterator[tuple[str, object, str]]:
     """Yield a readable path, the owning object and the name of every field, recursively."""
-    for name in names(part) - GIVEN.get(type(part), set()) - DERIVED.get(type(part), set()):
+    for name in names(part) - SUPPLIED_ON_LOAD.get(type(part), set()) - DERIVED.get(type(part), set()):
         value = getattr(part, name)
         path = f"{type(part).__name__}.{name}"
         if isinstance(value, PARTS):
-            yield from ((f"{path} > {inner}", *where) for inner, *where in fields(value))  # type: ignore[misc]
+            yield from ((f"{path} > {inner}", *location) for inner, *location in fields(value))  # type: ignore[misc]
         else:
             yield path, part, name
             if isinstance(value, dict) and value:
                 first = next(iter(value.values()))
                 if isinstance(first, PARTS):
-                    yield from ((f"{path} > {inner}", *where) for inner, *where in fields(first))  # type: ignore[misc]
+                    yield from ((f"{path} > {inner}", *location) for inner, *location in fields(first))  # type: ignore[misc]
 
 
-def another(value: Any) -> Any:
+def different_value(value: Any) -> Any:
     """Return a different value of the same type."""
     if isinstance(value, dict):
         return dict(list(value.items())[1:]) if value else {"x": 1.0}
@@ -92,8 +92,8 @@ def another(value: Any) -> Any:
 def state(part: Any) -> Any:
     """Return the full state of a component as comparable values."""
     if isinstance(part, PARTS):
-        kept = names(part) - ({"_heap", "_queued"} if isinstance(part, Timers) else set())
-        return type(part).__name__, {name: state(getattr(part, name)) for name in kept}
+        compared = names(part) - ({"_heap", "_queued"} if isinstance(part, Timers) else set())
+        return type(part).__name__, {name: state(getattr(part, name)) for name in compared}
     if isinstance(part, dict):
         return {key: state(value) for key, value in part.items()}
     return part
@@ -101,24 +101,24 @@ def state(part: Any) -> Any:
 
 def test_every_field_is_dumped() -> None:
     """1.9: a dump must contain everything needed to explain the pool's behavior."""
-    pool = lived()
-    before = plain_of(pool)
+    pool = exercised_pool()
+    before = dump_as_json(pool)
     seen = set()
     for path, part, name in list(fields(pool)):
         value = getattr(part, name)
-        setattr(part, name, another(value))
-        assert change(lambda: plain_of(pool), before), f"{path} is not dumped"
+        setattr(part, name, different_value(value))
+        assert dump_changed(lambda: dump_as_json(pool), before), f"{path} is not dumped"
         setattr(part, name, value)
         seen.add(type(part))
     assert seen == set(PARTS), "a part has no field that was looked at"
-    assert plain_of(pool) == before
+    assert dump_as_json(pool) == before
 
 
-def plain_of(pool: Pool) -> str:
+def dump_as_json(pool: Pool) -> str:
     return json.dumps(pool.dump(), default=to_jsonable)
 
 
-def change(dumped: Callable[[], str], before: str) -> bool:
+def dump_changed(dumped: Callable[[], str], before: str) -> bool:
     """Return whether the dump changed. A value that breaks dumping counts as a change."""
     try:
         return dumped() != before
@@ -127,10 +127,10 @@ def change(dumped: Callable[[], str], before: str) -> bool:
 
 
 @pytest.mark.parametrize("through_json", [False, True])
-def test_what_is_loaded_is_what_was_dumped(through_json: bool) -> None:
+def test_dump_round_trip(through_json: bool) -> None:
     """1.9: a loaded pool equals the dumped pool in every field."""
-    pool = lived()
+    pool = exercised_pool()
     data = pool.dump()
-    loaded = Pool.load(CLUSTER, pool.settings, json.loads(plain_of(pool)) if through_json else data)
+    loaded = Pool.load(CLUSTER, pool.settings, json.loads(dump_as_json(pool)) if through_json else data)
     assert state(loaded) == state(pool)
     assert loaded.tick(400.0, WALL_CLOCK_START + 400) == pool.tick(400.0, WALL_CLOCK_START + 400)

@@ -41,14 +41,14 @@ def test_a_restored_host_serves_after_a_challenge() -> None:
     ],
     ids=["none", "another key", "another cluster", "expired"],
 )
-def test_trust_is_that_of_today(entries: tuple[object, ...]) -> None:
+def test_restore_uses_current_enrollments(entries: tuple[object, ...]) -> None:
     """1.4, 11.2: A host is not restored if its enrollment is removed, expired or rekeyed."""
     play = PoolDriver(*entries)  # type: ignore[arg-type]
     assert play.pool.restore([known(SimulatedHost())], 0.0, WALL_CLOCK_START) == []
     assert play.pool.records() == []
 
 
-def test_apps_are_those_of_today() -> None:
+def test_restore_uses_current_app_grants() -> None:
     """1.4: A restored host serves only the apps it is currently allowed to."""
     play = PoolDriver(enrollment(apps=("blog",)))
     host = SimulatedHost(apps=("shop", "blog"))
@@ -57,13 +57,13 @@ def test_apps_are_those_of_today() -> None:
     assert play.record_for(host).refused_apps == (("shop", RejectionReason.APP_REFUSED),)
 
 
-def test_the_lease_starts_when_the_bus_returns() -> None:
+def test_lease_starts_when_nats_returns() -> None:
     """11.2: A restored host gets a full lease once NATS is available."""
     play, host = PoolDriver(enrollment()), SimulatedHost()
     play.pool.verdict(restored(play, host), OK, 0.1)
     for now in range(1, 520):
-        asked = PingNats() in play.tick(float(now))
-        if asked and now >= 500:
+        pinged = PingNats() in play.tick(float(now))
+        if pinged and now >= 500:
             play.pool.nats_answered(float(now), now + 0.1)
         assert now > 515 or play.record_for(host).state is HEALTHY
     assert play.record_for(host).reason == "lease_expired"
@@ -79,7 +79,7 @@ def test_a_restored_host_that_does_not_answer_is_tried_again() -> None:
     assert play.record_for(host).state is HEALTHY
 
 
-def test_a_restored_host_that_nobody_hears_is_forgotten() -> None:
+def test_silent_restored_host_is_forgotten() -> None:
     """1.5: An unverified restored host is removed if it sends no messages."""
     play, host = PoolDriver(enrollment()), SimulatedHost()
     restored(play, host)
@@ -91,7 +91,7 @@ def test_a_restored_host_that_nobody_hears_is_forgotten() -> None:
     assert Remove("h1") in play.tick(131.0)
 
 
-def test_the_bus_knows_better() -> None:
+def test_live_messages_override_stored_hosts() -> None:
     """1.3: live messages override stored hosts."""
     play, host = PoolDriver(enrollment()), SimulatedHost()
     play.add_healthy_host(host)
@@ -106,13 +106,13 @@ def test_the_bus_knows_better() -> None:
     play = PoolDriver(enrollment())
     old, moved = SimulatedHost(boot=100), SimulatedHost(boot=101, address="http://10.0.0.9:1")
     ticket = restored(play, old)
-    asked = only_verify_action(play.publish(moved, MessageKind.HEARTBEAT, 1.0))
-    assert asked.address == moved.address
+    pinged = only_verify_action(play.publish(moved, MessageKind.HEARTBEAT, 1.0))
+    assert pinged.address == moved.address
     play.pool.verdict(ticket, OK, 1.1)
     assert play.record_for(moved).state is PROVISIONAL, (
         "a verdict on the old boot counts for nothing"
     )
-    play.pool.verdict(asked.ticket, OK, 1.2)
+    play.pool.verdict(pinged.ticket, OK, 1.2)
     assert play.record_for(moved).state is HEALTHY
     play.assert_rejected(
         old.signed(MessageKind.HEARTBEAT, 2.0), RejectionReason.SUPERSEDED_BOOT, 2.0

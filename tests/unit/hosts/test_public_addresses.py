@@ -6,7 +6,7 @@ import pytest
 
 from smartgw_hosts.protocol.addresses import check_external_ip, check_public_ip
 
-INSIDE = [
+NON_PUBLIC = [
     *("0.0.0.0", "0.1.2.3", "10.0.0.5", "100.64.0.1", "100.100.100.200", "127.0.0.1"),
     *("127.255.0.9", "168.63.129.16", "169.254.169.254", "172.16.0.1", "172.31.255.255"),
     *("192.0.0.192", "192.0.2.1", "192.88.99.1", "192.168.1.1", "198.18.0.1", "198.51.100.1"),
@@ -16,16 +16,16 @@ INSIDE = [
     *("fc00::1", "fd00:ec2::254", "fe80::1", "fe80::1%eth0", "fec0::1", "ff02::1"),
     *("localhost", "127.1", "2130706433", ""),
 ]
-OUTSIDE = ["93.184.216.34", "8.8.8.8", "172.32.0.1", "100.128.0.1", "2606:2800:220:1::1"]
+PUBLIC = ["93.184.216.34", "8.8.8.8", "172.32.0.1", "100.128.0.1", "2606:2800:220:1::1"]
 
 
-@pytest.mark.parametrize("address", INSIDE)
+@pytest.mark.parametrize("address", NON_PUBLIC)
 def test_an_address_that_is_not_public_is_refused(address: str) -> None:
     """7.2: special-purpose addresses are never dialed, in any notation."""
     assert check_public_ip(address) is not None
 
 
-@pytest.mark.parametrize("address", OUTSIDE)
+@pytest.mark.parametrize("address", PUBLIC)
 def test_a_public_address_is_dialed(address: str) -> None:
     """7.2: all public addresses may be dialed."""
     assert check_public_ip(address) is None
@@ -39,11 +39,11 @@ def test_networks_may_be_allowed() -> None:
     assert check_public_ip("10.54.1.1", networks) is not None
 
 
-HOSTS, OWN = [ip_network("10.1.0.0/16")], frozenset({("8.8.8.8", 443), ("10.1.0.9", 443)})
+HOSTS, OWN_LISTENERS = [ip_network("10.1.0.0/16")], frozenset({("8.8.8.8", 443), ("10.1.0.9", 443)})
 
 
 @pytest.mark.parametrize(
-    ("address", "allowed", "fault"),
+    ("address", "allowed", "error"),
     [
         ("10.1.0.5", (), None),
         ("93.184.216.34", (), None),
@@ -57,7 +57,7 @@ HOSTS, OWN = [ip_network("10.1.0.0/16")], frozenset({("8.8.8.8", 443), ("10.1.0.
         ("10.1.0.9", (), "public"),
     ],
 )
-def test_addresses_in_rules(address: str, allowed: list[str], fault: str | None) -> None:
+def test_addresses_in_rules(address: str, allowed: list[str], error: str | None) -> None:
     """15.9: TLS may reach host networks and allowed public addresses, but never the gateway."""
-    found = check_external_ip(address, 443, HOSTS, OWN, [ip_network(one) for one in allowed])
-    assert found is None if fault is None else fault in (found or "")
+    found = check_external_ip(address, 443, HOSTS, OWN_LISTENERS, [ip_network(network) for network in allowed])
+    assert found is None if error is None else error in (found or "")

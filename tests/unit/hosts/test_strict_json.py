@@ -11,7 +11,7 @@ from smartgw_hosts.protocol.strict_json import parse_object
 
 
 @pytest.mark.parametrize(
-    ("text", "fault"),
+    ("text", "message"),
     [
         (b'{"a":1,"a":2}', "duplicate field"),
         (b'{"a":{"b":1,"b":1}}', "duplicate field"),
@@ -39,9 +39,9 @@ from smartgw_hosts.protocol.strict_json import parse_object
         (b"null", "object"),
     ],
 )
-def test_what_two_readers_could_take_differently_is_refused(text: bytes, fault: str) -> None:
+def test_ambiguous_json_is_rejected(text: bytes, message: str) -> None:
     """1.2: signed bytes must have exactly one interpretation."""
-    with pytest.raises(ValueError, match=fault):
+    with pytest.raises(ValueError, match=message):
         parse_object(text)
 
 

@@ -7,28 +7,28 @@ import pytest
 from smartgw_hosts.registry.token_bucket import TokenBucket
 
 
-def test_as_many_as_its_rate() -> None:
+def test_burst_then_steady_rate() -> None:
     """1.8: a burst is allowed immediately, followed by a fixed rate per second."""
-    pace = TokenBucket(100.0, 4.0)
-    assert [pace.take(10.0) for _ in range(4)] == [0.0] * 4
-    assert pace.take(10.0) == pytest.approx(0.01)
-    began, now = 0, 10.0
+    bucket = TokenBucket(100.0, 4.0)
+    assert [bucket.take(10.0) for _ in range(4)] == [0.0] * 4
+    assert bucket.take(10.0) == pytest.approx(0.01)
+    started, now = 0, 10.0
     while now < 11.0:
-        wait = pace.take(now)
-        began += wait == 0.0
+        wait = bucket.take(now)
+        started += wait == 0.0
         now += wait
-    assert began == pytest.approx(100, abs=1)
+    assert started == pytest.approx(100, abs=1)
 
 
-def test_rest_is_not_saved_up() -> None:
+def test_idle_time_does_not_exceed_the_burst() -> None:
     """1.8: idle time does not exceed the burst."""
-    pace = TokenBucket(100.0, 2.0)
-    assert pace.take(0.0) == 0.0
-    assert [pace.take(1e6) == 0.0 for _ in range(3)] == [True, True, False]
+    bucket = TokenBucket(100.0, 2.0)
+    assert bucket.take(0.0) == 0.0
+    assert [bucket.take(1e6) == 0.0 for _ in range(3)] == [True, True, False]
 
 
-def test_a_clock_that_stands() -> None:
-    pace = TokenBucket(10.0, 1.0)
-    assert pace.take(5.0) == 0.0
-    assert pace.take(5.0) > 0.0
-    assert pace.take(4.0) > 0.0
+def test_stalled_clock_adds_no_tokens() -> None:
+    bucket = TokenBucket(10.0, 1.0)
+    assert bucket.take(5.0) == 0.0
+    assert bucket.take(5.0) > 0.0
+    assert bucket.take(4.0) > 0.0

@@ -47,45 +47,45 @@ def test_cases(part: Part) -> None:
     assert [(case, want, got) for case, want, got in found if want != got] == []
 
 
-def opening() -> bytes:
-    described = Description(URL, ("shop",), IDENTITY.public_key, 100, "", "")
-    message = Message(MessageKind.ANNOUNCE, "gpu-7", 1, 1, 0, described)
+def handshake() -> bytes:
+    description = Description(URL, ("shop",), IDENTITY.public_key, 100, "", "")
+    message = Message(MessageKind.ANNOUNCE, "gpu-7", 1, 1, 0, description)
     return encode_handshake(message, GREETING, IDENTITY, "join-1.secret")
 
 
-def test_an_opening_is_read_as_it_was_written() -> None:
+def test_handshake_round_trip() -> None:
     """13.2: a handshake has the announcement fields, the nonce and the host's limits."""
     assert read_greeting(GREETING.encode()) == GREETING
     assert len(GREETING.nonce) * 3 // 4 == NONCE_BYTES
-    data = opening()
+    data = handshake()
     found = read_handshake(data, len(data))
     assert (found.nonce, found.cluster, found.token) == (GREETING.nonce, "eu-1", "join-1.secret")
     assert found.resets == 0
     assert found.is_signed_by(IDENTITY.public_key)
 
 
-def test_an_opening_is_no_message_of_the_bus() -> None:
+def test_handshake_is_not_a_valid_nats_message() -> None:
     """13.2: it fails as `bad_subject`, or as a badly signed announcement."""
     with pytest.raises(HostMessageRefused) as refused:
-        decode("smartgw.eu-1.host.gpu-7.tunnel", opening(), cluster="eu-1")
+        decode("smartgw.eu-1.host.gpu-7.tunnel", handshake(), cluster="eu-1")
     assert refused.value.reason is RejectionReason.BAD_SUBJECT
-    announced = decode("smartgw.eu-1.host.gpu-7.announce", opening(), cluster="eu-1")
+    announced = decode("smartgw.eu-1.host.gpu-7.announce", handshake(), cluster="eu-1")
     with pytest.raises(HostMessageRefused, match="bad_signature"):
         announced.check(IDENTITY.public_key)
 
 
 def test_a_join_string_holds_all_that_a_host_needs() -> None:
     """13.5: the string holds the address, pin and secret, none of which appear in errors."""
-    joining = JoinString(URL, IDENTITY.public_key, "join-1.secret", ("shop",), "edge-")
-    assert read_join(joining.encode()) == joining
+    join_string = JoinString(URL, IDENTITY.public_key, "join-1.secret", ("shop",), "edge-")
+    assert read_join(join_string.encode()) == join_string
     with pytest.raises(ValueError, match="invalid join string") as refused:
-        read_join(joining.encode()[:-4])
+        read_join(join_string.encode()[:-4])
     assert refused.value.__cause__ is None
 
 
-def test_strangers_have_sixty_openings_a_minute() -> None:
+def test_unauthenticated_handshakes_are_rate_limited() -> None:
     """13.12: the limit is 60 per 60 s, ignoring valid ones; 0 disables it."""
-    limit, endless = HandshakeLimiter(), HandshakeLimiter(0, 0)
+    limit, unlimited = HandshakeLimiter(), HandshakeLimiter(0, 0)
     for number in range(60):
         assert not limit.wait("a", number / 10, known=False)
         limit.record_result("a", number / 10, succeeded=False)
@@ -93,8 +93,8 @@ def test_strangers_have_sixty_openings_a_minute() -> None:
     assert limit.wait("a", 10.0, known=False) == pytest.approx(50)
     assert not limit.wait("a", 60.0, known=False)
     for number in range(100):
-        assert not endless.wait("a", number / 10, known=False)
-        endless.record_result("a", number / 10, succeeded=False)
+        assert not unlimited.wait("a", number / 10, known=False)
+        unlimited.record_result("a", number / 10, succeeded=False)
 
 
 def test_a_window_grows_while_its_reader_keeps_up() -> None:
@@ -113,6 +113,6 @@ def test_a_window_grows_while_its_reader_keeps_up() -> None:
         for _ in range(200):
             other.record_received(INITIAL_WINDOW_BYTES, paused=False)
     assert 0 <= windows.remaining < MAX_WINDOW_BYTES
-    for one in (window, *others):
-        one.close()
+    for stream_window in (window, *others):
+        stream_window.close()
     assert windows.remaining == GROWTH_BUDGET_BYTES

@@ -15,7 +15,7 @@ from smartgw_hosts.tunnel.replicas import (
 URL = "https://gw-2.example:8443"
 
 
-def test_each_place_gets_its_tunnels() -> None:
+def test_each_replica_gets_its_tunnels() -> None:
     """13.6: replicas are dialed by their own URL, or else through the shared address."""
     plan = TunnelPlan(2)
     assert plan.start(0.0) == [None]
@@ -24,8 +24,8 @@ def test_each_place_gets_its_tunnels() -> None:
     plan.dialed(None, 0.0, 0.5, useful=True)
     plan.record_replicas("a", {"a": None, "b": URL, "c": None})
     assert set(plan.start(0.0)) == {None, URL}
-    for place, target in (("a", None), ("b", URL)):
-        plan.opened(place)
+    for replica, target in (("a", None), ("b", URL)):
+        plan.opened(replica)
         plan.dialed(target, 1.0, 0.5, useful=True)
     assert set(plan.missing()) == {"b", "c"}
     plan.opened("b")
@@ -40,7 +40,7 @@ def test_each_place_gets_its_tunnels() -> None:
     assert plan.pause(1.0) is None
 
 
-def test_dials_become_rarer() -> None:
+def test_dials_back_off() -> None:
     """13.7: the jittered delay grows from 1 s to 2, 4 and at most 30 s."""
     plan = TunnelPlan(1)
     plan.start(0.0)
@@ -59,7 +59,7 @@ def test_dials_become_rarer() -> None:
     assert waits == [1, 2, 4, 8, 16, 30, 30]
 
 
-def test_a_place_that_no_dial_meets_is_reported() -> None:
+def test_unreachable_replica_is_reported() -> None:
     """13.6: a replica is reported after 20 consecutive dials miss it."""
     plan = TunnelPlan(1)
     plan.opened("a")
@@ -73,7 +73,7 @@ def test_a_place_that_no_dial_meets_is_reported() -> None:
 
 
 @pytest.mark.parametrize("url", [None, URL])
-def test_a_gateway_that_starts_anew_is_dialed_at_once(url: str | None) -> None:
+def test_restarted_gateway_is_dialed_at_once(url: str | None) -> None:
     """13.6: a restarted gateway waits for hosts that had been backing off."""
     plan, now = TunnelPlan(1), 0.0
     plan.opened("a")
@@ -91,7 +91,7 @@ def test_a_gateway_that_starts_anew_is_dialed_at_once(url: str | None) -> None:
     assert plan.start(now) == [url]
 
 
-def test_a_gateway_that_ends_during_a_renewal_is_dialed_no_more() -> None:
+def test_gateway_that_stops_during_a_renewal_is_dropped() -> None:
     """13.6: after its last tunnel closes, the host redials the shared address."""
     plan = TunnelPlan(1)
     plan.opened("a")
@@ -105,7 +105,7 @@ def test_a_gateway_that_ends_during_a_renewal_is_dialed_no_more() -> None:
 @pytest.mark.parametrize(
     "body", [b"[]", b"{}", b'{"places": [1]}', b'{"places": [{"id": "a", "url": "x"}]}']
 )
-def test_places_are_read_strictly(body: bytes) -> None:
+def test_replica_list_is_parsed_strictly(body: bytes) -> None:
     """13.6: a malformed list changes nothing."""
     with pytest.raises(ValueError, match=r"."):
         read_replicas(body)
@@ -131,12 +131,12 @@ def test_the_only_gateway_is_replaced() -> None:
     assert plan.pause(1.0) is None
 
 
-def connected(places: dict[str, str | None], search: list[str] | None) -> TunnelPlan:
+def connected(replicas: dict[str, str | None], search: list[str] | None) -> TunnelPlan:
     """Return a plan with a tunnel to every replica, as listed by replica "a"."""
     plan = TunnelPlan(1)
-    for place in places:
-        plan.opened(place)
-    plan.record_replicas("a", places, search)
+    for replica in replicas:
+        plan.opened(replica)
+    plan.record_replicas("a", replicas, search)
     return plan
 
 
@@ -170,12 +170,12 @@ def test_a_search_continues_until_the_list_is_complete() -> None:
 
 def test_a_search_includes_a_gateway_that_left_within_a_day() -> None:
     """13.13: the gateway may restart while NATS is down."""
-    own = "https://gw-1.example:8443"
-    plan = connected({"a": own}, search=[URL])
-    plan.record_replicas("a", {"a": own})
+    own_url = "https://gw-1.example:8443"
+    plan = connected({"a": own_url}, search=[URL])
+    plan.record_replicas("a", {"a": own_url})
     assert plan.start(0.0) == []
-    assert plan.known_urls() == [own]
-    plan.record_replicas("a", {"a": own}, [])
+    assert plan.known_urls() == [own_url]
+    plan.record_replicas("a", {"a": own_url}, [])
     assert set(plan.start(RETIRED_SECONDS - 1)) == {None, URL}
     plan.failed(URL, 0.0, 0.0)
     assert plan.start(RETIRED_SECONDS) == []

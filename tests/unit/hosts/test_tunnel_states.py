@@ -14,45 +14,45 @@ KEY = Identity.from_seed(b"7" * 32).public_key
 GRANT = Enrollment("gpu-7", KEY, "eu-1", ("shop",))
 
 
-def opening(boot: int = 5, sequence: int = 1, *, ready: bool = True) -> TunnelHandshake:
-    said = Description("https://gw.example:8443", ("shop", "bank"), KEY, 100, "", "1", ready)
-    claims = Message(MessageKind.ANNOUNCE, "gpu-7", boot, sequence, 0, said)
-    return TunnelHandshake(claims, said, "eu-1", "", None, 0, b"", b"")
+def handshake(boot: int = 5, sequence: int = 1, *, ready: bool = True) -> TunnelHandshake:
+    description = Description("https://gw.example:8443", ("shop", "bank"), KEY, 100, "", "1", ready)
+    claims = Message(MessageKind.ANNOUNCE, "gpu-7", boot, sequence, 0, description)
+    return TunnelHandshake(claims, description, "eu-1", "", None, 0, b"", b"")
 
 
-def test_a_host_lives_as_long_as_its_last_tunnel_and_a_little_longer() -> None:
+def test_host_outlives_its_last_tunnel_briefly() -> None:
     """13.7: it stays healthy for 2 s, becomes `tunnels_lost` and is then removed."""
     hosts = TunneledHosts(reconnect_timeout=2.0, retention=300.0)
-    hosts.add_tunnel(("a", 1), opening(), GRANT, 10.0)
-    hosts.add_tunnel(("b", 1), opening(sequence=2), GRANT, 10.0)
+    hosts.add_tunnel(("a", 1), handshake(), GRANT, 10.0)
+    hosts.add_tunnel(("b", 1), handshake(sequence=2), GRANT, 10.0)
     ((record,), _) = hosts.changes()
     assert (record.state, record.apps, record.detail) == (HostState.HEALTHY, ("shop",), "2 tunnels")
     assert hosts.count_by_replica(["a", "c"]) == {"a": 1, "c": 0}
     hosts.remove_tunnel(("b", 1), "drained", 20.0)
     hosts.remove_replica("a", 20.0)
     hosts.tick(lambda *_: GRANT, 21.9)
-    assert [one.state for one in hosts.records()] == [HostState.HEALTHY]
+    assert [entry.state for entry in hosts.records()] == [HostState.HEALTHY]
     hosts.tick(lambda *_: GRANT, 22.0)
-    assert [one.reason for one in hosts.changes()[0]] == ["tunnels_lost"]
+    assert [entry.reason for entry in hosts.changes()[0]] == ["tunnels_lost"]
     hosts.tick(lambda *_: GRANT, 320.0)
     assert hosts.changes() == ([], ["gpu-7"])
 
 
-def test_the_newest_word_of_a_host_counts() -> None:
+def test_newest_handshake_wins() -> None:
     """13.2: handshakes are ordered by boot and sequence, not by arrival."""
     hosts = TunneledHosts(reconnect_timeout=2.0, retention=300.0)
-    hosts.add_tunnel(("a", 1), opening(5, 9, ready=False), GRANT, 1.0)
-    hosts.add_tunnel(("a", 2), opening(5, 8), GRANT, 1.0)
-    assert [one.reason for one in hosts.records()] == ["app_unreachable"]
-    hosts.add_tunnel(("a", 3), opening(6, 1), GRANT, 1.0)
-    assert [one.reason for one in hosts.records()] == ["verified"]
+    hosts.add_tunnel(("a", 1), handshake(5, 9, ready=False), GRANT, 1.0)
+    hosts.add_tunnel(("a", 2), handshake(5, 8), GRANT, 1.0)
+    assert [entry.reason for entry in hosts.records()] == ["app_unreachable"]
+    hosts.add_tunnel(("a", 3), handshake(6, 1), GRANT, 1.0)
+    assert [entry.reason for entry in hosts.records()] == ["verified"]
     assert hosts.boots == {"gpu-7": 6}
 
 
-def test_enrollments_count_as_for_other_hosts() -> None:
+def test_enrollment_changes_apply_to_tunnel_hosts() -> None:
     """1.4: a revoked or rekeyed enrollment stops traffic at the next check."""
     hosts = TunneledHosts(reconnect_timeout=2.0, retention=300.0)
-    hosts.add_tunnel(("a", 1), opening(), GRANT, 1.0)
+    hosts.add_tunnel(("a", 1), handshake(), GRANT, 1.0)
     other = replace(GRANT, key=Identity.from_seed(b"8" * 32).public_key)
     for grant, reason in (
         (RejectionReason.EXPIRED_ENROLLMENT, "expired_enrollment"),
@@ -60,17 +60,17 @@ def test_enrollments_count_as_for_other_hosts() -> None:
         (other, "key_changed"),
     ):
 
-        def found(host_id: str, key: PublicKey, grant: Grant = grant) -> Grant:
+        def find_grant(host_id: str, key: PublicKey, grant: Grant = grant) -> Grant:
             return grant
 
-        hosts.tick(found, 2.0)
-        assert [one.reason for one in hosts.records()] == [reason]
+        hosts.tick(find_grant, 2.0)
+        assert [entry.reason for entry in hosts.records()] == [reason]
 
 
-def test_an_id_joins_in_one_way() -> None:
+def test_host_id_uses_one_transport_at_a_time() -> None:
     """13.1: a process announced on NATS replaces an older tunneled process."""
     hosts = TunneledHosts(reconnect_timeout=2.0, retention=300.0)
-    hosts.add_tunnel(("a", 1), opening(), GRANT, 1.0)
+    hosts.add_tunnel(("a", 1), handshake(), GRANT, 1.0)
     (record,) = hosts.records()
     assert not hosts.yield_to(record)
     assert not hosts.yield_to(replace(record, boot=6, state=HostState.PROVISIONAL))
@@ -82,8 +82,8 @@ def test_an_id_joins_in_one_way() -> None:
 def test_a_boot_counts_only_while_it_has_tunnels() -> None:
     """13.3: a host can return with a reset clock, or after an impostor with a higher boot ID."""
     hosts = TunneledHosts(reconnect_timeout=2.0, retention=300.0)
-    hosts.add_tunnel(("a", 1), opening(9, ready=False), GRANT, 1.0)
+    hosts.add_tunnel(("a", 1), handshake(9, ready=False), GRANT, 1.0)
     hosts.remove_tunnel(("a", 1), "lost", 2.0)
-    hosts.add_tunnel(("a", 2), opening(5), GRANT, 3.0)
+    hosts.add_tunnel(("a", 2), handshake(5), GRANT, 3.0)
     assert hosts.boots == {"gpu-7": 5}
-    assert [one.reason for one in hosts.records()] == ["verified"]
+    assert [entry.reason for entry in hosts.records()] == ["verified"]

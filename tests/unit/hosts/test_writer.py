@@ -12,35 +12,35 @@ from hypothesis import strategies as st
 from smartgw_hosts.http.writer import JOIN_LIMIT, BufferedWriter, FlushQueue
 
 
-class Transport:
+class FakeTransport:
     """Records the calls that it receives."""
 
     def __init__(self) -> None:
-        self.said: list[str] = []
+        self.events: list[str] = []
         self.writes = 0
         self.closing = False
 
     def write(self, data: bytes) -> None:
         assert not self.closing
         self.writes += 1
-        self.said += data.decode()
+        self.events += data.decode()
 
     def writelines(self, data: tuple[bytes, ...]) -> None:
         self.write(b"".join(data))
 
     def write_eof(self) -> None:
-        self.said.append("eof")
+        self.events.append("eof")
 
     def close(self) -> None:
-        self.said.append("close")
+        self.events.append("close")
         self.closing = True
 
     def abort(self) -> None:
-        self.said.append("abort")
+        self.events.append("abort")
         self.closing = True
 
     def set_protocol(self, protocol: object) -> None:
-        self.said.append("released")
+        self.events.append("released")
 
     def is_closing(self) -> bool:
         return self.closing
@@ -49,125 +49,125 @@ class Transport:
         return 0
 
 
-class Loop:
+class FakeLoop:
     """Runs scheduled callbacks when the test ends a loop iteration."""
 
     def __init__(self) -> None:
-        self.soon: list[Any] = []
+        self.callbacks: list[Any] = []
 
     def call_soon(self, call: Any) -> None:
-        self.soon.append(call)
+        self.callbacks.append(call)
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        self.told = str(context["exception"])
+        self.last_error = str(context["exception"])
 
-    def turn(self) -> None:
-        soon, self.soon = self.soon, []
-        for call in soon:
+    def run_iteration(self) -> None:
+        callbacks, self.callbacks = self.callbacks, []
+        for call in callbacks:
             call()
 
 
-def outlets(count: int) -> tuple[Any, list[Any], list[Any]]:
-    loop: Any = Loop()
-    turn = FlushQueue(loop)
-    transports: list[Any] = [Transport() for _ in range(count)]
-    return loop, transports, [BufferedWriter(transport, turn) for transport in transports]
+def make_writers(count: int) -> tuple[Any, list[Any], list[Any]]:
+    loop: Any = FakeLoop()
+    flush_queue = FlushQueue(loop)
+    transports: list[Any] = [FakeTransport() for _ in range(count)]
+    return loop, transports, [BufferedWriter(transport, flush_queue) for transport in transports]
 
 
-def test_posts_of_a_turn_leave_together_at_its_end() -> None:
+def test_posts_are_flushed_at_the_end_of_the_iteration() -> None:
     """3.6: one flush per loop iteration covers all connections."""
-    loop, transports, (one, two) = outlets(2)
-    one.post(b"a")
-    two.post(b"b")
-    one.post(b"c")
-    assert [transport.said for transport in transports] == [[], []]
-    assert one.get_write_buffer_size() == 2
-    assert len(loop.soon) == 1
+    loop, transports, (first, second) = make_writers(2)
+    first.post(b"a")
+    second.post(b"b")
+    first.post(b"c")
+    assert [transport.events for transport in transports] == [[], []]
+    assert first.get_write_buffer_size() == 2
+    assert len(loop.callbacks) == 1
     loop.turn()
-    assert [transport.said for transport in transports] == [["a", "c"], ["b"]]
-    assert one.get_write_buffer_size() == 0
-    one.post(b"d")
+    assert [transport.events for transport in transports] == [["a", "c"], ["b"]]
+    assert first.get_write_buffer_size() == 0
+    first.post(b"d")
     loop.turn()
-    assert transports[0].said == ["a", "c", "d"]
+    assert transports[0].events == ["a", "c", "d"]
 
 
 @pytest.mark.parametrize(("size", "writes"), [(JOIN_LIMIT, 1), (JOIN_LIMIT + 1, 2)])
-def test_a_small_write_takes_along_what_was_posted(size: int, writes: int) -> None:
+def test_small_write_includes_posted_data(size: int, writes: int) -> None:
     """3.6: a head and a small body share a packet; large parts are not copied."""
-    transport: Any = Transport()
-    loop: Any = Loop()
+    transport: Any = FakeTransport()
+    loop: Any = FakeLoop()
     writer = BufferedWriter(transport, FlushQueue(loop))
     writer.post(b"h")
     writer.write(b"b" * size)
-    assert (transport.writes, "".join(transport.said)) == (writes, "h" + "b" * size)
+    assert (transport.writes, "".join(transport.events)) == (writes, "h" + "b" * size)
     assert not writer.has_posted
 
 
-def test_a_turn_can_be_ended_before_other_work() -> None:
+def test_flush_can_run_before_other_callbacks() -> None:
     """1.8: flush can run before other callbacks."""
-    loop, transports, (one, two) = outlets(2)
-    one.post(b"a")
-    two.post(b"b")
-    one._flush_queue.flush_all()
-    assert [transport.said for transport in transports] == [["a"], ["b"]]
-    one.post(b"c")
-    one._flush_queue.flush_all()
+    loop, transports, (first, second) = make_writers(2)
+    first.post(b"a")
+    second.post(b"b")
+    first._flush_queue.flush_all()
+    assert [transport.events for transport in transports] == [["a"], ["b"]]
+    first.post(b"c")
+    first._flush_queue.flush_all()
     loop.turn()
-    assert [transport.said for transport in transports] == [["a", "c"], ["b"]]
+    assert [transport.events for transport in transports] == [["a", "c"], ["b"]]
 
 
-def test_what_is_made_late_is_written_together() -> None:
+def test_deferred_frames_are_written_together() -> None:
     """3.12: frames for all connections are built first, then written."""
-    loop, transports, (one, two) = outlets(2)
-    seen: list[list[list[str]]] = []
+    loop, transports, (first, second) = make_writers(2)
+    snapshots: list[list[list[str]]] = []
 
-    def make(outlet: Any, data: bytes) -> None:
-        outlet.post(data)
-        seen.append([list(transport.said) for transport in transports])
+    def make(buffered: Any, data: bytes) -> None:
+        buffered.post(data)
+        snapshots.append([list(transport.events) for transport in transports])
 
-    one._flush_queue.call_before_flush(lambda: make(one, b"a"))
-    one._flush_queue.call_before_flush(lambda: make(two, b"b"))
+    first._flush_queue.call_before_flush(lambda: make(first, b"a"))
+    first._flush_queue.call_before_flush(lambda: make(second, b"b"))
     loop.turn()
-    assert seen == [[[], []], [[], []]]
-    assert [transport.said for transport in transports] == [["a"], ["b"]]
-    assert not loop.soon
+    assert snapshots == [[[], []], [[], []]]
+    assert [transport.events for transport in transports] == [["a"], ["b"]]
+    assert not loop.callbacks
 
 
-def test_what_cannot_be_written_costs_only_its_connection() -> None:
+def test_write_error_affects_only_its_connection() -> None:
     """3.6: write error affects only its connection."""
-    loop, (bad, good), (one, two) = outlets(2)
+    loop, (bad, good), (first, second) = make_writers(2)
 
     def broken(_data: bytes) -> None:
         raise RuntimeError("this transport is broken")
 
     bad.write = broken
-    one.post(b"a")
-    two.post(b"b")
+    first.post(b"a")
+    second.post(b"b")
     loop.turn()
-    assert (bad.said, good.said) == (["abort"], ["b"])
+    assert (bad.events, good.events) == (["abort"], ["b"])
     assert loop.told == "this transport is broken"
 
 
-def test_what_was_posted_is_not_written_to_a_connection_that_ended() -> None:
+def test_posted_data_is_dropped_for_a_closed_connection() -> None:
     """3.6: a client that disconnects does not affect the others."""
-    loop, (gone, there), (one, two) = outlets(2)
-    one.post(b"a")
-    two.post(b"b")
-    gone.closing = True
+    loop, (closed_transport, open_transport), (first, second) = make_writers(2)
+    first.post(b"a")
+    second.post(b"b")
+    closed_transport.closing = True
     loop.turn()
-    assert (gone.said, there.said) == ([], ["b"])
+    assert (closed_transport.events, open_transport.events) == ([], ["b"])
 
 
 CALLS = {
-    "write": lambda outlet, data: outlet.write(data),
-    "lines": lambda outlet, data: outlet.writelines((data, b"")),
-    "post": lambda outlet, data: outlet.post(data),
+    "write": lambda buffered, data: buffered.write(data),
+    "lines": lambda buffered, data: buffered.writelines((data, b"")),
+    "post": lambda buffered, data: buffered.post(data),
 }
 ENDS = {
-    "eof": lambda outlet: outlet.write_eof(),
-    "close": lambda outlet: outlet.close(),
-    "abort": lambda outlet: outlet.abort(),
-    "released": lambda outlet: outlet.release(asyncio.Protocol()),
+    "eof": lambda buffered: buffered.write_eof(),
+    "close": lambda buffered: buffered.close(),
+    "abort": lambda buffered: buffered.abort(),
+    "released": lambda buffered: buffered.release(asyncio.Protocol()),
 }
 
 
@@ -175,19 +175,19 @@ ENDS = {
     st.lists(st.sampled_from([*CALLS, "turn"]), max_size=25),
     st.sampled_from([*ENDS, ""]),
 )
-def test_all_leaves_in_its_order(calls: list[str], end: str) -> None:
+def test_writes_keep_their_order(calls: list[str], end: str) -> None:
     """3.6: posted data precedes every later operation, including close."""
-    loop, (transport,), (outlet,) = outlets(1)
-    said = []
+    loop, (transport,), (buffered,) = make_writers(1)
+    events = []
     for number, call in enumerate(calls):
         if call == "turn":
             loop.turn()
             continue
         letter = chr(ord("a") + number)
-        said.append(letter)
-        CALLS[call](outlet, letter.encode())
+        events.append(letter)
+        CALLS[call](buffered, letter.encode())
     if end:
-        said.append(end)
-        ENDS[end](outlet)
+        events.append(end)
+        ENDS[end](buffered)
     loop.turn()
-    assert transport.said == said
+    assert transport.events == events

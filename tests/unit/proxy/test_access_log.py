@@ -22,7 +22,7 @@ from smartgw.base.telemetry.failed_requests import FailedRequestLog
 from smartgw.proxy.access_log import AccessLog, _Writer
 from smartgw.proxy.log_line import MAX_CACHED_VALUES, MAX_FAILURES_PER_KIND, Entry, Formatter
 from tests.support.access_log import entry
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 
 
 def one_line(value: Entry, *, offset: float = 0.0) -> dict[str, Any]:
@@ -34,7 +34,7 @@ def one_line(value: Entry, *, offset: float = 0.0) -> dict[str, Any]:
     return record
 
 
-async def until(condition: Callable[[], bool], seconds: float = PATIENCE) -> None:
+async def until(condition: Callable[[], bool], seconds: float = WAIT_TIMEOUT) -> None:
     for _ in range(int(seconds / 0.01)):
         if condition():
             return
@@ -42,7 +42,7 @@ async def until(condition: Callable[[], bool], seconds: float = PATIENCE) -> Non
     raise TimeoutError
 
 
-def test_a_line_says_who_asked_what_and_how_it_went() -> None:
+def test_line_describes_the_request_and_its_outcome() -> None:
     """11.3: each request produces one JSON line."""
     assert one_line(entry(), offset=1_700_000_000.0 - 100.0 + 0.0421) == {
         "time": "2023-11-14T22:13:20.042Z",
@@ -79,13 +79,13 @@ def test_no_query_is_logged() -> None:
 def test_a_line_is_valid_json_for_any_bytes(target: bytes, agent: bytes, app_id: str) -> None:
     """11.3: no client input can break a line or inject a field."""
     record = one_line(entry(target=target, user_agent=agent, app_id=app_id))
-    path, mark, _ = target.partition(b"?")
-    assert record["uri"].encode("latin-1") == path + mark
+    path, separator, _ = target.partition(b"?")
+    assert record["uri"].encode("latin-1") == path + separator
     assert record["user_agent"].encode("latin-1") == agent
     assert record["app_id"] == app_id
 
 
-def test_what_is_remembered_is_bounded() -> None:
+def test_formatter_cache_is_bounded() -> None:
     """11.3: untrusted hostnames and user agents cannot exhaust memory."""
     formatter = Formatter()
     formatter.lines(
@@ -99,7 +99,7 @@ def test_what_is_remembered_is_bounded() -> None:
     assert max(map(len, formatter._escape_cache.values())) <= 256
 
 
-def test_an_entry_that_cannot_be_formatted_costs_only_itself() -> None:
+def test_malformed_entry_does_not_affect_other_lines() -> None:
     """11.3: malformed entry does not affect other lines."""
     broken: Any = ("not", "an", "entry")
     data, failed = Formatter().lines([entry(), broken, entry()], 0.0)
@@ -136,7 +136,7 @@ async def test_off_keeps_nothing() -> None:
     assert log.take_traffic().hosts == {}
 
 
-def test_wrong_requests_are_kept() -> None:
+def test_failed_requests_are_retained() -> None:
     """17.10: recent errors, rejections and slow responses are kept without queries."""
     log = AccessLog("off")
     good = entry(target=b"/?token=secret")
@@ -147,19 +147,19 @@ def test_wrong_requests_are_kept() -> None:
         log.append((good[0], seconds, *good[2:7], status, *good[8:13], reason, *good[14:]))
     while log._flush_slice():
         pass
-    book = FailedRequestLog()
-    book.add(log.take_traffic().failed_requests)
-    found = book.find(MAX_FAILURES_PER_KIND * 2, app_id="shop")
-    assert Counter(one.kind for one in found) == {
+    recent = FailedRequestLog()
+    recent.add(log.take_traffic().failed_requests)
+    found = recent.find(MAX_FAILURES_PER_KIND * 2, app_id="shop")
+    assert Counter(request.kind for request in found) == {
         **{"app_error": 1, "slow": 1},
         "rate_limited": MAX_FAILURES_PER_KIND,
     }
-    assert {one.path for one in found} == {"/"}
-    assert book.find(9, request_id="req-2") == []
+    assert {request.path for request in found} == {"/"}
+    assert recent.find(9, request_id="req-2") == []
     assert (log.written, log.dropped) == (0, 0)
 
 
-async def test_a_deleted_file_is_made_again_and_reopen_follows_a_moved_one(tmp_path: Path) -> None:
+async def test_log_file_is_recreated_after_deletion_or_rotation(tmp_path: Path) -> None:
     """11.3: log file is recreated after deletion or rotation."""
     path = tmp_path / "access.log"
     log = AccessLog(str(path))
@@ -198,7 +198,7 @@ async def test_a_blocked_pipe_drops_and_counts_and_never_blocks_the_loop(tmp_pat
         os.close(reader)
 
 
-async def test_a_dead_pipe_is_survived_and_taken_up_again(tmp_path: Path) -> None:
+async def test_logging_resumes_after_a_broken_pipe(tmp_path: Path) -> None:
     """11.3: lines are dropped and counted until a new reader appears."""
     fifo = tmp_path / "pipe"
     os.mkfifo(fifo)
@@ -281,16 +281,16 @@ def test_workers_share_a_pipe(tmp_path: Path) -> None:
     assert set(found) == set(lines)
 
 
-def test_a_descriptor_beyond_a_thousand_that_is_full() -> None:
+def test_full_pipe_with_a_high_descriptor_number() -> None:
     """11.3: the writer thread can wait on descriptors above 1023."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < 2048:
         resource.setrlimit(resource.RLIMIT_NOFILE, (2048, hard))
-    reading, writing = os.pipe()
-    high = fcntl.fcntl(writing, fcntl.F_DUPFD_CLOEXEC, 1024)
-    os.set_blocking(high, False)
+    read_fd, write_fd = os.pipe()
+    high_fd = fcntl.fcntl(write_fd, fcntl.F_DUPFD_CLOEXEC, 1024)
+    os.set_blocking(high_fd, False)
     writer = _Writer(None)
-    writer._fd = high
+    writer._fd = high_fd
     line = b"x" * 1023 + b"\n"
     count = 256  # more than a pipe holds
 
@@ -301,7 +301,7 @@ def test_a_descriptor_beyond_a_thousand_that_is_full() -> None:
         written = thread.submit(write)
         received = 0
         while received < len(line) * count:
-            received += len(os.read(reading, 65536))
+            received += len(os.read(read_fd, 65536))
         written.result()
-    for fd in (reading, writing, high):
+    for fd in (read_fd, write_fd, high_fd):
         os.close(fd)

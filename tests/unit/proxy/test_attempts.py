@@ -32,10 +32,10 @@ SETTINGS = {
 }
 
 
-class Still(ConnectionPool):
+class StalledPool(ConnectionPool):
     """A peer connection pool whose requests never progress."""
 
-    def for_app(self, app_id: str, request: object) -> Still:
+    def for_app(self, app_id: str, request: object) -> StalledPool:
         return self
 
     def acquire(self, exchange: Exchange) -> None:
@@ -47,7 +47,7 @@ class Still(ConnectionPool):
         self.outstanding -= 1
 
 
-class Client:
+class FakeClient:
     """A fake downstream that records the response status."""
 
     client_address, status = SimpleNamespace(peer="192.0.2.1", scheme=b"http"), 0
@@ -58,7 +58,7 @@ class Client:
         self.status = status
 
 
-class Entry:
+class EntryGateway:
     """A gateway in c1 whose requests to c2 wait on a stalled connection."""
 
     def __init__(self) -> None:
@@ -66,7 +66,7 @@ class Entry:
         settings = Settings.model_validate(SETTINGS)
         pools = Pools(settings, loop, DeadlineChecker(loop, 1.0), HeadLimits(), lambda _: None)
         self.path = Proxy(settings, pools, Counters(), None)
-        self.link = Still(cluster_id="c2")
+        self.link = StalledPool(cluster_id="c2")
         peers: Any = SimpleNamespace(link=lambda _: self.link)
         self.path.router.peers = peers
         clusters = (entry(f"c{n}", f"http://127.0.0.1:{n}") for n in (1, 2))
@@ -75,15 +75,15 @@ class Entry:
         self.apps = (app for n in range(1_000) if self.view.owner(app := f"app-{n}") == "c2")
 
     @property
-    def aside(self) -> tuple[str, ...]:
+    def open_circuits(self) -> tuple[str, ...]:
         return self.path.router.failover.open_circuits()
 
-    def write(self, ago: float = 0.0) -> Exchange:
+    def write(self, elapsed: float = 0.0) -> Exchange:
         """Start a write for another app of c2, as if it was sent `elapsed` seconds ago."""
-        client: Any = Client()
+        client: Any = FakeClient()
         request = placeholder_request()
         request.method = b"POST"
-        exchange = Exchange(client, request, asyncio.get_running_loop().time() - ago, 30.0)
+        exchange = Exchange(client, request, asyncio.get_running_loop().time() - elapsed, 30.0)
         exchange.limits = LimitHeaders(LimitPolicy("app", 1, 60), 0, 0)
         exchange.vhost = VirtualHost(next(self.apps), ())
         exchange.request_done = True
@@ -91,91 +91,91 @@ class Entry:
         assert exchange.pool is self.link
         return exchange
 
-    def set_aside(self) -> None:
+    def open_circuit(self) -> None:
         for _ in range(5):
             self.path.attempt_failed(self.write(), Reason.UPSTREAM_REFUSED)
-        assert self.aside == ("c2",)
+        assert self.open_circuits == ("c2",)
 
 
-TOLD = [reason for reason, answer in ERROR_SPECS.items() if answer.status in (502, 503, 504)]
+UPSTREAM_FAILURES = [reason for reason, answer in ERROR_SPECS.items() if answer.status in (502, 503, 504)]
 
 
-@pytest.mark.parametrize("reason", TOLD)
-async def test_a_failure_that_a_peer_tells_of_ends_its_breaker(reason: Reason) -> None:
+@pytest.mark.parametrize("reason", UPSTREAM_FAILURES)
+async def test_failure_reported_by_a_peer_closes_its_breaker(reason: Reason) -> None:
     """5.2: a peer that reports any error is reachable."""
-    made = Entry()
-    made.set_aside()
-    exchange = made.write()
+    gateway = EntryGateway()
+    gateway.open_circuit()
+    exchange = gateway.write()
     exchange.sent = Sent.FULL
     status = ERROR_SPECS[reason].status
     head = b"HTTP/1.1 %d No\r\nContent-Length: 0\r\nX-Smartgw-Answer: failed=%b; sent=full"
-    told = parse_response(
+    response = parse_response(
         head % (status, reason.value.encode()), peer_response_names(), HeadLimits(), b"POST"
     )
-    made.path.reply(exchange, told, b"", True)
-    assert made.aside == ()
+    gateway.path.reply(exchange, response, b"", True)
+    assert gateway.open_circuits == ()
     assert exchange.ended
     assert exchange.reason in (reason, Reason.OWNER_MISMATCH)
 
 
 @pytest.mark.parametrize(
-    ("left", "reason"), [(0.02, Reason.UPSTREAM_TIMEOUT), (5.0, Reason.UPSTREAM_REFUSED)]
+    ("remaining", "reason"), [(0.02, Reason.UPSTREAM_TIMEOUT), (5.0, Reason.UPSTREAM_REFUSED)]
 )
-async def test_a_peer_may_be_the_first_to_know_of_the_deadline(left: float, reason: Reason) -> None:
+async def test_a_peer_may_be_the_first_to_know_of_the_deadline(remaining: float, reason: Reason) -> None:
     """5: an expired deadline is a 504 on either clock; otherwise the first failure is reported."""
-    made = Entry()
-    exchange = made.write(30.0 - left)
+    gateway = EntryGateway()
+    exchange = gateway.write(30.0 - remaining)
     exchange.sent = Sent.FULL
     exchange.track_attempts().failure = Reason.UPSTREAM_REFUSED
     head = b"HTTP/1.1 504 No\r\nX-Smartgw-Answer: failed=upstream_timeout; sent=full"
-    told = parse_response(head, peer_response_names(), HeadLimits(), b"POST")
-    made.path.reply(exchange, told, b"", True)
+    response = parse_response(head, peer_response_names(), HeadLimits(), b"POST")
+    gateway.path.reply(exchange, response, b"", True)
     assert exchange.reason is reason
 
 
-async def test_what_failed_before_an_answer_is_not_why_that_stalled() -> None:
+async def test_earlier_failure_is_not_blamed_for_a_stalled_response() -> None:
     """5: the first failure is reported only if there was no response."""
-    made = Entry()
-    exchange = made.write()
+    gateway = EntryGateway()
+    exchange = gateway.write()
     exchange.track_attempts().failure = Reason.UPSTREAM_RESET
-    router = made.path.router
+    router = gateway.path.router
     assert router.error_reason(exchange, Reason.UPSTREAM_TIMEOUT) is Reason.UPSTREAM_RESET
     exchange.status = 200
     assert router.error_reason(exchange, Reason.UPSTREAM_TIMEOUT) is Reason.PEER_TIMEOUT
 
 
 @pytest.mark.parametrize("reason", [Reason.OVERLOADED, Reason.NO_UPSTREAM])
-async def test_what_is_ours_is_no_failure_of_a_peer(reason: Reason) -> None:
+async def test_local_errors_do_not_count_against_a_peer(reason: Reason) -> None:
     """5.2: local connection limits and list changes do not open the circuit."""
-    made = Entry()
+    gateway = EntryGateway()
     for _ in range(10):
-        made.path.attempt_failed(made.write(), reason)
-    assert made.aside == ()
+        gateway.path.attempt_failed(gateway.write(), reason)
+    assert gateway.open_circuits == ()
 
 
 @pytest.mark.parametrize("sent", Sent)
-async def test_who_waits_in_vain_says_nothing_of_a_peer(sent: Sent) -> None:
+async def test_timeouts_do_not_count_against_a_peer(sent: Sent) -> None:
     """5.2: a slow app or a busy connection pool is not a peer failure."""
-    made = Entry()
+    gateway = EntryGateway()
     for _ in range(10):
-        exchange = made.write(30.0)
+        exchange = gateway.write(30.0)
         exchange.sent = sent
-        made.path.timed_out(exchange, by_client=False)
+        gateway.path.timed_out(exchange, by_client=False)
         assert exchange.reason is Reason.PEER_TIMEOUT
-    assert made.aside == ()
+    assert gateway.open_circuits == ()
 
 
-async def test_nothing_continues_a_request_whose_error_waits_for_a_plugin() -> None:
+async def test_request_stays_stopped_while_a_plugin_handles_its_error() -> None:
     """5.5: neither a Redis reply nor a retry for a moving host resumes the request."""
-    made = Entry()
-    exchange = made.write()
+    gateway = EntryGateway()
+    exchange = gateway.write()
     exchange.routed = Routed(None, ())
     exchange.routed.held = PluginResponse(504, [], 0, 0)
     exchange.pool = exchange.forward = None
     store: Any = SimpleNamespace(now=1)
-    limits = made.path.limits
+    limits = gateway.path.limits
     limits.store = store
-    place = limits._window_for(exchange.vhost, exchange.client)
-    limits._on_reply((exchange, place, 1), 0, (1, 0))
-    made.path.router._poll_for_host(exchange)
+    limit_key = limits._window_for(exchange.vhost, exchange.client)
+    limits._on_reply((exchange, limit_key, 1), 0, (1, 0))
+    gateway.path.router._poll_for_host(exchange)
     assert not exchange.ended

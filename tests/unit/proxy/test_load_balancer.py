@@ -18,7 +18,7 @@ APP = "shop"
 
 
 @dataclass(slots=True)
-class Link:
+class FakeHost:
     """The host attributes that the load balancer reads."""
 
     name: int
@@ -28,29 +28,29 @@ class Link:
     failures: dict[str, int] = field(default_factory=dict)
 
 
-def failing(name: int, app: str = APP, times: int = FAILURE_THRESHOLD) -> Link:
+def failing_host(name: int, app: str = APP, times: int = FAILURE_THRESHOLD) -> FakeHost:
     """Return a host with the given number of failures for an app."""
-    return Link(name, failures={app: times})
+    return FakeHost(name, failures={app: times})
 
 
-def links(*weights: int) -> list[Link]:
+def make_hosts(*weights: int) -> list[FakeHost]:
     """Return hosts with the given weights."""
-    return [Link(name, weight) for name, weight in enumerate(weights)]
+    return [FakeHost(name, weight) for name, weight in enumerate(weights)]
 
 
-def shares_under_load(hosts: Sequence[Link], concurrency: int, rounds: int = 20_000) -> list[float]:
+def shares_under_load(hosts: Sequence[FakeHost], concurrency: int, rounds: int = 20_000) -> list[float]:
     """Distribute requests at a fixed concurrency and return each host's share."""
     random = Random(7)
-    running: deque[Link] = deque()
+    running: deque[FakeHost] = deque()
     served: Counter[int] = Counter()
     weights = [host.weight for host in hosts]
     sums = tuple(accumulate(weights)) if len(set(weights)) > 1 else ()
     for _ in range(rounds):
-        link = pick(hosts, lambda host: host, random.random, APP, sums)
-        assert link is not None
-        link.outstanding += 1
-        served[link.name] += 1
-        running.append(link)
+        selected = pick(hosts, lambda host: host, random.random, APP, sums)
+        assert selected is not None
+        selected.outstanding += 1
+        served[selected.name] += 1
+        running.append(selected)
         if len(running) >= concurrency:
             running.rotate(random.randrange(concurrency))
             running.popleft().outstanding -= 1
@@ -71,139 +71,139 @@ def shares_under_load(hosts: Sequence[Link], concurrency: int, rounds: int = 20_
 )
 def test_shares_follow_weights(weights: tuple[int, ...], concurrency: int) -> None:
     """3.7: requests are distributed by weight at any concurrency."""
-    found = shares_under_load(links(*weights), concurrency)
+    found = shares_under_load(make_hosts(*weights), concurrency)
     for weight, share in zip(weights, found, strict=True):
-        wanted = weight / sum(weights)
-        assert share == pytest.approx(wanted, rel=0.35, abs=0.01)
+        expected = weight / sum(weights)
+        assert share == pytest.approx(expected, rel=0.35, abs=0.01)
 
 
-def test_light_host_is_not_starved_nor_drowned() -> None:
+def test_light_host_gets_its_share() -> None:
     """3.7: a host of weight 1 next to one of weight 1000 gets about 0.1%."""
     for concurrency in (1, 10, 200):
-        light, _ = shares_under_load(links(1, 1000), concurrency, 60_000)
+        light, _ = shares_under_load(make_hosts(1, 1000), concurrency, 60_000)
         assert 0.0003 < light < 0.004
 
 
-def picked(hosts: Sequence[Link], times: int = 200) -> set[int]:
+def picked(hosts: Sequence[FakeHost], times: int = 200) -> set[int]:
     """Return the names of the hosts that are chosen at least once."""
     random = Random(3)
     sums = tuple(accumulate(host.weight for host in hosts))
     found = (pick(hosts, lambda host: host, random.random, APP, sums) for _ in range(times))
-    return {link.name for link in found if link is not None}
+    return {selected.name for selected in found if selected is not None}
 
 
 @pytest.mark.parametrize(
     ("first", "second", "expected"),
     [
-        (Link(0), Link(1), {0, 1}),
-        (Link(0, outstanding=3), Link(1, outstanding=3), {0, 1}),
-        (Link(0, outstanding=1), Link(1), {1}),
-        (Link(0, outstanding=4), Link(1, outstanding=5), {0}),
-        (Link(0, 300, 5), Link(1, 100, 2), {0}),
-        (Link(0, 300, 9), Link(1, 100, 2), {1}),
-        (Link(0, 1000, 900), Link(1, 1, 0), {0}),
-        (Link(0, 1000, 1100), Link(1, 1, 0), {1}),
-        (Link(0, 1000, 5), Link(1, 1, 1), {0}),
-        (Link(0, suspect=True), Link(1, outstanding=1000), {1}),
-        (Link(0, 1000, suspect=True), Link(1, 1, 9), {1}),
-        (Link(0, suspect=True), Link(1, outstanding=1, suspect=True), {0}),
+        (FakeHost(0), FakeHost(1), {0, 1}),
+        (FakeHost(0, outstanding=3), FakeHost(1, outstanding=3), {0, 1}),
+        (FakeHost(0, outstanding=1), FakeHost(1), {1}),
+        (FakeHost(0, outstanding=4), FakeHost(1, outstanding=5), {0}),
+        (FakeHost(0, 300, 5), FakeHost(1, 100, 2), {0}),
+        (FakeHost(0, 300, 9), FakeHost(1, 100, 2), {1}),
+        (FakeHost(0, 1000, 900), FakeHost(1, 1, 0), {0}),
+        (FakeHost(0, 1000, 1100), FakeHost(1, 1, 0), {1}),
+        (FakeHost(0, 1000, 5), FakeHost(1, 1, 1), {0}),
+        (FakeHost(0, suspect=True), FakeHost(1, outstanding=1000), {1}),
+        (FakeHost(0, 1000, suspect=True), FakeHost(1, 1, 9), {1}),
+        (FakeHost(0, suspect=True), FakeHost(1, outstanding=1, suspect=True), {0}),
     ],
 )
-def test_of_two(first: Link, second: Link, expected: set[int]) -> None:
+def test_choice_between_two_hosts(first: FakeHost, second: FakeHost, expected: set[int]) -> None:
     """3.7: the lower load per weight wins, and suspect hosts come last."""
     assert picked([first, second]) == expected
 
 
-def test_few() -> None:
+def test_zero_or_one_host() -> None:
     """3.7: an empty list yields no host, and a single host is chosen even if suspect."""
     assert pick([], lambda host: host, Random(1).random, APP) is None
-    assert picked([Link(7)]) == {7}
-    assert picked([Link(7, suspect=True)]) == {7}
+    assert picked([FakeHost(7)]) == {7}
+    assert picked([FakeHost(7, suspect=True)]) == {7}
 
 
 def test_suspects_get_nothing_while_others_live() -> None:
     """3.7: a host that refuses connections is chosen only as a last resort."""
-    hosts = [Link(name, suspect=name != 13) for name in range(50)]
+    hosts = [FakeHost(name, suspect=name != 13) for name in range(50)]
     assert picked(hosts) == {13}
-    hosts = [Link(name, suspect=name % 2 == 0, outstanding=name % 2) for name in range(10)]
+    hosts = [FakeHost(name, suspect=name % 2 == 0, outstanding=name % 2) for name in range(10)]
     assert picked(hosts, 1000) == {1, 3, 5, 7, 9}
-    assert picked([Link(name, suspect=True) for name in range(5)], 1000) == set(range(5))
+    assert picked([FakeHost(name, suspect=True) for name in range(5)], 1000) == set(range(5))
 
 
-def draw_traffic(idle: Link, rounds: int = 4_000, concurrency: int = 20) -> float:
+def draw_traffic(idle: FakeHost, rounds: int = 4_000, concurrency: int = 20) -> float:
     """Return the traffic share of a host that responds instantly next to a slow host."""
     random = Random(11)
-    sound, served = Link(1), 0
+    healthy, served = FakeHost(1), 0
     for _ in range(rounds):
-        link = pick([idle, sound], lambda host: host, random.random, APP)
-        assert link is not None
-        if link is idle:
+        selected = pick([idle, healthy], lambda host: host, random.random, APP)
+        assert selected is not None
+        if selected is idle:
             served += 1
         else:
-            sound.outstanding = min(concurrency, sound.outstanding + 1)
+            healthy.outstanding = min(concurrency, healthy.outstanding + 1)
     return served / rounds
 
 
-def test_who_fails_fast_does_not_draw_the_traffic() -> None:
+def test_fast_failing_host_does_not_attract_traffic() -> None:
     """3.7: a host that always fails looks idle but is not preferred."""
-    assert draw_traffic(failing(0, times=4)) > 0.9
-    assert 0.03 < draw_traffic(failing(0)) < 0.07
-    hosts = [Link(0), Link(1), failing(2)]
+    assert draw_traffic(failing_host(0, times=4)) > 0.9
+    assert 0.03 < draw_traffic(failing_host(0)) < 0.07
+    hosts = [FakeHost(0), FakeHost(1), failing_host(2)]
     assert picked(hosts) == {0, 1, 2}
 
 
-def test_one_app_that_fails_moves_no_other() -> None:
+def test_failures_are_tracked_per_app() -> None:
     """3.7: failures are tracked per app."""
-    assert draw_traffic(failing(0, "blog", 99)) > 0.9
+    assert draw_traffic(failing_host(0, "blog", 99)) > 0.9
 
 
-def test_where_all_fail_all_are_alike() -> None:
+def test_hosts_are_equal_when_all_fail() -> None:
     """3.7: an app that fails on every host is balanced normally."""
-    one, other = failing(0, times=9), failing(1)
-    assert picked([one, other]) == {0, 1}
-    one.outstanding = 3
-    assert picked([one, other]) == {1}
+    first, other = failing_host(0, times=9), failing_host(1)
+    assert picked([first, other]) == {0, 1}
+    first.outstanding = 3
+    assert picked([first, other]) == {1}
 
 
-def test_only_two_are_looked_at() -> None:
+def test_only_two_hosts_are_inspected() -> None:
     """1.8: a choice among 10,000 hosts inspects only two."""
-    hosts = links(*[100] * 10_000)
-    looked: list[int] = []
+    hosts = make_hosts(*[100] * 10_000)
+    inspected: list[int] = []
 
-    def look(host: Link) -> Link:
-        looked.append(host.name)
+    def inspect(host: FakeHost) -> FakeHost:
+        inspected.append(host.name)
         return host
 
     sums = tuple(accumulate(host.weight for host in hosts))
-    assert pick(hosts, look, Random(5).random, APP, sums) is not None
-    assert len(looked) == len(set(looked)) == 2
+    assert pick(hosts, inspect, Random(5).random, APP, sums) is not None
+    assert len(inspected) == len(set(inspected)) == 2
 
 
-LINKS = st.builds(Link, st.integers(0, 9), st.integers(1, 1000), st.integers(0, 5), st.booleans())
+FAKE_HOSTS = st.builds(FakeHost, st.integers(0, 9), st.integers(1, 1000), st.integers(0, 5), st.booleans())
 DRAWS = st.floats(0, 1, exclude_max=True) | st.sampled_from([0.0, 1 - 2**-53])
 
 
-@given(st.lists(LINKS, min_size=1, max_size=8), st.lists(DRAWS, min_size=8, max_size=8))
-def test_never_worse_than_need_be(hosts: list[Link], draws: list[float]) -> None:
+@given(st.lists(FAKE_HOSTS, min_size=1, max_size=8), st.lists(DRAWS, min_size=8, max_size=8))
+def test_suspect_is_chosen_only_as_a_last_resort(hosts: list[FakeHost], draws: list[float]) -> None:
     """3.7: suspect is chosen only as a last resort."""
-    link = pick(hosts, lambda host: host, iter(draws).__next__, APP)
-    assert link is not None
-    assert any(link is host for host in hosts)
-    assert not link.suspect or all(host.suspect for host in hosts)
+    selected = pick(hosts, lambda host: host, iter(draws).__next__, APP)
+    assert selected is not None
+    assert any(selected is host for host in hosts)
+    assert not selected.suspect or all(host.suspect for host in hosts)
 
 
 @given(st.lists(st.integers(1, 1000), min_size=2, max_size=20), DRAWS, DRAWS, st.booleans())
-def test_two_different_ones_are_compared(
+def test_two_different_hosts_are_compared(
     weights: list[int], first: float, second: float, by_weight: bool
 ) -> None:
     """3.7: a busy host is never compared with itself."""
-    hosts = links(*weights)
-    looked: list[int] = []
+    hosts = make_hosts(*weights)
+    inspected: list[int] = []
 
-    def look(host: Link) -> Link:
-        looked.append(host.name)
+    def inspect(host: FakeHost) -> FakeHost:
+        inspected.append(host.name)
         return host
 
     shares = tuple(accumulate(weights)) if by_weight else ()
-    pick(hosts, look, iter([first, second]).__next__, APP, shares)
-    assert len(set(looked)) == 2
+    pick(hosts, inspect, iter([first, second]).__next__, APP, shares)
+    assert len(set(inspected)) == 2

@@ -44,26 +44,26 @@ def route(sticky: object, hosts: tuple[HostEntry, ...] = HOSTS, *drained: HostEn
 
 
 @given(st.lists(st.integers(1, 1000), min_size=2, max_size=12), st.binary(max_size=20), st.data())
-def test_only_callers_of_a_host_that_goes_move(
+def test_only_callers_of_a_removed_host_move(
     weights: list[int], caller: bytes, data: st.DataObject
 ) -> None:
     """3.7: callers stay on a healthy host when other hosts change."""
     hosts = [entry(f"h{number}", weight) for number, weight in enumerate(weights)]
-    kept = pick_by_hash(hosts, caller)
-    assert kept is not None
-    gone = data.draw(st.sampled_from(hosts))
-    left = [host for host in data.draw(st.permutations(hosts)) if host is not gone]
-    after = pick_by_hash(left, caller)
-    assert after in left
-    assert after is kept or gone is kept
+    assigned = pick_by_hash(hosts, caller)
+    assert assigned is not None
+    removed = data.draw(st.sampled_from(hosts))
+    remaining = [host for host in data.draw(st.permutations(hosts)) if host is not removed]
+    after = pick_by_hash(remaining, caller)
+    assert after in remaining
+    assert after is assigned or removed is assigned
 
 
-def test_a_host_that_comes_gets_its_share_and_nobody_else_moves() -> None:
+def test_new_host_takes_only_its_share() -> None:
     """3.7: the only callers that move are those assigned to the new host."""
     before = [pick_by_hash(HOSTS, caller) for caller in CALLERS]
     new = entry("new")
     after = [pick_by_hash([*HOSTS, new], caller) for caller in CALLERS]
-    moved = [now for was, now in zip(before, after, strict=True) if was is not now]
+    moved = [now for old_host, now in zip(before, after, strict=True) if old_host is not now]
     assert set(moved) == {new}
     assert len(moved) / len(CALLERS) == pytest.approx(1 / 6, rel=0.2)
 
@@ -76,7 +76,7 @@ def test_callers_are_shared_out_by_weight() -> None:
         assert found[host.host_id] / len(CALLERS) == pytest.approx(host.weight / 1000, rel=0.15)
 
 
-def test_nobody_is_kept_without_hosts() -> None:
+def test_no_hosts_means_no_selection() -> None:
     """3.7: no hosts means no selection."""
     assert pick_by_hash([], b"caller") is None
     assert StickySessions().host(route("address", ()), request(), "192.0.2.1") is None
@@ -84,7 +84,7 @@ def test_nobody_is_kept_without_hosts() -> None:
 
 # ---- mapping callers to hosts ----
 
-OURS = [f"Cookie: smartgw_host={token}" for token in TOKENS]
+AFFINITY_COOKIES = [f"Cookie: smartgw_host={token}" for token in TOKENS]
 BOTH = f"Cookie: a=1; sid=x; smartgw_host={TOKENS[2]}; b=2"
 OTHER = host_token("another", HOSTS[2].host_id, HOSTS[2].key).decode()
 
@@ -92,15 +92,15 @@ OTHER = host_token("another", HOSTS[2].host_id, HOSTS[2].key).decode()
 @pytest.mark.parametrize(
     ("sticky", "lines", "host"),
     [
-        pytest.param("cookie", [OURS[2]], 2, id="it is named"),
+        pytest.param("cookie", [AFFINITY_COOKIES[2]], 2, id="it is named"),
         pytest.param("cookie", [], None, id="a new caller"),
         pytest.param("cookie", ["Cookie: smartgw_host=AAAAAAAAAAAAAAAA"], None, id="unknown"),
         pytest.param("cookie", [f"Cookie: smartgw_host={OTHER}"], None, id="another app's"),
         pytest.param("cookie", ["Cookie: smartgw_host=shop-2"], None, id="a host's id"),
-        pytest.param("cookie", [f"Cookie: smartgw_host={OTHER}", OURS[1]], 1, id="the first good"),
+        pytest.param("cookie", [f"Cookie: smartgw_host={OTHER}", AFFINITY_COOKIES[1]], 1, id="the first good"),
         pytest.param({"cookie": "sid"}, [BOTH], 2, id="with a session of the app"),
-        pytest.param({"cookie": "sid"}, [OURS[2]], None, id="without one"),
-        pytest.param({"cookie": "sid"}, [f"{OURS[2]}; sid="], None, id="with an empty one"),
+        pytest.param({"cookie": "sid"}, [AFFINITY_COOKIES[2]], None, id="without one"),
+        pytest.param({"cookie": "sid"}, [f"{AFFINITY_COOKIES[2]}; sid="], None, id="with an empty one"),
         pytest.param({"cookie": "SID"}, [BOTH], None, id="cookies have a case"),
         pytest.param({"header": "X-Tenant"}, [], None, id="no header"),
         pytest.param({"header": "X-Tenant"}, ["X-Tenant:"], None, id="an empty header"),
@@ -114,18 +114,18 @@ def test_the_host_of_a_caller(sticky: object, lines: list[str], host: int | None
     assert found is (None if host is None else HOSTS[host])
 
 
-def test_a_value_or_an_address_has_one_host() -> None:
+def test_header_or_address_maps_to_one_host() -> None:
     """3.7: the mapping is the same at every gateway, whatever else is sent."""
     by_header, by_address = route({"header": "x-tenant"}), route("address")
     found = set()
     for number in range(50):
         line = f"X-TENANT: t{number}"
-        one = StickySessions().host(by_header, request(line, "Cookie: a=1"), "192.0.2.1")
-        assert one is StickySessions().host(by_header, request(line, target="/b"), "2001:db8::1")
+        header_host = StickySessions().host(by_header, request(line, "Cookie: a=1"), "192.0.2.1")
+        assert header_host is StickySessions().host(by_header, request(line, target="/b"), "2001:db8::1")
         client = f"192.0.2.{number}"
-        other = StickySessions().host(by_address, request(), client)
-        assert other is StickySessions().host(by_address, request(line), f"::ffff:{client}")
-        found |= {one, other}
+        address_host = StickySessions().host(by_address, request(), client)
+        assert address_host is StickySessions().host(by_address, request(line), f"::ffff:{client}")
+        found |= {header_host, address_host}
     assert found == set(HOSTS)
 
 
@@ -133,30 +133,30 @@ def test_a_drained_host_keeps_its_callers_and_gets_no_new_ones() -> None:
     """3.7, 11.1: only callers with a cookie stay, because an address cannot identify
     old callers.
     """
-    leaving = entry("shop-2", drained=True)
-    left = tuple(host for host in HOSTS if host.host_id != "shop-2")
-    assert StickySessions().host(route("cookie", left, leaving), request(OURS[2]), "") is leaving
-    by_address = route("address", left, leaving)
+    draining = entry("shop-2", drained=True)
+    remaining = tuple(host for host in HOSTS if host.host_id != "shop-2")
+    assert StickySessions().host(route("cookie", remaining, draining), request(AFFINITY_COOKIES[2]), "") is draining
+    by_address = route("address", remaining, draining)
     for number in range(100):
-        assert StickySessions().host(by_address, request(), f"192.0.2.{number}") in left
+        assert StickySessions().host(by_address, request(), f"192.0.2.{number}") in remaining
 
 
-def test_what_is_remembered_follows_the_hosts() -> None:
+def test_cached_assignments_follow_host_changes() -> None:
     """3.7: a removed host immediately loses its callers."""
     callers = StickySessions()
-    for sticky, line in (("cookie", OURS[1]), ("address", "X: y")):
-        whole = route(sticky)
-        kept = callers.host(whole, request(line), "192.0.2.1")
-        assert kept is not None
-        rest = tuple(host for host in HOSTS if host is not kept)
-        assert callers.host(route(sticky, rest), request(line), "192.0.2.1") is not kept
+    for sticky, line in (("cookie", AFFINITY_COOKIES[1]), ("address", "X: y")):
+        original = route(sticky)
+        assigned = callers.host(original, request(line), "192.0.2.1")
+        assert assigned is not None
+        rest = tuple(host for host in HOSTS if host is not assigned)
+        assert callers.host(route(sticky, rest), request(line), "192.0.2.1") is not assigned
 
 
 # ---- what the app sees ----
 
 
 @pytest.mark.parametrize(
-    ("sent", "seen"),
+    ("sent", "forwarded"),
     [
         ("Cookie: a=1; smartgw_host=x; b=2", "Cookie: a=1; b=2"),
         ("Cookie: smartgw_host=x; a=1", "Cookie: a=1"),
@@ -172,41 +172,41 @@ def test_what_is_remembered_follows_the_hosts() -> None:
         ("X-Cookie: smartgw_host=x", "X-Cookie: smartgw_host=x"),
     ],
 )
-def test_an_app_sees_its_own_cookies_as_they_were_sent(sent: str, seen: str | None) -> None:
+def test_app_cookies_are_forwarded_unchanged(sent: str, forwarded: str | None) -> None:
     """3.7, 3.5: the affinity cookie is removed, and everything else is unchanged."""
-    whole = request("X-Before: 1", sent, "X-After: 2")
-    found = strip_gateway_cookies(whole)
-    wanted = ["X-Before: 1", *([] if seen is None else [seen]), "X-After: 2"]
-    assert found.lines[1:] == [line.encode() for line in wanted]
-    assert whole.lines[2] == sent.encode()  # another cluster may still have to read it
+    original = request("X-Before: 1", sent, "X-After: 2")
+    found = strip_gateway_cookies(original)
+    expected = ["X-Before: 1", *([] if forwarded is None else [forwarded]), "X-After: 2"]
+    assert found.lines[1:] == [line.encode() for line in expected]
+    assert original.lines[2] == sent.encode()  # another cluster may still have to read it
 
 
 _PAIR = st.from_regex(r"[a-z]{1,4}=[!#-+\--:<-\[\]-~]{0,6}", fullmatch=True)
 
 
 @given(st.lists(_PAIR, max_size=5), st.integers(0, 5))
-def test_ours_leaves_no_trace(pairs: list[str], place: int) -> None:
+def test_affinity_cookie_leaves_no_trace(pairs: list[str], index: int) -> None:
     """3.7: the app gets the same header as without the affinity cookie."""
-    ours = [*pairs[:place], "smartgw_host=AbC-_123", *pairs[place:]]
-    found = strip_gateway_cookies(request(f"Cookie: {'; '.join(ours)}"))
+    with_cookie = [*pairs[:index], "smartgw_host=AbC-_123", *pairs[index:]]
+    found = strip_gateway_cookies(request(f"Cookie: {'; '.join(with_cookie)}"))
     assert found.lines[1:] == ([f"Cookie: {'; '.join(pairs)}".encode()] if pairs else [])
     sent = [pair.encode().partition(b"=") for pair in pairs]
-    for wanted in {name for name, _, _ in sent}:
-        assert list(cookies(found, wanted)) == [v for name, _, v in sent if name == wanted]
+    for expected in {name for name, _, _ in sent}:
+        assert list(cookies(found, expected)) == [v for name, _, v in sent if name == expected]
 
 
 # ---- what the caller gets ----
 
 
-def answer(
+def response_headers(
     sticky: object, *sent: str, status: int = 200, got: str = "", scheme: str = "http"
 ) -> list[str]:
     """Return the header lines added to a response from the third host."""
-    answered = HOSTS[2].host_id, HOSTS[2].key
+    responder = HOSTS[2].host_id, HOSTS[2].key
     lines = [line.encode() for line in sent]
-    asked = request(got) if got else request()
+    client_request = request(got) if got else request()
     found = StickySessions().response_headers(
-        route(sticky), asked, answered, status, lines, scheme.encode()
+        route(sticky), client_request, responder, status, lines, scheme.encode()
     )
     return [line.decode().replace(TOKENS[2], "THIRD") for line in found]
 
@@ -215,43 +215,43 @@ NEW = "Set-Cookie: smartgw_host=THIRD; Path=/; HttpOnly; SameSite=Lax"
 
 
 @pytest.mark.parametrize(
-    ("found", "wanted"),
+    ("found", "expected"),
     [
-        pytest.param(answer("cookie"), [NEW], id="a new caller"),
-        pytest.param(answer("cookie", scheme="https"), [f"{NEW}; Secure"], id="over TLS"),
-        pytest.param(answer("cookie", got=OURS[2]), [], id="it knows"),
-        pytest.param(answer("cookie", got=OURS[1]), [NEW], id="another host answered"),
-        pytest.param(answer("cookie", status=503), [], id="nobody is kept where it fails"),
-        pytest.param(answer("cookie", "Cache-Control: public, max-age=9"), [], id="for all"),
-        pytest.param(answer("cookie", "Cache-Control: private"), [NEW], id="for one"),
-        pytest.param(answer({"header": "x"}), [], id="a header needs no cookie"),
-        pytest.param(answer("address"), [], id="an address needs no cookie"),
-        pytest.param(answer({"cookie": "sid"}), [], id="no session"),
-        pytest.param(answer({"cookie": "sid"}, "Set-Cookie: id=1"), [], id="another cookie"),
-        pytest.param(answer({"cookie": "sid"}, got="Cookie: sid=1"), [NEW], id="its host is gone"),
+        pytest.param(response_headers("cookie"), [NEW], id="a new caller"),
+        pytest.param(response_headers("cookie", scheme="https"), [f"{NEW}; Secure"], id="over TLS"),
+        pytest.param(response_headers("cookie", got=AFFINITY_COOKIES[2]), [], id="it knows"),
+        pytest.param(response_headers("cookie", got=AFFINITY_COOKIES[1]), [NEW], id="another host answered"),
+        pytest.param(response_headers("cookie", status=503), [], id="nobody is kept where it fails"),
+        pytest.param(response_headers("cookie", "Cache-Control: public, max-age=9"), [], id="for all"),
+        pytest.param(response_headers("cookie", "Cache-Control: private"), [NEW], id="for one"),
+        pytest.param(response_headers({"header": "x"}), [], id="a header needs no cookie"),
+        pytest.param(response_headers("address"), [], id="an address needs no cookie"),
+        pytest.param(response_headers({"cookie": "sid"}), [], id="no session"),
+        pytest.param(response_headers({"cookie": "sid"}, "Set-Cookie: id=1"), [], id="another cookie"),
+        pytest.param(response_headers({"cookie": "sid"}, got="Cookie: sid=1"), [NEW], id="its host is gone"),
         pytest.param(
-            answer({"cookie": "sid"}, "set-cookie: sid=1;Path=/a; Max-Age=9; SameSite=None"),
+            response_headers({"cookie": "sid"}, "set-cookie: sid=1;Path=/a; Max-Age=9; SameSite=None"),
             ["Set-Cookie: smartgw_host=THIRD;Path=/a; Max-Age=9; SameSite=None; HttpOnly"],
             id="it lives as long as the session",
         ),
         pytest.param(
-            answer({"cookie": "sid"}, "Set-Cookie: sid=; Max-Age=0; HttpOnly", got=BOTH),
+            response_headers({"cookie": "sid"}, "Set-Cookie: sid=; Max-Age=0; HttpOnly", got=BOTH),
             ["Set-Cookie: smartgw_host=THIRD; Max-Age=0; HttpOnly"],
             id="it ends with the session",
         ),
         pytest.param(
-            answer({"cookie": "sid"}, "Set-Cookie: sid=2", got=BOTH),
+            response_headers({"cookie": "sid"}, "Set-Cookie: sid=2", got=BOTH),
             ["Set-Cookie: smartgw_host=THIRD; HttpOnly"],
             id="a new session at the same host",
         ),
     ],
 )
-def test_the_cookie_that_an_answer_gets(found: list[str], wanted: list[str]) -> None:
+def test_cookie_set_on_the_response(found: list[str], expected: list[str]) -> None:
     """3.7: the cookie is set on its own, or whenever the app sets its tracked cookie."""
-    assert found == wanted
+    assert found == expected
 
 
-def test_the_cookie_says_nothing_of_the_inside() -> None:
+def test_cookie_reveals_no_internal_names() -> None:
     """3.7: the value hides the app and host, and differs between apps."""
     names = {host_token(app, "shop-1", HOSTS[1].key) for app in ("shop", "another")}
     assert len(names) == 2
@@ -265,13 +265,13 @@ def test_the_cookie_says_nothing_of_the_inside() -> None:
 @pytest.mark.parametrize(
     "value", [None, "cookie", "address", {"cookie": "JSESSIONID"}, {"header": "x-tenant"}]
 )
-def test_each_form_is_written_as_it_was_read(value: object) -> None:
+def test_each_format_round_trips(value: object) -> None:
     """3.7: every format of `sticky` is written as it was read."""
     assert write_sticky(read_sticky(value)) == value
 
 
 @pytest.mark.parametrize(
-    ("value", "said"),
+    ("value", "message"),
     [
         ("header", 'must be "cookie"'),
         ("", 'must be "cookie"'),
@@ -287,7 +287,7 @@ def test_each_form_is_written_as_it_was_read(value: object) -> None:
         ({"cookie": "smartgw_host"}, "the gateway's own"),
     ],
 )
-def test_what_is_no_form_is_refused(value: object, said: str) -> None:
+def test_invalid_setting_is_rejected(value: object, message: str) -> None:
     """3.7: the error lists the valid formats."""
-    with pytest.raises(ValueError, match=said):
+    with pytest.raises(ValueError, match=message):
         read_sticky(value)

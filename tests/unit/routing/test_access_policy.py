@@ -12,7 +12,7 @@ from smartgw.state.kinds import UnreadableRecord, decode, encode, key_of
 
 
 @pytest.mark.parametrize(
-    "members",
+    "fields",
     [
         {},
         {"callers": ["anyone", "keys"], "exposure": "internal", "max_body": 1},
@@ -20,31 +20,31 @@ from smartgw.state.kinds import UnreadableRecord, decode, encode, key_of
         {"protocol": "llm", "llm": {"weights": {"output": 0.1}, "paths": {"POST /v1/x": 5}}},
     ],
 )
-def test_terms_are_read_as_they_are_written(members: dict[str, Any]) -> None:
+def test_policy_round_trips(fields: dict[str, Any]) -> None:
     """14.1: a record stores every field, so all gateways read the same policy."""
-    terms = read_access_policy(members)
-    assert read_access_policy(write_access_policy(terms)) == terms
-    app = register(app_id="chat", access=terms)
+    access = read_access_policy(fields)
+    assert read_access_policy(write_access_policy(access)) == access
+    app = register(app_id="chat", access=access)
     assert decode(key_of(app), encode(app)) == app
 
 
-def test_an_app_of_which_nothing_is_said_has_no_terms() -> None:
+def test_default_app_has_no_policy() -> None:
     """14.1: access policies are optional and cost nothing when unused."""
     assert read_access_policy({"callers": ["anyone"], "protocol": "http"}) is None
     assert register(app_id="shop").policy is DEFAULT_POLICY
 
 
-def test_models_have_budgets_and_longer_deadlines() -> None:
+def test_llm_apps_have_budgets_and_longer_timeouts() -> None:
     """14.1: the defaults of `llm`."""
-    terms = read_access_policy({"protocol": "llm"})
-    assert terms is not None
-    assert (terms.budget, terms.max_body) == (LLM_BUDGETS, 32 << 20)
-    policy = register(app_id="chat", timeouts={"idle": 5}, access=terms).policy
+    access = read_access_policy({"protocol": "llm"})
+    assert access is not None
+    assert (access.budget, access.max_body) == (LLM_BUDGETS, 32 << 20)
+    policy = register(app_id="chat", timeouts={"idle": 5}, access=access).policy
     assert (policy.head, policy.gap) == (600, 5)
 
 
 @pytest.mark.parametrize(
-    ("member", "value"),
+    ("field_name", "value"),
     [
         ("callers", []),
         ("callers", ["key"]),
@@ -58,15 +58,15 @@ def test_models_have_budgets_and_longer_deadlines() -> None:
         ("llm", {}),
     ],
 )
-def test_terms_are_read_strictly(member: str, value: object) -> None:
+def test_policy_is_parsed_strictly(field_name: str, value: object) -> None:
     """14.3: unknown values are rejected and never treated as open access."""
-    with pytest.raises(ValueError, match=f"^{member}: "):
-        read_access_policy({member: value})
+    with pytest.raises(ValueError, match=f"^{field_name}: "):
+        read_access_policy({field_name: value})
     with pytest.raises(UnreadableRecord):
         decode(app_key("chat"), encode(register(app_id="chat"))[:-1] + b',"secret":1}')
 
 
-def test_one_rule_that_fits_is_enough() -> None:
+def test_one_matching_rule_is_enough() -> None:
     """14.1: an app is restricted unless it allows anyone."""
     rule = IssuerRule("https://id.example", role="admin")
     assert AccessPolicy(issuers=(rule,)).checks_credentials

@@ -34,17 +34,17 @@ SESSION = Caller(Role.SESSION, ISSUER, "alice", "s-1", frozenset(("invoker",)))
         (["keys", {"issuer": "https://evil.example", "role": "invoker"}], False, False),
     ],
 )
-def test_one_rule_that_fits_is_enough(callers: list[Any], token: bool, session: bool) -> None:
+def test_one_matching_rule_is_enough(callers: list[Any], token: bool, session: bool) -> None:
     """14.1, 14.2: the serving gateway reaches the same result from the forwarded identity."""
-    terms = read_access_policy({"callers": callers}) or OPEN_ACCESS
-    for caller, may in ((TOKEN, token), (SESSION, session)):
-        found = authorize_consumer(caller, terms, optional=terms.anyone)
+    access = read_access_policy({"callers": callers}) or OPEN_ACCESS
+    for caller, allowed in ((TOKEN, token), (SESSION, session)):
+        found = authorize_consumer(caller, access, optional=access.anyone)
         if isinstance(found, CallerRefusal):
-            assert (found.reason, may) == (Reason.NOT_ALLOWED, False)
+            assert (found.reason, allowed) == (Reason.NOT_ALLOWED, False)
         else:
-            told = Consumer(found.kind, found.name, found.issuer, found.role)
-            assert may
-            assert accepts_consumer(terms, told)
+            forwarded = Consumer(found.kind, found.name, found.issuer, found.role)
+            assert allowed
+            assert accepts_consumer(access, forwarded)
 
 
 def test_a_session_is_known_by_its_id() -> None:
@@ -55,7 +55,7 @@ def test_a_session_is_known_by_its_id() -> None:
     assert found.line == b'x-smartgw-caller: session;id="s-1";issuer="https://id.example"'
 
 
-def test_the_store_learns_no_identity() -> None:
+def test_redis_keys_reveal_no_identity() -> None:
     """8.5, 14.20: budget and `rate_limit` keys use an opaque value for each caller."""
     client = SimpleNamespace(client_address=SimpleNamespace(peer="192.0.2.1"))
     exchange = Exchange(cast("Downstream", client), placeholder_request(), 0.0, 30.0)
@@ -66,12 +66,12 @@ def test_the_store_learns_no_identity() -> None:
 
 def test_no_certificate_names_an_internal_app() -> None:
     """14.3: no certificate is ordered or renewed for an internal app."""
-    sites, desired = TenantSites(), ConfigState()
+    sites, state = TenantSites(), ConfigState()
     for revision, exposure in enumerate(("public", "internal"), 1):
-        terms = read_access_policy({"exposure": exposure})
-        app = register(app_id="shop", hostnames=["in.example"], access=terms)
-        draft = Draft(desired)
+        access = read_access_policy({"exposure": exposure})
+        app = register(app_id="shop", hostnames=["in.example"], access=access)
+        draft = Draft(state)
         draft.apply_entry(KeyValueEntry(key_of(app), encode(app), revision, float(revision)))
-        desired, _ = draft.build(revision, "bucket")
-        assert "in.example" in sites.apply_app(desired, "shop")
+        state, _ = draft.build(revision, "bucket")
+        assert "in.example" in sites.apply_app(state, "shop")
         assert bool(sites.sites) == (exposure == "public")

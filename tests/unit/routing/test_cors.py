@@ -23,7 +23,7 @@ REFUSED = [
 ]
 
 
-def fields(lines: list[bytes]) -> dict[bytes, bytes]:
+def parse_headers(lines: list[bytes]) -> dict[bytes, bytes]:
     """Parse header lines into a dict with lowercase names, failing on duplicates."""
     found: dict[bytes, bytes] = {}
     for line in b"\r\n".join(lines).split(b"\r\n"):
@@ -38,13 +38,13 @@ def names(value: bytes) -> list[bytes]:
     return [name.strip().lower() for name in value.split(b",")]
 
 
-def completed(policy: AppPolicy, origin: bytes | None, *lines: bytes) -> list[bytes]:
+def apply_cors(policy: AppPolicy, origin: bytes | None, *lines: bytes) -> list[bytes]:
     """Return the app's response headers after the gateway has applied CORS."""
-    made = list(lines)
+    result = list(lines)
     starts = (b"set-cookie:", b"vary:", b"access-control-")
-    marked = [place for place, line in enumerate(made) if line.lower().startswith(starts)]
-    cors.apply_policy(policy, origin, made, marked)
-    return made
+    marked = [index for index, line in enumerate(result) if line.lower().startswith(starts)]
+    cors.apply_policy(policy, origin, result, marked)
+    return result
 
 
 # ---- allowed origins ----
@@ -62,12 +62,12 @@ def test_other_origins(origin: bytes) -> None:
     assert not cors.allows(LISTED, origin)
 
 
-def test_null_is_nobody() -> None:
+def test_null_origin_is_never_allowed() -> None:
     """3.9: every sandboxed frame sends `null`, so listing it has no effect."""
     assert not cors.allows(AppPolicy(origins=frozenset((b"null",))), b"null")
 
 
-def test_nobody_by_default() -> None:
+def test_no_origin_is_allowed_by_default() -> None:
     """3.9: no origin is allowed by default."""
     assert not cors.allows(UNLISTED, SHOP)
     assert not cors.allows(LISTED, None)
@@ -79,7 +79,7 @@ def test_nobody_by_default() -> None:
 def test_preflight() -> None:
     """3.9: a listed origin may use the requested method and headers for 600 s."""
     lines = cors.preflight(LISTED, SHOP, b"PATCH", b"authorization,x-request-id")
-    assert fields(lines) == {
+    assert parse_headers(lines) == {
         b"vary": b"Origin",
         b"access-control-allow-origin": SHOP,
         b"access-control-allow-credentials": b"true",
@@ -93,29 +93,29 @@ def test_preflight() -> None:
 def test_refused_preflight(origin: bytes) -> None:
     """3.9: an origin that is not listed gets no allow headers."""
     lines = cors.preflight(LISTED, origin, b"GET", b"x-a")
-    assert fields(lines) == {b"vary": b"Origin", b"access-control-max-age": b"600"}
+    assert parse_headers(lines) == {b"vary": b"Origin", b"access-control-max-age": b"600"}
 
 
 @pytest.mark.parametrize("method", [b"", b"GET, POST", b"G T", b"GET\t"])
-def test_preflight_for_no_method(method: bytes) -> None:
+def test_preflight_with_an_invalid_method(method: bytes) -> None:
     """3.9: an invalid method is not allowed."""
-    assert b"access-control-allow-methods" not in fields(cors.preflight(LISTED, SHOP, method, b""))
+    assert b"access-control-allow-methods" not in parse_headers(cors.preflight(LISTED, SHOP, method, b""))
 
 
-@pytest.mark.parametrize("asked", [b"", b"a b", b"a,,b", b",", b"a;b", b"x-\xe9", b"a\x0bb"])
-def test_preflight_for_no_names(asked: bytes) -> None:
+@pytest.mark.parametrize("requested", [b"", b"a b", b"a,,b", b",", b"a;b", b"x-\xe9", b"a\x0bb"])
+def test_preflight_with_invalid_header_names(requested: bytes) -> None:
     """3.9: an invalid header list is not echoed."""
-    made = fields(cors.preflight(LISTED, SHOP, b"PUT", asked))
-    assert made[b"access-control-allow-methods"] == b"PUT"
-    assert b"access-control-allow-headers" not in made
+    result = parse_headers(cors.preflight(LISTED, SHOP, b"PUT", requested))
+    assert result[b"access-control-allow-methods"] == b"PUT"
+    assert b"access-control-allow-headers" not in result
 
 
 # ---- responses ----
 
 
-def test_answer_to_a_listed_origin() -> None:
+def test_response_to_a_listed_origin() -> None:
     """3.9, R45: the gateway's Access-Control-Allow-Origin replaces the app's CORS headers."""
-    lines = completed(
+    lines = apply_cors(
         LISTED,
         SHOP,
         b"Access-Control-Allow-Origin: *",
@@ -126,25 +126,25 @@ def test_answer_to_a_listed_origin() -> None:
         b"X-B: 2",
     )
     assert lines[:2] == [b"X-A: 1", b"X-B: 2"]
-    made = fields(lines)
-    assert made[b"access-control-allow-origin"] == SHOP
-    assert made[b"access-control-allow-credentials"] == b"true"
-    assert made[b"vary"] == b"Origin"
-    exposed = names(made[b"access-control-expose-headers"])
+    result = parse_headers(lines)
+    assert result[b"access-control-allow-origin"] == SHOP
+    assert result[b"access-control-allow-credentials"] == b"true"
+    assert result[b"vary"] == b"Origin"
+    exposed = names(result[b"access-control-expose-headers"])
     for name in (b"x-ratelimit-limit", b"ratelimit", b"x-failover-cluster", b"x-request-id"):
         assert name in exposed
 
 
 @pytest.mark.parametrize("origin", [None, *REFUSED])
 @pytest.mark.parametrize("policy", [LISTED, UNLISTED])
-def test_answer_to_others(policy: AppPolicy, origin: bytes | None) -> None:
+def test_response_to_other_origins(policy: AppPolicy, origin: bytes | None) -> None:
     """3.9: CORS headers are removed, and Vary includes Origin."""
-    own = b"Access-Control-Allow-Origin: " + (origin or b"*")
-    assert completed(policy, origin, own, b"X-A: 1") == [b"X-A: 1", b"Vary: Origin"]
+    app_header = b"Access-Control-Allow-Origin: " + (origin or b"*")
+    assert apply_cors(policy, origin, app_header, b"X-A: 1") == [b"X-A: 1", b"Vary: Origin"]
 
 
 @pytest.mark.parametrize(
-    ("given", "sent"),
+    ("app_lines", "sent"),
     [
         ([b"Vary: Accept-Encoding"], [b"Vary: Accept-Encoding, Origin"]),
         ([b"vary:accept,\tCookie"], [b"vary:accept,\tCookie, Origin"]),
@@ -159,46 +159,46 @@ def test_answer_to_others(policy: AppPolicy, origin: bytes | None) -> None:
         ([], [b"Vary: Origin"]),
     ],
 )
-def test_vary(given: list[bytes], sent: list[bytes]) -> None:
+def test_vary(app_lines: list[bytes], sent: list[bytes]) -> None:
     """3.9: `Origin` is added to the app's Vary header exactly once."""
-    own = [b"Access-Control-Max-Age: 5", b"X-A: 1"]
-    expected = [*sent, b"X-A: 1"] if given else [b"X-A: 1", *sent]
-    if given == [b"Vary: *"]:
+    app_header = [b"Access-Control-Max-Age: 5", b"X-A: 1"]
+    expected = [*sent, b"X-A: 1"] if app_lines else [b"X-A: 1", *sent]
+    if app_lines == [b"Vary: *"]:
         expected = [b"Vary: *", b"X-A: 1", b"Vary: Origin"]
-    assert completed(UNLISTED, None, *given, *own) == expected
+    assert apply_cors(UNLISTED, None, *app_lines, *app_header) == expected
 
 
-def test_an_app_without_a_list_does_its_own() -> None:
+def test_app_without_a_list_handles_cors_itself() -> None:
     """3.9: app without a list handles CORS itself."""
     lines = [b"Access-Control-Allow-Origin: *", b"X-A: 1"]
-    assert completed(DEFAULT_POLICY, SHOP, *lines) == lines
+    assert apply_cors(DEFAULT_POLICY, SHOP, *lines) == lines
     assert cors.gateway_error_headers(DEFAULT_POLICY, SHOP) == [b"Vary: Origin"]
 
 
 def test_cors_passthrough() -> None:
     """3.9: the app's CORS headers pass through, and the gateway adds none."""
     lines = [b"Access-Control-Allow-Origin: *", b"Vary: Accept", b"Access-Control-Max-Age: 5"]
-    assert completed(OPTED_OUT, SHOP, *lines) == lines
-    assert completed(OPTED_OUT, None, b"X-A: 1") == [b"X-A: 1"]
+    assert apply_cors(OPTED_OUT, SHOP, *lines) == lines
+    assert apply_cors(OPTED_OUT, None, b"X-A: 1") == [b"X-A: 1"]
 
 
-def test_interim_answers() -> None:
+def test_interim_responses() -> None:
     """3.9: the app's CORS headers are removed, and none are added."""
     lines = [b"Link: </a>", b"Access-Control-Allow-Origin: *", b"Vary: Accept"]
-    kept = list(lines)
-    cors.remove(UNLISTED, kept, [1, 2])
-    assert kept == [lines[0], lines[2]]
-    kept = list(lines)
-    cors.remove(OPTED_OUT, kept, [1, 2])
-    assert kept == lines
+    original = list(lines)
+    cors.remove(UNLISTED, original, [1, 2])
+    assert original == [lines[0], lines[2]]
+    original = list(lines)
+    cors.remove(OPTED_OUT, original, [1, 2])
+    assert original == lines
 
 
-def test_answers_of_ours() -> None:
+def test_gateway_errors() -> None:
     """3.9: gateway errors have CORS headers, even if the app handles CORS itself."""
     for policy in (LISTED, OPTED_OUT):
-        made = fields(cors.gateway_error_headers(policy, SHOP))
-        assert made[b"access-control-allow-origin"] == SHOP
-        assert made[b"vary"] == b"Origin"
+        result = parse_headers(cors.gateway_error_headers(policy, SHOP))
+        assert result[b"access-control-allow-origin"] == SHOP
+        assert result[b"vary"] == b"Origin"
     assert cors.gateway_error_headers(LISTED, b"https://evil.example") == [b"Vary: Origin"]
     assert cors.gateway_error_headers(UNLISTED, None) == [b"Vary: Origin"]
 
@@ -212,24 +212,24 @@ VALUES = ("*", "Origin", "accept", "Origin, accept", "", "https://shop.example")
     st.sampled_from([None, SHOP, b"https://evil.example"]),
     st.sampled_from([LISTED, UNLISTED]),
 )
-def test_any_answer(
+def test_any_response(
     given_lines: list[tuple[str, str]], origin: bytes | None, policy: AppPolicy
 ) -> None:
     """3.9, R45: listed origins get one allow-origin header, Vary gains at most one `Origin`, and
     other headers are unchanged.
     """
     lines = [f"{name}: {value}".encode() for name, value in given_lines]
-    made = b"\r\n".join(completed(policy, origin, *lines)).split(b"\r\n")
+    result = b"\r\n".join(apply_cors(policy, origin, *lines)).split(b"\r\n")
     allowed = cors.allows(policy, origin)
-    found = [line for line in made if line.lower().startswith(b"access-control-allow-origin:")]
+    found = [line for line in result if line.lower().startswith(b"access-control-allow-origin:")]
     assert found == ([b"Access-Control-Allow-Origin: " + SHOP] if allowed else [])
-    assert [line for line in made if line[:3] in (b"X-A", b"Set")] == [
+    assert [line for line in result if line[:3] in (b"X-A", b"Set")] == [
         line for line in lines if line[:3] in (b"X-A", b"Set")
     ]
 
-    def varied(lines: list[bytes]) -> list[bytes]:
+    def vary_values(lines: list[bytes]) -> list[bytes]:
         value = b",".join(line[5:] for line in lines if line.lower().startswith(b"vary:"))
         return sorted(name for name in names(value) if name)
 
-    said = varied(lines)
-    assert varied(made) == sorted(said if b"origin" in said else [*said, b"origin"])
+    app_vary = vary_values(lines)
+    assert vary_values(result) == sorted(app_vary if b"origin" in app_vary else [*app_vary, b"origin"])

@@ -27,18 +27,18 @@ MODELS: dict[str, Any] = {
 
 def test_a_record_has_the_catalog() -> None:
     """13.14, 14.1: a catalog is an app with models that uses the `llm` protocol."""
-    terms = read_access_policy({"catalog": {"models": MODELS, "default": "llama-3"}})
-    assert terms is not None
-    assert terms.protocol is AppProtocol.LLM
-    app = register(app_id="acme", access=terms)
+    access = read_access_policy({"catalog": {"models": MODELS, "default": "llama-3"}})
+    assert access is not None
+    assert access.protocol is AppProtocol.LLM
+    app = register(app_id="acme", access=access)
     assert decode(app_key("acme"), encode(app)) == app
-    written = write_access_policy(terms)["catalog"]
+    written = write_access_policy(access)["catalog"]
     assert written == {"models": MODELS, "default": "llama-3"}
     assert write_access_policy(read_access_policy({"catalog": written}))["catalog"] == written
 
 
 @pytest.mark.parametrize(
-    ("value", "fault"),
+    ("value", "message"),
     [
         ([], ": "),
         ({"models": {"a\n": []}}, "control characters"),
@@ -52,9 +52,9 @@ def test_a_record_has_the_catalog() -> None:
         ({"models": {}, "model": "a"}, "model: Extra inputs are not permitted"),
     ],
 )
-def test_a_catalog_is_read_strictly(value: object, fault: str) -> None:
+def test_a_catalog_is_read_strictly(value: object, message: str) -> None:
     """13.14: an invalid catalog is rejected with the location of the error."""
-    with pytest.raises(ValueError, match=fault):
+    with pytest.raises(ValueError, match=message):
         read_access_policy({"catalog": value})
 
 
@@ -75,7 +75,7 @@ def test_priority_comes_before_locality_and_weight() -> None:
 
     def order(*, peers: bool) -> list[str]:
         found = candidates(deployments, standings, lambda: 0.9, peers=peers)
-        return [one.deployment.deployment_id + "@peers" * one.remote for one in found]
+        return [candidate.deployment.deployment_id + "@peers" * candidate.remote for candidate in found]
 
     assert order(peers=False) == ["gpu", "spare", "down"]
     assert order(peers=True) == ["gpu", "gpu@peers", "down@peers", "spare", "spare@peers", "down"]
@@ -84,7 +84,7 @@ def test_priority_comes_before_locality_and_weight() -> None:
 
 
 @pytest.mark.parametrize(
-    ("llm", "fault"),
+    ("llm", "message"),
     [
         ({"output": 0}, "models: m: 0: llm: output: .* greater than or equal to 1"),
         ({"temperature": 1}, "models: m: 0: llm: temperature: Extra inputs"),
@@ -92,9 +92,9 @@ def test_priority_comes_before_locality_and_weight() -> None:
         ({"bytes_per_token": 0}, 'model "m", deployment "gpu": .* greater than 0'),
     ],
 )
-def test_invalid_deployment_settings_are_rejected(llm: object, fault: str) -> None:
+def test_invalid_deployment_settings_are_rejected(llm: object, message: str) -> None:
     models = {"m": [{"id": "gpu", "app": "llama", "llm": llm}]}
-    with pytest.raises(ValueError, match=f"^catalog: {fault}"):
+    with pytest.raises(ValueError, match=f"^catalog: {message}"):
         read_access_policy({"catalog": {"models": models}})
 
 
@@ -124,7 +124,7 @@ FORM = b'--X\r\nContent-Disposition: form-data; name="model"\r\n\r\na\r\n--X--\r
         (b"--X\r\n", b"preamble--X\r\n"),
     ],
 )
-def test_a_form_that_could_be_read_in_two_ways_is_refused(before: bytes, after: bytes) -> None:
+def test_ambiguous_form_is_rejected(before: bytes, after: bytes) -> None:
     """13.15: a host must never read a different model than the gateway did."""
     kind = b"Multipart/Form-Data; boundary=X"
     for form in (FORM, FORM.replace(before, after, 1)):

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from smartgw.routing import wellknown
 from smartgw.routing.wellknown import is_reserved
 
-OURS = [
+RESERVED_TARGETS = [
     # The plain path, with and without a suffix.
     *("/.well-known/smartgw/challenge", "/.well-known/smartgw/"),
     *("/.well-known/smartgw-challenge/t", "/.well-known/smartgw/a/b?c#d", "/.well-known/smartgw/?"),
@@ -70,7 +70,7 @@ OURS = [
     *("/%f0%80%80%aewell-known/smartgw/",),
 ]
 
-APPS = [
+APP_TARGETS = [
     *("/", "//", "/?", "/p", "/.well-known", "/.well-known/", "/.well-known/smartgwx/challenge"),
     *("/.well-known/smartgw", "/.well-known/smartgw-challenge", "/.well-known/smartgw?x=/y"),
     *("/x/../.well-known/smartgw", "/.well-known/smartgw/..", "/.well-known%2fsmartgw"),
@@ -90,31 +90,31 @@ APPS = [
 ]
 
 
-@pytest.mark.parametrize("target", OURS)
+@pytest.mark.parametrize("target", RESERVED_TARGETS)
 def test_reserved(target: str) -> None:
     """3.1: reserved paths are matched under every normalization that a host might apply."""
     assert is_reserved(target.encode())
     assert is_reserved(target.encode() + b"?x=1")
 
 
-@pytest.mark.parametrize("target", APPS)
-def test_the_apps(target: str) -> None:
+@pytest.mark.parametrize("target", APP_TARGETS)
+def test_other_paths_belong_to_the_app(target: str) -> None:
     """3.1: other paths belong to the app."""
     assert not is_reserved(target.encode())
 
 
 def test_enough_spellings() -> None:
     """3.1: 60 spellings of the reserved paths, and 30 that must pass."""
-    assert len(set(OURS)) >= 60
-    assert len(set(APPS)) >= 30
+    assert len(set(RESERVED_TARGETS)) >= 60
+    assert len(set(APP_TARGETS)) >= 30
 
 
 def remove_dot_segments(path: str) -> str:
     """RFC 3986 5.2.4, word for word."""
     out: list[str] = []
     segments = path.split("/")[1:]
-    for place, segment in enumerate(segments):
-        last = place == len(segments) - 1
+    for index, segment in enumerate(segments):
+        last = index == len(segments) - 1
         if segment == "..":
             if out:
                 out.pop()
@@ -138,17 +138,17 @@ PATHS = st.lists(PIECES, max_size=12).map(lambda pieces: "/" + "".join(pieces))
 
 
 @given(PATHS, st.integers(0, 3), st.sets(st.sampled_from("./-swx;\\?# "), max_size=4))
-def test_what_the_rfc_reads(path: str, times: int, safe: set[str]) -> None:
+def test_rfc_normalization_is_covered(path: str, times: int, safe: set[str]) -> None:
     """3.1: any target that RFC 3986 normalizes to a reserved path is reserved."""
     target = path.replace("?", "%3f").replace("#", "%23") if not times else path
     for _ in range(times):
         target = quote(target, safe="".join({*safe, "/"} - {"?", "#", "%"}))
-    read = target.encode()
+    decoded = target.encode()
     for _ in range(4):
-        plain = remove_dot_segments(read.partition(b"?")[0].decode("utf-8", "replace"))
+        plain = remove_dot_segments(decoded.partition(b"?")[0].decode("utf-8", "replace"))
         if plain.startswith(("/.well-known/smartgw/", "/.well-known/smartgw-challenge/")):
             assert is_reserved(target.encode())
-        read = unquote_to_bytes(read.partition(b"?")[0]).replace(b"?", b"%3f")
+        decoded = unquote_to_bytes(decoded.partition(b"?")[0]).replace(b"?", b"%3f")
 
 
 @given(st.lists(st.sampled_from(["a", "b.c", "well-known", "smartgw", "x-y"]), max_size=6))
@@ -176,50 +176,50 @@ def test_escapes_are_decoded_as_everywhere(parts: list[bytes]) -> None:
     assert wellknown._decoded(path) == unquote_to_bytes(path)
 
 
-def test_every_character_that_hosts_read_as_another_is_known() -> None:
+def test_all_unicode_lookalikes_are_known() -> None:
     """3.1: this checks every code point in this Python's Unicode version."""
     names = ".well-known", "smartgw-challenge"
     for code in range(128, sys.maxunicode + 1):
         char = chr(code)
         if unicodedata.category(char) in ("Cn", "Co"):
             continue  # unassigned or private use, so it has no normalized form
-        read = unicodedata.normalize("NFKC", char).casefold()
-        means = char.isspace() or not read.strip(" .") or any(read in name for name in names)
-        if means or any(sign in read for sign in "/\\;?#\0"):
+        decoded = unicodedata.normalize("NFKC", char).casefold()
+        is_significant = char.isspace() or not decoded.strip(" .") or any(decoded in name for name in names)
+        if is_significant or any(sign in decoded for sign in "/\\;?#\0"):
             assert not wellknown._FOREIGN.match(char), f"U+{code:04X}"
-        if "." in read and means:
+        if "." in decoded and is_significant:
             assert char.encode() in wellknown._PERIODS, f"U+{code:04X}"
         # The remaining characters normalize as quickly as ordinary letters.
         if not wellknown._FOREIGN.match(char) and not 0xD800 <= code < 0xE000:
-            assert len(read) <= 4, f"U+{code:04X}"
+            assert len(decoded) <= 4, f"U+{code:04X}"
             assert not unicodedata.combining(char), f"U+{code:04X}"
 
 
 @pytest.mark.parametrize(
-    "odd",
+    "suspicious",
     [
         *(b"%z" * 300, b"%u002f" * 300, b"\xc0\xaf" * 300),
         b"/.well-known/smartgwx/" + b"a" * 1_100,
         "\u2026\u00e9".encode() * 1_700,
     ],
 )
-def test_what_only_an_attacker_writes_is_refused(odd: bytes) -> None:
+def test_expensive_targets_are_rejected(suspicious: bytes) -> None:
     """3.11: constructs that are slow to normalize are limited."""
-    assert is_reserved(b"/" + odd)
-    assert not is_reserved(b"/" + odd[: len(odd) // 10])
+    assert is_reserved(b"/" + suspicious)
+    assert not is_reserved(b"/" + suspicious[: len(suspicious) // 10])
 
 
 def test_hostile_targets_cost_little() -> None:
     """3.11: a worst-case 8 KiB target costs no more than a few hundred requests."""
-    hard = [
+    hostile = [
         b"/.well-known/x/smartgw" + b"/..;a" * 1_600,
         b"/" + b"%25" * 2_600 + b".well-known/smartgw",
         b"/x/.well-known/xsmartgw/" + b"a\\b;c " * 1_300,
         b"/x/.well-known/xsmartgw/" + b";%2525252f" * 28,
         b"/%" + b"25" * 4_000 + b"2ewell-known/smartgw",
     ]
-    for target in hard:
-        begun = time.process_time()
+    for target in hostile:
+        started = time.process_time()
         for _ in range(10):
             is_reserved(target)
-        assert (time.process_time() - begun) / 10 < 0.05
+        assert (time.process_time() - started) / 10 < 0.05

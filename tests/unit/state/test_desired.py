@@ -31,7 +31,7 @@ def entry(record: Record, revision: int) -> KeyValueEntry:
     return KeyValueEntry(key_of(record), encode(record), revision, float(revision))
 
 
-def taken(
+def apply_entries(
     base: ConfigState,
     entries: Iterable[KeyValueEntry],
     sweep: FullSync | None = None,
@@ -40,9 +40,9 @@ def taken(
     """Apply all entries as a single change."""
     draft = Draft(base)
     revision = base.revision
-    for some in entries:
-        draft.apply_entry(some, sweep)
-        revision = max(revision, some.revision)
+    for kv_entry in entries:
+        draft.apply_entry(kv_entry, sweep)
+        revision = max(revision, kv_entry.revision)
     if sweep is not None:
         for key, stored in base.records.items():
             if sweep.was_deleted(key, stored):
@@ -50,21 +50,21 @@ def taken(
     return draft.build(revision, bucket)
 
 
-def same(one: ConfigState, other: ConfigState) -> bool:
+def states_equal(left: ConfigState, right: ConfigState) -> bool:
     """Return whether two states are equal in every respect."""
     return (
-        dict(one.records.items()) == dict(other.records.items())
-        and dict(one.claims.items()) == dict(other.claims.items())
-        and (one.digest, one.skipped, one.newer, one.contested)
-        == (other.digest, other.skipped, other.newer, other.contested)
+        dict(left.records.items()) == dict(right.records.items())
+        and dict(left.claims.items()) == dict(right.claims.items())
+        and (left.digest, left.skipped, left.newer, left.contested)
+        == (right.digest, right.skipped, right.newer, right.contested)
     )
 
 
-def names_of(desired: ConfigState) -> dict[str, str]:
+def names_of(state: ConfigState) -> dict[str, str]:
     """Map each routable name to the app that owns it."""
     found: dict[str, str] = {}
-    for app in desired.all_of(App):
-        label, hostnames = app_names(desired, app)
+    for app in state.all_of(App):
+        label, hostnames = app_names(state, app)
         for name in ([] if label is None else [label]) + list(hostnames):
             assert name not in found, "one label, one app"
             found[name] = app.app_id
@@ -92,21 +92,21 @@ def writes(draw: st.DrawFn) -> list[KeyValueEntry]:
     return found
 
 
-def last(history: Sequence[KeyValueEntry]) -> list[KeyValueEntry]:
+def latest_entries(history: Sequence[KeyValueEntry]) -> list[KeyValueEntry]:
     """Return the latest entry for each key, in the order the bucket would send them."""
-    by_key = {some.key: some for some in history}
-    return sorted(by_key.values(), key=lambda some: some.revision)
+    by_key = {kv_entry.key: kv_entry for kv_entry in history}
+    return sorted(by_key.values(), key=lambda kv_entry: kv_entry.revision)
 
 
 @given(writes())
-def test_the_way_to_a_state_does_not_matter(history: list[KeyValueEntry]) -> None:
+def test_state_is_independent_of_history(history: list[KeyValueEntry]) -> None:
     """1.9, 7.5: the same records give the same state and digest at every gateway."""
-    at_once, _ = taken(ConfigState(), history)
-    from_the_end, _ = taken(ConfigState(), last(history))
+    at_once, _ = apply_entries(ConfigState(), history)
+    from_latest, _ = apply_entries(ConfigState(), latest_entries(history))
     one_by_one = ConfigState()
-    for some in history:
+    for kv_entry in history:
         before = one_by_one
-        one_by_one, difference = taken(one_by_one, [some])
+        one_by_one, difference = apply_entries(one_by_one, [kv_entry])
         changed = {
             app_id
             for app_id in APPS
@@ -118,60 +118,60 @@ def test_the_way_to_a_state_does_not_matter(history: list[KeyValueEntry]) -> Non
         assert set(before.all_of(Enrollment)) == set(one_by_one.all_of(Enrollment)) or (
             difference.of(ENROLLMENTS) or difference.of(TOKENS)
         )
-    assert same(at_once, from_the_end)
-    assert same(at_once, one_by_one)
-    readable = [some for some in at_once.records.values() if not isinstance(some, Skipped)]
+    assert states_equal(at_once, from_latest)
+    assert states_equal(at_once, one_by_one)
+    readable = [kv_entry for kv_entry in at_once.records.values() if not isinstance(kv_entry, Skipped)]
     assert len(readable) + at_once.skipped == len(at_once.records)
 
 
 @given(writes())
-def test_of_two_that_claim_a_name_the_first_has_it(history: list[KeyValueEntry]) -> None:
+def test_first_claim_to_a_name_wins(history: list[KeyValueEntry]) -> None:
     """3.3, 5: every gateway assigns a contested name to the same app."""
-    desired, _ = taken(ConfigState(), history)
+    state, _ = apply_entries(ConfigState(), history)
     claims: dict[str, list[tuple[int, str]]] = {}
-    for app in desired.all_of(App):
-        stored = desired.stored(app_key(app.app_id))
+    for app in state.all_of(App):
+        stored = state.stored(app_key(app.app_id))
         assert stored is not None
         for name in app.claims:
             claims.setdefault(name, []).append((stored.revision, app.app_id))
-    assert names_of(desired) == {name: min(some)[1] for name, some in claims.items()}
-    assert {n: name_holder(desired, n) for n in claims} == names_of(desired)
-    assert desired.contested == sum(len(some) > 1 for some in claims.values())
+    assert names_of(state) == {name: min(kv_entry)[1] for name, kv_entry in claims.items()}
+    assert {n: name_holder(state, n) for n in claims} == names_of(state)
+    assert state.contested == sum(len(kv_entry) > 1 for kv_entry in claims.values())
 
 
 @given(writes(), st.data())
-def test_a_missed_message_heals_itself(history: list[KeyValueEntry], data: st.DataObject) -> None:
-    truth, _ = taken(ConfigState(), history)
+def test_full_sync_recovers_missed_messages(history: list[KeyValueEntry], data: st.DataObject) -> None:
+    expected_state, _ = apply_entries(ConfigState(), history)
     lost = data.draw(st.sets(st.sampled_from(history)))
-    began = data.draw(st.integers(0, len(history)))
-    heard = [some for some in history if some not in lost]
-    desired, _ = taken(ConfigState(), [some for some in heard if some.revision <= began])
+    sync_start = data.draw(st.integers(0, len(history)))
+    delivered = [kv_entry for kv_entry in history if kv_entry not in lost]
+    state, _ = apply_entries(ConfigState(), [kv_entry for kv_entry in delivered if kv_entry.revision <= sync_start])
     # Individual changes arrive during the full read, both before and after their key is read.
-    sweep = FullSync("b", began, replace=False)
-    whole = last(history) if data.draw(st.booleans()) else last(history[:began])
-    new = [some for some in history if some.revision > began]
-    mixed = data.draw(st.permutations([(some, i) for i, some in enumerate([*whole, *new])]))
+    sweep = FullSync("b", sync_start, replace=False)
+    full_read = latest_entries(history) if data.draw(st.booleans()) else latest_entries(history[:sync_start])
+    new = [kv_entry for kv_entry in history if kv_entry.revision > sync_start]
+    mixed = data.draw(st.permutations([(kv_entry, i) for i, kv_entry in enumerate([*full_read, *new])]))
     order = {
-        0: [p for p in mixed if p[1] < len(whole)],
-        1: [p for p in mixed if p[1] >= len(whole)],
+        0: [p for p in mixed if p[1] < len(full_read)],
+        1: [p for p in mixed if p[1] >= len(full_read)],
     }
-    for some in order:
-        order[some].sort(key=lambda pair: pair[1])
-    merged = [order[int(index >= len(whole))].pop(0)[0] for _, index in mixed]
-    desired, _ = taken(desired, merged, sweep)
-    assert same(desired, truth)
+    for kv_entry in order:
+        order[kv_entry].sort(key=lambda pair: pair[1])
+    merged = [order[int(index >= len(full_read))].pop(0)[0] for _, index in mixed]
+    state, _ = apply_entries(state, merged, sweep)
+    assert states_equal(state, expected_state)
 
 
 @given(writes(), writes())
-def test_another_bucket_takes_the_place_of_the_one_before(
+def test_restored_bucket_replaces_the_state(
     before: list[KeyValueEntry], after: list[KeyValueEntry]
 ) -> None:
     """A bucket restored from a backup is applied as one change, regardless of revisions."""
-    old, _ = taken(ConfigState(), before)
-    moved = [KeyValueEntry(some.key, some.value, some.revision, some.time + 0.5) for some in after]
-    truth, _ = taken(ConfigState(), moved)
-    new, difference = taken(old, last(moved), FullSync("other", len(after), replace=True), "other")
-    assert same(new, truth)
+    old, _ = apply_entries(ConfigState(), before)
+    moved = [KeyValueEntry(kv_entry.key, kv_entry.value, kv_entry.revision, kv_entry.time + 0.5) for kv_entry in after]
+    expected_state, _ = apply_entries(ConfigState(), moved)
+    new, difference = apply_entries(old, latest_entries(moved), FullSync("other", len(after), replace=True), "other")
+    assert states_equal(new, expected_state)
     assert new.bucket == "other"
     differing = {a for a in APPS if old.stored(app_key(a)) != new.stored(app_key(a))}
     assert differing <= changed_apps(difference)
@@ -180,51 +180,51 @@ def test_another_bucket_takes_the_place_of_the_one_before(
 def test_reading_the_same_again_changes_nothing() -> None:
     """R09: a full resync of unchanged records affects no route."""
     history = [entry(register(app_id=app_id), n) for n, app_id in enumerate(APPS, 1)]
-    desired, _ = taken(ConfigState(), history)
+    state, _ = apply_entries(ConfigState(), history)
     for replace in (False, True):
-        again, difference = taken(desired, history, FullSync("b", len(history), replace=replace))
+        resynced, difference = apply_entries(state, history, FullSync("b", len(history), replace=replace))
         assert not difference
-        assert same(again, desired)
-        assert again.records is desired.records
+        assert states_equal(resynced, state)
+        assert resynced.records is state.records
 
 
 def test_an_older_message_does_not_undo_a_newer_one() -> None:
     """1.2's sister: ."""
     new = entry(register(app_id="a", limit=5), 7)
-    desired, _ = taken(ConfigState(), [new])
-    for some in (entry(register(app_id="a"), 3), KeyValueEntry(new.key, None, 3, 3.0), new):
-        unchanged, difference = taken(desired, [some])
+    state, _ = apply_entries(ConfigState(), [new])
+    for kv_entry in (entry(register(app_id="a"), 3), KeyValueEntry(new.key, None, 3, 3.0), new):
+        unchanged, difference = apply_entries(state, [kv_entry])
         assert not difference
-        assert same(unchanged, desired)
+        assert states_equal(unchanged, state)
 
 
-def test_a_name_goes_to_the_next_when_its_holder_lets_go() -> None:
+def test_released_name_goes_to_the_next_claimant() -> None:
     """3.3: a name has one owner even while conflicts are being resolved."""
     first = register(app_id="a", hostnames=["one.example"])
     second = register(app_id="b", hostnames=["one.example", "two.example"])
-    desired, difference = taken(ConfigState(), [entry(first, 1), entry(second, 2)])
-    assert app_names(desired, second) == ("b", ("two.example",))
-    desired, difference = taken(desired, [entry(register(app_id="a"), 3)])
+    state, difference = apply_entries(ConfigState(), [entry(first, 1), entry(second, 2)])
+    assert app_names(state, second) == ("b", ("two.example",))
+    state, difference = apply_entries(state, [entry(register(app_id="a"), 3)])
     assert changed_apps(difference) == {"a", "b"}
-    assert app_names(desired, second) == ("b", ("one.example", "two.example"))
-    assert desired.contested == 0
+    assert app_names(state, second) == ("b", ("one.example", "two.example"))
+    assert state.contested == 0
 
 
-def test_what_is_stored_is_found() -> None:
+def test_stored_records_can_be_looked_up() -> None:
     """2.4: apps are found by ID, and enrollments by key."""
     enrollment = Enrollment("h", KEY, "eu-1", ())
-    desired, _ = taken(ConfigState(), [entry(register(app_id="aa"), 1), entry(enrollment, 2)])
-    found = desired.stored(enrollment_key("eu-1", "h"))
+    state, _ = apply_entries(ConfigState(), [entry(register(app_id="aa"), 1), entry(enrollment, 2)])
+    found = state.stored(enrollment_key("eu-1", "h"))
     assert found is not None
     assert found.record == enrollment
-    assert get_app(desired, "aa") == register(app_id="aa")
+    assert get_app(state, "aa") == register(app_id="aa")
 
 
 @pytest.mark.parametrize("key", ["domains.zz", "keys.a.b", "rollouts.x", "unknown.x"])
 def test_features_never_get_the_key_of_an_unreadable_record(key: str) -> None:
     draft = Draft(ConfigState())
     draft.apply_entry(KeyValueEntry(key, b"{}", revision=1, time=0.0))
-    desired, difference = draft.build(1, "bucket")
-    assert desired.unreadable == {key}
+    state, difference = draft.build(1, "bucket")
+    assert state.unreadable == {key}
     assert not difference
-    assert not desired.full_diff()
+    assert not state.full_diff()

@@ -33,4 +33,4 @@ def test_a_lost_bucket_is_reported_as_soon_as_nats_is_back(
         Finding(STATE_DOWN),
     ]
     health = GatewayHealth(context, MagicMock(), MagicMock())
-    assert [fault.type for fault in health.findings()] == expected
+    assert [finding.type for finding in health.findings()] == expected

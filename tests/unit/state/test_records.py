@@ -30,7 +30,7 @@ ENROLLMENT = Enrollment("shop-1", KEY, "eu-1", ("shop", "shop-*"), 1_900_000_000
 ENROLLMENT_KEY = enrollment_key("eu-1", "shop-1")
 
 
-def test_an_app_is_registered_in_one_form() -> None:
+def test_app_is_normalized_on_registration() -> None:
     """3.2, 3.9: equivalent inputs produce the same record."""
     assert (
         App(
@@ -54,7 +54,7 @@ def test_an_app_is_registered_in_one_form() -> None:
 @pytest.mark.parametrize(
     ("app_id", "label"), [("shop", "shop"), ("Shop", None), ("a_b", None), ("x" * 64, None)]
 )
-def test_the_label_is_by_default_the_app_id(app_id: str, label: str | None) -> None:
+def test_label_defaults_to_the_app_id(app_id: str, label: str | None) -> None:
     """An app's label defaults to its ID if that is a valid DNS label (contract 3.3)."""
     assert default_label(app_id) == label
     assert register(app_id=app_id).served_label == label
@@ -62,7 +62,7 @@ def test_the_label_is_by_default_the_app_id(app_id: str, label: str | None) -> N
 
 
 @pytest.mark.parametrize("record", [SHOP, register(app_id="ä b"), ENROLLMENT])
-def test_a_record_comes_back_as_it_was_stored(record: App | Enrollment) -> None:
+def test_record_round_trips(record: App | Enrollment) -> None:
     """7.5: a record written at one gateway reads the same at all others."""
     assert decode(key_of(record), encode(record)) == record
 
@@ -77,40 +77,40 @@ def test_keys_are_safe_in_a_subject_and_sort_as_ids_do() -> None:
     assert enrollment_key("eu-1", "shop-1") == "enrolments.eu-1.shop-1"
 
 
-def changed(record: App | Enrollment, **members: object) -> bytes:
+def encode_with(record: App | Enrollment, **overrides: object) -> bytes:
     """Return the stored form of a record with some fields overridden."""
-    found = json.loads(encode(record)) | members
+    found = json.loads(encode(record)) | overrides
     return json.dumps({k: v for k, v in found.items() if v is not ...}).encode()
 
 
 @pytest.mark.parametrize(
     ("key", "value", "newer"),
     [
-        (app_key("shop"), changed(SHOP, v=VERSION + 1), True),
-        (app_key("shop"), changed(SHOP, v=VERSION + 1, more=1), True),
-        (app_key("shop"), changed(SHOP, v=0), False),
-        (app_key("shop"), changed(SHOP, v=True), False),
-        (app_key("shop"), changed(SHOP, v=...), False),
-        (app_key("shop"), changed(SHOP, more=1), False),
-        (app_key("shop"), changed(SHOP, limit=...), False),
-        (app_key("shop"), changed(SHOP, limit=True), False),
-        (app_key("shop"), changed(SHOP, limit=0), False),
-        (app_key("shop"), changed(SHOP, state="off"), False),
-        (app_key("shop"), changed(SHOP, label="Store"), False),
-        (app_key("shop"), changed(SHOP, hostnames=["Www.example.com"]), False),
-        (app_key("shop"), changed(SHOP, hostnames=["b.example", "a.example"]), False),
-        (app_key("shop"), changed(SHOP, hostnames="a.example"), False),
-        (app_key("shop"), changed(SHOP, hostnames=[1]), False),
-        (app_key("shop"), changed(SHOP, origins=["https://a.example/"]), False),
-        (app_key("shop"), changed(SHOP, own_cors=1), False),
-        (app_key("shop"), changed(SHOP, labels=[]), False),
-        (app_key("slow"), changed(SLOW, deadlines=None), False),
-        (app_key("slow"), changed(SLOW, deadlines={"head": 300}), False),
-        (app_key("slow"), changed(SLOW, deadlines={"head": 0, "gap": None}), False),
-        (app_key("slow"), changed(SLOW, deadlines={"head": 1.5, "gap": None}), False),
-        (app_key("slow"), changed(SLOW, deadlines={"head": None, "gap": 3601}), False),
-        (app_key("shop"), changed(SHOP, labels={"a": 1}), False),
-        (app_key("shop"), changed(SHOP, app_id=1), False),
+        (app_key("shop"), encode_with(SHOP, v=VERSION + 1), True),
+        (app_key("shop"), encode_with(SHOP, v=VERSION + 1, more=1), True),
+        (app_key("shop"), encode_with(SHOP, v=0), False),
+        (app_key("shop"), encode_with(SHOP, v=True), False),
+        (app_key("shop"), encode_with(SHOP, v=...), False),
+        (app_key("shop"), encode_with(SHOP, more=1), False),
+        (app_key("shop"), encode_with(SHOP, limit=...), False),
+        (app_key("shop"), encode_with(SHOP, limit=True), False),
+        (app_key("shop"), encode_with(SHOP, limit=0), False),
+        (app_key("shop"), encode_with(SHOP, state="off"), False),
+        (app_key("shop"), encode_with(SHOP, label="Store"), False),
+        (app_key("shop"), encode_with(SHOP, hostnames=["Www.example.com"]), False),
+        (app_key("shop"), encode_with(SHOP, hostnames=["b.example", "a.example"]), False),
+        (app_key("shop"), encode_with(SHOP, hostnames="a.example"), False),
+        (app_key("shop"), encode_with(SHOP, hostnames=[1]), False),
+        (app_key("shop"), encode_with(SHOP, origins=["https://a.example/"]), False),
+        (app_key("shop"), encode_with(SHOP, own_cors=1), False),
+        (app_key("shop"), encode_with(SHOP, labels=[]), False),
+        (app_key("slow"), encode_with(SLOW, deadlines=None), False),
+        (app_key("slow"), encode_with(SLOW, deadlines={"head": 300}), False),
+        (app_key("slow"), encode_with(SLOW, deadlines={"head": 0, "gap": None}), False),
+        (app_key("slow"), encode_with(SLOW, deadlines={"head": 1.5, "gap": None}), False),
+        (app_key("slow"), encode_with(SLOW, deadlines={"head": None, "gap": 3601}), False),
+        (app_key("shop"), encode_with(SHOP, labels={"a": 1}), False),
+        (app_key("shop"), encode_with(SHOP, app_id=1), False),
         (app_key("other"), encode(SHOP), False),
         ("zones.x", encode(SHOP), False),
         ("apps", encode(SHOP), False),
@@ -120,15 +120,15 @@ def changed(record: App | Enrollment, **members: object) -> bytes:
         (app_key("shop"), b"[" * 50_000, False),
         (app_key("shop"), b" " * 60_001, False),
         (app_key("shop"), b"\xff", False),
-        (ENROLLMENT_KEY, changed(ENROLLMENT, key="ed25519:x"), False),
-        (ENROLLMENT_KEY, changed(ENROLLMENT, key=None), False),
-        (ENROLLMENT_KEY, changed(ENROLLMENT, expires="2027"), False),
-        (ENROLLMENT_KEY, changed(ENROLLMENT, apps=["a\n"]), False),
-        (ENROLLMENT_KEY, changed(ENROLLMENT, host_id="shop-2"), False),
-        (ENROLLMENT_KEY, changed(ENROLLMENT, cluster="a.b"), False),
+        (ENROLLMENT_KEY, encode_with(ENROLLMENT, key="ed25519:x"), False),
+        (ENROLLMENT_KEY, encode_with(ENROLLMENT, key=None), False),
+        (ENROLLMENT_KEY, encode_with(ENROLLMENT, expires="2027"), False),
+        (ENROLLMENT_KEY, encode_with(ENROLLMENT, apps=["a\n"]), False),
+        (ENROLLMENT_KEY, encode_with(ENROLLMENT, host_id="shop-2"), False),
+        (ENROLLMENT_KEY, encode_with(ENROLLMENT, cluster="a.b"), False),
     ],
 )
-def test_what_this_version_cannot_read_is_not_read_in_part(
+def test_unreadable_record_is_not_partially_read(
     key: str, value: bytes, newer: bool
 ) -> None:
     """11.2: a newer or corrupt record is skipped and left unchanged."""
@@ -138,7 +138,7 @@ def test_what_this_version_cannot_read_is_not_read_in_part(
     assert str(refused.value).isprintable()
 
 
-def test_deadlines_are_kept_where_there_are_some() -> None:
+def test_timeouts_are_stored_only_when_set() -> None:
     """5.1: a record without custom timeouts keeps its original format."""
     assert decode(app_key("slow"), encode(SLOW)) == SLOW
     assert (SLOW.policy.head, SLOW.policy.gap) == (300, None)
@@ -147,7 +147,7 @@ def test_deadlines_are_kept_where_there_are_some() -> None:
 
 
 @pytest.mark.parametrize("sticky", ["cookie", {"cookie": "sid"}, {"header": "x-a"}, "address"])
-def test_who_keeps_a_host_is_kept_where_it_is_said(sticky: object) -> None:
+def test_sticky_is_stored_only_when_set(sticky: object) -> None:
     """3.7: a record without sticky sessions keeps its original format."""
     app = register(app_id="chat", sticky=sticky)
     assert decode(app_key("chat"), encode(app)) == app
@@ -155,11 +155,11 @@ def test_who_keeps_a_host_is_kept_where_it_is_said(sticky: object) -> None:
     assert json.loads(encode(app))["sticky"] == sticky
     assert "sticky" not in json.loads(encode(SHOP))
     with pytest.raises(UnreadableRecord, match="sticky: must be"):
-        decode(app_key("chat"), changed(app, sticky="cookies"))
+        decode(app_key("chat"), encode_with(app, sticky="cookies"))
 
 
 @given(st.binary(max_size=200))
-def test_no_bytes_do_more_than_be_skipped(value: bytes) -> None:
+def test_arbitrary_bytes_are_skipped(value: bytes) -> None:
     """11.2: an unreadable record never causes a crash."""
     with pytest.raises(UnreadableRecord):
         decode(app_key("shop"), value)

@@ -10,7 +10,7 @@ from smartgw.state.view import BATCH_DELAY, StateCache
 from tests.e2e.drills.fast_clock import FastClock
 
 
-def test_a_write_that_is_awaited_is_in_force_at_once() -> None:
+def test_awaited_write_is_applied_immediately() -> None:
     """7.5: changes are batched briefly unless their writer is waiting."""
     clock = FastClock()
     app = register(app_id="shop")
@@ -18,7 +18,7 @@ def test_a_write_that_is_awaited_is_in_force_at_once() -> None:
 
     async def write(*, awaited: bool) -> float:
         cache = StateCache(lambda *_: None, lambda: None, lambda: False)
-        began = clock.now
+        started = clock.now
         if awaited:
             clock.call_soon(lambda: cache.add_entry(entry, from_sync=False))
             await cache.wait_until_applied(1, 60.0)
@@ -26,7 +26,7 @@ def test_a_write_that_is_awaited_is_in_force_at_once() -> None:
             cache.add_entry(entry, from_sync=False)
             while get_app(cache.state, "shop") is None:  # noqa: ASYNC110 - there is no event to wait for
                 await asyncio.sleep(BATCH_DELAY / 10)
-        return clock.now - began
+        return clock.now - started
 
     assert clock.run_until_complete(write(awaited=True)) < BATCH_DELAY / 2
     assert clock.run_until_complete(write(awaited=False)) >= BATCH_DELAY

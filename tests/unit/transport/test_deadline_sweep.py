@@ -68,19 +68,19 @@ class Clock:
 class Item:
     """Records when it expires, then sets its next deadline."""
 
-    def __init__(self, clock: Clock, deadline: float, then: float = NEVER) -> None:
+    def __init__(self, clock: Clock, deadline: float, next_deadline: float = NEVER) -> None:
         self.clock = clock
         self.deadline = deadline
-        self.then = then
+        self.next_deadline = next_deadline
         self.expired: list[float] = []
 
     def expire(self, now: float) -> None:
         assert now == self.clock.now
         self.expired.append(now)
-        self.deadline = now + self.then
+        self.deadline = now + self.next_deadline
 
 
-def watch(clock: Clock, shortest: float = 5.0) -> DeadlineChecker:
+def start_sweeps(clock: Clock, shortest: float = 5.0) -> DeadlineChecker:
     """Return a running deadline sweeper."""
     deadlines = DeadlineChecker(cast("asyncio.AbstractEventLoop", clock), shortest)
     deadlines.start()
@@ -90,25 +90,25 @@ def watch(clock: Clock, shortest: float = 5.0) -> DeadlineChecker:
 @given(
     st.lists(st.floats(0.5, 20.0), min_size=1, max_size=30), st.floats(0.5, 5.0), st.floats(0, 2)
 )
-def test_each_in_its_time(delays: list[float], shortest: float, before: float) -> None:
+def test_each_item_expires_on_time(delays: list[float], shortest: float, before: float) -> None:
     """3.11: deadlines are as precise as the loop, whenever they were set."""
     clock = Clock()
-    deadlines = watch(clock, shortest)
+    deadlines = start_sweeps(clock, shortest)
     clock.run(before)
     items = [Item(clock, clock.now + max(delay, shortest)) for delay in delays]
-    wanted = [item.deadline for item in items]
+    expected = [item.deadline for item in items]
     for item in items:
         deadlines.add(item)
     assert len(deadlines) == len(items)
     clock.run(30)
-    for item, when in zip(items, wanted, strict=True):
+    for item, when in zip(items, expected, strict=True):
         assert item.expired == [pytest.approx(when, abs=EARLY)]
 
 
 def test_a_moved_deadline() -> None:
     """3.11: assigning a new deadline cancels the old one."""
     clock = Clock()
-    deadlines = watch(clock, 1.0)
+    deadlines = start_sweeps(clock, 1.0)
     item = Item(clock, clock.now + 1.0)
     deadlines.add(item)
     for _ in range(40):
@@ -122,18 +122,18 @@ def test_a_moved_deadline() -> None:
 def test_an_expired_item_may_expire_again() -> None:
     """3.11: an item that sets a new deadline on expiry expires once per deadline."""
     clock = Clock()
-    deadlines = watch(clock, 2.0)
-    item = Item(clock, clock.now + 3.0, then=2.0)
-    begun = clock.now
+    deadlines = start_sweeps(clock, 2.0)
+    item = Item(clock, clock.now + 3.0, next_deadline=2.0)
+    started = clock.now
     deadlines.add(item)
     clock.run(12)
-    assert item.expired == pytest.approx([begun + when for when in (3, 5, 7, 9, 11)], abs=EARLY)
+    assert item.expired == pytest.approx([started + when for when in (3, 5, 7, 9, 11)], abs=EARLY)
 
 
 def test_discarded() -> None:
     """3.11: a discarded item never expires, even with a pending timer, and is released."""
     clock = Clock()
-    deadlines = watch(clock, 1.0)
+    deadlines = start_sweeps(clock, 1.0)
     early, late = Item(clock, clock.now + 1.0), Item(clock, clock.now + 1.0)
     for item in (early, late):
         deadlines.add(item)
@@ -149,7 +149,7 @@ def test_discarded() -> None:
 def test_stopped() -> None:
     """11.1: nothing expires after stopping, even with a pending timer."""
     clock = Clock()
-    deadlines = watch(clock, 1.0)
+    deadlines = start_sweeps(clock, 1.0)
     item = Item(clock, clock.now + 1.0)
     deadlines.add(item)
     clock.run(0.9)
@@ -162,7 +162,7 @@ def test_stopped() -> None:
 def test_never() -> None:
     """3.11: an item without a deadline never expires and needs no timer."""
     clock = Clock()
-    deadlines = watch(clock)
+    deadlines = start_sweeps(clock)
     items = [Item(clock, NEVER) for _ in range(1000)]
     for item in items:
         deadlines.add(item)
@@ -173,10 +173,10 @@ def test_never() -> None:
     assert not any(item.expired for item in items)
 
 
-def test_many_cost_few_timers() -> None:
+def test_many_items_need_few_timers() -> None:
     """3.11: 10,000 connections with moving deadlines need only the sweep timers."""
     clock = Clock()
-    deadlines = watch(clock, 10.0)
+    deadlines = start_sweeps(clock, 10.0)
     items = [Item(clock, clock.now + 75.0) for _ in range(10_000)]
     for item in items:
         deadlines.add(item)
@@ -193,19 +193,19 @@ def test_many_cost_few_timers() -> None:
 def test_on_a_busy_loop(lateness: list[float], delay: float) -> None:
     """3.11: a lagging loop delays deadlines by no more than its lag and loses none."""
     clock = Clock(itertools.cycle(lateness).__next__)
-    deadlines = watch(clock, 1.0)
+    deadlines = start_sweeps(clock, 1.0)
     item = Item(clock, clock.now + delay)
-    wanted = item.deadline
+    expected = item.deadline
     deadlines.add(item)
     clock.run(10)
     assert len(item.expired) == 1
-    assert wanted - EARLY <= item.expired[0] <= wanted + 0.5
+    assert expected - EARLY <= item.expired[0] <= expected + 0.5
 
 
 def test_after_a_stall() -> None:
     """1.7: deadlines that passed during a stall fire at the next sweep."""
     clock = Clock()
-    deadlines = watch(clock, 1.0)
+    deadlines = start_sweeps(clock, 1.0)
     item = Item(clock, clock.now + 6.0)
     deadlines.add(item)
     clock.run(1)
@@ -214,12 +214,12 @@ def test_after_a_stall() -> None:
     assert len(item.expired) == 1
 
 
-def test_whoever_talks_keeps_an_exchange_alive() -> None:
+def test_traffic_in_either_direction_keeps_an_exchange_alive() -> None:
     """3.11: request data counts as progress during a response, as gRPC streams need."""
     clock, unused = Clock(), Mock()
-    others = dict.fromkeys(TimedDownstream.__abstractmethods__, unused)
+    stubs = dict.fromkeys(TimedDownstream.__abstractmethods__, unused)
     timing = SimpleNamespace(loop=clock, deadlines=TimeoutsConfig(response_body_idle=60.0))
-    client = type("Client", (TimedDownstream,), others)(unused, unused, timing)
+    client = type("Client", (TimedDownstream,), stubs)(unused, unused, timing)
     exchange = client.exchange = Mock(spec=Exchange, status=200, gap=0)
     client.await_progress(written=True)
     clock.run(50)

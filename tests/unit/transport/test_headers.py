@@ -22,7 +22,7 @@ from smartgw_hosts.http.heads import (
 
 REMOVED = ("X-Real-IP", "CF-Connecting-IP", "X_Odd_Name")
 NAMES = headers.request_names(REMOVED)
-ANSWER_NAMES = headers.response_names()
+RESPONSE_NAMES = headers.response_names()
 HOST = b"Host: shop.apps.test"
 FORWARDING = ForwardedHeaders("eu-1", ())
 
@@ -52,7 +52,7 @@ def spellings(name: str) -> list[bytes]:
         *("X-Forwarded-Host", "Forwarded", "X-Request-Id", "Expect"),
     ],
 )
-def test_fields_that_do_not_pass(name: str) -> None:
+def test_filtered_request_headers(name: str) -> None:
     """3.5: hop-by-hop, gateway, reserved and configured headers are removed; `_` equals `-`."""
     values = {"Transfer-Encoding": b"chunked", "Expect": b"100-continue"}
     for spelling in spellings(name):
@@ -76,7 +76,7 @@ def test_fields_that_do_not_pass(name: str) -> None:
         *("Access-Control-Request-Method", "Origin", "Set-Cookie", "X-Failover", "Keep-Alives"),
     ],
 )
-def test_fields_that_pass(name: str) -> None:
+def test_forwarded_request_headers(name: str) -> None:
     """3.5: all other headers pass unchanged, in order and with duplicates."""
     lines = [name.encode() + b": 1", b"X-B: 2", name.lower().encode() + b":  3 "]
     assert request(*lines).lines == [HOST, *lines]
@@ -96,28 +96,28 @@ def test_framing_in_disguise() -> None:
         *("X-Failover-Cluster", "X-Smartgw-Request-Sent"),
     ],
 )
-def test_answer_fields_that_do_not_pass(name: str) -> None:
+def test_filtered_response_headers(name: str) -> None:
     """3.5: reserved, rate limit and hop-by-hop headers from an app are removed."""
     for spelling in spellings(name):
         lines = [b"HTTP/1.1 200 OK", b"X-A: 1", spelling + b": 1", b"X-B: 2"]
-        answer = parse_response(b"\r\n".join(lines), ANSWER_NAMES, HeadLimits(), b"GET")
-        assert answer.lines == [b"X-A: 1", b"X-B: 2"]
+        response = parse_response(b"\r\n".join(lines), RESPONSE_NAMES, HeadLimits(), b"GET")
+        assert response.lines == [b"X-A: 1", b"X-B: 2"]
 
 
-def test_answer_fields_that_pass() -> None:
+def test_forwarded_response_headers() -> None:
     """3.5, R41: Set-Cookie lines stay separate and in order, and the rest is unchanged."""
     lines = [b"Set-Cookie: a=1", b"X-A: 1", b"set-cookie: b=2", b"X-A: 2", b"SET-COOKIE: c=3"]
     lines += [b"Server: x", b"Via: 1.1 app", b"Retry-After: 1", b"X-Rate: 1", b"Trailer: X-T"]
     head = b"\r\n".join([b"HTTP/1.1 200 OK", *lines, b"Set_Cookie: d=4"])
-    answer = parse_response(head, ANSWER_NAMES, HeadLimits(), b"GET")
-    assert answer.lines == lines
-    assert answer.marked == [0, 2, 4]
+    response = parse_response(head, RESPONSE_NAMES, HeadLimits(), b"GET")
+    assert response.lines == lines
+    assert response.marked == [0, 2, 4]
 
 
 # ---- the upstream request ----
 
 
-def sent_on(sent: RequestHead, upgrade: bytes | None = None) -> list[bytes]:
+def upstream_lines(sent: RequestHead, upgrade: bytes | None = None) -> list[bytes]:
     """Return the lines that a host receives for a request from 203.0.113.9."""
     lines = FORWARDING.lines("203.0.113.9", b"http", sent.authority)
     head = headers.upstream_head(sent, lines, b"id-1", upgrade)
@@ -125,7 +125,7 @@ def sent_on(sent: RequestHead, upgrade: bytes | None = None) -> list[bytes]:
     return head[:-4].split(b"\r\n")
 
 
-OURS = [
+GATEWAY_HEADERS = [
     b"X-Forwarded-For: 203.0.113.9",
     b"X-Forwarded-Proto: http",
     b"X-Forwarded-Host: shop.apps.test",
@@ -137,9 +137,9 @@ OURS = [
 def test_head() -> None:
     """3.5: the client's forwarding headers are replaced, and Via is appended to."""
     sent = request(b"X-Forwarded-For: 6.6.6.6", b"Via: 1.1 c", b"Forwarded: for=x", b"X-A: 1")
-    assert sent_on(sent) == [
+    assert upstream_lines(sent) == [
         *(b"GET /p?q HTTP/1.1", HOST, b"Via: 1.1 c", b"X-A: 1"),
-        *(*OURS, b"X-Request-Id: id-1"),
+        *(*GATEWAY_HEADERS, b"X-Request-Id: id-1"),
     ]
 
 
@@ -159,12 +159,12 @@ def test_head() -> None:
         (b"GET / HTTP/1.1", [b"TE:"], []),
     ],
 )
-def test_what_the_next_connection_needs(
+def test_hop_by_hop_headers_are_regenerated(
     line: bytes, lines: list[bytes], added: list[bytes]
 ) -> None:
     """3.5: framing, TE and Expect are set again for the upstream connection."""
-    sent = sent_on(request(*lines, line=line))
-    assert sent == [line[:-1] + b"1", HOST, *OURS, *added, b"X-Request-Id: id-1"]
+    sent = upstream_lines(request(*lines, line=line))
+    assert sent == [line[:-1] + b"1", HOST, *GATEWAY_HEADERS, *added, b"X-Request-Id: id-1"]
 
 
 FIELDS = st.sampled_from(
@@ -186,13 +186,13 @@ FRAMING = st.sampled_from([b"X-N: 1", b"Content-Length: 3", b"Transfer-Encoding:
 
 
 @given(st.lists(FIELDS, max_size=8), FRAMING)
-def test_a_host_reads_what_we_read(lines: list[bytes], framing: bytes) -> None:
+def test_upstream_head_parses_the_same_way(lines: list[bytes], framing: bytes) -> None:
     """3.5: the head is well formed, keeps its framing and has no spoofed headers."""
     sent = request(*lines, framing, line=b"POST /p HTTP/1.1")
-    head = b"\r\n".join(sent_on(sent))
-    again = parse_request(head, NAMES, HeadLimits())
-    assert (again.method, again.target, again.authority) == (b"POST", b"/p", sent.authority)
-    assert again.length == sent.length
+    head = b"\r\n".join(upstream_lines(sent))
+    reparsed = parse_request(head, NAMES, HeadLimits())
+    assert (reparsed.method, reparsed.target, reparsed.authority) == (b"POST", b"/p", sent.authority)
+    assert reparsed.length == sent.length
     assert b"evil" not in head
     assert b"6.6.6.6" not in head
     assert b"gopher" not in head
@@ -211,16 +211,16 @@ def test_a_host_reads_what_we_read(lines: list[bytes], framing: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "kept"),
+    ("text", "preserved"),
     [
         *((b"a", True), (b"A-z.0:9_-", True), (b"x" * 64, True)),
         *((b"", False), (b"x" * 65, False), (b"a b", False), (b"a,b", False), (b"a/b", False)),
         *((b"a\n", False), (b"\xe9", False), (b'"', False), (b"a\x00", False), (b"<", False)),
     ],
 )
-def test_request_id(text: bytes, kept: bool) -> None:
+def test_request_id(text: bytes, preserved: bool) -> None:
     """3.5: `X-Request-Id` is kept if it matches `[A-Za-z0-9._:-]{1,64}`, or else generated."""
-    assert headers.is_request_id(text) is kept
+    assert headers.is_request_id(text) is preserved
 
 
 def test_first_value() -> None:
@@ -245,13 +245,13 @@ def test_trailers() -> None:
         *(b"X-Smartgw-Forward: x", b"x_smartgw_forward: x", b"Content_Type: a/b"),
         *(b"Proxy-Connection: x", b"CACHE-control: x", b"content_length: 1"),
     ]
-    theirs = [b"X-Forwarded-For: 6.6.6.6", b"x_forwarded_for: 6", b"X-Real-IP: 6", b"Forwarded: x"]
-    theirs += [b"X-Request-Id: 1", b"X-Forwarded-Host: evil", b"CF_Connecting-IP: 6"]
-    mixed = [*stopped[:9], *passing[:3], *theirs, *stopped[9:], *passing[3:]]
+    request_only = [b"X-Forwarded-For: 6.6.6.6", b"x_forwarded_for: 6", b"X-Real-IP: 6", b"Forwarded: x"]
+    request_only += [b"X-Request-Id: 1", b"X-Forwarded-Host: evil", b"CF_Connecting-IP: 6"]
+    mixed = [*stopped[:9], *passing[:3], *request_only, *stopped[9:], *passing[3:]]
     assert headers.passing_trailers(mixed, NAMES) == passing
-    ours = [b"Set-Cookie: a=b", b"X-RateLimit-Limit: 1", b"RateLimit: x", b"X-Failover-Cluster: x"]
-    ours += [b"Access-Control-Allow-Origin: *", b"set_cookie: a", b"X-Request-Id: 1"]
-    assert headers.passing_trailers([*stopped, *ours, *passing], ANSWER_NAMES) == passing
+    response_only = [b"Set-Cookie: a=b", b"X-RateLimit-Limit: 1", b"RateLimit: x", b"X-Failover-Cluster: x"]
+    response_only += [b"Access-Control-Allow-Origin: *", b"set_cookie: a", b"X-Request-Id: 1"]
+    assert headers.passing_trailers([*stopped, *response_only, *passing], RESPONSE_NAMES) == passing
 
 
 # ---- upgrades ----
@@ -296,7 +296,7 @@ def test_upgrade_to_try(line: bytes, lines: list[bytes], protocol: bytes | None)
     """3.6: only `websocket` is upgraded by default, and never h2c or TLS (R30)."""
     sent = request(b"Connection: Upgrade", *lines, line=line)
     assert headers.upgrade_to_try(sent, ALLOWED) == protocol
-    head = sent_on(sent, upgrade=protocol)
+    head = upstream_lines(sent, upgrade=protocol)
     assert (b"Connection: Upgrade" in head) is (protocol is not None)
     assert [item for item in head if item.lower().startswith(b"upgrade")] == (
         [b"Upgrade: " + protocol] if protocol is not None else []
@@ -314,16 +314,16 @@ LIMIT_LINES = (
     *(b"X-RateLimit-Remaining: 599", b"X-RateLimit-Reset: 60"),
     *(b'RateLimit-Policy: "app";q=600;w=60', b'RateLimit: "app";r=599;t=60'),
 )
-ODD_LINES = (
+UNUSUAL_LINES = (
     *(b"Content-Length: 3", b"Transfer-Encoding: chunked", b"Vary: Origin", b"Connection: close"),
     *(b"Connection: RateLimit", b"x-smartgw-answer: epoch=none", b"RateLimit: a\nb", b" folded"),
     *(b"X-RateLimit-Remaining: 1", b"RateLimit: " + bytes(9_000).replace(b"\0", b"a"), b""),
 )
 
 
-@pytest.mark.parametrize("odd", ODD_LINES, ids=range(len(ODD_LINES)))
+@pytest.mark.parametrize("unusual_line", UNUSUAL_LINES, ids=range(len(UNUSUAL_LINES)))
 @pytest.mark.parametrize("status", [b"200 OK", b"204 No Content"])
-def test_a_peers_response_is_read_like_any_other(status: bytes, odd: bytes) -> None:
+def test_a_peers_response_is_read_like_any_other(status: bytes, unusual_line: bytes) -> None:
     """3.5, 6.2: this holds for cached heads and any position among the rate limit headers."""
     names, bounds = headers.peer_response_names(), HeadLimits()
 
@@ -341,15 +341,15 @@ def test_a_peers_response_is_read_like_any_other(status: bytes, odd: bytes) -> N
             found.keep_alive,
         )
 
-    for place in range(len(LIMIT_LINES) + 1):
-        for after in (place, place + 1):
-            lines = (*LIMIT_LINES[:place], odd, *LIMIT_LINES[after:])
+    for index in range(len(LIMIT_LINES) + 1):
+        for after in (index, index + 1):
+            lines = (*LIMIT_LINES[:index], unusual_line, *LIMIT_LINES[after:])
             head = b"\r\n".join((b"HTTP/1.1 " + status, *filter(None, lines)))
-            wanted = read(parse_response, head)
-            assert [read(headers.parse_peer_response, head) for _ in range(3)] == [wanted] * 3
+            expected = read(parse_response, head)
+            assert [read(headers.parse_peer_response, head) for _ in range(3)] == [expected] * 3
 
 
-def test_the_numbers_of_a_peer_leave_no_trace_in_the_parser() -> None:
+def test_peer_rate_limit_values_are_not_cached() -> None:
     """4.5: they differ in every response and would evict reusable lines."""
     names, bounds = headers.peer_response_names(), HeadLimits()
     head = b"\r\n".join((b"HTTP/1.1 200 OK", b"Content-Length: 3", *LIMIT_LINES))

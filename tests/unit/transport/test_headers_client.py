@@ -40,14 +40,14 @@ def request(*lines: bytes) -> RequestHead:
         ),
     ],
 )
-def test_who_is_trusted(peer: str, trusted: bool) -> None:
+def test_trusted_proxy_detection(peer: str, trusted: bool) -> None:
     """3.5: proxies are matched by address, including IPv4-mapped addresses."""
     assert TRUSTING.trusts(peer) is trusted
     assert not ForwardedHeaders("eu-1", ()).trusts(peer)
 
 
 @pytest.mark.parametrize(
-    ("told", "client"),
+    ("forwarded_for", "client"),
     [
         ([], "10.0.0.1"),
         ([b"203.0.113.9"], "203.0.113.9"),
@@ -91,15 +91,15 @@ def test_who_is_trusted(peer: str, trusted: bool) -> None:
         ),
     ],
 )
-def test_client_of_a_trusted_proxy(told: list[bytes], client: str) -> None:
+def test_client_of_a_trusted_proxy(forwarded_for: list[bytes], client: str) -> None:
     """3.5: X-Forwarded-For is read from the right up to the first untrusted address."""
-    sent = request(*[b"X-Forwarded-For: " + value for value in told])
+    sent = request(*[b"X-Forwarded-For: " + value for value in forwarded_for])
     assert TRUSTING.reported_client("10.0.0.1", b"http", b"a", sent.captured)[0] == client
 
 
-def told_by(noted: dict[int, bytes]) -> str:
+def client_behind_proxy(header_values: dict[int, bytes]) -> str:
     """Return the client address for a request from a trusted proxy."""
-    return TRUSTING.reported_client("10.0.0.1", b"http", b"shop.apps.test", noted)[0]
+    return TRUSTING.reported_client("10.0.0.1", b"http", b"shop.apps.test", header_values)[0]
 
 
 ADDRESSES = st.one_of(st.ip_addresses().map(str), st.sampled_from(["10.0.0.2", "x", ""]))
@@ -108,12 +108,12 @@ ADDRESSES = st.one_of(st.ip_addresses().map(str), st.sampled_from(["10.0.0.2", "
 @given(st.lists(ADDRESSES, max_size=5), st.text(st.characters(max_codepoint=255), max_size=20))
 def test_client_is_an_address(hops: list[str], garbage: str) -> None:
     """3.5: the result is always an IP address and is unaffected by entries that the client adds."""
-    told = ",".join(hops).encode()
-    client = told_by({headers.FORWARDED_FOR: told})
+    forwarded_for = ",".join(hops).encode()
+    client = client_behind_proxy({headers.FORWARDED_FOR: forwarded_for})
     assert str(ipaddress.ip_address(client)) == client
     if not TRUSTING.trusts(client):
-        spoofed = {headers.FORWARDED_FOR: garbage.encode("latin-1") + b"," + told}
-        assert told_by(spoofed) == client
+        spoofed = {headers.FORWARDED_FOR: garbage.encode("latin-1") + b"," + forwarded_for}
+        assert client_behind_proxy(spoofed) == client
 
 
 @pytest.mark.parametrize(
@@ -195,8 +195,8 @@ def test_balancers_are_understood(
     """3.5, P05: the client, scheme and host are read in each format that load balancers use."""
     head = b"\r\n".join([b"GET / HTTP/1.1", b"Host: shop.apps.test", *lines])
     sent = parse_request(head, headers.trusted_request_names(), HeadLimits())
-    told = TRUSTING.reported_client("10.0.0.1", b"http", sent.authority, sent.captured)
-    assert told == ("203.0.113.9", scheme, host or b"shop.apps.test")
+    forwarded_for = TRUSTING.reported_client("10.0.0.1", b"http", sent.authority, sent.captured)
+    assert forwarded_for == ("203.0.113.9", scheme, host or b"shop.apps.test")
 
 
 @pytest.mark.parametrize(
@@ -209,8 +209,8 @@ def test_balancers_are_understood(
         [b"Forwarded: for=6.6.6.6;proto=https;" + b"a=b;" * 2000 + b"c=d"],
     ],
 )
-def test_what_a_trusted_proxy_does_not_tell(lines: Sequence[bytes]) -> None:
+def test_missing_or_malformed_proxy_headers_are_ignored(lines: Sequence[bytes]) -> None:
     """3.5: the gateway falls back to the connection's own values."""
     sent = request(*lines)
-    told = TRUSTING.reported_client("10.0.0.1", b"http", sent.authority, sent.captured)
-    assert told == ("10.0.0.1", b"http", b"shop.apps.test")
+    forwarded_for = TRUSTING.reported_client("10.0.0.1", b"http", sent.authority, sent.captured)
+    assert forwarded_for == ("10.0.0.1", b"http", b"shop.apps.test")

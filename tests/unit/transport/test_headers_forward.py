@@ -31,49 +31,49 @@ def received(head: bytes) -> RequestHead:
 
 
 @pytest.mark.parametrize("line", [b"GET http://a.test/x%2F? HTTP/1.1", b"OPTIONS * HTTP/1.1"])
-def test_method_target_and_authority_arrive_as_they_were_marked(line: bytes) -> None:
+def test_signed_request_fields_arrive_unchanged(line: bytes) -> None:
     """4.5: the tag covers the method, authority and target, so they must not change."""
     sent = request(b"X-A: 1", b"Via: 1.1 cdn", b"X-A: 2", line=line)
     lines = FORWARDING.lines("203.0.113.9", b"https", sent.authority)
-    there = received(headers.forward_head(sent, b"bWFyaw==", lines, b"id-1", None))
-    assert (there.method, there.target) == (sent.method, sent.target)
-    assert there.authority == sent.authority
-    assert (there.captured[FORWARD], there.captured[REQUEST_ID]) == (b"bWFyaw==", b"id-1")
+    at_peer = received(headers.forward_head(sent, b"bWFyaw==", lines, b"id-1", None))
+    assert (at_peer.method, at_peer.target) == (sent.method, sent.target)
+    assert at_peer.authority == sent.authority
+    assert (at_peer.captured[FORWARD], at_peer.captured[REQUEST_ID]) == (b"bWFyaw==", b"id-1")
     # 3.5: order, duplicates and Via are preserved; only the forward token identifies the client.
-    assert there.lines == [*sent.lines, b"Via: 1.1 eu-1"]
-    assert set(there.captured) == {FORWARD, REQUEST_ID, VIA}
+    assert at_peer.lines == [*sent.lines, b"Via: 1.1 eu-1"]
+    assert set(at_peer.captured) == {FORWARD, REQUEST_ID, VIA}
 
 
-def test_the_host_that_the_client_asked_for_arrives() -> None:
+def test_original_host_is_preserved() -> None:
     """15.11: if a route rewrites Host, the peer still passes the original host to the app."""
     sent = request()
     changed = sent.copy(sent.method, sent.target, b"pay.test", [b"Host: pay.test"])
-    there = received(headers.forward_head(changed, b"m", LINES, b"i", None))
-    assert there.authority == b"pay.test"
-    assert there.captured[FORWARDED_HOST] == b"shop.test"
+    at_peer = received(headers.forward_head(changed, b"m", LINES, b"i", None))
+    assert at_peer.authority == b"pay.test"
+    assert at_peer.captured[FORWARDED_HOST] == b"shop.test"
 
 
-def test_framing_upgrade_and_trailers_go_along() -> None:
+def test_framing_upgrade_and_trailers_are_forwarded() -> None:
     """4.5: streams and upgrades work the same through a peer as locally."""
     posted = request(b"Transfer-Encoding: chunked", b"Expect: 100-continue", b"TE: trailers")
     head = headers.forward_head(posted, b"m", LINES, b"i", None)
-    there = received(head)
-    assert there.length == posted.length
-    assert there.expect
-    assert headers.wants_trailers(there)
-    asked = request(b"Connection: Upgrade", b"Upgrade: websocket")
-    there = received(headers.forward_head(asked, b"m", LINES, b"i", b"websocket"))
-    assert there.upgrade == (b"websocket",)
+    at_peer = received(head)
+    assert at_peer.length == posted.length
+    assert at_peer.expect
+    assert headers.wants_trailers(at_peer)
+    upgrade_request = request(b"Connection: Upgrade", b"Upgrade: websocket")
+    at_peer = received(headers.forward_head(upgrade_request, b"m", LINES, b"i", b"websocket"))
+    assert at_peer.upgrade == (b"websocket",)
 
 
-def test_what_differs_is_cut_out_so_that_the_rest_is_the_same() -> None:
+def test_per_request_headers_are_excluded_from_the_cache() -> None:
     """4.5: each request has its own token, but client headers are parsed only once."""
     names = headers.trusted_request_names()
     sent = request(b"X-A: 1", line=b"GET / HTTP/1.1")
     for number in range(3):
         head = headers.forward_head(sent, b"mark%d" % number, LINES, b"id-%d" % number, None)
-        there = headers.parse_forward(head[:-4], names, HeadLimits())
-        assert there.captured[FORWARD] == b"mark%d" % number
+        at_peer = headers.parse_forward(head[:-4], names, HeadLimits())
+        assert at_peer.captured[FORWARD] == b"mark%d" % number
         assert list(names.lines) == ([] if number else [*sent.lines, LINES[-1]])
         names.lines.clear()
 
@@ -98,7 +98,7 @@ def test_a_head_of_a_peer_is_read_like_any_other(lines: list[bytes]) -> None:
 
 
 @pytest.mark.parametrize("name", [b"x-smartgw-forward", b"X-SmartGW-Link"])
-def test_marks_elsewhere_are_noted_and_go_no_further(name: bytes) -> None:
+def test_forward_tokens_never_reach_a_host(name: bytes) -> None:
     """4.5: forward tokens never reach a host."""
     sent = request(b"X-A: 1", name + b": x", name + b": y", b"X-B: 2")
     assert sent.lines == [b"Host: shop.test", b"X-A: 1", b"X-B: 2"]

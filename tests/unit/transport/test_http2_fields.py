@@ -42,7 +42,7 @@ def outcome(fields: Fields, names: HeaderClassifier, done: bool) -> object:
         section(path=b"/" + 100 * b"a"),
     ],
 )
-def test_a_request_whose_fields_are_known(fields: Fields, done: bool) -> None:
+def test_cached_headers_are_validated_as_strictly(fields: Fields, done: bool) -> None:
     """3.6: cached headers are validated as strictly."""
     http2_fields._sections.clear()
     first = outcome(fields, headers.request_names(()), done)
@@ -51,7 +51,7 @@ def test_a_request_whose_fields_are_known(fields: Fields, done: bool) -> None:
     assert outcome(fields, known, done) == first
 
 
-def test_a_secret_field_stays_one() -> None:
+def test_never_indexed_header_stays_never_indexed() -> None:
     """3.5: the flag is preserved even if the same line was also sent without it."""
     plain = http2_fields.plain_fields([b"X-Key: abc", b"Connection: close", b"X-Key: abc"])
     assert plain == [(b"x-key", b"abc")] * 2

@@ -15,7 +15,7 @@ def frame(kind: int, flags: int, payload: bytes = b"", stream: int = 1) -> bytes
 
 
 @pytest.mark.parametrize(
-    ("sent", "half"),
+    ("sent", "partial_offsets"),
     [
         (frame(4, 0, bytes(6)), range(9, 15)),
         (frame(1, 4, b"abc"), range(9, 12)),
@@ -25,7 +25,7 @@ def frame(kind: int, flags: int, payload: bytes = b"", stream: int = 1) -> bytes
         (frame(0, 0, b"abc"), ()),
     ],
 )
-def test_what_is_half_sent(sent: bytes, half: Container[int]) -> None:
+def test_partial_header_block_is_detected(sent: bytes, partial_offsets: Container[int]) -> None:
     """3.11: the header timeout applies until the last byte of the last frame."""
     before = PREFACE + frame(4, 0, b"")
     for size in (1, 2, 7, len(sent)):
@@ -34,26 +34,26 @@ def test_what_is_half_sent(sent: bytes, half: Container[int]) -> None:
         assert frames.incomplete
         frames.feed(before[len(PREFACE) :])
         assert not frames.incomplete
-        for place in range(0, len(sent), size):
-            end = min(place + size, len(sent))
-            assert frames.feed(sent[place:end]) == end - place
-            assert frames.incomplete is (end in half)
+        for offset in range(0, len(sent), size):
+            end = min(offset + size, len(sent))
+            assert frames.feed(sent[offset:end]) == end - offset
+            assert frames.incomplete is (end in partial_offsets)
 
 
 @pytest.mark.parametrize("size", [1, 5, 1_000, 60_000])
-def test_many_frames_take_turns(size: int) -> None:
+def test_many_frames_are_processed_in_batches(size: int) -> None:
     """3.11: tiny frames are spread over loop iterations without loss."""
     sent = PREFACE + frame(6, 0, bytes(8)) * 500
-    frames, seen, most = ReceivedFrames(), b"", 0
-    for place in range(0, len(sent), size):
-        late = sent[place : place + size]
-        while late:
-            taken = frames.feed(late)
-            most = max(most, taken)
-            seen += late[:taken]
-            late = late[taken:]
+    frames, seen, largest_batch = ReceivedFrames(), b"", 0
+    for offset in range(0, len(sent), size):
+        chunk = sent[offset : offset + size]
+        while chunk:
+            accepted = frames.feed(chunk)
+            largest_batch = max(largest_batch, accepted)
+            seen += chunk[:accepted]
+            chunk = chunk[accepted:]
     assert seen == sent
-    assert most <= len(PREFACE) + MAX_FRAMES * 17
+    assert largest_batch <= len(PREFACE) + MAX_FRAMES * 17
 
 
 def test_a_new_client_begins_few_requests_at_once() -> None:
@@ -64,9 +64,9 @@ def test_a_new_client_begins_few_requests_at_once() -> None:
     assert frames.feed(PREFACE + first + rest) == len(PREFACE + first)
     # Each response allows only one more request.
     frames.credit()
-    taken = frames.feed(rest)
-    assert taken == len(first + pairs[0])
-    assert frames.feed(rest[taken:]) == len(first)
+    accepted = frames.feed(rest)
+    assert accepted == len(first + pairs[0])
+    assert frames.feed(rest[accepted:]) == len(first)
 
 
 GET, POST, END, RESET = frame(1, 5), frame(1, 4), frame(0, 1), frame(3, 0, bytes(4))
@@ -88,7 +88,7 @@ GET, POST, END, RESET = frame(1, 5), frame(1, 4), frame(0, 1), frame(3, 0, bytes
 )
 def test_frames_on_closed_streams(sent: bytes, error: int) -> None:
     """3.12: reusing a stream or prioritizing stream 0 is an error (RFC 9113 5.1, 5.1.1, 6.3)."""
-    frames, late = ReceivedFrames(), PREFACE + frame(4, 0) + sent
-    while late:
-        late = late[frames.feed(late) :]
+    frames, chunk = ReceivedFrames(), PREFACE + frame(4, 0) + sent
+    while chunk:
+        chunk = chunk[frames.feed(chunk) :]
     assert frames.error == error

@@ -13,15 +13,15 @@ def lines_of(fields: LimitHeaders) -> list[bytes]:
     return lines[1:]
 
 
-@pytest.mark.parametrize(("used", "left"), [(1, b"599"), (600, b"0"), (601, b"0")])
-def test_the_fields_of_a_window(used: int, left: bytes) -> None:
+@pytest.mark.parametrize(("used", "remaining"), [(1, b"599"), (600, b"0"), (601, b"0")])
+def test_window_headers(used: int, remaining: bytes) -> None:
     """6.2: the headers stay valid when usage exceeds a lowered limit."""
     assert lines_of(LimitHeaders(LimitPolicy("app", 600, 120), used, 61)) == [
         b"X-RateLimit-Limit: 600",
-        b"X-RateLimit-Remaining: " + left,
+        b"X-RateLimit-Remaining: " + remaining,
         b"X-RateLimit-Reset: 61",
         b'RateLimit-Policy: "app";q=600;w=120',
-        b'RateLimit: "app";r=%b;t=61' % left,
+        b'RateLimit: "app";r=%b;t=61' % remaining,
     ]
 
 

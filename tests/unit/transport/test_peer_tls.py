@@ -16,7 +16,7 @@ from smartgw_hosts.protocol.identity import Identity
 _C1 = Identity.from_seed(b"1" * 32)
 
 
-def _meet(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[ssl.SSLObject, ssl.SSLObject]:
+def handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[ssl.SSLObject, ssl.SSLObject]:
     """Perform an in-memory handshake and return the client and server ends."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = (
@@ -35,9 +35,9 @@ def _meet(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[ssl.SSLObject
     return ends
 
 
-def test_the_other_side_shows_its_identity_key() -> None:
+def test_peer_presents_its_identity_key() -> None:
     """4.5: the certificate has the key that the directory pins for the peer."""
-    client, server = _meet(peer_server_context(_C1, "c1"), pinned_client_context())
+    client, server = handshake(peer_server_context(_C1, "c1"), pinned_client_context())
     assert peer_public_key(client) == _C1.public_key
     assert client.version() == "TLSv1.3"
     # The sender presents no certificate, because its forward tokens authenticate it.
@@ -50,7 +50,7 @@ def test_older_versions_are_refused() -> None:
     old.minimum_version = ssl.TLSVersion.TLSv1_2
     old.maximum_version = ssl.TLSVersion.TLSv1_2
     with pytest.raises(ssl.SSLError):
-        _meet(peer_server_context(_C1, "c1"), old)
+        handshake(peer_server_context(_C1, "c1"), old)
 
 
 def test_a_certificate_of_another_kind_of_key_proves_nothing(tmp_path: Path) -> None:
@@ -79,4 +79,4 @@ def test_a_certificate_of_another_kind_of_key_proves_nothing(tmp_path: Path) -> 
     )
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.load_cert_chain(file)
-    assert peer_public_key(_meet(server, pinned_client_context())[0]) is None
+    assert peer_public_key(handshake(server, pinned_client_context())[0]) is None

@@ -34,19 +34,19 @@ def test_boundaries_are_found(frames: list[bytes], data: st.DataObject) -> None:
     """11.1: the gateway's close frame is inserted only between frames."""
     stream = b"".join(frames)
     ends = {0}
-    for each in frames:
-        ends.add(max(ends) + len(each))
-    tracker, place = FrameTracker(), 0
-    while place < len(stream):
-        size = data.draw(st.integers(1, len(stream) - place))
-        tracker.feed(stream[place : place + size])
-        place += size
-        assert tracker.at_boundary == (place in ends)
+    for encoded in frames:
+        ends.add(max(ends) + len(encoded))
+    tracker, offset = FrameTracker(), 0
+    while offset < len(stream):
+        size = data.draw(st.integers(1, len(stream) - offset))
+        tracker.feed(stream[offset : offset + size])
+        offset += size
+        assert tracker.at_boundary == (offset in ends)
     assert not tracker.closing
 
 
 @given(FRAMES, st.integers(0, 70_000), st.data())
-def test_the_frame_under_way_is_finished(
+def test_current_frame_is_completed(
     frames: list[bytes], size: int, data: st.DataObject
 ) -> None:
     """11.1: the app's data is cut off at the end of the current frame."""
@@ -59,7 +59,7 @@ def test_the_frame_under_way_is_finished(
     assert tracker.at_boundary
 
 
-def test_a_goodbye_of_the_app_is_seen() -> None:
+def test_app_close_frame_is_detected() -> None:
     """11.1: the gateway adds no close frame if the app has already sent one."""
     tracker = FrameTracker()
     tracker.feed(frame(1, 10) + GOING_AWAY[:1])
@@ -69,7 +69,7 @@ def test_a_goodbye_of_the_app_is_seen() -> None:
     assert tracker.at_boundary
 
 
-def test_our_goodbye_is_a_close_frame() -> None:
+def test_gateway_sends_a_going_away_close_frame() -> None:
     """11.1: the status is 1001, going away (RFC 6455 7.4.1)."""
     assert GOING_AWAY[0] & 0x0F == 8
     assert int.from_bytes(GOING_AWAY[2:], "big") == 1001

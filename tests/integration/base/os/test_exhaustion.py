@@ -12,7 +12,7 @@ from smartgw.base.os.exhaustion import exhausted
 from smartgw.base.telemetry.counters import Counters
 from smartgw.control.health.capacity import exhaustion_findings
 from tests.e2e.drills import ports
-from tests.support.reported_errors import told as faults_told
+from tests.support.reported_errors import problem_lines as faults_told
 
 
 def test_port_exhaustion_does_not_mark_hosts_or_peers_as_failed() -> None:

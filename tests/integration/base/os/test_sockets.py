@@ -11,17 +11,17 @@ import pytest
 
 from smartgw.base.os.listeners import ListeningSocket, acquire, activated_sockets, refuse_clients
 from smartgw.base.settings.core import Settings
-from tests.support.servers import PATIENCE, free_port
+from tests.support.servers import WAIT_TIMEOUT, free_port
 
 
-def settings(http: list[str], internal: str, links: str | None = None) -> Settings:
+def settings(http: list[str], internal: str, peers: str | None = None) -> Settings:
     return Settings.model_validate(
         {
             "cluster": "eu-1",
             "base_domains": ["a.test"],
             "host_networks": ["10.0.0.0/8"],
             "enrollment": {"mode": "first-use"},
-            "listen": {"http": http, "internal": internal, "peers": links},
+            "listen": {"http": http, "internal": internal, "peers": peers},
             "identity": {"seed_file": "/seed"},
         }
     )
@@ -50,11 +50,11 @@ def test_inherited_sockets_are_matched_by_address() -> None:
 def test_peer_connections_have_a_dedicated_socket() -> None:
     """4.5, 11.1: the TLS listener for peers is handed over like any other listener."""
     ports = [free_port() for _ in range(3)]
-    http, links, internal = (f"127.0.0.1:{port}" for port in ports)
-    listeners = acquire(settings([http], internal, links), [], [])
-    assert [listener.address for listener in listeners.links] == [links]
+    http, peers, internal = (f"127.0.0.1:{port}" for port in ports)
+    listeners = acquire(settings([http], internal, peers), [], [])
+    assert [listener.address for listener in listeners.links] == [peers]
     assert [listener.name for listener in listeners.public] == ["http", "links"]
-    reacquired = acquire(settings([http], internal, links), [], listeners.all)
+    reacquired = acquire(settings([http], internal, peers), [], listeners.all)
     assert reacquired.all == listeners.all
     listeners.close()
     without_peers = acquire(settings([http], internal), [], [bind_listener("links", free_port())])
@@ -114,9 +114,9 @@ def test_clients_are_served_again_after_repeated_drains(drains: int) -> None:
         for _ in range(drains):
             refuse_clients([listener])
         with pytest.raises(ConnectionRefusedError):
-            socket.create_connection(listening.getsockname(), timeout=PATIENCE)
+            socket.create_connection(listening.getsockname(), timeout=WAIT_TIMEOUT)
         listening.listen()
-        client = socket.create_connection(listening.getsockname(), timeout=PATIENCE)
+        client = socket.create_connection(listening.getsockname(), timeout=WAIT_TIMEOUT)
         accepted, _ = listening.accept()
         with client, accepted:
             accepted.settimeout(0.05)

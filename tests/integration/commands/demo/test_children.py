@@ -19,7 +19,7 @@ from smartgw.commands.demo.children import (
     wait_for,
 )
 from tests.support.gateway import wait_until
-from tests.support.servers import PATIENCE, alive
+from tests.support.servers import WAIT_TIMEOUT, alive
 
 # Starts its own child process, prints that process's PID and ignores SIGTERM.
 IGNORES_SIGTERM = """
@@ -64,7 +64,7 @@ def test_stopping_also_kills_grandchildren(tmp_path: Path, guard: ProcessGuard) 
     """12.1: no process is left behind, even one that ignores SIGTERM or its descendants."""
     log = tmp_path / "log"
     child = run(IGNORES_SIGTERM, log, guard)
-    wait_for(lambda: log.read_text().endswith("\n"), [child], PATIENCE, "its pid")
+    wait_for(lambda: log.read_text().endswith("\n"), [child], WAIT_TIMEOUT, "its pid")
     stop_children([child], lambda: False, grace=0.2)
     assert have_exited(child.pid, int(log.read_text()))
 
@@ -73,12 +73,12 @@ def test_a_second_interrupt_skips_the_grace_period(tmp_path: Path, guard: Proces
     """12.1: a second Ctrl-C stops the children immediately."""
     log = tmp_path / "log"
     child = run(IGNORES_SIGTERM, log, guard)
-    wait_for(lambda: log.read_text().endswith("\n"), [child], PATIENCE, "its pid")
+    wait_for(lambda: log.read_text().endswith("\n"), [child], WAIT_TIMEOUT, "its pid")
     stop_thread = threading.Thread(
         target=stop_children, args=([child], lambda: True), kwargs={"grace": 600.0}
     )
     stop_thread.start()
-    stop_thread.join(PATIENCE)
+    stop_thread.join(WAIT_TIMEOUT)
     assert not stop_thread.is_alive()
 
 
@@ -112,7 +112,7 @@ def test_a_child_that_dies_is_reported_with_the_end_of_its_log(
     """12.1: the error has the child's name, its exit status and its last log lines."""
     child = run("raise SystemExit('no such \\x1b[31mport')", tmp_path / "log", guard)
     with pytest.raises(ChildFailed) as exc_info:
-        wait_for(lambda: False, [child], PATIENCE, "ready")
+        wait_for(lambda: False, [child], WAIT_TIMEOUT, "ready")
     assert str(exc_info.value) == (
         f"a-child ended with 1; the end of {tmp_path / 'log'}:\n    no such ?[31mport"
     )
@@ -122,7 +122,7 @@ def test_a_child_that_dies_without_output(tmp_path: Path, guard: ProcessGuard) -
     """12.1: the error says that the log is empty."""
     with pytest.raises(ChildFailed, match=r"a-child exited with code 3; its log is empty \("):
         wait_for(
-            lambda: False, [run("raise SystemExit(3)", tmp_path / "log", guard)], PATIENCE, "ready"
+            lambda: False, [run("raise SystemExit(3)", tmp_path / "log", guard)], WAIT_TIMEOUT, "ready"
         )
 
 

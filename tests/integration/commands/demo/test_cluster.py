@@ -18,8 +18,8 @@ from smartgw_hosts.protocol import enrollment
 @pytest.mark.parametrize("address", ["127.0.0.1", "0.0.0.0", "127.0.0.2"])
 def test_a_port_in_use_at_any_address_is_not_chosen(address: str) -> None:
     """12.1: a free port is chosen if the preferred one is in use, even on a wildcard address."""
-    with socket.create_server((address, 0)) as taken:
-        preferred_port = taken.getsockname()[1]
+    with socket.create_server((address, 0)) as occupied:
+        preferred_port = occupied.getsockname()[1]
         assert PortAllocator().choose(preferred_port) != preferred_port
 
 

@@ -196,7 +196,7 @@ async def test_malformed_percent_encoding_is_rejected(
 
 
 @pytest.mark.parametrize(
-    ("body", "pointer", "said"),
+    ("body", "pointer", "expected_message"),
     [
         ({"state": "gone"}, "/state", "'active', 'suspended' or 'retired'"),
         ({"limit": 0}, "/limit", "greater than or equal to 1"),
@@ -228,13 +228,13 @@ async def test_malformed_percent_encoding_is_rejected(
     ],
 )
 async def test_a_validation_error_points_to_the_field(
-    call: Caller, body: Any, pointer: str, said: str
+    call: Caller, body: Any, pointer: str, expected_message: str
 ) -> None:
     """10.3: errors share one format, with a pointer to the invalid field."""
     response = await call("PUT", "/api/v3/apps/shop", body)
     assert (response.status, response.error["reason"]) == (400, "bad_body")
     assert response.error["pointer"] == pointer
-    assert said in response.error["message"]
+    assert expected_message in response.error["message"]
     assert call.store.writes == 0
 
 
@@ -340,17 +340,17 @@ async def test_if_none_match_creates_but_never_replaces(call: Caller) -> None:
 async def test_a_conditional_read_returns_304(call: Caller) -> None:
     """10.3: If-None-Match on a read: 304 with the ETag."""
     tag = (await call("PUT", "/api/v3/apps/shop", {})).headers["ETag"]
-    for given in (tag, f"W/{tag}", f'"x", {tag}', "*"):
-        response = await call("GET", "/api/v3/apps/shop", If_None_Match=given)
+    for condition in (tag, f"W/{tag}", f'"x", {tag}', "*"):
+        response = await call("GET", "/api/v3/apps/shop", If_None_Match=condition)
         assert (response.status, response.body, response.headers["ETag"]) == (304, None, tag)
     assert (await call("GET", "/api/v3/apps/shop", If_None_Match='"x"')).status == 200
 
 
-@pytest.mark.parametrize("given", ["5", '"5', "W/5", '"a" "b"', 'w/"5"', '"\\u00e4"x'])
-async def test_a_malformed_precondition_is_rejected(call: Caller, given: str) -> None:
+@pytest.mark.parametrize("condition", ["5", '"5', "W/5", '"a" "b"', 'w/"5"', '"\\u00e4"x'])
+async def test_a_malformed_precondition_is_rejected(call: Caller, condition: str) -> None:
     """10.3: a malformed precondition gets 400 instead of being ignored."""
     await call("PUT", "/api/v3/apps/shop", {})
-    response = await call("PUT", "/api/v3/apps/shop", {"limit": 1}, If_Match=given)
+    response = await call("PUT", "/api/v3/apps/shop", {"limit": 1}, If_Match=condition)
     assert (response.status, response.error["parameter"]) == (400, "If-Match")
 
 
@@ -633,16 +633,16 @@ async def test_toml_that_no_gateway_could_read_is_refused(call: Caller, value: s
 async def test_large_rules_are_stored_in_parts(call: Caller) -> None:
     """15.1: 256 KiB of rules apply atomically, and the previous parts are deleted."""
     await call("PUT", "/api/v3/apps/shop", {})
-    desired = call.store
+    memory_store = call.store
     for size in (3_000, 4_000, 1):
         names = [f"r{number}" for number in range(size // 10 or 1)]
         routes = [{"name": n, "match": [{"path": f"/{n}/{'x' * 150}"}]} for n in names]
         assert (await call("PUT", "/api/v3/apps/shop/rules", {"routes": routes})).status < 300
         assert (await call("GET", "/api/v3/apps/shop/rules")).body == {"routes": routes}
-        parts = [key for key in dict(desired.state.records.items()) if key.startswith("ruleparts")]
+        parts = [key for key in dict(memory_store.state.records.items()) if key.startswith("ruleparts")]
         assert len(parts) == {3_000: 1, 4_000: 1, 1: 0}[size]
     await call("DELETE", "/api/v3/apps/shop")
-    assert get_rules(desired.state, "shop") is None
+    assert get_rules(memory_store.state, "shop") is None
 
 
 async def test_a_refused_deletion_deletes_nothing(call: Caller) -> None:

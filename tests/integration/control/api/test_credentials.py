@@ -18,7 +18,7 @@ from smartgw.control.api.authentication import MIN_RELOAD_SECONDS, Credentials, 
 from smartgw.proxy.auth.jwt import Refusal, Role
 from tests.support.api import issuer as issuing
 from tests.support.api.server import serving
-from tests.support.reported_errors import told as faults_told
+from tests.support.reported_errors import problem_lines as faults_told
 
 
 @asynccontextmanager
@@ -226,7 +226,7 @@ async def test_an_unknown_key_triggers_a_rate_limited_fetch() -> None:
 
 
 @pytest.mark.parametrize(
-    ("status", "body", "said"),
+    ("status", "body", "expected_error"),
     [
         (500, b"", "responded with status 500"),
         (302, issuing.key_set("k1"), "responded with status 302"),
@@ -235,7 +235,7 @@ async def test_an_unknown_key_triggers_a_rate_limited_fetch() -> None:
     ],
 )
 async def test_a_bad_jwks_response_keeps_the_previous_keys(
-    status: int, body: bytes, said: str
+    status: int, body: bytes, expected_error: str
 ) -> None:
     """10.2: redirects are not followed, and the response size is bounded."""
     endpoint = Endpoint()
@@ -248,13 +248,13 @@ async def test_a_bad_jwks_response_keeps_the_previous_keys(
         endpoint.body = body
         source._last_read_at = float("-inf")
         assert await source.renew()
-        assert said in source.error
+        assert expected_error in source.error
         assert source.keys is keys
         await source.stop()
 
 
 @pytest.mark.parametrize(
-    ("changes", "said"),
+    ("changes", "expected_error"),
     [
         ({}, ""),
         ({"issuer": "https://evil.example"}, "reports a different issuer"),
@@ -263,7 +263,7 @@ async def test_a_bad_jwks_response_keeps_the_previous_keys(
     ],
 )
 async def test_the_jwks_url_is_discovered_from_the_issuer(
-    changes: dict[str, str], said: str
+    changes: dict[str, str], expected_error: str
 ) -> None:
     """14.7: the discovery document must name the same issuer, and keys require HTTPS."""
 
@@ -282,8 +282,8 @@ async def test_the_jwks_url_is_discovered_from_the_issuer(
         auth = AuthConfig.model_validate({"issuer": [{"issuer": issuer, "roles": ["caller"]}]})
         source = IssuerKeys(auth.issuer[0].issuer, None, None)
         assert await source.renew()
-        assert said in source.error
-        assert bool(source.keys.named) == (not said)
+        assert expected_error in source.error
+        assert bool(source.keys.named) == (not expected_error)
         await source.stop()
 
 

@@ -17,7 +17,7 @@ from smartgw.control.health import api as observed
 from smartgw.features.hosts.api import hosts
 from tests.support.api.fakes import FakeGateway, FakeHost, FakeReadiness, make_fake_api
 from tests.support.api.server import serving
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 
 RFC3339 = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z")
 
@@ -372,7 +372,7 @@ async def test_an_incomplete_body_is_not_an_internal_error(
     if ends == "lies":
         writer.write(b"    \r\nno number\r\n")
     if ends != "goes":
-        assert (await asyncio.wait_for(reader.readline(), PATIENCE)).startswith(b"HTTP/1.1 400 ")
+        assert (await asyncio.wait_for(reader.readline(), WAIT_TIMEOUT)).startswith(b"HTTP/1.1 400 ")
     writer.close()
     await asyncio.sleep(0.05)
     assert (await api.call("/healthz"))[0] == 200

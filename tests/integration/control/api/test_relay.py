@@ -22,18 +22,18 @@ def connect(
 ) -> tuple[GatewayQueries, list[int]]:
     """Return the query client of east/g1, connected to west/w1, and the sizes of all messages."""
     sizes: list[int] = []
-    ends: dict[str, GatewayQueries] = {}
+    endpoints: dict[str, GatewayQueries] = {}
 
     def publish(subject: str, payload: bytes) -> bool:
         sizes.append(len(payload))
-        ends["west" if ".east." in subject else "east"].receive(subject, payload)
+        endpoints["west" if ".east." in subject else "east"].receive(subject, payload)
         return True
 
     for cluster, gateway, key, state in (
         ("east", "g1", signer, bucket),
         ("west", "w1", "west", "smartgw"),
     ):
-        ends[cluster] = GatewayQueries(
+        endpoints[cluster] = GatewayQueries(
             cluster=cluster,
             gateway=gateway,
             bucket=state,
@@ -41,8 +41,8 @@ def connect(
             publish=publish,
             keys_of=lambda name: [identity_of(name).public_key],
         )
-    ends["west"].handler = west.relay.answer
-    return ends["east"], sizes
+    endpoints["west"].handler = west.relay.answer
+    return endpoints["east"], sizes
 
 
 async def test_thousands_of_hosts_arrive_in_bounded_messages(tmp_path: Path) -> None:
@@ -57,8 +57,8 @@ async def test_thousands_of_hosts_arrive_in_bounded_messages(tmp_path: Path) -> 
     async with serving(api.internal("localhost")) as address:
         credentials.operator.write([tmp_path], address)
         endpoint = ApiEndpoint(address, timeout=60, relay_to="west/w1")
-        found = await asyncio.to_thread(list, ApiClient(endpoint).pages("/api/v3/hosts"))
-    assert [host["host_id"] for page in found for host in page["hosts"]] == [
+        pages = await asyncio.to_thread(list, ApiClient(endpoint).pages("/api/v3/hosts"))
+    assert [host["host_id"] for page in pages for host in page["hosts"]] == [
         host.host_id for host in hosts
     ]
     assert max(sizes) < MAX_PAYLOAD

@@ -15,19 +15,19 @@ import pytest
 from smartgw.control import handover
 
 
-def descriptors() -> set[str]:
+def open_descriptors() -> set[str]:
     return set(os.listdir("/proc/self/fd"))
 
 
 @asynccontextmanager
-async def saying(path: Path, body: bytes, fds: list[int]) -> AsyncIterator[None]:
+async def fake_predecessor(path: Path, body: bytes, fds: list[int]) -> AsyncIterator[None]:
     """Run a fake gateway at `path` that hands over `body` and `fds`."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
         sock.bind(str(path))
         sock.listen()
         sock.setblocking(False)
 
-        async def say() -> None:
+        async def send_handover() -> None:
             loop = asyncio.get_running_loop()
             peer, _ = await loop.sock_accept(sock)
             with peer:
@@ -35,30 +35,30 @@ async def saying(path: Path, body: bytes, fds: list[int]) -> AsyncIterator[None]
                 with contextlib.suppress(ConnectionResetError):
                     await loop.sock_recv(peer, 1)
 
-        task = asyncio.create_task(say())
+        task = asyncio.create_task(send_handover())
         yield
         await task
 
 
-async def test_the_sockets_are_taken(tmp_path: Path) -> None:
+async def test_the_listening_sockets_are_received(tmp_path: Path) -> None:
     """11.1: each listening socket arrives under its configured name."""
     path = tmp_path / "handover.sock"
     body = json.dumps({"listeners": [["http", "127.0.0.1:80"]], "hosts": ["h1"]}).encode()
     with socket.create_server(("127.0.0.1", 0)) as listening:
-        async with saying(path, body, [listening.fileno()]):
-            taking = await handover.request_handover(str(path))
-            assert taking is not None
-            assert taking.hosts == {"h1"}
-            (taken,) = taking.listeners
-            assert (taken.name, taken.address) == ("http", "127.0.0.1:80")
-            assert taken.socket.getsockname() == listening.getsockname()
-            assert not taken.socket.get_inheritable(), "child processes would hold the address"
-            taken.socket.close()
-            taking.close()
+        async with fake_predecessor(path, body, [listening.fileno()]):
+            takeover = await handover.request_handover(str(path))
+            assert takeover is not None
+            assert takeover.hosts == {"h1"}
+            (inherited,) = takeover.listeners
+            assert (inherited.name, inherited.address) == ("http", "127.0.0.1:80")
+            assert inherited.socket.getsockname() == listening.getsockname()
+            assert not inherited.socket.get_inheritable(), "child processes would hold the address"
+            inherited.socket.close()
+            takeover.close()
 
 
 @pytest.mark.parametrize(
-    "said",
+    "handover_message",
     [
         {"listeners": [["http", "127.0.0.1:80"]], "hosts": []},
         {"listeners": [["http", "127.0.0.1:80"], ["http"]], "hosts": []},
@@ -67,36 +67,36 @@ async def test_the_sockets_are_taken(tmp_path: Path) -> None:
     ],
 )
 async def test_a_failure_halfway_closes_each_descriptor_once(
-    tmp_path: Path, said: object, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, handover_message: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """11.1: a descriptor must not be closed twice, because its number may have been reused."""
     path = tmp_path / "handover.sock"
     with (
-        socket.create_server(("127.0.0.1", 0)) as one,
-        socket.create_server(("127.0.0.1", 0)) as other,
+        socket.create_server(("127.0.0.1", 0)) as first_socket,
+        socket.create_server(("127.0.0.1", 0)) as second_socket,
     ):
-        before = descriptors()
-        body = json.dumps(said).encode()
-        async with saying(path, body, [one.fileno(), other.fileno()]):
+        before = open_descriptors()
+        body = json.dumps(handover_message).encode()
+        async with fake_predecessor(path, body, [first_socket.fileno(), second_socket.fileno()]):
             closed: list[int] = []
             monkeypatch.setattr(os, "close", closed.append)
             with pytest.raises(handover.HandoverFailed, match="did not hand over"):
                 await handover.request_handover(str(path))
             monkeypatch.undo()
             assert closed == [], "the socket objects own them"
-        assert descriptors() <= before
+        assert open_descriptors() <= before
 
 
-async def test_what_is_no_socket(tmp_path: Path) -> None:
+async def test_a_descriptor_that_is_not_a_socket_is_rejected(tmp_path: Path) -> None:
     """11.1: the rejected descriptor is closed."""
     path = tmp_path / "handover.sock"
     body = json.dumps({"listeners": [["http", "a:1"]], "hosts": []}).encode()
-    reading, writing = os.pipe()
-    before = descriptors()
+    read_fd, write_fd = os.pipe()
+    before = open_descriptors()
     with socket.create_server(("127.0.0.1", 0)) as listening:
-        async with saying(path, body, [listening.fileno(), reading, writing]):
+        async with fake_predecessor(path, body, [listening.fileno(), read_fd, write_fd]):
             with pytest.raises(handover.HandoverFailed, match="did not hand over"):
                 await handover.request_handover(str(path))
-    assert descriptors() <= before
-    os.close(reading)
-    os.close(writing)
+    assert open_descriptors() <= before
+    os.close(read_fd)
+    os.close(write_fd)

@@ -17,46 +17,46 @@ from smartgw.control.workers.embedded_valkey import EmbeddedValkey, find_valkey
 from smartgw.proxy.limits.redis_discovery import RedisAddress, RedisTarget
 from tests.support.gateway import wait_until
 from tests.support.servers import alive
-from tests.support.shared_counters import asking
+from tests.support.shared_counters import counters_client
 from tests.support.state_stores import until
 
 
-def program() -> str:
-    found = find_valkey()
-    assert found is not None
-    return found
+def valkey_executable() -> str:
+    executable = find_valkey()
+    assert executable is not None
+    return executable
 
 
-def test_it_counts_comes_back_and_ends() -> None:
+def test_the_server_starts_restarts_and_stops() -> None:
     """6.6: it listens on a private socket, restarts after a crash and stops with the gateway."""
 
     async def run() -> None:
-        store = EmbeddedValkey(program())
+        store = EmbeddedValkey(valkey_executable())
         await store.start()
         try:
             path = Path(store.url.removeprefix("unix://"))
             assert path.parent.stat().st_mode & 0o777 == 0o700
-            async with asking(RedisTarget("standalone", (RedisAddress(path=str(path)),))) as asker:
-                asker.ask("app x 1")
-                assert (await asker.answers(1))[0][0] == 0
-                first = store.pid
-                assert first is not None
-                os.kill(first, signal.SIGKILL)
-                await until(lambda: not asker.up)
-                await until(lambda: asker.up)
-                assert store.pid not in (None, first)
-            last = store.pid
-            assert last is not None
+            async with counters_client(RedisTarget("standalone", (RedisAddress(path=str(path)),))) as client:
+                client.submit("app x 1")
+                assert (await client.take_verdicts(1))[0][0] == 0
+                first_pid = store.pid
+                assert first_pid is not None
+                os.kill(first_pid, signal.SIGKILL)
+                await until(lambda: not client.up)
+                await until(lambda: client.up)
+                assert store.pid not in (None, first_pid)
+            last_pid = store.pid
+            assert last_pid is not None
         finally:
             await store.stop()
-        assert not alive(last)
+        assert not alive(last_pid)
         assert not path.parent.exists()
 
     # Use uvloop as the gateway does, because it spawns processes differently from asyncio.
     uvloop.run(run())
 
 
-def test_it_ends_with_a_gateway_that_is_killed() -> None:
+def test_the_server_exits_when_the_gateway_is_killed() -> None:
     """6.6: no process remains after the gateway gets SIGKILL."""
     script = (
         "import asyncio, uvloop\n"
@@ -81,7 +81,7 @@ def test_it_ends_with_a_gateway_that_is_killed() -> None:
     shutil.rmtree(folder, ignore_errors=True)
 
 
-async def test_a_program_that_is_none(tmp_path: Path) -> None:
+async def test_an_invalid_executable_is_reported(tmp_path: Path) -> None:
     """6.6: a failed start raises a descriptive error and leaves nothing behind."""
     bad = tmp_path / "valkey-server"
     bad.write_text("#!/bin/sh\nexit 3\n")

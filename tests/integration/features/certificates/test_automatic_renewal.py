@@ -52,7 +52,7 @@ from smartgw_dns.zones.catalog import Catalog
 from tests.support.api.stores import MemoryStore
 from tests.support.certs.acme2certifier import Acme2Certifier
 from tests.support.certs.pebble import Pebble
-from tests.support.dns.resolvers import Resolver, missing
+from tests.support.dns.resolvers import Resolver, respond_nxdomain
 from tests.support.gateway import identity_of, seed_file, wait_until
 from tests.support.jetstream_api import jetstream_request
 from tests.support.servers import Nats, free_port
@@ -75,8 +75,8 @@ class Gateway:
     """
 
     def __init__(self, settings: Settings) -> None:
-        vault = load_encryptor(settings)
-        assert vault is not None
+        encryptor = load_encryptor(settings)
+        assert encryptor is not None
         self.settings = settings
         self.state = MemoryStore()
         self.files: list[Certificate] = []
@@ -84,7 +84,7 @@ class Gateway:
         no_zones = cast(Nameserver, SimpleNamespace(zones=SimpleNamespace(catalog=Catalog())))
         self.service = CertificateService(
             settings=lambda: self.settings,
-            encryptor=vault,
+            encryptor=encryptor,
             make_nats=partial(create_nats_client, settings, "certificates", lambda: None),
             nameserver=lambda: no_zones,
             state=lambda: self.state.state,
@@ -148,8 +148,8 @@ class Gateway:
         return self.orders.last_pause(tenant).count
 
     def problems(self, name: str = NAME) -> dict[ProblemType, Any]:
-        faults = self.service.faults()
-        return {fault.type: fault for fault in faults if fault.facts.get("name") == name}
+        findings = self.service.faults()
+        return {finding.type: finding for finding in findings if finding.facts.get("name") == name}
 
 
 class Fleet:
@@ -167,7 +167,7 @@ class Fleet:
 
     def _answer(self, query: dns.message.Message) -> dns.message.Message:
         if not self.resolves:
-            return missing(query)
+            return respond_nxdomain(query)
         answer = dns.message.make_response(query, recursion_available=True)
         question = query.question[0]
         if question.rdtype == dns.rdatatype.A:
@@ -492,7 +492,7 @@ async def test_certificates_survive_an_emptied_bucket(
     nats = fleet._nats
     await asyncio.to_thread(jetstream_request, nats, f"$JS.API.STREAM.{loss}.KV_{name}")
     if loss == "DELETE":
-        await until(lambda: BUCKET_LOST in [one.type for one in gateway.service.faults()])
+        await until(lambda: BUCKET_LOST in [finding.type for finding in gateway.service.faults()])
         await asyncio.to_thread(
             jetstream_request, nats, *jetstream.create_bucket_request(name, 1, BucketKind.CERTS)
         )
@@ -579,9 +579,9 @@ async def test_an_overdue_renewal_is_reported(
     )
     await gateway.store(overdue)
     problems = gateway.problems(name)
-    assert {problem: fault.severity for problem, fault in problems.items()} == expected
-    for fault in problems.values():
-        assert "unauthorized; next attempt at" in fault.facts["why"]
+    assert {problem: finding.severity for problem, finding in problems.items()} == expected
+    for finding in problems.values():
+        assert "unauthorized; next attempt at" in finding.facts["why"]
 
 
 # ---- tenants ----
@@ -618,14 +618,14 @@ async def test_stalled_validations_of_a_tenant_delay_nobody_else(
 async def test_a_server_error_for_a_tenants_domain_pauses_only_that_tenant(
     fleet: Fleet, pebble: Pebble, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    place = account.Account.order
+    original_order = account.Account.order
     failed: list[str] = []
 
-    def fail(self: account.Account, wanted: account.OrderRequest, prove: Any) -> Any:
-        if wanted.names[0].startswith("noisy"):
-            failed.append(wanted.names[0])
+    def fail(self: account.Account, order_request: account.OrderRequest, prove: Any) -> Any:
+        if order_request.names[0].startswith("noisy"):
+            failed.append(order_request.names[0])
             raise account.OrderFailed("serverInternal", RetryDecision(NextAction.PAUSE_ALL))
-        return place(self, wanted, prove)
+        return original_order(self, order_request, prove)
 
     monkeypatch.setattr(account.Account, "order", fail)
     gateway = await fleet.start(pebble, hostnames=[])

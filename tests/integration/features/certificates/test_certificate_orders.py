@@ -25,19 +25,19 @@ from smartgw_certs.schedule import DAY, HOUR, NextAction, RetryDecision
 from smartgw_dns.authority import NameServerClient
 from smartgw_dns.update import UpdatedZone
 from smartgw_dns.zones.catalog import Catalog
-from tests.support.dns.resolvers import Resolver, missing
-from tests.support.dns.servers import KEY_NAME, SECRET, UpdatedKnot
+from tests.support.dns.resolvers import Resolver, respond_nxdomain
+from tests.support.dns.servers import KEY_NAME, SECRET, DynamicKnot
 
 NOW = 1_800_000_000
 ACCOUNT = "https://authority.example/acct/17"
 
 
-@pytest.mark.parametrize("left", [HOUR, DAY, 30 * DAY])
-def test_a_name_fails_four_times_an_hour_at_most(left: int) -> None:
+@pytest.mark.parametrize("seconds_left", [HOUR, DAY, 30 * DAY])
+def test_a_name_fails_at_most_four_times_per_hour(seconds_left: int) -> None:
     """9.2: CAs block clients that fail more often, so the limit holds even close to expiry."""
-    record = CertificateRecord(("a.test",), "chain", id="x", not_after=NOW + left)
+    record = CertificateRecord(("a.test",), "chain", id="x", not_after=NOW + seconds_left)
     now, failed = NOW, []
-    while now < NOW + left:
+    while now < NOW + seconds_left:
         now = record.next_at(now)
         failed.append(now)
         record = record.failed("unauthorized", RetryDecision(NextAction.RETRY_LATER), now)
@@ -48,12 +48,12 @@ def test_a_name_fails_four_times_an_hour_at_most(left: int) -> None:
 
 
 @pytest.mark.parametrize("names", [40, pytest.param(1_000, marks=pytest.mark.slow)])
-@pytest.mark.parametrize(("life", "away"), [(90 * DAY, 10), (47 * DAY, 10), (160 * HOUR, 3)])
-def test_a_year_without_a_minute_without_a_certificate(life: int, away: int, names: int) -> None:
+@pytest.mark.parametrize(("lifetime", "outage_days"), [(90 * DAY, 10), (47 * DAY, 10), (160 * HOUR, 3)])
+def test_a_certificate_stays_valid_throughout_a_simulated_year(lifetime: int, outage_days: int, names: int) -> None:
     """9.3: the CA has long outages, rate limits, rejections, delays and urgent renewals."""
 
     def answer(day: float) -> RetryDecision | None:
-        if day % 100 < away:
+        if day % 100 < outage_days:
             return RetryDecision(NextAction.PAUSE_ALL)
         if 20 <= day % 100 < 21.5:
             return RetryDecision(NextAction.RETRY_LATER, 34 * HOUR)
@@ -61,20 +61,20 @@ def test_a_year_without_a_minute_without_a_certificate(life: int, away: int, nam
 
     orders = 0
     for number in range(names):
-        record, now, resting = CertificateRecord(("a.test",)), NOW + 15 * DAY, 60
+        record, now, backoff = CertificateRecord(("a.test",)), NOW + 15 * DAY, 60
         while now < NOW + 365 * DAY:
             now = record.next_at(now)
-            follows = answer((now - NOW) / DAY)
+            consequence = answer((now - NOW) / DAY)
             now += 600 if 50 <= (now - NOW) / DAY % 100 < 60 else 0
             orders += 1
-            if follows is not None and not follows.failed:
-                now, resting = now + resting, min(3_600, 2 * resting)
+            if consequence is not None and not consequence.failed:
+                now, backoff = now + backoff, min(3_600, 2 * backoff)
                 continue
             assert not record.chain or now < record.not_after
-            if follows is not None:
-                record = record.failed("unauthorized", follows, now)
+            if consequence is not None:
+                record = record.failed("unauthorized", consequence, now)
                 continue
-            resting = 60
+            backoff = 60
             in_the_past = (now - HOUR, now - 1_800) if 60 * DAY < now - NOW < 63 * DAY else (0, 0)
             record = CertificateRecord(
                 record.names,
@@ -82,7 +82,7 @@ def test_a_year_without_a_minute_without_a_certificate(life: int, away: int, nam
                 "",
                 f"{number}.{now}",
                 now - HOUR,
-                now + life,
+                now + lifetime,
                 window=in_the_past,
                 lately=record.lately,
                 issues=(*(at for at in record.issues if at > now - 7 * DAY), now)[-5:],
@@ -90,7 +90,7 @@ def test_a_year_without_a_minute_without_a_certificate(life: int, away: int, nam
     assert orders / names < 1_000
 
 
-def test_limits_count_what_the_registered_domain_had() -> None:
+def test_limits_are_counted_per_registered_domain() -> None:
     """9.2: a CA limits certificates both per registered domain and per name."""
     recent = RecentOrders()
     for name in ("a.example.co.uk", "*.b.example.co.uk", "other.co.uk"):
@@ -131,17 +131,17 @@ def _caa(query: dns.message.Message) -> dns.message.Message:
         "shop.example.com.": ("CNAME", "shops.example.net."),
         "other.example.com.": ("CAA", '0 issue ";"'),
     }
-    asked = query.question[0].name
-    if (found := records.get(asked.to_text())) is not None:
-        answer.answer.append(dns.rrset.from_text(asked, 60, "IN", *found))
+    queried = query.question[0].name
+    if (values := records.get(queried.to_text())) is not None:
+        answer.answer.append(dns.rrset.from_text(queried, 60, "IN", *values))
     return answer
 
 
 @pytest.fixture
 def resolver() -> Iterator[Resolver]:
-    made = Resolver(_caa)
-    yield made
-    made.close()
+    server = Resolver(_caa)
+    yield server
+    server.close()
 
 
 @pytest.mark.parametrize(
@@ -153,7 +153,7 @@ def resolver() -> Iterator[Resolver]:
         ("example.net", f"{ACCOUNT}0", CaaVerdict.ALLOWED),
     ],
 )
-async def test_caa_is_read_as_the_authority_does(
+async def test_caa_is_evaluated_as_a_ca_would(
     resolver: Resolver, name: str, account: str, verdict: CaaVerdict
 ) -> None:
     """9.2: the lookup climbs from the name and continues past a CNAME without CAA records.
@@ -161,31 +161,31 @@ async def test_caa_is_read_as_the_authority_does(
     A record that names a different account would fail the order (denoland/deploy_feedback 670).
     """
     authority = NameServerClient(Catalog, [resolver.address], lambda _: None)
-    looks = PreflightChecks(authority, lambda _: None, lambda: 80)
+    precheck = PreflightChecks(authority, lambda _: None, lambda: 80)
     question = CaaIssuer(("authority.example",), account, "http-01")
-    assert await looks.caa(name, question) is verdict
+    assert await precheck.caa(name, question) is verdict
 
 
-def _leading_here(query: dns.message.Message) -> dns.message.Message:
+def _resolve_to_loopback(query: dns.message.Message) -> dns.message.Message:
     """Answer as a resolver that knows one name server, on loopback."""
     answer = dns.message.make_response(query, recursion_available=True)
-    asked = query.question[0]
-    found = {"NS": "ns.example.com.", "A": "127.0.0.1"}
-    kind = dns.rdatatype.to_text(asked.rdtype)
-    if kind in found:
-        answer.answer.append(dns.rrset.from_text(asked.name, 60, "IN", kind, found[kind]))
+    queried = query.question[0]
+    values = {"NS": "ns.example.com.", "A": "127.0.0.1"}
+    kind = dns.rdatatype.to_text(queried.rdtype)
+    if kind in values:
+        answer.answer.append(dns.rrset.from_text(queried.name, 60, "IN", kind, values[kind]))
     return answer
 
 
-async def test_server_names_with_one_address_cost_one_question() -> None:
+async def test_servers_that_share_an_address_are_queried_once() -> None:
     """7.6: a zone could otherwise fill the queue of a name server that other tenants use too."""
     questions: list[dns.message.Message] = []
 
     def count(query: dns.message.Message) -> dns.message.Message:
         questions.append(query)
-        return missing(query)
+        return respond_nxdomain(query)
 
-    resolver, server = Resolver(_leading_here), Resolver(count)
+    resolver, server = Resolver(_resolve_to_loopback), Resolver(count)
     authority = NameServerClient(
         Catalog, [resolver.address], lambda _: None, port=server.address[1]
     )
@@ -193,35 +193,35 @@ async def test_server_names_with_one_address_cost_one_question() -> None:
     answers = await authority.query_servers(names, "example.com", "TXT")
     resolver.close()
     server.close()
-    assert {name: one.rcode for name, one in answers.items()} == dict.fromkeys(names, "NXDOMAIN")
+    assert {name: server_answer.rcode for name, server_answer in answers.items()} == dict.fromkeys(names, "NXDOMAIN")
     assert len(questions) == 1
 
 
 async def test_a_zone_at_another_server_is_updated() -> None:
     """9.1: the update uses RFC 2136, and the CA is notified once all servers have all values."""
     zone = "@ 60 SOA ns root 1 60 60 60 60\n@ 60 NS ns\nns 60 A 127.0.0.1\n"
-    resolver = Resolver(_leading_here)
-    async with UpdatedKnot({"example.com.": zone}) as primary:
+    resolver = Resolver(_resolve_to_loopback)
+    async with DynamicKnot({"example.com.": zone}) as primary:
         authority = NameServerClient(Catalog, [resolver.address], lambda _: None, port=primary.port)
-        ours = cast(Nameserver, SimpleNamespace(zones=SimpleNamespace(catalog=Catalog())))
+        nameserver = cast(Nameserver, SimpleNamespace(zones=SimpleNamespace(catalog=Catalog())))
         updated = UpdatedZone("example.com", ("127.0.0.1", primary.port), KEY_NAME, SECRET)
-        proofs = DnsChallengePublisher(lambda: ours, authority, lambda: [updated])
-        place = await proofs.record_name("shop.example.com")
-        assert place == "_acme-challenge.shop.example.com"
-        await proofs.put(place, ["one", "two"])
-        await proofs.wait_until_visible(place, ["one", "two"])
-        told = await authority.query(place, "TXT", "example.com")
-        assert [sorted(said.texts) for said in told.servers.values()] == [[b"one", b"two"]]
-        await proofs.put(place, ())
-        told = await authority.query(place, "TXT", "example.com")
-        assert [said.texts for said in told.servers.values()] == [()]
+        proofs = DnsChallengePublisher(lambda: nameserver, authority, lambda: [updated])
+        challenge_name = await proofs.record_name("shop.example.com")
+        assert challenge_name == "_acme-challenge.shop.example.com"
+        await proofs.put(challenge_name, ["one", "two"])
+        await proofs.wait_until_visible(challenge_name, ["one", "two"])
+        result = await authority.query(challenge_name, "TXT", "example.com")
+        assert [sorted(server_answer.texts) for server_answer in result.servers.values()] == [[b"one", b"two"]]
+        await proofs.put(challenge_name, ())
+        result = await authority.query(challenge_name, "TXT", "example.com")
+        assert [server_answer.texts for server_answer in result.servers.values()] == [()]
         updated = replace(updated, secret=SECRET[::-1])
         with pytest.raises(PreflightFailed, match=r"^dns_update: "):
-            await proofs.put(place, ["one"])
+            await proofs.put(challenge_name, ["one"])
     resolver.close()
 
 
-async def test_an_authority_is_told_when_the_last_name_server_has_it(
+async def test_the_ca_is_notified_after_the_last_name_server_has_the_record(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """9.1: otherwise the CA may query a lagging server and fail (acme-dns-certbot 26)."""
@@ -232,33 +232,33 @@ async def test_an_authority_is_told_when_the_last_name_server_has_it(
     def delegate(query: dns.message.Message) -> dns.message.Message:
         answer = dns.message.make_response(query, recursion_available=True)
         name, kind = query.question[0].name, dns.rdatatype.to_text(query.question[0].rdtype)
-        found = {"NS": [*servers], "A": [servers.get(name.to_text(), "")]}.get(kind)
-        if found:
-            answer.answer.append(dns.rrset.from_text(name, 60, "IN", kind, *found))
+        values = {"NS": [*servers], "A": [servers.get(name.to_text(), "")]}.get(kind)
+        if values:
+            answer.answer.append(dns.rrset.from_text(name, 60, "IN", kind, *values))
         return answer
 
-    def tell(query: dns.message.Message) -> dns.message.Message:
+    def answer_with_record(query: dns.message.Message) -> dns.message.Message:
         answer = dns.message.make_response(query)
         answer.answer.append(dns.rrset.from_text(query.question[0].name, 60, "IN", "TXT", "one"))
         return answer
 
-    late = [missing, missing, tell, missing, missing, missing]
-    resolver, first = Resolver(delegate), Resolver(tell)
+    lagging_responses = [respond_nxdomain, respond_nxdomain, answer_with_record, respond_nxdomain, respond_nxdomain, respond_nxdomain]
+    resolver, first = Resolver(delegate), Resolver(answer_with_record)
     port = first.address[1]
-    second = Resolver(lambda query: late.pop(0)(query), (servers["ns2.example.com."], port))
+    second = Resolver(lambda query: lagging_responses.pop(0)(query), (servers["ns2.example.com."], port))
     authority = NameServerClient(Catalog, [resolver.address], lambda _: None, port=port)
-    ours = cast(Nameserver, SimpleNamespace(zones=SimpleNamespace(catalog=Catalog())))
+    nameserver = cast(Nameserver, SimpleNamespace(zones=SimpleNamespace(catalog=Catalog())))
     zone = UpdatedZone("example.com", first.address, KEY_NAME, SECRET)
-    proofs = DnsChallengePublisher(lambda: ours, authority, lambda: [zone])
+    proofs = DnsChallengePublisher(lambda: nameserver, authority, lambda: [zone])
     await proofs.wait_until_visible("_acme-challenge.example.com", ["one"])
-    assert len(late) == 3
+    assert len(lagging_responses) == 3
     with pytest.raises(PreflightFailed, match=r"^not_everywhere: ns2\.example\.com$"):
         await proofs.wait_until_visible("_acme-challenge.example.com", ["one"])
     for server in (resolver, first, second):
         server.close()
 
 
-def test_who_orders_nothing_does_not_pay_for_it() -> None:
+def test_acme_modules_are_imported_only_when_needed() -> None:
     """9.9: only gateways that order load the ACME client, and workers parse no certificates."""
     code = "import sys, {}; sys.exit(bool({} & {{*sys.modules}}))"
     for module, heavy in (

@@ -55,7 +55,7 @@ def test_a_killed_process_loses_no_record(tmp_path: Path) -> None:
     assert path.stat().st_mode & 0o077 == 0
 
 
-def test_a_damaged_file_is_made_anew(tmp_path: Path) -> None:
+def test_a_corrupt_file_is_recreated(tmp_path: Path) -> None:
     """11.2: the gateway starts and reloads all records from the bucket."""
     path = tmp_path / "records.db"
     path.write_bytes(b"no database" * 1_000)
@@ -63,7 +63,7 @@ def test_a_damaged_file_is_made_anew(tmp_path: Path) -> None:
     assert (len(records), records.known) == (0, ("", 0))
 
 
-async def test_damage_is_mended_while_the_gateway_runs(
+async def test_corruption_is_repaired_at_run_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """11.2, 9.9: startup does not wait for an integrity check of the entire file.
@@ -77,24 +77,24 @@ async def test_damage_is_mended_while_the_gateway_runs(
         """Write the new records, and wait until the file contains all records."""
         records, reader = RecordCache(path), RecordReader(path)
 
-        def whole() -> bool:
+        def is_complete() -> bool:
             with contextlib.suppress(sqlite3.DatabaseError):
                 return all(reader.get(key) is not None for key in keys)
             return False
 
-        assert not whole()
-        bus = NatsClient((url,), name="gw", on_state=lambda up: bucket.on_bus(up))
-        bucket = RecordBucket(bus, "_INBOX.gw", BUCKET, 1, 3_600.0, records, lambda _: None)
+        assert not is_complete()
+        nats_client = NatsClient((url,), name="gw", on_state=lambda up: bucket.on_bus(up))
+        bucket = RecordBucket(nats_client, "_INBOX.gw", BUCKET, 1, 3_600.0, records, lambda _: None)
         bucket.start()
-        await bus.start()
+        await nats_client.start()
         try:
             await until(lambda: bucket.loaded)
             for key in new:
                 await bucket.write(key, bytes(3_000), 0)
-            await until(whole)
+            await until(is_complete)
         finally:
             await bucket.stop()
-            await bus.stop()
+            await nats_client.stop()
             reader.close()
             records.close()
 
@@ -106,11 +106,11 @@ async def test_damage_is_mended_while_the_gateway_runs(
         await run(server.url)
 
 
-async def test_a_full_disk_is_no_bucket_that_was_read(tmp_path: Path) -> None:
+async def test_a_sync_to_a_full_disk_does_not_count_as_complete(tmp_path: Path) -> None:
     """9.9: unwritten records are fetched again. A deleted file is reported, not recreated."""
     records = RecordCache(tmp_path / "records.db")
-    bus = NatsClient(("nats://127.0.0.1:1",), name="gw")
-    bucket = RecordBucket(bus, "_INBOX.gw", BUCKET, 1, 1.0, records, lambda _: None)
+    nats_client = NatsClient(("nats://127.0.0.1:1",), name="gw")
+    bucket = RecordBucket(nats_client, "_INBOX.gw", BUCKET, 1, 1.0, records, lambda _: None)
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     for full in (True, False):
         sweep = FullSync("bucket", 1, replace=True)
@@ -145,13 +145,13 @@ def test_orders_in_progress_are_found_at_once(tmp_path: Path) -> None:
     assert records.urgent_keys() == [certificate_key("b.test")]
 
 
-async def test_a_bucket_that_went_back_is_followed(tmp_path: Path) -> None:
+async def test_a_restored_bucket_replaces_the_cache(tmp_path: Path) -> None:
     """9.9: a restored backup replaces all records atomically, and an unchanged bucket is kept."""
     async with Nats(jetstream=True) as server:
         client = await nats.connect(server.url)
-        bus = NatsClient((server.url,), name="gw", on_state=lambda up: bucket.on_bus(up))
+        nats_client = NatsClient((server.url,), name="gw", on_state=lambda up: bucket.on_bus(up))
         records = RecordCache(tmp_path / "records.db")
-        bucket = RecordBucket(bus, "_INBOX.gw", BUCKET, 1, 0.2, records, lambda _: None)
+        bucket = RecordBucket(nats_client, "_INBOX.gw", BUCKET, 1, 0.2, records, lambda _: None)
         reader = RecordReader(records.path)
 
         def values() -> dict[str, bytes | None]:
@@ -159,7 +159,7 @@ async def test_a_bucket_that_went_back_is_followed(tmp_path: Path) -> None:
             return {key: entry.value for key, entry in entries.items() if entry is not None}
 
         bucket.start()
-        await bus.start()
+        await nats_client.start()
         try:
             await until(lambda: bucket.loaded)
             await bucket.write("one", b"1", 0)
@@ -174,22 +174,22 @@ async def test_a_bucket_that_went_back_is_followed(tmp_path: Path) -> None:
             await until(lambda: values() == {"one": b"1", "two": b"1"})
         finally:
             await bucket.stop()
-            await bus.stop()
+            await nats_client.stop()
             await client.close()
         assert records.known == bucket.position
 
 
-async def test_a_locked_file_costs_no_record(
+async def test_a_locked_file_loses_no_record(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """9.3: otherwise the CA could request a challenge response that the gateway has missed."""
     monkeypatch.setattr(watcher, "RESYNC_JITTER_SECONDS", 3_600.0)
     async with Nats(jetstream=True) as server:
-        bus = NatsClient((server.url,), name="gw", on_state=lambda up: bucket.on_bus(up))
+        nats_client = NatsClient((server.url,), name="gw", on_state=lambda up: bucket.on_bus(up))
         records = RecordCache(tmp_path / "records.db")
-        bucket = RecordBucket(bus, "_INBOX.gw", BUCKET, 1, 3_600.0, records, lambda _: None)
+        bucket = RecordBucket(nats_client, "_INBOX.gw", BUCKET, 1, 3_600.0, records, lambda _: None)
         bucket.start()
-        await bus.start()
+        await nats_client.start()
         try:
             await until(lambda: bucket.loaded)
             with contextlib.closing(sqlite3.connect(records.path, isolation_level=None)) as other:
@@ -199,4 +199,4 @@ async def test_a_locked_file_costs_no_record(
             await until(lambda: "one" in records.revisions(["one"]))
         finally:
             await bucket.stop()
-            await bus.stop()
+            await nats_client.stop()

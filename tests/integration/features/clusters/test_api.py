@@ -19,14 +19,14 @@ from tests.support.directory_server import entry, list_text
 Client = TestClient[web.Request, web.Application]
 
 
-NONE = ClusterView(Mode.NONE, "c1")
+EMPTY_VIEW = ClusterView(Mode.NONE, "c1")
 
 
 @dataclass
 class Stub:
     """A stub of the cluster directory that the API reads."""
 
-    view: ClusterView = NONE
+    view: ClusterView = EMPTY_VIEW
     confirmed_ago: float | None = None
 
     def list(self, data: bytes, mode: Mode = Mode.FRESH, age: float = 0.0) -> None:
@@ -44,16 +44,16 @@ async def client(stub: Stub) -> AsyncIterator[Client]:
     application = web.Application(middlewares=[handle_errors])
     bounds = ClustersApi(cast(Any, stub)).bounds
     mount(application, bounds, AccessGuard(cast(Any, None), cast(Any, None), internal=False))
-    async with TestClient(TestServer(application)) as running:
-        yield running
+    async with TestClient(TestServer(application)) as test_client:
+        yield test_client
 
 
-async def told(client: Client, path: str) -> tuple[int, dict[str, Any]]:
+async def get_discovery(client: Client, path: str) -> tuple[int, dict[str, Any]]:
     async with client.get(f"/api/v3/discovery/{path}") as response:
         return response.status, await response.json()
 
 
-async def test_the_list_is_told_in_the_form_that_gateways_and_hosts_read(
+async def test_the_list_is_served_in_the_format_that_gateways_and_hosts_read(
     stub: Stub, client: Client
 ) -> None:
     """4.3: clusters are sorted by ID and have URLs, public keys, state, flags and the epoch."""
@@ -64,33 +64,33 @@ async def test_the_list_is_told_in_the_form_that_gateways_and_hosts_read(
         assert response.content_type == "application/json"
     assert stub.view.clusters is not None
     assert parse(data) == stub.view.clusters
-    shown = ClustersModel.model_validate_json(data)
-    assert shown.epoch == stub.view.epoch
-    assert (shown.affinity, shown.failover) == (True, False)
-    assert [(c.id, c.state) for c in shown.clusters] == [("c1", "draining"), ("c2", "active")]
+    parsed = ClustersModel.model_validate_json(data)
+    assert parsed.epoch == stub.view.epoch
+    assert (parsed.affinity, parsed.failover) == (True, False)
+    assert [(c.id, c.state) for c in parsed.clusters] == [("c1", "draining"), ("c2", "active")]
     stub.list(list_text("c2"), Mode.GRACE)
-    status, body = await told(client, "clusters")
+    status, body = await get_discovery(client, "clusters")
     assert (status, [c["id"] for c in body["clusters"]]) == (200, ["c2"])
 
 
-async def test_an_empty_list_is_told_as_one(stub: Stub, client: Client) -> None:
+async def test_an_empty_list_is_served(stub: Stub, client: Client) -> None:
     """4.4: an empty list is valid and means that owners are unknown."""
     stub.list(list_text(), Mode.UNKNOWN)
-    status, body = await told(client, "clusters")
+    status, body = await get_discovery(client, "clusters")
     assert (status, body["clusters"]) == (200, [])
 
 
-async def test_no_list_is_no_empty_list(stub: Stub, client: Client) -> None:
+async def test_a_missing_list_is_not_served_as_empty(stub: Stub, client: Client) -> None:
     """4.4: a gateway without a list returns an error, so that clients try the next validator."""
     stub.view = ClusterView(Mode.UNKNOWN, "c1")
-    status, body = await told(client, "clusters")
+    status, body = await get_discovery(client, "clusters")
     assert (status, body["error"]["reason"]) == (503, "directory_unknown")
     stub.view = ClusterView(Mode.NONE, "c1")
-    status, body = await told(client, "clusters")
+    status, body = await get_discovery(client, "clusters")
     assert (status, body["error"]["reason"]) == (404, "no_directory")
 
 
-async def test_the_owner_of_an_app_is_told(stub: Stub, client: Client) -> None:
+async def test_the_owner_of_an_app_is_returned(stub: Stub, client: Client) -> None:
     """10.1: discovery of clusters, host summaries and app owners is public."""
     stub.list(list_text("c1", "c2", "c3"))
     assert stub.view.clusters is not None
@@ -106,15 +106,15 @@ async def test_the_owner_of_an_app_is_told(stub: Stub, client: Client) -> None:
 
 async def test_an_owner_that_is_unknown_is_null(stub: Stub, client: Client) -> None:
     """4.4: without a list the owner is unknown, which the mode explains."""
-    for stub.view, mode in ((ClusterView(Mode.UNKNOWN, "c1"), "unknown"), (NONE, "none")):
-        status, body = await told(client, "owner?app=shop")
+    for stub.view, mode in ((ClusterView(Mode.UNKNOWN, "c1"), "unknown"), (EMPTY_VIEW, "none")):
+        status, body = await get_discovery(client, "owner?app=shop")
         assert status == 200
         assert body == {"app_id": "shop", "owner": None, "epoch": None, "mode": mode}
 
 
 @pytest.mark.parametrize("query", ["", "?app=", f"?app={'x' * 257}", "?app=%00", "?App=a", "?app"])
-async def test_what_is_no_app_is_refused(client: Client, query: str) -> None:
+async def test_an_invalid_app_id_is_rejected(client: Client, query: str) -> None:
     """10.3: an invalid parameter gets a 400 that names it."""
-    status, body = await told(client, f"owner{query}")
+    status, body = await get_discovery(client, f"owner{query}")
     assert status == 400
     assert body["error"]["reason"] == "bad_parameter"

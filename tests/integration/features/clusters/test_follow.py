@@ -22,22 +22,22 @@ from tests.support.directory_server import (
     list_text,
     validator,
 )
-from tests.support.reported_errors import told as faults_told
-from tests.support.servers import PATIENCE
+from tests.support.reported_errors import problem_lines as faults_told
+from tests.support.servers import WAIT_TIMEOUT
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(WAIT_TIMEOUT):
         while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
 
 @asynccontextmanager
-async def following(
-    told: list[ClusterView] | None = None, **settings: Any
+async def running_follower(
+    published: list[ClusterView] | None = None, **settings: Any
 ) -> AsyncIterator[DirectoryFollower]:
     values = {"poll_interval": 0.05, "grace_period": 30.0} | settings
-    views = [] if told is None else told
+    views = [] if published is None else published
     follower = DirectoryFollower(
         "c1", cluster_key(1), PeersConfig.model_validate(values), views.append
     )
@@ -54,14 +54,14 @@ async def validators(count: int) -> AsyncIterator[list[ScriptedValidator]]:
         yield [await stack.enter_async_context(validator()) for _ in range(count)]
 
 
-async def test_the_first_valid_list_in_order_counts_and_none_are_merged() -> None:
+async def test_the_first_valid_list_is_used_without_merging() -> None:
     """4.3: validators are tried in the configured order."""
     async with validators(3) as (first, second, third):
         first.response = http_response(b"broken")
         second.response = http_response(list_text("c1", "c2"))
         third.response = http_response(list_text("c1", "c3"))
         urls = [first.url, second.url, third.url]
-        async with following(validators=urls) as follower:
+        async with running_follower(validators=urls) as follower:
             assert follower.view.mode is Mode.FRESH
             assert list(follower.view.peers) == ["c2"]
             assert third.requests == []
@@ -73,22 +73,22 @@ async def test_the_first_valid_list_in_order_counts_and_none_are_merged() -> Non
             assert status["refused"]["not_json"] >= 1
 
 
-async def test_a_file_is_followed_and_each_change_is_told_once(
+async def test_a_file_is_watched_and_each_change_is_published_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """4.3: the file is reloaded when it changes."""
     monkeypatch.setattr(directory, "FILE_POLL_SECONDS", 0.02)
     path = tmp_path / "clusters.json"
     path.write_bytes(list_text("c1", "c2"))
-    told: list[ClusterView] = []
-    async with following(told, file=path) as follower:
-        assert [list(view.peers) for view in told] == [["c2"]]
+    published: list[ClusterView] = []
+    async with running_follower(published, file=path) as follower:
+        assert [list(view.peers) for view in published] == [["c2"]]
         path.write_bytes(list_text("c1", entry("c2", 2, state="draining"), "c3"))
-        await until(lambda: len(told) == 2)
+        await until(lambda: len(published) == 2)
         assert list(follower.view.peers) == ["c2", "c3"]
         path.write_bytes(b'{"clusters": [')
         await until(lambda: follower.view.mode is Mode.GRACE)
-        assert len(told) == 3
+        assert len(published) == 3
         assert any("not JSON" in line for line in faults_told(follower.faults()))
         assert follower.status()["refused"] == {"not_json": 1}
         path.write_bytes(list_text("c1", "c2"))
@@ -98,29 +98,29 @@ async def test_a_file_is_followed_and_each_change_is_told_once(
 
 async def test_without_a_directory_there_are_no_peers() -> None:
     """4.3: a single cluster needs no directory."""
-    async with following() as follower:
+    async with running_follower() as follower:
         assert follower.view == ClusterView(Mode.NONE, "c1")
         assert faults_told(follower.faults()) == []
         assert follower.status()["mode"] == "none"
         assert follower.confirmed_ago is None
 
 
-async def test_the_grace_ends_though_a_validator_hangs() -> None:
+async def test_the_grace_period_ends_even_if_a_validator_hangs() -> None:
     """4.4: the last good list is used for the grace period, and then the owner is unknown."""
-    async with validator() as running:
-        running.response = http_response(list_text("c1", "c2"))
-        told: list[ClusterView] = []
-        async with following(told, validators=[running.url], grace=0.6) as follower:
-            running.response = http_response(b"", 500)
+    async with validator() as server:
+        server.response = http_response(list_text("c1", "c2"))
+        published: list[ClusterView] = []
+        async with running_follower(published, validators=[server.url], grace=0.6) as follower:
+            server.response = http_response(b"", 500)
             await until(lambda: follower.view.mode is Mode.GRACE)
-            running.response = None
+            server.response = None
             await until(lambda: follower.view.mode is Mode.UNKNOWN)
             assert follower.view.owner("shop") is None
             assert follower.view.keys == {"c2": (cluster_key(2),)}
             assert "Owners are unknown" in faults_told(follower.faults())[0]
-            running.response = http_response(list_text("c1", "c2"))
+            server.response = http_response(list_text("c1", "c2"))
             await until(lambda: follower.view.mode is Mode.FRESH)
-            assert [view.mode.value for view in told] == ["fresh", "grace", "unknown", "fresh"]
+            assert [view.mode.value for view in published] == ["fresh", "grace", "unknown", "fresh"]
             text = render(follower.families())
             assert 'smartgw_directory_mode_transitions_total{mode="fresh"} 2' in text
             assert 'smartgw_directory_mode{mode="fresh"} 1' in text
@@ -128,46 +128,46 @@ async def test_the_grace_ends_though_a_validator_hangs() -> None:
             assert "smartgw_clusters 2" in text
 
 
-async def test_an_empty_valid_answer_counts_at_once() -> None:
+async def test_a_valid_empty_list_applies_immediately() -> None:
     """4.4: an empty list makes the owner unknown without a grace period."""
     async with validators(2) as (first, second):
         first.response = second.response = http_response(list_text("c1", "c2"))
-        async with following(validators=[first.url, second.url]) as follower:
+        async with running_follower(validators=[first.url, second.url]) as follower:
             first.response = http_response(list_text())
             await until(lambda: follower.view.mode is Mode.UNKNOWN)
             assert second.requests == []
 
 
-async def test_gateways_that_ask_each_other_let_a_list_end() -> None:
+async def test_a_list_expires_when_gateways_poll_each_other() -> None:
     """4.4: a list keeps the age that its source reports and expires after the grace period."""
-    async with validator() as running:
-        running.response = http_response(list_text("c1", "c2"), 200, "Age: 29")
-        async with following(validators=[running.url]) as follower:
+    async with validator() as server:
+        server.response = http_response(list_text("c1", "c2"), 200, "Age: 29")
+        async with running_follower(validators=[server.url]) as follower:
             assert follower.view.mode is Mode.FRESH
             assert 29.0 <= (follower.confirmed_ago or 0.0) < 40.0
-            running.response = http_response(list_text("c1", "c2"), 200, "Age: 30")
+            server.response = http_response(list_text("c1", "c2"), 200, "Age: 30")
             await until(lambda: "stale" in follower.status()["refused"])
 
 
-async def test_somebody_who_knows_more_can_have_it_asked() -> None:
+async def test_a_refresh_can_be_requested() -> None:
     """4.8: a 421 from a peer triggers a refresh of the list, and repeated triggers are safe."""
-    async with validator() as running:
-        running.response = http_response(list_text("c1", "c2"))
-        async with following(interval=25.0, validators=[running.url]) as follower:
-            running.response = http_response(list_text("c1", "c3"))
+    async with validator() as server:
+        server.response = http_response(list_text("c1", "c2"))
+        async with running_follower(interval=25.0, validators=[server.url]) as follower:
+            server.response = http_response(list_text("c1", "c3"))
             for _ in range(100):
                 follower.refresh()
                 await asyncio.sleep(0)
             await until(lambda: list(follower.view.peers) == ["c3"])
-            assert len(running.requests) <= 3
+            assert len(server.requests) <= 3
 
 
-async def test_a_reload_changes_where_lists_come_from(tmp_path: Path) -> None:
+async def test_a_reload_changes_the_list_source(tmp_path: Path) -> None:
     """11.1: the current list stays active until the new source has delivered one."""
     path = tmp_path / "clusters.json"
-    async with validator() as running:
-        running.response = http_response(list_text("c1", "c2"))
-        async with following(validators=[running.url], interval=25.0) as follower:
+    async with validator() as server:
+        server.response = http_response(list_text("c1", "c2"))
+        async with running_follower(validators=[server.url], interval=25.0) as follower:
             follower.configure(PeersConfig(file=path))
             assert list(follower.view.peers) == ["c2"]
             await until(lambda: follower.view.mode is Mode.GRACE)
@@ -175,21 +175,21 @@ async def test_a_reload_changes_where_lists_come_from(tmp_path: Path) -> None:
             await until(lambda: list(follower.view.peers) == ["c3"])
             follower.configure(PeersConfig())
             assert follower.view.mode is Mode.NONE
-            follower.configure(PeersConfig(validators=(running.url,)))
+            follower.configure(PeersConfig(validators=(server.url,)))
             await until(lambda: list(follower.view.peers) == ["c2"])
 
 
-async def test_a_start_does_not_wait_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_startup_does_not_wait_forever_for_a_list(monkeypatch: pytest.MonkeyPatch) -> None:
     """11.2: the gateway serves without a directory and reports that it is missing."""
     monkeypatch.setattr(directory, "START_SECONDS", 0.05)
-    async with validator() as running:
-        running.response = None
-        async with following(validators=[running.url]) as follower:
+    async with validator() as server:
+        server.response = None
+        async with running_follower(validators=[server.url]) as follower:
             assert follower.view.mode is Mode.UNKNOWN
             assert faults_told(follower.faults()) != []
 
 
-async def test_a_receiver_that_fails_stops_nothing() -> None:
+async def test_a_failing_callback_does_not_stop_polling() -> None:
     """4.4: a discovery error never takes an app down, even if it is an internal error."""
     calls: list[ClusterView] = []
 
@@ -198,13 +198,13 @@ async def test_a_receiver_that_fails_stops_nothing() -> None:
         if len(calls) == 1:
             raise RuntimeError("receiver failed")
 
-    async with validator() as running:
-        running.response = http_response(list_text("c1", "c2"))
-        peers = PeersConfig(validators=(running.url,), poll_interval=0.05)
+    async with validator() as server:
+        server.response = http_response(list_text("c1", "c2"))
+        peers = PeersConfig(validators=(server.url,), poll_interval=0.05)
         follower = DirectoryFollower("c1", cluster_key(1), peers, receive)
         await follower.start()
         try:
-            running.response = http_response(list_text("c1", "c3"))
+            server.response = http_response(list_text("c1", "c3"))
             await until(lambda: len(calls) == 2)
             assert list(calls[1].peers) == ["c3"]
         finally:

@@ -32,15 +32,15 @@ def test_owners_offline(capsys: pytest.CaptureFixture[str], count: str) -> None:
     apps = [vector["app_id"] for vector in CASES["vectors"]]
     code, out, _ = run(capsys, *apps, "--clusters", ",".join(reversed(ids)), "--json")
     assert code == 0
-    told = json.loads(out)
-    assert told["clusters"] == ids
-    assert told["mode"] is None
-    assert [each["app_id"] for each in told["owners"]] == apps
-    for each, vector in zip(told["owners"], CASES["vectors"], strict=True):
-        assert each["owner"] == ids[vector["index"][count]]
+    result = json.loads(out)
+    assert result["clusters"] == ids
+    assert result["mode"] is None
+    assert [item["app_id"] for item in result["owners"]] == apps
+    for item, vector in zip(result["owners"], CASES["vectors"], strict=True):
+        assert item["owner"] == ids[vector["index"][count]]
 
 
-def test_a_table_for_people(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_default_output_is_a_table(capsys: pytest.CaptureFixture[str]) -> None:
     """12.4: the output is human-readable, with control characters escaped."""
     code, out, _ = run(capsys, "shop", "bl\x1b[2Jog", "--clusters", "c1, c2 ,c3")
     assert code == 0
@@ -59,13 +59,13 @@ def test_a_forecast_offline(capsys: pytest.CaptureFixture[str], tmp_path: Path) 
     file = str(tmp_path / "apps.txt")
     words = ["--forecast", "shop", "--apps-file", file, "--clusters", "c1,c2,c3", "--add", "c4"]
     code, out, _ = run(capsys, *words, "--json")
-    told = json.loads(out)
+    result = json.loads(out)
     assert code == 0
-    assert told["share"] == 0.75
-    assert told["known"] == 4
-    assert told["before"]["clusters"] == ["c1", "c2", "c3"]
-    assert told["after"]["clusters"] == ["c1", "c2", "c3", "c4"]
-    assert {"app_id": "shop", "owner": "c3", "next_owner": "c4"} in told["moves"]
+    assert result["share"] == 0.75
+    assert result["known"] == 4
+    assert result["before"]["clusters"] == ["c1", "c2", "c3"]
+    assert result["after"]["clusters"] == ["c1", "c2", "c3", "c4"]
+    assert {"app_id": "shop", "owner": "c3", "next_owner": "c4"} in result["moves"]
     code, out, _ = run(capsys, *words, "--remove", "c1")
     assert code == 0
     assert "moves  100.0% of all apps; 4 of the 4 apps known" in out
@@ -85,7 +85,7 @@ def test_a_forecast_offline(capsys: pytest.CaptureFixture[str], tmp_path: Path) 
         ("\udcff", "--clusters", "a"),
     ],
 )
-def test_wrong_usage_is_2(capsys: pytest.CaptureFixture[str], words: tuple[str, ...]) -> None:
+def test_usage_errors_exit_with_code_2(capsys: pytest.CaptureFixture[str], words: tuple[str, ...]) -> None:
     """12.4: a usage error comes with an explanation."""
     code, out, err = run(capsys, *words)
     assert (code, out) == (2, "")
@@ -93,7 +93,7 @@ def test_wrong_usage_is_2(capsys: pytest.CaptureFixture[str], words: tuple[str, 
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "expected_error"),
     [
         (("--add", "a"), "a is already one of the clusters"),
         (("--remove", "c"), "c is not among the clusters: a, b"),
@@ -101,35 +101,35 @@ def test_wrong_usage_is_2(capsys: pytest.CaptureFixture[str], words: tuple[str, 
         (("--add", "c", "--apps-file", "missing"), "missing: No such file"),
     ],
 )
-def test_what_cannot_be_is_1(
-    capsys: pytest.CaptureFixture[str], words: tuple[str, ...], said: str
+def test_rejected_requests_exit_with_code_1(
+    capsys: pytest.CaptureFixture[str], words: tuple[str, ...], expected_error: str
 ) -> None:
     """12.4: a well-formed but impossible request is a failure, not a usage error."""
     code, out, err = run(capsys, "--forecast", "--clusters", "a,b", *words)
     assert (code, out) == (1, "")
-    assert said in err
+    assert expected_error in err
 
 
-class Running(ThreadingHTTPServer):
+class StubGateway(ThreadingHTTPServer):
     """A fake gateway that returns the configured responses, and 404 for other paths."""
 
     def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), Answering)
+        super().__init__(("127.0.0.1", 0), StubHandler)
         self.address = f"127.0.0.1:{self.server_port}"
         self.answers: dict[str, tuple[int, Any]] = {"/healthz": (200, {"status": "alive"})}
 
     def clusters(self, mode: str, **states: str) -> None:
-        listed = [{"id": each, "state": state} for each, state in states.items()]
+        listed = [{"id": item, "state": state} for item, state in states.items()]
         self.answers["/api/v3/discovery/clusters"] = (200, {"clusters": listed})
         self.answers["/api/v3/discovery/owner"] = (200, {"mode": mode})
 
     def apps(self, *ids: str) -> None:
-        shown = [{"app_id": each, "hosts": {}} for each in ids]
-        self.answers["/api/v3/status"] = (200, {"apps": {"items": shown}})
+        app_list = [{"app_id": item, "hosts": {}} for item in ids]
+        self.answers["/api/v3/status"] = (200, {"apps": {"items": app_list}})
 
 
-class Answering(BaseHTTPRequestHandler):
-    server: Running
+class StubHandler(BaseHTTPRequestHandler):
+    server: StubGateway
 
     def do_GET(self) -> None:
         status, body = self.server.answers.get(self.path.partition("?")[0], (404, {}))
@@ -142,24 +142,24 @@ class Answering(BaseHTTPRequestHandler):
 
 
 @pytest.fixture
-def gateway(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Running]:
+def gateway(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[StubGateway]:
     """Yield the only live gateway of a demo whose other gateway is unreachable."""
     for name in ("ENDPOINT", "TOKEN", "TOKEN_FILE"):
         monkeypatch.delenv(f"SMARTGW_{name}", raising=False)
     monkeypatch.chdir(tmp_path)
     (tmp_path / ".demo").mkdir()
-    with Running() as running:
-        thread = threading.Thread(target=running.serve_forever, args=(0.01,))
+    with StubGateway() as server:
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
-        demo = {"clusters": [{"internal": "127.0.0.1:1"}, {"internal": running.address}]}
+        demo = {"clusters": [{"internal": "127.0.0.1:1"}, {"internal": server.address}]}
         (tmp_path / ".demo/demo.json").write_text(json.dumps(demo))
-        yield running
-        running.shutdown()
+        yield server
+        server.shutdown()
         thread.join()
 
 
-def test_the_first_gateway_that_answers_is_asked(
-    capsys: pytest.CaptureFixture[str], gateway: Running
+def test_the_first_responding_gateway_is_used(
+    capsys: pytest.CaptureFixture[str], gateway: StubGateway
 ) -> None:
     """12.4, 4.1: any cluster of a demo can answer, because they all agree.
 
@@ -180,7 +180,7 @@ def test_the_first_gateway_that_answers_is_asked(
 
 
 def test_a_forecast_of_the_apps_that_a_gateway_knows(
-    capsys: pytest.CaptureFixture[str], gateway: Running
+    capsys: pytest.CaptureFixture[str], gateway: StubGateway
 ) -> None:
     """4.1: known apps come from the gateway. Without permission, only the fraction is shown."""
     gateway.clusters("fresh", c1="active", c2="active", c3="active")
@@ -196,7 +196,7 @@ def test_a_forecast_of_the_apps_that_a_gateway_knows(
     assert "could not list the gateway's apps" in err
 
 
-def test_an_app_that_is_not_there(capsys: pytest.CaptureFixture[str], gateway: Running) -> None:
+def test_an_unknown_app_is_flagged(capsys: pytest.CaptureFixture[str], gateway: StubGateway) -> None:
     """12.4: every ID has an owner, so a mistyped ID gets a note next to the result."""
     gateway.clusters("fresh", c1="active")
     gateway.apps("shop", "blog")
@@ -205,7 +205,7 @@ def test_an_app_that_is_not_there(capsys: pytest.CaptureFixture[str], gateway: R
     assert out.splitlines()[-3:] == ["shpo   c1", "shop   c1", "zebra  c1"]
 
 
-def test_no_list_is_said(capsys: pytest.CaptureFixture[str], gateway: Running) -> None:
+def test_a_missing_cluster_list_is_reported(capsys: pytest.CaptureFixture[str], gateway: StubGateway) -> None:
     """4.4: an unknown owner is not guessed. The command exits with code 1 and suggests a fix."""
     error = {"error": {"message": "no cluster list is available"}}
     gateway.answers["/api/v3/discovery/clusters"] = (503, error)

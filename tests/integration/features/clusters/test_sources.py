@@ -15,15 +15,15 @@ from tests.support.directory_server import chunked, http_response, list_text, va
 
 
 async def voters(source: Source) -> tuple[str, ...]:
-    found = await source.read()
-    assert isinstance(found, ReadSuccess)
-    return found.clusters.voters
+    result = await source.read()
+    assert isinstance(result, ReadSuccess)
+    return result.clusters.voters
 
 
 async def failure(source: Source) -> Failure:
-    found = await source.read()
-    assert isinstance(found, Failure)
-    return found
+    result = await source.read()
+    assert isinstance(result, Failure)
+    return result
 
 
 # ---- a file ----
@@ -41,7 +41,7 @@ async def test_a_file_is_read_when_it_changes(tmp_path: Path) -> None:
     assert await voters(source) == ("a", "c")
 
 
-async def test_a_file_that_is_half_written_is_not_judged(tmp_path: Path) -> None:
+async def test_a_partially_written_file_is_not_rejected(tmp_path: Path) -> None:
     """4.3: an invalid file is rejected only after it stops changing, and only once."""
     path = tmp_path / "clusters.json"
     path.write_bytes(list_text("a", "b"))
@@ -51,9 +51,9 @@ async def test_a_file_that_is_half_written_is_not_judged(tmp_path: Path) -> None
     assert await voters(source) == ("a", "b")
     path.write_bytes(list_text("a", "b", "c")[:80])
     assert await voters(source) == ("a", "b")
-    told = await failure(source)
-    assert told.reason is ClusterListReason.NOT_JSON
-    assert await failure(source) is told
+    error = await failure(source)
+    assert error.reason is ClusterListReason.NOT_JSON
+    assert await failure(source) is error
     path.write_bytes(list_text("a", "b", "c"))
     assert await voters(source) == ("a", "b", "c")
 
@@ -70,7 +70,7 @@ async def test_two_writes_within_one_tick_are_both_seen(tmp_path: Path) -> None:
     assert await voters(source) == ("a", "c")
 
 
-async def test_a_file_that_is_missing_or_wrong_is_said(tmp_path: Path) -> None:
+async def test_a_missing_or_invalid_file_is_reported(tmp_path: Path) -> None:
     """4.3: malformed and oversized lists are rejected, and misspelled fields are detected."""
     path = tmp_path / "clusters.json"
     source = ListFile(path)
@@ -90,21 +90,21 @@ async def test_a_file_that_is_missing_or_wrong_is_said(tmp_path: Path) -> None:
 # ---- a validator ----
 
 
-async def test_a_validator_gives_its_list_and_how_old_it_is() -> None:
+async def test_a_validator_returns_its_list_and_age() -> None:
     """4.3: validators are polled over HTTP: `GET /api/v3/discovery/clusters`."""
-    async with validator() as running:
-        running.response = http_response(list_text("a", "b"), 200, "Age: 7")
-        source = Validator(running.url)
-        found = await source.read()
-        assert isinstance(found, ReadSuccess)
-        assert (found.clusters.voters, found.age) == (("a", "b"), 7.0)
-        assert running.requests[0].startswith(b"GET /api/v3/discovery/clusters HTTP/1.1\r\n")
-        assert await voters(Validator(f"{running.url}/lists/of.json?x")) == ("a", "b")
-        assert running.requests[1].startswith(b"GET /lists/of.json?x HTTP/1.1\r\n")
+    async with validator() as server:
+        server.response = http_response(list_text("a", "b"), 200, "Age: 7")
+        source = Validator(server.url)
+        result = await source.read()
+        assert isinstance(result, ReadSuccess)
+        assert (result.clusters.voters, result.age) == (("a", "b"), 7.0)
+        assert server.requests[0].startswith(b"GET /api/v3/discovery/clusters HTTP/1.1\r\n")
+        assert await voters(Validator(f"{server.url}/lists/of.json?x")) == ("a", "b")
+        assert server.requests[1].startswith(b"GET /lists/of.json?x HTTP/1.1\r\n")
 
 
 @pytest.mark.parametrize(
-    ("says", "reason"),
+    ("response", "reason"),
     [
         (http_response(b"[]"), ClusterListReason.NOT_JSON),
         (http_response(b"{}"), ClusterListReason.MALFORMED),
@@ -127,67 +127,67 @@ async def test_a_validator_gives_its_list_and_how_old_it_is() -> None:
     ],
     ids=range(15),
 )
-async def test_what_is_no_list_is_a_reason(says: bytes | list[bytes], reason: StrEnum) -> None:
+async def test_an_invalid_response_fails_with_a_reason(response: bytes | list[bytes], reason: StrEnum) -> None:
     """4.3: malformed, duplicate, oversized or non-ASCII lists are refused as a whole."""
-    async with validator() as running:
-        running.response = says
-        told = await failure(Validator(running.url))
-        assert told.reason is reason
-        assert len(told.text) < 400
-        assert told.text.isascii()
-        assert told.text.isprintable()
+    async with validator() as server:
+        server.response = response
+        error = await failure(Validator(server.url))
+        assert error.reason is reason
+        assert len(error.text) < 400
+        assert error.text.isascii()
+        assert error.text.isprintable()
 
 
 async def test_redirects_are_not_followed() -> None:
     """4.3: the list comes only from the configured validator."""
-    async with validator() as running, validator() as other:
+    async with validator() as server, validator() as other:
         other.response = http_response(list_text("evil"))
-        running.response = http_response(b"", 302, f"Location: {other.url}/")
-        assert (await failure(Validator(running.url))).reason is SourceFailureReason.STATUS
+        server.response = http_response(b"", 302, f"Location: {other.url}/")
+        assert (await failure(Validator(server.url))).reason is SourceFailureReason.STATUS
         assert other.requests == []
 
 
-async def test_a_slow_validator_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_slow_validator_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """4.3: a validator that hangs or trickles bytes blocks nothing."""
     monkeypatch.setattr(directory, "TIMEOUT", 0.3)
-    async with validator() as running:
-        running.response = None
-        assert (await failure(Validator(running.url))).reason is SourceFailureReason.TIMED_OUT
-        running.response = [bytes([byte]) for byte in http_response(list_text("a"))]
-        running.pause = 0.05
-        assert (await failure(Validator(running.url))).reason is SourceFailureReason.TIMED_OUT
-        await running.stop()
-        assert (await failure(Validator(running.url))).reason is SourceFailureReason.UNREACHABLE
+    async with validator() as server:
+        server.response = None
+        assert (await failure(Validator(server.url))).reason is SourceFailureReason.TIMED_OUT
+        server.response = [bytes([byte]) for byte in http_response(list_text("a"))]
+        server.pause = 0.05
+        assert (await failure(Validator(server.url))).reason is SourceFailureReason.TIMED_OUT
+        await server.stop()
+        assert (await failure(Validator(server.url))).reason is SourceFailureReason.UNREACHABLE
 
 
-async def test_nothing_of_the_environment_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_proxy_variables_and_cookies_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     """11.5: only the settings determine where lists come from, and no cookies are stored."""
-    async with validator() as running, validator() as proxy:
+    async with validator() as server, validator() as proxy:
         monkeypatch.setenv("HTTP_PROXY", proxy.url)
         monkeypatch.setenv("http_proxy", proxy.url)
-        running.response = http_response(list_text("a"), 200, "Set-Cookie: a=b")
-        source = Validator(running.url)
+        server.response = http_response(list_text("a"), 200, "Set-Cookie: a=b")
+        source = Validator(server.url)
         for _ in range(2):
             assert await voters(source) == ("a",)
         assert proxy.requests == []
-        assert b"ookie" not in running.requests[1]
+        assert b"ookie" not in server.requests[1]
 
 
-async def test_an_age_that_cannot_be_read_is_too_old() -> None:
+async def test_an_unparsable_age_counts_as_expired() -> None:
     """4.4: a list of unknown age is not used."""
-    async with validator() as running:
-        running.response = http_response(list_text("a"), 200, "Age: soon")
-        found = await Validator(running.url).read()
-        assert isinstance(found, ReadSuccess)
-        assert found.age == float("inf")
+    async with validator() as server:
+        server.response = http_response(list_text("a"), 200, "Age: soon")
+        result = await Validator(server.url).read()
+        assert isinstance(result, ReadSuccess)
+        assert result.age == float("inf")
 
 
 async def test_reading_can_be_cancelled() -> None:
     """11.1: shutdown does not wait for a validator."""
-    async with validator() as running:
-        running.response = None
-        task = asyncio.create_task(Validator(running.url).read())
-        while not running.requests:  # noqa: ASYNC110
+    async with validator() as server:
+        server.response = None
+        task = asyncio.create_task(Validator(server.url).read())
+        while not server.requests:  # noqa: ASYNC110
             await asyncio.sleep(0)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):

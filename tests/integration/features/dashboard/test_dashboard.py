@@ -33,10 +33,10 @@ from tests.support.api.fakes import FakeGateway, FakeHost, make_fake_api
 from tests.support.api.server import serving
 from tests.support.gateway import identity_of
 from tests.support.problems.hosts import host, problems
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 
 
-class Visitor:
+class DashboardClient:
     """A client of the internal listener. `operator` holds the operator token."""
 
     def __init__(
@@ -55,128 +55,128 @@ class Visitor:
         self.application = application
         self.credentials = credentials
 
-    async def ask(self, method: str, path: str, token: str = "", **fields: str) -> tuple[int, Any]:
+    async def request(self, method: str, path: str, token: str = "", **fields: str) -> tuple[int, Any]:
         """Return status and body."""
         headers = {"Authorization": f"Bearer {token}"} if token else {}
         url = f"http://{self.address}{path}"
         async with self.session.request(method, url, headers=headers | fields) as response:
             return response.status, await response.json()
 
-    async def fields(self, path: str) -> tuple[int, Mapping[str, str]]:
+    async def get_headers(self, path: str) -> tuple[int, Mapping[str, str]]:
         """Return the status and the response headers."""
         async with self.session.get(f"http://{self.address}{path}") as response:
             return response.status, response.headers
 
-    async def follow(self, *paths: str) -> ClientResponse:
+    async def open_stream(self, *paths: str) -> ClientResponse:
         url = f"http://{self.address}/api/v3/live?paths={quote(' '.join(paths))}"
         headers = {"Authorization": f"Bearer {self.operator}"}
         return await self.session.get(url, headers=headers)
 
-    def change(self, what: str) -> None:
+    def change(self, description: str) -> None:
         """Add an event to the gateway's change log."""
         events = self.gateway.changes.events
-        events.record(EventKind.HOST, "shop-1", what)
+        events.record(EventKind.HOST, "shop-1", description)
         events.flush(0.0)
 
 
-async def answers(stream: ClientResponse) -> dict[str, Any]:
+async def next_answers(stream: ClientResponse) -> dict[str, Any]:
     """Return the answers in the next event that has any."""
     while True:
         event = await stream.content.readuntil(b"\n\n", max_size=1 << 26)
-        if found := json.loads(event.removeprefix(b"data: "))["answers"]:
-            return dict(found)
+        if result := json.loads(event.removeprefix(b"data: "))["answers"]:
+            return dict(result)
 
 
 @pytest.fixture
-async def visitor() -> AsyncIterator[Visitor]:
+async def visitor() -> AsyncIterator[DashboardClient]:
     gateway = FakeGateway()
     api, credentials = make_fake_api(gateway)
     application = api.internal("gw.internal")
     async with serving(application) as address, ClientSession() as session:
         operator = credentials.operator._token
-        yield Visitor(session, address, operator, gateway, application, credentials)
+        yield DashboardClient(session, address, operator, gateway, application, credentials)
 
 
 async def test_a_stream_ends_when_its_token_expires(
-    visitor: Visitor, monkeypatch: pytest.MonkeyPatch
+    visitor: DashboardClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     caller = Caller(Role.SERVICE, "issuer", "ann", "ann", ends=time.time() + 1)
     monkeypatch.setattr(Call, "service", caller)
-    stream = await visitor.follow("events")
+    stream = await visitor.open_stream("events")
     assert stream.status == 200
-    await asyncio.wait_for(stream.read(), PATIENCE)
+    await asyncio.wait_for(stream.read(), WAIT_TIMEOUT)
 
 
-async def test_a_link_signs_in_once_and_only_to_read(visitor: Visitor) -> None:
+async def test_a_sign_in_link_is_single_use_and_read_only(visitor: DashboardClient) -> None:
     """17.18, 17.19: only API users get a code, which works once and grants read access."""
-    assert (await visitor.ask("POST", "/dashboard/code"))[0] == 401
-    _, made = await visitor.ask("POST", "/dashboard/code", visitor.operator)
-    status, signed = await visitor.ask("POST", "/dashboard/token", made["code"])
+    assert (await visitor.request("POST", "/dashboard/code"))[0] == 401
+    _, issued = await visitor.request("POST", "/dashboard/code", visitor.operator)
+    status, signed_in = await visitor.request("POST", "/dashboard/token", issued["code"])
     assert status == 200
-    for code in (made["code"], "", "x"):
-        status, refused = await visitor.ask("POST", "/dashboard/token", code)
-        assert (status, refused["error"]["reason"]) == (403, "invalid_login_code")
-    token = signed["token"]
-    own = f"http://{visitor.address}"
+    for code in (issued["code"], "", "x"):
+        status, rejection = await visitor.request("POST", "/dashboard/token", code)
+        assert (status, rejection["error"]["reason"]) == (403, "invalid_login_code")
+    token = signed_in["token"]
+    same_origin = f"http://{visitor.address}"
     for path in ("/api/v3/problems", "/api/v3/hosts", "/api/v3/status"):
-        assert (await visitor.ask("GET", path, token, Origin=own))[0] == 200
-        assert (await visitor.ask("GET", path, f"{token[:-1]}x"))[0] == 401
+        assert (await visitor.request("GET", path, token, Origin=same_origin))[0] == 200
+        assert (await visitor.request("GET", path, f"{token[:-1]}x"))[0] == 401
     for method, path in (
         *(("POST", "/api/v3/drain"), ("PUT", "/api/v3/apps/shop"), ("DELETE", "/api/v3/apps/shop")),
         ("POST", "/dashboard/code"),
     ):
-        status, refused = await visitor.ask(method, path, token, Origin=own)
-        assert (status, refused["error"]["reason"]) == (403, "read_only")
+        status, rejection = await visitor.request(method, path, token, Origin=same_origin)
+        assert (status, rejection["error"]["reason"]) == (403, "read_only")
 
 
-async def test_who_may_read_changes_nothing(visitor: Visitor) -> None:
+async def test_a_read_only_token_cannot_write(visitor: DashboardClient) -> None:
     """17.19, 17.21: every write is rejected for a read-only dashboard (Envoy 42347).
 
     No write uses GET, which an image on any site could trigger in a browser (Envoy 2769).
     """
     sign_in = visitor.credentials.page
     token = sign_in.token(sign_in.code(time.time()), time.time()) or ""
-    _, described = await visitor.ask("GET", "/api/v3/openapi.json")
+    _, openapi = await visitor.request("GET", "/api/v3/openapi.json")
     writes = [
         (method.upper(), path, operations)
-        for path, operations in described["paths"].items()
+        for path, operations in openapi["paths"].items()
         for method, operation in operations.items()
         if method != "get" and operation.get("security")
     ]
     assert len(writes) > 20
     for method, path, operations in writes:
         url = re.sub(r"{\w+}", "x", path)
-        status, refused = await visitor.ask(method, url, token)
-        of_gateways = operations[method.lower()]["security"] == [{"gateway": []}]
-        expected = (401, "unauthorized") if of_gateways else (403, "read_only")
-        assert (status, refused["error"]["reason"]) == expected, (method, url)
-        if "get" not in operations and not of_gateways:
-            assert (await visitor.ask("GET", url, visitor.operator))[0] == 405, url
+        status, rejection = await visitor.request(method, url, token)
+        gateway_only = operations[method.lower()]["security"] == [{"gateway": []}]
+        expected = (401, "unauthorized") if gateway_only else (403, "read_only")
+        assert (status, rejection["error"]["reason"]) == expected, (method, url)
+        if "get" not in operations and not gateway_only:
+            assert (await visitor.request("GET", url, visitor.operator))[0] == 405, url
 
 
-async def test_a_page_may_do_what_its_maker_may(visitor: Visitor) -> None:
+async def test_a_dashboard_token_can_inherit_its_creators_permissions(visitor: DashboardClient) -> None:
     """17.19: write access is opt-in, and the token cannot create further sign-in codes."""
-    _, made = await visitor.ask("POST", "/dashboard/write", visitor.operator)
-    _, signed = await visitor.ask("POST", "/dashboard/token", made["code"])
+    _, issued = await visitor.request("POST", "/dashboard/write", visitor.operator)
+    _, signed_in = await visitor.request("POST", "/dashboard/token", issued["code"])
     url = f"http://{visitor.address}/api/v3/drain"
-    fields = {"Authorization": f"Bearer {signed['token']}", "Origin": f"http://{visitor.address}"}
+    fields = {"Authorization": f"Bearer {signed_in['token']}", "Origin": f"http://{visitor.address}"}
     async with visitor.session.post(url, json={}, headers=fields) as response:
         assert await response.json() == {"phase": "unready"}
     for path in ("/dashboard/code", "/dashboard/write"):
-        assert (await visitor.ask("POST", path, signed["token"]))[0] == 403
+        assert (await visitor.request("POST", path, signed_in["token"]))[0] == 403
 
 
-def test_time_ends_codes_and_tokens_and_a_restart_does_not() -> None:
+def test_codes_and_tokens_expire_and_tokens_survive_a_restart() -> None:
     """17.18, 17.19: codes last 2 minutes. Tokens last 12 hours on any gateway of the cluster."""
-    first, again = DashboardSignIn(identity_of("c1")), DashboardSignIn(identity_of("c1"))
+    first, restarted = DashboardSignIn(identity_of("c1")), DashboardSignIn(identity_of("c1"))
     assert first.token(first.code(0.0), CODE_SECONDS) is None
     token = first.token(first.code(0.0), CODE_SECONDS - 1)
     field, end = f"Bearer {token}", CODE_SECONDS - 1 + TOKEN_SECONDS
-    for sign_in in (first, again):
+    for sign_in in (first, restarted):
         assert sign_in.caller(field, end - 1) is not None
         assert sign_in.caller(field, end) is None
     writer = first.token(first.code(0.0, Operator.caller), 1.0)
-    assert again.caller(f"Bearer {writer}", 1.0) == Operator.caller
+    assert restarted.caller(f"Bearer {writer}", 1.0) == Operator.caller
     for other in (DashboardSignIn(identity_of("c2")), DashboardSignIn(None)):
         assert other.caller(field, 0.0) is None
     codes = [first.code(0.0) for _ in range(MAX_CODES + 1)]
@@ -195,43 +195,43 @@ def test_time_ends_codes_and_tokens_and_a_restart_does_not() -> None:
         {"Origin": "https://ops.example:444", "Host": "ops.example"},
     ],
 )
-async def test_a_page_of_another_site_gets_nothing(
-    visitor: Visitor, fields: Mapping[str, str]
+async def test_cross_site_requests_are_rejected(
+    visitor: DashboardClient, fields: Mapping[str, str]
 ) -> None:
     """17.21: another site cannot get the dashboard, a code, a token or API data."""
-    _, made = await visitor.ask("POST", "/dashboard/code", visitor.operator)
+    _, issued = await visitor.request("POST", "/dashboard/code", visitor.operator)
     for method, path, token in (
         *(("GET", "/", ""), ("POST", "/dashboard/code", visitor.operator)),
-        *(("POST", "/dashboard/token", made["code"]), ("GET", "/api/v3/hosts", visitor.operator)),
+        *(("POST", "/dashboard/token", issued["code"]), ("GET", "/api/v3/hosts", visitor.operator)),
     ):
-        assert (await visitor.ask(method, path, token, **fields))[0] == 403
-    assert (await visitor.ask("POST", "/dashboard/token", made["code"]))[0] == 200
+        assert (await visitor.request(method, path, token, **fields))[0] == 403
+    assert (await visitor.request("POST", "/dashboard/token", issued["code"]))[0] == 200
 
 
-async def test_a_proxy_in_front_may_offer_the_page(visitor: Visitor) -> None:
+async def test_a_reverse_proxy_can_serve_the_dashboard(visitor: DashboardClient) -> None:
     """17.20, 17.21: the proxy uses one of `dashboard.origins` and adds a token."""
     fields = {"Origin": "https://ops.example", "Host": "ops.example"}
-    assert (await visitor.ask("GET", "/api/v3/hosts", visitor.operator, **fields))[0] == 200
+    assert (await visitor.request("GET", "/api/v3/hosts", visitor.operator, **fields))[0] == 200
 
 
-async def test_the_page_stands_in_no_frame_and_loads_nothing_from_elsewhere(
-    visitor: Visitor,
+async def test_the_dashboard_forbids_framing_and_external_resources(
+    visitor: DashboardClient,
 ) -> None:
     """17.13, 17.21: only the dashboard's own files are served."""
-    status, fields = await visitor.fields("/")
+    status, fields = await visitor.get_headers("/")
     assert (status, fields["X-Frame-Options"]) == (200, "DENY")
     policy = fields["Content-Security-Policy"]
     assert "default-src 'none'" in policy
     assert "frame-ancestors 'none'" in policy
     assert "unsafe" not in policy
     assert "Set-Cookie" not in fields
-    status, fields = await visitor.fields("/dashboard/lit-html/directives/repeat.js")
+    status, fields = await visitor.get_headers("/dashboard/lit-html/directives/repeat.js")
     assert (status, fields["Content-Type"]) == (200, "text/javascript; charset=utf-8")
     for path in ("/dashboard/..%2F__init__.py", "/dashboard/README.md", "/dashboard/"):
-        assert (await visitor.fields(path))[0] == 404
+        assert (await visitor.get_headers(path))[0] == 404
 
 
-async def test_a_browser_finds_the_page(visitor: Visitor) -> None:
+async def test_browsers_are_redirected_to_the_dashboard(visitor: DashboardClient) -> None:
     """17.13: any non-API path redirects, with or without a trailing slash (Traefik 6751).
 
     Other clients get 404.
@@ -241,66 +241,66 @@ async def test_a_browser_finds_the_page(visitor: Visitor) -> None:
         url = f"http://{visitor.address}{path}"
         async with visitor.session.get(url, headers=fields, allow_redirects=False) as response:
             assert response.status == status
-    assert (await visitor.fields("/status"))[0] == 404
+    assert (await visitor.get_headers("/status"))[0] == 404
 
 
-async def test_the_public_listener_has_no_page() -> None:
+async def test_the_public_listener_has_no_dashboard() -> None:
     """17.13, 17.19: dashboard tokens are valid only on the internal listener."""
     api, credentials = make_fake_api(FakeGateway())
     token = credentials.page.token(credentials.page.code(time.time()), time.time())
     assert token is not None
     application = api.public(control=True)
     async with serving(application) as address, ClientSession() as session:
-        visitor = Visitor(session, address, "", FakeGateway(), application, credentials)
-        assert (await visitor.ask("GET", "/"))[0] == 404
-        assert (await visitor.ask("GET", "/api/v3/hosts", token))[0] == 401
+        visitor = DashboardClient(session, address, "", FakeGateway(), application, credentials)
+        assert (await visitor.request("GET", "/"))[0] == 404
+        assert (await visitor.request("GET", "/api/v3/hosts", token))[0] == 401
 
 
-async def test_a_stream_has_everything_first_and_then_what_changed(
-    visitor: Visitor, monkeypatch: pytest.MonkeyPatch
+async def test_a_stream_sends_a_snapshot_and_then_changes(
+    visitor: DashboardClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """17.16: errors are streamed too, and a slow reader gets only the latest state."""
     monkeypatch.setattr(page, "UPDATE_INTERVAL", 0.01)
-    async with await visitor.follow("events", "hosts/none", "nothing") as stream:
-        first = await answers(stream)
+    async with await visitor.open_stream("events", "hosts/none", "nothing") as stream:
+        first = await next_answers(stream)
         assert first["events"] == {"events": [], "found": 0}
         assert first["hosts/none"]["error"]["reason"] == "unknown_host"
         assert first["nothing"]["error"]["reason"] == "not_found"
         visitor.change("healthy")
-        assert [*await answers(stream)] == ["events"]
+        assert [*await next_answers(stream)] == ["events"]
         # More than the kernel and the client can buffer.
-        filling = "x" * 10_000_000
+        padding = "x" * 10_000_000
         for number in range(30):
-            visitor.change(f"{number} {filling if number == 0 else ''}")
+            visitor.change(f"{number} {padding if number == 0 else ''}")
             await asyncio.sleep(0.02)
-        seen = 1
-        while "29" not in (await answers(stream))["events"]["events"][-1]["text"]:
-            seen += 1
-        assert seen < 10
+        event_count = 1
+        while "29" not in (await next_answers(stream))["events"]["events"][-1]["text"]:
+            event_count += 1
+        assert event_count < 10
         # The dashboard reconnects to the next generation.
         await visitor.application.shutdown()
         assert await stream.content.read() == b""
-    async with await visitor.follow("events") as refused:
-        assert refused.status == 503
+    async with await visitor.open_stream("events") as rejection:
+        assert rejection.status == 503
 
 
-async def test_streams_have_a_bound(visitor: Visitor) -> None:
+async def test_the_number_of_streams_is_limited(visitor: DashboardClient) -> None:
     """17.16: a gateway allows 50 streams, and closing one frees its slot."""
-    streams = [await visitor.follow("problems") for _ in range(page.MAX_STREAMS)]
+    streams = [await visitor.open_stream("problems") for _ in range(page.MAX_STREAMS)]
     assert {stream.status for stream in streams} == {200}
-    async with await visitor.follow("problems") as refused:
-        assert (await refused.json())["error"]["reason"] == "stream_unavailable"
+    async with await visitor.open_stream("problems") as rejection:
+        assert (await rejection.json())["error"]["reason"] == "stream_unavailable"
     for stream in streams:
         stream.close()
     for _ in range(600):
-        async with await visitor.follow("problems") as again:
-            if again.status == 200:
+        async with await visitor.open_stream("problems") as restarted:
+            if restarted.status == 200:
                 return
         await asyncio.sleep(0.1)
     pytest.fail("closed streams take the place of others")
 
 
-async def test_tables_begin_with_what_is_wrong(visitor: Visitor) -> None:
+async def test_tables_list_problems_first(visitor: DashboardClient) -> None:
     """17.15: the gateway sorts by any column, filters and truncates, since it has all rows."""
     gateway = visitor.gateway
     gateway.all_hosts = hosts = [
@@ -312,29 +312,29 @@ async def test_tables_begin_with_what_is_wrong(visitor: Visitor) -> None:
     counts.count("shop", "shop-2", 500, 0.1)
     gateway.monitor.traffic.add(counts, 0.0)
 
-    async def told(kind: str, query: str = "") -> tuple[list[str], int, int]:
+    async def query_table(kind: str, query: str = "") -> tuple[list[str], int, int]:
         path = f"/api/v3/overview/{kind}?{query}"
-        status, found = await visitor.ask("GET", path, visitor.operator)
+        status, result = await visitor.request("GET", path, visitor.operator)
         assert status == 200
-        return [row[f"{kind[:-1]}_id"] for row in found[kind]], found["found"], found["total"]
+        return [row[f"{kind[:-1]}_id"] for row in result[kind]], result["found"], result["total"]
 
-    assert await told("hosts") == (["bank-1", "shop-3", "shop-1", "shop-2"], 4, 4)
-    assert await told("hosts", "limit=1&sort=-failed") == (["shop-2"], 4, 4)
-    assert await told("hosts", "match=Bank") == (["bank-1"], 1, 4)
-    assert await told("hosts", "app=bank") == (["bank-1"], 1, 1)
+    assert await query_table("hosts") == (["bank-1", "shop-3", "shop-1", "shop-2"], 4, 4)
+    assert await query_table("hosts", "limit=1&sort=-failed") == (["shop-2"], 4, 4)
+    assert await query_table("hosts", "match=Bank") == (["bank-1"], 1, 4)
+    assert await query_table("hosts", "app=bank") == (["bank-1"], 1, 1)
     # Rows without a latency come last in either sort direction.
     for order in ("median_ms", "-median_ms"):
-        assert (await told("hosts", f"sort={order}"))[0][0] == "shop-2"
-    assert await told("apps") == (["bank", "shop"], 2, 2)
-    assert await told("apps", "sort=-healthy") == (["shop", "bank"], 2, 2)
-    assert (await visitor.ask("GET", "/api/v3/overview/apps?sort=x", visitor.operator))[0] == 400
+        assert (await query_table("hosts", f"sort={order}"))[0][0] == "shop-2"
+    assert await query_table("apps") == (["bank", "shop"], 2, 2)
+    assert await query_table("apps", "sort=-healthy") == (["shop", "bank"], 2, 2)
+    assert (await visitor.request("GET", "/api/v3/overview/apps?sort=x", visitor.operator))[0] == 400
     # Ties are ordered by ID in either sort direction.
     for order in ("limit", "-limit"):
-        assert (await told("apps", f"sort={order}"))[0] == ["bank", "shop"]
-    assert (await told("hosts", "limit=3&sort=-failed"))[0] == ["shop-2", "bank-1", "shop-1"]
+        assert (await query_table("apps", f"sort={order}"))[0] == ["bank", "shop"]
+    assert (await query_table("hosts", "limit=3&sort=-failed"))[0] == ["shop-2", "bank-1", "shop-1"]
 
 
-async def test_what_serves_nobody_is_seen_at_once(visitor: Visitor) -> None:
+async def test_unhealthy_hosts_and_apps_are_prominent(visitor: DashboardClient) -> None:
     """17.13, 17.15: a host that fails its checks appears in the overview (Traefik 6166).
 
     Its app is listed first and is not shown as healthy (Traefik 6599). Healthy rows can be hidden
@@ -347,51 +347,51 @@ async def test_what_serves_nobody_is_seen_at_once(visitor: Visitor) -> None:
     host_monitor.apply_changes(records, [], 0.0)
     for now in (1.0, 2.0):
         gateway.monitor.history.update(problems(host_monitor), now)
-    _, found = await visitor.ask("GET", "/api/v3/problems", visitor.operator)
-    assert "1 of 2 hosts in east are unreachable: bank-1" in found["problems"][0]["message"]
-    _, found = await visitor.ask("GET", "/api/v3/overview/apps", visitor.operator)
-    assert [(app["app_id"], app["healthy"]) for app in found["apps"]] == [("bank", 0), ("shop", 1)]
-    _, found = await visitor.ask("GET", "/api/v3/overview/hosts?match=unhealthy", visitor.operator)
-    assert [one["host_id"] for one in found["hosts"]] == ["bank-1"]
+    _, result = await visitor.request("GET", "/api/v3/problems", visitor.operator)
+    assert "1 of 2 hosts in east are unreachable: bank-1" in result["problems"][0]["message"]
+    _, result = await visitor.request("GET", "/api/v3/overview/apps", visitor.operator)
+    assert [(app["app_id"], app["healthy"]) for app in result["apps"]] == [("bank", 0), ("shop", 1)]
+    _, result = await visitor.request("GET", "/api/v3/overview/hosts?match=unhealthy", visitor.operator)
+    assert [row["host_id"] for row in result["hosts"]] == ["bank-1"]
 
 
-async def test_a_change_is_shown_with_what_was_before(visitor: Visitor) -> None:
+async def test_a_change_is_shown_with_the_previous_value(visitor: DashboardClient) -> None:
     """17.15: a change is identified by its request ID, as in the audit log."""
     visitor.gateway.all_hosts = [FakeHost("shop-1")]
     url = f"http://{visitor.address}/api/v3/drain"
     fields = {"Authorization": f"Bearer {visitor.operator}"}
     async with visitor.session.post(url, json={"host": "shop-1"}, headers=fields) as response:
         assert response.status == 200
-    _, listed = await visitor.ask("GET", "/api/v3/changes?match=SHOP", visitor.operator)
+    _, listed = await visitor.request("GET", "/api/v3/changes?match=SHOP", visitor.operator)
     (change,) = listed["changes"]
     assert (change["action"], change["author"], change["gateway"]) == (
         *("drain", "operator"),
         "east/g1",
     )
     path = f"/api/v3/changes/{change['request_id']}"
-    _, full = await visitor.ask("GET", path, visitor.operator)
+    _, full = await visitor.request("GET", path, visitor.operator)
     assert full["changes"][0]["before"] == {"state": "healthy"}
     assert full["changes"][0]["after"] == {"host": "shop-1", "cluster": "east", "drained": True}
-    assert (await visitor.ask("GET", "/api/v3/changes/x", visitor.operator))[0] == 404
-    assert (await visitor.ask("GET", "/api/v3/changes?match=no", visitor.operator))[1]["found"] == 0
+    assert (await visitor.request("GET", "/api/v3/changes/x", visitor.operator))[0] == 404
+    assert (await visitor.request("GET", "/api/v3/changes?match=no", visitor.operator))[1]["found"] == 0
 
 
-async def test_the_page_is_small(visitor: Visitor) -> None:
+async def test_the_dashboard_is_small(visitor: DashboardClient) -> None:
     """17.13: a browser that accepts compression downloads at most 100 KiB."""
     names = [f"/dashboard/{name}" for name in page._FILES if not name.endswith(".html")]
-    fields = [(await visitor.fields(path))[1] for path in ("/", *names)]
-    assert sum(int(each["Content-Length"]) for each in fields) < 100 << 10
+    fields = [(await visitor.get_headers(path))[1] for path in ("/", *names)]
+    assert sum(int(response_headers["Content-Length"]) for response_headers in fields) < 100 << 10
 
 
-def test_files_of_others_are_as_published() -> None:
+def test_vendored_files_match_their_checksums() -> None:
     """17.13: the package records each file's version, license and checksum."""
     folder = Path(page.__file__).parent / "files"
     listed = dict(
         re.findall(r"\| `(\S+)` \| `([0-9a-f]{64})` \|", (folder / "README.md").read_text())
     )
-    found = {
+    result = {
         path.relative_to(folder).as_posix(): hashlib.sha256(path.read_bytes()).hexdigest()
         for path in folder.glob("*/**/*.*")
         if path.suffix != ".md"
     }
-    assert listed == found
+    assert listed == result

@@ -41,14 +41,14 @@ async def run(
         (tmp_path / "service").write_text(issuing.token())
         (tmp_path / "session").write_text(issuing.token("session"))
 
-        async def run(*words: str, token: str = "service") -> tuple[int, str, str]:
-            given = ("--token-file", str(tmp_path / token))
+        async def run(*args: str, token: str = "service") -> tuple[int, str, str]:
+            token_args = ("--token-file", str(tmp_path / token))
             try:
-                code = await asyncio.to_thread(main, (words[0], *given, *words[1:]))
+                code = await asyncio.to_thread(main, (args[0], *token_args, *args[1:]))
             except SystemExit as end:
                 code = int(end.code or 0)
-            said = capsys.readouterr()
-            return code, said.out, said.err
+            captured = capsys.readouterr()
+            return code, captured.out, captured.err
 
         yield run
     await credentials.stop()

@@ -27,7 +27,7 @@ ns1 A 192.0.2.53
 """
 
 
-async def test_a_zone_is_made_filled_shown_and_deleted(run: Run) -> None:
+async def test_a_zone_is_created_edited_shown_and_deleted(run: Run) -> None:
     """12.4: `smartgw zones` reads and writes zones."""
     code, out, _ = await run("zones")
     assert (code, out) == (
@@ -46,14 +46,14 @@ async def test_a_zone_is_made_filled_shown_and_deleted(run: Run) -> None:
         "  + *.example.com. 300 A 192.0.2.1",
         "  + *.example.com. 300 A 192.0.2.2",
     ]
-    wanted = ("zones", "set", "example.com", "a.www", "TXT", '"v=DKIM1; p=x"', "--ttl", "60")
-    code, dry, _ = await run(*wanted, "--dry-run")
+    set_args = ("zones", "set", "example.com", "a.www", "TXT", '"v=DKIM1; p=x"', "--ttl", "60")
+    code, dry, _ = await run(*set_args, "--dry-run")
     assert "example.com. would be at serial" in dry
-    code, out, _ = await run(*wanted)
+    code, out, _ = await run(*set_args)
     assert dry.splitlines()[1:] == out.splitlines()[1:]
     assert "other answers that change:" in out
     assert "  www.example.com. A is no longer answered by *.example.com.\n" in out
-    assert "is unchanged: serial" in (await run(*wanted))[1]
+    assert "is unchanged: serial" in (await run(*set_args))[1]
     code, out, _ = await run("zones", "show", "example.com", "--type", "TXT")
     assert out == 'a.www.example.com.  60  TXT  "v=DKIM1; p=x"\n'
     code, out, _ = await run("zones", "show", "example.com", "--name", "nothing")
@@ -109,8 +109,8 @@ async def test_the_export_of_a_provider_is_imported(run: Run, tmp_path: Path) ->
     path.write_text((PROVIDERS / "cloudflare.txt").read_text())
     code, out, _ = await run("zones", "import", str(path))
     assert (code, out.splitlines()[0]) == (0, "example.org. is at serial 2045960243, 11 records")
-    told = [" ".join(part.split()) for part in out.split("advice: ")]
-    (advice,) = [line for line in told if "DNS provider" in line]
+    advice_lines = [" ".join(part.split()) for part in out.split("advice: ")]
+    (advice,) = [line for line in advice_lines if "DNS provider" in line]
     command = advice.partition("smartgw ")[2].replace("NAME", "ns1.example.net")
     assert (await run(*command.split()))[0] == 0
     code, out, _ = await run("zones", "show", "example.org", "--type", "NS")
@@ -118,7 +118,7 @@ async def test_the_export_of_a_provider_is_imported(run: Run, tmp_path: Path) ->
     assert len(out.splitlines()) == 1
 
 
-async def test_an_export_of_records_alone_is_imported(run: Run, tmp_path: Path) -> None:
+async def test_an_export_with_only_records_is_imported(run: Run, tmp_path: Path) -> None:
     """8.6: the error says what to do first, after which the import succeeds."""
     path = tmp_path / "example.org.txt"
     path.write_text((PROVIDERS / "cloudflare-records.txt").read_text())
@@ -131,7 +131,7 @@ async def test_an_export_of_records_alone_is_imported(run: Run, tmp_path: Path) 
     assert '  + _dmarc.example.org. 300 TXT "v=DMARC1; p=none"' in out.splitlines()
 
 
-async def test_a_text_with_blanks_is_one_string(run: Run) -> None:
+async def test_a_txt_value_with_spaces_is_one_string(run: Run) -> None:
     """8.6: it is not split at spaces, because readers join strings directly (RFC 7208 3.3)."""
     await run("zones", "create", "example.org", "--nameserver", "ns1.example.net.")
     for text in ("v=spf1 include:_spf.example.net ~all", "x" * 300):
@@ -161,7 +161,7 @@ async def test_a_folder_of_zones_is_imported(run: Run, tmp_path: Path) -> None:
     assert out.startswith("x.test. is at serial 1, 2 records\n")
 
 
-async def test_a_file_that_cannot_be_taken_is_named(
+async def test_a_failed_import_names_the_file(
     run: Run, gateway: FakeGateway, tmp_path: Path
 ) -> None:
     """12.4: the error says which file failed and how far the import got."""
@@ -184,7 +184,7 @@ async def test_a_file_that_cannot_be_taken_is_named(
 @pytest.mark.parametrize(
     "gateway", [RateLimitsConfig(service_requests=3, window=1)], ids=["few"], indirect=True
 )
-async def test_an_import_takes_no_more_than_its_service_may(
+async def test_an_import_respects_the_service_rate_limit(
     run: Run, gateway: FakeGateway, tmp_path: Path
 ) -> None:
     """6.2, 12.4: a bulk import waits when it is rate limited and skips no zone."""
@@ -216,7 +216,7 @@ async def test_an_import_takes_no_more_than_its_service_may(
         ("example.com", "$ORIGIN sub\n@ 5 SOA ns. root. 1 2 3 4 5\n", "sub"),
     ],
 )
-def test_which_zone_a_file_is_of(name: str, text: str, zone: str) -> None:
+def test_the_zone_name_is_inferred_from_the_file(name: str, text: str, zone: str) -> None:
     """12.4: the name comes from the leading SOA, then $ORIGIN, then the file name."""
     assert infer_origin(Path(name), text.encode()) == zone
 
@@ -247,7 +247,7 @@ async def test_the_app_wildcard_is_set(run: Run) -> None:
     assert json.loads(out)["zones"][0]["changed"] is False
 
 
-async def test_dig_asks_as_a_session(run: Run) -> None:
+async def test_dig_queries_as_a_session(run: Run) -> None:
     """12.4: `smartgw dig` queries a gateway as a session and shows the remaining quota."""
     await run("zones", "wildcard", "192.0.2.10")
     code, out, _ = await run("dig", "shop.smart-app.test", token="session")
@@ -278,7 +278,7 @@ async def test_dig_asks_as_a_session(run: Run) -> None:
     assert "is not a name" in err
 
 
-async def test_wrong_usage_is_told(run: Run) -> None:
+async def test_usage_errors_are_reported(run: Run) -> None:
     """12.4: the exit code is 1 for a rejection or failure and 2 for a usage error."""
     assert (await run("zones", "set", "example.com"))[0] == 2
     code, _, err = await run("zones", "delete", "example.com", "www")

@@ -45,8 +45,8 @@ async def zones(run: Run) -> Run:
     """
 
     async def zones(line: str, code: int = 0) -> str:
-        found, out, err = await run("zones", *shlex.split(line))
-        assert found == code, out + err
+        exit_code, out, err = await run("zones", *shlex.split(line))
+        assert exit_code == code, out + err
         return " ".join((out + err).split())
 
     for line in ("create z -n ns.z", "create a.z -n ns.z", "set z a NS ns.z."):
@@ -55,26 +55,26 @@ async def zones(run: Run) -> Run:
 
 
 def problems(gateway: FakeGateway) -> dict[str, Any]:
-    return {fault.type.id: fault.facts for fault in gateway.dns.errors()}
+    return {finding.type.id: finding.facts for finding in gateway.dns.errors()}
 
 
-async def test_a_parent_of_ours_needs_nobody(zones: Run, gateway: FakeGateway) -> None:
+async def test_the_ds_is_managed_automatically_in_a_local_parent(zones: Run, gateway: FakeGateway) -> None:
     """8.10: the gateway sets, replaces and removes the DS record at the right times."""
     keys, clock = gateway.dns.keys, [time.time()]
     keys.clock = lambda: clock[0]
 
-    async def reach(state: str | None) -> None:
-        def there() -> bool:
+    async def wait_for_state(state: str | None) -> None:
+        def has_state() -> bool:
             clock[0] += 600
             signing = keys.signing(CHILD)
             return (signing and signing.state) == state
 
-        await until(there)
+        await until(has_state)
 
     assert "next: The gateways set the DS" in await zones("sign a.z")
     assert await zones("show z --type DS") == "no such records"
     await zones("export z -o parent")
-    await reach("anchored")
+    await wait_for_state("anchored")
     assert "is unchanged" in await zones("import parent")
     assert "none is in progress" in await zones("rotate-key a.z --force", 1)
     assert "anchored" in await zones("list")
@@ -82,14 +82,14 @@ async def test_a_parent_of_ours_needs_nobody(zones: Run, gateway: FakeGateway) -
         assert "--graceful" in await zones(line, 1)
     new = json.loads(await zones("rotate-key a.z --json"))["keys"][1]
     assert "has not ended" in await zones("rotate-key a.z", 1)
-    await reach("anchored")
+    await wait_for_state("anchored")
     assert await zones("show z --type DS") == f"a.z. 300 DS {new['ds']}"
     await zones("delete z a DS")
     await until(lambda: not keys.lacks_ds(CHILD))
     assert f"this gateway {new['key_tag']} ok" in await zones("check a.z", 1)
     await zones("unsign a.z --graceful")
     assert "CDS 0 0 0 00" in await zones("export a.z --signed")
-    await reach(None)
+    await wait_for_state(None)
     assert await zones("show z --type DS") == "no such records"
 
 
@@ -105,9 +105,9 @@ async def test_a_registrar_gets_the_ds_in_time(
     assert "z. IN DS" in (await zones("sign z")).partition("Do NOT")[2]
     await zones("sign z --force")
     await until(lambda: getattr(gateway.dns.keys.signing(wire("z.")), "wanted", None))
-    shown = await zones("sign z")
-    assert "at the registrar now" in shown
-    assert "Do NOT" not in shown
+    output = await zones("sign z")
+    assert "at the registrar now" in output
+    assert "Do NOT" not in output
     assert "may still publish" in await zones("unsign z", 1)
 
 
@@ -130,14 +130,14 @@ async def test_no_write_breaks_a_signed_zone(zones: Run) -> None:
     assert await zones("show z --type DS") == "no such records"
 
 
-async def test_a_ds_cannot_be_written_before_its_time(zones: Run) -> None:
+async def test_a_ds_cannot_be_written_too_early(zones: Run) -> None:
     """8.10, 8.11: resolvers that have the child's unsigned answers would reject them."""
     await zones("sign z")
     ds = json.loads(await zones("sign a.z --json"))["keys"][0]["ds"]
     assert "the gateways set it" in await zones(f"set z a DS '{ds}'", 1)
 
 
-async def test_a_version_that_cannot_be_signed_is_not_in_force(zones: Run, gateway: Any) -> None:
+async def test_a_version_that_cannot_be_signed_is_not_applied(zones: Run, gateway: Any) -> None:
     """8.11: the previous version stays active, the status says why, and `--force` recovers."""
     await zones("sign a.z")
     await gateway.dns.release()
@@ -146,15 +146,15 @@ async def test_a_version_that_cannot_be_signed_is_not_in_force(zones: Run, gatew
     assert b"PRIVATE" not in encode(head)
     with pytest.raises(UnreadableRecord):
         decode(key_of(head), encode(head).replace(b'"ending":false', b'"ending":[]'))
-    wrong = replace(head.signing, keys=(replace(head.signing.keys[0], dnskey=bytes(68)),))
-    await gateway.dns.store.put_signing(CHILD, head.signing, wrong)
+    broken_signing = replace(head.signing, keys=(replace(head.signing.keys[0], dnskey=bytes(68)),))
+    await gateway.dns.store.put_signing(CHILD, head.signing, broken_signing)
     assert gateway.dns.zones.version(CHILD).zone.serial == head.serial
     assert "does not belong" in problems(gateway)["zone_rejected"]["why"]
     assert "is not signed" in await zones("unsign a.z --force")
     assert problems(gateway) == {}
 
 
-async def test_an_import_over_a_spoilt_record_keeps_the_keys(zones: Run, gateway: Any) -> None:
+async def test_an_import_over_a_corrupt_record_keeps_the_keys(zones: Run, gateway: Any) -> None:
     """8.10: the parent zone may have a DS record for those keys."""
     await zones("sign a.z")
     await zones("export a.z -o child")
@@ -167,7 +167,7 @@ async def test_an_import_over_a_spoilt_record_keeps_the_keys(zones: Run, gateway
     assert gateway.dns.keys.signing(CHILD).keys[0].dnskey == key.dnskey
 
 
-async def test_a_wrong_clock_takes_no_step(zones: Run, gateway: Any) -> None:
+async def test_a_skewed_clock_pauses_key_management(zones: Run, gateway: Any) -> None:
     """8.9: the status names the clock, and later the signatures that were not renewed."""
     await zones("sign a.z")
     gateway.durable.nats_time = time.time() - DAY
@@ -177,28 +177,28 @@ async def test_a_wrong_clock_takes_no_step(zones: Run, gateway: Any) -> None:
     assert problems(gateway)["signatures_expiring"]["zones"] == "a.z."
 
 
-async def test_keys_follow_the_vault(zones: Run, gateway: Any, tmp_path: Path) -> None:
+async def test_keys_are_reencrypted_when_the_encryption_key_rotates(zones: Run, gateway: Any, tmp_path: Path) -> None:
     """8.9, 9.4: all gateways can decrypt a signing key, even during a rotation."""
 
-    def other(*ids: str) -> list[GatewayReport]:
+    def other_gateways(*ids: str) -> list[GatewayReport]:
         fixed: Any = {"version": "1", "revision": 1, "mode": "live", "leaving": False}
         dns = DnsReport(vault_keys=ids)
         return [GatewayReport(gateway="g", cluster="far", problems=(), dns=dns, **fixed)]
 
-    gateway.dns.hear(other("another"))
+    gateway.dns.receive(other_gateways("another"))
     assert "far/g would be unable to decrypt" in await zones("sign a.z", 1)
-    gateway.dns.hear([])
+    gateway.dns.receive([])
     unsigned = gateway.durable.state
     await zones("sign a.z")
     head = gateway.dns.store.head(CHILD)
     with pytest.raises(ChangeRefused, match="too old"):
-        check_readable(unsigned, {key_of(head): head}, [(other()[0], True)])
+        check_readable(unsigned, {key_of(head): head}, [(other_gateways()[0], True)])
     await gateway.dns.stop()
     settings = with_encryption(tmp_path, "new", "vault")
-    vault: Any = load_encryptor(settings)
+    encryptor: Any = load_encryptor(settings)
     dns: Any = with_zones(settings, gateway.durable)[1]
-    dns.hear(other(vault.second, vault.key_id))
+    dns.receive(other_gateways(encryptor.second, encryptor.key_id))
     assert not dns.keys.needs_reencryption(dns.keys.signing(CHILD))
-    dns.hear(other(vault.key_id, vault.second))
-    await until(lambda: dns.keys.signing(CHILD).keys[0].sealed.startswith(vault.key_id))
+    dns.receive(other_gateways(encryptor.key_id, encryptor.second))
+    await until(lambda: dns.keys.signing(CHILD).keys[0].sealed.startswith(encryptor.key_id))
     await dns.stop()

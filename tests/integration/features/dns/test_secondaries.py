@@ -18,47 +18,47 @@ from smartgw_dns import server
 from smartgw_dns.respond import Responder
 from smartgw_dns.zones.edits import is_higher
 from tests.support.dns.secondaries import secondary_table
-from tests.support.dns.tcp_client import answer, asked, connected, ended, serving
+from tests.support.dns.tcp_client import read_dns_response, framed_query, connected, is_at_eof, serving
 from tests.support.dns.zone_gateways import start
 from tests.support.jetstream_api import back_up, restore_bucket
-from tests.support.servers import PATIENCE, Nats
-from tests.support.state_stores import BUCKET, fill, many, until
+from tests.support.servers import WAIT_TIMEOUT, Nats
+from tests.support.state_stores import BUCKET, fill, generate_apps, until
 
 
-async def test_busy_strangers_do_not_keep_a_secondary_out(
+async def test_busy_clients_do_not_lock_out_a_secondary(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """8.7: otherwise the secondary's zone would expire. Any notation of its address matches."""
-    monkeypatch.setattr(server, "_MIN_IDLE_SECONDS", 2 * PATIENCE)
+    monkeypatch.setattr(server, "_MIN_IDLE_SECONDS", 2 * WAIT_TIMEOUT)
     table = SecondaryConfig.model_validate(secondary_table(tmp_path, "ns2", "[0:0::1]:53"))
     async with (
-        serving("127.0.0.1", "::1", connections=1) as made,
-        connected(made) as (stranger, asking),
+        serving("127.0.0.1", "::1", connections=1) as dns_server,
+        connected(dns_server) as (other_reader, other_writer),
     ):
-        Secondaries(DnsConfig.model_construct(secondary=(table,)), made.responder, None)
-        asking.write(asked())
-        await answer(stranger)
+        Secondaries(DnsConfig.model_construct(secondary=(table,)), dns_server.responder, None)
+        other_writer.write(framed_query())
+        await read_dns_response(other_reader)
         query = dns.message.make_query("a.z.", "A")
-        assert (await dns.asyncquery.tcp(query, "::1", PATIENCE, made.addresses[1][1])).answer
-        assert await ended(stranger)
+        assert (await dns.asyncquery.tcp(query, "::1", WAIT_TIMEOUT, dns_server.addresses[1][1])).answer
+        assert await is_at_eof(other_reader)
 
 
 @contextlib.asynccontextmanager
-async def started_anew(bus: Nats, folder: Path) -> AsyncIterator[Callable[[], int]]:
+async def fresh_gateway(nats_server: Nats, folder: Path) -> AsyncIterator[Callable[[], int]]:
     """Run a gateway without saved state, and yield a function that returns its catalog serial."""
-    (gateway,) = await start(bus, 1)
+    (gateway,) = await start(nats_server, 1)
     table = SecondaryConfig.model_validate(secondary_table(folder, "ns2", catalog="cat.test"))
     settings = DnsConfig.model_construct(secondary=(table,))
-    made = Secondaries(settings, Responder(bytes(16), 0, time.time), gateway.writer)
-    gateway.follow = lambda desired, difference: made.apply_state(
-        desired, changed_zones(difference)
+    catalog_zones = Secondaries(settings, Responder(bytes(16), 0, time.time), gateway.writer)
+    gateway.on_change = lambda state, diff: catalog_zones.apply_state(
+        state, changed_zones(diff)
     )
     try:
-        made.start()
-        await until(lambda: made._serial)
-        yield lambda: next(iter(made.primary._catalogs.values())).serial
+        catalog_zones.start()
+        await until(lambda: catalog_zones._serial)
+        yield lambda: next(iter(catalog_zones.primary._catalogs.values())).serial
     finally:
-        await made.stop()
+        await catalog_zones.stop()
         await gateway.stop()
 
 
@@ -66,15 +66,15 @@ async def test_the_serial_of_a_catalog_rises_after_a_restore(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """8.8: secondaries ignore a lower serial. The clock raises it if no gateway saw the restore."""
-    async with Nats(jetstream=True) as bus, await nats.connect(bus.url) as client:
-        async with started_anew(bus, tmp_path) as serial:
+    async with Nats(jetstream=True) as nats_server, await nats.connect(nats_server.url) as client:
+        async with fresh_gateway(nats_server, tmp_path) as serial:
             backup, known = await back_up(client, BUCKET), serial() + 200
-            await fill(client, many(200))
+            await fill(client, generate_apps(200))
             await until(lambda: serial() == known)
             await restore_bucket(client, BUCKET, backup)
             await until(lambda: is_higher(serial(), known))
             known = serial()
         await restore_bucket(client, BUCKET, backup)
         monkeypatch.setattr(secondaries, "_EPOCH", secondaries._EPOCH - 3_600)  # an hour later
-        async with started_anew(bus, tmp_path) as serial:
+        async with fresh_gateway(nats_server, tmp_path) as serial:
             await until(lambda: is_higher(serial(), known))

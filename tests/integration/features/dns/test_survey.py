@@ -21,10 +21,10 @@ open NS ns.elsewhere.
 """
 
 
-async def test_each_server_of_the_parent_is_asked() -> None:
+async def test_each_server_of_the_parent_is_queried() -> None:
     """8.10: a DS of any digest type counts, and a server without an address is inconclusive."""
 
-    async def nobody(*_: object) -> Answers:
+    async def no_resolver(*_: object) -> Answers:
         return {}
 
     async with Knot({"test.": PARENT, "lame.": f"{APEX}@ NS gone.test.\n"}) as knot:
@@ -32,12 +32,12 @@ async def test_each_server_of_the_parent_is_asked() -> None:
         async def view(name: str) -> ParentView:
             catalog, resolvers = Catalog.of([zone("", name)]), [(knot.address, knot.port)]
             authority = NameServerClient(lambda: catalog, resolvers, lambda _: None, port=knot.port)
-            answers = await ZoneSurvey(lambda: catalog, authority, nobody).parent(wire(name))
+            answers = await ZoneSurvey(lambda: catalog, authority, no_resolver).parent(wire(name))
             return parent_view(wire(name), [KEY], answers)
 
-        without = {"ns.test": frozenset[bytes]()}
+        no_ds = {"ns.test": frozenset[bytes]()}
         assert await view("ours.co.test.") == ParentView({"ns.test": frozenset({KEY})}, 900)
-        assert await view("other.test.") == ParentView(without, 900, foreign=True)
-        assert await view("open.test.") == await view("missing.test.") == ParentView(without)
-        assert await view("a.lame.") == ParentView({**without, "gone.test": None})
+        assert await view("other.test.") == ParentView(no_ds, 900, foreign=True)
+        assert await view("open.test.") == await view("missing.test.") == ParentView(no_ds)
+        assert await view("a.lame.") == ParentView({**no_ds, "gone.test": None})
         assert not (await view("a.unknown.")).complete

@@ -23,7 +23,7 @@ from tests.e2e.drills.domain_lives import GONE, Table
 from tests.support.api import issuer as issuing
 from tests.support.api.fakes import SETTINGS, FakeGateway, make_fake_api
 from tests.support.api.server import serving
-from tests.support.domains.stores import FollowedStore
+from tests.support.domains.stores import WatchedStore
 
 DOMAIN = "shop.example.com"
 PATH = f"/api/v3/apps/shop/domains/{DOMAIN}"
@@ -34,7 +34,7 @@ class Caller:
     """Calls, in any role, a gateway that lets sessions claim domains."""
 
     def __init__(
-        self, session: ClientSession, address: str, dns: Table, store: FollowedStore
+        self, session: ClientSession, address: str, dns: Table, store: WatchedStore
     ) -> None:
         self.dns = dns
         self.store = store
@@ -52,7 +52,7 @@ class Caller:
 
 @pytest.fixture
 async def call(tmp_path: Path) -> AsyncIterator[Caller]:
-    store, dns = FollowedStore(), Table()
+    store, dns = WatchedStore(), Table()
     watcher = DomainWatcher(store, cast(ProofProber, dns), "east", "g1", lambda: 1)
     store.watchers = [watcher]
     await store.write(register(app_id="shop"))
@@ -69,10 +69,10 @@ async def call(tmp_path: Path) -> AsyncIterator[Caller]:
     await watcher.stop()
 
 
-async def test_a_session_asks_and_looks_and_a_service_maps(call: Caller) -> None:
+async def test_a_session_can_claim_and_read_but_only_a_service_can_map(call: Caller) -> None:
     """7.1: sessions may be allowed to claim and check domains, but never to map them."""
-    status, refused = await call("session", "PUT", body={})
-    assert (status, refused["error"]["reason"]) == (403, "not_allowed")
+    status, rejection = await call("session", "PUT", body={})
+    assert (status, rejection["error"]["reason"]) == (403, "not_allowed")
     status, claim = await call("session", "PUT", body=RESERVED)
     assert (status, claim["state"], claim["mapped"]) == (201, "pending", False)
     call.dns.tokens[DOMAIN].add(claim["expected"][1]["value"].partition("=")[2])
@@ -91,19 +91,19 @@ async def test_a_hint_names_the_cluster_that_misses_the_record(call: Caller) -> 
     claim = get_claim(call.store.state, DOMAIN, "shop")
     assert claim is not None
     call.dns.tokens[DOMAIN].add(claim.token)
-    looks = {
-        name: ClusterCheck(time.time(), DomainProof.TXT, seen)
-        for name, seen in (("east", PROVEN), ("west", GONE))
+    checks = {
+        name: ClusterCheck(time.time(), DomainProof.TXT, observation)
+        for name, observation in (("east", PROVEN), ("west", GONE))
     }
-    await call.store.write(replace(claim, looks=tuple(looks.items())))
-    _, told = await call("session", "GET")
-    assert told["state"] == "pending"
-    assert told["hint"].startswith(
+    await call.store.write(replace(claim, looks=tuple(checks.items())))
+    _, domain_status = await call("session", "GET")
+    assert domain_status["state"] == "pending"
+    assert domain_status["hint"].startswith(
         "verified by east, but not yet by west: no record was found yet: set "
     )
 
 
-async def test_the_command_checks_again_what_was_mended_at_once(
+async def test_the_check_command_waits_for_a_fresh_result(
     call: Caller, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """12.4: when run too soon, the command waits instead of repeating the previous error."""
@@ -119,7 +119,7 @@ async def test_the_command_checks_again_what_was_mended_at_once(
     assert f"{DOMAIN} is served by shop" in capsys.readouterr().out
 
 
-async def test_sessions_fill_no_app_with_claims(
+async def test_claims_by_sessions_are_limited_per_app(
     call: Caller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """7.1: an existing claim can still be repeated at the limit."""

@@ -5,8 +5,8 @@ import pytest
 from tests.e2e.drills import domain_days, domain_lives
 
 
-@pytest.mark.usefixtures("steady_bus")
-async def test_each_name_has_one_holder() -> None:
+@pytest.mark.usefixtures("long_nats_timeouts")
+async def test_each_domain_has_one_owner() -> None:
     """7.4, 7.8: the loser of a race gets 409, and a new owner is served after one check.
 
     A leftover record proves nothing for a later app that reuses the ID.

@@ -29,12 +29,12 @@ class Site:
 
     def __init__(self) -> None:
         self.answer: Answer = lambda request: web.Response(text=file_content(TOKEN, "shop"))
-        self.asked: list[web.Request] = []
+        self.requests: list[web.Request] = []
         self.port = 0
 
     async def start(self) -> web.AppRunner:
         async def answer(request: web.Request) -> web.StreamResponse:
-            self.asked.append(request)
+            self.requests.append(request)
             return self.answer(request)
 
         application = web.Application()
@@ -47,7 +47,7 @@ class Site:
         return runner
 
     async def fetch(
-        self, *addresses: str, judge: Callable[[str], str | None] = LOOPBACK
+        self, *addresses: str, validate_address: Callable[[str], str | None] = LOOPBACK
     ) -> ProofFinding:
         """Fetch the file of a domain that resolves to `addresses` (by default, this site)."""
 
@@ -55,23 +55,23 @@ class Site:
             assert name == "shop.example.com"
             return addresses or ("127.0.0.1",)
 
-        look = proof_file("shop.example.com", TOKEN, "shop")
-        look.url = f"http://shop.example.com:{self.port}{PROOF_PATH_PREFIX}{TOKEN}"
-        return await prober.fetch(look, resolve, judge)
+        expected_file = proof_file("shop.example.com", TOKEN, "shop")
+        expected_file.url = f"http://shop.example.com:{self.port}{PROOF_PATH_PREFIX}{TOKEN}"
+        return await prober.fetch(expected_file, resolve, validate_address)
 
 
 @pytest.fixture
 async def site() -> AsyncIterator[Site]:
-    made = Site()
-    runner = await made.start()
-    yield made
+    web_site = Site()
+    runner = await web_site.start()
+    yield web_site
     await runner.cleanup()
 
 
 async def test_the_file_proves_the_domain(site: Site) -> None:
     """7.2: the file is fetched without cookies or content encoding."""
     assert await site.fetch() == PROVEN
-    (request,) = site.asked
+    (request,) = site.requests
     assert request.path == f"{PROOF_PATH_PREFIX}{TOKEN}"
     assert request.headers["Accept-Encoding"] == "identity"
     assert "Cookie" not in request.headers
@@ -81,11 +81,11 @@ async def test_the_file_proves_the_domain(site: Site) -> None:
     "address",
     ["127.0.0.1", "10.0.0.5", "169.254.169.254", "100.100.100.200", "::1", "::ffff:127.0.0.1"],
 )
-async def test_an_address_inside_is_never_dialed(site: Site, address: str) -> None:
+async def test_a_private_address_is_never_dialed(site: Site, address: str) -> None:
     """7.2: the address is validated at dial time, whatever the name resolved to earlier."""
-    finding = await site.fetch(address, judge=check_public_ip)
+    finding = await site.fetch(address, validate_address=check_public_ip)
     assert (finding.reason, finding.seen) == (ProofFailure.ADDRESS_REFUSED, address)
-    assert site.asked == []
+    assert site.requests == []
 
 
 @pytest.mark.parametrize(
@@ -95,15 +95,15 @@ async def test_an_address_inside_is_never_dialed(site: Site, address: str) -> No
         *("https://shop.example.com:8443/", "http://other.example.com/"),
     ],
 )
-async def test_a_redirect_leads_nowhere_else(site: Site, location: str) -> None:
+async def test_cross_origin_redirects_are_not_followed(site: Site, location: str) -> None:
     """7.2: a redirect may not change the host, port or protocol."""
     site.answer = lambda request: web.Response(status=302, headers={"Location": location})
     finding = await site.fetch()
     assert (finding.reason, finding.seen) == (ProofFailure.HTTP_ANSWER, f"redirect to {location}")
-    assert len(site.asked) == 1
+    assert len(site.requests) == 1
 
 
-async def test_each_dial_has_its_own_judgement(site: Site) -> None:
+async def test_each_dial_is_validated_separately(site: Site) -> None:
     """7.2: a name that resolves to a private address after a redirect is not dialed."""
     site.answer = lambda request: web.Response(
         status=302, headers={"Location": "http://shop.example.com/"}
@@ -113,37 +113,37 @@ async def test_each_dial_has_its_own_judgement(site: Site) -> None:
     async def resolve(name: str) -> tuple[str, ...]:
         return next(answers)
 
-    look = proof_file("shop.example.com", TOKEN, "shop")
-    look.url = f"http://shop.example.com:{site.port}{PROOF_PATH_PREFIX}{TOKEN}"
-    finding = await prober.fetch(look, resolve, LOOPBACK)
+    expected_file = proof_file("shop.example.com", TOKEN, "shop")
+    expected_file.url = f"http://shop.example.com:{site.port}{PROOF_PATH_PREFIX}{TOKEN}"
+    finding = await prober.fetch(expected_file, resolve, LOOPBACK)
     assert (finding.reason, finding.seen) == (ProofFailure.ADDRESS_REFUSED, "10.0.0.5")
 
 
-async def test_a_large_or_packed_answer_is_no_proof(site: Site) -> None:
+async def test_a_large_or_compressed_response_is_not_a_proof(site: Site) -> None:
     """7.2: the limit is 1 KiB, and nothing is decompressed."""
     site.answer = lambda request: web.Response(body=b"x" * 10_000_000)
     assert (await site.fetch()).reason is ProofFailure.HTTP_ANSWER
-    packed = gzip.compress(file_content(TOKEN, "shop").encode())
-    site.answer = lambda request: web.Response(body=packed, headers={"Content-Encoding": "gzip"})
+    compressed = gzip.compress(file_content(TOKEN, "shop").encode())
+    site.answer = lambda request: web.Response(body=compressed, headers={"Content-Encoding": "gzip"})
     assert (await site.fetch()).reason is ProofFailure.HTTP_ANSWER
 
 
-async def test_a_page_that_echoes_the_path_is_no_proof(site: Site) -> None:
+async def test_a_page_that_echoes_the_path_is_not_a_proof(site: Site) -> None:
     """7.2: the entire body must match the expected content, which depends on the app ID."""
     site.answer = lambda request: web.Response(text=f"not found: {request.path}")
     assert (await site.fetch()).reason is ProofFailure.HTTP_ANSWER
 
 
-async def test_nobody_there(site: Site) -> None:
+async def test_an_unreachable_site_is_reported(site: Site) -> None:
     """7.7: a server that is down and a name without addresses have different reasons."""
     site.answer = lambda request: web.Response(status=503)
     assert (await site.fetch()).reason is ProofFailure.HTTP_UNREACHABLE
 
-    async def nowhere(name: str) -> tuple[str, ...]:
+    async def resolve_to_nothing(name: str) -> tuple[str, ...]:
         return ()
 
-    look = proof_file("shop.example.com", TOKEN, "shop")
-    finding = await prober.fetch(look, nowhere, LOOPBACK)
+    expected_file = proof_file("shop.example.com", TOKEN, "shop")
+    finding = await prober.fetch(expected_file, resolve_to_nothing, LOOPBACK)
     assert (finding.reason, finding.seen) == (
         ProofFailure.HTTP_UNREACHABLE,
         "the name has no address",

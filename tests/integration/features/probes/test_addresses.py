@@ -10,31 +10,31 @@ import pytest
 from smartgw.features.probes.addresses import resolve_addresses
 from smartgw.features.probes.findings import ProbeTicket, probe_result
 from smartgw_hosts.resolver import CachingResolver
-from tests.support.dns.resolvers import Resolver, address, missing
+from tests.support.dns.resolvers import Resolver, respond_with_address, respond_nxdomain
 
 NAME = "shop.example.com"
 
 
 @pytest.fixture(autouse=True)
-def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+def long_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("smartgw_dns.authority.QUERY_TIMEOUT", 50.0)
 
 
-def refusing(query: dns.message.Message) -> dns.message.Message:
+def refuse_query(query: dns.message.Message) -> dns.message.Message:
     answer = dns.message.make_response(query)
     answer.set_rcode(dns.rcode.REFUSED)
     return answer
 
 
 async def test_the_configured_resolvers_are_used() -> None:
-    for answering, expected in (
-        (address, ({"198.51.100.7"}, "")),
-        (missing, (set(), "")),
-        (refusing, (set(), "domains.resolvers: REFUSED")),
+    for respond, expected in (
+        (respond_with_address, ({"198.51.100.7"}, "")),
+        (respond_nxdomain, (set(), "")),
+        (refuse_query, (set(), "domains.resolvers: REFUSED")),
     ):
-        with closing(Resolver(answering)) as resolver:
-            found, error = await resolve_addresses(NAME, [resolver.address], CachingResolver())
-        assert (set(found), error) == expected
+        with closing(Resolver(respond)) as resolver:
+            addresses, error = await resolve_addresses(NAME, [resolver.address], CachingResolver())
+        assert (set(addresses), error) == expected
 
 
 @pytest.mark.parametrize(
@@ -46,4 +46,4 @@ async def test_errors_of_the_system_resolver(code: int, finding: str) -> None:
 
     _, error = await resolve_addresses(NAME, (), CachingResolver(lookup=lookup))
     result = probe_result(ProbeTicket(NAME, "nonce", 1, None, False, 80), (), error)
-    assert [one["finding"] for one in result["findings"]] == [finding]
+    assert [item["finding"] for item in result["findings"]] == [finding]

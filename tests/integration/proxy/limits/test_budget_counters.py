@@ -13,8 +13,8 @@ from smartgw.proxy.limits.budgets import Budget, Charged, ChargeOutcome, Unavail
 from smartgw.proxy.limits.filter import Meter
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
-from tests.support.servers import PATIENCE, Valkey
-from tests.support.shared_counters import Asker, asking, at
+from tests.support.servers import WAIT_TIMEOUT, Valkey
+from tests.support.shared_counters import CountersClient, counters_client, direct_endpoints
 from tests.support.state_stores import until
 
 DAY = 100_000
@@ -27,13 +27,13 @@ def server() -> Iterator[Valkey]:
 
 
 @contextlib.asynccontextmanager
-async def metering(server: Valkey, timeout: float) -> AsyncIterator[tuple[Meter, Asker]]:
-    async with asking(at(server), budget=0.05) as asker:
-        meter = Meter(Table(Span.of(60), 1_000), asker.counters)
-        meter.store = asker.shared
-        meter.app_store = BudgetCounters(asker.shared, timeout)
+async def metering(server: Valkey, timeout: float) -> AsyncIterator[tuple[Meter, CountersClient]]:
+    async with counters_client(direct_endpoints(server), timeout=0.05) as client:
+        meter = Meter(Table(Span.of(60), 1_000), client.counters)
+        meter.store = client.shared
+        meter.app_store = BudgetCounters(client.shared, timeout)
         try:
-            yield meter, asker
+            yield meter, client
         finally:
             await meter.app_store.stop()
 
@@ -47,20 +47,20 @@ async def charge(meter: Meter, units: int) -> ChargeOutcome:
 
 
 async def until_used(meter: Meter, units: int) -> None:
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(WAIT_TIMEOUT):
         while True:
-            found = await charge(meter, 0)
-            if isinstance(found, Charged) and found.left[0].remaining == DAY - units:
+            outcome = await charge(meter, 0)
+            if isinstance(outcome, Charged) and outcome.left[0].remaining == DAY - units:
                 return
             await asyncio.sleep(0.01)
 
 
 async def test_a_charge_outlasts_the_timeout_of_rate_limits(server: Valkey) -> None:
-    async with metering(server, PATIENCE) as (meter, asker):
+    async with metering(server, WAIT_TIMEOUT) as (meter, client):
         server.freeze()
         before = asyncio.create_task(charge(meter, 100))
-        asker.ask("caller")
-        await until(lambda: not asker.up)
+        client.submit("caller")
+        await until(lambda: not client.up)
         after = asyncio.create_task(charge(meter, 20))
         await asyncio.sleep(0)
         server.thaw()
@@ -86,10 +86,10 @@ async def test_a_charge_that_timed_out_is_refunded(server: Valkey) -> None:
 
 
 async def test_a_call_does_not_wait_for_a_redis_that_is_down(server: Valkey) -> None:
-    async with metering(server, 10 * PATIENCE) as (meter, asker):
+    async with metering(server, 10 * WAIT_TIMEOUT) as (meter, client):
         await until_used(meter, 0)
         server.kill()
-        await until(lambda: not asker.up)
+        await until(lambda: not client.up)
         await until(lambda: meter.begin(budgets(0), lambda *_: None, None) is not None)
         server.start()
         await until_used(meter, 0)

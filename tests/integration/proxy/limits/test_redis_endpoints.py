@@ -20,7 +20,7 @@ from smartgw.proxy.limits.redis_connection import StoreError
 from smartgw.proxy.limits.redis_discovery import RedisAddress, RedisTarget
 from tests.support.paths import REPO
 from tests.support.servers import Valkey, free_port
-from tests.support.shared_counters import asking
+from tests.support.shared_counters import counters_client
 from tests.support.state_stores import until
 from tests.support.tcp_servers import listening, stop_listening
 
@@ -44,7 +44,7 @@ class Sentinel(Valkey):
         return [self.binary, str(self.conf), "--sentinel"]
 
 
-class Member(Valkey):
+class ClusterNode(Valkey):
     """A Redis Cluster node."""
 
     def __init__(self) -> None:
@@ -68,57 +68,57 @@ async def test_sentinels_name_the_primary_and_its_successor() -> None:
         await until(lambda: "slave0" in primary.request("INFO", "replication"))
         with Sentinel(primary) as sentinel:
             addresses = (RedisAddress("127.0.0.1", 1), RedisAddress("127.0.0.1", sentinel.port))
-            places = RedisTarget("sentinel", addresses, primary="counters", password=None)
-            async with asking(places) as asker:
-                asker.ask("app x 1")
-                assert (await asker.answers(1))[0][0] == 0
+            endpoints = RedisTarget("sentinel", addresses, primary="counters", password=None)
+            async with counters_client(endpoints) as client:
+                client.submit("app x 1")
+                assert (await client.take_verdicts(1))[0][0] == 0
                 assert "app x 1" in primary.request("KEYS", "*")
                 await until(
                     lambda: str(replica.port) in sentinel.request("SENTINEL REPLICAS counters")
                 )
                 primary.kill()
-                await until(lambda: not asker.up)
-                await until(lambda: asker.up)
-                asker.ask("app x 2")
-                assert (await asker.answers(1))[0][0] == 0
+                await until(lambda: not client.up)
+                await until(lambda: client.up)
+                client.submit("app x 2")
+                assert (await client.take_verdicts(1))[0][0] == 0
                 assert "app x 2" in replica.request("KEYS", "*")
 
 
 async def test_a_name_that_no_sentinel_knows() -> None:
     """6.6: the error says that no Sentinel knows the primary."""
     with Valkey() as primary, Sentinel(primary) as sentinel:
-        places = RedisTarget(
+        endpoints = RedisTarget(
             "sentinel", (RedisAddress("127.0.0.1", sentinel.port),), primary="other"
         )
         with pytest.raises(StoreError) as raised:
-            await redis_discovery.connect(places, "c1")
+            await redis_discovery.connect(endpoints, "c1")
         assert raised.value.fault is StoreFault.REFUSED
 
 
-async def test_a_redis_cluster_is_asked_where_our_slot_is() -> None:
+async def test_the_cluster_node_that_owns_the_slot_is_used() -> None:
     """6.6: all counters share one hash tag, and the client follows the slot when it moves."""
-    with Member() as one, Member() as other:
-        one.request("CLUSTER", "MEET", "127.0.0.1", str(other.port), other.options[-1])
-        one.request("CLUSTER", "ADDSLOTSRANGE", "0", "8191")
-        other.request("CLUSTER", "ADDSLOTSRANGE", "8192", "16383")
-        for member in (one, other):
-            await until(lambda m=member: "cluster_state:ok" in m.ask("CLUSTER", "INFO"))  # type: ignore[misc]
-        owner, rest = (one, other) if SLOT < 8192 else (other, one)
-        places = RedisTarget("cluster", (RedisAddress("127.0.0.1", rest.port),))
-        async with asking(places) as asker:
-            asker.ask("app x 1")
-            assert (await asker.answers(1))[0][0] == 0
+    with ClusterNode() as first_node, ClusterNode() as second_node:
+        first_node.request("CLUSTER", "MEET", "127.0.0.1", str(second_node.port), second_node.options[-1])
+        first_node.request("CLUSTER", "ADDSLOTSRANGE", "0", "8191")
+        second_node.request("CLUSTER", "ADDSLOTSRANGE", "8192", "16383")
+        for node in (first_node, second_node):
+            await until(lambda m=node: "cluster_state:ok" in m.ask("CLUSTER", "INFO"))  # type: ignore[misc]
+        owner, rest = (first_node, second_node) if SLOT < 8192 else (second_node, first_node)
+        endpoints = RedisTarget("cluster", (RedisAddress("127.0.0.1", rest.port),))
+        async with counters_client(endpoints) as client:
+            client.submit("app x 1")
+            assert (await client.take_verdicts(1))[0][0] == 0
             assert int(owner.request("CLUSTER", "COUNTKEYSINSLOT", str(SLOT))[1:]) > 0
             # The slot moves, as an operator would move it.
             owner.request("FLUSHALL")
             rest.request("CLUSTER", "SETSLOT", str(SLOT), "NODE", rest.id)
             owner.request("CLUSTER", "SETSLOT", str(SLOT), "NODE", rest.id)
-            asker.ask("app x 1")
-            await asker.answers(1)
-            assert asker.shared.breaker.fault is StoreFault.MOVED
-            await until(lambda: asker.up)
-            asker.ask("app x 1")
-            assert (await asker.answers(1))[0][0] == 0
+            client.submit("app x 1")
+            await client.take_verdicts(1)
+            assert client.shared.breaker.fault is StoreFault.MOVED
+            await until(lambda: client.up)
+            client.submit("app x 1")
+            assert (await client.take_verdicts(1))[0][0] == 0
             assert int(rest.request("CLUSTER", "COUNTKEYSINSLOT", str(SLOT))[1:]) > 0
 
 
@@ -127,7 +127,7 @@ def certificate(folder: Path) -> tuple[Path, Path]:
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "store")])
     now = datetime.datetime.now(datetime.UTC)
-    made = (
+    cert = (
         x509.CertificateBuilder()
         .subject_name(name)
         .issuer_name(name)
@@ -140,7 +140,7 @@ def certificate(folder: Path) -> tuple[Path, Path]:
         .sign(key, hashes.SHA256())
     )
     public, private = folder / "store.pem", folder / "store.key"
-    public.write_bytes(made.public_bytes(serialization.Encoding.PEM))
+    public.write_bytes(cert.public_bytes(serialization.Encoding.PEM))
     private.write_bytes(
         key.private_bytes(
             serialization.Encoding.PEM,
@@ -151,13 +151,13 @@ def certificate(folder: Path) -> tuple[Path, Path]:
     return public, private
 
 
-class TlsEnd(asyncio.Protocol):
+class TlsTerminator(asyncio.Protocol):
     """Terminates TLS in front of a server that was built without TLS support."""
 
     def __init__(self, port: int) -> None:
         self._port = port
-        self._early = b""
-        self._to: asyncio.Transport | None = None
+        self._buffered = b""
+        self._backend: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._client = transport
@@ -165,23 +165,23 @@ class TlsEnd(asyncio.Protocol):
 
     async def _join(self) -> None:
         loop = asyncio.get_running_loop()
-        self._to, _ = await loop.create_connection(
-            lambda: _Back(self._client), "127.0.0.1", self._port
+        self._backend, _ = await loop.create_connection(
+            lambda: _ReturnPath(self._client), "127.0.0.1", self._port
         )
-        self._to.write(self._early)
+        self._backend.write(self._buffered)
 
     def data_received(self, data: bytes) -> None:
-        if self._to is None:
-            self._early += data
+        if self._backend is None:
+            self._buffered += data
         else:
-            self._to.write(data)
+            self._backend.write(data)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if self._to is not None:
-            self._to.close()
+        if self._backend is not None:
+            self._backend.close()
 
 
-class _Back(asyncio.Protocol):
+class _ReturnPath(asyncio.Protocol):
     def __init__(self, client: asyncio.BaseTransport) -> None:
         self._client = client
 
@@ -189,24 +189,24 @@ class _Back(asyncio.Protocol):
         self._client.write(data)  # type: ignore[attr-defined]
 
 
-async def test_tls_with_an_authority_of_its_own(tmp_path: Path) -> None:
+async def test_tls_with_a_private_ca(tmp_path: Path) -> None:
     """6.6: valkeys:// uses TLS, and a server that fails hostname verification is not used."""
     public, private = certificate(tmp_path)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(public, private)
     with Valkey() as server:
-        end = await asyncio.get_running_loop().create_server(
-            lambda: TlsEnd(server.port), "127.0.0.1", 0, ssl=context
+        tls_server = await asyncio.get_running_loop().create_server(
+            lambda: TlsTerminator(server.port), "127.0.0.1", 0, ssl=context
         )
-        port = end.sockets[0].getsockname()[1]
-        trusting = ssl.create_default_context(cafile=public)
-        async with asking(
-            RedisTarget("standalone", (RedisAddress("localhost", port),), tls=trusting)
-        ) as asker:
-            asker.ask("app x 1")
-            assert (await asker.answers(1))[0][0] == 0
+        port = tls_server.sockets[0].getsockname()[1]
+        client_context = ssl.create_default_context(cafile=public)
+        async with counters_client(
+            RedisTarget("standalone", (RedisAddress("localhost", port),), tls=client_context)
+        ) as client:
+            client.submit("app x 1")
+            assert (await client.take_verdicts(1))[0][0] == 0
         for host, tls in (
-            ("127.0.0.1", trusting),
+            ("127.0.0.1", client_context),
             ("localhost", ssl.create_default_context()),
         ):
             with pytest.raises(StoreError) as raised:
@@ -214,7 +214,7 @@ async def test_tls_with_an_authority_of_its_own(tmp_path: Path) -> None:
                     RedisTarget("standalone", (RedisAddress(host, port),), tls=tls), "c1"
                 )
             assert raised.value.fault is StoreFault.TLS
-        await stop_listening(end)
+        await stop_listening(tls_server)
         await asyncio.sleep(0.05)
 
 
@@ -222,43 +222,43 @@ async def test_a_unix_socket_and_a_database(tmp_path: Path) -> None:
     """6.6: a local server needs no port, and the configured database is selected."""
     path = tmp_path / "v.sock"
     with Valkey("--unixsocket", str(path)) as server:
-        places = RedisTarget("standalone", (RedisAddress(path=str(path)),), database=3)
-        async with asking(places) as asker:
-            asker.ask("app x 1")
-            assert (await asker.answers(1))[0][0] == 0
+        endpoints = RedisTarget("standalone", (RedisAddress(path=str(path)),), database=3)
+        async with counters_client(endpoints) as client:
+            client.submit("app x 1")
+            assert (await client.take_verdicts(1))[0][0] == 0
         assert "db3" in server.request("INFO", "keyspace")
 
 
-async def test_the_example_of_a_configuration_is_enough() -> None:
+async def test_the_example_configuration_works() -> None:
     """Operations: infra/valkey/valkey.conf admits only the gateway."""
     text = (REPO / "infra/valkey/valkey.conf").read_text()
     digest = hashlib.sha256(b"secret").hexdigest()
     with Valkey(config=text.replace("#" + "0" * 64, f"#{digest}")) as server:
         address = RedisAddress("127.0.0.1", server.port)
-        places = RedisTarget("standalone", (address,), username="smartgw", password="secret")
-        async with asking(places) as asker:
-            asker.ask("app x 1")
-            assert (await asker.answers(1))[0] == (0, [1, 60_000_000])
+        endpoints = RedisTarget("standalone", (address,), username="smartgw", password="secret")
+        async with counters_client(endpoints) as client:
+            client.submit("app x 1")
+            assert (await client.take_verdicts(1))[0] == (0, [1, 60_000_000])
         assert server.request("GET", "x").startswith("-NOAUTH")
 
 
 @pytest.mark.parametrize(
     "answer", [b"*0\r\n", b":1\r\n", b"*2\r\n$1\r\n\xff\r\n$1\r\nx\r\n", b"*1\r\n*1\r\n:0\r\n"]
 )
-async def test_what_is_no_address(answer: bytes) -> None:
+async def test_an_invalid_address_reply_is_an_error(answer: bytes) -> None:
     """6.6: a malformed reply from a Sentinel or cluster node causes an error, not a crash."""
 
-    async def say(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1000)
         writer.write(answer)
         await writer.drain()
         writer.close()
 
-    async with listening(say) as port:
+    async with listening(respond) as port:
         address = RedisAddress("127.0.0.1", port)
-        for places in (
+        for endpoints in (
             RedisTarget("sentinel", (address,), primary="counters"),
             RedisTarget("cluster", (address,)),
         ):
             with pytest.raises(StoreError):
-                await redis_discovery.connect(places, "c1")
+                await redis_discovery.connect(endpoints, "c1")

@@ -15,7 +15,7 @@ from smartgw.proxy.limits.redis_discovery import RedisAddress, RedisTarget
 from smartgw.proxy.limits.shared_counters import CHECK_FAILED
 from tests.support.relays import Relay
 from tests.support.servers import Valkey, free_port
-from tests.support.shared_counters import MINUTE, asking, at, through
+from tests.support.shared_counters import MINUTE, counters_client, direct_endpoints, relayed_endpoints
 from tests.support.state_stores import until
 
 
@@ -24,67 +24,67 @@ async def test_600_are_admitted_and_no_more() -> None:
     own window.
     """
     with Valkey() as server:
-        async with asking(at(server)) as asker:
+        async with counters_client(direct_endpoints(server)) as client:
             for _ in range(601):
-                assert asker.ask("app x 192.0.2.1")
-            assert asker.ask("app x 192.0.2.2")
-            *admitted, refused, other = await asker.answers(602)
+                assert client.submit("app x 192.0.2.1")
+            assert client.submit("app x 192.0.2.2")
+            *admitted, rejected, other = await client.take_verdicts(602)
             assert [used for _, (used, _) in admitted] == list(range(1, 601))
-            assert 59_000_000 < refused[0] <= MINUTE
+            assert 59_000_000 < rejected[0] <= MINUTE
             assert other == (0, [1, MINUTE])
 
 
-async def test_checks_of_one_turn_travel_together() -> None:
+async def test_checks_are_batched_per_loop_iteration() -> None:
     """6.6: all checks from one loop iteration share one round trip."""
     with Valkey() as server:
-        async with asking(at(server)) as asker:
+        async with counters_client(direct_endpoints(server)) as client:
             for number in range(200):
-                asker.ask(f"app x {number}")
-            await asker.answers(200)
-            assert asker.counters.redis_checks == 200
-            assert asker.counters.redis_round_trips == 1
+                client.submit(f"app x {number}")
+            await client.take_verdicts(200)
+            assert client.counters.redis_checks == 200
+            assert client.counters.redis_round_trips == 1
 
 
 async def test_50_callers_of_one_key_over_3_processes() -> None:
     """R13: 50 concurrent callers on 3 connections get exactly 600 admissions in 20 of 20 runs."""
     with Valkey() as server:
-        async with asking(at(server)) as a, asking(at(server)) as b, asking(at(server)) as c:
+        async with counters_client(direct_endpoints(server)) as a, counters_client(direct_endpoints(server)) as b, counters_client(direct_endpoints(server)) as c:
             for number in range(20):
                 for _ in range(50):
-                    for asker in (a, b, c):
+                    for client in (a, b, c):
                         for _ in range(5):
-                            assert asker.ask(f"app x {number}")
+                            assert client.submit(f"app x {number}")
                     await asyncio.sleep(0)
-                verdicts = [v for asker in (a, b, c) for v in await asker.answers(250)]
+                verdicts = [v for client in (a, b, c) for v in await client.take_verdicts(250)]
                 assert sum(wait == 0 for wait, _ in verdicts) == 600
 
 
-async def test_nobody_waits_for_a_store_that_is_frozen() -> None:
+async def test_requests_do_not_wait_for_a_frozen_redis() -> None:
     """6.6: a check falls back locally after 50 ms, and later checks fall back immediately.
 
     A charge that timed out still counts as charged.
     """
     with Valkey() as server:
-        async with asking(at(server)) as patient, asking(at(server), budget=0.05) as asker:
-            patient.ask("app x frozen")
-            await patient.answers(1)
+        async with counters_client(direct_endpoints(server)) as slow_client, counters_client(direct_endpoints(server), timeout=0.05) as client:
+            slow_client.submit("app x frozen")
+            await slow_client.take_verdicts(1)
             server.freeze()
             start = time.monotonic()
-            asker.ask("app x frozen", units=5)
-            ((wait, _),) = await asker.answers(1)
+            client.submit("app x frozen", units=5)
+            ((wait, _),) = await client.take_verdicts(1)
             assert wait == CHECK_FAILED
             assert time.monotonic() - start >= 0.05
-            assert not asker.ask("app x frozen")
-            assert asker.shared.breaker.fault is StoreFault.TIMEOUT
-            assert asker.counters.redis_disconnected == 1
+            assert not client.submit("app x frozen")
+            assert client.shared.breaker.fault is StoreFault.TIMEOUT
+            assert client.counters.redis_disconnected == 1
             server.thaw()
-            await until(lambda: asker.up)
-            patient.ask("app x frozen", units=0)
-            assert (await patient.answers(1))[0][1][0] == 6
-            assert asker.shared.breaker.doubted_until > time.monotonic()
+            await until(lambda: client.up)
+            slow_client.submit("app x frozen", units=0)
+            assert (await slow_client.take_verdicts(1))[0][1][0] == 6
+            assert client.shared.breaker.doubted_until > time.monotonic()
 
 
-def test_a_store_that_is_back_is_noticed_within_2_s() -> None:
+def test_redis_recovery_is_detected_within_2_seconds() -> None:
     """6.6: the next probe comes soon enough, however long the outage lasted."""
     breaker = RedisBreaker(60.0)
     longest = max(breaker.delay() for _ in range(1_000))
@@ -92,36 +92,36 @@ def test_a_store_that_is_back_is_noticed_within_2_s() -> None:
     assert 1.2 * longest + shared_counters._CONNECT_TIMEOUT < 2
 
 
-async def test_a_killed_store_is_used_again_when_it_is_back() -> None:
+async def test_redis_is_used_again_after_a_restart() -> None:
     """6.6: when Redis is killed under load, checks in flight fall back locally."""
     with Valkey() as server:
-        async with asking(at(server)) as asker:
+        async with counters_client(direct_endpoints(server)) as client:
             for _ in range(10):
-                asker.ask("app x 1")
+                client.submit("app x 1")
             server.kill()
-            verdicts = await asker.answers(10)
+            verdicts = await client.take_verdicts(10)
             assert all(wait in (0, CHECK_FAILED) for wait, _ in verdicts)
-            await until(lambda: asker.counters.redis_errors[StoreFault.REFUSED] >= 2)
-            assert not asker.ask("app x 1")
+            await until(lambda: client.counters.redis_errors[StoreFault.REFUSED] >= 2)
+            assert not client.submit("app x 1")
             server.start()
-            await until(lambda: asker.up)
-            asker.ask("app x 1")
-            assert await asker.answers(1) == [(0, [1, MINUTE])]
+            await until(lambda: client.up)
+            client.submit("app x 1")
+            assert await client.take_verdicts(1) == [(0, [1, MINUTE])]
 
 
-async def test_a_store_that_forgot_the_script_is_told_it_again() -> None:
+async def test_the_script_is_resent_after_noscript() -> None:
     """6.6: nothing was charged on NOSCRIPT, so the check is retried with the script."""
     with Valkey() as server:
-        async with asking(at(server)) as asker:
+        async with counters_client(direct_endpoints(server)) as client:
             server.request("SCRIPT", "FLUSH")
-            asker.ask("app x 1")
-            asker.ask("app x 1")
-            assert [used for _, (used, _) in await asker.answers(2)] == [1, 2]
-            assert asker.up
+            client.submit("app x 1")
+            client.submit("app x 1")
+            assert [used for _, (used, _) in await client.take_verdicts(2)] == [1, 2]
+            assert client.up
 
 
 @pytest.mark.parametrize(
-    ("break_it", "mend_it", "fault"),
+    ("break_command", "repair_command", "expected_error"),
     [
         (("REPLICAOF", "127.0.0.1", "1"), ("REPLICAOF", "NO", "ONE"), StoreFault.READONLY),
         (
@@ -137,24 +137,24 @@ async def test_a_store_that_forgot_the_script_is_told_it_again() -> None:
     ],
     ids=["replica", "out-of-memory", "forbidden"],
 )
-async def test_a_store_that_refuses(
-    break_it: Sequence[str], mend_it: Sequence[str], fault: StoreFault
+async def test_a_redis_that_rejects_writes_counts_as_unavailable(
+    break_command: Sequence[str], repair_command: Sequence[str], expected_error: StoreFault
 ) -> None:
     """6.6: this covers a server that has become a replica or is out of memory."""
     with Valkey() as server:
-        async with asking(at(server)) as asker:
-            server.request(*break_it)
-            asker.ask("app x 1")
-            assert (await asker.answers(1))[0][0] == CHECK_FAILED
-            assert not asker.ask("app x 1")
-            assert asker.shared.breaker.fault is fault
-            await until(lambda: asker.counters.redis_errors[fault] > 2)
-            assert not asker.up
-            server.request(*mend_it)
-            await until(lambda: asker.up)
+        async with counters_client(direct_endpoints(server)) as client:
+            server.request(*break_command)
+            client.submit("app x 1")
+            assert (await client.take_verdicts(1))[0][0] == CHECK_FAILED
+            assert not client.submit("app x 1")
+            assert client.shared.breaker.fault is expected_error
+            await until(lambda: client.counters.redis_errors[expected_error] > 2)
+            assert not client.up
+            server.request(*repair_command)
+            await until(lambda: client.up)
 
 
-async def test_a_store_that_loads_is_waited_for() -> None:
+async def test_redis_is_not_used_while_loading() -> None:
     """6.6: after a LOADING error, Redis is not queried until it has finished."""
     with Valkey("--key-load-delay", "1000", "--loading-process-events-interval-bytes", "1024") as s:
         for start in range(0, 2_000, 100):
@@ -163,34 +163,34 @@ async def test_a_store_that_loads_is_waited_for() -> None:
         s.request("SAVE")
         s.kill()
         s.spawn()
-        async with asking(at(s), up=False) as asker:
-            await until(lambda: asker.shared.breaker.fault is StoreFault.LOADING)
-            assert not asker.ask("app x 1")
-            await until(lambda: asker.up)
+        async with counters_client(direct_endpoints(s), up=False) as client:
+            await until(lambda: client.shared.breaker.fault is StoreFault.LOADING)
+            assert not client.submit("app x 1")
+            await until(lambda: client.up)
 
 
-async def test_a_store_that_wants_a_password() -> None:
+async def test_redis_authentication() -> None:
     """6.6: the client logs in with a user and password. A wrong password is reported, not shown."""
     with Valkey("--requirepass", "right") as server:
-        async with asking(at(server, password="right")) as asker:
-            asker.ask("app x 1")
-            assert (await asker.answers(1))[0][0] == 0
+        async with counters_client(direct_endpoints(server, password="right")) as client:
+            client.submit("app x 1")
+            assert (await client.take_verdicts(1))[0][0] == 0
         for password in (None, "wrong"):
-            async with asking(at(server, password=password), up=False) as asker:
-                await until(lambda: asker.shared.breaker.fault is StoreFault.AUTH)
+            async with counters_client(direct_endpoints(server, password=password), up=False) as client:
+                await until(lambda: client.shared.breaker.fault is StoreFault.AUTH)
 
 
-async def test_a_slow_store_is_left_alone_until_it_is_quick() -> None:
+async def test_a_slow_redis_is_bypassed_until_it_recovers() -> None:
     """6.6: with 100 ms of latency, requests do not wait for Redis."""
     with Valkey() as server, Relay(server.port) as relay:
-        async with asking(through(relay), budget=0.05) as asker:
+        async with counters_client(relayed_endpoints(relay), timeout=0.05) as client:
             relay.delay = 0.1
-            asker.ask("app x 1")
-            assert (await asker.answers(1))[0][0] == CHECK_FAILED
-            await until(lambda: asker.counters.redis_errors[StoreFault.TIMEOUT] > 2)
-            assert not asker.up
+            client.submit("app x 1")
+            assert (await client.take_verdicts(1))[0][0] == CHECK_FAILED
+            await until(lambda: client.counters.redis_errors[StoreFault.TIMEOUT] > 2)
+            assert not client.up
             relay.delay = 0.0
-            await until(lambda: asker.up)
+            await until(lambda: client.up)
 
 
 @pytest.mark.parametrize(
@@ -203,51 +203,51 @@ async def test_a_slow_store_is_left_alone_until_it_is_quick() -> None:
     ],
     ids=range(11),
 )
-async def test_an_answer_of_the_wrong_kind(answer: bytes) -> None:
+async def test_a_reply_of_the_wrong_type(answer: bytes) -> None:
     """6.6: a server that sends an unexpected reply is not used."""
     with Valkey() as server, Relay(server.port) as relay:
-        async with asking(through(relay)) as asker:
-            relay.answer = answer
-            asker.ask("app x 1")
-            assert (await asker.answers(1))[0][0] == CHECK_FAILED
-            await until(lambda: asker.shared.breaker.fault is StoreFault.BAD_REPLY)
-            relay.answer = None
-            await until(lambda: asker.up)
+        async with counters_client(relayed_endpoints(relay)) as client:
+            relay.canned_response = answer
+            client.submit("app x 1")
+            assert (await client.take_verdicts(1))[0][0] == CHECK_FAILED
+            await until(lambda: client.shared.breaker.fault is StoreFault.BAD_REPLY)
+            relay.canned_response = None
+            await until(lambda: client.up)
 
 
-async def test_a_store_that_is_not_there() -> None:
+async def test_an_unreachable_redis_is_reported() -> None:
     """6.6: the reason distinguishes a refused connection from an unresolvable name."""
-    for host, fault in (
+    for host, expected_error in (
         ("127.0.0.1", StoreFault.REFUSED),
         ("no-such-name.invalid", StoreFault.DNS),
     ):
-        places = RedisTarget("standalone", (RedisAddress(host, free_port()),))
-        async with asking(places, up=False) as asker:
-            await until(lambda: asker.shared.breaker.fault is not None)
-            assert asker.shared.breaker.fault in (fault, StoreFault.TIMEOUT)
-            assert not asker.ask("app x 1")
+        endpoints = RedisTarget("standalone", (RedisAddress(host, free_port()),))
+        async with counters_client(endpoints, up=False) as client:
+            await until(lambda: client.shared.breaker.fault is not None)
+            assert client.shared.breaker.fault in (expected_error, StoreFault.TIMEOUT)
+            assert not client.submit("app x 1")
 
 
-async def test_a_store_whose_clock_was_set_forward_is_doubted() -> None:
+async def test_local_counts_apply_after_a_redis_clock_jump() -> None:
     """6.6: a clock jump empties the windows in Redis, so local counts are enforced as well."""
     with Valkey() as server, Relay(server.port) as relay:
-        async with asking(through(relay)) as asker:
+        async with counters_client(relayed_endpoints(relay)) as client:
             for _ in range(2):
-                asker.ask("app x 1")
-                await asker.answers(1)
-            assert asker.shared.breaker.doubted_until == 0
-            relay.answer = b"*4\r\n:99999999999999999\r\n:0\r\n:1\r\n:60000000\r\n"
-            asker.ask("app x 1")
-            await asker.answers(1)
-            assert asker.shared.breaker.doubted_until > time.monotonic()
-            assert asker.counters.redis_errors[StoreFault.CLOCK_JUMP] == 1
+                client.submit("app x 1")
+                await client.take_verdicts(1)
+            assert client.shared.breaker.doubted_until == 0
+            relay.canned_response = b"*4\r\n:99999999999999999\r\n:0\r\n:1\r\n:60000000\r\n"
+            client.submit("app x 1")
+            await client.take_verdicts(1)
+            assert client.shared.breaker.doubted_until > time.monotonic()
+            assert client.counters.redis_errors[StoreFault.CLOCK_JUMP] == 1
 
 
-async def test_too_many_waiting_are_decided_without_the_store() -> None:
+async def test_checks_fall_back_locally_when_the_queue_is_full() -> None:
     """6.7: the queue is bounded, and a check that finds it full does not wait."""
     with Valkey() as server:
-        async with asking(at(server)) as asker:
-            took = [asker.ask("app x 1", limit=10**6) for _ in range(10_000)]
-            assert took.count(False) == 10_000 - 8_192
-            answers = await asker.answers(8_192)
+        async with counters_client(direct_endpoints(server)) as client:
+            accepted = [client.submit("app x 1", limit=10**6) for _ in range(10_000)]
+            assert accepted.count(False) == 10_000 - 8_192
+            answers = await client.take_verdicts(8_192)
             assert all(wait in (0, CHECK_FAILED) for wait, _ in answers)

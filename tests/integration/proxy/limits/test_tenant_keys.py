@@ -12,7 +12,7 @@ from smartgw.proxy.limits.shared_counters import CHECK_FAILED, build_command
 from smartgw.proxy.limits.window import DAY
 from tests.support.lua_limiter import START, Script, unused_callback
 from tests.support.servers import Valkey
-from tests.support.shared_counters import MINUTE, asking, at
+from tests.support.shared_counters import MINUTE, counters_client, direct_endpoints
 
 QUOTA = 10
 
@@ -55,29 +55,29 @@ def test_all_window_lengths_share_one_quota(script: Script) -> None:
 
 
 async def test_the_quota_holds_across_processes(server: Valkey) -> None:
-    async with asking(at(server)) as first, asking(at(server)) as second:
+    async with counters_client(direct_endpoints(server)) as first, counters_client(direct_endpoints(server)) as second:
         waits: dict[str, list[int]] = {"noisy": [], "quiet": [], "": []}
-        for number, asker in enumerate((first, second)):
-            asker.shared._tenant_keys = QUOTA
+        for number, client in enumerate((first, second)):
+            client.shared._tenant_keys = QUOTA
             for caller in range(30):
                 for tenant in waits if caller < 5 else ("noisy", ""):
-                    check = asker.check(f"{tenant} {number} {caller}")
-                    assert asker.shared.submit([check], record, waits[tenant], tenant)
-            asker.ask("last")
-            await asker.answers(1)
-            assert asker.up
+                    check = client.check(f"{tenant} {number} {caller}")
+                    assert client.shared.submit([check], record, waits[tenant], tenant)
+            client.submit("last")
+            await client.take_verdicts(1)
+            assert client.up
     assert waits == {"noisy": [0] * QUOTA + [CHECK_FAILED] * 50, "quiet": [0] * 10, "": [0] * 60}
 
 
 async def test_one_tenant_cannot_fill_the_queue(server: Valkey) -> None:
-    async with asking(at(server)) as asker:
-        checks = [asker.check("key")]
-        queued = [asker.shared.submit(checks, unused_callback, None, "noisy") for _ in range(9_000)]
+    async with counters_client(direct_endpoints(server)) as client:
+        checks = [client.check("key")]
+        queued = [client.shared.submit(checks, unused_callback, None, "noisy") for _ in range(9_000)]
         assert not queued[-1]
-        assert asker.shared.submit(checks, unused_callback, None, "quiet")
-        asker.ask("last")
-        await asker.answers(1)
-        assert asker.shared.submit(checks, unused_callback, None, "noisy")
+        assert client.shared.submit(checks, unused_callback, None, "quiet")
+        client.submit("last")
+        await client.take_verdicts(1)
+        assert client.shared.submit(checks, unused_callback, None, "noisy")
 
 
 def record(waits: list[int], wait: int, results: object) -> None:

@@ -26,7 +26,7 @@ from tests.support.servers import Valkey
 
 # The script under test takes its clock from an extra last argument. The acceptance check runs 100
 # times as many histories.
-HISTORIES = 300
+HISTORY_COUNT = 300
 
 
 @pytest.fixture(scope="module")
@@ -45,18 +45,18 @@ def test_the_fake_clock_is_the_only_difference() -> None:
 
 def test_random_histories_agree(script: Script) -> None:
     """6.6: both implementations agree on random histories, including refunds and quotas."""
-    assert compare(script, range(HISTORIES)) > HISTORIES
+    assert compare(script, range(HISTORY_COUNT)) > HISTORY_COUNT
 
 
-def test_clocks_that_jump_agree(script: Script) -> None:
+def test_both_implementations_agree_on_clock_jumps(script: Script) -> None:
     """6.6: both handle a clock that goes backward in the same way."""
-    for number in range(HISTORIES // 2):
-        dice = random.Random(number)
+    for number in range(HISTORY_COUNT // 2):
+        rng = random.Random(number)
         window, now = Window(), START
         times, waits = [], []
         for _ in range(30):
-            now += dice.choice(
-                [0, dice.randrange(9 * SECOND), -dice.randrange(90 * SECOND), SECOND]
+            now += rng.choice(
+                [0, rng.randrange(9 * SECOND), -rng.randrange(90 * SECOND), SECOND]
             )
             times.append(now)
             waits.append(window.charge(now, 2, 20, MINUTE))
@@ -78,7 +78,7 @@ def test_one_batch_is_many_checks(script: Script) -> None:
     assert answer[1::3] == [*range(501, 601), *[600] * 100]
 
 
-def test_a_group_is_taken_whole_or_not_at_all(script: Script) -> None:
+def test_a_group_is_charged_atomically(script: Script) -> None:
     """8.5: several windows and a quota are charged together or not at all."""
     group: list[Check] = [("g1", 600, MINUTE.length, 10, 0), ("g2", 9, MINUTE.length, 10, 0)]
     ((_, wait, *results),) = script.execute(script.command(group, START))
@@ -100,17 +100,17 @@ def test_a_group_is_taken_whole_or_not_at_all(script: Script) -> None:
         ["SET", "alien", ""],
     ],
 )
-def test_what_no_gateway_wrote_is_left_alone(script: Script, words: list[str]) -> None:
+def test_foreign_keys_are_not_modified(script: Script, words: list[str]) -> None:
     """6.6: a key with unexpected content is reported and does not affect other checks."""
     script.execute(pack(["DEL", "alien"]), pack(words))
     before = script.execute(pack(["DUMP", "alien"]))
     group: list[Check] = [("beside", 5, MINUTE.length, 1, 0), ("alien", 5, MINUTE.length, 1, 0)]
     ((_, wait, *_),) = script.execute(script.command(group, START))
     quota: list[Check] = [("alien", 5, 0, 1, 0)]
-    ((_, of_quota, *_),) = script.execute(script.command(quota, START))
-    alone: list[Check] = [("beside", 5, MINUTE.length, 1, 0)]
-    ((_, other, used, _),) = script.execute(script.command(alone, START))
-    assert (of_quota, other, used) == (CHECK_FAILED, 0, 1)
+    ((_, quota_status, *_),) = script.execute(script.command(quota, START))
+    unrelated_check: list[Check] = [("beside", 5, MINUTE.length, 1, 0)]
+    ((_, other, used, _),) = script.execute(script.command(unrelated_check, START))
+    assert (quota_status, other, used) == (CHECK_FAILED, 0, 1)
     assert wait == CHECK_FAILED
     assert script.execute(pack(["DUMP", "alien"])) == before
     script.execute(pack(["DEL", "beside"]))
@@ -129,7 +129,7 @@ def test_a_full_key_takes_little_memory(script: Script) -> None:
     assert 60_000 < ttl <= 120_000
 
 
-def test_callers_of_one_request_are_gone_within_two_windows(script: Script) -> None:
+def test_one_time_callers_expire_within_two_windows(script: Script) -> None:
     """R12: each distinct caller takes at most 250 bytes in Redis."""
     count, span = 20_000, Span.of(1).length
 

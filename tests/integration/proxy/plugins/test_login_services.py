@@ -14,30 +14,30 @@ from smartgw.routing.rules.document import UpstreamUrl
 from tests.support.servers import free_port
 
 
-class Asking:
+class FakeExchange:
     """The parts of an exchange that `LoginServices` uses."""
 
     tenant = ""
     vhost = SimpleNamespace(app_id="shop")
 
 
-async def test_a_service_that_is_down_keeps_no_request() -> None:
+async def test_a_service_that_is_down_retains_no_request() -> None:
     """3.12: a request keeps its connection alive, which may hold 19 MiB of unread responses."""
     dialer: Any = SimpleNamespace(
-        allowed=lambda _, found, __: found,
+        allowed=lambda _, addresses, __: addresses,
         is_own_listener=lambda *_: False,
         tls_for_urls=lambda _: True,
     )
-    exchange: Any = Asking()
-    services, kept = LoginServices(dialer), weakref.ref(exchange)
-    told: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-    asked = AuthRequest(UpstreamUrl(False, "127.0.0.1", free_port()), ())
+    exchange: Any = FakeExchange()
+    services, exchange_ref = LoginServices(dialer), weakref.ref(exchange)
+    outcome: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+    service_request = AuthRequest(UpstreamUrl(False, "127.0.0.1", free_port()), ())
     gc.disable()
     try:
-        services.submit(exchange, asked, lambda _, result: told.set_result(result))
+        services.submit(exchange, service_request, lambda _, result: outcome.set_result(result))
         del exchange
-        assert await told == ServiceFailure("refused the connection")
-        assert kept() is None
+        assert await outcome == ServiceFailure("refused the connection")
+        assert exchange_ref() is None
     finally:
         gc.enable()
         await services.stop()
@@ -68,18 +68,18 @@ async def test_the_log_names_the_service_and_the_cause(
         writer.close()
 
     dialer: Any = SimpleNamespace(
-        allowed=lambda _, found, __: found,
+        allowed=lambda _, addresses, __: addresses,
         is_own_listener=lambda *_: False,
         tls_for_urls=lambda _: True,
     )
-    exchange: Any = Asking()
+    exchange: Any = FakeExchange()
     services = LoginServices(dialer)
-    told: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+    outcome: asyncio.Future[object] = asyncio.get_running_loop().create_future()
     async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
-        asked = AuthRequest(UpstreamUrl(https, "127.0.0.1", port, "/?key=secret"), ())
-        services.submit(exchange, asked, lambda _, result: told.set_result(result))
-        result = await told
+        service_request = AuthRequest(UpstreamUrl(https, "127.0.0.1", port, "/?key=secret"), ())
+        services.submit(exchange, service_request, lambda _, result: outcome.set_result(result))
+        result = await outcome
         await services.stop()
     assert result == ServiceFailure(cause)
     assert f"127.0.0.1:{port} {cause}" in caplog.text

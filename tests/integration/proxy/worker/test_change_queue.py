@@ -27,7 +27,7 @@ from tests.support.local_plane import (
     static_response_rules,
     until,
 )
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 
 
 class Compiler:
@@ -37,11 +37,11 @@ class Compiler:
         self.started: Counter[str] = Counter()
         self.permits = threading.Semaphore(0)
 
-    def __call__(self, update: AppUpdate, vault: Encryptor | None) -> AppUpdate:
+    def __call__(self, update: AppUpdate, encryptor: Encryptor | None) -> AppUpdate:
         self.started[update.app_id] += 1
         if threading.current_thread() is not threading.main_thread():
-            assert self.permits.acquire(timeout=PATIENCE)
-        return with_compiled_rules(update, vault)
+            assert self.permits.acquire(timeout=WAIT_TIMEOUT)
+        return with_compiled_rules(update, encryptor)
 
     def unblock(self) -> None:
         self.permits.release(1_000)
@@ -49,65 +49,65 @@ class Compiler:
 
 @pytest.fixture
 async def compiler(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Compiler]:
-    made = Compiler()
-    monkeypatch.setattr(change_queue, "with_compiled_rules", made)
-    yield made
-    made.unblock()
+    fake_compiler = Compiler()
+    monkeypatch.setattr(change_queue, "with_compiled_rules", fake_compiler)
+    yield fake_compiler
+    fake_compiler.unblock()
 
 
 @pytest.fixture
 async def gateway(compiler: Compiler, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalPlane]:
-    async with local_plane(monkeypatch) as made:
-        await made.apply(short("noisy", "noisy", "old"), short("quiet", "quiet", "old"))
+    async with local_plane(monkeypatch) as fake_compiler:
+        await fake_compiler.apply(short_rules_app("noisy", "noisy", "old"), short_rules_app("quiet", "quiet", "old"))
         compiler.started.clear()
-        yield made
+        yield fake_compiler
 
 
-def short(app_id: str, tenant: str, text: str, **app: Any) -> list[Record]:
+def short_rules_app(app_id: str, tenant: str, text: str, **app: Any) -> list[Record]:
     return app_with_rules(app_id, tenant, static_response_rules(text), **app)
 
 
-def long(app_id: str, tenant: str, text: str, **app: Any) -> list[Record]:
+def long_rules_app(app_id: str, tenant: str, text: str, **app: Any) -> list[Record]:
     """Return an app whose rules are long enough to be compiled in a thread."""
     padding = {"headers": {"request": {"add": {"a": "x" * 5_000, "b": "x" * 5_000}}}}
     rules = {"plugins": [padding, *static_response_rules(text)["plugins"]]}
     return app_with_rules(app_id, tenant, rules, **app)
 
 
-async def answers(gateway: LocalPlane, app_id: str, text: str) -> None:
+async def wait_for_response(gateway: LocalPlane, app_id: str, text: str) -> None:
     """Wait until an app's response contains a text."""
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(WAIT_TIMEOUT):
         while text not in (await gateway.get(app_id)).body:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
 
 async def test_a_tenants_backlog_does_not_hold_up_another_tenant(gateway: LocalPlane) -> None:
-    gateway.write(long("noisy", "noisy", "new"), short("quiet", "quiet", "same burst"))
-    await answers(gateway, "quiet", "same burst")
-    gateway.write(long("noisy", "noisy", "newer"))
-    gateway.write(short("quiet", "quiet", "later"))
-    await answers(gateway, "quiet", "later")
+    gateway.write(long_rules_app("noisy", "noisy", "new"), short_rules_app("quiet", "quiet", "same burst"))
+    await wait_for_response(gateway, "quiet", "same burst")
+    gateway.write(long_rules_app("noisy", "noisy", "newer"))
+    gateway.write(short_rules_app("quiet", "quiet", "later"))
+    await wait_for_response(gateway, "quiet", "later")
     assert await gateway.get("noisy") == (200, "old")
     assert gateway.plane.loaded
 
 
 async def test_tenants_take_turns_with_long_rules(gateway: LocalPlane, compiler: Compiler) -> None:
-    gateway.write(*(long(f"noisy-{n}", "noisy", "new") for n in range(10)))
+    gateway.write(*(long_rules_app(f"noisy-{n}", "noisy", "new") for n in range(10)))
     await until(lambda: compiler.started)
-    gateway.write(long("quiet", "quiet", "new"))
+    gateway.write(long_rules_app("quiet", "quiet", "new"))
     await asyncio.sleep(0.05)
     compiler.permits.release(3)
-    await answers(gateway, "quiet", "new")
+    await wait_for_response(gateway, "quiet", "new")
 
 
 async def test_a_generation_is_published_although_writes_keep_coming(
     gateway: LocalPlane, compiler: Compiler
 ) -> None:
-    gateway.write(long("noisy", "noisy", "first"))
+    gateway.write(long_rules_app("noisy", "noisy", "first"))
     first = asyncio.create_task(gateway.plane.wait_applied())
     await until(lambda: compiler.started)
     for number in range(20):
-        gateway.write(long("noisy", "noisy", f"write {number}"))
+        gateway.write(long_rules_app("noisy", "noisy", f"write {number}"))
     await until(lambda: gateway.plane.local.routes._register_timer is None)
     assert not first.done()
     compiler.permits.release()
@@ -123,7 +123,7 @@ async def test_unchanged_rules_are_not_compiled_again(
     gateway: LocalPlane, compiler: Compiler
 ) -> None:
     compiler.permits.release()
-    await gateway.apply(long("noisy", "noisy", "new"))
+    await gateway.apply(long_rules_app("noisy", "noisy", "new"))
     for limit in (100, 101):
         await gateway.apply([register(app_id="noisy", tenant="noisy", limit=limit)])
         vhost = gateway.plane.local.routes.snapshot.app("noisy")
@@ -136,11 +136,11 @@ async def test_unchanged_rules_are_not_compiled_again(
 async def test_a_suspension_overtakes_the_apps_own_backlog(
     gateway: LocalPlane, compiler: Compiler
 ) -> None:
-    gateway.write(long("noisy", "noisy", "first"))
+    gateway.write(long_rules_app("noisy", "noisy", "first"))
     first = asyncio.create_task(gateway.plane.wait_applied())
     await until(lambda: compiler.started)
-    gateway.write(long("noisy", "noisy", "second", state="suspended"))
-    await answers(gateway, "noisy", "app_suspended")
+    gateway.write(long_rules_app("noisy", "noisy", "second", state="suspended"))
+    await wait_for_response(gateway, "noisy", "app_suspended")
     # The earlier change, in which the app is active, does not undo it.
     compiler.permits.release()
     await until(first.done)
@@ -155,16 +155,16 @@ async def test_changes_that_depend_on_each_other_wait(
     gateway: LocalPlane, compiler: Compiler, cause: str
 ) -> None:
     if cause == "one change":
-        gateway.write(long("noisy", "noisy", "new") + short("quiet", "quiet", "new"))
+        gateway.write(long_rules_app("noisy", "noisy", "new") + short_rules_app("quiet", "quiet", "new"))
     elif cause == "a name":
-        gateway.write(long("noisy", "noisy", "new", label="wanted"))
+        gateway.write(long_rules_app("noisy", "noisy", "new", label="wanted"))
         await until(lambda: compiler.started)
-        gateway.write(long("noisy", "noisy", "new"))
-        gateway.write(short("quiet", "quiet", "new", label="wanted"))
+        gateway.write(long_rules_app("noisy", "noisy", "new"))
+        gateway.write(short_rules_app("quiet", "quiet", "new", label="wanted"))
     else:
-        gateway.write(long("noisy", "noisy", "new"))
+        gateway.write(long_rules_app("noisy", "noisy", "new"))
         gateway.write([RulesHead(PLATFORM, b"{}")])
-        gateway.write(short("quiet", "quiet", "new"))
+        gateway.write(short_rules_app("quiet", "quiet", "new"))
     await asyncio.sleep(0.1)
     assert await gateway.get("quiet") == (200, "old")
     compiler.unblock()
@@ -173,7 +173,7 @@ async def test_changes_that_depend_on_each_other_wait(
     assert await gateway.get("noisy") == (200, "new")
 
 
-async def test_a_worker_goes_on_with_its_messages_during_a_backlog(
+async def test_a_worker_keeps_handling_messages_during_a_backlog(
     gateway: LocalPlane, compiler: Compiler
 ) -> None:
     sent: list[Message] = []
@@ -182,17 +182,17 @@ async def test_a_worker_goes_on_with_its_messages_during_a_backlog(
     worker._channel = cast("Channel", SimpleNamespace(send=sent.append))
 
     async def send(change: list[Record]) -> None:
-        difference = gateway.store(change)
-        for part in APPS.split(changed_apps(difference), partial(routing_update, gateway.state)):
+        diff = gateway.store(change)
+        for part in APPS.split(changed_apps(diff), partial(routing_update, gateway.state)):
             await worker._handle(Publication(APPS.name, part))
         await worker._handle(Publication(APPS_COMMITTED.name, ()))
 
-    await send(long("noisy", "noisy", "new"))
+    await send(long_rules_app("noisy", "noisy", "new"))
     await worker._handle(Ack(APPLIED_BARRIER.name, 1))
-    await send(short("quiet", "quiet", "new"))
+    await send(short_rules_app("quiet", "quiet", "new"))
     await send([register(app_id="noisy", tenant="noisy", state="suspended")])
-    await answers(gateway, "quiet", "new")
-    await answers(gateway, "noisy", "app_suspended")
+    await wait_for_response(gateway, "quiet", "new")
+    await wait_for_response(gateway, "noisy", "app_suspended")
     assert not sent
     compiler.unblock()
     await until(lambda: sent)

@@ -25,7 +25,7 @@ from smartgw.state.kinds import Record, encode, key_of
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from tests.support.gateway import identity_of
 from tests.support.local_plane import data_plane, register_apps
-from tests.support.servers import PATIENCE, free_port
+from tests.support.servers import WAIT_TIMEOUT, free_port
 from tests.support.tcp_servers import stop_listening
 
 if TYPE_CHECKING:
@@ -50,9 +50,9 @@ class Rig:
     def __init__(self, traffic: DataPlane, port: int) -> None:
         self.traffic = traffic
         self.port = port
-        self.free = asyncio.Event()
-        self.free.set()
-        self.begun = 0
+        self.released = asyncio.Event()
+        self.released.set()
+        self.started_count = 0
         self._served: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
@@ -63,7 +63,7 @@ class Rig:
         self.host_port = self._server.sockets[0].getsockname()[1]
 
     async def stop(self) -> None:
-        self.free.set()
+        self.released.set()
         await self.traffic.local.stop()
         await stop_listening(self._server)
         await asyncio.gather(*self._served)
@@ -72,7 +72,7 @@ class Rig:
         """Return one of the host's many loopback addresses."""
         return f"http://127.0.{number // 200}.{number % 200 + 1}:{self.host_port}"
 
-    async def ask(self) -> int:
+    async def request(self) -> int:
         """Send a request and return its status, or 0 if the connection was aborted."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
         try:
@@ -88,8 +88,8 @@ class Rig:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             while await reader.readuntil(b"\r\n\r\n"):
-                self.begun += 1
-                await self.free.wait()
+                self.started_count += 1
+                await self.released.wait()
                 writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
         except (asyncio.IncompleteReadError, ConnectionError):
             pass
@@ -105,7 +105,7 @@ async def close(writer: asyncio.StreamWriter) -> None:
 
 async def until(condition: Callable[[], object]) -> None:
     """Wait until a condition holds."""
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(WAIT_TIMEOUT):
         while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.005)
 
@@ -130,14 +130,14 @@ async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
         }
     )
     traffic = data_plane(settings, listening)
-    made = Rig(traffic, listening.getsockname()[1])
-    await made.start()
-    yield made
-    await made.stop()
+    test_rig = Rig(traffic, listening.getsockname()[1])
+    await test_rig.start()
+    yield test_rig
+    await test_rig.stop()
     listening.close()
 
 
-def links(rig: Rig) -> tuple[int, int]:
+def pool_counts(rig: Rig) -> tuple[int, int]:
     """Return the number of connection pools and of the table entries that refer to them."""
     pools = rig.traffic.local.pools
     return sum(map(len, pools._by_host.values())), len(pools._by_entry)
@@ -146,16 +146,16 @@ def links(rig: Rig) -> tuple[int, int]:
 async def test_a_host_that_moves_leaves_nothing_behind(rig: Rig) -> None:
     """1.5, 3.8: after 100 address changes with requests in flight, only one pool remains."""
     for number in range(100):
-        rig.free.clear()
+        rig.released.clear()
         rig.traffic.apply([update("h", rig.address(number))], ())
-        answer = asyncio.create_task(rig.ask())
-        await until(lambda number=number: rig.begun > number)  # type: ignore[misc]
+        answer = asyncio.create_task(rig.request())
+        await until(lambda number=number: rig.started_count > number)  # type: ignore[misc]
         rig.traffic.apply([update("h", rig.address(number + 1))], ())
-        rig.free.set()
+        rig.released.set()
         assert await answer == 200
-    await until(lambda: links(rig)[0] <= 1)
-    assert await rig.ask() == 200
-    assert links(rig) == (1, 1)
+    await until(lambda: pool_counts(rig)[0] <= 1)
+    assert await rig.request() == 200
+    assert pool_counts(rig) == (1, 1)
     assert rig.traffic.local.counters.upstream_connections <= 2
 
 
@@ -163,18 +163,18 @@ async def test_a_change_of_weight_keeps_the_connections(rig: Rig) -> None:
     """3.8: a weight change neither closes nor opens a connection."""
     for weight in range(1, 50):
         rig.traffic.apply([update("h", rig.address(0), weight=weight)], ())
-        assert await rig.ask() == 200
+        assert await rig.request() == 200
     assert rig.traffic.local.counters.upstream_connections_total == 1
-    assert links(rig) == (1, 1)
+    assert pool_counts(rig) == (1, 1)
 
 
 @pytest.mark.parametrize("forgotten", [False, True])
-async def test_what_may_not_be_spoken_to_is_cut(rig: Rig, forgotten: bool) -> None:
+async def test_connections_to_a_revoked_host_are_aborted(rig: Rig, forgotten: bool) -> None:
     """1.4: revoking an enrollment aborts the host's requests, even after it left the table."""
     rig.traffic.apply([update("h", rig.address(0))], ())
-    rig.free.clear()
-    answer = asyncio.create_task(rig.ask())
-    await until(lambda: rig.begun == 1)
+    rig.released.clear()
+    answer = asyncio.create_task(rig.request())
+    await until(lambda: rig.started_count == 1)
     rig.traffic.apply([update("h", rig.address(0), routed=False)], ())
     await asyncio.sleep(0.02)
     assert not answer.done()
@@ -184,7 +184,7 @@ async def test_what_may_not_be_spoken_to_is_cut(rig: Rig, forgotten: bool) -> No
         rig.traffic.apply([update("h", rig.address(0), routed=False, cut=True)], ())
     assert await answer == 502
     await until(lambda: rig.traffic.local.counters.upstream_connections == 0)
-    assert links(rig) == (0, 0)
+    assert pool_counts(rig) == (0, 0)
 
 
 async def test_four_hundred_hosts_that_cannot_be_reached(rig: Rig) -> None:
@@ -193,12 +193,12 @@ async def test_four_hundred_hosts_that_cannot_be_reached(rig: Rig) -> None:
     hosts = [update(f"h{n}", f"http://127.0.1.{n % 250 + 1}:{port}") for n in range(400)]
     rig.traffic.apply(hosts, ())
     for number in range(1, 60):
-        assert await rig.ask() in (502, 503)
+        assert await rig.request() in (502, 503)
         assert rig.traffic.local.counters.upstream_attempt_failures == 4 * number
     assert rig.traffic.local.counters.requests_in_flight == 0
 
 
-async def test_a_network_of_ipv6_is_one_holder(rig: Rig) -> None:
+async def test_an_ipv6_network_counts_as_one_client(rig: Rig) -> None:
     """3.11: the per-address connection limit applies to an entire IPv6 /64."""
 
     listening = rig.traffic.local.listeners.server
@@ -206,12 +206,12 @@ async def test_a_network_of_ipv6_is_one_holder(rig: Rig) -> None:
     def client(peer: str) -> Http1Downstream:
         return Http1Downstream(listening, b"http", peer)
 
-    ours = [client(f"2001:db8:0:1:{n:x}::{n:x}") for n in range(1, 4)]
-    assert [listening.admit(one) for one in ours] == [True, True, False]
+    same_network = [client(f"2001:db8:0:1:{n:x}::{n:x}") for n in range(1, 4)]
+    assert [listening.admit(connection) for connection in same_network] == [True, True, False]
     assert listening.admit(client("2001:db8:0:2::1"))
     assert listening.admit(client("192.0.2.1"))
-    listening.remove(ours[0])
-    assert listening.admit(ours[2])
+    listening.remove(same_network[0])
+    assert listening.admit(same_network[2])
     listening.abort_all = lambda: None  # type: ignore[method-assign]  # these clients have no transport
 
 
@@ -222,40 +222,40 @@ async def test_many_registered_apps_are_one_change(rig: Rig) -> None:
     draft = Draft(ConfigState())
     for revision, app in enumerate(apps, 1):
         draft.apply_entry(KeyValueEntry(key_of(app), encode(app), revision, 0.0))
-    desired, difference = draft.build(len(apps), "b")
-    assert await rig.ask() == 503  # no_upstream
+    state, diff = draft.build(len(apps), "b")
+    assert await rig.request() == 503  # no_upstream
     rig.traffic.declare((), False)
-    register_apps(rig.traffic, desired, difference)
+    register_apps(rig.traffic, state, diff)
     rig.traffic.declare((), True)
     assert not rig.traffic.local.routes.snapshot.complete
     await until(lambda: rig.traffic.local.routes.snapshot.complete)
     route = rig.traffic.local.routes.snapshot.lookup(b"4711.example")
     assert route is not None
     assert (route.app_id, route.hosts) == ("app-4711", ())
-    assert await rig.ask() == 503  # app_suspended
+    assert await rig.request() == 503  # app_suspended
     assert rig.traffic.local.routes.snapshot.lookup(
         b"shop.apps.test"
     ) is rig.traffic.local.routes.snapshot.app("shop")
-    register_apps(rig.traffic, ConfigState(), difference)
+    register_apps(rig.traffic, ConfigState(), diff)
     await until(lambda: len(rig.traffic.local.routes.snapshot.apps) == 0)
 
 
-async def test_requests_go_on_while_hosts_bring_many_apps(rig: Rig) -> None:
+async def test_requests_are_served_while_hosts_add_many_apps(rig: Rig) -> None:
     """1.8, 1.4: a request is served and a host is revoked before the table has all apps."""
     rig.traffic.apply([update("h", rig.address(0))], ())
     apps = tuple(f"app-{number}" for number in range(1000))
     rig.traffic.apply([update(f"h{n}", rig.address(1), apps=apps) for n in range(200)], ())
-    assert await rig.ask() == 200
-    rig.free.clear()
-    answer = asyncio.create_task(rig.ask())
-    await until(lambda: rig.begun == 2)
+    assert await rig.request() == 200
+    rig.released.clear()
+    answer = asyncio.create_task(rig.request())
+    await until(lambda: rig.started_count == 2)
     rig.traffic.apply([update("h", rig.address(0), routed=False, cut=True)], ())
-    assert (await answer, await rig.ask()) == (502, 503)
+    assert (await answer, await rig.request()) == (502, 503)
     await until(lambda: len(rig.traffic.local.routes.snapshot.apps) > len(apps))
     assert rig.traffic.filling
 
 
-async def test_requests_go_on_while_long_rules_are_read(rig: Rig) -> None:
+async def test_requests_are_served_while_long_rules_are_compiled(rig: Rig) -> None:
     """15.15: compiling an app's rules can take up to a second and blocks no request."""
     routes = [{"name": f"r{n}", "match": [{"path": f"/{n}"}]} for n in range(700)]
     rules = RulesHead("shop", json.dumps({"routes": routes}).encode())
@@ -263,14 +263,14 @@ async def test_requests_go_on_while_long_rules_are_read(rig: Rig) -> None:
     records: list[Record] = [register(app_id="shop"), rules]
     for revision, record in enumerate(records, 1):
         draft.apply_entry(KeyValueEntry(key_of(record), encode(record), revision, 0.0))
-    desired, difference = draft.build(2, "b")
-    register_apps(rig.traffic, desired, difference)
+    state, diff = draft.build(2, "b")
+    register_apps(rig.traffic, state, diff)
     assert not rig.traffic.settled
     await until(lambda: rig.traffic.settled)
-    assert await rig.ask() == 404  # no_route
+    assert await rig.request() == 404  # no_route
 
 
-async def test_a_new_worker_follows_changes_while_its_table_fills(rig: Rig) -> None:
+async def test_a_new_worker_applies_changes_while_its_table_fills(rig: Rig) -> None:
     """1.4, 16.4: the worker acknowledges changes at once and never routes to a revoked host."""
     worker, sent = Worker(()), list[Message]()
     worker._plane = rig.traffic.local

@@ -46,10 +46,10 @@ def test_a_worker_imports_no_control_plane() -> None:
     idle, loaded = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
     assert set(DATA_MODULES) <= set(idle)
     assert [module for module in loaded if is_control_plane(module)] == []
-    late = {
+    lazy_modules = {
         "smartgw.features.certificates.data.store",
         "smartgw.features.rollouts.data.split",
         "smartgw.transport.upstream.tunnel_pool",
         "smartgw.transport.upstream.url_pool",
     }
-    assert not late & set(idle)
+    assert not lazy_modules & set(idle)

@@ -13,11 +13,11 @@ import pytest
 import uvloop
 
 from smartgw.transport.downstream.acceptor import ACCEPT_BATCH_SIZE, Acceptor, nearly_full
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 
 
 @pytest.fixture
-async def bound() -> AsyncIterator[socket.socket]:
+async def listener() -> AsyncIterator[socket.socket]:
     with socket.create_server(("127.0.0.1", 0)) as sock:
         sock.setblocking(False)
         yield sock
@@ -29,7 +29,7 @@ class Greeting(asyncio.Protocol):
         transport.close()
 
 
-async def greeted(sock: socket.socket, seconds: float = PATIENCE) -> bool:
+async def is_greeted(sock: socket.socket, seconds: float = WAIT_TIMEOUT) -> bool:
     """Connect and return whether the greeting arrives in time."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(seconds):
@@ -52,38 +52,38 @@ def no_descriptors() -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-async def test_whoever_steps_aside_comes_back(bound: socket.socket) -> None:
+async def test_a_paused_acceptor_resumes(listener: socket.socket) -> None:
     """3.11: the pause is brief, and connections that arrived in the meantime are served."""
-    doors = Acceptor(asyncio.get_running_loop())
-    await doors.add([bound], Greeting)
-    assert await greeted(bound)
-    doors.pause_briefly()
-    assert doors.open
-    assert await greeted(bound)
-    doors.close()
-    assert not doors.open
+    paused_acceptor = Acceptor(asyncio.get_running_loop())
+    await paused_acceptor.add([listener], Greeting)
+    assert await is_greeted(listener)
+    paused_acceptor.pause_briefly()
+    assert paused_acceptor.open
+    assert await is_greeted(listener)
+    paused_acceptor.close()
+    assert not paused_acceptor.open
 
 
-async def test_without_a_descriptor_it_comes_back_later(bound: socket.socket) -> None:
+async def test_accepting_is_retried_when_descriptors_run_out(listener: socket.socket) -> None:
     """3.11: a worker without a free file descriptor retries until it has one."""
-    doors = Acceptor(asyncio.get_running_loop())
-    await doors.add([bound], Greeting)
-    doors.pause_briefly()
+    paused_acceptor = Acceptor(asyncio.get_running_loop())
+    await paused_acceptor.add([listener], Greeting)
+    paused_acceptor.pause_briefly()
     with no_descriptors():
         await asyncio.sleep(0.2)
-    assert await greeted(bound)
-    doors.close()
+    assert await is_greeted(listener)
+    paused_acceptor.close()
 
 
-async def test_closed_while_aside_it_stays_closed(bound: socket.socket) -> None:
+async def test_an_acceptor_closed_while_paused_stays_closed(listener: socket.socket) -> None:
     """11.1: a stopped generation accepts no connections, even if it was about to resume."""
-    doors = Acceptor(asyncio.get_running_loop())
-    await doors.add([bound], Greeting)
-    doors.pause_briefly()
-    doors.close()
-    doors.pause_briefly()
+    paused_acceptor = Acceptor(asyncio.get_running_loop())
+    await paused_acceptor.add([listener], Greeting)
+    paused_acceptor.pause_briefly()
+    paused_acceptor.close()
+    paused_acceptor.pause_briefly()
     await asyncio.sleep(0.2)
-    assert not await greeted(bound, 0.2)
+    assert not await is_greeted(listener, 0.2)
 
 
 def test_a_queue_is_accepted_in_batches() -> None:
@@ -106,14 +106,14 @@ def test_a_queue_is_accepted_in_batches() -> None:
             iterations += 1
             await asyncio.sleep(0)
         acceptor.close()
-        assert not await greeted(sock, 0.2)
+        assert not await is_greeted(sock, 0.2)
         return iterations
 
     with socket.create_server(("127.0.0.1", 0)) as sock:
         assert uvloop.run(iterations_for(10 * ACCEPT_BATCH_SIZE, sock)) <= 20
 
 
-@pytest.mark.parametrize(("held", "most", "full"), [(34, 40, False), (35, 40, True), (1, 1, True)])
-def test_nearly_full(held: int, most: int, full: bool) -> None:
+@pytest.mark.parametrize(("held", "limit", "full"), [(34, 40, False), (35, 40, True), (1, 1, True)])
+def test_nearly_full(held: int, limit: int, full: bool) -> None:
     """3.11: an eighth of the capacity is reserved for when all other workers are full."""
-    assert nearly_full(held, most) is full
+    assert nearly_full(held, limit) is full

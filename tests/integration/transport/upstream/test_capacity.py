@@ -24,7 +24,7 @@ from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.ownership.clusters import Gateway, parse
 from tests.support.gateway import identity_of
 from tests.support.raw_peer import cluster_key, entry, list_text
-from tests.support.servers import PATIENCE, free_port
+from tests.support.servers import WAIT_TIMEOUT, free_port
 from tests.support.tcp_servers import stop_listening
 
 SETTINGS = {
@@ -36,7 +36,7 @@ SETTINGS = {
 }
 
 
-class Waiting:
+class WaitingRequest:
     """A waiting request. `connection` resolves to the connection that it gets."""
 
     tenant = ""
@@ -62,14 +62,14 @@ class Handler:
         self.counters = SimpleNamespace(**dict.fromkeys(names, 0), peer_connections_opened=0)
         self.counters.capacity_delayed = dict.fromkeys(CapacityLimit, 0)
 
-    def stream_ready(self, exchange: Waiting, connection: UpstreamConnection) -> None:
+    def stream_ready(self, exchange: WaitingRequest, connection: UpstreamConnection) -> None:
         exchange.connection.set_result(connection)
 
-    def attempt_failed(self, exchange: Waiting, reason: object, **_: object) -> None:
+    def attempt_failed(self, exchange: WaitingRequest, reason: object, **_: object) -> None:
         exchange.connection.cancel()
 
 
-class Room:
+class PoolHarness:
     """Pools for hosts and peers that share one listener and one overall connection limit."""
 
     def __init__(self, port: int) -> None:
@@ -97,26 +97,26 @@ class Room:
         peers = {name: (cluster_key(name).public_key,)}
         ring = Keyring("c1", (cluster_key("c1"),), peers)
         self.links.update(ClusterView(Mode.FRESH, "c1", clusters, peers), ring)
-        link = self.links.get(name)
-        assert link is not None
-        return link
+        pool = self.links.get(name)
+        assert pool is not None
+        return pool
 
-    def ask(self, link: ExchangePool) -> Waiting:
+    def enqueue(self, pool: ExchangePool) -> WaitingRequest:
         """Add a request to a pool."""
-        exchange: Any = Waiting()
-        link.outstanding += 1
-        connection = link.acquire(exchange)
+        exchange: Any = WaitingRequest()
+        pool.outstanding += 1
+        connection = pool.acquire(exchange)
         if connection is not None:
             exchange.connection.set_result(connection)
         return exchange  # type: ignore[no-any-return]
 
-    async def hold(self, link: ExchangePool) -> UpstreamConnection:
+    async def hold(self, pool: ExchangePool) -> UpstreamConnection:
         """Return a connection that stays busy from now on."""
-        return await asyncio.wait_for(self.ask(link).connection, PATIENCE)
+        return await asyncio.wait_for(self.enqueue(pool).connection, WAIT_TIMEOUT)
 
 
 @asynccontextmanager
-async def room(most: int) -> AsyncIterator[Room]:
+async def pool_harness(limit: int) -> AsyncIterator[PoolHarness]:
     serving: list[asyncio.Task[None] | None] = []
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -126,104 +126,104 @@ async def room(most: int) -> AsyncIterator[Room]:
         writer.close()
 
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
-    made = Room(server.sockets[0].getsockname()[1])
-    made.pools.set_max_connections(most)
+    harness = PoolHarness(server.sockets[0].getsockname()[1])
+    harness.pools.set_max_connections(limit)
     try:
-        yield made
+        yield harness
     finally:
-        made.links.close()
-        await made.pools.close()
+        harness.links.close()
+        await harness.pools.close()
         await stop_listening(server)
         await server.wait_closed()
         await asyncio.gather(*(task for task in serving if task is not None))
 
 
-def _idle(one: Room, connection: UpstreamConnection) -> None:
+def _make_idle(harness: PoolHarness, connection: UpstreamConnection) -> None:
     assert connection.owner is not None
     connection.owner.release(connection)
 
 
-def _ended(one: Room, connection: UpstreamConnection) -> None:
+def _close(harness: PoolHarness, connection: UpstreamConnection) -> None:
     connection.close()
 
 
-def _tunnel_over(one: Room, connection: UpstreamConnection) -> None:
+def _close_tunnel(harness: PoolHarness, connection: UpstreamConnection) -> None:
     transport, _ = connection.take_over(asyncio.Protocol())
     transport.abort()
     connection.transport_closed()
 
 
-def _more_allowed(one: Room, connection: UpstreamConnection) -> None:
-    one.pools.set_max_connections(3)
+def _raise_limit(harness: PoolHarness, connection: UpstreamConnection) -> None:
+    harness.pools.set_max_connections(3)
 
 
-@pytest.mark.parametrize("free", [_idle, _ended, _tunnel_over, _more_allowed])
-@pytest.mark.parametrize("own", [Room.host, Room.peer])
-@pytest.mark.parametrize("other", [Room.host, Room.peer])
-async def test_a_place_that_comes_free_anywhere_is_for_who_waits(
-    other: Callable[[Room, str], ExchangePool],
-    own: Callable[[Room, str], ExchangePool],
-    free: Callable[[Room, UpstreamConnection], None],
+@pytest.mark.parametrize("free", [_make_idle, _close, _close_tunnel, _raise_limit])
+@pytest.mark.parametrize("own", [PoolHarness.host, PoolHarness.peer])
+@pytest.mark.parametrize("other", [PoolHarness.host, PoolHarness.peer])
+async def test_a_freed_slot_goes_to_a_waiting_request_in_any_pool(
+    other: Callable[[PoolHarness, str], ExchangePool],
+    own: Callable[[PoolHarness, str], ExchangePool],
+    free: Callable[[PoolHarness, UpstreamConnection], None],
 ) -> None:
     """3.11: a waiting request does not depend on a stream in its own pool ending."""
-    async with room(2) as made:
-        link = own(made, "c2")
-        await made.hold(link)
-        busy = await made.hold(other(made, "c2" if own is other is Room.peer else "c3"))
-        waits = made.ask(link)
+    async with pool_harness(2) as harness:
+        pool = own(harness, "c2")
+        await harness.hold(pool)
+        busy = await harness.hold(other(harness, "c2" if own is other is PoolHarness.peer else "c3"))
+        waiter = harness.enqueue(pool)
         await asyncio.sleep(0.01)
-        assert not waits.connection.done()
-        free(made, busy)
-        await asyncio.wait_for(waits.connection, PATIENCE)
+        assert not waiter.connection.done()
+        free(harness, busy)
+        await asyncio.wait_for(waiter.connection, WAIT_TIMEOUT)
 
 
-async def test_a_place_that_was_not_filled_is_for_who_waits() -> None:
+async def test_a_failed_dial_frees_its_slot_for_a_waiting_request() -> None:
     """3.11: a connection attempt holds a slot until it fails."""
-    async with room(2) as made:
-        link = made.host("a")
-        await made.hold(link)
-        fails = made.ask(made.host("b", free_port()))
-        waits = made.ask(link)
-        assert not made.pools.make_room()
-        await asyncio.wait_for(waits.connection, PATIENCE)
-        assert fails.connection.cancelled()
+    async with pool_harness(2) as harness:
+        pool = harness.host("a")
+        await harness.hold(pool)
+        failing_request = harness.enqueue(harness.host("b", free_port()))
+        waiter = harness.enqueue(pool)
+        assert not harness.pools.make_room()
+        await asyncio.wait_for(waiter.connection, WAIT_TIMEOUT)
+        assert failing_request.connection.cancelled()
 
 
-async def test_places_go_to_one_after_the_other() -> None:
+async def test_slots_are_granted_in_order() -> None:
     """3.11: the longest-waiting pool goes first, one slot at a time, skipping canceled requests."""
-    async with room(3) as made:
-        one, two, left = made.host("a"), made.host("b"), made.host("c")
-        for link in (one, two, left):
-            await made.hold(link)
-        gone: Any = made.ask(left)
-        first, second, third = made.ask(one), made.ask(one), made.ask(two)
-        left.done(gone)
-        for number, waits in enumerate((first, third, second), 4):
-            made.pools.set_max_connections(number)
-            await asyncio.wait_for(waits.connection, PATIENCE)
-            assert made.pools.handler.counters.upstream_connections == number
-        assert not gone.connection.done()
-        assert not made.pools.blocked_pools
+    async with pool_harness(3) as harness:
+        pool_a, pool_b, abandoned_pool = harness.host("a"), harness.host("b"), harness.host("c")
+        for pool in (pool_a, pool_b, abandoned_pool):
+            await harness.hold(pool)
+        canceled: Any = harness.enqueue(abandoned_pool)
+        first, second, third = harness.enqueue(pool_a), harness.enqueue(pool_a), harness.enqueue(pool_b)
+        abandoned_pool.done(canceled)
+        for number, waiter in enumerate((first, third, second), 4):
+            harness.pools.set_max_connections(number)
+            await asyncio.wait_for(waiter.connection, WAIT_TIMEOUT)
+            assert harness.pools.handler.counters.upstream_connections == number
+        assert not canceled.connection.done()
+        assert not harness.pools.blocked_pools
 
 
-async def test_a_reload_reaches_hosts_that_are_known() -> None:
+async def test_a_reload_applies_to_existing_hosts() -> None:
     """3.11: the per-host connection limit follows the settings, even for a host in use."""
-    async with room(9) as here:
-        host = here.host("one")
-        await here.hold(host)
+    async with pool_harness(9) as harness:
+        host = harness.host("one")
+        await harness.hold(host)
         waiting = []
-        for most in (1, 2):
-            upstream = {"verify": "periodic", "max_connections_per_host": most}
-            here.pools.configure(Settings.model_validate(SETTINGS | {"upstream": upstream}))
-            waiting.append(here.ask(host))
-            assert bool(host.endpoints[0].dialing) is (most == 2)
-        await asyncio.wait_for(waiting[0].connection, PATIENCE)
+        for limit in (1, 2):
+            upstream = {"verify": "periodic", "max_connections_per_host": limit}
+            harness.pools.configure(Settings.model_validate(SETTINGS | {"upstream": upstream}))
+            waiting.append(harness.enqueue(host))
+            assert bool(host.endpoints[0].dialing) is (limit == 2)
+        await asyncio.wait_for(waiting[0].connection, WAIT_TIMEOUT)
 
 
 async def test_hosts_that_are_gone_are_forgotten() -> None:
     """1.9: the bookkeeping for idle connections is removed along with their host."""
-    async with room(3) as made:
-        _idle(made, await made.hold(made.host("a")))
-        assert made.pools.with_idle
-        made.pools.update_host("a", None, abort=False)
-        assert not made.pools.with_idle
+    async with pool_harness(3) as harness:
+        _make_idle(harness, await harness.hold(harness.host("a")))
+        assert harness.pools.with_idle
+        harness.pools.update_host("a", None, abort=False)
+        assert not harness.pools.with_idle

@@ -23,17 +23,17 @@ from smartgw_hosts.ownership.clusters import Gateway, parse
 from smartgw_hosts.protocol.challenge import Proof, Verdict
 from smartgw_hosts.tasks import cancel_and_wait
 from tests.support.raw_peer import cluster_key, entry, list_text
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 from tests.support.tcp_servers import listening
 
-AWAY, SOUND, SILENT, ALSO_SILENT, DROPPING = range(7001, 7006)
+UNAVAILABLE, HEALTHY, SILENT, ALSO_SILENT, DROPPING = range(7001, 7006)
 
 
 class Pools:
     """A fake of the process's connection pools. `dials` counts the dials to each port."""
 
     def __init__(self) -> None:
-        self.asked: Counter[int] = Counter()
+        self.dials: Counter[int] = Counter()
         self.tasks: list[asyncio.Task[None]] = []
         self.dialing = 0
         self.idle = 75.0
@@ -61,8 +61,8 @@ class Pools:
         self.tasks.append(asyncio.get_running_loop().create_task(coroutine))
 
     async def dial_gateway(self, gateway: Gateway, *_: object) -> Any:
-        self.asked[gateway.port] += 1
-        if gateway.port == AWAY and not self.hang:
+        self.dials[gateway.port] += 1
+        if gateway.port == UNAVAILABLE and not self.hang:
             self.refused.set()
             raise ConnectFailed(Verdict(Proof.UNREACHABLE, "refused"))
         if gateway.port == DROPPING:
@@ -71,12 +71,12 @@ class Pools:
         if gateway.port in (SILENT, ALSO_SILENT):
             await asyncio.sleep(0)
             raise ConnectFailed(Verdict(Proof.TIMEOUT, "no connection in time"), silent=True)
-        if gateway.port == AWAY:
+        if gateway.port == UNAVAILABLE:
             self.hanging.set()
         await asyncio.Event().wait()
 
 
-def linked(pools: Any, *ports: int, scheme: str = "http") -> tuple[PeerPools, Any]:
+def make_peer_pool(pools: Any, *ports: int, scheme: str = "http") -> tuple[PeerPools, Any]:
     """Return the peer connections of c1 and its pool for c2, whose gateways use these ports."""
     links = PeerPools(pools)
     gateways = [f"{scheme}://127.0.0.1:{port}" for port in ports]
@@ -87,25 +87,25 @@ def linked(pools: Any, *ports: int, scheme: str = "http") -> tuple[PeerPools, An
     return links, links.get("c2")
 
 
-async def test_nobody_waits_for_a_look_at_a_gateway_that_is_away(
+async def test_no_request_waits_for_a_probe_of_an_unavailable_gateway(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """4.5: the probe runs in the background, while requests dial the other gateway."""
     monkeypatch.setattr("smartgw.transport.upstream.peer_pool._PROBE_SECONDS", 0.01)
     pools: Any = Pools()
-    links, link = linked(pools, AWAY, SOUND)
+    links, pool = make_peer_pool(pools, UNAVAILABLE, HEALTHY)
     try:
         # The less loaded of two gateways is chosen, so one request goes to the unavailable one.
-        exchanges = [Waiting() for _ in range(3)]
-        assert link.take(exchanges[0]) is link.take(exchanges[1]) is None
-        async with asyncio.timeout(PATIENCE):
+        exchanges = [WaitingExchange() for _ in range(3)]
+        assert pool.take(exchanges[0]) is pool.take(exchanges[1]) is None
+        async with asyncio.timeout(WAIT_TIMEOUT):
             await pools.record_rejection.wait()
             pools.hang = True
             await pools.hanging.wait()
-            assert pools.asked[SOUND] == 2
-            link.take(exchanges[2])
+            assert pools.asked[HEALTHY] == 2
+            pool.take(exchanges[2])
             await asyncio.sleep(0)
-        assert pools.asked[SOUND] == 3
+        assert pools.asked[HEALTHY] == 3
         assert not pools.failed
     finally:
         links.close()
@@ -115,14 +115,14 @@ async def test_nobody_waits_for_a_look_at_a_gateway_that_is_away(
 async def test_a_burst_waits_for_the_gateway_that_works() -> None:
     """4.5: concurrent handshakes are limited, and an unavailable gateway fails no request."""
     pools: Any = Pools()
-    links, link = linked(pools, AWAY, SOUND, scheme="https")
+    links, pool = make_peer_pool(pools, UNAVAILABLE, HEALTHY, scheme="https")
     try:
         for _ in range(3 * INITIAL_DIAL_WINDOW):
-            link.take(Waiting())
-        async with asyncio.timeout(PATIENCE):
+            pool.take(WaitingExchange())
+        async with asyncio.timeout(WAIT_TIMEOUT):
             await pools.record_rejection.wait()
         await asyncio.sleep(0)
-        assert pools.asked == {AWAY: INITIAL_DIAL_WINDOW, SOUND: INITIAL_DIAL_WINDOW}
+        assert pools.asked == {UNAVAILABLE: INITIAL_DIAL_WINDOW, HEALTHY: INITIAL_DIAL_WINDOW}
         assert not pools.failed
     finally:
         links.close()
@@ -132,27 +132,27 @@ async def test_a_burst_waits_for_the_gateway_that_works() -> None:
 async def test_a_burst_at_a_silent_gateway_waits_for_one_timeout() -> None:
     """4.5, 5.1: requests whose handshake has not started also fail over at that timeout."""
     pools: Any = Pools()
-    _, link = linked(pools, SILENT, scheme="https")
+    _, pool = make_peer_pool(pools, SILENT, scheme="https")
     for _ in range(3 * INITIAL_DIAL_WINDOW):
-        link.take(Waiting())
+        pool.take(WaitingExchange())
     await pools.tasks[0]
     assert len(pools.failed) == 3 * INITIAL_DIAL_WINDOW
     await cancel_and_wait(*pools.tasks)
 
 
 @pytest.mark.parametrize(
-    ("ports", "rounds"), [((ALSO_SILENT, SILENT), 2), ((DROPPING,), 3), ((AWAY,), 2)]
+    ("ports", "rounds"), [((ALSO_SILENT, SILENT), 2), ((DROPPING,), 3), ((UNAVAILABLE,), 2)]
 )
 async def test_a_burst_fails_over_together_when_no_gateway_is_left(
     ports: tuple[int, ...], rounds: int
 ) -> None:
     """4.5, 5.1: the burst does not wait for one failed handshake per request."""
     pools: Any = Pools()
-    _, link = linked(pools, *ports, scheme="https")
-    for gate in link.endpoints[:-1]:
-        link.mark_suspect(gate, "it has failed before")
+    _, pool = make_peer_pool(pools, *ports, scheme="https")
+    for endpoint in pool.endpoints[:-1]:
+        pool.mark_suspect(endpoint, "it has failed before")
     for _ in range(10 * INITIAL_DIAL_WINDOW):
-        link.take(Waiting())
+        pool.take(WaitingExchange())
     for task in pools.tasks:
         await task
     assert len(pools.failed) == 10 * INITIAL_DIAL_WINDOW
@@ -162,8 +162,8 @@ async def test_a_burst_fails_over_together_when_no_gateway_is_left(
 async def test_a_single_request_fails_over_after_one_dropped_handshake() -> None:
     """4.5: a load balancer without backends accepts connections and then closes them."""
     pools: Any = Pools()
-    _, link = linked(pools, DROPPING, scheme="https")
-    link.take(Waiting())
+    _, pool = make_peer_pool(pools, DROPPING, scheme="https")
+    pool.take(WaitingExchange())
     for task in pools.tasks:
         await task
     assert (len(pools.failed), pools.asked.total()) == (1, 1)
@@ -172,16 +172,16 @@ async def test_a_single_request_fails_over_after_one_dropped_handshake() -> None
 async def test_the_last_handshakes_of_a_burst_fail_no_gateway_that_responds() -> None:
     """4.5: freed connections have served the burst, so its remaining handshakes are surplus."""
     pools: Any = Pools()
-    _, link = linked(pools, DROPPING, scheme="https")
-    burst = [Waiting() for _ in range(INITIAL_DIAL_WINDOW)]
+    _, pool = make_peer_pool(pools, DROPPING, scheme="https")
+    burst = [WaitingExchange() for _ in range(INITIAL_DIAL_WINDOW)]
     for exchange in burst:
-        link.take(exchange)
+        pool.take(exchange)
     await asyncio.sleep(0)
-    link.endpoints[0].heard = pools.loop.time()
+    pool.endpoints[0].heard = pools.loop.time()
     for exchange in burst:
-        link.withdraw(exchange)
+        pool.withdraw(exchange)
     await asyncio.gather(*pools.tasks)
-    assert not link.all_suspect()
+    assert not pool.all_suspect()
 
 
 def test_lost_handshakes_halve_the_window_once_a_round() -> None:
@@ -189,8 +189,8 @@ def test_lost_handshakes_halve_the_window_once_a_round() -> None:
     window = DialWindow()
     window.succeed(wanted=True)
     sizes = [window.size]
-    for began in range(1, 6):
-        assert all(window.back_off(began, began + 0.5) for _ in range(10))
+    for started_at in range(1, 6):
+        assert all(window.back_off(started_at, started_at + 0.5) for _ in range(10))
         sizes.append(window.size)
     assert sizes == [33, 16, 8, 4, 2, 1]
     assert not window.back_off(6, 6.5)
@@ -205,7 +205,7 @@ class Handler:
         self.counters = SimpleNamespace(
             upstream_connections=0, upstream_connections_total=0, peer_connections_opened=0
         )
-        self.told: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        self.outcome: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
     def stream_ready(self, exchange: Any, connection: UpstreamConnection) -> None:
         self.connection = connection
@@ -219,10 +219,10 @@ class Handler:
 
     def upstream_failed(self, exchange: Any, reason: object, detail: str) -> None:
         self.connection.reset()
-        self.told.set_result(detail)
+        self.outcome.set_result(detail)
 
 
-class Connecting(Pools):
+class ConnectingPools(Pools):
     """Opens real connections, but skips the peer handshake."""
 
     def __init__(self) -> None:
@@ -232,9 +232,9 @@ class Connecting(Pools):
 
     async def dial_gateway(self, gateway: Gateway, *_: object) -> Any:
         loop = asyncio.get_running_loop()
-        marking: Any = SimpleNamespace(head=lambda *_: b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+        signer: Any = SimpleNamespace(head=lambda *_: b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
 
-        def made() -> UpstreamConnection:
+        def make_connection() -> UpstreamConnection:
             return UpstreamConnection(
                 self.handler,
                 loop,
@@ -244,13 +244,13 @@ class Connecting(Pools):
                 handshake=None,
                 on_proof=lambda *_: None,
                 on_lost=self.freed,
-                signer=marking,
+                signer=signer,
             )
 
-        return (await loop.create_connection(made, gateway.host, gateway.port))[1]
+        return (await loop.create_connection(make_connection, gateway.host, gateway.port))[1]
 
 
-class Waiting:
+class WaitingExchange:
     """The parts of an exchange that connections use."""
 
     tenant = ""
@@ -260,7 +260,7 @@ class Waiting:
 
 
 @pytest.mark.parametrize(
-    ("said", "failing"),
+    ("response", "failing"),
     [
         (b"", True),
         (b"HTTP/1.1 200 OK\r\nContent-Le", True),
@@ -269,21 +269,21 @@ class Waiting:
     ],
     ids=["nothing", "half a head", "a counted body", "a chunked body"],
 )
-async def test_an_answer_that_breaks_off_is_its_apps_fault(said: bytes, failing: bool) -> None:
+async def test_a_truncated_response_is_attributed_to_the_app(response: bytes, failing: bool) -> None:
     """4.5: an app cannot cause the gateway that relays its response to be deprioritized."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
-        writer.write(said)
+        writer.write(response)
         writer.close()
 
     async with listening(serve) as port:
-        pools = Connecting()
-        links, link = linked(pools, port)
+        pools = ConnectingPools()
+        links, pool = make_peer_pool(pools, port)
         try:
-            async with asyncio.timeout(PATIENCE):
-                link.take(Waiting())
+            async with asyncio.timeout(WAIT_TIMEOUT):
+                pool.take(WaitingExchange())
                 await pools.handler.told
-            assert bool(link._gateways[0].failing) is failing
+            assert bool(pool._gateways[0].failing) is failing
         finally:
             links.close()

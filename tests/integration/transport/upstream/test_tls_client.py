@@ -22,24 +22,24 @@ from smartgw.transport.upstream.dialer import ConnectFailed, Dialer
 from smartgw.transport.upstream.tls_client import TlsClient
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.writer import FlushQueue
-from tests.support.servers import PATIENCE
-from tests.support.tls import trusting, write_certificate
+from tests.support.servers import WAIT_TIMEOUT
+from tests.support.tls import client_context, write_certificate
 
 NAME = "a.smart-app.test"
 Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
-class Above(asyncio.Protocol):
+class RecordingProtocol(asyncio.Protocol):
     """An application protocol that records its callbacks."""
 
     def __init__(self) -> None:
-        self.made = False
+        self.connected = False
         self.received = bytearray()
         self.largest = 0
         self.lost = asyncio.Event()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.made = True
+        self.connected = True
 
     def data_received(self, data: bytes) -> None:
         self.received += data
@@ -53,33 +53,33 @@ class Above(asyncio.Protocol):
 def context(tmp_path: Path) -> ssl.SSLContext:
     """Return a server TLS context for `NAME`."""
     files = write_certificate(tmp_path)
-    made = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    made.load_cert_chain(files["certificate"], files["key"])
-    return made
+    connected = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    connected.load_cert_chain(files["certificate"], files["key"])
+    return connected
 
 
 async def listening(serve: Serve, context: ssl.SSLContext | None) -> asyncio.Server:
     """Start a server that speaks TLS if it has a context."""
 
-    async def once(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def serve_once(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer):
             await serve(reader, writer)
 
-    return await asyncio.start_server(once, "127.0.0.1", 0, ssl=context)
+    return await asyncio.start_server(serve_once, "127.0.0.1", 0, ssl=context)
 
 
 @contextlib.asynccontextmanager
-async def dialed(
+async def dial(
     serve: Serve, context: ssl.SSLContext | None, name: str = NAME
-) -> AsyncIterator[tuple[TlsClient, Above]]:
+) -> AsyncIterator[tuple[TlsClient, RecordingProtocol]]:
     """Connect to a new server."""
-    loop, above = asyncio.get_running_loop(), Above()
+    loop, protocol = asyncio.get_running_loop(), RecordingProtocol()
     server = await listening(serve, context)
-    async with server, asyncio.timeout(PATIENCE):
-        client = TlsClient(loop, FlushQueue(loop), trusting(), name, above)
+    async with server, asyncio.timeout(WAIT_TIMEOUT):
+        client = TlsClient(loop, FlushQueue(loop), client_context(), name, protocol)
         socket, _ = await loop.create_connection(lambda: client, *server.sockets[0].getsockname())
         with contextlib.closing(socket):
-            yield client, above
+            yield client, protocol
 
 
 def with_handshake(context: ssl.SSLContext, follow: Callable[[ssl.SSLObject], bytes]) -> Serve:
@@ -100,7 +100,7 @@ def with_handshake(context: ssl.SSLContext, follow: Callable[[ssl.SSLObject], by
     return serve
 
 
-async def test_tiny_records_behind_the_handshake_take_turns(context: ssl.SSLContext) -> None:
+async def test_tiny_records_after_the_handshake_yield_to_the_event_loop(context: ssl.SSLContext) -> None:
     """3.11: they are batched like later records, or each new connection could block the loop."""
 
     def tiny(tls: ssl.SSLObject) -> bytes:
@@ -108,12 +108,12 @@ async def test_tiny_records_behind_the_handshake_take_turns(context: ssl.SSLCont
             tls.write(b"x")
         return b""
 
-    async with dialed(with_handshake(context, tiny), None) as (_, above):
-        await above.lost.wait()
-    assert above.largest < len(above.received) == 2_000
+    async with dial(with_handshake(context, tiny), None) as (_, protocol):
+        await protocol.lost.wait()
+    assert protocol.largest < len(protocol.received) == 2_000
 
 
-async def refusal(serve: Serve, pinned: bytes | None) -> str:
+async def dial_error(serve: Serve, pinned: bytes | None) -> str:
     """Dial a server as an upstream URL from rules, and return the reason for the failure."""
     loop = asyncio.get_running_loop()
     settings = Settings.model_validate(
@@ -140,7 +140,7 @@ async def refusal(serve: Serve, pinned: bytes | None) -> str:
 async def test_a_pinned_key_of_a_broken_connection(context: ssl.SSLContext) -> None:
     """15.9: OpenSSL returns no certificate after a bad record, which must fail without a crash."""
     serve = with_handshake(context, lambda _: b"\x17\x03\x03\x00\x20" + bytes(32))
-    assert "pinned" in await refusal(serve, bytes(32))
+    assert "pinned" in await dial_error(serve, bytes(32))
 
 
 async def test_a_failed_handshake_leaves_no_cycle() -> None:
@@ -150,15 +150,15 @@ async def test_a_failed_handshake_leaves_no_cycle() -> None:
         await reader.read(65_536)
         writer.write(b"HTTP/1.1 400 Bad\r\n\r\n")
 
-    def clients() -> int:
-        return sum(type(one) is TlsClient for one in gc.get_objects())
+    def count_clients() -> int:
+        return sum(type(obj) is TlsClient for obj in gc.get_objects())
 
     gc.disable()
     try:
-        before = clients()
-        assert "TLS" in await refusal(refuse, bytes(32))
-        async with asyncio.timeout(PATIENCE):
-            while clients() > before:  # noqa: ASYNC110
+        before = count_clients()
+        assert "TLS" in await dial_error(refuse, bytes(32))
+        async with asyncio.timeout(WAIT_TIMEOUT):
+            while count_clients() > before:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
     finally:
         gc.enable()
@@ -172,36 +172,36 @@ async def test_megabytes_pass_both_ways(context: ssl.SSLContext) -> None:
         writer.write(await reader.readexactly(len(sent)))
         await writer.drain()
 
-    async with dialed(echo, context) as (client, above):
+    async with dial(echo, context) as (client, protocol):
         assert await client.outcome is None
         client.write(sent[:100])
         client.write(sent[100:])
-        await above.lost.wait()
-    assert above.received == sent
+        await protocol.lost.wait()
+    assert protocol.received == sent
 
 
 @pytest.mark.parametrize(
-    ("said", "error"), [(b"", ConnectionResetError), (b"HTTP/1.1 400 Bad\r\n\r\n", ssl.SSLError)]
+    ("reply", "error"), [(b"", ConnectionResetError), (b"HTTP/1.1 400 Bad\r\n\r\n", ssl.SSLError)]
 )
-async def test_a_server_without_tls(said: bytes, error: type[OSError]) -> None:
+async def test_a_server_without_tls(reply: bytes, error: type[OSError]) -> None:
     """2.5: the application protocol gets no callbacks if the handshake fails."""
 
     async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(65_536)
-        writer.write(said)
+        writer.write(reply)
 
-    async with dialed(refuse, None) as (client, above):
+    async with dial(refuse, None) as (client, protocol):
         assert isinstance(await client.outcome, error)
-    assert not above.made
-    assert not above.received
+    assert not protocol.connected
+    assert not protocol.received
 
 
 async def test_a_certificate_for_another_name(context: ssl.SSLContext) -> None:
     """2.5: the certificate is verified against the requested name, not the dialed address."""
 
-    async def nothing(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def ignore(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         raise AssertionError("the handshake has succeeded")
 
-    async with dialed(nothing, context, "other.test") as (client, above):
+    async with dial(ignore, context, "other.test") as (client, protocol):
         assert isinstance(await client.outcome, ssl.SSLCertVerificationError)
-    assert not above.made
+    assert not protocol.connected

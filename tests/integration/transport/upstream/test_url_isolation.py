@@ -22,13 +22,13 @@ class Server:
 
     def __init__(self) -> None:
         self.url = ""
-        self.seen: Counter[str] = Counter()
+        self.request_counts: Counter[str] = Counter()
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
             while True:
                 segment = (await reader.readuntil(b"\r\n\r\n")).split()[1].decode().split("/")[1]
-                self.seen[segment] += 1
+                self.request_counts[segment] += 1
                 if segment == "drop":
                     break
                 if not segment.startswith("hang"):
@@ -36,24 +36,24 @@ class Server:
         writer.close()
 
     async def wait_for_more(self, segment: str, count: int) -> None:
-        wanted = self.seen[segment] + count
-        await until(lambda: self.seen[segment] >= wanted)
+        target = self.request_counts[segment] + count
+        await until(lambda: self.request_counts[segment] >= target)
 
 
 @pytest.fixture
 async def server() -> AsyncIterator[Server]:
-    made = Server()
-    listening = await asyncio.start_server(made.serve, "127.0.0.1", 0)
-    made.url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
-    yield made
+    counting_server = Server()
+    listening = await asyncio.start_server(counting_server.serve, "127.0.0.1", 0)
+    counting_server.url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
+    yield counting_server
     await stop_listening(listening)
 
 
 @pytest.fixture
 async def gateway(server: Server, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalPlane]:
     upstream = {"url_check_interval": 0.1, "url_ejection_time": 60.0, "challenge_timeout": 60.0}
-    async with local_plane(monkeypatch, upstream=upstream) as made:
-        yield made
+    async with local_plane(monkeypatch, upstream=upstream) as counting_server:
+        yield counting_server
 
 
 def app(tenant: str, urls: list[str], **upstream: Any) -> list[Record]:
@@ -78,12 +78,12 @@ async def test_a_tenant_with_thousands_of_checks_gets_only_its_share(
 ) -> None:
     noisy = app("noisy", [f"{server.url}/hang/{n}" for n in range(1_500)], check="/hang")
     await gateway.apply(noisy, app("quiet", [server.url], check="/quiet"))
-    await until(lambda: server.seen["hang"] >= url_checks.MAX_RUNNING_PER_TENANT)
+    await until(lambda: server.request_counts["hang"] >= url_checks.MAX_RUNNING_PER_TENANT)
     # Removing its checks and adding others does not give the tenant a new share.
     await gateway.apply(app("noisy", [server.url]))
     await gateway.apply(app("noisy", [f"{server.url}/other"], check="/hang"))
     await server.wait_for_more("quiet", 5)
-    assert server.seen["hang"] == url_checks.MAX_RUNNING_PER_TENANT
+    assert server.request_counts["hang"] == url_checks.MAX_RUNNING_PER_TENANT
 
 
 async def test_all_tenants_together_are_limited(
@@ -92,10 +92,10 @@ async def test_all_tenants_together_are_limited(
     monkeypatch.setattr(url_checks, "MAX_RUNNING", 6)
     urls = [f"{server.url}/{n}" for n in range(50)]
     await gateway.apply(*(app(name, urls, check=f"/hang-{name}") for name in "abc"))
-    await until(lambda: server.seen.total() >= 6)
+    await until(lambda: server.request_counts.total() >= 6)
     await asyncio.sleep(0.3)
-    assert server.seen.total() == 6
-    assert len(server.seen) == 3
+    assert server.request_counts.total() == 6
+    assert len(server.request_counts) == 3
 
 
 async def test_a_check_is_skipped_while_the_previous_one_runs(
@@ -105,7 +105,7 @@ async def test_a_check_is_skipped_while_the_previous_one_runs(
         app("slow", [server.url], check="/hang"), app("quiet", [server.url], check="/quiet")
     )
     await server.wait_for_more("quiet", 6)
-    assert server.seen["hang"] == 1
+    assert server.request_counts["hang"] == 1
 
 
 async def test_a_suspended_app_has_no_checks(gateway: LocalPlane, server: Server) -> None:
@@ -113,9 +113,9 @@ async def test_a_suspended_app_has_no_checks(gateway: LocalPlane, server: Server
     await server.wait_for_more("off", 1)
     await gateway.apply([register(app_id="off", tenant="off", state="suspended")])
     await server.wait_for_more("on", 2)
-    before = server.seen["off"]
+    before = server.request_counts["off"]
     await server.wait_for_more("on", 4)
-    assert server.seen["off"] == before
+    assert server.request_counts["off"] == before
     await gateway.apply([register(app_id="off", tenant="off")])
     await server.wait_for_more("off", 1)
 

@@ -21,7 +21,7 @@ from smartgw_hosts.resolver import CachingResolver
 from tests.support.tcp_servers import stop_listening
 
 
-def test_five_failures_in_a_row_take_it_out_for_a_while() -> None:
+def test_five_consecutive_failures_eject_a_url_temporarily() -> None:
     """15.10: a response resets the count, and so does the end of the ejection period."""
     health = UrlHealth()
     assert [health.failed(1.0, 10.0) for _ in range(4)] == [False] * 4
@@ -32,13 +32,13 @@ def test_five_failures_in_a_row_take_it_out_for_a_while() -> None:
     assert not health.is_ejected(12.0)
 
 
-def test_checks_count_in_a_row() -> None:
+def test_health_checks_need_consecutive_results() -> None:
     """15.10: a URL is ejected after two failures and restored after two successes."""
     health = UrlHealth()
     results = [True, False, True, False, False, True, False, True, True]
     states = []
-    for good in results:
-        health.checked(good)
+    for passed in results:
+        health.checked(passed)
         states.append(health.is_ejected(0.0))
     assert states == [False, False, False, False, True, True, True, True, False]
 
@@ -46,13 +46,13 @@ def test_checks_count_in_a_row() -> None:
 SETTINGS = {"cluster": "c1", "base_domains": ["apps.test"], "host_networks": ["127.0.0.0/8"]}
 
 
-async def test_only_judged_addresses_of_a_name_are_dialed() -> None:
+async def test_only_allowed_addresses_of_a_name_are_dialed() -> None:
     """15.9, 2.5: this holds even if the name's addresses change between the check and the dial."""
     loop = asyncio.get_running_loop()
-    met: asyncio.Queue[str] = asyncio.Queue()
+    connections: asyncio.Queue[str] = asyncio.Queue()
 
     async def serve(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        met.put_nowait(writer.get_extra_info("sockname")[0])
+        connections.put_nowait(writer.get_extra_info("sockname")[0])
         writer.close()
 
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
@@ -65,11 +65,11 @@ async def test_only_judged_addresses_of_a_name_are_dialed() -> None:
     answers = [("169.254.169.254", "127.0.0.1"), ("169.254.169.254",)]
     pools.dialer.urls = CachingResolver(2, lambda _: answers.pop(0))
     (await pools.dialer.dial_url(url, None)).close()
-    assert await met.get() == "127.0.0.1"
+    assert await connections.get() == "127.0.0.1"
     assert len(answers) == 1
     pools.dialer.urls = CachingResolver(2, lambda _: ("169.254.169.254",))
     with pytest.raises(ConnectFailed, match="not inside host_networks"):
         await pools.dialer.dial_url(url, None)
-    assert met.empty()
+    assert connections.empty()
     await stop_listening(server)
     await server.wait_closed()

@@ -18,7 +18,7 @@ from smartgw.proxy.worker.channel import Ack, Message, Publication, Request, Sig
 from smartgw.proxy.worker.data_plane import ProcessConfig
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.topics import Call, KeyedTopic, Stage, Topic
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 
 SETTINGS = {
     "cluster": "c1",
@@ -75,7 +75,7 @@ async def test_all_workers_must_be_ready_at_once() -> None:
     await run_loop_iterations()
     assert not waiting.done()
     first.set()
-    await asyncio.wait_for(waiting, PATIENCE)
+    await asyncio.wait_for(waiting, WAIT_TIMEOUT)
 
 
 async def test_worker_accepts_only_after_syncing_hosts() -> None:
@@ -221,12 +221,12 @@ async def test_internal_error_leaks_no_process(monkeypatch: pytest.MonkeyPatch) 
     with monkeypatch.context() as patch:
         patch.setattr(asyncio, "create_subprocess_exec", no_process)
         with pytest.raises(OSError, match="no process"):
-            await asyncio.wait_for(slot._run_process(), PATIENCE)
+            await asyncio.wait_for(slot._run_process(), WAIT_TIMEOUT)
     monkeypatch.setattr(asyncio, "create_subprocess_exec", spawn)
     with monkeypatch.context() as patch:
         patch.setattr(asyncio.get_running_loop(), "create_unix_connection", no_channel)
         with pytest.raises(ValueError, match="a fault of ours"):
-            await asyncio.wait_for(slot._run_process(), PATIENCE)
+            await asyncio.wait_for(slot._run_process(), WAIT_TIMEOUT)
     assert [first.returncode for first in worker_pool] == [-9]
 
     async def fail(*_: object) -> None:
@@ -235,7 +235,7 @@ async def test_internal_error_leaks_no_process(monkeypatch: pytest.MonkeyPatch) 
 
     monkeypatch.setattr(Feed, "run", fail)
     with pytest.raises(KeyError):
-        await asyncio.wait_for(slot._run_process(), PATIENCE)
+        await asyncio.wait_for(slot._run_process(), WAIT_TIMEOUT)
     assert [first.returncode for first in worker_pool] == [-9, -9]
     await run_loop_iterations()
     assert [end.fileno() for ends in pairs for end in ends] == [-1] * 6

@@ -101,7 +101,7 @@ def test_an_app_without_earlier_traffic() -> None:
         assert len(idle.send([], paths)) == alarms
 
 
-def test_removing_a_rarely_used_route_is_no_problem(shop: Shop) -> None:
+def test_removing_a_rarely_used_route_is_not_a_regression(shop: Shop) -> None:
     shop.change_rules(7)
     assert shop.send(["/api/1"] * 50, ["/old"] * 4, seconds=60) == []
 

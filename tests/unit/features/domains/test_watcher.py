@@ -22,9 +22,9 @@ from smartgw.features.domains.service import MAX_CONCURRENT_CHECKS, MAX_REQUESTE
 from smartgw.state.config_state import Stored
 from smartgw.state.interface import AUTHORSHIP, Authorship, authorship
 from smartgw.state.kinds import Record, key_of
-from tests.support.domains.stores import FollowedStore
+from tests.support.domains.stores import WatchedStore
 from tests.support.reported_errors import GATEWAY
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 
 TOKEN = "k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4"
 DOMAIN = "shop.example.com"
@@ -58,7 +58,7 @@ class WatcherHarness:
 
     def __init__(self, *clusters: str, quorum: int = 1) -> None:
         self.now = 1_000_000.0
-        self.store = FollowedStore()
+        self.store = WatchedStore()
         self.dns = {name: FakeDns() for name in clusters}
         self.watchers = {
             name: DomainWatcher(
@@ -251,7 +251,7 @@ async def test_next_check_is_scheduled_automatically(finding: ProofFinding, wait
 
 async def test_gateways_share_the_daily_checks() -> None:
     """7.6: each active domain is checked by exactly one gateway."""
-    store, now = FollowedStore(), time.time()
+    store, now = WatchedStore(), time.time()
     await store.write(register(app_id="shop"))
     resolvers = [FakeDns({"shop": PROVEN}) for _ in range(3)]
     watchers = [
@@ -294,7 +294,7 @@ async def test_slow_name_servers_delay_only_their_own_app() -> None:
     await harness.claim()
     for n in range(2 * MAX_CONCURRENT_CHECKS):
         await harness.store.write(replace(harness.get_claim(), domain=f"{n}.example.com"))
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(WAIT_TIMEOUT):
         while dns.check_count < MAX_CONCURRENT_CHECKS // 2:
             harness.now += 1
             await asyncio.sleep(0.01)
@@ -313,7 +313,7 @@ async def test_check_requested_during_a_check_runs_next() -> None:
     dns.answered.clear()
     await harness.claim()
     key = domain_key(DOMAIN, "shop")
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(WAIT_TIMEOUT):
         for check_count in (1, 2):
             while dns.check_count < check_count:
                 harness.now += 1
@@ -345,7 +345,7 @@ async def test_a_tenant_with_many_slow_apps_does_not_delay_another_tenant() -> N
     dns.findings["blog"] = PROVEN
     for number in range(2 * MAX_CONCURRENT_CHECKS):
         await harness.claim(f"noisy-{number}", tenant="noisy")
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(WAIT_TIMEOUT):
         while dns.check_count < MAX_CONCURRENT_CHECKS // 2:
             harness.now += 10
             await asyncio.sleep(0.01)
@@ -380,7 +380,7 @@ async def test_the_prober_record_is_not_attributed_to_an_api_call() -> None:
     harness = WatcherHarness("eu")
     author: asyncio.Future[Authorship | None] = asyncio.get_running_loop().create_future()
 
-    class RecordingStore(FollowedStore):
+    class RecordingStore(WatchedStore):
         async def write(self, record: Record, expect: int | None = None) -> Stored:
             if isinstance(record, DomainProber) and not author.done():
                 author.set_result(authorship())
@@ -392,7 +392,7 @@ async def test_the_prober_record_is_not_attributed_to_an_api_call() -> None:
     token = AUTHORSHIP.set(Authorship("deploy", "request-1", "eu/gw-1"))
     try:
         await harness.claim()
-        assert await asyncio.wait_for(author, PATIENCE) is None
+        assert await asyncio.wait_for(author, WAIT_TIMEOUT) is None
     finally:
         AUTHORSHIP.reset(token)
         await watcher.stop()

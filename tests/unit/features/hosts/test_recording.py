@@ -18,7 +18,7 @@ from smartgw_hosts.registry.pool import Pool
 from smartgw_hosts.registry.records import PoolSettings, Verify
 from tests.support.gateway import wait_until
 from tests.support.hosts.bus_messages import CLUSTER, WALL_CLOCK_START, SimulatedHost, identity_of
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 
 MAX_RECORDING_BYTES = 64 << 10
 
@@ -134,7 +134,7 @@ def test_slow_disk(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     unblocked, write = threading.Event(), os.write
 
     def slow_write(descriptor: int, data: bytes) -> int:
-        unblocked.wait(PATIENCE)
+        unblocked.wait(WAIT_TIMEOUT)
         return write(descriptor, data)
 
     monkeypatch.setattr(os, "write", slow_write)

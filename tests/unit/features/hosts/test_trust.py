@@ -12,7 +12,7 @@ from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.registry.enrollment_file import POLL_SECONDS
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 
 KEY = Identity.from_seed(b"k" * 32).public_key
 OTHER_KEY = Identity.from_seed(b"o" * 32).public_key
@@ -62,7 +62,7 @@ async def watching(
 
 
 async def next_update(updates: UpdateQueue) -> list[str]:
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(WAIT_TIMEOUT):
         return await updates.get()
 
 

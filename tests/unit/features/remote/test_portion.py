@@ -31,7 +31,7 @@ from tests.support.gateway import identity_of
 from tests.support.tenant_gateways import SIGNER
 
 KEY = SIGNER.public_key
-OWN: list[Record] = [
+TENANT_RECORDS: list[Record] = [
     App("shop", tenant="acme"),
     RulesHead("shop", b"{}"),
     RulesHead(PLATFORM, b'{"plugins":[{"headers":{"request":{"set":{"a":"secret:all"}}}}]}'),
@@ -39,7 +39,7 @@ OWN: list[Record] = [
     Secret("acme", "own", "AAAA"),
     Tenant("acme", networks=("10.0.0.0/8",)),
 ]
-OTHERS: list[Record] = [
+FOREIGN_RECORDS: list[Record] = [
     App("bank", tenant="beta"),
     RulesHead("bank", b"{}"),
     ApiKey("0" * 12, "0" * 64, ("*",), tenant="beta"),
@@ -53,89 +53,89 @@ OTHERS: list[Record] = [
 SCOPE, EDGE = BundleScope("c1", "edge", ("acme",)), BundleRecipient("c1", "edge", [KEY])
 
 
-def having(desired: ConfigState, *records: Record) -> ConfigState:
-    after = desired.with_change({key_of(record): record for record in records})[0]
-    return replace(after, revision=desired.revision + 1)
+def with_records(state: ConfigState, *records: Record) -> ConfigState:
+    after = state.with_change({key_of(record): record for record in records})[0]
+    return replace(after, revision=state.revision + 1)
 
 
-def portion_of(desired: ConfigState) -> StateSubset:
-    portion = StateSubset("c1", ["acme"])
-    portion.update(desired)
-    return portion
+def scope_of(state: ConfigState) -> StateSubset:
+    scope = StateSubset("c1", ["acme"])
+    scope.update(state)
+    return scope
 
 
-def test_nothing_of_other_tenants_is_in_it() -> None:
+def test_other_tenants_are_excluded() -> None:
     """16.9: their apps are also removed from the enrollment of a shared host."""
-    values = portion_of(having(ConfigState(), *OWN, *OTHERS)).values
+    values = scope_of(with_records(ConfigState(), *TENANT_RECORDS, *FOREIGN_RECORDS)).values
     hosts = Enrollment("both", KEY, "c1", ("shop", "s*")), Enrollment("dials", KEY, "c1", ("*",))
-    assert {decode(key, value) for key, value in values.items()} == {*OWN, *hosts}
+    assert {decode(key, value) for key, value in values.items()} == {*TENANT_RECORDS, *hosts}
 
 
 MOVES = [App("shop", tenant="beta"), App("bank", tenant="acme"), App("sale", tenant="acme")]
 
 
-@given(st.lists(st.dictionaries(st.sampled_from([*OWN, *OTHERS, *MOVES]), st.booleans())))
-def test_each_source_comes_to_the_same(changes: list[dict[Record, bool]]) -> None:
+@given(st.lists(st.dictionaries(st.sampled_from([*TENANT_RECORDS, *FOREIGN_RECORDS, *MOVES]), st.booleans())))
+def test_scope_depends_only_on_the_state(changes: list[dict[Record, bool]]) -> None:
     """16.5: every sequence of changes to a state gives the same records."""
-    desired = having(ConfigState(), *OWN, *OTHERS)
-    followed = portion_of(desired)
+    state = with_records(ConfigState(), *TENANT_RECORDS, *FOREIGN_RECORDS)
+    incremental = scope_of(state)
     for change in changes:
-        desired = desired.with_change(
-            {key_of(one): one if put else None for one, put in change.items()}
+        state = state.with_change(
+            {key_of(record): record if put else None for record, put in change.items()}
         )[0]
-        followed.update(desired)
-        fresh = portion_of(desired)
-        assert followed.values == fresh.values
-        assert followed.checksums.version == fresh.checksums.version
+        incremental.update(state)
+        fresh = scope_of(state)
+        assert incremental.values == fresh.values
+        assert incremental.checksums.version == fresh.checksums.version
 
 
-async def files_of(*changes: list[Record]) -> list[bytes]:
+async def bundle_files(*changes: list[Record]) -> list[bytes]:
     """Return the full bundle after the first change, then a diff for each later change."""
-    source, desired, have, files = BundleSource(), ConfigState(), "", []
+    source, state, base_version, files = BundleSource(), ConfigState(), "", []
     for records in changes:
-        desired = having(desired, *records)
-        files.append(await source.build_update(have, desired, SCOPE, SIGNER, True) or b"")
-        have = portion_of(desired).checksums.version
+        state = with_records(state, *records)
+        files.append(await source.build_update(base_version, state, SCOPE, SIGNER, True) or b"")
+        base_version = scope_of(state).checksums.version
     return files
 
 
-async def test_a_difference_fits_one_bundle_only() -> None:
+async def test_diff_applies_only_to_its_base_bundle() -> None:
     """16.6: skipped diffs and conflicting records are detected."""
     rival = App("rival", "shop", tenant="acme")
-    whole, first, second = await files_of(OWN, [MOVES[2]], [rival])
-    taken = VerifiedBundle().apply(whole, EDGE, HighestSeen())
+    full_bundle, first, second = await bundle_files(TENANT_RECORDS, [MOVES[2]], [rival])
+    applied = VerifiedBundle().apply(full_bundle, EDGE, HighestSeen())
     with pytest.raises(SnapshotRefused, match="bad_checksum"):
-        taken.apply(second, EDGE, taken.seen)
+        applied.apply(second, EDGE, applied.seen)
     with pytest.raises(SnapshotRefused, match="bad_record: shop is claimed by both"):
-        taken.apply(first, EDGE, taken.seen).apply(second, EDGE, taken.seen)
+        applied.apply(first, EDGE, applied.seen).apply(second, EDGE, applied.seen)
 
 
 def test_the_disk_has_the_last_bundle_or_none(tmp_path: Path) -> None:
     """16.8: a restart also loads the diffs, because the bundle is stale without them."""
-    kept, taken = BundleCache(tmp_path, None, EDGE), VerifiedBundle()
-    for data in asyncio.run(files_of(OWN, [MOVES[2]], [MOVES[0]], [App("elsewhere")])):
-        taken = taken.apply(data, EDGE, taken.seen)
-        kept.add(data, taken)
-        kept.prepare_write()(1.0)
-        again = BundleCache(tmp_path, None, EDGE)
-        assert (again.read() or VerifiedBundle()).desired.version == taken.seen.version
-        assert again.seen == taken.seen
+    persisted, applied = BundleCache(tmp_path, None, EDGE), VerifiedBundle()
+    for data in asyncio.run(bundle_files(TENANT_RECORDS, [MOVES[2]], [MOVES[0]], [App("elsewhere")])):
+        applied = applied.apply(data, EDGE, applied.seen)
+        persisted.add(data, applied)
+        persisted.prepare_write()(1.0)
+        reloaded = BundleCache(tmp_path, None, EDGE)
+        assert (reloaded.read() or VerifiedBundle()).desired.version == applied.seen.version
+        assert reloaded.seen == applied.seen
     next(tmp_path.glob("desired.changes-*")).unlink()
-    assert again.read() is None
-    assert again.folder.refused is FileRejectReason.ROLLED_BACK
+    assert reloaded.read() is None
+    assert reloaded.folder.refused is FileRejectReason.ROLLED_BACK
 
 
-async def test_a_new_key_of_the_cluster_gets_to_the_disk(tmp_path: Path) -> None:
+async def test_new_cluster_key_is_persisted(tmp_path: Path) -> None:
     """16.9: after a rotation, the stored bundle must not need the old key."""
-    kept, (whole, same) = BundleCache(tmp_path, None, EDGE), await files_of(OWN, [])
-    taken, wanted = VerifiedBundle().apply(whole, EDGE, HighestSeen()), []
-    for data in (whole, same, DELTA_FORMAT.seal(DELTA_FORMAT.unverified(same), identity_of("new"))):
-        kept.add(data, taken)
-        wanted.append(kept.full)
-    assert wanted == [False, False, True]
+    persisted, (full_bundle, empty_diff) = BundleCache(tmp_path, None, EDGE), await bundle_files(TENANT_RECORDS, [])
+    applied, needs_write = VerifiedBundle().apply(full_bundle, EDGE, HighestSeen()), []
+    for data in (full_bundle, empty_diff, DELTA_FORMAT.seal(DELTA_FORMAT.unverified(empty_diff), identity_of("new"))):
+        persisted.add(data, applied)
+        needs_write.append(persisted.full)
+    assert needs_write == [False, False, True]
 
 
-def test_an_old_token_ends_after_a_day() -> None:
+def test_old_token_expires_after_a_day() -> None:
     """16.9: the token expires even if the new one was never used."""
     rotated = RemoteGateway("edge", (), "old").rotated("lost", 0).rotated("new", 80_000)
     assert [rotated.accepts("old", now) for now in (86_399, 86_400)] == [True, False]

@@ -32,7 +32,7 @@ def test_the_cases() -> None:
     """16.10 to 16.15, 16.20."""
     outcomes = [*rollouts(CASES), *callers(CASES)]
     assert len(outcomes) == 217
-    assert [case for case, wanted, found in outcomes if wanted != found] == []
+    assert [case for case, expected, found in outcomes if expected != found] == []
 
 
 @given(
@@ -44,11 +44,11 @@ def test_the_cases() -> None:
         )
     ),
 )
-def test_any_order_of_events(name: Any, most: int, events: list[tuple[str, str]]) -> None:
+def test_any_order_of_events(name: Any, max_failures: int, events: list[tuple[str, str]]) -> None:
     """16.12, 16.14: final states are final, shares change only between steps, and completion covers
     all.
     """
-    strategy = Strategy(strategy=name, max_failures=most)
+    strategy = Strategy(strategy=name, max_failures=max_failures)
     before = initial_progress("r-1", strategy, NAMES, 1, 0)
     for number, (event, gateway) in enumerate([("start", ""), *events]):
         machine = RolloutMachine(strategy, before, before.generation, 10 * number)
@@ -72,7 +72,7 @@ def test_a_thousand_gateways_fit_into_the_head() -> None:
     assert decode(key_of(piece), encode(piece)) == piece
 
 
-class Led:
+class LedRollout:
     """A rollout led by `a` and paused at second 0, with the new rules active on `b`."""
 
     def __init__(self, **settings: object) -> None:
@@ -80,15 +80,15 @@ class Led:
         machine = RolloutMachine(strategy, initial_progress("r-1", strategy, NAMES, 1, 0), 1, 0)
         machine.perform("start", "me", "me")
         self.rollout = Rollout(id="r-1", created=0, strategy=strategy, progress=machine.progress)
-        self.hearing = ReportTracker("c/a", 0)
-        assert self.at(0, "abc") == "paused"
+        self.reports_heard = ReportTracker("c/a", 0)
+        assert self.report_at(0, "abc") == "paused"
 
-    def at(self, now: float, speakers: str, *, leaving: bool = False, **said: Any) -> str:
+    def report_at(self, now: float, reporters: str, *, leaving: bool = False, **fields: Any) -> str:
         """Have the given gateways report on the first step, and return the rollout state."""
-        rollout, answer = self.rollout, ReportedRollout(id="r-1", step=1, **said)
-        for one in speakers:
+        rollout, answer = self.rollout, ReportedRollout(id="r-1", step=1, **fields)
+        for name in reporters:
             report = GatewayReport(
-                gateway=one,
+                gateway=name,
                 cluster="c",
                 version="1",
                 revision=1,
@@ -97,96 +97,96 @@ class Led:
                 problems=(),
                 rollouts=(answer,),
             )
-            self.hearing.record(report, now)
+            self.reports_heard.record(report, now)
         machine = RolloutMachine(rollout.strategy, rollout.progress, 1, now)
-        self.hearing.feed_events(machine, rollout, now)
+        self.reports_heard.feed_events(machine, rollout, now)
         self.rollout = rollout.model_copy(update={"progress": machine.progress})
         return machine.progress.state.value
 
 
-def test_silence_counts_while_others_are_heard() -> None:
+def test_silence_counts_only_while_other_gateways_report() -> None:
     """16.13, 16.19: silence is not counted while the leader is cut off or the state
     is unavailable.
     """
-    assert [Led().at(59, "ac"), Led().at(60, "ac")] == ["paused", "rolling_back"]
-    cut_off, away = Led(), Led()
-    assert [cut_off.at(100, "a"), cut_off.at(101, "ac")] == ["paused", "paused"]
-    away.hearing.interrupt(50)
-    assert [away.at(109, "ac"), away.at(110, "ac")] == ["paused", "rolling_back"]
+    assert [LedRollout().report_at(59, "ac"), LedRollout().report_at(60, "ac")] == ["paused", "rolling_back"]
+    cut_off, disconnected = LedRollout(), LedRollout()
+    assert [cut_off.report_at(100, "a"), cut_off.report_at(101, "ac")] == ["paused", "paused"]
+    disconnected.reports_heard.interrupt(50)
+    assert [disconnected.report_at(109, "ac"), disconnected.report_at(110, "ac")] == ["paused", "rolling_back"]
 
 
 @pytest.mark.parametrize(("aborted", "share"), [(False, 100), (True, 0)])
 def test_an_abort_ends_a_timed_pause(aborted: bool, share: int) -> None:
     """16.12, 16.14: an aborted rollout is not promoted when the pause ends (Argo Rollouts 1152)."""
-    led = Led(promote_after=30)
+    leader = LedRollout(promote_after=30)
     if aborted:
-        machine = RolloutMachine(led.rollout.strategy, led.rollout.progress, 1, 10)
+        machine = RolloutMachine(leader.rollout.strategy, leader.rollout.progress, 1, 10)
         machine.perform("abort", "me", "me")
-        led.rollout = led.rollout.model_copy(update={"progress": machine.progress})
+        leader.rollout = leader.rollout.model_copy(update={"progress": machine.progress})
     for now in (30, 31):
-        led.at(now, "abc", new=(200, 0))
-    assert {*map(led.rollout.progress.share, NAMES)} == {share}
+        leader.report_at(now, "abc", new=(200, 0))
+    assert {*map(leader.rollout.progress.share, NAMES)} == {share}
 
 
 def test_a_dead_canary_is_not_promoted() -> None:
     """16.12: `promote_after` may be shorter than the silence timeout."""
-    led = Led(promote_after=10)
-    assert led.at(1, "abc", new=(200, 0)) == "paused"
-    assert led.at(10, "ac") == "paused"
-    assert led.at(11, "abc", new=(200, 0)) == "running"
+    leader = LedRollout(promote_after=10)
+    assert leader.report_at(1, "abc", new=(200, 0)) == "paused"
+    assert leader.report_at(10, "ac") == "paused"
+    assert leader.report_at(11, "abc", new=(200, 0)) == "running"
 
 
 def test_promotion_waits_for_enough_requests() -> None:
     """16.12: requests under the old rules do not count, and the wait is explained once overdue."""
-    led = Led(promote_after=10, min_requests=5)
-    assert led.hearing.why_not_promoted(led.rollout, 9) == ""
-    assert led.at(10, "abc", old=(1000, 0)) == "paused"
-    assert led.at(11, "b", new=(4, 0)) == "paused"
-    assert led.hearing.why_not_promoted(led.rollout, 11).startswith("4 of the 5 requests")
-    assert led.at(12, "b", new=(5, 0)) == "running"
+    leader = LedRollout(promote_after=10, min_requests=5)
+    assert leader.reports_heard.why_not_promoted(leader.rollout, 9) == ""
+    assert leader.report_at(10, "abc", old=(1000, 0)) == "paused"
+    assert leader.report_at(11, "b", new=(4, 0)) == "paused"
+    assert leader.reports_heard.why_not_promoted(leader.rollout, 11).startswith("4 of the 5 requests")
+    assert leader.report_at(12, "b", new=(5, 0)) == "running"
 
 
-@pytest.mark.parametrize(("then", "stays"), [("abc", True), ("ac", False)])
-def test_a_handover_is_no_leaving(then: str, stays: bool) -> None:
+@pytest.mark.parametrize(("next_event", "stays"), [("abc", True), ("ac", False)])
+def test_handover_is_not_a_departure(next_event: str, stays: bool) -> None:
     """16.11: only a gateway that shut down cleanly stops counting."""
-    led = Led()
-    led.at(1, "b", leaving=True)
-    assert led.at(100, then) == "paused"
-    assert ("c/b" in led.rollout.progress.members) == stays
+    leader = LedRollout()
+    leader.report_at(1, "b", leaving=True)
+    assert leader.report_at(100, next_event) == "paused"
+    assert ("c/b" in leader.rollout.progress.members) == stays
 
 
 def test_a_killed_gateway_can_be_removed() -> None:
     """16.11: a removed gateway is ignored until it returns."""
-    led = Led(ack_timeout=20)
-    machine = RolloutMachine(led.rollout.strategy, led.rollout.progress, 1, 20)
+    leader = LedRollout(ack_timeout=20)
+    machine = RolloutMachine(leader.rollout.strategy, leader.rollout.progress, 1, 20)
     with pytest.raises(ActionRejected, match="not been silent"):
-        led.hearing.remove(machine, led.rollout, "c/c", 19)
-    led.hearing.remove(machine, led.rollout, "c/c", 20)
-    led.rollout = led.rollout.model_copy(update={"progress": machine.progress})
-    for now, speakers in ((21, "ab"), (22, "abc")):
-        assert led.at(now, speakers) == "paused"
-        assert [*led.rollout.progress.members] == [f"c/{one}" for one in speakers]
+        leader.reports_heard.remove(machine, leader.rollout, "c/c", 19)
+    leader.reports_heard.remove(machine, leader.rollout, "c/c", 20)
+    leader.rollout = leader.rollout.model_copy(update={"progress": machine.progress})
+    for now, reporters in ((21, "ab"), (22, "abc")):
+        assert leader.report_at(now, reporters) == "paused"
+        assert [*leader.rollout.progress.members] == [f"c/{name}" for name in reporters]
 
 
-def test_a_change_that_nobody_tries_is_not_promoted() -> None:
+def test_untested_change_is_not_promoted() -> None:
     """16.12: the only canary gateway has shut down."""
-    led = Led(promote_after=10)
-    led.at(1, "b", leaving=True, new=(200, 0))
-    assert [led.at(5, "ac"), led.at(20, "ac")] == ["paused", "paused"]
+    leader = LedRollout(promote_after=10)
+    leader.report_at(1, "b", leaving=True, new=(200, 0))
+    assert [leader.report_at(5, "ac"), leader.report_at(20, "ac")] == ["paused", "paused"]
 
 
-def test_the_time_before_stands_for_the_old_rules() -> None:
+def test_history_is_the_baseline_for_the_old_rules() -> None:
     """16.13: history is used once no gateway runs the old rules; client errors are excluded."""
     history, step = TrafficHistory(), TrafficCounts()
     for status in (200, 500):
         step.count("shop", "host", status, 0.1)
         step.count("blog", "host", status, 0.1)
-    for status, why in ((404, Reason.NO_ROUTE), (401, Reason.UNAUTHORIZED)):
+    for status, reason in ((404, Reason.NO_ROUTE), (401, Reason.UNAUTHORIZED)):
         step.count("shop", "", status, 0.1, answered=False)
-        step.count_error("shop", why)
+        step.count_error("shop", reason)
     for _ in range(70):
         list(history.add(step, 0, 0))
     before = history.failure_counts({"shop"}, 60, MISROUTED)
     assert before == (240, 120)
-    assert Led().at(1, "b", new=(200, 100), before=before) == "paused"
-    assert Led().at(1, "b", new=(200, 100), old=(200, 0), before=before) == "rolling_back"
+    assert LedRollout().report_at(1, "b", new=(200, 100), before=before) == "paused"
+    assert LedRollout().report_at(1, "b", new=(200, 100), old=(200, 0), before=before) == "rolling_back"

@@ -40,7 +40,7 @@ def admission_with(*records: Record) -> Admission:
     return make_fake_api(FakeGateway(store=store_with(*records)))[0].admission
 
 
-async def admitted(
+async def count_admitted(
     admission: Admission,
     operation: Operation,
     caller: Caller,
@@ -51,9 +51,9 @@ async def admitted(
     request = make_mocked_request(operation.method, path)
     for number in range(1_000):
         try:
-            async with AsyncExitStack() as own:
+            async with AsyncExitStack() as stack:
                 quotas = admission.within_quotas(request, operation, caller, internal=False)
-                await (held or own).enter_async_context(quotas)
+                await (held or stack).enter_async_context(quotas)
         except ApiError:
             return number
     return 1_000
@@ -67,27 +67,27 @@ async def test_sessions_have_an_account_for_each_tenant() -> None:
         register(app_id="off", tenant="gone"),
         Tenant("gone", suspended=True),
     )
-    assert await admitted(admission, PUT_DOMAIN, SESSION, CLAIM.format("shop")) == 600
-    assert await admitted(admission, PUT_DOMAIN, ACME, CLAIM.format("shop")) == 600
-    assert await admitted(admission, PUT_DOMAIN, SESSION, CLAIM.format("blog")) == 600
-    assert await admitted(admission, PUT_DOMAIN, SESSION, CLAIM.format("unknown")) == 600
-    assert await admitted(admission, PUT_DOMAIN, SESSION, CLAIM.format("own")) == 1_000
-    assert await admitted(admission, PUT_DOMAIN, SESSION, CLAIM.format("off")) == 0
+    assert await count_admitted(admission, PUT_DOMAIN, SESSION, CLAIM.format("shop")) == 600
+    assert await count_admitted(admission, PUT_DOMAIN, ACME, CLAIM.format("shop")) == 600
+    assert await count_admitted(admission, PUT_DOMAIN, SESSION, CLAIM.format("blog")) == 600
+    assert await count_admitted(admission, PUT_DOMAIN, SESSION, CLAIM.format("unknown")) == 600
+    assert await count_admitted(admission, PUT_DOMAIN, SESSION, CLAIM.format("own")) == 1_000
+    assert await count_admitted(admission, PUT_DOMAIN, SESSION, CLAIM.format("off")) == 0
 
 
 async def test_long_polls_leave_connections_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(descriptors, "auxiliary_file_limit", lambda: 200)
     tenants = {"edge-1": "acme", "edge-2": "acme", "edge-3": "beta", "edge-4": "default"}
     admission = admission_with(
-        *(RemoteGateway(name, (one,), "0" * 64) for name, one in tenants.items())
+        *(RemoteGateway(name, (tenant,), "0" * 64) for name, tenant in tenants.items())
     )
     async with AsyncExitStack() as held:
         polls = [
-            await admitted(admission, POLL, Caller(Role.SERVICE, "remote", name, name), "/", held)
+            await count_admitted(admission, POLL, Caller(Role.SERVICE, "remote", name, name), "/", held)
             for name in tenants
         ]
         assert polls == [50, 0, 25, 1_000]
-        assert await admitted(admission, PUT_DOMAIN, ACME, CLAIM.format("shop"), held) == 13
+        assert await count_admitted(admission, PUT_DOMAIN, ACME, CLAIM.format("shop"), held) == 13
 
 
 @pytest.mark.parametrize(("expired", "scans"), [(0, 1), (3, 1), (30, 5)])

@@ -43,17 +43,17 @@ def rules(app_id: str = "shop", **document: Any) -> Record:
     return RulesHead(app_id, json.dumps(document, separators=(",", ":")).encode())
 
 
-def checked(count: int, app_id: str = "shop") -> Record:
+def health_checked_app(count: int, app_id: str = "shop") -> Record:
     urls = [f"https://example.com/{n}" for n in range(count)]
     return rules(app_id, upstreams={"u": {"urls": urls, "check": "/"}})
 
 
-def referencing(count: int, app_id: str = "shop") -> Record:
+def rules_with_secrets(count: int, app_id: str = "shop") -> Record:
     headers = {f"h{n}": "secret:s" for n in range(count)}
     return rules(app_id, plugins=[{"headers": {"request": {"add": headers}}}])
 
 
-def limited(*entries: tuple[int, int], app_id: str = "shop") -> Record:
+def rate_limited_rules(*entries: tuple[int, int], app_id: str = "shop") -> Record:
     plugins = [{"rate_limit": {"requests": count, "window": seconds}} for count, seconds in entries]
     return rules(app_id, routes=[{"name": "all", "plugins": plugins}])
 
@@ -78,7 +78,7 @@ def keyed(records: list[Record]) -> dict[str, Record]:
     return {key_of(record): record for record in records}
 
 
-def exceeded(
+def exceeded_quota(
     before: list[Record],
     change: list[Record],
     rights: ServiceRights = ACME,
@@ -116,35 +116,35 @@ CASES: dict[str, tuple[list[Record], list[Record], str | None]] = {
     "stored bytes": ([tenant(stored_bytes=500)], [secret(500)], "stored_bytes"),
     "revoking is free": ([tenant(stored_bytes=0), key(1)], [key(1, revoked=1e9)], None),
     "suspending is free": ([tenant(stored_bytes=0), app()], [app(state="suspended")], None),
-    "checked URLs at the limit": ([app()], [checked(100)], None),
+    "checked URLs at the limit": ([app()], [health_checked_app(100)], None),
     "checked URLs of all apps": (
-        [app(), app("b"), checked(60, "b")],
-        [checked(41)],
+        [app(), app("b"), health_checked_app(60, "b")],
+        [health_checked_app(41)],
         "checked_urls",
     ),
-    "another tenant's usage": ([app(), app("b", "other"), checked(100, "b")], [checked(100)], None),
-    "shrinking above the limit": ([app(), checked(300)], [checked(200)], None),
-    "secret named often": ([app(), secret(8_000)], [referencing(17)], "app_secret_bytes"),
+    "another tenant's usage": ([app(), app("b", "other"), health_checked_app(100, "b")], [health_checked_app(100)], None),
+    "shrinking above the limit": ([app(), health_checked_app(300)], [health_checked_app(200)], None),
+    "secret named often": ([app(), secret(8_000)], [rules_with_secrets(17)], "app_secret_bytes"),
     "secret grows later": (
-        [app(), secret(1), referencing(17)],
+        [app(), secret(1), rules_with_secrets(17)],
         [secret(8_000)],
         "app_secret_bytes",
     ),
     "app moves to a larger secret": (
-        [app(tenant="other"), secret(1, "other"), secret(8_000), referencing(17)],
+        [app(tenant="other"), secret(1, "other"), secret(8_000), rules_with_secrets(17)],
         [app()],
         "app_secret_bytes",
     ),
     "secrets in many apps": (
-        [secret(1), *(one for n in range(40) for one in (app(f"a{n}"), referencing(16, f"a{n}")))],
+        [secret(1), *(record for n in range(40) for record in (app(f"a{n}"), rules_with_secrets(16, f"a{n}")))],
         [secret(8_000)],
         "rules_bytes",
     ),
-    "limit entries": ([app()], [limited(*((n, 60) for n in range(1_001)))], "limit_entries"),
-    "equal limit entries count once": ([app()], [limited(*[(1, 60)] * 1_001)], None),
+    "limit entries": ([app()], [rate_limited_rules(*((n, 60) for n in range(1_001)))], "limit_entries"),
+    "equal limit entries count once": ([app()], [rate_limited_rules(*[(1, 60)] * 1_001)], None),
     "window lengths": (
-        [app(), app("b"), limited(*((1, n) for n in range(1, 9)), app_id="b")],
-        [limited((1, 9))],
+        [app(), app("b"), rate_limited_rules(*((1, n) for n in range(1, 9)), app_id="b")],
+        [rate_limited_rules((1, 9))],
         "limit_windows",
     ),
 }
@@ -153,27 +153,27 @@ CASES: dict[str, tuple[list[Record], list[Record], str | None]] = {
 @pytest.mark.parametrize("name", CASES)
 def test_quotas(name: str) -> None:
     before, change, expected = CASES[name]
-    assert exceeded(before, change) == expected
+    assert exceeded_quota(before, change) == expected
 
 
 def test_which_quotas_apply_to_the_operator() -> None:
-    assert exceeded([app(tenant=None)], [checked(500)], UNRESTRICTED_RIGHTS) is None
-    assert exceeded(KEYS, [key(1_000)], UNRESTRICTED_RIGHTS) is None
-    assert exceeded([tenant(api_keys=0)], [key(1)], UNRESTRICTED_RIGHTS) == "api_keys"
+    assert exceeded_quota([app(tenant=None)], [health_checked_app(500)], UNRESTRICTED_RIGHTS) is None
+    assert exceeded_quota(KEYS, [key(1_000)], UNRESTRICTED_RIGHTS) is None
+    assert exceeded_quota([tenant(api_keys=0)], [key(1)], UNRESTRICTED_RIGHTS) == "api_keys"
     assert (
-        exceeded([app(tenant=None), checked(500)], [app()], UNRESTRICTED_RIGHTS) == "checked_urls"
+        exceeded_quota([app(tenant=None), health_checked_app(500)], [app()], UNRESTRICTED_RIGHTS) == "checked_urls"
     )
     confined = ServiceRights(frozenset({"default"}))
-    assert exceeded([app(tenant=None)], [checked(500)], confined) == "checked_urls"
+    assert exceeded_quota([app(tenant=None)], [health_checked_app(500)], confined) == "checked_urls"
 
 
 def test_rollouts_reserve_what_they_add_and_free_nothing() -> None:
     apps = [app(), app("b")]
-    assert exceeded(apps, [checked(60)], pending=[checked(60, "b")]) == "checked_urls"
-    assert exceeded(apps, [checked(60)], pending=[checked(60)]) is None
-    full = [*apps, checked(100, "b")]
-    assert exceeded(full, [checked(1)], pending=[checked(0, "b")]) == "checked_urls"
-    grown = exceeded([app(), secret(1)], [secret(8_000)], pending=[referencing(17)])
+    assert exceeded_quota(apps, [health_checked_app(60)], pending=[health_checked_app(60, "b")]) == "checked_urls"
+    assert exceeded_quota(apps, [health_checked_app(60)], pending=[health_checked_app(60)]) is None
+    full = [*apps, health_checked_app(100, "b")]
+    assert exceeded_quota(full, [health_checked_app(1)], pending=[health_checked_app(0, "b")]) == "checked_urls"
+    grown = exceeded_quota([app(), secret(1)], [secret(8_000)], pending=[rules_with_secrets(17)])
     assert grown == "app_secret_bytes"
 
 
@@ -188,9 +188,9 @@ def test_the_incremental_account_equals_a_fresh_one() -> None:
         record = rng.choice(
             [
                 app(app_id, rng.choice(tenants)),
-                checked(size, app_id),
-                referencing(size, app_id),
-                limited((1, size), app_id=app_id),
+                health_checked_app(size, app_id),
+                rules_with_secrets(size, app_id),
+                rate_limited_rules((1, size), app_id=app_id),
                 secret(size, rng.choice(tenants)),
                 replace(key(size), tenant=rng.choice(tenants)),
                 domain(f"{size}.example", app_id),
@@ -264,8 +264,8 @@ def test_tenants_take_turns_and_the_platform_goes_first() -> None:
 
 def test_no_quota_allows_more_expansion_than_gateways_load() -> None:
     state = [app(), tenant(app_secret_bytes=1 << 30)]
-    assert exceeded([*state, secret(8_192)], [referencing(128)]) is None
+    assert exceeded_quota([*state, secret(8_192)], [rules_with_secrets(128)]) is None
     with pytest.raises(ChangeRefused, match="would expand to 1,056,768 bytes"):
-        exceeded([*state, secret(8_192)], [referencing(129)])
+        exceeded_quota([*state, secret(8_192)], [rules_with_secrets(129)])
     with pytest.raises(ChangeRefused, match="would expand to 1,056,768 bytes"):
-        exceeded([*state, secret(1), referencing(129)], [secret(8_192)])
+        exceeded_quota([*state, secret(1), rules_with_secrets(129)], [secret(8_192)])

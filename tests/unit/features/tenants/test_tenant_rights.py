@@ -99,7 +99,7 @@ def self_service(before: Change, change: Change, rights: ServiceRights = ACME) -
 
 
 SUSPENDED = app(state="suspended", hostnames=["shop.example.com"])
-THEIRS = app("theirs", "rival")
+RIVAL_APP = app("theirs", "rival")
 SELF_SERVICE: dict[str, tuple[Change, Change, str]] = {
     "new app": ({}, app(), OK),
     "suspend": (app(), app(state="suspended"), "not_allowed"),
@@ -113,12 +113,12 @@ SELF_SERVICE: dict[str, tuple[Change, Change, str]] = {
     "own hosted app": (app("hosted"), app("hosted", limit=5), OK),
     "own label": (app(label="hosted"), app(label="hosted", limit=5), OK),
     "deploy own app": (app(), catalog("shop"), OK),
-    "deploy foreign app": (THEIRS, catalog("theirs"), "unknown_app"),
+    "deploy foreign app": (RIVAL_APP, catalog("theirs"), "unknown_app"),
     "deploy unregistered app": ({}, catalog("hosted"), "unknown_app"),
-    "keep granted deployment": (THEIRS | app() | catalog("theirs"), catalog("theirs", "shop"), OK),
-    "take over foreign app": (THEIRS, app("theirs"), "unknown_app"),
+    "keep granted deployment": (RIVAL_APP | app() | catalog("theirs"), catalog("theirs", "shop"), OK),
+    "take over foreign app": (RIVAL_APP, app("theirs"), "unknown_app"),
     "priority of granted deployment": (
-        THEIRS | catalog("theirs"),
+        RIVAL_APP | catalog("theirs"),
         catalog("theirs", priority=1),
         OK,
     ),
@@ -128,17 +128,17 @@ SELF_SERVICE: dict[str, tuple[Change, Change, str]] = {
         OK,
     ),
     "model of granted deployment": (
-        THEIRS | catalog("theirs"),
+        RIVAL_APP | catalog("theirs"),
         catalog("theirs", llm={"model": "x"}),
         "not_allowed",
     ),
     "price of granted deployment": (
-        THEIRS | catalog("theirs", llm={"weights": {"input": 9}}),
+        RIVAL_APP | catalog("theirs", llm={"weights": {"input": 9}}),
         catalog("theirs"),
         "not_allowed",
     ),
     "free errors on granted deployment": (
-        THEIRS | catalog("theirs"),
+        RIVAL_APP | catalog("theirs"),
         catalog("theirs", fallback_on=(500,)),
         "not_allowed",
     ),
@@ -148,7 +148,7 @@ SELF_SERVICE: dict[str, tuple[Change, Change, str]] = {
         app("gpu"),
         "name_taken",
     ),
-    "foreign rules": (THEIRS, rules("theirs"), "unknown_app"),
+    "foreign rules": (RIVAL_APP, rules("theirs"), "unknown_app"),
     "platform rules": ({}, rules(PLATFORM), "unknown_app"),
     "python": (app(), rules(plugins=[PYTHON]), "not_entitled"),
     "python in a route": (app(), rules(routes=[{"plugins": [PYTHON]}]), "not_entitled"),
@@ -197,12 +197,12 @@ SELF_SERVICE: dict[str, tuple[Change, Change, str]] = {
         claim("shop.example.com", "new", ClaimState.RELEASED),
         OK,
     ),
-    "claim by another tenant": (SUSPENDED | THEIRS, claim("shop.example.com", "theirs"), OK),
+    "claim by another tenant": (SUSPENDED | RIVAL_APP, claim("shop.example.com", "theirs"), OK),
 }
 
 
 @pytest.mark.parametrize("name", SELF_SERVICE)
-def test_what_only_the_platform_may_change(name: str) -> None:
+def test_platform_only_changes(name: str) -> None:
     before, change, expected = SELF_SERVICE[name]
     assert self_service(before, change) == expected
     assert self_service(before, change, UNRESTRICTED_RIGHTS) == OK
@@ -214,7 +214,7 @@ def test_the_default_tenant_may_register_its_hosted_apps() -> None:
 
 USES_SECRET = rules(plugins=[{"headers": {"request": {"set": {"X-Token": "secret:token"}}}}])
 ENTITLEMENTS: dict[str, tuple[Change, Change, str]] = {
-    "last app": (tenant(apps=2) | app() | THEIRS, app("new"), OK),
+    "last app": (tenant(apps=2) | app() | RIVAL_APP, app("new"), OK),
     "too many apps": (tenant(apps=1) | app(), app("new"), "not_entitled"),
     "too many apps at once": (tenant(apps=1), app() | app("new"), "not_entitled"),
     "replace an app": (tenant(apps=1) | app(), deleted(app()) | app("new"), OK),
@@ -229,7 +229,7 @@ ENTITLEMENTS: dict[str, tuple[Change, Change, str]] = {
     "granted plugin": (tenant(plugins=("python",)) | app(), rules(plugins=[PYTHON]), OK),
     "other plugin": (tenant(plugins=()) | app(), rules(plugins=[PYTHON]), "not_entitled"),
     "move an app with rules": (
-        tenant(routes=0) | THEIRS | rules("theirs", routes=[{}]),
+        tenant(routes=0) | RIVAL_APP | rules("theirs", routes=[{}]),
         app("theirs"),
         "not_entitled",
     ),
@@ -243,7 +243,7 @@ ENTITLEMENTS: dict[str, tuple[Change, Change, str]] = {
     "delete used secret": (app() | secret("acme") | USES_SECRET, deleted(secret("acme")), "in_use"),
     "delete unused secret": (app() | secret("acme"), deleted(secret("acme")), OK),
     "delete tenant with apps": (tenant() | app(), deleted(tenant()), "in_use"),
-    "delete empty tenant": (tenant() | THEIRS, deleted(tenant()), OK),
+    "delete empty tenant": (tenant() | RIVAL_APP, deleted(tenant()), OK),
 }
 
 
@@ -309,7 +309,7 @@ def call_with(rights: ServiceRights) -> Call:
 def authorization_outcome(
     document: ChangeDocument, rights: ServiceRights, *, dry_run: bool = False
 ) -> str:
-    desired = state(app() | THEIRS)
+    desired = state(app() | RIVAL_APP)
     return outcome(lambda: authorize(call_with(rights), document, desired, dry_run=dry_run))
 
 
@@ -344,7 +344,7 @@ def test_a_read_only_token_may_only_do_a_dry_run(rights: ServiceRights) -> None:
 
 
 def test_foreign_deletions_are_dropped_and_new_apps_get_the_tokens_tenant() -> None:
-    document = ChangeDocument(deleted(THEIRS | rules("theirs") | app()) | app("new", None))
+    document = ChangeDocument(deleted(RIVAL_APP | rules("theirs") | app()) | app("new", None))
     assert authorization_outcome(document, ACME) == OK
     assert document.contents == deleted(app()) | app("new")
 
@@ -368,14 +368,14 @@ async def test_a_past_change_is_visible_only_if_it_was_and_still_is_the_tenants(
     past: PastRecord, visible: bool
 ) -> None:
     # No record is newer than the generation, so the history is never read.
-    durable = cast("Any", SimpleNamespace(desired=state(app() | THEIRS)))
-    assert await can_access_past_change(call_with(ACME), [past], durable, generation=100) == visible
+    store = cast("Any", SimpleNamespace(desired=state(app() | RIVAL_APP)))
+    assert await can_access_past_change(call_with(ACME), [past], store, generation=100) == visible
     assert await can_access_past_change(
-        call_with(UNRESTRICTED_RIGHTS), [past], durable, generation=100
+        call_with(UNRESTRICTED_RIGHTS), [past], store, generation=100
     )
 
 
-def test_who_owns_a_record() -> None:
+def test_record_ownership() -> None:
     desired = state(app())
     assert desired.tenants_of(App("plain")) == ("default",)
     assert desired.tenants_of(ApiKey("0" * 12, "", (), tenant="acme")) == ("acme",)

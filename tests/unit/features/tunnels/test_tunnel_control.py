@@ -53,8 +53,8 @@ from tests.support.api.stores import MemoryStore
 from tests.support.gateway import identity_of
 from tests.support.state_stores import until
 
-CLUSTER, HOST, PLACE = "eu-1", "gpu-7", "0123456789abcdef"
-GREETING = Greeting(CLUSTER, PLACE, "A" * 43)
+CLUSTER, HOST, REPLICA_ID = "eu-1", "gpu-7", "0123456789abcdef"
+GREETING = Greeting(CLUSTER, REPLICA_ID, "A" * 43)
 
 
 class Gateway:
@@ -68,7 +68,7 @@ class Gateway:
         self.view = ClusterView(Mode.NONE, CLUSTER)
         self.durable = MemoryStore()
         self.leaving = FakeDrain()
-        self.data_plane = Mock(places=[PLACE])
+        self.data_plane = Mock(places=[REPLICA_ID])
         self.siblings: list[GatewayReport] = []
         self.heartbeat = Mock()
         self.broken = False
@@ -95,22 +95,22 @@ class Gateway:
     ) -> AdmittedTunnel | HandshakeReason:
         """Evaluate a handshake from the host with the given key."""
         identity = identity_of(key)
-        described = Description(
+        description = Description(
             "http://127.0.0.1:8080", (app_id,), identity.public_key, 100, "", ""
         )
-        said = Message(MessageKind.ANNOUNCE, host_id, 1, 1, 0, described)
-        data = encode_handshake(said, GREETING, identity, token)
-        opening = read_handshake(data, len(data))
+        announcement = Message(MessageKind.ANNOUNCE, host_id, 1, 1, 0, description)
+        data = encode_handshake(announcement, GREETING, identity, token)
+        handshake = read_handshake(data, len(data))
         nonce = HandshakeNonce(GREETING.nonce, time.monotonic())
         answer = await self.tunnels.authorize(
             HandshakeRequest(
-                PLACE, number, opening, nonce, "127.0.0.1", local=True, capacity=capacity
+                REPLICA_ID, number, handshake, nonce, "127.0.0.1", local=True, capacity=capacity
             )
         )
         return answer.fault if isinstance(answer, RefusedTunnel) else answer
 
 
-async def test_in_development_the_first_key_counts(tmp_path: Path) -> None:
+async def test_first_use_mode_trusts_the_first_key(tmp_path: Path) -> None:
     """1.4, 13.3: with `enrollment.mode = "first-use"`, other keys are rejected."""
     gateway = Gateway(tmp_path, "first-use")
     assert isinstance(await gateway.open(), AdmittedTunnel)
@@ -119,7 +119,7 @@ async def test_in_development_the_first_key_counts(tmp_path: Path) -> None:
     await gateway.tunnels.stop()
 
 
-async def test_an_error_of_ours_is_an_answer(tmp_path: Path) -> None:
+async def test_internal_error_gets_a_response(tmp_path: Path) -> None:
     """13.3: the host can retry instead of waiting forever."""
     gateway = Gateway(tmp_path, "first-use")
     gateway.broken = True
@@ -136,7 +136,7 @@ async def test_a_gateway_waits_for_as_many_hosts_as_before_a_restart(tmp_path: P
     before.state.start(lambda: True)
     assert isinstance(await before.open(), AdmittedTunnel)
     before.leaving.phase = Phase.DRAINING
-    before.tunnels.on_tunnel_closed(EndedTunnel(PLACE, 1, TunnelEnd.DRAINED))
+    before.tunnels.on_tunnel_closed(EndedTunnel(REPLICA_ID, 1, TunnelEnd.DRAINED))
     await before.tunnels.stop()
     await before.state.stop()
     after = Gateway(tmp_path, "first-use")
@@ -148,7 +148,7 @@ async def test_a_gateway_waits_for_as_many_hosts_as_before_a_restart(tmp_path: P
     await after.state.stop()
 
 
-async def test_who_is_not_confirmed_learns_nothing_of_a_host(
+async def test_unconfirmed_client_learns_nothing_about_a_host(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """13.3, 13.5: an unconfirmed ID is always reported as not enrolled."""
@@ -184,8 +184,8 @@ async def test_an_ephemeral_enrollment_ends(
     monkeypatch.setattr(service, "REPORT_SECONDS", 0.0)
     monkeypatch.setattr(service, "POLL_INTERVAL", 0.01)
     gateway = Gateway(tmp_path, "required")
-    ends = time.time() + 60
-    token = EnrollmentToken("join-1", digest_of("secret"), ("shop",), 1, ends, "", CLUSTER)
+    expires_at = time.time() + 60
+    token = EnrollmentToken("join-1", digest_of("secret"), ("shop",), 1, expires_at, "", CLUSTER)
     token = replace(token, ephemeral=True)
     await gateway.durable.write(token)
     gateway.tunnels.apply_state(gateway.durable.state)
@@ -200,7 +200,7 @@ async def test_an_ephemeral_enrollment_ends(
     sibling = GatewayReport.model_validate({**facts, "leaving": False, "problems": ()})
     gateway.siblings = [sibling]
     assert hosts() == [HOST]
-    gateway.tunnels.on_tunnel_closed(EndedTunnel(PLACE, 1, TunnelEnd.LOST))
+    gateway.tunnels.on_tunnel_closed(EndedTunnel(REPLICA_ID, 1, TunnelEnd.LOST))
     await until(lambda: HOST in gateway.tunnels.idle())
     assert hosts() == [HOST], "another gateway may have its tunnels"
     gateway.siblings = []
@@ -215,12 +215,12 @@ async def test_an_ephemeral_enrollment_ends(
     await gateway.tunnels.stop()
 
 
-async def test_one_host_takes_not_all_descriptors(tmp_path: Path) -> None:
+async def test_one_host_cannot_exhaust_descriptors(tmp_path: Path) -> None:
     """13.12: tunnels are exempt from per-address limits, so hosts have their own."""
     gateway = Gateway(tmp_path, "first-use")
     answers = [await gateway.open(number=number) for number in range(66)]
     assert answers.count(HandshakeReason.OVERLOADED) == 2
-    gateway.tunnels.on_tunnel_closed(EndedTunnel(PLACE, 1, TunnelEnd.LOST))
+    gateway.tunnels.on_tunnel_closed(EndedTunnel(REPLICA_ID, 1, TunnelEnd.LOST))
     assert isinstance(await gateway.open(), AdmittedTunnel)
     await gateway.tunnels.stop()
 
@@ -241,21 +241,21 @@ async def test_one_tenants_hosts_leave_connections_for_others(tmp_path: Path) ->
         return isinstance(answer, AdmittedTunnel)
 
     assert sum([await admitted(f"a{number % 3 + 1}", number) for number in range(30)]) == 10
-    gateway.tunnels.on_tunnel_closed(EndedTunnel(PLACE, 0, TunnelEnd.LOST))
+    gateway.tunnels.on_tunnel_closed(EndedTunnel(REPLICA_ID, 0, TunnelEnd.LOST))
     assert await admitted("a1", 30)
     assert await admitted("b1", 31)
     assert not await admitted("a1", 32)
-    gateway.tunnels.on_worker_exited(PLACE)
+    gateway.tunnels.on_worker_exited(REPLICA_ID)
     assert await admitted("a1", 33)
     await gateway.tunnels.stop()
 
 
-async def test_a_host_cannot_reconnect_without_end(tmp_path: Path) -> None:
+async def test_host_reconnects_are_rate_limited(tmp_path: Path) -> None:
     """13.12: each tunnel change updates the routing table of every process."""
     gateway = Gateway(tmp_path, "first-use")
     for number in range(120):
         assert isinstance(await gateway.open(number=number), AdmittedTunnel)
-        gateway.tunnels.on_tunnel_closed(EndedTunnel(PLACE, number, TunnelEnd.LOST))
+        gateway.tunnels.on_tunnel_closed(EndedTunnel(REPLICA_ID, number, TunnelEnd.LOST))
     assert await gateway.open() is HandshakeReason.TOO_MANY
     assert isinstance(await gateway.open(host_id="neighbor"), AdmittedTunnel)
     await gateway.tunnels.stop()
@@ -291,7 +291,7 @@ async def test_concurrent_joins_at_two_gateways_use_a_token_exactly(tmp_path: Pa
     second.durable = first.durable
     second.tunnels.apply_state(first.durable.state)
     names = [f"h{number}" for number in range(104)]
-    answers = await asyncio.gather(*(join(one, name) for name in names for one in (first, second)))
+    answers = await asyncio.gather(*(join(target, name) for name in names for target in (first, second)))
     assert sum(isinstance(answer, AdmittedTunnel) for answer in answers) == 200
     assert answers.count(HandshakeReason.TOKEN_OVER) == 8
     (token,) = first.durable.state.all_of(EnrollmentToken)
@@ -328,12 +328,12 @@ async def test_only_wrong_tokens_count_against_an_address(tmp_path: Path) -> Non
 async def test_joining_registers_only_free_apps_and_names(tmp_path: Path) -> None:
     """13.5: another tenant's app and label are not taken over."""
     gateway = await with_token(tmp_path, uses=5)
-    theirs = register(app_id="bank", label="money", tenant="acme")
-    await gateway.durable.write(theirs)
+    foreign_app = register(app_id="bank", label="money", tenant="acme")
+    await gateway.durable.write(foreign_app)
     for app_id in ("bank", "money", "shop"):
         assert isinstance(await join(gateway, app_id, app_id), AdmittedTunnel)
     desired = gateway.durable.state
-    assert get_app(desired, "bank") == theirs
+    assert get_app(desired, "bank") == foreign_app
     assert get_app(desired, "money") is None
     assert get_app(desired, "shop") == register(app_id="shop")
     assert app_url("shop", desired, gateway.settings) == "http://shop.a.test:8080/"
@@ -376,12 +376,12 @@ async def test_offline_hosts_are_a_problem_only_during_a_key_rotation(
     gateway.tunnels.own_key = old
     gateway.tunnels.start()
     assert isinstance(await gateway.open(), AdmittedTunnel)
-    gateway.tunnels.on_tunnel_closed(EndedTunnel(PLACE, 1, TunnelEnd.LOST))
+    gateway.tunnels.on_tunnel_closed(EndedTunnel(REPLICA_ID, 1, TunnelEnd.LOST))
     for keys, expected in (([old.text], []), ([old.text, new.text], [{"hosts": HOST}])):
-        own = {"id": CLUSTER, "gateways": ["https://gw.test:8443"], "keys": keys, "state": "active"}
-        directory = parse(json.dumps({"clusters": [own]}).encode(), strict=True)
+        own_cluster = {"id": CLUSTER, "gateways": ["https://gw.test:8443"], "keys": keys, "state": "active"}
+        directory = parse(json.dumps({"clusters": [own_cluster]}).encode(), strict=True)
         gateway.view = ClusterView(Mode.FRESH, CLUSTER, directory)
-        assert [fault.facts for fault in gateway.tunnels.faults()] == expected
+        assert [finding.facts for finding in gateway.tunnels.faults()] == expected
     await gateway.tunnels.stop()
 
 

@@ -22,7 +22,7 @@ def confirmed() -> VerifiedHosts:
     return hosts
 
 
-def test_a_yes_opens_tunnels_for_five_minutes_and_longer_while_nobody_answers() -> None:
+def test_approval_is_cached() -> None:
     """13.5: it lasts five minutes for a key and token, or an hour for the key in an outage."""
     hosts, other = confirmed(), replace(CLAIM, token="another")
     assert hosts.is_approved(CLAIM, FRESH_APPROVAL_SECONDS - 1)
@@ -30,17 +30,17 @@ def test_a_yes_opens_tunnels_for_five_minutes_and_longer_while_nobody_answers() 
     assert not hosts.is_approved(other, 1.0)
     assert hosts.is_approved(other, STALE_APPROVAL_SECONDS - 1, unavailable=True)
     assert not hosts.is_approved(CLAIM, STALE_APPROVAL_SECONDS, unavailable=True)
-    stranger = replace(CLAIM, key=identity_of("pod-2").public_key)
-    assert not hosts.is_approved(stranger, 1.0, unavailable=True)
+    other_key_claim = replace(CLAIM, key=identity_of("pod-2").public_key)
+    assert not hosts.is_approved(other_key_claim, 1.0, unavailable=True)
 
 
-def test_it_is_asked_again_while_a_tunnel_stands() -> None:
+def test_connected_host_is_reverified() -> None:
     """13.5: hosts are rechecked every five minutes, or sooner after no reply."""
-    hosts, standing = confirmed(), {"pod-1"}
-    assert hosts.due(standing, FRESH_APPROVAL_SECONDS - 1) == []
-    assert hosts.due(standing, FRESH_APPROVAL_SECONDS) == [CLAIM]
-    assert hosts.due(standing, FRESH_APPROVAL_SECONDS + 1) == []
-    assert hosts.due(standing, 2 * STALE_APPROVAL_SECONDS) == [CLAIM]
+    hosts, connected = confirmed(), {"pod-1"}
+    assert hosts.due(connected, FRESH_APPROVAL_SECONDS - 1) == []
+    assert hosts.due(connected, FRESH_APPROVAL_SECONDS) == [CLAIM]
+    assert hosts.due(connected, FRESH_APPROVAL_SECONDS + 1) == []
+    assert hosts.due(connected, 2 * STALE_APPROVAL_SECONDS) == [CLAIM]
     assert hosts.enrollment("pod-1") == ENROLLMENT
     hosts.deny(replace(CLAIM, token="another"))
     assert hosts.enrollment("pod-1") == ENROLLMENT
@@ -48,7 +48,7 @@ def test_it_is_asked_again_while_a_tunnel_stands() -> None:
     assert hosts.enrollment("pod-1") is None
 
 
-def test_a_host_that_has_gone_is_forgotten() -> None:
+def test_disconnected_host_is_forgotten() -> None:
     """13.5: the entry is removed once its one-hour approval has expired."""
     hosts = confirmed()
     assert hosts.due((), STALE_APPROVAL_SECONDS - 1) == []

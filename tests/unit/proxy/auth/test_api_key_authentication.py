@@ -164,8 +164,8 @@ async def test_the_host_learns_the_caller_but_never_the_key(proxy: InProcessProx
     await warm(proxy, key)
     assert await proxy.send("free", bearer(key)) == ADMITTED
     received = proxy.host.received
-    assert [one.consumer and one.consumer.name for one in received] == [ANN, ANN, None]
-    assert not any(key.encode() in line for one in received for line in one.request.lines)
+    assert [received_request.consumer and received_request.consumer.name for received_request in received] == [ANN, ANN, None]
+    assert not any(key.encode() in line for received_request in received for line in received_request.request.lines)
 
 
 def forwarded(
@@ -243,8 +243,8 @@ async def test_a_forwarded_request_does_not_take_a_key_to_an_open_app(
 ) -> None:
     key = proxy.put_key("ann", "shop")
     policies: list[dict[str, Any]] = [{}, {"max_body": 1_000}]
-    for terms in policies:
-        proxy.put_app("shop", **terms)
+    for access in policies:
+        proxy.put_app("shop", **access)
         proxy.authenticator.stale = True
         exchange = forwarded(proxy, None, key)
         assert settle(proxy, exchange) == ADMITTED

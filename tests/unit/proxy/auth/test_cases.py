@@ -11,7 +11,7 @@ FOLDER = DATA_DIR / "admission"
 
 @pytest.mark.parametrize(
     "case",
-    [one for part in (keys, fields, tokens, scopes) for one in part(FOLDER)],
+    [entry for part in (keys, fields, tokens, scopes) for entry in part(FOLDER)],
     ids=lambda case: case[0],
 )
 def test_case(case: Outcome) -> None:

@@ -45,7 +45,7 @@ async def proxy(clock: Clock) -> AsyncIterator[InProcessProxy]:
     await proxy.authenticator.stop()
 
 
-async def opened(proxy: InProcessProxy, credential: str) -> Exchange:
+async def open_request(proxy: InProcessProxy, credential: str) -> Exchange:
     """Return a request that has reached a host, which never responds."""
     exchange = proxy.exchange("shop", bearer(credential))
     proxy.proxy.accept(exchange)
@@ -68,7 +68,7 @@ def send_prompt(proxy: InProcessProxy, exchange: Exchange) -> None:
     proxy.proxy.body_end(exchange, [])
 
 
-async def ended(exchange: Exchange) -> Reason | None:
+async def end_reason(exchange: Exchange) -> Reason | None:
     await until(lambda: exchange.ended)
     return exchange.reason
 
@@ -87,8 +87,8 @@ async def ended(exchange: Exchange) -> Reason | None:
 async def test_a_changed_key_ends_only_the_requests_that_it_no_longer_allows(
     proxy: InProcessProxy, change: dict[str, Any], reason: Reason | None
 ) -> None:
-    exchange = await opened(proxy, proxy.put_key("ann", "shop"))
-    other = await opened(proxy, proxy.put_key("bob", "shop"))
+    exchange = await open_request(proxy, proxy.put_key("ann", "shop"))
+    other = await open_request(proxy, proxy.put_key("bob", "shop"))
     proxy.put_key("ann", "shop", **change)
     assert (exchange.ended, exchange.reason) == (reason is not None, reason)
     assert not other.ended
@@ -96,7 +96,7 @@ async def test_a_changed_key_ends_only_the_requests_that_it_no_longer_allows(
 
 async def test_a_key_loses_one_app_and_is_then_deleted(proxy: InProcessProxy) -> None:
     key = proxy.put_key("ann", "shop", "chat")
-    request = await opened(proxy, key)
+    request = await open_request(proxy, key)
     call = held_call(proxy, key)
     proxy.put_key("ann", "shop")
     assert (call.reason, request.ended) == (Reason.NOT_ALLOWED, False)
@@ -104,23 +104,23 @@ async def test_a_key_loses_one_app_and_is_then_deleted(proxy: InProcessProxy) ->
     assert request.reason is Reason.CREDENTIAL_REVOKED
 
 
-async def test_only_the_old_text_ends_after_a_rotation(proxy: InProcessProxy, clock: Clock) -> None:
+async def test_only_the_old_secret_ends_after_a_rotation(proxy: InProcessProxy, clock: Clock) -> None:
     text = proxy.put_key("ann", "shop")
-    old = await opened(proxy, text)
+    old = await open_request(proxy, text)
     overlap = api_key_digest(text), clock.now + 10
-    new = await opened(proxy, proxy.put_key("ann", "shop", secret="y", before=overlap))
+    new = await open_request(proxy, proxy.put_key("ann", "shop", secret="y", before=overlap))
     assert not old.ended
     clock.advance(10)
-    assert await ended(old) is Reason.CREDENTIAL_EXPIRED
+    assert await end_reason(old) is Reason.CREDENTIAL_EXPIRED
     assert not new.ended
 
 
 async def test_an_extended_key_keeps_its_requests(proxy: InProcessProxy, clock: Clock) -> None:
-    extended = await opened(proxy, proxy.put_key("ann", "shop", expires=clock.now + 10))
-    expiring = await opened(proxy, proxy.put_key("bob", "shop", expires=clock.now + 10))
+    extended = await open_request(proxy, proxy.put_key("ann", "shop", expires=clock.now + 10))
+    expiring = await open_request(proxy, proxy.put_key("bob", "shop", expires=clock.now + 10))
     proxy.put_key("ann", "shop", expires=clock.now + 100)
     clock.advance(10)
-    assert await ended(expiring) is Reason.CREDENTIAL_EXPIRED
+    assert await end_reason(expiring) is Reason.CREDENTIAL_EXPIRED
     assert not extended.ended
 
 
@@ -141,45 +141,45 @@ async def test_a_held_call_is_authorized_again_before_it_leaves(
 
 
 async def test_a_token_expires(proxy: InProcessProxy, clock: Clock) -> None:
-    exchange = await opened(proxy, issuing.token("caller", roles=["buyer"], exp=clock.now + 10))
+    exchange = await open_request(proxy, issuing.token("caller", roles=["buyer"], exp=clock.now + 10))
     clock.advance(10)
-    assert await ended(exchange) is Reason.CREDENTIAL_EXPIRED
+    assert await end_reason(exchange) is Reason.CREDENTIAL_EXPIRED
 
 
 async def test_a_withdrawn_signing_key_is_noticed_without_new_requests(
     proxy: InProcessProxy, clock: Clock
 ) -> None:
-    exchange = await opened(proxy, issuing.token("caller", roles=["buyer"]))
+    exchange = await open_request(proxy, issuing.token("caller", roles=["buyer"]))
     cast("KeySource", proxy.authenticator.source).content = issuing.key_set("k2")
     clock.advance(REFRESH_AFTER_SECONDS)
-    assert await ended(exchange) is Reason.UNAUTHORIZED
+    assert await end_reason(exchange) is Reason.UNAUTHORIZED
 
 
 async def test_an_issuer_is_removed(proxy: InProcessProxy) -> None:
-    exchange = await opened(proxy, issuing.token("caller", roles=["buyer"]))
+    exchange = await open_request(proxy, issuing.token("caller", roles=["buyer"]))
     proxy.authenticator.configure(AuthConfig())
-    assert await ended(exchange) is Reason.UNAUTHORIZED
+    assert await end_reason(exchange) is Reason.UNAUTHORIZED
 
 
 async def test_an_app_stops_admitting_some_callers(proxy: InProcessProxy) -> None:
-    admin = await opened(proxy, issuing.token("caller", roles=["buyer", "admin"]))
-    buyer = await opened(proxy, issuing.token("caller", roles=["buyer"]))
-    key = await opened(proxy, proxy.put_key("ann", "shop"))
+    admin = await open_request(proxy, issuing.token("caller", roles=["buyer", "admin"]))
+    buyer = await open_request(proxy, issuing.token("caller", roles=["buyer"]))
+    key = await open_request(proxy, proxy.put_key("ann", "shop"))
     proxy.put_app("shop", callers=[ADMINS])
-    assert [await ended(buyer), await ended(key)] == [Reason.NOT_ALLOWED] * 2
+    assert [await end_reason(buyer), await end_reason(key)] == [Reason.NOT_ALLOWED] * 2
     assert not admin.ended
 
 
 async def test_an_app_moves_to_another_tenant(proxy: InProcessProxy) -> None:
-    exchange = await opened(proxy, proxy.put_key("ann", "shop"))
+    exchange = await open_request(proxy, proxy.put_key("ann", "shop"))
     proxy.put_app("shop", "rival", callers=["keys"])
-    assert await ended(exchange) is Reason.UNAUTHORIZED
+    assert await end_reason(exchange) is Reason.UNAUTHORIZED
 
 
 async def test_requests_start_no_tasks_and_are_forgotten(proxy: InProcessProxy) -> None:
     key = proxy.put_key("ann", "shop")
     tasks = asyncio.all_tasks()
-    exchanges = [await opened(proxy, key) for _ in range(5)]
+    exchanges = [await open_request(proxy, key) for _ in range(5)]
     assert asyncio.all_tasks() == tasks
     for exchange in exchanges:
         proxy.proxy.downstream_lost(exchange)

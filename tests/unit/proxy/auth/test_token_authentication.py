@@ -183,9 +183,9 @@ async def test_a_cached_cookie_does_not_count_for_cross_site_requests(
 ) -> None:
     cookie = {"Cookie": f"login={token()}"}
     foreign = await warm(proxy, cookie | {"Origin": "http://evil.example"})
-    own = cookie | {"Origin": "http://shop.apps.example"}
+    same_origin = cookie | {"Origin": "http://shop.apps.example"}
     upgrade = {"Connection": "Upgrade", "Upgrade": "websocket"}
-    assert await proxy.send("shop", own, request="DELETE /") == ADMITTED
+    assert await proxy.send("shop", same_origin, request="DELETE /") == ADMITTED
     assert await proxy.send("shop", foreign, request="DELETE /") == "unauthorized"
     assert await proxy.send("shop", cookie, request="DELETE /") == "unauthorized"
     assert await proxy.send("shop", foreign | upgrade) == "unauthorized"
@@ -197,7 +197,7 @@ async def test_each_cached_token_identifies_its_own_caller(
 ) -> None:
     for subject in ("ann", "bob"):
         await warm(proxy, bearer(token(sub=subject)))
-    callers = [one.consumer and one.consumer.text for one in proxy.host.received]
+    callers = [request.consumer and request.consumer.text for request in proxy.host.received]
     assert callers == [f"{issuing.NAME} {name}" for name in ("ann", "ann", "bob", "bob")]
     await asyncio.sleep(0)
     assert source.fetches == 1

@@ -43,9 +43,9 @@ def sign(algorithm: str = "EdDSA", kid: str | None = None, **claims: Any) -> str
     return jwt.encode(CLAIMS | claims, key_for(algorithm), algorithm, headers)
 
 
-def verify(token: str, *keys: object, may: frozenset[Right] = ALL_RIGHTS) -> Caller | Refusal:
+def verify(token: str, *keys: object, permissions: frozenset[Right] = ALL_RIGHTS) -> Caller | Refusal:
     key_set = parse_keys(json.dumps({"keys": keys or [jwk()]}).encode())
-    issuer = Issuer("issuer", "gateway", frozenset(Role), key_set, may=may)
+    issuer = Issuer("issuer", "gateway", frozenset(Role), key_set, may=permissions)
     return verify_token(token, {"issuer": issuer}, now=NOW, skew=0)
 
 
@@ -98,7 +98,7 @@ def test_claims_narrow_the_rights_of_a_service(
 
 
 def test_a_token_cannot_exceed_the_rights_of_its_issuer() -> None:
-    caller = verify(sign(permissions=["read", "write"]), may=frozenset({Right.READ}))
+    caller = verify(sign(permissions=["read", "write"]), permissions=frozenset({Right.READ}))
     assert isinstance(caller, Caller)
     assert caller.rights.may == {Right.READ}
 

@@ -22,7 +22,7 @@ from smartgw.proxy.auth.jwt import Caller, Issuer, Refusal, Role, extract_bearer
 NOW = 1_800_000_000.0
 SKEW = 30.0
 KEY = Ed25519PrivateKey.from_private_bytes(bytes(range(32)))
-OTHER = Ed25519PrivateKey.from_private_bytes(bytes(32))
+OTHER_KEY = Ed25519PrivateKey.from_private_bytes(bytes(32))
 ISSUER = "https://id.example"
 AUDIENCE = "smartgw"
 CLAIMS = {"iss": ISSUER, "aud": AUDIENCE, "sub": "deploy", "exp": NOW + 60, "role": "service"}
@@ -36,8 +36,8 @@ def b64(data: bytes) -> str:
     return base64.urlsafe_b64encode(data).decode().rstrip("=")
 
 
-def jwk(key: Ed25519PrivateKey = KEY, **members: object) -> dict[str, object]:
-    return {"kty": "OKP", "crv": "Ed25519", "x": b64(raw(key)), "kid": "k1", **members}
+def jwk(key: Ed25519PrivateKey = KEY, **overrides: object) -> dict[str, object]:
+    return {"kty": "OKP", "crv": "Ed25519", "x": b64(raw(key)), "kid": "k1", **overrides}
 
 
 def jwks(*keys: Mapping[str, object]) -> bytes:
@@ -62,7 +62,7 @@ def token(
     return jwt.encode(payload, key, "EdDSA", headers={"kid": "k1", **(header or {})})
 
 
-def by_hand(header: Mapping[str, Any], claims: Mapping[str, Any], signature: bytes = b"") -> str:
+def raw_token(header: Mapping[str, Any], claims: Mapping[str, Any], signature: bytes = b"") -> str:
     """Build a token with an arbitrary header."""
     parts = [b64(json.dumps(part).encode()) for part in (header, claims)]
     return ".".join([*parts, b64(signature)])
@@ -72,7 +72,7 @@ def verdict(text: str | Refusal, roles: tuple[Role, ...] = ()) -> Caller | Refus
     return verify_token(text, issuers(*roles), now=NOW, skew=SKEW)
 
 
-def test_a_token_of_the_issuer_counts() -> None:
+def test_valid_token_is_accepted() -> None:
     """10.2: service tokens are EdDSA JWTs from configured issuers."""
     assert verdict(token()) == Caller(Role.SERVICE, ISSUER, "deploy", "deploy")
     assert verdict(token(aud=["other", AUDIENCE])) == verdict(token())
@@ -80,7 +80,7 @@ def test_a_token_of_the_issuer_counts() -> None:
     assert isinstance(verdict(jwt.encode(CLAIMS, KEY, "EdDSA")), Caller)
 
 
-def test_a_session_is_its_issuer_with_sid_or_sub() -> None:
+def test_session_is_identified_by_issuer_and_sid_or_sub() -> None:
     """8.5: a session is (issuer, `sid` or `sub`), never a token's id."""
     caller = verdict(token(role="session", sid="s-1", jti="t-1"))
     assert caller == Caller(Role.SESSION, ISSUER, "deploy", "s-1")
@@ -90,9 +90,9 @@ def test_a_session_is_its_issuer_with_sid_or_sub() -> None:
 
 def test_the_role_is_one_that_the_issuer_may_grant() -> None:
     """10.2: an issuer that may grant only sessions cannot issue service tokens."""
-    only = (Role.SESSION,)
-    assert verdict(token(role="service"), only) is Refusal.ROLE_NOT_GRANTED
-    named = verdict(token(without="role"), only)
+    session_only = (Role.SESSION,)
+    assert verdict(token(role="service"), session_only) is Refusal.ROLE_NOT_GRANTED
+    named = verdict(token(without="role"), session_only)
     assert isinstance(named, Caller)
     assert named.role is Role.SESSION
     assert verdict(token(without="role")) is Refusal.ROLE_NOT_GRANTED
@@ -132,13 +132,13 @@ def test_the_role_is_one_that_the_issuer_may_grant() -> None:
         ({"sid": 7}, Refusal.BAD_CLAIMS),
     ],
 )
-def test_claims_have_one_shape_each(changes: dict[str, Any], refusal: Refusal) -> None:
+def test_claims_are_validated_strictly(changes: dict[str, Any], refusal: Refusal) -> None:
     """10.2: audience, issuer and expiry are checked."""
     assert verdict(token(**changes)) is refusal
 
 
 @pytest.mark.parametrize("name", ["exp", "sub", "aud"])
-def test_what_a_token_must_have(name: str) -> None:
+def test_required_claims(name: str) -> None:
     """10.2: a token must have an expiry, a subject and an audience."""
     assert verdict(token(without=name)) is Refusal.BAD_CLAIMS
 
@@ -149,56 +149,56 @@ def test_clocks_may_differ_by_the_skew() -> None:
     assert isinstance(verdict(token(nbf=NOW + SKEW, iat=NOW + SKEW)), Caller)
 
 
-def test_no_other_algorithm_counts() -> None:
+def test_other_algorithms_are_rejected() -> None:
     """10.2: this covers `none`, HS256 with the public key, Ed448 and a false `alg`."""
     claims = dict(CLAIMS)
     header = {"alg": "none", "kid": "k1"}
     for alg in ("none", "None", "NONE", "", "eddsa", "Ed25519", "ES256", None, 1, ["EdDSA"]):
         for signature in (b"", KEY.sign(b"x")):
-            text = by_hand({**header, "alg": alg}, claims, signature)
+            text = raw_token({**header, "alg": alg}, claims, signature)
             assert verdict(text) in (Refusal.WRONG_ALGORITHM, Refusal.MALFORMED)
     # HMAC with the public key as the secret, both raw and as PEM.
     pem = KEY.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
     for secret in (raw(KEY), pem, jwks(jwk())):
         for alg in ("HS256", "EdDSA"):
-            signed = by_hand({"alg": alg, "kid": "k1"}, claims).rstrip(".")
+            signed = raw_token({"alg": alg, "kid": "k1"}, claims).rstrip(".")
             mac = hmac.new(secret, signed.encode(), hashlib.sha256).digest()
             assert not isinstance(verdict(f"{signed}.{b64(mac)}"), Caller)
     other = jwt.encode(claims, Ed448PrivateKey.generate(), "EdDSA", headers={"kid": "k1"})
     assert verdict(other) is Refusal.BAD_SIGNATURE
 
 
-def test_a_key_in_the_token_is_not_asked() -> None:
+def test_key_embedded_in_the_token_is_ignored() -> None:
     """10.2: keys come from the issuer's set alone, never from the token."""
-    header = {"jwk": jwk(OTHER), "jku": "https://evil.example/jwks", "x5u": "https://evil.example"}
-    assert verdict(token(key=OTHER, header=header)) is Refusal.BAD_SIGNATURE
+    header = {"jwk": jwk(OTHER_KEY), "jku": "https://evil.example/jwks", "x5u": "https://evil.example"}
+    assert verdict(token(key=OTHER_KEY, header=header)) is Refusal.BAD_SIGNATURE
     assert verdict(token(header={"kid": "k2"})) is Refusal.UNKNOWN_KEY
-    assert verdict(token(key=OTHER)) is Refusal.BAD_SIGNATURE
+    assert verdict(token(key=OTHER_KEY)) is Refusal.BAD_SIGNATURE
 
 
 @pytest.mark.parametrize(
     "header",
     [{"crit": ["exp"], "exp": 1}, {"b64": True}, {"typ": "logout+jwt"}, {"typ": 1}, {"kid": None}],
 )
-def test_what_must_be_understood_and_is_not_refuses_the_token(header: dict[str, Any]) -> None:
+def test_critical_extensions_and_other_token_types_are_rejected(header: dict[str, Any]) -> None:
     """10.2: critical extensions and other token types are rejected."""
     full = {"alg": "EdDSA", "kid": "k1", **header}
-    signed = by_hand(full, CLAIMS).rstrip(".")
+    signed = raw_token(full, CLAIMS).rstrip(".")
     text = f"{signed}.{b64(KEY.sign(signed.encode()))}"
     assert verdict(text) is Refusal.MALFORMED
 
 
-def test_a_token_has_one_spelling() -> None:
+def test_ambiguous_token_is_rejected() -> None:
     """10.2: ambiguous token is rejected."""
     good = token()
     head, payload, signature = good.split(".")
-    twice = b'{"iss":"https://id.example","iss":"https://evil.example"}'
+    duplicate_claim = b'{"iss":"https://id.example","iss":"https://evil.example"}'
     for text in (
         f"{head}.{payload}",
         f"{good}.",
         f"{head}.{payload}.{signature}=",
         f"{head}.{payload}.{signature[:-1]}{chr(ord(signature[-1]) + 1)}",
-        f"{head}.{b64(twice)}.{signature}",
+        f"{head}.{b64(duplicate_claim)}.{signature}",
         f"{head}.{b64(b'[]')}.{signature}",
         f"{head}.{b64(b'[' * 2000)}.{signature}",
         f"{b64(b'[1]')}.{payload}.{signature}",
@@ -207,7 +207,7 @@ def test_a_token_has_one_spelling() -> None:
 
 
 @pytest.mark.parametrize(
-    "fields",
+    "header_values",
     [
         ["Bearer a.b"],
         ["Bearer  a.b.c"],
@@ -221,12 +221,12 @@ def test_a_token_has_one_spelling() -> None:
         [""],
     ],
 )
-def test_a_request_has_one_bearer_token(fields: list[str]) -> None:
+def test_a_request_has_one_bearer_token(header_values: list[str]) -> None:
     """10.2: exactly one well-formed Authorization header of bounded length is required."""
-    assert extract_bearer_token(fields) is Refusal.MALFORMED
+    assert extract_bearer_token(header_values) is Refusal.MALFORMED
 
 
-def test_bearer_counts_in_any_case() -> None:
+def test_bearer_scheme_is_case_insensitive() -> None:
     """10.2: the scheme's name is compared without case (RFC 9110 11.1)."""
     assert extract_bearer_token(["bEARER a.b.c"]) == "a.b.c"
     assert extract_bearer_token([]) is Refusal.MISSING
@@ -234,7 +234,7 @@ def test_bearer_counts_in_any_case() -> None:
 
 
 @given(st.text(max_size=200) | st.binary(max_size=200).map(b64))
-def test_nothing_makes_the_judge_fail(text: str) -> None:
+def test_verification_never_raises(text: str) -> None:
     """10.2: any input produces a verdict."""
     for candidate in (text, f"{text}.{text}.{text}", token()[: len(text)]):
         assert isinstance(verdict(candidate), Refusal)
@@ -245,47 +245,47 @@ def test_every_verdict_costs_one_signature(monkeypatch: pytest.MonkeyPatch) -> N
     verified: list[str] = []
     real = tokens._verify_signature
 
-    def counted(text: str, algorithm: str, key: Any) -> bytes | None:
+    def counting_verify(text: str, algorithm: str, key: Any) -> bytes | None:
         verified.append(text)
         return real(text, algorithm, key)
 
-    monkeypatch.setattr(tokens, "_verify_signature", counted)
-    shown: list[str | Refusal] = [
-        *(token(), token(exp=0), token(key=OTHER), token(header={"kid": "k2"})),
+    monkeypatch.setattr(tokens, "_verify_signature", counting_verify)
+    candidates: list[str | Refusal] = [
+        *(token(), token(exp=0), token(key=OTHER_KEY), token(header={"kid": "k2"})),
         *(token(iss="x"), token(role="session"), "a.b.c", "", Refusal.MISSING),
-        by_hand({"alg": "none"}, CLAIMS),
+        raw_token({"alg": "none"}, CLAIMS),
     ]
-    for text in shown:
+    for text in candidates:
         verdict(text)
-    assert len(verified) == len(shown)
+    assert len(verified) == len(candidates)
     assert real(tokens._DECOY_TOKEN, "EdDSA", tokens._DECOY_KEY) is None
 
 
 # ---- key sets ----
 
 
-def test_keys_of_other_kinds_are_passed_over() -> None:
+def test_unsupported_keys_are_skipped() -> None:
     """10.2: a key set may include other keys, such as encryption keys."""
     rsa = {"kty": "RSA", "kid": "r", "n": "AQAB", "e": "AQAB"}
     found = parse_keys(
-        jwks(rsa, jwk(kid="a"), jwk(OTHER, kid="b", use="enc"), jwk(OTHER, kid="c", alg="ES256"))
+        jwks(rsa, jwk(kid="a"), jwk(OTHER_KEY, kid="b", use="enc"), jwk(OTHER_KEY, kid="c", alg="ES256"))
     )
     assert set(found.named) == {"a"}
 
 
-def test_two_keys_serve_while_one_replaces_the_other() -> None:
+def test_both_keys_work_during_rotation() -> None:
     """10.2: an issuer rotates its keys by having both for a while."""
-    known = issuers(keys=jwks(jwk(kid="old"), jwk(OTHER, kid="new")))
-    for key, kid in ((KEY, "old"), (OTHER, "new")):
+    known = issuers(keys=jwks(jwk(kid="old"), jwk(OTHER_KEY, kid="new")))
+    for key, kid in ((KEY, "old"), (OTHER_KEY, "new")):
         text = token(key=key, header={"kid": kid})
         assert isinstance(verify_token(text, known, now=NOW, skew=SKEW), Caller)
     # With two keys, a token must have a key ID.
-    nameless = jwt.encode(CLAIMS, KEY, "EdDSA")
-    assert verify_token(nameless, known, now=NOW, skew=SKEW) is Refusal.UNKNOWN_KEY
+    without_kid = jwt.encode(CLAIMS, KEY, "EdDSA")
+    assert verify_token(without_kid, known, now=NOW, skew=SKEW) is Refusal.UNKNOWN_KEY
 
 
 @pytest.mark.parametrize(
-    ("data", "said"),
+    ("data", "message"),
     [
         (b"", "not a JWK set"),
         (b"[]", "not a JWK set"),
@@ -295,7 +295,7 @@ def test_two_keys_serve_while_one_replaces_the_other() -> None:
         (b'{"keys": []}', "no usable signing key"),
         (b" " * 65_537, "larger"),
         (jwks(*([jwk()] * 33)), "more than 32"),
-        (jwks(jwk(), jwk(OTHER)), "the same kid as another key"),
+        (jwks(jwk(), jwk(OTHER_KEY)), "the same kid as another key"),
         (jwks(jwk(d="AAAA")), "private"),
         (jwks({"kty": "oct", "k": "AAAA"}), "private"),
         (jwks(jwk(x=b64(bytes(32)))), "prime-order"),
@@ -307,7 +307,7 @@ def test_two_keys_serve_while_one_replaces_the_other() -> None:
         (jwks(jwk(kid=1)), "kid must be"),
     ],
 )
-def test_a_key_set_that_is_refused(data: bytes, said: str) -> None:
+def test_invalid_key_set_is_rejected(data: bytes, message: str) -> None:
     """10.2, 2.4: a key set is applied atomically, and weak keys are never accepted."""
-    with pytest.raises(InvalidKeySet, match=said):
+    with pytest.raises(InvalidKeySet, match=message):
         parse_keys(data)

@@ -38,9 +38,9 @@ def memory() -> MemoryBudgets:
 def test_no_fraction_is_lost(limit: int, steps: list[tuple[int, int, bool]]) -> None:
     """14.11: usage drains evenly over 60 s, however often the bucket is read."""
     bucket, used, now = UnitBucket(), Fraction(0), 0
-    for passed, units, _ in steps:
-        now += passed
-        used = max(Fraction(0), used - Fraction(limit * passed, REFILL_MS))
+    for elapsed, units, _ in steps:
+        now += elapsed
+        used = max(Fraction(0), used - Fraction(limit * elapsed, REFILL_MS))
         bucket.settle(now * 1_000, limit)
         wait = bucket.wait(units)
         assert (wait == 0) == (units <= 0 or used + units <= limit)
@@ -60,38 +60,38 @@ def test_all_budgets_change_or_none(
     counts, now, taken = memory(), 0, [0]
     names = ("app", "caller", "day")
 
-    def of(units: int) -> list[Budget]:
+    def budgets_costing(units: int) -> list[Budget]:
         return [
             Budget((name,), limit, None, units, refills=name != "day")
             for name, limit in zip(names, limits, strict=True)
         ]
 
-    def left() -> list[int]:
-        told = counts.charge(of(0), now, now)
-        assert isinstance(told, Charged)
-        return [each.remaining for each in told.left]
+    def remaining_units() -> list[int]:
+        result = counts.charge(budgets_costing(0), now, now)
+        assert isinstance(result, Charged)
+        return [balance.remaining for balance in result.left]
 
-    for passed, units, settles in steps:
-        now += passed * 1_000
-        before = left()
+    for elapsed, units, settles in steps:
+        now += elapsed * 1_000
+        before = remaining_units()
         if settles:
-            counts.settle(of(units), taken.pop() if taken else now, now, now)
+            counts.settle(budgets_costing(units), taken.pop() if taken else now, now, now)
         elif units > 0:
-            told = counts.charge(of(units), now, now)
-            fits = all(units <= each for each in before)
-            assert isinstance(told, Charged if fits else Refused)
-            assert left() == [each - units * fits for each in before]
+            result = counts.charge(budgets_costing(units), now, now)
+            fits = all(units <= balance for balance in before)
+            assert isinstance(result, Charged if fits else Refused)
+            assert remaining_units() == [balance - units * fits for balance in before]
             taken.append(now)
-        assert all(0 <= each <= limit for each, limit in zip(left(), limits, strict=True))
+        assert all(0 <= balance <= limit for balance, limit in zip(remaining_units(), limits, strict=True))
 
 
 def test_buckets_in_memory_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """6.7: a flood of new callers is rejected until existing buckets have refilled."""
     monkeypatch.setattr(budgets, "MAX_QUOTAS", 100)
     counts, now = memory(), SECOND
-    one = Budget(("one",), 60, None, 60, refills=True)
+    budget = Budget(("one",), 60, None, 60, refills=True)
     for number in range(100):
-        assert isinstance(counts.charge([replace(one, key=(str(number),))], now, now), Charged)
-    assert isinstance(counts.charge([one], now, now), Unavailable)
-    assert isinstance(counts.charge([replace(one, key=("7",))], now, now), Refused)
-    assert isinstance(counts.charge([one], now + 60 * SECOND, now), Charged)
+        assert isinstance(counts.charge([replace(budget, key=(str(number),))], now, now), Charged)
+    assert isinstance(counts.charge([budget], now, now), Unavailable)
+    assert isinstance(counts.charge([replace(budget, key=("7",))], now, now), Refused)
+    assert isinstance(counts.charge([budget], now + 60 * SECOND, now), Charged)

@@ -88,7 +88,7 @@ def test_only_the_app_budget_is_separate_for_each_model(budget: str, shared: boo
 
 def test_a_call_is_charged_to_every_budget_and_only_the_daily_one_does_not_refill() -> None:
     budgets = CallerBudgets(UnitBudgets(app=30, caller=20, day=10), "chat", "ann")
-    charges = [(one.limit, one.units, one.refills) for one in budgets.charge(7)]
+    charges = [(entry.limit, entry.units, entry.refills) for entry in budgets.charge(7)]
     assert charges == [(20, 7, True), (30, 7, True), (10, 7, False)]
 
 

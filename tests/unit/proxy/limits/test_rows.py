@@ -7,10 +7,10 @@ from tests.support.paths import REPO
 TESTS = REPO / "tests"
 ROWS = TESTS / "data/ratelimit/sequences.tsv"
 # A batch of eleven queries is rejected as malformed before any rate limit applies (8.1).
-OF_THE_DNS_API = {"R15"}
+DNS_API_ROWS = {"R15"}
 
 
-def test_every_row_is_tried() -> None:
+def test_every_row_has_a_test() -> None:
     """6: each sequence is tested against the core, a real Valkey or real sockets."""
     rows = set(re.findall(r"^(R[0-9]+)\t", ROWS.read_text(), re.MULTILINE))
     named: set[str] = set()
@@ -21,4 +21,4 @@ def test_every_row_is_tried() -> None:
     ):
         named.update(re.findall(r"\bR[0-9]{2}\b", path.read_text()))
     assert len(rows) == 16
-    assert rows - OF_THE_DNS_API <= named
+    assert rows - DNS_API_ROWS <= named

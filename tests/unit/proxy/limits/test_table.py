@@ -26,18 +26,18 @@ def charge(table: Table, key: object, now: int, limit: int = 600) -> int:
         max_size=80,
     )
 )
-def test_with_room_each_key_has_its_own_window(steps: list[tuple[int, int]]) -> None:
+def test_each_key_has_its_own_window_below_capacity(steps: list[tuple[int, int]]) -> None:
     """6.7: only empty windows are dropped, so no caller gets a fresh allowance."""
-    table, alone, now = Table(MINUTE, 1_000), [Window() for _ in range(10)], 0
+    table, reference, now = Table(MINUTE, 1_000), [Window() for _ in range(10)], 0
     for key, pause in steps:
         now += pause
         table.evict_idle(now)
-        assert charge(table, key, now, 3) == alone[key].charge(now, 1, 3, MINUTE)
+        assert charge(table, key, now, 3) == reference[key].charge(now, 1, 3, MINUTE)
     assert table.overflows == 0
 
 
 @given(st.lists(st.tuples(st.integers(0, 60), st.integers(0, 3 * SECOND)), max_size=200))
-def test_without_room_nobody_gets_more_than_the_limit(steps: list[tuple[int, int]]) -> None:
+def test_limits_hold_when_the_table_is_full(steps: list[tuple[int, int]]) -> None:
     """6.7: callers that share an overflow window never exceed their limit."""
     table, now = Table(MINUTE, 5), 0
     admitted: dict[int, list[int]] = {}
@@ -48,7 +48,7 @@ def test_without_room_nobody_gets_more_than_the_limit(steps: list[tuple[int, int
             assert sum(t > now - MINUTE.length for t in admitted[key]) <= 4
 
 
-def test_a_flood_does_not_free_a_busy_caller() -> None:
+def test_flood_does_not_reset_a_busy_caller() -> None:
     """6.7: eviction never hands a busy caller a fresh window."""
     table = Table(MINUTE, 1_000)
     for _ in range(600):
@@ -69,12 +69,12 @@ def test_a_flood_lets_newcomers_through() -> None:
     for _ in range(3):
         now += 61 * SECOND
         table.evict_idle(now)
-    squeezed = table.overflows
+    overflowed = table.overflows
     assert all(charge(table, f"later {number}", now) == 0 for number in range(900))
-    assert table.overflows == squeezed
+    assert table.overflows == overflowed
 
 
-def test_memory_is_given_back_in_small_parts() -> None:
+def test_memory_is_released_incrementally() -> None:
     """6.7: idle callers are removed in bounded batches."""
     table, now = Table(MINUTE, 100_000), 0
     for number in range(60_000):
@@ -88,7 +88,7 @@ def test_memory_is_given_back_in_small_parts() -> None:
     assert max(a - b for a, b in itertools.pairwise(sizes)) <= 5_000
 
 
-def test_what_a_caller_of_one_request_costs() -> None:
+def test_memory_per_caller() -> None:
     """6.7: the default of 200,000 callers takes less than 80 MiB."""
     keys = [("app", f"10.{n >> 16}.{n >> 8 & 255}.{n & 255}") for n in range(20_000)]
     table = Table(MINUTE, 20_000)

@@ -41,10 +41,10 @@ def test_a_flood_of_callers_or_lengths_affects_no_other_tenant(lengths: int) -> 
     tables = TenantTables(1_000)
     for number in range(50_000):
         admits(tables, "noisy", number, Span.of(60 + number % lengths))
-    squeezed = tables.overflows
-    assert squeezed == 49_000
+    overflowed = tables.overflows
+    assert overflowed == 49_000
     assert all(admits(tables, "quiet", number, MINUTE) for number in range(500))
-    assert tables.overflows == squeezed
+    assert tables.overflows == overflowed
 
 
 def test_an_idle_tenant_returns_its_windows() -> None:
@@ -60,7 +60,7 @@ def test_an_idle_tenant_returns_its_windows() -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from("ab"), st.integers(0, 9), st.integers(0, 40 * SECOND))))
-def test_nobody_exceeds_a_limit_while_windows_overflow(steps: list[tuple[str, int, int]]) -> None:
+def test_limits_hold_while_windows_overflow(steps: list[tuple[str, int, int]]) -> None:
     tables = TenantTables(2)
     tables.overflow_quota = TableQuota(2)
     last: dict[tuple[str, int], int] = {}

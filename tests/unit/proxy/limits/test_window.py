@@ -36,9 +36,9 @@ class Model:
 
     def used(self, now: int) -> int:
         """Drop expired charges and return the units in the window."""
-        kept = [(t, u) for t, u in self.charges if self.stamp(t) + self.span.length > now]
-        self.charges = kept
-        return sum(units for _, units in kept)
+        live = [(t, u) for t, u in self.charges if self.stamp(t) + self.span.length > now]
+        self.charges = live
+        return sum(units for _, units in live)
 
 
 def units_within(charges: list[tuple[int, int]], now: int, length: int) -> int:
@@ -61,7 +61,7 @@ steps = st.lists(
 
 
 @given(steps, st.integers(1, 40), st.sampled_from([60.0, 1.0, 7.3, 3600.0]), st.integers(0, EPOCH))
-def test_it_counts_as_the_model_does(
+def test_window_matches_the_model(
     steps: list[tuple[int, int]], limit: int, seconds: float, start: int
 ) -> None:
     """6.1: the counts match after every step, for any span."""
@@ -92,7 +92,7 @@ def test_never_more_than_the_limit_in_any_window(steps: list[tuple[int, int]], l
 
 
 @given(steps, st.integers(1, 12), st.integers(12, 40))
-def test_a_refused_caller_is_admitted_after_exactly_the_time_it_was_told(
+def test_retry_after_is_exact(
     steps: list[tuple[int, int]], units: int, limit: int
 ) -> None:
     """6.1: a rejected caller is admitted after exactly the reported delay."""
@@ -147,7 +147,7 @@ def test_a_lowered_limit_waits_until_something_remains(
 
 @given(steps, st.integers(20, 40), st.lists(st.integers(0, 10), max_size=20))
 def test_a_refund_is_never_too_early(
-    steps: list[tuple[int, int]], limit: int, which: list[int]
+    steps: list[tuple[int, int]], limit: int, refund_indexes: list[int]
 ) -> None:
     """6.1: refunds never allow more than the limit in any window."""
     window, now = Window(), 0
@@ -157,8 +157,8 @@ def test_a_refund_is_never_too_early(
         if window.charge(now, units, limit, MINUTE) == 0:
             charges.append((now, units))
             assert units_within(charges, now, MINUTE.length) <= limit
-        if which and number % 3 == 2 and charges:
-            at, units = charges.pop(max(0, len(charges) - 1 - which[number % len(which)]))
+        if refund_indexes and number % 3 == 2 and charges:
+            at, units = charges.pop(max(0, len(charges) - 1 - refund_indexes[number % len(refund_indexes)]))
             if at > now - MINUTE.length:
                 window.settle(now, MINUTE)
                 before = window.used
@@ -166,7 +166,7 @@ def test_a_refund_is_never_too_early(
                 assert window.used == before - units
 
 
-def test_a_refund_of_what_was_just_charged_leaves_no_trace() -> None:
+def test_immediate_refund_leaves_no_trace() -> None:
     """6.1: immediate refund leaves no trace."""
     window = Window()
     for _ in range(3):
@@ -177,14 +177,14 @@ def test_a_refund_of_what_was_just_charged_leaves_no_trace() -> None:
     assert window.charge(EPOCH + 2, 1, LIMIT, MINUTE) == 60 * SECOND - 1
 
 
-def test_600_then_one_more_and_the_promise() -> None:
+def test_request_601_waits_for_retry_after() -> None:
     """R01, R02, R03: 600 requests pass, and the next passes after exactly the reported delay."""
     window = Window()
-    left = []
+    remaining = []
     for _ in range(600):
         assert window.charge(EPOCH, 1, LIMIT, MINUTE) == 0
-        left.append(LIMIT - window.used)
-    assert left == list(range(599, -1, -1))
+        remaining.append(LIMIT - window.used)
+    assert remaining == list(range(599, -1, -1))
     assert window.charge(EPOCH + SECOND, 1, LIMIT, MINUTE) == 59 * SECOND
     assert window.charge(EPOCH + 60 * SECOND - 1, 1, LIMIT, MINUTE) == 1
     assert window.charge(EPOCH + 60 * SECOND, 1, LIMIT, MINUTE) == 0
@@ -219,7 +219,7 @@ def test_599_at_t_59_then_20_a_second() -> None:
     assert len(admitted) > 599 + 1_100
 
 
-def test_a_batch_is_taken_whole_or_not_at_all() -> None:
+def test_batch_is_charged_atomically() -> None:
     """R14: with 9 units left a batch of 10 takes nothing."""
     window = Window()
     window.charge(EPOCH, 591, LIMIT, MINUTE)
@@ -228,13 +228,13 @@ def test_a_batch_is_taken_whole_or_not_at_all() -> None:
     assert window.charge(EPOCH + 5, 9, LIMIT, MINUTE) == 0
 
 
-def test_what_a_window_can_never_hold_is_refused_for_good() -> None:
+def test_oversized_batch_is_rejected_permanently() -> None:
     """8.5: oversized batch is rejected permanently."""
     assert Window().charge(EPOCH, 601, LIMIT, MINUTE) == NEVER
     assert Window().charge(EPOCH, 1, 0, MINUTE) == NEVER
 
 
-def test_a_clock_that_is_set_back_neither_frees_nor_locks_anybody() -> None:
+def test_clock_going_backward_has_no_effect() -> None:
     """6.6: the window continues if the Redis clock is set back an hour."""
     window = Window()
     for number in range(600):
@@ -250,7 +250,7 @@ jumps = st.lists(st.tuples(st.integers(-100 * SECOND, 90 * SECOND), st.integers(
 
 
 @given(jumps)
-def test_a_clock_that_jumps_about_breaks_nothing(steps: list[tuple[int, int]]) -> None:
+def test_erratic_clock_keeps_the_window_consistent(steps: list[tuple[int, int]]) -> None:
     """6.6: usage matches the stored charges and stays within the limit."""
     window, now = Window(), EPOCH
     for pause, units in steps:
@@ -265,20 +265,20 @@ def test_a_full_key_takes_little_memory() -> None:
     worst = 0
     for gap in (1_000, 20_000, 100_000, 249_999, 250_000, 250_001, 251_000):
         window = Window()
-        randomly = random.Random(gap)
+        rng = random.Random(gap)
         now = EPOCH
         for _ in range(3_000):
-            now += randomly.randint(gap // 2, gap * 3 // 2)
+            now += rng.randint(gap // 2, gap * 3 // 2)
             window.charge(now, 1, LIMIT, MINUTE)
             worst = max(worst, len(window.packed))
     assert worst <= 243 * 3
     window = Window()
     key = ("app", "an-app-with-a-name", "2001:db8:ffff::/48")
     numbers = [window.due, window.newest, window.end, window.used, window.count]
-    own = sys.getsizeof(window) + sum(map(sys.getsizeof, numbers)) + 5 * 8
+    window_size = sys.getsizeof(window) + sum(map(sys.getsizeof, numbers)) + 5 * 8
     # A dict slot has a 24-byte entry and a 4-byte index, and a third of the slots are free.
-    place = sys.getsizeof(key) + sys.getsizeof(key[2]) + 28 * 3 // 2
-    assert own + sys.getsizeof(bytes(worst)) + place <= 1331
+    entry_size = sys.getsizeof(key) + sys.getsizeof(key[2]) + 28 * 3 // 2
+    assert window_size + sys.getsizeof(bytes(worst)) + entry_size <= 1331
 
 
 @pytest.mark.parametrize("seconds", [0.001, 1, 59.9, 60, 86_400])
@@ -295,7 +295,7 @@ def test_a_resolution_of_at_most_250_ms() -> None:
     assert MINUTE.cell == 250_000
 
 
-def test_a_quota_is_a_day_of_utc() -> None:
+def test_daily_quota_follows_utc() -> None:
     """8.5: the quota resets at midnight UTC, and the wait lasts until then."""
     quota = Quota()
     now = 3 * DAY + 5 * SECOND

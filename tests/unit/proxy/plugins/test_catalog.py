@@ -13,7 +13,7 @@ from smartgw.proxy.plugins.scrypt import hash_password, verify_password
 from smartgw.routing.rules.document import RulesRefused
 
 HASH = hash_password(b"secret", bytes(16))
-RIGHT: list[dict[str, Any]] = [
+VALID_ENTRIES: list[dict[str, Any]] = [
     {"headers": {"response": {"add": {"Vary": "X-Plan"}}}},
     {"rewrite": {"to": "{rest}"}},
     {"redirect": {"to": "https://{host}:8443{path}", "status": 308}},
@@ -29,7 +29,7 @@ RIGHT: list[dict[str, Any]] = [
     {"error": {"503": "{}"}},
     {"python": {"file": "a.py", "settings": {"b": [1]}, "on_failure": "pass"}},
 ]
-WRONG: list[tuple[object, str]] = [
+INVALID_ENTRIES: list[tuple[object, str]] = [
     ("compress", ""),
     ({}, ""),
     ({"compress": {}, "body_limit": {"max_bytes": 1}}, ""),
@@ -70,21 +70,21 @@ WRONG: list[tuple[object, str]] = [
 ]
 
 
-def test_right_entries() -> None:
+def test_valid_entries() -> None:
     """15.13: every plugin in the catalog has a valid example."""
-    assert {read_plugin(entry, "/p/0", frozenset()).name for entry in RIGHT} == set(PLUGINS)
+    assert {read_plugin(entry, "/p/0", frozenset()).name for entry in VALID_ENTRIES} == set(PLUGINS)
 
 
-@pytest.mark.parametrize(("entry", "at"), WRONG, ids=lambda value: str(value)[:60])
-def test_a_fault_has_its_pointer(entry: object, at: str) -> None:
+@pytest.mark.parametrize(("entry", "pointer"), INVALID_ENTRIES, ids=lambda value: str(value)[:60])
+def test_error_has_a_json_pointer(entry: object, pointer: str) -> None:
     """15.8: errors give their location and never include a password hash."""
     with pytest.raises(RulesRefused) as refused:
         read_plugin(entry, "/p/0", frozenset(("id",)))
-    assert [fault.pointer for fault in refused.value.faults] == [f"/p/0{at}"]
+    assert [error.pointer for error in refused.value.faults] == [f"/p/0{pointer}"]
     assert "secret" not in str(refused.value)
 
 
-def test_a_hash(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_hash_password_output_is_accepted(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     """15.13: `smartgw hash-password` and the plugin agree."""
     monkeypatch.setattr("sys.stdin", io.StringIO("sésame\n"))
     assert main.main(["hash-password"]) == 0

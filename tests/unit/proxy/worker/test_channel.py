@@ -17,7 +17,7 @@ from smartgw.proxy.worker.channel import (
     Signal,
 )
 from smartgw.proxy.worker.main import Worker
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT
 
 PART = "x" * 16_000
 
@@ -44,34 +44,34 @@ async def fill(channel: Channel) -> int:
     return sent
 
 
-async def test_a_side_that_is_behind_leaves_no_room() -> None:
+async def test_slow_receiver_applies_backpressure() -> None:
     """11.1: a slow receiver blocks the sender, then gets everything in order."""
-    ours, theirs = socket.socketpair()
-    got: list[Request] = []
-    sent, all_there = 0, asyncio.Event()
+    local_socket, remote_socket = socket.socketpair()
+    received: list[Request] = []
+    sent, all_received = 0, asyncio.Event()
 
-    def take(message: Request) -> None:
-        got.append(message)
-        if len(got) == sent:
-            all_there.set()
+    def on_message(message: Request) -> None:
+        received.append(message)
+        if len(received) == sent:
+            all_received.set()
 
-    there = await connected(theirs, take)
-    here = await connected(ours, take)
-    there.set_reading_paused(True)
-    there.set_reading_paused(True)
-    sent = await fill(here)
+    receiver = await connected(remote_socket, on_message)
+    sender = await connected(local_socket, on_message)
+    receiver.set_reading_paused(True)
+    receiver.set_reading_paused(True)
+    sent = await fill(sender)
     assert sent * 16_000 < HIGH_WATER + (4 << 20)
-    assert got == []
-    there.set_reading_paused(False)
-    async with asyncio.timeout(PATIENCE):
-        await all_there.wait()
-    assert [message.number for message in got] == list(range(sent))
-    for channel in (here, there):
+    assert received == []
+    receiver.set_reading_paused(False)
+    async with asyncio.timeout(WAIT_TIMEOUT):
+        await all_received.wait()
+    assert [message.number for message in received] == list(range(sent))
+    for channel in (sender, receiver):
         channel.close()
     await asyncio.sleep(0)
 
 
-async def test_a_worker_that_is_busy_is_sent_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_busy_worker_gets_no_more_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     """11.1: pending work waits in the control process, where it is bounded."""
     free = asyncio.Event()
     done: list[int] = []
@@ -81,34 +81,34 @@ async def test_a_worker_that_is_busy_is_sent_no_more(monkeypatch: pytest.MonkeyP
         done.append(message.number)
 
     monkeypatch.setattr(Worker, "_handle", handle)
-    ours, theirs = socket.socketpair()
+    local_socket, remote_socket = socket.socketpair()
     worker = Worker(())
-    running = asyncio.create_task(worker.run(theirs))
-    here = await connected(ours)
-    sent = await fill(here)
+    running = asyncio.create_task(worker.run(remote_socket))
+    sender = await connected(local_socket)
+    sent = await fill(sender)
     assert worker._messages.qsize() * 16_000 < 1 << 20
     free.set()
-    here.send(Signal.STOP)
-    async with asyncio.timeout(PATIENCE):
+    sender.send(Signal.STOP)
+    async with asyncio.timeout(WAIT_TIMEOUT):
         await running
     assert done == list(range(sent))
-    here.close()
+    sender.close()
     await asyncio.sleep(0)
 
 
 async def test_one_large_message_does_not_close_the_channel() -> None:
     """A large rollout would otherwise kill every worker, and each replacement as it starts."""
-    ours, theirs = socket.socketpair()
+    local_socket, remote_socket = socket.socketpair()
     received = asyncio.Queue[str]()
-    there = await connected(theirs, lambda message: received.put_nowait(message.name))
-    here = await connected(ours, lambda message: None, lambda: received.put_nowait("closed"))
-    here.send(Publication("trials", bytes(2 * MAX_UNSENT_BYTES)))
-    here.send(Publication("stats", None))
-    async with asyncio.timeout(PATIENCE):
+    receiver = await connected(remote_socket, lambda message: received.put_nowait(message.name))
+    sender = await connected(local_socket, lambda message: None, lambda: received.put_nowait("closed"))
+    sender.send(Publication("trials", bytes(2 * MAX_UNSENT_BYTES)))
+    sender.send(Publication("stats", None))
+    async with asyncio.timeout(WAIT_TIMEOUT):
         assert [await received.get(), await received.get()] == ["trials", "stats"]
-        there.set_reading_paused(True)
+        receiver.set_reading_paused(True)
         for _ in range(2 * MAX_UNSENT_BYTES // 16_000):
-            here.send(Publication("apps", PART))
+            sender.send(Publication("apps", PART))
         assert await received.get() == "closed", "a side that does not read is still given up"
-    there.close()
+    receiver.close()
     await asyncio.sleep(0)

@@ -8,14 +8,14 @@ from smartgw.base.readiness import Phase
 from smartgw.base.settings.core import ProcessesConfig
 from smartgw.proxy.worker.drain import Drain, DrainStep
 
-USUAL = ProcessesConfig()
+DEFAULTS = ProcessesConfig()
 
 
 def test_the_order_of_sigterm() -> None:
     """11.1: SIGTERM fails readiness, waits 10 s, then drains requests (20 s) and streams
     (300 s).
     """
-    drain = Drain(USUAL)
+    drain = Drain(DEFAULTS)
     assert drain.begin(100.0, final=True) == [DrainStep.RETIRE]
     assert drain.phase is Phase.UNREADY
     assert drain.tick(109.9, 5) == []
@@ -38,7 +38,7 @@ def test_streams_never_have_less_than_requests() -> None:
     assert drain.tick(20.0, 1) == [DrainStep.ABORT_ALL]
 
 
-def test_nobody_is_waited_for() -> None:
+def test_drain_ends_with_the_last_connection() -> None:
     """11.1: drain ends with the last connection."""
     drain = Drain(ProcessesConfig(shutdown_delay=0))
     assert drain.begin(0.0) == [DrainStep.RETIRE, DrainStep.STOP]
@@ -51,7 +51,7 @@ def test_nobody_is_waited_for() -> None:
 @pytest.mark.parametrize("at", [0.0, 5.0, 10.0, 29.0, 31.0, 311.0])
 def test_a_drain_can_be_undone(at: float) -> None:
     """11.1: `drain` does not exit the process, so it can be canceled in any phase."""
-    drain = Drain(USUAL)
+    drain = Drain(DEFAULTS)
     drain.begin(0.0)
     for now in (10.0, 28.0, 30.0, 310.0):
         if now <= at:
@@ -61,9 +61,9 @@ def test_a_drain_can_be_undone(at: float) -> None:
     assert drain.undo() == []
 
 
-def test_an_end_cannot_be_undone() -> None:
+def test_shutdown_cannot_be_undone() -> None:
     """11.1: a drain caused by a shutdown or handover is final."""
-    drain = Drain(USUAL)
+    drain = Drain(DEFAULTS)
     drain.begin(0.0, final=True)
     assert drain.undo() == []
     assert drain.phase is Phase.UNREADY
@@ -79,7 +79,7 @@ def test_a_drain_becomes_final() -> None:
 
 def test_the_wait_is_cut_short() -> None:
     """11.1: once the next generation serves, the old one stops accepting at once."""
-    drain = Drain(USUAL)
+    drain = Drain(DEFAULTS)
     drain.begin(0.0, final=True)
     assert drain.begin(1.0, wait=False, final=True) == [DrainStep.STOP, DrainStep.RELEASE]
 
@@ -96,7 +96,7 @@ def test_the_wait_is_cut_short() -> None:
 )
 def test_any_order_of_calls(calls: list[tuple[str, float, int]]) -> None:
     """11.1: no connection is closed before its timeout, and a final drain always completes."""
-    drain = Drain(USUAL)
+    drain = Drain(DEFAULTS)
     now, stopped, released = 0.0, 0.0, False
     for call, seconds, connections in calls:
         now += seconds

@@ -25,11 +25,11 @@ KEY = identity_of("host").public_key
 T = TypeVar("T")
 
 
-def passed(value: T) -> T:
+def round_trip(value: T) -> T:
     """Return a published value as the other process receives it."""
-    (there,) = FrameDecoder().feed(encode(Publication("topic", value)))
-    assert isinstance(there, Publication)
-    return cast("T", there.value)
+    (publication,) = FrameDecoder().feed(encode(Publication("topic", value)))
+    assert isinstance(publication, Publication)
+    return cast("T", publication.value)
 
 
 def host(host_id: str, *apps: str, cut: bool = False) -> HostUpdate:
@@ -39,17 +39,17 @@ def host(host_id: str, *apps: str, cut: bool = False) -> HostUpdate:
 
 
 @given(st.lists(st.dictionaries(st.text(), st.text()), max_size=5), st.data())
-def test_messages_pass_however_they_are_cut(
+def test_messages_survive_any_split(
     parts: list[dict[str, str]], data: st.DataObject
 ) -> None:
     """11.1: messages survive any split."""
     messages = [Publication("x", part) for part in parts]
     stream = b"".join(map(encode, messages))
-    frames, got, place = FrameDecoder(), [], 0
-    while place < len(stream):
-        size = data.draw(st.integers(1, len(stream) - place))
-        got += frames.feed(stream[place : place + size])
-        place += size
+    frames, got, offset = FrameDecoder(), [], 0
+    while offset < len(stream):
+        size = data.draw(st.integers(1, len(stream) - offset))
+        got += frames.feed(stream[offset : offset + size])
+        offset += size
     assert got == messages
 
 
@@ -61,18 +61,18 @@ def test_messages_pass_however_they_are_cut(
     ),
     st.sets(st.text("xyz", min_size=1), max_size=20),
 )
-def test_hosts_come_out_as_they_went_in(
-    hosts: dict[str, tuple[list[str], bool]], gone: set[str]
+def test_host_updates_round_trip(
+    hosts: dict[str, tuple[list[str], bool]], removed_ids: set[str]
 ) -> None:
     """3.8, 1.4: a worker receives every host change and the apps allowed on it."""
     known = {name: host(name, *apps, cut=cut) for name, (apps, cut) in hosts.items()}
     updates, removed = [], []
-    for part in HOSTS.split([*known, *gone], known.get):
-        some, left = partition(passed(part))
-        updates += some
-        removed += left
+    for part in HOSTS.split([*known, *removed_ids], known.get):
+        part_updates, part_removed = partition(round_trip(part))
+        updates += part_updates
+        removed += part_removed
     assert updates == list(known.values())
-    assert set(removed) == gone
+    assert set(removed) == removed_ids
 
 
 def test_many_hosts_are_many_messages() -> None:
@@ -100,9 +100,9 @@ def test_many_hosts_are_many_messages() -> None:
     ],
     ids=lambda view: f"{view.mode}",
 )
-def test_the_clusters_pass(view: ClusterView) -> None:
+def test_cluster_view_round_trips(view: ClusterView) -> None:
     """4.6, 11.1: workers get the control process's view, including the trusted keys."""
-    assert passed(view) == view
+    assert round_trip(view) == view
 
 
 def test_the_largest_list_of_clusters_passes() -> None:
@@ -112,7 +112,7 @@ def test_the_largest_list_of_clusters_passes() -> None:
     data = list_text(*entries).replace(b", ", b",").replace(b": ", b":")
     assert MAX_BYTES * 0.8 < len(data) <= MAX_BYTES
     view = ClusterView(Mode.FRESH, "c1", parse(data))
-    assert passed(view) == view
+    assert round_trip(view) == view
 
 
 def test_registered_apps_come_in_parts() -> None:
@@ -136,12 +136,12 @@ def test_registered_apps_come_in_parts() -> None:
     draft = Draft(ConfigState())
     for revision, app in enumerate(apps, 1):
         draft.apply_entry(KeyValueEntry(key_of(app), encode_record(app), revision, 0.0))
-    desired, _ = draft.build(len(apps), "b")
+    state, _ = draft.build(len(apps), "b")
     ids = [*(app.app_id for app in apps), "gone"]
-    parts = [passed(part) for part in APPS.split(ids, partial(routing_update, desired))]
+    parts = [round_trip(part) for part in APPS.split(ids, partial(routing_update, state))]
     assert len(parts) > 3
     assert all(len(encode(Publication(APPS.name, part))) < 2 * PART_BYTES for part in parts)
-    told = [app for part in parts for app in partition(part)[0]]
-    assert told == [routing_update(desired, app.app_id) for app in apps]
-    assert isinstance(told[0], AppUpdate)
-    assert [gone for part in parts for gone in partition(part)[1]] == ["gone"]
+    received = [app for part in parts for app in partition(part)[0]]
+    assert received == [routing_update(state, app.app_id) for app in apps]
+    assert isinstance(received[0], AppUpdate)
+    assert [removed_ids for part in parts for removed_ids in partition(part)[1]] == ["gone"]

@@ -17,7 +17,7 @@ from smartgw.routing.clusters.view import (
 )
 from smartgw_hosts.ownership.clusters import ClusterList, ClusterListReason, parse
 from smartgw_hosts.protocol.identity import Identity, PublicKey
-from tests.support.reported_errors import told as faults_told
+from tests.support.reported_errors import problem_lines as faults_told
 
 GRACE = 30.0
 
@@ -26,7 +26,7 @@ def key(number: int) -> PublicKey:
     return Identity.from_seed(number.to_bytes(32, "big")).public_key
 
 
-def listed(*ids: str, **members: Any) -> ClusterList:
+def cluster_list(*ids: str, **overrides: Any) -> ClusterList:
     """Build a cluster list. An ID may include a state, as in `c2:gone`."""
     entries = []
     for number, text in enumerate(ids, 1):
@@ -39,7 +39,7 @@ def listed(*ids: str, **members: Any) -> ClusterList:
                 "state": state or "active",
             }
         )
-    return parse(json.dumps({"clusters": entries} | members).encode())
+    return parse(json.dumps({"clusters": entries} | overrides).encode())
 
 
 def directory() -> Directory:
@@ -58,10 +58,10 @@ def test_nothing_is_known_before_the_first_list() -> None:
 
 def test_a_list_gives_owners_peers_and_keys() -> None:
     """4.3: active and draining clusters are owners and peers, but gone clusters are not."""
-    known = directory()
-    clusters = listed("c1", "c2:draining", "c3:gone", affinity=False)
-    known.activate(clusters, 100.0)
-    view = known.view
+    cluster_directory = directory()
+    clusters = cluster_list("c1", "c2:draining", "c3:gone", affinity=False)
+    cluster_directory.activate(clusters, 100.0)
+    view = cluster_directory.view
     assert view.mode is Mode.FRESH
     assert view.owner("shop") == clusters.owner("shop")
     assert list(view.peers) == ["c2"]
@@ -69,115 +69,115 @@ def test_a_list_gives_owners_peers_and_keys() -> None:
     assert (view.affinity, view.failover) == (False, True)
     assert view.epoch == clusters.epoch
     assert view.endpoints == {("10.0.0.1", 80), ("10.0.0.2", 80), ("10.0.0.3", 80)}
-    assert known.due is None
+    assert cluster_directory.due is None
 
 
 def test_the_last_good_list_serves_for_the_grace() -> None:
     """4.4: an unreachable list is used for 30 s; its keys remain trusted afterward (4.3)."""
-    known = directory()
-    known.activate(listed("c1", "c2"), 100.0)
-    known.failed(104.0)
-    assert known.view.mode is Mode.GRACE
-    assert known.view.owner("shop") is not None
-    assert known.due == 130.0
-    known.failed(129.9)
-    assert known.view.mode is Mode.GRACE
-    known.tick(130.0)
-    view = known.view
+    cluster_directory = directory()
+    cluster_directory.activate(cluster_list("c1", "c2"), 100.0)
+    cluster_directory.failed(104.0)
+    assert cluster_directory.view.mode is Mode.GRACE
+    assert cluster_directory.view.owner("shop") is not None
+    assert cluster_directory.due == 130.0
+    cluster_directory.failed(129.9)
+    assert cluster_directory.view.mode is Mode.GRACE
+    cluster_directory.tick(130.0)
+    view = cluster_directory.view
     assert view.mode is Mode.UNKNOWN
     assert view.owner("shop") is None
     assert view.peers == {}
     assert view.keys == {"c2": (key(2),)}
-    assert known.due is None
-    known.failed(500.0)
-    assert known.view is view
-    known.activate(listed("c1", "c3"), 600.0)
-    assert known.view.mode is Mode.FRESH
-    assert known.view.keys == {"c3": (key(2),)}
+    assert cluster_directory.due is None
+    cluster_directory.failed(500.0)
+    assert cluster_directory.view is view
+    cluster_directory.activate(cluster_list("c1", "c3"), 600.0)
+    assert cluster_directory.view.mode is Mode.FRESH
+    assert cluster_directory.view.keys == {"c3": (key(2),)}
 
 
-def test_a_list_that_is_confirmed_again_is_no_change() -> None:
+def test_reconfirmed_list_keeps_the_same_view() -> None:
     """4.6: a request keeps the view it started with, and equal lists are one view."""
-    known = directory()
-    known.activate(listed("c1", "c2"), 100.0)
-    view = known.view
-    known.activate(listed("c1", "c2"), 105.0)
-    assert known.view is view
-    assert known.changes == 1
-    known.failed(110.0)
-    known.activate(listed("c1", "c2"), 111.0)
-    assert known.view == view
-    assert known.changes == 1
+    cluster_directory = directory()
+    cluster_directory.activate(cluster_list("c1", "c2"), 100.0)
+    view = cluster_directory.view
+    cluster_directory.activate(cluster_list("c1", "c2"), 105.0)
+    assert cluster_directory.view is view
+    assert cluster_directory.changes == 1
+    cluster_directory.failed(110.0)
+    cluster_directory.activate(cluster_list("c1", "c2"), 111.0)
+    assert cluster_directory.view == view
+    assert cluster_directory.changes == 1
 
 
-def test_an_old_view_stays_as_it_was() -> None:
+def test_old_view_is_immutable() -> None:
     """4.6: a joining or leaving cluster does not change the view that a request started with."""
-    known = directory()
-    known.activate(listed("c1", "c2"), 100.0)
-    held = known.view
-    owner = held.owner("shop")
-    known.activate(listed("c1", "c3", "c4"), 101.0)
-    assert held.owner("shop") == owner
-    assert list(held.peers) == ["c2"]
-    assert list(known.view.peers) == ["c3", "c4"]
+    cluster_directory = directory()
+    cluster_directory.activate(cluster_list("c1", "c2"), 100.0)
+    old_view = cluster_directory.view
+    owner = old_view.owner("shop")
+    cluster_directory.activate(cluster_list("c1", "c3", "c4"), 101.0)
+    assert old_view.owner("shop") == owner
+    assert list(old_view.peers) == ["c2"]
+    assert list(cluster_directory.view.peers) == ["c3", "c4"]
 
 
-@pytest.mark.parametrize("clusters", [listed(), listed("c1:gone", "c2:gone")])
-def test_an_empty_answer_makes_owners_unknown_at_once(clusters: ClusterList) -> None:
+@pytest.mark.parametrize("clusters", [cluster_list(), cluster_list("c1:gone", "c2:gone")])
+def test_empty_list_makes_owners_unknown_immediately(clusters: ClusterList) -> None:
     """4.4: a valid empty list makes owners unknown at once and replaces the keys (4.3)."""
-    known = directory()
-    known.activate(listed("c1", "c2"), 100.0)
-    known.activate(clusters, 101.0)
-    assert known.view.mode is Mode.UNKNOWN
-    assert known.view.owner("shop") is None
-    assert known.view.clusters is not None
-    assert known.view.keys == {}
-    known.failed(102.0)
-    known.tick(131.0)
-    assert known.view.clusters is None
+    cluster_directory = directory()
+    cluster_directory.activate(cluster_list("c1", "c2"), 100.0)
+    cluster_directory.activate(clusters, 101.0)
+    assert cluster_directory.view.mode is Mode.UNKNOWN
+    assert cluster_directory.view.owner("shop") is None
+    assert cluster_directory.view.clusters is not None
+    assert cluster_directory.view.keys == {}
+    cluster_directory.failed(102.0)
+    cluster_directory.tick(131.0)
+    assert cluster_directory.view.clusters is None
 
 
-def test_a_list_is_as_old_as_its_source_says() -> None:
+def test_list_age_comes_from_its_source() -> None:
     """4.4: gateways that query each other cannot extend the grace period."""
-    known = directory()
-    known.activate(listed("c1", "c2"), 100.0, age=20.0)
+    cluster_directory = directory()
+    cluster_directory.activate(cluster_list("c1", "c2"), 100.0, age=20.0)
     modes = []
     for now in (104.0, 110.0):
-        known.failed(now)
-        modes.append(known.view.mode)
+        cluster_directory.failed(now)
+        modes.append(cluster_directory.view.mode)
     assert modes == [Mode.GRACE, Mode.UNKNOWN]
-    assert known.too_old(GRACE)
-    assert not known.too_old(GRACE - 0.1)
+    assert cluster_directory.too_old(GRACE)
+    assert not cluster_directory.too_old(GRACE - 0.1)
 
 
 def test_a_stalled_gateway_forgets_nothing() -> None:
     """1.7, 4.4: a one-minute stall does not count as the list being unreachable."""
-    known = directory()
-    known.activate(listed("c1", "c2"), 100.0)
-    known.tick(200.0)
-    assert known.view.mode is Mode.FRESH
+    cluster_directory = directory()
+    cluster_directory.activate(cluster_list("c1", "c2"), 100.0)
+    cluster_directory.tick(200.0)
+    assert cluster_directory.view.mode is Mode.FRESH
 
 
 def test_refusals_are_counted_by_reason() -> None:
     """4.3: every kind of list error has its own counter."""
-    known = directory()
-    for fault in ClusterListReason:
-        known.record_rejection(fault)
-    known.record_rejection(SourceFailureReason.TIMED_OUT)
-    assert {r.value for r, count in known.counters.items() if count} == {
+    cluster_directory = directory()
+    for reason in ClusterListReason:
+        cluster_directory.record_rejection(reason)
+    cluster_directory.record_rejection(SourceFailureReason.TIMED_OUT)
+    assert {r.value for r, count in cluster_directory.counters.items() if count} == {
         *ClusterListReason,
         "timed_out",
     }
-    assert set(known.counters) == set(REJECTION_REASONS)
+    assert set(cluster_directory.counters) == set(REJECTION_REASONS)
 
 
 def test_the_grace_is_a_setting() -> None:
     """4.4: the grace period is configurable and reloadable."""
-    known = directory()
-    known.activate(listed("c1"), 100.0)
-    known.configure(5.0)
-    known.failed(105.0)
-    assert known.view.mode is Mode.UNKNOWN
+    cluster_directory = directory()
+    cluster_directory.activate(cluster_list("c1"), 100.0)
+    cluster_directory.configure(5.0)
+    cluster_directory.failed(105.0)
+    assert cluster_directory.view.mode is Mode.UNKNOWN
 
 
 @given(
@@ -190,28 +190,28 @@ def test_the_grace_is_a_setting() -> None:
         max_size=30,
     )
 )
-def test_modes_are_a_function_of_what_came(steps: list[tuple[str, float, bool]]) -> None:
+def test_mode_follows_from_the_list_history(steps: list[tuple[str, float, bool]]) -> None:
     """4.4: a list is used until an empty one arrives or its grace period ends."""
-    known, now = directory(), 0.0
-    one, other = listed("c1", "c2"), listed("c1", "c2", "c3")
+    cluster_directory, now = directory(), 0.0
+    two_clusters, three_clusters = cluster_list("c1", "c2"), cluster_list("c1", "c2", "c3")
     confirmed, failing, current = float("-inf"), False, None
-    for step, later, which in steps:
-        now += later
+    for step, elapsed, use_first in steps:
+        now += elapsed
         match step:
             case "take":
-                current, confirmed, failing = one if which else other, now, False
-                known.activate(current, now)
+                current, confirmed, failing = two_clusters if use_first else three_clusters, now, False
+                cluster_directory.activate(current, now)
             case "empty":
-                current, confirmed, failing = listed(), now, False
-                known.activate(current, now)
+                current, confirmed, failing = cluster_list(), now, False
+                cluster_directory.activate(current, now)
             case "failed":
                 failing = True
-                known.failed(now)
+                cluster_directory.failed(now)
             case _:
-                known.tick(now)
+                cluster_directory.tick(now)
         if failing and now >= confirmed + GRACE:
             current = None
-        view = known.view
+        view = cluster_directory.view
         assert view.clusters == current
         if current is None or not current.voters:
             assert view.mode is Mode.UNKNOWN
@@ -221,28 +221,28 @@ def test_modes_are_a_function_of_what_came(steps: list[tuple[str, float, bool]])
 
 
 @pytest.mark.parametrize(
-    ("view", "said"),
+    ("view", "expected"),
     [
         (ClusterView(Mode.NONE, "c1"), []),
         (ClusterView(Mode.UNKNOWN, "c1"), ["its list of clusters is empty"]),
-        (ClusterView(Mode.UNKNOWN, "c1", listed()), ["is empty"]),
-        (ClusterView(Mode.FRESH, "c1", listed("c1", "c2")), []),
-        (ClusterView(Mode.GRACE, "c1", listed("c1", "c2")), []),
-        (ClusterView(Mode.FRESH, "c1", listed("c2")), ["does not list c1"]),
-        (ClusterView(Mode.GRACE, "c1", listed("c2")), ["does not list c1"]),
-        (ClusterView(Mode.FRESH, "c1", listed("c1:gone", "c2")), ["as gone"]),
+        (ClusterView(Mode.UNKNOWN, "c1", cluster_list()), ["is empty"]),
+        (ClusterView(Mode.FRESH, "c1", cluster_list("c1", "c2")), []),
+        (ClusterView(Mode.GRACE, "c1", cluster_list("c1", "c2")), []),
+        (ClusterView(Mode.FRESH, "c1", cluster_list("c2")), ["does not list c1"]),
+        (ClusterView(Mode.GRACE, "c1", cluster_list("c2")), ["does not list c1"]),
+        (ClusterView(Mode.FRESH, "c1", cluster_list("c1:gone", "c2")), ["as gone"]),
         (
-            ClusterView(Mode.FRESH, "c1", listed("c2", "c1")),
+            ClusterView(Mode.FRESH, "c1", cluster_list("c2", "c1")),
             [f"does not list our key, {key(1).text}"],
         ),
     ],
     ids=lambda value: f"{value.mode}" if isinstance(value, ClusterView) else "",
 )
-def test_what_is_wrong_is_said(view: ClusterView, said: list[str]) -> None:
+def test_directory_problems_are_reported(view: ClusterView, expected: list[str]) -> None:
     """4.4: the mode is shown, and an unlisted cluster key is reported."""
     lines = faults_told(directory_findings(view, key(1), "file", ""))
-    assert len(lines) == len(said)
-    for line, part in zip(lines, said, strict=True):
+    assert len(lines) == len(expected)
+    for line, part in zip(lines, expected, strict=True):
         assert line.startswith("directory_")
         assert part in line
 
@@ -252,7 +252,7 @@ def test_what_is_wrong_is_said(view: ClusterView, said: list[str]) -> None:
 )
 def test_a_source_that_fails_is_named(mode: Mode, effect: str) -> None:
     """4.4, 17.1: the problem includes the cause and the current impact."""
-    view = ClusterView(mode, "c1", listed("c1", "c2"))
+    view = ClusterView(mode, "c1", cluster_list("c1", "c2"))
     (line,) = faults_told(directory_findings(view, None, "list.json", "list.json: not JSON"))
     assert "cannot be read: list.json: not JSON." in line
     assert effect in line

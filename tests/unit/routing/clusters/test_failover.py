@@ -24,7 +24,7 @@ from smartgw.routing.clusters.failover import (
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw_hosts.ownership.clusters import Cluster, ClusterList, ClusterState, Gateway
 
-TOTAL = 30.0
+TOTAL_TIMEOUT = 30.0
 _FAILURES = (
     *(Outcome.NOTHING, Outcome.REFUSED, Outcome.BROKEN),
     *(Outcome.SILENT, Outcome.TIMED_OUT),
@@ -32,20 +32,20 @@ _FAILURES = (
 
 
 def view_of(
-    *ids: str, here: str = "c1", affinity: bool = True, failover: bool = True, draining: str = ""
+    *ids: str, local_cluster: str = "c1", affinity: bool = True, failover: bool = True, draining: str = ""
 ) -> ClusterView:
     """Return a fresh view in which all clusters are active except an optional draining one."""
     clusters = tuple(
         Cluster(
-            one,
-            (Gateway(f"https://{one}.example", f"{one}.example", 443),),
+            cluster_id,
+            (Gateway(f"https://{cluster_id}.example", f"{cluster_id}.example", 443),),
             (),
-            ClusterState.DRAINING if one == draining else ClusterState.ACTIVE,
+            ClusterState.DRAINING if cluster_id == draining else ClusterState.ACTIVE,
             False,
         )
-        for one in sorted(ids)
+        for cluster_id in sorted(ids)
     )
-    return ClusterView(Mode.FRESH, here, ClusterList(clusters, affinity, failover))
+    return ClusterView(Mode.FRESH, local_cluster, ClusterList(clusters, affinity, failover))
 
 
 def app_of(view: ClusterView, owner: str) -> str:
@@ -53,8 +53,8 @@ def app_of(view: ClusterView, owner: str) -> str:
     return next(f"app-{n}" for n in range(1_000) if view.owner(f"app-{n}") == owner)
 
 
-THREE = view_of("c1", "c2", "c3")
-OURS, THEIRS = app_of(THREE, "c1"), app_of(THREE, "c2")
+THREE_CLUSTERS = view_of("c1", "c2", "c3")
+LOCAL_APP, REMOTE_APP = app_of(THREE_CLUSTERS, "c1"), app_of(THREE_CLUSTERS, "c2")
 
 
 @dataclass
@@ -62,43 +62,43 @@ class Run:
     """Simulates a request with scripted attempt outcomes, each taking `step` seconds."""
 
     outcomes: Iterable[Outcome]
-    view: ClusterView = THREE
-    app: str = THEIRS
+    view: ClusterView = THREE_CLUSTERS
+    app: str = REMOTE_APP
     read: bool = True
     local: bool = True
-    again: bool = True
+    replayable: bool = True
     step: float = 0.01
     failover: Failover = field(default_factory=Failover)
-    began: float = 100.0
+    started_at: float = 100.0
     attempts: list[Attempt] = field(default_factory=list)
     times: list[float] = field(default_factory=list)
-    then: NextAction | None = None
+    next_action: NextAction | None = None
 
     def play(self) -> "Run":
-        now, until = self.began, self.began + TOTAL
+        now, until = self.started_at, self.started_at + TOTAL_TIMEOUT
         outcomes = iter(self.outcomes)
-        course = RetryPlan(self.failover, self.view, self.app, read=self.read)
+        plan = RetryPlan(self.failover, self.view, self.app, read=self.read)
         owner = owner_elsewhere(self.view, self.app)
         if owner is None:
-            course.after_local(until, attempted=self.local)
-            attempt = course.attempt
+            plan.after_local(until, attempted=self.local)
+            attempt = plan.attempt
         else:
-            attempt = course.to_owner(owner, until, now, local=self.local)
+            attempt = plan.to_owner(owner, until, now, local=self.local)
         while attempt is not None:
             self.attempts.append(attempt)
             self.times.append(now)
             outcome = next(outcomes, Outcome.ANSWERED)
             now += self.step
-            course.end(outcome, now, responded=outcome in (Outcome.ANSWERED, Outcome.FAILED))
-            self.then = course.next_action(outcome)
-            if self.then is not NextAction.NEXT:
+            plan.end(outcome, now, responded=outcome in (Outcome.ANSWERED, Outcome.FAILED))
+            self.next_action = plan.next_action(outcome)
+            if self.next_action is not NextAction.NEXT:
                 return self
             sent = outcome not in (Outcome.NOTHING, Outcome.REFUSED)
-            attempt = course.next(now, replayable=self.again, sent=sent)
+            attempt = plan.next(now, replayable=self.replayable, sent=sent)
         return self
 
     @property
-    def asked(self) -> list[str]:
+    def tried(self) -> list[str]:
         return [attempt.cluster for attempt in self.attempts]
 
 
@@ -106,59 +106,59 @@ class Run:
 
 
 @pytest.mark.parametrize("failure", _FAILURES)
-@pytest.mark.parametrize("app", [OURS, THEIRS])
-def test_a_write_that_failed_goes_to_no_other_cluster(app: str, failure: Outcome) -> None:
+@pytest.mark.parametrize("app", [LOCAL_APP, REMOTE_APP])
+def test_failed_write_does_not_fail_over(app: str, failure: Outcome) -> None:
     """5, row 1: a failed request other than GET, HEAD or OPTIONS is never sent elsewhere."""
     run = Run([failure], app=app, read=False).play()
-    assert run.asked == ["c1" if app == OURS else "c2"]
-    assert run.then is NextAction.END
+    assert run.tried == ["c1" if app == LOCAL_APP else "c2"]
+    assert run.next_action is NextAction.END
 
 
 @pytest.mark.parametrize("failure", _FAILURES)
-def test_a_write_without_an_owner_goes_on_until_a_host_has_begun(failure: Outcome) -> None:
+def test_ownerless_write_is_retried_until_it_reaches_a_host(failure: Outcome) -> None:
     """13.17: peers are tried in the order of 5.2 while nothing was sent."""
-    course = RetryPlan(Failover(), THREE, THEIRS, read=False, owned=False)
-    course.after_local(100 + TOTAL, attempted=False)
-    asked = []
+    plan = RetryPlan(Failover(), THREE_CLUSTERS, REMOTE_APP, read=False, owned=False)
+    plan.after_local(100 + TOTAL_TIMEOUT, attempted=False)
+    tried = []
     for outcome in (Outcome.NOTHING, failure):
-        assert course.next_action(outcome) is (
+        assert plan.next_action(outcome) is (
             NextAction.NEXT if outcome in (Outcome.NOTHING, Outcome.REFUSED) else NextAction.END
         )
-        attempt = course.next(100)
+        attempt = plan.next(100)
         assert attempt is not None
-        asked.append(attempt.cluster)
-        course.end(outcome, 100, responded=True)
-    assert asked == [*Failover().order(THREE, THEIRS)]
+        tried.append(attempt.cluster)
+        plan.end(outcome, 100, responded=True)
+    assert tried == [*Failover().order(THREE_CLUSTERS, REMOTE_APP)]
 
 
 @pytest.mark.parametrize("failure", _FAILURES)
-def test_a_read_that_nobody_serves_here_goes_to_peers(failure: Outcome) -> None:
+def test_read_without_a_local_host_goes_to_peers(failure: Outcome) -> None:
     """5, row 2: reads go to peers if local hosts are missing or unreachable."""
-    order = Failover().order(THREE, OURS)
-    run = Run([failure, failure, Outcome.ANSWERED], app=OURS).play()
-    assert run.asked == ["c1", *order]
-    assert run.then is NextAction.RETURN
+    order = Failover().order(THREE_CLUSTERS, LOCAL_APP)
+    run = Run([failure, failure, Outcome.ANSWERED], app=LOCAL_APP).play()
+    assert run.tried == ["c1", *order]
+    assert run.next_action is NextAction.RETURN
 
 
 @pytest.mark.parametrize("failure", _FAILURES)
-def test_a_read_whose_owner_is_away_is_served_here_first(failure: Outcome) -> None:
+def test_read_is_served_locally_if_the_owner_is_unreachable(failure: Outcome) -> None:
     """5, row 3: local hosts are tried first, then the other peers."""
-    assert Run([failure], app=THEIRS).play().asked == ["c2", "c1"]
-    assert Run([failure] * 3, app=THEIRS).play().asked == ["c2", "c1", "c3"]
+    assert Run([failure], app=REMOTE_APP).play().tried == ["c2", "c1"]
+    assert Run([failure] * 3, app=REMOTE_APP).play().tried == ["c2", "c1", "c3"]
 
 
 def test_without_a_local_host_the_other_peers_are_next() -> None:
     """5, row 3: the local attempt is skipped if no local host serves the app."""
-    assert Run([Outcome.REFUSED], app=THEIRS, local=False).play().asked == ["c2", "c3"]
+    assert Run([Outcome.REFUSED], app=REMOTE_APP, local=False).play().tried == ["c2", "c3"]
 
 
-def test_what_a_peer_answers_is_returned() -> None:
+def test_peer_response_is_returned() -> None:
     """5, row 4: a peer's 2xx, 3xx and 4xx responses are returned unchanged."""
     for read in (True, False):
         run = Run([Outcome.ANSWERED], read=read).play()
-        assert (run.asked, run.then) == (["c2"], NextAction.RETURN)
+        assert (run.tried, run.next_action) == (["c2"], NextAction.RETURN)
     run = Run([Outcome.REFUSED, Outcome.REFUSED, Outcome.ANSWERED]).play()
-    assert (run.asked, run.then) == (["c2", "c1", "c3"], NextAction.RETURN)
+    assert (run.tried, run.next_action) == (["c2", "c1", "c3"], NextAction.RETURN)
 
 
 def test_a_failover_peer_that_answers_500_is_skipped() -> None:
@@ -167,42 +167,42 @@ def test_a_failover_peer_that_answers_500_is_skipped() -> None:
     app = app_of(view, "c1")
     order = Failover().order(view, app)
     run = Run([Outcome.REFUSED, Outcome.FAILED, Outcome.ANSWERED], view=view, app=app).play()
-    assert run.asked == ["c1", *order[:2]]
-    assert run.then is NextAction.RETURN
+    assert run.tried == ["c1", *order[:2]]
+    assert run.next_action is NextAction.RETURN
 
 
 @pytest.mark.parametrize("read", [True, False])
-@pytest.mark.parametrize("app", [OURS, THEIRS])
-def test_500_of_the_owners_or_the_local_app_is_an_answer(app: str, read: bool) -> None:
+@pytest.mark.parametrize("app", [LOCAL_APP, REMOTE_APP])
+def test_owner_or_local_5xx_is_returned(app: str, read: bool) -> None:
     """5, row 6: a 5xx from the owner's app or the local app is returned."""
     run = Run([Outcome.FAILED], app=app, read=read).play()
-    assert (len(run.asked), run.then) == (1, NextAction.RETURN)
-    run = Run([Outcome.REFUSED, Outcome.FAILED], app=THEIRS).play()
-    assert (run.asked, run.then) == (["c2", "c1"], NextAction.RETURN)
+    assert (len(run.tried), run.next_action) == (1, NextAction.RETURN)
+    run = Run([Outcome.REFUSED, Outcome.FAILED], app=REMOTE_APP).play()
+    assert (run.tried, run.next_action) == (["c2", "c1"], NextAction.RETURN)
 
 
-@pytest.mark.parametrize("place", AttemptTarget)
+@pytest.mark.parametrize("stage", AttemptTarget)
 @pytest.mark.parametrize("table", [READ, WRITE])
-def test_of_a_suspended_app_nobody_else_is_asked(
-    table: dict[AttemptTarget, dict[Outcome, NextAction]], place: AttemptTarget
+def test_suspended_app_is_not_retried(
+    table: dict[AttemptTarget, dict[Outcome, NextAction]], stage: AttemptTarget
 ) -> None:
     """5, row 7: a retired or suspended app gets a 503 without failover."""
-    if place in table:
-        assert table[place][Outcome.SUSPENDED] is NextAction.RETURN
+    if stage in table:
+        assert table[stage][Outcome.SUSPENDED] is NextAction.RETURN
 
 
-def test_when_nobody_is_left_there_is_no_next() -> None:
+def test_first_failure_is_returned_when_no_cluster_is_left() -> None:
     """5, row 8: first failure is returned when no cluster is left."""
     run = Run([Outcome.TIMED_OUT, Outcome.NOTHING, Outcome.REFUSED]).play()
-    assert (run.asked, run.then) == (["c2", "c1", "c3"], NextAction.NEXT)
+    assert (run.tried, run.next_action) == (["c2", "c1", "c3"], NextAction.NEXT)
 
 
-def test_past_the_deadline_nobody_is_asked() -> None:
+def test_no_attempt_after_the_deadline() -> None:
     """5, row 9: no attempt after the deadline."""
     run = Run([Outcome.TIMED_OUT] * 3, step=16.0).play()
-    assert run.asked == ["c2", "c1"]
-    run = Run([Outcome.TIMED_OUT] * 3, step=TOTAL).play()
-    assert run.asked == ["c2"]
+    assert run.tried == ["c2", "c1"]
+    run = Run([Outcome.TIMED_OUT] * 3, step=TOTAL_TIMEOUT).play()
+    assert run.tried == ["c2"]
 
 
 def test_every_outcome_has_its_meaning_everywhere() -> None:
@@ -217,24 +217,24 @@ def test_every_outcome_has_its_meaning_everywhere() -> None:
 # ---- 4.2, 4.4: determining the owner ----
 
 
-def test_the_owner_is_as_the_list_says() -> None:
+def test_request_is_forwarded_to_the_listed_owner() -> None:
     """4.2: request is forwarded to the listed owner."""
-    assert owner_elsewhere(THREE, OURS) is None
-    assert owner_elsewhere(THREE, THEIRS) == "c2"
+    assert owner_elsewhere(THREE_CLUSTERS, LOCAL_APP) is None
+    assert owner_elsewhere(THREE_CLUSTERS, REMOTE_APP) == "c2"
 
 
 def test_without_a_list_or_affinity_the_local_instance_serves() -> None:
     """4.4: requests are served locally if the owner is unknown or affinity is off (4.2)."""
-    assert owner_elsewhere(ClusterView(Mode.UNKNOWN, "c1"), THEIRS) is None
-    assert owner_elsewhere(ClusterView(Mode.UNKNOWN, "c1", ClusterList(())), THEIRS) is None
-    assert owner_elsewhere(view_of("c1", "c2", "c3", affinity=False), THEIRS) is None
+    assert owner_elsewhere(ClusterView(Mode.UNKNOWN, "c1"), REMOTE_APP) is None
+    assert owner_elsewhere(ClusterView(Mode.UNKNOWN, "c1", ClusterList(())), REMOTE_APP) is None
+    assert owner_elsewhere(view_of("c1", "c2", "c3", affinity=False), REMOTE_APP) is None
 
 
-def test_without_failover_the_first_failure_is_the_answer() -> None:
+def test_first_failure_is_returned_without_failover() -> None:
     """4.2: the directory can turn failover off."""
     view = view_of("c1", "c2", "c3", failover=False)
-    assert Run([Outcome.REFUSED], view=view, app=OURS).play().asked == ["c1"]
-    assert Run([Outcome.REFUSED], view=view, app=THEIRS).play().asked == ["c2"]
+    assert Run([Outcome.REFUSED], view=view, app=LOCAL_APP).play().tried == ["c1"]
+    assert Run([Outcome.REFUSED], view=view, app=REMOTE_APP).play().tried == ["c2"]
 
 
 # ---- 4.8: a marked 421 ----
@@ -242,32 +242,32 @@ def test_without_failover_the_first_failure_is_the_answer() -> None:
 
 def test_a_421_of_the_guard_is_followed_once() -> None:
     """4.8: on a marked 421 the newest list's owner gets the request, once."""
-    course = RetryPlan(Failover(), THREE, OURS, read=False)
-    course.after_local(30.0, attempted=True)
-    assert course.next_action(Outcome.MISPLACED) is NextAction.FOLLOW
+    plan = RetryPlan(Failover(), THREE_CLUSTERS, LOCAL_APP, read=False)
+    plan.after_local(30.0, attempted=True)
+    assert plan.next_action(Outcome.MISPLACED) is NextAction.FOLLOW
     newest = view_of("c2", "c3")
     newer = ClusterView(Mode.FRESH, "c1", newest.clusters)
-    attempt = course.follow(newer, 30.0, 1.0)
+    attempt = plan.follow(newer, 30.0, 1.0)
     assert attempt is not None
     assert attempt.target is AttemptTarget.OWNER
-    assert attempt.cluster == course.intended == newer.owner(OURS)
-    assert course.next_action(Outcome.MISPLACED) is NextAction.END
-    assert course.follow(newer, 30.0, 2.0) is None
-    assert course.next(2.0) is None
+    assert attempt.cluster == plan.intended == newer.owner(LOCAL_APP)
+    assert plan.next_action(Outcome.MISPLACED) is NextAction.END
+    assert plan.follow(newer, 30.0, 2.0) is None
+    assert plan.next(2.0) is None
 
 
-def test_a_421_is_not_followed_to_ourselves_nor_into_the_unknown() -> None:
+def test_421_to_self_or_an_unknown_owner_is_not_followed() -> None:
     """4.8: the client gets a 503 instead."""
-    for view in (THREE, ClusterView(Mode.UNKNOWN, "c1")):
-        course = RetryPlan(Failover(), THREE, OURS, read=False)
-        course.after_local(30.0, attempted=True)
-        assert course.follow(view, 30.0, 1.0) is None
-    course = RetryPlan(Failover(), THREE, OURS, read=False)
-    course.after_local(30.0, attempted=True)
-    assert course.follow(ClusterView(Mode.FRESH, "c1", view_of("c2").clusters), 30.0, 30.0) is None
+    for view in (THREE_CLUSTERS, ClusterView(Mode.UNKNOWN, "c1")):
+        plan = RetryPlan(Failover(), THREE_CLUSTERS, LOCAL_APP, read=False)
+        plan.after_local(30.0, attempted=True)
+        assert plan.follow(view, 30.0, 1.0) is None
+    plan = RetryPlan(Failover(), THREE_CLUSTERS, LOCAL_APP, read=False)
+    plan.after_local(30.0, attempted=True)
+    assert plan.follow(ClusterView(Mode.FRESH, "c1", view_of("c2").clusters), 30.0, 30.0) is None
 
 
-def test_the_421_of_a_forward_is_not_followed() -> None:
+def test_421_for_a_forwarded_request_is_not_followed() -> None:
     """4.8: a forwarded request that gets a 421 results in a 503."""
     assert (
         READ[AttemptTarget.OWNER][Outcome.MISPLACED]
@@ -279,21 +279,21 @@ def test_the_421_of_a_forward_is_not_followed() -> None:
 # ---- 5.1: abandoning an attempt ----
 
 
-def test_nobody_loses_a_request_for_nothing() -> None:
+def test_attempt_is_abandoned_only_if_there_is_an_alternative() -> None:
     """5.1: attempt is abandoned only if there is an alternative."""
     failover = Failover()
-    course = RetryPlan(failover, THREE, THEIRS, read=True)
-    course.to_owner("c2", 30.0, 0.0, local=True)
-    assert course.has_next(4.0, replayable=True, sent=True)
-    assert not course.has_next(4.0, replayable=False, sent=True)
-    assert not course.has_next(30.0, replayable=True, sent=True)
-    while failover.budget(THEIRS).take(4.0):
+    plan = RetryPlan(failover, THREE_CLUSTERS, REMOTE_APP, read=True)
+    plan.to_owner("c2", 30.0, 0.0, local=True)
+    assert plan.has_next(4.0, replayable=True, sent=True)
+    assert not plan.has_next(4.0, replayable=False, sent=True)
+    assert not plan.has_next(30.0, replayable=True, sent=True)
+    while failover.budget(REMOTE_APP).take(4.0):
         pass
-    assert not course.has_next(4.0, replayable=True, sent=True)
-    assert course.has_next(4.0, replayable=True, sent=False)
-    alone = RetryPlan(failover, view_of("c1", "c2"), THEIRS, read=True)
-    alone.to_owner("c2", 30.0, 0.0, local=False)
-    assert not alone.has_next(4.0, replayable=True, sent=True)
+    assert not plan.has_next(4.0, replayable=True, sent=True)
+    assert plan.has_next(4.0, replayable=True, sent=False)
+    no_peers = RetryPlan(failover, view_of("c1", "c2"), REMOTE_APP, read=True)
+    no_peers.to_owner("c2", 30.0, 0.0, local=False)
+    assert not no_peers.has_next(4.0, replayable=True, sent=True)
 
 
 # ---- 5.2: order, breaker, budget ----
@@ -302,37 +302,37 @@ def test_nobody_loses_a_request_for_nothing() -> None:
 def test_a_dead_clusters_load_spreads() -> None:
     """5.2: peers are ordered by rendezvous hash of (app, cluster)."""
     view, failover = view_of("c1", "c2", "c3", "c4", "c5"), Failover()
-    firsts = [failover.order(view, f"app-{n}")[0] for n in range(4_000)]
-    counts = [firsts.count(name) for name in ("c2", "c3", "c4", "c5")]
+    first_choices = [failover.order(view, f"app-{n}")[0] for n in range(4_000)]
+    counts = [first_choices.count(name) for name in ("c2", "c3", "c4", "c5")]
     assert sum(counts) == 4_000
     assert all(900 < count < 1_100 for count in counts)
 
 
-def test_a_peer_that_comes_or_goes_moves_no_other() -> None:
+def test_adding_or_removing_a_peer_keeps_the_order() -> None:
     """5.2: this is the defining property of rendezvous hashing."""
-    more, less = view_of("c1", "c2", "c3", "c4", "c5"), view_of("c1", "c2", "c3", "c5")
+    five_clusters, four_clusters = view_of("c1", "c2", "c3", "c4", "c5"), view_of("c1", "c2", "c3", "c5")
     for n in range(200):
         app = f"app-{n}"
-        before = [name for name in Failover().order(more, app) if name != "c4"]
-        assert before == list(Failover().order(less, app))
+        before = [name for name in Failover().order(five_clusters, app) if name != "c4"]
+        assert before == list(Failover().order(four_clusters, app))
 
 
 def test_every_gateway_orders_alike() -> None:
     """5.2: the order depends on app and clusters only."""
-    assert Failover().order(view_of("c3", "c2", "c1"), "a") == Failover().order(THREE, "a")
+    assert Failover().order(view_of("c3", "c2", "c1"), "a") == Failover().order(THREE_CLUSTERS, "a")
 
 
-def test_a_draining_peer_is_asked_last() -> None:
+def test_draining_peer_is_tried_last() -> None:
     """5.2: a draining cluster gets no load that another cluster could take."""
     view = view_of("c1", "c2", "c3", "c4", draining="c3")
     assert {Failover().order(view, f"app-{n}")[-1] for n in range(100)} == {"c3"}
 
 
-def test_orders_are_kept_in_bounded_memory() -> None:
+def test_order_cache_is_bounded() -> None:
     """The cache is bounded and holds only entries for the current view."""
     failover = Failover()
     for n in range(10_000):
-        failover.order(THREE, f"app-{n}")
+        failover.order(THREE_CLUSTERS, f"app-{n}")
     assert len(failover._orders) <= 4_096
     assert failover.order(view_of("c1", "c2"), "app-1") == ("c2",)
 
@@ -342,7 +342,7 @@ def _fail(breaker: Breaker, now: float, times: int = 1) -> None:
         breaker.end(breaker.begin(now, "a"), now, "a", Outcome.REFUSED, False)
 
 
-def test_a_peer_that_keeps_failing_is_set_aside_and_tried_again() -> None:
+def test_failing_peer_opens_the_circuit() -> None:
     """5.2: the breaker allows one probe request after each growing interval."""
     breaker = Breaker()
     _fail(breaker, 0.0, 4)
@@ -350,9 +350,9 @@ def test_a_peer_that_keeps_failing_is_set_aside_and_tried_again() -> None:
     _fail(breaker, 0.0)
     assert breaker.is_open
     now = 0.0
-    for term in (1.0, 2.0, 4.0, 8.0, 10.0, 10.0):
-        assert not breaker.admits(now + term - 0.001)
-        now += term
+    for open_seconds in (1.0, 2.0, 4.0, 8.0, 10.0, 10.0):
+        assert not breaker.admits(now + open_seconds - 0.001)
+        now += open_seconds
         assert breaker.admits(now)
         era = breaker.begin(now, "a")
         assert not breaker.admits(now)
@@ -364,7 +364,7 @@ def test_a_peer_that_keeps_failing_is_set_aside_and_tried_again() -> None:
     assert breaker.admits(now + 1.0)
 
 
-def test_one_answer_in_between_keeps_a_peer() -> None:
+def test_one_success_resets_the_failure_count() -> None:
     """5.2: only consecutive failures open the circuit."""
     breaker = Breaker()
     for _ in range(10):
@@ -373,7 +373,7 @@ def test_one_answer_in_between_keeps_a_peer() -> None:
     assert breaker.admits(0.0)
 
 
-def test_an_app_that_is_slow_is_not_a_peer_that_fails() -> None:
+def test_slow_app_does_not_open_the_circuit() -> None:
     """5.2: requests may time out while the peer's gateway is healthy."""
     breaker = Breaker()
     for n in range(100):
@@ -381,18 +381,18 @@ def test_an_app_that_is_slow_is_not_a_peer_that_fails() -> None:
     assert breaker.admits(200.0)
 
 
-def test_a_peer_that_stopped_answering_is_set_aside() -> None:
+def test_unresponsive_peer_opens_the_circuit() -> None:
     """5.2: unanswered pings count as failures, and any response resets them."""
     breaker = Breaker()
     eras = [breaker.begin(0.0, "a") for _ in range(5)]
-    aside = [breaker.end(era, 4.0, "a", Outcome.SILENT, False) for era in eras]
-    assert aside == [False, False, False, False, True]
+    opened = [breaker.end(era, 4.0, "a", Outcome.SILENT, False) for era in eras]
+    assert opened == [False, False, False, False, True]
     assert not breaker.admits(4.5)
     breaker.record_response()
     assert breaker.admits(4.5)
 
 
-def test_a_slow_trial_does_not_keep_a_peer_aside() -> None:
+def test_slow_probe_does_not_keep_the_circuit_open() -> None:
     """5.2: a ping reply closes the circuit while the probe is pending."""
     breaker = Breaker()
     _fail(breaker, 0.0, 5)
@@ -404,7 +404,7 @@ def test_a_slow_trial_does_not_keep_a_peer_aside() -> None:
     assert breaker.admits(50.0)
 
 
-def test_clients_that_leave_say_nothing_of_a_peer() -> None:
+def test_client_disconnects_do_not_count_against_a_peer() -> None:
     """5.2: an abandoned probe is offered to the next request."""
     breaker = Breaker()
     for _ in range(20):
@@ -415,7 +415,7 @@ def test_clients_that_leave_say_nothing_of_a_peer() -> None:
     assert breaker.admits(1.5)
 
 
-def test_what_began_before_a_peer_came_back_does_not_set_it_aside_again() -> None:
+def test_old_requests_do_not_reopen_the_circuit() -> None:
     """5.2: requests that hung during an outage may fail after recovery."""
     breaker = Breaker()
     old = [breaker.begin(0.0, "a") for _ in range(20)]
@@ -426,22 +426,22 @@ def test_what_began_before_a_peer_came_back_does_not_set_it_aside_again() -> Non
     assert breaker.admits(2.0)
 
 
-def test_a_write_finds_its_owner_as_soon_as_it_is_back_and_piles_up_nowhere() -> None:
+def test_writes_probe_an_open_circuit_with_limited_concurrency() -> None:
     """5.2, R60: writes have no alternative, so a few at a time are let through."""
     failover = Failover()
     for _ in range(5):
         Run([Outcome.REFUSED], failover=failover).play()
     assert failover.open_circuits() == ("c2",)
-    assert Run([], failover=failover).play().asked == ["c1"]
-    courses = {}
-    for app in [THEIRS, "another", "a third"] * 20:
-        course = RetryPlan(failover, THREE, app, read=False)
-        if course.to_owner("c2", 130.0, 100.1, local=True) is not None:
-            courses[course] = app
-    assert len(courses) == 8
-    next(iter(courses)).end(Outcome.ANSWERED, 100.2, responded=True)
+    assert Run([], failover=failover).play().tried == ["c1"]
+    plans = {}
+    for app in [REMOTE_APP, "another", "a third"] * 20:
+        plan = RetryPlan(failover, THREE_CLUSTERS, app, read=False)
+        if plan.to_owner("c2", 130.0, 100.1, local=True) is not None:
+            plans[plan] = app
+    assert len(plans) == 8
+    next(iter(plans)).end(Outcome.ANSWERED, 100.2, responded=True)
     assert failover.open_circuits() == ()
-    assert Run([], failover=failover).play().asked == ["c2"]
+    assert Run([], failover=failover).play().tried == ["c2"]
 
 
 def test_writes_of_one_app_leave_room_to_find_the_peer() -> None:
@@ -451,25 +451,25 @@ def test_writes_of_one_app_leave_room_to_find_the_peer() -> None:
         Run([Outcome.REFUSED], failover=failover).play()
 
     def writes(app: str) -> list[RetryPlan]:
-        courses = [RetryPlan(failover, THREE, app, read=False) for _ in range(20)]
-        return [one for one in courses if one.to_owner("c2", 130.0, 100.1, local=True)]
+        plans = [RetryPlan(failover, THREE_CLUSTERS, app, read=False) for _ in range(20)]
+        return [cluster_id for cluster_id in plans if cluster_id.to_owner("c2", 130.0, 100.1, local=True)]
 
     hanging = writes("hanging")
     assert len(hanging) == 4
     assert len(writes("well")) == 4
     assert not writes("another")
-    for course in hanging[:2]:
-        course.end(Outcome.TIMED_OUT, 130.0, responded=False)
+    for plan in hanging[:2]:
+        plan.end(Outcome.TIMED_OUT, 130.0, responded=False)
     assert len(writes("another")) == 2
 
 
-def test_a_peer_that_is_set_aside_is_better_than_nobody() -> None:
+def test_open_circuit_is_tried_as_a_last_resort() -> None:
     """5.2: open circuit is tried as a last resort."""
     failover = Failover()
     for _ in range(5):
         Run([Outcome.REFUSED], failover=failover).play()
     run = Run([Outcome.REFUSED, Outcome.REFUSED], failover=failover).play()
-    assert run.asked == ["c1", "c3", "c2"]
+    assert run.tried == ["c1", "c3", "c2"]
 
 
 def test_breakers_of_clusters_that_left_are_forgotten() -> None:
@@ -478,7 +478,7 @@ def test_breakers_of_clusters_that_left_are_forgotten() -> None:
     for n in range(5):
         failover.breaker(f"x{n}")
     failover.breaker("c2")
-    failover.prune(THREE)
+    failover.prune(THREE_CLUSTERS)
     assert list(failover._breakers) == ["c2"]
 
 
@@ -516,19 +516,19 @@ def test_traffic_counts_for_ten_seconds() -> None:
 def test_a_dead_cluster_doubles_no_traffic() -> None:
     """5.2: the first failure is returned once the retry budget is exhausted."""
     failover = Failover()
-    made = 0
+    retries = 0
     for _ in range(1_000):
-        failover.budget(OURS).count(0.0)
-        made += len(Run([Outcome.BROKEN] * 9, app=OURS, failover=failover, began=0.5).play().asked)
-    assert made <= 1_210
+        failover.budget(LOCAL_APP).count(0.0)
+        retries += len(Run([Outcome.BROKEN] * 9, app=LOCAL_APP, failover=failover, started_at=0.5).play().tried)
+    assert retries <= 1_210
 
 
-def test_what_was_not_sent_is_not_sent_again() -> None:
+def test_unsent_requests_do_not_use_the_retry_budget() -> None:
     """5.2, 3.7: retrying a request that no host received adds no load."""
     failover = Failover()
     for _ in range(1_000):
-        run = Run([Outcome.REFUSED], app=OURS, failover=failover, began=0.5).play()
-        assert len(run.asked) == 2
+        run = Run([Outcome.REFUSED], app=LOCAL_APP, failover=failover, started_at=0.5).play()
+        assert len(run.tried) == 2
 
 
 # ---- properties ----
@@ -544,13 +544,13 @@ def requests(draw: st.DrawFn) -> Run:
         app=draw(st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=8)),
         read=draw(st.booleans()),
         local=draw(st.booleans()),
-        again=draw(st.booleans()),
+        replayable=draw(st.booleans()),
         step=draw(st.floats(0, 13)),
     )
 
 
 @given(st.lists(requests(), min_size=1, max_size=8))
-def test_whatever_happens(runs: Sequence[Run]) -> None:
+def test_failover_invariants(runs: Sequence[Run]) -> None:
     """5: writes stay with their owner, each listed cluster is tried at most once, and attempts end
     before the deadline.
     """
@@ -558,27 +558,27 @@ def test_whatever_happens(runs: Sequence[Run]) -> None:
     for run in runs:
         run.failover = failover
         run.play()
-        asked = run.asked
+        tried = run.tried
         intended = owner_elsewhere(run.view, run.app) or "c1"
-        assert len(asked) == len(set(asked))
-        assert set(asked) <= {"c1", *run.view.peers}
+        assert len(tried) == len(set(tried))
+        assert set(tried) <= {"c1", *run.view.peers}
         if not run.read:
-            assert asked in ([], [intended])
-        if not run.again or not run.view.failover:
+            assert tried in ([], [intended])
+        if not run.replayable or not run.view.failover:
             # Without a local host, nothing has been sent yet.
-            assert len(asked) <= 1 + (not run.local and intended == "c1" and run.view.failover)
-        until = run.began + TOTAL
+            assert len(tried) <= 1 + (not run.local and intended == "c1" and run.view.failover)
+        until = run.started_at + TOTAL_TIMEOUT
         for attempt, now in zip(run.attempts, run.times, strict=True):
             assert now < until
             if attempt.target is AttemptTarget.OWNER:
                 assert attempt.cluster == intended
-        if run.then is NextAction.RETURN and run.attempts[-1].target is AttemptTarget.PEER:
+        if run.next_action is NextAction.RETURN and run.attempts[-1].target is AttemptTarget.PEER:
             assert run.read
 
 
-def test_a_remembered_owner_is_that_of_the_requests_own_view() -> None:
+def test_cached_owner_matches_the_requests_view() -> None:
     """4.6: requests using the old and new lists may interleave."""
-    failover, without = Failover(), view_of("c1", "c2", "c3", affinity=False)
-    views = (THREE, THREE, without, THREE)
-    assert [failover.owner(view, THEIRS) for view in views] == ["c2", "c2", None, "c2"]
-    assert [failover.owner(THREE, OURS) for _ in range(2)] == [None, None]
+    failover, no_affinity = Failover(), view_of("c1", "c2", "c3", affinity=False)
+    views = (THREE_CLUSTERS, THREE_CLUSTERS, no_affinity, THREE_CLUSTERS)
+    assert [failover.owner(view, REMOTE_APP) for view in views] == ["c2", "c2", None, "c2"]
+    assert [failover.owner(THREE_CLUSTERS, LOCAL_APP) for _ in range(2)] == [None, None]

@@ -15,16 +15,16 @@ _NAME = b"x-smartgw-answer: "
     st.sampled_from((b"none", b"partial", b"full")),
     st.none() | st.sampled_from(("none", "0123456789abcdef")),
 )
-def test_a_failure_comes_out_as_it_went_in(reason: Reason, sent: bytes, epoch: str | None) -> None:
+def test_failure_round_trips(reason: Reason, sent: bytes, epoch: str | None) -> None:
     """4.7: a gateway's 502, 503 and 504 are tagged, as is a differing epoch (4.6)."""
     status = ERROR_SPECS[reason].status
-    told = line(reason, status, sent, epoch)
-    assert told is not None
-    assert parse(told.removeprefix(_NAME), status) == ForwardStatus(reason, sent, epoch is not None)
+    header = line(reason, status, sent, epoch)
+    assert header is not None
+    assert parse(header.removeprefix(_NAME), status) == ForwardStatus(reason, sent, epoch is not None)
 
 
 @pytest.mark.parametrize("reason", [Reason.RESERVED_PATH, Reason.BAD_REQUEST, None])
-def test_what_is_no_failure_is_not_tagged(reason: Reason | None) -> None:
+def test_other_responses_are_not_tagged(reason: Reason | None) -> None:
     """4.7: other responses are not tagged."""
     status = 500 if reason is None else ERROR_SPECS[reason].status
     assert line(reason, status, b"none", None) is None
@@ -37,7 +37,7 @@ def test_the_apps_own_503_is_not_tagged() -> None:
     assert parse(None, 503) == NO_FORWARD_STATUS
 
 
-def test_a_reason_of_a_later_version_is_a_failure_all_the_same() -> None:
+def test_unknown_reason_is_still_a_failure() -> None:
     """4.7: clusters may run different versions."""
     value = b"failed=of_tomorrow; sent=none"
     assert parse(value, 503).failed is Reason.NO_UPSTREAM
@@ -46,7 +46,7 @@ def test_a_reason_of_a_later_version_is_a_failure_all_the_same() -> None:
 
 
 @given(st.binary())
-def test_no_bytes_raise(value: bytes) -> None:
+def test_parsing_never_raises(value: bytes) -> None:
     """4.7: an unparsable value is ignored."""
     parse(value, 502)
 
@@ -54,7 +54,7 @@ def test_no_bytes_raise(value: bytes) -> None:
 @pytest.mark.parametrize(
     "value", [b"failed", b"failed=x", b"failed=x; sent=some", b"epoch=xyz", b"x; epoch=none", b";"]
 )
-def test_what_is_not_the_form_says_nothing(value: bytes) -> None:
+def test_malformed_value_is_ignored(value: bytes) -> None:
     """4.7: malformed value is ignored."""
     assert parse(value, 502) == NO_FORWARD_STATUS
 

@@ -26,13 +26,13 @@ from smartgw.routing.consumer import Consumer, ConsumerKind
 from smartgw.routing.rules.document import HostSubset
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.paths import DATA_DIR
-from tests.support.raw_peer import altered, said, sign
+from tests.support.raw_peer import altered_token, token_fields, sign
 
 _VECTORS: list[dict[str, Any]] = json.loads((DATA_DIR / "forwarding.json").read_text("utf-8"))
 _C1, _C2, _C3, _SPARE = (Identity.from_seed(bytes([n]) * 32) for n in range(1, 5))
 _NONCE = bytes(range(NONCE_BYTES))
 _NOW = 1_750_000_000_000
-_MARK = ForwardToken(
+_TOKEN = ForwardToken(
     sender="c1",
     audience="c2",
     kind=TokenKind.AFFINITY,
@@ -44,31 +44,31 @@ _MARK = ForwardToken(
     remaining_ms=29_500,
     counter=7,
 )
-_AT = (b"GET", b"shop.example", b"/a%2Fb?x=1")
+_REQUEST = (b"GET", b"shop.example", b"/a%2Fb?x=1")
 
 
-def _ring(cluster: str, *mine: Identity, before: Keyring | None = None, **peers: Any) -> Keyring:
+def _ring(cluster: str, *identities: Identity, before: Keyring | None = None, **peers: Any) -> Keyring:
     """Build a keyring, with each peer's keys given as a tuple of identities."""
-    keys = {name: tuple(one.public_key for one in each) for name, each in peers.items()}
-    return Keyring(cluster, mine, keys, before)
+    keys = {name: tuple(identity.public_key for identity in peer_identities) for name, peer_identities in peers.items()}
+    return Keyring(cluster, identities, keys, before)
 
 
 _SENDER = _ring("c1", _C1, c2=(_C2,), c3=(_C3,))
 _RECEIVER = _ring("c2", _C2, c1=(_C1,), c3=(_C3,))
 
 
-def _key(ring: Keyring, peer: str, place: int = 0) -> PairKey:
-    key = ring.sending_key(peer, ring.offers(peer)[place])
+def _key(ring: Keyring, peer: str, index: int = 0) -> PairKey:
+    key = ring.sending_key(peer, ring.offers(peer)[index])
     assert key is not None
     return key
 
 
-_VALUE = sign(_key(_SENDER, "c2"), _MARK, *_AT, _NONCE)
+_VALUE = sign(_key(_SENDER, "c2"), _TOKEN, *_REQUEST, _NONCE)
 
 
 def _unseal(value: bytes, ring: Keyring = _RECEIVER, **changes: Any) -> ForwardToken | TokenFault:
     facts = {
-        **{"method": _AT[0], "authority": _AT[1], "target": _AT[2], "nonce": _NONCE},
+        **{"method": _REQUEST[0], "authority": _REQUEST[1], "target": _REQUEST[2], "nonce": _NONCE},
         **{"last_counter": 6, "now_ms": _NOW},
     }
     return verify(value, ring, **{**facts, **changes})
@@ -80,10 +80,10 @@ _globs = st.one_of(
     .map(tuple)
     .filter(lambda glob: glob != (b"", b"")),
 )
-_some = st.builds(HostSubset, version=_globs, region=_globs)
-_without = st.lists(_some, max_size=4).map(tuple)
+_selectors = st.builds(HostSubset, version=_globs, region=_globs)
+_exclusions = st.lists(_selectors, max_size=4).map(tuple)
 _texts = st.text(st.characters(exclude_categories=("Cs", "Cc")), max_size=256)
-_marks = st.builds(
+_tokens = st.builds(
     ForwardToken,
     sender=st.just("c1"),
     audience=st.just("c2"),
@@ -98,7 +98,7 @@ _marks = st.builds(
     time_ms=st.integers(_NOW - MAX_AGE_MS, _NOW + MAX_AGE_MS),
     remaining_ms=st.integers(0, MAX_REMAINING_MS),
     counter=st.integers(7, MAX_COUNTER),
-    hosts=st.one_of(st.none(), st.builds(HostSubset, _globs, _globs, _without)),
+    hosts=st.one_of(st.none(), st.builds(HostSubset, _globs, _globs, _exclusions)),
     consumer=st.one_of(
         st.none(), st.builds(Consumer, st.sampled_from(ConsumerKind), _texts, _texts, _texts)
     ),
@@ -120,7 +120,7 @@ def _lengths(*fields: bytes) -> bytes:
     return b"".join(len(field).to_bytes(4, "big") for field in fields) + b"".join(fields)
 
 
-def _by_the_book(vector: dict[str, Any]) -> dict[str, str]:
+def reference_values(vector: dict[str, Any]) -> dict[str, str]:
     """Compute a vector from docs/forwarding.md with a different crypto library."""
     seeds = [bytes.fromhex(vector[name]) for name in ("sender_seed", "receiver_seed")]
     keys = [Identity.from_seed(seed).public_key.value for seed in seeds]
@@ -136,12 +136,12 @@ def _by_the_book(vector: dict[str, Any]) -> dict[str, str]:
     client = bytes.fromhex(vector["client_bytes"])
     app, audience = vector["app_id"].encode(), vector["receiver"].encode()
     chosen = [text.encode() for text in vector.get("hosts", ())]
-    version, called = (2 if chosen else 1), b""
+    version, caller_bytes = (2 if chosen else 1), b""
     if (caller := vector.get("caller")) is not None:
         texts = [caller[name].encode() for name in ("name", "issuer", "role")]
         kind = ("key", "token", "session").index(caller["kind"]) + 1
-        version, called = 3, bytes([kind + 128 * caller["inside"]])
-        called += b"".join(len(text).to_bytes(2, "big") + text for text in texts)
+        version, caller_bytes = 3, bytes([kind + 128 * caller["inside"]])
+        caller_bytes += b"".join(len(text).to_bytes(2, "big") + text for text in texts)
     fields = b"".join(
         (
             *(bytes([version]), key_id),
@@ -150,7 +150,7 @@ def _by_the_book(vector: dict[str, Any]) -> dict[str, str]:
             *(bytes.fromhex(vector["epoch"]), vector["time_ms"].to_bytes(8, "big")),
             *(vector["remaining_ms"].to_bytes(4, "big"), vector["counter"].to_bytes(8, "big")),
             *(bytes([len(client)]), client, bytes([len(audience)]), audience),
-            *(len(app).to_bytes(2, "big"), app, called),
+            *(len(app).to_bytes(2, "big"), app, caller_bytes),
             *(bytes([len(text)]) + text for text in chosen),
         )
     )
@@ -168,18 +168,18 @@ def _by_the_book(vector: dict[str, Any]) -> dict[str, str]:
 @pytest.mark.parametrize("vector", _VECTORS, ids=lambda vector: vector["name"])
 def test_a_vector(vector: dict[str, Any]) -> None:
     """4.5: the header, key and tag match docs/forwarding.md."""
-    assert {name: vector[name] for name in ("key_id", "link_tag", "value")} == _by_the_book(vector)
+    assert {name: vector[name] for name in ("key_id", "link_tag", "value")} == reference_values(vector)
     ends = vector["sender"], vector["receiver"]
     seeds = [bytes.fromhex(vector[name]) for name in ("sender_seed", "receiver_seed")]
-    mine, theirs = (Identity.from_seed(seed) for seed in seeds)
-    key = pair_key(*ends, mine, theirs.public_key, sending=True)
+    sender_identity, receiver_identity = (Identity.from_seed(seed) for seed in seeds)
+    key = pair_key(*ends, sender_identity, receiver_identity.public_key, sending=True)
     names = ("client", "app_id", "epoch", "time_ms", "remaining_ms", "counter")
     version, region = [
         None if text == "*" else tuple(text.encode().split(b"*"))
         for text in vector.get("hosts", "**")
     ]
     caller = vector.get("caller")
-    mark = ForwardToken(
+    token = ForwardToken(
         *ends,
         TokenKind(vector["kind"]),
         scheme=vector["scheme"].encode(),
@@ -193,64 +193,64 @@ def test_a_vector(vector: dict[str, Any]) -> None:
         **{name: vector[name] for name in names},
     )
     nonce = bytes.fromhex(vector["nonce"])
-    at = (vector["method"].encode(), vector["authority"].encode(), vector["target"].encode())
+    request = (vector["method"].encode(), vector["authority"].encode(), vector["target"].encode())
     value = vector["value"].encode()
     assert key.key_id.hex() == vector["key_id"]
-    assert sign(key, mark, *at, nonce) == value
+    assert sign(key, token, *request, nonce) == value
     assert (
         key.handshake_tag(bytes.fromhex(vector["sender_nonce"]), nonce).hex() == vector["link_tag"]
     )
-    ring = Keyring(ends[1], [theirs], {ends[0]: [mine.public_key]})
+    ring = Keyring(ends[1], [receiver_identity], {ends[0]: [sender_identity.public_key]})
     before = vector["counter"] - 1
-    assert said(verify(value, ring, *at, nonce, before, vector["time_ms"])) == said(mark)
+    assert token_fields(verify(value, ring, *request, nonce, before, vector["time_ms"])) == token_fields(token)
 
 
 # ---- tokens ----
 
 
-@given(_marks)
-def test_a_mark_comes_out_as_it_went_in(mark: ForwardToken) -> None:
+@given(_tokens)
+def test_token_round_trips(token: ForwardToken) -> None:
     """4.5: the receiver decodes every field that the sender encoded."""
-    assert said(_unseal(sign(_key(_SENDER, "c2"), mark, *_AT, _NONCE))) == said(mark)
+    assert token_fields(_unseal(sign(_key(_SENDER, "c2"), token, *_REQUEST, _NONCE))) == token_fields(token)
 
 
-@given(_marks, st.data())
-def test_a_changed_bit_is_refused(mark: ForwardToken, data: st.DataObject) -> None:
+@given(_tokens, st.data())
+def test_a_changed_bit_is_refused(token: ForwardToken, data: st.DataObject) -> None:
     """4.5: every bit of the token is authenticated."""
-    raw = bytearray(base64.b64decode(sign(_key(_SENDER, "c2"), mark, *_AT, _NONCE)))
-    place = data.draw(st.integers(0, len(raw) * 8 - 1))
-    raw[place // 8] ^= 1 << place % 8
+    raw = bytearray(base64.b64decode(sign(_key(_SENDER, "c2"), token, *_REQUEST, _NONCE)))
+    index = data.draw(st.integers(0, len(raw) * 8 - 1))
+    raw[index // 8] ^= 1 << index % 8
     assert isinstance(_unseal(base64.b64encode(raw)), TokenFault)
 
 
 def test_each_single_bit_is_refused() -> None:
     """4.5: any flipped bit is rejected, and the reason reveals only how far parsing got."""
     raw = base64.b64decode(_VALUE)
-    faults = []
-    for place in range(len(raw) * 8):
+    errors = []
+    for index in range(len(raw) * 8):
         changed = bytearray(raw)
-        changed[place // 8] ^= 1 << place % 8
-        faults.append(_unseal(base64.b64encode(changed)))
-    assert set(faults) == {TokenFault.MALFORMED, TokenFault.UNKNOWN_KEY, TokenFault.BAD_MAC}
+        changed[index // 8] ^= 1 << index % 8
+        errors.append(_unseal(base64.b64encode(changed)))
+    assert set(errors) == {TokenFault.MALFORMED, TokenFault.UNKNOWN_KEY, TokenFault.BAD_MAC}
 
 
 @given(st.sampled_from(("method", "authority", "target", "nonce")), st.data())
-def test_a_mark_holds_for_its_request_only(name: str, data: st.DataObject) -> None:
+def test_token_is_bound_to_its_request(name: str, data: st.DataObject) -> None:
     """4.5: the method, authority, target and connection nonce are all covered."""
-    value = dict(zip(("method", "authority", "target", "nonce"), (*_AT, _NONCE), strict=True))[name]
+    value = dict(zip(("method", "authority", "target", "nonce"), (*_REQUEST, _NONCE), strict=True))[name]
     changed = bytearray(value)
-    place = data.draw(st.integers(0, len(value) * 8 - 1))
-    changed[place // 8] ^= 1 << place % 8
+    index = data.draw(st.integers(0, len(value) * 8 - 1))
+    changed[index // 8] ^= 1 << index % 8
     bound: dict[str, Any] = {name: bytes(changed)}
     assert _unseal(_VALUE, **bound) is TokenFault.BAD_MAC
 
 
-def test_a_mark_without_chosen_hosts_is_as_it_was() -> None:
+def test_token_without_a_host_selection_keeps_the_old_format() -> None:
     """4.5, 15.2: older peers can still serve requests that need no routes."""
     raw = base64.b64decode(_VALUE)
     assert raw[0] == 1
     chosen = base64.b64decode(
-        sign(_key(_SENDER, "c2"), altered(_MARK, hosts=HostSubset()), *_AT, _NONCE)
+        sign(_key(_SENDER, "c2"), altered_token(_TOKEN, hosts=HostSubset()), *_REQUEST, _NONCE)
     )
     assert (chosen[0], chosen[1:-20], chosen[-20:-16]) == (2, raw[1:-16], b"\x01*\x01*")
 
@@ -262,7 +262,7 @@ def test_bytes_cannot_move_from_one_bound_field_to_the_next() -> None:
 
 
 @given(st.binary(max_size=700))
-def test_no_bytes_raise(value: bytes) -> None:
+def test_verification_never_raises(value: bytes) -> None:
     """4.5: any header value produces a result instead of an exception."""
     assert isinstance(_unseal(value), TokenFault)
 
@@ -282,28 +282,28 @@ def test_nothing_well_formed_passes_without_the_key(fields: bytes) -> None:
         b":" + _VALUE + b":",
     ],
 )
-def test_a_mark_has_one_spelling(value: bytes) -> None:
+def test_token_has_one_encoding(value: bytes) -> None:
     """4.5: alternative encodings are rejected, so a token is unambiguous."""
     assert _unseal(value) in (TokenFault.MALFORMED, TokenFault.BAD_MAC)
 
 
-def test_spare_bits_are_no_second_spelling() -> None:
+def test_spare_bits_must_be_zero() -> None:
     """4.5: unused bits in the last base64 character must be zero."""
     alphabet = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
-    value = sign(_key(_SENDER, "c2"), altered(_MARK, app_id="shop2"), *_AT, _NONCE)
+    value = sign(_key(_SENDER, "c2"), altered_token(_TOKEN, app_id="shop2"), *_REQUEST, _NONCE)
     if not value.endswith(b"="):
-        value = sign(_key(_SENDER, "c2"), altered(_MARK, app_id="shop23"), *_AT, _NONCE)
+        value = sign(_key(_SENDER, "c2"), altered_token(_TOKEN, app_id="shop23"), *_REQUEST, _NONCE)
     body = value.rstrip(b"=")
     other = alphabet[alphabet.index(body[-1]) ^ 1]
-    spelled = body[:-1] + bytes([other]) + value[len(body) :]
-    assert base64.b64decode(spelled) == base64.b64decode(value)
+    variant = body[:-1] + bytes([other]) + value[len(body) :]
+    assert base64.b64decode(variant) == base64.b64decode(value)
     assert isinstance(_unseal(value), ForwardToken)
-    assert _unseal(spelled) is TokenFault.MALFORMED
+    assert _unseal(variant) is TokenFault.MALFORMED
     assert _unseal(body) is TokenFault.MALFORMED
 
 
 @pytest.mark.parametrize(
-    ("changes", "fault"),
+    ("changes", "error"),
     [
         ({"now_ms": _NOW + MAX_AGE_MS + 1}, TokenFault.STALE),
         ({"now_ms": _NOW - MAX_AGE_MS - 1}, TokenFault.STALE),
@@ -317,64 +317,64 @@ def test_spare_bits_are_no_second_spelling() -> None:
         ({"ring": _ring("c2", _SPARE, c1=(_C1,))}, TokenFault.UNKNOWN_KEY),
     ],
 )
-def test_a_refusal_says_why(changes: dict[str, Any], fault: TokenFault) -> None:
+def test_rejection_has_a_reason(changes: dict[str, Any], error: TokenFault) -> None:
     """4.5: the tag, audience, time and counter checks each have their own reason."""
-    assert _unseal(_VALUE, **changes) is fault
+    assert _unseal(_VALUE, **changes) is error
 
 
-def test_a_mark_serves_once() -> None:
+def test_token_is_single_use() -> None:
     """4.5: reusing a token on the same connection is always a replay."""
-    assert said(_unseal(_VALUE, last_counter=6)) == said(_MARK)
+    assert token_fields(_unseal(_VALUE, last_counter=6)) == token_fields(_TOKEN)
     assert _unseal(_VALUE, last_counter=7, now_ms=_NOW + 1_000) is TokenFault.REPLAYED
     assert _unseal(_VALUE, last_counter=7, now_ms=_NOW + 61_000) is TokenFault.STALE
 
 
-def test_the_edges_of_time_are_in() -> None:
+def test_time_limits_are_inclusive() -> None:
     """4.5: exactly 30 s early or late is accepted."""
     for now in (_NOW - MAX_AGE_MS, _NOW + MAX_AGE_MS):
-        assert said(_unseal(_VALUE, now_ms=now)) == said(_MARK)
+        assert token_fields(_unseal(_VALUE, now_ms=now)) == token_fields(_TOKEN)
 
 
-def test_a_mark_for_another_is_refused_though_its_tag_is_good() -> None:
+def test_wrong_audience_is_rejected_despite_a_valid_tag() -> None:
     """4.5: the audience is checked separately."""
     as_c9 = pair_key("c1", "c9", _C1, _C2.public_key, sending=True)
-    value = sign(as_c9, altered(_MARK, audience="c9"), *_AT, _NONCE)
+    value = sign(as_c9, altered_token(_TOKEN, audience="c9"), *_REQUEST, _NONCE)
 
-    class Mistaken(Keyring):
+    class WrongKeyring(Keyring):
         def receiving_key(self, name: bytes) -> PairKey | None:
             return as_c9 if name == as_c9.key_id else None
 
-    ring = Mistaken("c2", [_C2], {"c1": [_C1.public_key]})
+    ring = WrongKeyring("c2", [_C2], {"c1": [_C1.public_key]})
     assert _unseal(value, ring) is TokenFault.WRONG_AUDIENCE
 
 
 @pytest.mark.parametrize(
-    "mark",
+    "token",
     [
-        altered(_MARK, sender="c3"),
-        altered(_MARK, audience="c3"),
-        altered(_MARK, counter=0),
-        altered(_MARK, counter=MAX_COUNTER + 1),
-        altered(_MARK, remaining_ms=-1),
-        altered(_MARK, remaining_ms=MAX_REMAINING_MS + 1),
-        altered(_MARK, client="unix"),
-        altered(_MARK, epoch="xyz"),
+        altered_token(_TOKEN, sender="c3"),
+        altered_token(_TOKEN, audience="c3"),
+        altered_token(_TOKEN, counter=0),
+        altered_token(_TOKEN, counter=MAX_COUNTER + 1),
+        altered_token(_TOKEN, remaining_ms=-1),
+        altered_token(_TOKEN, remaining_ms=MAX_REMAINING_MS + 1),
+        altered_token(_TOKEN, client="unix"),
+        altered_token(_TOKEN, epoch="xyz"),
     ],
 )
-def test_a_mark_out_of_bounds_is_not_made(mark: ForwardToken) -> None:
+def test_out_of_range_token_is_not_signed(token: ForwardToken) -> None:
     """4.5: the sender detects its own errors before a peer rejects them."""
     with pytest.raises(ValueError, match=r"."):
-        sign(_key(_SENDER, "c2"), mark, *_AT, _NONCE)
+        sign(_key(_SENDER, "c2"), token, *_REQUEST, _NONCE)
 
 
 def test_an_address_has_one_form() -> None:
     """6.1: an IPv4-mapped address counts as the IPv4 one that it holds."""
-    value = sign(_key(_SENDER, "c2"), altered(_MARK, client="::ffff:203.0.113.9"), *_AT, _NONCE)
+    value = sign(_key(_SENDER, "c2"), altered_token(_TOKEN, client="::ffff:203.0.113.9"), *_REQUEST, _NONCE)
     assert value == _VALUE
-    value = sign(_key(_SENDER, "c2"), altered(_MARK, client="2001:DB8:0::1"), *_AT, _NONCE)
-    mark = _unseal(value)
-    assert isinstance(mark, ForwardToken)
-    assert mark.client == "2001:db8::1"
+    value = sign(_key(_SENDER, "c2"), altered_token(_TOKEN, client="2001:DB8:0::1"), *_REQUEST, _NONCE)
+    token = _unseal(value)
+    assert isinstance(token, ForwardToken)
+    assert token.client == "2001:db8::1"
 
 
 # ---- keys ----
@@ -382,29 +382,29 @@ def test_an_address_has_one_form() -> None:
 
 def test_both_ends_have_the_same_key_and_each_direction_its_own() -> None:
     """4.5: both clusters derive each direction's key from their identities alone."""
-    there = _key(_SENDER, "c2")
-    at_receiver = _RECEIVER.receiving_key(there.key_id)
+    outbound = _key(_SENDER, "c2")
+    at_receiver = _RECEIVER.receiving_key(outbound.key_id)
     assert at_receiver is not None
-    assert at_receiver.token_tag(b"x") == there.token_tag(b"x")
-    back = _key(_RECEIVER, "c1")
-    assert back.key_id != there.key_id
-    assert back.token_tag(b"x") != there.token_tag(b"x")
+    assert at_receiver.token_tag(b"x") == outbound.token_tag(b"x")
+    inbound = _key(_RECEIVER, "c1")
+    assert inbound.key_id != outbound.key_id
+    assert inbound.token_tag(b"x") != outbound.token_tag(b"x")
 
 
-def test_a_mark_cannot_be_turned_back_at_its_sender() -> None:
+def test_token_cannot_be_reflected_to_its_sender() -> None:
     """4.5: token cannot be reflected to its sender."""
     assert _unseal(_VALUE, _SENDER) is TokenFault.UNKNOWN_KEY
 
 
 def test_a_key_is_bound_to_the_ids() -> None:
     """4.5: the same identities under different cluster IDs derive a different key."""
-    one = pair_key("c1", "c2", _C1, _C2.public_key, sending=True)
+    identity = pair_key("c1", "c2", _C1, _C2.public_key, sending=True)
     other = pair_key("c", "1c2", _C1, _C2.public_key, sending=True)
-    assert one.key_id != other.key_id
-    assert one.token_tag(b"x") != other.token_tag(b"x")
+    assert identity.key_id != other.key_id
+    assert identity.token_tag(b"x") != other.token_tag(b"x")
 
 
-def test_a_link_is_proven_by_the_receivers_key_over_both_nonces() -> None:
+def test_connection_proof_covers_both_nonces() -> None:
     """4.5: the receiver proves that it is the intended cluster."""
     key = _key(_SENDER, "c2")
     receiver = _RECEIVER.receiving_key(key.key_id)
@@ -423,23 +423,23 @@ def test_keys_are_replaced_without_a_gap() -> None:
     old, new = _C1, _SPARE
     for listed in ((old, new), (new, old)):
         receiver = _ring("c2", _C2, c1=listed)
-        for mine in (old, new):
-            value = sign(_key(_ring("c1", mine, c2=(_C2,)), "c2"), _MARK, *_AT, _NONCE)
-            assert said(_unseal(value, receiver)) == said(_MARK)
+        for identities in (old, new):
+            value = sign(_key(_ring("c1", identities, c2=(_C2,)), "c2"), _TOKEN, *_REQUEST, _NONCE)
+            assert token_fields(_unseal(value, receiver)) == token_fields(_TOKEN)
     sender = _ring("c1", _C1, c2=(_C2, _SPARE))
     assert len(sender.offers("c2")) == 2
-    for holds in ((_C2,), (_SPARE,), (_C2, _SPARE)):
-        receiver = _ring("c2", *holds, c1=(_C1,))
+    for held_keys in ((_C2,), (_SPARE,), (_C2, _SPARE)):
+        receiver = _ring("c2", *held_keys, c1=(_C1,))
         known = [name for name in sender.offers("c2") if receiver.receiving_key(name)]
-        assert len(known) == len(holds)
+        assert len(known) == len(held_keys)
         key = sender.sending_key("c2", known[0])
         assert key is not None
-        assert said(_unseal(sign(key, _MARK, *_AT, _NONCE), receiver)) == said(_MARK)
+        assert token_fields(_unseal(sign(key, _TOKEN, *_REQUEST, _NONCE), receiver)) == token_fields(_TOKEN)
 
 
 def test_a_removed_cluster_is_refused_at_once() -> None:
     """4.5: a cluster's tokens are invalid as soon as the list omits it."""
-    assert said(_unseal(_VALUE)) == said(_MARK)
+    assert token_fields(_unseal(_VALUE)) == token_fields(_TOKEN)
     after = _ring("c2", _C2, before=_RECEIVER, c3=(_C3,))
     assert _unseal(_VALUE, after) is TokenFault.UNKNOWN_KEY
     assert after.offers("c1") == ()
@@ -447,7 +447,7 @@ def test_a_removed_cluster_is_refused_at_once() -> None:
     assert _unseal(_VALUE, replaced) is TokenFault.UNKNOWN_KEY
 
 
-def test_a_new_list_keeps_the_work_of_the_last() -> None:
+def test_new_list_reuses_derived_keys() -> None:
     """4.3: frequent list changes do not repeat key derivation."""
     key = _key(_SENDER, "c2")
     after = _ring("c1", _C1, before=_SENDER, c2=(_C2,))

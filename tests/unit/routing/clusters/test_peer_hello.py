@@ -13,35 +13,35 @@ from smartgw.routing.clusters.peer_hello import Handshake, accept, finish, hello
 from smartgw_hosts.protocol.identity import Identity
 
 _C1, _C1_NEXT, _C2, _C2_NEXT, _C3 = (Identity.from_seed(bytes([n]) * 32) for n in range(1, 6))
-_ASKED = bytes(range(NONCE_BYTES))
-_GIVEN = bytes(range(100, 100 + NONCE_BYTES))
+_SENDER_NONCE = bytes(range(NONCE_BYTES))
+_RECEIVER_NONCE = bytes(range(100, 100 + NONCE_BYTES))
 _NOW = 1_750_000_000_000
 _BITS = st.integers(min_value=0)
 
 
-def _ring(cluster: str, *mine: Identity, **peers: tuple[Identity, ...]) -> Keyring:
-    keys = {name: tuple(one.public_key for one in each) for name, each in peers.items()}
-    return Keyring(cluster, mine, keys)
+def _ring(cluster: str, *identities: Identity, **peers: tuple[Identity, ...]) -> Keyring:
+    keys = {name: tuple(identity.public_key for identity in peer_identities) for name, peer_identities in peers.items()}
+    return Keyring(cluster, identities, keys)
 
 
 _SENDER = _ring("c1", _C1, c2=(_C2,), c3=(_C3,))
 _RECEIVER = _ring("c2", _C2, c1=(_C1,), c3=(_C3,))
 
 
-def _question(ring: Keyring = _SENDER, peer: str = "c2") -> bytes:
-    value = hello(ring, peer, _ASKED)
+def make_hello(ring: Keyring = _SENDER, peer: str = "c2") -> bytes:
+    value = hello(ring, peer, _SENDER_NONCE)
     assert value is not None
     return value
 
 
-def _answer(value: bytes, ring: Keyring = _RECEIVER, **changes: Any) -> tuple[str, bytes]:
-    found = accept(value, ring, _GIVEN, _NOW, changes.get("kept", 75.0))
+def accept_hello(value: bytes, ring: Keyring = _RECEIVER, **changes: Any) -> tuple[str, bytes]:
+    found = accept(value, ring, _RECEIVER_NONCE, _NOW, changes.get("kept", 75.0))
     assert not isinstance(found, TokenFault), found
     return found
 
 
-def _refused(value: bytes, ring: Keyring = _RECEIVER) -> TokenFault:
-    found = accept(value, ring, _GIVEN, _NOW, 75.0)
+def rejection(value: bytes, ring: Keyring = _RECEIVER) -> TokenFault:
+    found = accept(value, ring, _RECEIVER_NONCE, _NOW, 75.0)
     assert isinstance(found, TokenFault)
     return found
 
@@ -54,81 +54,81 @@ def _flipped(value: bytes, bit: int) -> bytes:
 
 def test_both_ends_know_each_other_and_the_nonce() -> None:
     """4.5: the receiver chooses the connection nonce during the handshake."""
-    sender, told = _answer(_question())
-    link = finish(told, _SENDER, "c2", _ASKED)
-    assert isinstance(link, Handshake)
-    assert (sender, link.nonce, link.time_ms, link.idle_timeout) == ("c1", _GIVEN, _NOW, 75)
-    assert (link.key.sender, link.key.receiver) == ("c1", "c2")
-    assert link.key is _SENDER.sending_key("c2", *_SENDER.offers("c2"))
-    assert hello(_SENDER, "c4", _ASKED) is None
+    sender, reply = accept_hello(make_hello())
+    connection = finish(reply, _SENDER, "c2", _SENDER_NONCE)
+    assert isinstance(connection, Handshake)
+    assert (sender, connection.nonce, connection.time_ms, connection.idle_timeout) == ("c1", _RECEIVER_NONCE, _NOW, 75)
+    assert (connection.key.sender, connection.key.receiver) == ("c1", "c2")
+    assert connection.key is _SENDER.sending_key("c2", *_SENDER.offers("c2"))
+    assert hello(_SENDER, "c4", _SENDER_NONCE) is None
 
 
 @given(bit=_BITS)
-def test_an_altered_question_is_refused(bit: int) -> None:
+def test_altered_hello_is_rejected(bit: int) -> None:
     """4.5: without proof of a listed key, no connection nonce is issued."""
-    value = _flipped(_question(), bit)
-    assert _refused(value) in (TokenFault.MALFORMED, TokenFault.UNKNOWN_KEY, TokenFault.BAD_MAC)
+    value = _flipped(make_hello(), bit)
+    assert rejection(value) in (TokenFault.MALFORMED, TokenFault.UNKNOWN_KEY, TokenFault.BAD_MAC)
 
 
 @given(bit=_BITS)
-def test_an_altered_answer_is_refused(bit: int) -> None:
+def test_altered_reply_is_rejected(bit: int) -> None:
     """4.5: the nonce, time and keep-alive in the reply are authenticated."""
-    value = _flipped(_answer(_question())[1], bit)
-    assert isinstance(finish(value, _SENDER, "c2", _ASKED), TokenFault)
+    value = _flipped(accept_hello(make_hello())[1], bit)
+    assert isinstance(finish(value, _SENDER, "c2", _SENDER_NONCE), TokenFault)
 
 
 @given(st.binary(max_size=200))
 def test_garbage_is_refused_on_either_side(value: bytes) -> None:
     """4.5: unauthenticated input never raises an exception."""
-    for said in (value, base64.b64encode(value)):
-        assert isinstance(accept(said, _RECEIVER, _GIVEN, _NOW, 75.0), TokenFault)
-        assert isinstance(finish(said, _SENDER, "c2", _ASKED), TokenFault)
+    for encoded in (value, base64.b64encode(value)):
+        assert isinstance(accept(encoded, _RECEIVER, _RECEIVER_NONCE, _NOW, 75.0), TokenFault)
+        assert isinstance(finish(encoded, _SENDER, "c2", _SENDER_NONCE), TokenFault)
 
 
-def test_an_answer_serves_one_question_of_one_direction() -> None:
+def test_reply_is_bound_to_one_hello_and_direction() -> None:
     """4.5: neither a replayed reply nor a reflected hello is accepted."""
-    value = _question()
-    _, told = _answer(value)
-    assert finish(told, _SENDER, "c2", bytes(NONCE_BYTES)) is TokenFault.BAD_MAC
-    assert finish(told, _SENDER, "c3", _ASKED) is TokenFault.UNKNOWN_KEY
-    assert finish(value, _SENDER, "c2", _ASKED) is TokenFault.MALFORMED
+    value = make_hello()
+    _, reply = accept_hello(value)
+    assert finish(reply, _SENDER, "c2", bytes(NONCE_BYTES)) is TokenFault.BAD_MAC
+    assert finish(reply, _SENDER, "c3", _SENDER_NONCE) is TokenFault.UNKNOWN_KEY
+    assert finish(value, _SENDER, "c2", _SENDER_NONCE) is TokenFault.MALFORMED
     # Reflected to its sender, the message has the wrong direction.
-    assert _refused(value, _SENDER) is TokenFault.UNKNOWN_KEY
+    assert rejection(value, _SENDER) is TokenFault.UNKNOWN_KEY
 
 
-def test_strangers_and_removed_clusters_are_refused() -> None:
+def test_unknown_and_removed_clusters_are_rejected() -> None:
     """4.5: unknown and removed clusters are rejected."""
-    stranger = _ring("c1", _C3, c2=(_C2,))
-    assert _refused(_question(stranger)) is TokenFault.UNKNOWN_KEY
-    assert _refused(_question(), _ring("c2", _C2, c3=(_C3,))) is TokenFault.UNKNOWN_KEY
+    unlisted = _ring("c1", _C3, c2=(_C2,))
+    assert rejection(make_hello(unlisted)) is TokenFault.UNKNOWN_KEY
+    assert rejection(make_hello(), _ring("c2", _C2, c3=(_C3,))) is TokenFault.UNKNOWN_KEY
     # Claims to come from c1 but lacks its key.
-    forged = base64.b64decode(_question())[:-16] + bytes(16)
-    assert _refused(base64.b64encode(forged)) is TokenFault.BAD_MAC
+    forged = base64.b64decode(make_hello())[:-16] + bytes(16)
+    assert rejection(base64.b64encode(forged)) is TokenFault.BAD_MAC
 
 
-@pytest.mark.parametrize("mine", [_C2, _C2_NEXT])
-@pytest.mark.parametrize("theirs", [_C1, _C1_NEXT])
-def test_keys_are_replaced_with_overlap(mine: Identity, theirs: Identity) -> None:
+@pytest.mark.parametrize("receiver_identity", [_C2, _C2_NEXT])
+@pytest.mark.parametrize("sender_identity", [_C1, _C1_NEXT])
+def test_keys_are_replaced_with_overlap(receiver_identity: Identity, sender_identity: Identity) -> None:
     """4.3: a cluster may have two keys, so gateways can be rotated one at a time."""
-    sender = _ring("c1", theirs, c2=(_C2, _C2_NEXT))
-    receiver = _ring("c2", mine, c1=(_C1, _C1_NEXT))
-    told = _answer(_question(sender), receiver)[1]
-    link = finish(told, sender, "c2", _ASKED)
-    assert isinstance(link, Handshake)
-    assert receiver.receiving_key(link.key.key_id) is not None
+    sender = _ring("c1", sender_identity, c2=(_C2, _C2_NEXT))
+    receiver = _ring("c2", receiver_identity, c1=(_C1, _C1_NEXT))
+    reply = accept_hello(make_hello(sender), receiver)[1]
+    connection = finish(reply, sender, "c2", _SENDER_NONCE)
+    assert isinstance(connection, Handshake)
+    assert receiver.receiving_key(connection.key.key_id) is not None
 
 
-@pytest.mark.parametrize(("kept", "told"), [(0.5, 1), (75.9, 75), (1e9, 65_535)])
-def test_the_keep_alive_is_told_in_seconds(kept: float, told: int) -> None:
+@pytest.mark.parametrize(("keep_alive", "expected"), [(0.5, 1), (75.9, 75), (1e9, 65_535)])
+def test_keep_alive_is_sent_in_seconds(keep_alive: float, expected: int) -> None:
     """4.5: the sender ends idle connections before the receiver does."""
-    link = finish(_answer(_question(), kept=kept)[1], _SENDER, "c2", _ASKED)
-    assert isinstance(link, Handshake)
-    assert link.idle_timeout == told
+    connection = finish(accept_hello(make_hello(), kept=keep_alive)[1], _SENDER, "c2", _SENDER_NONCE)
+    assert isinstance(connection, Handshake)
+    assert connection.idle_timeout == expected
 
 
-def test_more_keys_than_two_clusters_can_have_are_malformed() -> None:
+def test_too_many_keys_are_malformed() -> None:
     """4.5: the cost of processing a hello is bounded."""
-    raw = base64.b64decode(_question())
-    assert _answer(base64.b64encode(raw + raw[17:] * 3))[0] == "c1"
-    assert _refused(base64.b64encode(raw + raw[17:] * 4)) is TokenFault.MALFORMED
-    assert _refused(base64.b64encode(raw[:17])) is TokenFault.MALFORMED
+    raw = base64.b64decode(make_hello())
+    assert accept_hello(base64.b64encode(raw + raw[17:] * 3))[0] == "c1"
+    assert rejection(base64.b64encode(raw + raw[17:] * 4)) is TokenFault.MALFORMED
+    assert rejection(base64.b64encode(raw[:17])) is TokenFault.MALFORMED

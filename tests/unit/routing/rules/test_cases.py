@@ -33,7 +33,7 @@ def test_requests_get_their_route() -> None:
         for name, table in texts.items()
         if table["routes"]
     }
-    wrong = []
+    mismatches = []
     for case in lines("requests.jsonl"):
         if case["table"] not in tables:
             continue
@@ -53,8 +53,8 @@ def test_requests_get_their_route() -> None:
         if got != {
             name: expected[name] for name in ("route", "reason", "allow") if name in expected
         }:
-            wrong.append((case, got))
-    assert wrong == []
+            mismatches.append((case, got))
+    assert mismatches == []
 
 
 @pytest.mark.parametrize(
@@ -62,16 +62,16 @@ def test_requests_get_their_route() -> None:
     [*map(translate_write, lines("writes.jsonl"))],
     ids=lambda case: case["at"] or "accepted",
 )
-def test_faults_are_told_where_they_are(case: dict[str, Any]) -> None:
+def test_errors_report_their_location(case: dict[str, Any]) -> None:
     """15.8: each error has a pointer and a fix, and shadowed routes are reported."""
     if case["at"] is None:
         assert shadowed_routes(RouteTable("shop", read(case["rules"]))) == case["hidden"]
         return
     with pytest.raises(RulesRefused) as refused:
         read(case["rules"])
-    for fault in refused.value.faults:
-        assert fault.pointer.startswith(case["at"])
-        assert fault.message
+    for error in refused.value.faults:
+        assert error.pointer.startswith(case["at"])
+        assert error.message
 
 
 def test_callers_get_their_upstream() -> None:

@@ -39,7 +39,7 @@ def test_allowed_addresses(ip: str, https: bool, allowed: bool) -> None:
         443,
         https=https,
         granted=(ip_network("10.20.0.0/16"), ip_network("192.168.0.0/24")),
-        host_networks=[ip_network(one) for one in ("10.0.0.0/8", "127.0.0.0/8", "9.9.9.0/24")],
+        host_networks=[ip_network(entry) for entry in ("10.0.0.0/8", "127.0.0.0/8", "9.9.9.0/24")],
         external_networks=(),
         gateways=frozenset({("8.8.4.4", 443), ("10.20.0.9", 443)}),
     )
@@ -74,5 +74,5 @@ def test_changing_networks_updates_only_the_apps_of_that_tenant() -> None:
         == {"shop"}
     )
     updates = [routing_update(after, app) for app in ("shop", "bank", "own")]
-    networks = [one.policy.networks for one in updates if isinstance(one, AppUpdate)]
+    networks = [entry.policy.networks for entry in updates if isinstance(entry, AppUpdate)]
     assert networks == [(ip_network("10.0.0.0/8"),), (), None]

@@ -68,16 +68,16 @@ REPORTED: dict[str, tuple[list[dict[str, Any]], str, str]] = {
 
 
 @pytest.mark.parametrize("report", REPORTED)
-def test_neither_order_nor_other_hosts_decide(report: str) -> None:
+def test_order_and_other_hostnames_do_not_affect_the_match(report: str) -> None:
     """15.5: order and other hostnames do not affect the match."""
     routes, hostname, path = REPORTED[report]
     named = [{"name": f"r{number}", **route} for number, route in enumerate(routes)]
-    own = [
+    relevant = [
         route
         for route in named
         if any(hostname in match.get("hostnames", [hostname]) for match in route["match"])
     ]
-    for order in (*permutations(named), own):
+    for order in (*permutations(named), relevant):
         table = RouteTable("shop", read({"routes": [*order]}))
         found = table.find(b"GET", hostname.encode(), b"", path.encode(), [])
         assert isinstance(found, FoundRoute)

@@ -26,7 +26,7 @@ from tests.e2e.drills import lax_paths
 from tests.support.rule_strategies import REQUESTS, ROUTES
 
 
-def some(*values: Any) -> st.SearchStrategy[Any]:
+def optional_of(*values: Any) -> st.SearchStrategy[Any]:
     """Return a strategy for one of the values, or none."""
     return st.sampled_from(values)
 
@@ -34,9 +34,9 @@ def some(*values: Any) -> st.SearchStrategy[Any]:
 Row = tuple[dict[str, Any], int, dict[str, Any], str]
 
 
-def fits(match: dict[str, Any], host: str, asked: dict[str, Any]) -> bool:
+def matches_request(match: dict[str, Any], host: str, request: dict[str, Any]) -> bool:
     """Evaluate a match with regular expressions as in 15.3, ignoring the method."""
-    path, _, query = asked["target"].partition("?")
+    path, _, query = request["target"].partition("?")
     segments = [unquote_to_bytes(part).decode() for part in path[1:].split("/")]
     kind = "path" if "path" in match else "prefix"
     pattern = match[kind][1:].split("/")
@@ -44,31 +44,31 @@ def fits(match: dict[str, Any], host: str, asked: dict[str, Any]) -> bool:
         pattern.pop()
     if len(pattern) != len(segments) if kind == "path" else len(pattern) > len(segments):
         return False
-    for written, segment in zip(pattern, segments, strict=False):
-        if not re.fullmatch(re.sub(r"\{.\}", ".+", written), segment, re.DOTALL):
+    for pattern_segment, segment in zip(pattern, segments, strict=False):
+        if not re.fullmatch(re.sub(r"\{.\}", ".+", pattern_segment), segment, re.DOTALL):
             return False
-    if host and not re.fullmatch(host.replace(".", r"\.").replace("*", ".+"), asked["host"]):
+    if host and not re.fullmatch(host.replace(".", r"\.").replace("*", ".+"), request["host"]):
         return False
     pairs = dict(pair.split("=") for pair in query.split("&") if pair)
-    for wanted, given_ in (
-        (match.get("headers", {}), asked["headers"]),
+    for required, actual in (
+        (match.get("headers", {}), request["headers"]),
         (match.get("query", {}), pairs),
     ):
-        for name, value in wanted.items():
-            if (value is None) != (name not in given_):
+        for name, value in required.items():
+            if (value is None) != (name not in actual):
                 return False
-            if value is not None and not re.fullmatch(value.replace("*", ".*"), given_[name]):
+            if value is not None and not re.fullmatch(value.replace("*", ".*"), actual[name]):
                 return False
     return True
 
 
-def before(one: Row, other: Row) -> int:
+def compare_matches(first: Row, other: Row) -> int:
     """Compare the precedence of two matches for the same request, as in 15.5."""
-    if one[0]["priority"] != other[0]["priority"]:
-        return int(other[0]["priority"] - one[0]["priority"])
-    for mine, its in zip(ranks(one[2]), ranks(other[2]), strict=False):
-        if mine != its:
-            return mine - its
+    if first[0]["priority"] != other[0]["priority"]:
+        return int(other[0]["priority"] - first[0]["priority"])
+    for first_rank, second_rank in zip(ranks(first[2]), ranks(other[2]), strict=False):
+        if first_rank != second_rank:
+            return first_rank - second_rank
     for rank in (
         lambda row: 1_000 if not row[3] else 500 - len(row[3]) if "*" in row[3] else 0,
         lambda row: -len(row[2].get("headers", ())),
@@ -76,8 +76,8 @@ def before(one: Row, other: Row) -> int:
         lambda row: "methods" not in row[2],
         lambda row: row[1],
     ):
-        if rank(one) != rank(other):
-            return int(rank(one) - rank(other))
+        if rank(first) != rank(other):
+            return int(rank(first) - rank(other))
     return 0
 
 
@@ -91,37 +91,37 @@ def ranks(match: dict[str, Any]) -> list[int]:
     return [*found, 200 if kind == "path" else 300]
 
 
-def naive(
-    routes: list[dict[str, Any]], asked: dict[str, Any]
+def reference_lookup(
+    routes: list[dict[str, Any]], request: dict[str, Any]
 ) -> tuple[Row | None, tuple[str, ...]]:
     """Try every match of every route. Return the winner, or the allowed methods."""
-    fitting: list[Row] = []
+    matching: list[Row] = []
     for number, route in enumerate(routes):
         for match in route["match"]:
             for host in match.get("hostnames", [""]):
-                if fits(match, host, asked):
-                    fitting.append((route, number, match, host))
+                if matches_request(match, host, request):
+                    matching.append((route, number, match, host))
     allowed: set[str] = set()
-    taken = []
-    for row in fitting:
+    accepted = []
+    for row in matching:
         methods = set(row[2].get("methods", ()))
         methods |= {"HEAD"} if "GET" in methods else set()
         allowed |= methods
-        if not methods or asked["method"] in methods:
-            taken.append(row)
-    if taken:
-        return min(taken, key=cmp_to_key(before)), ()
+        if not methods or request["method"] in methods:
+            accepted.append(row)
+    if accepted:
+        return min(accepted, key=cmp_to_key(compare_matches)), ()
     return None, tuple(sorted(allowed))
 
 
-def found(table: RouteTable, asked: dict[str, Any]) -> tuple[str | None, tuple[str, ...]]:
+def table_lookup(table: RouteTable, request: dict[str, Any]) -> tuple[str | None, tuple[str, ...]]:
     """Return the name of the route that the table finds, or the allowed methods."""
     result = table.find(
-        asked["method"].encode(),
-        asked["host"].encode(),
+        request["method"].encode(),
+        request["host"].encode(),
         b"",
-        asked["target"].encode(),
-        [f"{name}: {value}".encode() for name, value in asked["headers"].items()],
+        request["target"].encode(),
+        [f"{name}: {value}".encode() for name, value in request["headers"].items()],
     )
     if isinstance(result, FoundRoute):
         return result.route.name, ()
@@ -129,35 +129,35 @@ def found(table: RouteTable, asked: dict[str, Any]) -> tuple[str | None, tuple[s
 
 
 @given(ROUTES, st.lists(REQUESTS, min_size=10, max_size=10), st.randoms())
-def test_the_table_agrees_with_a_twin(
-    routes: list[dict[str, Any]], requests: list[dict[str, Any]], chance: random.Random
+def test_table_agrees_with_the_reference(
+    routes: list[dict[str, Any]], requests: list[dict[str, Any]], rng: random.Random
 ) -> None:
     """15.3 to 15.6: the result is also independent of route order, except for ties."""
     named = [{"name": f"r{number}", **route} for number, route in enumerate(routes)]
-    orders = named, chance.sample(named, len(named))
+    orders = named, rng.sample(named, len(named))
     try:
         tables = [RouteTable("shop", read({"routes": order})) for order in orders]
     except RulesRefused:
         return  # the same match twice
-    for asked in requests:
+    for request in requests:
         winners = []
         for order, table in zip(orders, tables, strict=True):
-            row, allow = naive(order, asked)
-            assert found(table, asked) == (row and row[0]["name"], allow)
+            row, allow = reference_lookup(order, request)
+            assert table_lookup(table, request) == (row and row[0]["name"], allow)
             winners += [(row[0], 0, row[2], row[3])] if row else []
         if winners and winners[0][0] is not winners[1][0]:
-            assert before(winners[0], winners[1]) == 0
+            assert compare_matches(winners[0], winners[1]) == 0
 
 
 GUARDED_TABLE = RouteTable("shop", read(lax_paths.RULES))
 
 
-def test_no_spelling_is_a_way_around_a_guard() -> None:
+def test_no_spelling_bypasses_a_guard() -> None:
     """15.7: any path a lenient host reads as guarded is guarded or rejected."""
-    chance = random.Random(7)
+    rng = random.Random(7)
     guarded = 0
     for _ in range(2_000):
-        path = lax_paths.spelt(chance.choice(lax_paths.GUARDED), chance).encode()
+        path = lax_paths.respell(rng.choice(lax_paths.GUARDED), rng).encode()
         found = GUARDED_TABLE.find(b"GET", b"shop.example", b"", path, [])
         if lax_paths.is_guarded(path):
             guarded += 1
@@ -169,14 +169,14 @@ def test_no_spelling_is_a_way_around_a_guard() -> None:
 
 def test_plain_paths_pass() -> None:
     """15.7: paths that no host could read as guarded are served."""
-    chance = random.Random(7)
+    rng = random.Random(7)
     for _ in range(500):
-        path = lax_paths.plain(chance).encode()
+        path = lax_paths.plain(rng).encode()
         found = GUARDED_TABLE.find(b"GET", b"shop.example", b"", path, [])
         assert isinstance(found, FoundRoute), path
 
 
-def test_a_path_with_too_many_readings_is_refused() -> None:
+def test_path_with_too_many_interpretations_is_rejected() -> None:
     """15.7: the time spent analyzing a path is bounded."""
     path = "/%" + "25" * 1_000 + "41"
     found = GUARDED_TABLE.find(b"GET", b"shop.example", b"", path.encode(), [])
@@ -204,7 +204,7 @@ def test_a_request_with_too_many_values_is_refused() -> None:
     assert table.find(b"GET", b"x", b"", b"/", [many]) == RouteMiss(Reason.HEADERS_TOO_LARGE)
 
 
-def test_rules_that_cannot_be_read_let_nobody_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreadable_rules_reject_all_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     """15.7: their guards are unknown; other apps must not be affected."""
     update = AppUpdate("shop", None, (), AppPolicy(), b'{"plugins": []}')
     tables = [
@@ -216,7 +216,7 @@ def test_rules_that_cannot_be_read_let_nobody_pass(monkeypatch: pytest.MonkeyPat
     assert [table and table.readable for table in tables] == [False, True, False]
 
 
-def test_a_header_counts_as_apps_read_it() -> None:
+def test_headers_match_as_apps_read_them() -> None:
     """15.3: `X_Staff` cannot bypass a route, because CGI and WSGI read it as `X-Staff`."""
     staff = {
         "name": "staff",
@@ -230,9 +230,9 @@ def test_a_header_counts_as_apps_read_it() -> None:
         assert found.route.name == "staff"
 
 
-def test_faults_name_what_to_write() -> None:
+def test_errors_suggest_the_fix() -> None:
     """15.8: each common mistake produces one error with a working fix."""
-    for route, pointer, remedy in (
+    for route, pointer, fix in (
         ({"path": "/a"}, "path", 'use match: [{"path": ...}]'),
         ({"match": {"path": "/a"}}, "match", 'use [{"path": "/a"}]'),
         ({"match": [{"path": ["/a"]}]}, "match/0/path", "expected a string"),
@@ -242,15 +242,15 @@ def test_faults_name_what_to_write() -> None:
     ):
         with pytest.raises(RulesRefused) as refused:
             read({"routes": [{"name": "a", **route}]})
-        (fault,) = refused.value.faults
-        assert fault.pointer == f"/routes/0/{pointer}"
-        assert remedy in fault.message
+        (error,) = refused.value.faults
+        assert error.pointer == f"/routes/0/{pointer}"
+        assert fix in error.message
 
 
-def guarding(match: dict[str, Any], **more: Any) -> RouteTable:
+def guarded_table(match: dict[str, Any], **options: Any) -> RouteTable:
     """Return a table that guards one match and leaves all other requests open."""
     closed = {"name": "closed", "match": [match], "plugins": [lax_paths.GUARD]}
-    return RouteTable("shop", read({"routes": [closed, {"name": "all"}], **more}))
+    return RouteTable("shop", read({"routes": [closed, {"name": "all"}], **options}))
 
 
 @pytest.mark.parametrize(
@@ -265,16 +265,16 @@ def guarding(match: dict[str, Any], **more: Any) -> RouteTable:
         b"/users/a/adm%C4%B1n",  # uppercases to ADMIN
     ],
 )
-def test_a_host_may_be_lax_in_one_way_only(path: bytes) -> None:
+def test_partially_lenient_hosts_are_covered(path: bytes) -> None:
     """15.7: a single normalization step may reach a guarded path that all steps together miss."""
-    table = guarding({"path": "/users/{id}/admin"})
+    table = guarded_table({"path": "/users/{id}/admin"})
     assert table.find(b"GET", b"x", b"", path, []) == RouteMiss(Reason.AMBIGUOUS_PATH)
 
 
 @pytest.mark.parametrize("literal", [False, True])
-def test_a_method_in_small_letters_avoids_no_guard(literal: bool) -> None:
+def test_lowercase_method_does_not_bypass_a_guard(literal: bool) -> None:
     """15.7: Flask, Django and aiohttp treat `post` as POST."""
-    table = guarding({"prefix": "/a", "methods": ["POST"]}, literal_paths=literal)
+    table = guarded_table({"prefix": "/a", "methods": ["POST"]}, literal_paths=literal)
     for path in (b"/a",) if literal else (b"/a", b"/A"):
         assert table.find(b"Post", b"x", b"", path, []) == RouteMiss(Reason.BAD_REQUEST)
     assert isinstance(table.find(b"post", b"x", b"", b"/b", []), FoundRoute)
@@ -300,7 +300,7 @@ def test_many_patterns_and_many_readings_do_not_multiply() -> None:
     assert table.find(b"GET", b"x", b"", many, []) == RouteMiss(Reason.HEADERS_TOO_LARGE)
 
 
-def test_a_browser_is_not_refused_by_a_thousand_texts_with_stars() -> None:
+def test_browser_request_passes_a_thousand_wildcard_patterns() -> None:
     """15.15: long paths, queries, user agents and cookie lists are normal."""
     kinds = (("headers", "User-Agent"), ("cookies", "c7"), ("query", "q"))
     routes = [
@@ -312,14 +312,14 @@ def test_a_browser_is_not_refused_by_a_thousand_texts_with_stars() -> None:
     target = b"/Wiki/" + b"%D0%96" * 100 + b"/?q=" + b"%D0%96" * 100 + b"&page=1" * 30
     cookies = b"Cookie: " + b"; ".join(b"c%d=%060d" % (n, n) for n in range(60))
     agent = b"User-Agent: " + b"Mozilla/5.0 (X11; Linux x86_64) Chrome/141.0.7390.54 " * 4
-    for more, name in ((b"", "closed"), (b"Robot/998)", "r998")):
-        found = table.find(b"GET", b"x", b"", target, [agent + more, cookies])
+    for options, name in ((b"", "closed"), (b"Robot/998)", "r998")):
+        found = table.find(b"GET", b"x", b"", target, [agent + options, cookies])
         assert isinstance(found, FoundRoute)
         assert found.route.name == name
 
 
 @pytest.mark.parametrize("count", [20, 40, 1_000])
-def test_a_long_cookie_is_searched_for_many_texts(count: int) -> None:
+def test_long_cookie_is_matched_against_many_patterns(count: int) -> None:
     """15.15: 8 KB of cookies is normal."""
     matches = [{"headers": {"Cookie": f"*tenant=t{n};*"}} for n in range(count)]
     routes = [{"name": f"r{n}", "match": [match]} for n, match in enumerate(matches)]

@@ -16,11 +16,11 @@ from tests.support.paths import DATA_DIR
 from tests.support.tenant_gateways import SIGNER
 
 FOLDER = DATA_DIR / "bundles"
-TOLD = json.loads((FOLDER / "bundles.json").read_text())
+MANIFEST = json.loads((FOLDER / "bundles.json").read_text())
 
 
-@pytest.mark.parametrize("case", TOLD["bundles"], ids=lambda case: case["file"])
-def test_the_first_fault_is_the_reason(
+@pytest.mark.parametrize("case", MANIFEST["bundles"], ids=lambda case: case["file"])
+def test_first_failed_check_is_the_reason(
     case: dict[str, Any], capsys: pytest.CaptureFixture[str]
 ) -> None:
     """16.6: the checks run in the documented order."""
@@ -31,7 +31,7 @@ def test_the_first_fault_is_the_reason(
         "seen": "--last-generation",
         "seen_version": "--last-version",
     }
-    options = [f"{flags[name]}={value}" for name, value in (TOLD | case).items() if name in flags]
+    options = [f"{flags[name]}={value}" for name, value in (MANIFEST | case).items() if name in flags]
     code = main(["bundles", "check", str(FOLDER / case["file"]), "--json", *options])
     assert json.loads(capsys.readouterr().out)["reason"] == case["reason"]
     assert code == (case["verdict"] == "nack")
@@ -42,8 +42,8 @@ def test_a_missing_plugin_and_a_length_too_large(
 ) -> None:
     """16.6: covers the first and last checks."""
     records = App("shop"), RulesHead("shop", b'{"plugins":[{"python":{"file":"a.py"}}]}')
-    desired = ConfigState().with_change({key_of(record): record for record in records})[0]
-    data, file = bundle_of(desired, BundleScope("c", "g", ALL_TENANTS), 1.0, SIGNER), tmp_path / "b"
+    state = ConfigState().with_change({key_of(record): record for record in records})[0]
+    data, file = bundle_of(state, BundleScope("c", "g", ALL_TENANTS), 1.0, SIGNER), tmp_path / "b"
     check = ["bundles", "check", str(file), "--plugins", str(tmp_path)]
     file.write_bytes(data)
     assert (

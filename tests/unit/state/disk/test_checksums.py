@@ -11,7 +11,7 @@ from smartgw.state.disk.bundle import Checksums
 from smartgw.state.kinds import encode
 
 
-def plain_version(values: dict[str, bytes]) -> str:
+def reference_version(values: dict[str, bytes]) -> str:
     """Compute the version exactly as the contract describes."""
     lines: dict[str, str] = {}
     for key in sorted(values):
@@ -29,7 +29,7 @@ STEP = st.tuples(
 
 
 @given(st.lists(STEP, max_size=8))
-def test_the_way_to_the_records_does_not_count(
+def test_version_is_independent_of_history(
     steps: list[tuple[str, range, bytes | None]],
 ) -> None:
     """16.5: version is independent of history."""
@@ -41,14 +41,14 @@ def test_the_way_to_the_records_does_not_count(
         assert after.differing_keys(checksums) == sorted(
             k for k in change if values.get(k) != value
         )
-        values = {key: one for key, one in (values | change).items() if one is not None}
-        assert after.version == plain_version(values)
+        values = {key: content for key, content in (values | change).items() if content is not None}
+        assert after.version == reference_version(values)
         assert [*after] == sorted(values)
         assert sum(after.counts.values()) == len(values)
         checksums = after
 
 
-def test_a_state_has_the_version_of_its_records_in_any_order_of_asking() -> None:
+def test_version_depends_only_on_the_records() -> None:
     """16.5: revisions are ignored, and an older state keeps its version."""
     key, value = app_key("shop"), encode(App("shop"))
     states = [ConfigState()]
@@ -56,5 +56,5 @@ def test_a_state_has_the_version_of_its_records_in_any_order_of_asking() -> None
         draft = Draft(states[-1])
         draft.apply_entry(KeyValueEntry(key, written, revision, 1.0))
         states.append(draft.build(revision, "bucket")[0])
-    versions = [plain_version({}), plain_version({key: value})] * 2
-    assert [one.version for one in states + states[::-1]] == versions + versions[::-1]
+    versions = [reference_version({}), reference_version({key: value})] * 2
+    assert [content.version for content in states + states[::-1]] == versions + versions[::-1]

@@ -24,11 +24,11 @@ from smartgw.state.kinds import VERSION, Record, encode, key_of
 from smartgw_hosts.protocol.enrollment import Enrollment
 from tests.support.gateway import identity_of, seed_file
 
-OURS = identity_of("the cluster")
+CLUSTER_IDENTITY = identity_of("the cluster")
 RECORDS: list[Record] = [
     register(app_id="shop", hostnames=["www.example.com"], origins=["https://a.example"]),
     register(app_id="tön", label="store", state="suspended", limit=9, labels={"a": "b c"}),
-    Enrollment("h1", OURS.public_key, "c1", ("shop", "s *"), 1_900_000_000.25),
+    Enrollment("h1", CLUSTER_IDENTITY.public_key, "c1", ("shop", "s *"), 1_900_000_000.25),
 ]
 VALUES = {
     **{key_of(record): encode(record) for record in RECORDS},
@@ -48,20 +48,20 @@ def state(values: dict[str, bytes]) -> ConfigState:
 
 STATE = replace(state(VALUES), generation_offset=100)
 SCOPE = BundleScope("c1", "gw-1", ALL_TENANTS)
-DATA = bundle_of(STATE, SCOPE, 1_800_000_000.5, OURS)
+DATA = bundle_of(STATE, SCOPE, 1_800_000_000.5, CLUSTER_IDENTITY)
 
 
-def fault(data: bytes, seen: int = 0, changes: bytes = b"") -> FileRejectReason:
+def rejection_reason(data: bytes, seen: int = 0, changes: bytes = b"") -> FileRejectReason:
     with pytest.raises(SnapshotRefused) as refused:
-        read(data, changes, HighestSeen(seen), "c1", OURS.public_key)
+        read(data, changes, HighestSeen(seen), "c1", CLUSTER_IDENTITY.public_key)
     assert str(refused.value).isprintable()
     return refused.value.fault
 
 
-def facts(one: ConfigState) -> object:
+def persistent_fields(config_state: ConfigState) -> object:
     """Return the parts of a state that must survive a restart."""
-    numbers = one.digest, one.revision, one.generation, one.bucket, one.skipped, one.newer
-    return dict(one.records.items()), dict(one.claims.items()), numbers
+    numbers = config_state.digest, config_state.revision, config_state.generation, config_state.bucket, config_state.skipped, config_state.newer
+    return dict(config_state.records.items()), dict(config_state.claims.items()), numbers
 
 
 class Disk:
@@ -70,7 +70,7 @@ class Disk:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.desired = STATE
-        self.kept = self.process()
+        self.persisted = self.process()
 
     def process(self) -> StateFileWriter:
         seed = seed_file(self.folder / "cluster.seed", "the cluster")
@@ -80,12 +80,12 @@ class Disk:
         draft, revision = Draft(self.desired), self.desired.revision + 1
         draft.apply_entry(KeyValueEntry(key, value, revision, 5.0))
         self.desired = draft.build(revision, self.desired.bucket)[0]
-        self.kept.flush(1_800_000_001.0)
+        self.persisted.flush(1_800_000_001.0)
 
     def restarted(self) -> object:
         process = self.process()
         found = process.read()
-        return process.folder.refused if found is None else facts(found.state)
+        return process.folder.refused if found is None else persistent_fields(found.state)
 
     @property
     def changes(self) -> Path:
@@ -95,36 +95,36 @@ class Disk:
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Disk:
-    made = Disk(tmp_path)
-    made.kept.flush(1_800_000_000.5)
-    return made
+    fixture = Disk(tmp_path)
+    fixture.persisted.flush(1_800_000_000.5)
+    return fixture
 
 
 def test_changes_are_appended_beside_a_bundle(disk: Disk) -> None:
     """16.8: a restart finds each change, with revisions and unreadable records."""
-    assert disk.restarted() == facts(STATE)
+    assert disk.restarted() == persistent_fields(STATE)
     for key, value in (
         (app_key("new"), encode(register(app_id="new")).replace(b",", b", ")),
         (app_key("shop"), None),
         ("probers.c1.x", b"\n"),
     ):
         disk.change(key, value)
-        assert disk.restarted() == facts(disk.desired)
+        assert disk.restarted() == persistent_fields(disk.desired)
     assert (disk.folder / "desired").read_bytes() == DATA
-    disk.kept.prepare_write()(1_800_000_002.0)
-    bundle = read_bundle((disk.folder / "desired").read_bytes(), [OURS.public_key])
+    disk.persisted.prepare_write()(1_800_000_002.0)
+    bundle = read_bundle((disk.folder / "desired").read_bytes(), [CLUSTER_IDENTITY.public_key])
     assert bundle.head.version == disk.desired.version
-    assert disk.restarted() == facts(disk.desired)
+    assert disk.restarted() == persistent_fields(disk.desired)
 
 
 def test_the_changes_are_bounded(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
     """16.8: once the changes outgrow their bundle, a new bundle replaces both."""
     monkeypatch.setattr(cache, "_MIN_JOURNAL_BYTES", 0)
-    disk.kept.prepare_write()(1.0)
+    disk.persisted.prepare_write()(1.0)
     for limit in range(1, 20):
         disk.change(app_key("shop"), encode(register(app_id="shop", limit=limit)))
         assert disk.changes.stat().st_size < 3 * len(DATA)
-    assert disk.restarted() == facts(disk.desired)
+    assert disk.restarted() == persistent_fields(disk.desired)
 
 
 def test_a_crash_costs_only_the_change_that_was_being_written(disk: Disk) -> None:
@@ -134,10 +134,10 @@ def test_a_crash_costs_only_the_change_that_was_being_written(disk: Disk) -> Non
     data = disk.changes.read_bytes()
     for length in range(before, len(data), 7):
         disk.changes.write_bytes(data[:length])
-        assert disk.restarted() == facts(STATE)
+        assert disk.restarted() == persistent_fields(STATE)
 
 
-def test_damage_is_not_taken_for_a_crash(disk: Disk) -> None:
+def test_corruption_is_not_mistaken_for_a_crash(disk: Disk) -> None:
     """16.8: acknowledged changes do not vanish silently."""
     for name in ("first", "second"):
         disk.change(app_key(name), encode(register(app_id=name)))
@@ -145,17 +145,17 @@ def test_damage_is_not_taken_for_a_crash(disk: Disk) -> None:
     assert disk.restarted() is FileRejectReason.BAD_SIGNATURE
 
 
-def test_old_files_that_are_put_back_are_refused(disk: Disk) -> None:
+def test_restored_old_files_are_rejected(disk: Disk) -> None:
     """16.6: a generation below the highest one seen is rejected."""
     disk.change(app_key("shop"), None)
-    disk.kept.prepare_write()(1.0)
+    disk.persisted.prepare_write()(1.0)
     (disk.folder / "desired").write_bytes(DATA)
     assert disk.restarted() is FileRejectReason.ROLLED_BACK
 
 
 def test_a_bundle_alone_is_enough() -> None:
     """16.8: an exported bundle starts a gateway."""
-    found = read(DATA, b"", HighestSeen(), "c1", OURS.public_key).state
+    found = read(DATA, b"", HighestSeen(), "c1", CLUSTER_IDENTITY.public_key).state
     assert (found.version, found.generation) == (STATE.version, STATE.generation)
 
 
@@ -166,30 +166,30 @@ async def test_on_disk_is_true_or_raises(disk: Disk) -> None:
     waiting = asyncio.create_task(successor.wait_until_saved())
     await asyncio.sleep(0.05)
     assert not waiting.done()
-    await disk.kept.stop()
+    await disk.persisted.stop()
     await waiting
     disk.changes.unlink()
     disk.desired = replace(STATE, revision=99)
     with pytest.raises(OSError, match="cannot be saved"):
         await successor.wait_until_saved()
     await successor.wait_until_saved()
-    assert disk.restarted() == facts(disk.desired)
+    assert disk.restarted() == persistent_fields(disk.desired)
     await successor.stop()
 
 
 def test_a_damaged_file_is_never_served() -> None:
     """11.2: the file is truncated and altered at every byte."""
     for index in range(len(DATA)):
-        assert fault(DATA[:index]) is FileRejectReason.TRUNCATED
+        assert rejection_reason(DATA[:index]) is FileRejectReason.TRUNCATED
         data = bytearray(DATA)
         data[index] ^= 1 << index % 8
-        assert fault(bytes(data)) in FileRejectReason
+        assert rejection_reason(bytes(data)) in FileRejectReason
 
 
 @pytest.mark.parametrize("scope", [replace(SCOPE, cluster="c2"), replace(SCOPE, tenants=("a",))])
-def test_the_bundle_of_others_is_refused(scope: BundleScope) -> None:
+def test_bundle_with_another_scope_is_rejected(scope: BundleScope) -> None:
     """16.6: a partial state would leave other tenants' restricted apps open."""
-    assert fault(bundle_of(STATE, scope, 1.0, OURS)) is FileRejectReason.FOREIGN_SCOPE
+    assert rejection_reason(bundle_of(STATE, scope, 1.0, CLUSTER_IDENTITY)) is FileRejectReason.FOREIGN_SCOPE
 
 
 @pytest.mark.parametrize(
@@ -205,12 +205,12 @@ def test_the_bundle_of_others_is_refused(scope: BundleScope) -> None:
         ),
     ],
 )
-def test_signed_but_of_other_rules(body: bytes) -> None:
+def test_signed_but_malformed_bundle_is_rejected(body: bytes) -> None:
     """11.2: A validly signed but malformed body is rejected without a crash."""
-    assert fault(DATA, changes=JOURNAL_ENTRY_FORMAT.seal(body, OURS)) is FileRejectReason.MALFORMED
+    assert rejection_reason(DATA, changes=JOURNAL_ENTRY_FORMAT.seal(body, CLUSTER_IDENTITY)) is FileRejectReason.MALFORMED
 
 
 @given(st.binary(max_size=300))
 def test_any_bytes_are_refused(data: bytes) -> None:
     """11.2: Arbitrary file content is rejected with a reason."""
-    assert fault(data) in FileRejectReason
+    assert rejection_reason(data) in FileRejectReason

@@ -14,37 +14,37 @@ from smartgw_hosts.registry.records import KnownHost
 from tests.support.gateway import identity_of
 from tests.support.snapshots import HOST
 
-OURS = identity_of("the cluster")
+CLUSTER_IDENTITY = identity_of("the cluster")
 
 
-def written(*hosts: KnownHost, cluster: str = "c1", generation: int = 7) -> bytes:
+def snapshot_bytes(*hosts: KnownHost, cluster: str = "c1", generation: int = 7) -> bytes:
     return encode(
         map(encode_host, hosts),
         cluster=cluster,
         generation=generation,
         time=1_800_000_000.5,
-        identity=OURS,
+        identity=CLUSTER_IDENTITY,
     )
 
 
 def read(data: bytes, seen: int = 0) -> HostSnapshot:
-    return decode(data, cluster="c1", key=OURS.public_key, min_generation=seen)
+    return decode(data, cluster="c1", key=CLUSTER_IDENTITY.public_key, min_generation=seen)
 
 
-def fault(data: bytes, seen: int = 0) -> FileRejectReason:
+def rejection_reason(data: bytes, seen: int = 0) -> FileRejectReason:
     with pytest.raises(SnapshotRefused) as refused:
         read(data, seen)
     assert str(refused.value).isprintable()
     return refused.value.fault
 
 
-DATA = written(HOST)
+DATA = snapshot_bytes(HOST)
 
 
 @pytest.mark.parametrize("hosts", [(), (HOST,), (HOST, replace(HOST, host_id="h2"))])
-def test_what_is_written_is_read(hosts: tuple[KnownHost, ...]) -> None:
+def test_snapshot_round_trips(hosts: tuple[KnownHost, ...]) -> None:
     """11.2: The snapshot holds the last healthy hosts, a generation and its time."""
-    assert read(written(*hosts), seen=7) == HostSnapshot("c1", 7, 1_800_000_000.5, hosts)
+    assert read(snapshot_bytes(*hosts), seen=7) == HostSnapshot("c1", 7, 1_800_000_000.5, hosts)
 
 
 texts = st.text(st.characters(exclude_categories=("Cc", "Cs")), min_size=1, max_size=20)
@@ -54,40 +54,40 @@ regions = texts.filter(lambda text: text.isprintable() and len(text.encode()) <=
 @given(apps=st.lists(texts, max_size=4, unique=True), region=regions, weight=st.integers(1, 1000))
 def test_any_host_is_read_back(apps: list[str], region: str, weight: int) -> None:
     """11.2: A host's description survives a restart unchanged."""
-    described = replace(HOST.description, apps=tuple(apps), region=region, weight=weight)
-    host = replace(HOST, description=described)
-    assert read(written(host)).hosts == (host,)
+    description = replace(HOST.description, apps=tuple(apps), region=region, weight=weight)
+    host = replace(HOST, description=description)
+    assert read(snapshot_bytes(host)).hosts == (host,)
 
 
 def test_truncated_at_every_byte() -> None:
     """11.2: A truncated snapshot is rejected at any length."""
     for length in range(len(DATA)):
-        assert fault(DATA[:length]) in (FileRejectReason.TRUNCATED, FileRejectReason.MALFORMED)
-    assert fault(DATA[:-1]) is FileRejectReason.TRUNCATED
-    assert fault(b"") is FileRejectReason.TRUNCATED
+        assert rejection_reason(DATA[:length]) in (FileRejectReason.TRUNCATED, FileRejectReason.MALFORMED)
+    assert rejection_reason(DATA[:-1]) is FileRejectReason.TRUNCATED
+    assert rejection_reason(b"") is FileRejectReason.TRUNCATED
 
 
 def test_every_bit_altered() -> None:
     """11.2: A snapshot with any flipped bit is rejected."""
-    faults = set()
+    reasons = set()
     for index in range(len(DATA)):
         for bit in range(8):
             data = bytearray(DATA)
             data[index] ^= 1 << bit
-            faults.add(fault(bytes(data)))
-    assert faults <= {
+            reasons.add(rejection_reason(bytes(data)))
+    assert reasons <= {
         FileRejectReason.MALFORMED,
         FileRejectReason.BAD_SIGNATURE,
         FileRejectReason.FOREIGN_KEY,
         FileRejectReason.NEWER_FORMAT,
         FileRejectReason.TRUNCATED,
     }
-    assert fault(DATA + b"\n") is FileRejectReason.MALFORMED
+    assert rejection_reason(DATA + b"\n") is FileRejectReason.MALFORMED
 
 
 def test_foreign() -> None:
     """11.2: A snapshot from another cluster or signed by another key is rejected."""
-    assert fault(written(HOST, cluster="c2")) is FileRejectReason.FOREIGN_CLUSTER
+    assert rejection_reason(snapshot_bytes(HOST, cluster="c2")) is FileRejectReason.FOREIGN_CLUSTER
     with pytest.raises(SnapshotRefused) as refused:
         decode(DATA, cluster="c1", key=identity_of("another").public_key, min_generation=0)
     assert refused.value.fault is FileRejectReason.FOREIGN_KEY
@@ -97,13 +97,13 @@ def test_newer_format(monkeypatch: pytest.MonkeyPatch) -> None:
     """11.2: A snapshot of a newer version is refused, not misread."""
     with monkeypatch.context() as patch:
         patch.setattr(cache, "HOST_SNAPSHOT_FORMAT", replace(cache.HOST_SNAPSHOT_FORMAT, version=2))
-        data = written(HOST)
-    assert fault(data) is FileRejectReason.NEWER_FORMAT
+        data = snapshot_bytes(HOST)
+    assert rejection_reason(data) is FileRejectReason.NEWER_FORMAT
 
 
 def test_older_generation() -> None:
     """11.2: A restored older snapshot is rejected."""
-    assert fault(DATA, seen=8) is FileRejectReason.ROLLED_BACK
+    assert rejection_reason(DATA, seen=8) is FileRejectReason.ROLLED_BACK
     assert read(DATA, seen=7).generation == 7
 
 
@@ -116,17 +116,17 @@ def test_oversize(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         cache, "HOST_SNAPSHOT_FORMAT", replace(cache.HOST_SNAPSHOT_FORMAT, max_bytes=len(DATA) - 1)
     )
-    assert fault(DATA) is FileRejectReason.OVERSIZE
+    assert rejection_reason(DATA) is FileRejectReason.OVERSIZE
 
 
-def test_signed_but_of_other_rules() -> None:
+def test_signed_but_malformed_snapshot_is_rejected() -> None:
     """11.2: A validly signed but malformed body is rejected without a crash."""
     for bad in ('{"id": "a.b"}', "[]", "7", '{"id": "h1", "boot": true}'):
-        data = encode([bad], cluster="c1", generation=1, time=0, identity=OURS)
-        assert fault(data) is FileRejectReason.MALFORMED
+        data = encode([bad], cluster="c1", generation=1, time=0, identity=CLUSTER_IDENTITY)
+        assert rejection_reason(data) is FileRejectReason.MALFORMED
 
 
 @given(st.binary(max_size=300))
 def test_any_bytes_are_refused(data: bytes) -> None:
     """11.2: Arbitrary file content is rejected with a reason."""
-    assert fault(data) in FileRejectReason
+    assert rejection_reason(data) in FileRejectReason

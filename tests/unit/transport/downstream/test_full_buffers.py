@@ -18,11 +18,11 @@ from smartgw_hosts.http.heads import HeadLimits
 @pytest.fixture
 def listening() -> Mock:
     """Return a mock listener whose handler does nothing."""
-    made = Mock(deadlines=TimeoutsConfig(), bounds=HeadLimits(), retiring=False)
-    made.loop.time.return_value = 0.0
-    made.address.return_value = Mock(hsts=None, link=None, trusted=False)
-    made.handler.request_names = request_names(())
-    return made
+    mock = Mock(deadlines=TimeoutsConfig(), bounds=HeadLimits(), retiring=False)
+    mock.loop.time.return_value = 0.0
+    mock.address.return_value = Mock(hsts=None, link=None, trusted=False)
+    mock.handler.request_names = request_names(())
+    return mock
 
 
 @pytest.fixture
@@ -35,11 +35,11 @@ def client(listening: Mock) -> Any:
     listening.new_relay.return_value = Relay(
         listening.loop, Mock(), 1.0, (Mock(), Mock()), Mock(), websocket=True
     )
-    made = Http1Downstream(listening, b"http")
-    made.connection_made(Mock())
-    made.pause_writing()
-    made.exchange = Mock(gap=0.0, upgrade=b"websocket")
-    return made
+    mock = Http1Downstream(listening, b"http")
+    mock.connection_made(Mock())
+    mock.pause_writing()
+    mock.exchange = Mock(gap=0.0, upgrade=b"websocket")
+    return mock
 
 
 def test_a_response_is_held_back(client: Any) -> None:
@@ -64,21 +64,21 @@ def test_pipelined_requests_stay_in_the_socket(listening: Mock, chunks: int) -> 
     request = b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
     request += b"1\r\nx\r\n" * chunks + b"0\r\n\r\n"
     read = request * (262_144 // len(request))
-    soon: list[Callable[[], None]] = []
-    listening.loop.call_soon = soon.append
-    listening.handler.run = lambda exchange, work, *more: work(exchange, *more)
+    callbacks: list[Callable[[], None]] = []
+    listening.loop.call_soon = callbacks.append
+    listening.handler.run = lambda exchange, work, *args: work(exchange, *args)
     listening.handler.body_end = lambda exchange, _: setattr(exchange, "request_done", True)
     client = Http1Downstream(listening, b"http")
     client.connection_made(Mock(is_closing=lambda: False))
     for _ in range(10):
-        while soon or not client.paused:
-            soon.pop()() if soon else client.data_received(read)
+        while callbacks or not client.paused:
+            callbacks.pop()() if callbacks else client.data_received(read)
         assert client.exchange is not None
         assert len(client.pipelined) <= 2 * len(read)
         client.send_head(client.exchange, 200, b"", [], 0, b"", True)
 
 
-def test_chunks_that_wait_let_in_no_more(listening: Mock) -> None:
+def test_pending_chunks_pause_reading(listening: Mock) -> None:
     """3.11: the body reader of a model call may resume faster than chunks are parsed."""
     client = Http1Downstream(listening, b"http")
     client.connection_made(Mock(is_closing=lambda: False))

@@ -14,10 +14,10 @@ from unittest.mock import Mock
 import pytest
 
 from smartgw.transport.downstream.tls_server import TlsTransport
-from tests.support.tls import trusting, write_certificate
+from tests.support.tls import client_context, write_certificate
 
 
-class Watched:
+class MeasuredTls:
     """A TLS wrapper that records peak buffer sizes, since the buffers never shrink."""
 
     def __init__(
@@ -26,22 +26,22 @@ class Watched:
         self._tls = tls
         self._incoming = incoming
         self._outgoing = outgoing
-        self.most = 0
+        self.peak_bytes = 0
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._tls, name)
 
     def read(self, size: int) -> bytes:
-        self.most = max(self.most, self._incoming.pending)
+        self.peak_bytes = max(self.peak_bytes, self._incoming.pending)
         return self._tls.read(size)
 
     def write(self, data: bytes) -> int:
         size = self._tls.write(data)
-        self.most = max(self.most, self._outgoing.pending)
+        self.peak_bytes = max(self.peak_bytes, self._outgoing.pending)
         return size
 
 
-class Ends:
+class TlsPair:
     """The client and gateway ends of a connection, before the handshake."""
 
     def __init__(self, folder: Path) -> None:
@@ -50,23 +50,23 @@ class Ends:
         server.load_cert_chain(files["certificate"], files["key"])
 
         def accept(_: bytes, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> Any:
-            self.tls = Watched(server.wrap_bio(incoming, outgoing, True), incoming, outgoing)
+            self.tls = MeasuredTls(server.wrap_bio(incoming, outgoing, True), incoming, outgoing)
             return self.tls
 
-        self.above = Mock(spec=asyncio.Protocol)
+        self.protocol = Mock(spec=asyncio.Protocol)
         self.sent = bytearray()
         self.socket = Mock(
             write=self.sent.extend,
             is_closing=lambda: False,
             get_extra_info=lambda *_: ("127.0.0.1", 1),
         )
-        self.soon: list[Any] = []
-        self.handshakes = Mock(loop=SimpleNamespace(call_soon=self.soon.append))
-        self.transport = TlsTransport(self.handshakes, accept, lambda _: self.above, None)
+        self.callbacks: list[Any] = []
+        self.handshakes = Mock(loop=SimpleNamespace(call_soon=self.callbacks.append))
+        self.transport = TlsTransport(self.handshakes, accept, lambda _: self.protocol, None)
         self.transport.connection_made(self.socket)
         self.incoming = ssl.MemoryBIO()
         self.outgoing = ssl.MemoryBIO()
-        self.client = trusting().wrap_bio(
+        self.client = client_context().wrap_bio(
             self.incoming, self.outgoing, server_hostname="a.smart-app.test"
         )
 
@@ -74,88 +74,88 @@ class Ends:
         """Deliver everything the client has written in a single read."""
         self.transport.data_received(self.outgoing.read())
 
-    def rest(self) -> None:
+    def run_until_idle(self) -> None:
         """Run the event loop until nothing is left to do."""
-        while self.soon:
-            self.soon.pop()()
+        while self.callbacks:
+            self.callbacks.pop()()
 
     def received(self) -> bytes:
         """Return all that was decrypted."""
-        return b"".join(call.args[0] for call in self.above.data_received.call_args_list)
+        return b"".join(call.args[0] for call in self.protocol.data_received.call_args_list)
 
 
 @pytest.fixture
-def ends(tmp_path: Path) -> Ends:
+def ends(tmp_path: Path) -> TlsPair:
     """Return both ends after the handshake."""
-    made = Ends(tmp_path)
-    while not made.above.connection_made.called:
+    pair = TlsPair(tmp_path)
+    while not pair.protocol.connection_made.called:
         with contextlib.suppress(ssl.SSLWantReadError):
-            made.client.do_handshake()
-        made.send()
-        made.transport.run_step()
-        made.incoming.write(bytes(made.sent))
-        made.sent.clear()
-    return made
+            pair.client.do_handshake()
+        pair.send()
+        pair.transport.run_step()
+        pair.incoming.write(bytes(pair.sent))
+        pair.sent.clear()
+    return pair
 
 
-def test_buffers_stay_small(ends: Ends) -> None:
+def test_buffers_stay_small(ends: TlsPair) -> None:
     """3.12: a megabyte in either direction passes through a few records at a time."""
     ends.client.write(bytes(1_000_000))
     ends.send()
     # The first large read is decrypted only as far as the protocol wants it.
     ends.transport.pause_reading()
-    ends.soon.pop()()
-    assert not ends.soon
-    assert ends.above.data_received.call_count <= 1
+    ends.callbacks.pop()()
+    assert not ends.callbacks
+    assert ends.protocol.data_received.call_count <= 1
     ends.transport.resume_reading()
     while len(ends.received()) < 500_000:
         assert not ends.socket.resume_reading.called
-        ends.soon.pop()()
-    ends.rest()
+        ends.callbacks.pop()()
+    ends.run_until_idle()
     assert ends.socket.resume_reading.called
     ends.client.write(bytes(1_000_000))
     ends.send()
-    ends.rest()
+    ends.run_until_idle()
     assert len(ends.received()) == 2_000_000
     ends.transport.write(bytes(1_000_000))
     assert len(ends.sent) > 1_000_000
-    assert 16_384 <= ends.tls.most <= 3 * 16_384
+    assert 16_384 <= ends.tls.peak_bytes <= 3 * 16_384
 
 
 @pytest.mark.parametrize("before", [0, 1_000_000])
-def test_tiny_records_take_turns(ends: Ends, before: int) -> None:
+def test_tiny_records_yield_to_the_event_loop(ends: TlsPair, before: int) -> None:
     """3.11: one read can hold 10,000 records, and the loop makes 32 reads in a row."""
     ends.client.write(bytes(before))
     ends.send()
-    ends.rest()
+    ends.run_until_idle()
     sent = os.urandom(10_000)
-    for place in range(len(sent)):
-        ends.client.write(sent[place : place + 1])
+    for offset in range(len(sent)):
+        ends.client.write(sent[offset : offset + 1])
     ends.socket.reset_mock()
     ends.send()
     assert len(ends.received()) < before + len(sent)
     assert ends.socket.pause_reading.called
-    ends.rest()
+    ends.run_until_idle()
     assert ends.received()[before:] == sent
     assert ends.socket.method_calls[-1][0] == "resume_reading"
 
 
-def test_nothing_is_kept_after_close_notify(ends: Ends) -> None:
+def test_nothing_is_buffered_after_close_notify(ends: TlsPair) -> None:
     """3.11: the socket is still read while a WebSocket stays open for the app's remaining data."""
-    ends.above.eof_received.return_value = True
+    ends.protocol.eof_received.return_value = True
     with contextlib.suppress(ssl.SSLWantReadError):
         ends.client.unwrap()
     ends.send()
     for size in (1_000, 1_000_000):
         ends.transport.data_received(bytes(size))
-        ends.rest()
+        ends.run_until_idle()
     assert not ends.transport._incoming.pending
-    assert ends.above.eof_received.call_count == 1
+    assert ends.protocol.eof_received.call_count == 1
 
 
-def test_close_notify_after_our_own_loses_nothing(ends: Ends) -> None:
+def test_half_close_loses_no_buffered_data(ends: TlsPair) -> None:
     """3.6: a slow receiver that half-closes still gets the buffered data."""
-    ends.above.eof_received.return_value = False
+    ends.protocol.eof_received.return_value = False
     ends.transport.write_eof()
     with contextlib.suppress(ssl.SSLWantReadError):
         ends.client.unwrap()
@@ -164,9 +164,9 @@ def test_close_notify_after_our_own_loses_nothing(ends: Ends) -> None:
     assert not ends.socket.abort.called
 
 
-def test_half_a_hello_takes_no_turn(tmp_path: Path) -> None:
+def test_partial_clienthello_is_not_queued(tmp_path: Path) -> None:
     """9.4: it would count against a legitimate address and let attackers fill the queue."""
-    ends = Ends(tmp_path)
+    ends = TlsPair(tmp_path)
     with contextlib.suppress(ssl.SSLWantReadError):
         ends.client.do_handshake()
     for byte in ends.outgoing.read():

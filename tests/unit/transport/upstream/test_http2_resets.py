@@ -31,11 +31,11 @@ class Wire:
 
     def __init__(self, resets: int = 1_000) -> None:
         self.now = 0.0
-        self.later: list[Callable[[], None]] = []
+        self.delayed: list[Callable[[], None]] = []
         loop: Any = SimpleNamespace(
             time=lambda: self.now,
             call_soon=lambda _: None,
-            call_later=lambda _, do: self.later.append(do),
+            call_later=lambda _, callback: self.delayed.append(callback),
             create_future=Mock,
         )
         self.loop = loop
@@ -49,21 +49,21 @@ class Wire:
 
     def tunnel(self, resets: int | None) -> TunnelClient:
         """Set up the connection as a tunnel to a host with the given reset limit."""
-        opened = Mock(loop=self.loop, bounds=HeadLimits(), keep=5.0, deadlines=Mock(answer=2.0))
-        opened.handler.flush_queue = self.flushes
-        opened.hand_over.return_value = self.transport
-        self.client = TunnelClient(opened, Mock(), Mock(resets=resets), WindowBudget(), b"{}", 100)
-        self.pass_on()
+        listener = Mock(loop=self.loop, bounds=HeadLimits(), keep=5.0, deadlines=Mock(answer=2.0))
+        listener.handler.flush_queue = self.flushes
+        listener.hand_over.return_value = self.transport
+        self.client = TunnelClient(listener, Mock(), Mock(resets=resets), WindowBudget(), b"{}", 100)
+        self.exchange_data()
         return self.client
 
-    def pass_on(self) -> None:
+    def exchange_data(self) -> None:
         """Deliver pending data once in each direction."""
         self.flushes.flush_all()
-        self.ended |= {one.stream_id for one in self.server.events() if type(one) is StreamClosed}
+        self.ended |= {event.stream_id for event in self.server.events() if type(event) is StreamClosed}
         self.client.data_received(self.server.data_to_send())
 
 
-def ask(tunnel: TunnelClient, *, done: bool = True) -> Any:
+def start_request(tunnel: TunnelClient, *, done: bool = True) -> Any:
     stream = tunnel.new_stream()
     stream.number = tunnel.begin(stream, list(POST), done)
     return stream
@@ -74,7 +74,7 @@ def test_heads_that_cross_a_reset_are_no_flood() -> None:
     wire = Wire(resets=1 << 30)
     tunnel = wire.tunnel(0)
     for _ in range(220):
-        streams = [ask(tunnel) for _ in range(50)]
+        streams = [start_request(tunnel) for _ in range(50)]
         wire.flushes.flush_all()
         for stream in streams:
             wire.server.send_response(stream.number, [(b":status", b"200")])
@@ -89,13 +89,13 @@ def test_websockets_that_end_count_as_resets() -> None:
     """13.10: the gateway resets their streams, and hosts treat too many resets as an attack."""
     wire = Wire()
     tunnel = wire.tunnel(None)
-    wire.pass_on()
+    wire.exchange_data()
     for _ in range(1_050):
-        stream = ask(tunnel, done=False)
-        wire.pass_on()
+        stream = start_request(tunnel, done=False)
+        wire.exchange_data()
         StreamTransport(tunnel, tunnel._h2, stream).close()
-        wire.pass_on()
-        wire.pass_on()
+        wire.exchange_data()
+        wire.exchange_data()
     assert tunnel._h2.can_send_request
     assert len(wire.ended) >= 900
 
@@ -105,32 +105,32 @@ def test_a_reset_waits_for_no_stream_that_has_ended() -> None:
     wire = Wire()
     tunnel = wire.tunnel(None)
     for _ in range(1_000):
-        stream = ask(tunnel)
-        wire.pass_on()
+        stream = start_request(tunnel)
+        wire.exchange_data()
         stream.reset()
         wire.flushes.flush_all()
         if tunnel.is_stream_open(stream):
             wire.server.send_response(stream.number, [(b":status", b"200")], end_stream=True)
-        wire.pass_on()
-    hanging = ask(tunnel)
-    wire.pass_on()
+        wire.exchange_data()
+    hanging = start_request(tunnel)
+    wire.exchange_data()
     hanging.reset()
     wire.now += 0.1
-    wire.later.pop()()
-    wire.pass_on()
+    wire.delayed.pop()()
+    wire.exchange_data()
     assert hanging.number in wire.ended
 
 
-def test_a_sidecar_spares_its_app() -> None:
+def test_sidecar_switches_connections_after_many_resets() -> None:
     """13.10: later requests use a new connection to the app."""
     wire = Wire()
     wire.client = session = AppSession(Mock(), wire.flushes, wire.loop)
     session.connection_made(wire.transport)
-    wire.pass_on()
+    wire.exchange_data()
     while session.has_room:
         stream = AppStream(session)
         stream.send_request(Mock(), Mock(), POST)
-        wire.pass_on()
+        wire.exchange_data()
         stream.reset()
-        wire.pass_on()
+        wire.exchange_data()
     assert 100 < len(wire.ended) <= 1_000

@@ -19,7 +19,7 @@ from smartgw_dns.zones.catalog import Catalog
 from tests.support.api import issuer as issuing
 from tests.support.api.fakes import SETTINGS, FakeGateway, make_fake_api
 from tests.support.api.server import serving
-from tests.support.dns.resolvers import Resolver, about_us, address
+from tests.support.dns.resolvers import Resolver, respond_with_local_alias, respond_with_address
 from tests.support.dns.zones import zone
 
 RESOLVE, BATCH, WIRE = "/api/v3/dns/resolve", "/api/v3/dns/resolve/batch", "/dns-query"
@@ -51,36 +51,36 @@ class Api:
             headers["Authorization"] = f"Bearer {issuing.token(role, sid=sid)}"
         url = f"http://{self.address}{path}"
         async with self._session.request(method, url, headers=headers, **options) as answer:
-            shown = answer.content_type == "application/json"
-            body = await (answer.json() if shown else answer.read())
+            is_json = answer.content_type == "application/json"
+            body = await (answer.json() if is_json else answer.read())
             return answer.status, body, dict(answer.headers)
 
-    async def ask(self, name: str, rdtype: str = "A", **options: Any) -> dict[str, Any]:
+    async def resolve(self, name: str, rdtype: str = "A", **options: Any) -> dict[str, Any]:
         """Return the answer to a query that must succeed."""
         status, body, _ = await self.call(f"{RESOLVE}?name={name}&type={rdtype}", **options)
         assert status == 200, body
-        found: dict[str, Any] = body
-        return found
+        result: dict[str, Any] = body
+        return result
 
     async def batch(self, count: int, **options: Any) -> tuple[int, Any, dict[str, str]]:
         """Send a batch of `count` queries."""
         queries = [{"name": f"n{number}.apps.z"} for number in range(count)]
         return await self.call(BATCH, method="POST", json={"queries": queries}, **options)
 
-    async def left(self, sid: str = "s1") -> tuple[int, int, int]:
+    async def remaining(self, sid: str = "s1") -> tuple[int, int, int]:
         """Return the remainder of the three budgets, excluding the query that this call makes."""
         _, _, fields = await self.call(f"{RESOLVE}?name=www.z", sid=sid)
         names = ("", "-Identity", "-Identity-Quota")
-        one, two, three = (int(fields[f"X-RateLimit{name}-Remaining"]) + 1 for name in names)
-        return one, two, three
+        address_left, session_left, quota_left = (int(fields[f"X-RateLimit{name}-Remaining"]) + 1 for name in names)
+        return address_left, session_left, quota_left
 
 
 @pytest.fixture
 def resolver(request: pytest.FixtureRequest) -> Iterator[Resolver]:
     """Yield a resolver that answers every query, using the test's parameter if there is one."""
-    made = Resolver(getattr(request, "param", address))
-    yield made
-    made.close()
+    server = Resolver(getattr(request, "param", respond_with_address))
+    yield server
+    server.close()
 
 
 @pytest.fixture(params=[False], ids=["no recursion"])
@@ -94,10 +94,10 @@ async def api(
         settings = settings.model_copy(update={"dns": DnsConfig(resolvers=(f"{host}:{port}",))})
     gateway = FakeGateway(dns=Nameserver(settings, (), None, None))
     gateway.dns.zones.catalog = gateway.dns.responder.catalog = Catalog.of([ZONE])
-    made, credentials = make_fake_api(gateway, issuing.auth(tmp_path))
+    control_api, credentials = make_fake_api(gateway, issuing.auth(tmp_path))
     credentials.start()
-    async with serving(made.public(control=True)) as where, ClientSession() as session:
-        yield Api(gateway, session, where)
+    async with serving(control_api.public(control=True)) as api_address, ClientSession() as session:
+        yield Api(gateway, session, api_address)
     await credentials.stop()
 
 
@@ -107,17 +107,17 @@ async def api(
 async def test_a_session_is_answered_from_our_zones(api: Api) -> None:
     """8.1: sessions and services get the JSON format that Google and Cloudflare use."""
     for role in ("session", "service"):
-        assert await api.ask("Shop.apps.z", role=role) == {
+        assert await api.resolve("Shop.apps.z", role=role) == {
             **{"Status": 0, "AA": True, "TC": False, "RD": True, "RA": False},
             **{"AD": False, "CD": False},
             "Question": [{"name": "Shop.apps.z.", "type": 1}],
             "Answer": [{"name": "Shop.apps.z.", "type": 1, "TTL": 60, "data": "192.0.2.2"}],
             "Authority": [{"name": "z.", "type": 2, "TTL": 600, "data": "ns.elsewhere."}],
         }
-    assert (await api.ask("www.z.", "28"))["Authority"][0]["type"] == 6
-    assert (await api.ask("no.z", "TYPE65280"))["Status"] == 3
-    assert (await api.ask("www.z", "any"))["Answer"][0]["data"] == "192.0.2.1"
-    assert (await api.ask("z", "AXFR"))["Status"] == 5
+    assert (await api.resolve("www.z.", "28"))["Authority"][0]["type"] == 6
+    assert (await api.resolve("no.z", "TYPE65280"))["Status"] == 3
+    assert (await api.resolve("www.z", "any"))["Answer"][0]["data"] == "192.0.2.1"
+    assert (await api.resolve("z", "AXFR"))["Status"] == 5
     assert api.gateway.dns.resolved == {"session": 5, "service": 1}
 
 
@@ -139,13 +139,13 @@ async def test_a_session_is_answered_from_our_zones(api: Api) -> None:
         ("?name=www.z&do=yes", "do"),
     ],
 )
-async def test_what_is_no_question_is_refused(api: Api, query: str, parameter: str) -> None:
+async def test_an_invalid_query_is_rejected(api: Api, query: str, parameter: str) -> None:
     """8.1: the 400 names the invalid parameter and counts as one request."""
-    before = await api.left()
+    before = await api.remaining()
     status, body, fields = await api.call(RESOLVE + query)
     assert (status, body["error"]["parameter"]) == (400, parameter)
     assert int(fields["X-RateLimit-Remaining"]) == before[0] - 2
-    assert await api.left() == (before[0] - 2, before[1] - 1, before[2] - 1)
+    assert await api.remaining() == (before[0] - 2, before[1] - 1, before[2] - 1)
 
 
 async def test_a_batch_is_answered_in_its_order(api: Api) -> None:
@@ -153,25 +153,25 @@ async def test_a_batch_is_answered_in_its_order(api: Api) -> None:
     queries = [{"name": "www.z", "type": "A"}, {"name": "b.apps.z"}, {"name": "off.test"}]
     status, body, _ = await api.call(BATCH, method="POST", json={"queries": queries})
     assert status == 200
-    assert [one["Question"][0]["name"] for one in body["results"]] == [
+    assert [address_left["Question"][0]["name"] for address_left in body["results"]] == [
         *("www.z.", "b.apps.z.", "off.test."),
     ]
-    assert [one["Status"] for one in body["results"]] == [0, 0, 5]
+    assert [address_left["Status"] for address_left in body["results"]] == [0, 0, 5]
     for count in (0, 11):
-        before = await api.left()
+        before = await api.remaining()
         status, body, _ = await api.batch(count)
         assert (status, body["error"]["pointer"]) == (400, "/queries")
-        assert await api.left() == (before[0] - 2, before[1] - 1, before[2] - 1)
+        assert await api.remaining() == (before[0] - 2, before[1] - 1, before[2] - 1)
     queries[2]["name"] = "a..test"
     status, body, _ = await api.call(BATCH, method="POST", json={"queries": queries})
     assert (status, body["error"]["pointer"]) == (400, "/queries/2/name")
     queries[0]["type"] = "NONE"
     status, body, _ = await api.call(BATCH, method="POST", json={"queries": queries})
-    wrong = [fault["pointer"] for fault in body["error"]["errors"]]
-    assert (status, wrong) == (400, ["/queries/0/type", "/queries/2/name"])
+    pointers = [error["pointer"] for error in body["error"]["errors"]]
+    assert (status, pointers) == (400, ["/queries/0/type", "/queries/2/name"])
 
 
-async def test_a_message_is_answered_as_over_the_wire(api: Api) -> None:
+async def test_wire_format_messages_are_answered(api: Api) -> None:
     """8.1: RFC 8484 wire format at `/dns-query`, GET and POST."""
     query = dns.message.make_query("WWW.z.", "A", id=0, use_edns=True)
     packet = query.to_wire()
@@ -188,15 +188,15 @@ async def test_a_message_is_answered_as_over_the_wire(api: Api) -> None:
         assert query.is_response(answer)
         assert answer.flags & dns.flags.AA
         assert answer.answer[0].to_text() == "WWW.z. 300 IN A 192.0.2.1"
-    off = dns.message.make_query("off.test.", "A").to_wire()
-    _, body, fields = await api.call(WIRE, method="POST", data=off, headers=headers)
+    external_query = dns.message.make_query("off.test.", "A").to_wire()
+    _, body, fields = await api.call(WIRE, method="POST", data=external_query, headers=headers)
     answer = dns.message.from_wire(body)
     assert answer.rcode() == dns.rcode.REFUSED
     assert not answer.flags & dns.flags.RA
     assert fields["Cache-Control"] == "no-store"
 
 
-async def test_what_is_no_message_is_refused(api: Api) -> None:
+async def test_an_invalid_message_is_rejected(api: Api) -> None:
     """8.1: RFC 8484 4.1, 4.2.1."""
     response = dns.message.make_response(dns.message.make_query("www.z.", "A")).to_wire()
     headers = {"Content-Type": "application/dns-message"}
@@ -208,21 +208,21 @@ async def test_what_is_no_message_is_refused(api: Api) -> None:
     for text in ("", "?dns=", "?dns=%3D", "?dns=A", "?dns=AAAA", "?other=AAAA"):
         assert (await api.call(WIRE + text))[0] == 400
     assert (await api.call(WIRE, method="PUT"))[0] == 405
-    cut = dns.message.make_query("www.z.", "A").to_wire()[:-3]
-    status, body, _ = await api.call(WIRE, method="POST", data=cut, headers=headers)
+    truncated = dns.message.make_query("www.z.", "A").to_wire()[:-3]
+    status, body, _ = await api.call(WIRE, method="POST", data=truncated, headers=headers)
     assert (status, dns.message.from_wire(body).rcode()) == (200, dns.rcode.FORMERR)
 
 
-async def test_an_answer_may_be_kept_by_who_asked_as_long_as_its_ttl(api: Api) -> None:
+async def test_an_answer_is_cacheable_for_its_ttl(api: Api) -> None:
     """8.5: Cache-Control is derived from the TTLs (RFC 8484 5.1)."""
-    for query, wanted in (
+    for query, expected in (
         ("www.z", "private, max-age=300"),
         ("x.apps.z", "private, max-age=60"),
         ("no.z", "private, max-age=60"),
         ("off.test", "no-store"),
     ):
         _, _, fields = await api.call(f"{RESOLVE}?name={query}")
-        assert fields["Cache-Control"] == wanted
+        assert fields["Cache-Control"] == expected
     _, _, fields = await api.batch(3)
     assert fields["Cache-Control"] == "private, max-age=60"
 
@@ -230,86 +230,86 @@ async def test_an_answer_may_be_kept_by_who_asked_as_long_as_its_ttl(api: Api) -
 # ---- access ----
 
 
-async def test_everybody_else_is_refused(api: Api) -> None:
+async def test_other_callers_are_rejected(api: Api) -> None:
     """8.1: other callers get 401, which counts against their address's rate limit (6.2)."""
     for kind, fields in issuing.forged_credentials().items():
         if kind in ("session", "twice"):
             continue
         headers = {} if not fields else {"Authorization": fields[0]}
-        status, body, answered = await api.call(f"{RESOLVE}?name=www.z", role=None, headers=headers)
+        status, body, response_headers = await api.call(f"{RESOLVE}?name=www.z", role=None, headers=headers)
         assert (status, set(body["error"])) == (401, {"status", "reason", "message"}), kind
-        assert "X-RateLimit-Identity-Limit" not in answered
-    left = (await api.left())[0]
+        assert "X-RateLimit-Identity-Limit" not in response_headers
+    left = (await api.remaining())[0]
     assert (await api.call(WIRE, role=None))[0] == 401
     assert (await api.call(RESOLVE, role=None, method="DELETE"))[0] == 401
-    assert (await api.left())[0] == left - 3
+    assert (await api.remaining())[0] == left - 3
 
 
-async def test_the_address_of_a_client_is_told_by_the_data_path_alone(
+async def test_only_the_data_plane_can_set_the_client_address(
     api: Api, tmp_path: Path
 ) -> None:
     """8.5: a caller on the internal listener cannot charge another address."""
-    made, credentials = make_fake_api(api.gateway, issuing.auth(tmp_path))
+    control_api, credentials = make_fake_api(api.gateway, issuing.auth(tmp_path))
     credentials.start()
-    async with serving(made.internal("localhost")) as where, ClientSession() as session:
-        inside = Api(api.gateway, session, where)
+    async with serving(control_api.internal("localhost")) as api_address, ClientSession() as session:
+        internal_api = Api(api.gateway, session, api_address)
         for _ in range(5):
-            await inside.ask("www.z")
+            await internal_api.resolve("www.z")
     await credentials.stop()
-    assert (await api.left())[0] == 600
+    assert (await api.remaining())[0] == 600
 
 
 @pytest.mark.parametrize("api", [False, True], ids=["off", "on"], indirect=True)
-async def test_off_zone_no_packet_leaves_for_a_session(api: Api, resolver: Resolver) -> None:
+async def test_external_names_are_not_resolved_for_sessions(api: Api, resolver: Resolver) -> None:
     """8.2: the response is HTTP 200 with REFUSED and RA off, and no query leaves the machine."""
     for name in ("off.test", "example.com", "."):
-        answer = await api.ask(name)
+        answer = await api.resolve(name)
         assert (answer["Status"], answer["RA"]) == (5, False)
     await api.batch(3)
     packet = dns.message.make_query("off.test.", "A").to_wire()
     headers = {"Content-Type": "application/dns-message"}
     await api.call(WIRE, method="POST", data=packet, headers=headers)
-    assert resolver.asked == []
+    assert resolver.queries == []
 
 
 @pytest.mark.parametrize("api", [True], ids=["on"], indirect=True)
-async def test_for_services_others_are_asked_when_the_operator_says_so(
+async def test_services_get_recursion_when_it_is_enabled(
     api: Api, resolver: Resolver
 ) -> None:
     """8.2: recursion is only for services and is never used for local zones."""
-    answer = await api.ask("off.test", role="service")
+    answer = await api.resolve("off.test", role="service")
     assert (answer["Status"], answer["RA"], answer["AA"]) == (0, True, False)
     assert answer["Answer"][0]["data"] == "198.51.100.7"
     packet = dns.message.make_query("wire.test.", "A").to_wire()
     headers = {"Content-Type": "application/dns-message"}
     options: dict[str, Any] = {"method": "POST", "headers": headers, "role": "service"}
     _, body, _ = await api.call(WIRE, data=packet, **options)
-    read = dns.message.from_wire(body)
-    assert str(read.answer[0][0]) == "198.51.100.7"
-    assert read.flags & dns.flags.RA
-    assert resolver.asked == ["off.test. IN A", "wire.test. IN A"]
+    parsed = dns.message.from_wire(body)
+    assert str(parsed.answer[0][0]) == "198.51.100.7"
+    assert parsed.flags & dns.flags.RA
+    assert resolver.queries == ["off.test. IN A", "wire.test. IN A"]
     for name, rdtype in (("www.z", "A"), ("no.z", "A"), ("out.z", "A"), ("z", "AXFR")):
-        assert (await api.ask(name, rdtype, role="service"))["RA"]
-    ours = dns.message.make_query("www.z.", "A").to_wire()
-    _, body, _ = await api.call(WIRE, data=ours, **options)
+        assert (await api.resolve(name, rdtype, role="service"))["RA"]
+    local_query = dns.message.make_query("www.z.", "A").to_wire()
+    _, body, _ = await api.call(WIRE, data=local_query, **options)
     assert dns.message.from_wire(body).flags & dns.flags.RA
-    assert (await api.ask("off.test", "AXFR", role="service"))["Status"] == 5
-    assert len(resolver.asked) == 2
+    assert (await api.resolve("off.test", "AXFR", role="service"))["Status"] == 5
+    assert len(resolver.queries) == 2
 
 
 @pytest.mark.parametrize("api", [True], ids=["on"], indirect=True)
-@pytest.mark.parametrize("resolver", [about_us], indirect=True)
-async def test_a_resolver_is_not_believed_about_our_names(api: Api) -> None:
+@pytest.mark.parametrize("resolver", [respond_with_local_alias], indirect=True)
+async def test_a_resolver_is_not_trusted_for_local_zones(api: Api) -> None:
     """8.2: records in local zones always come from those zones, in both JSON and wire format."""
     packet = dns.message.make_query("off.test.", "A").to_wire()
     headers = {"Content-Type": "application/dns-message"}
     _, body, _ = await api.call(WIRE, method="POST", data=packet, headers=headers, role="service")
     in_message = [str(rdata) for rrset in dns.message.from_wire(body).answer for rdata in rrset]
-    in_json = [record["data"] for record in (await api.ask("off.test", role="service"))["Answer"]]
+    in_json = [record["data"] for record in (await api.resolve("off.test", role="service"))["Answer"]]
     assert in_message == in_json == ["www.z.", "192.0.2.1"]
 
 
-async def test_nobody_is_told_that_a_name_is_not_ours_for_lack_of_knowledge(
+async def test_queries_fail_until_the_zones_are_loaded(
     api: Api, tmp_path: Path
 ) -> None:
     """11.2: the API returns 503 instead of claiming that a name is not local."""
@@ -326,8 +326,8 @@ async def test_nobody_is_told_that_a_name_is_not_ours_for_lack_of_knowledge(
 async def test_a_query_costs_a_unit_of_each_budget(api: Api) -> None:
     """8.5: a query counts against the address, the session and the session's daily quota."""
     _, _, fields = await api.call(f"{RESOLVE}?name=www.z")
-    told = {name: value for name, value in fields.items() if "RateLimit" in name}
-    assert {name: told[name] for name in told if not name.endswith("Reset")} == {
+    limit_headers = {name: value for name, value in fields.items() if "RateLimit" in name}
+    assert {name: limit_headers[name] for name in limit_headers if not name.endswith("Reset")} == {
         "X-RateLimit-Limit": "600",
         "X-RateLimit-Remaining": "599",
         "X-RateLimit-Identity-Limit": "120",
@@ -337,13 +337,13 @@ async def test_a_query_costs_a_unit_of_each_budget(api: Api) -> None:
         "RateLimit-Policy": (
             '"gateway";q=600;w=60, "session";q=120;w=60, "session-day";q=10000;w=86400'
         ),
-        "RateLimit": told["RateLimit"],
+        "RateLimit": limit_headers["RateLimit"],
     }
-    assert told["X-RateLimit-Reset"] == told["X-RateLimit-Identity-Reset"] == "60"
-    assert 0 < int(told["X-RateLimit-Identity-Quota-Reset"]) <= 86_400
-    assert told["RateLimit"].startswith('"gateway";r=599;t=60, "session";r=119;t=60, ')
+    assert limit_headers["X-RateLimit-Reset"] == limit_headers["X-RateLimit-Identity-Reset"] == "60"
+    assert 0 < int(limit_headers["X-RateLimit-Identity-Quota-Reset"]) <= 86_400
+    assert limit_headers["RateLimit"].startswith('"gateway";r=599;t=60, "session";r=119;t=60, ')
     await api.batch(10)
-    assert await api.left() == (589, 109, 9_989)
+    assert await api.remaining() == (589, 109, 9_989)
 
 
 async def test_with_fifty_left_exactly_fifty_are_answered(api: Api) -> None:
@@ -353,52 +353,52 @@ async def test_with_fifty_left_exactly_fifty_are_answered(api: Api) -> None:
     answers = await asyncio.gather(*(api.call(f"{RESOLVE}?name=www.z") for _ in range(200)))
     statuses = [status for status, _, _ in answers]
     assert (statuses.count(200), statuses.count(429)) == (50, 150)
-    refused = next(answer for answer in answers if answer[0] == 429)
-    assert 0 < int(refused[2]["Retry-After"]) <= 60
-    assert refused[2]["X-RateLimit-Identity-Remaining"] == "0"
-    assert refused[2]["X-RateLimit-Remaining"] == "480"
+    rejected = next(answer for answer in answers if answer[0] == 429)
+    assert 0 < int(rejected[2]["Retry-After"]) <= 60
+    assert rejected[2]["X-RateLimit-Identity-Remaining"] == "0"
+    assert rejected[2]["X-RateLimit-Remaining"] == "480"
 
 
-async def test_a_batch_that_does_not_fit_takes_nothing(api: Api) -> None:
+async def test_a_rejected_batch_consumes_no_budget(api: Api) -> None:
     """8.5: a batch of 10 takes 10 of each budget or none."""
     api.gateway.rates = RateLimitsConfig(dns_queries=25)
     answers = await asyncio.gather(*(api.batch(10) for _ in range(10)))
     assert sorted(status for status, _, _ in answers) == [200, 200] + [429] * 8
-    assert await api.left() == (580, 5, 9_980)
+    assert await api.remaining() == (580, 5, 9_980)
     # Use another session from the same address.
     api.gateway.rates = RateLimitsConfig(api_requests=595, dns_queries=25)
-    assert await api.left(sid="s2") == (574, 25, 10_000)
+    assert await api.remaining(sid="s2") == (574, 25, 10_000)
 
 
-async def test_a_batch_that_can_never_fit_is_told_so(api: Api) -> None:
+async def test_a_batch_larger_than_the_limit_is_a_bad_request(api: Api) -> None:
     """8.5: a batch that can never fit in the window gets 400 and counts as one request."""
     api.gateway.rates = RateLimitsConfig(dns_queries=9)
     status, body, fields = await api.batch(10)
     assert (status, body["error"]["reason"]) == (400, "too_many_queries")
     assert fields["X-RateLimit-Remaining"] == "599"
-    assert (await api.left())[1] == 9
+    assert (await api.remaining())[1] == 9
 
 
-async def test_a_session_is_who_it_is_whatever_token_it_shows(api: Api) -> None:
+async def test_a_session_is_identified_independently_of_its_token(api: Api) -> None:
     """8.5: the key is (issuer, sid or sub), never the token ID, and it is not revealed."""
-    await api.ask("www.z", sid="one")
-    await api.ask("www.z", sid="one")
-    await api.ask("www.z", sid="two")
-    assert (await api.left("one"))[1] == 118
-    assert (await api.left("two"))[1] == 119
+    await api.resolve("www.z", sid="one")
+    await api.resolve("www.z", sid="one")
+    await api.resolve("www.z", sid="two")
+    assert (await api.remaining("one"))[1] == 118
+    assert (await api.remaining("two"))[1] == 119
     _, _, fields = await api.call(f"{RESOLVE}?name=www.z", sid="secretsid")
     assert "secretsid" not in str(fields)
 
 
-async def test_addresses_and_sessions_are_counted_apart(api: Api) -> None:
+async def test_addresses_and_sessions_are_counted_separately(api: Api) -> None:
     """8.5: each address has its own window, while the session's window is shared."""
-    await api.ask("www.z", client="198.51.100.1")
+    await api.resolve("www.z", client="198.51.100.1")
     _, _, fields = await api.call(f"{RESOLVE}?name=www.z", client="198.51.100.2")
     assert fields["X-RateLimit-Remaining"] == "599"
     assert fields["X-RateLimit-Identity-Remaining"] == "118"
 
 
-async def test_services_have_windows_of_their_own(api: Api) -> None:
+async def test_services_have_their_own_windows(api: Api) -> None:
     """6.2, 8.5: a service is charged per query, regardless of its address."""
     api.gateway.rates = RateLimitsConfig(service_requests=25)
     answers = [await api.batch(10, role="service") for _ in range(3)]
@@ -408,10 +408,10 @@ async def test_services_have_windows_of_their_own(api: Api) -> None:
     _, _, fields = await api.call(f"{RESOLVE}?name=www.z", role="service")
     assert fields["X-RateLimit-Remaining"] == "3"
     assert fields["X-Smartgw-Caller"] == "service"
-    assert (await api.left())[0] == 600
+    assert (await api.remaining())[0] == 600
 
 
-async def test_whose_address_has_used_all_up_is_refused_first(api: Api) -> None:
+async def test_an_address_over_its_limit_is_rejected_first(api: Api) -> None:
     """6.2: 401s and malformed queries count against the address's window."""
     api.gateway.rates = RateLimitsConfig(api_requests=3)
     for _ in range(3):

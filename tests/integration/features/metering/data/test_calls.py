@@ -46,10 +46,10 @@ def test_cases(part: Part) -> None:
     """14.10 to 14.17: every case in tests/data/admission has its expected outcome."""
     outcomes = list(part(REPO / "tests/data/admission"))
     assert outcomes
-    assert [(name, got) for name, want, got in outcomes if got != want] == []
+    assert [(name, actual) for name, want, actual in outcomes if actual != want] == []
 
 
-def measured(value: Any) -> tuple[int, int, int]:
+def measure_prompt(value: Any) -> tuple[int, int, int]:
     """Return the text bytes, list numbers and files in a value that has no inline file data."""
     text = numbers = files = 0
     if isinstance(value, str):
@@ -60,13 +60,13 @@ def measured(value: Any) -> tuple[int, int, int]:
         inner = [*value.values()]
     elif isinstance(value, list):
         inner = value
-        numbers = sum(type(each) in (int, float) for each in value)
+        numbers = sum(type(item) in (int, float) for item in value)
     else:
         return 0, 0, 0
-    for each in map(measured, inner):
-        text += each[0]
-        numbers += each[1]
-        files += each[2]
+    for item in map(measure_prompt, inner):
+        text += item[0]
+        numbers += item[1]
+        files += item[2]
     return text, numbers, files
 
 
@@ -80,7 +80,7 @@ def test_a_prompt_is_measured_in_parts(
     for start in range(0, len(data), step):
         reader.feed(data[start : start + step])
     reader.finish()
-    text, numbers, files = measured(body)
+    text, numbers, files = measure_prompt(body)
     tokens = TEMPLATE_TOKENS + -(-text // 2) + numbers + FILE_TOKENS * files
     assert reader.prompt(LlmPolicy()) == tokens
     for name, (start, end) in reader.spans.items():
@@ -88,30 +88,30 @@ def test_a_prompt_is_measured_in_parts(
 
 
 @given(st.dictionaries(TEXT, VALUES, max_size=3), st.data())
-def test_only_strict_json_is_a_call(body: dict[str, Any], data: st.DataObject) -> None:
+def test_only_strict_json_is_accepted(body: dict[str, Any], data: st.DataObject) -> None:
     """14.15: a body is rejected exactly when a strict parser rejects it."""
     text = bytearray(json.dumps(body).encode())
     for _ in range(data.draw(st.integers(1, 2))):
-        place = data.draw(st.integers(0, len(text) - 1))
-        text[place : place + data.draw(st.integers(0, 1))] = data.draw(
+        position = data.draw(st.integers(0, len(text) - 1))
+        text[position : position + data.draw(st.integers(0, 1))] = data.draw(
             st.sampled_from([b"", b" ", b",", b'"', b"\\", b"{", b"]", b"0", b"e", b"-", b"\xc3"])
         )
     try:
         parse_object(bytes(text))
-        good = True
+        is_valid = True
     except ValueError as error:
-        good = "out of range" in str(error)  # a number such as 1e999, which is valid JSON
+        is_valid = "out of range" in str(error)  # a number such as 1e999, which is valid JSON
     reader = BodyReader()
     try:
         reader.feed(bytes(text))
         reader.finish()
     except BadCall:
-        assert not good, text
+        assert not is_valid, text
     else:
-        assert good, text
+        assert is_valid, text
 
 
-def test_a_changed_body_keeps_all_else() -> None:
+def test_rewriting_a_body_preserves_everything_else() -> None:
     """14.14: fields are changed in place, new ones are appended, and other bytes are unchanged."""
     body = HeldBody()
     for part in (b' {"model":"a" , "n"', b':1.50, "max_tokens" : nu', b'll,"x":{}}\n'):
@@ -122,7 +122,7 @@ def test_a_changed_body_keeps_all_else() -> None:
     assert b"".join(changed) == expected
 
 
-def test_a_body_in_many_pieces_is_held_in_few_parts() -> None:
+def test_small_chunks_are_coalesced() -> None:
     """14.12: a body sent byte by byte needs no more memory or time than any other."""
     body, data = HeldBody(), json.dumps({"a": "x" * 20_000}).encode()
     for octet in data:
@@ -131,38 +131,38 @@ def test_a_body_in_many_pieces_is_held_in_few_parts() -> None:
     assert b"".join(body.parts) == data
 
 
-@pytest.mark.parametrize("place", ["first", "middle", "last"])
+@pytest.mark.parametrize("usage_position", ["first", "middle", "last"])
 @pytest.mark.parametrize("kind", ["numbers", "one string"])
-def test_usage_is_read_in_little_memory(place: str, kind: str) -> None:
+def test_usage_is_read_in_little_memory(usage_position: str, kind: str) -> None:
     """14.17: at most 64 KiB is buffered, whatever the response size and the position of usage."""
     usage, part = b'"usage": {"prompt_tokens": 8, "total_tokens": 8}', b"0.12345678, " * 5_000
     if kind == "one string":
         part = b"Zm9vYmFy" * 8_000
-    much = [b'"data": [[', *[part] * 30, b"0]]"]
+    large_field = [b'"data": [[', *[part] * 30, b"0]]"]
     if kind == "one string":
-        much = [b'"data": "', *[part] * 30, b'"']
-    more = [b", ", *much]
+        large_field = [b'"data": "', *[part] * 30, b'"']
+    trailing_field = [b", ", *large_field]
     parts = {
-        "first": [b"{", usage, *more, b"}"],
-        "middle": [b"{", *much, b", ", usage, b', "more": [', *[b"1," * 9_000] * 9, b"1]}"],
-        "last": [b"{", *much, b", ", usage, b"}"],
-    }[place]
+        "first": [b"{", usage, *trailing_field, b"}"],
+        "middle": [b"{", *large_field, b", ", usage, b', "more": [', *[b"1," * 9_000] * 9, b"1]}"],
+        "last": [b"{", *large_field, b", ", usage, b"}"],
+    }[usage_position]
     reader = UsageReader(FORMATS[b"/v1/embeddings"], streamed=False)
     tracemalloc.start()
     try:
         before, _ = tracemalloc.get_traced_memory()
-        most = 0
-        for each in parts:
-            reader.feed(each)
-            most = max(most, tracemalloc.get_traced_memory()[0] - before)
+        peak_bytes = 0
+        for item in parts:
+            reader.feed(item)
+            peak_bytes = max(peak_bytes, tracemalloc.get_traced_memory()[0] - before)
         reader.finish()
     finally:
         tracemalloc.stop()
     assert reader.tokens == TokenCounts(8, 0, 8 - 8)
-    assert most < 65_536
+    assert peak_bytes < 65_536
 
 
-def test_events_pass_as_they_come() -> None:
+def test_events_are_forwarded_immediately() -> None:
     """14.14: all events except the usage event are forwarded at once, with any line ending."""
     for end in (b"\n", b"\r\n", b"\r"):
         reader = UsageReader(CHAT, streamed=True, hides=True)
@@ -176,7 +176,7 @@ def test_events_pass_as_they_come() -> None:
         assert (reader.ended, reader.tokens) == (True, TokenCounts(1, 0, 1))
 
 
-def test_a_long_event_is_not_held() -> None:
+def test_a_long_event_is_not_buffered() -> None:
     """14.17: an event that exceeds the buffer limit is forwarded, including its usage."""
     reader = UsageReader(FORMATS[b"/v1/responses"], streamed=True, hides=True)
     usage = b'"usage": {"input_tokens": 3, "output_tokens": 4}'
@@ -187,26 +187,26 @@ def test_a_long_event_is_not_held() -> None:
 
 
 @given(st.data())
-def test_a_stream_is_read_alike_however_it_is_cut(data: st.DataObject) -> None:
+def test_stream_parsing_does_not_depend_on_chunking(data: st.DataObject) -> None:
     """14.17: only usage events are removed, with any line endings or a byte order mark."""
     usage = b'data: {"choices": [], "usage": {"prompt_tokens": %d, "completion_tokens": 1}}'
     plain = (b'data: {"choices": [{}], "usage": null}', b": ping", b'data: {"choices": []}')
     ends = st.sampled_from((b"\n\n", b"\r\n\r\n", b"\r\r", b"\n\r\n", b"\r\n\n"))
-    sent = shown = data.draw(st.sampled_from((b"", "\ufeff".encode())))
+    sent = expected_output = data.draw(st.sampled_from((b"", "\ufeff".encode())))
     last = None
     for kind, end in data.draw(st.lists(st.tuples(st.integers(0, 5), ends), max_size=6)):
         if kind < len(plain):
-            sent, shown = sent + plain[kind] + end, shown + plain[kind] + end
+            sent, expected_output = sent + plain[kind] + end, expected_output + plain[kind] + end
         else:
             sent, last = sent + usage % kind + end, TokenCounts(kind, 0, 1)
-    near = [place + step for place, octet in enumerate(sent) if octet < 0x20 for step in (0, 1, 4)]
-    cuts = sorted({0, len(sent), *data.draw(st.lists(st.sampled_from([1, 2, *near])))})
+    boundaries = [position + step for position, octet in enumerate(sent) if octet < 0x20 for step in (0, 1, 4)]
+    cuts = sorted({0, len(sent), *data.draw(st.lists(st.sampled_from([1, 2, *boundaries])))})
     reader = UsageReader(CHAT, streamed=True, hides=True)
-    got = b"".join(reader.feed(sent[start:stop]) for start, stop in pairwise(cuts))
-    assert (got + reader.finish(), reader.tokens) == (shown, last)
+    actual = b"".join(reader.feed(sent[start:stop]) for start, stop in pairwise(cuts))
+    assert (actual + reader.finish(), reader.tokens) == (expected_output, last)
 
 
-def test_many_names_count_as_the_memory_that_they_take() -> None:
+def test_field_names_count_toward_the_memory_limit() -> None:
     """14.12: many field names take far more memory than the body itself."""
     body, data = HeldBody(), json.dumps(dict.fromkeys(range(2_000), 0)).encode()
     tracemalloc.start()

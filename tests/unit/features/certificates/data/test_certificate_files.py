@@ -7,7 +7,7 @@ from pathlib import Path
 
 from smartgw.features.certificates.data.files import WatchedCertificates
 from smartgw.transport.downstream.certificates import ServerCertificates
-from tests.support.tls import trusting, write_certificate
+from tests.support.tls import client_context, write_certificate
 
 NAME = "shop.smart-app.test"
 
@@ -23,7 +23,7 @@ def presented_names(certificates: ServerCertificates, name: str) -> frozenset[st
 
 def _shown(certificates: ServerCertificates, name: str, *, single_record: bool) -> frozenset[str]:
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client = trusting().wrap_bio(to_client, to_server, server_hostname=name)
+    client = client_context().wrap_bio(to_client, to_server, server_hostname=name)
     with contextlib.suppress(ssl.SSLWantReadError):
         client.do_handshake()
     hello = to_server.read()

@@ -12,7 +12,7 @@ from smartgw.features.certificates.data.cache import CertificateCache
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.state.config_state import KeyValueEntry
 from tests.support.gateway import identity_of
-from tests.support.tls import authority
+from tests.support.tls import shared_ca
 
 
 class CountingEncryptor(Encryptor):
@@ -35,7 +35,7 @@ class StoredCertificates:
 
     def put(self, name: str) -> bytes:
         """Write a new certificate for a hostname, and return its chain."""
-        chain, secret = authority().sign([name], time.time())
+        chain, secret = shared_ca().sign([name], time.time())
         key = certificate_key(name)
         record = CertificateRecord((name,), chain.decode(), self.vault.seal(key, secret))
         self._revision += 1
