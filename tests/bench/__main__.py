@@ -25,19 +25,19 @@ from tests.bench import callers, dns_report, dns_stage, history, measure, plot, 
 from tests.bench.cases import (
     CALLER_CASES,
     CASES,
-    SCALE_CASES,
     IDLE,
     LARGEST,
     MEASURED_WITH,
     NAMES,
     RULES_CASES,
+    SCALE_CASES,
     TUNNEL,
     Case,
     ScaleCase,
     select_names,
 )
 from tests.bench.load import ROOT, LoadFailed, case_script, rotation_script
-from tests.bench.measure import Pace, LoadTarget, report_progress
+from tests.bench.measure import LoadTarget, Pace, report_progress
 from tests.bench.ours import put_rules
 from tests.bench.proxies import PLUGIN_PROXY, PROXIES, WHEELS, MissingDependency, program
 from tests.bench.rig import Cores, Rig, on_core
@@ -137,7 +137,8 @@ class Run:
         self.proxies = [
             proxy
             for proxy in PROXIES
-            if proxy.name in requested_proxies or (not requested_proxies and (proxy.quick or not quick))
+            if proxy.name in requested_proxies
+            or (not requested_proxies and (proxy.quick or not quick))
         ]
         if not requested_proxies and "SMARTGW_BEFORE" not in os.environ:
             self.proxies = [proxy for proxy in self.proxies if proxy.name != "smartgw_before"]
@@ -145,7 +146,8 @@ class Run:
         self._dns_servers = [
             server
             for server in dns_stage.SERVERS
-            if select_names(parsed.names, [server.name]) or not select_names(parsed.names, SERVER_NAMES)
+            if select_names(parsed.names, [server.name])
+            or not select_names(parsed.names, SERVER_NAMES)
         ]
 
     def measure_all(self) -> None:
@@ -223,7 +225,9 @@ class Run:
                     try:
                         self.rows.append(measure.idle(running))
                     except (LoadFailed, OSError) as failed:
-                        report_progress(f"{IDLE}: {running.proxy.name} failed: {failed}", persistent=True)
+                        report_progress(
+                            f"{IDLE}: {running.proxy.name} failed: {failed}", persistent=True
+                        )
             groups: dict[str, list[LoadTarget]] = {}
             for case in cases:
                 text = case_script(case)
@@ -235,7 +239,9 @@ class Run:
                 )
             for number, targets in enumerate(groups.values()):
                 remaining = len(groups) - number + later
-                self.rows += measure.rounds(rig, targets, self.pace, self._stage_deadline(remaining))
+                self.rows += measure.rounds(
+                    rig, targets, self.pace, self._stage_deadline(remaining)
+                )
             self.skipped.update(rig.skipped)
 
     def _measure_rules(self, cases: list[Case], later: int) -> None:
@@ -262,7 +268,11 @@ class Run:
             self.rows += measure.rounds(rig, targets, self.pace, self._stage_deadline(1 + later))
 
     def _measure_scale(self, scale_cases: list[ScaleCase]) -> None:
-        proxies = [p for p in self.proxies if p.supports_scale_cases or (self._has_requested_proxies and p.family == "smartgw")]
+        proxies = [
+            p
+            for p in self.proxies
+            if p.supports_scale_cases or (self._has_requested_proxies and p.family == "smartgw")
+        ]
         with self._rig("crowds") as rig:
             report_progress("starting the proxies, announcing the hosts")
             rig.start(
@@ -278,7 +288,10 @@ class Run:
                     running.scale_case.name,
                     Case(running.scale_case.name, running.scale_case.description, 32),
                     running,
-                    self._script(running.scale_case.name, rotation_script(running.scale_case.requested_hostnames)),
+                    self._script(
+                        running.scale_case.name,
+                        rotation_script(running.scale_case.requested_hostnames),
+                    ),
                 )
                 for running in rig.running
                 if running.scale_case is not None
@@ -355,7 +368,9 @@ def _acquire_run_lock() -> socket.socket:
     """Ensure that no other benchmark is running, since two would skew each other's results."""
     lock_socket = socket.socket(socket.AF_UNIX)
     try:
-        lock_socket.bind("\0smartgw-bench")  # An abstract socket, which disappears with this process.
+        lock_socket.bind(
+            "\0smartgw-bench"
+        )  # An abstract socket, which disappears with this process.
     except OSError:
         raise MissingDependency("another run is on, and two would measure each other") from None
     return lock_socket
@@ -402,7 +417,9 @@ def main(argv: Sequence[str]) -> int:
     servers = dns_stage.versions() if run.dns_rows else {}
     machine_info = {**machine(), **servers, **data_path}
     report_progress("", persistent=True)
-    text = report.document(machine_info, run.rows, run.skipped, method) + dns_report.document(run.dns_rows)
+    text = report.document(machine_info, run.rows, run.skipped, method) + dns_report.document(
+        run.dns_rows
+    )
     text += report.limiter(run.limiter)
     rows = [*run.rows, *run.dns_rows]
     print(text, end="")

@@ -179,9 +179,13 @@ CALLER_CASES = {
         _caller_case("token", "none", "the same with a token that was seen before"),
         _caller_case("buckets", "none", "the same with a key and two buckets"),
         _caller_case("routes", "none", "the same with 1,000 routes, a key and two buckets"),
-        _caller_case("valkey-none", "valkey-none", "GET 1 KiB of an open app, its limit in a Valkey"),
+        _caller_case(
+            "valkey-none", "valkey-none", "GET 1 KiB of an open app, its limit in a Valkey"
+        ),
         _caller_case("valkey", "valkey-none", "the same with a key and two buckets there"),
-        _caller_case("chat-none", "chat-none", f"a streamed chat of {CHAT_EVENTS} events, not read"),
+        _caller_case(
+            "chat-none", "chat-none", f"a streamed chat of {CHAT_EVENTS} events, not read"
+        ),
         _caller_case("chat", "chat-none", "the same with a key and two buckets of tokens"),
     )
 }
@@ -238,7 +242,9 @@ class ScaleCase:
 FEW_ROUTES = ScaleCase("many-routes-10", "10 routes to 10 hosts", 10, 10)
 MANY_ROUTES = ScaleCase("many-routes-100000", "100,000 routes to 1,000 hosts", 100_000, 1_000)
 MANY_HOSTS = ScaleCase("many-hosts-100000", "110,000 routes to 100,000 hosts", 110_000, 100_000)
-MILLION_ROUTES = ScaleCase("many-routes-1000000", "1,000,000 routes to 1,000 hosts", 1_000_000, 1_000)
+MILLION_ROUTES = ScaleCase(
+    "many-routes-1000000", "1,000,000 routes to 1,000 hosts", 1_000_000, 1_000
+)
 LARGEST = (MANY_HOSTS, MILLION_ROUTES)
 """Measured only for our gateway and only on request, because they take minutes to start."""
 SCALE_CASES = (FEW_ROUTES, MANY_ROUTES, *LARGEST)

@@ -169,7 +169,9 @@ class Stage:
     def __enter__(self) -> "Stage":
         with_signatures = "".join(master.write(signed(_TO_SIGN)))
         for server in self._servers:
-            instance = server.make({f"{BASE_DOMAIN}.": _ZONE, f"{_SIGNED_DOMAIN}.": with_signatures})
+            instance = server.make(
+                {f"{BASE_DOMAIN}.": _ZONE, f"{_SIGNED_DOMAIN}.": with_signatures}
+            )
             try:
                 with on_core(self._cores.proxy):
                     self.running[server.name] = self._stack.enter_context(instance)
@@ -236,7 +238,9 @@ class Stage:
         except subprocess.TimeoutExpired:
             raise LoadFailed(f"dnsperf did not end within {seconds + 30} s") from None
         if process.returncode:
-            raise LoadFailed(process.stderr.strip()[-1000:] or f"dnsperf ended {process.returncode}")
+            raise LoadFailed(
+                process.stderr.strip()[-1000:] or f"dnsperf ended {process.returncode}"
+            )
         return parse_dnsperf(process.stdout)
 
 

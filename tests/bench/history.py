@@ -19,7 +19,11 @@ def with_release(page: str, release: str, rows: Sequence[Row]) -> str:
         row.case: ratio_text
         for row in rows
         if row.proxy == "smartgw"
-        and (ratio_text := report.ratio(report.main_metric(row), report.best(rows, row.case, "nginx")))
+        and (
+            ratio_text := report.ratio(
+                report.main_metric(row), report.best(rows, row.case, "nginx")
+            )
+        )
     }
     cases = dict.fromkeys(case for column in columns.values() for case in column)
     lines = [[case, *(column.get(case, "") for column in columns.values())] for case in cases]

@@ -35,7 +35,7 @@ from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.exchange import Exchange, placeholder_request
 from tests.bench import measure, proc
 from tests.bench.cases import CASES
-from tests.bench.measure import Pace, LoadTarget
+from tests.bench.measure import LoadTarget, Pace
 from tests.bench.proxies import PROXIES
 from tests.bench.rig import Cores, Rig, RunningProxy, on_core
 from tests.bench.stats import Row

@@ -139,7 +139,9 @@ def take_sample(rig: Rig, target: LoadTarget, pace: Pace) -> Sample:
     )
 
 
-def interleaved(targets: Sequence[LoadTarget], seconds: float) -> dict[LoadTarget, tuple[float, int]]:
+def interleaved(
+    targets: Sequence[LoadTarget], seconds: float
+) -> dict[LoadTarget, tuple[float, int]]:
     """Load all targets in short alternating slices, each for `seconds` in total.
 
     The speed of a shared machine can vary by half within seconds, and slicing exposes all targets
@@ -166,7 +168,9 @@ def interleaved(targets: Sequence[LoadTarget], seconds: float) -> dict[LoadTarge
 
     with contextlib.ExitStack() as stack:
         loads: dict[LoadTarget, Load] = {}
-        while remaining := [target for target in targets if target not in loads or not loads[target].finished]:
+        while remaining := [
+            target for target in targets if target not in loads or not loads[target].finished
+        ]:
             for target in remaining:
                 for running, last in list(uncharged.items()):
                     if running is target.running or time.monotonic() > last.end + _LOG_FLUSH_WAIT:
@@ -214,18 +218,27 @@ def rounds(rig: Rig, targets: Sequence[LoadTarget], pace: Pace, deadline: float)
         try:
             samples[at_half_load(target) if target.case.half_load else target] = []
         except LoadFailed as failed:
-            report_progress(f"{target.name}: {target.running.proxy.name} failed: {failed}", persistent=True)
+            report_progress(
+                f"{target.name}: {target.running.proxy.name} failed: {failed}", persistent=True
+            )
     for number in range(pace.rounds):
         if number and time.monotonic() > deadline:
-            report_progress(f"{targets[0].name}: time is over after {number} rounds of {pace.rounds}")
+            report_progress(
+                f"{targets[0].name}: time is over after {number} rounds of {pace.rounds}"
+            )
             break
         progress = f"round {number + 1} of {pace.rounds}"
         round_samples = _round(rig, list(samples), pace, progress)
         samples = {target: [*samples[target], sample] for target, sample in round_samples.items()}
-    return [stats.row(target.name, target.running.proxy.name, round_samples) for target, round_samples in samples.items()]
+    return [
+        stats.row(target.name, target.running.proxy.name, round_samples)
+        for target, round_samples in samples.items()
+    ]
 
 
-def _round(rig: Rig, targets: Sequence[LoadTarget], pace: Pace, progress: str) -> dict[LoadTarget, Sample]:
+def _round(
+    rig: Rig, targets: Sequence[LoadTarget], pace: Pace, progress: str
+) -> dict[LoadTarget, Sample]:
     """Return a sample for each target that does not fail."""
     round_samples: dict[LoadTarget, Sample] = {}
     for target in targets:
@@ -233,7 +246,9 @@ def _round(rig: Rig, targets: Sequence[LoadTarget], pace: Pace, progress: str) -
         try:
             round_samples[target] = take_sample(rig, target, pace)
         except LoadFailed as failed:
-            report_progress(f"{target.name}: {target.running.proxy.name} failed: {failed}", persistent=True)
+            report_progress(
+                f"{target.name}: {target.running.proxy.name} failed: {failed}", persistent=True
+            )
     busy = [target for target in round_samples if target.case.pausable]
     if len(busy) > 1:
         report_progress(f"{busy[0].name}: {progress}, all proxies interleaved")
@@ -242,7 +257,9 @@ def _round(rig: Rig, targets: Sequence[LoadTarget], pace: Pace, progress: str) -
         others = fmean(round_samples[target].others for target in busy)
         for target, (cpu_us, errors) in interleaved(busy, pace.seconds / 2).items():
             errors += round_samples[target].errors
-            round_samples[target] = replace(round_samples[target], cpu_us=cpu_us, others=others, errors=errors)
+            round_samples[target] = replace(
+                round_samples[target], cpu_us=cpu_us, others=others, errors=errors
+            )
     return round_samples
 
 

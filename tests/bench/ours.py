@@ -84,7 +84,8 @@ def put_rules(site: Site) -> None:
 def _has_rules(gateway: ApiEndpoint, case: Case) -> bool:
     explain_path = f"/api/v3/explain?host={case.hostname}&path={case.path}"
     steps = [
-        step["step"] for step in response_body(send_api_request(gateway, "GET", explain_path))["steps"]
+        step["step"]
+        for step in response_body(send_api_request(gateway, "GET", explain_path))["steps"]
     ]
     return "route" in steps or "plugins" in steps
 
@@ -108,11 +109,16 @@ def forwarding(
     entry, *others = other_cluster_ids(site.cluster, clusters + dead_owner, dead_owner=dead_owner)
     urls = {
         entry: f"http://127.0.0.1:{site.port}",
-        **{cluster_id: f"http://127.0.0.{index}:{unused_port}" for index, cluster_id in enumerate(others, 1)},
+        **{
+            cluster_id: f"http://127.0.0.{index}:{unused_port}"
+            for index, cluster_id in enumerate(others, 1)
+        },
         site.cluster: f"{'https' if tls else 'http'}://127.0.0.1:{port}",
     }
     seeds = {cluster_id: site.folder / f"{cluster_id}.seed" for cluster_id in urls}
-    keys = {cluster_id: keyfile.generate(seed).public_key.text for cluster_id, seed in seeds.items()}
+    keys = {
+        cluster_id: keyfile.generate(seed).public_key.text for cluster_id, seed in seeds.items()
+    }
     directory = site.folder / "clusters.json"
     entries = [
         {"id": cluster_id, "gateways": [url], "keys": [keys[cluster_id]], "state": "active"}

@@ -89,7 +89,9 @@ class Meter:
 
     def _now(self) -> tuple[float, float, float, float]:
         times = os.times()
-        benchmark_cpu = sum(times[:4]) + cpu_seconds(pid for root in self._benchmark_pids for pid in tree(root))
+        benchmark_cpu = sum(times[:4]) + cpu_seconds(
+            pid for root in self._benchmark_pids for pid in tree(root)
+        )
         proxy = cpu_seconds(tree(self._proxy))
         return proxy, benchmark_cpu, busy_seconds(Path("/proc/stat").read_text()), time.monotonic()
 

@@ -23,7 +23,7 @@ from tests.bench.cases import (
     VARIED,
 )
 from tests.bench.envoy import bootstrap
-from tests.bench.ours import from_checkout, forwarding, smartgw, with_plugins
+from tests.bench.ours import forwarding, from_checkout, smartgw, with_plugins
 from tests.bench.site import Launch, Site, write_certificate
 from tests.bench.together import together
 from tests.support.servers import find_binary
@@ -106,7 +106,10 @@ def nginx(site: Site, *, tuned: bool = False, log: bool = False, scheme: str = "
     # Disable session resumption, which wrk would use but new clients cannot. TLS 1.3 is off by
     # default.
     handshake_options = "ssl_session_tickets off; ssl_protocols TLSv1.2 TLSv1.3;"
-    keys = f"ssl_certificate {site.certificate}; ssl_certificate_key {site.certificate}; {handshake_options}"
+    keys = (
+        f"ssl_certificate {site.certificate}; ssl_certificate_key {site.certificate}; "
+        f"{handshake_options}"
+    )
     names = "".join(f"server_name {name};\n" for name in site.hostnames)
     http = f"""\
 access_log {f"{site.folder}/access.log" if log else "off"};
@@ -199,7 +202,10 @@ def caddy(site: Site) -> Launch:
             "transport": {
                 "protocol": "http",
                 "compression": False,
-                "keep_alive": {"max_idle_conns": 2 * UPSTREAM_KEEPALIVE, "max_idle_conns_per_host": UPSTREAM_KEEPALIVE},
+                "keep_alive": {
+                    "max_idle_conns": 2 * UPSTREAM_KEEPALIVE,
+                    "max_idle_conns_per_host": UPSTREAM_KEEPALIVE,
+                },
             },
         }
         return {"match": [{"host": list(hostnames)}], "handle": [handler], "terminal": True}
@@ -337,7 +343,10 @@ PROXIES = (
         cases=(DIRECT, "get-1k-c256"),
     ),
     Proxy(
-        "smartgw_before", "the version in the checkout that $SMARTGW_BEFORE names", previous_version, False
+        "smartgw_before",
+        "the version in the checkout that $SMARTGW_BEFORE names",
+        previous_version,
+        False,
     ),
     Proxy(
         "smartgw_forward",

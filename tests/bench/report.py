@@ -12,12 +12,12 @@ from tests.bench.cases import (
     APP,
     CALLER_CASES,
     CASES,
-    SCALE_CASES,
     DIRECT,
     IDLE,
     IDLE_DESCRIPTION,
     MAX_CLUSTERS,
     RULES_CASES,
+    SCALE_CASES,
     TUNNEL,
 )
 from tests.bench.stats import Row
@@ -82,7 +82,9 @@ def overview(rows: Sequence[Row]) -> str:
             continue  # These cases have their own tables.
         our_value = comparison_value(rows, case, "smartgw")
         values = [_number(comparison_value(rows, case, proxy)) for proxy in proxies]
-        lines.append([case, *values, *(ratio(our_value, best(rows, case, proxy)) for proxy in OTHERS)])
+        lines.append(
+            [case, *values, *(ratio(our_value, best(rows, case, proxy)) for proxy in OTHERS)]
+        )
     return table(["case", *proxies, *(f"x {name}" for name in OTHERS.values())], lines)
 
 
@@ -145,7 +147,9 @@ def tunnel(rows: Sequence[Row]) -> str:
     if tunneled is None or direct is None:
         return ""
     ratio_text = ratio(tunneled.cpu_us, direct.cpu_us)
-    return f"A request to a host that dials the gateway costs {ratio_text} times one to a direct host."
+    return (
+        f"A request to a host that dials the gateway costs {ratio_text} times one to a direct host."
+    )
 
 
 def rules(rows: Sequence[Row]) -> str:
@@ -165,7 +169,11 @@ def callers(rows: Sequence[Row]) -> str:
     """Format the per-request cost of callers and budgets, if it was measured."""
     cost = {row.case: row.cpu_us for row in rows}
     lines = [
-        [caller_case.case.description, _number(cost[name]), ratio(cost[name], cost.get(caller_case.baseline))]
+        [
+            caller_case.case.description,
+            _number(cost[name]),
+            ratio(cost[name], cost.get(caller_case.baseline)),
+        ]
         for name, caller_case in CALLER_CASES.items()
         if name in cost
     ]
@@ -242,7 +250,10 @@ def document(
     if section := forwards(rows):
         parts += ["Forwards to another cluster, both gateways together:", section]
     if section := clusters(rows):
-        parts += ["More clusters, simulated from these figures, if requests enter anywhere:", section]
+        parts += [
+            "More clusters, simulated from these figures, if requests enter anywhere:",
+            section,
+        ]
     if section := tunnel(rows):
         parts.append(section)
     if section := rules(rows):

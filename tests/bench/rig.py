@@ -150,7 +150,9 @@ class Rig:
         """The roots of all process trees."""
         return [child.pid for child in self._children] + self.helpers
 
-    def start(self, launches: Sequence[tuple[Proxy, ScaleCase | None]], *, tunnels: bool = False) -> None:
+    def start(
+        self, launches: Sequence[tuple[Proxy, ScaleCase | None]], *, tunnels: bool = False
+    ) -> None:
         """Start the proxies, each with the hostnames of its scale case, and their backends.
 
         With `tunnels`, also start a tunnel host for each gateway.
@@ -240,7 +242,11 @@ class Rig:
         entries = []
         chats = [name for name, caller_case in CALLER_CASES.items() if caller_case.case.body]
         for host_id, apps, port in (
-            ("host-1", [*RULES_CASES, *(name for name in CALLER_CASES if name not in chats)], self._upstream),
+            (
+                "host-1",
+                [*RULES_CASES, *(name for name in CALLER_CASES if name not in chats)],
+                self._upstream,
+            ),
             ("host-2", [ECHO_APP, *chats], self._signer),
             (TUNNEL_HOST, [TUNNEL_APP], 0),
         ):
@@ -288,13 +294,19 @@ class Rig:
     def _spawn(
         self, name: str, command: Sequence[str], core: int, env: Mapping[str, str] | None = None
     ) -> Child:
-        base_env = {k: v for k, v in os.environ.items() if not k.startswith("SMARTGW_")} | DEFAULT_OPENSSL_ENV
+        base_env = {
+            k: v for k, v in os.environ.items() if not k.startswith("SMARTGW_")
+        } | DEFAULT_OPENSSL_ENV
         paths = (str(ROOT), base_env.get("PYTHONPATH", ""))
         base_env["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
         proxy = core == self._cores.proxy
         with on_core(core), batch_scheduling() if proxy else contextlib.nullcontext():
             child = Child(
-                name, command, self._folder / f"{name}.log", self._guard, {**base_env, **(env or {})}
+                name,
+                command,
+                self._folder / f"{name}.log",
+                self._guard,
+                {**base_env, **(env or {})},
             )
         self._children.append(child)
         return child

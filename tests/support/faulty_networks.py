@@ -181,7 +181,10 @@ class FaultyFederation(Federation):
         jetstream: bool = False,
     ) -> None:
         super().__init__(folder, ids, settings=settings, jetstream=jetstream)
-        self.relays = {cluster_id: FaultyRelay(("127.0.0.1", port)) for cluster_id, port in self.peer_ports.items()}
+        self.relays = {
+            cluster_id: FaultyRelay(("127.0.0.1", port))
+            for cluster_id, port in self.peer_ports.items()
+        }
         for cluster_id, relay in self.relays.items():
             self.urls[cluster_id] = [relay.url]
         self.update_directory()
@@ -202,7 +205,10 @@ class FaultyFederation(Federation):
             relay.set("pass")
         for source_id in self.gateways:
             for target_id, app in self._probe_apps.items():
-                wait_until(partial(self._reaches, source_id, app), description=f"{source_id} reaches {target_id}")
+                wait_until(
+                    partial(self._reaches, source_id, app),
+                    description=f"{source_id} reaches {target_id}",
+                )
 
     def _reaches(self, source_id: str, app: str) -> bool:
         return self.request(source_id, app, "/witness", "POST").status == 200
@@ -216,7 +222,11 @@ class FaultyFederation(Federation):
         """
         if self._silent_app is None:
             self._silent_app = self.app("c1")
-            self.host("c1", self._silent_app, per_request(lambda connection, request: connection.wait_closed()))
+            self.host(
+                "c1",
+                self._silent_app,
+                per_request(lambda connection, request: connection.wait_closed()),
+            )
         app, given_up = self._silent_app, threading.Event()
 
         def send_write() -> None:
@@ -240,7 +250,9 @@ class FaultyFederation(Federation):
     ) -> RawResponse:
         """Send a request to a cluster's gateway."""
         headers = options.pop("fields", ())
-        return self.gateways[cluster_id].request(self.hostname(app), target, method, *headers, **options)
+        return self.gateways[cluster_id].request(
+            self.hostname(app), target, method, *headers, **options
+        )
 
 
 def respond_as(name: str, status: str = "200 OK", *headers: str) -> Script:

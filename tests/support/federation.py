@@ -46,7 +46,9 @@ class Federation:
         self.tls = frozenset(tls)
         self.nats = Nats(jetstream=jetstream).start()
         self.file = folder / "clusters.json"
-        self.clusters = {member_id: Cluster(member_id, self.nats, enrolled=enrolled) for member_id in ids}
+        self.clusters = {
+            member_id: Cluster(member_id, self.nats, enrolled=enrolled) for member_id in ids
+        }
         for cluster in self.clusters.values():
             # Enroll a host that never starts, so that every gateway knows the apps wherever they
             # run.
@@ -61,7 +63,9 @@ class Federation:
             self.urls[member_id].append(self._url(member_id, port))
             self.peer_ports[member_id] = port
         self.write()
-        self.gateways = {member_id: self._gateway(member_id, self.peer_ports[member_id], {}) for member_id in ids}
+        self.gateways = {
+            member_id: self._gateway(member_id, self.peer_ports[member_id], {}) for member_id in ids
+        }
         for gateway in self.gateways.values():
             gateway.spawn()
         for member_id, gateway in self.gateways.items():
@@ -95,7 +99,9 @@ class Federation:
         """Write the directory, omitting the clusters in `without` and applying `changed`."""
         write_list(self.file, *self._entries(without, changed or {}))
 
-    def update_directory(self, *without: str, changed: Mapping[str, Mapping[str, Any]] | None = None) -> None:
+    def update_directory(
+        self, *without: str, changed: Mapping[str, Mapping[str, Any]] | None = None
+    ) -> None:
         """Write the directory and wait until every gateway has applied it."""
         self.write(*without, changed=changed)
         expected = parse(list_text(*self._entries(without, changed or {}))).as_json()

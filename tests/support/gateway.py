@@ -272,7 +272,9 @@ class Gateway(Server):
 
     def internal(self, path: str, method: str = "GET", body: object = None) -> tuple[int, bytes]:
         """Send an operator request to the internal listener and return the status and body."""
-        connection = http.client.HTTPConnection("127.0.0.1", self.internal_port, timeout=WAIT_TIMEOUT)
+        connection = http.client.HTTPConnection(
+            "127.0.0.1", self.internal_port, timeout=WAIT_TIMEOUT
+        )
         headers = {"Authorization": f"Bearer {self.operator_token()}"}
         if body is not None:
             headers["Content-Type"] = "application/json"

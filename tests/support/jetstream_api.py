@@ -63,10 +63,14 @@ async def restore_bucket(client: Client, bucket: str, backup: Backup) -> None:
     stream = jetstream.stream(bucket)
     await client.request(f"$JS.API.STREAM.DELETE.{stream}", b"", timeout=WAIT_TIMEOUT)
     payload = json.dumps(backup[0]).encode()
-    response = await client.request(f"$JS.API.STREAM.RESTORE.{stream}", payload, timeout=WAIT_TIMEOUT)
+    response = await client.request(
+        f"$JS.API.STREAM.RESTORE.{stream}", payload, timeout=WAIT_TIMEOUT
+    )
     snapshot_info = json.loads(response.data)
     for chunk in (*backup[1], b""):
-        response = await client.request(snapshot_info["deliver_subject"], chunk, timeout=WAIT_TIMEOUT)
+        response = await client.request(
+            snapshot_info["deliver_subject"], chunk, timeout=WAIT_TIMEOUT
+        )
     assert "error" not in json.loads(response.data or b"{}")
 
 

@@ -213,7 +213,9 @@ class Forwarder:
         body: bytes = b"",
     ) -> None:
         """Send a request with the forward token as its first header, as a gateway does."""
-        token_lines = [] if value is None else [b"x-smartgw-forward: " + value, b"X-Request-Id: fw-1"]
+        token_lines = (
+            [] if value is None else [b"x-smartgw-forward: " + value, b"X-Request-Id: fw-1"]
+        )
         lines = [f"{method} {target} HTTP/1.1".encode(), *token_lines, f"Host: {hostname}".encode()]
         lines += [header.encode("latin1") for header in headers]
         lines.append(b"Via: 1.1 " + self.sender.encode())

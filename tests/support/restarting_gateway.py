@@ -19,7 +19,9 @@ from tests.support.gateway import (
 class PersistentGateway(Gateway):
     """A gateway whose state directory outlives it. With `busy`, it writes continuously."""
 
-    def __init__(self, cluster: Cluster, folder: Path, *, busy: bool = False, **overrides: Any) -> None:
+    def __init__(
+        self, cluster: Cluster, folder: Path, *, busy: bool = False, **overrides: Any
+    ) -> None:
         changes: Config = {
             "state": {"dir": str(folder)},
             "processes": {"shutdown_delay": 0.0, "drain_timeout": 1.0},

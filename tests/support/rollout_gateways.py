@@ -59,7 +59,9 @@ def markers_by_user(gateway: Gateway, app: str, users: Iterable[str] = USERS) ->
             head = f"GET / HTTP/1.1\r\nHost: {app}.{BASE_DOMAIN}\r\nX-User: {user}\r\n\r\n"
             client.send(head.encode())
             response = client.read_response("GET")
-            markers[user] = response.header("x-rules") if response.status == 200 else str(response.status)
+            markers[user] = (
+                response.header("x-rules") if response.status == 200 else str(response.status)
+            )
     return markers
 
 
@@ -85,7 +87,9 @@ class RolloutDriver:
         """Perform an action and return the rejection reason, if any."""
         return reason(call(self.gateway, "POST", f"rollouts/{self.id}/{act}"))
 
-    def wait_for_state(self, state: str, action: str = "", timeout: float = 3 * WAIT_TIMEOUT) -> Any:
+    def wait_for_state(
+        self, state: str, action: str = "", timeout: float = 3 * WAIT_TIMEOUT
+    ) -> Any:
         """Perform an optional action and wait for a state."""
         assert not action or self.act(action) is None, self.fetch()
         wait_until(lambda: self.fetch().get("state") == state, timeout, self.fetch)

@@ -30,7 +30,9 @@ BUCKET = "smartgw"
 RESERVED = Reserved.of(["smart-app.test"], ["api.smart-app.test"])
 
 
-async def until(condition: Callable[[], object], timeout: float = WAIT_TIMEOUT, description: str = "") -> None:
+async def until(
+    condition: Callable[[], object], timeout: float = WAIT_TIMEOUT, description: str = ""
+) -> None:
     """Wait until `condition()` is true. Raises TimeoutError with `description`."""
     try:
         async with asyncio.timeout(timeout):

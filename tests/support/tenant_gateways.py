@@ -55,20 +55,29 @@ class Platform:
         headers: Mapping[str, str] = {},
     ) -> PlatformResponse:
         """Call a path under /api/v3, as a platform service by default."""
-        request_headers = {"Authorization": f"Bearer {token or issuing.token()}", "X-Request-Id": "same"}
+        request_headers = {
+            "Authorization": f"Bearer {token or issuing.token()}",
+            "X-Request-Id": "same",
+        }
         request_headers |= {"Content-Type": "application/json", **headers}
         port = self.gateway.internal_port
         connection = http.client.HTTPConnection("127.0.0.1", port, timeout=WAIT_TIMEOUT + 60)
         try:
             target = path if path.startswith("/") else f"/api/v3/{path}"
-            connection.request(method, target, None if body is None else json.dumps(body), request_headers)
+            connection.request(
+                method, target, None if body is None else json.dumps(body), request_headers
+            )
             response = connection.getresponse()
             kind = response.headers.get_content_type()
             data = b"" if kind == "text/event-stream" else response.read()
         finally:
             connection.close()
-        stable_headers = {n: v for n, v in response.getheaders() if n != "Date" and "RateLimit" not in n}
-        return PlatformResponse(response.status, json.loads(data) if kind.endswith("json") else data, stable_headers)
+        stable_headers = {
+            n: v for n, v in response.getheaders() if n != "Date" and "RateLimit" not in n
+        }
+        return PlatformResponse(
+            response.status, json.loads(data) if kind.endswith("json") else data, stable_headers
+        )
 
     def call_ok(self, method: str, path: str, body: object = None, token: str = "") -> Any:
         """Make a call that must succeed, and return its body."""
@@ -91,7 +100,12 @@ def make_remote_gateway(
     cluster: Cluster, registration: Mapping[str, str], urls: list[str], **changes: Any
 ) -> Gateway:
     """Create a remote gateway. Its directory contains `token` and `state`."""
-    state = {"sources": urls, "public_keys": [registration["key"]], "token_file": "token", "dir": "state"}
+    state = {
+        "sources": urls,
+        "public_keys": [registration["key"]],
+        "token_file": "token",
+        "dir": "state",
+    }
     changes = {"processes": {"shutdown_delay": 0}, **changes}
     gateway = Gateway(cluster, {"gateway": registration["gateway"], "state": state, **changes})
     (gateway.folder / "token").touch(0o600)
@@ -140,7 +154,8 @@ class FileSource(ThreadingHTTPServer):
             verdicts.extend(
                 rejection["reason"]
                 for rejection in rejected
-                if rejection["generation"] == self._offers or rejection["reason"] == "missing_plugin"
+                if rejection["generation"] == self._offers
+                or rejection["reason"] == "missing_plugin"
             )
             return verdicts
 

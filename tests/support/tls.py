@@ -92,7 +92,9 @@ class TlsDownstream(Downstream):
             return False
 
 
-def https_get(gateway: Gateway, port: int, hostname: str, target: str = "/", *headers: str) -> RawResponse:
+def https_get(
+    gateway: Gateway, port: int, hostname: str, target: str = "/", *headers: str
+) -> RawResponse:
     """Send a GET request over TLS."""
     with TlsDownstream(("127.0.0.1", port), hostname) as client:
         lines = [f"GET {target} HTTP/1.1", f"Host: {hostname}", *headers, "", ""]

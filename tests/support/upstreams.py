@@ -193,7 +193,10 @@ class Connection:
 
     @staticmethod
     def _check_framing(request: Request) -> None:
-        length, coding = request.header_values("content-length"), request.header_values("transfer-encoding")
+        length, coding = (
+            request.header_values("content-length"),
+            request.header_values("transfer-encoding"),
+        )
         if len(request.header_values("host")) != 1:
             raise BadRequest(f"{len(request.header_values('host'))} Host fields")
         if length and coding:

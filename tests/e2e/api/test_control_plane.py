@@ -93,12 +93,15 @@ def test_a_custom_domain_may_share_its_cookies(cluster: Cluster, gateways: list[
             value.decode()
             for value in gateway.request("shop.example.com").header_values("set-cookie")
         ]
-        assert cookies == ["c0=1; Domain=example.com", "c1=1; Domain=shop.example.com", "c2=1", "c3=1"]
+        assert cookies == [
+            "c0=1; Domain=example.com",
+            "c1=1; Domain=shop.example.com",
+            "c2=1",
+            "c3=1",
+        ]
 
 
-def test_control_paths_on_app_hostname_go_to_the_app(
-    cluster: Cluster, gateway: Gateway
-) -> None:
+def test_control_paths_on_app_hostname_go_to_the_app(cluster: Cluster, gateway: Gateway) -> None:
     """3.1: every path on an app's hostname goes to the app, regardless of credentials."""
     host = cluster.host()
     service = Service(gateway)
@@ -131,7 +134,9 @@ def test_both_listeners_answer_the_same_401(gateway: Gateway) -> None:
     assert Service(gateway).call("GET", "/api/v3/apps").status == 200
 
 
-def test_enrollment_grants_and_revokes_host_trust(cluster: Cluster, gateways: list[Gateway]) -> None:
+def test_enrollment_grants_and_revokes_host_trust(
+    cluster: Cluster, gateways: list[Gateway]
+) -> None:
     """1.4: enrolling a host makes it trusted, and removal stops routing within 2 s."""
     host = cluster.host(host_id="stranger", app=cluster.new_app(), wait=False)
     wait_until(lambda: gateways[0].state("stranger") == "provisional")
@@ -227,9 +232,7 @@ def test_a_drain_is_in_the_audit_log(cluster: Cluster, gateways: list[Gateway]) 
     assert [line["before"]["state"] for line in lines] == ["healthy", "drained"]
 
 
-def test_reload_removes_control_api_from_public_listener(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_reload_removes_control_api_from_public_listener(cluster: Cluster, tmp_path: Path) -> None:
     """10.2, 11.1: the control API can be disabled on the public listener without a restart."""
     settings = issuing.settings(tmp_path)
     gateway = cluster.gateway(settings)
@@ -308,9 +311,18 @@ def test_explain_predicts_the_actual_response(
             headers.append(f"Origin: {request_options['origin']}")
             if request_options.get("method") == "OPTIONS":
                 headers.append("Access-Control-Request-Method: GET")
-        response = gateway.request(hostname, request_options.get("path", "/"), request_options.get("method", "GET"), *headers)
+        response = gateway.request(
+            hostname,
+            request_options.get("path", "/"),
+            request_options.get("method", "GET"),
+            *headers,
+        )
         cookies = (explanation["status"] or 200, explanation["reason"])
-        assert cookies == (response.status, reason(response)), (hostname, request_options, explanation)
+        assert cookies == (response.status, reason(response)), (
+            hostname,
+            request_options,
+            explanation,
+        )
         if explanation["cors"] is not None:
             allowed = response.header_values("Access-Control-Allow-Origin") == [origin.encode()]
             assert explanation["cors"]["allowed"] == allowed, (hostname, request_options)
@@ -349,9 +361,7 @@ def test_explain_has_no_side_effects(cluster: Cluster, gateway: Gateway) -> None
     assert after["attempts"][0]["hosts"][0]["outstanding"] == 0
 
 
-def test_explain_lists_excluded_hosts_with_reasons(
-    cluster: Cluster, gateway: Gateway
-) -> None:
+def test_explain_lists_excluded_hosts_with_reasons(cluster: Cluster, gateway: Gateway) -> None:
     """10.4: a host that announces the app but gets no traffic is listed with the reason."""
     host = cluster.host(host_id="nobody-knows", app=cluster.new_app(), wait=False)
     service = Service(gateway)

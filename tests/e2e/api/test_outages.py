@@ -73,4 +73,8 @@ def test_explain_shows_owner_and_failover_order(tmp_path: Path) -> None:
             send_request()
         explanation = explain()
         assert [attempt["cluster"] for attempt in explanation["attempts"]] == ["c1", "c3", "c2"]
-        assert [attempt["circuit_open"] for attempt in explanation["attempts"]] == [False, False, True]
+        assert [attempt["circuit_open"] for attempt in explanation["attempts"]] == [
+            False,
+            False,
+            True,
+        ]

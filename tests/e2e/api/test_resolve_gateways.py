@@ -53,7 +53,16 @@ def gateways(valkey: Valkey, tmp_path_factory: pytest.TempPathFactory) -> Iterat
         )
         test_zone = zone("www A 192.0.2.1\n*.apps A 192.0.2.2\n")
         packed_zone = pack(test_zone)
-        put(cluster, ZoneHead(test_zone.origin, test_zone.serial, test_zone.records, packed_zone.size, packed_zone.lead))
+        put(
+            cluster,
+            ZoneHead(
+                test_zone.origin,
+                test_zone.serial,
+                test_zone.records,
+                packed_zone.size,
+                packed_zone.lead,
+            ),
+        )
         for gateway in instances:
             wait_until(lambda gateway=gateway: has_zone(gateway))  # type: ignore[misc]
         yield instances
@@ -75,7 +84,9 @@ class Session:
         self.client = address or f"203.0.113.{number}"
         self.token = issuing.token("session", sid=f"session-{number}")
 
-    def query(self, gateway_index: int = 0, path: str = RESOLVE, body: object = None) -> RawResponse:
+    def query(
+        self, gateway_index: int = 0, path: str = RESOLVE, body: object = None
+    ) -> RawResponse:
         """Send a query to one of the gateways, chosen round-robin by index."""
         headers = [f"X-Forwarded-For: {self.client}"]
         if self.token:
@@ -96,7 +107,9 @@ class Session:
         """Return the remaining address, session and daily quotas, ignoring this query's cost."""
         answer = self.query()
         names = ("", "-Identity", "-Identity-Quota")
-        address_quota, session_quota, daily_quota = (int(answer.header(f"X-RateLimit{n}-Remaining")) + 1 for n in names)
+        address_quota, session_quota, daily_quota = (
+            int(answer.header(f"X-RateLimit{n}-Remaining")) + 1 for n in names
+        )
         return address_quota, session_quota, daily_quota
 
 

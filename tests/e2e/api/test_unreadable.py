@@ -18,7 +18,9 @@ from tests.support.raw_http import RawResponse
 from tests.support.servers import Nats
 
 ENROLLMENT = {"key": identity_of("spoilt").public_key.text, "apps": ["spoilt"]}
-ZONE_FILE_TEXT = "$TTL 300\n@ SOA ns1 hostmaster 1 7200 900 1209600 300\n@ NS ns1\nns1 A 192.0.2.53\n"
+ZONE_FILE_TEXT = (
+    "$TTL 300\n@ SOA ns1 hostmaster 1 7200 900 1209600 300\n@ NS ns1\nns1 A 192.0.2.53\n"
+)
 UNREADABLE = [
     *(b"{}", b"", b"garbage", b"[]", b"\xff\xfe", b'{"v":1}', b'{"v":0}', b'{"v":1,"v":1}'),
     b'{"v":1,"app_id":"another"}',
@@ -92,7 +94,9 @@ def put(service: Service, kind: RecordKind, name: str) -> RawResponse:
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_unreadable_record_can_be_overwritten(cluster: Cluster, service: Service, name: str) -> None:
+def test_unreadable_record_can_be_overwritten(
+    cluster: Cluster, service: Service, name: str
+) -> None:
     """10.3: the API overwrites an unreadable record of any kind as if it were new."""
     kind = KINDS[name]
     for number, value in enumerate(UNREADABLE):
@@ -128,7 +132,9 @@ def test_unreadable_record_can_be_deleted(cluster: Cluster, service: Service, na
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_record_from_newer_version_is_preserved(cluster: Cluster, service: Service, name: str) -> None:
+def test_record_from_newer_version_is_preserved(
+    cluster: Cluster, service: Service, name: str
+) -> None:
     """10.3: a record written by a newer version is left intact, and the error explains why."""
     kind, record_name = KINDS[name], f"later-{name.replace(' ', '-')}"
     resource_path = kind.path.format(record_name).removesuffix("/file")

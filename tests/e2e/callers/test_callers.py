@@ -37,7 +37,11 @@ def gateway(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Gatew
     settings = issuing.settings(tmp_path_factory.mktemp("issuer"))
     settings["auth"]["issuer"][0] |= {"roles": ["service", "caller"], "cookie": "login"}
     # An issuer whose JWKS endpoint is unreachable.
-    unreachable = {"issuer": UNREACHABLE_ISSUER, "jwks_url": "http://127.0.0.1:1/jwks", "roles": ["caller"]}
+    unreachable = {
+        "issuer": UNREACHABLE_ISSUER,
+        "jwks_url": "http://127.0.0.1:1/jwks",
+        "roles": ["caller"],
+    }
     settings["auth"]["issuer"].append(unreachable)
     settings["listen"] = {"private": [f"127.0.0.1:{PRIVATE_PORT}"]}
     return cluster.gateway(settings)
@@ -50,7 +54,9 @@ def restricted_host(cluster: Cluster, gateway: Gateway, *callers: Any, **app_fie
     return cluster.host(app=app)
 
 
-def send_request(gateway: Gateway, host: Host, *fields: str, target: str = "/", method: str = "GET") -> Any:
+def send_request(
+    gateway: Gateway, host: Host, *fields: str, target: str = "/", method: str = "GET"
+) -> Any:
     return gateway.request(host.hostname, target, method, *fields)
 
 
@@ -81,24 +87,37 @@ def test_api_key_grants_access(cluster: Cluster, gateway: Gateway) -> None:
     assert status_and_reason(answer) == (403, "not_allowed")
     assert "method and path" in json.loads(answer.body)["error"]["detail"]
     wrong = f"{key[:-1]}{'a' if key[-1] != 'a' else 'b'}"
-    assert status_and_reason(send_request(gateway, host, f"X-Api-Key: {wrong}")) == (401, "unauthorized")
+    assert status_and_reason(send_request(gateway, host, f"X-Api-Key: {wrong}")) == (
+        401,
+        "unauthorized",
+    )
     _, other_app_key = make_key(gateway, "another")
-    assert status_and_reason(send_request(gateway, host, f"X-Api-Key: {other_app_key}")) == (403, "not_allowed")
+    assert status_and_reason(send_request(gateway, host, f"X-Api-Key: {other_app_key}")) == (
+        403,
+        "not_allowed",
+    )
     _, foreign = make_key(gateway, host.app, tenant="other")
-    assert status_and_reason(send_request(gateway, host, f"X-Api-Key: {foreign}")) == (401, "unauthorized")
+    assert status_and_reason(send_request(gateway, host, f"X-Api-Key: {foreign}")) == (
+        401,
+        "unauthorized",
+    )
 
 
 def test_public_app_receives_its_own_credentials(cluster: Cluster, gateway: Gateway) -> None:
     """14.6, 14.20: an app's own credentials are forwarded, but gateway API keys never are."""
     host = cluster.host()
     _, key = make_key(gateway, host.app)
-    fields = received_headers(send_request(gateway, host, "Authorization: Basic abc", f"X_Api_Key: {key}"))
+    fields = received_headers(
+        send_request(gateway, host, "Authorization: Basic abc", f"X_Api_Key: {key}")
+    )
     assert fields["authorization"] == "Basic abc"
     assert "x_api_key" not in fields
     assert "x-smartgw-caller" not in fields
 
 
-def test_rotated_key_accepts_both_secrets_during_overlap(cluster: Cluster, gateway: Gateway) -> None:
+def test_rotated_key_accepts_both_secrets_during_overlap(
+    cluster: Cluster, gateway: Gateway
+) -> None:
     """14.5: both secrets work during the overlap, then only the new one. The API never shows a
     secret again.
     """
@@ -108,13 +127,22 @@ def test_rotated_key_accepts_both_secrets_during_overlap(cluster: Cluster, gatew
     for key in (before, after):
         assert send_request(gateway, host, f"X-Api-Key: {key}").status == 200
     last = change_key(gateway, "POST", f"{key_id}/rotate", {"overlap": 0})["key"]
-    assert status_and_reason(send_request(gateway, host, f"X-Api-Key: {after}")) == (401, "credential_expired")
-    assert status_and_reason(send_request(gateway, host, f"X-Api-Key: {before}")) == (401, "unauthorized")
+    assert status_and_reason(send_request(gateway, host, f"X-Api-Key: {after}")) == (
+        401,
+        "credential_expired",
+    )
+    assert status_and_reason(send_request(gateway, host, f"X-Api-Key: {before}")) == (
+        401,
+        "unauthorized",
+    )
     assert send_request(gateway, host, f"X-Api-Key: {last}").status == 200
     api_output = gateway.internal("/api/v3/keys")[1] + gateway.internal(f"/api/v3/keys/{key_id}")[1]
     assert b"sgw_" not in api_output
     change_key(gateway, "DELETE", key_id)
-    assert status_and_reason(send_request(gateway, host, f"X-Api-Key: {last}")) == (401, "credential_revoked")
+    assert status_and_reason(send_request(gateway, host, f"X-Api-Key: {last}")) == (
+        401,
+        "credential_revoked",
+    )
     assert key_id in [key["id"] for key in json.loads(gateway.internal("/api/v3/keys")[1])["keys"]]
     assert gateway.internal(f"/api/v3/keys/{key_id}/rotate", "POST", {})[0] == 409
 
@@ -123,11 +151,17 @@ def test_leaked_key_can_be_revoked_by_its_secret(cluster: Cluster, gateway: Gate
     """14.5: `smartgw api-keys` prints a working secret and accepts that secret in place of the key
     id.
     """
-    host, endpoint_flag = restricted_host(cluster, gateway, "keys"), f"--endpoint=127.0.0.1:{gateway.internal_port}"
+    host, endpoint_flag = (
+        restricted_host(cluster, gateway, "keys"),
+        f"--endpoint=127.0.0.1:{gateway.internal_port}",
+    )
     key = run("api-keys", "create", "--app", host.app, endpoint_flag)[1].split()[0]
     assert send_request(gateway, host, f"X-Api-Key: {key}").status == 200
     assert run("api-keys", "revoke", key, endpoint_flag)[0] == 0
-    assert status_and_reason(send_request(gateway, host, f"X-Api-Key: {key}")) == (401, "credential_revoked")
+    assert status_and_reason(send_request(gateway, host, f"X-Api-Key: {key}")) == (
+        401,
+        "credential_revoked",
+    )
 
 
 def test_browser_can_send_key_as_websocket_subprotocol(cluster: Cluster, gateway: Gateway) -> None:
@@ -172,7 +206,12 @@ def test_key_revoked_during_handshake_opens_no_websocket(
         client.send((HANDSHAKE.format(hostname=host.hostname)[:-2] + header + "\r\n\r\n").encode())
         wait_until(lambda: host.upstream.requests, description="the request at its host")
         change_key(gateway, "DELETE", key_id)
-        wait_until(lambda: status_and_reason(send_request(gateway, host, header)) == (401, "credential_revoked"))
+        wait_until(
+            lambda: (
+                status_and_reason(send_request(gateway, host, header))
+                == (401, "credential_revoked")
+            )
+        )
         revoked.set()
         assert status_and_reason(client.read_response()) == (401, "credential_revoked")
 
@@ -188,15 +227,24 @@ def test_token_grants_access_by_role(cluster: Cluster, gateway: Gateway) -> None
 
     fields = received_headers(send_request(gateway, host, bearer(roles=["invoker"])))
     assert fields["x-smartgw-caller"] == f'token;id="tests";issuer="{issuing.NAME}"'
-    assert status_and_reason(send_request(gateway, host, bearer(roles=["viewer"]))) == (403, "not_allowed")
-    assert status_and_reason(send_request(gateway, host, bearer(roles=["invoker"], exp=1))) == (401, "credential_expired")
+    assert status_and_reason(send_request(gateway, host, bearer(roles=["viewer"]))) == (
+        403,
+        "not_allowed",
+    )
+    assert status_and_reason(send_request(gateway, host, bearer(roles=["invoker"], exp=1))) == (
+        401,
+        "credential_expired",
+    )
     service = f"Authorization: Bearer {issuing.token(roles=['invoker'])}"
     assert status_and_reason(send_request(gateway, host, service)) == (401, "unauthorized")
     # Likewise, the gateway API does not accept a token issued for apps.
     answer = gateway.request(issuing.API, "/api/v3/apps", "GET", bearer(roles=["service"]))
     assert answer.status == 401
     unreachable = f"Authorization: Bearer {issuing.token('user', iss=UNREACHABLE_ISSUER)}"
-    assert status_and_reason(send_request(gateway, host, unreachable)) == (503, "issuer_unavailable")
+    assert status_and_reason(send_request(gateway, host, unreachable)) == (
+        503,
+        "issuer_unavailable",
+    )
     # A signing key that the issuer does not publish.
     assert status_and_reason(send_request(gateway, host, bearer(kid="k2"))) == (401, "unauthorized")
 
@@ -209,7 +257,10 @@ def test_cookie_authenticates_same_origin_requests(cluster: Cluster, gateway: Ga
     cookie = f"Cookie: a=1; login={issuing.token('user', roles='invoker')}; b=2"
     assert received_headers(send_request(gateway, host, cookie))["cookie"] == "a=1; b=2"
     assert send_request(gateway, host, cookie, method="POST").status == 401
-    assert status_and_reason(send_request(gateway, host, "Cookie: login=caf\xe9")) == (401, "unauthorized")
+    assert status_and_reason(send_request(gateway, host, "Cookie: login=caf\xe9")) == (
+        401,
+        "unauthorized",
+    )
     for origin, status in (("http://evil.example", 401), (f"http://{host.hostname}", 200)):
         answer = send_request(gateway, host, cookie, f"Origin: {origin}", method="POST")
         assert answer.status == status
@@ -222,11 +273,15 @@ def request_private_listener(hostname: str) -> RawResponse:
         return client.read_response()
 
 
-def test_internal_app_is_indistinguishable_from_unknown_app(cluster: Cluster, gateway: Gateway) -> None:
+def test_internal_app_is_indistinguishable_from_unknown_app(
+    cluster: Cluster, gateway: Gateway
+) -> None:
     """14.3: external clients get the same responses as for an unknown hostname, while the private
     listener serves the app.
     """
-    host = restricted_host(cluster, gateway, "keys", exposure="internal", origins=["https://a.example"])
+    host = restricted_host(
+        cluster, gateway, "keys", exposure="internal", origins=["https://a.example"]
+    )
     _, key = make_key(gateway, "*")
     preflight = "Origin: https://a.example", "Access-Control-Request-Method: GET"
     for method, *fields in (("GET",), ("POST", f"X-Api-Key: {key}"), ("OPTIONS", *preflight)):
@@ -253,7 +308,11 @@ def test_route_can_require_a_caller(cluster: Cluster, gateway: Gateway) -> None:
     register(gateway, host.app)
     requirements = {"staff": {"groups": ["staff"]}, "known": {"any": True}}
     routes: list[dict[str, Any]] = [
-        {"name": name, "match": [{"prefix": f"/{name}"}], "plugins": [{"require_caller": requirement}]}
+        {
+            "name": name,
+            "match": [{"prefix": f"/{name}"}],
+            "plugins": [{"require_caller": requirement}],
+        }
         for name, requirement in requirements.items()
     ]
     routes.append({"name": "rest"})
@@ -262,15 +321,21 @@ def test_route_can_require_a_caller(cluster: Cluster, gateway: Gateway) -> None:
     _, key = make_key(gateway, host.app)
     _, staff = make_key(gateway, host.app, groups=["staff"])
     wait_until(
-        lambda: send_request(gateway, host, target="/known").status == 401, description="rules in force"
+        lambda: send_request(gateway, host, target="/known").status == 401,
+        description="rules in force",
     )
     assert send_request(gateway, host).status == 200
-    assert "x-api-key" not in received_headers(send_request(gateway, host, f"X-Api-Key: {key}", target="/known"))
+    assert "x-api-key" not in received_headers(
+        send_request(gateway, host, f"X-Api-Key: {key}", target="/known")
+    )
     refused = send_request(gateway, host, f"X-Api-Key: {key}", target="/staff")
     assert status_and_reason(refused) == (403, "not_allowed")
     assert send_request(gateway, host, f"X-Api-Key: {staff}", target="/staff").status == 200
     _, low_budget_key = make_key(gateway, host.app, budget={"day": 1})
-    answers = [send_request(gateway, host, f"X-Api-Key: {low_budget_key}", target="/known") for _ in range(2)]
+    answers = [
+        send_request(gateway, host, f"X-Api-Key: {low_budget_key}", target="/known")
+        for _ in range(2)
+    ]
     assert [answer.status for answer in answers] == [200, 429]
 
 
@@ -283,7 +348,10 @@ def test_restricted_app_never_becomes_public(cluster: Cluster, gateway: Gateway)
     assert (status, json.loads(body)["error"]["reason"]) == (409, "would_expose_app")
     name = f"$KV.smartgw.apps.{host.app.encode().hex()}"
     cluster.publisher.publish(name, b'{"v":99,"callers":["keys"]}')
-    wait_until(lambda: status_and_reason(send_request(gateway, host)) == (503, "not_ready"), description="closed")
+    wait_until(
+        lambda: status_and_reason(send_request(gateway, host)) == (503, "not_ready"),
+        description="closed",
+    )
     cluster.publisher.publish(name, b"{}")
     register(gateway, host.app)
     wait_until(lambda: send_request(gateway, host).status == 200, description="open")
@@ -301,7 +369,12 @@ def test_restricted_apps_fail_closed_when_state_is_stale(tmp_path: Path) -> None
         header = f"X-Api-Key: {key}"
         assert send_request(gateway, host, header).status == 200
         nats.kill()
-        wait_until(lambda: status_and_reason(send_request(gateway, host, header)) == (503, "access_policy_stale"))
+        wait_until(
+            lambda: (
+                status_and_reason(send_request(gateway, host, header))
+                == (503, "access_policy_stale")
+            )
+        )
         assert send_request(gateway, plain).status == 200
         nats.start()
         wait_until(lambda: send_request(gateway, host, header).status == 200, description="healed")

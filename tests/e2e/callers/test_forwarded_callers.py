@@ -24,7 +24,8 @@ PRIVATE_PORTS = {cluster_id: free_port() for cluster_id in CLUSTER_IDS}
 @pytest.fixture(scope="module")
 def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
     listen: dict[str, Any] = {
-        cluster_id: {"listen": {"private": [f"127.0.0.1:{PRIVATE_PORTS[cluster_id]}"]}} for cluster_id in CLUSTER_IDS
+        cluster_id: {"listen": {"private": [f"127.0.0.1:{PRIVATE_PORTS[cluster_id]}"]}}
+        for cluster_id in CLUSTER_IDS
     }
     listen["c3"]["processes"] = {"workers": 2}
     folder = tmp_path_factory.mktemp("callers")
@@ -63,7 +64,8 @@ def test_key_works_and_is_revoked_in_all_clusters(federation: Federation) -> Non
         response = gateway.request(hostname, "/", "GET", f"X-Api-Key: {key}")
         assert response.body == f'key;id="{key_id}"'.encode()
     forwarded = [
-        federation.metric(cluster_id, 'smartgw_peer_requests_sent_total{kind="affinity"}') for cluster_id in CLUSTER_IDS
+        federation.metric(cluster_id, 'smartgw_peer_requests_sent_total{kind="affinity"}')
+        for cluster_id in CLUSTER_IDS
     ]
     assert sum(count > 0 for count in forwarded) == 2
     header = f"X-Api-Key: {key}\r\n\r\n"
@@ -94,7 +96,9 @@ def stream(connection: Connection, request: Request) -> None:
 
 
 @pytest.mark.parametrize("invalidation", ["revoke", "rotate", "narrow"])
-def test_streams_end_with_their_key_in_all_clusters(federation: Federation, invalidation: str) -> None:
+def test_streams_end_with_their_key_in_all_clusters(
+    federation: Federation, invalidation: str
+) -> None:
     """14.5: this holds at the owner, across forwards, and on a gateway with two workers."""
     app = f"stream-{invalidation}"
     first = federation.gateways["c1"]
@@ -153,4 +157,7 @@ def test_private_caller_is_recognized_in_every_cluster(federation: Federation) -
     # A gateway that does not yet know that the app is internal also forwards external requests.
     with Forwarder(federation.gateways["c2"].public, "c1", "c2").open() as peer:
         for is_private, expected_status in ((True, 200), (False, 503)):
-            assert peer.forward(app, federation.hostname(app), inside=is_private).status == expected_status
+            assert (
+                peer.forward(app, federation.hostname(app), inside=is_private).status
+                == expected_status
+            )

@@ -105,7 +105,9 @@ def test_deletes_do_not_cascade(gateway_pair: list[Gateway]) -> None:
         call(gateway_pair[1], "DELETE", "/api/v3/apps/back", status=409),
     ):
         assert (error["reason"], error["uses"][0]["by"]) == ("in_use", "rules of app front")
-    apply(gateway_pair[1], delete=["apps/back", "rules/front"], apps={"front": {"callers": ["keys"]}})
+    apply(
+        gateway_pair[1], delete=["apps/back", "rules/front"], apps={"front": {"callers": ["keys"]}}
+    )
     assert apply(gateway_pair[1], 409, delete=["apps/front"])["reason"] == "would_expose_app"
 
 
@@ -122,7 +124,10 @@ def test_ack_means_every_process_applied_the_change(gateway_pair: list[Gateway],
     apply(gateway_pair[0], apps={"acked": {}}, rules={"acked": respond_with(0)})
     for number in range(1, 11):
         written = call(
-            gateway_pair[number % 2], "PUT", "/api/v3/apps/acked/rules?wait=60", respond_with(number)
+            gateway_pair[number % 2],
+            "PUT",
+            "/api/v3/apps/acked/rules?wait=60",
+            respond_with(number),
         )
         assert written["acked"] == GATEWAY_NAMES
         assert {fetch_text(gateway, "acked") for gateway in gateway_pair * 3} == {str(number)}
@@ -142,7 +147,10 @@ def test_frozen_worker_delays_the_ack(gateway_pair: list[Gateway]) -> None:
     )
     os.kill(int(worker), signal.SIGSTOP)
     try:
-        assert GATEWAY_NAMES[0] in call(gateway_pair[1], "PUT", "/api/v3/apps/late?wait=1", {}, 201)["silent"]
+        assert (
+            GATEWAY_NAMES[0]
+            in call(gateway_pair[1], "PUT", "/api/v3/apps/late?wait=1", {}, 201)["silent"]
+        )
     finally:
         os.kill(int(worker), signal.SIGCONT)
     assert apply(gateway_pair[1], apps={"late": {}})["acked"] == GATEWAY_NAMES
@@ -154,7 +162,9 @@ def test_rollback_restores_the_previous_version(gateway_pair: list[Gateway]) -> 
     rules = {"routes": [*routes, {"name": "rest"}], **respond_with("old")}
     apply(gateway_pair[0], apps={"undone": {}}, rules={"undone": rules})
     version = gateway_reports(gateway_pair[0])["gw-0"]["version"]
-    change = apply(gateway_pair[0], apps={"undone": {"limit": 500}}, rules={"undone": respond_with("new")})
+    change = apply(
+        gateway_pair[0], apps={"undone": {"limit": 500}}, rules={"undone": respond_with("new")}
+    )
     call(gateway_pair[0], "PUT", "/api/v3/apps/undone", {"limit": 600})
     assert roll_back(gateway_pair[1], change, 409)["records"] == ["apps/undone"]
     assert roll_back(gateway_pair[1], change, force=True)["generation"] > change["generation"]
@@ -178,22 +188,34 @@ def test_suspension_survives_reapply_and_rollback(gateway_pair: list[Gateway]) -
     assert apply(gateway_pair[0], apps={"held": {"limit": 5, "state": "active"}})["changed"]
 
 
-def test_rejected_change_is_reported_everywhere(gateway_pair: list[Gateway], folder: Path, run: Run) -> None:
+def test_rejected_change_is_reported_everywhere(
+    gateway_pair: list[Gateway], folder: Path, run: Run
+) -> None:
     """16.3, 16.4, 16.17: the response, status and log show a rejection (Envoy Gateway 9198)."""
     plugin = "def before_request(request):\n    return None\n"
     (folder / "gw-0/plugins/geo.py").write_text(plugin)
     apply(
-        gateway_pair[0], apps={"a": {}, "b": {}}, rules={"a": respond_with("old"), "b": respond_with("old")}
+        gateway_pair[0],
+        apps={"a": {}, "b": {}},
+        rules={"a": respond_with("old"), "b": respond_with("old")},
     )
     rules = {"a": respond_with("new", {"python": {"file": "geo.py"}}), "b": respond_with("new")}
-    for answer in (apply(gateway_pair[0], rules=rules, note="geo"), apply(gateway_pair[0], rules=rules)):
-        assert (answer["acked"], answer["refused"][0]["reason"]) == (GATEWAY_NAMES[:1], "missing_plugin")
+    for answer in (
+        apply(gateway_pair[0], rules=rules, note="geo"),
+        apply(gateway_pair[0], rules=rules),
+    ):
+        assert (answer["acked"], answer["refused"][0]["reason"]) == (
+            GATEWAY_NAMES[:1],
+            "missing_plugin",
+        )
     assert [fetch_text(gateway, "b") for gateway in gateway_pair] == ["new", "old"]
     assert apply(gateway_pair[0], apps={"c": {}})["acked"] == GATEWAY_NAMES
     code, text = run("gateways")
     assert (code, "plugin file geo.py not found" in text) == (1, True)
     assert "change_rejected" in str(call(gateway_pair[1], "GET", "/readyz")["degraded"])
-    assert b'smartgw_gateway_degraded{reporter="c1/gw-1"} 1' in gateway_pair[0].internal("/metrics")[1]
+    assert (
+        b'smartgw_gateway_degraded{reporter="c1/gw-1"} 1' in gateway_pair[0].internal("/metrics")[1]
+    )
     lines = map(json.loads, (folder / "gw-0/audit.log").read_text().splitlines())
     *records, end = (line for line in lines if line.get("generation") == answer["generation"])
     assert [(child["record"], child["note"]) for child in records] == [
@@ -229,10 +251,22 @@ def test_outdated_gateway_is_named_in_the_rejection(gateway_pair: list[Gateway])
     """16.4: records that an older gateway cannot read are rejected while it still reports."""
 
     def report(*, leaving: bool) -> None:
-        report_fields = {"gateway": "old", "cluster": "c1", "version": "0.1", "revision": 0, "mode": "live"}
-        gateway_report = GatewayReport.model_validate({**report_fields, "leaving": leaving, "problems": ()})
-        gateway_pair[0].cluster.publisher.publish(subject_of("c1", "old"), gateway_report.encode(None))
-        wait_until(lambda: all(("old" in gateway_reports(child)) != leaving for child in gateway_pair))
+        report_fields = {
+            "gateway": "old",
+            "cluster": "c1",
+            "version": "0.1",
+            "revision": 0,
+            "mode": "live",
+        }
+        gateway_report = GatewayReport.model_validate(
+            {**report_fields, "leaving": leaving, "problems": ()}
+        )
+        gateway_pair[0].cluster.publisher.publish(
+            subject_of("c1", "old"), gateway_report.encode(None)
+        )
+        wait_until(
+            lambda: all(("old" in gateway_reports(child)) != leaving for child in gateway_pair)
+        )
 
     report(leaving=False)
     call(gateway_pair[0], "PUT", "/api/v3/apps/plain", {}, 201)

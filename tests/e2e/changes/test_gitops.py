@@ -42,7 +42,9 @@ def run(
     monkeypatch.chdir(tmp_path)
 
     def smartgw(line: str, *, code: int = 0) -> str:
-        exit_code = main([*shlex.split(line), "--endpoint", platform.url, "--token", issuing.token()])
+        exit_code = main(
+            [*shlex.split(line), "--endpoint", platform.url, "--token", issuing.token()]
+        )
         output = "".join(capsys.readouterr())
         assert exit_code == code, output
         return output
@@ -222,7 +224,9 @@ def test_apply_manages_domains_zones_and_tenants(platform: Platform, run: Run) -
     assert (domain["state"], domain["served"]) == ("pending", False)
     platform.call_ok("PUT", "tenants/acme", {"apps": 1, "suspended": True})
     assert run("apply all") == "nothing to change: 5 records up to date\n"
-    assert platform.call_ok("GET", "apps/store/domains/www.example.org")["target"] == domain["target"]
+    assert (
+        platform.call_ok("GET", "apps/store/domains/www.example.org")["target"] == domain["target"]
+    )
 
     Path("all/example.org.zone").write_text(ZONE.replace("192.0.2.1", "192.0.2.2"))
     write("all/over.json", apps={"over": {"tenant": "acme"}})

@@ -106,7 +106,9 @@ def test_a_rejected_nkey_is_printed(
     public = user_key(seed)
     nats = Nats(f"authorization {{ users = [{{ nkey: {other} }}] }}").start()
     try:
-        code, steps, text = check(capsys, [*host_options.argv(nats=nats.url), "--nats-nkey", str(seed)])
+        code, steps, text = check(
+            capsys, [*host_options.argv(nats=nats.url), "--nats-nkey", str(seed)]
+        )
     finally:
         nats.stop()
     assert (code, steps[-1]) == (1, "nats")
@@ -114,7 +116,9 @@ def test_a_rejected_nkey_is_printed(
     assert seed.read_text().strip() not in text
 
 
-def test_https_url_for_plain_http_app(host_options: HostOptions, capsys: pytest.CaptureFixture[str]) -> None:
+def test_https_url_for_plain_http_app(
+    host_options: HostOptions, capsys: pytest.CaptureFixture[str]
+) -> None:
     """17.31: the app is already running, so the check must not suggest starting it."""
     plain = Upstream(refuse_tls)
     code, steps, text = check(capsys, host_options.argv(to=f"https://127.0.0.1:{plain.port}"))
@@ -129,7 +133,9 @@ def refuse_tls(connection: Connection) -> None:
     connection.reply(b"", "400 Bad Request")
 
 
-def test_missing_nats_permissions_are_reported(host_options: HostOptions, capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_nats_permissions_are_reported(
+    host_options: HostOptions, capsys: pytest.CaptureFixture[str]
+) -> None:
     """17.31: when NATS rejects the announcement, the check lists the required permissions."""
     deny = 'authorization { users: [{user: a, password: b, permissions: {publish: "other"}}] }'
     with Nats(deny) as nats:
@@ -140,7 +146,9 @@ def test_missing_nats_permissions_are_reported(host_options: HostOptions, capsys
     assert "a:b" not in text
 
 
-def test_unenrolled_host_prints_enrollment_entry(host_options: HostOptions, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unenrolled_host_prints_enrollment_entry(
+    host_options: HostOptions, capsys: pytest.CaptureFixture[str]
+) -> None:
     """17.31: no gateway challenges the host, so the check prints the entry to add."""
     code, steps, text = check(capsys, host_options.argv(id="stranger"))
     assert (code, steps[-1]) == (1, "enrolled")
@@ -158,7 +166,9 @@ def test_check_shows_the_gateways_rejection_reason(
     code, steps, text = check(capsys, host_options.argv(id="stranger-2", gateway=gateway))
     assert (code, steps[-1]) == (1, "enrolled")
     assert "provisional, not_enrolled" in text
-    code, steps, text = check(capsys, host_options.argv(announce="http://10.0.0.1:9", gateway=gateway))
+    code, steps, text = check(
+        capsys, host_options.argv(announce="http://10.0.0.1:9", gateway=gateway)
+    )
     assert (code, steps[-1]) == (1, "challenged")
     assert "address_refused" in text
     assert check(capsys, host_options.argv(gateway=gateway))[:2] == (0, STEPS)

@@ -66,7 +66,9 @@ def tunnel_setup(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TunnelSet
         app.close()
 
 
-def test_host_connects_only_to_gateway_with_pinned_key(tunnel_setup: TunnelSetup, tmp_path: Path) -> None:
+def test_host_connects_only_to_gateway_with_pinned_key(
+    tunnel_setup: TunnelSetup, tmp_path: Path
+) -> None:
     """13.4: the host connects if the cluster key matches, and sends nothing otherwise."""
     key = tmp_path / "far.seed"
     hostname = tunnel_setup.enroll("far", key)
@@ -169,9 +171,13 @@ def smartgw(tunnel_setup: TunnelSetup, capsys: pytest.CaptureFixture[str], *argv
     return capsys.readouterr().out
 
 
-def join_string(tunnel_setup: TunnelSetup, capsys: pytest.CaptureFixture[str], *options: str) -> str:
+def join_string(
+    tunnel_setup: TunnelSetup, capsys: pytest.CaptureFixture[str], *options: str
+) -> str:
     return str(
-        json.loads(smartgw(tunnel_setup, capsys, "join-tokens", "create", *options, "--json"))["join"]
+        json.loads(smartgw(tunnel_setup, capsys, "join-tokens", "create", *options, "--json"))[
+            "join"
+        ]
     )
 
 
@@ -180,7 +186,11 @@ def test_a_joining_host_registers_its_app_and_prints_the_url(
 ) -> None:
     """13.5: the host is listed under its machine name, even with a new join string."""
     for _ in range(2):
-        argv = (tunnel_setup.app.address, "--join", join_string(tunnel_setup, capsys, "--app", "printed"))
+        argv = (
+            tunnel_setup.app.address,
+            "--join",
+            join_string(tunnel_setup, capsys, "--app", "printed"),
+        )
         with host(*argv, XDG_STATE_HOME=str(tmp_path)) as process:
             assert process.stdout is not None
             url = f"http://printed.{BASE_DOMAIN}:{tunnel_setup.gateway.public[1]}/"
@@ -190,7 +200,12 @@ def test_a_joining_host_registers_its_app_and_prints_the_url(
     assert status == 200
     assert json.loads(body)["limit"] is None
     tokens = json.loads(smartgw(tunnel_setup, capsys, "enrollments", "list", "--json"))["tokens"]
-    (host_id,) = (enrolled_id for token in tokens if token["apps"] == ["printed"] for enrolled_id in token["hosts"])
+    (host_id,) = (
+        enrolled_id
+        for token in tokens
+        if token["apps"] == ["printed"]
+        for enrolled_id in token["hosts"]
+    )
     assert host_id.startswith(to_label(socket.gethostname().partition(".")[0]))
     assert host_id in smartgw(tunnel_setup, capsys, "enrollments")
 
@@ -203,11 +218,20 @@ def test_host_never_joins_the_wrong_cluster(
     assert main(["join-tokens", "create", "--app", "a", "--cluster", "north", *endpoint]) == 1
     assert "--url" in capsys.readouterr().err
     assert "north" not in smartgw(tunnel_setup, capsys, "enrollments")
-    argv = ["host", tunnel_setup.app.address, "--key", str(tmp_path / "a.seed"), "--check", "--join"]
+    argv = [
+        "host",
+        tunnel_setup.app.address,
+        "--key",
+        str(tmp_path / "a.seed"),
+        "--check",
+        "--join",
+    ]
     with pytest.raises(SystemExit):
         main([*argv, join_string(tunnel_setup, capsys, "--app", "a"), "--cluster", "north"])
     assert "the join string is for cluster" in " ".join(capsys.readouterr().err.split())
-    wrong_cluster_string = join_string(tunnel_setup, capsys, "--app", "a", "--cluster", "north", "--url", tunnel_setup.url)
+    wrong_cluster_string = join_string(
+        tunnel_setup, capsys, "--app", "a", "--cluster", "north", "--url", tunnel_setup.url
+    )
     assert main([*argv, wrong_cluster_string, "--pin", tunnel_setup.pin]) == 1
     assert "wrong_cluster" in capsys.readouterr().out
 
@@ -239,7 +263,9 @@ def test_a_hundred_hosts_join_with_one_token_without_a_rejection(
         ]
         async with AsyncExitStack() as stack:
             await asyncio.gather(*map(stack.enter_async_context, agents))
-            await asyncio.to_thread(wait_until, lambda: all(enrolled_id.tunnels >= 2 for enrolled_id in agents))
+            await asyncio.to_thread(
+                wait_until, lambda: all(enrolled_id.tunnels >= 2 for enrolled_id in agents)
+            )
 
     before = rejections()
     assert before
@@ -252,7 +278,12 @@ def test_a_host_in_another_language_serves(tunnel_setup: TunnelSetup, tmp_path: 
     """13.2: the documented example works with the Node.js HTTP/2 server."""
     key = tmp_path / "node.seed"
     hostname = tunnel_setup.enroll("node", key)
-    variables = {"GATEWAY": tunnel_setup.url, "PIN": tunnel_setup.pin, "HOST": "node", "APP": "node"}
+    variables = {
+        "GATEWAY": tunnel_setup.url,
+        "PIN": tunnel_setup.pin,
+        "HOST": "node",
+        "APP": "node",
+    }
     process = subprocess.Popen(
         ["node", "-e", node_example()], env={**os.environ, **variables, "KEY_FILE": str(key)}
     )

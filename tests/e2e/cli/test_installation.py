@@ -81,7 +81,9 @@ def get(gateway: Gateway, path: str) -> Any:
 
 def wait_until_all_ready(run: Run, installation: Installation) -> None:
     for gateway in (installation.east1, installation.east2, installation.west):
-        wait_for_output(run, gateway, "status", "east active 2 of 2 ready", "west active 1 of 1 ready")
+        wait_for_output(
+            run, gateway, "status", "east active 2 of 2 ready", "west active 1 of 1 ready"
+        )
 
 
 def test_status_is_complete_at_every_gateway(installation: Installation, run: Run) -> None:
@@ -121,7 +123,9 @@ def test_hosts_and_explain_cover_the_other_cluster(installation: Installation, r
     wait_for_output(run, east, "hosts", name(east), name(west), f"{host.host_id} healthy")
     wait_for_output(run, east, f"hosts show {host.host_id}", "state healthy", host.app)
     wait_for_output(run, east, f"explain {host.host_id}", f"west: host {host.host_id} is healthy")
-    wait_for_output(run, east, f"explain {host.hostname}", "west: served by a local host", host.host_id)
+    wait_for_output(
+        run, east, f"explain {host.hostname}", "west: served by a local host", host.host_id
+    )
     refused = installation.east1.request(federation.hostname(federation.app("east")))
     assert refused.status == 503
     wait_for_output(run, west, f"explain {refused.header('x-request-id')}", "east: 503 no_upstream")
@@ -189,7 +193,11 @@ def test_a_lost_gateway_is_reported_once(installation: Installation, run: Run) -
     def reporters() -> list[list[str]]:
         problems = get(west, "problems")["problems"]
         unresolved = (problem for problem in problems if problem["resolved_at"] is None)
-        return [problem["gateways"] for problem in unresolved if problem["subject"]["name"] == name(east2)]
+        return [
+            problem["gateways"]
+            for problem in unresolved
+            if problem["subject"]["name"] == name(east2)
+        ]
 
     wait_until(lambda: reporters() == [[name(east1), name(west)]], description=reporters)
     output = wait_for_output(run, west, "status", f"{name(east2)} silent", "one gateway left")

@@ -44,7 +44,9 @@ class Host:
 
     def __init__(self, folder: Path, *argv: str) -> None:
         folder.mkdir(exist_ok=True)
-        self._process = Program([*SMARTGW, "host", *argv], cwd=folder, env={**os.environ, **DECOY_ENV})
+        self._process = Program(
+            [*SMARTGW, "host", *argv], cwd=folder, env={**os.environ, **DECOY_ENV}
+        )
 
     @property
     def log(self) -> str:
@@ -152,7 +154,11 @@ def test_host_can_restart_and_run_alongside_another(demo: Demo, tmp_path: Path) 
     """
     folder = tmp_path / "Mein Büro (2)"
     with PlainApp("one") as first_app, PlainApp("two") as second_app:
-        for app, number in ((first_app, signal.SIGINT), (first_app, signal.SIGKILL), (second_app, signal.SIGTERM)):
+        for app, number in (
+            (first_app, signal.SIGINT),
+            (first_app, signal.SIGKILL),
+            (second_app, signal.SIGTERM),
+        ):
             with host(folder, app.url, *demo_args(demo)) as running:
                 assert "//mein-buro-2.smart-app.localhost:" in running.url(), running.log
                 assert (
@@ -186,7 +192,9 @@ def test_first_host_can_have_a_custom_id(demo: Demo, tmp_path: Path) -> None:
 def test_host_waits_for_the_app(demo: Demo, tmp_path: Path) -> None:
     """17.30: if the app is not listening yet, the host says so and waits."""
     port = free_port()
-    with host(tmp_path, f"http://localhost:{port}", "--app", "Late One", *demo_args(demo)) as running:
+    with host(
+        tmp_path, f"http://localhost:{port}", "--app", "Late One", *demo_args(demo)
+    ) as running:
         running.wait_for_log(f"app at http://localhost:{port} refuses connections: waiting for it")
         with PlainApp("late", port):
             assert "//late-one.smart-app.localhost:" in running.url(), running.log

@@ -179,5 +179,7 @@ def test_ignored_message_is_shown_with_reason(recorded: tuple[Gateway, Path, lis
     subject, payload = stable_host.message(MessageKind.HEARTBEAT)
     cluster.publisher.publish(subject, payload)
     cluster.publisher.publish(subject, payload)
-    wait_until(lambda: "ignored (replayed: sequence" in replay(path, "--history", stable_host.host_id)[1])
+    wait_until(
+        lambda: "ignored (replayed: sequence" in replay(path, "--history", stable_host.host_id)[1]
+    )
     assert gateway.state(stable_host.host_id) == "healthy"

@@ -73,7 +73,8 @@ def test_rules_test_lists_rerouted_requests(
     )
     assert len(moved) > 10
     reported = {
-        (entry["request"], entry["before"], entry["after"]): entry["count"] for entry in report["elsewhere"]
+        (entry["request"], entry["before"], entry["after"]): entry["count"]
+        for entry in report["elsewhere"]
     }
     assert (reported, report["unsure"], report["requests"]) == (moved, 0, len(REQUESTS))
 

@@ -55,7 +55,9 @@ def test_commands_work_with_all_gateways_and_with_one_down(
         wait_until(lambda: not is_open(stopped["internal"]), description="the gateway to stop")
         for words in QUERY_COMMANDS:
             code, out, err = smartgw(words)
-            unreachable_message = f"cannot reach a gateway at {stopped['internal']} (Connection refused)"
+            unreachable_message = (
+                f"cannot reach a gateway at {stopped['internal']} (Connection refused)"
+            )
             assert (code, err) == (1, f"smartgw {words.split()[0]}: {unreachable_message}\n"), words
             assert max(map(len, out.splitlines())) <= 80, out
             if words == "hosts" or "--hosts" in words:

@@ -33,7 +33,10 @@ class Comparison:
     gateway_only: tuple[str, ...]
 
     def __str__(self) -> str:
-        text = f"{self.cases} cases, {len(self.direct_failures)} fail at the echo alone {self.direct_failures}, "
+        text = (
+            f"{self.cases} cases, {len(self.direct_failures)} fail at the echo alone "
+            f"{self.direct_failures}, "
+        )
         return text + f"{len(self.gateway_only)} only through the gateway {self.gateway_only}"
 
 
@@ -86,7 +89,9 @@ async def host_rewriting_relay(target: tuple[str, int], hostname: str) -> AsyncI
             upstream_reader, upstream_writer = await asyncio.open_connection(*target)
             writers.append(upstream_writer)
             head = await reader.readuntil(b"\r\n\r\n")
-            upstream_writer.write(re.sub(rb"(?im)^host:.*\r$", b"Host: " + hostname.encode() + b"\r", head))
+            upstream_writer.write(
+                re.sub(rb"(?im)^host:.*\r$", b"Host: " + hostname.encode() + b"\r", head)
+            )
             await asyncio.gather(_pump(reader, upstream_writer), _pump(upstream_reader, writer))
             upstream_writer.close()
         writer.close()
@@ -101,7 +106,9 @@ async def host_rewriting_relay(target: tuple[str, int], hostname: str) -> AsyncI
         await asyncio.gather(*relays)
 
 
-async def failures(port: int, cases: Sequence[str], excluded: Sequence[str]) -> tuple[int, set[str]]:
+async def failures(
+    port: int, cases: Sequence[str], excluded: Sequence[str]
+) -> tuple[int, set[str]]:
     """Return the number of cases run against a port and the IDs of the failed cases."""
     try:
         results = await kosoku.run_fuzzingclient(
@@ -113,7 +120,11 @@ async def failures(port: int, cases: Sequence[str], excluded: Sequence[str]) -> 
 
 
 async def compare(
-    gateway: tuple[str, int], hostname: str, port: int, cases: Sequence[str], excluded: Sequence[str]
+    gateway: tuple[str, int],
+    hostname: str,
+    port: int,
+    cases: Sequence[str],
+    excluded: Sequence[str],
 ) -> Comparison:
     """Run the cases against the echo server at `port`, directly and through the gateway."""
     count, direct_failures = await failures(port, cases, excluded)
@@ -121,7 +132,9 @@ async def compare(
         proxied_count, failed = await failures(relayed, cases, excluded)
     if proxied_count != count:
         raise RuntimeError(f"{count} cases alone, {proxied_count} through the gateway")
-    return Comparison(count, tuple(sorted(direct_failures)), tuple(sorted(failed - direct_failures)))
+    return Comparison(
+        count, tuple(sorted(direct_failures)), tuple(sorted(failed - direct_failures))
+    )
 
 
 async def run(cases: Sequence[str], excluded: Sequence[str]) -> Comparison:

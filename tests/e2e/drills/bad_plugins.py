@@ -58,13 +58,17 @@ def main(count: int, names: Sequence[str]) -> int:
         PluginGateway(Path(folder), settings, timeout=0.05) as plugged,
     ):
         healthy_host = plugged.app([])
-        baseline_p99 = measure_with_neighbor(plugged, healthy_host, plugged.app([{"respond": {}}]), count)[2]
+        baseline_p99 = measure_with_neighbor(
+            plugged, healthy_host, plugged.app([{"respond": {}}]), count
+        )[2]
         for name in names:
             host = plugged.app_with_failing_plugin(name)
             statuses, failed, p99 = measure_with_neighbor(plugged, healthy_host, host, count)
             wrong = len(host.upstream.requests) + sum(status != 503 for status in statuses)
             bypassed, failures = bypassed + wrong, failures + failed
-            summary = f"{wrong} past it, {failed} others failed, their p99 {p99 / baseline_p99:.1f}x"
+            summary = (
+                f"{wrong} past it, {failed} others failed, their p99 {p99 / baseline_p99:.1f}x"
+            )
             print(f"{name:8} {len(statuses):6,} requests, {summary}", flush=True)
     print(f"{bypassed} past a plugin, {failures} others failed")
     return 1 if bypassed or failures else 0

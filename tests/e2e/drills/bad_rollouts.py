@@ -23,11 +23,11 @@ from tests.support.raw_http import InvalidResponse
 from tests.support.rollout_gateways import (
     UNMATCHED_RULES,
     RolloutDriver,
-    wait_for_all_reports,
     call,
-    markers_by_user,
     gateway_name,
+    markers_by_user,
     register,
+    wait_for_all_reports,
 )
 from tests.support.servers import free_port
 
@@ -97,16 +97,23 @@ def canary(gateways: Sequence[Gateway], app: str, change: str) -> bool:
     unexpected_callers = affected_callers - canary_callers
     rollout_status, after = rollout.fetch(), versions(gateways)
     print(
-        f"{len(gateways)} gateways, {change}: {rollout_status['state']} in wave {rollout_status['wave']} after "
+        f"{len(gateways)} gateways, {change}: {rollout_status['state']} in wave "
+        f"{rollout_status['wave']} after "
         f"{back - begun:.0f} s ({rollout_status['reason']}); of {len(samples):,} requests failed "
         f"{dict(failed)}; "
-        f"{len(affected_callers) / len(CALLERS):.1%} of the callers saw an error, {len(unexpected_callers)} of them "
+        f"{len(affected_callers) / len(CALLERS):.1%} of the callers saw an error, "
+        f"{len(unexpected_callers)} of them "
         f"outside the canary's {len(canary_callers) / len(CALLERS):.1%}; same versions: "
         f"{after[0] == before[0]}; generation {before[1]} -> {after[1]}",
         flush=True,
     )
-    stopped = (rollout_status["state"], rollout_status["wave"]) == ("rolled_back", 1) and expected_reason in rollout_status["reason"]
-    harmless = failed.keys() <= {"inside"} and (expected_reason == "crashed" or not unexpected_callers)
+    stopped = (rollout_status["state"], rollout_status["wave"]) == (
+        "rolled_back",
+        1,
+    ) and expected_reason in rollout_status["reason"]
+    harmless = failed.keys() <= {"inside"} and (
+        expected_reason == "crashed" or not unexpected_callers
+    )
     return stopped and harmless and after[0] == before[0] and after[1] > before[1]
 
 

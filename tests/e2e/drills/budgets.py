@@ -58,15 +58,24 @@ def burst(folder: Path) -> tuple[str, bool]:
         pool = stack.enter_context(ThreadPoolExecutor(200))
         stack.callback(gate.set)
         began, received = time.monotonic(), host.upstream.requests
-        calls = [pool.submit(_call, member_gateway, host) for member_gateway in metered.cluster.gateways * 100]
+        calls = [
+            pool.submit(_call, member_gateway, host)
+            for member_gateway in metered.cluster.gateways * 100
+        ]
         wait_until(lambda: sum(call.done() for call in calls) + len(received) == len(calls))
         max_reserved = size + int((time.monotonic() - began) * size / 60)
         reserved = day - metered.remaining(host, "caller-day")
         gate.set()
         statuses = Counter(call.result().status for call in calls)
         wait_until(lambda: metered.remaining(host, "caller-day") == day - 50 * len(received))
-    good = size * 0.9 < reserved <= max_reserved and statuses == {200: len(received), 429: 200 - len(received)}
-    return f"{reserved:,} of at most {max_reserved:,} reserved, {len(received)} calls cost 50 each", good
+    good = size * 0.9 < reserved <= max_reserved and statuses == {
+        200: len(received),
+        429: 200 - len(received),
+    }
+    return (
+        f"{reserved:,} of at most {max_reserved:,} reserved, {len(received)} calls cost 50 each",
+        good,
+    )
 
 
 def store(folder: Path) -> tuple[str, bool]:
@@ -124,7 +133,9 @@ def secrets(folder: Path) -> tuple[str, bool]:
         gateway.internal("/metrics/apps")
         served = metered.app(callers=callers)
         low_budget_host = metered.app(callers=callers, budget={"day": 1_090})
-        crashed = metered.app(per_request(_crash), callers=callers, budget={"app": None, "caller": None})
+        crashed = metered.app(
+            per_request(_crash), callers=callers, budget={"app": None, "caller": None}
+        )
         key_id, key = make_key(gateway, "*")
         revoked_id, revoked = make_key(gateway, "*")
         change_key(gateway, "DELETE", revoked_id)
@@ -146,8 +157,12 @@ def secrets(folder: Path) -> tuple[str, bool]:
             )
         ]
         outputs = [answer.head + answer.body for answer in answers]
-        outputs += [member_gateway.head for host, _ in outcomes for member_gateway in host.upstream.requests]
-        outputs += _operator_output(gateway, f"explain?host={served.hostname}&path=/v1/models&key={key_id}")
+        outputs += [
+            member_gateway.head for host, _ in outcomes for member_gateway in host.upstream.requests
+        ]
+        outputs += _operator_output(
+            gateway, f"explain?host={served.hostname}&path=/v1/models&key={key_id}"
+        )
         signal_and_wait(gateway)
         valkey.terminate()
         for location in (folder, gateway.folder, metered.nats.folder, valkey.folder):
@@ -186,10 +201,17 @@ def revoked(folder: Path) -> tuple[str, bool]:
     with Federation(folder, ("c1", "c2", "c3"), jetstream=True) as federation:
         gateways = [*federation.gateways.values()]
         register(gateways[0], "app-1", callers=["keys"])
-        host, *_ = [federation.host(cluster, "app-1", per_request(serve)) for cluster in federation.gateways]
+        host, *_ = [
+            federation.host(cluster, "app-1", per_request(serve)) for cluster in federation.gateways
+        ]
 
         def wait_for_status(field: str, status: int) -> None:
-            wait_until(lambda: all(_call(member_gateway, host, field).status == status for member_gateway in gateways))
+            wait_until(
+                lambda: all(
+                    _call(member_gateway, host, field).status == status
+                    for member_gateway in gateways
+                )
+            )
 
         for revoking in gateways * 7:
             key_id, key = make_key(revoking, host.app)
@@ -197,7 +219,9 @@ def revoked(folder: Path) -> tuple[str, bool]:
             wait_for_status(field, 200)
             handshake = f"{HANDSHAKE.format(hostname=host.hostname)[:-2]}{field}\r\n\r\n"
             with ExitStack() as stack:
-                clients = [stack.enter_context(member_gateway.downstream()) for member_gateway in gateways]
+                clients = [
+                    stack.enter_context(member_gateway.downstream()) for member_gateway in gateways
+                ]
                 for client in clients:
                     client.send(handshake.encode())
                     assert client.read_response().status == 101
@@ -206,7 +230,10 @@ def revoked(folder: Path) -> tuple[str, bool]:
                 wait_for_status(field, 401)
                 assert all(client.read_to_end().startswith(b"\x88") for client in clients)
                 slowest = max(slowest, time.monotonic() - began)
-    return f"refused and closed everywhere after {slowest:.2f} s at most", slowest <= MAX_RECOVERY_SECONDS
+    return (
+        f"refused and closed everywhere after {slowest:.2f} s at most",
+        slowest <= MAX_RECOVERY_SECONDS,
+    )
 
 
 def _paced(connection: Connection, request: Request) -> None:
@@ -231,14 +258,21 @@ def gaps(folder: Path) -> tuple[str, bool]:
     summaries, good = [], True
     with BudgetGateway(folder) as metered:
         host = metered.app(per_request(_paced), timeouts={"idle": 1})
-        for location, events in (("after its head", 0), ("within a body", 0), ("within a stream", 2)):
+        for location, events in (
+            ("after its head", 0),
+            ("within a body", 0),
+            ("within a stream", 2),
+        ):
             began = time.monotonic()
             answer = metered.call(host, {"events": events, "stall": location})
             elapsed = time.monotonic() - began - events / 2
             summaries.append(f"{location} after {elapsed:.2f} s")
             good = good and not answer.complete and 0.95 <= elapsed <= 1.5
         complete = _streams(metered.gateway, host, 240)
-    return f"cut {', '.join(summaries)}; 2 minutes {'whole' if complete else 'CUT'}", good and complete
+    return (
+        f"cut {', '.join(summaries)}; 2 minutes {'whole' if complete else 'CUT'}",
+        good and complete,
+    )
 
 
 def restart(folder: Path) -> tuple[str, bool]:
@@ -259,7 +293,9 @@ def restart(folder: Path) -> tuple[str, bool]:
                 if number == 30:
                     restarting.signal(signal.SIGTERM)
                 # Pick a gateway the way a load balancer would.
-                calls.append(pool.submit(_streams, restarting if restarting.ready() else other, host, 1))
+                calls.append(
+                    pool.submit(_streams, restarting if restarting.ready() else other, host, 1)
+                )
                 time.sleep(0.05)
             assert exit_code(restarting, 60) == 0
             restarting.start()

@@ -29,7 +29,9 @@ def main() -> int:
             stack.callback(stack.enter_context(loop).kill)
         for number in range(1, RUNS + 1):
             suite = [sys.executable, "-m", "pytest"]
-            completed = subprocess.run(suite, cwd=REPO, stdout=subprocess.PIPE, text=True, check=False)
+            completed = subprocess.run(
+                suite, cwd=REPO, stdout=subprocess.PIPE, text=True, check=False
+            )
             result = completed.stdout.splitlines()[-1].strip("= ")
             if completed.returncode:
                 print(f"{completed.stdout}run {number} of {RUNS} failed: {result}")

@@ -52,7 +52,11 @@ def main(count: int) -> int:
         gateways[1].kill()
         gateways[1].start()
         others.append(versions(gateways[1]))
-        wrong = sum(version != other for assignments in others for version, other in zip(first, assignments, strict=True))
+        wrong = sum(
+            version != other
+            for assignments in others
+            for version, other in zip(first, assignments, strict=True)
+        )
         set_weight(10)
         later = versions(gateways[0])
         wrong += sum(pair == ("new", "old") for pair in zip(first, later, strict=True))

@@ -214,7 +214,9 @@ class Site:
             with TlsDownstream(("127.0.0.1", port), name, context=context) as client:
                 return client.socket.getpeercert(binary_form=True)
 
-        return {name: {fetch_certificate(port, name) for port in self.ports.values()} for name in names}
+        return {
+            name: {fetch_certificate(port, name) for port in self.ports.values()} for name in names
+        }
 
     def stop(self) -> None:
         """Stop all servers."""
@@ -240,7 +242,9 @@ def order_all_at_once(site: Site, ledger: Ledger, names: Sequence[str]) -> bool:
     return ordered == len(names) and not duplicates
 
 
-def interrupt_holders(site: Site, ledger: Ledger, names: Sequence[str], round_number: int) -> set[tuple[str, Step]]:
+def interrupt_holders(
+    site: Site, ledger: Ledger, names: Sequence[str], round_number: int
+) -> set[tuple[str, Step]]:
     """Stop a holder at each step and return the steps from which other gateways took over."""
     before = site.served_certificates(names)
     stop_signals = (signal.SIGKILL, signal.SIGSTOP)
@@ -318,13 +322,19 @@ def main(argv: Sequence[str]) -> int:
         ledger = Ledger(site.nats, site.gateways)
         try:
             good = order_all_at_once(site, ledger, names)
-            wanted = {(stop_signal, step) for stop_signal in ("SIGKILL", "SIGSTOP") for step in Step}
+            wanted = {
+                (stop_signal, step) for stop_signal in ("SIGKILL", "SIGSTOP") for step in Step
+            }
             for round_number in range(ROUNDS):
                 wanted -= interrupt_holders(site, ledger, names[: args.again], round_number)
                 if not wanted:
                     break
-            missed = ", ".join(f"{stop_signal} {step}" for stop_signal, step in sorted(wanted)) or "none"
-            print(f"steps at which no holder was stopped: {missed}", *ledger.invalid_writes, sep="\n")
+            missed = (
+                ", ".join(f"{stop_signal} {step}" for stop_signal, step in sorted(wanted)) or "none"
+            )
+            print(
+                f"steps at which no holder was stopped: {missed}", *ledger.invalid_writes, sep="\n"
+            )
             return 0 if good and not wanted and not ledger.invalid_writes else 1
         finally:
             ledger.close()

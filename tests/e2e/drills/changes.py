@@ -131,7 +131,8 @@ def halves(gateways: list[Gateway], nats_cluster: NatsCluster, share: float) -> 
     )
     found, answers = run.count_partial_reads(stored), Counter(run.answers.values())
     return (
-        f"{found} halves in {sum(map(len, run.observations)):,} looks, {kills} NATS servers killed; "
+        f"{found} halves in {sum(map(len, run.observations)):,} looks, {kills} NATS servers "
+        "killed; "
         f"answers {dict(answers)}, {wrong} of them untrue"
     ), not found and not wrong and {200, 409} <= answers.keys() <= {200, 409, 503}
 
@@ -143,10 +144,13 @@ def acks(gateways: list[Gateway], _: NatsCluster, share: float) -> tuple[str, bo
         for number in range(1, writes + 1):
             writer = gateways[number % len(gateways)]
             written = call(writer, "PUT", "/api/v3/apps/shop/rules?wait=10", respond_with(number))
-            acked_gateways = [item for n, item in enumerate(gateways) if f"c1/gw-{n}" in written["acked"]]
+            acked_gateways = [
+                item for n, item in enumerate(gateways) if f"c1/gw-{n}" in written["acked"]
+            ]
             acked += len(acked_gateways)
             old += sum(
-                text != str(number) for text in pool.map(fetch_text, acked_gateways, ["shop"] * len(acked_gateways))
+                text != str(number)
+                for text in pool.map(fetch_text, acked_gateways, ["shop"] * len(acked_gateways))
             )
     good = not old and acked == writes * len(gateways)
     return f"{writes:,} writes, {acked:,} ACKs, {old} of them served the old", good
@@ -165,7 +169,10 @@ def versions(gateways: list[Gateway], nats_cluster: NatsCluster, _: float) -> tu
         before = apply(gateways[0], apps={"lost": {}})["generation"]
         other = wait_for_common_version(gateways)
     wait_until(lambda: all(fetch_text(gateway, "lost") == "404" for gateway in gateways))
-    seen_versions |= {wait_for_common_version(gateways), asyncio.run(version_of_bucket(nats_cluster.all[0].url))}
+    seen_versions |= {
+        wait_for_common_version(gateways),
+        asyncio.run(version_of_bucket(nats_cluster.all[0].url)),
+    }
     after = gateway_reports(gateways[0])["gw-0"]["generation"]
     return (
         f"{len(seen_versions)} version by six gateways, a restored backup and plain Python; "
@@ -199,7 +206,11 @@ def wait_for_common_version(gateways: list[Gateway]) -> str:
         rows = (row for gateway in gateways for row in gateway_reports(gateway).values())
         return {(row["status"], row["mode"], row["version"]) for row in rows}
 
-    wait_until(lambda: [item[:2] for item in reported_versions()] == [("acked", "live")], 60, reported_versions)
+    wait_until(
+        lambda: [item[:2] for item in reported_versions()] == [("acked", "live")],
+        60,
+        reported_versions,
+    )
     return reported_versions().pop()[2]
 
 
@@ -215,7 +226,9 @@ def main() -> int:
         wait_until(
             lambda: (
                 "config"
-                in jetstream_request(nats_cluster.all[0], *jetstream.create_bucket_request(BUCKET, 3))
+                in jetstream_request(
+                    nats_cluster.all[0], *jetstream.create_bucket_request(BUCKET, 3)
+                )
             )
         )
         servers = nats_cluster.servers * 2
@@ -225,7 +238,9 @@ def main() -> int:
         ]
         with (
             tempfile.TemporaryDirectory() as folder,
-            gateways_with_shared_state(Path(folder), *settings, nats=nats_cluster.all[0]) as gateways,
+            gateways_with_shared_state(
+                Path(folder), *settings, nats=nats_cluster.all[0]
+            ) as gateways,
         ):
             figure, good = drills[args.drill](gateways, nats_cluster, args.share)
             for gateway in gateways:

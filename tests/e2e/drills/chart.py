@@ -58,7 +58,10 @@ ALL: Final[dict[str, Any]] = {
     "settings": SETTINGS
     | {"certs": {"files": [CERTIFICATE]}, "identity": {"seed_file": "/keys/cluster.seed"}},
 }
-COMMON_VALUES: Final = {"resources": {"requests": {"cpu": 1}}, "global": {"of": "a chart around this one"}}
+COMMON_VALUES: Final = {
+    "resources": {"requests": {"cpu": 1}},
+    "global": {"of": "a chart around this one"},
+}
 MISSPELLED_VALUES: Final[tuple[dict[str, Any], ...]] = (
     {"replica": 2, "settings": SETTINGS},
     {"settings": SETTINGS | {"clutser": "eu-1"}},
@@ -126,7 +129,9 @@ def _strip_annotations(part: Any, *, names: bool = False) -> Any:
     if not isinstance(part, dict):
         return part
     return {
-        _BOUNDS.get(key, key): _strip_annotations(value, names=not names and key in ("properties", "$defs"))
+        _BOUNDS.get(key, key): _strip_annotations(
+            value, names=not names and key in ("properties", "$defs")
+        )
         for key, value in part.items()
         if names or key not in _ANNOTATION_KEYS
     }
@@ -182,7 +187,9 @@ def public_ports(
         found.add((entry["port"], entry.get("protocol", "TCP")))
     listen, dns = settings.listen, settings.section(DnsConfig).listen
     addresses = {"TCP": filter(None, (*listen.http, *listen.https, listen.peers, *dns)), "UDP": dns}
-    assert found == {(split_host_port(at)[1], protocol) for protocol, group in addresses.items() for at in group}
+    assert found == {
+        (split_host_port(at)[1], protocol) for protocol, group in addresses.items() for at in group
+    }
     (lowest,) = pod["securityContext"]["sysctls"]
     assert int(lowest["value"]) <= min(found)[0]
     return found
@@ -227,7 +234,9 @@ def main(argv: Sequence[str]) -> int:
         for extra_values in (COMMON_VALUES, ALL):
             objects = rendered(FOLDER, replicas, extra_values)
             for entry in objects:
-                kubernetes_validate.validate(entry, kubernetes_validate.latest_version(), strict=True)
+                kubernetes_validate.validate(
+                    entry, kubernetes_validate.latest_version(), strict=True
+                )
             count += len(objects)
             kinds = {entry["kind"]: entry for entry in objects}
             # With one replica, a disruption budget would block node drains (helm/charts 7127).
@@ -238,13 +247,16 @@ def main(argv: Sequence[str]) -> int:
             assert len(public_ports(objects, pod, settings)) == (5 if extra_values is ALL else 1)
             assert pod.get("imagePullSecrets") == extra_values.get("imagePullSecrets")
             times = settings.processes
-            shutdown_seconds = times.shutdown_delay + max(times.drain_timeout, times.stream_drain_timeout)
+            shutdown_seconds = times.shutdown_delay + max(
+                times.drain_timeout, times.stream_drain_timeout
+            )
             assert pod["terminationGracePeriodSeconds"] > shutdown_seconds
             assert pod["enableServiceLinks"] is False
             assert pod["securityContext"]["fsGroupChangePolicy"] == "OnRootMismatch"
     refused = sum("schema" in template(FOLDER, values).stderr for values in MISSPELLED_VALUES)
     print(
-        f"{count} objects are valid, {refused} of {len(MISSPELLED_VALUES)} misspelt values refused; "
+        f"{count} objects are valid, {refused} of {len(MISSPELLED_VALUES)} misspelt values "
+        "refused; "
         f"upgrade and rollback {'work' if len(parts) == 1 else f'fail: {parts}'}"
     )
     return int(refused < len(MISSPELLED_VALUES) or len(parts) > 1)

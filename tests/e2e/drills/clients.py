@@ -37,7 +37,9 @@ class ClientSwarm:
         """Return the number of connections that were still open at the last poll."""
         return len(self._open)
 
-    def add(self, count: int, sources: Sequence[str], payload: bytes, rate: float = 2_000.0) -> None:
+    def add(
+        self, count: int, sources: Sequence[str], payload: bytes, rate: float = 2_000.0
+    ) -> None:
         """Open `count` connections, rotating over the source addresses, and send the payload."""
         start = time.monotonic()
         for number in range(count):

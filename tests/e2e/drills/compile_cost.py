@@ -77,13 +77,17 @@ def costs(baseline_checkout: Path, now: Path, cores: Cores) -> tuple[float, floa
             current_costs.append(cost(now, _CURRENT_BUILD, cores.proxy))
             print("now: {:.0f} s of CPU, {:.0f} MiB".format(*current_costs[-1]), flush=True)
     print("{}: {:.0f} s of CPU, {:.0f} MiB".format(BASELINE_COMMIT, *earlier.result()), flush=True)
-    seconds, mib = (fmean(sample[n] for sample in current_costs) / earlier.result()[n] for n in (0, 1))
+    seconds, mib = (
+        fmean(sample[n] for sample in current_costs) / earlier.result()[n] for n in (0, 1)
+    )
     return seconds, mib
 
 
 def _launch(checkout: Path, compiled: bool, site: Site) -> Launch:
     default_launch = smartgw(site, compiled=compiled)
-    arguments = command_for(checkout, default_launch.command[default_launch.command.index("serve") :])
+    arguments = command_for(
+        checkout, default_launch.command[default_launch.command.index("serve") :]
+    )
     env = {**default_launch.env, "PYTHONPATH": python_path(checkout)}
     return Launch([*_python(checkout, _SERVED), *arguments], env)
 
@@ -102,7 +106,9 @@ def gains(checkouts: Sequence[Path], folder: Path, cores: Cores) -> list[float]:
         for turn in turns:
             measure.warm(turn)
         rounds = [measure.interleaved(turns, SECONDS) for _ in range(ROUNDS)]
-    assert not any(errors for results in rounds for _, errors in results.values()), "requests failed"
+    assert not any(errors for results in rounds for _, errors in results.values()), (
+        "requests failed"
+    )
     savings = []
     for checkout, *pair in zip(checkouts, turns[::2], turns[1::2], strict=True):
         python, compiled = (median(results[turn][0] for results in rounds) for turn in pair)
@@ -127,7 +133,11 @@ def main(argv: Sequence[str]) -> int:
         f"saves {current_costs:.0%} of a request, {BASELINE_COMMIT} {earlier:.0%}"
     )
     # If the earlier version shows no speedup, its compiled modules were not loaded.
-    return 0 if max(seconds, mib) <= MAX_COST_RATIO and current_costs >= MIN_GAIN_RATIO * earlier > 0.1 else 1
+    return (
+        0
+        if max(seconds, mib) <= MAX_COST_RATIO and current_costs >= MIN_GAIN_RATIO * earlier > 0.1
+        else 1
+    )
 
 
 if __name__ == "__main__":

@@ -14,7 +14,13 @@ from collections.abc import Sequence
 from urllib.parse import quote
 
 from smartgw.state import jetstream
-from tests.e2e.drills.machine import Meter, pinned_gateway, format_change, raise_file_limit, unharmed
+from tests.e2e.drills.machine import (
+    Meter,
+    format_change,
+    pinned_gateway,
+    raise_file_limit,
+    unharmed,
+)
 from tests.e2e.drills.many_apps import apps, fill
 from tests.e2e.drills.many_hosts import HEARTBEAT, HostSimulator
 from tests.e2e.drills.paced import PacedTraffic

@@ -75,7 +75,9 @@ class Prometheus(Server):
 
     def has_data(self, query: str) -> bool:
         """Whether a query yields a number."""
-        return any(sample["value"][1] != "NaN" for sample in self.call_api("query", query=query)["result"])
+        return any(
+            sample["value"][1] != "NaN" for sample in self.call_api("query", query=query)["result"]
+        )
 
 
 def queries(dashboard: Mapping[str, Any]) -> Iterator[tuple[str, str]]:

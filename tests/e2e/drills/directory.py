@@ -136,7 +136,9 @@ class DirectoryScenario:
                 host = f"{app}.smart-app.test"
                 client.send(f"GET / HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
                 response = client.read_response()
-                fault = "" if response.status == 200 else f"{response.status} {response.body[:200]!r}"
+                fault = (
+                    "" if response.status == 200 else f"{response.status} {response.body[:200]!r}"
+                )
             except Exception as error:
                 client, fault = None, repr(error)
             with self._lock:
@@ -188,7 +190,11 @@ def changing(scenario: DirectoryScenario) -> str:
         "keys": [identity_of("c3").public_key.text],
         "state": "active",
     }
-    lists = [scenario.good(), scenario.good(unreachable), scenario.good({**unreachable, "state": "gone"})]
+    lists = [
+        scenario.good(),
+        scenario.good(unreachable),
+        scenario.good({**unreachable, "state": "gone"}),
+    ]
     until, count = time.monotonic() + scenario.scale.hold, 0
     while time.monotonic() < until:
         scenario.validator.response = lists[count % len(lists)]

@@ -23,7 +23,7 @@ from smartgw.features.domains.proofs import PROVEN, DomainProof
 from smartgw.features.domains.records import ClusterCheck, DomainClaim
 from smartgw.state import jetstream
 from smartgw.state.kinds import encode, key_of
-from tests.e2e.drills.domain_lives import GONE, GatewayNode, Table
+from tests.e2e.drills.domain_lifecycles import GONE, GatewayNode, Table
 from tests.e2e.drills.machine import prioritize
 from tests.support.servers import Nats, die_with
 from tests.support.state_stores import BUCKET, StoreGroup, until
@@ -118,7 +118,10 @@ async def drill(count: int, per_second: int) -> bool:
         server.stop()
     figures = []
     rate = written / sum(busy_durations)
-    for name, durations in (("alone", idle_durations), (f"beside {rate:.0f} looks a second", busy_durations)):
+    for name, durations in (
+        ("alone", idle_durations),
+        (f"beside {rate:.0f} looks a second", busy_durations),
+    ):
         durations.sort()
         figures.append(durations[len(durations) * 99 // 100])
         middle = durations[len(durations) // 2]

@@ -153,7 +153,10 @@ class Clusters:
         write_list(
             folder / "clusters.json",
             *(
-                entry(s.cluster.cluster_id, *(f"http://{peer_address}" for peer_address in s.peer_addresses))
+                entry(
+                    s.cluster.cluster_id,
+                    *(f"http://{peer_address}" for peer_address in s.peer_addresses),
+                )
                 for s in self.sites
             ),
         )

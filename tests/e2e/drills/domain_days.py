@@ -121,7 +121,9 @@ def claims(count: int, *, failing: bool) -> list[Record]:
     return result
 
 
-async def simulate_day(clock: FastClock, prober: ProofProber, records: Sequence[Record]) -> WatchedStore:
+async def simulate_day(
+    clock: FastClock, prober: ProofProber, records: Sequence[Record]
+) -> WatchedStore:
     """Run a gateway's domain checks for a simulated day and return its store."""
     store = WatchedStore()
     draft = Draft(store.state)
@@ -155,7 +157,9 @@ def drill(count: int) -> bool:
     clock = FastClock()
     wire = FakeDns(clock)
     dns_client = authority.NameServerClient(Catalog, [(RESOLVER, 53)], lambda _: None)
-    answering = ProofProber(dns_client, lambda _: None, lambda: [BASE], lambda: Reserved.of([BASE], []))
+    answering = ProofProber(
+        dns_client, lambda _: None, lambda: [BASE], lambda: Reserved.of([BASE], [])
+    )
     with mock.patch.object(authority, "_exchange", wire.exchange):
         records = claims(count, failing=False)
         store = clock.run_until_complete(simulate_day(clock, answering, records))

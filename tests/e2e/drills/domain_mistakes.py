@@ -60,10 +60,15 @@ async def drill(servers: Sequence[CustomersDns], resolver: tuple[str, int]) -> b
     """Make each mistake and return whether all were diagnosed and fixed."""
     good = 0
 
-    async def check_fix(description: str, tenant: Customer, first: CheckResult, reason: ProofFailure) -> int:
+    async def check_fix(
+        description: str, tenant: Customer, first: CheckResult, reason: ProofFailure
+    ) -> int:
         after = (await tenant.check()).finding
         passed = first.finding.reason is reason and after == PROVEN
-        print(f"  {description}: {first.finding.reason}, then {after.reason or after.verdict}", flush=True)
+        print(
+            f"  {description}: {first.finding.reason}, then {after.reason or after.verdict}",
+            flush=True,
+        )
         tenant.records = {}
         tenant.publish()
         return passed
@@ -108,7 +113,10 @@ def main() -> int:
     with contextlib.ExitStack() as stack:
         with customers.inside():
             server_addresses = (CUSTOMERS, SECOND_SERVER)
-            servers = [stack.enter_context(CustomersDns(server_address, {}, server_addresses)) for server_address in server_addresses]
+            servers = [
+                stack.enter_context(CustomersDns(server_address, {}, server_addresses))
+                for server_address in server_addresses
+            ]
         with gateway.inside():
             resolver = stack.enter_context(RecursiveDns())
             return 0 if asyncio.run(drill(servers, ("127.0.0.1", resolver.port))) else 1

@@ -1,8 +1,8 @@
 """Runs this version and an earlier one from git on one shared state (contract 16.1, 16.4).
 
-`run_side_by_side`: no app disappears or becomes accessible on either version, and changes that the earlier
-version cannot read are rejected. `cost`: measures the CPU time of a simple write with 100,000 apps,
-on the writer and on another gateway.
+`run_side_by_side`: no app disappears or becomes accessible on either version, and changes that the
+earlier version cannot read are rejected. `cost`: measures the CPU time of a simple write with
+100,000 apps, on the writer and on another gateway.
 """
 
 import argparse

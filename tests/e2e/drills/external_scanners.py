@@ -27,7 +27,7 @@ from tests.bench.proxies import nginx_command
 from tests.support.gateway import BASE_DOMAIN, Cluster, Host, wait_until
 from tests.support.paths import REPO
 from tests.support.servers import die_with, free_port
-from tests.support.tls import shared_ca, https_settings
+from tests.support.tls import https_settings, shared_ca
 from tests.support.upstreams import Connection, Request, per_request
 
 HOSTNAME = f"shop.{BASE_DOMAIN}"
@@ -94,14 +94,25 @@ def testssl(program: str, tls_site: Site) -> set[str]:
     """Return testssl.sh findings with a severity above LOW."""
     report = tls_site.folder / "testssl.json"
     quiet = ("--quiet", "--color", "0", "--warnings", "off", "--nodns", "none")
-    target_options = ("--ip", "127.0.0.1", "--add-ca", f"{tls_site.folder}/ca.pem", "--jsonfile", str(report))
+    target_options = (
+        "--ip",
+        "127.0.0.1",
+        "--add-ca",
+        f"{tls_site.folder}/ca.pem",
+        "--jsonfile",
+        str(report),
+    )
     checks = ("-p", "-s", "-f", "-P", "-S", "-h", "-U")
-    subprocess.run([program, *quiet, *target_options, *checks, f"{HOSTNAME}:{tls_site.port}"], check=False)
+    subprocess.run(
+        [program, *quiet, *target_options, *checks, f"{HOSTNAME}:{tls_site.port}"], check=False
+    )
     findings = json.loads(report.read_text())
     assert len(findings) > len(checks), findings
     passed = ("OK", "INFO", "LOW")
     # Ignore the finding about the scanner's own OpenSSL build.
-    return {finding["id"] for finding in findings if finding["severity"] not in passed} - {"engine_problem"}
+    return {finding["id"] for finding in findings if finding["severity"] not in passed} - {
+        "engine_problem"
+    }
 
 
 def h2spec(program: str, tls_site: Site) -> set[str]:
@@ -115,7 +126,9 @@ server {{
   location / {{ proxy_pass {tls_site.host.address}; }}
 }}"""
     parent = os.getpid()
-    nginx = subprocess.Popen(nginx_command(tls_site.folder, http), preexec_fn=lambda: die_with(parent))
+    nginx = subprocess.Popen(
+        nginx_command(tls_site.folder, http), preexec_fn=lambda: die_with(parent)
+    )
     try:
         wait_until(lambda: is_listening(port), description="nginx")
         nginx_results = run_h2spec(program, tls_site, port)
@@ -123,8 +136,15 @@ server {{
     finally:
         nginx.terminate()
         nginx.wait()
-    print(f"of {len(gateway_results)} cases {sum(gateway_results.values())} fail here, {sum(nginx_results.values())} at nginx")
-    return {name for name, has_failed in gateway_results.items() if has_failed and not nginx_results[name]}
+    print(
+        f"of {len(gateway_results)} cases {sum(gateway_results.values())} fail here, "
+        f"{sum(nginx_results.values())} at nginx"
+    )
+    return {
+        name
+        for name, has_failed in gateway_results.items()
+        if has_failed and not nginx_results[name]
+    }
 
 
 def is_listening(port: int) -> bool:
@@ -145,7 +165,10 @@ def run_h2spec(program: str, tls_site: Site, port: int) -> dict[str, bool]:
         [*resolving, program, *options, "--junit-report", str(report)], stdout=subprocess.DEVNULL
     )
     cases = ElementTree.parse(report).getroot().iter("testcase")
-    return {f"{finding.get('package')}: {finding.get('classname')}": len(finding) > 0 for finding in cases}
+    return {
+        f"{finding.get('package')}: {finding.get('classname')}": len(finding) > 0
+        for finding in cases
+    }
 
 
 Scanner = Callable[[str, Site], set[str]]

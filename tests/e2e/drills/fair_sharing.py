@@ -15,7 +15,13 @@ import time
 from collections.abc import Sequence
 
 from tests.e2e.drills.clients import ClientSwarm, addresses
-from tests.e2e.drills.machine import pinned_gateway, format_change, raise_file_limit, metrics, unharmed
+from tests.e2e.drills.machine import (
+    format_change,
+    metrics,
+    pinned_gateway,
+    raise_file_limit,
+    unharmed,
+)
 from tests.e2e.drills.paced import PacedTraffic, Phase
 from tests.support.gateway import Cluster, Gateway, Host
 from tests.support.upstreams import Connection
@@ -48,7 +54,9 @@ def crowd(
     until = time.monotonic() + args.seconds
     while time.monotonic() < until:
         if len(sources) == 1:
-            extra.add(_EXTRA_CONNECTIONS_PER_SECOND, sources, request, rate=_EXTRA_CONNECTIONS_PER_SECOND)
+            extra.add(
+                _EXTRA_CONNECTIONS_PER_SECOND, sources, request, rate=_EXTRA_CONNECTIONS_PER_SECOND
+            )
             extra.poll()
         waiting.poll(0.2)
     extra.poll(0.5)
@@ -93,7 +101,9 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
             for failure in failures:
                 print(failure)
             baseline = max(before, after, key=lambda phase: phase.p99)
-            good = not failures and all(unharmed(baseline, loaded_phase, MAX_P99_RATIO) for loaded_phase in phases)
+            good = not failures and all(
+                unharmed(baseline, loaded_phase, MAX_P99_RATIO) for loaded_phase in phases
+            )
             return (
                 f"beside {args.waiting} waiting requests {format_change(baseline, phases[0])}; "
                 f"of one greedy address {format_change(baseline, phases[1])}"

@@ -93,7 +93,9 @@ class RoutineActivity:
             self._up[0].internal(f"/api/v3/apps/{app}", "PUT", record)
         for index, host in enumerate(self._hosts[app]):
             self.counts["hosts restarted"] += 1
-            self._hosts[app][index] = self._restart_host(host, graceful=self.counts["hosts restarted"] % 4)
+            self._hosts[app][index] = self._restart_host(
+                host, graceful=self.counts["hosts restarted"] % 4
+            )
         self.counts["deploys"] += 1
 
     def _restart_host(self, host: Host, *, graceful: int) -> Host:

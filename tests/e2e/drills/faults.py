@@ -116,7 +116,9 @@ class Drill:
                 return name
         return ""
 
-    def _record_arrival(self, number: int, cluster: str, request: Request, *, complete: bool) -> None:
+    def _record_arrival(
+        self, number: int, cluster: str, request: Request, *, complete: bool
+    ) -> None:
         hops = sum(value.count(b"1.1 c") for value in request.header_values("via"))
         with self.lock:
             self.arrivals.setdefault(number, []).append((cluster, complete, hops))
@@ -184,7 +186,9 @@ class Drill:
             if len(request_arrivals) > 1:
                 found.append(f"{name}: {len(request_arrivals)} times: {request_arrivals}")
             if any(cluster != self.apps[outcome.app] for cluster, _, _ in request_arrivals):
-                found.append(f"{name}: done by {request_arrivals}, owned by {self.apps[outcome.app]}")
+                found.append(
+                    f"{name}: done by {request_arrivals}, owned by {self.apps[outcome.app]}"
+                )
             if outcome.status in (502, 504) and len(request_arrivals) > _SENT_LEVELS[outcome.sent]:
                 found.append(f"{name}: said sent={outcome.sent}, came {request_arrivals}")
             if outcome.status == 200 and not any(complete for _, complete, _ in request_arrivals):
@@ -257,19 +261,26 @@ def _canary() -> Any:
 def _report(drill: Drill, called: int) -> int:
     statuses = Counter((o.method in READS, o.status) for o in drill.outcomes)
     for read, name in ((True, "reads"), (False, "writes")):
-        print(f"{name}: { ({s: n for (is_read, s), n in sorted(statuses.items()) if is_read is read}) }")
+        print(
+            f"{name}: "
+            f"{ ({s: n for (is_read, s), n in sorted(statuses.items()) if is_read is read}) }"
+        )
     entries = drill.logged()
     seconds = [entry["duration_ms"] / 1000 for entry in entries]
     percentiles = ", ".join(f"p{p} {seconds[len(seconds) * p // 100]:.3f}" for p in (50, 90, 99))
     slowest = max(outcome.seconds for outcome in drill.outcomes)
-    print(f"seconds, deadline {DEADLINE}: {percentiles}, most {seconds[-1]:.3f} (clients: {slowest:.3f})")
+    print(
+        f"seconds, deadline {DEADLINE}: {percentiles}, most {seconds[-1]:.3f} (clients: "
+        f"{slowest:.3f})"
+    )
     faults = drill.violations()
     late = sum(item > DEADLINE + DEADLINE_SLACK for item in seconds)
     for fault in [*faults[:20], *map(str, entries[len(entries) - late :][:20])]:
         print(fault)
     print(
         f"{len(drill.outcomes)} requests: {len(faults)} faults, {late} later than "
-        f"{DEADLINE + DEADLINE_SLACK:g} s, most {seconds[-1]:.3f} s, {called} connections to a stranger"
+        f"{DEADLINE + DEADLINE_SLACK:g} s, most {seconds[-1]:.3f} s, {called} connections to a "
+        "stranger"
     )
     return 1 if faults or late or called else 0
 

@@ -18,7 +18,15 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, encode
-from tests.e2e.drills.machine import MIB, Meter, PeakMemory, pinned_gateway, format_change, raise_file_limit, metrics
+from tests.e2e.drills.machine import (
+    MIB,
+    Meter,
+    PeakMemory,
+    format_change,
+    metrics,
+    pinned_gateway,
+    raise_file_limit,
+)
 from tests.e2e.drills.paced import PacedTraffic, Phase
 from tests.support.gateway import Cluster, Gateway, Host, identity_of, wait_until
 from tests.support.servers import Nats
@@ -69,7 +77,11 @@ def messages(cluster: Cluster, hosts: Sequence[Host], count: int = _KINDS) -> li
         out += [
             _publish(subject, b"smartgw1 " + b"A" * 86 + b"==\n" + unsigned),
             _publish(*encode(known, cluster.cluster_id, unknown_identity)),
-            _publish(*encode(replace(known, kind=MessageKind.LEAVE), cluster.cluster_id, unknown_identity)),
+            _publish(
+                *encode(
+                    replace(known, kind=MessageKind.LEAVE), cluster.cluster_id, unknown_identity
+                )
+            ),
             _publish(*encode(unknown, cluster.cluster_id, unknown_identity)),
             _publish(*replays[number % len(replays)]),
             _publish(subject, payload[: number % len(payload)]),
@@ -201,18 +213,23 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
             print(
                 f"{args.bursts * len(large) / MIB:.0f} MiB at once: given up {disconnects} times, "
                 f"pool right after {resynced:.1f} s, drops "
-                f"{nats_counters(gateway)['smartgw_nats_messages_dropped_total']:g}\nafter: {after}\n"
+                f"{nats_counters(gateway)['smartgw_nats_messages_dropped_total']:g}\nafter: "
+                f"{after}\n"
                 f"{gateway.log()[log:][-1200:]}"
             )
             baseline = max(before, after, key=lambda phase: phase.p99)
-            failures = check_limits(baseline, flooded, after, peak, sent, known, max(recovery_time, resynced), log_bytes)
+            failures = check_limits(
+                baseline, flooded, after, peak, sent, known, max(recovery_time, resynced), log_bytes
+            )
             if not disconnects:
                 failures.append("the bus did not give the gateway up")
             for failure in failures:
                 print(failure)
             return (
-                f"{sent} messages, {known:g} refused or dropped, memory {peak.growth_mib:+.1f} MiB, "
-                f"{format_change(baseline, flooded)}; pool right after {recovery_time:.1f} s, after a slow consumer "
+                f"{sent} messages, {known:g} refused or dropped, memory {peak.growth_mib:+.1f} "
+                "MiB, "
+                f"{format_change(baseline, flooded)}; pool right after {recovery_time:.1f} s, "
+                "after a slow consumer "
                 f"{resynced:.1f} s; {log_bytes} bytes of log"
             ), not failures
     finally:

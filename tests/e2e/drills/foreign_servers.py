@@ -57,7 +57,9 @@ def create_sites(folder: Path, clusters: RulesFederation) -> list[Site]:
         (site_dir / "chain.pem").write_bytes(chain)
         (site_dir / "key.pem").write_bytes(key)
         # Only addresses in 127.0.0.0/8 are allowed for hosts.
-        found.append(Site(name, site_dir, free_port(), "[::1]" if name == "network" else URL_HOSTNAME))
+        found.append(
+            Site(name, site_dir, free_port(), "[::1]" if name == "network" else URL_HOSTNAME)
+        )
     return found
 
 
@@ -97,16 +99,25 @@ def caddy(folder: Path, sites: list[Site]) -> list[str]:
 def main() -> int:
     """Return 1 if a response was wrong or a request reached an unverified server."""
     right = wrong = leaked = 0
-    with tempfile.TemporaryDirectory() as name, RulesFederation(Path(name), connect_timeout=10.0) as clusters:
+    with (
+        tempfile.TemporaryDirectory() as name,
+        RulesFederation(Path(name), connect_timeout=10.0) as clusters,
+    ):
         gateway = clusters.gateways["c1"]
         for make in (nginx, caddy):
             folder = Path(name, make.__name__)
             sites = create_sites(folder, clusters)
-            home_variables = dict.fromkeys(("HOME", "XDG_DATA_HOME", "XDG_CONFIG_HOME"), str(folder))
+            home_variables = dict.fromkeys(
+                ("HOME", "XDG_DATA_HOME", "XDG_CONFIG_HOME"), str(folder)
+            )
             command, quiet = make(folder, sites), subprocess.DEVNULL
-            with subprocess.Popen(command, env={**os.environ, **home_variables}, stderr=quiet) as server:
+            with subprocess.Popen(
+                command, env={**os.environ, **home_variables}, stderr=quiet
+            ) as server:
                 for site in sites:
-                    hostname = clusters.app_with_upstream({"urls": [f"https://{site.host}:{site.port}/v1"]})
+                    hostname = clusters.app_with_upstream(
+                        {"urls": [f"https://{site.host}:{site.port}/v1"]}
+                    )
                     if site.name == "good":
                         wait_until(
                             lambda at=hostname: gateway.request(at).status == 200,  # type: ignore[misc]
@@ -121,7 +132,9 @@ def main() -> int:
                         right, wrong = right + (good or refused), wrong + (not good and not refused)
                     if site.name != "good":
                         leaked += site.request_count
-                        reported_error = explain_request(gateway, hostname)["attempts"][0]["hosts"][0]["error"]
+                        reported_error = explain_request(gateway, hostname)["attempts"][0]["hosts"][
+                            0
+                        ]["error"]
                         print(f"{make.__name__:6} {site.name:10} {reported_error}", flush=True)
                 server.terminate()
     print(f"{right} answers right, {wrong} wrong, {leaked} requests to servers without a proof")

@@ -30,7 +30,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from smartgw_hosts.ownership.clusters import owner
 from tests.e2e.drills import visits
-from tests.e2e.drills.beside import DemoEnvironment, Program
+from tests.e2e.drills.demo_environment import DemoEnvironment, Program
 from tests.e2e.drills.visits import CLIENT, AppEndpoint, CheckFailed, check
 from tests.support.gateway import wait_until
 from tests.support.paths import DATA_DIR, REPO
@@ -157,7 +157,9 @@ def write_self_signed(path: Path) -> None:
     )
     plain = serialization.NoEncryption()
     encoding, key_format = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
-    path.write_bytes(certificate.public_bytes(encoding) + key.private_bytes(encoding, key_format, plain))
+    path.write_bytes(
+        certificate.public_bytes(encoding) + key.private_bytes(encoding, key_format, plain)
+    )
 
 
 def prepare(environment: Path) -> None:
@@ -181,7 +183,9 @@ def prepare(environment: Path) -> None:
 
 
 @contextlib.contextmanager
-def served(testbed: FrameworkTestbed, name: str, app: str, hosts: int, *, sdk: bool) -> Iterator[None]:
+def served(
+    testbed: FrameworkTestbed, name: str, app: str, hosts: int, *, sdk: bool
+) -> Iterator[None]:
     """Serve an app from the given number of hosts, each with its own process."""
     demo = testbed.demo
     folder = demo.folder / app
@@ -240,7 +244,9 @@ def with_sdk(testbed: FrameworkTestbed, app: str, host_id: str) -> Program:
     return program
 
 
-def visit(testbed: FrameworkTestbed, name: str, app: str, cluster_id: str, label: str, *, balanced: bool) -> bool:
+def visit(
+    testbed: FrameworkTestbed, name: str, app: str, cluster_id: str, label: str, *, balanced: bool
+) -> bool:
     """Exercise an app like a real client, print the outcome, and return whether it passed."""
     place = testbed.endpoint(app, cluster_id, balanced=balanced)
     with Relay(place.port, CLIENT):
@@ -268,9 +274,13 @@ def drill(names: Sequence[str], environment: Path, folder: Path) -> tuple[str, b
         print(f"{'app':<9} {'hosts':<18} {'asked':<6} {'by':<6} what the app knew and did")
         for name in names:
             app = f"real-{name}"
-            entry_cluster = next(candidate for candidate in clusters if candidate != owner(app, clusters))
+            entry_cluster = next(
+                candidate for candidate in clusters if candidate != owner(app, clusters)
+            )
             with served(testbed, name, app, 2, sdk=False):
-                results.append(visit(testbed, name, app, entry_cluster, "2 by sidecars", balanced=True))
+                results.append(
+                    visit(testbed, name, app, entry_cluster, "2 by sidecars", balanced=True)
+                )
             if name != ALL_SETUPS_APP:
                 continue
             for sdk, hosts in ((False, 2), (False, 1), (True, 2), (True, 1)):

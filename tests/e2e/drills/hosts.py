@@ -12,7 +12,16 @@ import sys
 import time
 from collections.abc import Sequence
 
-from tests.e2e.drills.machine import Load, Meter, PeakMemory, pinned_gateway, format_change, raise_file_limit, metrics, unharmed
+from tests.e2e.drills.machine import (
+    Load,
+    Meter,
+    PeakMemory,
+    format_change,
+    metrics,
+    pinned_gateway,
+    raise_file_limit,
+    unharmed,
+)
 from tests.e2e.drills.many_hosts import HEARTBEAT, HostSimulator
 from tests.e2e.drills.paced import PacedTraffic
 from tests.support.gateway import Cluster, wait_until
@@ -49,7 +58,10 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
             seconds = crowd.wait_until_verified()
             storm = meter.read()
             peak.sample()
-            print(f"before: {before}\nall challenged after {seconds} s: {_format_load(storm)}", flush=True)
+            print(
+                f"before: {before}\nall challenged after {seconds} s: {_format_load(storm)}",
+                flush=True,
+            )
             meter = Meter(gateway)
             remaining = args.seconds - (time.time() - crowd.starts)
             for _ in range(int(remaining)):
@@ -82,7 +94,8 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
                 and unharmed(before, during, MAX_P99_RATIO)
             )
             return (
-                f"{args.hosts} hosts verified in {seconds:.1f} s, memory {peak.growth_mib:+.1f} MiB, "
+                f"{args.hosts} hosts verified in {seconds:.1f} s, memory {peak.growth_mib:+.1f} "
+                "MiB, "
                 f"control process {storm.control:.2f} cores then {steady.control:.2f}, "
                 f"{format_change(before, during)}"
             ), good

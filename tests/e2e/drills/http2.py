@@ -18,7 +18,7 @@ from pathlib import Path
 from tests.support.gateway import BASE_DOMAIN, Cluster, Host
 from tests.support.raw_http import Downstream
 from tests.support.servers import WAIT_TIMEOUT
-from tests.support.tls import TlsDownstream, https_settings, client_context
+from tests.support.tls import TlsDownstream, client_context, https_settings
 
 HOSTNAME = f"shop.{BASE_DOMAIN}".encode()
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -154,7 +154,9 @@ def disconnect_cases() -> Iterator[tuple[str, bytes]]:
     cancel = struct.pack(">I", 8)
     resets = (request(head(), n) + frame(RST_STREAM, 0, n, cancel) for n in range(1, 6001, 2))
     yield "3,000 resets", b"".join(resets)
-    provoked_resets = (request(head(), n) + frame(WINDOW, 0, n, bytes(4)) for n in range(1, 2001, 2))
+    provoked_resets = (
+        request(head(), n) + frame(WINDOW, 0, n, bytes(4)) for n in range(1, 2001, 2)
+    )
     yield "1,000 resets that we have to make", b"".join(provoked_resets)
     extra_headers = frame(CONTINUATION, 0, 1, literal(b"a", b"b" * 1000))
     yield "3,000 CONTINUATION", frame(HEADERS, END_STREAM, 1, head()) + extra_headers * 3000
@@ -231,7 +233,9 @@ def check_case(case: Case, host: Host, client: Downstream, after: Downstream) ->
             return "a request was smuggled"
         if case.want is Expectation.SERVED and not good:
             return "not served"
-        if case.want is Expectation.REFUSED and (good or any(request.complete for request in reached)):
+        if case.want is Expectation.REFUSED and (
+            good or any(request.complete for request in reached)
+        ):
             return "a host has served it"
         if case.want is Expectation.ENDED and not disconnected:
             return "the connection goes on"

@@ -31,7 +31,13 @@ from tests.support.dns.resolvers import Resolver, respond_nxdomain
 from tests.support.gateway import BASE_DOMAIN, Cluster, seed_file, wait_until
 from tests.support.raw_http import InvalidResponse
 from tests.support.servers import WAIT_TIMEOUT, Nats
-from tests.support.tls import TlsDownstream, shared_ca, https_settings, client_context, write_certificate
+from tests.support.tls import (
+    TlsDownstream,
+    client_context,
+    https_settings,
+    shared_ca,
+    write_certificate,
+)
 from tests.support.upstreams import Connection, Request, per_request
 
 HANDSHAKES, RATE = 2_000, 33.0
@@ -71,7 +77,12 @@ def renewals(cluster: Cluster, folder: Path) -> bool:
         found: dict[str, Any] = json.loads(gateway.internal("/api/v3/certificates")[1])
         return found
 
-    wait_until(lambda: {certificate["state"] for certificate in list_certificates()["certificates"]} == {"valid"})
+    wait_until(
+        lambda: (
+            {certificate["state"] for certificate in list_certificates()["certificates"]}
+            == {"valid"}
+        )
+    )
 
     def change(_: int) -> None:
         gateway.internal(f"/api/v3/certificates/{BASE_DOMAIN}/renew", "POST")
@@ -79,7 +90,9 @@ def renewals(cluster: Cluster, folder: Path) -> bool:
     return _serves_during_changes(cluster, port, list_certificates()["roots"][BASE_DOMAIN], change)
 
 
-def _serves_during_changes(cluster: Cluster, port: int, root: str, change: Callable[[int], None]) -> bool:
+def _serves_during_changes(
+    cluster: Cluster, port: int, root: str, change: Callable[[int], None]
+) -> bool:
     """Return whether all clients are served while `change` is called each second."""
     hostname = cluster.host().hostname
     request = f"GET / HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode()
@@ -128,7 +141,8 @@ def _serves_during_changes(cluster: Cluster, port: int, root: str, change: Calla
         for client in persistent_clients:
             client.close()
     print(
-        f"{HANDSHAKES} handshakes over {time.monotonic() - start:.0f} s met {len(seen_certificates)} "
+        f"{HANDSHAKES} handshakes over {time.monotonic() - start:.0f} s met "
+        f"{len(seen_certificates)} "
         f"certificates: {failed} failed, {broken} of {2 * HANDSHAKES} requests broken"
     )
     return not failed and not broken and len(seen_certificates) > ROTATED
@@ -175,7 +189,8 @@ def strangers(cluster: Cluster, folder: Path) -> bool:
     looked_up = sum("n0" in query for query in resolver.queries)
     resolver.close()
     print(
-        f"{UNKNOWN_NAME_HANDSHAKES} handshakes, each for another name: {failed} wrong answers, {orders} orders, "
+        f"{UNKNOWN_NAME_HANDSHAKES} handshakes, each for another name: {failed} wrong answers, "
+        f"{orders} orders, "
         f"{looked_up} look-ups, {len(new_log_lines)} lines in the log, memory {growth_mib:+.2f} MiB"
     )
     return not failed and not orders and not looked_up and growth_mib < MAX_GROWTH_MIB
@@ -206,10 +221,14 @@ def names(cluster: Cluster, folder: Path) -> bool:
             timings[count].append((time.monotonic() - start, cpu(gateway)))
             gateway.stop()
     (_, single_cpu), (_, many_cpu) = (
-        [statistics.median(column) for column in zip(*rows, strict=True)] for rows in timings.values()
+        [statistics.median(column) for column in zip(*rows, strict=True)]
+        for rows in timings.values()
     )
     for count, rows in timings.items():
-        print(f"{count} names: " + ", ".join(f"{wall:.2f} s ({cpu_seconds:.2f} CPU)" for wall, cpu_seconds in rows))
+        print(
+            f"{count} names: "
+            + ", ".join(f"{wall:.2f} s ({cpu_seconds:.2f} CPU)" for wall, cpu_seconds in rows)
+        )
     print(f"{NAMES} certificates take {many_cpu - single_cpu:+.2f} s of CPU")
     return bool(many_cpu - single_cpu <= MAX_STARTUP_CPU_SECONDS)
 

@@ -14,7 +14,7 @@ from tests.support.browser import Firefox
 from tests.support.demo_page import DemoHost, exercise_demo_page
 from tests.support.gateway import BASE_DOMAIN, BROWSER_DOMAIN, Cluster, wait_until
 from tests.support.paths import DATA_DIR
-from tests.support.tls import shared_ca, https_settings, write_certificate
+from tests.support.tls import https_settings, shared_ca, write_certificate
 
 CLIENT = DATA_DIR / "https_client.go"
 BUILD_SECONDS = 600.0

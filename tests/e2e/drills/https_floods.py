@@ -23,10 +23,17 @@ from pathlib import Path
 from tests.e2e.drills import http2
 from tests.e2e.drills.clients import ClientSwarm, addresses
 from tests.e2e.drills.http2 import PREFACE, frame, head, literal, request
-from tests.e2e.drills.machine import PeakMemory, pinned_gateway, format_change, raise_file_limit, metrics, unharmed
+from tests.e2e.drills.machine import (
+    PeakMemory,
+    format_change,
+    metrics,
+    pinned_gateway,
+    raise_file_limit,
+    unharmed,
+)
 from tests.e2e.drills.paced import PacedTraffic
 from tests.support.gateway import Cluster, Gateway
-from tests.support.tls import TlsDownstream, https_settings, client_context
+from tests.support.tls import TlsDownstream, client_context, https_settings
 
 MAX_GROWTH_MIB = 32.0
 MAX_P99_RATIO = 2.0
@@ -66,7 +73,9 @@ def floods() -> dict[str, Flood]:
     post = begin + frame(http2.HEADERS, http2.END_HEADERS, 1, head(method=b"POST"))
     narrow = PREFACE + frame(http2.SETTINGS, 0, 0, struct.pack(">HI", 4, 1))
     requests = b"".join(request(head(), n) for n in range(1, 201, 2))
-    window_updates = b"".join(frame(http2.WINDOW, 0, n, struct.pack(">I", 1)) for n in range(1, 201, 2))
+    window_updates = b"".join(
+        frame(http2.WINDOW, 0, n, struct.pack(">I", 1)) for n in range(1, 201, 2)
+    )
     continued = frame(http2.CONTINUATION, 0, 1, literal(b"a", b"b"))
     return {
         "resets": Flood(begin, _resets(), flood_counter),
@@ -114,7 +123,9 @@ class Attackers:
 def half_handshakes(gateway: Gateway, port: int, peak: PeakMemory) -> int:
     """Start 10,000 handshakes with a ClientHello and never continue them."""
     outgoing = ssl.MemoryBIO()
-    tls = client_context("h2").wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="x.smart-app.test")
+    tls = client_context("h2").wrap_bio(
+        ssl.MemoryBIO(), outgoing, server_hostname="x.smart-app.test"
+    )
     with contextlib.suppress(ssl.SSLWantReadError):
         tls.do_handshake()
     hello = outgoing.read()
@@ -145,7 +156,11 @@ def drill(names: Sequence[str]) -> int:
                 paced = PacedTraffic(cluster, gateway, source="127.0.1.1")
                 attackers = Attackers(port)
                 for name in names:
-                    before, counters_before, peak = paced.during(3.0), metrics(gateway), PeakMemory(gateway)
+                    before, counters_before, peak = (
+                        paced.during(3.0),
+                        metrics(gateway),
+                        PeakMemory(gateway),
+                    )
                     paced.phase()
                     if name == "half handshakes":
                         counter = "smartgw_tls_handshake_failures_total"

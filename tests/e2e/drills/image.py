@@ -157,7 +157,12 @@ def main(argv: Sequence[str]) -> int:
         images.make_base(BASE)
         new = images.load(images.build())
         before = images.load(Path(args.before).resolve()) if args.before else new
-        return check_serving(*new) | check_upgrade(before, new) | check_provenance(*new) | check_contents(*new)
+        return (
+            check_serving(*new)
+            | check_upgrade(before, new)
+            | check_provenance(*new)
+            | check_contents(*new)
+        )
     finally:
         images("umount", "--all")
         shutil.rmtree(folder)

@@ -57,7 +57,10 @@ def embeddings(folder: Path) -> tuple[str, bool]:
             answer = metered.call(host, {"input": "a"}, "/v1/embeddings")
             correct += answer.body == sent and metered.log_entries_for(answer)[0]["units"] == 8
         growth_mib = growth()
-    return f"{correct} of 3 right, memory grew by {growth_mib:.1f} MiB", correct == 3 and growth_mib < 2
+    return (
+        f"{correct} of 3 right, memory grew by {growth_mib:.1f} MiB",
+        correct == 3 and growth_mib < 2,
+    )
 
 
 def prompts(folder: Path) -> tuple[str, bool]:
@@ -74,14 +77,20 @@ def prompts(folder: Path) -> tuple[str, bool]:
         metered.put("acme", catalog=models, budget={"app": None, "caller": None})
         port, growth = metered.gateway.port, _growth(metered.gateway)
         duplicate_model_response = _post(port, hostname, b'{"model": "other", ' + body[1:])
-        rejected_early = reason(duplicate_model_response) == "invalid_request_body" and not host.upstream.requests
+        rejected_early = (
+            reason(duplicate_model_response) == "invalid_request_body"
+            and not host.upstream.requests
+        )
         sources = [f"127.0.0.{1 + number % 20}" for number in range(200)]
         answers = pool.map(lambda source: _post(port, hostname, body, source=source), sources)
-        outcomes = Counter(reason(response) if response.status != 200 else "served" for response in answers)
+        outcomes = Counter(
+            reason(response) if response.status != 200 else "served" for response in answers
+        )
         growth_mib, bound = growth(), LimitsConfig().buffered_body_bytes // MIB
     good = outcomes.keys() == {"served", "overloaded"} and same == [True] * outcomes["served"]
     figure = (
-        f"{dict(outcomes)}, {sum(same)} byte for byte, memory grew by {growth_mib:.0f} MiB for {bound} MiB "
+        f"{dict(outcomes)}, {sum(same)} byte for byte, memory grew by {growth_mib:.0f} MiB for "
+        f"{bound} MiB "
         f"of bodies; a second model {'unheard' if rejected_early else 'HEARD'}"
     )
     return figure, good and rejected_early and growth_mib <= 1.1 * bound
@@ -100,7 +109,8 @@ def neighbor(folder: Path) -> tuple[str, bool]:
         rig.start([(PLUGIN_PROXY, None)])
         (running,) = rig.running
         other, chat = (
-            callers.caller_target(f"callers-{name}", running, running).case for name in ("none", "chat")
+            callers.caller_target(f"callers-{name}", running, running).case
+            for name in ("none", "chat")
         )
 
         def send() -> None:
@@ -117,7 +127,10 @@ def neighbor(folder: Path) -> tuple[str, bool]:
             sending.result()
             assert {call.result().status for call in calls} == {200}
     times = median(loaded_p99s) / median(baseline_p99s)
-    figure = f"p99 {median(baseline_p99s):.0f} us alone, {median(loaded_p99s):.0f} us beside {len(calls)} calls"
+    figure = (
+        f"p99 {median(baseline_p99s):.0f} us alone, {median(loaded_p99s):.0f} us beside "
+        f"{len(calls)} calls"
+    )
     return f"{figure}: {times:.2f}x", times <= 2
 
 

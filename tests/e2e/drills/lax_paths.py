@@ -63,7 +63,11 @@ def is_guarded(path: bytes) -> bool:
     exact = {guarded.encode() for guarded in GUARDED}
     *single_step_results, lax = resources(path)
     cased = {path.lower() for path in exact}
-    return not exact.isdisjoint(single_step_results[:-1]) or single_step_results[-1] in cased or lax in cased
+    return (
+        not exact.isdisjoint(single_step_results[:-1])
+        or single_step_results[-1] in cased
+        or lax in cased
+    )
 
 
 def respell(path: str, rng: random.Random) -> str:
@@ -109,7 +113,9 @@ def main(count: int = 10_000) -> int:
                 refused += [path] * (status_of(client, host.hostname, path) != 200)
         cluster.stop()
     print("\n".join([*bypassed[:20], *refused[:20]]))
-    print(f"{len(bypassed)} of {tried} past the guard, {len(refused)} of {count} plain ones refused")
+    print(
+        f"{len(bypassed)} of {tried} past the guard, {len(refused)} of {count} plain ones refused"
+    )
     return 1 if bypassed or refused else 0
 
 

@@ -24,13 +24,13 @@ from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
 from smartgw_certs.identifier import identifier
 from smartgw_hosts import keyfile
-from tests.e2e.drills.machine import pinned_gateway, cpu, raise_file_limit
+from tests.e2e.drills.machine import cpu, pinned_gateway, raise_file_limit
 from tests.e2e.drills.many_apps import fill
 from tests.support.gateway import Cluster, Config, Gateway, seed_file, wait_until
 from tests.support.jetstream_api import jetstream_request
 from tests.support.servers import Nats, free_port
 from tests.support.state_stores import BUCKET
-from tests.support.tls import TlsDownstream, shared_ca, client_context, write_certificate
+from tests.support.tls import TlsDownstream, client_context, shared_ca, write_certificate
 
 MAX_STARTUP_RATIO, MAX_KIB_PER_CERTIFICATE, MAX_EXTRA_HANDSHAKE_MS = 1.1, 3.0, 5.0
 STARTS, REQUESTED_NAMES = 3, 200
@@ -132,7 +132,9 @@ def drill(count: int, apps: int, folder: Path) -> tuple[str, bool]:
         began = time.monotonic()
         with pinned_gateway(cluster, settings) as gateway:
             elapsed, work = time.monotonic() - began, cpu(gateway)
-        print(f"{kind}, start {number}: ready after {elapsed:.2f} s, {work:.2f} s of CPU", flush=True)
+        print(
+            f"{kind}, start {number}: ready after {elapsed:.2f} s, {work:.2f} s of CPU", flush=True
+        )
         return gateway, work
 
     try:
@@ -157,12 +159,19 @@ def drill(count: int, apps: int, folder: Path) -> tuple[str, bool]:
         kib = (gateway.rss() - before) / 1_024 / count
         extra_ms = first_handshake_overhead(gateway, port)
         # Skip the first start, which reads everything from NATS.
-        with_certificates, without_certificates = (statistics.median(ready[kind][1:]) for kind in ("with", "without"))
+        with_certificates, without_certificates = (
+            statistics.median(ready[kind][1:]) for kind in ("with", "without")
+        )
         figure = (
-            f"{count} certificates: ready after {with_certificates / without_certificates:.2f}x the work without them, "
+            f"{count} certificates: ready after {with_certificates / without_certificates:.2f}x "
+            "the work without them, "
             f"{kib:.2f} KiB each, the first handshake of a name {extra_ms:.1f} ms more"
         )
-        good = with_certificates / without_certificates <= MAX_STARTUP_RATIO and kib <= MAX_KIB_PER_CERTIFICATE and extra_ms <= MAX_EXTRA_HANDSHAKE_MS
+        good = (
+            with_certificates / without_certificates <= MAX_STARTUP_RATIO
+            and kib <= MAX_KIB_PER_CERTIFICATE
+            and extra_ms <= MAX_EXTRA_HANDSHAKE_MS
+        )
         return figure, good
     finally:
         cluster.stop()

@@ -100,8 +100,10 @@ def flood(scale: float) -> tuple[str, bool]:
     # A /48 counts as one caller and is rejected after 600 requests like any other.
     expected_rejections = count // 5 - LIMIT
     figure = (
-        f"{count} callers: {len(table)} windows, +{growth_mib:.0f} MiB, {us_per_caller:.1f} us each, busy caller "
-        f"{'still refused' if busy else 'BEGAN ANEW'}, {refused - expected_rejections} refused beside one /48"
+        f"{count} callers: {len(table)} windows, +{growth_mib:.0f} MiB, {us_per_caller:.1f} us "
+        "each, busy caller "
+        f"{'still refused' if busy else 'BEGAN ANEW'}, {refused - expected_rejections} refused "
+        "beside one /48"
     )
     return figure, busy and len(table) <= CAPACITY + MAX_OVERFLOW_WINDOWS and growth_mib < 200
 

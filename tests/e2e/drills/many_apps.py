@@ -16,7 +16,15 @@ from collections.abc import Iterator, Sequence
 from smartgw.features.apps.records import App, register
 from smartgw.state import jetstream
 from smartgw.state.kinds import encode, key_of
-from tests.e2e.drills.machine import MIB, pinned_gateway, format_change, cpu, raise_file_limit, metrics, unharmed
+from tests.e2e.drills.machine import (
+    MIB,
+    cpu,
+    format_change,
+    metrics,
+    pinned_gateway,
+    raise_file_limit,
+    unharmed,
+)
 from tests.e2e.drills.paced import PacedTraffic, Phase
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
 from tests.support.jetstream_api import count_messages, jetstream_request, restored_from_backup
@@ -153,7 +161,8 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
             routes = args.apps * (args.hostnames + 1)
             figure = (
                 f"{args.apps} apps with {routes} hostnames ready in {ready:.1f} s, "
-                f"{bytes_per_route:.0f} bytes each, a change in force after {slowest * 1000:.0f} ms "
+                f"{bytes_per_route:.0f} bytes each, a change in force after {slowest * 1000:.0f} "
+                "ms "
                 f"at most with {work:.1f} ms of work, {format_change(baseline, phases[0][1])}, "
                 f"{lost} requests failed also while the whole was read anew and restored"
             )
@@ -180,7 +189,9 @@ def measure_resync(gateway: Gateway, paced: PacedTraffic, within: float) -> Phas
     return paced.phase()
 
 
-def burst(cluster: Cluster, gateway: Gateway, paced: PacedTraffic, probe: SuspensionProbe, count: int) -> Phase:
+def burst(
+    cluster: Cluster, gateway: Gateway, paced: PacedTraffic, probe: SuspensionProbe, count: int
+) -> Phase:
     """Change many apps at once and measure until all changes are applied."""
     paced.phase()
     changed = metrics(gateway)["smartgw_state_changes_total"]
@@ -203,7 +214,9 @@ def burst(cluster: Cluster, gateway: Gateway, paced: PacedTraffic, probe: Suspen
     return paced.phase()
 
 
-def measure_restore(cluster: Cluster, gateway: Gateway, paced: PacedTraffic, probe: SuspensionProbe) -> Phase:
+def measure_restore(
+    cluster: Cluster, gateway: Gateway, paced: PacedTraffic, probe: SuspensionProbe
+) -> Phase:
     """Restore a backup from before the burst and measure until it is applied."""
     hostname = f"app-0.{BASE_DOMAIN}"
     app = register(app_id="app-0")

@@ -99,7 +99,9 @@ def _signed_round(
     """Return the signed messages of one round. Round 0 contains the announcements."""
     out = []
     for index, (host_id, identity) in enumerate(zip(plan["ids"], identities, strict=True)):
-        send_time = starts if not number else starts + (number + index / len(identities)) * HEARTBEAT
+        send_time = (
+            starts if not number else starts + (number + index / len(identities)) * HEARTBEAT
+        )
         message = Message(
             kind=MessageKind.HEARTBEAT if number else MessageKind.ANNOUNCE,
             host_id=host_id,
@@ -149,7 +151,9 @@ async def _drive(plan: dict[str, Any]) -> None:
     _TrackingSigner.unproven = set(plan["ids"])
     _TrackingSigner.done = asyncio.Event()
     for port in plan["ports"]:
-        await loop.create_server(lambda: _TrackingSigner(responders), "127.0.0.1", port, backlog=4096)
+        await loop.create_server(
+            lambda: _TrackingSigner(responders), "127.0.0.1", port, backlog=4096
+        )
     reader, writer = await asyncio.open_connection("127.0.0.1", plan["nats"])
     writer.write(b'CONNECT {"verbose":false,"pedantic":false,"name":"crowd"}\r\n')
     pong_task = asyncio.create_task(_pong(reader, writer))
@@ -158,7 +162,9 @@ async def _drive(plan: dict[str, Any]) -> None:
     elapsed = time.time() - began
     # Leave a margin in case the machine gets busier.
     starts = time.time() + 2 * elapsed * (plan["rounds"] + 1) + 1.0 + plan["ahead"]
-    rounds = [_signed_round(plan, identities, starts, number) for number in range(plan["rounds"] + 1)]
+    rounds = [
+        _signed_round(plan, identities, starts, number) for number in range(plan["rounds"] + 1)
+    ]
     if time.time() > starts - plan["ahead"]:
         raise RuntimeError("signing took longer than was thought")
     await asyncio.sleep(max(0.0, starts - plan["ahead"] - time.time()))

@@ -122,7 +122,9 @@ def issuer(folder: Path) -> int:
             alice, bob = sign_in(port, "alice"), sign_in(port, "bob")
             forged = f"{alice.rpartition('.')[0]}.{bob.rpartition('.')[2]}"
             headers = [f"Authorization: Bearer {token}" for token in (alice, bob, forged)]
-            statuses = [metered.call(host, {"messages": []}, CHAT, field).status for field in headers]
+            statuses = [
+                metered.call(host, {"messages": []}, CHAT, field).status for field in headers
+            ]
     print(f"with the role, without it and forged: {statuses}")
     return int(statuses != [200, 403, 401])
 
@@ -168,7 +170,9 @@ def check_failure_costs(folder: Path, count: int) -> int:
             metered.put(app, protocol="llm", budget={"app": None, "caller": None}, limit=1_000_000)
             hostname = f"{app}.{BASE_DOMAIN}"
             with ThreadPoolExecutor(16) as pool:
-                results = pool.map(lambda number: call_flaky_model(metered, hostname, number), range(count))
+                results = pool.map(
+                    lambda number: call_flaky_model(metered, hostname, number), range(count)
+                )
                 expected = dict(results)
             lines = {line["request_id"]: line for line in metered.entries(app, count)}
     costs: Counter[str] = Counter()

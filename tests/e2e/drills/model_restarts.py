@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from smartgw.commands.demo.cluster import BASE_DOMAIN
-from tests.e2e.drills.beside import DemoEnvironment, Program
+from tests.e2e.drills.demo_environment import DemoEnvironment, Program
 from tests.e2e.drills.model_clients import install
 from tests.e2e.drills.models import register
 from tests.support.gateway import wait_until
@@ -109,7 +109,9 @@ class Load:
         return self._calls.read()
 
     def logged(self) -> list[Record]:
-        return [log_entry for log_entry in self._access_log.read() if log_entry["app_id"] == CATALOG]
+        return [
+            log_entry for log_entry in self._access_log.read() if log_entry["app_id"] == CATALOG
+        ]
 
     def wait_for(self, server: ModelServer) -> None:
         """Wait until a server has answered more calls for each model."""
@@ -141,7 +143,8 @@ def verify(load: Load) -> str:
 
     ids = {call["id"] for call in calls}
     wait_until(
-        lambda: ids <= {log_entry["request_id"] for log_entry in load.logged()}, description="the access log"
+        lambda: ids <= {log_entry["request_id"] for log_entry in load.logged()},
+        description="the access log",
     )
     logged = {log_entry["request_id"]: log_entry for log_entry in load.logged()}
     # All calls are alike, so this is also the usage of streams that did not ask for it.
@@ -224,7 +227,10 @@ def main(rounds: int = 3) -> None:
     if shutil.which("llama-server") is None:
         print("skipped: llama-server is not installed")
         return
-    with tempfile.TemporaryDirectory() as folder, DemoEnvironment(Path(folder), "--clusters", "1") as demo:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        DemoEnvironment(Path(folder), "--clusters", "1") as demo,
+    ):
         print(run(demo, rounds))
 
 

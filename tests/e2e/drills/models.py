@@ -20,7 +20,7 @@ from typing import Any
 
 from smartgw.cli.client import ApiEndpoint, send_api_request
 from smartgw.commands.demo.cluster import BASE_DOMAIN, CHAT
-from tests.e2e.drills.beside import DemoEnvironment
+from tests.e2e.drills.demo_environment import DemoEnvironment
 from tests.e2e.drills.model_clients import install
 from tests.support.gateway import wait_until
 from tests.support.paths import DATA_DIR
@@ -37,7 +37,9 @@ def transcribe(connection: Connection) -> None:
         connection.reply(text.encode(), "200 OK", "Content-Type: application/json")
 
 
-def register(demo: DemoEnvironment, app_id: str, models: Mapping[str, object], **extra_fields: object) -> None:
+def register(
+    demo: DemoEnvironment, app_id: str, models: Mapping[str, object], **extra_fields: object
+) -> None:
     """Register a catalog, and wait until all gateways serve it."""
     token = demo.facts["tokens"]["service"]
     gateway = ApiEndpoint(demo.facts["clusters"][0]["internal"], token)
@@ -77,7 +79,9 @@ def check_weights(demo: DemoEnvironment) -> str:
     app = Upstream(transcribe)
     demo.host("both", app.port)
     deployments = [{"id": "stable", "app": "both", "weight": 9}, {"id": "canary", "app": "both"}]
-    register(demo, "drawn", {"m": deployments}, limit=1_000_000, budget={"app": None, "caller": None})
+    register(
+        demo, "drawn", {"m": deployments}, limit=1_000_000, budget={"app": None, "caller": None}
+    )
     cluster, token = demo.facts["clusters"][0], demo.facts["tokens"]["service"]
     calls_by_deployment(cluster, token)  # counting starts at the first scrape
     connection = http.client.HTTPConnection(cluster["http"])
@@ -88,11 +92,14 @@ def check_weights(demo: DemoEnvironment) -> str:
         assert answer.status == 200, answer.read()
         answer.read()
     wait_until(
-        lambda: calls_by_deployment(cluster, token).total() == CALLS, description="all calls in the metrics"
+        lambda: calls_by_deployment(cluster, token).total() == CALLS,
+        description="all calls in the metrics",
     )
     found = calls_by_deployment(cluster, token)
     app.close()
-    assert found == Counter(request.header("x-smartgw-deployment") for request in app.requests if request.body)
+    assert found == Counter(
+        request.header("x-smartgw-deployment") for request in app.requests if request.body
+    )
     assert abs(found["canary"] - CALLS / 10) <= CALLS / 100, found
     return f"{found['stable']:,} and {found['canary']:,} of {CALLS:,} calls, as in the metrics"
 
@@ -109,7 +116,10 @@ def calls_by_deployment(cluster: Mapping[str, Any], token: str) -> Counter[str]:
 def main(names: list[str]) -> None:
     """Run the named parts, or all of them by default."""
     parts = {"client": check_client, "weights": check_weights}
-    with tempfile.TemporaryDirectory() as folder, DemoEnvironment(Path(folder), "--clusters", "2") as demo:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        DemoEnvironment(Path(folder), "--clusters", "2") as demo,
+    ):
         for name in names or parts:
             print(f"{name}: {parts[name](demo)}", flush=True)
 

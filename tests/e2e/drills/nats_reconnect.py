@@ -27,7 +27,7 @@ import uvloop
 from smartgw_hosts.agent import HostAgent
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from tests.bench.signer import Signer
-from tests.e2e.drills.machine import pinned_gateway, raise_file_limit, metrics
+from tests.e2e.drills.machine import metrics, pinned_gateway, raise_file_limit
 from tests.e2e.drills.paced import raise_priority
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, identity_of, wait_until
 from tests.support.servers import die_with, free_port
@@ -89,7 +89,9 @@ class Clients:
         self._gateway = gateway
         self._apps = apps
         self._stopping = threading.Event()
-        self._threads = [threading.Thread(target=self._send_requests, daemon=True) for _ in range(CLIENTS)]
+        self._threads = [
+            threading.Thread(target=self._send_requests, daemon=True) for _ in range(CLIENTS)
+        ]
         self._threads.append(threading.Thread(target=self._monitor_hosts, daemon=True))
         for thread in self._threads:
             thread.start()
@@ -153,7 +155,10 @@ def drill(args: argparse.Namespace) -> bool:
             ids = [cluster.new_host_id() for _ in range(args.hosts)]
             port, process_count = free_port(), args.processes
             parts.append(HostProcess(cluster, ids, port, agents=False))
-            crowd = [HostProcess(cluster, ids[n::process_count], port, agents=True) for n in range(process_count)]
+            crowd = [
+                HostProcess(cluster, ids[n::process_count], port, agents=True)
+                for n in range(process_count)
+            ]
             parts += crowd
             wait_until(
                 lambda: metrics(gateway)[HEALTHY] == args.hosts,
@@ -165,7 +170,9 @@ def drill(args: argparse.Namespace) -> bool:
             clients = Clients(gateway, ids)
             for outage in args.outages:
                 print(run_outage(cluster, crowd, args.hosts, outage), flush=True)
-                time.sleep(1.2 * LEASE_SECONDS)  # any host that has not sent a heartbeat has expired by now
+                time.sleep(
+                    1.2 * LEASE_SECONDS
+                )  # any host that has not sent a heartbeat has expired by now
             clients.stop()
         for reason, count in Counter(clients.lost.values()).items():
             print(f"{count} hosts: {reason}")

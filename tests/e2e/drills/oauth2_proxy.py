@@ -31,7 +31,12 @@ OPTIONS = (
 def rules(url: str) -> dict[str, Any]:
     """Return the rules that docs/plugins.md shows."""
     auth = {"forward_auth": {"url": url, "copy_headers": ["X-Auth-Request-User"]}}
-    login_route = {"name": "login", "match": [{"prefix": "/oauth2"}], "to": "login", "preserve_host": True}
+    login_route = {
+        "name": "login",
+        "match": [{"prefix": "/oauth2"}],
+        "to": "login",
+        "preserve_host": True,
+    }
     app = {"name": "app", "plugins": [auth]}
     return {"routes": [login_route, app], "upstreams": {"login": {"urls": [url]}}}
 

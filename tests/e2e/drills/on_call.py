@@ -23,7 +23,7 @@ from smartgw.cli.client import ApiEndpoint, response_body, send_api_request
 from smartgw.cli.errors import CommandError
 from smartgw.commands.demo.faults import FAULTS, RunningDemo
 from smartgw.commands.demo.main import DOMAIN
-from tests.e2e.drills.other_faults import OTHER_FAULTS, OTHER_DETECTION_DELAYS
+from tests.e2e.drills.other_faults import OTHER_DETECTION_DELAYS, OTHER_FAULTS
 from tests.support.demo import Demo
 from tests.support.programs import SMARTGW, Program
 
@@ -64,7 +64,9 @@ def active_problems(facts: Mapping[str, Any], fault: str) -> list[list[dict[str,
                 "problems"
             ]
             present = [entry for entry in problems if entry["resolved_at"] is None]
-            found.append([entry for entry in present if entry["id"] not in AMBIENT_PROBLEMS - {fault}])
+            found.append(
+                [entry for entry in present if entry["id"] not in AMBIENT_PROBLEMS - {fault}]
+            )
     return found
 
 
@@ -136,18 +138,27 @@ def check_fault(fault: str, demo: Demo, *, show: bool) -> bool:
             is_reported()
             time.sleep(0.2)
         if show:
-            print(Program([*SMARTGW, "status"], cwd=demo.folder.parent).communicate(WAIT_TIMEOUT)[0])
+            print(
+                Program([*SMARTGW, "status"], cwd=demo.folder.parent).communicate(WAIT_TIMEOUT)[0]
+            )
     # A restarting gateway has no information yet, and the other gateways cannot see it yet.
-    seconds_until(lambda: len(active_problems(demo.manifest(), fault)) == len(demo.manifest()["clusters"]))
+    seconds_until(
+        lambda: len(active_problems(demo.manifest(), fault)) == len(demo.manifest()["clusters"])
+    )
     cleared_after = seconds_until(lambda: not any(active_problems(demo.manifest(), fault)))
     # Transient problems during startup must not be attributed to the next fault.
     time.sleep(2 * LISTING_DELAY)
     seconds_until(lambda: not any(active_problems(demo.manifest(), fault)))
     others = seen.keys() - {fault}
     detection_delay, recovery_delay = expected[fault]
-    good = detected_after <= detection_delay + LISTING_DELAY and cleared_after <= recovery_delay + LISTING_DELAY and not others
+    good = (
+        detected_after <= detection_delay + LISTING_DELAY
+        and cleared_after <= recovery_delay + LISTING_DELAY
+        and not others
+    )
     print(
-        f"{'ok    ' if good else 'WRONG '} {fault:<22} listed after {detected_after:5.1f} s, gone after "
+        f"{'ok    ' if good else 'WRONG '} {fault:<22} listed after {detected_after:5.1f} s, gone "
+        "after "
         f"{cleared_after:5.1f} s; {seen.get(fault, 'never told')}"
     )
     for other in sorted(others):

@@ -211,8 +211,12 @@ def test_base_domains_and_app_domains_get_certificates(site: Site) -> None:
     site.app(app_domain)
     for name in (f"shop.{BASE_DOMAIN}", app_domain):
         for port in site.ports:
-            wait_until(lambda name=name, port=port: site.served_certificate(port, name), description=name)  # type: ignore[misc]
-        assert site.served_certificate(site.ports[0], name) == site.served_certificate(site.ports[1], name)
+            wait_until(
+                lambda name=name, port=port: site.served_certificate(port, name), description=name
+            )  # type: ignore[misc]
+        assert site.served_certificate(site.ports[0], name) == site.served_certificate(
+            site.ports[1], name
+        )
     assert site.validation_count(app_domain) == 1
 
 
@@ -252,7 +256,11 @@ def test_a_challenge_is_not_redirected(site: Site) -> None:
     ordering = replace(record, holder="three/gateway", answers=(("token", "token.print"),))
     asyncio.run(_store(site.nats, ordering))
     wait_until(lambda: gateway.request(name, path).body == b"token.print")
-    assert [gateway.request(name, entry).status for entry in (path, f"{path}2", "/")] == [200, 404, 308]
+    assert [gateway.request(name, entry).status for entry in (path, f"{path}2", "/")] == [
+        200,
+        404,
+        308,
+    ]
     asyncio.run(_store(site.nats, record))
     # Without an order, the path belongs to the app, which has no host.
     wait_until(lambda: b"no_upstream" in gateway.request(name, path).body)
@@ -266,11 +274,16 @@ def test_another_gateway_takes_over_from_a_frozen_gateway(site: Site) -> None:
     site.pebble.freeze()
     site.renew(name)
     wait_until(lambda: site.certificate_status(name)["gateway"])
-    holder = next(entry for entry in site.gateways if _id(entry) == site.certificate_status(name)["gateway"])
+    holder = next(
+        entry for entry in site.gateways if _id(entry) == site.certificate_status(name)["gateway"]
+    )
     other = second if holder is first else first
     holder.freeze()
     site.pebble.thaw()
-    wait_until(lambda: site.certificate_status(name, other)["gateway"] == _id(other), timeout=2 * WAIT_TIMEOUT)
+    wait_until(
+        lambda: site.certificate_status(name, other)["gateway"] == _id(other),
+        timeout=2 * WAIT_TIMEOUT,
+    )
     holder.thaw()
     site.wait_until_valid(name)
     shown = site.served_certificate(site.ports[0], name)
@@ -385,7 +398,10 @@ def test_a_site_migrates_without_downtime(site: Site, tmp_path: Path) -> None:
         wait_until(lambda: site.certificate_status(name)["next_order_at"])
         site.renew(name)
         for https_port in site.ports:
-            wait_until(partial(site.served_certificate, https_port, name), description=partial(site.certificate_status, name))
+            wait_until(
+                partial(site.served_certificate, https_port, name),
+                description=partial(site.certificate_status, name),
+            )
         site.point_to(name, "127.0.0.1")
         wait_until(lambda: seen_issuers["127.0.0.1"] >= 20 or failed)
         stopping.set()
@@ -429,13 +445,21 @@ def test_private_keys_are_never_exposed(site: Site, tmp_path: Path) -> None:
     assert len(secrets) >= 3
     # Many keys share the same first line.
     canaries = {record: secret.splitlines()[2] for record, secret in secrets.items()}
-    folders = [site.nats.folder, *(gateway.folder for gateway in site.gateways), site.encryption_key_file.parent]
+    folders = [
+        site.nats.folder,
+        *(gateway.folder for gateway in site.gateways),
+        site.encryption_key_file.parent,
+    ]
     assert (site.encryption_key_file.parent / "audit-0.jsonl").stat().st_size
-    texts = [path.read_bytes() for folder in folders for path in folder.rglob("*") if path.is_file()]
+    texts = [
+        path.read_bytes() for folder in folders for path in folder.rglob("*") if path.is_file()
+    ]
     for path in ("/api/v3/certificates", "/api/v3/status", "/metrics", "/readyz"):
         texts += [gateway.internal(path)[1] for gateway in site.gateways]
     assert any(BASE_DOMAIN.encode() in text for text in texts)
-    assert [record for record, key in canaries.items() if any(key in entry for entry in texts)] == []
+    assert [
+        record for record, key in canaries.items() if any(key in entry for entry in texts)
+    ] == []
 
 
 async def _store(server: Nats, record: CertificateRecord) -> None:
@@ -543,7 +567,9 @@ def test_a_persistent_dns_record_validates_a_domain(tmp_path: Path) -> None:
         wait_until(lambda: any(stored().get("window", ())))
         assert stored()["window"][1] == stored()["not_after"]
         blocking_caa = {"ttl": 60, "rdata": [f'0 issue "{CAA_IDENTITY}; accounturi={account}0"']}
-        assert gateway.internal(f"{zone}/rrsets/barred.example.com/CAA", "PUT", blocking_caa)[0] == 201
+        assert (
+            gateway.internal(f"{zone}/rrsets/barred.example.com/CAA", "PUT", blocking_caa)[0] == 201
+        )
         hostnames = {"hostnames": ["barred.example.com"]}
         assert gateway.internal("/api/v3/apps/barred", "PUT", hostnames)[0] == 201
         wait_until(lambda: "caa: " in str(read()["certificates"]))

@@ -56,7 +56,9 @@ def _smartgw(demo: RunningDemo, *arguments: str) -> None:
 @contextmanager
 def _host(demo: RunningDemo, host_id: str, key: str, *start: str) -> Iterator[None]:
     """Run an extra host for the app. `key` names a file in the demo's directory."""
-    nats_options = [part for cluster in demo.clusters for part in ("--nats", f"nats://{cluster['nats']}")]
+    nats_options = [
+        part for cluster in demo.clusters for part in ("--nats", f"nats://{cluster['nats']}")
+    ]
     argv = [
         *(start or SMARTGW),
         *("host", f"http://{demo.owner['internal']}", "--app", demo.app["app_id"]),

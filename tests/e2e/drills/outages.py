@@ -140,7 +140,9 @@ class OutageScenario:
         wait_until(lambda: self.gateway.ready(), description="ready")
         departing_host = self.fresh_host()
         departing_host.publish(MessageKind.LEAVE)
-        wait_until(lambda: self.gateway.state(departing_host.host_id) == "unhealthy", description="left")
+        wait_until(
+            lambda: self.gateway.state(departing_host.host_id) == "unhealthy", description="left"
+        )
 
     def fresh_host(self) -> Host:
         """Add a host that announces itself but sends no heartbeats."""
@@ -214,7 +216,9 @@ def slow_consumer(scenario: OutageScenario) -> str:
     # Send more than the socket buffers can hold.
     for _ in range(600):
         flood.publish(subject, bytes(60_000))
-    wait_until(lambda: "Slow Consumer" in scenario.cluster.nats.log(), description="a slow consumer")
+    wait_until(
+        lambda: "Slow Consumer" in scenario.cluster.nats.log(), description="a slow consumer"
+    )
     scenario.gateway.thaw()
     flood.close()
     time.sleep(1.5 * scenario.scale.lease_seconds)
@@ -272,7 +276,9 @@ OUTAGES = {
 
 
 @contextmanager
-def running_scenario(outage: Callable[[OutageScenario], str], scale: Scale) -> Iterator[OutageScenario]:
+def running_scenario(
+    outage: Callable[[OutageScenario], str], scale: Scale
+) -> Iterator[OutageScenario]:
     """Create a dedicated cluster for one outage."""
     nats = Nats(SLOW_CONSUMERS if outage is slow_consumer else "").start()
     cluster = Cluster(nats=nats)

@@ -44,7 +44,11 @@ class Load:
     async def run(self) -> None:
         """Send requests until the load is stopped."""
         await asyncio.gather(
-            *(self._client(entry_cluster, method) for entry_cluster in OTHERS for method in ("GET", "POST") * CLIENTS)
+            *(
+                self._client(entry_cluster, method)
+                for entry_cluster in OTHERS
+                for method in ("GET", "POST") * CLIENTS
+            )
         )
 
     async def _client(self, entry_cluster: str, method: str) -> None:
@@ -107,7 +111,10 @@ def main(argv: Sequence[str]) -> int:
         settings = {**DEFAULT_TIMEOUTS, "rate_limits": {"requests": 1_000_000}}
         with Federation(Path(folder), settings=settings) as clusters:
             app = clusters.app(OWNER)
-            hosts = {cluster_id: clusters.host(cluster_id, app, respond_as(cluster_id)) for cluster_id in clusters.gateways}
+            hosts = {
+                cluster_id: clusters.host(cluster_id, app, respond_as(cluster_id))
+                for cluster_id in clusters.gateways
+            }
             load = Load(clusters, app)
             thread = threading.Thread(target=lambda: asyncio.run(load.run()))
             thread.start()
@@ -161,8 +168,16 @@ def _report(load: Load, hosts: dict[str, Host], downtimes: list[tuple[float, flo
         for request in host.upstream.requests
         if request.method == "POST"
     )
-    wrong = [f"{target} came {n} times to {cluster_id}" for (cluster_id, target), n in arrivals.items() if n > 1]
-    wrong += [f"{target} was written at {cluster_id}" for cluster_id, target in arrivals if cluster_id != OWNER]
+    wrong = [
+        f"{target} came {n} times to {cluster_id}"
+        for (cluster_id, target), n in arrivals.items()
+        if n > 1
+    ]
+    wrong += [
+        f"{target} was written at {cluster_id}"
+        for cluster_id, target in arrivals
+        if cluster_id != OWNER
+    ]
     for begun, ended, target, sent, detail in load.failed_writes:
         # A request reported as sent may have been lost in transit, but one reported as unsent must
         # not have arrived.

@@ -255,7 +255,9 @@ class _Client:
         while True:
             await asyncio.sleep(1)
             now = time.perf_counter()
-            self._all = {candidate for candidate in self._all if not candidate.transport.is_closing()}
+            self._all = {
+                candidate for candidate in self._all if not candidate.transport.is_closing()
+            }
             for candidate in self._all:
                 candidate.check_timeout(now)
 

@@ -99,7 +99,9 @@ class PortExhaustionScenario:
         self.seen: list[str] = []
         self.gateway = clusters.gateways["c1"]
         self.apps = {cluster_id: clusters.app(cluster_id) for cluster_id in ("c1", "c2")}
-        self.hosts = {cluster_id: clusters.host(cluster_id, app) for cluster_id, app in self.apps.items()}
+        self.hosts = {
+            cluster_id: clusters.host(cluster_id, app) for cluster_id, app in self.apps.items()
+        }
         self.observer = Observer(self.gateway)
         self.clients = [self.gateway.downstream(timeout=20) for _ in range(6)]
         self.valkey = socket.create_connection(("127.0.0.1", valkey.port))
@@ -144,7 +146,9 @@ class PortExhaustionScenario:
         """Check that one pooled connection to the host serves all concurrent requests."""
         statuses: list[int] = []
         threads = [
-            threading.Thread(target=lambda c=client: statuses.append(self.send_request("c1", c).status))
+            threading.Thread(
+                target=lambda c=client: statuses.append(self.send_request("c1", c).status)
+            )
             for client in self.clients
         ]
         for thread in threads:
@@ -196,7 +200,9 @@ def main(argv: Sequence[str]) -> int:
     log_count = log.count("no local port is free")
     for violation in scenario.violations:
         print(f"FAULT {violation}")
-    print(f"{len(scenario.seen)} looks, {len(scenario.violations)} faults; logged {log_count} times")
+    print(
+        f"{len(scenario.seen)} looks, {len(scenario.violations)} faults; logged {log_count} times"
+    )
     return 1 if scenario.violations or not log_count else 0
 
 

@@ -25,7 +25,9 @@ PATH = "/api/v3/apps/none"
 def medians(port: int, rounds: int) -> dict[str, float]:
     """Return the median rejection time in seconds for each kind of credential."""
     kinds = {
-        kind: header_values for kind, header_values in issuing.forged_credentials().items() if len(header_values) < 2
+        kind: header_values
+        for kind, header_values in issuing.forged_credentials().items()
+        if len(header_values) < 2
     }
     durations: dict[str, list[float]] = {kind: [] for kind in kinds}
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
@@ -59,7 +61,9 @@ def main(argv: Sequence[str]) -> int:
     for kind, seconds in sorted(found.items(), key=lambda pair: pair[1]):
         print(f"{seconds * 1e6:8.0f} us  {kind}")
     ratio = max(max(found.values()) / overall_median, overall_median / min(found.values()))
-    print(f"the most distant kind takes {ratio:.2f} times the middle, {overall_median * 1e6:.0f} us")
+    print(
+        f"the most distant kind takes {ratio:.2f} times the middle, {overall_median * 1e6:.0f} us"
+    )
     return 0 if ratio <= MAX_TIMING_RATIO else 1
 
 

@@ -26,7 +26,10 @@ def rules(version: int) -> dict[str, Any]:
     def header_plugins(name: str) -> list[Any]:
         return [{"headers": {"response": {"set": {name: str(version)}}}}]
 
-    return {"plugins": header_plugins("X-App"), "routes": [{"name": "all", "plugins": header_plugins("X-Route")}]}
+    return {
+        "plugins": header_plugins("X-App"),
+        "routes": [{"name": "all", "plugins": header_plugins("X-Route")}],
+    }
 
 
 def main(seconds: int = SECONDS) -> int:

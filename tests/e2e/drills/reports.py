@@ -27,7 +27,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from tests.e2e.drills.beside import DemoEnvironment, Program
+from tests.e2e.drills.demo_environment import DemoEnvironment, Program
 from tests.support.gateway import wait_until
 from tests.support.paths import REPO
 from tests.support.servers import free_port
@@ -77,7 +77,11 @@ def hosts(demo: DemoEnvironment, *clusters: str) -> Iterator[list[Program]]:
             sidecars.append(demo.host("live", port, "--cluster", cluster_id))
         demo.smartgw("apps", "set", "live", "--limit", "100000").check_returncode()
         for cluster_id in demo.clusters:
-            wait_until(lambda entry_cluster=cluster_id: send_request(demo, "/", entry_cluster=entry_cluster)[0] == 200)  # type: ignore[misc]
+            wait_until(
+                lambda entry_cluster=cluster_id: (
+                    send_request(demo, "/", entry_cluster=entry_cluster)[0] == 200
+                )
+            )  # type: ignore[misc]
         yield apps
     finally:
         demo.end(*sidecars, *apps)
@@ -110,7 +114,9 @@ def app_down_in_owner(demo: DemoEnvironment) -> tuple[object, object]:
     """P01c: if the owner's app is down, another cluster serves reads and identifies itself."""
     with hosts(demo, *demo.clusters) as apps:
         apps[list(demo.clusters).index(OWNER)].end()
-        answers = [send_request(demo, "/", entry_cluster=cluster_id) for cluster_id in demo.clusters]
+        answers = [
+            send_request(demo, "/", entry_cluster=cluster_id) for cluster_id in demo.clusters
+        ]
     named = [headers["x-failover-cluster"] not in (None, OWNER) for _, headers, _ in answers]
     return ([answer[0] for answer in answers], named), ([200] * 3, [True] * 3)
 
@@ -129,7 +135,8 @@ def sticky(demo: DemoEnvironment) -> tuple[object, object]:
         if done.returncode:
             return done.stderr.strip().rpartition("\n")[2], "sticky callers"
         wait_until(
-            lambda: send_request(demo, "/")[1]["Set-Cookie"], description="a cookie that names the host"
+            lambda: send_request(demo, "/")[1]["Set-Cookie"],
+            description="a cookie that names the host",
         )
         callers = [_instances_reached(demo) for _ in range(20)]
         demo.smartgw("apps", "set", "live", "--sticky", "off")
@@ -140,7 +147,9 @@ def _instances_reached(demo: DemoEnvironment) -> set[str]:
     """Return the app instances that one caller with a cookie jar reaches in ten requests."""
     cookie, reached = "", set()
     for _ in range(10):
-        _, headers, body = send_request(demo, "/", request_headers={"Cookie": cookie} if cookie else {})
+        _, headers, body = send_request(
+            demo, "/", request_headers={"Cookie": cookie} if cookie else {}
+        )
         cookie = (headers["Set-Cookie"] or cookie).partition(";")[0]
         reached.add(json.loads(body)["name"])
     return reached
@@ -171,7 +180,9 @@ def forwarded_header_only(demo: DemoEnvironment) -> tuple[object, object]:
     demo.trust("127.0.0.2/32")
 
     def seen() -> list[str]:
-        request_headers = received_headers(send_request(demo, "/", request_headers=spoofed, source="127.0.0.2"))
+        request_headers = received_headers(
+            send_request(demo, "/", request_headers=spoofed, source="127.0.0.2")
+        )
         return [request_headers[name] for name in names]
 
     with hosts(demo, OWNER):
@@ -254,7 +265,10 @@ def expensive_targets(demo: DemoEnvironment) -> tuple[object, object]:
     cluster = demo.clusters[_owner(demo, "shop")]
     plain = _cost(cluster, b"plain")
     extra_seconds = max(_cost(cluster, target) for target in targets) - plain
-    return "at most 1 ms" if extra_seconds <= 1e-3 else f"{extra_seconds * 1e3:.1f} ms", "at most 1 ms"
+    return (
+        "at most 1 ms" if extra_seconds <= 1e-3 else f"{extra_seconds * 1e3:.1f} ms",
+        "at most 1 ms",
+    )
 
 
 def _cost(cluster: Mapping[str, Any], target: bytes) -> float:
@@ -272,7 +286,11 @@ def _cost(cluster: Mapping[str, Any], target: bytes) -> float:
 
 def reset_clients(demo: DemoEnvironment) -> tuple[object, object]:
     """Clients that reset connections are logged by address and do not affect other clients."""
-    entry_cluster = next(candidate["id"] for candidate in demo.clusters.values() if candidate["id"] != _owner(demo, "shop"))
+    entry_cluster = next(
+        candidate["id"]
+        for candidate in demo.clusters.values()
+        if candidate["id"] != _owner(demo, "shop")
+    )
     log = demo.folder / "demo" / f"{entry_cluster}-access.log"
     before = log.stat().st_size
     stopping = threading.Event()
@@ -281,7 +299,14 @@ def reset_clients(demo: DemoEnvironment) -> tuple[object, object]:
         statuses = set()
         while not stopping.is_set():
             source = f"127.9.{number}.{random.randint(1, 250)}"
-            answer = send_request(demo, "/counter", app="shop", entry_cluster=entry_cluster, method="POST", source=source)
+            answer = send_request(
+                demo,
+                "/counter",
+                app="shop",
+                entry_cluster=entry_cluster,
+                method="POST",
+                source=source,
+            )
             statuses.add(answer[0])
         return statuses
 
@@ -310,7 +335,9 @@ def delisted_cluster(demo: DemoEnvironment) -> tuple[object, object]:
     path = demo.folder / "demo" / "clusters.json"
     good = path.read_text()
     listed = json.loads(good)
-    listed["clusters"] = [candidate for candidate in listed["clusters"] if candidate["id"] != entry_cluster]
+    listed["clusters"] = [
+        candidate for candidate in listed["clusters"] if candidate["id"] != entry_cluster
+    ]
     send_request(demo, "/echo", app="shop", entry_cluster=entry_cluster)  # opens a peer connection
     _replace(path, json.dumps(listed))
     seen: Counter[str] = Counter()
@@ -318,10 +345,18 @@ def delisted_cluster(demo: DemoEnvironment) -> tuple[object, object]:
         time.sleep(2.5)  # the list is read every two seconds
         for number in range(1200):
             source = f"127.88.{number % 200}.{number // 200 + 1}"
-            status, _, body = send_request(demo, "/echo", app="shop", entry_cluster=entry_cluster, source=source)
+            status, _, body = send_request(
+                demo, "/echo", app="shop", entry_cluster=entry_cluster, source=source
+            )
             forwarded_for = re.search(rb'"X-Forwarded-For", "([^"]+)"', body)
-            expected = status == 200 and forwarded_for is not None and forwarded_for[1].decode() == source
-            seen["right" if expected else f"{status}, as {forwarded_for and forwarded_for[1].decode()}"] += 1
+            expected = (
+                status == 200 and forwarded_for is not None and forwarded_for[1].decode() == source
+            )
+            seen[
+                "right"
+                if expected
+                else f"{status}, as {forwarded_for and forwarded_for[1].decode()}"
+            ] += 1
     finally:
         _replace(path, good)
     return dict(seen), {"right": 1200}
@@ -377,7 +412,9 @@ def unreadable_record(demo: DemoEnvironment) -> tuple[object, object]:
     done = []
     for app, action in (("spoilt-1", "set"), ("spoilt-2", "delete")):
         subject = f"$KV.smartgw.apps.{app.encode().hex()}"
-        with socket.create_connection(_parse_address(demo.clusters[OWNER]["nats"]), 5) as nats_socket:
+        with socket.create_connection(
+            _parse_address(demo.clusters[OWNER]["nats"]), 5
+        ) as nats_socket:
             nats_socket.recv(65_536)
             told = f"PUB {subject} 2\r\n{{}}\r\nPING\r\n"
             nats_socket.sendall(b'CONNECT {"verbose":false}\r\n' + told.encode())
@@ -402,7 +439,9 @@ def _tests(*names: str) -> Report:
 
 
 def _owner(demo: DemoEnvironment, app: str) -> str:
-    return next(str(candidate["owner"]) for candidate in demo.facts["apps"] if candidate["app_id"] == app)
+    return next(
+        str(candidate["owner"]) for candidate in demo.facts["apps"] if candidate["app_id"] == app
+    )
 
 
 def _replace(path: Path, text: str) -> None:

@@ -130,7 +130,9 @@ class Drill:
             kinds = {kind: self.target(client, app, kind) for kind in ("plain", "slow", "stream")}
             sock = await self.connect(client)
             try:
-                await _send_parts(sock, [part.format(**kinds).encode() for part in RESET_POINTS[name].parts])
+                await _send_parts(
+                    sock, [part.format(**kinds).encode() for part in RESET_POINTS[name].parts]
+                )
             except (OSError, EOFError) as error:
                 self.lost.append(f"{name}: {error!r}")
             await asyncio.sleep(RESET_POINTS[name].pause)
@@ -257,7 +259,9 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--seed", type=int, default=1)
     args = parser.parse_args(argv)
     with tempfile.TemporaryDirectory() as folder:
-        drill = run(Path(folder), lambda running: time.monotonic() > running.begun + args.seconds, args.seed)
+        drill = run(
+            Path(folder), lambda running: time.monotonic() > running.begun + args.seconds, args.seed
+        )
     failures = {"lost": drill.lost, "misnamed": drill.misattributed, "inexact": drill.inexact}
     for name, lines in failures.items():
         for line in lines[:10]:

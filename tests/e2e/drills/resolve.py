@@ -83,9 +83,18 @@ def main(argv: Sequence[str]) -> int:
                 lambda: json.loads(gateway.internal("/api/v3/status")[1])["dns"]["zones"] == 1
             )
             costs = {}
-            for kind, queries_per_request in (("nothing", 1), ("single", 1), ("batch", 10), ("wire", 1)):
+            for kind, queries_per_request in (
+                ("nothing", 1),
+                ("single", 1),
+                ("batch", 10),
+                ("wire", 1),
+            ):
                 cost(gateway, requests(kind, 50), queries_per_request)
-                costs[kind] = cost(gateway, requests(kind, args.queries // queries_per_request), queries_per_request)
+                costs[kind] = cost(
+                    gateway,
+                    requests(kind, args.queries // queries_per_request),
+                    queries_per_request,
+                )
     finally:
         cluster.stop()
         nats.stop()

@@ -16,7 +16,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from tests.e2e.drills.clients import ClientSwarm, addresses
-from tests.e2e.drills.machine import MIB, PeakMemory, pinned_gateway, descriptors, raise_file_limit, metrics, resident
+from tests.e2e.drills.machine import (
+    MIB,
+    PeakMemory,
+    descriptors,
+    metrics,
+    pinned_gateway,
+    raise_file_limit,
+    resident,
+)
 from tests.e2e.drills.paced import PacedTraffic, Phase
 from tests.support.gateway import Cluster, Config, Gateway, wait_until
 
@@ -85,7 +93,9 @@ def run(case: Case, args: argparse.Namespace) -> tuple[str, list[str]]:
     LimitedGateway.limit = case.limit
     try:
         with pinned_gateway(cluster, case.changes, LimitedGateway) as gateway:
-            paced = PacedTraffic(cluster, gateway, rate=100, fresh=_NEVER, spare=8, source="127.0.1.1")
+            paced = PacedTraffic(
+                cluster, gateway, rate=100, fresh=_NEVER, spare=8, source="127.0.1.1"
+            )
             before = paced.during(2.0)
             held = _other_descriptors(gateway)
             peak, log = PeakMemory(gateway), len(gateway.log())
@@ -113,7 +123,8 @@ def run(case: Case, args: argparse.Namespace) -> tuple[str, list[str]]:
                 f"{case.name}: before {before}\n  shedding {shedding}\n  after {after}\n"
                 f"  {peak_open} held at most, {swarm.refused} not connected, answers {shed}, "
                 f"{swarm.retry_after} with Retry-After\n  memory {peak.start / MIB:.0f} -> "
-                f"{peak.highest / MIB:.0f} -> {resident(gateway) / MIB:.0f} MiB, log {log_bytes} bytes, "
+                f"{peak.highest / MIB:.0f} -> {resident(gateway) / MIB:.0f} MiB, log {log_bytes} "
+                "bytes, "
                 f"refused {metrics(gateway)['smartgw_connections_rejected_total']:g}\n"
                 + gateway.log()[log:][-700:],
                 flush=True,
@@ -127,7 +138,9 @@ def run(case: Case, args: argparse.Namespace) -> tuple[str, list[str]]:
         cluster.stop()
 
 
-def check_case(case: Case, swarm: ClientSwarm, shedding: Phase, after: Phase, log_bytes: int) -> list[str]:
+def check_case(
+    case: Case, swarm: ClientSwarm, shedding: Phase, after: Phase, log_bytes: int
+) -> list[str]:
     """Return the expectations that were violated."""
     failures = []
     if not swarm.answers["503"]:

@@ -26,7 +26,7 @@ from smartgw.state.kinds import encode, key_of
 from tests.e2e.drills.handover import start_load
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, Publisher, wait_until
 from tests.support.generations import Successor, clean_up_gateways, exit_code, gateway_with_handover
-from tests.support.state_stores import BUCKET, NatsCluster, GatewayStore
+from tests.support.state_stores import BUCKET, GatewayStore, NatsCluster
 
 LABEL = "everywhere"
 
@@ -168,7 +168,9 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
                     server.start()
                     site.cluster.publisher.close()
                     site.cluster.publisher = Publisher(server.port)
-                    wait_until(lambda: all_in_sync(sites), timeout=60.0, description="all follow again")
+                    wait_until(
+                        lambda: all_in_sync(sites), timeout=60.0, description="all follow again"
+                    )
                     print(f"bus server {number} restarted", flush=True)
                 for number, site in enumerate(sites):
                     time.sleep(1.0)

@@ -21,13 +21,13 @@ from smartgw.state.kinds import decode
 from tests.support.gateway import Cluster, Gateway, Publisher, wait_until
 from tests.support.rollout_gateways import (
     RolloutDriver,
-    wait_for_all_reports,
     call,
-    marked_rules,
     gateway_name,
+    marked_rules,
     reason,
     register,
     served_markers,
+    wait_for_all_reports,
 )
 from tests.support.servers import Nats
 
@@ -146,7 +146,8 @@ def run_with_concurrent_writes(gateways: Sequence[Gateway]) -> bool:
             refused += reason(answer) is not None
             times.append(time.monotonic() - begun)
     print(
-        f"two rollouts took {max(future.result() for future in rolls):.1f} s beside {len(times):,} plain "
+        f"two rollouts took {max(future.result() for future in rolls):.1f} s beside "
+        f"{len(times):,} plain "
         f"writes: {refused} refused, the slowest {max(times) * 1000:.0f} ms",
         flush=True,
     )
@@ -163,11 +164,18 @@ def main(times: int = 20) -> int:
             wait_for_all_reports(gateways)
             asyncio.run(keep_history(server.url))
             concurrent_ok = run_with_concurrent_writes(gateways)
-            killed = [run_with_outage(gateways, app, kill_leader, number) for number in range(times)]
-            state_outages = [run_with_outage(gateways, app, kill_state, number) for number in range(times)]
+            killed = [
+                run_with_outage(gateways, app, kill_leader, number) for number in range(times)
+            ]
+            state_outages = [
+                run_with_outage(gateways, app, kill_state, number) for number in range(times)
+            ]
         finally:
             cluster.stop()
-    correct, longest = sum(good for good, _ in killed + state_outages), max(seconds_taken for _, seconds_taken in killed)
+    correct, longest = (
+        sum(good for good, _ in killed + state_outages),
+        max(seconds_taken for _, seconds_taken in killed),
+    )
     print(f"{correct} of {2 * times} rollouts ended rightly; another led within {longest:.1f} s")
     return int(correct < 2 * times or longest > 10 or not concurrent_ok)
 

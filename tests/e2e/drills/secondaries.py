@@ -28,9 +28,9 @@ from smartgw_dns.zones.zone import ASTERISK, DNAME, NS, Match, MatchKind, Zone
 from tests.support.cases.dns import records
 from tests.support.dns import oracle as dns_oracle
 from tests.support.dns.oracle import GeneratedZone
-from tests.support.dns.secondaries import Primaries, query_server, primaries, serial_at
+from tests.support.dns.secondaries import Primaries, primaries, query_server, serial_at
 from tests.support.dns.servers import run_reference_servers
-from tests.support.dns.validators import Validator, query_raw, delv, dnssec_verify_errors
+from tests.support.dns.validators import Validator, delv, dnssec_verify_errors, query_raw
 from tests.support.dns.zones import wire
 from tests.support.gateway import wait_until
 from tests.support.servers import WAIT_TIMEOUT
@@ -62,7 +62,9 @@ def main(argv: Sequence[str]) -> int:
 
 def _change(rig: Primaries, zones: Sequence[GeneratedZone], count: int) -> bool:
     # Knot and NSD refuse names below a DNAME.
-    origins = [item.origin for item in zones if f"\n{item.origin} 300 IN DNAME" not in item.text][:40]
+    origins = [item.origin for item in zones if f"\n{item.origin} 300 IN DNAME" not in item.text][
+        :40
+    ]
     durations: dict[str, list[float]] = {item.name: [] for item in rig.secondaries}
 
     def write(writer: int) -> None:
@@ -97,12 +99,24 @@ def _change(rig: Primaries, zones: Sequence[GeneratedZone], count: int) -> bool:
     full_transfers, partial = rig.transfers("axfr") - powerdns_transfers(), rig.transfers("ixfr")
     with ThreadPoolExecutor(WRITERS) as pool:
         list(pool.map(write, range(WRITERS)))
-    full_transfers, partial = rig.transfers("axfr") - powerdns_transfers() - full_transfers, rig.transfers("ixfr") - partial
+    full_transfers, partial = (
+        rig.transfers("axfr") - powerdns_transfers() - full_transfers,
+        rig.transfers("ixfr") - partial,
+    )
     for name, times in durations.items():
         on_time = sum(seconds <= MAX_PROPAGATION_SECONDS for seconds in times)
-        print(f"{name}: {on_time} of {count} changes within {MAX_PROPAGATION_SECONDS:g} s, the last {max(times):.1f} s")
-    print(f"{full_transfers} of {full_transfers + partial} transfers were whole, besides PowerDNS's", flush=True)
-    return max(map(max, durations.values())) <= MAX_PROPAGATION_SECONDS and 100 * full_transfers <= full_transfers + partial
+        print(
+            f"{name}: {on_time} of {count} changes within {MAX_PROPAGATION_SECONDS:g} s, the last "
+            f"{max(times):.1f} s"
+        )
+    print(
+        f"{full_transfers} of {full_transfers + partial} transfers were whole, besides PowerDNS's",
+        flush=True,
+    )
+    return (
+        max(map(max, durations.values())) <= MAX_PROPAGATION_SECONDS
+        and 100 * full_transfers <= full_transfers + partial
+    )
 
 
 def _compare(rig: Primaries, zones: Sequence[GeneratedZone]) -> bool:
@@ -117,7 +131,9 @@ def _compare(rig: Primaries, zones: Sequence[GeneratedZone]) -> bool:
             for question, packet in zip(questions, packets, strict=True):
                 if _same_bytes(packet, item.port, loaded[item.name].port):
                     continue
-                copy, file = (dns_oracle.query_reference(s.port, *question) for s in (item, loaded[item.name]))
+                copy, file = (
+                    dns_oracle.query_reference(s.port, *question) for s in (item, loaded[item.name])
+                )
                 if copy != file and not (item.name == "pdns" and _is_hidden_ds(zones, *question)):
                     differing[item.name] += 1
                     print(item.name, question, *dns_oracle.differences([file], copy))
@@ -157,7 +173,9 @@ def _validate(rig: Primaries, zones: Sequence[GeneratedZone], anchors: Mapping[s
             print(kind, *details)
 
     for zone in zones:
-        found = dnssec_verify_errors(zone.origin, rig.call("GET", f"{zone.origin}/file?signed=1").decode())
+        found = dnssec_verify_errors(
+            zone.origin, rig.call("GET", f"{zone.origin}/file?signed=1").decode()
+        )
         record_check("dnssec-verify", not found, found)
         keys = query_server(gateway_port, zone.origin, "DNSKEY").answer[0]
         for name, rdtype in (*zone.questions, (zone.questions[0][0], "CAA")):
@@ -179,12 +197,20 @@ def _validate(rig: Primaries, zones: Sequence[GeneratedZone], anchors: Mapping[s
                 for rrsig in (rrset for rrset in section if rrset.covers):
                     signed = answer.find_rrset(section, rrsig.name, rrsig.rdclass, rrsig.covers)
                     record_check("signature", _verifies(signed, rrsig, keys), name, rdtype)
-            secondary_proofs = (_proofs(query_server(item.port, name, rdtype, dnssec=True)) for item in rig.secondaries)
+            secondary_proofs = (
+                _proofs(query_server(item.port, name, rdtype, dnssec=True))
+                for item in rig.secondaries
+            )
             record_check("proofs", _proofs(answer) in secondary_proofs, name, rdtype)
     for origin, name, rdtype in random.Random(1).sample(final, min(DELV_SAMPLES, len(zones))):
-        record_check("delv", delv(gateway_port, origin, anchors[origin], name, rdtype), name, rdtype)
+        record_check(
+            "delv", delv(gateway_port, origin, anchors[origin], name, rdtype), name, rdtype
+        )
     print(f"{query_count} questions; faults before named: {dict(failures)}", flush=True)
-    for server, port in (("smartgw", gateway_port), *((item.name, item.port) for item in rig.secondaries)):
+    for server, port in (
+        ("smartgw", gateway_port),
+        *((item.name, item.port) for item in rig.secondaries),
+    ):
         with Validator(port, anchors) as resolver:
             for origin, name, rdtype in final:
                 if server == "pdns" and (wire(origin) in nested or _loops(catalog, name, rdtype)):
@@ -197,7 +223,10 @@ def _validate(rig: Primaries, zones: Sequence[GeneratedZone], anchors: Mapping[s
     print(f"{len(nested)} zones with NS below a delegation were not asked of PowerDNS")
     print(f"{len(starred)} names with a * that another wildcard answers were not asked of Knot")
     print(f"{len(odd)} questions at odd wildcards were not asked of the secondaries")
-    print(f"{query_count} questions, {len(final)} through named for each server; faults: {dict(failures)}")
+    print(
+        f"{query_count} questions, {len(final)} through named for each server; faults: "
+        f"{dict(failures)}"
+    )
     return not failures.total()
 
 

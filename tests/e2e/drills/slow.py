@@ -21,7 +21,14 @@ from collections.abc import Sequence
 
 from smartgw.base.fair_share import connection_limits
 from tests.e2e.drills.clients import ClientSwarm, addresses
-from tests.e2e.drills.machine import PeakMemory, pinned_gateway, format_change, raise_file_limit, choose_cores, unharmed
+from tests.e2e.drills.machine import (
+    PeakMemory,
+    choose_cores,
+    format_change,
+    pinned_gateway,
+    raise_file_limit,
+    unharmed,
+)
 from tests.e2e.drills.paced import PacedTraffic, Phase
 from tests.support.gateway import Cluster, Gateway, Host
 from tests.support.servers import die_with, find_binary
@@ -76,7 +83,13 @@ def attack(
 
 
 def measure_during_attack(
-    gateway: Gateway, host: Host, swarm: ClientSwarm, paced: PacedTraffic, seconds: int, slow: int, peak: PeakMemory
+    gateway: Gateway,
+    host: Host,
+    swarm: ClientSwarm,
+    paced: PacedTraffic,
+    seconds: int,
+    slow: int,
+    peak: PeakMemory,
 ) -> Phase:
     """Attack a gateway and return the results of normal traffic during the attack."""
     paced.phase()
@@ -125,7 +138,9 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
             before = paced.during(args.before)
             print(f"before: {before}", flush=True)
             swarm, sources = ClientSwarm(gateway.port), addresses(_ADDRESSES)
-            baseline = measure_during_attack(other, host, swarm, paced, args.seconds // 2, args.slow, PeakMemory(other))
+            baseline = measure_during_attack(
+                other, host, swarm, paced, args.seconds // 2, args.slow, PeakMemory(other)
+            )
             print(f"beside an attack on another gateway: {baseline}", flush=True)
             other.stop()
             peak = PeakMemory(gateway)
@@ -137,8 +152,13 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
             swarm.poll(0.3)
             peak.sample()
             idle, connect_phase = peak.growth_mib, paced.phase()
-            print(f"{swarm.open} idle: {idle:+.1f} MiB, {dict(swarm.answers)}; {connect_phase}", flush=True)
-            during = measure_during_attack(gateway, host, swarm, paced, args.seconds, args.slow, peak)
+            print(
+                f"{swarm.open} idle: {idle:+.1f} MiB, {dict(swarm.answers)}; {connect_phase}",
+                flush=True,
+            )
+            during = measure_during_attack(
+                gateway, host, swarm, paced, args.seconds, args.slow, peak
+            )
             print(f"during: {during}; {swarm.open} idle ones are left", flush=True)
             after = paced.during(args.before)
             print(f"after: {after}; before + {peak.growth_mib:.1f} MiB at most")
@@ -152,7 +172,8 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
             )
             return (
                 f"{args.idle} idle ones {idle:+.1f} MiB, with 3 x {args.slow} slow ones "
-                f"{peak.growth_mib:+.1f} MiB (at most {allowed:.0f}), {swarm.open} not closed in time, "
+                f"{peak.growth_mib:+.1f} MiB (at most {allowed:.0f}), {swarm.open} not closed in "
+                "time, "
                 f"others alone {before.p99:.2f} ms, beside the attackers and under attack "
                 f"{format_change(baseline, max(connect_phase, during, key=lambda phase: phase.p99))}"
             ), good

@@ -56,7 +56,9 @@ class RequestResult:
     """Whether the response head arrived but the body was incomplete."""
 
 
-async def send_request(address: tuple[str, int], hostname: str, method: str, target: str) -> RequestResult:
+async def send_request(
+    address: tuple[str, int], hostname: str, method: str, target: str
+) -> RequestResult:
     """Send one request on a new connection. The status is 0 if there is no response."""
     begun, status, headers, body = time.monotonic(), 0, dict[str, str](), b""
     with contextlib.suppress(OSError, EOFError, TimeoutError):
@@ -71,7 +73,9 @@ async def send_request(address: tuple[str, int], hostname: str, method: str, tar
             writer.close()
     elapsed = time.monotonic() - begun
     cluster = headers.get("x-failover-cluster", "")
-    return RequestResult(method, target, status, elapsed, cluster, body.decode(), bool(headers) and not status)
+    return RequestResult(
+        method, target, status, elapsed, cluster, body.decode(), bool(headers) and not status
+    )
 
 
 @dataclass
@@ -134,7 +138,9 @@ def slow(args: argparse.Namespace) -> int:
         async def run() -> list[RequestResult]:
             return await asyncio.gather(
                 *(
-                    send_request(addresses[n % 3], clusters.hostname(apps[n // 3 % 3]), "GET", f"/{n}")
+                    send_request(
+                        addresses[n % 3], clusters.hostname(apps[n // 3 % 3]), "GET", f"/{n}"
+                    )
                     for n in range(args.reads)
                 )
             )
@@ -209,11 +215,14 @@ def _report(name: str, load: Load, upstreams: Sequence[Upstream]) -> int:
     reads = [item for item in load.results if item.method == "GET"]
     failed = [item for item in reads if item.status != 200]
     late = [item for item in reads if item.seconds > MAX_READ_SECONDS]
-    duplicates = duplicate_writes([request for upstream in upstreams for request in upstream.requests])
+    duplicates = duplicate_writes(
+        [request for upstream in upstreams for request in upstream.requests]
+    )
     writes = Counter(item.status for item in load.results if item.method == "POST")
     print(
         f"{name}: {len(reads)} reads, {len(failed)} failed, the slowest after "
-        f"{max(item.seconds for item in reads):.2f} s; writes {dict(writes)}, {len(duplicates)} came twice"
+        f"{max(item.seconds for item in reads):.2f} s; writes {dict(writes)}, {len(duplicates)} "
+        "came twice"
     )
     for item in [*failed[:5], *late[:5]]:
         print(f"  {item}")

@@ -45,7 +45,9 @@ def expand_syscalls(name: str) -> set[str]:
     argv = ["systemd-analyze", "--no-pager", "syscall-filter", name]
     output = subprocess.run(argv, capture_output=True, text=True, check=True).stdout
     members = [line.strip() for line in output.splitlines()[1:]]
-    return {call for entry in members if entry and entry[0] != "#" for call in expand_syscalls(entry)}
+    return {
+        call for entry in members if entry and entry[0] != "#" for call in expand_syscalls(entry)
+    }
 
 
 def exec_with_filter(unit: Path, argv: list[str]) -> None:

@@ -26,10 +26,10 @@ from tests.support.dns.secondaries import (
     KnotSecondary,
     NsdSecondary,
     Primaries,
-    query_server,
-    tsig_key,
     primaries,
+    query_server,
     transfer_zone,
+    tsig_key,
 )
 from tests.support.dns.zones import NS, SOA
 from tests.support.gateway import BASE_DOMAIN, wait_until
@@ -62,12 +62,18 @@ def large() -> bool:
             versions = {line.split('"')[1] for line in lines if " TXT " in line}
             versions |= {lines[0].split()[6], lines[-1].split()[6]}
             mixed += len(versions) != 1 or len(lines) != 100_007
-        print(f"{mixed} of 3 transfers mixed, {durations:.1f} s each, at {rate:.1f} writes a second")
+        print(
+            f"{mixed} of 3 transfers mixed, {durations:.1f} s each, at {rate:.1f} writes a second"
+        )
         before = rig.transfers("axfr")
-        idle_p99, loaded_p99 = map(statistics.median, zip(*(_p99_without_and_with_transfers(port) for _ in range(3)), strict=True))
+        idle_p99, loaded_p99 = map(
+            statistics.median,
+            zip(*(_p99_without_and_with_transfers(port) for _ in range(3)), strict=True),
+        )
         done = rig.transfers("axfr") - before
     print(
-        f"p99 {idle_p99:.0f} us, {loaded_p99:.0f} us beside {done // 3} transfers: {loaded_p99 / idle_p99:.2f}x"
+        f"p99 {idle_p99:.0f} us, {loaded_p99:.0f} us beside {done // 3} transfers: "
+        f"{loaded_p99 / idle_p99:.2f}x"
     )
     return not mixed and done == 3 * READERS and loaded_p99 <= 1.5 * idle_p99
 
@@ -190,7 +196,10 @@ def alike() -> bool:
             wait_until(lambda: "gateway_clock_skew" in stepped.problems())
             print(stepped.problems()["gateway_clock_skew"]["message"])
             valid = _is_valid(rig.ports[0], time.time())
-    print(f"{len(zone_variants)} form of 7 AXFRs; {differences} of 6 IXFRs alike at all; valid: {valid}")
+    print(
+        f"{len(zone_variants)} form of 7 AXFRs; {differences} of 6 IXFRs alike at all; valid: "
+        f"{valid}"
+    )
     return (len(zone_variants), differences, valid) == (1, 6, True)
 
 
@@ -257,7 +266,10 @@ def orders() -> bool:
 
         def valid() -> int:
             listed = json.loads(rig.gateways[0].internal("/api/v3/certificates")[1])["certificates"]
-            return sum(certificate["name"] in names and certificate["state"] == "valid" for certificate in listed)
+            return sum(
+                certificate["name"] in names and certificate["state"] == "valid"
+                for certificate in listed
+            )
 
         wait_until(lambda: valid() == ORDERS, 300, rig.gateways[0].log)
         print(f"{valid()} certificates from {pebble.orders()} orders")

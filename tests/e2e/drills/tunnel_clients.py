@@ -25,7 +25,13 @@ from pathlib import Path
 
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file, wait_until
 from tests.support.servers import WAIT_TIMEOUT
-from tests.support.tunnel_hosts import TunneledHost, node_example, count_tunnels, tls_tunnel_settings, tunneled_host
+from tests.support.tunnel_hosts import (
+    TunneledHost,
+    count_tunnels,
+    node_example,
+    tls_tunnel_settings,
+    tunneled_host,
+)
 from tests.support.upstreams import Connection, Upstream
 
 CLIENTS, CONCURRENCY, PAUSE_SECONDS = 10_000, 60, 0.1
@@ -74,7 +80,9 @@ def leave() -> tuple[str, bool]:
             wait_until(lambda: sum(count_tunnels(gateway, host.host_id, 0.0)) == 2)
             began = time.monotonic()
             download_sizes: list[int] = []
-            download = threading.Thread(target=lambda: download_sizes.append(_download(gateway, host)))
+            download = threading.Thread(
+                target=lambda: download_sizes.append(_download(gateway, host))
+            )
             download.start()
             asyncio.run(_leave(gateway.port, host.hostname, "/", CLIENTS))
             wait_until(lambda: app.canceled == app.begun, description="the app to hear of each")
@@ -129,7 +137,9 @@ def node() -> tuple[str, bool]:
                 "APP": "node",
                 "KEY_FILE": str(key),
             }
-            with subprocess.Popen(["node", "-e", example], env={**os.environ, **host_environment}) as process:
+            with subprocess.Popen(
+                ["node", "-e", example], env={**os.environ, **host_environment}
+            ) as process:
                 try:
                     wait_until(
                         lambda: gateway.request(hostname).status == 200, description="node to serve"
@@ -170,7 +180,9 @@ def full() -> tuple[str, bool]:
                 client.send(f"GET /hang HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
             wait_until(lambda: len(host.upstream.requests) == STREAMS)
             answers = [gateway.request(host.hostname, "/", _method(n)) for n in range(REQUESTS)]
-            refused = sum(response.status == 503 and b'"saturated"' in response.body for response in answers)
+            refused = sum(
+                response.status == 503 and b'"saturated"' in response.body for response in answers
+            )
             with tunneled_host(cluster, gateway, app=host.app):
                 answers = [gateway.request(host.hostname, "/", _method(n)) for n in range(REQUESTS)]
             served = sum(response.status == 200 for response in answers)
@@ -279,7 +291,10 @@ def far() -> tuple[str, bool]:
         port = HighLatencyRelay(plain.port).port
         shares = []
         for method in ("GET", "POST"):
-            seconds = [_transfer(target_port, host.hostname, method) for target_port in (port, gateway.port)]
+            seconds = [
+                _transfer(target_port, host.hostname, method)
+                for target_port in (port, gateway.port)
+            ]
             shares.append(seconds[0] / seconds[1])
         host.stop()
         figure = f"of the rate of plain TCP: download {shares[0]:.2f}, upload {shares[1]:.2f}"

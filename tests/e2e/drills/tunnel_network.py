@@ -197,7 +197,10 @@ def apps() -> tuple[str, bool]:
         seen = []
         direct_hostnames = f"near.{BASE_DOMAIN}", direct.hostname
         for demo, other in (direct_hostnames, [host.hostname for host in hosts]):
-            seen.append(asyncio.run(_exercise_demo_app(gateway.port, demo)) | _exercise_scripted_app(gateway, other))
+            seen.append(
+                asyncio.run(_exercise_demo_app(gateway.port, demo))
+                | _exercise_scripted_app(gateway, other)
+            )
         scripted.close()
     assert seen[0]["early"] == (413, b"too large", True), seen[0]
     for name, value in seen[0].items():
@@ -260,8 +263,12 @@ def frozen() -> tuple[str, bool]:
             with freeze:
                 time.sleep(FROZEN_SECONDS)
                 if name != "gateway":
-                    surviving_tunnels = sum(sum(count_tunnels(gateway, host.host_id, began)) for host in hosts)
-                    assert not surviving_tunnels, f"the gateway has kept {surviving_tunnels} tunnels"
+                    surviving_tunnels = sum(
+                        sum(count_tunnels(gateway, host.host_id, began)) for host in hosts
+                    )
+                    assert not surviving_tunnels, (
+                        f"the gateway has kept {surviving_tunnels} tunnels"
+                    )
             reconnected = 0
             for host in hosts:
                 with contextlib.suppress(TimeoutError):

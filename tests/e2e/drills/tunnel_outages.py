@@ -2,10 +2,10 @@
 
 `python -m tests.e2e.drills.tunnel_outages away|revoked` prints its result last.
 
-`run_without_nats`: with NATS down, a tunnel is cut 100 times and the gateway restarts with and without its last
-good state. The host must reconnect, and its app must never be reported as unknown. `revoked`: 100
-enrollments and tokens are revoked under load. No request may reach a host once the status shows the
-revocation.
+`run_without_nats`: with NATS down, a tunnel is cut 100 times and the gateway restarts with and
+without its last good state. The host must reconnect, and its app must never be reported as unknown.
+`revoked`: 100 enrollments and tokens are revoked under load. No request may reach a host once the
+status shows the revocation.
 """
 
 from __future__ import annotations
@@ -86,9 +86,15 @@ def run_without_nats() -> tuple[str, bool]:
         shutil.rmtree(folder)
         gateway.spawn()
         statuses_without_state = _statuses(gateway, host.hostname, lambda _: _refused(gateway) > 0)
-    figure = f"{reconnected} of {CUTS} came back; started anew the gateway answered {sorted(statuses_with_state)}, "
+    figure = (
+        f"{reconnected} of {CUTS} came back; started anew the gateway answered "
+        f"{sorted(statuses_with_state)}, "
+    )
     figure += f"without a state on disk {sorted(statuses_without_state)}"
-    return figure, reconnected == CUTS and statuses_with_state <= {200, 503} and statuses_without_state == {503}
+    return figure, reconnected == CUTS and statuses_with_state <= {
+        200,
+        503,
+    } and statuses_without_state == {503}
 
 
 def _statuses(gateway: Gateway, hostname: str, is_final: Callable[[int], bool]) -> set[int]:

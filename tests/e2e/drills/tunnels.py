@@ -23,7 +23,7 @@ from tests.support.generations import signal_and_wait
 from tests.support.raw_http import RawResponse
 from tests.support.relays import Relay
 from tests.support.servers import WAIT_TIMEOUT
-from tests.support.tunnel_hosts import TunnelHostProcess, TunneledHost
+from tests.support.tunnel_hosts import TunneledHost, TunnelHostProcess
 from tests.support.upstreams import Connection, Upstream
 
 HOSTS, CLIENTS, PAUSE = 4, 4, 0.05
@@ -71,7 +71,9 @@ class Load:
         self._gateway = gateway
         self._hostname = hostname
         self._stopping = threading.Event()
-        self._threads = [threading.Thread(target=self._send_requests, args=(n,)) for n in range(CLIENTS)]
+        self._threads = [
+            threading.Thread(target=self._send_requests, args=(n,)) for n in range(CLIENTS)
+        ]
 
     def __enter__(self) -> Self:
         for thread in self._threads:
@@ -123,7 +125,10 @@ class Load:
             for target, (status, sent) in writes.items()
         )
         if self.errors:
-            print("errors: " + ", ".join(f"{n} x {error_reason}" for error_reason, n in self.errors.items()))
+            print(
+                "errors: "
+                + ", ".join(f"{n} x {error_reason}" for error_reason, n in self.errors.items())
+            )
         figure = (
             f"{len(reads):,} reads, {failed} failed; {len(writes):,} writes, {lost} failed, "
             f"{duplicated} executed twice, {wrong} reported wrongly"

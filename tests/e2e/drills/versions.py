@@ -118,7 +118,10 @@ class Fleet(contextlib.ExitStack):
                 },
             }
             first.append(VersionedGateway(cluster, {**self._settings(name), **overrides}))
-        listed = (entry(instance.cluster.cluster_id, f"http://127.0.0.1:{instance.port}") for instance in first)
+        listed = (
+            entry(instance.cluster.cluster_id, f"http://127.0.0.1:{instance.port}")
+            for instance in first
+        )
         write_list(self.folder / "clusters.json", *listed)
         for gateway in first:
             self.gateways.append(self._run(gateway, self.old))
@@ -214,7 +217,9 @@ class Load:
                 wrong.add(path)
         return wrong
 
-    async def _repeat(self, kind: str, operation: Callable[[], Awaitable[None]], pause: float) -> None:
+    async def _repeat(
+        self, kind: str, operation: Callable[[], Awaitable[None]], pause: float
+    ) -> None:
         while not self.stopped:
             await self._count(kind, operation())
             await asyncio.sleep(pause)
@@ -263,7 +268,9 @@ class Load:
         self, gateway: Gateway, method: str, path: str, content: object = None
     ) -> tuple[int, str]:
         url = f"http://127.0.0.1:{gateway.internal_port}/api/v3/{path}"
-        async with self._session.request(method, url, json=content, headers=self._service) as api_response:
+        async with self._session.request(
+            method, url, json=content, headers=self._service
+        ) as api_response:
             return api_response.status, await api_response.text()
 
 
@@ -285,7 +292,11 @@ async def drill(fleet: Fleet) -> int:
             )
         load.stopped = True
         await clients
-        readers = [*fleet.gateways, fleet.start_fresh_gateway(fleet.old), fleet.start_fresh_gateway(fleet.new)]
+        readers = [
+            *fleet.gateways,
+            fleet.start_fresh_gateway(fleet.old),
+            fleet.start_fresh_gateway(fleet.new),
+        ]
         wait_until(lambda: len(set(map(_digest, readers[:-1]))) == 1, description="one digest")
         lost = {path for gateway in readers for path in await load.lost(gateway)}
     # The demo's app appends one byte for each write.

@@ -111,12 +111,16 @@ async def pages(endpoint: AppEndpoint) -> Sequence[str]:
             token = (await answer.json()).get("token", "")
         form = {"name": "Ada"} | ({"csrfmiddlewaretoken": token} if token else {})
         browser_headers = {"Origin": endpoint.url, "Referer": f"{endpoint.url}/form"}
-        async with session.post(f"{endpoint.url}/form", data=form, headers=browser_headers) as answer:
+        async with session.post(
+            f"{endpoint.url}/form", data=form, headers=browser_headers
+        ) as answer:
             reported = await answer.json() if answer.status == 200 else answer.status
             expected.append(check("form", reported, {"method": "POST", "name": "Ada"}))
         async with session.put(f"{endpoint.url}/upload", data=PIECE) as answer:
             reported = await answer.json() if answer.status == 200 else answer.status
-            expected.append(check("upload", reported, {"sha256": hashlib.sha256(PIECE).hexdigest()}))
+            expected.append(
+                check("upload", reported, {"sha256": hashlib.sha256(PIECE).hexdigest()})
+            )
     return expected
 
 
@@ -139,10 +143,16 @@ async def streams_and_socket(endpoint: AppEndpoint) -> Sequence[str]:
     """Run the page and streaming checks, plus a WebSocket."""
     expected = await streams(endpoint)
     url = endpoint.url.replace("http", "ws", 1) + "/ws"
-    async with _session(endpoint) as session, session.ws_connect(url, origin=endpoint.url) as websocket:
+    async with (
+        _session(endpoint) as session,
+        session.ws_connect(url, origin=endpoint.url) as websocket,
+    ):
         await websocket.send_str("hello")
         reported = await websocket.receive_json(timeout=TIMEOUT)
-    return [*expected, check("WebSocket", reported, {"client": CLIENT, "url": url, "echo": "hello"})]
+    return [
+        *expected,
+        check("WebSocket", reported, {"client": CLIENT, "url": url, "echo": "hello"}),
+    ]
 
 
 async def socketio(endpoint: AppEndpoint) -> Sequence[str]:

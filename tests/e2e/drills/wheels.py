@@ -35,7 +35,9 @@ def install(release: Path, python: str, work: Path) -> int:
     """Install as documented, serve an app and run the tour. Return 0 if within the limits."""
     os.environ.update(PIP_NO_CACHE_DIR="1", CC="false")
     began = time.monotonic()
-    lines = "\n".join(walkthroughs.shell_commands(walkthroughs.section("releases.md", "## Install")))
+    lines = "\n".join(
+        walkthroughs.shell_commands(walkthroughs.section("releases.md", "## Install"))
+    )
     lines = lines.replace("~", str(work)).replace("python3", python)
     subprocess.run(["sh", "-ec", lines], cwd=release, stdout=subprocess.DEVNULL, check=True)
     walkthroughs.Terminal.python = str(work / "smartgw/bin/python")
@@ -67,7 +69,9 @@ def install(release: Path, python: str, work: Path) -> int:
 
 def serve_one_domain(folder: Path) -> None:
     """Run the README's `smartgw proxy` example with a local name and free ports."""
-    (line,) = walkthroughs.shell_commands(walkthroughs.section("README.md", "## One app at one domain"))
+    (line,) = walkthroughs.shell_commands(
+        walkthroughs.section("README.md", "## One app at one domain")
+    )
     line = line.replace("example.com", "localhost")
     terminal = walkthroughs.Terminal(folder)
     terminal.ports = {port: str(free_port()) for port in ("80", "443", "3000")}

@@ -49,7 +49,15 @@ class GatewayPair:
         """Run a command against the first gateway."""
         environment = {**os.environ, "SMARTGW_TOKEN": self.service.token}
         endpoint = f"127.0.0.1:{self.gateways[0].internal_port}"
-        command = [sys.executable, "-m", "smartgw", arguments[0], "--endpoint", endpoint, *arguments[1:]]
+        command = [
+            sys.executable,
+            "-m",
+            "smartgw",
+            arguments[0],
+            "--endpoint",
+            endpoint,
+            *arguments[1:],
+        ]
         done = subprocess.run(command, stdout=subprocess.DEVNULL, env=environment)
         assert done.returncode == 0
 
@@ -138,7 +146,8 @@ def drill(cluster: Cluster, folder: Path, records: int, zones: int) -> int:
         pair.change("host8", "zone1.test")
     total = records + 10 * zones
     octets = max(
-        (gateway.rss() - rss_before) / total for gateway, rss_before in zip(pair.gateways, before, strict=True)
+        (gateway.rss() - rss_before) / total
+        for gateway, rss_before in zip(pair.gateways, before, strict=True)
     )
     began = time.monotonic()
     for gateway in pair.gateways:

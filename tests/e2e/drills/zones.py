@@ -125,7 +125,8 @@ def measure_zones(label: str, load: Callable[[], list[Zone]]) -> bool:
             notify_costs.append(time.process_time() - started)
     print(
         f"  {records} records: {octets:.0f} octets of memory and {loading / records * 1e6:.0f} us a"
-        f" record to load, {lookup_seconds * 1e6:.1f} us a lookup, {statistics.median(costs) * 1e6:.0f} us"
+        f" record to load, {lookup_seconds * 1e6:.1f} us a lookup, "
+        f"{statistics.median(costs) * 1e6:.0f} us"
         f" a change with its first answer (at most {max(costs) * 1e3:.1f} ms),"
         f" {statistics.median(notify_costs) * 1e3:.1f} ms to tell what changes"
     )
@@ -141,7 +142,10 @@ def main(argv: Sequence[str]) -> int:
         measure_zones("one zone of 100,000 records", one_large),
         measure_zones("10,000 zones of 10 records", many_small),
     ]
-    print(f"{sum(good)} of 2 within {MAX_BYTES_PER_RECORD:.0f} octets a record, {MAX_CHANGE_SECONDS} s a change")
+    print(
+        f"{sum(good)} of 2 within {MAX_BYTES_PER_RECORD:.0f} octets a record, "
+        f"{MAX_CHANGE_SECONDS} s a change"
+    )
     return 0 if all(good) else 1
 
 

@@ -161,12 +161,15 @@ async def test_page_can_read_gateway_errors(cors_gateway: PolicyGateway, page: P
         assert "proxy-status" in answer["fields"]
 
 
-async def test_page_can_read_rate_limit_headers(cors_gateway: PolicyGateway, page: Page, make_host: MakeHost) -> None:
+async def test_page_can_read_rate_limit_headers(
+    cors_gateway: PolicyGateway, page: Page, make_host: MakeHost
+) -> None:
     """3.9, 6.2, 6.3: a page can read its quota and retry delay. Preflights are not counted."""
     host = make_host(per_request(api), LIMITED)
     read = "answer.headers.get('x-ratelimit-remaining')"
     call = (
-        f"fetch({json.dumps(url(cors_gateway, LIMITED))}, {{method: 'PUT', headers: {{'X-Asked': 'a'}}}})"
+        f"fetch({json.dumps(url(cors_gateway, LIMITED))}, "
+        f"{{method: 'PUT', headers: {{'X-Asked': 'a'}}}})"
         f".then(async answer => [answer.status, {read}, answer.headers.get('retry-after'),"
         " await answer.text()])"
     )
@@ -190,9 +193,13 @@ async def test_error_behind_a_preflight_with_no_host(
     assert json.loads(answer["body"])["error"]["reason"]
 
 
-async def test_cors_passthrough(cors_gateway: PolicyGateway, page: Page, make_host: MakeHost) -> None:
+async def test_cors_passthrough(
+    cors_gateway: PolicyGateway, page: Page, make_host: MakeHost
+) -> None:
     """3.9: an app that handles CORS itself controls which origins can read it."""
     make_host(per_request(cors_passthrough), PASSTHROUGH_APP)
     answer = await fetch_in_page(page, url(cors_gateway, PASSTHROUGH_APP))
     assert (answer["status"], answer["body"]) == (200, '"open"')
-    assert await fetch_in_page(page, url(cors_gateway, PASSTHROUGH_APP), credentials="include") == {"error": "TypeError"}
+    assert await fetch_in_page(page, url(cors_gateway, PASSTHROUGH_APP), credentials="include") == {
+        "error": "TypeError"
+    }

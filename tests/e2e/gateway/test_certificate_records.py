@@ -95,7 +95,12 @@ def test_gateways_share_one_order_and_ignore_unknown_names(gateways: dict[int, G
                 TlsDownstream(("127.0.0.1", port), probed_name, context=context)
     gateway = next(iter(gateways.values()))
     assert gateway.internal(f"/api/v3/certificates/{BROWSER_DOMAIN}/renew", "POST")[0] < 300
-    wait_until(lambda: old not in presented_certificates() and all(map(has_all_certificates, gateways.values())))
+    wait_until(
+        lambda: (
+            old not in presented_certificates()
+            and all(map(has_all_certificates, gateways.values()))
+        )
+    )
     assert len(presented_certificates()) == 1
     assert order_counts(gateways) - before == {BROWSER_DOMAIN: 1}
 

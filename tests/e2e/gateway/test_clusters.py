@@ -70,7 +70,10 @@ def test_gateway_acts_as_validator_for_others(clusters: list[Cluster], tmp_path:
     assert get_json(follower) == get_json(origin)
     assert degraded(follower) == degraded(origin) == []
     _, owner_info = get_json(follower, "/api/v3/discovery/owner?app=shop")
-    assert (owner_info["owner"], owner_info["mode"]) == (parse(path.read_bytes()).owner("shop"), "fresh")
+    assert (owner_info["owner"], owner_info["mode"]) == (
+        parse(path.read_bytes()).owner("shop"),
+        "fresh",
+    )
     path.write_bytes(
         list_text(
             cluster_list_entry("c1", 1), cluster_list_entry("c2", 2), cluster_list_entry("c3", 3)

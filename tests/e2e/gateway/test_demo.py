@@ -285,11 +285,15 @@ def test_a_taken_port_is_left_alone_and_a_dead_child_is_reported(tmp_path: Path)
     """12.1: the demo picks a free port if the requested one is in use, even on 0.0.0.0."""
     with socket.create_server(("0.0.0.0", 0)) as taken:
         requested_port = taken.getsockname()[1]
-        with Demo(tmp_path, "--port", str(requested_port), "--hosts", "1", "--clusters", "1") as demo:
+        with Demo(
+            tmp_path, "--port", str(requested_port), "--hosts", "1", "--clusters", "1"
+        ) as demo:
             facts = demo.ready().manifest()
             actual_port = facts["clusters"][0]["http"].removeprefix("127.0.0.1:")
             assert actual_port != str(requested_port)
-            assert demo.lines[0].startswith(f"Some ports are in use: using {actual_port} for {requested_port}")
+            assert demo.lines[0].startswith(
+                f"Some ports are in use: using {actual_port} for {requested_port}"
+            )
             os.kill(facts["clusters"][0]["pids"]["nats"], signal.SIGKILL)
             wait_until(lambda: "east-nats" in demo.process.errors)
             demo.process.send_signal(signal.SIGINT)

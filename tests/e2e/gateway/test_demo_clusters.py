@@ -94,7 +94,9 @@ def test_the_command_line_finds_the_clusters(demo: Demo) -> None:
     assert owners["mode"] == "fresh"
 
     def forecast() -> dict[str, Any]:
-        result: dict[str, Any] = json.loads(run_command("owner", "--forecast", "--add", "c4", "--json"))
+        result: dict[str, Any] = json.loads(
+            run_command("owner", "--forecast", "--add", "c4", "--json")
+        )
         return result
 
     # The fourth app belongs to the tunnel host, which starts shortly after READY.
@@ -111,7 +113,9 @@ def test_the_command_line_finds_the_clusters(demo: Demo) -> None:
         ("esat", "the directory has no cluster esat; did you mean east?"),
     ],
 )
-def test_enroll_warns_about_a_suspicious_cluster(demo: Demo, cluster: str, warning: str, tmp_path: Path) -> None:
+def test_enroll_warns_about_a_suspicious_cluster(
+    demo: Demo, cluster: str, warning: str, tmp_path: Path
+) -> None:
     """4.2, 12.4: a host outside the owner cluster serves GETs but never receives a POST."""
     key = str(tmp_path / "host.seed")
     assert run("keypairs", "create", key)[0] == 0

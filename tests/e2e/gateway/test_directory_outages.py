@@ -4,7 +4,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.e2e.drills.directory import FAILURES, Scale, DirectoryScenario, run_failure, running_scenario
+from tests.e2e.drills.directory import (
+    FAILURES,
+    DirectoryScenario,
+    Scale,
+    run_failure,
+    running_scenario,
+)
 
 
 @pytest.fixture(scope="module")

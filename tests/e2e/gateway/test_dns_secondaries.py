@@ -9,10 +9,10 @@ from smartgw.commands.main import main
 from tests.support.dns.secondaries import (
     CATALOG,
     SECONDARY_SERVERS,
-    SecondaryServer,
     Primaries,
-    query_server,
+    SecondaryServer,
     primaries,
+    query_server,
     serial_at,
     transfer_zone,
 )
@@ -49,7 +49,9 @@ def rig() -> Iterator[Primaries]:
 @pytest.mark.parametrize("kind", SECONDARY_SERVERS)
 def test_the_docs_show_these_configurations(kind: type[SecondaryServer]) -> None:
     """8.7: the documented configurations match the ones these tests run."""
-    documented = kind.documented_config([("192.0.2.53", 53), ("192.0.2.54", 53)], "ns2", "SECRET", ["example.com"])
+    documented = kind.documented_config(
+        [("192.0.2.53", 53), ("192.0.2.54", 53)], "ns2", "SECRET", ["example.com"]
+    )
     assert documented in (REPO / "docs/dns.md").read_text()
 
 
@@ -61,21 +63,34 @@ def test_change_reaches_all_secondaries_incrementally(
     rig.call("PUT", "plain.test./rrsets/new.plain.test./A", ADDRESS, at=1)
     rig.wait_in_sync("plain.test.", at=1)
     for secondary in rig.secondaries:
-        assert "192.0.2.9" in str(query_server(secondary.port, "new.plain.test.", "A")), secondary.log()
+        assert "192.0.2.9" in str(query_server(secondary.port, "new.plain.test.", "A")), (
+            secondary.log()
+        )
     assert rig.transfers("ixfr") - before >= 3  # all but PowerDNS
     wait_until(
-        lambda: [secondary["serial"] for secondary in rig.call("GET", "plain.test.")["secondaries"]] == [2] * 4
+        lambda: (
+            [secondary["serial"] for secondary in rig.call("GET", "plain.test.")["secondaries"]]
+            == [2] * 4
+        )
     )
     assert main(["zones", "--endpoint", f"127.0.0.1:{rig.gateways[0].internal_port}"]) == 0
     documented = " ".join(capsys.readouterr().out.split())
-    assert all(f"plain.test. {secondary.notified}:{secondary.port} 2 current" in documented for secondary in rig.secondaries)
+    assert all(
+        f"plain.test. {secondary.notified}:{secondary.port} 2 current" in documented
+        for secondary in rig.secondaries
+    )
 
 
 def test_the_catalog_adds_and_removes_zones(rig: Primaries) -> None:
     """8.8: secondaries discover zones from the catalog zone, which requires authentication."""
     rig.call("PUT", "later.test./file", ZONE_FILE_TEXT)
     rig.wait_in_sync("later.test.")
-    assert [serial_at(secondary.port, "later.test.") for secondary in rig.secondaries] == [1, 1, None, None]
+    assert [serial_at(secondary.port, "later.test.") for secondary in rig.secondaries] == [
+        1,
+        1,
+        None,
+        None,
+    ]
     first, second = (transfer_zone(port, CATALOG, "knot") for port in rig.ports)
     assert first == second
     assert query_server(rig.ports[0], CATALOG, "SOA").rcode() == dns.rcode.REFUSED
@@ -95,7 +110,10 @@ def test_all_servers_serve_a_valid_signed_zone(rig: Primaries) -> None:
     assert first == second
     assert dnssec_verify_errors(zone, "\n".join(first) + "\n") == ""
     assert dnssec_verify_errors(zone, rig.call("GET", f"{zone}/file?signed=true").decode()) == ""
-    for name, port in (("ours", rig.ports[1]), *((secondary.name, secondary.port) for secondary in rig.secondaries)):
+    for name, port in (
+        ("ours", rig.ports[1]),
+        *((secondary.name, secondary.port) for secondary in rig.secondaries),
+    ):
         with Validator(port, {zone: anchor}) as resolver:
             for label, rdtype in map(str.split, QUESTIONS):
                 assert resolver.validates(f"{label}.{zone}", rdtype), (name, label, resolver.log())
@@ -125,7 +143,9 @@ def test_restore_and_rollback_never_revert_keys_or_serials(
         assert main(["rollback", generation, "--endpoint", f"127.0.0.1:{gateway.internal_port}"])
         assert "can be rolled back" in capsys.readouterr().err
         rig.wait_in_sync(zone)
-    wait_until(lambda: not query_server(rig.ports[0], f"new.{zone}", "A").answer, description=gateway.log)
+    wait_until(
+        lambda: not query_server(rig.ports[0], f"new.{zone}", "A").answer, description=gateway.log
+    )
     wait_until(lambda: rig.metric("smartgw_dns_invalid_zones") == [0, 0])
     for name in (zone, child):
         rig.wait_in_sync(name)
@@ -141,4 +161,7 @@ def test_another_gateway_notifies_when_the_first_is_gone(rig: Primaries) -> None
     rig.call("PUT", "plain.test./rrsets/last.plain.test./A", ADDRESS, at=other)
     rig.wait_in_sync("plain.test.", at=other)
     rig.gateways[other].kill()
-    assert all(query_server(secondary.port, "last.plain.test.", "A").answer for secondary in rig.secondaries)
+    assert all(
+        query_server(secondary.port, "last.plain.test.", "A").answer
+        for secondary in rig.secondaries
+    )

@@ -23,7 +23,9 @@ def cluster() -> Iterator[Cluster]:
     instance = Cluster(nats=nats, enrolled=4)
     try:
         changes = {"state": {"bucket": "smartgw"}}
-        instance.start(Gateway(instance, changes), Gateway(instance, {**changes, "processes": {"workers": 2}}))
+        instance.start(
+            Gateway(instance, changes), Gateway(instance, {**changes, "processes": {"workers": 2}})
+        )
         for app in ("shop", "blog"):
             instance.host(app=app)
             call(instance, f"/api/v3/apps/{app}", "PUT", {}, 201)

@@ -181,7 +181,9 @@ def idle() -> IdleSize:
 
 
 @pytest.mark.parametrize("resource_name", ["memory", "address space", "descriptors"])
-def test_load_is_shed_when_resources_run_low(cluster: Cluster, idle: IdleSize, resource_name: str) -> None:
+def test_load_is_shed_when_resources_run_low(
+    cluster: Cluster, idle: IdleSize, resource_name: str
+) -> None:
     """3.11: When memory or descriptors run low, new connections get 503 with Retry-After, existing
     ones are still served, and the gateway recovers by itself."""
     headroom = int(idle.resident * _HEADROOM)
@@ -240,8 +242,13 @@ def test_nats_message_flood(cluster: Cluster) -> None:
         new_host = cluster.host()
         current_metrics = metrics(gateway)
     flooder.close()
-    counted = sum(value - initial_metrics[name] for name, value in current_metrics.items() if "rejected_total{" in name) + (
-        current_metrics["smartgw_nats_messages_dropped_total"] - initial_metrics["smartgw_nats_messages_dropped_total"]
+    counted = sum(
+        value - initial_metrics[name]
+        for name, value in current_metrics.items()
+        if "rejected_total{" in name
+    ) + (
+        current_metrics["smartgw_nats_messages_dropped_total"]
+        - initial_metrics["smartgw_nats_messages_dropped_total"]
     )
     provisional_hosts = current_metrics['smartgw_hosts{state="provisional"}']
     assert sent * 0.99 - provisional_hosts <= counted <= sent

@@ -125,9 +125,13 @@ def shared_clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TwoClu
 def two_clusters(shared_clusters: TwoClusters) -> TwoClusters:
     """Reset the clusters so that the c1 host and all gateways but `stale` know the owner."""
     shared_clusters.set_cluster_list("stale", PREVIOUS_CLUSTER_IDS)
-    wait_until(partial(has_cluster_list, shared_clusters.stale, PREVIOUS_CLUSTER_IDS), description="the stale list to load")
     wait_until(
-        lambda: shared_clusters.hosts["c1"].write().status == 421, description="the host has the list"
+        partial(has_cluster_list, shared_clusters.stale, PREVIOUS_CLUSTER_IDS),
+        description="the stale list to load",
+    )
+    wait_until(
+        lambda: shared_clusters.hosts["c1"].write().status == 421,
+        description="the host has the list",
     )
     shared_clusters.take_writes()
     return shared_clusters

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.gateway import Cluster, Host
 from tests.support.servers import WAIT_TIMEOUT, free_port
-from tests.support.tls import shared_ca, client_context, write_certificate
+from tests.support.tls import client_context, shared_ca, write_certificate
 
 NODE = """
 const http2 = require("http2"), fs = require("fs");

@@ -20,7 +20,7 @@ from tests.support.generations import Successor, exit_code, gateway_with_handove
 from tests.support.raw_peer import entry, write_list
 from tests.support.servers import Nats, free_port
 from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import TunnelHostProcess, TunneledHost
+from tests.support.tunnel_hosts import TunneledHost, TunnelHostProcess
 from tests.support.upstreams import Upstream, serve
 
 
@@ -162,7 +162,9 @@ def test_a_key_rotation_loses_no_request(
         for host in (pinned, joined):
             signal_and_wait(host, signal.SIGKILL)
         sdk.stop()
-        wait_until(lambda: not any(gateway.host_record(app_id).get("tunnels") for app_id in serving[1:]))
+        wait_until(
+            lambda: not any(gateway.host_record(app_id).get("tunnels") for app_id in serving[1:])
+        )
         for host in (pinned, joined, offline_host, make_joined_host("late", mid_rotation_join)):
             host.spawn()
         sdk_host()

@@ -154,11 +154,17 @@ def _proof_count(gateway: Gateway) -> int:
 
 def test_requests_continue_during_dns_outage(gateway: NamedGateway, name_server: Dns) -> None:
     """2.5: hosts keep serving at their cached addresses through repeated verifications."""
-    hosts = {name: _start_named_host(gateway, f"{name}.test") for name in ("silent", "missing", *WRONG_ADDRESSES)}
+    hosts = {
+        name: _start_named_host(gateway, f"{name}.test")
+        for name in ("silent", "missing", *WRONG_ADDRESSES)
+    }
     outcomes = Counter[tuple[str, int]]()
     name_server.outage.set()
     try:
-        initial_queries, proofs = {name: name_server.query_count(name) for name in hosts}, _proof_count(gateway)
+        initial_queries, proofs = (
+            {name: name_server.query_count(name) for name in hosts},
+            _proof_count(gateway),
+        )
         while _proof_count(gateway) < proofs + 3 * len(hosts):
             for name, host in hosts.items():
                 answer = gateway.request(host.hostname, "/", "GET", "Connection: close")

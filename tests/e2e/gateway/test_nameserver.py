@@ -61,7 +61,12 @@ def dns_settings(port: int, **changes: Any) -> dict[str, Any]:
 def write(cluster: Cluster, new_zone: Zone) -> None:
     """Write a small zone to the state store."""
     packed_zone = pack(new_zone)
-    put(cluster, ZoneHead(new_zone.origin, new_zone.serial, new_zone.records, packed_zone.size, packed_zone.lead))
+    put(
+        cluster,
+        ZoneHead(
+            new_zone.origin, new_zone.serial, new_zone.records, packed_zone.size, packed_zone.lead
+        ),
+    )
 
 
 def query_dns(
@@ -110,7 +115,9 @@ def test_dig_options_are_supported(cluster: Cluster) -> None:
     wait_until(lambda: address(port) == "192.0.2.1")
     for options in (["+notcp"], ["+tcp"], ["+noedns"], ["+bufsize=512"], ["+nocookie"]):
         command = ["dig", "@127.0.0.1", "-p", str(port), "WwW.z.", "A", *options]
-        output = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_TIMEOUT).stdout
+        output = subprocess.run(
+            command, capture_output=True, text=True, timeout=WAIT_TIMEOUT
+        ).stdout
         assert "status: NOERROR" in output
         assert "flags: qr aa rd;" in output
         assert "WwW.z.\t\t\t300\tIN\tA\t192.0.2.1" in output
@@ -121,9 +128,7 @@ def test_dig_options_are_supported(cluster: Cluster) -> None:
     assert b'smartgw_dns_responses_total{transport="tcp"} 1\n' in body
 
 
-def test_zones_are_served_without_nats(
-    nats_server: Nats, cluster: Cluster, tmp_path: Path
-) -> None:
+def test_zones_are_served_without_nats(nats_server: Nats, cluster: Cluster, tmp_path: Path) -> None:
     """11.2: a gateway that starts without NATS serves its saved zones.
 
     Without saved zones, it never claims that a name is outside its zones.

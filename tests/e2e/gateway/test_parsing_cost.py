@@ -48,7 +48,10 @@ def baseline_cost(site: Site) -> float:
 
 def find_costly_inputs(meter: Meter, inputs: Iterable[Input], baseline_cost: float) -> list[str]:
     """Describe the inputs that cost too much."""
-    descriptions = [finding.violation(TOLERANCE_FACTOR * baseline_cost) for finding in work.measure_inputs(meter, inputs, baseline_cost)]
+    descriptions = [
+        finding.violation(TOLERANCE_FACTOR * baseline_cost)
+        for finding in work.measure_inputs(meter, inputs, baseline_cost)
+    ]
     assert len(descriptions) > 5
     return [fault for fault in descriptions if fault]
 
@@ -61,7 +64,12 @@ def test_descriptor_table_is_preallocated(site: Site) -> None:
 
 def test_request_cost_is_bounded(site: Site, baseline_cost: float) -> None:
     """3.11: no target, header or body costs over 45 ordinary requests or outgrows its size."""
-    assert find_costly_inputs(work.RequestMeter(site), work_inputs.requests(COSTLIEST_UNITS), baseline_cost) == []
+    assert (
+        find_costly_inputs(
+            work.RequestMeter(site), work_inputs.requests(COSTLIEST_UNITS), baseline_cost
+        )
+        == []
+    )
 
 
 def test_sticky_cookie_cost_is_bounded(baseline_cost: float) -> None:
@@ -71,7 +79,12 @@ def test_sticky_cookie_cost_is_bounded(baseline_cost: float) -> None:
 
 def test_host_response_cost_is_bounded(site: Site, baseline_cost: float) -> None:
     """3.5: no response header from a hostile host is too expensive to process."""
-    assert find_costly_inputs(work.ResponseMeter(site), work_inputs.responses(COSTLIEST_UNITS), baseline_cost) == []
+    assert (
+        find_costly_inputs(
+            work.ResponseMeter(site), work_inputs.responses(COSTLIEST_UNITS), baseline_cost
+        )
+        == []
+    )
 
 
 @pytest.mark.parametrize("tcp", [False, True])

@@ -19,7 +19,7 @@ from tests.support.gateway import (
     wait_until,
 )
 from tests.support.programs import run
-from tests.support.rollout_gateways import wait_for_all_reports, call, gateway_name
+from tests.support.rollout_gateways import call, gateway_name, wait_for_all_reports
 from tests.support.servers import Nats, free_port
 from tests.support.tls import https_settings, write_certificate
 from tests.support.upstreams import Connection, Upstream, serve
@@ -88,7 +88,9 @@ def test_wrong_address_is_detected(probed_gateway: Gateway) -> None:
         assert [*probe(probed_gateway, f"http://{SHOP}:{other.port}")] == ["wrong_address"]
 
 
-def test_cdn_with_different_certificate_is_detected(probed_gateway: Gateway, tmp_path: Path) -> None:
+def test_cdn_with_different_certificate_is_detected(
+    probed_gateway: Gateway, tmp_path: Path
+) -> None:
     """16.18: the CDN terminates TLS itself and forwards the client address."""
     files, context = write_certificate(tmp_path), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(files["certificate"], files["key"])
@@ -105,7 +107,9 @@ def test_cdn_with_different_certificate_is_detected(probed_gateway: Gateway, tmp
     assert observations["proxy_between"] == "Server: cdn, added request headers: x-forwarded-for"
 
 
-def test_gateway_with_outdated_generation_is_detected(probed_gateway: Gateway, seed: Path, tmp_path: Path) -> None:
+def test_gateway_with_outdated_generation_is_detected(
+    probed_gateway: Gateway, seed: Path, tmp_path: Path
+) -> None:
     """16.18: the gateway has lost NATS and is serving the state saved on disk."""
     settings = {"identity": {"seed_file": str(seed)}, "state": {"dir": str(tmp_path / "state")}}
     with Gateway(probed_gateway.cluster, settings | {"processes": {"workers": 2}}) as old:
@@ -113,11 +117,15 @@ def test_gateway_with_outdated_generation_is_detected(probed_gateway: Gateway, s
         assert probe(probed_gateway, f"http://{SHOP}:{old.port}") == {}
         old.kill()
         unreachable_url = f"nats://127.0.0.1:{free_port()}"
-        old.config.write_text(old.config.read_text().replace(probed_gateway.cluster.nats.url, unreachable_url))
+        old.config.write_text(
+            old.config.read_text().replace(probed_gateway.cluster.nats.url, unreachable_url)
+        )
         call(probed_gateway, "PUT", "apps/later", {})
         old.spawn()
         target = f"http://{SHOP}:{old.port}"
-        wait_until(lambda: gateway_name(old) in probe(probed_gateway, target).get("old_generation", ""))
+        wait_until(
+            lambda: gateway_name(old) in probe(probed_gateway, target).get("old_generation", "")
+        )
 
 
 def test_new_hostnames_are_probed_automatically(probed_gateway: Gateway) -> None:
@@ -128,4 +136,7 @@ def test_new_hostnames_are_probed_automatically(probed_gateway: Gateway) -> None
         return {entry["hostname"]: entry["state"] for entry in observations if entry["observed"]}
 
     wait_until(lambda: states() == {BARE: "unverified", COVERED: "verified"}, description=states)
-    assert "no_certificate" in run("probe", "--endpoint", f"127.0.0.1:{probed_gateway.internal_port}")[1]
+    assert (
+        "no_certificate"
+        in run("probe", "--endpoint", f"127.0.0.1:{probed_gateway.internal_port}")[1]
+    )

@@ -43,7 +43,9 @@ def test_only_folders_of_dead_processes_are_removed(tmp_path: Path) -> None:
     killed, orphaned_folder = _start(tmp_path)
     running, active_folder = _start(tmp_path)
     try:
-        assert orphaned_folder.is_dir()  # the second process did not remove the first one's directory
+        assert (
+            orphaned_folder.is_dir()
+        )  # the second process did not remove the first one's directory
         killed.kill()
         killed.wait()
         with ScratchFolder(tmp_path) as scratch:
@@ -88,7 +90,9 @@ def isolated_gateway() -> Iterator[IsolatedTempGateway]:
     cluster = Cluster(enrolled=1)
     processes = {"workers": 2, "shutdown_delay": 0, "drain_timeout": 1}
     instance = IsolatedTempGateway(cluster, {"hostnames": ["gw.test"], "processes": processes})
-    instance.config.write_text(instance.config.read_text() + f'\n[state]\ndir = "{instance.folder}/state"\n')
+    instance.config.write_text(
+        instance.config.read_text() + f'\n[state]\ndir = "{instance.folder}/state"\n'
+    )
     cluster.gateways.append(instance)
     # Keep the path short, because a Unix socket path is limited to 107 bytes.
     with tempfile.TemporaryDirectory(prefix="tidy-") as folder:

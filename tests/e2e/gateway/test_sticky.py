@@ -15,7 +15,14 @@ from tests.support.faulty_networks import FaultyFederation, respond_as
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
 from tests.support.raw_http import RawResponse
 from tests.support.servers import Nats
-from tests.support.upstreams import HANDSHAKE, Connection, Request, Script, accept_websocket, per_request
+from tests.support.upstreams import (
+    HANDSHAKE,
+    Connection,
+    Request,
+    Script,
+    accept_websocket,
+    per_request,
+)
 
 REPETITIONS = 20
 
@@ -71,7 +78,9 @@ def hosts_of(cluster: Cluster, app: str, *headers: str) -> dict[str, Host]:
     return explanation
 
 
-def test_caller_with_cookie_returns_to_the_same_host(cluster: Cluster, gateways: list[Gateway]) -> None:
+def test_caller_with_cookie_returns_to_the_same_host(
+    cluster: Cluster, gateways: list[Gateway]
+) -> None:
     """3.7: every gateway and worker sends the caller to the host of the first response.
 
     The app never sees the cookie. When that host goes away, the caller moves to another host and
@@ -94,7 +103,10 @@ def test_caller_with_cookie_returns_to_the_same_host(cluster: Cluster, gateways:
     assert {request.header("cookie") for request in requests} == {"", "mine=1"}
     explained_sticky = explain(gateways[1], app, header=cookie)["sticky"]
     sticky_host = hosts.pop(first.body.decode())
-    assert explained_sticky == {"host_id": sticky_host.host_id, "reason": "selected by the cookie smartgw_host"}
+    assert explained_sticky == {
+        "host_id": sticky_host.host_id,
+        "reason": "selected by the cookie smartgw_host",
+    }
     sticky_host.stop()
     for gateway in gateways:
         wait_until(lambda gateway=gateway: gateway.state(sticky_host.host_id) != "healthy")  # type: ignore[misc]
@@ -120,7 +132,9 @@ def test_caller_moves_when_its_host_refuses_connections(
     assert gateways[0].request(hostname, "/", "GET", cookie_of(moved)).body == moved.body
 
 
-def test_stickiness_follows_the_apps_session_cookie(cluster: Cluster, gateways: list[Gateway]) -> None:
+def test_stickiness_follows_the_apps_session_cookie(
+    cluster: Cluster, gateways: list[Gateway]
+) -> None:
     """3.7: the gateway sets its cookie along with the app's; other requests go to any host."""
     app = cluster.new_app()
     hosts_of(cluster, app, "Set-Cookie: sid=31d4; Path=/; Max-Age=600")
@@ -133,7 +147,10 @@ def test_stickiness_follows_the_apps_session_cookie(cluster: Cluster, gateways: 
     for gateway in gateways * REPETITIONS:
         assert gateway.request(hostname, "/", "GET", cookie_of(first)).body == first.body
     no_session_cookie = cookie_of(first).replace("sid=31d4; ", "")
-    explanation = {gateways[0].request(hostname, "/", "GET", no_session_cookie).body for _ in range(REPETITIONS)}
+    explanation = {
+        gateways[0].request(hostname, "/", "GET", no_session_cookie).body
+        for _ in range(REPETITIONS)
+    }
     assert len(explanation) > 1
 
 
@@ -146,7 +163,9 @@ def test_header_or_address_maps_to_one_host(
     hosts = hosts_of(cluster, app)
     register(gateways, app, sticky)
     hostname = f"{app}.{BASE_DOMAIN}"
-    answers = [gateway.request(hostname, "/", "GET", "X-Tenant: 7") for gateway in gateways * REPETITIONS]
+    answers = [
+        gateway.request(hostname, "/", "GET", "X-Tenant: 7") for gateway in gateways * REPETITIONS
+    ]
     (body,) = {answer.body for answer in answers}
     assert not any(answer.header_values("set-cookie") for answer in answers)
     explained_sticky = explain(gateways[1], app, header="X-Tenant: 7", client="127.0.0.1")
@@ -217,7 +236,10 @@ def test_owner_cluster_picks_the_sticky_host(tmp_path: Path) -> None:
         clusters.relays["c2"].set("refuse")
         for headers in ([cookie], []):
             failover_response = clusters.request("c1", app, fields=headers)
-            assert (failover_response.header("x-failover-cluster"), failover_response.header_values("set-cookie")) == (
+            assert (
+                failover_response.header("x-failover-cluster"),
+                failover_response.header_values("set-cookie"),
+            ) == (
                 "c1",
                 [],
             )

@@ -67,7 +67,9 @@ def write(gateway: Gateway, path: str, body: object) -> int:
 
 def problem_of(gateway: Gateway, problem_id: str, host: Host) -> dict[str, Any] | None:
     problems = call(gateway, "GET", "problems")["problems"]
-    matches = (entry for entry in problems if entry["id"] == problem_id and not entry["resolved_at"])
+    matches = (
+        entry for entry in problems if entry["id"] == problem_id and not entry["resolved_at"]
+    )
     return next((entry for entry in matches if f" {host.app} " in entry["message"]), None)
 
 
@@ -143,7 +145,9 @@ def test_rules_that_break_an_app_are_named_with_their_rollback(gateway: Gateway)
         ({}, "404 unknown_host"),
     ],
 )
-def test_breaking_change_to_the_app_record_is_reported(gateway: Gateway, fields: dict[str, Any], error: str) -> None:
+def test_breaking_change_to_the_app_record_is_reported(
+    gateway: Gateway, fields: dict[str, Any], error: str
+) -> None:
     (hostname,) = fields.get("hostnames", ["removed.localhost"])
     host = new_app(gateway, hostnames=[hostname])
     warm_up(gateway, host, hostname, "/")

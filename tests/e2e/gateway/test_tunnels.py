@@ -19,7 +19,14 @@ from tests.support.http2 import Http2Client
 from tests.support.servers import WAIT_TIMEOUT, Nats
 from tests.support.state_stores import BUCKET
 from tests.support.tunnel_hosts import tunneled_host
-from tests.support.upstreams import HANDSHAKE, Connection, Request, Upstream, accept_websocket, per_request
+from tests.support.upstreams import (
+    HANDSHAKE,
+    Connection,
+    Request,
+    Upstream,
+    accept_websocket,
+    per_request,
+)
 
 
 def confirm(connection: Connection, request: Request) -> None:
@@ -152,7 +159,9 @@ def test_unenrolling_a_host_closes_its_tunnels(cluster: Cluster, gateway: Gatewa
     """1.4, 13.3: the tunnels close within two seconds, and new ones are rejected."""
     host_id = "leaver"
     cluster.enroll(cluster.entry(host_id, ["*"]))
-    with tunneled_host(cluster, gateway, host_id=host_id, script=per_request(lambda c, _: c.reply())) as host:
+    with tunneled_host(
+        cluster, gateway, host_id=host_id, script=per_request(lambda c, _: c.reply())
+    ) as host:
         assert gateway.request(host.hostname).status == 200
         cluster.entries = [text for text in cluster.entries if f'"{host_id}"' not in text]
         cluster.write_enrollment()
@@ -209,7 +218,9 @@ def test_a_host_finds_every_gateway() -> None:
                 cluster, {"state": {"bucket": BUCKET}, "processes": {"workers": workers}, **slow}
             )
             text = instance.config.read_text()
-            instance.config.write_text(f'{text}\n[tunnels]\nurl = "http://127.0.0.1:{instance.port}"\n')
+            instance.config.write_text(
+                f'{text}\n[tunnels]\nurl = "http://127.0.0.1:{instance.port}"\n'
+            )
             gateways.append(instance)
         first, second = gateways
         cluster.start(first)
@@ -227,18 +238,25 @@ def test_a_host_finds_every_gateway() -> None:
 
 
 @pytest.mark.parametrize("length", [0, 2, 9])
-def test_ordinary_response_is_not_treated_as_a_websocket(cluster: Cluster, gateway: Gateway, length: int) -> None:
+def test_ordinary_response_is_not_treated_as_a_websocket(
+    cluster: Cluster, gateway: Gateway, length: int
+) -> None:
     """13.10: otherwise a client could smuggle requests to the app past the gateway."""
 
     def page(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % length + b"ab"[:length])
 
-    with tunneled_host(cluster, gateway, script=per_request(page)) as host, gateway.downstream() as client:
+    with (
+        tunneled_host(cluster, gateway, script=per_request(page)) as host,
+        gateway.downstream() as client,
+    ):
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
         assert client.read_response().status == 400
 
 
-def test_aborted_websocket_handshake_releases_the_connection(cluster: Cluster, gateway: Gateway) -> None:
+def test_aborted_websocket_handshake_releases_the_connection(
+    cluster: Cluster, gateway: Gateway
+) -> None:
     """3.11, 13.10: the client's connection stops counting against the limits."""
 
     def connections() -> int:

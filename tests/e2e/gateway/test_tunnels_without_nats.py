@@ -11,7 +11,7 @@ import pytest
 from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import TunnelHostProcess, TunneledHost
+from tests.support.tunnel_hosts import TunneledHost, TunnelHostProcess
 from tests.support.upstreams import Upstream, serve
 
 SEARCH_SECONDS = 90.0
@@ -57,7 +57,9 @@ def test_hosts_find_every_gateway_across_restarts(pair: Cluster) -> None:
     first, second = pair.gateways
     with (
         closing(Upstream(serve)) as app,
-        TunnelHostProcess(pair, pair.new_app(), pair.new_host_id(), app.port, url_of(first)) as host,
+        TunnelHostProcess(
+            pair, pair.new_app(), pair.new_host_id(), app.port, url_of(first)
+        ) as host,
     ):
         stored = host.folder / "host.seed.gateways"
         wait_until(lambda: stored.exists() and url_of(second) in stored.read_text())

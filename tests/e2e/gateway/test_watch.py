@@ -44,7 +44,9 @@ def test_unreachable_cluster_lists_only_affected_apps(tmp_path: Path) -> None:
         gateway = cluster.gateway(config(tmp_path, "c1", file=str(path)))
         change = {"apps": {app: {"state": state} for app, state in states.items()}}
         assert gateway.internal("/api/v3/changes", "POST", change)[0] == 200
-        unreachable_cluster = cluster_list_entry("c2", 2, gateways=[f"http://127.0.0.1:{free_port()}"])
+        unreachable_cluster = cluster_list_entry(
+            "c2", 2, gateways=[f"http://127.0.0.1:{free_port()}"]
+        )
         path.write_bytes(list_text(local_cluster, unreachable_cluster))
         wait_until(lambda: "cluster_unreachable" in gateway.problems())
         assert (
@@ -60,7 +62,9 @@ def test_only_the_successor_reports_after_a_handover() -> None:
     """17.5, 11.1: both processes share a name, so the old one's exit is not an outage."""
     cluster = Cluster(nats=Nats(jetstream=True).start())
     shared = {"state": {"bucket": BUCKET}}
-    old_gateway = gateway_with_handover(cluster, {**shared, "processes": {"drain_timeout": WAIT_TIMEOUT}})
+    old_gateway = gateway_with_handover(
+        cluster, {**shared, "processes": {"drain_timeout": WAIT_TIMEOUT}}
+    )
     new_gateway = Successor(old_gateway)
     try:
         other = cluster.gateway(shared)
@@ -114,7 +118,9 @@ def test_any_gateway_shows_the_problems_of_all() -> None:
             return listed["requests"]
 
         wait_until(lambda: bool(recorded_errors()))
-        assert [(entry["reason"], entry["app_id"]) for entry in recorded_errors()] == [("rate_limited", host.app)]
+        assert [(entry["reason"], entry["app_id"]) for entry in recorded_errors()] == [
+            ("rate_limited", host.app)
+        ]
         # 17.1: /readyz needs no token, so it reveals nothing about apps or clients.
         degraded = json.loads(first.internal("/readyz")[1])["degraded"]
         # A busy machine adds gateway_overloaded.

@@ -59,7 +59,9 @@ def test_frozen_or_failing_app_is_removed_and_restored(clusters: Federation, kin
     gateway = clusters.gateways["c1"]
     app_id = clusters.app("c1")
     host_id = owner.new_host_id()
-    standby = clusters.host("c2", app_id, per_request(lambda connection, _: connection.reply(b"standby")))
+    standby = clusters.host(
+        "c2", app_id, per_request(lambda connection, _: connection.reply(b"standby"))
+    )
     hostname = standby.hostname
 
     def wait_for_reason(reason: str) -> None:

@@ -67,11 +67,25 @@ def test_host_adds_the_api_key(metered: BudgetGateway, tmp_path: Path, use_tunne
     hostname = f"{app}.{BASE_DOMAIN}"
     metered.put(app, protocol="llm")
     key.write_text("sk-first\n")
-    transport_args = ["--cluster", "c1", "--nats", cluster.nats.url, "--listen", f"127.0.0.1:{free_port()}"]
+    transport_args = [
+        "--cluster",
+        "c1",
+        "--nats",
+        cluster.nats.url,
+        "--listen",
+        f"127.0.0.1:{free_port()}",
+    ]
     with ExitStack() as stack:
         remote_provider = stack.enter_context(closing(provider(tmp_path)))
         command = [
-            *(sys.executable, "-m", "smartgw", "host", "--to", f"https://localhost:{remote_provider.port}"),
+            *(
+                sys.executable,
+                "-m",
+                "smartgw",
+                "host",
+                "--to",
+                f"https://localhost:{remote_provider.port}",
+            ),
             *("--header-file", f"Authorization={key}", "--app", app, "--id", host_id),
             *("--key", str(seed_file(tmp_path / "host.seed", host_id))),
             *(["--tunnel", f"http://127.0.0.1:{gateway.port}"] if use_tunnel else transport_args),
@@ -84,7 +98,11 @@ def test_host_adds_the_api_key(metered: BudgetGateway, tmp_path: Path, use_tunne
         def sent() -> str:
             caller_headers = "authorization: Bearer own", "Cookie: a=b"
             answer = gateway.request(hostname, CHAT, "POST", *caller_headers, body=CALL)
-            return remote_provider.requests[-1].header("authorization") if b"[DONE]" in answer.body else ""
+            return (
+                remote_provider.requests[-1].header("authorization")
+                if b"[DONE]" in answer.body
+                else ""
+            )
 
         wait_until(lambda: sent() == "Bearer sk-first")
         request = remote_provider.requests[-1]
@@ -103,7 +121,9 @@ def test_host_adds_the_api_key(metered: BudgetGateway, tmp_path: Path, use_tunne
         answer = gateway.request(hostname, "/", "GET", "OpenAI-Project: other", "X-Api-Key: own")
         assert answer.body == LARGE
         assert not answer.header_values("set-cookie") + answer.header_values("openai-organization")
-        assert not remote_provider.requests[-1].header_values("openai-project") + remote_provider.requests[-1].header_values("x-api-key")
+        assert not remote_provider.requests[-1].header_values(
+            "openai-project"
+        ) + remote_provider.requests[-1].header_values("x-api-key")
         key.write_text("Bearer sk-second")
         wait_until(lambda: sent() == "Bearer sk-second")
 
@@ -146,7 +166,9 @@ def test_invalid_key_file_keeps_the_previous_key(
     head = b"GET / HTTP/1.1\r\nHost: a\r\nCookie: a=b\r\n%b\r\n\r\n"
     for iteration in (1, 2):
         now = time.monotonic() + iteration * RELOAD_SECONDS
-        assert local_app.rewrite_request(head % b"x_api_key: own", now) == head % b"X-Api-Key: first"
+        assert (
+            local_app.rewrite_request(head % b"x_api_key: own", now) == head % b"X-Api-Key: first"
+        )
     assert len(caplog.records) == 1
     assert "secret" not in caplog.text
 

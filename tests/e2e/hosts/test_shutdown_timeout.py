@@ -21,7 +21,14 @@ from tests.support.programs import run
 from tests.support.raw_http import Downstream
 from tests.support.servers import WAIT_TIMEOUT, Server
 from tests.support.tunnel_hosts import TunnelHostProcess, tunneled_host
-from tests.support.upstreams import HANDSHAKE, Connection, Request, Upstream, accept_websocket, per_request
+from tests.support.upstreams import (
+    HANDSHAKE,
+    Connection,
+    Request,
+    Upstream,
+    accept_websocket,
+    per_request,
+)
 
 
 class StreamingApp:

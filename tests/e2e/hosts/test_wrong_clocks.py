@@ -46,7 +46,11 @@ def test_host_rejected_for_clock_skew_is_listed() -> None:
     assert clocks.record(speaker.message(MessageKind.ANNOUNCE), SKEW_MESSAGE, 100.0)
     assert not clocks.record(speaker.message(), SKEW_MESSAGE, 105.0)
     (shown,) = clocks.status_records([], 106.0)
-    assert (shown.state, shown.reason, shown.detail) == (HostState.PROVISIONAL, "stale", SKEW_MESSAGE)
+    assert (shown.state, shown.reason, shown.detail) == (
+        HostState.PROVISIONAL,
+        "stale",
+        SKEW_MESSAGE,
+    )
     assert (shown.host_id, shown.address, shown.apps, shown.since) == (
         *("h1", speaker.address),
         *((), 100.0),
@@ -104,7 +108,9 @@ def test_clock_skew_appears_in_status_and_host_log(cluster: Cluster, gateway: Ga
         skewed_host.spawn()
         wait_until(lambda: gateway.reason(host_id) == "stale", description=skewed_host.log)
         assert "clock is +9" in gateway.hosts()[host_id]["detail"]
-        wait_until(lambda: "synchronize the clock" in skewed_host.log(), description=skewed_host.log)
+        wait_until(
+            lambda: "synchronize the clock" in skewed_host.log(), description=skewed_host.log
+        )
         assert "s ahead of the clock of gateway" in skewed_host.log()
         # The apps that the host announces are ignored.
         assert gateway.request("shop.smart-app.test").status == 404

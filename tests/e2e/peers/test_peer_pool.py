@@ -342,7 +342,9 @@ class Impostor:
 
     def _handle(self, sock: socket.socket) -> None:
         try:
-            with sock if self._tls is None else self._tls.wrap_socket(sock, server_side=True) as conn:
+            with (
+                sock if self._tls is None else self._tls.wrap_socket(sock, server_side=True) as conn
+            ):
                 conn.settimeout(WAIT_TIMEOUT)
                 while data := conn.recv(1 << 16):
                     self.received += data
@@ -364,9 +366,7 @@ IMPOSTORS = {
 
 
 @pytest.mark.parametrize("kind", IMPOSTORS)
-def test_unauthenticated_peer_gets_no_request(
-    clusters: Federation, app: str, kind: str
-) -> None:
+def test_unauthenticated_peer_gets_no_request(clusters: Federation, app: str, kind: str) -> None:
     """4.5: no request is sent over a peer connection that failed authentication."""
     if clusters.tls:
         pytest.skip("TLS shows the key before anything is asked")
@@ -387,7 +387,9 @@ def test_unauthenticated_peer_gets_no_request(
 
 
 @pytest.mark.parametrize("key_holder", ["stranger", "c1"])
-def test_tls_peer_with_wrong_key_gets_no_data(clusters: Federation, app: str, key_holder: str) -> None:
+def test_tls_peer_with_wrong_key_gets_no_data(
+    clusters: Federation, app: str, key_holder: str
+) -> None:
     """4.5: the sender verifies the peer's TLS key before sending any request bytes."""
     if not clusters.tls:
         pytest.skip("plain links have no certificate")
@@ -553,9 +555,7 @@ def _accepted(gateway: Gateway) -> float:
     raise AssertionError
 
 
-def test_removing_peer_stops_new_requests_but_not_streams(
-    clusters: Federation, app: str
-) -> None:
+def test_removing_peer_stops_new_requests_but_not_streams(clusters: Federation, app: str) -> None:
     """4.3, 4.5: a peer removed from the directory gets no new requests, but finishes
     its responses.
     """
@@ -616,6 +616,9 @@ def test_workers_forward_and_receive(tmp_path: Path) -> None:
             assert host_headers(client.read_response())["x-forwarded-for"] == "127.0.0.1"
             client.close()
         assert (
-            federation.metric("c1", 'smartgw_peer_requests_sent_total{kind="affinity"}') == forwards + 16
+            federation.metric("c1", 'smartgw_peer_requests_sent_total{kind="affinity"}')
+            == forwards + 16
         )
-        assert federation.metric("c2", "smartgw_forward_tokens_accepted_total") == accepted_tokens + 16
+        assert (
+            federation.metric("c2", "smartgw_forward_tokens_accepted_total") == accepted_tokens + 16
+        )

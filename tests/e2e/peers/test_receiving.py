@@ -70,7 +70,9 @@ class Receiver:
     def restore_directory(self) -> None:
         """Restore the default directory and wait until it is applied."""
         self.list()
-        wait_until(lambda: self.accepts_handshake(cluster_key("c2")), description="the list put back")
+        wait_until(
+            lambda: self.accepts_handshake(cluster_key("c2")), description="the list put back"
+        )
 
     def accepts_handshake(self, key: Identity, sender: str = "c2") -> bool:
         """Return whether the gateway accepts a peer connection from this cluster with this key."""
@@ -166,7 +168,11 @@ def test_client_forwarding_headers_cannot_override_token(receiver: Receiver) -> 
     host = receiver.host
     with receiver.forwarder() as peer:
         value = peer.open().token_header(peer.next_token(host.app), host.hostname)
-        spoofed_headers = ("X-Forwarded-For: 6.6.6.6", "Forwarded: for=6.6.6.6", "X-Forwarded-Proto: ftp")
+        spoofed_headers = (
+            "X-Forwarded-For: 6.6.6.6",
+            "Forwarded: for=6.6.6.6",
+            "X-Forwarded-Proto: ftp",
+        )
         peer.send(value, host.hostname, "/", "GET", *spoofed_headers)
         fields = host_headers(peer.client.read_response())
     assert fields["x-forwarded-for"] == CLIENT_ADDRESS
@@ -184,7 +190,9 @@ def test_forwarded_write_with_body(receiver: Receiver) -> None:
         assert host_headers(answer)["x-forwarded-for"] == CLIENT_ADDRESS
         assert json.loads(answer.body)["body"] == 100_000
         # Send another request on the same peer connection.
-        assert host_headers(peer.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT_ADDRESS
+        assert (
+            host_headers(peer.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT_ADDRESS
+        )
 
 
 def test_peer_connections_are_exempt_from_per_address_limit(receiver: Receiver) -> None:
@@ -197,7 +205,10 @@ def test_peer_connections_are_exempt_from_per_address_limit(receiver: Receiver) 
         for _ in range(12):
             peer = Forwarder(gateway.public)
             connections.append(peer)
-            assert host_headers(peer.open().forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT_ADDRESS
+            assert (
+                host_headers(peer.open().forward(host.app, host.hostname))["x-forwarded-for"]
+                == CLIENT_ADDRESS
+            )
     finally:
         for peer in connections:
             peer.client.close()
@@ -210,14 +221,19 @@ def test_hundreds_of_concurrent_handshakes(receiver: Receiver) -> None:
     """
     gateway = receiver.start(limits={"connections": 8})
     receiver.cluster.wait_healthy(receiver.host)
-    connections = ("127.0.0.1", int(re.findall(r'links = "\S+:(\d+)"', gateway.config.read_text())[0]))
+    connections = (
+        "127.0.0.1",
+        int(re.findall(r'links = "\S+:(\d+)"', gateway.config.read_text())[0]),
+    )
     _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))  # as the gateway does
     with contextlib.ExitStack() as stack:
         stack.callback(gateway.stop)
 
         def connect(source: str, count: int) -> list[Downstream]:
-            return [stack.enter_context(Downstream(connections, source=source)) for _ in range(count)]
+            return [
+                stack.enter_context(Downstream(connections, source=source)) for _ in range(count)
+            ]
 
         first = connect("127.0.0.8", 1)[0]
         oldest, second, *_ = connect("127.0.0.9", auxiliary_limit(files))
@@ -240,7 +256,9 @@ def test_token_outside_peer_connection_is_ignored(receiver: Receiver) -> None:
     assert receiver.rejected_tokens("no_peer_connection") == before + 1
 
 
-@pytest.mark.parametrize("replay_target", ["same link", "other link", "after 1 s", "sister process"])
+@pytest.mark.parametrize(
+    "replay_target", ["same link", "other link", "after 1 s", "sister process"]
+)
 def test_a_replayed_forward_is_refused(receiver: Receiver, replay_target: str) -> None:
     """4.5: a forward cannot be replayed, either to the same process or to a sibling."""
     host = receiver.host
@@ -274,12 +292,16 @@ def test_forward_outside_time_window_is_rejected(receiver: Receiver, shift: int)
     host, before = receiver.host, receiver.rejected_tokens("stale")
     with receiver.forwarder() as peer:
         token = peer.open().next_token(host.app)
-        late = peer.token_header(peer.next_token(host.app, time_ms=token.time_ms + shift), host.hostname)
+        late = peer.token_header(
+            peer.next_token(host.app, time_ms=token.time_ms + shift), host.hostname
+        )
         peer.send(late, host.hostname)
         assert_refused(peer.client.read_response())
         # The rejected token did not consume its counter value, so a valid token can still use it.
         peer.counter = 0
-        assert host_headers(peer.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT_ADDRESS
+        assert (
+            host_headers(peer.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT_ADDRESS
+        )
     assert receiver.rejected_tokens("stale") == before + 1
 
 
@@ -350,7 +372,10 @@ def test_peer_request_without_token_is_rejected_and_not_charged(receiver: Receiv
             for method in ("GET", "POST") * 10:
                 peer.send(None, host.hostname, "/", method)
                 assert_refused(peer.client.read_response(method))
-            assert host_headers(peer.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT_ADDRESS
+            assert (
+                host_headers(peer.forward(host.app, host.hostname))["x-forwarded-for"]
+                == CLIENT_ADDRESS
+            )
         assert len(host.upstream.requests) == before + 1
         # The rate limits of the peer gateway's address are untouched.
         assert gateway.request(host.hostname).header("x-ratelimit-remaining") == "4"
@@ -503,7 +528,9 @@ def test_removed_clusters_connections_are_closed(receiver: Receiver, state: str)
     c3 = entry("c3", "http://127.0.0.1:3")
     receiver.list(entry("c2", "http://127.0.0.1:1"), c3)
     try:
-        wait_until(lambda: receiver.accepts_handshake(cluster_key("c3"), "c3"), description="c3 known")
+        wait_until(
+            lambda: receiver.accepts_handshake(cluster_key("c3"), "c3"), description="c3 known"
+        )
         with (
             receiver.forwarder() as idle,
             receiver.forwarder() as busy,
@@ -511,18 +538,26 @@ def test_removed_clusters_connections_are_closed(receiver: Receiver, state: str)
         ):
             for peer in (idle, other):
                 peer.open()
-                assert host_headers(peer.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT_ADDRESS
+                assert (
+                    host_headers(peer.forward(host.app, host.hostname))["x-forwarded-for"]
+                    == CLIENT_ADDRESS
+                )
             value = busy.open().token_header(busy.next_token(slow.app), slow.hostname)
             busy.send(value, slow.hostname)
             assert busy.client.final_head().status == 200
-            gone_entries = [entry("c2", "http://127.0.0.1:1", state="gone")] if state == "gone" else []
+            gone_entries = (
+                [entry("c2", "http://127.0.0.1:1", state="gone")] if state == "gone" else []
+            )
             receiver.list(*gone_entries, c3)
             for peer in (idle, busy):
                 assert peer.client.closed()
             assert bytes(busy.client.buffer) == b"first"
             with receiver.forwarder() as late:
                 assert late.send_hello().status == 404
-            assert host_headers(other.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT_ADDRESS
+            assert (
+                host_headers(other.forward(host.app, host.hostname))["x-forwarded-for"]
+                == CLIENT_ADDRESS
+            )
     finally:
         receiver.restore_directory()
         slow.stop()
@@ -536,11 +571,19 @@ def test_key_rotation_with_overlap(receiver: Receiver) -> None:
         before.open()
         receiver.list(entry("c2", "http://127.0.0.1:1", keys=(current_key, next_key)))
         try:
-            wait_until(lambda: receiver.accepts_handshake(next_key), description="the next key known")
+            wait_until(
+                lambda: receiver.accepts_handshake(next_key), description="the next key known"
+            )
             assert receiver.accepts_handshake(current_key)
-            assert host_headers(before.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT_ADDRESS
+            assert (
+                host_headers(before.forward(host.app, host.hostname))["x-forwarded-for"]
+                == CLIENT_ADDRESS
+            )
             receiver.list(entry("c2", "http://127.0.0.1:1", keys=(next_key,)))
-            wait_until(lambda: not receiver.accepts_handshake(current_key), description="the key before forgotten")
+            wait_until(
+                lambda: not receiver.accepts_handshake(current_key),
+                description="the key before forgotten",
+            )
             assert receiver.accepts_handshake(next_key)
             assert_refused(before.forward(host.app, host.hostname))
         finally:
@@ -562,7 +605,10 @@ def test_last_known_keys_are_used_when_directory_is_unavailable(receiver: Receiv
                 lambda: b'"mode":"unknown"' in gateway.internal("/api/v3/status")[1],
                 description="the grace over",
             )
-            assert host_headers(peer.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT_ADDRESS
+            assert (
+                host_headers(peer.forward(host.app, host.hostname))["x-forwarded-for"]
+                == CLIENT_ADDRESS
+            )
             with Forwarder(gateway.public) as late:
                 late.open()
     finally:
@@ -584,7 +630,9 @@ def test_remaining_deadline_is_enforced(receiver: Receiver) -> None:
     with receiver.forwarder() as peer:
         peer.open()
         for method, sent in (("GET", b""), ("POST", b"x")):
-            value = peer.token_header(peer.next_token(host.app, remaining_ms=600), host.hostname, "/", method)
+            value = peer.token_header(
+                peer.next_token(host.app, remaining_ms=600), host.hostname, "/", method
+            )
             peer.send(value, host.hostname, "/", method, body=sent)
             # Well below the gateway's default of 30 s.
             peer.client.socket.settimeout(20)

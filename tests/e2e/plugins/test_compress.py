@@ -94,7 +94,9 @@ def test_a_text_is_compressed(fetch: Callable[..., RawResponse], coding: str) ->
         *(("text.css/Cache-Control=no-transform", False), ("text.css/Content-Digest=x", False)),
     ],
 )
-def test_ineligible_responses_are_not_compressed(fetch: Callable[..., RawResponse], path: str, varies: bool) -> None:
+def test_ineligible_responses_are_not_compressed(
+    fetch: Callable[..., RawResponse], path: str, varies: bool
+) -> None:
     """15.13: this covers event streams, responses with cookies, no-transform and non-text types."""
     answer = fetch(path, BROWSER_ENCODINGS)
     assert (answer.body, answer.header("etag")) == (TEXT, '"a"')
@@ -160,11 +162,15 @@ def test_encoder_memory_is_bounded(fetch: Callable[..., RawResponse]) -> None:
     assert new_encoder(b"gzip") is None
     encoders.clear()
     assert new_encoder(b"gzip") is not None
-    codings = {fetch("text.html", "gzip").header("content-encoding") for _ in range(MAX_ENCODERS + 9)}
+    codings = {
+        fetch("text.html", "gzip").header("content-encoding") for _ in range(MAX_ENCODERS + 9)
+    }
     assert codings == {"gzip"}
 
 
-async def test_browser_decompresses_response(plugged: PluginGateway, host: Host, chromium: Chromium) -> None:
+async def test_browser_decompresses_response(
+    plugged: PluginGateway, host: Host, chromium: Chromium
+) -> None:
     """15.13: Chromium decodes the app's exact text, which was compressed only once."""
     url = f"http://{host.app}.{BROWSER_DOMAIN}:{plugged.gateway.port}/text.plain"
     script = f"""

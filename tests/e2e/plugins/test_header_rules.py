@@ -188,7 +188,11 @@ def test_matching_on_the_client_address(plugged: PluginGateway) -> None:
         plugins = [{"respond": {"status": 200, "body": name}}]
         return {"name": name, "match": [{"clients": [network]}], "plugins": plugins}
 
-    routes = [route("/"), route_for_network("lan", "10.0.0.0/8"), route_for_network("local", "127.0.0.1")]
+    routes = [
+        route("/"),
+        route_for_network("lan", "10.0.0.0/8"),
+        route_for_network("local", "127.0.0.1"),
+    ]
     host = plugged.app({"routes": routes})
     assert get(plugged, host, "/", "X-Forwarded-For: 10.0.0.1").body == b"local"
 

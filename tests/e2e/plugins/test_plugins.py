@@ -24,8 +24,8 @@ from tests.support.upstreams import (
     Request,
     Upstream,
     accept_websocket,
-    respond_raw,
     per_request,
+    respond_raw,
 )
 
 APP_RESPONSE = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nX-Own: 1\r\nVary: Accept\r\n\r\nok"
@@ -42,7 +42,9 @@ def send_request(
     plugged: PluginGateway, host: Host, path: str = "/", *fields: str, **kwargs: Any
 ) -> RawResponse:
     """Send a request to the host's app."""
-    return plugged.gateway.request(host.hostname, path, kwargs.pop("method", "GET"), *fields, **kwargs)
+    return plugged.gateway.request(
+        host.hostname, path, kwargs.pop("method", "GET"), *fields, **kwargs
+    )
 
 
 def received_headers(answer: RawResponse) -> dict[str, list[str]]:
@@ -147,7 +149,10 @@ def test_a_large_body_is_refused(plugged: PluginGateway) -> None:
     limit.
     """
     host = plugged.app([{"body_limit": {"max_bytes": 1_000}}])
-    assert json.loads(send_request(plugged, host, method="PUT", body=b"x" * 1_000).body)["body"] == 1_000
+    assert (
+        json.loads(send_request(plugged, host, method="PUT", body=b"x" * 1_000).body)["body"]
+        == 1_000
+    )
     answer = send_request(plugged, host, method="PUT", body=b"x" * 1_001)
     assert (answer.status, plugged.reason(answer.body)) == (413, "body_too_large")
     with plugged.gateway.downstream() as client:
@@ -176,7 +181,9 @@ def test_basic_auth(plugged: PluginGateway) -> None:
     host = plugged.app([{"basic_auth": {"users": {"anna": hashed}, "realm": "staging"}}])
 
     def with_password(text: str) -> RawResponse:
-        return send_request(plugged, host, "/", f"Authorization: Basic {b64encode(text.encode()).decode()}")
+        return send_request(
+            plugged, host, "/", f"Authorization: Basic {b64encode(text.encode()).decode()}"
+        )
 
     answer = send_request(plugged, host)
     assert (answer.status, plugged.reason(answer.body)) == (401, "password_required")
@@ -194,9 +201,9 @@ def test_rate_limit_plugin(plugged: PluginGateway) -> None:
     ]
     routes.append({"name": "free", "match": [{"path": "/free"}]})
     host = plugged.app({"routes": routes})
-    assert [send_request(plugged, host, path).status for path in ("/a", "/b", "/a", "/b")] == [200] * 3 + [
-        429
-    ]
+    assert [send_request(plugged, host, path).status for path in ("/a", "/b", "/a", "/b")] == [
+        200
+    ] * 3 + [429]
     answer = send_request(plugged, host, "/a")
     assert plugged.reason(answer.body) == "rate_limited"
     assert answer.header("ratelimit-policy") == '"route";q=3;w=3600'
@@ -215,7 +222,9 @@ def test_limits_with_many_windows(plugged: PluginGateway) -> None:
         for number in range(70)
     ]
     host = plugged.app({"routes": routes})
-    statuses = [send_request(plugged, host, f"/{number}").status for _ in range(2) for number in range(70)]
+    statuses = [
+        send_request(plugged, host, f"/{number}").status for _ in range(2) for number in range(70)
+    ]
     assert statuses == [200] * 70 + [429] * 70
 
 
@@ -225,9 +234,13 @@ def test_rate_limit_is_shared_across_workers(tmp_path: Path) -> None:
     """
     with Valkey() as valkey:
         redis_settings = {"servers": [f"valkey://127.0.0.1:{valkey.port}"], "timeout": 1}
-        with PluginGateway(tmp_path, {"redis": redis_settings, "processes": {"workers": 2}}) as two_workers:
+        with PluginGateway(
+            tmp_path, {"redis": redis_settings, "processes": {"workers": 2}}
+        ) as two_workers:
             host = two_workers.app([{"rate_limit": {"requests": 5, "window": 3_600}}])
-            wait_until(lambda: two_workers.gateway.request(host.hostname, "/", "OPTIONS").status == 200)
+            wait_until(
+                lambda: two_workers.gateway.request(host.hostname, "/", "OPTIONS").status == 200
+            )
             statuses = [two_workers.gateway.request(host.hostname).status for _ in range(20)]
             passed = len(host.upstream.requests)
     assert (passed, statuses[-1]) == (5, 429)
@@ -296,7 +309,9 @@ def test_ambiguous_path_is_not_sent_to_auth_service(
     assert len(service.requests) == before + 1
 
 
-def test_auth_service_gets_no_spoofed_request_headers(plugged: PluginGateway, service: Upstream) -> None:
+def test_auth_service_gets_no_spoofed_request_headers(
+    plugged: PluginGateway, service: Upstream
+) -> None:
     """15.13: Authelia prefers these headers to the gateway's, and trusted proxies relay them from
     clients.
     """
@@ -385,7 +400,9 @@ def test_proxy_credentials_are_between_client_and_login_service(plugged: PluginG
     service = Upstream(per_request(check))
     host = plugged.app([{"forward_auth": {"url": f"http://127.0.0.1:{service.port}"}}])
     refused = send_request(plugged, host)
-    passed = send_request(plugged, host, "/", "Proxy-Authorization: Basic YTpi", "Authorization: Bearer b")
+    passed = send_request(
+        plugged, host, "/", "Proxy-Authorization: Basic YTpi", "Authorization: Bearer b"
+    )
     service.close()
     assert (refused.status, refused.header("proxy-authenticate")) == (407, "Basic realm=a")
     assert passed.header("proxy-authentication-info") == "nextnonce=2"

@@ -173,7 +173,8 @@ class BlockingPlugin:
         self._started_file = plugged.plugin_dir / f"{name}.begun"
         self._release_file = plugged.plugin_dir / f"{name}.free"
         (plugged.plugin_dir / f"{name}.py").write_text(
-            f"import os, time\ndef {function}(*_):\n open({str(self._started_file)!r}, 'w').close()\n"
+            f"import os, time\ndef {function}(*_):\n open({str(self._started_file)!r}, "
+            "'w').close()\n"
             f" while not os.path.exists({str(self._release_file)!r}): time.sleep(0.005)"
         )
 
@@ -190,7 +191,10 @@ def test_rejected_request_is_never_resumed(plugged: PluginGateway) -> None:
     """15.14: a request stays rejected even if one plugin admits it while another handles
     the error.
     """
-    first, last = BlockingPlugin(plugged, "first", "before_request"), BlockingPlugin(plugged, "last", "error")
+    first, last = (
+        BlockingPlugin(plugged, "first", "before_request"),
+        BlockingPlugin(plugged, "last", "error"),
+    )
     host = plugged.app([{"body_limit": {"max_bytes": 9}}, python("last"), python("first")])
     with plugged.gateway.downstream() as client:
         head = f"PUT / HTTP/1.1\r\nHost: {host.hostname}\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -216,7 +220,11 @@ def test_timed_out_request_is_never_sent(plugged: PluginGateway) -> None:
         connection.reply()
 
     error = BlockingPlugin(plugged, "queue", "error")
-    timeout_route = {"name": "late", "match": [{"path": "/late"}], "plugins": [{"timeout": {"seconds": 1}}]}
+    timeout_route = {
+        "name": "late",
+        "match": [{"path": "/late"}],
+        "plugins": [{"timeout": {"seconds": 1}}],
+    }
     rules = {"plugins": [python("queue")], "routes": [timeout_route, {"name": "all"}]}
     host = plugged.app(rules, per_request(slow))
     with plugged.gateway.downstream() as holder, plugged.gateway.downstream() as client:

@@ -60,7 +60,9 @@ def test_two_workers_share_counters(two_worker_gateway: tuple[Cluster, Gateway])
     assert redis_status["checks"] >= 100
 
 
-def test_managed_redis_is_restarted_after_crash(two_worker_gateway: tuple[Cluster, Gateway]) -> None:
+def test_managed_redis_is_restarted_after_crash(
+    two_worker_gateway: tuple[Cluster, Gateway],
+) -> None:
     """6.6: until Redis is back, each worker counts locally, and the gateway reports this."""
     cluster, gateway = two_worker_gateway
     host = cluster.host()

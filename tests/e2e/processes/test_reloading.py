@@ -36,7 +36,9 @@ def send_sighup(gateway: Gateway, word: str) -> None:
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_sighup_reloads_configuration(reload_cluster: Cluster, tmp_path: Path, workers: int) -> None:
+def test_sighup_reloads_configuration(
+    reload_cluster: Cluster, tmp_path: Path, workers: int
+) -> None:
     """11.1: SIGHUP applies a new configuration on the existing sockets, reports settings that need
     a restart, and reopens the access log. An invalid file is reported and the old configuration
     stays active.
@@ -118,7 +120,9 @@ def test_socket_activation(reload_cluster: Cluster) -> None:
     """11.1: sockets passed by the service manager (LISTEN_FDS, named http and internal) replace the
     configured addresses and outlive the gateway.
     """
-    gateway = SocketActivatedGateway(reload_cluster, {"processes": {"shutdown_delay": 0, "workers": 2}})
+    gateway = SocketActivatedGateway(
+        reload_cluster, {"processes": {"shutdown_delay": 0, "workers": 2}}
+    )
     try:
         gateway.start()
         reload_cluster.gateways = [gateway]

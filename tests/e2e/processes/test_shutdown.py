@@ -29,7 +29,15 @@ from tests.support.generations import (
 )
 from tests.support.raw_http import Downstream
 from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import HANDSHAKE, Connection, Request, Script, accept_websocket, per_request, serve
+from tests.support.upstreams import (
+    HANDSHAKE,
+    Connection,
+    Request,
+    Script,
+    accept_websocket,
+    per_request,
+    serve,
+)
 
 Connect = Callable[[Gateway], Downstream]
 SLOW_SHUTDOWN: Config = {"processes": {"shutdown_delay": 3.0, "drain_timeout": 2 * WAIT_TIMEOUT}}
@@ -86,7 +94,9 @@ def refuses_connections(gateway: Gateway) -> bool:
         return client.connect_ex(gateway.public) == errno.ECONNREFUSED
 
 
-def test_sigterm_shutdown_sequence(shutdown_cluster: Cluster, workers: int, connect: Connect) -> None:
+def test_sigterm_shutdown_sequence(
+    shutdown_cluster: Cluster, workers: int, connect: Connect
+) -> None:
     """11.1: on SIGTERM the gateway reports not ready, waits, stops accepting, finishes in-flight
     requests and exits with 0.
     """
@@ -127,9 +137,13 @@ def test_sigterm_shutdown_sequence(shutdown_cluster: Cluster, workers: int, conn
         clean_up_gateways(gateway)
 
 
-def test_idle_connections_are_closed_at_the_end(shutdown_cluster: Cluster, connect: Connect) -> None:
+def test_idle_connections_are_closed_at_the_end(
+    shutdown_cluster: Cluster, connect: Connect
+) -> None:
     """11.1: an idle keep-alive connection stays open until the drain ends."""
-    gateway = start_gateway(shutdown_cluster, {"processes": {"shutdown_delay": 0, "drain_timeout": 1.0}})
+    gateway = start_gateway(
+        shutdown_cluster, {"processes": {"shutdown_delay": 0, "drain_timeout": 1.0}}
+    )
     try:
         hostname = start_host(shutdown_cluster, gateway)
         client = connect(gateway)
@@ -146,7 +160,9 @@ def test_idle_connections_are_closed_at_the_end(shutdown_cluster: Cluster, conne
 
 def test_second_signal_exits_immediately(shutdown_cluster: Cluster, workers: int) -> None:
     """11.1: a second signal skips the graceful shutdown."""
-    gateway = start_gateway(shutdown_cluster, {"processes": {"shutdown_delay": 30, "drain_timeout": 30}}, workers)
+    gateway = start_gateway(
+        shutdown_cluster, {"processes": {"shutdown_delay": 30, "drain_timeout": 30}}, workers
+    )
     try:
         gateway.signal(signal.SIGTERM)
         wait_until(lambda: gateway.internal("/readyz")[0] == 503)
@@ -155,7 +171,9 @@ def test_second_signal_exits_immediately(shutdown_cluster: Cluster, workers: int
         clean_up_gateways(gateway)
 
 
-def test_drain_timeout_aborts_remaining_requests(shutdown_cluster: Cluster, connect: Connect) -> None:
+def test_drain_timeout_aborts_remaining_requests(
+    shutdown_cluster: Cluster, connect: Connect
+) -> None:
     """11.1: the drain timeout limits the shutdown, regardless of in-flight requests."""
     gateway = start_gateway(shutdown_cluster, FAST_SHUTDOWN)
     try:
@@ -174,11 +192,15 @@ def test_drain_timeout_aborts_remaining_requests(shutdown_cluster: Cluster, conn
         clean_up_gateways(gateway)
 
 
-def test_websockets_get_going_away_close(shutdown_cluster: Cluster, workers: int, connect: Connect) -> None:
+def test_websockets_get_going_away_close(
+    shutdown_cluster: Cluster, workers: int, connect: Connect
+) -> None:
     """11.1: after the grace period, WebSockets get a going-away close (1001) at a
     frame boundary.
     """
-    gateway = start_gateway(shutdown_cluster, {"processes": {"shutdown_delay": 0, "drain_timeout": 5.0}}, workers)
+    gateway = start_gateway(
+        shutdown_cluster, {"processes": {"shutdown_delay": 0, "drain_timeout": 5.0}}, workers
+    )
     try:
         seen: list[bytes] = []
 
@@ -257,7 +279,11 @@ def test_draining_a_host(shutdown_cluster: Cluster, connect: Connect) -> None:
         assert gateway.state(host.host_id) == "drained"
         report = fetch_status(ApiEndpoint(f"127.0.0.1:{gateway.internal_port}"))
         hosts = json.loads(gateway.internal("/api/v3/hosts")[1])["hosts"]
-        output_lines = [*gateway_details(report), *hosts_table(hosts, len(hosts)), *apps_table(report)]
+        output_lines = [
+            *gateway_details(report),
+            *hosts_table(hosts, len(hosts)),
+            *apps_table(report),
+        ]
         undo = f"smartgw undrain --host {host.host_id}"
         assert any(line.endswith(f"by an operator; {undo}") for line in output_lines)
         assert any(line.startswith(f"drained   {host.host_id}") for line in output_lines)

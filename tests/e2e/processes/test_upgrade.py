@@ -351,7 +351,9 @@ def test_handovers_under_load_lose_no_request(
     sidecar_app = cluster.new_app("sidecar")
     sidecar = Sidecar(cluster, cluster.new_host_id(), [sidecar_app], app.port, raw=False)
     tunnel_app = cluster.new_app("tunnel")
-    tunnel = TunnelHostProcess(cluster, tunnel_app, cluster.new_host_id(), app.port, first_url, *options)
+    tunnel = TunnelHostProcess(
+        cluster, tunnel_app, cluster.new_host_id(), app.port, first_url, *options
+    )
     hostnames = [f"{sidecar_app}.{BASE_DOMAIN}", tunnel.hostname]
     with contextlib.closing(app), sidecar, tunnel:
         wait_until(lambda: all(first.request(hostname).status == 200 for hostname in hostnames))

@@ -110,17 +110,26 @@ def test_a_killed_worker_is_replaced(workers_cluster: Cluster, two_worker_gatewa
     for client in clients:
         client.send(request)
         assert client.read_response().status == 200
-    connections_by_pid = {worker["pid"]: worker["connections"] for worker in workers(two_worker_gateway)}
+    connections_by_pid = {
+        worker["pid"]: worker["connections"] for worker in workers(two_worker_gateway)
+    }
     before = metric(two_worker_gateway, 'smartgw_requests_total{status_class="2xx"}')
     victim = min(connections_by_pid, key=lambda pid: connections_by_pid[pid])
     os.kill(victim, signal.SIGKILL)
-    wait_until(lambda: len(serving_pids(two_worker_gateway)) == 2 and victim not in serving_pids(two_worker_gateway))
+    wait_until(
+        lambda: (
+            len(serving_pids(two_worker_gateway)) == 2
+            and victim not in serving_pids(two_worker_gateway)
+        )
+    )
     surviving = [client for client in clients if not client.readable(0.0)]
     assert len(surviving) == 40 - connections_by_pid[victim]
     for client in surviving:
         client.send(request)
         assert client.read_response().status == 200
-    assert metric(two_worker_gateway, 'smartgw_requests_total{status_class="2xx"}') == before + len(surviving)
+    assert metric(two_worker_gateway, 'smartgw_requests_total{status_class="2xx"}') == before + len(
+        surviving
+    )
     assert sum(worker["restarts"] for worker in workers(two_worker_gateway)) >= 1
     assert two_worker_gateway.request(host.hostname).status == 200
     for client in clients:
@@ -187,13 +196,22 @@ def test_a_stuck_worker_is_replaced(workers_cluster: Cluster, two_worker_gateway
     os.kill(victim, signal.SIGSTOP)
     assert status(two_worker_gateway)["gateway"]["phase"] == "serving"
     assert alive(victim), "whoever waits for it waits until it is ended"
-    wait_until(lambda: victim not in serving_pids(two_worker_gateway) and len(serving_pids(two_worker_gateway)) == 2)
+    wait_until(
+        lambda: (
+            victim not in serving_pids(two_worker_gateway)
+            and len(serving_pids(two_worker_gateway)) == 2
+        )
+    )
     assert not alive(victim)
     # The gateway reports that the worker was stopped, to help with diagnosis.
-    assert re.search(rf"worker \d \(pid {victim}, state T in \w+\) is not responding", two_worker_gateway.log())
+    assert re.search(
+        rf"worker \d \(pid {victim}, state T in \w+\) is not responding", two_worker_gateway.log()
+    )
 
 
-def test_a_change_reaches_every_worker(workers_cluster: Cluster, two_worker_gateway: Gateway) -> None:
+def test_a_change_reaches_every_worker(
+    workers_cluster: Cluster, two_worker_gateway: Gateway
+) -> None:
     """1.4: removing an enrollment stops routing and closes connections in every worker."""
     host = workers_cluster.host()
     clients = [two_worker_gateway.downstream() for _ in range(20)]
@@ -218,7 +236,9 @@ def test_a_change_reaches_every_worker(workers_cluster: Cluster, two_worker_gate
     assert answers == [200] * 20
 
 
-def test_a_host_that_refuses_is_challenged(workers_cluster: Cluster, two_worker_gateway: Gateway) -> None:
+def test_a_host_that_refuses_is_challenged(
+    workers_cluster: Cluster, two_worker_gateway: Gateway
+) -> None:
     """3.7: when a worker reports a refused connection, that host is challenged immediately."""
     host = workers_cluster.host()
     assert two_worker_gateway.request(host.hostname).status == 200

@@ -69,7 +69,17 @@ RUN_SCRIPT = (REPO / "run").read_text()
 # File names that could be mistaken for settings.
 FILE_NAMES = {"identity.seed"}
 # System programs that the docs may use.
-SYSTEM_PROGRAMS = {"curl", "sed", "sleep", "sudo", "touch", "python3", "nats-server", "kill", "uvicorn"}
+SYSTEM_PROGRAMS = {
+    "curl",
+    "sed",
+    "sleep",
+    "sudo",
+    "touch",
+    "python3",
+    "nats-server",
+    "kill",
+    "uvicorn",
+}
 SYSTEM_PROGRAMS |= {"gunicorn", "node", "sh", "ssh", "git", "mkdir", "sha256sum", "head", "cd", "."}
 SYSTEM_PROGRAMS |= {"jupyter", "vite", "openssl", "for", "done"}
 
@@ -77,7 +87,9 @@ SYSTEM_PROGRAMS |= {"jupyter", "vite", "openssl", "for", "done"}
 def rows(text: str) -> list[list[str]]:
     """Return the cells of all table rows except header rows, keeping backticks."""
     lines = [line for line in text.splitlines() if line.startswith("|")]
-    header_indexes = [index - 1 for index, line in enumerate(lines) if re.match(r"\|[-|]+\|$", line)]
+    header_indexes = [
+        index - 1 for index, line in enumerate(lines) if re.match(r"\|[-|]+\|$", line)
+    ]
     body = [
         line
         for index, line in enumerate(lines)
@@ -290,11 +302,14 @@ def test_inline_commands_exist() -> None:
                 )
             elif command.startswith("./run"):
                 assert (
-                    name in {"demo", "smartgw", "python", "COMMAND", "X"} or f'"{name}": [' in RUN_SCRIPT
+                    name in {"demo", "smartgw", "python", "COMMAND", "X"}
+                    or f'"{name}": [' in RUN_SCRIPT
                 ), command
             elif name != "build":
                 module_path = name.replace(".", "/")
-                assert any((REPO / f"{module_path}{suffix}").exists() for suffix in (".py", "/__main__.py"))
+                assert any(
+                    (REPO / f"{module_path}{suffix}").exists() for suffix in (".py", "/__main__.py")
+                )
 
 
 def test_contract_paragraphs_cited_by_tests_exist() -> None:
@@ -303,13 +318,17 @@ def test_contract_paragraphs_cited_by_tests_exist() -> None:
     citation_pattern = re.compile(r'"""(\d+\.\d+(?:(?:, | and )\d+\.\d+)*): ')
     for path in tracked_files(REPO / "tests", ".py"):
         for paragraphs in citation_pattern.findall(path.read_text()):
-            assert set(re.findall(r"\d+\.\d+", paragraphs)) <= paragraph_numbers, f"{path.name}: {paragraphs}"
+            assert set(re.findall(r"\d+\.\d+", paragraphs)) <= paragraph_numbers, (
+                f"{path.name}: {paragraphs}"
+            )
 
 
 def test_every_command_is_described() -> None:
     """12.4: the command table lists exactly the commands that exist."""
     table = section("operations.md", "## The command line")
-    assert sorted(name.removeprefix("smartgw ") for name in first_column_names(table)) == sorted(COMMANDS)
+    assert sorted(name.removeprefix("smartgw ") for name in first_column_names(table)) == sorted(
+        COMMANDS
+    )
 
 
 # ---- names in the docs match the code ----
@@ -360,9 +379,7 @@ CLOSED_SETS: list[tuple[str, str, set[str]]] = [
 @pytest.mark.parametrize(
     ("page", "heading", "members"), CLOSED_SETS, ids=[heading for _, heading, _ in CLOSED_SETS]
 )
-def test_enumeration_is_fully_documented(
-    page: str, heading: str, members: set[str]
-) -> None:
+def test_enumeration_is_fully_documented(page: str, heading: str, members: set[str]) -> None:
     """Docs: a table for an enumeration lists each value exactly once, and nothing else."""
     text = section(page, heading).partition("\n### ")[0]
     assert sorted(first_column_names(text)) == sorted(members)
@@ -370,10 +387,14 @@ def test_enumeration_is_fully_documented(
 
 def test_host_reasons_are_documented() -> None:
     """1.5: the docs explain every reason that a host state can have."""
-    actual_reasons = {"verification: ..." if r.startswith("verification") else r for r in host_reasons()}
+    actual_reasons = {
+        "verification: ..." if r.startswith("verification") else r for r in host_reasons()
+    }
     assert {"verified", "lease_expired", "left", "verification: ..."} <= actual_reasons
     examples = set(first_column_names(section("hosts.md", "### Reasons of a host")))
-    assert examples - set(messages.RejectionReason) == actual_reasons - set(messages.RejectionReason)
+    assert examples - set(messages.RejectionReason) == actual_reasons - set(
+        messages.RejectionReason
+    )
     assert {"not_enrolled", "wrong_cluster", "expired_enrollment", "key_changed"} <= examples
 
 
@@ -423,7 +444,9 @@ def test_access_log_fields_are_documented() -> None:
         None,
     )
     line, _ = Formatter().lines([entry], 0.0)
-    assert first_column_names(section("operations.md", "## The access log")) == list(json.loads(line))
+    assert first_column_names(section("operations.md", "## The access log")) == list(
+        json.loads(line)
+    )
 
 
 def test_readiness_components_are_documented() -> None:
@@ -436,7 +459,9 @@ def test_readiness_components_are_documented() -> None:
         service.SharedState.missing,
     ]
     for source in sources:
-        reported |= {text.partition(":")[0] for text in literals(source) if re.match(r"\w+: ?", text)}
+        reported |= {
+            text.partition(":")[0] for text in literals(source) if re.match(r"\w+: ?", text)
+        }
     assert reported == set(first_column_names(section("operations.md", "## Readiness")))
 
 
@@ -449,7 +474,9 @@ def test_each_problem_has_a_section() -> None:
 def test_snapshot_errors_are_documented() -> None:
     """11.2: every reason for rejecting a snapshot is documented."""
     text = section("operations.md", "## What outlives a restart")
-    assert set(FileRejectReason) == set(first_column_names(text.partition("Such a file is refused")[2]))
+    assert set(FileRejectReason) == set(
+        first_column_names(text.partition("Such a file is refused")[2])
+    )
 
 
 def test_phases_and_fixed_settings_are_described() -> None:
@@ -517,13 +544,17 @@ def test_app_joins_with_the_documented_single_command(demo: Demo) -> None:
     assert demo.type(start) == (0, "")
     assert demo.type(f"{join} &") == (0, "")
     curl_command = "curl -i http://docs.smart-app.localhost:8080/hosts.md"
-    wait_until(lambda: "HTTP/1.1 200" in demo.type(curl_command)[1], timeout=60, description=curl_command)
+    wait_until(
+        lambda: "HTTP/1.1 200" in demo.type(curl_command)[1], timeout=60, description=curl_command
+    )
     assert "# Hosts" in demo.type(curl_command)[1]
 
 
 def test_app_joins_the_demo_with_the_documented_steps(demo: Demo) -> None:
     """docs/hosts.md: the five steps serve the app, and stopping the sidecar gives 503."""
-    *before, curl_command, status = shell_commands(section("hosts.md", "## Join the demo in five steps"))
+    *before, curl_command, status = shell_commands(
+        section("hosts.md", "## Join the demo in five steps")
+    )
     demo.ports |= {"3000": str(free_port())}
     assert len(before) == 4
     for line in before:
@@ -534,7 +565,8 @@ def test_app_joins_the_demo_with_the_documented_steps(demo: Demo) -> None:
     assert re.search(r"^mine +healthy .*verified", demo.type(status)[1], re.MULTILINE)
     os.killpg(sidecar.pid, signal.SIGTERM)
     wait_until(
-        lambda: "no_upstream" in demo.type(curl_command)[1], description="503 after the sidecar has left"
+        lambda: "no_upstream" in demo.type(curl_command)[1],
+        description="503 after the sidecar has left",
     )
 
 
@@ -548,12 +580,20 @@ def test_documented_fastapi_app_joins_the_demo(demo: Demo) -> None:
     for line in before:
         code, out = demo.type(line)
         assert code == 0, out
-    wait_until(lambda: '{"hello":"world"}' in demo.type(curl_command)[1], timeout=60, description=curl_command)
+    wait_until(
+        lambda: '{"hello":"world"}' in demo.type(curl_command)[1],
+        timeout=60,
+        description=curl_command,
+    )
 
 
 def test_the_readme_joins_the_demo_in_the_same_way() -> None:
     """17.30, README: the README uses the same join command as docs/hosts.md."""
-    readme_commands = [words for line in shell_commands(section("README.md", "## Try it")) for words in commands(line)]
+    readme_commands = [
+        words
+        for line in shell_commands(section("README.md", "## Try it"))
+        for words in commands(line)
+    ]
     demo, join = readme_commands
     assert demo == ["./run", "demo"]
     documented_commands = shell_commands(section("hosts.md", "## Join the demo by one command"))

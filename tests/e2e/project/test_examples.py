@@ -15,7 +15,14 @@ from tests.support.gateway import Cluster, Host
 from tests.support.paths import REPO
 from tests.support.raw_http import RawResponse
 from tests.support.servers import Nats
-from tests.support.upstreams import HANDSHAKE, Connection, Request, Upstream, accept_websocket, per_request
+from tests.support.upstreams import (
+    HANDSHAKE,
+    Connection,
+    Request,
+    Upstream,
+    accept_websocket,
+    per_request,
+)
 
 MIB = 1 << 20
 SERVICE_ADDRESS = re.compile(r"10\.0\.0\.\d+:(\d+)")
@@ -40,7 +47,9 @@ def stand_in(connection: Connection, request: Request) -> None:
             connection.reply(b"", "200 OK", *identity, "X-Internal: 1")
         else:
             return_url = request.header("x-forwarded-host") + request.header("x-forwarded-uri")
-            connection.reply(b"", "302 Found", f"Location: https://auth.example.com/?rd={return_url}")
+            connection.reply(
+                b"", "302 Found", f"Location: https://auth.example.com/?rd={return_url}"
+            )
     else:
         connection.read_body(request)
         status = "404 Not Found" if b"missing" in request.raw_target else "200 OK"

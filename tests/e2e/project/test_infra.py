@@ -106,7 +106,9 @@ def test_compose_commands_are_accepted() -> None:
     check_arguments(["serve", "--json"])
     assert 'command: ["serve", "--json"]' in COMPOSE
     _, _, shop = COMPOSE.partition("      - host\n")
-    check_arguments(["host", *re.findall(r"^      - (--\S+)$", shop.partition("    healthcheck")[0], re.M)])
+    check_arguments(
+        ["host", *re.findall(r"^      - (--\S+)$", shop.partition("    healthcheck")[0], re.M)]
+    )
     timeouts = re.search(r"^#     (keypairs create .+)$", COMPOSE, re.MULTILINE)
     assert timeouts is not None
     check_arguments(shlex.split(timeouts[1]))

@@ -40,7 +40,9 @@ def is_connected_to(port: int) -> bool:
 
 
 @pytest.fixture(params=[False, True], ids=["http", "raw"])
-def sidecar_without_app(request: pytest.FixtureRequest, cluster: Cluster, gateway: Gateway) -> Iterator[Sidecar]:
+def sidecar_without_app(
+    request: pytest.FixtureRequest, cluster: Cluster, gateway: Gateway
+) -> Iterator[Sidecar]:
     """A sidecar whose app is not running yet, next to a sidecar with a working app."""
     app, running_app = cluster.new_app(), Upstream(serve)
     ids = cluster.new_host_id(), cluster.new_host_id()
@@ -57,7 +59,9 @@ def sidecar_without_app(request: pytest.FixtureRequest, cluster: Cluster, gatewa
     running_app.close()
 
 
-def test_a_host_without_its_app_gets_no_traffic(gateway: Gateway, sidecar_without_app: Sidecar) -> None:
+def test_a_host_without_its_app_gets_no_traffic(
+    gateway: Gateway, sidecar_without_app: Sidecar
+) -> None:
     """3.7, P01: all 100 requests succeed, the status explains why one host gets no traffic, and
     that host is used as soon as its app starts.
     """
@@ -65,16 +69,23 @@ def test_a_host_without_its_app_gets_no_traffic(gateway: Gateway, sidecar_withou
     assert gateway.reason(sidecar_without_app.host_id) == "app_unreachable"
     assert statuses(gateway, hostname, 100) == {200: 100}
     app = Upstream(serve, port=sidecar_without_app.to_port)
-    wait_until(lambda: gateway.state(sidecar_without_app.host_id) == "healthy", description="the app's return")
+    wait_until(
+        lambda: gateway.state(sidecar_without_app.host_id) == "healthy",
+        description="the app's return",
+    )
     wait_until(
         lambda: gateway.request(hostname).status == 200 and app.requests, description="its traffic"
     )
     app.close()
     # A write sent on a connection that is already closing cannot be retried (3.7).
-    wait_until(lambda: not is_connected_to(sidecar_without_app.to_port), description="the end of its connections")
+    wait_until(
+        lambda: not is_connected_to(sidecar_without_app.to_port),
+        description="the end of its connections",
+    )
     assert statuses(gateway, hostname, 100, "POST") == {200: 100}
     wait_until(
-        lambda: gateway.reason(sidecar_without_app.host_id) == "app_unreachable", description="the app's end"
+        lambda: gateway.reason(sidecar_without_app.host_id) == "app_unreachable",
+        description="the app's end",
     )
 
 
@@ -136,11 +147,15 @@ def test_report_from_unverified_host_is_not_trusted(cluster: Cluster, make_host:
 
 
 @pytest.mark.parametrize("status", ["200 OK", "503 Busy", "500 Oops"])
-def test_app_response_is_never_treated_as_sidecar_report(gateway: Gateway, make_host: MakeHost, status: str) -> None:
+def test_app_response_is_never_treated_as_sidecar_report(
+    gateway: Gateway, make_host: MakeHost, status: str
+) -> None:
     """3.7: only a 502 counts as a sidecar report, so an app cannot trigger a retry of a request
     that it has processed.
     """
-    host = make_host(per_request(lambda connection, _: connection.reply(b"mine", status, REFUSED_HEADERS[1])))
+    host = make_host(
+        per_request(lambda connection, _: connection.reply(b"mine", status, REFUSED_HEADERS[1]))
+    )
     answer = gateway.request(host.hostname, "/", "POST", body=b"x")
     assert (answer.body, answer.header("x-smartgw-answer")) == (b"mine", "")
     assert answer.head.startswith(f"HTTP/1.1 {status}".encode())
@@ -170,7 +185,9 @@ def test_fast_failing_host_does_not_attract_traffic(
     assert status_counts[200] > 140
 
 
-def test_failing_app_does_not_affect_other_app_on_same_host(gateway: Gateway, make_host: MakeHost) -> None:
+def test_failing_app_does_not_affect_other_app_on_same_host(
+    gateway: Gateway, make_host: MakeHost
+) -> None:
     """3.7: when one of two apps on a host always fails, the other app keeps its share."""
 
     def respond(connection: Connection, request: Request) -> None:
@@ -186,7 +203,9 @@ def test_failing_app_does_not_affect_other_app_on_same_host(gateway: Gateway, ma
     assert 10 < len(other.upstream.requests) < 50
 
 
-def test_repeated_app_restarts_lose_only_in_flight_requests(cluster: Cluster, gateway: Gateway) -> None:
+def test_repeated_app_restarts_lose_only_in_flight_requests(
+    cluster: Cluster, gateway: Gateway
+) -> None:
     """3.7: when an app exits under load, only its in-flight requests are lost."""
     app = cluster.new_app()
     steady, restarted = Upstream(serve), Upstream(serve)

@@ -17,13 +17,17 @@ APP, ALIAS, CUSTOM = "named-app", f"alias.{BASE_DOMAIN}", "shop.example"
 def policy_gateway(cluster: Cluster) -> Iterator[PolicyGateway]:
     """A gateway where the app has two extra hostnames besides its default hostname."""
     default_hostname = f"{APP}.{BASE_DOMAIN}"
-    with PolicyGateway(cluster, {}, hostnames={ALIAS: default_hostname, CUSTOM: default_hostname}) as gateway:
+    with PolicyGateway(
+        cluster, {}, hostnames={ALIAS: default_hostname, CUSTOM: default_hostname}
+    ) as gateway:
         cluster.gateways.append(gateway)
         yield gateway
 
 
 @pytest.mark.parametrize("hostname", [ALIAS, CUSTOM])
-def test_app_header_is_added_for_other_hostnames(policy_gateway: PolicyGateway, make_host: MakeHost, hostname: str) -> None:
+def test_app_header_is_added_for_other_hostnames(
+    policy_gateway: PolicyGateway, make_host: MakeHost, hostname: str
+) -> None:
     """4.8: when the hostname label differs from the app id, X-Smartgw-App identifies the app."""
     host = make_host(app=[APP, "other-app"])
     assert policy_gateway.request(hostname, "/", "POST", "X-Smartgw-App: other-app").status == 200
@@ -32,11 +36,16 @@ def test_app_header_is_added_for_other_hostnames(policy_gateway: PolicyGateway, 
     assert app_for_request(request.headers, host.apps) == APP
 
 
-def test_app_header_is_omitted_for_default_hostname(policy_gateway: PolicyGateway, make_host: MakeHost) -> None:
+def test_app_header_is_omitted_for_default_hostname(
+    policy_gateway: PolicyGateway, make_host: MakeHost
+) -> None:
     """3.5, 4.8: when the label is the app id, no header is added and the client's is removed."""
     host = make_host(app=[APP, "other-app"])
     assert (
-        policy_gateway.request(host.hostname.upper(), "/", "POST", "X-Smartgw-App: other-app").status == 200
+        policy_gateway.request(
+            host.hostname.upper(), "/", "POST", "X-Smartgw-App: other-app"
+        ).status
+        == 200
     )
     (request,) = host.upstream.requests
     assert request.header_values("x-smartgw-app") == []

@@ -14,7 +14,14 @@ import pytest
 from tests.support.gateway import Gateway, MakeHost
 from tests.support.raw_http import Downstream
 from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import HANDSHAKE, Connection, Request, Script, accept_websocket, per_request
+from tests.support.upstreams import (
+    HANDSHAKE,
+    Connection,
+    Request,
+    Script,
+    accept_websocket,
+    per_request,
+)
 
 MIB = 1 << 20
 # Well above the kernel's socket buffers on both sides, and well below the amount we try to send.
@@ -154,7 +161,9 @@ def test_connection_with_unread_request_is_not_reused(
     assert ended.wait(WAIT_TIMEOUT)
 
 
-def test_slow_but_steady_reader_gets_full_response(constrained_gateway: Gateway, make_host: MakeHost) -> None:
+def test_slow_but_steady_reader_gets_full_response(
+    constrained_gateway: Gateway, make_host: MakeHost
+) -> None:
     """3.11: timeouts measure progress, so a client that keeps reading gets the full response even
     if the download takes longer than every timeout.
     """

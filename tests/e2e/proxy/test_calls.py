@@ -79,7 +79,10 @@ def test_stream_usage_event_is_hidden_unless_requested(metered: BudgetGateway) -
         assert response.body.endswith(b"data: [DONE]\n\n")
     assert b"usage" not in without_usage.body
     assert [units for _, units in costs(metered, without_usage, with_usage)] == [4, 4]
-    assert all(json.loads(received.body)["stream_options"]["include_usage"] for received in received_requests(host))
+    assert all(
+        json.loads(received.body)["stream_options"]["include_usage"]
+        for received in received_requests(host)
+    )
 
 
 @pytest.mark.parametrize(
@@ -134,7 +137,10 @@ def test_the_added_cap_fits_the_models_context(metered: BudgetGateway, chunked: 
     host = metered.app(per_request(vllm))
     corrected = metered.call(host, CHAT_REQUEST)
     assert (corrected.status, corrected.header("x-smartgw-output-cap")) == (200, "96")
-    assert [json.loads(request.body)["max_tokens"] for request in received_requests(host)] == [4096, 96]
+    assert [json.loads(request.body)["max_tokens"] for request in received_requests(host)] == [
+        4096,
+        96,
+    ]
     assert costs(metered, corrected) == [(4176, 4096)]
     assert metered.call(host, {**CHAT_REQUEST, "max_tokens": 97}).status == 400
     for error in (b"unknown role", large):
@@ -323,7 +329,10 @@ def test_log_identifies_rejected_key(metered: BudgetGateway) -> None:
 def test_out_of_range_numbers_are_client_errors(metered: BudgetGateway) -> None:
     """14.15: this also holds after a long prompt, which is parsed incrementally."""
     host, prompt = metered.app(), b'"prompt": "%b"' % (b"x" * 400_000)
-    for extra_fields in (b'"n": ' + b"9" * 5_000, b'"stream": true, "stream_options": {"a": 1e999}'):
+    for extra_fields in (
+        b'"n": ' + b"9" * 5_000,
+        b'"stream": true, "stream_options": {"a": 1e999}',
+    ):
         for body in (b"{%b}" % extra_fields, b"{%b, %b}" % (prompt, extra_fields)):
             assert (
                 json.loads(metered.call(host, body).body)["error"]["code"] == "invalid_request_body"
@@ -355,7 +364,11 @@ def test_client_disconnect_cancels_large_call(metered: BudgetGateway) -> None:
             ended.set()
 
     with metered.gateway.downstream() as client:
-        metered.start_call(metered.app(per_request(wait_for_disconnect)), {**CHAT_REQUEST, "user": "x" * 400_000}, client)
+        metered.start_call(
+            metered.app(per_request(wait_for_disconnect)),
+            {**CHAT_REQUEST, "user": "x" * 400_000},
+            client,
+        )
         assert request_arrived.wait(WAIT_TIMEOUT)
     assert ended.wait(WAIT_TIMEOUT)
 
@@ -414,9 +427,14 @@ def test_calls_and_streams_get_longer_drain_timeout(metered: BudgetGateway) -> N
         elif release.wait(WAIT_TIMEOUT) and request.raw_target != b"/":
             model(connection, request)
 
-    llm, plain = metered.app(per_request(respond_when_released)), metered.app(per_request(respond_when_released), protocol="http")
+    llm, plain = (
+        metered.app(per_request(respond_when_released)),
+        metered.app(per_request(respond_when_released), protocol="http"),
+    )
     timeouts = {"shutdown_delay": 0, "drain_timeout": 0.3, "stream_drain_timeout": 3 * WAIT_TIMEOUT}
-    stopping_gateway = metered.cluster.gateway({"processes": timeouts, "timeouts": {"keepalive": 3 * WAIT_TIMEOUT}})
+    stopping_gateway = metered.cluster.gateway(
+        {"processes": timeouts, "timeouts": {"keepalive": 3 * WAIT_TIMEOUT}}
+    )
     metered.cluster.wait_healthy(llm, plain)
     with (
         stopping_gateway.downstream() as events,
@@ -425,7 +443,9 @@ def test_calls_and_streams_get_longer_drain_timeout(metered: BudgetGateway) -> N
     ):
         for client, path in ((events, "/events"), (slow, "/")):
             client.send(f"GET {path} HTTP/1.1\r\nHost: {plain.hostname}\r\n\r\n".encode())
-        call = shared.request(CHAT, "POST", body=json.dumps(CHAT_REQUEST).encode(), hostname=llm.hostname)
+        call = shared.request(
+            CHAT, "POST", body=json.dumps(CHAT_REQUEST).encode(), hostname=llm.hostname
+        )
         plain_stream = shared.request("/")
         assert (events.head().status, events.chunk()) == (200, b"a")
         wait_until(lambda: len(received_requests(llm) + received_requests(plain)) == 4)

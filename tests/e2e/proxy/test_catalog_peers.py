@@ -25,7 +25,9 @@ def serve(connection: Connection) -> None:
     while True:
         request = connection.request()
         if json.loads(request.body).get("max_tokens", 0) > MAX_OUTPUT_TOKENS:
-            connection.reply(b"This model supports at most %d tokens" % MAX_OUTPUT_TOKENS, "400 Bad")
+            connection.reply(
+                b"This model supports at most %d tokens" % MAX_OUTPUT_TOKENS, "400 Bad"
+            )
             continue
         payload = {
             "deployment": request.header("x-smartgw-deployment"),
@@ -82,7 +84,9 @@ def test_peer_charges_catalog_budgets(clusters: Federation) -> None:
     """14.2, 14.14: a call is charged once and gets its cap and model, whichever cluster receives
     it.
     """
-    hostname = catalog(clusters, "poor", REMOTE_DEPLOYMENT, budget={"day": 300}, llm={"output": 100})
+    hostname = catalog(
+        clusters, "poor", REMOTE_DEPLOYMENT, budget={"day": 300}, llm={"output": 100}
+    )
     local, remote = clusters.gateways.values()
     for number, gateway in enumerate((local, remote, local)):
         answer = gateway.request(hostname, CHAT, "POST", body=b"{}")
@@ -98,7 +102,9 @@ def test_peer_charges_catalog_budgets(clusters: Federation) -> None:
 
 def test_the_peer_corrects_a_cap_that_its_host_refuses(clusters: Federation) -> None:
     """14.14: the gateway that added the cap also corrects it."""
-    hostname = catalog(clusters, "verbose", REMOTE_DEPLOYMENT, llm={"output": 2 * MAX_OUTPUT_TOKENS})
+    hostname = catalog(
+        clusters, "verbose", REMOTE_DEPLOYMENT, llm={"output": 2 * MAX_OUTPUT_TOKENS}
+    )
     answer = clusters.gateways["c1"].request(hostname, CHAT, "POST", body=b"{}")
     assert json.loads(answer.body)["call"]["max_tokens"] == MAX_OUTPUT_TOKENS
 
@@ -109,7 +115,8 @@ def test_deployment_without_hosts_in_any_cluster_is_skipped(clusters: Federation
     hostname = catalog(clusters, "halved", unserved, REMOTE_DEPLOYMENT)
     for _ in range(30):
         assert (
-            json.loads(local.request(hostname, CHAT, "POST", body=b"{}").body)["deployment"] == "far"
+            json.loads(local.request(hostname, CHAT, "POST", body=b"{}").body)["deployment"]
+            == "far"
         )
     refused = local.request(catalog(clusters, "empty", unserved), CHAT, "POST", body=b"{}")
     assert (refused.status, json.loads(refused.body)["error"]["code"]) == (503, "no_capacity")

@@ -127,7 +127,9 @@ def test_other_tenants_model_appears_not_to_exist(gateway: Gateway) -> None:
         assert answer.header("x-request-id") == request_id
         # The remaining rate limit is always lower for the second request, so ignore those headers.
         fields = [(name, value) for name, value in answer.headers if b"imit" not in name]
-        responses.append((answer.status, body, [header for header in fields if header[0] not in VARYING_HEADERS]))
+        responses.append(
+            (answer.status, body, [header for header in fields if header[0] not in VARYING_HEADERS])
+        )
     assert responses[0] == responses[1]
 
 

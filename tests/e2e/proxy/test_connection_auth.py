@@ -60,7 +60,9 @@ def test_no_leak_through_tunnel(platform: Platform) -> None:
 
 
 @pytest.mark.parametrize("app", ["url", "login"])
-def test_no_leak_through_url_upstream_or_auth_service(platform: Platform, server: Upstream, app: str) -> None:
+def test_no_leak_through_url_upstream_or_auth_service(
+    platform: Platform, server: Upstream, app: str
+) -> None:
     rules = {
         "url": {
             "routes": [{"name": "all", "to": "u"}],

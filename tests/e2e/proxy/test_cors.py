@@ -12,11 +12,23 @@ import pytest
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, MakeHost, wait_until
 from tests.support.policy_gateway import PolicyGateway
 from tests.support.raw_http import RawResponse
-from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, respond_raw, per_request
+from tests.support.upstreams import (
+    HANDSHAKE,
+    Connection,
+    Request,
+    accept_websocket,
+    per_request,
+    respond_raw,
+)
 
 ALLOWED_ORIGIN = "https://page.example"
 OTHER_ORIGIN = "https://other.example"
-ALLOWLIST_APP, PASSTHROUGH_APP, PASSTHROUGH_ALLOWLIST_APP, RATE_LIMITED_APP = "cors-listed", "cors-own", "cors-own-listed", "cors-limited"
+ALLOWLIST_APP, PASSTHROUGH_APP, PASSTHROUGH_ALLOWLIST_APP, RATE_LIMITED_APP = (
+    "cors-listed",
+    "cors-own",
+    "cors-own-listed",
+    "cors-limited",
+)
 SECOND_ALLOWLIST_APP = "cors-others-listed"
 POLICIES: dict[str, dict[str, Any]] = {
     ALLOWLIST_APP: {"origins": [ALLOWED_ORIGIN, "http://localhost:5173"]},
@@ -25,11 +37,16 @@ POLICIES: dict[str, dict[str, Any]] = {
     SECOND_ALLOWLIST_APP: {"origins": ["https://third.example"]},
     RATE_LIMITED_APP: {"origins": [ALLOWED_ORIGIN], "limit": 2},
 }
-PREFLIGHT_HEADERS = ("Access-Control-Request-Method: PUT", "Access-Control-Request-Headers: authorization, x-a")
+PREFLIGHT_HEADERS = (
+    "Access-Control-Request-Method: PUT",
+    "Access-Control-Request-Headers: authorization, x-a",
+)
 
 
 @pytest.fixture(scope="module")
-def policy_gateway(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[PolicyGateway]:
+def policy_gateway(
+    cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[PolicyGateway]:
     """A gateway configured with the CORS policies of these apps."""
     log = tmp_path_factory.mktemp("cors") / "access.log"
     with PolicyGateway(cluster, POLICIES, {"log": {"access": str(log)}}) as gateway:
@@ -54,7 +71,9 @@ def send_request(gateway: Gateway, host: Host, *lines: str, method: str = "GET")
 def test_gateway_answers_preflight(policy_gateway: PolicyGateway, make_host: MakeHost) -> None:
     """3.9: a preflight is answered by the gateway; the app does not see it."""
     host = make_host(app=ALLOWLIST_APP)
-    answer = send_request(policy_gateway, host, f"Origin: {ALLOWED_ORIGIN}", *PREFLIGHT_HEADERS, method="OPTIONS")
+    answer = send_request(
+        policy_gateway, host, f"Origin: {ALLOWED_ORIGIN}", *PREFLIGHT_HEADERS, method="OPTIONS"
+    )
     assert (answer.status, answer.body, answer.framing) == (204, b"", "none")
     assert cors_headers(answer) == {
         "access-control-allow-origin": ALLOWED_ORIGIN,
@@ -69,21 +88,30 @@ def test_gateway_answers_preflight(policy_gateway: PolicyGateway, make_host: Mak
     assert host.upstream.requests == []
 
 
-@pytest.mark.parametrize("origin", [OTHER_ORIGIN, "null", "https://page.example:8443", f"{ALLOWED_ORIGIN}, {ALLOWED_ORIGIN}"])
+@pytest.mark.parametrize(
+    "origin",
+    [OTHER_ORIGIN, "null", "https://page.example:8443", f"{ALLOWED_ORIGIN}, {ALLOWED_ORIGIN}"],
+)
 def test_refused_preflight(policy_gateway: PolicyGateway, make_host: MakeHost, origin: str) -> None:
     """3.9: an origin that is not allowed gets a 204 without Access-Control-Allow-* headers."""
     host = make_host(app=ALLOWLIST_APP)
-    answer = send_request(policy_gateway, host, f"Origin: {origin}", *PREFLIGHT_HEADERS, method="OPTIONS")
+    answer = send_request(
+        policy_gateway, host, f"Origin: {origin}", *PREFLIGHT_HEADERS, method="OPTIONS"
+    )
     assert answer.status == 204
     assert cors_headers(answer) == {"access-control-max-age": "600", "vary": "Origin"}
     assert host.upstream.requests == []
 
 
-def test_multiple_origin_headers_are_ignored(policy_gateway: PolicyGateway, make_host: MakeHost) -> None:
+def test_multiple_origin_headers_are_ignored(
+    policy_gateway: PolicyGateway, make_host: MakeHost
+) -> None:
     """3.9: multiple Origin headers count as no origin, even if each of them is allowed."""
     host = make_host(app=ALLOWLIST_APP)
     lines = (f"Origin: {ALLOWED_ORIGIN}", f"Origin: {ALLOWED_ORIGIN}")
-    assert "access-control-allow-origin" not in cors_headers(send_request(policy_gateway, host, *lines))
+    assert "access-control-allow-origin" not in cors_headers(
+        send_request(policy_gateway, host, *lines)
+    )
     preflight = send_request(policy_gateway, host, *lines, *PREFLIGHT_HEADERS, method="OPTIONS")
     assert "access-control-allow-origin" not in cors_headers(preflight)
 
@@ -91,7 +119,9 @@ def test_multiple_origin_headers_are_ignored(policy_gateway: PolicyGateway, make
 def test_app_without_allowlist_handles_cors_itself(gateway: Gateway, make_host: MakeHost) -> None:
     """3.9: an app without a CORS policy receives preflights, and its headers are passed through."""
     host = make_host(respond_raw(response_with("Access-Control-Allow-Origin: *", "Vary: Accept")))
-    answer = send_request(gateway, host, f"Origin: {ALLOWED_ORIGIN}", *PREFLIGHT_HEADERS, method="OPTIONS")
+    answer = send_request(
+        gateway, host, f"Origin: {ALLOWED_ORIGIN}", *PREFLIGHT_HEADERS, method="OPTIONS"
+    )
     assert cors_headers(answer) == {"access-control-allow-origin": "*", "vary": "Accept"}
     assert len(host.upstream.requests) == 1
 
@@ -106,7 +136,9 @@ def test_app_without_allowlist_handles_cors_itself(gateway: Gateway, make_host: 
         (f"Origin: {ALLOWED_ORIGIN}", "Access_Control_Request_Method: PUT"),
     ],
 )
-def test_non_preflight_options_reach_the_app(policy_gateway: PolicyGateway, make_host: MakeHost, lines: tuple[str, ...]) -> None:
+def test_non_preflight_options_reach_the_app(
+    policy_gateway: PolicyGateway, make_host: MakeHost, lines: tuple[str, ...]
+) -> None:
     """3.9: OPTIONS requests that are not preflights reach the app with their headers."""
     host = make_host(
         respond_raw(b"HTTP/1.1 200 OK\r\nAllow: GET\r\nContent-Length: 0\r\n\r\n"), ALLOWLIST_APP
@@ -127,7 +159,9 @@ def test_preflight_with_no_host_up(
     """
     host = make_host(app=ALLOWLIST_APP)
     host.upstream.kill()
-    preflight = send_request(policy_gateway, host, f"Origin: {ALLOWED_ORIGIN}", *PREFLIGHT_HEADERS, method="OPTIONS")
+    preflight = send_request(
+        policy_gateway, host, f"Origin: {ALLOWED_ORIGIN}", *PREFLIGHT_HEADERS, method="OPTIONS"
+    )
     assert preflight.status == 204
     assert cors_headers(preflight)["access-control-allow-origin"] == ALLOWED_ORIGIN
     answer = send_request(policy_gateway, host, f"Origin: {ALLOWED_ORIGIN}", method="PUT")
@@ -136,12 +170,17 @@ def test_preflight_with_no_host_up(
     assert json.loads(answer.body)["error"]["reason"]
 
 
-def test_connection_is_reusable_after_preflight(policy_gateway: PolicyGateway, make_host: MakeHost) -> None:
+def test_connection_is_reusable_after_preflight(
+    policy_gateway: PolicyGateway, make_host: MakeHost
+) -> None:
     """3.9, RFC 9112 9.3: the connection stays usable after a preflight, and a preflight's body is
     not parsed as a request.
     """
     host = make_host(app=ALLOWLIST_APP)
-    head = f"OPTIONS * HTTP/1.1\r\nHost: {host.hostname}\r\nOrigin: {ALLOWED_ORIGIN}\r\n{PREFLIGHT_HEADERS[0]}\r\n"
+    head = (
+        f"OPTIONS * HTTP/1.1\r\nHost: {host.hostname}\r\nOrigin: "
+        f"{ALLOWED_ORIGIN}\r\n{PREFLIGHT_HEADERS[0]}\r\n"
+    )
     smuggled = f"GET /smuggled HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n"
     with policy_gateway.downstream() as client:
         client.send(f"{head}\r\n".encode() * 2)
@@ -153,7 +192,9 @@ def test_connection_is_reusable_after_preflight(policy_gateway: PolicyGateway, m
     assert [request.raw_target for request in host.upstream.requests] == [b"/after"]
 
 
-def test_preflights_do_not_count_toward_rate_limit(policy_gateway: PolicyGateway, make_host: MakeHost) -> None:
+def test_preflights_do_not_count_toward_rate_limit(
+    policy_gateway: PolicyGateway, make_host: MakeHost
+) -> None:
     """3.9, 6.2: preflights carry rate limit headers but are not counted, even when the limit is
     exhausted. The web page can read the 429.
     """
@@ -161,7 +202,9 @@ def test_preflights_do_not_count_toward_rate_limit(policy_gateway: PolicyGateway
     origin = f"Origin: {ALLOWED_ORIGIN}"
     for remaining, expected in (("2", 200), ("1", 200), ("0", 429)):
         for _ in range(3):
-            preflight = send_request(policy_gateway, host, origin, *PREFLIGHT_HEADERS, method="OPTIONS")
+            preflight = send_request(
+                policy_gateway, host, origin, *PREFLIGHT_HEADERS, method="OPTIONS"
+            )
             assert preflight.status == 204
             assert preflight.header("x-ratelimit-limit") == "2"
             assert preflight.header("x-ratelimit-remaining") == remaining
@@ -176,7 +219,12 @@ def test_preflights_are_logged(policy_gateway: PolicyGateway, make_host: MakeHos
     """3.9, 11.3: a preflight appears in the access log with an app but no host."""
     host = make_host(app=ALLOWLIST_APP)
     log = Path(policy_gateway.config.read_text().partition('access = "')[2].partition('"')[0])
-    lines = ("X-Request-Id: logged-preflight", "User-Agent: tests", f"Origin: {ALLOWED_ORIGIN}", *PREFLIGHT_HEADERS)
+    lines = (
+        "X-Request-Id: logged-preflight",
+        "User-Agent: tests",
+        f"Origin: {ALLOWED_ORIGIN}",
+        *PREFLIGHT_HEADERS,
+    )
     send_request(policy_gateway, host, *lines, method="OPTIONS")
     wait_until(lambda: "logged-preflight" in log.read_text(), description="the line in the log")
     (line,) = [line for line in log.read_text().splitlines() if "logged-preflight" in line]
@@ -203,7 +251,9 @@ def response_with(*lines: str) -> bytes:
     return "\r\n".join(["HTTP/1.1 200 OK", *lines, "Content-Length: 2", "", "ok"]).encode()
 
 
-def test_response_has_single_allow_origin_header(policy_gateway: PolicyGateway, make_host: MakeHost) -> None:
+def test_response_has_single_allow_origin_header(
+    policy_gateway: PolicyGateway, make_host: MakeHost
+) -> None:
     """R45, P07, 3.9: when the app also sets CORS headers, the response has only the gateway's
     Access-Control-Allow-Origin and one `Vary: Origin`. Both the app's and the gateway's headers are
     exposed.
@@ -220,7 +270,9 @@ def test_response_has_single_allow_origin_header(policy_gateway: PolicyGateway, 
     assert {"Upload-Offset", "X-Page"} <= exposed
 
 
-@pytest.mark.parametrize("lines", [(), (f"Origin: {OTHER_ORIGIN}",), ("Origin: null",), ("Origin:",)])
+@pytest.mark.parametrize(
+    "lines", [(), (f"Origin: {OTHER_ORIGIN}",), ("Origin: null",), ("Origin:",)]
+)
 def test_no_allow_origin_header_for_other_origins(
     policy_gateway: PolicyGateway, make_host: MakeHost, lines: tuple[str, ...]
 ) -> None:
@@ -228,7 +280,9 @@ def test_no_allow_origin_header_for_other_origins(
     always set.
     """
     host = make_host(respond_raw(response_with(*APP_CORS_HEADERS)), ALLOWLIST_APP)
-    assert cors_headers(send_request(policy_gateway, host, *lines)) == {"vary": "Accept-Encoding, Origin"}
+    assert cors_headers(send_request(policy_gateway, host, *lines)) == {
+        "vary": "Accept-Encoding, Origin"
+    }
     bare = make_host(respond_raw(response_with()), SECOND_ALLOWLIST_APP)
     assert cors_headers(send_request(policy_gateway, bare, *lines)) == {"vary": "Origin"}
 
@@ -241,7 +295,9 @@ def test_origin_reaches_the_app(policy_gateway: PolicyGateway, make_host: MakeHo
     assert f"X-A: 1\r\noRIGIN:  {ALLOWED_ORIGIN}\r\nX-B: 2".encode() in request.head
 
 
-def test_cors_headers_on_interim_and_upgrade_responses(policy_gateway: PolicyGateway, make_host: MakeHost) -> None:
+def test_cors_headers_on_interim_and_upgrade_responses(
+    policy_gateway: PolicyGateway, make_host: MakeHost
+) -> None:
     """3.9: the app's CORS headers are removed from a 102, and a 101 gets the gateway's."""
 
     def script(connection: Connection, request: Request) -> None:
@@ -266,7 +322,9 @@ def test_cors_headers_on_interim_and_upgrade_responses(policy_gateway: PolicyGat
     assert cors_headers(answer)["vary"] == "Accept, Origin"
 
 
-def test_gateway_errors_have_cors_headers(policy_gateway: PolicyGateway, make_host: MakeHost) -> None:
+def test_gateway_errors_have_cors_headers(
+    policy_gateway: PolicyGateway, make_host: MakeHost
+) -> None:
     """R45, 3.9: gateway errors need CORS headers too, or browsers would hide the reason."""
     host = make_host(respond_raw(b"nonsense\r\n\r\n"), ALLOWLIST_APP)
     answer = send_request(policy_gateway, host, f"Origin: {ALLOWED_ORIGIN}")
@@ -276,10 +334,12 @@ def test_gateway_errors_have_cors_headers(policy_gateway: PolicyGateway, make_ho
     assert headers["access-control-allow-credentials"] == "true"
     assert headers["vary"] == "Origin"
     assert "X-Smartgw-Request-Sent" in headers["access-control-expose-headers"]
-    assert cors_headers(send_request(policy_gateway, host, f"Origin: {OTHER_ORIGIN}")) == {"vary": "Origin"}
-    assert cors_headers(policy_gateway.request(f"nobody.{BASE_DOMAIN}", "/", "GET", f"Origin: {ALLOWED_ORIGIN}")) == {
+    assert cors_headers(send_request(policy_gateway, host, f"Origin: {OTHER_ORIGIN}")) == {
         "vary": "Origin"
     }
+    assert cors_headers(
+        policy_gateway.request(f"nobody.{BASE_DOMAIN}", "/", "GET", f"Origin: {ALLOWED_ORIGIN}")
+    ) == {"vary": "Origin"}
 
 
 # ---- opting out ----
@@ -290,7 +350,9 @@ def test_cors_passthrough(policy_gateway: PolicyGateway, make_host: MakeHost) ->
     app_headers = ("Access-Control-Allow-Origin: *", "Vary: Accept", "Access-Control-Max-Age: 5")
     host = make_host(respond_raw(response_with(*app_headers)), PASSTHROUGH_APP)
     for method, lines in (("OPTIONS", PREFLIGHT_HEADERS), ("GET", ())):
-        answer = send_request(policy_gateway, host, f"Origin: {ALLOWED_ORIGIN}", *lines, method=method)
+        answer = send_request(
+            policy_gateway, host, f"Origin: {ALLOWED_ORIGIN}", *lines, method=method
+        )
         assert (answer.status, answer.body) == (200, b"ok")
         assert cors_headers(answer) == {
             "access-control-allow-origin": "*",
@@ -302,7 +364,9 @@ def test_cors_passthrough(policy_gateway: PolicyGateway, make_host: MakeHost) ->
     assert preflight.header("access-control-request-headers") == "authorization, x-a"
 
 
-def test_gateway_errors_with_cors_passthrough(policy_gateway: PolicyGateway, make_host: MakeHost) -> None:
+def test_gateway_errors_with_cors_passthrough(
+    policy_gateway: PolicyGateway, make_host: MakeHost
+) -> None:
     """3.9: gateway errors use the app's list of allowed origins, if it has one."""
     broken = respond_raw(b"nonsense\r\n\r\n")
     for app, allowed in ((PASSTHROUGH_APP, ""), (PASSTHROUGH_ALLOWLIST_APP, ALLOWED_ORIGIN)):

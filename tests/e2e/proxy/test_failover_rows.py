@@ -14,7 +14,13 @@ import pytest
 from smartgw.routing.clusters.failover import Failover
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw_hosts.ownership.clusters import parse
-from tests.support.faulty_networks import RESPONSE_TIMEOUT, TIMEOUTS, FaultyFederation, respond_as, request_count
+from tests.support.faulty_networks import (
+    RESPONSE_TIMEOUT,
+    TIMEOUTS,
+    FaultyFederation,
+    request_count,
+    respond_as,
+)
 from tests.support.gateway import Sidecar, wait_until
 from tests.support.raw_peer import list_text
 from tests.support.upstreams import Connection, Script, Upstream, per_request
@@ -24,7 +30,14 @@ WRITES = ("POST", "PUT", "PATCH", "DELETE", "PROPFIND")
 # Tolerance for a late timeout. It is small enough to detect a request that waits for two deadlines.
 TIMING_TOLERANCE = 0.5 * RESPONSE_TIMEOUT
 # The expected status for each wire mode when the request needs a new peer connection.
-STATUS_BY_WIRE_MODE = {"refuse": 502, "reset": 502, "die": 502, "drop": 504, "hang": 504, "mute": 504}
+STATUS_BY_WIRE_MODE = {
+    "refuse": 502,
+    "reset": 502,
+    "die": 502,
+    "drop": 504,
+    "hang": 504,
+    "mute": 504,
+}
 
 
 def covering_pairs(many: Sequence[object], few: Sequence[object]) -> list[tuple[object, object]]:
@@ -164,7 +177,9 @@ def test_write_that_fails_at_owners_host_does_not_fail_over(
 @pytest.mark.parametrize(
     ("failure_mode", "method"), covering_pairs(("left", "refused", "reset", "frozen"), READS)
 )
-def test_read_without_local_host_fails_over_to_peer(mesh: FaultyFederation, failure_mode: str, method: str) -> None:
+def test_read_without_local_host_fails_over_to_peer(
+    mesh: FaultyFederation, failure_mode: str, method: str
+) -> None:
     """5, row 2; 5.4: peers are tried when local hosts are missing or unreachable."""
     app = mesh.app("c1")
     script = {"reset": reset, "frozen": hang}.get(failure_mode, respond_as("c1"))
@@ -210,7 +225,8 @@ def test_read_fails_over_when_owners_app_has_stopped(mesh: FaultyFederation) -> 
                 assert answer.header("x-smartgw-request-sent") == "none"
         upstream.listen()
         wait_until(
-            lambda: mesh.request("c1", app).header("x-host-of") == "c2", description="the app's return"
+            lambda: mesh.request("c1", app).header("x-host-of") == "c2",
+            description="the app's return",
         )
     assert request_count(others["c1"], "/w") == 0
     upstream.close()
@@ -220,7 +236,9 @@ def test_read_fails_over_when_owners_app_has_stopped(mesh: FaultyFederation) -> 
 
 
 @pytest.mark.parametrize(("mode", "method"), covering_pairs([*STATUS_BY_WIRE_MODE], READS))
-def test_read_is_served_locally_when_owner_is_unreachable(mesh: FaultyFederation, mode: str, method: str) -> None:
+def test_read_is_served_locally_when_owner_is_unreachable(
+    mesh: FaultyFederation, mode: str, method: str
+) -> None:
     """5, row 3; 5.4: the local instance is tried first."""
     app = mesh.app("c2")
     hosts = mesh.start_hosts(app)
@@ -255,7 +273,9 @@ def test_other_peers_serve_read_without_local_instance(mesh: FaultyFederation) -
 
 
 @pytest.mark.parametrize("failure_mode", ["refused", "reset", "unknown"])
-def test_an_owner_without_a_working_host_counts_as_unreachable(mesh: FaultyFederation, failure_mode: str) -> None:
+def test_an_owner_without_a_working_host_counts_as_unreachable(
+    mesh: FaultyFederation, failure_mode: str
+) -> None:
     """4.7: gateway errors for a forwarded request do not count as responses from the app."""
     app = mesh.app("c2")
     mesh.start_hosts(app, "c1", "c3")
@@ -270,7 +290,9 @@ def test_an_owner_without_a_working_host_counts_as_unreachable(mesh: FaultyFeder
 
 @pytest.mark.parametrize("entry_cluster", ["c1", "c2"])
 @pytest.mark.parametrize(("method", "accept"), [("GET", "application/json"), ("POST", "text/html")])
-def test_error_names_owner_that_has_no_host(mesh: FaultyFederation, entry_cluster: str, method: str, accept: str) -> None:
+def test_error_names_owner_that_has_no_host(
+    mesh: FaultyFederation, entry_cluster: str, method: str, accept: str
+) -> None:
     """3.4: when the owner has no host for the app, every cluster's 503 names the owner."""
     app = mesh.app("c2")
     if method == "POST":

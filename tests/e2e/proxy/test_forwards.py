@@ -18,7 +18,13 @@ from smartgw.routing.clusters.failover import Failover
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw_hosts.ownership.clusters import epoch, parse
 from tests.support import federation
-from tests.support.faulty_networks import RESPONSE_TIMEOUT, TIMEOUTS, FaultyFederation, respond_as, request_count
+from tests.support.faulty_networks import (
+    RESPONSE_TIMEOUT,
+    TIMEOUTS,
+    FaultyFederation,
+    request_count,
+    respond_as,
+)
 from tests.support.gateway import wait_until
 from tests.support.policy_gateway import PolicyGateway
 from tests.support.raw_peer import Forwarder, list_text, write_list
@@ -40,7 +46,9 @@ DISABLED_APPS = {"app-suspended": {"state": "suspended"}, "app-retired": {"state
 @pytest.fixture(scope="module")
 def wired_clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FaultyFederation]:
     folder = tmp_path_factory.mktemp("forwards")
-    log = {member: {"log": {"access": str(folder / f"{member}.log")}} for member in ("c1", "c2", "c3")}
+    log = {
+        member: {"log": {"access": str(folder / f"{member}.log")}} for member in ("c1", "c2", "c3")
+    }
     with FaultyFederation(folder, settings={**SETTINGS, **log}) as wired_clusters:
         yield wired_clusters
 
@@ -78,7 +86,9 @@ def mesh_with_disabled_apps(tmp_path_factory: pytest.TempPathFactory) -> Iterato
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(federation, "Gateway", gateway)
-        wired_clusters = FaultyFederation(tmp_path_factory.mktemp("policed"), ("c1", "c2"), settings=SETTINGS)
+        wired_clusters = FaultyFederation(
+            tmp_path_factory.mktemp("policed"), ("c1", "c2"), settings=SETTINGS
+        )
     with wired_clusters:
         yield wired_clusters
 
@@ -94,7 +104,11 @@ def test_disabled_app_gets_503_without_failover(
     app = f"app-{state}"
     local_host = mesh_with_disabled_apps.start_hosts(app, "c1")["c1"]
     remote_host = mesh_with_disabled_apps.start_hosts(app, "c2")["c2"]
-    owner = parse(list_text(*(mesh_with_disabled_apps.entry(member) for member in mesh_with_disabled_apps.urls))).owner(app)
+    owner = parse(
+        list_text(
+            *(mesh_with_disabled_apps.entry(member) for member in mesh_with_disabled_apps.urls)
+        )
+    ).owner(app)
     for entry_cluster in ("c2", "c1") if owner == "c2" else ("c2",):
         answer = mesh_with_disabled_apps.request(entry_cluster, app, "/off", method)
         assert answer.status == 503
@@ -104,7 +118,9 @@ def test_disabled_app_gets_503_without_failover(
 
 
 @pytest.mark.parametrize("state", ["suspended", "retired"])
-def test_disabled_app_is_distinguished_from_failure(mesh_with_disabled_apps: FaultyFederation, state: str) -> None:
+def test_disabled_app_is_distinguished_from_failure(
+    mesh_with_disabled_apps: FaultyFederation, state: str
+) -> None:
     """4.7: suspended and retired apps each have their own tag."""
     app = f"app-{state}"
     mesh_with_disabled_apps.start_hosts(app, "c2")
@@ -125,7 +141,9 @@ def test_directory_can_disable_affinity(mesh: FaultyFederation) -> None:
     app = mesh.app("c2")
     mesh.start_hosts(app)
     write_list(mesh.file, *(mesh.entry(member) for member in mesh.urls), affinity=False)
-    wait_until(lambda: mesh.request("c1", app).header("x-host-of") == "c1", description="affinity off")
+    wait_until(
+        lambda: mesh.request("c1", app).header("x-host-of") == "c1", description="affinity off"
+    )
     assert mesh.request("c1", app).header("x-failover-cluster") == ""
     mesh.host("c1", mesh.app("c1"))
 
@@ -136,7 +154,8 @@ def test_directory_can_disable_failover(mesh: FaultyFederation) -> None:
     mesh.start_hosts(app)
     write_list(mesh.file, *(mesh.entry(member) for member in mesh.urls), failover=False)
     wait_until(
-        lambda: not mesh.active_cluster_list(mesh.gateways["c1"])["failover"], description="failover off"
+        lambda: not mesh.active_cluster_list(mesh.gateways["c1"])["failover"],
+        description="failover off",
     )
     mesh.relays["c2"].set("refuse")
     assert mesh.request("c1", app).status == 502
@@ -187,7 +206,9 @@ def test_gateway_hostnames_are_never_forwarded(mesh: FaultyFederation) -> None:
 
 
 @pytest.fixture(scope="module")
-def mesh_with_epoch_mismatch(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FaultyFederation]:
+def mesh_with_epoch_mismatch(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> Iterator[FaultyFederation]:
     """Clusters in which c2 uses a separate directory that does not list c2."""
     folder = tmp_path_factory.mktemp("views")
     other = folder / "other.json"
@@ -203,7 +224,12 @@ def mesh_with_epoch_mismatch(tmp_path_factory: pytest.TempPathFactory) -> Iterat
         for member, clusters in {"c1": 3, "c2": 2, "c3": 3}.items():
             wait_until(
                 lambda member=member, clusters=clusters: (  # type: ignore[misc]
-                    len(wired_clusters.active_cluster_list(wired_clusters.gateways[member])["clusters"]) == clusters
+                    len(
+                        wired_clusters.active_cluster_list(wired_clusters.gateways[member])[
+                            "clusters"
+                        ]
+                    )
+                    == clusters
                 ),
                 description="the lists in force",
             )
@@ -230,7 +256,9 @@ def test_forward_takes_one_hop_despite_epoch_mismatch(
     assert [b - a for a, b in zip(before, after, strict=True)] == [1, 1]
 
 
-def test_unservable_forward_is_rejected_not_forwarded_again(mesh_with_epoch_mismatch: FaultyFederation) -> None:
+def test_unservable_forward_is_rejected_not_forwarded_again(
+    mesh_with_epoch_mismatch: FaultyFederation,
+) -> None:
     """5.3: a request with a forward token is served locally or rejected, never forwarded again."""
     app = mesh_with_epoch_mismatch.app("c2")
     hosts = mesh_with_epoch_mismatch.start_hosts(app, "c1", "c3")
@@ -283,7 +311,9 @@ def test_forward_with_unknown_hostname_is_routed_by_app_id(mesh: FaultyFederatio
     host = mesh.start_hosts(app, "c2")["c2"]
     with Forwarder(mesh.gateways["c2"].public, "c1", "c2").open() as peer:
         for hostname in ("shop.example", mesh.hostname(app)):
-            peer.send(peer.token_header(peer.next_token(app), hostname, "/by-app"), hostname, "/by-app")
+            peer.send(
+                peer.token_header(peer.next_token(app), hostname, "/by-app"), hostname, "/by-app"
+            )
             assert peer.client.read_response().status == 200
         assert host.upstream.requests[-2].header("host") == "shop.example"
         peer.send(peer.token_header(peer.next_token("nobody's"), "shop.example"), "shop.example")
@@ -301,7 +331,11 @@ def test_forward_is_never_routed_to_the_gateway_itself(mesh: FaultyFederation) -
     host = mesh.start_hosts(app, "c2")["c2"]
     assert mesh.gateways["c2"].request(GATEWAY_HOSTNAME, "/healthz").status == 200
     with Forwarder(mesh.gateways["c2"].public, "c1", "c2").open() as peer:
-        peer.send(peer.token_header(peer.next_token(app), GATEWAY_HOSTNAME, "/mine"), GATEWAY_HOSTNAME, "/mine")
+        peer.send(
+            peer.token_header(peer.next_token(app), GATEWAY_HOSTNAME, "/mine"),
+            GATEWAY_HOSTNAME,
+            "/mine",
+        )
         assert peer.client.read_response().header("x-host-of") == "c2"
     assert request_count(host, "/mine") == 1
 
@@ -473,7 +507,10 @@ def test_421_from_app_is_passed_through(mesh: FaultyFederation, header: str) -> 
 def test_cluster_headers_cannot_be_spoofed(mesh: FaultyFederation) -> None:
     """5.4, 3.5: gateway headers set by an app or a client are removed."""
     app = mesh.app("c2")
-    spoofed_headers = ("X-Failover-Cluster: evil", "X-Smartgw-Answer: failed=no_upstream; sent=none")
+    spoofed_headers = (
+        "X-Failover-Cluster: evil",
+        "X-Smartgw-Answer: failed=no_upstream; sent=none",
+    )
     host = mesh.host("c2", app, respond_as("c2", "200 OK", *spoofed_headers))
     answer = mesh.request("c1", app, "/r", fields=spoofed_headers)
     assert (answer.status, answer.header("x-host-of")) == (200, "c2")
@@ -709,7 +746,9 @@ def test_unresponsive_peer_opens_circuit_breaker(mesh: FaultyFederation) -> None
     def send(target: str, method: str, count: int) -> Counter[tuple[int, int]]:
         """Send `count` concurrent requests and count them by status and number of attempts."""
         with ThreadPoolExecutor(count) as threads:
-            futures = [threads.submit(mesh.request, "c1", app, target, method) for _ in range(count)]
+            futures = [
+                threads.submit(mesh.request, "c1", app, target, method) for _ in range(count)
+            ]
         assert all(member.result().status for member in futures)
         file = mesh.folder / "c1.log"
         wait_until(lambda: file.read_text().count(f'"uri":"{target}"') == count)
@@ -774,6 +813,9 @@ def test_forwarded_response_has_serving_clusters_rate_limit(mesh: FaultyFederati
     """
     app = mesh.app("c2")
     mesh.start_hosts(app)
-    remaining = [int(mesh.request(entry_cluster, app).header("x-ratelimit-remaining")) for entry_cluster in ("c2", "c1", "c2")]
+    remaining = [
+        int(mesh.request(entry_cluster, app).header("x-ratelimit-remaining"))
+        for entry_cluster in ("c2", "c1", "c2")
+    ]
     assert remaining == [999_999, 999_998, 999_997]
     assert len(mesh.request("c1", app).header_values("ratelimit")) == 1

@@ -186,8 +186,12 @@ def test_app_error_is_delivered_in_trailers(site: Site, channel_index: int) -> N
     assert error.value.details() == "no such thing: \u00e4"
 
 
-@pytest.mark.parametrize(("cancel_mode", "channel_index"), [("deadline", 0), ("cancelled", 0), ("cancelled", 2)])
-def test_client_cancellation_reaches_the_app(site: Site, cancel_mode: str, channel_index: int) -> None:
+@pytest.mark.parametrize(
+    ("cancel_mode", "channel_index"), [("deadline", 0), ("cancelled", 0), ("cancelled", 2)]
+)
+def test_client_cancellation_reaches_the_app(
+    site: Site, cancel_mode: str, channel_index: int
+) -> None:
     """3.13: the app is notified of the cancellation immediately, and other calls are unaffected."""
     app, channel = site.app, site.channels[channel_index]
     app.waiting.clear()

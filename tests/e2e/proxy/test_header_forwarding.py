@@ -8,7 +8,14 @@ import pytest
 
 from tests.support.gateway import BASE_DOMAIN, Gateway, MakeHost
 from tests.support.raw_http import RawResponse
-from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, respond_raw, per_request
+from tests.support.upstreams import (
+    HANDSHAKE,
+    Connection,
+    Request,
+    accept_websocket,
+    per_request,
+    respond_raw,
+)
 
 REMOVED_HEADERS = (
     "X-Real-IP",
@@ -45,7 +52,9 @@ def test_reserved_request_headers_are_removed(gateway: Gateway, make_host: MakeH
     """3.5: spoofable and gateway-reserved headers are removed, even if spelled with `_` for `-`."""
     names = [name.replace("-", symbol) for symbol in "-_.!" for name in REMOVED_HEADERS]
     names.append("X_smartgw-Mixed")
-    request = forwarded_request(gateway, make_host, *(f"{name}: secret" for name in names), "X-Own: kept")
+    request = forwarded_request(
+        gateway, make_host, *(f"{name}: secret" for name in names), "X-Own: kept"
+    )
     assert b"secret" not in request.head
     assert request.header("x-own") == "kept"
 
@@ -114,7 +123,9 @@ def test_reserved_response_headers_are_removed(gateway: Gateway, make_host: Make
 
 
 @pytest.mark.parametrize("domain", [BASE_DOMAIN, f".{BASE_DOMAIN}", BASE_DOMAIN.upper(), "test"])
-def test_base_domain_is_removed_from_cookies(gateway: Gateway, make_host: MakeHost, domain: str) -> None:
+def test_base_domain_is_removed_from_cookies(
+    gateway: Gateway, make_host: MakeHost, domain: str
+) -> None:
     """3.5: a Set-Cookie Domain attribute is removed if it is a base domain or a parent of one."""
     answer = relayed_response(
         gateway, make_host, f"Set-Cookie: a=1; Domain={domain}; Path=/; HttpOnly",
@@ -256,4 +267,6 @@ def test_base_domain_is_removed_from_interim_and_upgrade_cookies(
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
         answer = client.final_head()
     assert (answer.status, [interim.status for interim in answer.interim]) == (101, [102])
-    assert [response.header("set-cookie") for response in (*answer.interim, answer)] == ["a=b; Path=/"] * 2
+    assert [response.header("set-cookie") for response in (*answer.interim, answer)] == [
+        "a=b; Path=/"
+    ] * 2

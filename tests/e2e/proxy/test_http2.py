@@ -123,7 +123,9 @@ def test_oversized_headers_fail_only_their_stream(gateway: Gateway, make_host: M
         assert [client.read_response(n).status for n in (large, many, good)] == [431, 431, 200]
 
 
-def test_zero_content_length_is_verified_at_end_of_stream(gateway: Gateway, make_host: MakeHost) -> None:
+def test_zero_content_length_is_verified_at_end_of_stream(
+    gateway: Gateway, make_host: MakeHost
+) -> None:
     """3.6: a malformed request never reaches the host as a shorter but complete request."""
     host = make_host()
     with Http2Client(gateway, host.hostname) as client:
@@ -142,7 +144,10 @@ def test_host_header_must_match_authority(gateway: Gateway, make_host: MakeHost)
     with Http2Client(gateway, host.hostname) as client:
         mismatched = client.request("/", "GET", ("host", f"other.{BASE_DOMAIN}"))
         same = client.request("/", "GET", ("host", host.hostname.upper()))
-        assert [client.read_response(mismatched).status, client.read_response(same).status] == [400, 200]
+        assert [client.read_response(mismatched).status, client.read_response(same).status] == [
+            400,
+            200,
+        ]
 
 
 def test_a_reset_cancels_the_hosts_work(gateway: Gateway, make_host: MakeHost) -> None:
@@ -250,7 +255,9 @@ def test_stalled_upload_is_not_buffered(gateway: Gateway, make_host: MakeHost) -
     assert len(host.upstream.requests[0].body) == sent + 3
 
 
-def test_unread_response_applies_backpressure_to_host(gateway: Gateway, make_host: MakeHost) -> None:
+def test_unread_response_applies_backpressure_to_host(
+    gateway: Gateway, make_host: MakeHost
+) -> None:
     """3.6: the gateway buffers only a small part of a response that the client is not reading."""
     sent = []
 
@@ -309,7 +316,9 @@ def test_control_frames_are_limited(gateway: Gateway, make_host: MakeHost, flood
 
 
 @pytest.mark.parametrize("flood", [0, 2_000], ids=["silent", "flood"])
-def test_client_that_never_reads_is_disconnected(cluster: Cluster, make_host: MakeHost, flood: int) -> None:
+def test_client_that_never_reads_is_disconnected(
+    cluster: Cluster, make_host: MakeHost, flood: int
+) -> None:
     """3.11, 3.12: a client that never reads cannot hold a connection past the timeouts, even one
     that the gateway is already closing.
     """
@@ -338,7 +347,9 @@ def test_client_that_never_reads_is_disconnected(cluster: Cluster, make_host: Ma
         gateway.stop()
 
 
-def test_response_for_closing_connection_causes_no_error(gateway: Gateway, make_host: MakeHost) -> None:
+def test_response_for_closing_connection_causes_no_error(
+    gateway: Gateway, make_host: MakeHost
+) -> None:
     """3.12: a response that arrives while its connection is closing causes no error."""
     release = threading.Event()
 
@@ -550,7 +561,9 @@ def leave_responses_unread(client: Http2Client, bytes_to_read: int) -> bool:
 
 
 @pytest.mark.parametrize("bytes_to_read", [0, 249_999])
-def test_unread_responses_are_limited(limited_gateway: Gateway, make_host: MakeHost, bytes_to_read: int) -> None:
+def test_unread_responses_are_limited(
+    limited_gateway: Gateway, make_host: MakeHost, bytes_to_read: int
+) -> None:
     """3.12: without a limit, a few KiB of requests could pin 30 MiB per connection, even if the
     client leaves only the last byte of each response unread.
     """
@@ -567,7 +580,9 @@ def test_unread_responses_are_limited(limited_gateway: Gateway, make_host: MakeH
     wait_until(lambda: not counter_value(limited_gateway, "smartgw_connections"))
 
 
-def test_unread_responses_are_freed_when_connection_closes(gateway: Gateway, make_host: MakeHost) -> None:
+def test_unread_responses_are_freed_when_connection_closes(
+    gateway: Gateway, make_host: MakeHost
+) -> None:
     """3.12: reference cycles among blocked streams, relays and unfinished requests used to keep 19
     MiB per connection alive until garbage collection.
     """

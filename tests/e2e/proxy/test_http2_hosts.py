@@ -125,7 +125,9 @@ def test_unsent_request_is_retried(gateway: Gateway, make_host: MakeHost) -> Non
     assert attempts == {b"/big": 1, b"/small": 1}
 
 
-def test_interim_responses_and_trailers_are_forwarded(gateway: Gateway, make_host: MakeHost) -> None:
+def test_interim_responses_and_trailers_are_forwarded(
+    gateway: Gateway, make_host: MakeHost
+) -> None:
     """3.13: both HTTP/1.1 and HTTP/2 clients receive them."""
 
     def behavior(host: Http2HostConnection, event: ev.Event) -> None:
@@ -195,7 +197,9 @@ def test_never_indexed_flag_is_preserved(gateway: Gateway, make_host: MakeHost) 
         # Per-request gateway headers are not indexed either, as they would only evict useful
         # entries.
         gateway_headers = b"x-request-id", b"x-ratelimit-remaining", b"ratelimit"
-        return [field[0] for field in fields if not field.indexable and field[0] not in gateway_headers]
+        return [
+            field[0] for field in fields if not field.indexable and field[0] not in gateway_headers
+        ]
 
     host = make_host(http2_script(behavior), http2=True)
     # First send the same header without the flag, so that the cached entry is indexable.
@@ -294,7 +298,9 @@ def test_revoking_an_app_closes_only_its_streams(
         assert not retained.ended
 
 
-def test_client_resets_do_not_trigger_hosts_flood_protection(gateway: Gateway, make_host: MakeHost) -> None:
+def test_client_resets_do_not_trigger_hosts_flood_protection(
+    gateway: Gateway, make_host: MakeHost
+) -> None:
     """3.13: HTTP/2 servers close a connection after 1,000 rapid resets, so the gateway switches to
     a new connection first.
     """

@@ -16,7 +16,7 @@ from tests.support.gateway import BASE_DOMAIN, Cluster, MakeHost, wait_until
 from tests.support.policy_gateway import PolicyGateway
 from tests.support.raw_http import Downstream
 from tests.support.servers import WAIT_TIMEOUT, free_port
-from tests.support.tls import TlsDownstream, https_get, client_context, write_certificate
+from tests.support.tls import TlsDownstream, client_context, https_get, write_certificate
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, per_request
 
 
@@ -83,16 +83,18 @@ def test_name_without_certificate_gets_tls_alert(site: Site) -> None:
 
 def test_exact_name_beats_wildcard(site: Site) -> None:
     """9.8: an exact-name certificate takes precedence over a wildcard."""
-    for name, expected_name in (("only", "only.smart-app.test"), ("shop", BASE_DOMAIN), ("", BASE_DOMAIN)):
+    for name, expected_name in (
+        ("only", "only.smart-app.test"),
+        ("shop", BASE_DOMAIN),
+        ("", BASE_DOMAIN),
+    ):
         with TlsDownstream(site.address, f"{name}.{BASE_DOMAIN}" if name else "") as client:
             result = client.socket.getpeercert()
             assert result is not None
             assert ("DNS", expected_name) in result["subjectAltName"]
 
 
-def test_hostname_not_covered_by_certificate_gets_421(
-    site: Site, make_host: MakeHost
-) -> None:
+def test_hostname_not_covered_by_certificate_gets_421(site: Site, make_host: MakeHost) -> None:
     """9.4: the 421 makes a browser open a new connection. The existing connection stays usable."""
     host = make_host()
     request = "GET / HTTP/1.1\r\nHost: {}\r\n\r\n"
@@ -178,7 +180,9 @@ def test_fragmented_client_hello_is_accepted(site: Site) -> None:
     ClientHello is rejected immediately.
     """
     outgoing = ssl.MemoryBIO()
-    client = client_context().wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname=f"a.{BASE_DOMAIN}")
+    client = client_context().wrap_bio(
+        ssl.MemoryBIO(), outgoing, server_hostname=f"a.{BASE_DOMAIN}"
+    )
     with contextlib.suppress(ssl.SSLWantReadError):
         client.do_handshake()
     hello = outgoing.read()
@@ -256,7 +260,9 @@ def test_websocket_over_tls(site: Site, make_host: MakeHost) -> None:
         assert client.read_exactly(len(sent)) == sent
 
 
-def test_early_response_reaches_client_that_is_still_uploading(site: Site, make_host: MakeHost) -> None:
+def test_early_response_reaches_client_that_is_still_uploading(
+    site: Site, make_host: MakeHost
+) -> None:
     """3.6: the gateway sends close_notify and keeps reading the upload for a while, because a reset
     would discard the response.
     """
@@ -302,7 +308,9 @@ def test_non_ascii_server_name_is_not_logged(site: Site) -> None:
     assert "UnicodeDecodeError" not in site.gateway.log()
 
 
-def test_tls_workers_behind_load_balancer(cluster: Cluster, make_host: MakeHost, tmp_path: Path) -> None:
+def test_tls_workers_behind_load_balancer(
+    cluster: Cluster, make_host: MakeHost, tmp_path: Path
+) -> None:
     """11.1, 3.5: several workers serve TLS, and a preceding PROXY header identifies the client."""
     port = free_port()
     gateway = cluster.gateway(

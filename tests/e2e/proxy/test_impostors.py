@@ -83,7 +83,10 @@ class Replayer(Forger):
     """Replays the valid signature of the previous challenge."""
 
     def forge(self, pending_challenge: Challenge) -> bytes:
-        before, self.last = self.last, self.host.identity.sign(CONTEXT, signed_bytes(pending_challenge))
+        before, self.last = (
+            self.last,
+            self.host.identity.sign(CONTEXT, signed_bytes(pending_challenge)),
+        )
         return before
 
 
@@ -91,7 +94,9 @@ class OtherAddress(Forger):
     """Signs for a different address than the one being verified."""
 
     def forge(self, pending_challenge: Challenge) -> bytes:
-        wrong_address_challenge = dataclasses.replace(pending_challenge, address="http://127.0.0.1:1")
+        wrong_address_challenge = dataclasses.replace(
+            pending_challenge, address="http://127.0.0.1:1"
+        )
         return self.host.identity.sign(CONTEXT, signed_bytes(wrong_address_challenge))
 
 
@@ -117,13 +122,17 @@ def assert_gets_no_traffic(gateway: Gateway, host: Host, reason: str) -> None:
 @pytest.mark.parametrize(
     "forger", [RandomSignature, OtherKey, WrongPayload, WrongContext, Replayer, OtherAddress]
 )
-def test_host_with_bad_signature_gets_no_traffic(gateway: Gateway, make_host: MakeHost, forger: type[Forger]) -> None:
+def test_host_with_bad_signature_gets_no_traffic(
+    gateway: Gateway, make_host: MakeHost, forger: type[Forger]
+) -> None:
     """2.1, 2.3: a host with a missing, wrong or replayed signature receives only challenges."""
     host = make_host(wait=False, responder=forger)
     assert_gets_no_traffic(gateway, host, "bad_signature")
 
 
-def test_host_without_challenge_responder_gets_no_traffic(gateway: Gateway, make_host: MakeHost) -> None:
+def test_host_without_challenge_responder_gets_no_traffic(
+    gateway: Gateway, make_host: MakeHost
+) -> None:
     """2.1: a server that answers the challenge with 404 gets no traffic and shows as bad_status."""
     host = make_host(
         respond_raw(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n"),
@@ -255,7 +264,9 @@ def test_port_takeover_receives_no_requests(gateway: Gateway, make_host: MakeHos
     for host in hosts:
         host.upstream.kill()
         host.upstream.responder = None
-        host.upstream.script = respond_raw(b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nstolen"[:-1])
+        host.upstream.script = respond_raw(
+            b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nstolen"[:-1]
+        )
         host.upstream.listen()
         for method in ("GET", "POST"):
             answer = gateway.request(host.hostname, "/secret", method)

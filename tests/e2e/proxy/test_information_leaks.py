@@ -39,7 +39,9 @@ def fail_challenge(host: Host) -> None:
     """Answer the challenge with arbitrary text."""
     host.upstream.kill()
     host.upstream.responder = None
-    host.upstream.script = raw_response_script(b"HTTP/1.1 418 " + HOST_SECRET + b"\r\nContent-Length: 15\r\n\r\n" + HOST_SECRET)
+    host.upstream.script = raw_response_script(
+        b"HTTP/1.1 418 " + HOST_SECRET + b"\r\nContent-Length: 15\r\n\r\n" + HOST_SECRET
+    )
     host.upstream.listen()
 
 

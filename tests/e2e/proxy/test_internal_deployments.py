@@ -45,7 +45,11 @@ def status(platform: Platform, name: str, path: str = CHAT, method: str = "POST"
 
 def bypasses(platform: Platform) -> dict[str, str]:
     problems = platform.call_ok("GET", "problems")["problems"]
-    unresolved = (problem for problem in problems if problem["id"] == "catalog_bypassed" and not problem["resolved_at"])
+    unresolved = (
+        problem
+        for problem in problems
+        if problem["id"] == "catalog_bypassed" and not problem["resolved_at"]
+    )
     return {problem["subject"]["name"]: problem["message"] for problem in unresolved}
 
 
@@ -85,7 +89,9 @@ def test_deployed_app_is_internal_until_exposed(platform: Platform) -> None:
 
 
 @pytest.mark.parametrize("removal_method", ["put", "delete", "change"])
-def test_unregistered_app_stays_internal_before_and_after_deployment(platform: Platform, removal_method: str) -> None:
+def test_unregistered_app_stays_internal_before_and_after_deployment(
+    platform: Platform, removal_method: str
+) -> None:
     """13.14: before its host starts, and after its last deployment is removed."""
     app = f"early-{removal_method}"
     name = f"catalog-{removal_method}"

@@ -43,9 +43,9 @@ def test_a_caller_is_charged_where_it_is_served(federation: Federation) -> None:
         assert rate_limit_values(refused)[:2] == (LIMIT, 0)
         assert int(refused.header("retry-after")) <= 60
     # A different caller on the same gateways has its own window.
-    assert statuses(send_gets(federation.gateways["c1"], hostname, "X-Forwarded-For: 192.0.2.2")) == [
-        200
-    ]
+    assert statuses(
+        send_gets(federation.gateways["c1"], hostname, "X-Forwarded-For: 192.0.2.2")
+    ) == [200]
 
 
 def test_clients_of_unlisted_cluster_keep_their_own_address(federation: Federation) -> None:

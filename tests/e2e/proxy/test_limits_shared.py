@@ -71,7 +71,9 @@ def local_fallback_count(gateways: list[Gateway]) -> float:
 
 
 @pytest.mark.parametrize("time", range(2))
-def test_50_callers_over_3_processes(limits_cluster: Cluster, gateway_trio: list[Gateway], time: int) -> None:
+def test_50_callers_over_3_processes(
+    limits_cluster: Cluster, gateway_trio: list[Gateway], time: int
+) -> None:
     """6.1, 6.6: with 50 concurrent clients of one key on 3 processes and 600 requests remaining,
     exactly 600 are admitted, plus at most one for each Redis timeout.
     """

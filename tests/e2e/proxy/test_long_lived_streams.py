@@ -107,7 +107,9 @@ def capacity_counter(gateway: Gateway, event: str, limit: str) -> int:
     return sum(int(line.removeprefix(prefix)) for line in lines if line.startswith(prefix))
 
 
-def assert_limit_is_reported(gateway: Gateway, answer: RawResponse, reason: str, limit: str) -> None:
+def assert_limit_is_reported(
+    gateway: Gateway, answer: RawResponse, reason: str, limit: str
+) -> None:
     """Check that the error, a metric and the status name a limit."""
     error = json.loads(answer.body)["error"]
     assert (answer.status, error["reason"]) == (503, reason)
@@ -183,7 +185,9 @@ def test_full_tunnel_reports_its_limit(cluster: Cluster, gateway: Gateway) -> No
         for _ in range(2 * LIMIT):
             stack.enter_context(gateway.downstream()).send(get(host.hostname, "/"))
         wait_until(lambda: len(host.upstream.requests) == 3 * LIMIT)
-        assert_limit_is_reported(gateway, gateway.request(host.hostname), "saturated", "tunnels.max_streams")
+        assert_limit_is_reported(
+            gateway, gateway.request(host.hostname), "saturated", "tunnels.max_streams"
+        )
 
 
 def test_a_timeout_in_the_queue_does_not_blame_the_app(cluster: Cluster) -> None:

@@ -38,11 +38,16 @@ def paths(log: Path) -> list[str]:
     return [json.loads(line)["uri"] for line in log.read_text().splitlines()]
 
 
-def test_pipelined_requests_do_not_starve_other_clients(constrained_gateway: Gateway, access_log: Path) -> None:
+def test_pipelined_requests_do_not_starve_other_clients(
+    constrained_gateway: Gateway, access_log: Path
+) -> None:
     """3.11: a single request from another client is answered long before the last of 1,500
     pipelined requests that arrived earlier.
     """
-    pipelining_client, single_client = constrained_gateway.downstream(), constrained_gateway.downstream()
+    pipelining_client, single_client = (
+        constrained_gateway.downstream(),
+        constrained_gateway.downstream(),
+    )
     request = "GET /{} HTTP/1.1\r\nHost: q\r\n\r\n"
     for client in (pipelining_client, single_client):
         client.send(request.format("known").encode())
@@ -139,7 +144,9 @@ def test_unproductive_work_backs_off() -> None:
     soon: list[Callable[[], None]] = []
     later: list[Callable[[], None]] = []
     executed: list[str] = []
-    loop: Any = SimpleNamespace(call_soon=soon.append, call_later=lambda _, callback: later.append(callback))
+    loop: Any = SimpleNamespace(
+        call_soon=soon.append, call_later=lambda _, callback: later.append(callback)
+    )
     queue = scheduling.FairScheduler(loop, lambda: len(executed))
 
     class Work(str):
@@ -197,7 +204,12 @@ def test_closed_connection_is_removed_from_the_queue() -> None:
 
 CHUNKS = st.lists(
     st.sampled_from(
-        [TINY_CHUNK * 300, TINY_CHUNK * 3_000, b"5000\r\n" + b"y" * 0x5000 + b"\r\n", b"2\r\nzz\r\n"]
+        [
+            TINY_CHUNK * 300,
+            TINY_CHUNK * 3_000,
+            b"5000\r\n" + b"y" * 0x5000 + b"\r\n",
+            b"2\r\nzz\r\n",
+        ]
     ),
     max_size=6,
 )

@@ -33,11 +33,15 @@ def refusing(status: int, retry_after: int = 300) -> Behavior:
 
 def refusing_in_chunks(*chunks: bytes, end: bytes = b"0\r\n\r\n") -> Behavior:
     head = b"HTTP/1.1 503 No\r\nTransfer-Encoding: chunked\r\nRetry-After: 300\r\n\r\n"
-    return lambda connection: connection.send(head, *(b"%x\r\n%b\r\n" % (len(item), item) for item in chunks), end)
+    return lambda connection: connection.send(
+        head, *(b"%x\r\n%b\r\n" % (len(item), item) for item in chunks), end
+    )
 
 
 def sidecar_error(failed: str, sent: str) -> Behavior:
-    return lambda connection: connection.reply(b"", "502 No", f"x-smartgw-answer: failed={failed}; sent={sent}")
+    return lambda connection: connection.reply(
+        b"", "502 No", f"x-smartgw-answer: failed={failed}; sent={sent}"
+    )
 
 
 class Models:
@@ -84,7 +88,8 @@ class Models:
     ) -> str:
         """Return the hostname of a new catalog whose model `m` prefers these apps in order."""
         deployments = [
-            {"id": f"d{index}", "priority": index} | ({"app": item} if isinstance(item, str) else item)
+            {"id": f"d{index}", "priority": index}
+            | ({"app": item} if isinstance(item, str) else item)
             for index, item in enumerate(apps)
         ]
         catalog = {"models": {"m": deployments}, "fallback_on": {"m": fallback_on}}
@@ -126,7 +131,9 @@ class Models:
         """Return the units that a cluster has charged. The token count used to check costs
         1 unit.
         """
-        self.failing = {name: refusing(503) for name, host_cluster in HOSTS.items() if host_cluster != cluster}
+        self.failing = {
+            name: refusing(503) for name, host_cluster in HOSTS.items() if host_cluster != cluster
+        }
         gateway = self.clusters.gateways[cluster]
         answer = gateway.request(hostname, "/v1/tokenize", "POST", body=b'{"model": "m"}')
         assert HOSTS[json.loads(answer.body)["host"]] == cluster

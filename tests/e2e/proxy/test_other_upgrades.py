@@ -65,7 +65,13 @@ def site() -> Iterator[tuple[Gateway, dict[str, str]]]:
                 Sidecar(cluster, cluster.new_host_id(), [apps["sidecar"]], app.port, raw=False),
                 TunnelHost(gateway, apps["tunnel"], app.port),
             ):
-                yield gateway, {upstream_kind: f"{name}.{BASE_DOMAIN}" for upstream_kind, name in apps.items()}
+                yield (
+                    gateway,
+                    {
+                        upstream_kind: f"{name}.{BASE_DOMAIN}"
+                        for upstream_kind, name in apps.items()
+                    },
+                )
         finally:
             cluster.stop()
             app.close()
@@ -94,7 +100,9 @@ def test_an_allowed_upgrade_works(
 
 
 @pytest.mark.parametrize("upstream_kind", ["sidecar", "tunnel", "urls"])
-def test_only_a_matching_101_switches(site: tuple[Gateway, dict[str, str]], upstream_kind: str) -> None:
+def test_only_a_matching_101_switches(
+    site: tuple[Gateway, dict[str, str]], upstream_kind: str
+) -> None:
     """3.6: an app may ignore the upgrade, but may not choose another protocol."""
     gateway, hostnames = site
     with gateway.downstream() as client:

@@ -91,7 +91,9 @@ def behind_balancer(cluster: Cluster) -> Iterator[Gateway]:
     gateway.stop()
 
 
-@pytest.mark.parametrize(("header", "client"), [VALID_HEADERS[0], VALID_HEADERS[1], VALID_HEADERS[5]])
+@pytest.mark.parametrize(
+    ("header", "client"), [VALID_HEADERS[0], VALID_HEADERS[1], VALID_HEADERS[5]]
+)
 def test_client_address_comes_from_proxy_header(
     behind_balancer: Gateway, make_host: MakeHost, header: bytes, client: str
 ) -> None:
@@ -107,7 +109,9 @@ def test_client_address_comes_from_proxy_header(
     assert host.upstream.requests[-1].header("x-forwarded-for") == client
 
 
-def test_connection_without_proxy_header_is_rejected(behind_balancer: Gateway, make_host: MakeHost) -> None:
+def test_connection_without_proxy_header_is_rejected(
+    behind_balancer: Gateway, make_host: MakeHost
+) -> None:
     """3.5: a connection that does not start with a PROXY header is not served."""
     host = make_host()
     with behind_balancer.downstream() as downstream:
@@ -133,7 +137,9 @@ def test_client_with_unknown_address_is_not_trusted(
     """
     host = make_host()
     with behind_balancer.downstream() as downstream:
-        downstream.send(header, f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n{FORGED_HEADERS}\r\n".encode())
+        downstream.send(
+            header, f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n{FORGED_HEADERS}\r\n".encode()
+        )
         assert downstream.read_response().status == 200
     (request,) = host.upstream.requests
     assert b"203.0.113.9" not in request.head
@@ -154,7 +160,8 @@ def test_trusted_proxy_values_cannot_inject_into_forwarded(
             # The load balancer connects on its own behalf and is a trusted proxy.
             version_2("127.0.0.1", command=0),
             f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\nX-Forwarded-For: 1.2.3.4\r\n"
-            f'X-Forwarded-Host: {forwarded_host}\r\nForwarded: for=9.9.9.9;host="x\r\n\r\n'.encode(),
+            f"X-Forwarded-Host: {forwarded_host}\r\nForwarded: "
+            'for=9.9.9.9;host="x\r\n\r\n'.encode(),
         )
         assert downstream.read_response().status == 200
     (request,) = host.upstream.requests

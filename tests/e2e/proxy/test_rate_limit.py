@@ -16,7 +16,14 @@ from tests.support.generations import metric
 from tests.support.policy_gateway import PolicyGateway
 from tests.support.rate_limits import new_caller, rate_limit_values, send_gets, statuses
 from tests.support.raw_http import RawResponse
-from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, respond_raw, per_request
+from tests.support.upstreams import (
+    HANDSHAKE,
+    Connection,
+    Request,
+    accept_websocket,
+    per_request,
+    respond_raw,
+)
 
 # These limits are exhausted quickly and stay exhausted for the rest of a test.
 LOW_LIMITS: dict[str, Any] = {
@@ -52,7 +59,9 @@ def default_gateway(limits_cluster: Cluster) -> Gateway:
 
 
 @pytest.fixture(scope="module")
-def low_limit_gateway(limits_cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gateway]:
+def low_limit_gateway(
+    limits_cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Gateway]:
     """A gateway with low limits, a public API hostname, and one app with a custom limit."""
     keys = tmp_path_factory.mktemp("limits") / "keys.json"
     keys.write_bytes(issuing.key_set("k1"))
@@ -83,10 +92,14 @@ def low_limit_gateway(limits_cluster: Cluster, tmp_path_factory: pytest.TempPath
 @pytest.fixture(scope="module")
 def short_window_gateway(limits_cluster: Cluster) -> Gateway:
     """A gateway whose windows are short enough for a test to wait for."""
-    return limits_cluster.gateway({"rate_limits": {"requests": 5, "window": 2}, **TRUSTED_PROXY_SETTINGS})
+    return limits_cluster.gateway(
+        {"rate_limits": {"requests": 5, "window": 2}, **TRUSTED_PROXY_SETTINGS}
+    )
 
 
-def test_request_over_limit_gets_429_with_retry_after(limits_cluster: Cluster, default_gateway: Gateway) -> None:
+def test_request_over_limit_gets_429_with_retry_after(
+    limits_cluster: Cluster, default_gateway: Gateway
+) -> None:
     """R01, R02: 600 requests pass as Remaining counts down. The next gets a 429 and is not
     forwarded.
     """
@@ -125,7 +138,9 @@ def test_retry_after_is_accurate(limits_cluster: Cluster, short_window_gateway: 
     assert statuses(send_gets(short_window_gateway, host.hostname, caller)) == [200]
 
 
-def test_refused_requests_are_not_counted(limits_cluster: Cluster, short_window_gateway: Gateway) -> None:
+def test_refused_requests_are_not_counted(
+    limits_cluster: Cluster, short_window_gateway: Gateway
+) -> None:
     """6.1: a caller that keeps retrying is admitted as early as a caller that waits."""
     host = limits_cluster.host()
     caller = new_caller()
@@ -160,8 +175,13 @@ def test_each_app_has_a_window(limits_cluster: Cluster, low_limit_gateway: Gatew
     """R05: exhausting the limit for one app does not affect the limit for another."""
     first, other = limits_cluster.host(), limits_cluster.host()
     caller = new_caller()
-    assert statuses(send_gets(low_limit_gateway, first.hostname, caller, count=21)) == [200] * 20 + [429]
-    assert rate_limit_values(send_gets(low_limit_gateway, other.hostname, caller)[0])[:2] == (20, 19)
+    assert statuses(send_gets(low_limit_gateway, first.hostname, caller, count=21)) == [
+        200
+    ] * 20 + [429]
+    assert rate_limit_values(send_gets(low_limit_gateway, other.hostname, caller)[0])[:2] == (
+        20,
+        19,
+    )
 
 
 @pytest.mark.parametrize(
@@ -235,7 +255,9 @@ def test_malformed_requests_keep_their_400(low_limit_gateway: Gateway) -> None:
         assert rate_limit_values(answer)[1] <= remaining or remaining == 0
 
 
-def test_unknown_hostnames_use_no_extra_memory(limits_cluster: Cluster, low_limit_gateway: Gateway) -> None:
+def test_unknown_hostnames_use_no_extra_memory(
+    limits_cluster: Cluster, low_limit_gateway: Gateway
+) -> None:
     """R11: unknown hostnames are neither stored nor used as metric labels."""
     caller = new_caller()
     send_gets(low_limit_gateway, "first.example", caller)
@@ -298,7 +320,9 @@ def test_app_responses_have_rate_limit_headers(
     assert not answer.header_values("ratelimit-reset")
 
 
-def test_upgrade_has_rate_limit_headers(limits_cluster: Cluster, low_limit_gateway: Gateway) -> None:
+def test_upgrade_has_rate_limit_headers(
+    limits_cluster: Cluster, low_limit_gateway: Gateway
+) -> None:
     """6.2: a 101 has rate limit headers."""
 
     def upgrade(connection: Connection, request: Request) -> None:
@@ -376,14 +400,22 @@ def test_a_preflight_is_free(limits_cluster: Cluster, low_limit_gateway: Gateway
     assert low_limit_gateway.request(host.hostname, "/", "OPTIONS", *fields).status == 204
 
 
-def test_reset_is_0_when_nothing_is_counted(limits_cluster: Cluster, low_limit_gateway: Gateway) -> None:
+def test_reset_is_0_when_nothing_is_counted(
+    limits_cluster: Cluster, low_limit_gateway: Gateway
+) -> None:
     """6.2: Reset is 0 when nothing is counted."""
     host = limits_cluster.host(app=LISTED_APPS[1])
     fields = (new_caller(), "Origin: https://a.example", "Access-Control-Request-Method: PUT")
-    assert rate_limit_values(low_limit_gateway.request(host.hostname, "/", "OPTIONS", *fields)) == (20, 20, 0)
+    assert rate_limit_values(low_limit_gateway.request(host.hostname, "/", "OPTIONS", *fields)) == (
+        20,
+        20,
+        0,
+    )
 
 
-def test_concurrent_requests_do_not_exceed_limit(limits_cluster: Cluster, default_gateway: Gateway) -> None:
+def test_concurrent_requests_do_not_exceed_limit(
+    limits_cluster: Cluster, default_gateway: Gateway
+) -> None:
     """R13: of 200 concurrent requests with 100 remaining, exactly 100 pass."""
     host = limits_cluster.host()
     caller = new_caller()
@@ -411,9 +443,13 @@ def test_gateway_hostnames_share_one_window(low_limit_gateway: Gateway) -> None:
     caller = new_caller()
     wrong = "Authorization: Bearer none"
     status_codes = [request_gateway_api(low_limit_gateway, "/healthz", caller) for _ in range(4)]
-    status_codes += [request_gateway_api(low_limit_gateway, "/api/v3/hosts", caller, wrong) for _ in range(4)]
+    status_codes += [
+        request_gateway_api(low_limit_gateway, "/api/v3/hosts", caller, wrong) for _ in range(4)
+    ]
     assert statuses(status_codes) == [200] * 4 + [401] * 4
-    assert [rate_limit_values(answer)[:2] for answer in status_codes] == [(8, n) for n in range(7, -1, -1)]
+    assert [rate_limit_values(answer)[:2] for answer in status_codes] == [
+        (8, n) for n in range(7, -1, -1)
+    ]
     assert request_gateway_api(low_limit_gateway, "/healthz", caller).status == 429
     assert request_gateway_api(low_limit_gateway, "/api/v3/hosts", caller, wrong).status == 429
 
@@ -422,19 +458,29 @@ def test_services_have_a_separate_window(low_limit_gateway: Gateway) -> None:
     """6.2: a service is not affected by its address's limit and does not count toward it."""
     caller = new_caller()
     service = f"Authorization: Bearer {issuing.token()}"
-    status_codes = [request_gateway_api(low_limit_gateway, "/api/v3/hosts", caller, service) for _ in range(10)]
+    status_codes = [
+        request_gateway_api(low_limit_gateway, "/api/v3/hosts", caller, service) for _ in range(10)
+    ]
     assert statuses(status_codes) == [200] * 10
     remaining = [rate_limit_values(answer)[1] for answer in status_codes]
     assert remaining == list(range(remaining[0], remaining[0] - 10, -1))
     assert status_codes[0].header("ratelimit-policy").startswith('"service";')
-    assert rate_limit_values(request_gateway_api(low_limit_gateway, "/healthz", caller))[:2] == (8, 7)
+    assert rate_limit_values(request_gateway_api(low_limit_gateway, "/healthz", caller))[:2] == (
+        8,
+        7,
+    )
     for _ in range(8):
         request_gateway_api(low_limit_gateway, "/healthz", caller)
     assert request_gateway_api(low_limit_gateway, "/healthz", caller).status == 429
     assert request_gateway_api(low_limit_gateway, "/api/v3/hosts", caller, service).status == 200
     for path, status in (("/healthz", 200), ("/nowhere", 404)):
         assert request_gateway_api(low_limit_gateway, path, caller, service).status == status
-        assert request_gateway_api(low_limit_gateway, path, caller, "Authorization: Bearer none").status == 429
+        assert (
+            request_gateway_api(
+                low_limit_gateway, path, caller, "Authorization: Bearer none"
+            ).status
+            == 429
+        )
 
 
 def test_credential_checks_are_rate_limited(limits_cluster: Cluster) -> None:

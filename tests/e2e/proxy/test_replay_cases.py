@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, MakeHost, wait_until
 from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import Connection, Request, respond_raw, blackhole, per_request
+from tests.support.upstreams import Connection, Request, blackhole, per_request, respond_raw
 
 
 @pytest.fixture(scope="module")
@@ -169,7 +169,9 @@ def test_r13_port_of_a_dead_host_is_reused(gateway: Gateway, make_host: MakeHost
 # --- retries and bodies
 
 
-def test_r18_refused_connection_is_retried_on_next_host(gateway: Gateway, make_host: MakeHost) -> None:
+def test_r18_refused_connection_is_retried_on_next_host(
+    gateway: Gateway, make_host: MakeHost
+) -> None:
     """R18, 3.7: when the first host refuses the connection, the second gets the complete POST."""
     stopped_host = make_host()
     alive = make_host(app=stopped_host.app)
@@ -259,7 +261,9 @@ def test_r22_deadline_in_the_middle_of_a_body(
     assert len(first.upstream.requests) + len(second.upstream.requests) == 1
 
 
-def test_r23_hosts_that_drop_syn_packets(short_timeout_gateway: Gateway, make_host: MakeHost) -> None:
+def test_r23_hosts_that_drop_syn_packets(
+    short_timeout_gateway: Gateway, make_host: MakeHost
+) -> None:
     """R23, 5.1: with three hosts that never accept, the 504 or 502 arrives within a single
     deadline.
     """

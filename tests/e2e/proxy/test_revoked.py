@@ -88,7 +88,9 @@ def announce_first_app_only(gateway: Gateway, host: Host) -> None:
     gateway.wait_for_routing_table()
 
 
-@pytest.mark.parametrize("before_revoking", [no_change, change_weight, announce_first_app_only, leave_routing_table])
+@pytest.mark.parametrize(
+    "before_revoking", [no_change, change_weight, announce_first_app_only, leave_routing_table]
+)
 def test_revoked_app_loses_its_streams(
     gateway: Gateway,
     cluster: Cluster,
@@ -159,7 +161,8 @@ def test_revoked_host_gets_no_queued_requests(
             # Each host has 14 requests: 8 on a connection and 6 waiting for a connection.
             requests_by_host = first.upstream.requests, second.upstream.requests
             wait_until(
-                lambda: [len(requests) for requests in requests_by_host] == [8, 8], description=str(requests_by_host)
+                lambda: [len(requests) for requests in requests_by_host] == [8, 8],
+                description=str(requests_by_host),
             )
             wait_until(lambda: in_flight(constrained_gateway) >= 28)
             cluster.unenroll(second)

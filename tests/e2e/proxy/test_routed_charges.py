@@ -76,7 +76,9 @@ def test_a_route_to_another_cluster_is_charged_once(
 ) -> None:
     hostname = create_routing_app(clusters, app, upstream, {}, budget={"day": 3})
     local, remote, _ = clusters.gateways.values()
-    statuses = [gateway.request(hostname, "/").status for gateway in (local, remote, local, local, remote)]
+    statuses = [
+        gateway.request(hostname, "/").status for gateway in (local, remote, local, local, remote)
+    ]
     assert statuses == [200, 200, 200, 429, 429]
 
 
@@ -105,7 +107,9 @@ def test_a_rewritten_call_is_charged_by_its_tokens(
 
 
 def test_output_beyond_the_cap_is_charged_without_usage(clusters: Federation) -> None:
-    hostname = create_routing_app(clusters, "uncapped", {}, {}, protocol="llm", budget={"day": 5_000})
+    hostname = create_routing_app(
+        clusters, "uncapped", {}, {}, protocol="llm", budget={"day": 5_000}
+    )
     local = clusters.gateways["c1"]
     call = b'{"stream": true, "max_completion_tokens": 1}'
     assert local.request(hostname, CHAT, "POST", body=call).body.count(EVENT) == STREAMED_TOKENS

@@ -58,7 +58,8 @@ def test_concurrent_calls_do_not_exceed_budget(metered: BudgetGateway) -> None:
         refused = CALLS - fitting
         try:
             wait_until(
-                lambda: sum(future.done() for future in calls) >= refused, description="the refusals"
+                lambda: sum(future.done() for future in calls) >= refused,
+                description="the refusals",
             )
             assert len(host.upstream.requests) == fitting
         finally:
@@ -69,7 +70,9 @@ def test_concurrent_calls_do_not_exceed_budget(metered: BudgetGateway) -> None:
     wait_until(lambda: metered.remaining(host, "caller-day") == left, description="the settlements")
 
 
-def test_metered_calls_are_rejected_while_redis_is_down(metered: BudgetGateway, valkey: Valkey) -> None:
+def test_metered_calls_are_rejected_while_redis_is_down(
+    metered: BudgetGateway, valkey: Valkey
+) -> None:
     """14.21: calls to apps with budgets are rejected before reaching a host. Other apps keep
     working.
     """
@@ -188,6 +191,8 @@ def test_a_call_that_redis_charged_too_late_costs_nothing(
     def refunded() -> bool:
         answer = metered.gateway.request(host.hostname, "/v1/models")
         served = len(host.upstream.requests)
-        return answer.status == 200 and remaining_budget(answer, "caller-day") == DAILY_BUDGET - served
+        return (
+            answer.status == 200 and remaining_budget(answer, "caller-day") == DAILY_BUDGET - served
+        )
 
     wait_until(refunded, description="the refund")

@@ -25,7 +25,11 @@ PATIENCE = 30.0
 """The request deadline, which no test should reach even on a busy machine."""
 SETTINGS: dict[str, Any] = {
     "timeouts": {"response_headers": PATIENCE},
-    "upstream": {"probe_after": PROBE_AFTER, "challenge_timeout": PROBE_TIMEOUT, "connect_timeout": 1.0},
+    "upstream": {
+        "probe_after": PROBE_AFTER,
+        "challenge_timeout": PROBE_TIMEOUT,
+        "connect_timeout": 1.0,
+    },
     "rate_limits": {"requests": 1_000_000},
 }
 
@@ -80,7 +84,11 @@ def mesh(wired_clusters: FaultyFederation) -> Iterator[FaultyFederation]:
 
 
 def start_request(
-    pool: ThreadPoolExecutor, mesh: FaultyFederation, entry_cluster: str, app: str, *request_args: str
+    pool: ThreadPoolExecutor,
+    mesh: FaultyFederation,
+    entry_cluster: str,
+    app: str,
+    *request_args: str,
 ) -> Future[RawResponse]:
     """Start a request in the background."""
     return pool.submit(mesh.request, entry_cluster, app, *request_args, timeout=PATIENCE + 10)
@@ -94,16 +102,30 @@ def test_a_slow_request_runs_once_and_is_answered(mesh: FaultyFederation) -> Non
     nowhere else.
     """
     app = mesh.app("c2")
-    hosts = {item: mesh.host(item, app, SlowHost(item, SLOW_RESPONSE_SECONDS)) for item in ("c1", "c2", "c3")}
-    cases = [(entry_cluster, method) for entry_cluster in ("c1", "c2") for method in ("GET", "HEAD", "OPTIONS", "POST")]
+    hosts = {
+        item: mesh.host(item, app, SlowHost(item, SLOW_RESPONSE_SECONDS))
+        for item in ("c1", "c2", "c3")
+    }
+    cases = [
+        (entry_cluster, method)
+        for entry_cluster in ("c1", "c2")
+        for method in ("GET", "HEAD", "OPTIONS", "POST")
+    ]
     with ThreadPoolExecutor(len(cases)) as pool:
-        answers = [start_request(pool, mesh, entry_cluster, app, f"/{entry_cluster}/{method}", method) for entry_cluster, method in cases]
+        answers = [
+            start_request(pool, mesh, entry_cluster, app, f"/{entry_cluster}/{method}", method)
+            for entry_cluster, method in cases
+        ]
         results = [
             (item.result().status, item.result().header("x-failover-cluster")) for item in answers
         ]
     assert results == [(200, "")] * len(cases)
     for entry_cluster, method in cases:
-        assert [request_count(hosts[item], f"/{entry_cluster}/{method}") for item in hosts] == [0, 1, 0]
+        assert [request_count(hosts[item], f"/{entry_cluster}/{method}") for item in hosts] == [
+            0,
+            1,
+            0,
+        ]
 
 
 def test_slow_responses_are_not_peer_failures(mesh: FaultyFederation) -> None:
@@ -125,7 +147,9 @@ def test_only_one_probe_is_sent_at_a_time(probing_gateway: Gateway, make_host: M
     host = make_host(SlowHost("", SLOW_RESPONSE_SECONDS))
     before, started = len(host.upstream.challenges), time.monotonic()
     with ThreadPoolExecutor(40) as pool:
-        futures = [pool.submit(probing_gateway.request, host.hostname, timeout=PATIENCE) for _ in range(40)]
+        futures = [
+            pool.submit(probing_gateway.request, host.hostname, timeout=PATIENCE) for _ in range(40)
+        ]
         assert {item.result().status for item in futures} == {200}
     # Each new connection also received one challenge.
     cases = (
@@ -154,7 +178,10 @@ def test_a_host_that_takes_no_new_connections_finishes_its_work(
     draining = make_host(SlowHost("leaving", SLOW_RESPONSE_SECONDS))
     other = make_host(SlowHost("other"), app=draining.app)
     with ThreadPoolExecutor(8) as pool:
-        futures = [pool.submit(probing_gateway.request, draining.hostname, timeout=PATIENCE) for _ in range(8)]
+        futures = [
+            pool.submit(probing_gateway.request, draining.hostname, timeout=PATIENCE)
+            for _ in range(8)
+        ]
         wait_until(lambda: len(draining.upstream.requests) + len(other.upstream.requests) == 8)
         started = len(draining.upstream.requests)
         draining.upstream.refuse()
@@ -162,12 +189,16 @@ def test_a_host_that_takes_no_new_connections_finishes_its_work(
     assert bodies.count(b"leaving") == started > 0
 
 
-def test_paused_gateway_does_not_mark_hosts_as_failed(probing_gateway: Gateway, make_host: MakeHost) -> None:
+def test_paused_gateway_does_not_mark_hosts_as_failed(
+    probing_gateway: Gateway, make_host: MakeHost
+) -> None:
     """5.1, 1.7: after a gateway pause, the response may already be waiting in the socket buffer."""
     host = make_host(SlowHost("", SLOW_RESPONSE_SECONDS))
     make_host(SlowHost("another"), app=host.app)
     with ThreadPoolExecutor(8) as pool:
-        ask = [pool.submit(probing_gateway.request, host.hostname, timeout=PATIENCE) for _ in range(8)]
+        ask = [
+            pool.submit(probing_gateway.request, host.hostname, timeout=PATIENCE) for _ in range(8)
+        ]
         wait_until(lambda: host.upstream.requests, description="the host's work")
         time.sleep(PROBE_AFTER * 1.2)
         probing_gateway.freeze()
@@ -199,7 +230,9 @@ def test_read_on_frozen_host_is_retried_quickly(
     assert request_count(host, "/r") > 0
     assert request_count(other, "/r") == 20
     # From now on, the frozen host gets no requests.
-    wait_until(lambda: probing_gateway.state(host.host_id) == "unhealthy", description="status tells it")
+    wait_until(
+        lambda: probing_gateway.state(host.host_id) == "unhealthy", description="status tells it"
+    )
     count_before = request_count(host, "/w")
     assert {probing_gateway.request(host.hostname, "/w", "POST").status for _ in range(20)} == {200}
     assert request_count(host, "/w") == count_before
@@ -214,7 +247,8 @@ def test_write_on_frozen_host_is_not_retried(probing_gateway: Gateway, make_host
     script.freeze(host)
     with ThreadPoolExecutor(20) as pool:
         ask = [
-            pool.submit(probing_gateway.request, host.hostname, "/w", "POST", timeout=60) for _ in range(20)
+            pool.submit(probing_gateway.request, host.hostname, "/w", "POST", timeout=60)
+            for _ in range(20)
         ]
         wait_until(lambda: request_count(host, "/w") + request_count(other, "/w") == 20)
         time.sleep(2 * (PROBE_AFTER + PROBE_TIMEOUT))
@@ -296,7 +330,9 @@ def test_per_app_timeouts(cluster: Cluster, gateway: Gateway, make_host: MakeHos
     policies[apps["stalling"]] = {"gap": 1}
     wired_clusters = PolicyGateway(cluster, policies, {"timeouts": {"response_headers": 3.0}})
     cluster.gateways.append(wired_clusters.start())
-    hosts = {name: make_host(SlowHost(name, 5.0), apps[name]) for name in ("usual", "patient", "hasty")}
+    hosts = {
+        name: make_host(SlowHost(name, 5.0), apps[name]) for name in ("usual", "patient", "hasty")
+    }
 
     def stall(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nab")

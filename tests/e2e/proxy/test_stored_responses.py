@@ -141,13 +141,19 @@ def check_conversations(first: Client, second: Client) -> None:
     for _ in range(8):
         first_id = first.create("a")
         second_response = parsed(second.post("b", first_id))
-        assert (second_response["text"], second_response["previous_response_id"]) == ("ab", first_id)
+        assert (second_response["text"], second_response["previous_response_id"]) == (
+            "ab",
+            first_id,
+        )
         created, completed = streamed(first.post("c", second_response["id"], stream=True))
         third_id = created["id"]
         assert (completed["id"], completed["text"]) == (third_id, "abc")
         for client in (first, second):
             fetched = parsed(client.send(f"/{third_id}"))
-            assert (fetched["id"], fetched["previous_response_id"]) == (third_id, second_response["id"])
+            assert (fetched["id"], fetched["previous_response_id"]) == (
+                third_id,
+                second_response["id"],
+            )
             events = streamed(client.send(f"/{third_id}?stream=true"))
             assert [event["id"] for event in events] == [third_id, third_id]
             assert parsed(client.send(f"/{third_id}/input_items"))["action"] == "input_items"
@@ -211,7 +217,9 @@ def test_only_the_owner_reaches_a_response(clusters: Federation) -> None:
         *clients(clusters, "mine", key_for(clusters, "mine")),
         *clients(clusters, "theirs", key_for(clusters, "theirs")),
     ]
-    attempts = [(client, signed) for client in others] + [(caller, raw) for caller in (owner, *others)]
+    attempts = [(client, signed) for client in others] + [
+        (caller, raw) for caller in (owner, *others)
+    ]
     for client, name in attempts:
         compact = {"model": "m", "input": "!", "previous_response_id": name}
         for answer in (

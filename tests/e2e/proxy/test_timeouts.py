@@ -8,7 +8,14 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.gateway import Cluster, Gateway, MakeHost, wait_until
-from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, blackhole, per_request
+from tests.support.upstreams import (
+    HANDSHAKE,
+    Connection,
+    Request,
+    accept_websocket,
+    blackhole,
+    per_request,
+)
 
 TIMEOUT_SECONDS = 1.0
 # Far more than the delay on a busy machine, but still less than the default timeouts.
@@ -40,14 +47,20 @@ def seconds_since(started: float) -> float:
 
 
 @pytest.mark.parametrize("drip", [False, True])
-def test_request_header_timeout(short_timeout_gateway: Gateway, make_host: MakeHost, drip: bool) -> None:
+def test_request_header_timeout(
+    short_timeout_gateway: Gateway, make_host: MakeHost, drip: bool
+) -> None:
     """3.11, R43: the connection is closed if the headers are not complete in time, even if bytes
     keep trickling in.
     """
     started = time.monotonic()
     with short_timeout_gateway.downstream() as client:
         client.send(b"GET / HTTP/1.1\r\n")
-        while drip and seconds_since(started) < TIMEOUT_SECONDS + GRACE_SECONDS and not client.readable(0.2):
+        while (
+            drip
+            and seconds_since(started) < TIMEOUT_SECONDS + GRACE_SECONDS
+            and not client.readable(0.2)
+        ):
             client.send(b"X")
         assert client.closed()
         assert TIMEOUT_SECONDS * 0.8 < seconds_since(started) < TIMEOUT_SECONDS + GRACE_SECONDS
@@ -61,10 +74,14 @@ def test_first_byte_timeout(short_timeout_gateway: Gateway) -> None:
 
 
 @pytest.mark.parametrize("framing", ["Content-Length: 100", "Transfer-Encoding: chunked"])
-def test_stalled_request_body_times_out(short_timeout_gateway: Gateway, make_host: MakeHost, framing: str) -> None:
+def test_stalled_request_body_times_out(
+    short_timeout_gateway: Gateway, make_host: MakeHost, framing: str
+) -> None:
     """3.11: a stalled request body gets a 408, and the upstream connection is aborted."""
     ended: list[bool] = []
-    host = make_host(per_request(lambda connection, request: ended.append(connection.wait_closed())))
+    host = make_host(
+        per_request(lambda connection, request: ended.append(connection.wait_closed()))
+    )
     started = time.monotonic()
     with short_timeout_gateway.downstream() as client:
         client.send(
@@ -78,7 +95,9 @@ def test_stalled_request_body_times_out(short_timeout_gateway: Gateway, make_hos
     wait_until(lambda: ended == [True])
 
 
-def test_slow_request_body_does_not_time_out(short_timeout_gateway: Gateway, make_host: MakeHost) -> None:
+def test_slow_request_body_does_not_time_out(
+    short_timeout_gateway: Gateway, make_host: MakeHost
+) -> None:
     """3.11: a slow request body does not time out as long as it makes progress."""
     host = make_host()
     with short_timeout_gateway.downstream() as client:
@@ -141,7 +160,9 @@ def test_response_header_timeout(short_timeout_gateway: Gateway, make_host: Make
     assert len(host.upstream.requests) == 1
 
 
-def test_response_header_timeout_after_upload(short_timeout_gateway: Gateway, make_host: MakeHost) -> None:
+def test_response_header_timeout_after_upload(
+    short_timeout_gateway: Gateway, make_host: MakeHost
+) -> None:
     """5.1: a write has a single deadline, measured from the last body bytes received."""
 
     def script(connection: Connection, request: Request) -> None:
@@ -180,7 +201,9 @@ def test_stalled_response_times_out(short_timeout_gateway: Gateway, make_host: M
     wait_until(lambda: ended == [True])
 
 
-def test_slow_response_does_not_time_out(short_timeout_gateway: Gateway, make_host: MakeHost) -> None:
+def test_slow_response_does_not_time_out(
+    short_timeout_gateway: Gateway, make_host: MakeHost
+) -> None:
     """3.11: a response that trickles in byte by byte does not time out."""
 
     def script(connection: Connection, request: Request) -> None:
@@ -193,7 +216,9 @@ def test_slow_response_does_not_time_out(short_timeout_gateway: Gateway, make_ho
     assert (answer.body, answer.complete) == (b"x" * 8, True)
 
 
-def test_client_that_stops_reading_times_out(short_timeout_gateway: Gateway, make_host: MakeHost) -> None:
+def test_client_that_stops_reading_times_out(
+    short_timeout_gateway: Gateway, make_host: MakeHost
+) -> None:
     """3.11, R43: a client that stops reading cannot hold the response or the host connection
     forever.
     """

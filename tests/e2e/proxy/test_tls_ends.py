@@ -19,9 +19,17 @@ from tests.support.gateway import Cluster, Host, wait_until
 from tests.support.raw_http import Downstream
 from tests.support.rules_clusters import URL_HOSTNAME
 from tests.support.servers import WAIT_TIMEOUT
-from tests.support.tls import https_get, https_settings, client_context
+from tests.support.tls import client_context, https_get, https_settings
 from tests.support.tls_records import TlsRecords, enable_forging
-from tests.support.upstreams import HANDSHAKE, Connection, Request, Script, accept_websocket, per_request, serve
+from tests.support.upstreams import (
+    HANDSHAKE,
+    Connection,
+    Request,
+    Script,
+    accept_websocket,
+    per_request,
+    serve,
+)
 
 _EMPTY_RESPONSE = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
 _MAX_CONNECTIONS = 40

@@ -66,7 +66,10 @@ def test_trace_spans_two_clusters(tmp_path: Path) -> None:
         (3, {"server.address": host.host_id}),
     ):
         span = spans[parent]
-        attributes = {attribute["key"]: next(iter(attribute["value"].values())) for attribute in span["attributes"]}
+        attributes = {
+            attribute["key"]: next(iter(attribute["value"].values()))
+            for attribute in span["attributes"]
+        }
         assert (span["traceId"], span["kind"]) == (TRACE_ID, kind)
         assert expected.items() <= attributes.items()
         assert int(span["startTimeUnixNano"]) <= int(span["endTimeUnixNano"])

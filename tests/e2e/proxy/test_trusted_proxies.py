@@ -25,7 +25,9 @@ CLUSTER_IDS = ("c1", "c2")
 def two_clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FaultyFederation]:
     """Two clusters, with a load balancer in front of c1."""
     trusted = {"c1": {"proxy": {"trusted_proxies": [f"{BALANCER_ADDRESS}/32"]}}}
-    with FaultyFederation(tmp_path_factory.mktemp("trusted"), CLUSTER_IDS, settings=trusted) as wired:
+    with FaultyFederation(
+        tmp_path_factory.mktemp("trusted"), CLUSTER_IDS, settings=trusted
+    ) as wired:
         yield wired
 
 
@@ -37,10 +39,14 @@ def app(request: pytest.FixtureRequest, two_clusters: FaultyFederation) -> str:
     return app
 
 
-def headers_at_app(two_clusters: FaultyFederation, app: str, source_address: str, fields: dict[str, str]) -> dict[str, str]:
+def headers_at_app(
+    two_clusters: FaultyFederation, app: str, source_address: str, fields: dict[str, str]
+) -> dict[str, str]:
     """Send a request to c1 from `source_address` and return the app's headers by lowercase name."""
     port = two_clusters.gateways["c1"].port
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60, source_address=(source_address, 0))
+    connection = http.client.HTTPConnection(
+        "127.0.0.1", port, timeout=60, source_address=(source_address, 0)
+    )
     try:
         connection.request("GET", "/", headers={"Host": two_clusters.hostname(app), **fields})
         answer = connection.getresponse()
@@ -50,11 +56,16 @@ def headers_at_app(two_clusters: FaultyFederation, app: str, source_address: str
         connection.close()
 
 
-def test_untrusted_client_cannot_send_proxy_headers(two_clusters: FaultyFederation, app: str) -> None:
+def test_untrusted_client_cannot_send_proxy_headers(
+    two_clusters: FaultyFederation, app: str
+) -> None:
     """3.5, P04: headers that apps trust from a proxy are removed from untrusted requests, however
     they are spelled.
     """
-    for fields in (PROXY_HEADERS, {name.replace("-", "_").upper(): value for name, value in PROXY_HEADERS.items()}):
+    for fields in (
+        PROXY_HEADERS,
+        {name.replace("-", "_").upper(): value for name, value in PROXY_HEADERS.items()},
+    ):
         received = headers_at_app(two_clusters, app, UNTRUSTED_ADDRESS, fields)
         sent_names = {name.lower().replace("_", "-") for name in fields}
         assert [name for name in received if name.replace("_", "-") in sent_names] == []
@@ -78,7 +89,9 @@ def test_trusted_balancer_headers_are_preserved(two_clusters: FaultyFederation, 
     ],
     ids=["Forwarded", "X-Forwarded"],
 )
-def test_app_sees_original_client_behind_balancer(two_clusters: FaultyFederation, app: str, fields: dict[str, str]) -> None:
+def test_app_sees_original_client_behind_balancer(
+    two_clusters: FaultyFederation, app: str, fields: dict[str, str]
+) -> None:
     """3.5, P05: the app sees the client, scheme and host that the load balancer reports."""
     received = headers_at_app(two_clusters, app, BALANCER_ADDRESS, fields)
     assert received["x-forwarded-for"] == "203.0.113.7"
@@ -86,5 +99,8 @@ def test_app_sees_original_client_behind_balancer(two_clusters: FaultyFederation
     assert received["x-forwarded-host"] == "pub.test"
     assert received["forwarded"] == "for=203.0.113.7;host=pub.test;proto=https"
     untrusted_headers = headers_at_app(two_clusters, app, UNTRUSTED_ADDRESS, fields)
-    assert (untrusted_headers["x-forwarded-for"], untrusted_headers["x-forwarded-proto"]) == (UNTRUSTED_ADDRESS, "http")
+    assert (untrusted_headers["x-forwarded-for"], untrusted_headers["x-forwarded-proto"]) == (
+        UNTRUSTED_ADDRESS,
+        "http",
+    )
     assert untrusted_headers["x-forwarded-host"] == two_clusters.hostname(app)

@@ -16,7 +16,7 @@ import pytest
 
 from smartgw.routing.rules.weights import upstreams_of
 from smartgw_certs.local import new_local_ca
-from tests.support.faulty_networks import respond_as, request_count
+from tests.support.faulty_networks import request_count, respond_as
 from tests.support.gateway import BASE_DOMAIN, Host, wait_until
 from tests.support.rules_clusters import URL_HOSTNAME, RulesFederation, TlsServer, explain_request
 from tests.support.servers import free_port
@@ -30,7 +30,9 @@ _numbers = count()
 def two_clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RulesFederation]:
     """Two clusters that share their state."""
     folder = tmp_path_factory.mktemp("upstreams")
-    with RulesFederation(folder, url_check_interval=0.1, url_ejection_time=1.0, connect_timeout=10.0) as two_clusters:
+    with RulesFederation(
+        folder, url_check_interval=0.1, url_ejection_time=1.0, connect_timeout=10.0
+    ) as two_clusters:
         yield two_clusters
 
 
@@ -108,16 +110,28 @@ def test_request_is_identical_in_every_cluster(
     heads = []
     for name, placement in placements.items():
         hostname = f"label-{placement.app}.{BASE_DOMAIN}"
-        answer = two_clusters.gateways["c1"].request(hostname, target, "GET", "X-Own: 1", "Cookie: a=b")
+        answer = two_clusters.gateways["c1"].request(
+            hostname, target, "GET", "X-Own: 1", "Cookie: a=b"
+        )
         assert answer.status == 200, (name, answer.body)
         assert answer.header("x-failover-cluster") == ("c2" if name == "failed over" else "")
-        reached_hosts = [host_name for host_name, host in placement.hosts.items() if request_count(host, expected_target)]
-        assert set(reached_hosts) <= {"app": {"v1", "v2"}, "v2": {"v2"}, "other": {"other"}}[expected_upstream], name
+        reached_hosts = [
+            host_name
+            for host_name, host in placement.hosts.items()
+            if request_count(host, expected_target)
+        ]
+        assert (
+            set(reached_hosts)
+            <= {"app": {"v1", "v2"}, "v2": {"v2"}, "other": {"other"}}[expected_upstream]
+        ), name
         echoed = json.loads(answer.body)
         assert echoed["raw_target"] == expected_target
         fields = {key.lower(): value for key, value in echoed["headers"]}
         names = {"app": hostname, "label": hostname, "other": f"{placement.other}.{BASE_DOMAIN}"}
-        assert (fields["host"], fields["x-forwarded-host"]) == (names[expected_host], names[forwarded])
+        assert (fields["host"], fields["x-forwarded-host"]) == (
+            names[expected_host],
+            names[forwarded],
+        )
         assert ("x-set" in fields, "x-own" in fields) == (
             expected_target[:4] == "/two",
             expected_target[:4] != "/two",
@@ -141,7 +155,9 @@ def test_write_goes_to_owner_of_upstream_app(
     }
     app = two_clusters.app("c1")
     two_clusters.set_rules(app, rules)
-    answer = two_clusters.gateways[at].request(two_clusters.hostname(app), f"/write-{at}", "POST", body=b"x")
+    answer = two_clusters.gateways[at].request(
+        two_clusters.hostname(app), f"/write-{at}", "POST", body=b"x"
+    )
     assert (answer.status, request_count(host, f"/write-{at}")) == (200, 1)
 
 
@@ -151,7 +167,9 @@ def test_rewrite_to_reserved_path_is_rejected(
     """3.1: stripping a prefix cannot be used to make a host sign a challenge."""
     placement = placements["local"]
     target = "/api/.well-known/smartgw/challenge"
-    answer = two_clusters.gateways["c1"].request(f"label-{placement.app}.{BASE_DOMAIN}", target, "POST")
+    answer = two_clusters.gateways["c1"].request(
+        f"label-{placement.app}.{BASE_DOMAIN}", target, "POST"
+    )
     assert (answer.status, b"reserved_path" in answer.body) == (404, True)
 
 
@@ -170,9 +188,13 @@ def test_suspended_or_missing_upstream_app_is_reported(two_clusters: RulesFedera
     send = two_clusters.gateways["c1"].request
     assert send(two_clusters.hostname(app)).status == 200
     two_clusters.put(other, {"tenant": "acme", "state": "suspended"})
-    wait_until(lambda: b"app_suspended" in send(two_clusters.hostname(app)).body, description="suspended")
+    wait_until(
+        lambda: b"app_suspended" in send(two_clusters.hostname(app)).body, description="suspended"
+    )
     two_clusters.put(other, {"tenant": "another"})
-    wait_until(lambda: b"unresolved_upstream" in send(two_clusters.hostname(app)).body, description="gone")
+    wait_until(
+        lambda: b"unresolved_upstream" in send(two_clusters.hostname(app)).body, description="gone"
+    )
     assert send(two_clusters.hostname(app)).status == 502
 
 
@@ -184,7 +206,9 @@ def test_callers_stick_to_their_upstream(two_clusters: RulesFederation) -> None:
     by a version. If an upstream has no hosts, the next upstream serves without errors.
     """
     app = two_clusters.app("c1")
-    hosts = {name: two_clusters.host("c1", app, respond_as(name), version=name) for name in ("v1", "v2")}
+    hosts = {
+        name: two_clusters.host("c1", app, respond_as(name), version=name) for name in ("v1", "v2")
+    }
     to = {"v2": 30, "hosts": 70}
     rules = {
         "routes": [{"name": "all", "to": to}],
@@ -193,12 +217,17 @@ def test_callers_stick_to_their_upstream(two_clusters: RulesFederation) -> None:
     two_clusters.set_rules(app, rules, sticky={"header": "X-User"})
 
     def served_by(cluster_id: str, caller: str, method: str = "GET") -> str:
-        answer = two_clusters.gateways[cluster_id].request(two_clusters.hostname(app), "/", method, f"X-User: {caller}")
+        answer = two_clusters.gateways[cluster_id].request(
+            two_clusters.hostname(app), "/", method, f"X-User: {caller}"
+        )
         assert answer.status == 200, answer.body
         return answer.header("x-host-of")
 
     names = {"v2": "v2", "hosts": "v1"}
-    expected = {caller_id: names[upstreams_of([*to.items()], app, "all", caller_id)[0]] for caller_id in CALLERS}
+    expected = {
+        caller_id: names[upstreams_of([*to.items()], app, "all", caller_id)[0]]
+        for caller_id in CALLERS
+    }
     assert set(expected.values()) == {"v1", "v2"}
     for cluster_id in ("c1", "c2"):
         assert {caller_id: served_by(cluster_id, caller_id) for caller_id in CALLERS} == expected
@@ -222,7 +251,9 @@ def test_sticky_cookie_applies_from_first_request(two_clusters: RulesFederation)
     two_clusters.set_rules(app, rules, sticky="cookie")
     reached: Counter[str] = Counter()
     for _ in range(20):
-        first = two_clusters.gateways["c1"].request(two_clusters.hostname(app), f"/{next(_numbers)}")
+        first = two_clusters.gateways["c1"].request(
+            two_clusters.hostname(app), f"/{next(_numbers)}"
+        )
         pairs = [value.partition(b";")[0].decode() for value in first.header_values("set-cookie")]
         assert [pair.partition("=")[0] for pair in pairs] == ["smartgw_host", "smartgw_caller"]
         caller = pairs[1].partition("=")[2]
@@ -237,7 +268,9 @@ def test_sticky_cookie_applies_from_first_request(two_clusters: RulesFederation)
             assert ["cookie", "a=b"] in [
                 [k.lower(), v] for k, v in json.loads(repeated.body)["headers"]
             ]
-            hosts = [host for host in two_clusters.clusters["c1"].hosts if request_count(host, target)]
+            hosts = [
+                host for host in two_clusters.clusters["c1"].hosts if request_count(host, target)
+            ]
             assert [host.version for host in hosts] == [version]
     assert len(reached) == 2
 
@@ -245,7 +278,9 @@ def test_sticky_cookie_applies_from_first_request(two_clusters: RulesFederation)
 # ---- 15.9, 15.10: URL upstreams ----
 
 
-def test_url_upstream_gets_its_own_host_and_path(two_clusters: RulesFederation, tmp_path: Path) -> None:
+def test_url_upstream_gets_its_own_host_and_path(
+    two_clusters: RulesFederation, tmp_path: Path
+) -> None:
     """15.9, 15.11: each cluster connects directly over TLS, without adding a slash (Kong 6287) or
     headers that are meant for hosts.
     """
@@ -253,7 +288,9 @@ def test_url_upstream_gets_its_own_host_and_path(two_clusters: RulesFederation, 
     remote_route = {"match": [{"prefix": "/far"}], "strip_path": True}
     hostname = two_clusters.app_with_upstream({"urls": [f"{server.url}/base/"]}, **remote_route)
     for cluster_id, rest in (("c1", ""), ("c1", "?y"), ("c1", "/"), ("c2", "/x//?y")):
-        answer = two_clusters.gateways[cluster_id].request(hostname, f"/far{rest}", "POST", body=b"abc")
+        answer = two_clusters.gateways[cluster_id].request(
+            hostname, f"/far{rest}", "POST", body=b"abc"
+        )
         echoed = json.loads(answer.body)
         assert (echoed["raw_target"], echoed["body"]) == (f"/base{rest}", 3)
         fields = {key.lower(): value for key, value in echoed["headers"]}
@@ -263,7 +300,9 @@ def test_url_upstream_gets_its_own_host_and_path(two_clusters: RulesFederation, 
     assert server.upstream.errors == []
 
 
-def test_a_url_with_its_own_ca_and_host_header(two_clusters: RulesFederation, tmp_path: Path) -> None:
+def test_a_url_with_its_own_ca_and_host_header(
+    two_clusters: RulesFederation, tmp_path: Path
+) -> None:
     """15.9, 15.11: the options also apply to health checks, but not to other users of the
     same URL.
     """
@@ -272,13 +311,21 @@ def test_a_url_with_its_own_ca_and_host_header(two_clusters: RulesFederation, tm
     with_ca = {"urls": [server.url], "ca": authority.root.decode()}
     ask = two_clusters.gateways["c1"].request
     requests = server.upstream.requests
-    assert ask(two_clusters.app_with_upstream({**with_ca, "host_header": "a.lan", "check": "/up"})).status == 200
+    assert (
+        ask(
+            two_clusters.app_with_upstream({**with_ca, "host_header": "a.lan", "check": "/up"})
+        ).status
+        == 200
+    )
     wait_until(lambda: any(request.raw_target == b"/up" for request in requests))
     assert {request.header("host") for request in requests} == {"a.lan"}
     assert ask(two_clusters.app_with_upstream(with_ca)).status == 200
     assert server.url.removeprefix("https://") in {request.header("host") for request in requests}
     assert ask(two_clusters.app_with_upstream({"urls": [server.url]})).status == 502
-    assert ask(two_clusters.app_with_upstream({**with_ca, "ca": two_clusters.ca.root.decode()})).status == 502
+    assert (
+        ask(two_clusters.app_with_upstream({**with_ca, "ca": two_clusters.ca.root.decode()})).status
+        == 502
+    )
     app = two_clusters.app("c1")
     two_clusters.put(app, {"tenant": "acme"})
     for invalid in (
@@ -287,13 +334,20 @@ def test_a_url_with_its_own_ca_and_host_header(two_clusters: RulesFederation, tm
         {"urls": ["unix:/run/app.sock"]},
     ):
         rules = {"upstreams": {"far": with_ca | invalid}}
-        status, body = two_clusters.gateways["c1"].internal(f"/api/v3/apps/{app}/rules", "PUT", rules)
+        status, body = two_clusters.gateways["c1"].internal(
+            f"/api/v3/apps/{app}/rules", "PUT", rules
+        )
         assert 400 <= status < 500
         assert f"/upstreams/far/{next(iter(invalid))}".encode() in body
     server.upstream.close()
 
 
-TLS_ERROR_MESSAGES = {"name": "mismatch", "expired": "has expired", "key": "another key", "none": ""}
+TLS_ERROR_MESSAGES = {
+    "name": "mismatch",
+    "expired": "has expired",
+    "key": "another key",
+    "none": "",
+}
 
 
 @pytest.mark.parametrize("defect", TLS_ERROR_MESSAGES)

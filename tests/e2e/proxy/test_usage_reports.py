@@ -50,7 +50,9 @@ class Site:
         ).status
 
     def usage(self, query: str = "", **claims: Any) -> ApiResponse:
-        endpoint = ApiEndpoint(f"127.0.0.1:{self.entry_gateway.internal_port}", issuing.token(**claims))
+        endpoint = ApiEndpoint(
+            f"127.0.0.1:{self.entry_gateway.internal_port}", issuing.token(**claims)
+        )
         return send_api_request(endpoint, "GET", f"/api/v3/usage?{query}")
 
 
@@ -62,7 +64,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         site = Site(clusters)
 
         def knows_both_gateways() -> bool:
-            return len(json.loads(site.entry_gateway.internal("/api/v3/gateways")[1])["gateways"]) == 2
+            return (
+                len(json.loads(site.entry_gateway.internal("/api/v3/gateways")[1])["gateways"]) == 2
+            )
 
         # Wait until every worker of both gateways has applied all writes.
         wait_until(knows_both_gateways)

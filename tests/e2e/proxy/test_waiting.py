@@ -52,7 +52,9 @@ def concurrent_requests(gateway: Gateway, host: Host, count: int) -> Iterator[li
         statuses += [answer.result().status for answer in answers]
 
 
-def test_queued_requests_of_disconnected_clients_are_freed(constrained_gateway: Gateway, make_host: MakeHost) -> None:
+def test_queued_requests_of_disconnected_clients_are_freed(
+    constrained_gateway: Gateway, make_host: MakeHost
+) -> None:
     """3.6: 1,000 clients that disconnect while their uploads are queued leave nothing behind."""
     hold = BlockingScript()
     host = make_host(hold)
@@ -71,7 +73,9 @@ def test_queued_requests_of_disconnected_clients_are_freed(constrained_gateway: 
     assert len([r for r in host.upstream.requests if r.method == "POST"]) == 0
 
 
-def test_weight_change_does_not_fail_queued_requests(constrained_gateway: Gateway, make_host: MakeHost) -> None:
+def test_weight_change_does_not_fail_queued_requests(
+    constrained_gateway: Gateway, make_host: MakeHost
+) -> None:
     """3.8: queued requests are still served if the host's weight changes."""
     hold = BlockingScript()
     host = make_host(hold)
@@ -133,7 +137,9 @@ def open_websockets(gateway: Gateway, hosts: Sequence[Host], count: int) -> list
     """Open `count` WebSockets in sequence and return how many each host received."""
 
     def websocket_count(host: Host) -> int:
-        return len([request for request in host.upstream.requests if request.header_values("upgrade")])
+        return len(
+            [request for request in host.upstream.requests if request.header_values("upgrade")]
+        )
 
     before = [websocket_count(host) for host in hosts]
     with ExitStack() as stack:
@@ -141,7 +147,9 @@ def open_websockets(gateway: Gateway, hosts: Sequence[Host], count: int) -> list
             client = stack.enter_context(gateway.downstream())
             client.send(HANDSHAKE.format(hostname=hosts[0].hostname).encode())
             assert client.final_head().status == 101
-        counts = [websocket_count(host) - previous for host, previous in zip(hosts, before, strict=True)]
+        counts = [
+            websocket_count(host) - previous for host, previous in zip(hosts, before, strict=True)
+        ]
     wait_until(lambda: b"\nsmartgw_upgraded_connections 0\n" in gateway.internal("/metrics")[1])
     return counts
 

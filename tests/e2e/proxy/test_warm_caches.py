@@ -117,7 +117,9 @@ def test_a_removed_cors_origin_is_no_longer_allowed(plugged: PluginGateway) -> N
             plugged.gateway.request(host.hostname, "/", "GET", origin),
         ]
         return [
-            value for response in responses for value in response.header_values("access-control-allow-origin")
+            value
+            for response in responses
+            for value in response.header_values("access-control-allow-origin")
         ]
 
     plugged.put(host.app, "", {"origins": [ORIGIN]})

@@ -204,7 +204,9 @@ def test_frames_sent_with_the_handshake(gateway: Gateway, make_host: MakeHost) -
 
 
 @pytest.mark.parametrize("side", ["client", "host"])
-def test_reset_on_one_side_closes_the_other(gateway: Gateway, make_host: MakeHost, side: str) -> None:
+def test_reset_on_one_side_closes_the_other(
+    gateway: Gateway, make_host: MakeHost, side: str
+) -> None:
     """3.6: a reset on either side is propagated to the other."""
     ended: list[bool] = []
 

@@ -91,7 +91,9 @@ def permissive_host(make_host: MakeHost) -> Host:
     return host
 
 
-def test_no_spelling_of_reserved_path_reaches_a_host(gateway: Gateway, permissive_host: Host) -> None:
+def test_no_spelling_of_reserved_path_reaches_a_host(
+    gateway: Gateway, permissive_host: Host
+) -> None:
     """3.1: a challenge to an app's hostname gets a 404 and is not forwarded, however the path is
     spelled.
     """

@@ -39,7 +39,10 @@ def die_at(stage: str, connection: Connection, request: Request) -> None:
     if stage == "after-head":
         return
     if stage == "mid-body":
-        if request.header_values("transfer-encoding") or int(request.header("content-length") or 0) > 1:
+        if (
+            request.header_values("transfer-encoding")
+            or int(request.header("content-length") or 0) > 1
+        ):
             connection.read_exactly(1)
         return
     connection.read_body(request)

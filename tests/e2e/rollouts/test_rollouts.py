@@ -15,18 +15,18 @@ from tests.support.browser import Chromium
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
 from tests.support.programs import run
 from tests.support.rollout_gateways import (
-    UNMATCHED_RULES,
     STICKY,
+    UNMATCHED_RULES,
     USERS,
     RolloutDriver,
-    wait_for_all_reports,
     call,
+    gateway_name,
     marked_rules,
     markers_by_user,
-    gateway_name,
     reason,
     register,
     served_markers,
+    wait_for_all_reports,
 )
 from tests.support.servers import Nats
 
@@ -49,7 +49,9 @@ def pair(plugins: Path) -> Iterator[Pair]:
     with Nats(jetstream=True) as nats:
         cluster = Cluster(nats=nats)
         try:
-            gateways = cluster.start(Gateway(cluster, common_settings), Gateway(cluster, common_settings | strict))
+            gateways = cluster.start(
+                Gateway(cluster, common_settings), Gateway(cluster, common_settings | strict)
+            )
             wait_for_all_reports(gateways)
             yield gateways
         finally:
@@ -81,10 +83,17 @@ def test_waves_reach_gateways_and_callers(pair: Pair, app: str) -> None:
     rollout = RolloutDriver(first, {"waves": waves}, rules={app: marked_rules("new")})
     assert rollout.act("promote") == "wave_in_progress"
     rollout.wait_for_state("paused", "start")
-    assert [markers_by_user(item, app) for item in pair] == [expected_variants(rollout, 0), expected_variants(rollout, 20)]
+    assert [markers_by_user(item, app) for item in pair] == [
+        expected_variants(rollout, 0),
+        expected_variants(rollout, 20),
+    ]
     rollout.wait_for_state("paused", "promote?wave=1")
     assert rollout.act("promote?wave=1") == "wave_in_progress"
-    assert markers_by_user(first, app) == markers_by_user(second, app) == expected_variants(rollout, 50)
+    assert (
+        markers_by_user(first, app)
+        == markers_by_user(second, app)
+        == expected_variants(rollout, 50)
+    )
     assert '"old"' in json.dumps(call(first, "GET", f"apps/{app}/rules"))
     generation = rollout.wait_for_state("complete", "promote")["generation"]
     assert served_markers(pair, app) == [{"new"}, {"new"}]
@@ -108,7 +117,9 @@ def test_failing_requests_trigger_a_rollback(pair: Pair, app: str) -> None:
     assert final_state["generation"] > paused_rollout["generation"]
     assert {rollout.act(action) for action in ("start", "promote", "retry")} == {"rollout_finished"}
     assert served_markers(pair, app) == [{"old"}, {"old"}]
-    RolloutDriver(pair[0], "immediate", rules={app: marked_rules("new")}).wait_for_state("complete", "start")
+    RolloutDriver(pair[0], "immediate", rules={app: marked_rules("new")}).wait_for_state(
+        "complete", "start"
+    )
 
 
 def test_rejection_blocks_the_rollout_until_fixed(pair: Pair, app: str, plugins: Path) -> None:
@@ -127,9 +138,16 @@ def test_rollout_locks_records_but_allows_suspension(pair: Pair, app: str) -> No
     """16.3, 16.11: a suspension applies to both variants at once and outlasts the rollout."""
     first = pair[0]
     record = {**STICKY, "label": "renamed"}
-    rollout = RolloutDriver(first, strategy_for(pair[1]), apps={app: record}, rules={app: marked_rules("new")})
+    rollout = RolloutDriver(
+        first, strategy_for(pair[1]), apps={app: record}, rules={app: marked_rules("new")}
+    )
     rollout.wait_for_state("paused", "start")
-    assert served_markers(pair, app) + served_markers(pair, "renamed") == [{"old"}, {"404"}, {"404"}, {"new"}]
+    assert served_markers(pair, app) + served_markers(pair, "renamed") == [
+        {"old"},
+        {"404"},
+        {"404"},
+        {"new"},
+    ]
     assert reason(call(first, "PUT", f"apps/{app}", {"limit": 5})) == "in_rollout"
     assert reason(call(first, "DELETE", f"apps/{app}/rules")) == "in_rollout"
     conflicting_change = {"rules": {app: UNMATCHED_RULES}, "rollout": "canary"}
@@ -149,16 +167,30 @@ def test_apps_are_added_and_removed_in_waves(pair: Pair, app: str) -> None:
     fresh = pair[0].cluster.host().app
     deleted_records = [f"apps/{app}", f"rules/{app}"]
     rollout = RolloutDriver(
-        pair[0], strategy_for(pair[1]), apps={fresh: {}}, rules={fresh: marked_rules("new")}, delete=deleted_records
+        pair[0],
+        strategy_for(pair[1]),
+        apps={fresh: {}},
+        rules={fresh: marked_rules("new")},
+        delete=deleted_records,
     )
     rollout.wait_for_state("paused", "start")
-    assert served_markers(pair, app) + served_markers(pair, fresh) == [{"old"}, {"404"}, {"404"}, {"new"}]
+    assert served_markers(pair, app) + served_markers(pair, fresh) == [
+        {"old"},
+        {"404"},
+        {"404"},
+        {"new"},
+    ]
     explanation = call(pair[1], "GET", f"explain?host={fresh}.{BASE_DOMAIN}")
     assert f"the new rules in rollout {rollout.id}" in str(explanation)
     referencing_rules = {"routes": [{"name": "all", "to": "it"}], "upstreams": {"it": {"app": app}}}
     assert reason(call(pair[0], "PUT", "apps/hello/rules", referencing_rules)) == "in_rollout"
     rollout.wait_for_state("complete", "promote")
-    assert served_markers(pair, app) + served_markers(pair, fresh) == [{"404"}, {"404"}, {"new"}, {"new"}]
+    assert served_markers(pair, app) + served_markers(pair, fresh) == [
+        {"404"},
+        {"404"},
+        {"new"},
+        {"new"},
+    ]
 
 
 def test_abort_removes_a_new_restricted_app_completely(pair: Pair) -> None:
@@ -183,7 +215,9 @@ def test_concurrent_rollouts_select_callers_independently(pair: Pair, app: str) 
     platform_rollout = RolloutDriver(pair[0], HALF_OF_CALLERS, **marked_rules("platform"))
     for rollout in (app_rollout, platform_rollout):
         rollout.wait_for_state("paused", "start")
-    platform_overrides = {user: "platform" for user in USERS if has_new_rules(platform_rollout.id, user, 50)}
+    platform_overrides = {
+        user: "platform" for user in USERS if has_new_rules(platform_rollout.id, user, 50)
+    }
     assert markers_by_user(pair[1], app) == expected_variants(app_rollout, 50) | platform_overrides
     platform_rollout.wait_for_state("rolled_back", "abort")
     assert markers_by_user(pair[1], app) == expected_variants(app_rollout, 50)
@@ -208,7 +242,9 @@ def test_key_or_cookie_pins_a_caller_to_its_variant(pair: Pair, app: str) -> Non
             for item in answer.header_values("set-cookie")
             if item.startswith(b"smartgw_caller=")
         )
-        conflicting_change = pair[1].request(hostname, "/", "GET", f"Cookie: {cookie.partition(';')[0]}")
+        conflicting_change = pair[1].request(
+            hostname, "/", "GET", f"Cookie: {cookie.partition(';')[0]}"
+        )
         assert conflicting_change.header("x-rules") == answer.header("x-rules")
     rollout.wait_for_state("rolled_back", "abort")
 
@@ -218,7 +254,9 @@ def test_review_is_enforced(pair: Pair, app: str) -> None:
     strict = pair[1]
     assert reason(call(strict, "PUT", f"apps/{app}/rules", UNMATCHED_RULES)) == "needs_rollout"
     assert reason(call(strict, "DELETE", f"apps/{app}/rules")) == "needs_rollout"
-    rollout = RolloutDriver(strict, {"strategy": "canary", "approvals": 0}, rules={app: UNMATCHED_RULES})
+    rollout = RolloutDriver(
+        strict, {"strategy": "canary", "approvals": 0}, rules={app: UNMATCHED_RULES}
+    )
     assert [*map(rollout.act, ("approve", "start", "abort"))] == [
         "self_approval",
         "not_approved",
@@ -235,7 +273,9 @@ def test_review_is_enforced(pair: Pair, app: str) -> None:
         ({"waves": [{"gateways": ["c1/typo"]}]}, "/rollout/waves/0/gateways"),
     ],
 )
-def test_invalid_strategy_error_points_to_the_field(pair: Pair, rollout: object, pointer: str) -> None:
+def test_invalid_strategy_error_points_to_the_field(
+    pair: Pair, rollout: object, pointer: str
+) -> None:
     """16.10: a mistyped gateway name would otherwise make the last wave the first."""
     answer = call(pair[0], "POST", "changes", {"apps": {"never": {}}, "rollout": rollout})
     assert answer["error"]["pointer"] == pointer
@@ -277,7 +317,9 @@ def test_an_untried_wave_is_not_promoted(pair: Pair, app: str, tmp_path: Path) -
     file = tmp_path / "change.json"
     file.write_text(json.dumps({"rules": {app: UNMATCHED_RULES}}))
     endpoint = ("--endpoint", f"127.0.0.1:{pair[0].internal_port}")
-    rollout = RolloutDriver(pair[0], {"strategy": "canary", "promote_after": 0}, rules={app: UNMATCHED_RULES})
+    rollout = RolloutDriver(
+        pair[0], {"strategy": "canary", "promote_after": 0}, rules={app: UNMATCHED_RULES}
+    )
     reason = rollout.wait_for_state("paused", "start")["reason"]
     assert reason.startswith("0 of the 200 requests")
     assert reason.endswith(f"smartgw rollouts promote {rollout.id}")
@@ -317,7 +359,11 @@ def test_an_untried_wave_is_not_promoted(pair: Pair, app: str, tmp_path: Path) -
 
 async def test_dashboard_promotes_and_aborts(pair: Pair, app: str, chromium: Chromium) -> None:
     """16.1: the dashboard shows rollout progress and offers the same actions as the CLI."""
-    rollout = RolloutDriver(pair[0], {"waves": [{"gateways": 1}, *HALF_OF_CALLERS["waves"]]}, rules={app: UNMATCHED_RULES})
+    rollout = RolloutDriver(
+        pair[0],
+        {"waves": [{"gateways": 1}, *HALF_OF_CALLERS["waves"]]},
+        rules={app: UNMATCHED_RULES},
+    )
     link = run("dashboard", "--write", "--endpoint", f"127.0.0.1:{pair[0].internal_port}")[
         1
     ].strip()
@@ -331,10 +377,16 @@ async def test_dashboard_promotes_and_aborts(pair: Pair, app: str, chromium: Chr
 
         await page.command("Page.navigate", url=link)
         await click(rollout.id)
-        for action, expected_text in (("Start", "paused"), ("Promote", "50 %"), ("Abort", "rolled back")):
+        for action, expected_text in (
+            ("Start", "paused"),
+            ("Promote", "50 %"),
+            ("Abort", "rolled back"),
+        ):
             await click(f"{action} {rollout.id}")
             await page.evaluate("document.getElementById('do').click()")
-            await page.wait_for(f"document.querySelector('main').innerText.includes({expected_text!r})")
+            await page.wait_for(
+                f"document.querySelector('main').innerText.includes({expected_text!r})"
+            )
     assert served_markers(pair, app) == [{"old"}, {"old"}]
 
 

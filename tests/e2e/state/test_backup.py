@@ -86,10 +86,16 @@ class Installation:
 
     def lost_buckets(self) -> set[str]:
         problems = self.call("/api/v3/problems")["problems"]
-        lost = [problem for problem in problems if problem["id"] == "bucket_lost" and not problem["resolved_at"]]
+        lost = [
+            problem
+            for problem in problems
+            if problem["id"] == "bucket_lost" and not problem["resolved_at"]
+        ]
         assert all(problem["severity"] == "critical" for problem in lost)
         assert all("smartgw restore" in problem["next_step"] for problem in lost)
-        return {name for problem in lost for name in re.findall(r"bucket (\S+)", problem["message"])}
+        return {
+            name for problem in lost for name in re.findall(r"bucket (\S+)", problem["message"])
+        }
 
     def certificate(self) -> bytes | None:
         context = ssl.create_default_context(cadata=self.pebble.root().decode())

@@ -12,7 +12,9 @@ from tests.support.servers import Nats
 
 def reports_loss(gateway: Gateway) -> bool:
     problems = json.loads(gateway.internal("/api/v3/problems")[1])["problems"]
-    return any(problem["id"] == "bucket_lost" and not problem["resolved_at"] for problem in problems)
+    return any(
+        problem["id"] == "bucket_lost" and not problem["resolved_at"] for problem in problems
+    )
 
 
 def test_a_new_gateway_rejects_writes_until_the_bucket_is_restored(tmp_path: Path) -> None:

@@ -44,7 +44,9 @@ def readiness(gateway: Gateway) -> dict[str, Any]:
 @pytest.mark.parametrize("workers", [1, 2])
 def test_app_registration_applies_on_every_gateway(cluster: Cluster, workers: int) -> None:
     """3.3, 3.4: every gateway serves the registered names, or 503 if suspended or retired."""
-    gateways = cluster.start(shared_state_gateway(cluster, processes={"workers": workers}), shared_state_gateway(cluster))
+    gateways = cluster.start(
+        shared_state_gateway(cluster, processes={"workers": workers}), shared_state_gateway(cluster)
+    )
     host = cluster.host(app="shop")
     names = ["shop", "store"]
     hostnames = [*(f"{name}.{BASE_DOMAIN}" for name in names), "www.shop.example"]

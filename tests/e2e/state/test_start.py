@@ -15,7 +15,7 @@ from tests.support.gateway import (
     wait_until,
 )
 from tests.support.generations import SocketActivatedGateway
-from tests.support.restarting_gateway import PersistentGateway, restart_nats, kill_during_writes
+from tests.support.restarting_gateway import PersistentGateway, kill_during_writes, restart_nats
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.upstreams import respond_raw
 
@@ -32,7 +32,9 @@ def cluster() -> Iterator[Cluster]:
         cluster.stop()
 
 
-def prepare_snapshot(cluster: Cluster, folder: Path, hosts: int) -> tuple[PersistentGateway, list[Host]]:
+def prepare_snapshot(
+    cluster: Cluster, folder: Path, hosts: int
+) -> tuple[PersistentGateway, list[Host]]:
     """Run a gateway until it has saved `hosts` hosts, then stop both it and NATS."""
     gateway = PersistentGateway(cluster, folder)
     gateway.start()
@@ -58,7 +60,9 @@ def test_start_without_nats_serves_from_the_snapshot(cluster: Cluster, tmp_path:
     gateway.start()
     readiness = gateway.readiness()
     assert readiness["missing"] == []
-    assert gateway.readiness_mentions("hosts_from_cache: The host list was restored from a cache saved ")
+    assert gateway.readiness_mentions(
+        "hosts_from_cache: The host list was restored from a cache saved "
+    )
     assert gateway.request(good.hostname).status == 200
     assert gateway.hosts()[good.host_id]["apps"] == list(good.apps)
     wait_until(lambda: gateway.state(stopped.host_id) == "unhealthy", description="gone: unhealthy")
@@ -138,9 +142,13 @@ def test_nats_outage_restarts_the_discovery_interval(cluster: Cluster, tmp_path:
     gateway = PersistentGateway(cluster, tmp_path / "state", discovery={"heartbeat_interval": 1.0})
     heartbeat_interval = 1.0
     gateway.spawn_and_wait()
-    wait_until(lambda: not gateway.readiness_mentions("nats: not connected"), description="NATS to connect")
+    wait_until(
+        lambda: not gateway.readiness_mentions("nats: not connected"), description="NATS to connect"
+    )
     cluster.nats.kill()
-    wait_until(lambda: gateway.readiness_mentions("nats: not connected"), description="NATS to disconnect")
+    wait_until(
+        lambda: gateway.readiness_mentions("nats: not connected"), description="NATS to disconnect"
+    )
     time.sleep(2 * heartbeat_interval + 1)
     assert gateway.readiness_mentions("table: waiting one heartbeat interval to discover hosts")
     assert gateway.request(f"nobody.{BASE_DOMAIN}").status == 503
@@ -162,7 +170,9 @@ def test_traffic_continues_when_the_disk_fails(cluster: Cluster, tmp_path: Path)
     host = cluster.host()
     wait_until(lambda: gateway.snapshot()["generation"] > 0)
     (tmp_path / "in").rename(tmp_path / "gone")
-    wait_until(lambda: gateway.readiness_mentions("the hosts cannot be saved"), description="degraded")
+    wait_until(
+        lambda: gateway.readiness_mentions("the hosts cannot be saved"), description="degraded"
+    )
     assert gateway.readiness()["ready"]
     assert gateway.request(host.hostname).status == 200
     time.sleep(0.3)

@@ -29,7 +29,9 @@ def cluster() -> Iterator[Cluster]:
 
 def persistent_gateway(cluster: Cluster, folder: Path, **overrides: Any) -> PersistentGateway:
     """Create a gateway that uses the shared state and saves it to disk."""
-    return PersistentGateway(cluster, folder, state={"dir": str(folder), "bucket": BUCKET}, **overrides)
+    return PersistentGateway(
+        cluster, folder, state={"dir": str(folder), "bucket": BUCKET}, **overrides
+    )
 
 
 @pytest.mark.parametrize("workers", [1, 2])

@@ -150,7 +150,13 @@ def test_a_cookie_domain_is_shared_within_a_tenant_only(
     server.script = respond_raw(response.encode())
     add_cookie_plugin = {"headers": {"response": {"add": {"Set-Cookie": cookie}}}}
     new_app(platform, server, hostnames=["host.corp.example"])
-    new_app(platform, server, add_cookie_plugin, {"respond": {"status": 200}}, hostnames=["rule.corp.example"])
+    new_app(
+        platform,
+        server,
+        add_cookie_plugin,
+        {"respond": {"status": 200}},
+        hostnames=["rule.corp.example"],
+    )
 
     def cookies() -> set[str]:
         answers = (platform.gateway.request(f"{name}.corp.example") for name in ("host", "rule"))

@@ -49,7 +49,9 @@ def status(two_clusters: RulesFederation, hostname: str, cluster: str = "c1") ->
 
 
 @pytest.mark.parametrize("make_rules", [to_url, behind_login])
-def test_private_addresses_need_a_grant(two_clusters: RulesFederation, server: TlsServer, make_rules: Any) -> None:
+def test_private_addresses_need_a_grant(
+    two_clusters: RulesFederation, server: TlsServer, make_rules: Any
+) -> None:
     """Pooled connections opened for the platform or under an earlier grant cannot be reused."""
     tenant = make_rules.__name__.replace("_", "-")
     platform = new_app(two_clusters, None, **make_rules(server.url))
@@ -70,7 +72,9 @@ def test_private_addresses_need_a_grant(two_clusters: RulesFederation, server: T
 def test_spellings_of_loopback_for_a_login_service(
     two_clusters: RulesFederation, server: TlsServer, host: str
 ) -> None:
-    hostname = new_app(two_clusters, "nobody", **behind_login(f"https://{host}:{server.upstream.port}"))
+    hostname = new_app(
+        two_clusters, "nobody", **behind_login(f"https://{host}:{server.upstream.port}")
+    )
     assert status(two_clusters, hostname) == 503
     assert server.upstream.accepted == 0
 
@@ -85,19 +89,28 @@ def test_health_checks_need_a_grant(two_clusters: RulesFederation, server: TlsSe
 
 
 @pytest.mark.parametrize("make_rules", [to_url, behind_login])
-def test_gateways_reject_requests_to_a_tenants_url(two_clusters: RulesFederation, make_rules: Any) -> None:
+def test_gateways_reject_requests_to_a_tenants_url(
+    two_clusters: RulesFederation, make_rules: Any
+) -> None:
     """The URL may point to a load balancer, which gateways do not recognize as a
     gateway address.
     """
-    target = new_app(two_clusters, None, routes=[{"name": "all", "plugins": [{"respond": {"status": 200}}]}])
+    target = new_app(
+        two_clusters, None, routes=[{"name": "all", "plugins": [{"respond": {"status": 200}}]}]
+    )
     balancer = Upstream(serve)
     try:
         outcomes = {}
         for tenant in (None, "acme"):
-            assert status(two_clusters, new_app(two_clusters, tenant, **make_rules(balancer.address))) == 200
+            assert (
+                status(two_clusters, new_app(two_clusters, tenant, **make_rules(balancer.address)))
+                == 200
+            )
             sent = balancer.requests[-1].headers
             via = ", ".join(value.decode() for name, value in sent if name.lower() == b"via")
-            outcomes[tenant] = two_clusters.gateways["c2"].request(target, "/", "GET", f"Via: {via}").status
+            outcomes[tenant] = (
+                two_clusters.gateways["c2"].request(target, "/", "GET", f"Via: {via}").status
+            )
     finally:
         balancer.close()
     assert outcomes == {None: 200, "acme": 508}

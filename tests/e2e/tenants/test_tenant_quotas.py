@@ -48,7 +48,11 @@ def test_checked_urls_are_limited_on_every_write_path(platform: Platform) -> Non
         error = answer.body["error"]
         assert (error["quota"], error["limit"], error["usage"]) == ("checked_urls", 100, 0)
         assert "smartgw tenants set checks --quota checked_urls=N" in error["message"]
-    single_team = {"apps": {"own": {}}, "rules": {"own": rules_with_checked_urls(101)}, "dry_run": True}
+    single_team = {
+        "apps": {"own": {}},
+        "rules": {"own": rules_with_checked_urls(101)},
+        "dry_run": True,
+    }
     platform.call_ok("POST", "changes", single_team)
 
 
@@ -153,7 +157,9 @@ def test_tenants_with_the_same_subject_have_separate_request_limits(platform: Pl
         with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
             connection.request("GET", "/api/v3/apps", headers=headers)
             response_headers = connection.getresponse().headers
-        return int(response_headers["X-RateLimit-Limit"]) - int(response_headers["X-RateLimit-Remaining"])
+        return int(response_headers["X-RateLimit-Limit"]) - int(
+            response_headers["X-RateLimit-Remaining"]
+        )
 
     assert [used("one", "dev"), used("two", "dev"), used("one", "other")] == [1, 1, 2]
 

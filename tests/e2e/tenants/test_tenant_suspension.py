@@ -66,7 +66,9 @@ def test_a_suspended_tenant_is_not_served_and_cannot_write(
                 assert "smartgw tenants resume acme" in answer.body["error"]["message"]
         assert smartgw("tenants resume acme", acme_token) != 0
         platform.call_ok("GET", "apps/shop", token=acme_token)
-        platform.call_ok("PUT", "apps/other/rules", static_response_rules("changed"), two_tenant_token)
+        platform.call_ok(
+            "PUT", "apps/other/rules", static_response_rules("changed"), two_tenant_token
+        )
 
         # Neither rewriting the record nor creating a new app bypasses the suspension.
         assert platform.call_ok("PUT", "tenants/acme", {"apps": 6})["suspended"]

@@ -65,9 +65,13 @@ class ApiOperation:
 
     def call(self, platform: Platform, resources: dict[str, Any], bearer: str) -> PlatformResponse:
         parameters, tenant = self.spec.get("parameters", ()), resources["tenant"]
-        values = {parameter["name"]: parameter.get("example") for parameter in parameters} | resources
+        values = {
+            parameter["name"]: parameter.get("example") for parameter in parameters
+        } | resources
         query_names = (parameter["name"] for parameter in parameters if parameter["in"] == "query")
-        query = "&".join(f"{name}={tenant}" for name in query_names if name in ("tenant", "gateway"))
+        query = "&".join(
+            f"{name}={tenant}" for name in query_names if name in ("tenant", "gateway")
+        )
         body = {
             "put_app": {"tenant": tenant},
             "put_secret": {"value": "other"},
@@ -82,10 +86,18 @@ class ApiOperation:
 def test_each_operation_with_each_kind_of_token(platform: Platform) -> None:
     """16.16: another tenant's resource is indistinguishable from a resource that does not exist."""
     paths = platform.call_ok("GET", "openapi.json")["paths"]
-    operations = [ApiOperation(path, *pair) for path, methods in paths.items() for pair in methods.items()]
-    operations = [operation for operation in operations if operation.spec["security"] == [{"service": []}]]
+    operations = [
+        ApiOperation(path, *pair) for path, methods in paths.items() for pair in methods.items()
+    ]
+    operations = [
+        operation for operation in operations if operation.spec["security"] == [{"service": []}]
+    ]
     assert len(operations) > 60
-    own_resources, rival_resources, missing = create_resources(platform, "mine"), create_resources(platform, "rival"), resource_params("ghost")
+    own_resources, rival_resources, missing = (
+        create_resources(platform, "mine"),
+        create_resources(platform, "rival"),
+        resource_params("ghost"),
+    )
     tenant_token = token(tenants=["mine"])
 
     def anonymize(response: PlatformResponse, resources: dict[str, Any]) -> object:
@@ -107,9 +119,19 @@ def test_each_operation_with_each_kind_of_token(platform: Platform) -> None:
             token(permissions="read"),
         ):
             assert operation.call(platform, own_resources, outsider).status == 401, operation.name
-        for unprivileged_token in (token(permissions=others), token(permissions=others, tenants=["mine"])):
-            assert operation.call(platform, own_resources, unprivileged_token).outcome == (403, "not_allowed"), operation.name
-        for bearer in (tenant_token, token(tenants=[]), token(tenants=["mine"], permissions=[operation.right])):
+        for unprivileged_token in (
+            token(permissions=others),
+            token(permissions=others, tenants=["mine"]),
+        ):
+            assert operation.call(platform, own_resources, unprivileged_token).outcome == (
+                403,
+                "not_allowed",
+            ), operation.name
+        for bearer in (
+            tenant_token,
+            token(tenants=[]),
+            token(tenants=["mine"], permissions=[operation.right]),
+        ):
             response = operation.call(platform, rival_resources, bearer)
             if operation.about == "platform":
                 assert response.outcome == (403, "not_allowed"), operation.name
@@ -119,11 +141,17 @@ def test_each_operation_with_each_kind_of_token(platform: Platform) -> None:
             else:
                 assert response.status == 404, operation.name
                 absent = operation.call(platform, missing, bearer)
-                assert anonymize(response, rival_resources) == anonymize(absent, missing), operation.name
+                assert anonymize(response, rival_resources) == anonymize(absent, missing), (
+                    operation.name
+                )
     # Run deletions last, and delete the app after the resources that belong to it.
-    for operation in sorted(operations, key=lambda operation: (operation.method == "DELETE", -len(operation.path))):
+    for operation in sorted(
+        operations, key=lambda operation: (operation.method == "DELETE", -len(operation.path))
+    ):
         if operation.about != "platform" and operation.name != "check_domain":
-            response = operation.call(platform, own_resources, token(tenants=["mine"], permissions=[operation.right]))
+            response = operation.call(
+                platform, own_resources, token(tenants=["mine"], permissions=[operation.right])
+            )
             assert response.status in (200, 201, 204, 409), (operation.name, response.body)
 
 
@@ -148,7 +176,10 @@ def test_tenant_cannot_take_another_tenants_resources(platform: Platform) -> Non
     assert platform.call("POST", "/dashboard/code", token=ACME).status == 403
     code = platform.call_ok("POST", "/dashboard/write", token=token(permissions=["read"]))["code"]
     dashboard_token = platform.call_ok("POST", "/dashboard/token", token=code)["token"]
-    assert platform.call("DELETE", "apps/bank", token=dashboard_token).outcome == (403, "not_allowed")
+    assert platform.call("DELETE", "apps/bank", token=dashboard_token).outcome == (
+        403,
+        "not_allowed",
+    )
 
 
 def test_reused_app_id_does_not_expose_old_history(platform: Platform) -> None:
@@ -164,12 +195,17 @@ def test_reused_app_id_does_not_expose_old_history(platform: Platform) -> None:
     platform.call_ok("DELETE", "apps/heir", token=BETA)
     own = written(ACME, "of-acme")
     for limit in (1, 2):
-        assert platform.call("POST", "rollbacks", rival_resources, ACME).outcome == (404, "unknown_change")
+        assert platform.call("POST", "rollbacks", rival_resources, ACME).outcome == (
+            404,
+            "unknown_change",
+        )
         assert "of-acme" in str(platform.call_ok("POST", "rollbacks", own, ACME))
         platform.call_ok("PUT", "apps/heir", {"limit": limit}, ACME)
 
 
-def write_via_each_path(platform: Platform, bearer: str, app: str, body: object) -> set[tuple[int, str]]:
+def write_via_each_path(
+    platform: Platform, bearer: str, app: str, body: object
+) -> set[tuple[int, str]]:
     """Write an app through a PUT, a change and a rollout, and return the outcomes."""
     change = {"apps": {app: body}}
     return {
@@ -185,7 +221,10 @@ def test_concurrent_writes_leave_no_orphaned_records(platform: Platform) -> None
     """
 
     def statuses(*calls: tuple[str, str, object]) -> list[int]:
-        sent = [pool.submit(platform.call, http_method, path, body, racer) for http_method, path, body in calls]
+        sent = [
+            pool.submit(platform.call, http_method, path, body, racer)
+            for http_method, path, body in calls
+        ]
         return [one.result().status for one in sent]
 
     racer = token(tenants=["racer"])
@@ -232,7 +271,9 @@ def test_a_suspended_app_keeps_its_domains(platform: Platform) -> None:
     old, new = (f"apps/{app}/domains/{domain}" for app in ("scam", "twin"))
 
     def prove(claim: dict[str, Any]) -> None:
-        (txt,) = (proof_option for proof_option in claim["expected"] if proof_option["proof"] == "txt")
+        (txt,) = (
+            proof_option for proof_option in claim["expected"] if proof_option["proof"] == "txt"
+        )
         record = {"ttl": 60, "rdata": [json.dumps(txt["value"])]}
         platform.call_ok("PUT", f"{zone}/rrsets/{txt['name']}./TXT", record)
 

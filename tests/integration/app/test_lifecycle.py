@@ -71,7 +71,11 @@ async def test_keys_are_applied_before_apps_and_apps_before_enrollments(tmp_path
     state = sample_state()
     core.applier.apply(state, state.full_diff())
 
-    assert [method_call[0] for method_call in plane.method_calls] == ["publish", "register", "declare"]
+    assert [method_call[0] for method_call in plane.method_calls] == [
+        "publish",
+        "register",
+        "declare",
+    ]
     assert plane.publish.call_args.args[0] is topics.API_KEYS
 
 

@@ -214,7 +214,9 @@ async def test_rejections_show_the_gateway_error_message(run: Run, gateway: Gate
     invalid_args = ("--label", "a.b", "--hostnames", "www.a.example", "shop", "--origins", "*")
     code, _, err = await run("apps", "set", "shop", *invalid_args)
     assert code == 1
-    assert [pointer in err for pointer in ("/label: ", "/hostnames/1: ", "/origins/0: ")] == [True] * 3
+    assert [pointer in err for pointer in ("/label: ", "/hostnames/1: ", "/origins/0: ")] == [
+        True
+    ] * 3
     store = gateway.store
     assert isinstance(store, MemoryStore)
     store.unavailable = True

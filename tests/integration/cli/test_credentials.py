@@ -120,8 +120,12 @@ def test_a_discovered_demo_receives_only_its_own_token(
         assert main([words[0], *options, *named, *words[1:]]) == 1
     assert SECRET.encode() not in b"".join(server.requests)
     # A variable may be set globally, but an option is explicit and is therefore rejected.
-    assert (DEMO_TOKEN.encode() in b"".join(server.requests)) == (token_source in ("variable", "file"))
-    assert ("--endpoint" in capsys.readouterr().err) == token_source.startswith("--") or server.requests
+    assert (DEMO_TOKEN.encode() in b"".join(server.requests)) == (
+        token_source in ("variable", "file")
+    )
+    assert ("--endpoint" in capsys.readouterr().err) == token_source.startswith(
+        "--"
+    ) or server.requests
 
 
 def test_the_user_can_select_a_demo_token(

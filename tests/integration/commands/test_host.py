@@ -28,7 +28,9 @@ def connect(port: int) -> Downstream:
     return Downstream(("127.0.0.1", port))
 
 
-async def wait_for_message(nats_client: NatsClient, messages: list[Message], kind: MessageKind) -> Message:
+async def wait_for_message(
+    nats_client: NatsClient, messages: list[Message], kind: MessageKind
+) -> Message:
     async with asyncio.timeout(WAIT_TIMEOUT):
         while True:
             for message in messages:
@@ -68,7 +70,9 @@ async def test_host_lifecycle(tmp_path: Path, raw: bool) -> None:
             "SMARTGW_HOST_RAW": "1" if raw else "no",
         }
         with host(*argv, **variables) as process:
-            announced = (await wait_for_message(nats_client, messages, MessageKind.ANNOUNCE)).description
+            announced = (
+                await wait_for_message(nats_client, messages, MessageKind.ANNOUNCE)
+            ).description
             assert announced is not None
             assert (announced.address, announced.apps) == (address, ("shop", "bü"))
             assert announced.weight == 7

@@ -128,7 +128,10 @@ async def test_bogus_signatures_are_distinguished_from_timeouts(net: DnsNetwork)
     server_answer = await net.authority.resolve(NAME, "TXT")
     assert (server_answer.rcode, server_answer.without_checks) == ("SERVFAIL", "NOERROR")
     result = await net.authority.query(NAME, "TXT", "example.com")
-    assert [server_answer.is_definitive for server_answer in result.servers.values()] == [True, True]
+    assert [server_answer.is_definitive for server_answer in result.servers.values()] == [
+        True,
+        True,
+    ]
 
 
 async def test_a_local_zone_is_answered_without_the_network(net: DnsNetwork) -> None:

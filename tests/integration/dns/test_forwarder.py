@@ -12,7 +12,7 @@ import pytest
 from smartgw_dns import forwarder
 from smartgw_dns.doh_json import cache_seconds, message_json
 from smartgw_dns.forwarder import Forwarder, reply
-from tests.support.dns.resolvers import Resolver, respond_with_address, respond_nxdomain
+from tests.support.dns.resolvers import Resolver, respond_nxdomain, respond_with_address
 from tests.support.dns.zones import wire
 
 
@@ -50,7 +50,9 @@ async def test_any_queries_are_not_forwarded(resolver: Resolver) -> None:
     """8.2: an ANY query is rejected without contacting a resolver (RFC 8482)."""
     dns_forwarder = Forwarder([resolver.address])
     for rdtype in (255, 128):
-        assert (await dns_forwarder.query(wire("www.elsewhere.test."), rdtype)).rcode() == dns.rcode.NOTIMP
+        assert (
+            await dns_forwarder.query(wire("www.elsewhere.test."), rdtype)
+        ).rcode() == dns.rcode.NOTIMP
     assert resolver.queries == []
     assert dns_forwarder.counts == {"answered": 0, "failed": 0, "refused": 0}
 

@@ -8,7 +8,13 @@ import pytest
 
 from smartgw_dns.query import read
 from smartgw_dns.respond import Responder
-from tests.support.fuzzing.dns import Packets, compare_with_fresh, response_error, make_responder, run
+from tests.support.fuzzing.dns import (
+    Packets,
+    compare_with_fresh,
+    make_responder,
+    response_error,
+    run,
+)
 
 FUZZ_SECONDS = 2.0
 
@@ -47,7 +53,9 @@ QUERY = bytes((1, 2, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0)) + b"\4mail\x09smart-app\4tes
         (lambda answer: answer + bytes(600), "octets, and 512 are allowed"),
     ],
 )
-def test_an_injected_bug_is_detected(change: Callable[[bytes], bytes | None], expected_finding: str) -> None:
+def test_an_injected_bug_is_detected(
+    change: Callable[[bytes], bytes | None], expected_finding: str
+) -> None:
     """8.4: the fuzzer detects an incorrect answer."""
     answer = make_responder().udp(QUERY, "192.0.2.7")
     assert answer is not None
@@ -65,7 +73,9 @@ def test_state_dependent_bugs_are_detected(monkeypatch: pytest.MonkeyPatch) -> N
         return b"x" if responder is fuzz_responder else tcp(responder, packet, address)
 
     monkeypatch.setattr(Responder, "tcp", second)
-    assert "depends on what was asked before" in compare_with_fresh(fuzz_responder, QUERY, "192.0.2.7")
+    assert "depends on what was asked before" in compare_with_fresh(
+        fuzz_responder, QUERY, "192.0.2.7"
+    )
 
     def crash(responder: Responder, packet: bytes, address: str) -> bytes | None:
         raise KeyError(packet)

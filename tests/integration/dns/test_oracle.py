@@ -7,13 +7,17 @@ from tests.support.dns.oracle import generate, main
 from tests.support.dns.servers import REFERENCE_SERVERS, find_daemon
 
 
-def test_answers_match_the_reference_servers_where_they_agree(capsys: pytest.CaptureFixture[str]) -> None:
+def test_answers_match_the_reference_servers_where_they_agree(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     """8.3: answers match those of BIND, NSD, Knot and PowerDNS."""
     for name in ("named", "nsd", "knotd", "pdns_server"):
         find_daemon(name)
     assert main(["--zones", "8"]) == 0
     output_lines = capsys.readouterr().out.splitlines()
-    assert output_lines[0].startswith(f"8 zones, 320 questions; {len(REFERENCE_SERVERS)} servers agree on")
+    assert output_lines[0].startswith(
+        f"8 zones, 320 questions; {len(REFERENCE_SERVERS)} servers agree on"
+    )
     assert output_lines[1] == "0 differences from the consensus of all four servers"
 
 

@@ -20,7 +20,13 @@ import pytest
 from smartgw_dns import server
 from smartgw_dns.respond import Responder
 from smartgw_dns.server import Server, bind
-from tests.support.dns.tcp_client import read_dns_response, framed_query, connected, is_at_eof, serving
+from tests.support.dns.tcp_client import (
+    connected,
+    framed_query,
+    is_at_eof,
+    read_dns_response,
+    serving,
+)
 from tests.support.paths import REPO
 from tests.support.servers import WAIT_TIMEOUT, die_with, free_port
 
@@ -111,7 +117,9 @@ async def test_expensive_messages_are_deferred_but_answered(
     options: list[dns.edns.Option] = [dns.edns.GenericOption(dns.edns.NSID, b"")]
     async with serving() as dns_server, connected(dns_server) as (reader, writer):
         time_available = iter([True, False, False, *[True] * 9, False])
-        monkeypatch.setattr(dns_server.responder, "_has_time", lambda _, tcp: next(time_available, True))
+        monkeypatch.setattr(
+            dns_server.responder, "_has_time", lambda _, tcp: next(time_available, True)
+        )
         for ident in range(40):
             query = dns.message.make_query(f"n{ident}.z.", "A", id=ident, options=options).to_wire()
             writer.write(len(query).to_bytes(2, "big") + query)
@@ -157,7 +165,9 @@ async def test_a_client_that_does_not_read_costs_little() -> None:
     """8.4: buffering for a client that does not read is bounded, and no answer is lost."""
     count = 400  # 50 KiB each, far more than the kernel buffers
     async with serving() as dns_server, connected(dns_server) as (reader, writer):
-        active_writer = b"".join(framed_query("big.z.", "TXT", ident % 65_536) for ident in range(count))
+        active_writer = b"".join(
+            framed_query("big.z.", "TXT", ident % 65_536) for ident in range(count)
+        )
         writer.write(active_writer * 20)
         for _ in range(20):
             await query_udp(dns_server)

@@ -77,7 +77,9 @@ def test_signatures_match_dnspython() -> None:
 def test_generated_zones_verify_and_caches_change_no_answer(number: int) -> None:
     """8.9: BIND accepts the zone with one key or two, and a cached answer has the right proof."""
     generated = generate(1, number)
-    signed_zone = signed(master.read(generated.text), None, replace(SIGNING, keys=KEYS[: 1 + number % 2]))
+    signed_zone = signed(
+        master.read(generated.text), None, replace(SIGNING, keys=KEYS[: 1 + number % 2])
+    )
     assert dnssec_verify_errors(generated.origin, "".join(master.write(signed_zone))) == ""
     caching = make_responder(signed_zone)
     for name in {name for name, _ in generated.questions[:12]}:
@@ -95,7 +97,9 @@ GAPS = "".join(f"{label} TXT x\n" for label in ("b", "d", "f.e", "h")) + "g NS g
 @pytest.mark.parametrize("wildcard", ["", "* A 192.0.2.1", "* CNAME x.d", "* CNAME x.g"])
 def test_each_gap_has_its_own_proof_once(wildcard: str) -> None:
     """8.9: an answer built from shared parts has the proof for its own name, or sets TC."""
-    responder = make_responder(signed(zone(f"{GAPS}{wildcard}\n"), None, replace(SIGNING, keys=KEYS)))
+    responder = make_responder(
+        signed(zone(f"{GAPS}{wildcard}\n"), None, replace(SIGNING, keys=KEYS))
+    )
     for label in ("!!", "aa", "cc", "CD", "ee", "gg", "gh", "ab", "zz"):
         query = dns.message.make_query(f"{label}.z.", "A", want_dnssec=True)
         packet = responder.udp(query.to_wire(), "::1") or b""

@@ -31,11 +31,13 @@ from smartgw_dns.zones.records import read_rrset
 from smartgw_dns.zones.zone import Zone
 from smartgw_hosts.tasks import cancel_and_wait
 from tests.support.dns.signed_zones import SIGNING, signed
-from tests.support.dns.zones import ORIGIN, try_change, changes, wire, zone
+from tests.support.dns.zones import ORIGIN, changes, try_change, wire, zone
 from tests.support.state_stores import until
 
 ZONE_SECONDARY = Secondary("ours", bytes(32), zones=frozenset({ORIGIN}))
-CATALOG_SECONDARY = Secondary("other", b"x" * 32, zones=frozenset({wire("*.z.")}), catalog=wire("cat."))
+CATALOG_SECONDARY = Secondary(
+    "other", b"x" * 32, zones=frozenset({wire("*.z.")}), catalog=wire("cat.")
+)
 LARGE_ZONE = zone(f"$GENERATE 1-400 n$ TXT {'x' * 200}\n")
 
 
@@ -47,7 +49,9 @@ class Rig:
         self.responder = Responder(bytes(32), 0, lambda: next(self._ticks))
         # Each packet falls into a new time slice, however slow the machine is.
         self._ticks = itertools.count()
-        self.primary = Primary(self.responder, (ZONE_SECONDARY, CATALOG_SECONDARY), lambda: time.time() + self.ahead)
+        self.primary = Primary(
+            self.responder, (ZONE_SECONDARY, CATALOG_SECONDARY), lambda: time.time() + self.ahead
+        )
         self.responder.signed = self.primary
         self.put(first)
 
@@ -165,7 +169,9 @@ def test_another_algorithm_does_not_reach_dnspython(monkeypatch: pytest.MonkeyPa
     monkeypatch.delattr("smartgw_dns.transfers.primary.TsigExchange")
     responder, known = Rig(zone("")).responder, replace(ZONE_SECONDARY, addresses=(("::2", 53),))
     primary = responder.signed = Primary(responder, [known], time.time)
-    assert responder.udp(request(replace(ZONE_SECONDARY, algorithm="hmac-sha1").key).to_wire(), "::2")
+    assert responder.udp(
+        request(replace(ZONE_SECONDARY, algorithm="hmac-sha1").key).to_wire(), "::2"
+    )
     assert primary.refusals == {known: "BADKEY"}
 
 
@@ -263,7 +269,10 @@ async def test_notify_is_retried_until_the_secondary_has_the_zone(
         primary_rig.write()
         zone_notifier.changed(ORIGIN, first=True)
         await until(lambda: zone_notifier.sent > 4)
-        assert (zone_notifier.copies[ORIGIN].serial, zone_notifier.copies[ORIGIN].pause) == (1, 0.06)
+        assert (zone_notifier.copies[ORIGIN].serial, zone_notifier.copies[ORIGIN].pause) == (
+            1,
+            0.06,
+        )
         assert zone_notifier.lag > 0.1
         secondary_rig.write()
         await until(lambda: not zone_notifier.behind)

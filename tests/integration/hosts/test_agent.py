@@ -113,7 +113,11 @@ async def test_readiness_changes_are_announced_immediately() -> None:
             agent.update(apps=["shop"])
             await collector.until(3)
     announced = [message.description for message in collector.messages[:3]]
-    assert [description.ready for description in announced if description is not None] == [False, True, True]
+    assert [description.ready for description in announced if description is not None] == [
+        False,
+        True,
+        True,
+    ]
 
 
 async def test_the_old_address_expires(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -178,7 +182,11 @@ async def test_the_boot_id_increases(tmp_path: Path, monkeypatch: pytest.MonkeyP
         for run_number in (1, 2):
             async with make_agent(nats.url, boot_file=boot_file):
                 # The previous run's leave message may arrive during this run.
-                await until(lambda run_number=run_number: collector.kinds().count(MessageKind.ANNOUNCE) >= run_number)  # type: ignore[misc]
+                await until(
+                    lambda run_number=run_number: (
+                        collector.kinds().count(MessageKind.ANNOUNCE) >= run_number
+                    )
+                )  # type: ignore[misc]
     boots = [message.boot for message in collector.messages if message.kind is MessageKind.ANNOUNCE]
     assert boots == [future + 1, future + 2]
     assert boot_file.read_text() == f"{future + 2}\n"

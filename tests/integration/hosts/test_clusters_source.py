@@ -109,7 +109,10 @@ async def test_a_gateway_without_a_list() -> None:
 @pytest.mark.parametrize(
     ("response", "expected_error"),
     [
-        (error_response(404, "unknown_host"), "404, unknown_host; use the gateway's internal listener"),
+        (
+            error_response(404, "unknown_host"),
+            "404, unknown_host; use the gateway's internal listener",
+        ),
         (error_response(503, "overloaded"), "503, overloaded"),
         (error_response(404, "no directory\r\n"), "404; use"),
         (http_response(b"[]", 404), "unexpected status 404"),
@@ -129,7 +132,9 @@ async def test_a_gateway_without_a_list() -> None:
     ],
     ids=range(17),
 )
-async def test_an_invalid_response_is_reported(response: bytes | list[bytes], expected_error: str) -> None:
+async def test_an_invalid_response_is_reported(
+    response: bytes | list[bytes], expected_error: str
+) -> None:
     """4.3: any other response is rejected with a one-line message."""
     async with validator() as server:
         server.response = response

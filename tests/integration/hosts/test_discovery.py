@@ -277,7 +277,9 @@ async def test_a_nats_outage_demotes_no_host() -> None:
     async with Nats() as server, running_discovery(server) as harness:
         speakers = SimulatedHost("h1"), SimulatedHost("h2")
         async with harness.sending_heartbeats(*speakers):
-            await harness.until(lambda: harness.state("h1") == harness.state("h2") == HostState.HEALTHY)
+            await harness.until(
+                lambda: harness.state("h1") == harness.state("h2") == HostState.HEALTHY
+            )
             history_length = len(harness.history)
             server.kill()
             await harness.until(lambda: not harness.subscriber.connected)
@@ -366,7 +368,11 @@ async def test_an_unattempted_proof_changes_nothing() -> None:
     """2.2: without a free port for the challenge, the host keeps its state and is retried."""
     not_tried = Verdict(Proof.NOT_TRIED, "no port")
     speakers = SimulatedHost(), SimulatedHost("h2")
-    async with Nats() as server, running_discovery(server) as harness, harness.sending_heartbeats(*speakers):
+    async with (
+        Nats() as server,
+        running_discovery(server) as harness,
+        harness.sending_heartbeats(*speakers),
+    ):
         harness.prober.verdicts["h2"] = not_tried
         await harness.until(lambda: harness.state() == HostState.HEALTHY)
         harness.prober.verdicts["h1"] = not_tried
@@ -382,7 +388,11 @@ async def test_an_unattempted_proof_changes_nothing() -> None:
 async def test_a_suspended_gateway_demotes_no_host() -> None:
     """1.7: a gateway that gets no CPU time for two lease terms keeps its hosts."""
     root = REPO
-    async with Nats() as server, running_discovery(server) as harness, harness.sending_heartbeats(SimulatedHost()):
+    async with (
+        Nats() as server,
+        running_discovery(server) as harness,
+        harness.sending_heartbeats(SimulatedHost()),
+    ):
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-c", STALLED_PROGRAM, server.url, cwd=root, stdout=subprocess.PIPE
         )
@@ -493,7 +503,11 @@ async def test_prober_and_table_errors_do_not_stop_discovery(
 async def test_a_hanging_proof_releases_its_slot(monkeypatch: pytest.MonkeyPatch) -> None:
     """2.1: a proof times out whatever the prober is waiting for."""
     monkeypatch.setattr(listener_module, "VERIFICATION_TIMEOUT", 0.2)
-    async with Nats() as server, running_discovery(server) as harness, harness.sending_heartbeats(SimulatedHost()):
+    async with (
+        Nats() as server,
+        running_discovery(server) as harness,
+        harness.sending_heartbeats(SimulatedHost()),
+    ):
         harness.prober.proceed.clear()
         await harness.until(lambda: harness.state() == HostState.UNHEALTHY)
         assert harness.table["h1"].reason == "verification: timeout"
@@ -501,7 +515,11 @@ async def test_a_hanging_proof_releases_its_slot(monkeypatch: pytest.MonkeyPatch
 
 async def test_suspect_is_challenged_at_once() -> None:
     """3.7: a host that the data path could not reach is challenged at once."""
-    async with Nats() as server, running_discovery(server) as harness, harness.sending_heartbeats(SimulatedHost()):
+    async with (
+        Nats() as server,
+        running_discovery(server) as harness,
+        harness.sending_heartbeats(SimulatedHost()),
+    ):
         await harness.until(lambda: harness.state() == HostState.HEALTHY)
         await harness.advance(1)  # an address gets at most one challenge per second
         harness.prober.verdicts["h1"] = Verdict(Proof.UNREACHABLE)
@@ -525,7 +543,10 @@ async def test_locally_dropped_heartbeats_do_not_count_as_missed() -> None:
 async def test_many_hosts_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """1.8: 1,000 simultaneous hosts are verified 64 at a time, and changes arrive in batches."""
     names = [f"h{number}" for number in range(1000)]
-    async with Nats() as server, running_discovery(server, FixedTrust(*names), PoolSettings()) as harness:
+    async with (
+        Nats() as server,
+        running_discovery(server, FixedTrust(*names), PoolSettings()) as harness,
+    ):
         monkeypatch.setattr(listener_module, "VERIFICATION_TIMEOUT", WAIT_TIMEOUT)
         harness.prober.proceed.clear()
         said = [

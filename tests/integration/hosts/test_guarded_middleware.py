@@ -155,7 +155,8 @@ async def test_the_guard_is_configurable() -> None:
         assert (await Asgi(responder(), guard=source.guard).request(REMOTE_APP))[0] == 421
         guard_without_list = WriteGuard("c1", tuple)
         assert (
-            b"x-smartgw-owner-unknown" in (await Asgi(source, guard=guard_without_list).request(REMOTE_APP))[1]
+            b"x-smartgw-owner-unknown"
+            in (await Asgi(source, guard=guard_without_list).request(REMOTE_APP))[1]
         )
 
 

@@ -94,7 +94,10 @@ def test_the_gateway_names_the_app(gateway: LiveValidator) -> None:
     """4.8: X-Smartgw-App identifies the app when the hostname does not contain its label."""
     with guarded_sidecar(gateway) as (app, running):
         assert_refused(send_request(running, head("shop", "POST", f"X-Smartgw-App: {REMOTE_APP}")))
-        assert send_request(running, head(REMOTE_APP, "POST", f"X-Smartgw-App: {LOCAL_APP}")).status == 200
+        assert (
+            send_request(running, head(REMOTE_APP, "POST", f"X-Smartgw-App: {LOCAL_APP}")).status
+            == 200
+        )
     assert app.requests[0].header("x-smartgw-app") == LOCAL_APP
 
 
@@ -149,9 +152,16 @@ def test_without_a_list_writes_are_flagged() -> None:
 
 def test_the_flag_is_added_alongside_other_sidecar_headers() -> None:
     """4.8: the flag is also set on a reframed response that closes its connection."""
-    with guarded_sidecar(script=respond_raw(b"HTTP/1.1 200 OK\r\n\r\nok", then_close=True)) as (_, running):
+    with guarded_sidecar(script=respond_raw(b"HTTP/1.1 200 OK\r\n\r\nok", then_close=True)) as (
+        _,
+        running,
+    ):
         response = send_request(running, head(REMOTE_APP, "POST", "Connection: close"))
-        assert (response.body, response.framing, response.header("connection")) == (b"ok", "chunked", "close")
+        assert (response.body, response.framing, response.header("connection")) == (
+            b"ok",
+            "chunked",
+            "close",
+        )
         assert response.header("x-smartgw-owner-unknown") == "yes"
 
 

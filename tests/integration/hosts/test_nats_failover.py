@@ -42,7 +42,9 @@ async def test_a_leave_is_repeated_through_another_server(monkeypatch: pytest.Mo
     async with Nats("server_name: a") as first, Nats("server_name: b") as second:
         leave_subjects: list[str] = []
         listener = NatsClient([second.url], name="listener")
-        listener.subscribe("smartgw.c1.host.h1.leave", lambda subject, _: leave_subjects.append(subject))
+        listener.subscribe(
+            "smartgw.c1.host.h1.leave", lambda subject, _: leave_subjects.append(subject)
+        )
         await listener.start()
         agent = HostAgent(
             cluster="c1",

@@ -26,8 +26,8 @@ from tests.support.upstreams import (
     Request,
     Upstream,
     accept_websocket,
-    respond_raw,
     per_request,
+    respond_raw,
     serve,
 )
 

@@ -20,7 +20,9 @@ from tests.support.raw_http import Downstream
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.upstreams import Connection, Request, per_request
 
-SWITCHING_PROTOCOLS = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: x\r\n\r\n"
+SWITCHING_PROTOCOLS = (
+    b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: x\r\n\r\n"
+)
 
 
 @pytest.mark.parametrize(
@@ -30,7 +32,9 @@ SWITCHING_PROTOCOLS = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\
 def test_stalled_bodies_time_out(partial_body: bytes, path: bytes) -> None:
     """3.11: a client cannot hold a connection by announcing a body and never sending it."""
     with app_with_sidecar() as (_, running), running.connect() as client:
-        client.send(b"POST %s HTTP/1.1\r\nHost: s\r\nContent-Length: 99\r\n\r\n" % path + partial_body)
+        client.send(
+            b"POST %s HTTP/1.1\r\nHost: s\r\nContent-Length: 99\r\n\r\n" % path + partial_body
+        )
         running.wait_for_deadline(HEAD_TIMEOUT if path == challenge.PATH else BODY_TIMEOUT)
         running.advance_clock(BODY_TIMEOUT + 1)
         assert client.closed()

@@ -104,7 +104,9 @@ def test_tiny_chunks(monkeypatch: pytest.MonkeyPatch, side: str) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
         connection.send(TINY_CHUNK * count, last_chunk([]))
 
-    app = Upstream(per_request(lambda connection, _: flood(connection)) if side == "answer" else serve)
+    app = Upstream(
+        per_request(lambda connection, _: flood(connection)) if side == "answer" else serve
+    )
     with instrumented_sidecar(app) as (running, iterations):
         counted = iterations.counting(ChunkedBody.feed_batch)
         monkeypatch.setattr(ChunkedBody, "feed_batch", lambda *args: counted(*args))

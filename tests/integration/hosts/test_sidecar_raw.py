@@ -252,7 +252,9 @@ def test_stop() -> None:
 def test_a_non_challenge_is_detected_as_early_as_possible() -> None:
     """12.4: relaying starts at the first byte that rules out a challenge."""
     raw_request = challenge.request(new_challenge())
-    assert all(parse_initial_challenge(raw_request[:size]) is None for size in range(len(raw_request)))
+    assert all(
+        parse_initial_challenge(raw_request[:size]) is None for size in range(len(raw_request))
+    )
     assert parse_initial_challenge(raw_request)
     assert parse_initial_challenge(b"G") is False
     assert parse_initial_challenge(b"POST /.well-known/smartgw/challenge ") is None

@@ -15,7 +15,7 @@ from tests.support.hosts.challenges import is_valid_proof, new_challenge
 from tests.support.hosts.sidecars import RunningSidecar, sidecar
 from tests.support.raw_http import Downstream
 from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import Connection, Request, Upstream, respond_raw, per_request, serve
+from tests.support.upstreams import Connection, Request, Upstream, per_request, respond_raw, serve
 
 GET = b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n"
 NOT_SENT = "failed=upstream_refused; sent=none"

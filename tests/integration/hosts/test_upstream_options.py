@@ -155,7 +155,9 @@ def test_deployment_servers_get_the_options_and_their_own_health(tmp_path: Path)
         ) as running:
             wait_until(lambda: get(running, "/v1", header) == 200)
             assert {request.raw_target for request in canary.requests} == {b"/healthz", b"/base/v1"}
-            assert {request.header("authorization") for request in canary.requests} == {"Bearer secret"}
+            assert {request.header("authorization") for request in canary.requests} == {
+                "Bearer secret"
+            }
             canary.script = per_request(lambda connection, _: connection.reply(b"", "503 Loading"))
             wait_until(lambda: get(running, "/v1", header) == 502)
             wait_until(lambda: get(running) == 200)

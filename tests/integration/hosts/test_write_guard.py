@@ -22,8 +22,12 @@ IDS = ("c1", "c2", "c3")
 LOCAL_APP = next(f"app-{n}" for n in range(100) if owner(f"app-{n}", IDS) == "c1")
 REMOTE_APP = next(f"app-{n}" for n in range(100) if owner(f"app-{n}", IDS) == "c2")
 LIST_RESPONSE = http_response(list_text(*IDS), 200, "Age: 0")
-UNKNOWN_RESPONSE = http_response(json.dumps({"error": {"reason": "directory_unknown"}}).encode(), 503)
-NO_DIRECTORY_RESPONSE = http_response(json.dumps({"error": {"reason": "no_directory"}}).encode(), 404)
+UNKNOWN_RESPONSE = http_response(
+    json.dumps({"error": {"reason": "directory_unknown"}}).encode(), 503
+)
+NO_DIRECTORY_RESPONSE = http_response(
+    json.dumps({"error": {"reason": "no_directory"}}).encode(), 404
+)
 
 
 @pytest.fixture(autouse=True)

@@ -31,8 +31,8 @@ from tests.bench.cases import (
     FEW_ROUTES,
     HOT_HOSTS,
     IDLE,
-    MANY_ROUTES,
     MANY_HOSTS,
+    MANY_ROUTES,
     MAX_APPS_PER_HOST,
     NAMES,
     TUNNEL,
@@ -369,7 +369,9 @@ def test_usage_errors_are_rejected(argv: list[str], capsys: pytest.CaptureFixtur
     assert capsys.readouterr().err
 
 
-@pytest.mark.parametrize("crowd", [FEW_ROUTES, MANY_ROUTES, MANY_HOSTS], ids=lambda crowd: crowd.name)
+@pytest.mark.parametrize(
+    "crowd", [FEW_ROUTES, MANY_ROUTES, MANY_HOSTS], ids=lambda crowd: crowd.name
+)
 def test_each_fleet_has_its_stated_number_of_hosts_and_routes(crowd: ScaleCase) -> None:
     """12.7: the benchmark covers up to 100,000 routes and hosts."""
     apps = [app for apps in crowd.apps for app in apps]

@@ -46,7 +46,9 @@ def test_incomplete_output_is_an_error(text: str) -> None:
 
 def test_fresh_names_are_never_repeated() -> None:
     """12.7: no name appears in two rounds, and dnsperf reads the list only once."""
-    first_round, second_round = (set(islice(questions(FRESH, 1, round_number), 1_000)) for round_number in (1, 2))
+    first_round, second_round = (
+        set(islice(questions(FRESH, 1, round_number), 1_000)) for round_number in (1, 2)
+    )
     assert len(first_round) == len(second_round) == 1_000
     assert not first_round & second_round
     assert command(FRESH, 53, 2, Path("q"))[-2:] == ["-n", "1"]
@@ -115,7 +117,9 @@ def test_the_smartgw_server_is_measured(tmp_path: Path) -> None:
     (smartgw_server,) = (server for server in SERVERS if server.name == "smartgw")
     cores, pace = Cores.of_this_process(), Pace(1, 1, 0.0)
     deadline = time.monotonic() + 60
-    rows, skipped = dns_stage.measure_dns(tmp_path, cores, (REPEATED, SIGNED), [smartgw_server], pace, deadline)
+    rows, skipped = dns_stage.measure_dns(
+        tmp_path, cores, (REPEATED, SIGNED), [smartgw_server], pace, deadline
+    )
     assert skipped == {}
     assert [(row.case, row.proxy, row.errors) for row in rows] == [
         (case.name, "smartgw", 0) for case in (REPEATED, SIGNED)

@@ -114,7 +114,9 @@ def tree(path: Path) -> ast.Module:
 @functools.cache
 def imports(path: Path) -> frozenset[str]:
     """Return the full names of the modules that a file imports when it runs."""
-    return frozenset(name for node in statements(path, _is_type_checking_block) for name in _imported(node))
+    return frozenset(
+        name for node in statements(path, _is_type_checking_block) for name in _imported(node)
+    )
 
 
 def statements(path: Path, skip: Callable[[ast.AST], bool] = lambda _: False) -> Iterator[ast.AST]:

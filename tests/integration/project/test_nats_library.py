@@ -24,7 +24,9 @@ def test_the_overridden_methods_exist(name: str) -> None:
     override = vars(NatsConnection)[name]
     original = getattr(Client, name)
     assert inspect.iscoroutinefunction(override) == inspect.iscoroutinefunction(original)
-    assert len(inspect.signature(override).parameters) == len(inspect.signature(original).parameters)
+    assert len(inspect.signature(override).parameters) == len(
+        inspect.signature(original).parameters
+    )
 
 
 async def test_the_private_attributes_exist() -> None:

@@ -67,7 +67,9 @@ def users(tmp_path_factory: pytest.TempPathFactory) -> dict[str, tuple[str, str]
 
 
 @pytest.fixture
-async def secured_nats(tmp_path: Path, users: dict[str, tuple[str, str]]) -> AsyncIterator[SecuredNats]:
+async def secured_nats(
+    tmp_path: Path, users: dict[str, tuple[str, str]]
+) -> AsyncIterator[SecuredNats]:
     text = EXAMPLE.read_text()
     keys = re.findall(r"\bU[A-Z2-7]{55}\b", text)
     assert len(keys) == len(USERS)
@@ -99,7 +101,9 @@ def test_a_seed_file_is_private_and_never_overwritten(tmp_path: Path) -> None:
 async def test_the_gateway_receives_host_messages(secured_nats: SecuredNats) -> None:
     """1.1: with these permissions a host's agent reaches the gateway's subscription."""
     subjects: asyncio.Queue[str] = asyncio.Queue()
-    gateway = NatsClient([secured_nats.url], name="gateway", nkey_seed=secured_nats.seeds["gateway"].strip())
+    gateway = NatsClient(
+        [secured_nats.url], name="gateway", nkey_seed=secured_nats.seeds["gateway"].strip()
+    )
     gateway.subscribe("smartgw.eu-1.host.*.*", lambda subject, _: subjects.put_nowait(subject))
     await gateway.start()
     await asyncio.wait_for(gateway.wait_connected(), WAIT_TIMEOUT)
@@ -115,7 +119,9 @@ async def test_the_gateway_receives_host_messages(secured_nats: SecuredNats) -> 
         ):
             received_subject = await asyncio.wait_for(subjects.get(), WAIT_TIMEOUT)
         assert received_subject == "smartgw.eu-1.host.shop-1.announce"
-        assert await asyncio.wait_for(subjects.get(), WAIT_TIMEOUT) == "smartgw.eu-1.host.shop-1.leave"
+        assert (
+            await asyncio.wait_for(subjects.get(), WAIT_TIMEOUT) == "smartgw.eu-1.host.shop-1.leave"
+        )
     finally:
         await gateway.stop()
 
@@ -123,7 +129,9 @@ async def test_the_gateway_receives_host_messages(secured_nats: SecuredNats) -> 
 async def test_the_gateway_reports_its_problems(secured_nats: SecuredNats) -> None:
     """17.5: with these permissions, a gateway receives all reports and publishes its own."""
     subjects: asyncio.Queue[str] = asyncio.Queue()
-    gateway = NatsClient([secured_nats.url], name="reports", nkey_seed=secured_nats.seeds["gateway"].strip())
+    gateway = NatsClient(
+        [secured_nats.url], name="reports", nkey_seed=secured_nats.seeds["gateway"].strip()
+    )
     gateway.subscribe(REPORTS, lambda subject, _: subjects.put_nowait(subject))
     await gateway.start()
     try:
@@ -176,7 +184,9 @@ async def test_the_gateway_shares_the_state(secured_nats: SecuredNats) -> None:
         ("gateway", "anything"),
     ],
 )
-async def test_users_cannot_publish_on_other_subjects(secured_nats: SecuredNats, user: str, subject: str) -> None:
+async def test_users_cannot_publish_on_other_subjects(
+    secured_nats: SecuredNats, user: str, subject: str
+) -> None:
     """1.1: a host can publish only on its own subjects.
 
     The gateway cannot publish discovery messages, and can write state only to its own bucket.
@@ -203,11 +213,16 @@ async def test_users_cannot_publish_on_other_subjects(secured_nats: SecuredNats,
         ("gateway", ">"),
     ],
 )
-async def test_users_cannot_subscribe_to_other_subjects(secured_nats: SecuredNats, user: str, subject: str) -> None:
+async def test_users_cannot_subscribe_to_other_subjects(
+    secured_nats: SecuredNats, user: str, subject: str
+) -> None:
     """1.1: hosts receive nothing, and the gateway receives only its own cluster's hosts."""
     received_subject = "smartgw.eu-1.host.shop-2.heartbeat"
     errors: list[str] = []
-    gateway, publisher = await secured_nats.connect("gateway", []), await secured_nats.connect("shop-2", [])
+    gateway, publisher = (
+        await secured_nats.connect("gateway", []),
+        await secured_nats.connect("shop-2", []),
+    )
     reader = await secured_nats.connect(user, errors)
     allowed = await gateway.subscribe("smartgw.eu-1.host.*.*")
     await gateway.flush()

@@ -72,7 +72,9 @@ def example(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Example]:
     with ExitStack() as stack:
         servers = []
         for name, port in zip(NAMES, ports, strict=True):
-            server_config = text.replace("0.0.0.0:6222", f"127.0.0.1:{port}").replace("eu-1-bus-1", name)
+            server_config = text.replace("0.0.0.0:6222", f"127.0.0.1:{port}").replace(
+                "eu-1-bus-1", name
+            )
             server_config = server_config.replace("/var/lib/nats", str(folder / name))
             if name == NAMES[0]:
                 origin = code_blocks("docs/state.md", "leafnodes")[0]

@@ -51,7 +51,10 @@ def test_clone_and_sdist_give_the_same_wheel(source: Path, wheel: Path, tmp_path
 def test_the_record_notices_each_change(wheel: Path, tmp_path: Path) -> None:
     """17.33: a wheel records its source and reports every file that differs from it."""
     shutil.unpack_archive(wheel, tmp_path, "zip")
-    reported, clone = json.loads(version(tmp_path, "--verify", "--json").stdout), record.from_source()
+    reported, clone = (
+        json.loads(version(tmp_path, "--verify", "--json").stdout),
+        record.from_source(),
+    )
     assert (reported["source"], reported["commit"] or "") == (clone.digest, clone.commit)
     assert reported["differences"] == {}
     file = tmp_path / "smartgw/app.py"

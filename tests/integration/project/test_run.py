@@ -38,7 +38,9 @@ def test_the_locks_hold_what_the_project_needs() -> None:
         for extra in extras:
             requirements += project["project"]["optional-dependencies"][extra]
         # Lock files use normalized names (PEP 503), such as backports-zstd for backports.zstd.
-        normalized = (re.split(r"[<>=\[]", item)[0].lower().replace(".", "-") for item in requirements)
+        normalized = (
+            re.split(r"[<>=\[]", item)[0].lower().replace(".", "-") for item in requirements
+        )
         return set(normalized) - {"smart-gateway"}
 
     runtime, development = (pins(lock) for lock in LOCKS)
@@ -68,7 +70,10 @@ def test_the_lock_includes_all_transitive_dependencies() -> None:
             if requirement.marker and not requirement.marker.evaluate({"extra": extra}):
                 continue
             requirements = canonicalize_name(requirement.name)
-            if requirements not in locked or locked[requirements].split()[0] not in requirement.specifier:
+            if (
+                requirements not in locked
+                or locked[requirements].split()[0] not in requirement.specifier
+            ):
                 missing.append(f"{name} needs {line}")
             new_requirements = {(requirements, item) for item in ("", *requirement.extras)} - seen
             seen |= new_requirements

@@ -29,7 +29,10 @@ from tests.support.raw_peer import cluster_key, entry, list_text
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.tcp_servers import stop_listening
 
-RESPONSE_PARTS = (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nfirst\r\n", b"0\r\n\r\n")
+RESPONSE_PARTS = (
+    b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nfirst\r\n",
+    b"0\r\n\r\n",
+)
 
 
 class Client:
@@ -127,10 +130,15 @@ class Rig:
         self.local_app = owned["c1"]
         self.remote_app = owned["c2"]
         self.paths = [
-            self._path(cluster_id, folder, sock) for cluster_id, sock in zip(ids, self._sockets, strict=True)
+            self._path(cluster_id, folder, sock)
+            for cluster_id, sock in zip(ids, self._sockets, strict=True)
         ]
         for own_cluster, traffic in zip(ids, self.paths, strict=True):
-            keys = {cluster_id: (cluster_key(cluster_id).public_key,) for cluster_id in ids if cluster_id != own_cluster}
+            keys = {
+                cluster_id: (cluster_key(cluster_id).public_key,)
+                for cluster_id in ids
+                if cluster_id != own_cluster
+            }
             traffic.publish(CLUSTERS, ClusterView(Mode.FRESH, own_cluster, clusters, keys))
         self.traffic = self.paths[0]
 
@@ -218,7 +226,9 @@ async def test_an_error_affects_only_one_request(rig: Rig, app: str, raises: str
         for client in clients:
             await client.finished.wait()
     healthy_clients = clients[::3]
-    assert [(client.status, client.received) for client in healthy_clients] == [(200, b"first")] * len(healthy_clients)
+    assert [(client.status, client.received) for client in healthy_clients] == [
+        (200, b"first")
+    ] * len(healthy_clients)
     assert all(client.exchange.ended for client in clients)
     # With one connection per upstream, a leaked connection would block all further requests.
     last = [Client(rig.traffic, app).begin() for _ in range(5)]

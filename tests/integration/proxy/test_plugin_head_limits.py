@@ -54,7 +54,9 @@ def test_secrets_expand_only_up_to_the_limit(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(app_rules, "reveal", lambda encryptor, secrets, name: "x" * 8_192)
     uses = MAX_REVEALED_BYTES // 8_192
     for count, readable in ((uses, True), (uses + 2, False)):
-        document = json.dumps({"plugins": [add_headers_plugin("request", count // 2, "secret:s")] * 2}).encode()
+        document = json.dumps(
+            {"plugins": [add_headers_plugin("request", count // 2, "secret:s")] * 2}
+        ).encode()
         update = AppUpdate("app", None, (), DEFAULT_POLICY, rules=document)
         table = app_rules.with_compiled_rules(update).policy.rules
         assert table is not None

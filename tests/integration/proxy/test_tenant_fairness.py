@@ -35,7 +35,9 @@ async def running(**settings: Any) -> AsyncIterator[InProcessProxy]:
         await gateway.proxy.filters.plugins.stop()
 
 
-def start(gateway: InProcessProxy, app_id: str, *headers: dict[str, str], **options: Any) -> Exchange:
+def start(
+    gateway: InProcessProxy, app_id: str, *headers: dict[str, str], **options: Any
+) -> Exchange:
     exchange = gateway.exchange(app_id, *headers, **options)
     gateway.proxy.accept(exchange)
     return exchange
@@ -201,7 +203,9 @@ async def test_a_silent_login_service_holds_up_no_other_tenant(
     monkeypatch.setattr(login_services, "_MAX_IN_FLIGHT", 20)
     monkeypatch.setattr(login_services, "_MAX_CONNECTIONS", 2)
     monkeypatch.setattr(login_services, "_TIMEOUT_SECONDS", 600)
-    monkeypatch.setattr(login_services.LoginServices, "_allowed", lambda _, url, addresses: addresses)
+    monkeypatch.setattr(
+        login_services.LoginServices, "_allowed", lambda _, url, addresses: addresses
+    )
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(asyncio.IncompleteReadError):

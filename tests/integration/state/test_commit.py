@@ -13,7 +13,7 @@ from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused, NameTaken
 from smartgw.state.kinds import Record, key_of
 from tests.support.jetstream_api import back_up, restore_bucket
-from tests.support.state_stores import BUCKET, StoreGroup, GatewayStore, until
+from tests.support.state_stores import BUCKET, GatewayStore, StoreGroup, until
 
 
 def change_of(*records: Record) -> StateChange:
@@ -37,7 +37,9 @@ async def test_a_change_is_never_partially_visible(gateways: StoreGroup) -> None
     observed = watch_limits(await gateways.add(reconcile=0.01))
 
     def increment_limits(state: ConfigState) -> StateChange:
-        return apps_with_limit(150, 1 + max((app.limit or 0 for app in state.all_of(App)), default=0))
+        return apps_with_limit(
+            150, 1 + max((app.limit or 0 for app in state.all_of(App)), default=0)
+        )
 
     for _ in range(4):
         await asyncio.gather(*(writer.store.commit(increment_limits) for writer in writers))
@@ -99,7 +101,9 @@ async def test_a_bucket_of_an_earlier_version(gateways: StoreGroup) -> None:
     assert (await store.commit(lambda _: apps_with_limit(3, 1))).generation == 3
 
 
-async def test_the_bucket_records_the_author_and_the_replaced_revision(gateways: StoreGroup) -> None:
+async def test_the_bucket_records_the_author_and_the_replaced_revision(
+    gateways: StoreGroup,
+) -> None:
     """16.17: this also holds for deletions and for any note text."""
     store = (await gateways.add()).store
     await store.commit(lambda _: apps_with_limit(2, 1))

@@ -96,7 +96,10 @@ def test_the_configured_identity_signs_snapshots(tmp_path: Path) -> None:
     ],
 )
 def test_a_rejected_file_is_quarantined(
-    folder: HostsFolder, caplog: pytest.LogCaptureFixture, corrupt: object, expected_error: FileRejectReason
+    folder: HostsFolder,
+    caplog: pytest.LogCaptureFixture,
+    corrupt: object,
+    expected_error: FileRejectReason,
 ) -> None:
     """11.2: a rejected file is renamed with the reason, so that the next start is clean."""
     path = folder.path / "snapshot"
@@ -114,7 +117,9 @@ def test_a_rejected_file_is_quarantined(
     assert contents.generation == 2, "above all that were ever written"
 
 
-def test_a_restored_older_snapshot_is_rejected(folder: HostsFolder, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_restored_older_snapshot_is_rejected(
+    folder: HostsFolder, caplog: pytest.LogCaptureFixture
+) -> None:
     """11.2: the log explains how to force the gateway to use the older snapshot."""
     old = (folder.path / "snapshot").read_bytes()
     folder.write(HOSTS, 2000.0)
@@ -134,7 +139,9 @@ def test_refused_files_are_bounded(folder: HostsFolder) -> None:
     for number in range(1, 13):
         (folder.path / "snapshot").write_bytes(b"%d" % number)
         assert reopen(folder).load() is None
-    assert quarantined_files(folder) == sorted(f"snapshot.refused-malformed-{n}" for n in range(8, 13))
+    assert quarantined_files(folder) == sorted(
+        f"snapshot.refused-malformed-{n}" for n in range(8, 13)
+    )
 
 
 def test_a_snapshot_that_is_not_a_regular_file(folder: HostsFolder) -> None:

@@ -15,7 +15,7 @@ from smartgw.state.jetstream import JetStreamError, entry, parse_delivery_metada
 from smartgw_hosts.nats_client.queue import Delivery
 from tests.support.jetstream_api import back_up, restore_bucket
 from tests.support.reported_errors import problem_lines as faults_told
-from tests.support.state_stores import BUCKET, StoreGroup, GatewayStore, fill, generate_apps, until
+from tests.support.state_stores import BUCKET, GatewayStore, StoreGroup, fill, generate_apps, until
 
 STREAM = jetstream.stream(BUCKET)
 
@@ -86,9 +86,7 @@ async def test_a_full_resync_changes_nothing(gateways: StoreGroup) -> None:
         assert len(second_gateway.store.state.records) == 200
     await gateways.wait_converged()
     assert second_gateway.store.counters["missed_changes"] == 0
-    touched = {
-        app_id for diff in second_gateway.changes[changes:] for app_id in changed_apps(diff)
-    }
+    touched = {app_id for diff in second_gateway.changes[changes:] for app_id in changed_apps(diff)}
     assert touched == {f"app-{number}" for number in range(100)}
 
 
@@ -112,7 +110,12 @@ async def test_the_bucket_is_emptied(gateways: StoreGroup) -> None:
     await fill(await gateways.client(), generate_apps(50, 1))
     await gateways.wait_converged()
     await gateways.jetstream_request(f"$JS.API.STREAM.PURGE.{STREAM}")
-    await until(lambda: not len(first_gateway.store.state.records) and not len(second_gateway.store.state.records))
+    await until(
+        lambda: (
+            not len(first_gateway.store.state.records)
+            and not len(second_gateway.store.state.records)
+        )
+    )
     stored = await first_gateway.store.write(register(app_id="app-1"), 0)
     assert stored.revision == 51
     await gateways.wait_converged()
@@ -156,11 +159,19 @@ async def test_a_bucket_restored_from_a_backup_is_one_change(gateways: StoreGrou
     await gateways.wait_converged()
     changes = [len(gateway.changes) for gateway in (first_gateway, second_gateway)]
     await restore_bucket(await gateways.client(), BUCKET, backup)
-    await until(lambda: first_gateway.store.state.digest == second_gateway.store.state.digest == digest)
+    await until(
+        lambda: first_gateway.store.state.digest == second_gateway.store.state.digest == digest
+    )
     await gateways.wait_converged()
-    assert [len(gateway.changes) for gateway in (first_gateway, second_gateway)] == [count + 1 for count in changes]
+    assert [len(gateway.changes) for gateway in (first_gateway, second_gateway)] == [
+        count + 1 for count in changes
+    ]
     expected = {f"{prefix}-{n}" for prefix in ("app", "new") for n in range(30)}
-    assert changed_apps(first_gateway.changes[-1]) == changed_apps(second_gateway.changes[-1]) == expected
+    assert (
+        changed_apps(first_gateway.changes[-1])
+        == changed_apps(second_gateway.changes[-1])
+        == expected
+    )
     stored = first_gateway.store.state.stored(app_key("kept"))
     assert stored is not None
     rewritten = await second_gateway.store.write(register(app_id="kept", limit=5), stored.revision)

@@ -247,7 +247,9 @@ CHANGES = st.one_of(
     st.builds(lambda first, second: apps(a1=first, a2=second), NAMING, NAMING),
     st.just(MOVE_LABEL),
     st.builds(
-        lambda deployment_set, llm: catalog(*deployment_set, **llm), st.sets(DEPLOYMENTS, max_size=2).map(sorted), LLM
+        lambda deployment_set, llm: catalog(*deployment_set, **llm),
+        st.sets(DEPLOYMENTS, max_size=2).map(sorted),
+        LLM,
     ),
     st.builds(lambda llm: catalog(GRANT, **llm), LLM),
     st.builds(lambda rules: {"rules": {"chat": rules}}, st.sampled_from([REWRITE, STRIP, HEADERS])),
@@ -323,11 +325,17 @@ class RandomWrites(RuleBasedStateMachine):
         config_state = self.writes.state
         covering = (name, "*." + name.partition(".")[2])
         claims = config_state.all_of(DomainClaim)
-        return {app_tenant(config_state, c.app_id) for c in claims if c.served and c.domain in covering}
+        return {
+            app_tenant(config_state, c.app_id) for c in claims if c.served and c.domain in covering
+        }
 
     def check_access(self, config_state: ConfigState) -> None:
         access = access_of(get_app(config_state, "chat"), get_rules(config_state, "chat"))
-        own_access = {item for item in access if len(item) == 3 and app_tenant(config_state, item[2]) == "acme"}
+        own_access = {
+            item
+            for item in access
+            if len(item) == 3 and app_tenant(config_state, item[2]) == "acme"
+        }
         if any(len(item) == 3 for item in access - own_access):
             assert access - own_access <= self.granted, "a model or path was not granted"
         assert {app_id for app_id in HOSTED if get_app(config_state, app_id)} <= self.assigned

@@ -40,7 +40,9 @@ async def test_clusters_share_state_through_a_mirror() -> None:
             "mirror_direct": True,
             "mirror": {"name": jetstream.stream(BUCKET), "external": {"api": "$JS.hub.API"}},
         }
-        create_reply = await leaf_gateways.jetstream_request(f"$JS.API.STREAM.CREATE.{jetstream.stream(BUCKET)}", mirror)
+        create_reply = await leaf_gateways.jetstream_request(
+            f"$JS.API.STREAM.CREATE.{jetstream.stream(BUCKET)}", mirror
+        )
         assert "error" not in create_reply, create_reply
         leaf_gateway = await leaf_gateways.add()
         await until(lambda: leaf_gateway.store.state.digest == hub_gateway.store.state.digest)

@@ -10,7 +10,7 @@ from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import app_key, register
 from smartgw.state import jetstream
 from smartgw.state.interface import Conflict, NameTaken, StateUnavailable
-from tests.support.state_stores import BUCKET, StoreGroup, NatsCluster, GatewayStore, until
+from tests.support.state_stores import BUCKET, GatewayStore, NatsCluster, StoreGroup, until
 
 
 @pytest.fixture

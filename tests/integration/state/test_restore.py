@@ -29,7 +29,7 @@ from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.kinds import Record, encode, key_of
 from smartgw.state.problems import BUCKET_LOST
 from tests.support.paths import REPO
-from tests.support.state_stores import StoreGroup, NatsCluster, until
+from tests.support.state_stores import NatsCluster, StoreGroup, until
 
 STATE = BucketKind.STATE
 
@@ -162,7 +162,9 @@ async def test_an_interrupted_restore_is_never_served(
         with pytest.raises(BackupError, match="interrupted"):
             await restore_bucket(client, STATE, backup, replicas=1)
     starting = await gateways.add(wait=False)
-    await until(lambda: all("being restored" in gateway.store.fault for gateway in (running, starting)))
+    await until(
+        lambda: all("being restored" in gateway.store.fault for gateway in (running, starting))
+    )
     assert running.store.state.digest == before
     assert not starting.store.loaded
     with pytest.raises(BackupError, match="incomplete"):
@@ -177,7 +179,9 @@ async def test_an_interrupted_restore_is_never_served(
     await running.store.write(register(app_id="later"))
 
 
-async def test_a_bucket_recreated_by_a_new_gateway_still_counts_as_lost(gateways: StoreGroup) -> None:
+async def test_a_bucket_recreated_by_a_new_gateway_still_counts_as_lost(
+    gateways: StoreGroup,
+) -> None:
     running = await gateways.add()
     await running.store.write(register(app_id="live"))
     await gateways.jetstream_request(f"$JS.API.STREAM.DELETE.{jetstream.stream('smartgw')}")

@@ -32,7 +32,9 @@ async def test_a_write_on_one_gateway_is_applied_on_all(gateways: StoreGroup) ->
     assert second_gateway.store.state.stored(app_key("shop")) == stored
     enrollment = Enrollment("shop-1", KEY, "eu-1", ("shop",))
     enrolled = await second_gateway.store.write(enrollment)
-    await until(lambda: first_gateway.store.state.stored(enrollment_key("eu-1", "shop-1")) == enrolled)
+    await until(
+        lambda: first_gateway.store.state.stored(enrollment_key("eu-1", "shop-1")) == enrolled
+    )
     assert first_gateway.changes[-1].of(ENROLLMENTS) or first_gateway.changes[-1].of(TOKENS)
     digest = await gateways.wait_converged()
     deleted = await first_gateway.store.delete(app_key("shop"))
@@ -109,7 +111,9 @@ async def test_a_label_belongs_to_one_app(gateways: StoreGroup) -> None:
         with pytest.raises(NameTaken, match=f"{name} is {reason}"):
             await first_gateway.store.write(register(app_id="x", hostnames=[name]))
     await second_gateway.store.write(register(app_id="shop", label="store"))
-    stored = await first_gateway.store.write(register(app_id="x", label="shop", hostnames=SHOP.hostnames))
+    stored = await first_gateway.store.write(
+        register(app_id="x", label="shop", hostnames=SHOP.hostnames)
+    )
     assert stored.record.claims == ("shop", "www.shop.example")  # type: ignore[attr-defined]
     await first_gateway.store.delete(app_key("x"))
     await second_gateway.store.write(SHOP)
@@ -203,7 +207,11 @@ async def test_unreadable_records_are_preserved(gateways: StoreGroup) -> None:
     assert await second_gateway.store.delete(app_key("bad")) is None
     await until(lambda: gateway.store.state.skipped == 3)
     await gateways.put(app_key("new"), encode(register(app_id="new")))
-    await until(lambda: not any(first_gateway.store.state.newer for first_gateway in (gateway, second_gateway)))
+    await until(
+        lambda: (
+            not any(first_gateway.store.state.newer for first_gateway in (gateway, second_gateway))
+        )
+    )
     await second_gateway.store.write(register(app_id="bad"))
     await gateways.wait_converged()
 
@@ -217,7 +225,9 @@ async def test_two_records_that_contradict_each_other(gateways: StoreGroup) -> N
     await until(lambda: second_gateway.store.state.contested == 2)
     await gateways.wait_converged()
     assert app_names(first_gateway.store.state, twin) == (None, ("twin.example",))
-    assert "2 names are claimed by more than one app" in faults_told(first_gateway.store.findings())[0]
+    assert (
+        "2 names are claimed by more than one app" in faults_told(first_gateway.store.findings())[0]
+    )
     # Neither record can be rewritten while it claims the shared name, as its owner would change.
     for record, holder in ((register(app_id="shop", limit=1), "twin"), (twin, "shop")):
         changed = register(app_id=record.app_id, label="shop", limit=2)
@@ -271,7 +281,11 @@ async def test_writes_made_during_downtime_are_picked_up(
     await gateways.nats.start_async()
     await until(lambda: first_gateway.store.live and restarted.store.live)
     started = await gateways.add()
-    assert started.store.state.digest == first_gateway.store.state.digest == restarted.store.state.digest
+    assert (
+        started.store.state.digest
+        == first_gateway.store.state.digest
+        == restarted.store.state.digest
+    )
 
 
 async def test_writes_time_out_when_nats_is_frozen(gateways: StoreGroup) -> None:

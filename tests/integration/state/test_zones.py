@@ -20,7 +20,7 @@ from smartgw.state.kinds import Record, encode, key_of
 from smartgw_dns.zones.edits import Change, EditRefused, ZoneRule, apply, build, edit
 from smartgw_dns.zones.zone import RRset, Zone
 from smartgw_dns.zones.zone_storage import pack
-from tests.support.dns.zone_gateways import ORIGIN, ZoneGateway, wait_for_zone, start
+from tests.support.dns.zone_gateways import ORIGIN, ZoneGateway, start, wait_for_zone
 from tests.support.dns.zones import wire, zone
 from tests.support.servers import WAIT_TIMEOUT, Nats
 from tests.support.state_stores import BUCKET, until
@@ -86,7 +86,9 @@ async def test_of_two_changes_to_one_version_the_second_is_refused(
         first_gateway.change(address(1)), second_gateway.change(address(2)), return_exceptions=True
     )
     assert {type(result) for result in results} == {Conflict, type(None)}
-    await until(lambda: first_gateway.version().head.revision == second_gateway.version().head.revision)
+    await until(
+        lambda: first_gateway.version().head.revision == second_gateway.version().head.revision
+    )
     assert first_gateway.query("www.z. A") == second_gateway.query("www.z. A")
     with pytest.raises(Conflict):
         await first_gateway.writer.put(None, zone("other A 192.0.2.1\n"))
@@ -111,7 +113,9 @@ async def test_a_large_zone_changes_in_parts(pair: list[ZoneGateway]) -> None:
         return conflicts
 
     conflicts = sum(await asyncio.gather(*map(write, pair)))
-    await until(lambda: first_gateway.version().head.revision == second_gateway.version().head.revision)
+    await until(
+        lambda: first_gateway.version().head.revision == second_gateway.version().head.revision
+    )
     final = first_gateway.version()
     assert final.zone.serial == first.serial + 16
     assert conflicts > 0
@@ -130,7 +134,9 @@ async def test_a_large_zone_changes_in_parts(pair: list[ZoneGateway]) -> None:
 
 async def _wait_for_revision(gateways: list[ZoneGateway], revision: int) -> None:
     """Wait until all gateways have seen a revision."""
-    await until(lambda: all(first_gateway.store.state.revision >= revision for first_gateway in gateways))
+    await until(
+        lambda: all(first_gateway.store.state.revision >= revision for first_gateway in gateways)
+    )
 
 
 def _parts(gateway: ZoneGateway) -> set[str]:
@@ -179,7 +185,11 @@ async def test_an_unreadable_record_keeps_the_previous_version_active(
         await client.publish(jetstream.subject(BUCKET, head_key(ORIGIN)), value)
         await _wait_for_revision(pair, revision)
         await until(lambda: bool(first_gateway.zones.errors and second_gateway.zones.errors))
-        assert first_gateway.query("www.z. A") == second_gateway.query("www.z. A") == "NOERROR | AA | www.z. A 192.0.2.1"
+        assert (
+            first_gateway.query("www.z. A")
+            == second_gateway.query("www.z. A")
+            == "NOERROR | AA | www.z. A 192.0.2.1"
+        )
     with pytest.raises(Conflict):
         await first_gateway.change(address(1))
     await first_gateway.store.delete(head_key(ORIGIN))
@@ -198,7 +208,9 @@ async def test_a_corrupt_part_is_rewritten(nats_server: Nats, pair: list[ZoneGat
     for number in range(2):
         corrupt_part = min(first_gateway.version().record.parts)
         await client.publish(jetstream.subject(BUCKET, part_key(ORIGIN, corrupt_part)), b"garbage")
-        await until(lambda: bool(first_gateway.store.state.skipped and second_gateway.store.state.skipped))
+        await until(
+            lambda: bool(first_gateway.store.state.skipped and second_gateway.store.state.skipped)
+        )
         await first_gateway.change(address(number))
         await wait_for_zone(pair, first_gateway.version().zone)
         await until(lambda: _parts(second_gateway) == first_gateway.version().record.parts)
@@ -330,7 +342,10 @@ async def test_a_zone_that_fails_to_build_is_not_retried(
     monkeypatch.setattr(catalog, "_build_full", counted)
     new_zone = large_zone("www A 192.0.2.1\n")
     packed = pack(new_zone)
-    parts = [ZonePart(ORIGIN, f"{number:016}", part_content) for number, part_content in packed.shards.items()]
+    parts = [
+        ZonePart(ORIGIN, f"{number:016}", part_content)
+        for number, part_content in packed.shards.items()
+    ]
     head = ZoneHead(
         ORIGIN,
         new_zone.serial,
@@ -420,14 +435,19 @@ async def test_slow_builds_do_not_block_traffic(
     monkeypatch.setattr(catalog, "_verify", checked)
     first = large_zone()
     packed = pack(first)
-    parts = [ZonePart(ORIGIN, f"{number:016}", part_content) for number, part_content in packed.shards.items()]
+    parts = [
+        ZonePart(ORIGIN, f"{number:016}", part_content)
+        for number, part_content in packed.shards.items()
+    ]
     names = tuple((part.name,) for part in parts)
     understated_head = ZoneHead(ORIGIN, first.serial, first.records, 0, packed.lead, names)
     for part in parts:
         await first_gateway.store.write(part)
     await first_gateway.store.write(understated_head)
     await wait_for_zone(pair, first)
-    fully_edited = edit(first, [Change(c.owner, 1, RRset(1, 60, (bytes(4),))) for c in many_names(4_000)])
+    fully_edited = edit(
+        first, [Change(c.owner, 1, RRset(1, 60, (bytes(4),))) for c in many_names(4_000)]
+    )
     await first_gateway.writer.put(first_gateway.version(), fully_edited)
     await wait_for_zone(pair, fully_edited)
     assert threading.main_thread() not in threads

@@ -86,7 +86,9 @@ def _name(rng: random.Random, origin: str) -> str:
     return ".".join([*labels, origin])
 
 
-def _is_loadable(records: dict[str, dict[str, list[str]]], owner: str, rdtype: str, origin: str) -> bool:
+def _is_loadable(
+    records: dict[str, dict[str, list[str]]], owner: str, rdtype: str, origin: str
+) -> bool:
     """Return whether all four servers accept the record. Each rejects some that we allow."""
     existing_types = set(records.get(owner, {}))
     if "CNAME" in existing_types or (rdtype == "CNAME" and existing_types):
@@ -120,9 +122,7 @@ def _rdata(rng: random.Random, rdtype: str, names: Sequence[str]) -> str:
     }.get(rdtype, target)
 
 
-def _questions(
-    rng: random.Random, names: Sequence[str], origin: str
-) -> Iterator[tuple[str, str]]:
+def _questions(rng: random.Random, names: Sequence[str], origin: str) -> Iterator[tuple[str, str]]:
     for _ in range(QUESTIONS):
         name = rng.choice(names)
         kind = rng.random()
@@ -177,15 +177,23 @@ def main(argv: Sequence[str]) -> int:
                     raise SystemExit(f"{kind} did not load\n{zone.text}")
             for qname, rdtype in zone.questions:
                 query_count += 1
-                references = [query_reference(server.port, qname, rdtype) for server in servers.values()]
+                references = [
+                    query_reference(server.port, qname, rdtype) for server in servers.values()
+                ]
                 name = dns.name.from_text(qname)
                 ours = response(catalog.lookup(name, dns.rdatatype.from_text(rdtype)))
                 for part in ("rcode", "authoritative", "answer", "authority", "additional"):
                     agreed[part] += len({getattr(response, part) for response in references}) == 1
                 for part, theirs, our_value in differences(references, ours):
                     result += 1
-                    print(f"{qname} {rdtype} {part}: theirs [{theirs}], ours [{our_value}]\n{zone.text}")
-    print(f"{args.zones} zones, {query_count} questions; {len(REFERENCE_SERVERS)} servers agree on {dict(agreed)}")
+                    print(
+                        f"{qname} {rdtype} {part}: theirs [{theirs}], ours "
+                        f"[{our_value}]\n{zone.text}"
+                    )
+    print(
+        f"{args.zones} zones, {query_count} questions; {len(REFERENCE_SERVERS)} servers agree on "
+        f"{dict(agreed)}"
+    )
     print(f"{result} differences from the consensus of all four servers")
     return 1 if result else 0
 

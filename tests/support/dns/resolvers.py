@@ -16,7 +16,9 @@ QueryHandler = Callable[[dns.message.Message], dns.message.Message | None]
 class Resolver:
     """A UDP resolver on loopback that calls `handler` and records `queries`."""
 
-    def __init__(self, handler: QueryHandler, bind_address: tuple[str, int] = ("127.0.0.1", 0)) -> None:
+    def __init__(
+        self, handler: QueryHandler, bind_address: tuple[str, int] = ("127.0.0.1", 0)
+    ) -> None:
         self.queries: list[str] = []
         self._handler = handler
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)

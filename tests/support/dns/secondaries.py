@@ -43,7 +43,9 @@ def tsig_key(name: str) -> dns.tsig.Key:
     return dns.tsig.Key(name, tsig_secret(name))
 
 
-def secondary_table(folder: Path, name: str, *addresses: str, **options: object) -> dict[str, object]:
+def secondary_table(
+    folder: Path, name: str, *addresses: str, **options: object
+) -> dict[str, object]:
     """Write a key file and return a `[[dns.secondary]]` table that uses it."""
     path = folder / f"{name}.key"
     path.touch(0o600)
@@ -228,7 +230,12 @@ class PdnsSecondary(SecondaryServer, Pdns):
         return argv
 
 
-SECONDARY_SERVERS: tuple[type[SecondaryServer], ...] = (KnotSecondary, BindSecondary, NsdSecondary, PdnsSecondary)
+SECONDARY_SERVERS: tuple[type[SecondaryServer], ...] = (
+    KnotSecondary,
+    BindSecondary,
+    NsdSecondary,
+    PdnsSecondary,
+)
 
 
 @dataclass
@@ -252,7 +259,9 @@ class Primaries:
             headers = {"Accept": "text/dns"}
         payload = body.encode() if isinstance(body, str) else body
         for _ in range(10):
-            response = ApiClient(endpoint).request(method, f"/api/v3/dns/zones/{path}", payload, headers)
+            response = ApiClient(endpoint).request(
+                method, f"/api/v3/dns/zones/{path}", payload, headers
+            )
             if response.status != 503:
                 break
             # A busy machine can stall NATS, in which case a client retries (contract 7.5).
@@ -263,21 +272,28 @@ class Primaries:
 
     def wait_in_sync(self, zone: str, at: int = 0, timeout: float = WAIT_TIMEOUT) -> None:
         """Wait until all running servers match one gateway's version of a zone, or its absence."""
-        ports = [port for port, server in zip(self.ports, self.gateways, strict=True) if server.running]
+        ports = [
+            port for port, server in zip(self.ports, self.gateways, strict=True) if server.running
+        ]
 
         def lagging() -> list[str]:
             expected_serial = serial_at(self.ports[at], zone)
-            return [f"port {port}" for port in ports if serial_at(port, zone) != expected_serial] + [
+            return [
+                f"port {port}" for port in ports if serial_at(port, zone) != expected_serial
+            ] + [
                 f"{server.name} lacks {zone} {expected_serial}: {server.log()[-1500:]}"
                 for server in self.secondaries
-                if (server.catalog or zone in server.text) and serial_at(server.port, zone) != expected_serial
+                if (server.catalog or zone in server.text)
+                and serial_at(server.port, zone) != expected_serial
             ]
 
         wait_until(lambda: not lagging(), timeout, description=lambda: "\n".join(lagging()))
 
     def metric(self, name: str) -> list[float]:
         """The value of a metric at each running gateway."""
-        pages = (server.internal("/metrics")[1].decode() for server in self.gateways if server.running)
+        pages = (
+            server.internal("/metrics")[1].decode() for server in self.gateways if server.running
+        )
         return [float(page.partition(f"\n{name} ")[2].split()[0]) for page in pages]
 
     def transfers(self, outcome: str) -> int:
@@ -302,7 +318,9 @@ def primaries(
             stack.callback(server.terminate)
             zone_selection = {"catalog": CATALOG} if server.catalog else {"zones": [*zones]}
             tables.append(
-                secondary_table(nats.folder, server.name, f"{server.notified}:{server.port}", **zone_selection)
+                secondary_table(
+                    nats.folder, server.name, f"{server.notified}:{server.port}", **zone_selection
+                )
             )
         resolver = Resolver(dns.message.make_response)
         stack.callback(resolver.close)
@@ -322,7 +340,9 @@ def primaries(
             }
             for n, port in enumerate(ports, 1)
         ]
-        gateways = cluster.start(*(Gateway(cluster, {**shared, "dns": server}) for server in served))
+        gateways = cluster.start(
+            *(Gateway(cluster, {**shared, "dns": server}) for server in served)
+        )
         setup = Primaries(gateways, ports, secondaries)
         for zone, text in zones.items():
             setup.call("PUT", f"{zone}/file", text)

@@ -50,7 +50,9 @@ def _run(text: str, program: str, *arguments: str, always: bool = False) -> str:
         file.flush()
         process = subprocess.run([*argv, file.name], capture_output=True, text=True)
     return (
-        f"exit {process.returncode}: {process.stdout}{process.stderr}" if process.returncode or always else ""
+        f"exit {process.returncode}: {process.stdout}{process.stderr}"
+        if process.returncode or always
+        else ""
     )
 
 

@@ -89,7 +89,9 @@ async def start(nats_server: Nats, count: int = 2) -> list[ZoneGateway]:
     return gateways
 
 
-async def wait_for_zone(gateways: Iterable[ZoneGateway], zone: Zone, timeout: float = WAIT_TIMEOUT) -> None:
+async def wait_for_zone(
+    gateways: Iterable[ZoneGateway], zone: Zone, timeout: float = WAIT_TIMEOUT
+) -> None:
     """Wait until all gateways have activated this version of the zone `z.`."""
     expected = _content(zone)
     for gateway in gateways:

@@ -61,7 +61,9 @@ ORIGIN = b"\x01z\0"
 LABELS = st.sampled_from([b"\x01a", b"\x01b", b"\x01A", ASTERISK])
 # Most names are short, so that they often collide.
 NAMES = st.integers(0, 3).flatmap(
-    lambda max_labels: st.lists(LABELS, max_size=max_labels).map(lambda labels: b"".join(labels) + ORIGIN)
+    lambda max_labels: st.lists(LABELS, max_size=max_labels).map(
+        lambda labels: b"".join(labels) + ORIGIN
+    )
 )
 TARGETS = st.just(b"\x03out\0") | NAMES
 A, AAAA, TXT, CNAME, DNAME, MX = 1, 28, 16, 5, 39, 15

@@ -121,7 +121,9 @@ MISTAKES: dict[str, tuple[Mistake, ProofFailure]] = {
         ProofFailure.OTHER_VALUE,
     ),
     "an alias without its last dot": (
-        lambda t: {(t.claim.domain, "CNAME"): as_stored_by_provider(t.expected(DomainProof.CNAME).value)},
+        lambda t: {
+            (t.claim.domain, "CNAME"): as_stored_by_provider(t.expected(DomainProof.CNAME).value)
+        },
         ProofFailure.OTHER_VALUE,
     ),
     "a flattened alias": (lambda t: {(t.claim.domain, "A"): "198.51.100.7"}, ProofFailure.NO_CNAME),

@@ -108,7 +108,9 @@ class Site:
     def set_rules(self, rules: object) -> None:
         """Set the app's rules. Requires JetStream."""
         for path, body in (("", {}), ("/rules", rules)):
-            status, response_body = self.gateway.internal(f"/api/v3/apps/{self.host.app}{path}", "PUT", body)
+            status, response_body = self.gateway.internal(
+                f"/api/v3/apps/{self.host.app}{path}", "PUT", body
+            )
             assert status in (200, 201), response_body
 
     def cpu_seconds(self) -> float:
@@ -195,7 +197,10 @@ def packets(*, tcp: bool) -> FunctionMeter:
 
     def work(packet: bytes) -> None:
         responder = Responder(bytes(32), 0, lambda: 1e9)
-        responder.catalog, responder.signed = catalog, Primary(responder, [Secondary("k", b"s")], lambda: 1e9)
+        responder.catalog, responder.signed = (
+            catalog,
+            Primary(responder, [Secondary("k", b"s")], lambda: 1e9),
+        )
         handle(responder, packet, "192.0.2.7")
 
     return FunctionMeter(work)
@@ -314,7 +319,10 @@ class CostResult:
 
 def measure_input(meter: Meter, costly_input: Input, plain: float, times: int = 3) -> CostResult:
     """Measure an input, repeating if it seems too costly, since the machine may be busy."""
-    full, half = costly_input.make(costly_input.max_bytes), costly_input.make(costly_input.max_bytes // 2)
+    full, half = (
+        costly_input.make(costly_input.max_bytes),
+        costly_input.make(costly_input.max_bytes // 2),
+    )
     costs = CostResult(costly_input.name, meter.cost(full, 1), 0.0)
     if costs.full <= NEGLIGIBLE_COST * plain:
         return costs
@@ -323,7 +331,9 @@ def measure_input(meter: Meter, costly_input: Input, plain: float, times: int = 
         if not costs.violation(plain):
             break
         repeated = meter.cost(full, times), meter.cost(half, times)
-        costs = CostResult(costly_input.name, min(costs.full, repeated[0]), min(costs.half, repeated[1]))
+        costs = CostResult(
+            costly_input.name, min(costs.full, repeated[0]), min(costs.half, repeated[1])
+        )
     return costs
 
 
@@ -332,7 +342,9 @@ def measure_inputs(meter: Meter, inputs: Iterable[Input], plain: float) -> Itera
     try:
         for number, costly_input in enumerate(inputs):
             if not number:
-                meter.cost(costly_input.make(costly_input.max_bytes), 3)  # Warm up, to exclude one-time work.
+                meter.cost(
+                    costly_input.make(costly_input.max_bytes), 3
+                )  # Warm up, to exclude one-time work.
             yield measure_input(meter, costly_input, plain)
     finally:
         meter.close()

@@ -16,7 +16,11 @@ from itertools import product
 from smartgw.routing.policy import STICKY_COOKIE
 from smartgw_hosts.protocol.identity import encode64
 
-APP, UNKNOWN_HOSTNAME, GATEWAY_HOSTNAME = b"app.smart-app.test", b"nobody.smart-app.test", b"own.smart-app.test"
+APP, UNKNOWN_HOSTNAME, GATEWAY_HOSTNAME = (
+    b"app.smart-app.test",
+    b"nobody.smart-app.test",
+    b"own.smart-app.test",
+)
 """Request hostnames: an app with a host, an unknown hostname, and the gateway itself."""
 
 UNITS: dict[str, bytes] = {
@@ -103,7 +107,9 @@ def _header_input(
     hostname: bytes, name: str, label: str, unit: bytes, *others: bytes, method: bytes = b"GET"
 ) -> Input:
     def make(size: int) -> bytes:
-        return request(hostname, b"/", *others, line + filled(unit, size - len(line)), method=method)
+        return request(
+            hostname, b"/", *others, line + filled(unit, size - len(line)), method=method
+        )
 
     line = f"{name}: ".encode()
     context = f" beside {others[-1].decode()}" if others else ""
@@ -150,7 +156,10 @@ NEAR_RESERVED_PATH = b"/x/.well-known/xsmartgw/"
 
 TARGETS = (
     *(_target(name, unit.replace(b" ", b"+")) for name, unit in UNITS.items()),
-    *(_target(f"{name}, and a deep escape", unit, b"/", NESTED_ESCAPE) for name, unit in UNITS.items()),
+    *(
+        _target(f"{name}, and a deep escape", unit, b"/", NESTED_ESCAPE)
+        for name, unit in UNITS.items()
+    ),
     _target("marks, ordered the wrong way", "\u0315".encode(), b"/", "\u0316".encode() * 1_000),
     _target("escaped letters", b"%41"),
     _target("some escaped letters", b"a%41"),
@@ -406,7 +415,9 @@ Make = Callable[..., dict[str, object]]
 def in_json(make: Make, max_bytes: int) -> Iterator[Input]:
     """Yield objects with one extra field of each kind that is slow to parse."""
 
-    def make_input(label: str, opens: str, closes: str = "", begin: str = "", end: str = "") -> Input:
+    def make_input(
+        label: str, opens: str, closes: str = "", begin: str = "", end: str = ""
+    ) -> Input:
         def build(size: int) -> bytes:
             count = (size - 400) // len(opens + closes)
             return _in_json(make(), f',"x":{begin}{opens * count}1{closes * count}{end}')

@@ -125,15 +125,11 @@ class Packets:
         rng = self.rng
         name = rng.choice(self._names)
         for _ in range(rng.choice((0, 0, 1, 1, 2))):
-            label = rng.choice(
-                ("a", "b", "*", "mail", f"n{rng.randrange(1 << 20)}", "x" * 63)
-            )
+            label = rng.choice(("a", "b", "*", "mail", f"n{rng.randrange(1 << 20)}", "x" * 63))
             name = label + ("." + name if name != "." else ".")
         if rng.random() < 0.3:
             name = "".join(rng.choice((char.upper(), char.lower())) for char in name)
-        rdtype = rng.choice(
-            (1, 1, 2, 5, 6, 15, 16, 28, 39, 43, 255, 252, 65, rng.randrange(300))
-        )
+        rdtype = rng.choice((1, 1, 2, 5, 6, 15, 16, 28, 39, 43, 255, 252, 65, rng.randrange(300)))
         try:
             query = dns.message.make_query(
                 name, dns.rdatatype.RdataType(rdtype), id=rng.getrandbits(16)
@@ -288,7 +284,8 @@ class ServerProcess:
                 with contextlib.suppress(TimeoutError):
                     while (response := client.recv(65_535))[:HEADER] != _GOOD_ANSWER:
                         errors = [
-                            response_error(sent, response, udp=True) for sent in by_id.get(response[:2], [])
+                            response_error(sent, response, udp=True)
+                            for sent in by_id.get(response[:2], [])
                         ]
                         if all(errors):
                             return f"{response!r} to {by_id.get(response[:2])}: {errors}"

@@ -26,7 +26,14 @@ from smartgw.transport import client_address, headers
 from smartgw_hosts.http.heads import HeadLimits, parse_request, parse_response
 from smartgw_hosts.http.syntax import normalize_header_name, repair_headers
 from tests.support.fuzzing.http1_inputs import Inputs
-from tests.support.fuzzing.http1_readers import Field, Reading, Verdict, parse_with_h11, parse_with_llhttp, parse_with_ours
+from tests.support.fuzzing.http1_readers import (
+    Field,
+    Reading,
+    Verdict,
+    parse_with_h11,
+    parse_with_llhttp,
+    parse_with_ours,
+)
 
 MESSAGES_PER_INPUT = 6
 MAX_REPORTED = 20
@@ -68,7 +75,10 @@ class Difference:
     def __str__(self) -> str:
         method = self.case.method
         kind = "request" if method is None else f"answer to {method.decode()}"
-        text = f"{self.description} {self.reader}\n  {kind} {self.case.data!r}\n  ours {self.our_reading}"
+        text = (
+            f"{self.description} {self.reader}\n  {kind} {self.case.data!r}\n  ours "
+            f"{self.our_reading}"
+        )
         return f"{text}\n  {self.reader or 'and'} {self.other_reading}"
 
 
@@ -159,10 +169,16 @@ def differences(case: Case) -> tuple[list[Difference], Reading]:
     if case.method is not None and end and _is_repairable(head, case.bounds):
         case = Case((repair_headers(head) or head) + end + body, case.method, case.bounds)
 
-    def record_difference(description: str, reader: str, our_reading: Reading, other_reading: Reading) -> None:
+    def record_difference(
+        description: str, reader: str, our_reading: Reading, other_reading: Reading
+    ) -> None:
         difference = Difference(description, reader, case, our_reading, other_reading)
         for allowed in ALLOWED:
-            if description in allowed.description and reader == allowed.reader and allowed.applies(difference):
+            if (
+                description in allowed.description
+                and reader == allowed.reader
+                and allowed.applies(difference)
+            ):
                 return
         found.append(difference)
 
@@ -179,13 +195,19 @@ def differences(case: Case) -> tuple[list[Difference], Reading]:
         return found, our_reading
     read, padded = our_reading, case
     if our_reading.verdict is Verdict.INCOMPLETE:
-        padding = _FILLER if our_reading.until_close else b"x" * min(our_reading.remaining, _MAX_PADDING)
+        padding = (
+            _FILLER if our_reading.until_close else b"x" * min(our_reading.remaining, _MAX_PADDING)
+        )
         if padding:
             padded = Case(case.data + padding, case.method, case.bounds)
             read = parse_with_ours(padded.data, case.bounds, case.method)
     others = _read(padded, read.end or len(padded.data))
     if read.verdict is Verdict.COMPLETE or read.until_close:
-        rejections = [other_reading for other_reading in others.values() if other_reading.verdict is Verdict.REFUSED]
+        rejections = [
+            other_reading
+            for other_reading in others.values()
+            if other_reading.verdict is Verdict.REFUSED
+        ]
         if len(rejections) == len(others):
             record_difference("accepted", "", read, rejections[0])
     for reader, other_reading in others.items():
@@ -226,7 +248,12 @@ def _describe_difference(reader: str, our_reading: Reading, other_reading: Readi
         return "until_close"
     if not _same_start(our_reading, other_reading):
         return "start"
-    return "" if _comparable(our_reading, our_reading.headers) == _comparable(other_reading, other_reading.headers) else "fields"
+    return (
+        ""
+        if _comparable(our_reading, our_reading.headers)
+        == _comparable(other_reading, other_reading.headers)
+        else "fields"
+    )
 
 
 def _same_start(our_reading: Reading, other_reading: Reading) -> bool:
@@ -246,7 +273,11 @@ def _same_start(our_reading: Reading, other_reading: Reading) -> bool:
         path = b"*"
     # We preserve an empty query (contract 3.5), but llhttp treats it as absent.
     same_path = path == our_reading.start[1] or path + b"?" == our_reading.start[1]
-    host = our_reading.host.rpartition(b":")[0] if url.port is not None else our_reading.host.removesuffix(b":")
+    host = (
+        our_reading.host.rpartition(b":")[0]
+        if url.port is not None
+        else our_reading.host.removesuffix(b":")
+    )
     return same_path and host.strip(b"[]") == url.host
 
 
@@ -311,7 +342,9 @@ class ForwardingCheck:
         assert all(request.lines[index][:11].lower() == b"user-agent:" for index in request.marked)
         is_reserved(request.target)
         authority = request.authority
-        forwarded_client = self._forwarding.reported_client("192.0.2.1", b"http", authority, request.captured)
+        forwarded_client = self._forwarding.reported_client(
+            "192.0.2.1", b"http", authority, request.captured
+        )
         for client in (("192.0.2.1", b"http", authority), forwarded_client):
             lines = self._forwarding.lines(*client)
             upgrade = headers.upgrade_to_try(request, frozenset((b"websocket",)))
@@ -326,7 +359,9 @@ class ForwardingCheck:
             )
             read = parse_with_h11(sent, None)
             if not same or (read.verdict is Verdict.REFUSED and request.target.isascii()):
-                return [Difference("forwarded", "", Case(sent, None, case.bounds), our_reading, read)]
+                return [
+                    Difference("forwarded", "", Case(sent, None, case.bounds), our_reading, read)
+                ]
         return []
 
 
@@ -389,7 +424,11 @@ def shrink(run: Run, difference: Difference) -> Difference:
         while index < len(best.case.data):
             data = best.case.data[:index] + best.case.data[index + size :]
             found, _ = run.check(Case(data, best.case.method, best.case.bounds))
-            same = [entry for entry in found if (entry.description, entry.reader) == (best.description, best.reader)]
+            same = [
+                entry
+                for entry in found
+                if (entry.description, entry.reader) == (best.description, best.reader)
+            ]
             if same:
                 best = same[0]
             else:

@@ -1,7 +1,7 @@
 """Generates HTTP/1 fuzzing inputs from a grammar of edge cases, seed files and mutations.
 
-All randomness comes from one `random.RandomSignature`, so a seed reproduces a run. Each part of a message is
-usually valid, so that the parser gets far enough to reach the invalid part.
+All randomness comes from one `random.RandomSignature`, so a seed reproduces a run. Each part of a
+message is usually valid, so that the parser gets far enough to reach the invalid part.
 """
 
 from __future__ import annotations
@@ -166,7 +166,9 @@ class Inputs:
 
     # ---- the grammar ----
 
-    def _usually(self, usual: Sequence[bytes], odd: Sequence[bytes], probability: float = 0.05) -> bytes:
+    def _usually(
+        self, usual: Sequence[bytes], odd: Sequence[bytes], probability: float = 0.05
+    ) -> bytes:
         return self._random.choice(odd if self._random.random() < probability else usual)
 
     def _request_line(self) -> bytes:
@@ -186,7 +188,9 @@ class Inputs:
         if framing < 0.35:
             body = bytes(rng.choice(b"ab\r\n0 ") for _ in range(rng.randrange(9)))
             template = self._usually(LENGTHS[:3], LENGTHS, 0.3)
-            lines.append(template.replace(b"%d", b"%d" % len(body)).replace(b"%x", b"%x" % len(body)))
+            lines.append(
+                template.replace(b"%d", b"%d" % len(body)).replace(b"%x", b"%x" % len(body))
+            )
         elif framing < 0.65:
             body = self._chunks()
             lines.append(self._usually(CODINGS[:3], CODINGS, 0.3))
@@ -206,9 +210,7 @@ class Inputs:
         data = b""
         for _ in range(rng.choice((0, 1, 1, 2, 3))):
             size = rng.choice((1, 2, 5, 10, 16, 31))
-            data += (
-                self._size(size) + bytes(rng.choice(b"ab\r\n0;") for _ in range(size)) + b"\r\n"
-            )
+            data += self._size(size) + bytes(rng.choice(b"ab\r\n0;") for _ in range(size)) + b"\r\n"
         data += self._size(0)
         for _ in range(rng.choice((0, 0, 0, 1, 2))):
             data += rng.choice(TRAILERS if rng.random() < 0.3 else TRAILERS[:2]) + b"\r\n"

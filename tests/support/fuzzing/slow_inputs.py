@@ -87,9 +87,17 @@ class EntryPoint:
 
     def worst(self) -> Candidate:
         """Remeasure the costliest inputs and return the worst."""
-        ranked = sorted((candidate for bucket in self.corpus.values() for candidate in bucket), key=lambda k: -k.cost)
+        ranked = sorted(
+            (candidate for bucket in self.corpus.values() for candidate in bucket),
+            key=lambda k: -k.cost,
+        )
         remeasured = [
-            Candidate(min(candidate.cost, *(self.meter.cost(candidate.data, 3) for _ in range(FINAL_RUNS))), *_data_and_name(candidate))
+            Candidate(
+                min(
+                    candidate.cost, *(self.meter.cost(candidate.data, 3) for _ in range(FINAL_RUNS))
+                ),
+                *_data_and_name(candidate),
+            )
             for candidate in ranked[:CORPUS_SIZE]
         ]
         return max(remeasured, key=lambda corpus: corpus.cost)
@@ -155,21 +163,35 @@ def make_entry_points(site: work.Site, rules_site: work.Site) -> list[EntryPoint
     make_description, message = work.description, work_inputs.MESSAGE_BYTES
     make_app, record = work.app_record, work_inputs.RECORD_BYTES
     make_enrollment = work.enrollment_record
-    messages = [*work_inputs.in_json(make_description, message), *work_inputs.apps(make_description, message)]
+    messages = [
+        *work_inputs.in_json(make_description, message),
+        *work_inputs.apps(make_description, message),
+    ]
     apps = [*work_inputs.in_json(make_app, record), *work_inputs.names(make_app, record)]
-    hosts = [*work_inputs.in_json(make_enrollment, record), *work_inputs.apps(make_enrollment, record)]
+    hosts = [
+        *work_inputs.in_json(make_enrollment, record),
+        *work_inputs.apps(make_enrollment, record),
+    ]
     keys = parse_keys(key_set((identity_of("issuer").public_key,)).encode())
     head, packet, token = work_inputs.HEAD_BYTES, work_inputs.PACKET_BYTES, work_inputs.TOKEN_BYTES
     requests, answers = work_inputs.requests(), work_inputs.responses()
     return [
         EntryPoint("requests", work.RequestMeter(site, RESPONSE_TIMEOUT), requests, b"\r\n", head),
-        EntryPoint("routes", work.RequestMeter(rules_site, RESPONSE_TIMEOUT), work_inputs.routed(), b"\r\n", head),
+        EntryPoint(
+            "routes",
+            work.RequestMeter(rules_site, RESPONSE_TIMEOUT),
+            work_inputs.routed(),
+            b"\r\n",
+            head,
+        ),
         EntryPoint("cookies", work.sticky_sessions(), work_inputs.COOKIES, b"\r\n", head),
         EntryPoint("answers", work.ResponseMeter(site, RESPONSE_TIMEOUT), answers, b"\r\n", head),
         EntryPoint("DNS over UDP", work.packets(tcp=False), work_inputs.PACKETS, b"", packet),
         EntryPoint("DNS over TCP", work.packets(tcp=True), work_inputs.PACKETS, b"", packet),
         EntryPoint("messages of strangers", work.signed_messages(), messages, b"", message),
-        EntryPoint("messages of hosts", work.signed_messages(*work_inputs.PATTERNS), messages, b"", message),
+        EntryPoint(
+            "messages of hosts", work.signed_messages(*work_inputs.PATTERNS), messages, b"", message
+        ),
         EntryPoint("apps", work.records(work.APP_KEY), apps, b"", record),
         EntryPoint("enrollments", work.records(work.ENROLLMENT_KEY), hosts, b"", record),
         EntryPoint("credentials", work.tokens(keys), work_inputs.TOKENS, b"", token),
@@ -186,7 +208,10 @@ def table(entry_points: Iterable[EntryPoint], plain: float) -> int:
                 violations += 1
                 print(f"{entry_point.name}: {violation}", flush=True)
         max_bytes = max(findings, key=lambda finding: finding.full)
-        print(f"{entry_point.name}: {len(findings)} inputs, at most {max_bytes.full / plain:.1f}: {max_bytes.name}")
+        print(
+            f"{entry_point.name}: {len(findings)} inputs, at most {max_bytes.full / plain:.1f}: "
+            f"{max_bytes.name}"
+        )
     return violations
 
 
@@ -230,7 +255,9 @@ def main(argv: Sequence[str]) -> int:
                 cost = worst.cost / plain
                 violations += cost > MAX_COST
                 preview = repr(worst.data)[:MAX_SHOWN_CHARS]
-                print(f"{entry_point.name}: {entry_point.tried} tried; {cost:.1f} plain requests for")
+                print(
+                    f"{entry_point.name}: {entry_point.tried} tried; {cost:.1f} plain requests for"
+                )
                 print(f"  {len(worst.data)} bytes, derived from {worst.name}: {preview}")
             for entry_point in found:
                 entry_point.meter.close()

@@ -41,7 +41,9 @@ class RunningSidecar:
     port: int
     clock: Clock
 
-    def connect(self, timeout: float = WAIT_TIMEOUT, receive_buffer: int | None = None) -> Downstream:
+    def connect(
+        self, timeout: float = WAIT_TIMEOUT, receive_buffer: int | None = None
+    ) -> Downstream:
         """Open a client connection to the sidecar."""
         address = ("127.0.0.1", self.port)
         return Downstream(address, timeout=timeout, receive_buffer=receive_buffer)

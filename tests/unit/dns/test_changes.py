@@ -9,7 +9,7 @@ from smartgw_dns.zones.changes import MAX_LISTED_DIFFERENCES, compare
 from smartgw_dns.zones.edits import Change, edit
 from smartgw_dns.zones.records import read_rrset
 from smartgw_dns.zones.zone import ASTERISK, Zone, label_offsets, text_of, type_text
-from tests.support.dns.zones import CNAME, A, try_change, changes, wire, zone, zones
+from tests.support.dns.zones import CNAME, A, changes, try_change, wire, zone, zones
 
 
 def effects(before: Zone, *written: Change) -> list[str]:

@@ -16,7 +16,7 @@ from smartgw_dns.zones.zone import (
     parent,
 )
 from tests.support.dns.reported_cases import REPORTS, SOA
-from tests.support.dns.zones import NAMES, TYPES, lookup_text, lookup_answer, wire, zone, zones
+from tests.support.dns.zones import NAMES, TYPES, lookup_answer, lookup_text, wire, zone, zones
 
 # Zone, question, answer; the names of the first group are those of the reports in replay.md.
 CASES = [

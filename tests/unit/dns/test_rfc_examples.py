@@ -4,7 +4,7 @@ import pytest
 
 from smartgw_dns.zones import master
 from smartgw_dns.zones.zone import MatchKind
-from tests.support.dns.zones import lookup_text, lookup_answer, wire, zone
+from tests.support.dns.zones import lookup_answer, lookup_text, wire, zone
 
 # ---- RFC 1034 6: the zones of C.ISI.EDU ----
 
@@ -253,7 +253,9 @@ def test_a_dname_at_the_apex_beside_other_data() -> None:
         "www.frobozz-division A 192.0.2.1\nmailhub A 192.0.2.2\n",
         "acme.example.",
     )
-    assert lookup_text("frobozz. MX", old, new) == ("NOERROR | AA | frobozz. MX 10 mailhub.acme.example.")
+    assert lookup_text("frobozz. MX", old, new) == (
+        "NOERROR | AA | frobozz. MX 10 mailhub.acme.example."
+    )
     assert lookup_text("frobozz. DNAME", old, new) == (
         "NOERROR | AA | frobozz. DNAME frobozz-division.acme.example."
     )

@@ -298,7 +298,9 @@ def test_own_listener_must_be_an_ip_address() -> None:
 @given(st.ip_addresses(v=4))
 def test_ipv4_is_permitted_exactly_inside(ip: IPv4Address) -> None:
     """2.5: an ordinary IPv4 address is permitted exactly when it is in host_networks."""
-    assert (check_host_ip(str(ip), 80, _HOST_NETWORKS, _NO_LISTENERS) is None) == (ip in _HOST_NETWORKS[0])
+    assert (check_host_ip(str(ip), 80, _HOST_NETWORKS, _NO_LISTENERS) is None) == (
+        ip in _HOST_NETWORKS[0]
+    )
     assert check_host_ip(str(ip), 80, [], _NO_LISTENERS) is not None
 
 
@@ -327,7 +329,9 @@ def test_name_is_dialed_only_at_permitted_addresses() -> None:
 def test_ip_literal_is_dialed_without_resolving() -> None:
     """2.5: a resolver cannot redirect a connection to an IP literal."""
     address = parse_address("http://10.0.0.5:3000")
-    assert endpoints(address, ["10.6.6.6"], _HOST_NETWORKS, _NO_LISTENERS) == (Endpoint("10.0.0.5", 3000),)
+    assert endpoints(address, ["10.6.6.6"], _HOST_NETWORKS, _NO_LISTENERS) == (
+        Endpoint("10.0.0.5", 3000),
+    )
 
 
 def test_authority_keeps_the_port() -> None:

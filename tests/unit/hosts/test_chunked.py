@@ -264,5 +264,8 @@ PARTS = st.sampled_from(
 def test_splitting_does_not_change_the_result(data: bytes, offsets: set[int]) -> None:
     """3.6: splitting does not change the result."""
     unsplit = decode([data])
-    assert decode(split_at(data, sorted(offset for offset in offsets if offset < len(data)))) == unsplit
+    assert (
+        decode(split_at(data, sorted(offset for offset in offsets if offset < len(data))))
+        == unsplit
+    )
     assert decode(split_at(data, range(1, len(data)))) == unsplit

@@ -16,7 +16,12 @@ from smartgw_hosts.protocol.enrollment import (
 from smartgw_hosts.protocol.identity import Identity
 
 _KEY = Identity.from_seed(b"k" * 32).public_key
-_VALID_ENTRY = {"id": '"h1"', "key": f'"{_KEY.text}"', "cluster": '"eu"', "apps": '["shop", "blog-*"]'}
+_VALID_ENTRY = {
+    "id": '"h1"',
+    "key": f'"{_KEY.text}"',
+    "cluster": '"eu"',
+    "apps": '["shop", "blog-*"]',
+}
 
 
 def _entry(**overrides: str | None) -> str:
@@ -157,9 +162,18 @@ def test_bulk_matching_agrees_with_individual_matching() -> None:
         "xy",
         "yx",
     )
-    for subset in (patterns[:1], patterns[1:3], patterns[3:5], patterns[5:6], patterns[:6], patterns):
+    for subset in (
+        patterns[:1],
+        patterns[1:3],
+        patterns[3:5],
+        patterns[5:6],
+        patterns[:6],
+        patterns,
+    ):
         enrollment = Enrollment("h", _KEY, "eu", subset)
-        individually = tuple(app for app in apps if any(matches(pattern, app) for pattern in subset))
+        individually = tuple(
+            app for app in apps if any(matches(pattern, app) for pattern in subset)
+        )
         assert enrollment.allowed(apps) == individually
         assert tuple(filter(enrollment.allows, apps)) == individually
 

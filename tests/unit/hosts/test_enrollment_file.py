@@ -93,9 +93,7 @@ def test_invalid_file_keeps_the_previous_list(
     assert file.refused == ""
 
 
-def test_deleted_file_keeps_the_previous_list(
-    path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_deleted_file_keeps_the_previous_list(path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """11.1: restoring the same file is not a change."""
     file = EnrollmentFile(path)
     path.rename(path.with_suffix(".away"))

@@ -19,7 +19,9 @@ def test_maximum_and_recent_lag() -> None:
 
 
 @given(st.lists(st.tuples(st.floats(0, 5), st.floats(0, 20)), max_size=50))
-def test_recent_lag_is_the_maximum_of_the_last_ten_seconds(measurements: list[tuple[float, float]]) -> None:
+def test_recent_lag_is_the_maximum_of_the_last_ten_seconds(
+    measurements: list[tuple[float, float]],
+) -> None:
     """1.7: recent lag is the maximum of the last ten seconds."""
     lag, now, samples = Lag(), 0.0, []
     for elapsed, seconds in measurements:

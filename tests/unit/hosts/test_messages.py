@@ -237,7 +237,10 @@ BODIES: dict[str, tuple[bytes, RejectionReason]] = {
     "host in another case": (body_with(host="H1"), RejectionReason.MALFORMED),
     "host lone surrogate": (body_with(host="\ud800"), RejectionReason.MALFORMED),
     "host with NUL": (body_with(host="h1\0"), RejectionReason.MALFORMED),
-    "host with a line": (body_with(host="h1\n2026-01-01 INFO fake line"), RejectionReason.MALFORMED),
+    "host with a line": (
+        body_with(host="h1\n2026-01-01 INFO fake line"),
+        RejectionReason.MALFORMED,
+    ),
     "host with ESC": (body_with(host="\x1b[2Jh1"), RejectionReason.MALFORMED),
     "host null": (body_with(host=None), RejectionReason.MALFORMED),
     "app surrogate": (body_with(apps=["\udfff"]), RejectionReason.MALFORMED),
@@ -256,7 +259,10 @@ BODIES: dict[str, tuple[bytes, RejectionReason]] = {
         body_with(apps=[f"a{n}" for n in range(MAX_APPS_PER_HOST + 1)]),
         RejectionReason.TOO_MANY,
     ),
-    "too many of one app": (body_with(apps=["a"] * (MAX_APPS_PER_HOST + 1)), RejectionReason.TOO_MANY),
+    "too many of one app": (
+        body_with(apps=["a"] * (MAX_APPS_PER_HOST + 1)),
+        RejectionReason.TOO_MANY,
+    ),
     "region too long": (body_with(region="r" * 65), RejectionReason.MALFORMED),
     "region too long in bytes": (body_with(region="\u20ac" * 22), RejectionReason.MALFORMED),
     "region with a control character": (body_with(region="a\x00"), RejectionReason.MALFORMED),

@@ -52,7 +52,9 @@ class Gateway:
             for host in (self.h1, self.h2)
         ]
         self.pool.enroll(entries, 0.0, WALL_CLOCK_START)
-        (verification,) = self.verifications(self.publish(self.encoded(self.h1, MessageKind.ANNOUNCE)))
+        (verification,) = self.verifications(
+            self.publish(self.encoded(self.h1, MessageKind.ANNOUNCE))
+        )
         self.pool.verdict(verification.ticket, Verdict(Proof.OK), NOW)
 
     def encoded(self, host: SimulatedHost, kind: MessageKind) -> Published:
@@ -105,7 +107,9 @@ def raw(gateway: Gateway, body: bytes) -> Published:
 
 
 def n01(gateway: Gateway) -> None:
-    (verification,) = gateway.verifications(gateway.publish(gateway.encoded(gateway.h2, MessageKind.ANNOUNCE)))
+    (verification,) = gateway.verifications(
+        gateway.publish(gateway.encoded(gateway.h2, MessageKind.ANNOUNCE))
+    )
     assert gateway.host_record("h2").state is HostState.PROVISIONAL
     gateway.pool.verdict(verification.ticket, Verdict(Proof.OK), NOW)
     assert gateway.host_record("h2").state is HostState.HEALTHY
@@ -119,7 +123,9 @@ def n03(gateway: Gateway) -> None:
         gateway.assert_dropped(encode(changed, CLUSTER, signer), RejectionReason.KEY_CHANGED)
     gateway.assert_dropped(encode(message, CLUSTER, other), RejectionReason.BAD_SIGNATURE)
     restarted = replace(gateway.h1, boot=10**6)
-    heartbeat = with_description(restarted.message(MessageKind.HEARTBEAT, NOW), key=other.public_key)
+    heartbeat = with_description(
+        restarted.message(MessageKind.HEARTBEAT, NOW), key=other.public_key
+    )
     gateway.assert_dropped(encode(heartbeat, CLUSTER, other), RejectionReason.KEY_CHANGED)
     assert gateway.host_record("h1").key == gateway.h1.identity.public_key
 
@@ -138,7 +144,9 @@ def n04(gateway: Gateway) -> None:
 
 def n05(gateway: Gateway) -> None:
     gateway.h2.address = gateway.h1.address
-    (verification,) = gateway.verifications(gateway.publish(gateway.encoded(gateway.h2, MessageKind.ANNOUNCE)))
+    (verification,) = gateway.verifications(
+        gateway.publish(gateway.encoded(gateway.h2, MessageKind.ANNOUNCE))
+    )
     assert verification.key == gateway.h2.identity.public_key
     gateway.pool.verdict(verification.ticket, Verdict(Proof.BAD_SIGNATURE), NOW)
     assert gateway.host_record("h2").state is HostState.UNHEALTHY
@@ -158,7 +166,9 @@ def n07(gateway: Gateway) -> None:
     for skew in (-600, 600, -31, 31):
         for kind in MessageKind:
             message = gateway.h1.message(kind, NOW + skew)
-            gateway.assert_dropped(encode(message, CLUSTER, gateway.h1.identity), RejectionReason.STALE)
+            gateway.assert_dropped(
+                encode(message, CLUSTER, gateway.h1.identity), RejectionReason.STALE
+            )
     (ignored,) = gateway.publish(
         encode(gateway.h1.message(MessageKind.ANNOUNCE, NOW + 600), CLUSTER, gateway.h1.identity)
     )
@@ -174,7 +184,9 @@ def n10(gateway: Gateway) -> None:
     gateway.assert_dropped(by_h2, RejectionReason.BAD_SIGNATURE)
     gateway.assert_dropped((subject, body), RejectionReason.UNSIGNED)
     gateway.assert_dropped((subject, b"smartgw1 \n" + body), RejectionReason.UNSIGNED)
-    gateway.assert_dropped((subject, b"smartgw1 " + b"A" * 86 + b"\n" + body), RejectionReason.BAD_SIGNATURE)
+    gateway.assert_dropped(
+        (subject, b"smartgw1 " + b"A" * 86 + b"\n" + body), RejectionReason.BAD_SIGNATURE
+    )
     # h2's own leave, and h1's leave under other subjects and contexts
     gateway.assert_dropped(
         (
@@ -187,7 +199,9 @@ def n10(gateway: Gateway) -> None:
     heartbeat = sign_raw(subject, body, gateway.h1.identity, b"smartgw/bus/heartbeat/v1")
     gateway.assert_dropped(heartbeat, RejectionReason.BAD_SIGNATURE)
     h1_by_name = replace(gateway.h2, host_id="h1", signer="h2", boot=10**15)
-    gateway.assert_dropped(gateway.encoded(h1_by_name, MessageKind.LEAVE), RejectionReason.BAD_SIGNATURE)
+    gateway.assert_dropped(
+        gateway.encoded(h1_by_name, MessageKind.LEAVE), RejectionReason.BAD_SIGNATURE
+    )
 
 
 def n11(gateway: Gateway) -> None:
@@ -222,7 +236,9 @@ def n15(gateway: Gateway) -> None:
 def n17(gateway: Gateway) -> None:
     for field_name in ("host", "address", "key", "region", "version"):
         for surrogate in ("\ud800", "\udfff", "a\udc00b", "\udc00\ud800"):
-            gateway.assert_dropped(resigned(gateway, **{field_name: surrogate}), RejectionReason.MALFORMED)
+            gateway.assert_dropped(
+                resigned(gateway, **{field_name: surrogate}), RejectionReason.MALFORMED
+            )
     gateway.assert_dropped(resigned(gateway, apps=["\ud800"]), RejectionReason.MALFORMED)
     gateway.assert_dropped(resigned(gateway, **{"\ud800": 1}), RejectionReason.MALFORMED)
     gateway.assert_dropped(raw(gateway, b'{"host":"\xed\xa0\x80"}'), RejectionReason.MALFORMED)
@@ -242,7 +258,9 @@ def n21(gateway: Gateway) -> None:
     for field_name in ("boot", "sequence", "time", "weight"):
         numbers: tuple[object, ...] = (True, False, -1, 80.5, 1.0, "80", None, [1], {}, 2**53)
         for number in (*numbers, 10**400):
-            gateway.assert_dropped(resigned(gateway, **{field_name: number}), RejectionReason.MALFORMED)
+            gateway.assert_dropped(
+                resigned(gateway, **{field_name: number}), RejectionReason.MALFORMED
+            )
     gateway.assert_dropped(resigned(gateway, weight=0), RejectionReason.MALFORMED)
     gateway.assert_dropped(resigned(gateway, weight=1001), RejectionReason.MALFORMED)
     gateway.assert_dropped(resigned(gateway, sequence=0), RejectionReason.MALFORMED)
@@ -292,8 +310,12 @@ def n29(gateway: Gateway) -> None:
         signed_message = sign_raw(subject, b"{}", gateway.h1.identity, b"smartgw/bus/announce/v1")
         gateway.assert_dropped(signed_message, RejectionReason.BAD_SUBJECT)
         for field_name in ("region", "version"):
-            gateway.assert_dropped(resigned(gateway, **{field_name: "eu" + tail}), RejectionReason.MALFORMED)
-        gateway.assert_dropped(resigned(gateway, **{"x" + tail: float("nan")}), RejectionReason.MALFORMED)
+            gateway.assert_dropped(
+                resigned(gateway, **{field_name: "eu" + tail}), RejectionReason.MALFORMED
+            )
+        gateway.assert_dropped(
+            resigned(gateway, **{"x" + tail: float("nan")}), RejectionReason.MALFORMED
+        )
 
 
 CASES: dict[str, Callable[[Gateway], None]] = {
@@ -373,7 +395,10 @@ VARIANTS: dict[str, tuple[Publish, RejectionReason]] = {
     "key not canonical": (h1_with_fields(key="ff" * 32), RejectionReason.BAD_KEY),
     "key padded": (h1_with_fields(key="ed25519:" + "A" * 43 + "="), RejectionReason.BAD_KEY),
     "a member twice": (h1_with_body(lambda b: b[:-1] + b',"weight":1}'), RejectionReason.MALFORMED),
-    "the host twice": (h1_with_body(lambda b: b[:-1] + b',"host":"h2"}'), RejectionReason.MALFORMED),
+    "the host twice": (
+        h1_with_body(lambda b: b[:-1] + b',"host":"h2"}'),
+        RejectionReason.MALFORMED,
+    ),
     "twice inside": (
         h1_with_body(lambda b: b[:-1] + b',"x":[{"y":1,"y":1}]}'),
         RejectionReason.MALFORMED,
@@ -394,7 +419,10 @@ for message_kind in MessageKind:
             h1_with(message_kind, sequence=-1),
             RejectionReason.REPLAYED,
         ),
-        f"{message_kind}, signed by nobody": (h1_signed(message_kind, signer="x"), RejectionReason.BAD_SIGNATURE),
+        f"{message_kind}, signed by nobody": (
+            h1_signed(message_kind, signer="x"),
+            RejectionReason.BAD_SIGNATURE,
+        ),
         f"{message_kind}, signed by another host": (
             h1_signed(message_kind, signer="h2"),
             RejectionReason.BAD_SIGNATURE,
@@ -403,7 +431,10 @@ for message_kind in MessageKind:
             h1_signed(message_kind, cluster="c2"),
             RejectionReason.WRONG_CLUSTER,
         ),
-        f"{message_kind}, for another cluster": (h1_moved(message_kind), RejectionReason.BAD_SIGNATURE),
+        f"{message_kind}, for another cluster": (
+            h1_moved(message_kind),
+            RejectionReason.BAD_SIGNATURE,
+        ),
     }
 
 

@@ -65,7 +65,9 @@ def names(part: object) -> set[str]:
 
 def fields(part: object) -> Iterator[tuple[str, object, str]]:
     """Yield a readable path, the owning object and the name of every field, recursively."""
-    for name in names(part) - SUPPLIED_ON_LOAD.get(type(part), set()) - DERIVED.get(type(part), set()):
+    for name in (
+        names(part) - SUPPLIED_ON_LOAD.get(type(part), set()) - DERIVED.get(type(part), set())
+    ):
         value = getattr(part, name)
         path = f"{type(part).__name__}.{name}"
         if isinstance(value, PARTS):
@@ -75,7 +77,9 @@ def fields(part: object) -> Iterator[tuple[str, object, str]]:
             if isinstance(value, dict) and value:
                 first = next(iter(value.values()))
                 if isinstance(first, PARTS):
-                    yield from ((f"{path} > {inner}", *location) for inner, *location in fields(first))  # type: ignore[misc]
+                    yield from (
+                        (f"{path} > {inner}", *location) for inner, *location in fields(first)
+                    )  # type: ignore[misc]
 
 
 def different_value(value: Any) -> Any:
@@ -131,6 +135,8 @@ def test_dump_round_trip(through_json: bool) -> None:
     """1.9: a loaded pool equals the dumped pool in every field."""
     pool = exercised_pool()
     data = pool.dump()
-    loaded = Pool.load(CLUSTER, pool.settings, json.loads(dump_as_json(pool)) if through_json else data)
+    loaded = Pool.load(
+        CLUSTER, pool.settings, json.loads(dump_as_json(pool)) if through_json else data
+    )
     assert state(loaded) == state(pool)
     assert loaded.tick(400.0, WALL_CLOCK_START + 400) == pool.tick(400.0, WALL_CLOCK_START + 400)

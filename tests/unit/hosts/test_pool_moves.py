@@ -72,7 +72,9 @@ def test_old_address_is_not_challenged_during_a_move(
         actions += play.pool.suspect("h1", second)
     assert actions == []
     assert (play.record_for(h1).state, play.record_for(h1).address) == (HEALTHY, before)
-    assert only_updated_record(play.pool.verdict(verification.ticket, OK, 100.0)).address == h1.address
+    assert (
+        only_updated_record(play.pool.verdict(verification.ticket, OK, 100.0)).address == h1.address
+    )
 
 
 @pytest.mark.parametrize("late", [False, True])
@@ -103,7 +105,9 @@ def test_new_boot_at_a_new_address(play: PoolDriver, h1: SimulatedHost) -> None:
     before, verification = moved(play, h1)
     assert verification.address == h1.address
     assert (play.record_for(h1).state, play.record_for(h1).address) == (HEALTHY, before)
-    assert only_updated_record(play.pool.verdict(verification.ticket, OK, 5.1)).address == h1.address
+    assert (
+        only_updated_record(play.pool.verdict(verification.ticket, OK, 5.1)).address == h1.address
+    )
 
 
 def test_old_address_is_rechecked_when_the_move_fails(play: PoolDriver, h1: SimulatedHost) -> None:
@@ -128,7 +132,9 @@ def test_old_address_is_rechecked_when_the_move_fails(play: PoolDriver, h1: Simu
     assert len(check_times) in (3, 4)
 
 
-def test_old_address_fails_while_the_new_one_is_challenged(play: PoolDriver, h1: SimulatedHost) -> None:
+def test_old_address_fails_while_the_new_one_is_challenged(
+    play: PoolDriver, h1: SimulatedHost
+) -> None:
     """N04: The failure neither cancels nor restarts the move."""
     play.add_healthy_host(h1)
     before, verification = moved(play, h1)
@@ -144,7 +150,9 @@ def test_old_address_fails_while_the_new_one_is_challenged(play: PoolDriver, h1:
     assert (record.state, record.reason) == (UNHEALTHY, "verification: bad_signature")
     assert (record.address, record.pending_address, record.verified_at) == (h1.address, None, None)
     assert play.pool.is_ticket_valid(waiting[h1.address].ticket)
-    record = only_updated_record(play.pool.verdict(waiting[h1.address].ticket, OK, 5.0 + check_time))
+    record = only_updated_record(
+        play.pool.verdict(waiting[h1.address].ticket, OK, 5.0 + check_time)
+    )
     assert (record.state, record.address) == (HEALTHY, h1.address)
 
 
@@ -182,4 +190,6 @@ def test_new_address_of_unhealthy_host(play: PoolDriver, h1: SimulatedHost) -> N
     play.publish(h1, LEAVE, 1.0)
     _, verification = moved(play, h1)
     assert verification.address == h1.address
-    assert only_updated_record(play.pool.verdict(verification.ticket, OK, 5.0)).address == h1.address
+    assert (
+        only_updated_record(play.pool.verdict(verification.ticket, OK, 5.0)).address == h1.address
+    )

@@ -59,5 +59,7 @@ HOSTS, OWN_LISTENERS = [ip_network("10.1.0.0/16")], frozenset({("8.8.8.8", 443),
 )
 def test_addresses_in_rules(address: str, allowed: list[str], error: str | None) -> None:
     """15.9: TLS may reach host networks and allowed public addresses, but never the gateway."""
-    found = check_external_ip(address, 443, HOSTS, OWN_LISTENERS, [ip_network(network) for network in allowed])
+    found = check_external_ip(
+        address, 443, HOSTS, OWN_LISTENERS, [ip_network(network) for network in allowed]
+    )
     assert found is None if error is None else error in (found or "")

@@ -36,9 +36,7 @@ def test_half_of_the_slots_are_reserved_for_challenges() -> None:
     slots: ConnectionSlots[str] = ConnectionSlots(8, IDLE)
     for number in range(5):
         slots.enter(f"c{number}", f"a{number}")
-    assert [slots.opened(f"c{number}", proven=False) for number in range(5)] == [True] * 4 + [
-        False
-    ]
+    assert [slots.opened(f"c{number}", proven=False) for number in range(5)] == [True] * 4 + [False]
     slots.leave("c4")
     for number in range(4):
         assert slots.enter(f"g{number}", "gateway") == (True, None)

@@ -97,7 +97,9 @@ class EntryGateway:
         assert self.open_circuits == ("c2",)
 
 
-UPSTREAM_FAILURES = [reason for reason, answer in ERROR_SPECS.items() if answer.status in (502, 503, 504)]
+UPSTREAM_FAILURES = [
+    reason for reason, answer in ERROR_SPECS.items() if answer.status in (502, 503, 504)
+]
 
 
 @pytest.mark.parametrize("reason", UPSTREAM_FAILURES)
@@ -121,7 +123,9 @@ async def test_failure_reported_by_a_peer_closes_its_breaker(reason: Reason) -> 
 @pytest.mark.parametrize(
     ("remaining", "reason"), [(0.02, Reason.UPSTREAM_TIMEOUT), (5.0, Reason.UPSTREAM_REFUSED)]
 )
-async def test_a_peer_may_be_the_first_to_know_of_the_deadline(remaining: float, reason: Reason) -> None:
+async def test_a_peer_may_be_the_first_to_know_of_the_deadline(
+    remaining: float, reason: Reason
+) -> None:
     """5: an expired deadline is a 504 on either clock; otherwise the first failure is reported."""
     gateway = EntryGateway()
     exchange = gateway.write(30.0 - remaining)

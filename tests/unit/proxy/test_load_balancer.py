@@ -38,7 +38,9 @@ def make_hosts(*weights: int) -> list[FakeHost]:
     return [FakeHost(name, weight) for name, weight in enumerate(weights)]
 
 
-def shares_under_load(hosts: Sequence[FakeHost], concurrency: int, rounds: int = 20_000) -> list[float]:
+def shares_under_load(
+    hosts: Sequence[FakeHost], concurrency: int, rounds: int = 20_000
+) -> list[float]:
     """Distribute requests at a fixed concurrency and return each host's share."""
     random = Random(7)
     running: deque[FakeHost] = deque()
@@ -179,7 +181,9 @@ def test_only_two_hosts_are_inspected() -> None:
     assert len(inspected) == len(set(inspected)) == 2
 
 
-FAKE_HOSTS = st.builds(FakeHost, st.integers(0, 9), st.integers(1, 1000), st.integers(0, 5), st.booleans())
+FAKE_HOSTS = st.builds(
+    FakeHost, st.integers(0, 9), st.integers(1, 1000), st.integers(0, 5), st.booleans()
+)
 DRAWS = st.floats(0, 1, exclude_max=True) | st.sampled_from([0.0, 1 - 2**-53])
 
 

@@ -97,10 +97,14 @@ OTHER = host_token("another", HOSTS[2].host_id, HOSTS[2].key).decode()
         pytest.param("cookie", ["Cookie: smartgw_host=AAAAAAAAAAAAAAAA"], None, id="unknown"),
         pytest.param("cookie", [f"Cookie: smartgw_host={OTHER}"], None, id="another app's"),
         pytest.param("cookie", ["Cookie: smartgw_host=shop-2"], None, id="a host's id"),
-        pytest.param("cookie", [f"Cookie: smartgw_host={OTHER}", AFFINITY_COOKIES[1]], 1, id="the first good"),
+        pytest.param(
+            "cookie", [f"Cookie: smartgw_host={OTHER}", AFFINITY_COOKIES[1]], 1, id="the first good"
+        ),
         pytest.param({"cookie": "sid"}, [BOTH], 2, id="with a session of the app"),
         pytest.param({"cookie": "sid"}, [AFFINITY_COOKIES[2]], None, id="without one"),
-        pytest.param({"cookie": "sid"}, [f"{AFFINITY_COOKIES[2]}; sid="], None, id="with an empty one"),
+        pytest.param(
+            {"cookie": "sid"}, [f"{AFFINITY_COOKIES[2]}; sid="], None, id="with an empty one"
+        ),
         pytest.param({"cookie": "SID"}, [BOTH], None, id="cookies have a case"),
         pytest.param({"header": "X-Tenant"}, [], None, id="no header"),
         pytest.param({"header": "X-Tenant"}, ["X-Tenant:"], None, id="an empty header"),
@@ -121,7 +125,9 @@ def test_header_or_address_maps_to_one_host() -> None:
     for number in range(50):
         line = f"X-TENANT: t{number}"
         header_host = StickySessions().host(by_header, request(line, "Cookie: a=1"), "192.0.2.1")
-        assert header_host is StickySessions().host(by_header, request(line, target="/b"), "2001:db8::1")
+        assert header_host is StickySessions().host(
+            by_header, request(line, target="/b"), "2001:db8::1"
+        )
         client = f"192.0.2.{number}"
         address_host = StickySessions().host(by_address, request(), client)
         assert address_host is StickySessions().host(by_address, request(line), f"::ffff:{client}")
@@ -135,7 +141,12 @@ def test_a_drained_host_keeps_its_callers_and_gets_no_new_ones() -> None:
     """
     draining = entry("shop-2", drained=True)
     remaining = tuple(host for host in HOSTS if host.host_id != "shop-2")
-    assert StickySessions().host(route("cookie", remaining, draining), request(AFFINITY_COOKIES[2]), "") is draining
+    assert (
+        StickySessions().host(
+            route("cookie", remaining, draining), request(AFFINITY_COOKIES[2]), ""
+        )
+        is draining
+    )
     by_address = route("address", remaining, draining)
     for number in range(100):
         assert StickySessions().host(by_address, request(), f"192.0.2.{number}") in remaining
@@ -220,17 +231,29 @@ NEW = "Set-Cookie: smartgw_host=THIRD; Path=/; HttpOnly; SameSite=Lax"
         pytest.param(response_headers("cookie"), [NEW], id="a new caller"),
         pytest.param(response_headers("cookie", scheme="https"), [f"{NEW}; Secure"], id="over TLS"),
         pytest.param(response_headers("cookie", got=AFFINITY_COOKIES[2]), [], id="it knows"),
-        pytest.param(response_headers("cookie", got=AFFINITY_COOKIES[1]), [NEW], id="another host answered"),
-        pytest.param(response_headers("cookie", status=503), [], id="nobody is kept where it fails"),
-        pytest.param(response_headers("cookie", "Cache-Control: public, max-age=9"), [], id="for all"),
+        pytest.param(
+            response_headers("cookie", got=AFFINITY_COOKIES[1]), [NEW], id="another host answered"
+        ),
+        pytest.param(
+            response_headers("cookie", status=503), [], id="nobody is kept where it fails"
+        ),
+        pytest.param(
+            response_headers("cookie", "Cache-Control: public, max-age=9"), [], id="for all"
+        ),
         pytest.param(response_headers("cookie", "Cache-Control: private"), [NEW], id="for one"),
         pytest.param(response_headers({"header": "x"}), [], id="a header needs no cookie"),
         pytest.param(response_headers("address"), [], id="an address needs no cookie"),
         pytest.param(response_headers({"cookie": "sid"}), [], id="no session"),
-        pytest.param(response_headers({"cookie": "sid"}, "Set-Cookie: id=1"), [], id="another cookie"),
-        pytest.param(response_headers({"cookie": "sid"}, got="Cookie: sid=1"), [NEW], id="its host is gone"),
         pytest.param(
-            response_headers({"cookie": "sid"}, "set-cookie: sid=1;Path=/a; Max-Age=9; SameSite=None"),
+            response_headers({"cookie": "sid"}, "Set-Cookie: id=1"), [], id="another cookie"
+        ),
+        pytest.param(
+            response_headers({"cookie": "sid"}, got="Cookie: sid=1"), [NEW], id="its host is gone"
+        ),
+        pytest.param(
+            response_headers(
+                {"cookie": "sid"}, "set-cookie: sid=1;Path=/a; Max-Age=9; SameSite=None"
+            ),
             ["Set-Cookie: smartgw_host=THIRD;Path=/a; Max-Age=9; SameSite=None; HttpOnly"],
             id="it lives as long as the session",
         ),

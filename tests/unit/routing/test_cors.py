@@ -99,7 +99,9 @@ def test_refused_preflight(origin: bytes) -> None:
 @pytest.mark.parametrize("method", [b"", b"GET, POST", b"G T", b"GET\t"])
 def test_preflight_with_an_invalid_method(method: bytes) -> None:
     """3.9: an invalid method is not allowed."""
-    assert b"access-control-allow-methods" not in parse_headers(cors.preflight(LISTED, SHOP, method, b""))
+    assert b"access-control-allow-methods" not in parse_headers(
+        cors.preflight(LISTED, SHOP, method, b"")
+    )
 
 
 @pytest.mark.parametrize("requested", [b"", b"a b", b"a,,b", b",", b"a;b", b"x-\xe9", b"a\x0bb"])
@@ -232,4 +234,6 @@ def test_any_response(
         return sorted(name for name in names(value) if name)
 
     app_vary = vary_values(lines)
-    assert vary_values(result) == sorted(app_vary if b"origin" in app_vary else [*app_vary, b"origin"])
+    assert vary_values(result) == sorted(
+        app_vary if b"origin" in app_vary else [*app_vary, b"origin"]
+    )

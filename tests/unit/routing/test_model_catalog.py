@@ -75,7 +75,9 @@ def test_priority_comes_before_locality_and_weight() -> None:
 
     def order(*, peers: bool) -> list[str]:
         found = candidates(deployments, standings, lambda: 0.9, peers=peers)
-        return [candidate.deployment.deployment_id + "@peers" * candidate.remote for candidate in found]
+        return [
+            candidate.deployment.deployment_id + "@peers" * candidate.remote for candidate in found
+        ]
 
     assert order(peers=False) == ["gpu", "spare", "down"]
     assert order(peers=True) == ["gpu", "gpu@peers", "down@peers", "spare", "spare@peers", "down"]

@@ -300,7 +300,9 @@ def test_unregistered_apps() -> None:
 def test_gateway_hostnames_override_registered_names() -> None:
     """3.3: the gateway's own hostnames take precedence over any stored name."""
     routing = make_table("api.apps.test")
-    snapshot = registered(routing, app("x", "api"), app("y", "verify"), app("z", "z", "z.apps.test"))
+    snapshot = registered(
+        routing, app("x", "api"), app("y", "verify"), app("z", "z", "z.apps.test")
+    )
     assert {name.partition(b".")[0] for name in routes(snapshot)} == {b"z"}
     snapshot = routing.rename(BASES, ())
     assert snapshot.lookup(b"api.apps.test") is snapshot.app("x")
@@ -378,7 +380,9 @@ REGISTERED = st.builds(
 STEPS = HOST_CHANGES | st.sets(APPS, max_size=3) | REGISTERED | APPS
 
 
-def routes_as_model(snapshot: Snapshot) -> dict[bytes, tuple[str, AppPolicy, list[tuple[str, str, int]]]]:
+def routes_as_model(
+    snapshot: Snapshot,
+) -> dict[bytes, tuple[str, AppPolicy, list[tuple[str, str, int]]]]:
     """Return a snapshot's routes in the model's format."""
     return {
         name: (
@@ -445,7 +449,9 @@ def compare(
                     None if name not in expected else [host[0] for host in expected[name][2]]
                 )
             taken.append((snapshot, expected))
-    assert [routes_as_model(snapshot) for snapshot, _ in taken] == [expected for _, expected in taken]
+    assert [routes_as_model(snapshot) for snapshot, _ in taken] == [
+        expected for _, expected in taken
+    ]
 
 
 # ---- upstreams of routes ----
@@ -524,8 +530,12 @@ def test_many_apps_are_built_incrementally(cause: str) -> None:
     taken = [routing.snapshot, routing.declare(routing._declared, True)]
     while routing.behind:
         taken.append(routing.step())
-    assert [len(entry_snapshot.apps) for entry_snapshot in taken] == [APPS_PER_STEP * number for number in range(1, 7)]
-    assert [len(routes(entry_snapshot)) for entry_snapshot in taken] == [len(BASES) * len(entry_snapshot.apps) for entry_snapshot in taken]
+    assert [len(entry_snapshot.apps) for entry_snapshot in taken] == [
+        APPS_PER_STEP * number for number in range(1, 7)
+    ]
+    assert [len(routes(entry_snapshot)) for entry_snapshot in taken] == [
+        len(BASES) * len(entry_snapshot.apps) for entry_snapshot in taken
+    ]
     assert [entry_snapshot.complete for entry_snapshot in taken] == [False] * 5 + [True]
     assert routing.apply([host_with_many_apps("h3")], []).complete
 
@@ -540,7 +550,13 @@ def test_a_small_change_overtakes_large_ones() -> None:
         routing.step()
     assert hosts(routing.snapshot.app("shop")) == ["new"]
     for number in range(100):
-        routing.apply([update(f"x{entry_snapshot}", f"app-{entry_snapshot}-{number}") for entry_snapshot in range(APPS_PER_STEP)], [])
+        routing.apply(
+            [
+                update(f"x{entry_snapshot}", f"app-{entry_snapshot}-{number}")
+                for entry_snapshot in range(APPS_PER_STEP)
+            ],
+            [],
+        )
         routing.step()
     assert hosts(routing.snapshot.app("h19-0")) == ["h19"], "nor do these wait for ever"
 

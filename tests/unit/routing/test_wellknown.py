@@ -184,7 +184,9 @@ def test_all_unicode_lookalikes_are_known() -> None:
         if unicodedata.category(char) in ("Cn", "Co"):
             continue  # unassigned or private use, so it has no normalized form
         decoded = unicodedata.normalize("NFKC", char).casefold()
-        is_significant = char.isspace() or not decoded.strip(" .") or any(decoded in name for name in names)
+        is_significant = (
+            char.isspace() or not decoded.strip(" .") or any(decoded in name for name in names)
+        )
         if is_significant or any(sign in decoded for sign in "/\\;?#\0"):
             assert not wellknown._FOREIGN.match(char), f"U+{code:04X}"
         if "." in decoded and is_significant:

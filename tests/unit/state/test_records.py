@@ -128,9 +128,7 @@ def encode_with(record: App | Enrollment, **overrides: object) -> bytes:
         (ENROLLMENT_KEY, encode_with(ENROLLMENT, cluster="a.b"), False),
     ],
 )
-def test_unreadable_record_is_not_partially_read(
-    key: str, value: bytes, newer: bool
-) -> None:
+def test_unreadable_record_is_not_partially_read(key: str, value: bytes, newer: bool) -> None:
     """11.2: a newer or corrupt record is skipped and left unchanged."""
     with pytest.raises(UnreadableRecord) as refused:
         decode(key, value)

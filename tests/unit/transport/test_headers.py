@@ -191,7 +191,11 @@ def test_upstream_head_parses_the_same_way(lines: list[bytes], framing: bytes) -
     sent = request(*lines, framing, line=b"POST /p HTTP/1.1")
     head = b"\r\n".join(upstream_lines(sent))
     reparsed = parse_request(head, NAMES, HeadLimits())
-    assert (reparsed.method, reparsed.target, reparsed.authority) == (b"POST", b"/p", sent.authority)
+    assert (reparsed.method, reparsed.target, reparsed.authority) == (
+        b"POST",
+        b"/p",
+        sent.authority,
+    )
     assert reparsed.length == sent.length
     assert b"evil" not in head
     assert b"6.6.6.6" not in head
@@ -245,11 +249,21 @@ def test_trailers() -> None:
         *(b"X-Smartgw-Forward: x", b"x_smartgw_forward: x", b"Content_Type: a/b"),
         *(b"Proxy-Connection: x", b"CACHE-control: x", b"content_length: 1"),
     ]
-    request_only = [b"X-Forwarded-For: 6.6.6.6", b"x_forwarded_for: 6", b"X-Real-IP: 6", b"Forwarded: x"]
+    request_only = [
+        b"X-Forwarded-For: 6.6.6.6",
+        b"x_forwarded_for: 6",
+        b"X-Real-IP: 6",
+        b"Forwarded: x",
+    ]
     request_only += [b"X-Request-Id: 1", b"X-Forwarded-Host: evil", b"CF_Connecting-IP: 6"]
     mixed = [*stopped[:9], *passing[:3], *request_only, *stopped[9:], *passing[3:]]
     assert headers.passing_trailers(mixed, NAMES) == passing
-    response_only = [b"Set-Cookie: a=b", b"X-RateLimit-Limit: 1", b"RateLimit: x", b"X-Failover-Cluster: x"]
+    response_only = [
+        b"Set-Cookie: a=b",
+        b"X-RateLimit-Limit: 1",
+        b"RateLimit: x",
+        b"X-Failover-Cluster: x",
+    ]
     response_only += [b"Access-Control-Allow-Origin: *", b"set_cookie: a", b"X-Request-Id: 1"]
     assert headers.passing_trailers([*stopped, *response_only, *passing], RESPONSE_NAMES) == passing
 

@@ -16,7 +16,9 @@ from smartgw_hosts.protocol.identity import Identity
 _C1 = Identity.from_seed(b"1" * 32)
 
 
-def handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[ssl.SSLObject, ssl.SSLObject]:
+def handshake(
+    server: ssl.SSLContext, client: ssl.SSLContext
+) -> tuple[ssl.SSLObject, ssl.SSLObject]:
     """Perform an in-memory handshake and return the client and server ends."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = (

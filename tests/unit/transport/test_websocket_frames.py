@@ -46,9 +46,7 @@ def test_boundaries_are_found(frames: list[bytes], data: st.DataObject) -> None:
 
 
 @given(FRAMES, st.integers(0, 70_000), st.data())
-def test_current_frame_is_completed(
-    frames: list[bytes], size: int, data: st.DataObject
-) -> None:
+def test_current_frame_is_completed(frames: list[bytes], size: int, data: st.DataObject) -> None:
     """11.1: the app's data is cut off at the end of the current frame."""
     last = frame(2, size)
     stream = b"".join([*frames, last])

@@ -122,7 +122,10 @@ def test_a_child_that_dies_without_output(tmp_path: Path, guard: ProcessGuard) -
     """12.1: the error says that the log is empty."""
     with pytest.raises(ChildFailed, match=r"a-child exited with code 3; its log is empty \("):
         wait_for(
-            lambda: False, [run("raise SystemExit(3)", tmp_path / "log", guard)], WAIT_TIMEOUT, "ready"
+            lambda: False,
+            [run("raise SystemExit(3)", tmp_path / "log", guard)],
+            WAIT_TIMEOUT,
+            "ready",
         )
 
 

@@ -639,7 +639,9 @@ async def test_large_rules_are_stored_in_parts(call: Caller) -> None:
         routes = [{"name": n, "match": [{"path": f"/{n}/{'x' * 150}"}]} for n in names]
         assert (await call("PUT", "/api/v3/apps/shop/rules", {"routes": routes})).status < 300
         assert (await call("GET", "/api/v3/apps/shop/rules")).body == {"routes": routes}
-        parts = [key for key in dict(memory_store.state.records.items()) if key.startswith("ruleparts")]
+        parts = [
+            key for key in dict(memory_store.state.records.items()) if key.startswith("ruleparts")
+        ]
         assert len(parts) == {3_000: 1, 4_000: 1, 1: 0}[size]
     await call("DELETE", "/api/v3/apps/shop")
     assert get_rules(memory_store.state, "shop") is None

@@ -372,7 +372,9 @@ async def test_an_incomplete_body_is_not_an_internal_error(
     if ends == "lies":
         writer.write(b"    \r\nno number\r\n")
     if ends != "goes":
-        assert (await asyncio.wait_for(reader.readline(), WAIT_TIMEOUT)).startswith(b"HTTP/1.1 400 ")
+        assert (await asyncio.wait_for(reader.readline(), WAIT_TIMEOUT)).startswith(
+            b"HTTP/1.1 400 "
+        )
     writer.close()
     await asyncio.sleep(0.05)
     assert (await api.call("/healthz"))[0] == 200

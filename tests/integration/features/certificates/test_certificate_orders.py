@@ -48,8 +48,12 @@ def test_a_name_fails_at_most_four_times_per_hour(seconds_left: int) -> None:
 
 
 @pytest.mark.parametrize("names", [40, pytest.param(1_000, marks=pytest.mark.slow)])
-@pytest.mark.parametrize(("lifetime", "outage_days"), [(90 * DAY, 10), (47 * DAY, 10), (160 * HOUR, 3)])
-def test_a_certificate_stays_valid_throughout_a_simulated_year(lifetime: int, outage_days: int, names: int) -> None:
+@pytest.mark.parametrize(
+    ("lifetime", "outage_days"), [(90 * DAY, 10), (47 * DAY, 10), (160 * HOUR, 3)]
+)
+def test_a_certificate_stays_valid_throughout_a_simulated_year(
+    lifetime: int, outage_days: int, names: int
+) -> None:
     """9.3: the CA has long outages, rate limits, rejections, delays and urgent renewals."""
 
     def answer(day: float) -> RetryDecision | None:
@@ -193,7 +197,9 @@ async def test_servers_that_share_an_address_are_queried_once() -> None:
     answers = await authority.query_servers(names, "example.com", "TXT")
     resolver.close()
     server.close()
-    assert {name: server_answer.rcode for name, server_answer in answers.items()} == dict.fromkeys(names, "NXDOMAIN")
+    assert {name: server_answer.rcode for name, server_answer in answers.items()} == dict.fromkeys(
+        names, "NXDOMAIN"
+    )
     assert len(questions) == 1
 
 
@@ -211,7 +217,9 @@ async def test_a_zone_at_another_server_is_updated() -> None:
         await proofs.put(challenge_name, ["one", "two"])
         await proofs.wait_until_visible(challenge_name, ["one", "two"])
         result = await authority.query(challenge_name, "TXT", "example.com")
-        assert [sorted(server_answer.texts) for server_answer in result.servers.values()] == [[b"one", b"two"]]
+        assert [sorted(server_answer.texts) for server_answer in result.servers.values()] == [
+            [b"one", b"two"]
+        ]
         await proofs.put(challenge_name, ())
         result = await authority.query(challenge_name, "TXT", "example.com")
         assert [server_answer.texts for server_answer in result.servers.values()] == [()]
@@ -242,10 +250,19 @@ async def test_the_ca_is_notified_after_the_last_name_server_has_the_record(
         answer.answer.append(dns.rrset.from_text(query.question[0].name, 60, "IN", "TXT", "one"))
         return answer
 
-    lagging_responses = [respond_nxdomain, respond_nxdomain, answer_with_record, respond_nxdomain, respond_nxdomain, respond_nxdomain]
+    lagging_responses = [
+        respond_nxdomain,
+        respond_nxdomain,
+        answer_with_record,
+        respond_nxdomain,
+        respond_nxdomain,
+        respond_nxdomain,
+    ]
     resolver, first = Resolver(delegate), Resolver(answer_with_record)
     port = first.address[1]
-    second = Resolver(lambda query: lagging_responses.pop(0)(query), (servers["ns2.example.com."], port))
+    second = Resolver(
+        lambda query: lagging_responses.pop(0)(query), (servers["ns2.example.com."], port)
+    )
     authority = NameServerClient(Catalog, [resolver.address], lambda _: None, port=port)
     nameserver = cast(Nameserver, SimpleNamespace(zones=SimpleNamespace(catalog=Catalog())))
     zone = UpdatedZone("example.com", first.address, KEY_NAME, SECRET)

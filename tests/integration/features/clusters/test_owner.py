@@ -85,7 +85,9 @@ def test_a_forecast_offline(capsys: pytest.CaptureFixture[str], tmp_path: Path) 
         ("\udcff", "--clusters", "a"),
     ],
 )
-def test_usage_errors_exit_with_code_2(capsys: pytest.CaptureFixture[str], words: tuple[str, ...]) -> None:
+def test_usage_errors_exit_with_code_2(
+    capsys: pytest.CaptureFixture[str], words: tuple[str, ...]
+) -> None:
     """12.4: a usage error comes with an explanation."""
     code, out, err = run(capsys, *words)
     assert (code, out) == (2, "")
@@ -196,7 +198,9 @@ def test_a_forecast_of_the_apps_that_a_gateway_knows(
     assert "could not list the gateway's apps" in err
 
 
-def test_an_unknown_app_is_flagged(capsys: pytest.CaptureFixture[str], gateway: StubGateway) -> None:
+def test_an_unknown_app_is_flagged(
+    capsys: pytest.CaptureFixture[str], gateway: StubGateway
+) -> None:
     """12.4: every ID has an owner, so a mistyped ID gets a note next to the result."""
     gateway.clusters("fresh", c1="active")
     gateway.apps("shop", "blog")
@@ -205,7 +209,9 @@ def test_an_unknown_app_is_flagged(capsys: pytest.CaptureFixture[str], gateway: 
     assert out.splitlines()[-3:] == ["shpo   c1", "shop   c1", "zebra  c1"]
 
 
-def test_a_missing_cluster_list_is_reported(capsys: pytest.CaptureFixture[str], gateway: StubGateway) -> None:
+def test_a_missing_cluster_list_is_reported(
+    capsys: pytest.CaptureFixture[str], gateway: StubGateway
+) -> None:
     """4.4: an unknown owner is not guessed. The command exits with code 1 and suggests a fix."""
     error = {"error": {"message": "no cluster list is available"}}
     gateway.answers["/api/v3/discovery/clusters"] = (503, error)

@@ -127,7 +127,9 @@ async def test_a_validator_returns_its_list_and_age() -> None:
     ],
     ids=range(15),
 )
-async def test_an_invalid_response_fails_with_a_reason(response: bytes | list[bytes], reason: StrEnum) -> None:
+async def test_an_invalid_response_fails_with_a_reason(
+    response: bytes | list[bytes], reason: StrEnum
+) -> None:
     """4.3: malformed, duplicate, oversized or non-ASCII lists are refused as a whole."""
     async with validator() as server:
         server.response = response

@@ -55,7 +55,9 @@ class DashboardClient:
         self.application = application
         self.credentials = credentials
 
-    async def request(self, method: str, path: str, token: str = "", **fields: str) -> tuple[int, Any]:
+    async def request(
+        self, method: str, path: str, token: str = "", **fields: str
+    ) -> tuple[int, Any]:
         """Return status and body."""
         headers = {"Authorization": f"Bearer {token}"} if token else {}
         url = f"http://{self.address}{path}"
@@ -154,12 +156,17 @@ async def test_a_read_only_token_cannot_write(visitor: DashboardClient) -> None:
             assert (await visitor.request("GET", url, visitor.operator))[0] == 405, url
 
 
-async def test_a_dashboard_token_can_inherit_its_creators_permissions(visitor: DashboardClient) -> None:
+async def test_a_dashboard_token_can_inherit_its_creators_permissions(
+    visitor: DashboardClient,
+) -> None:
     """17.19: write access is opt-in, and the token cannot create further sign-in codes."""
     _, issued = await visitor.request("POST", "/dashboard/write", visitor.operator)
     _, signed_in = await visitor.request("POST", "/dashboard/token", issued["code"])
     url = f"http://{visitor.address}/api/v3/drain"
-    fields = {"Authorization": f"Bearer {signed_in['token']}", "Origin": f"http://{visitor.address}"}
+    fields = {
+        "Authorization": f"Bearer {signed_in['token']}",
+        "Origin": f"http://{visitor.address}",
+    }
     async with visitor.session.post(url, json={}, headers=fields) as response:
         assert await response.json() == {"phase": "unready"}
     for path in ("/dashboard/code", "/dashboard/write"):
@@ -327,7 +334,9 @@ async def test_tables_list_problems_first(visitor: DashboardClient) -> None:
         assert (await query_table("hosts", f"sort={order}"))[0][0] == "shop-2"
     assert await query_table("apps") == (["bank", "shop"], 2, 2)
     assert await query_table("apps", "sort=-healthy") == (["shop", "bank"], 2, 2)
-    assert (await visitor.request("GET", "/api/v3/overview/apps?sort=x", visitor.operator))[0] == 400
+    assert (await visitor.request("GET", "/api/v3/overview/apps?sort=x", visitor.operator))[
+        0
+    ] == 400
     # Ties are ordered by ID in either sort direction.
     for order in ("limit", "-limit"):
         assert (await query_table("apps", f"sort={order}"))[0] == ["bank", "shop"]
@@ -351,7 +360,9 @@ async def test_unhealthy_hosts_and_apps_are_prominent(visitor: DashboardClient) 
     assert "1 of 2 hosts in east are unreachable: bank-1" in result["problems"][0]["message"]
     _, result = await visitor.request("GET", "/api/v3/overview/apps", visitor.operator)
     assert [(app["app_id"], app["healthy"]) for app in result["apps"]] == [("bank", 0), ("shop", 1)]
-    _, result = await visitor.request("GET", "/api/v3/overview/hosts?match=unhealthy", visitor.operator)
+    _, result = await visitor.request(
+        "GET", "/api/v3/overview/hosts?match=unhealthy", visitor.operator
+    )
     assert [row["host_id"] for row in result["hosts"]] == ["bank-1"]
 
 
@@ -373,7 +384,9 @@ async def test_a_change_is_shown_with_the_previous_value(visitor: DashboardClien
     assert full["changes"][0]["before"] == {"state": "healthy"}
     assert full["changes"][0]["after"] == {"host": "shop-1", "cluster": "east", "drained": True}
     assert (await visitor.request("GET", "/api/v3/changes/x", visitor.operator))[0] == 404
-    assert (await visitor.request("GET", "/api/v3/changes?match=no", visitor.operator))[1]["found"] == 0
+    assert (await visitor.request("GET", "/api/v3/changes?match=no", visitor.operator))[1][
+        "found"
+    ] == 0
 
 
 async def test_the_dashboard_is_small(visitor: DashboardClient) -> None:

@@ -58,7 +58,9 @@ def problems(gateway: FakeGateway) -> dict[str, Any]:
     return {finding.type.id: finding.facts for finding in gateway.dns.errors()}
 
 
-async def test_the_ds_is_managed_automatically_in_a_local_parent(zones: Run, gateway: FakeGateway) -> None:
+async def test_the_ds_is_managed_automatically_in_a_local_parent(
+    zones: Run, gateway: FakeGateway
+) -> None:
     """8.10: the gateway sets, replaces and removes the DS record at the right times."""
     keys, clock = gateway.dns.keys, [time.time()]
     keys.clock = lambda: clock[0]
@@ -177,7 +179,9 @@ async def test_a_skewed_clock_pauses_key_management(zones: Run, gateway: Any) ->
     assert problems(gateway)["signatures_expiring"]["zones"] == "a.z."
 
 
-async def test_keys_are_reencrypted_when_the_encryption_key_rotates(zones: Run, gateway: Any, tmp_path: Path) -> None:
+async def test_keys_are_reencrypted_when_the_encryption_key_rotates(
+    zones: Run, gateway: Any, tmp_path: Path
+) -> None:
     """8.9, 9.4: all gateways can decrypt a signing key, even during a rotation."""
 
     def other_gateways(*ids: str) -> list[GatewayReport]:

@@ -18,7 +18,13 @@ from smartgw_dns import server
 from smartgw_dns.respond import Responder
 from smartgw_dns.zones.edits import is_higher
 from tests.support.dns.secondaries import secondary_table
-from tests.support.dns.tcp_client import read_dns_response, framed_query, connected, is_at_eof, serving
+from tests.support.dns.tcp_client import (
+    connected,
+    framed_query,
+    is_at_eof,
+    read_dns_response,
+    serving,
+)
 from tests.support.dns.zone_gateways import start
 from tests.support.jetstream_api import back_up, restore_bucket
 from tests.support.servers import WAIT_TIMEOUT, Nats
@@ -39,7 +45,9 @@ async def test_busy_clients_do_not_lock_out_a_secondary(
         other_writer.write(framed_query())
         await read_dns_response(other_reader)
         query = dns.message.make_query("a.z.", "A")
-        assert (await dns.asyncquery.tcp(query, "::1", WAIT_TIMEOUT, dns_server.addresses[1][1])).answer
+        assert (
+            await dns.asyncquery.tcp(query, "::1", WAIT_TIMEOUT, dns_server.addresses[1][1])
+        ).answer
         assert await is_at_eof(other_reader)
 
 
@@ -50,9 +58,7 @@ async def fresh_gateway(nats_server: Nats, folder: Path) -> AsyncIterator[Callab
     table = SecondaryConfig.model_validate(secondary_table(folder, "ns2", catalog="cat.test"))
     settings = DnsConfig.model_construct(secondary=(table,))
     catalog_zones = Secondaries(settings, Responder(bytes(16), 0, time.time), gateway.writer)
-    gateway.on_change = lambda state, diff: catalog_zones.apply_state(
-        state, changed_zones(diff)
-    )
+    gateway.on_change = lambda state, diff: catalog_zones.apply_state(state, changed_zones(diff))
     try:
         catalog_zones.start()
         await until(lambda: catalog_zones._serial)

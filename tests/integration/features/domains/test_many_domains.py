@@ -2,7 +2,8 @@
 
 import pytest
 
-from tests.e2e.drills import domain_days, domain_lives
+from tests.e2e.drills import domain_days
+from tests.e2e.drills import domain_lifecycles as domain_lives
 
 
 @pytest.mark.usefixtures("long_nats_timeouts")

@@ -41,7 +41,9 @@ async def test_the_resolver_is_not_queried_too_early(
     queried = list[str]()
     resolve = NameServerClient.resolve
 
-    async def recording_resolve(self: NameServerClient, name: str, rdtype: str, **options: Any) -> DnsAnswer:
+    async def recording_resolve(
+        self: NameServerClient, name: str, rdtype: str, **options: Any
+    ) -> DnsAnswer:
         queried.append(f"{name} {rdtype}")
         return await resolve(self, name, rdtype, **options)
 
@@ -75,9 +77,7 @@ async def test_a_long_name_is_offered_only_records_that_fit(resolver: Resolver) 
     assert (await tenant.check()).finding == PROVEN
 
 
-async def test_a_check_times_out(
-    resolver: Resolver, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_check_times_out(resolver: Resolver, monkeypatch: pytest.MonkeyPatch) -> None:
     """7.6: a check that times out is inconclusive, like an unresponsive DNS server."""
     tenant = Tenant("shop.example.com", resolver.address)
     monkeypatch.setattr(prober, "CHECK_TIMEOUT", 0.1)

@@ -124,7 +124,9 @@ async def test_a_large_or_compressed_response_is_not_a_proof(site: Site) -> None
     site.answer = lambda request: web.Response(body=b"x" * 10_000_000)
     assert (await site.fetch()).reason is ProofFailure.HTTP_ANSWER
     compressed = gzip.compress(file_content(TOKEN, "shop").encode())
-    site.answer = lambda request: web.Response(body=compressed, headers={"Content-Encoding": "gzip"})
+    site.answer = lambda request: web.Response(
+        body=compressed, headers={"Content-Encoding": "gzip"}
+    )
     assert (await site.fetch()).reason is ProofFailure.HTTP_ANSWER
 
 

@@ -42,7 +42,9 @@ def test_a_day_is_written_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(usage, "MAX_ROWS", 3_000)
     usage_book = UsageBook()
     for number in range(3_100):
-        usage_book.add("2027-01-31", {("chat", f"key{number}", 200, False, "m"): [1, 2, 3, 4, 5, 0, 6]})
+        usage_book.add(
+            "2027-01-31", {("chat", f"key{number}", 200, False, "m"): [1, 2, 3, 4, 5, 0, 6]}
+        )
     documents = usage_book.documents("2027-01-31")
     assert len(documents) > 1
     assert max(map(len, documents)) < MAX_DOCUMENT_BYTES + 100
@@ -89,7 +91,10 @@ async def test_usage_is_summed_across_gateways() -> None:
     """14.22: each gateway reports the total usage, and its own usage survives a restart."""
     with Nats(jetstream=True) as nats:
         clients = [NatsClient([nats.url], name=name) for name in ("one", "two")]
-        first_ledger, second_ledger = (UsageLedger(settings(f"gw-{number}"), nats_client) for number, nats_client in enumerate(clients))
+        first_ledger, second_ledger = (
+            UsageLedger(settings(f"gw-{number}"), nats_client)
+            for number, nats_client in enumerate(clients)
+        )
         for nats_client in clients:
             await nats_client.start()
             await nats_client.wait_connected()

@@ -10,7 +10,7 @@ import pytest
 from smartgw.features.probes.addresses import resolve_addresses
 from smartgw.features.probes.findings import ProbeTicket, probe_result
 from smartgw_hosts.resolver import CachingResolver
-from tests.support.dns.resolvers import Resolver, respond_with_address, respond_nxdomain
+from tests.support.dns.resolvers import Resolver, respond_nxdomain, respond_with_address
 
 NAME = "shop.example.com"
 

@@ -52,7 +52,9 @@ async def meter(request: pytest.FixtureRequest) -> AsyncIterator[Meter]:
     async with AsyncExitStack() as stack:
         if request.param == "valkey":
             server = stack.enter_context(Valkey())
-            meter.store = (await stack.enter_async_context(counters_client(direct_endpoints(server)))).shared
+            meter.store = (
+                await stack.enter_async_context(counters_client(direct_endpoints(server)))
+            ).shared
         yield meter
 
 

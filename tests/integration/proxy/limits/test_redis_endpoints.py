@@ -98,7 +98,9 @@ async def test_a_name_that_no_sentinel_knows() -> None:
 async def test_the_cluster_node_that_owns_the_slot_is_used() -> None:
     """6.6: all counters share one hash tag, and the client follows the slot when it moves."""
     with ClusterNode() as first_node, ClusterNode() as second_node:
-        first_node.request("CLUSTER", "MEET", "127.0.0.1", str(second_node.port), second_node.options[-1])
+        first_node.request(
+            "CLUSTER", "MEET", "127.0.0.1", str(second_node.port), second_node.options[-1]
+        )
         first_node.request("CLUSTER", "ADDSLOTSRANGE", "0", "8191")
         second_node.request("CLUSTER", "ADDSLOTSRANGE", "8192", "16383")
         for node in (first_node, second_node):

@@ -15,7 +15,12 @@ from smartgw.proxy.limits.redis_discovery import RedisAddress, RedisTarget
 from smartgw.proxy.limits.shared_counters import CHECK_FAILED
 from tests.support.relays import Relay
 from tests.support.servers import Valkey, free_port
-from tests.support.shared_counters import MINUTE, counters_client, direct_endpoints, relayed_endpoints
+from tests.support.shared_counters import (
+    MINUTE,
+    counters_client,
+    direct_endpoints,
+    relayed_endpoints,
+)
 from tests.support.state_stores import until
 
 
@@ -48,7 +53,11 @@ async def test_checks_are_batched_per_loop_iteration() -> None:
 async def test_50_callers_of_one_key_over_3_processes() -> None:
     """R13: 50 concurrent callers on 3 connections get exactly 600 admissions in 20 of 20 runs."""
     with Valkey() as server:
-        async with counters_client(direct_endpoints(server)) as a, counters_client(direct_endpoints(server)) as b, counters_client(direct_endpoints(server)) as c:
+        async with (
+            counters_client(direct_endpoints(server)) as a,
+            counters_client(direct_endpoints(server)) as b,
+            counters_client(direct_endpoints(server)) as c,
+        ):
             for number in range(20):
                 for _ in range(50):
                     for client in (a, b, c):
@@ -65,7 +74,10 @@ async def test_requests_do_not_wait_for_a_frozen_redis() -> None:
     A charge that timed out still counts as charged.
     """
     with Valkey() as server:
-        async with counters_client(direct_endpoints(server)) as slow_client, counters_client(direct_endpoints(server), timeout=0.05) as client:
+        async with (
+            counters_client(direct_endpoints(server)) as slow_client,
+            counters_client(direct_endpoints(server), timeout=0.05) as client,
+        ):
             slow_client.submit("app x frozen")
             await slow_client.take_verdicts(1)
             server.freeze()
@@ -176,7 +188,9 @@ async def test_redis_authentication() -> None:
             client.submit("app x 1")
             assert (await client.take_verdicts(1))[0][0] == 0
         for password in (None, "wrong"):
-            async with counters_client(direct_endpoints(server, password=password), up=False) as client:
+            async with counters_client(
+                direct_endpoints(server, password=password), up=False
+            ) as client:
                 await until(lambda: client.shared.breaker.fault is StoreFault.AUTH)
 
 

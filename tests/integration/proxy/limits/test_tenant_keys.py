@@ -55,7 +55,10 @@ def test_all_window_lengths_share_one_quota(script: Script) -> None:
 
 
 async def test_the_quota_holds_across_processes(server: Valkey) -> None:
-    async with counters_client(direct_endpoints(server)) as first, counters_client(direct_endpoints(server)) as second:
+    async with (
+        counters_client(direct_endpoints(server)) as first,
+        counters_client(direct_endpoints(server)) as second,
+    ):
         waits: dict[str, list[int]] = {"noisy": [], "quiet": [], "": []}
         for number, client in enumerate((first, second)):
             client.shared._tenant_keys = QUOTA
@@ -72,7 +75,9 @@ async def test_the_quota_holds_across_processes(server: Valkey) -> None:
 async def test_one_tenant_cannot_fill_the_queue(server: Valkey) -> None:
     async with counters_client(direct_endpoints(server)) as client:
         checks = [client.check("key")]
-        queued = [client.shared.submit(checks, unused_callback, None, "noisy") for _ in range(9_000)]
+        queued = [
+            client.shared.submit(checks, unused_callback, None, "noisy") for _ in range(9_000)
+        ]
         assert not queued[-1]
         assert client.shared.submit(checks, unused_callback, None, "quiet")
         client.submit("last")

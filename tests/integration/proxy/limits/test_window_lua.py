@@ -55,9 +55,7 @@ def test_both_implementations_agree_on_clock_jumps(script: Script) -> None:
         window, now = Window(), START
         times, waits = [], []
         for _ in range(30):
-            now += rng.choice(
-                [0, rng.randrange(9 * SECOND), -rng.randrange(90 * SECOND), SECOND]
-            )
+            now += rng.choice([0, rng.randrange(9 * SECOND), -rng.randrange(90 * SECOND), SECOND])
             times.append(now)
             waits.append(window.charge(now, 2, 20, MINUTE))
         check = (f"jump {number}", 20, MINUTE.length, 2, 0)

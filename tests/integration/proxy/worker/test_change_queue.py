@@ -58,7 +58,9 @@ async def compiler(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Compiler]:
 @pytest.fixture
 async def gateway(compiler: Compiler, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalPlane]:
     async with local_plane(monkeypatch) as fake_compiler:
-        await fake_compiler.apply(short_rules_app("noisy", "noisy", "old"), short_rules_app("quiet", "quiet", "old"))
+        await fake_compiler.apply(
+            short_rules_app("noisy", "noisy", "old"), short_rules_app("quiet", "quiet", "old")
+        )
         compiler.started.clear()
         yield fake_compiler
 
@@ -82,7 +84,9 @@ async def wait_for_response(gateway: LocalPlane, app_id: str, text: str) -> None
 
 
 async def test_a_tenants_backlog_does_not_hold_up_another_tenant(gateway: LocalPlane) -> None:
-    gateway.write(long_rules_app("noisy", "noisy", "new"), short_rules_app("quiet", "quiet", "same burst"))
+    gateway.write(
+        long_rules_app("noisy", "noisy", "new"), short_rules_app("quiet", "quiet", "same burst")
+    )
     await wait_for_response(gateway, "quiet", "same burst")
     gateway.write(long_rules_app("noisy", "noisy", "newer"))
     gateway.write(short_rules_app("quiet", "quiet", "later"))
@@ -155,7 +159,9 @@ async def test_changes_that_depend_on_each_other_wait(
     gateway: LocalPlane, compiler: Compiler, cause: str
 ) -> None:
     if cause == "one change":
-        gateway.write(long_rules_app("noisy", "noisy", "new") + short_rules_app("quiet", "quiet", "new"))
+        gateway.write(
+            long_rules_app("noisy", "noisy", "new") + short_rules_app("quiet", "quiet", "new")
+        )
     elif cause == "a name":
         gateway.write(long_rules_app("noisy", "noisy", "new", label="wanted"))
         await until(lambda: compiler.started)

@@ -169,7 +169,9 @@ async def test_a_freed_slot_goes_to_a_waiting_request_in_any_pool(
     async with pool_harness(2) as harness:
         pool = own(harness, "c2")
         await harness.hold(pool)
-        busy = await harness.hold(other(harness, "c2" if own is other is PoolHarness.peer else "c3"))
+        busy = await harness.hold(
+            other(harness, "c2" if own is other is PoolHarness.peer else "c3")
+        )
         waiter = harness.enqueue(pool)
         await asyncio.sleep(0.01)
         assert not waiter.connection.done()
@@ -196,7 +198,11 @@ async def test_slots_are_granted_in_order() -> None:
         for pool in (pool_a, pool_b, abandoned_pool):
             await harness.hold(pool)
         canceled: Any = harness.enqueue(abandoned_pool)
-        first, second, third = harness.enqueue(pool_a), harness.enqueue(pool_a), harness.enqueue(pool_b)
+        first, second, third = (
+            harness.enqueue(pool_a),
+            harness.enqueue(pool_a),
+            harness.enqueue(pool_b),
+        )
         abandoned_pool.done(canceled)
         for number, waiter in enumerate((first, third, second), 4):
             harness.pools.set_max_connections(number)

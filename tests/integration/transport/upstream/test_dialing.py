@@ -269,7 +269,9 @@ class WaitingExchange:
     ],
     ids=["nothing", "half a head", "a counted body", "a chunked body"],
 )
-async def test_a_truncated_response_is_attributed_to_the_app(response: bytes, failing: bool) -> None:
+async def test_a_truncated_response_is_attributed_to_the_app(
+    response: bytes, failing: bool
+) -> None:
     """4.5: an app cannot cause the gateway that relays its response to be deprioritized."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -100,7 +100,9 @@ def with_handshake(context: ssl.SSLContext, follow: Callable[[ssl.SSLObject], by
     return serve
 
 
-async def test_tiny_records_after_the_handshake_yield_to_the_event_loop(context: ssl.SSLContext) -> None:
+async def test_tiny_records_after_the_handshake_yield_to_the_event_loop(
+    context: ssl.SSLContext,
+) -> None:
     """3.11: they are batched like later records, or each new connection could block the loop."""
 
     def tiny(tls: ssl.SSLObject) -> bytes:

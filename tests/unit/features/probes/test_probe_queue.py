@@ -12,7 +12,11 @@ def test_a_tenant_with_many_hostnames_evicts_only_its_own() -> None:
     add(queue, "quiet.example", "quiet", due=0)
     for number in range(10):
         add(queue, f"{number}.example", "noisy", due=0)
-    assert [probe.result["hostname"] for probe in queue] == ["quiet.example", "8.example", "9.example"]
+    assert [probe.result["hostname"] for probe in queue] == [
+        "quiet.example",
+        "8.example",
+        "9.example",
+    ]
 
 
 def test_a_tenant_does_not_wait_behind_the_overdue_hostnames_of_another() -> None:

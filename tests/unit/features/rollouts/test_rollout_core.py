@@ -108,11 +108,17 @@ def test_silence_counts_only_while_other_gateways_report() -> None:
     """16.13, 16.19: silence is not counted while the leader is cut off or the state
     is unavailable.
     """
-    assert [LedRollout().report_at(59, "ac"), LedRollout().report_at(60, "ac")] == ["paused", "rolling_back"]
+    assert [LedRollout().report_at(59, "ac"), LedRollout().report_at(60, "ac")] == [
+        "paused",
+        "rolling_back",
+    ]
     cut_off, disconnected = LedRollout(), LedRollout()
     assert [cut_off.report_at(100, "a"), cut_off.report_at(101, "ac")] == ["paused", "paused"]
     disconnected.reports_heard.interrupt(50)
-    assert [disconnected.report_at(109, "ac"), disconnected.report_at(110, "ac")] == ["paused", "rolling_back"]
+    assert [disconnected.report_at(109, "ac"), disconnected.report_at(110, "ac")] == [
+        "paused",
+        "rolling_back",
+    ]
 
 
 @pytest.mark.parametrize(("aborted", "share"), [(False, 100), (True, 0)])
@@ -142,7 +148,9 @@ def test_promotion_waits_for_enough_requests() -> None:
     assert leader.reports_heard.why_not_promoted(leader.rollout, 9) == ""
     assert leader.report_at(10, "abc", old=(1000, 0)) == "paused"
     assert leader.report_at(11, "b", new=(4, 0)) == "paused"
-    assert leader.reports_heard.why_not_promoted(leader.rollout, 11).startswith("4 of the 5 requests")
+    assert leader.reports_heard.why_not_promoted(leader.rollout, 11).startswith(
+        "4 of the 5 requests"
+    )
     assert leader.report_at(12, "b", new=(5, 0)) == "running"
 
 
@@ -189,4 +197,7 @@ def test_history_is_the_baseline_for_the_old_rules() -> None:
     before = history.failure_counts({"shop"}, 60, MISROUTED)
     assert before == (240, 120)
     assert LedRollout().report_at(1, "b", new=(200, 100), before=before) == "paused"
-    assert LedRollout().report_at(1, "b", new=(200, 100), old=(200, 0), before=before) == "rolling_back"
+    assert (
+        LedRollout().report_at(1, "b", new=(200, 100), old=(200, 0), before=before)
+        == "rolling_back"
+    )

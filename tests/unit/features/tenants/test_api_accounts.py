@@ -83,7 +83,9 @@ async def test_long_polls_leave_connections_for_others(monkeypatch: pytest.Monke
     )
     async with AsyncExitStack() as held:
         polls = [
-            await count_admitted(admission, POLL, Caller(Role.SERVICE, "remote", name, name), "/", held)
+            await count_admitted(
+                admission, POLL, Caller(Role.SERVICE, "remote", name, name), "/", held
+            )
             for name in tenants
         ]
         assert polls == [50, 0, 25, 1_000]

@@ -122,8 +122,16 @@ CASES: dict[str, tuple[list[Record], list[Record], str | None]] = {
         [health_checked_app(41)],
         "checked_urls",
     ),
-    "another tenant's usage": ([app(), app("b", "other"), health_checked_app(100, "b")], [health_checked_app(100)], None),
-    "shrinking above the limit": ([app(), health_checked_app(300)], [health_checked_app(200)], None),
+    "another tenant's usage": (
+        [app(), app("b", "other"), health_checked_app(100, "b")],
+        [health_checked_app(100)],
+        None,
+    ),
+    "shrinking above the limit": (
+        [app(), health_checked_app(300)],
+        [health_checked_app(200)],
+        None,
+    ),
     "secret named often": ([app(), secret(8_000)], [rules_with_secrets(17)], "app_secret_bytes"),
     "secret grows later": (
         [app(), secret(1), rules_with_secrets(17)],
@@ -136,11 +144,22 @@ CASES: dict[str, tuple[list[Record], list[Record], str | None]] = {
         "app_secret_bytes",
     ),
     "secrets in many apps": (
-        [secret(1), *(record for n in range(40) for record in (app(f"a{n}"), rules_with_secrets(16, f"a{n}")))],
+        [
+            secret(1),
+            *(
+                record
+                for n in range(40)
+                for record in (app(f"a{n}"), rules_with_secrets(16, f"a{n}"))
+            ),
+        ],
         [secret(8_000)],
         "rules_bytes",
     ),
-    "limit entries": ([app()], [rate_limited_rules(*((n, 60) for n in range(1_001)))], "limit_entries"),
+    "limit entries": (
+        [app()],
+        [rate_limited_rules(*((n, 60) for n in range(1_001)))],
+        "limit_entries",
+    ),
     "equal limit entries count once": ([app()], [rate_limited_rules(*[(1, 60)] * 1_001)], None),
     "window lengths": (
         [app(), app("b"), rate_limited_rules(*((1, n) for n in range(1, 9)), app_id="b")],
@@ -157,11 +176,14 @@ def test_quotas(name: str) -> None:
 
 
 def test_which_quotas_apply_to_the_operator() -> None:
-    assert exceeded_quota([app(tenant=None)], [health_checked_app(500)], UNRESTRICTED_RIGHTS) is None
+    assert (
+        exceeded_quota([app(tenant=None)], [health_checked_app(500)], UNRESTRICTED_RIGHTS) is None
+    )
     assert exceeded_quota(KEYS, [key(1_000)], UNRESTRICTED_RIGHTS) is None
     assert exceeded_quota([tenant(api_keys=0)], [key(1)], UNRESTRICTED_RIGHTS) == "api_keys"
     assert (
-        exceeded_quota([app(tenant=None), health_checked_app(500)], [app()], UNRESTRICTED_RIGHTS) == "checked_urls"
+        exceeded_quota([app(tenant=None), health_checked_app(500)], [app()], UNRESTRICTED_RIGHTS)
+        == "checked_urls"
     )
     confined = ServiceRights(frozenset({"default"}))
     assert exceeded_quota([app(tenant=None)], [health_checked_app(500)], confined) == "checked_urls"
@@ -169,10 +191,16 @@ def test_which_quotas_apply_to_the_operator() -> None:
 
 def test_rollouts_reserve_what_they_add_and_free_nothing() -> None:
     apps = [app(), app("b")]
-    assert exceeded_quota(apps, [health_checked_app(60)], pending=[health_checked_app(60, "b")]) == "checked_urls"
+    assert (
+        exceeded_quota(apps, [health_checked_app(60)], pending=[health_checked_app(60, "b")])
+        == "checked_urls"
+    )
     assert exceeded_quota(apps, [health_checked_app(60)], pending=[health_checked_app(60)]) is None
     full = [*apps, health_checked_app(100, "b")]
-    assert exceeded_quota(full, [health_checked_app(1)], pending=[health_checked_app(0, "b")]) == "checked_urls"
+    assert (
+        exceeded_quota(full, [health_checked_app(1)], pending=[health_checked_app(0, "b")])
+        == "checked_urls"
+    )
     grown = exceeded_quota([app(), secret(1)], [secret(8_000)], pending=[rules_with_secrets(17)])
     assert grown == "app_secret_bytes"
 

@@ -115,7 +115,11 @@ SELF_SERVICE: dict[str, tuple[Change, Change, str]] = {
     "deploy own app": (app(), catalog("shop"), OK),
     "deploy foreign app": (RIVAL_APP, catalog("theirs"), "unknown_app"),
     "deploy unregistered app": ({}, catalog("hosted"), "unknown_app"),
-    "keep granted deployment": (RIVAL_APP | app() | catalog("theirs"), catalog("theirs", "shop"), OK),
+    "keep granted deployment": (
+        RIVAL_APP | app() | catalog("theirs"),
+        catalog("theirs", "shop"),
+        OK,
+    ),
     "take over foreign app": (RIVAL_APP, app("theirs"), "unknown_app"),
     "priority of granted deployment": (
         RIVAL_APP | catalog("theirs"),

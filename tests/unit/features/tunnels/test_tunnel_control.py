@@ -291,7 +291,9 @@ async def test_concurrent_joins_at_two_gateways_use_a_token_exactly(tmp_path: Pa
     second.durable = first.durable
     second.tunnels.apply_state(first.durable.state)
     names = [f"h{number}" for number in range(104)]
-    answers = await asyncio.gather(*(join(target, name) for name in names for target in (first, second)))
+    answers = await asyncio.gather(
+        *(join(target, name) for name in names for target in (first, second))
+    )
     assert sum(isinstance(answer, AdmittedTunnel) for answer in answers) == 200
     assert answers.count(HandshakeReason.TOKEN_OVER) == 8
     (token,) = first.durable.state.all_of(EnrollmentToken)
@@ -378,7 +380,12 @@ async def test_offline_hosts_are_a_problem_only_during_a_key_rotation(
     assert isinstance(await gateway.open(), AdmittedTunnel)
     gateway.tunnels.on_tunnel_closed(EndedTunnel(REPLICA_ID, 1, TunnelEnd.LOST))
     for keys, expected in (([old.text], []), ([old.text, new.text], [{"hosts": HOST}])):
-        own_cluster = {"id": CLUSTER, "gateways": ["https://gw.test:8443"], "keys": keys, "state": "active"}
+        own_cluster = {
+            "id": CLUSTER,
+            "gateways": ["https://gw.test:8443"],
+            "keys": keys,
+            "state": "active",
+        }
         directory = parse(json.dumps({"clusters": [own_cluster]}).encode(), strict=True)
         gateway.view = ClusterView(Mode.FRESH, CLUSTER, directory)
         assert [finding.facts for finding in gateway.tunnels.faults()] == expected

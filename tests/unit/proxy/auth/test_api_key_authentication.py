@@ -164,8 +164,15 @@ async def test_the_host_learns_the_caller_but_never_the_key(proxy: InProcessProx
     await warm(proxy, key)
     assert await proxy.send("free", bearer(key)) == ADMITTED
     received = proxy.host.received
-    assert [received_request.consumer and received_request.consumer.name for received_request in received] == [ANN, ANN, None]
-    assert not any(key.encode() in line for received_request in received for line in received_request.request.lines)
+    assert [
+        received_request.consumer and received_request.consumer.name
+        for received_request in received
+    ] == [ANN, ANN, None]
+    assert not any(
+        key.encode() in line
+        for received_request in received
+        for line in received_request.request.lines
+    )
 
 
 def forwarded(

@@ -104,7 +104,9 @@ async def test_a_key_loses_one_app_and_is_then_deleted(proxy: InProcessProxy) ->
     assert request.reason is Reason.CREDENTIAL_REVOKED
 
 
-async def test_only_the_old_secret_ends_after_a_rotation(proxy: InProcessProxy, clock: Clock) -> None:
+async def test_only_the_old_secret_ends_after_a_rotation(
+    proxy: InProcessProxy, clock: Clock
+) -> None:
     text = proxy.put_key("ann", "shop")
     old = await open_request(proxy, text)
     overlap = api_key_digest(text), clock.now + 10
@@ -141,7 +143,9 @@ async def test_a_held_call_is_authorized_again_before_it_leaves(
 
 
 async def test_a_token_expires(proxy: InProcessProxy, clock: Clock) -> None:
-    exchange = await open_request(proxy, issuing.token("caller", roles=["buyer"], exp=clock.now + 10))
+    exchange = await open_request(
+        proxy, issuing.token("caller", roles=["buyer"], exp=clock.now + 10)
+    )
     clock.advance(10)
     assert await end_reason(exchange) is Reason.CREDENTIAL_EXPIRED
 

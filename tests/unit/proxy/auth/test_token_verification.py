@@ -43,7 +43,9 @@ def sign(algorithm: str = "EdDSA", kid: str | None = None, **claims: Any) -> str
     return jwt.encode(CLAIMS | claims, key_for(algorithm), algorithm, headers)
 
 
-def verify(token: str, *keys: object, permissions: frozenset[Right] = ALL_RIGHTS) -> Caller | Refusal:
+def verify(
+    token: str, *keys: object, permissions: frozenset[Right] = ALL_RIGHTS
+) -> Caller | Refusal:
     key_set = parse_keys(json.dumps({"keys": keys or [jwk()]}).encode())
     issuer = Issuer("issuer", "gateway", frozenset(Role), key_set, may=permissions)
     return verify_token(token, {"issuer": issuer}, now=NOW, skew=0)

@@ -170,7 +170,11 @@ def test_other_algorithms_are_rejected() -> None:
 
 def test_key_embedded_in_the_token_is_ignored() -> None:
     """10.2: keys come from the issuer's set alone, never from the token."""
-    header = {"jwk": jwk(OTHER_KEY), "jku": "https://evil.example/jwks", "x5u": "https://evil.example"}
+    header = {
+        "jwk": jwk(OTHER_KEY),
+        "jku": "https://evil.example/jwks",
+        "x5u": "https://evil.example",
+    }
     assert verdict(token(key=OTHER_KEY, header=header)) is Refusal.BAD_SIGNATURE
     assert verdict(token(header={"kid": "k2"})) is Refusal.UNKNOWN_KEY
     assert verdict(token(key=OTHER_KEY)) is Refusal.BAD_SIGNATURE
@@ -268,7 +272,12 @@ def test_unsupported_keys_are_skipped() -> None:
     """10.2: a key set may include other keys, such as encryption keys."""
     rsa = {"kty": "RSA", "kid": "r", "n": "AQAB", "e": "AQAB"}
     found = parse_keys(
-        jwks(rsa, jwk(kid="a"), jwk(OTHER_KEY, kid="b", use="enc"), jwk(OTHER_KEY, kid="c", alg="ES256"))
+        jwks(
+            rsa,
+            jwk(kid="a"),
+            jwk(OTHER_KEY, kid="b", use="enc"),
+            jwk(OTHER_KEY, kid="c", alg="ES256"),
+        )
     )
     assert set(found.named) == {"a"}
 

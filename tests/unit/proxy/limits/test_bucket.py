@@ -82,7 +82,9 @@ def test_all_budgets_change_or_none(
             assert isinstance(result, Charged if fits else Refused)
             assert remaining_units() == [balance - units * fits for balance in before]
             taken.append(now)
-        assert all(0 <= balance <= limit for balance, limit in zip(remaining_units(), limits, strict=True))
+        assert all(
+            0 <= balance <= limit for balance, limit in zip(remaining_units(), limits, strict=True)
+        )
 
 
 def test_buckets_in_memory_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -92,9 +92,7 @@ def test_never_more_than_the_limit_in_any_window(steps: list[tuple[int, int]], l
 
 
 @given(steps, st.integers(1, 12), st.integers(12, 40))
-def test_retry_after_is_exact(
-    steps: list[tuple[int, int]], units: int, limit: int
-) -> None:
+def test_retry_after_is_exact(steps: list[tuple[int, int]], units: int, limit: int) -> None:
     """6.1: a rejected caller is admitted after exactly the reported delay."""
     window, now = Window(), 0
     for pause, cost in steps:
@@ -158,7 +156,9 @@ def test_a_refund_is_never_too_early(
             charges.append((now, units))
             assert units_within(charges, now, MINUTE.length) <= limit
         if refund_indexes and number % 3 == 2 and charges:
-            at, units = charges.pop(max(0, len(charges) - 1 - refund_indexes[number % len(refund_indexes)]))
+            at, units = charges.pop(
+                max(0, len(charges) - 1 - refund_indexes[number % len(refund_indexes)])
+            )
             if at > now - MINUTE.length:
                 window.settle(now, MINUTE)
                 before = window.used

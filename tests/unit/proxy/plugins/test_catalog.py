@@ -84,7 +84,9 @@ def test_error_has_a_json_pointer(entry: object, pointer: str) -> None:
     assert "secret" not in str(refused.value)
 
 
-def test_hash_password_output_is_accepted(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_hash_password_output_is_accepted(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     """15.13: `smartgw hash-password` and the plugin agree."""
     monkeypatch.setattr("sys.stdin", io.StringIO("sésame\n"))
     assert main.main(["hash-password"]) == 0

@@ -101,7 +101,9 @@ async def test_one_large_message_does_not_close_the_channel() -> None:
     local_socket, remote_socket = socket.socketpair()
     received = asyncio.Queue[str]()
     receiver = await connected(remote_socket, lambda message: received.put_nowait(message.name))
-    sender = await connected(local_socket, lambda message: None, lambda: received.put_nowait("closed"))
+    sender = await connected(
+        local_socket, lambda message: None, lambda: received.put_nowait("closed")
+    )
     sender.send(Publication("trials", bytes(2 * MAX_UNSENT_BYTES)))
     sender.send(Publication("stats", None))
     async with asyncio.timeout(WAIT_TIMEOUT):

@@ -39,9 +39,7 @@ def host(host_id: str, *apps: str, cut: bool = False) -> HostUpdate:
 
 
 @given(st.lists(st.dictionaries(st.text(), st.text()), max_size=5), st.data())
-def test_messages_survive_any_split(
-    parts: list[dict[str, str]], data: st.DataObject
-) -> None:
+def test_messages_survive_any_split(parts: list[dict[str, str]], data: st.DataObject) -> None:
     """11.1: messages survive any split."""
     messages = [Publication("x", part) for part in parts]
     stream = b"".join(map(encode, messages))

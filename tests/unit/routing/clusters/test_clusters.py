@@ -199,7 +199,11 @@ def test_mode_follows_from_the_list_history(steps: list[tuple[str, float, bool]]
         now += elapsed
         match step:
             case "take":
-                current, confirmed, failing = two_clusters if use_first else three_clusters, now, False
+                current, confirmed, failing = (
+                    two_clusters if use_first else three_clusters,
+                    now,
+                    False,
+                )
                 cluster_directory.activate(current, now)
             case "empty":
                 current, confirmed, failing = cluster_list(), now, False

@@ -32,7 +32,11 @@ _FAILURES = (
 
 
 def view_of(
-    *ids: str, local_cluster: str = "c1", affinity: bool = True, failover: bool = True, draining: str = ""
+    *ids: str,
+    local_cluster: str = "c1",
+    affinity: bool = True,
+    failover: bool = True,
+    draining: str = "",
 ) -> ClusterView:
     """Return a fresh view in which all clusters are active except an optional draining one."""
     clusters = tuple(
@@ -310,7 +314,10 @@ def test_a_dead_clusters_load_spreads() -> None:
 
 def test_adding_or_removing_a_peer_keeps_the_order() -> None:
     """5.2: this is the defining property of rendezvous hashing."""
-    five_clusters, four_clusters = view_of("c1", "c2", "c3", "c4", "c5"), view_of("c1", "c2", "c3", "c5")
+    five_clusters, four_clusters = (
+        view_of("c1", "c2", "c3", "c4", "c5"),
+        view_of("c1", "c2", "c3", "c5"),
+    )
     for n in range(200):
         app = f"app-{n}"
         before = [name for name in Failover().order(five_clusters, app) if name != "c4"]
@@ -452,7 +459,11 @@ def test_writes_of_one_app_leave_room_to_find_the_peer() -> None:
 
     def writes(app: str) -> list[RetryPlan]:
         plans = [RetryPlan(failover, THREE_CLUSTERS, app, read=False) for _ in range(20)]
-        return [cluster_id for cluster_id in plans if cluster_id.to_owner("c2", 130.0, 100.1, local=True)]
+        return [
+            cluster_id
+            for cluster_id in plans
+            if cluster_id.to_owner("c2", 130.0, 100.1, local=True)
+        ]
 
     hanging = writes("hanging")
     assert len(hanging) == 4
@@ -519,7 +530,9 @@ def test_a_dead_cluster_doubles_no_traffic() -> None:
     retries = 0
     for _ in range(1_000):
         failover.budget(LOCAL_APP).count(0.0)
-        retries += len(Run([Outcome.BROKEN] * 9, app=LOCAL_APP, failover=failover, started_at=0.5).play().tried)
+        retries += len(
+            Run([Outcome.BROKEN] * 9, app=LOCAL_APP, failover=failover, started_at=0.5).play().tried
+        )
     assert retries <= 1_210
 
 

@@ -20,7 +20,9 @@ def test_failure_round_trips(reason: Reason, sent: bytes, epoch: str | None) -> 
     status = ERROR_SPECS[reason].status
     header = line(reason, status, sent, epoch)
     assert header is not None
-    assert parse(header.removeprefix(_NAME), status) == ForwardStatus(reason, sent, epoch is not None)
+    assert parse(header.removeprefix(_NAME), status) == ForwardStatus(
+        reason, sent, epoch is not None
+    )
 
 
 @pytest.mark.parametrize("reason", [Reason.RESERVED_PATH, Reason.BAD_REQUEST, None])

@@ -26,7 +26,7 @@ from smartgw.routing.consumer import Consumer, ConsumerKind
 from smartgw.routing.rules.document import HostSubset
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.paths import DATA_DIR
-from tests.support.raw_peer import altered_token, token_fields, sign
+from tests.support.raw_peer import altered_token, sign, token_fields
 
 _VECTORS: list[dict[str, Any]] = json.loads((DATA_DIR / "forwarding.json").read_text("utf-8"))
 _C1, _C2, _C3, _SPARE = (Identity.from_seed(bytes([n]) * 32) for n in range(1, 5))
@@ -47,9 +47,14 @@ _TOKEN = ForwardToken(
 _REQUEST = (b"GET", b"shop.example", b"/a%2Fb?x=1")
 
 
-def _ring(cluster: str, *identities: Identity, before: Keyring | None = None, **peers: Any) -> Keyring:
+def _ring(
+    cluster: str, *identities: Identity, before: Keyring | None = None, **peers: Any
+) -> Keyring:
     """Build a keyring, with each peer's keys given as a tuple of identities."""
-    keys = {name: tuple(identity.public_key for identity in peer_identities) for name, peer_identities in peers.items()}
+    keys = {
+        name: tuple(identity.public_key for identity in peer_identities)
+        for name, peer_identities in peers.items()
+    }
     return Keyring(cluster, identities, keys, before)
 
 
@@ -168,7 +173,9 @@ def reference_values(vector: dict[str, Any]) -> dict[str, str]:
 @pytest.mark.parametrize("vector", _VECTORS, ids=lambda vector: vector["name"])
 def test_a_vector(vector: dict[str, Any]) -> None:
     """4.5: the header, key and tag match docs/forwarding.md."""
-    assert {name: vector[name] for name in ("key_id", "link_tag", "value")} == reference_values(vector)
+    assert {name: vector[name] for name in ("key_id", "link_tag", "value")} == reference_values(
+        vector
+    )
     ends = vector["sender"], vector["receiver"]
     seeds = [bytes.fromhex(vector[name]) for name in ("sender_seed", "receiver_seed")]
     sender_identity, receiver_identity = (Identity.from_seed(seed) for seed in seeds)
@@ -202,7 +209,9 @@ def test_a_vector(vector: dict[str, Any]) -> None:
     )
     ring = Keyring(ends[1], [receiver_identity], {ends[0]: [sender_identity.public_key]})
     before = vector["counter"] - 1
-    assert token_fields(verify(value, ring, *request, nonce, before, vector["time_ms"])) == token_fields(token)
+    assert token_fields(
+        verify(value, ring, *request, nonce, before, vector["time_ms"])
+    ) == token_fields(token)
 
 
 # ---- tokens ----
@@ -211,7 +220,9 @@ def test_a_vector(vector: dict[str, Any]) -> None:
 @given(_tokens)
 def test_token_round_trips(token: ForwardToken) -> None:
     """4.5: the receiver decodes every field that the sender encoded."""
-    assert token_fields(_unseal(sign(_key(_SENDER, "c2"), token, *_REQUEST, _NONCE))) == token_fields(token)
+    assert token_fields(
+        _unseal(sign(_key(_SENDER, "c2"), token, *_REQUEST, _NONCE))
+    ) == token_fields(token)
 
 
 @given(_tokens, st.data())
@@ -237,7 +248,9 @@ def test_each_single_bit_is_refused() -> None:
 @given(st.sampled_from(("method", "authority", "target", "nonce")), st.data())
 def test_token_is_bound_to_its_request(name: str, data: st.DataObject) -> None:
     """4.5: the method, authority, target and connection nonce are all covered."""
-    value = dict(zip(("method", "authority", "target", "nonce"), (*_REQUEST, _NONCE), strict=True))[name]
+    value = dict(zip(("method", "authority", "target", "nonce"), (*_REQUEST, _NONCE), strict=True))[
+        name
+    ]
     changed = bytearray(value)
     index = data.draw(st.integers(0, len(value) * 8 - 1))
     changed[index // 8] ^= 1 << index % 8
@@ -369,9 +382,13 @@ def test_out_of_range_token_is_not_signed(token: ForwardToken) -> None:
 
 def test_an_address_has_one_form() -> None:
     """6.1: an IPv4-mapped address counts as the IPv4 one that it holds."""
-    value = sign(_key(_SENDER, "c2"), altered_token(_TOKEN, client="::ffff:203.0.113.9"), *_REQUEST, _NONCE)
+    value = sign(
+        _key(_SENDER, "c2"), altered_token(_TOKEN, client="::ffff:203.0.113.9"), *_REQUEST, _NONCE
+    )
     assert value == _VALUE
-    value = sign(_key(_SENDER, "c2"), altered_token(_TOKEN, client="2001:DB8:0::1"), *_REQUEST, _NONCE)
+    value = sign(
+        _key(_SENDER, "c2"), altered_token(_TOKEN, client="2001:DB8:0::1"), *_REQUEST, _NONCE
+    )
     token = _unseal(value)
     assert isinstance(token, ForwardToken)
     assert token.client == "2001:db8::1"
@@ -434,7 +451,9 @@ def test_keys_are_replaced_without_a_gap() -> None:
         assert len(known) == len(held_keys)
         key = sender.sending_key("c2", known[0])
         assert key is not None
-        assert token_fields(_unseal(sign(key, _TOKEN, *_REQUEST, _NONCE), receiver)) == token_fields(_TOKEN)
+        assert token_fields(
+            _unseal(sign(key, _TOKEN, *_REQUEST, _NONCE), receiver)
+        ) == token_fields(_TOKEN)
 
 
 def test_a_removed_cluster_is_refused_at_once() -> None:

@@ -20,7 +20,10 @@ _BITS = st.integers(min_value=0)
 
 
 def _ring(cluster: str, *identities: Identity, **peers: tuple[Identity, ...]) -> Keyring:
-    keys = {name: tuple(identity.public_key for identity in peer_identities) for name, peer_identities in peers.items()}
+    keys = {
+        name: tuple(identity.public_key for identity in peer_identities)
+        for name, peer_identities in peers.items()
+    }
     return Keyring(cluster, identities, keys)
 
 
@@ -57,7 +60,12 @@ def test_both_ends_know_each_other_and_the_nonce() -> None:
     sender, reply = accept_hello(make_hello())
     connection = finish(reply, _SENDER, "c2", _SENDER_NONCE)
     assert isinstance(connection, Handshake)
-    assert (sender, connection.nonce, connection.time_ms, connection.idle_timeout) == ("c1", _RECEIVER_NONCE, _NOW, 75)
+    assert (sender, connection.nonce, connection.time_ms, connection.idle_timeout) == (
+        "c1",
+        _RECEIVER_NONCE,
+        _NOW,
+        75,
+    )
     assert (connection.key.sender, connection.key.receiver) == ("c1", "c2")
     assert connection.key is _SENDER.sending_key("c2", *_SENDER.offers("c2"))
     assert hello(_SENDER, "c4", _SENDER_NONCE) is None
@@ -108,7 +116,9 @@ def test_unknown_and_removed_clusters_are_rejected() -> None:
 
 @pytest.mark.parametrize("receiver_identity", [_C2, _C2_NEXT])
 @pytest.mark.parametrize("sender_identity", [_C1, _C1_NEXT])
-def test_keys_are_replaced_with_overlap(receiver_identity: Identity, sender_identity: Identity) -> None:
+def test_keys_are_replaced_with_overlap(
+    receiver_identity: Identity, sender_identity: Identity
+) -> None:
     """4.3: a cluster may have two keys, so gateways can be rotated one at a time."""
     sender = _ring("c1", sender_identity, c2=(_C2, _C2_NEXT))
     receiver = _ring("c2", receiver_identity, c1=(_C1, _C1_NEXT))
@@ -121,7 +131,9 @@ def test_keys_are_replaced_with_overlap(receiver_identity: Identity, sender_iden
 @pytest.mark.parametrize(("keep_alive", "expected"), [(0.5, 1), (75.9, 75), (1e9, 65_535)])
 def test_keep_alive_is_sent_in_seconds(keep_alive: float, expected: int) -> None:
     """4.5: the sender ends idle connections before the receiver does."""
-    connection = finish(accept_hello(make_hello(), kept=keep_alive)[1], _SENDER, "c2", _SENDER_NONCE)
+    connection = finish(
+        accept_hello(make_hello(), kept=keep_alive)[1], _SENDER, "c2", _SENDER_NONCE
+    )
     assert isinstance(connection, Handshake)
     assert connection.idle_timeout == expected
 

@@ -31,7 +31,9 @@ def test_first_failed_check_is_the_reason(
         "seen": "--last-generation",
         "seen_version": "--last-version",
     }
-    options = [f"{flags[name]}={value}" for name, value in (MANIFEST | case).items() if name in flags]
+    options = [
+        f"{flags[name]}={value}" for name, value in (MANIFEST | case).items() if name in flags
+    ]
     code = main(["bundles", "check", str(FOLDER / case["file"]), "--json", *options])
     assert json.loads(capsys.readouterr().out)["reason"] == case["reason"]
     assert code == (case["verdict"] == "nack")

@@ -60,7 +60,14 @@ def rejection_reason(data: bytes, seen: int = 0, changes: bytes = b"") -> FileRe
 
 def persistent_fields(config_state: ConfigState) -> object:
     """Return the parts of a state that must survive a restart."""
-    numbers = config_state.digest, config_state.revision, config_state.generation, config_state.bucket, config_state.skipped, config_state.newer
+    numbers = (
+        config_state.digest,
+        config_state.revision,
+        config_state.generation,
+        config_state.bucket,
+        config_state.skipped,
+        config_state.newer,
+    )
     return dict(config_state.records.items()), dict(config_state.claims.items()), numbers
 
 
@@ -189,7 +196,10 @@ def test_a_damaged_file_is_never_served() -> None:
 @pytest.mark.parametrize("scope", [replace(SCOPE, cluster="c2"), replace(SCOPE, tenants=("a",))])
 def test_bundle_with_another_scope_is_rejected(scope: BundleScope) -> None:
     """16.6: a partial state would leave other tenants' restricted apps open."""
-    assert rejection_reason(bundle_of(STATE, scope, 1.0, CLUSTER_IDENTITY)) is FileRejectReason.FOREIGN_SCOPE
+    assert (
+        rejection_reason(bundle_of(STATE, scope, 1.0, CLUSTER_IDENTITY))
+        is FileRejectReason.FOREIGN_SCOPE
+    )
 
 
 @pytest.mark.parametrize(
@@ -207,7 +217,10 @@ def test_bundle_with_another_scope_is_rejected(scope: BundleScope) -> None:
 )
 def test_signed_but_malformed_bundle_is_rejected(body: bytes) -> None:
     """11.2: A validly signed but malformed body is rejected without a crash."""
-    assert rejection_reason(DATA, changes=JOURNAL_ENTRY_FORMAT.seal(body, CLUSTER_IDENTITY)) is FileRejectReason.MALFORMED
+    assert (
+        rejection_reason(DATA, changes=JOURNAL_ENTRY_FORMAT.seal(body, CLUSTER_IDENTITY))
+        is FileRejectReason.MALFORMED
+    )
 
 
 @given(st.binary(max_size=300))

@@ -62,7 +62,10 @@ def test_any_host_is_read_back(apps: list[str], region: str, weight: int) -> Non
 def test_truncated_at_every_byte() -> None:
     """11.2: A truncated snapshot is rejected at any length."""
     for length in range(len(DATA)):
-        assert rejection_reason(DATA[:length]) in (FileRejectReason.TRUNCATED, FileRejectReason.MALFORMED)
+        assert rejection_reason(DATA[:length]) in (
+            FileRejectReason.TRUNCATED,
+            FileRejectReason.MALFORMED,
+        )
     assert rejection_reason(DATA[:-1]) is FileRejectReason.TRUNCATED
     assert rejection_reason(b"") is FileRejectReason.TRUNCATED
 

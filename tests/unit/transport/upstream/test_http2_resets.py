@@ -52,14 +52,18 @@ class Wire:
         listener = Mock(loop=self.loop, bounds=HeadLimits(), keep=5.0, deadlines=Mock(answer=2.0))
         listener.handler.flush_queue = self.flushes
         listener.hand_over.return_value = self.transport
-        self.client = TunnelClient(listener, Mock(), Mock(resets=resets), WindowBudget(), b"{}", 100)
+        self.client = TunnelClient(
+            listener, Mock(), Mock(resets=resets), WindowBudget(), b"{}", 100
+        )
         self.exchange_data()
         return self.client
 
     def exchange_data(self) -> None:
         """Deliver pending data once in each direction."""
         self.flushes.flush_all()
-        self.ended |= {event.stream_id for event in self.server.events() if type(event) is StreamClosed}
+        self.ended |= {
+            event.stream_id for event in self.server.events() if type(event) is StreamClosed
+        }
         self.client.data_received(self.server.data_to_send())
 
 

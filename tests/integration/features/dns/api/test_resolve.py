@@ -19,7 +19,7 @@ from smartgw_dns.zones.catalog import Catalog
 from tests.support.api import issuer as issuing
 from tests.support.api.fakes import SETTINGS, FakeGateway, make_fake_api
 from tests.support.api.server import serving
-from tests.support.dns.resolvers import Resolver, respond_with_local_alias, respond_with_address
+from tests.support.dns.resolvers import Resolver, respond_with_address, respond_with_local_alias
 from tests.support.dns.zones import zone
 
 RESOLVE, BATCH, WIRE = "/api/v3/dns/resolve", "/api/v3/dns/resolve/batch", "/dns-query"
@@ -71,7 +71,9 @@ class Api:
         """Return the remainder of the three budgets, excluding the query that this call makes."""
         _, _, fields = await self.call(f"{RESOLVE}?name=www.z", sid=sid)
         names = ("", "-Identity", "-Identity-Quota")
-        address_left, session_left, quota_left = (int(fields[f"X-RateLimit{name}-Remaining"]) + 1 for name in names)
+        address_left, session_left, quota_left = (
+            int(fields[f"X-RateLimit{name}-Remaining"]) + 1 for name in names
+        )
         return address_left, session_left, quota_left
 
 
@@ -236,7 +238,9 @@ async def test_other_callers_are_rejected(api: Api) -> None:
         if kind in ("session", "twice"):
             continue
         headers = {} if not fields else {"Authorization": fields[0]}
-        status, body, response_headers = await api.call(f"{RESOLVE}?name=www.z", role=None, headers=headers)
+        status, body, response_headers = await api.call(
+            f"{RESOLVE}?name=www.z", role=None, headers=headers
+        )
         assert (status, set(body["error"])) == (401, {"status", "reason", "message"}), kind
         assert "X-RateLimit-Identity-Limit" not in response_headers
     left = (await api.remaining())[0]
@@ -245,13 +249,14 @@ async def test_other_callers_are_rejected(api: Api) -> None:
     assert (await api.remaining())[0] == left - 3
 
 
-async def test_only_the_data_plane_can_set_the_client_address(
-    api: Api, tmp_path: Path
-) -> None:
+async def test_only_the_data_plane_can_set_the_client_address(api: Api, tmp_path: Path) -> None:
     """8.5: a caller on the internal listener cannot charge another address."""
     control_api, credentials = make_fake_api(api.gateway, issuing.auth(tmp_path))
     credentials.start()
-    async with serving(control_api.internal("localhost")) as api_address, ClientSession() as session:
+    async with (
+        serving(control_api.internal("localhost")) as api_address,
+        ClientSession() as session,
+    ):
         internal_api = Api(api.gateway, session, api_address)
         for _ in range(5):
             await internal_api.resolve("www.z")
@@ -273,9 +278,7 @@ async def test_external_names_are_not_resolved_for_sessions(api: Api, resolver: 
 
 
 @pytest.mark.parametrize("api", [True], ids=["on"], indirect=True)
-async def test_services_get_recursion_when_it_is_enabled(
-    api: Api, resolver: Resolver
-) -> None:
+async def test_services_get_recursion_when_it_is_enabled(api: Api, resolver: Resolver) -> None:
     """8.2: recursion is only for services and is never used for local zones."""
     answer = await api.resolve("off.test", role="service")
     assert (answer["Status"], answer["RA"], answer["AA"]) == (0, True, False)
@@ -305,13 +308,13 @@ async def test_a_resolver_is_not_trusted_for_local_zones(api: Api) -> None:
     headers = {"Content-Type": "application/dns-message"}
     _, body, _ = await api.call(WIRE, method="POST", data=packet, headers=headers, role="service")
     in_message = [str(rdata) for rrset in dns.message.from_wire(body).answer for rdata in rrset]
-    in_json = [record["data"] for record in (await api.resolve("off.test", role="service"))["Answer"]]
+    in_json = [
+        record["data"] for record in (await api.resolve("off.test", role="service"))["Answer"]
+    ]
     assert in_message == in_json == ["www.z.", "192.0.2.1"]
 
 
-async def test_queries_fail_until_the_zones_are_loaded(
-    api: Api, tmp_path: Path
-) -> None:
+async def test_queries_fail_until_the_zones_are_loaded(api: Api, tmp_path: Path) -> None:
     """11.2: the API returns 503 instead of claiming that a name is not local."""
     store: Any = object()
     api.gateway.dns = Nameserver(SETTINGS, (), store, None)

@@ -75,7 +75,9 @@ class Api:
             result = await (answer.json() if parsed_body else answer.read())
             return answer.status, result, CIMultiDict(answer.headers)
 
-    async def expect_success(self, method: str, path: str, body: object = None, **fields: str) -> Any:
+    async def expect_success(
+        self, method: str, path: str, body: object = None, **fields: str
+    ) -> Any:
         """Return the body of a request that must succeed."""
         status, result, _ = await self.call(method, path, body, **fields)
         assert status in (200, 201), result
@@ -136,7 +138,9 @@ async def test_a_zone_is_created_read_and_deleted(api: Api) -> None:
         True,
     )
     assert fields["ETag"] == f'"{response_data["etag"]}"'
-    assert api.lookup("example.com. NS").startswith("NOERROR | AA | example.com. NS ns1.example.com.")
+    assert api.lookup("example.com. NS").startswith(
+        "NOERROR | AA | example.com. NS ns1.example.com."
+    )
     parsed_body = await api.expect_success("GET", f"{ZONES}/example.com")
     assert parsed_body == {
         "dnssec": "unsigned",
@@ -171,7 +175,9 @@ async def test_a_zone_is_created_read_and_deleted(api: Api) -> None:
 async def test_name_servers_are_deduplicated_case_insensitively(api: Api) -> None:
     """8.6: names are case-insensitive, and duplicate records are merged."""
     servers = ["ns1.example.net.", "NS1.example.net.", "ns2.example.net.", "ns1.example.net."]
-    response_data = await api.expect_success("PUT", f"{ZONES}/example.com", {"nameservers": servers})
+    response_data = await api.expect_success(
+        "PUT", f"{ZONES}/example.com", {"nameservers": servers}
+    )
     assert response_data["records"] == 3
     result = await api.expect_success("GET", f"{ZONES}/example.com")
     assert result["nameservers"] == ["ns1.example.net.", "ns2.example.net."]
@@ -258,7 +264,9 @@ async def test_a_write_reports_indirectly_affected_names(example: Api) -> None:
     assert shadowed["after"] == {"status": "NOERROR", "records": []}
     assert others["alias.example.com.", "A"]["effect"] == "follows"
     delegation = {"ttl": 300, "rdata": ["ns.elsewhere.test."]}
-    report = await example.expect_success("PUT", f"{ZONES}/example.com/rrsets/ns1.example.com/NS", delegation)
+    report = await example.expect_success(
+        "PUT", f"{ZONES}/example.com/rrsets/ns1.example.com/NS", delegation
+    )
     assert ("ns1.example.com.", "A", "occluded") in [
         (entry["name"], entry["type"], entry["effect"]) for entry in report["indirect"]
     ]
@@ -268,7 +276,10 @@ async def test_a_dry_run_reports_the_same_changes_and_stores_nothing(example: Ap
     """8.6: `?dry_run=true` returns the differences."""
     path = f"{ZONES}/example.com/rrsets/_443._tcp.www.example.com/TLSA"
     payload = {"ttl": 300, "rdata": ["3 1 1 " + "ab" * 32]}
-    before, writes = await example.expect_success("GET", f"{ZONES}/example.com"), example.store.writes
+    before, writes = (
+        await example.expect_success("GET", f"{ZONES}/example.com"),
+        example.store.writes,
+    )
     dry = await example.expect_success("PUT", f"{path}?dry_run=true", payload)
     assert dry["dry_run"]
     assert dry["etag"] == before["etag"]
@@ -297,7 +308,9 @@ async def test_batched_changes_are_atomic(example: Api) -> None:
     await example.expect_success("PATCH", f"{ZONES}/example.com", {"changes": first})
     alias = {"name": "www.example.com.", "type": "CNAME", "ttl": 60, "rdata": ["elsewhere.test."]}
     for invalid_changes, rule in (([alias], "cname_and_other_data"),):
-        status, error = await example.expect_error("PATCH", f"{ZONES}/example.com", {"changes": invalid_changes})
+        status, error = await example.expect_error(
+            "PATCH", f"{ZONES}/example.com", {"changes": invalid_changes}
+        )
         assert (status, error["reason"], error["rule"]) == (409, "zone_rule_violation", rule)
         assert error["name"] == "www.example.com."
     expected_error = await example.expect_success(
@@ -383,7 +396,9 @@ async def test_rrsets_are_paginated_in_canonical_order(example: Api) -> None:
     result: list[tuple[str, str]] = []
     cursor: str | None = ""
     while cursor is not None:
-        page = await example.expect_success("GET", f"{ZONES}/example.com/rrsets?limit=2&cursor={cursor}")
+        page = await example.expect_success(
+            "GET", f"{ZONES}/example.com/rrsets?limit=2&cursor={cursor}"
+        )
         result += [(entry["name"], entry["type"]) for entry in page["rrsets"]]
         cursor = page["next_cursor"]
     assert result == [
@@ -419,7 +434,9 @@ async def test_pages_of_long_records_are_short(api: Api, monkeypatch: pytest.Mon
     pages: list[list[str]] = []
     cursor: str | None = ""
     while cursor is not None:
-        page = await api.expect_success("GET", f"{ZONES}/example.com/rrsets?type=TXT&cursor={cursor}")
+        page = await api.expect_success(
+            "GET", f"{ZONES}/example.com/rrsets?type=TXT&cursor={cursor}"
+        )
         pages.append([entry["name"].partition(".")[0] for entry in page["rrsets"]])
         cursor = page["next_cursor"]
     assert pages == [["big0", "big1", "big2", "big3"], ["big4", "big5"]]
@@ -469,7 +486,9 @@ async def test_if_match_prevents_lost_updates(example: Api) -> None:
         ("PUT", f"{ZONES}/example.com", {"nameservers": ["ns."]}),
         ("DELETE", f"{ZONES}/example.com", None),
     ):
-        status, error = await example.expect_error(method, address, body, **{"If-Match": first["ETag"]})
+        status, error = await example.expect_error(
+            method, address, body, **{"If-Match": first["ETag"]}
+        )
         assert (status, error["reason"]) == (412, "precondition_failed")
     status, _ = await example.expect_error("PUT", path, payload, **{"If-None-Match": "*"})
     assert status == 412
@@ -488,7 +507,9 @@ async def test_concurrent_changes_are_all_applied(example: Api) -> None:
     """8.6: an unconditional write is applied on top of the preceding one."""
     paths = [f"{ZONES}/example.com/rrsets/h{n}.example.com/A" for n in range(5)]
     payload = {"ttl": 60, "rdata": ["192.0.2.2"]}
-    results = await asyncio.gather(*(example.expect_success("PUT", path, payload) for path in paths))
+    results = await asyncio.gather(
+        *(example.expect_success("PUT", path, payload) for path in paths)
+    )
     assert sorted(entry["serial"] for entry in results) == [8, 9, 10, 11, 12]
     for number in range(5):
         assert " 192.0.2.2 " in example.lookup(f"h{number}.example.com. A")
@@ -551,7 +572,9 @@ async def test_a_zone_is_exported_as_it_was_imported(example: Api) -> None:
 async def test_an_import_replaces_the_zone_and_reports_the_changes(example: Api) -> None:
     """8.6: the serial increases automatically, unless the file's serial is higher."""
     changed = FILE.replace("* A 192.0.2.1\n", "www A 192.0.2.9\n")
-    expected_error = await example.expect_success("PUT", f"{ZONES}/example.com/file", changed.encode())
+    expected_error = await example.expect_success(
+        "PUT", f"{ZONES}/example.com/file", changed.encode()
+    )
     assert expected_error["serial"] == 8
     assert {(entry["name"], entry["type"]) for entry in expected_error["direct"]} >= {
         *(("*.example.com.", "A"), ("www.example.com.", "A")),
@@ -560,10 +583,14 @@ async def test_an_import_replaces_the_zone_and_reports_the_changes(example: Api)
         (entry["name"], entry["type"], entry["effect"]) for entry in expected_error["indirect"]
     ]
     higher = changed.replace(" 7 7200", " 100 7200")
-    expected_error = await example.expect_success("PUT", f"{ZONES}/example.com/file", higher.encode())
+    expected_error = await example.expect_success(
+        "PUT", f"{ZONES}/example.com/file", higher.encode()
+    )
     assert expected_error["serial"] == 100
     advised = changed.replace("www A", "x A")
-    expected_error = await example.expect_success("PUT", f"{ZONES}/example.com/file", advised.encode())
+    expected_error = await example.expect_success(
+        "PUT", f"{ZONES}/example.com/file", advised.encode()
+    )
     assert [entry["advice"] for entry in expected_error["advice"]] == ["leads_nowhere"]
     assert expected_error["serial"] == 101
 
@@ -660,10 +687,18 @@ async def test_a_large_zone_is_imported_and_changed(api: Api) -> None:
     """8.6: the listing of changes is bounded regardless of the number of records."""
     text = FILE + "".join(f"h{n} A 10.0.{n >> 8}.{n & 255}\n" for n in range(5_000))
     expected_error = await api.expect_success("PUT", f"{ZONES}/example.com/file", text.encode())
-    assert (expected_error["records"], len(expected_error["direct"]), expected_error["complete"]) == (5_005, 500, False)
+    assert (
+        expected_error["records"],
+        len(expected_error["direct"]),
+        expected_error["complete"],
+    ) == (5_005, 500, False)
     path = f"{ZONES}/example.com/rrsets/h17.example.com/A"
     expected_error = await api.expect_success("PUT", path, {"ttl": 1, "rdata": ["192.0.2.2"]})
-    assert (expected_error["records"], len(expected_error["direct"]), expected_error["complete"]) == (5_005, 1, True)
+    assert (
+        expected_error["records"],
+        len(expected_error["direct"]),
+        expected_error["complete"],
+    ) == (5_005, 1, True)
     _, exported, _ = await api.call("GET", f"{ZONES}/example.com/file")
     assert exported.count(b"\n") == 5_006
     page = await api.expect_success("GET", f"{ZONES}/example.com/rrsets?limit=1000")
@@ -676,7 +711,9 @@ async def test_a_large_zone_is_imported_and_changed(api: Api) -> None:
 async def test_the_app_wildcard_points_to_the_gateways(api: Api) -> None:
     """8.4: one call sets the app wildcard record of every base domain."""
     payload = {"addresses": ["192.0.2.10", "192.0.2.11", "2001:db8::10"]}
-    (expected_error,) = (await api.expect_success("PUT", "/api/v3/dns/app-wildcards", payload))["zones"]
+    (expected_error,) = (await api.expect_success("PUT", "/api/v3/dns/app-wildcards", payload))[
+        "zones"
+    ]
     assert (expected_error["zone"], expected_error["changed"]) == ("smart-app.test.", True)
     assert api.lookup("shop.smart-app.test. A") == (
         "NOERROR | AA | shop.smart-app.test. A 192.0.2.10 | shop.smart-app.test. A 192.0.2.11"
@@ -690,7 +727,9 @@ async def test_the_app_wildcard_points_to_the_gateways(api: Api) -> None:
     await api.expect_success("PUT", path, {"ttl": 30, "rdata": ["x"]})
     assert "192.0.2.10" in api.lookup("token.verify.smart-app.test. A")
     moved = {"addresses": ["192.0.2.20"]}
-    (expected_error,) = (await api.expect_success("PUT", "/api/v3/dns/app-wildcards", moved))["zones"]
+    (expected_error,) = (await api.expect_success("PUT", "/api/v3/dns/app-wildcards", moved))[
+        "zones"
+    ]
     assert "192.0.2.20" in api.lookup("x.smart-app.test. A")
     assert api.lookup("x.smart-app.test. AAAA").startswith("NOERROR | AA | ^smart-app.test. SOA")
     status, error = await api.expect_error(
@@ -772,6 +811,8 @@ async def test_the_app_wildcard_goes_into_the_zone_that_has_the_base_domain(api:
     """8.4: a local parent zone gets the record and keeps its name servers."""
     await api.expect_success("PUT", f"{ZONES}/test", {"nameservers": ["ns1.elsewhere."]})
     payload = {"addresses": ["192.0.2.10"], "nameservers": ["ns.other."]}
-    (expected_error,) = (await api.expect_success("PUT", "/api/v3/dns/app-wildcards", payload))["zones"]
+    (expected_error,) = (await api.expect_success("PUT", "/api/v3/dns/app-wildcards", payload))[
+        "zones"
+    ]
     assert (expected_error["zone"], expected_error["records"]) == ("test.", 4)
     assert "192.0.2.10" in api.lookup("x.smart-app.test. A")

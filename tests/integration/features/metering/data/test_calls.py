@@ -199,7 +199,9 @@ def test_stream_parsing_does_not_depend_on_chunking(data: st.DataObject) -> None
             sent, expected_output = sent + plain[kind] + end, expected_output + plain[kind] + end
         else:
             sent, last = sent + usage % kind + end, TokenCounts(kind, 0, 1)
-    boundaries = [position + step for position, octet in enumerate(sent) if octet < 0x20 for step in (0, 1, 4)]
+    boundaries = [
+        position + step for position, octet in enumerate(sent) if octet < 0x20 for step in (0, 1, 4)
+    ]
     cuts = sorted({0, len(sent), *data.draw(st.lists(st.sampled_from([1, 2, *boundaries])))})
     reader = UsageReader(CHAT, streamed=True, hides=True)
     actual = b"".join(reader.feed(sent[start:stop]) for start, stop in pairwise(cuts))

@@ -1,7 +1,7 @@
 """Rotates the encryption key while clients connect to two gateways.
 
-`python -m tests.e2e.drills.vault_rotation` follows the steps in docs/certificates.md, with a
-handover of each gateway at every step. Afterward, the old key decrypts nothing and a gateway with
+`python -m tests.e2e.drills.encryption_key_rotation` follows the steps in docs/certificates.md, with
+a handover of each gateway at every step. Afterward, the old key decrypts nothing and a gateway with
 only the new key serves all certificates. The drill exits with 1 if a client failed.
 """
 
@@ -60,9 +60,13 @@ class Clients:
             number += 1
             address = ("127.0.0.1", self._ports[number % len(self._ports)])
             try:
-                with TlsDownstream(address, domain(number % DOMAINS), context=self._unverified_context):
+                with TlsDownstream(
+                    address, domain(number % DOMAINS), context=self._unverified_context
+                ):
                     pass
-                with TlsDownstream(address, self._hostname, context=self._verifying_context) as client:
+                with TlsDownstream(
+                    address, self._hostname, context=self._verifying_context
+                ) as client:
                     client.send(f"GET / HTTP/1.1\r\nHost: {self._hostname}\r\n\r\n".encode())
                     status = client.read_response().status
                     if status != 200:
@@ -122,7 +126,9 @@ def drill(folder: Path) -> tuple[str, bool]:
             body = {"hostnames": [domain(number)]}
             generations[0].internal(f"/api/v3/apps/app-{number}", "PUT", body)
         wait_until(lambda: all(map(all_valid, generations)), 300.0, "all certificates")
-        clients = Clients(ports, host.hostname, list_certificates(generations[0])["roots"][BASE_DOMAIN])
+        clients = Clients(
+            ports, host.hostname, list_certificates(generations[0])["roots"][BASE_DOMAIN]
+        )
         for key_files in (
             {"key_file": old, "secondary_key_file": new},
             {"key_file": new, "secondary_key_file": old},
@@ -131,7 +137,13 @@ def drill(folder: Path) -> tuple[str, bool]:
             cluster.gateways = generations[-2:]
         began = time.monotonic()
         wait_until(
-            lambda: [list_certificates(certificate)["second_key_secrets"] for certificate in generations[-2:]] == [0, 0],
+            lambda: (
+                [
+                    list_certificates(certificate)["second_key_secrets"]
+                    for certificate in generations[-2:]
+                ]
+                == [0, 0]
+            ),
             300.0,
             "all keys encrypted anew",
         )

@@ -265,7 +265,9 @@ def test_bounds() -> None:
     assert is_response_rejected(OK, *[b"X: " + b"a" * 16_000] * 3)
 
 
-TRICKY_BYTES = st.sampled_from([b"\r\n", b"\r", b"\n", b" ", b":", b"\0", b"HTTP/1.1 ", b"200", b"\xff"])
+TRICKY_BYTES = st.sampled_from(
+    [b"\r\n", b"\r", b"\n", b" ", b":", b"\0", b"HTTP/1.1 ", b"200", b"\xff"]
+)
 
 
 @given(st.lists(TRICKY_BYTES | st.binary(max_size=6), max_size=12).map(b"".join))

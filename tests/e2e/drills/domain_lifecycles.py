@@ -1,8 +1,9 @@
 """Checks that each domain has exactly one, correct holder when tenants compete for it.
 
-`python -m tests.e2e.drills.domain_lives [--races 1000] [--lives 100]` runs two gateways with their
-APIs, one NATS server and an in-memory DNS. It counts names assigned to two tenants or to none,
-requests that would reach a tenant who reuses a deleted app's ID, and new owners who had to wait.
+`python -m tests.e2e.drills.domain_lifecycles [--races 1000] [--lives 100]` runs two gateways with
+their APIs, one NATS server and an in-memory DNS. It counts names assigned to two tenants or to
+none, requests that would reach a tenant who reuses a deleted app's ID, and new owners who had to
+wait.
 """
 
 import argparse
@@ -35,7 +36,7 @@ from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.state.config_state import ConfigState, StateDiff
 from tests.support.api.fakes import FakeGateway, make_fake_api
 from tests.support.servers import Nats
-from tests.support.state_stores import StoreGroup, GatewayStore, until
+from tests.support.state_stores import GatewayStore, StoreGroup, until
 
 CONCURRENCY = 10
 """The number of concurrent scenarios, which is high enough for writes to interleave."""
@@ -65,7 +66,8 @@ class GatewayNode:
         gateway.on_change = self._follow
         fake = FakeGateway(store=gateway.store, domains=self.watcher)
         self._handlers = {
-            operation.name: handler for operation, handler in make_fake_api(fake)[0].operations(internal=True)
+            operation.name: handler
+            for operation, handler in make_fake_api(fake)[0].operations(internal=True)
         }
 
     def _follow(self, desired: ConfigState, difference: StateDiff) -> None:
@@ -96,15 +98,21 @@ class DomainLifecycles:
         self.nodes = nodes
         self.table = table
 
-    async def claim(self, node: GatewayNode, app_id: str, domain: str, *, mapped: bool = True) -> str:
+    async def claim(
+        self, node: GatewayNode, app_id: str, domain: str, *, mapped: bool = True
+    ) -> str:
         """Claim a domain and return its token."""
-        status, claim = await node.call_api("put_domain", app_id, domain, DomainWrite(mapped=mapped))
+        status, claim = await node.call_api(
+            "put_domain", app_id, domain, DomainWrite(mapped=mapped)
+        )
         assert status in (200, 201), (status, claim)
         found = get_claim(node.store.state, domain, app_id)
         assert found is not None
         return found.token
 
-    async def prove(self, node: GatewayNode, app_id: str, domain: str, *, mapped: bool = True) -> bool:
+    async def prove(
+        self, node: GatewayNode, app_id: str, domain: str, *, mapped: bool = True
+    ) -> bool:
         """Claim a domain, publish its record, and return whether one check activates it."""
         self.table.tokens[domain].add(await self.claim(node, app_id, domain, mapped=mapped))
         _, claim = await node.call_api("check_domain", app_id, domain)

@@ -74,7 +74,11 @@ def test_other_tenants_are_excluded() -> None:
 MOVES = [App("shop", tenant="beta"), App("bank", tenant="acme"), App("sale", tenant="acme")]
 
 
-@given(st.lists(st.dictionaries(st.sampled_from([*TENANT_RECORDS, *FOREIGN_RECORDS, *MOVES]), st.booleans())))
+@given(
+    st.lists(
+        st.dictionaries(st.sampled_from([*TENANT_RECORDS, *FOREIGN_RECORDS, *MOVES]), st.booleans())
+    )
+)
 def test_scope_depends_only_on_the_state(changes: list[dict[Record, bool]]) -> None:
     """16.5: every sequence of changes to a state gives the same records."""
     state = with_records(ConfigState(), *TENANT_RECORDS, *FOREIGN_RECORDS)
@@ -113,7 +117,9 @@ async def test_diff_applies_only_to_its_base_bundle() -> None:
 def test_the_disk_has_the_last_bundle_or_none(tmp_path: Path) -> None:
     """16.8: a restart also loads the diffs, because the bundle is stale without them."""
     persisted, applied = BundleCache(tmp_path, None, EDGE), VerifiedBundle()
-    for data in asyncio.run(bundle_files(TENANT_RECORDS, [MOVES[2]], [MOVES[0]], [App("elsewhere")])):
+    for data in asyncio.run(
+        bundle_files(TENANT_RECORDS, [MOVES[2]], [MOVES[0]], [App("elsewhere")])
+    ):
         applied = applied.apply(data, EDGE, applied.seen)
         persisted.add(data, applied)
         persisted.prepare_write()(1.0)
@@ -127,9 +133,16 @@ def test_the_disk_has_the_last_bundle_or_none(tmp_path: Path) -> None:
 
 async def test_new_cluster_key_is_persisted(tmp_path: Path) -> None:
     """16.9: after a rotation, the stored bundle must not need the old key."""
-    persisted, (full_bundle, empty_diff) = BundleCache(tmp_path, None, EDGE), await bundle_files(TENANT_RECORDS, [])
+    persisted, (full_bundle, empty_diff) = (
+        BundleCache(tmp_path, None, EDGE),
+        await bundle_files(TENANT_RECORDS, []),
+    )
     applied, needs_write = VerifiedBundle().apply(full_bundle, EDGE, HighestSeen()), []
-    for data in (full_bundle, empty_diff, DELTA_FORMAT.seal(DELTA_FORMAT.unverified(empty_diff), identity_of("new"))):
+    for data in (
+        full_bundle,
+        empty_diff,
+        DELTA_FORMAT.seal(DELTA_FORMAT.unverified(empty_diff), identity_of("new")),
+    ):
         persisted.add(data, applied)
         needs_write.append(persisted.full)
     assert needs_write == [False, False, True]

@@ -27,7 +27,13 @@ from tests.support.api.services import reason
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.paths import REPO
 from tests.support.servers import Server, find_binary
-from tests.support.tenant_gateways import SIGNER, FileSource, Platform, make_remote_gateway, run_platform
+from tests.support.tenant_gateways import (
+    SIGNER,
+    FileSource,
+    Platform,
+    make_remote_gateway,
+    run_platform,
+)
 
 BUNDLES_DOC = REPO / "docs/bundles.md"
 SHOP = f"shop.{BASE_DOMAIN}"
@@ -55,7 +61,9 @@ def smartgw(platform: Platform, *words: object) -> int:
     return main([*map(str, words), "--endpoint", platform.url, "--token", issuing.token()])
 
 
-def test_remote_gateway_serves_its_tenants_and_acknowledges_changes(platform: Platform, edge: Gateway) -> None:
+def test_remote_gateway_serves_its_tenants_and_acknowledges_changes(
+    platform: Platform, edge: Gateway
+) -> None:
     """16.9, 16.4: an ACK means the change is applied; other tenants' changes don't wait."""
     assert reason(edge.request(f"hidden.{BASE_DOMAIN}")) == "unknown_host"
     for state, expected in (("suspended", "app_suspended"), ("active", None)):
@@ -65,7 +73,9 @@ def test_remote_gateway_serves_its_tenants_and_acknowledges_changes(platform: Pl
     assert "edge-1" not in str(platform.call_ok("PUT", "apps/hidden2?wait=30", {"tenant": "beta"}))
     wait_until(lambda: platform.row("edge-1")["status"] == "acked")
     assert "c1/edge-1" in platform.call_ok("PUT", "plugins?wait=30", {})["acked"]
-    beta_change = platform.call_ok("PUT", "apps/hidden3?wait=30", {}, issuing.token(tenants=["beta"]))
+    beta_change = platform.call_ok(
+        "PUT", "apps/hidden3?wait=30", {}, issuing.token(tenants=["beta"])
+    )
     assert "edge-1" not in str(beta_change)
     persisted = b"".join(path.read_bytes() for path in (edge.folder / "state").glob("desired.ch*"))
     assert b"suspended" in persisted
@@ -96,7 +106,9 @@ def test_undecryptable_secret_is_reported(platform: Platform, edge: Gateway) -> 
 def test_token_rotation_needs_no_restart(platform: Platform, edge: Gateway) -> None:
     """16.9: the old token stays valid until the new token is first used."""
     old = (edge.folder / "token").read_text().strip()
-    lost, new = (platform.call_ok("POST", "remote-gateways/edge-1/rotate")["token"] for _ in range(2))
+    lost, new = (
+        platform.call_ok("POST", "remote-gateways/edge-1/rotate")["token"] for _ in range(2)
+    )
     assert platform.call("GET", "gateways/edge-1/bundle", token=old).status == 200
     assert platform.call("GET", "gateways/edge-1/bundle", token=lost).status == 401
     (edge.folder / "token").write_text(new)
@@ -115,10 +127,17 @@ def test_bundle_requires_matching_token_and_certificate(platform: Platform, edge
     assert unauthenticated.status == 401
     for name, bearer, certificate in (
         *(("edge-1", token, cert_header), ("missing", token, cert_header)),
-        *(("pinned", issuing.token(), cert_header), ("pinned", token, ":AAAA:"), ("pinned", token, "")),
+        *(
+            ("pinned", issuing.token(), cert_header),
+            ("pinned", token, ":AAAA:"),
+            ("pinned", token, ""),
+        ),
     ):
         headers = {"Client-Cert": certificate}
-        assert platform.call("GET", f"gateways/{name}/bundle", None, bearer, headers) == unauthenticated
+        assert (
+            platform.call("GET", f"gateways/{name}/bundle", None, bearer, headers)
+            == unauthenticated
+        )
     path = "/api/v3/gateways/pinned/bundle"
     assert platform.call("GET", path, None, token, {"Client-Cert": cert_header}).status == 200
     untrusted = (f"Authorization: Bearer {token}", f"Client-Cert: {cert_header}")
@@ -137,7 +156,9 @@ def client_certificate(pem: Path, kind: str = "ed25519") -> str:
 
 
 @pytest.mark.parametrize("kind", ["ed25519", "rsa:2048", "ec -pkeyopt ec_paramgen_curve:P-256"])
-def test_certificate_is_accepted_with_proof_of_key_possession(platform: Platform, tmp_path: Path, kind: str) -> None:
+def test_certificate_is_accepted_with_proof_of_key_possession(
+    platform: Platform, tmp_path: Path, kind: str
+) -> None:
     """16.9: no TLS terminator is needed. A proof is bound to one token and expires quickly."""
     own, other = tmp_path / "own.pem", tmp_path / "other.pem"
     client_certificate(other, kind)
@@ -167,7 +188,9 @@ class Terminator(Server):
         if forwarded_header == PROOF_HEADER:
             expected_text = expected_text.replace("Client-Cert", "Unused")
         else:
-            expected_text = expected_text.replace("proxy_pass", f'proxy_set_header {PROOF_HEADER} ""; proxy_pass')
+            expected_text = expected_text.replace(
+                "proxy_pass", f'proxy_set_header {PROOF_HEADER} ""; proxy_pass'
+            )
         kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
         (self.folder / "nginx.conf").write_text(
             "daemon off; master_process off; pid pid; events {} http { access_log off;"
@@ -193,7 +216,10 @@ def test_a_client_certificate_through_nginx(
 
     The remote gateway runs with workers and keeps working after a reload.
     """
-    registration = {"tenants": ["acme"], "cert_sha256": client_certificate(pem := tmp_path / "edge.pem")}
+    registration = {
+        "tenants": ["acme"],
+        "cert_sha256": client_certificate(pem := tmp_path / "edge.pem"),
+    }
     instance = platform.call_ok("PUT", "remote-gateways/edge-2", registration)
     with Terminator(platform.url, forwarded_header) as nginx:
         url = f"https://localhost:{nginx.port}"
@@ -262,12 +288,16 @@ def test_report_affects_only_the_reporting_gateway(platform: Platform) -> None:
             400,
             422,
         )
-    assert b'smartgw_gateway_generation{reporter="c1/liar"} 0' in platform.call_ok("GET", "/metrics")
+    assert b'smartgw_gateway_generation{reporter="c1/liar"} 0' in platform.call_ok(
+        "GET", "/metrics"
+    )
     platform.call_ok("DELETE", "remote-gateways/liar")
     wait_until(lambda: not platform.row("liar"))
 
 
-def test_bundle_commands(platform: Platform, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_bundle_commands(
+    platform: Platform, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """16.5, 16.9: create, verify and diff a bundle, and run the docs' version script."""
     assert smartgw(platform, "remote-gateways", "create", "edge-9", "--tenant", "acme") == 0
     settings = tomllib.loads(capsys.readouterr().out.partition("settings:")[2])

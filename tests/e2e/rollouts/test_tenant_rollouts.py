@@ -12,11 +12,11 @@ from tests.support.gateway import BASE_DOMAIN, wait_until
 from tests.support.rollout_gateways import (
     STICKY,
     RolloutDriver,
-    wait_for_all_reports,
-    marked_rules,
     gateway_name,
+    marked_rules,
     register,
     served_markers,
+    wait_for_all_reports,
 )
 from tests.support.tenant_gateways import Platform, run_platform
 
@@ -127,23 +127,35 @@ def test_remote_gateway_joins_only_its_tenants_rollouts(platform: Platform) -> N
     (edge,) = platform.cluster.start(platform.remote_gateway("edge-1", "acme"))
     gateways = [edge, platform.gateway]
     wait_until(
-        lambda: served_markers(gateways, "shop") == [{"old"}] * 2 and platform.row("edge-1").get("version")
+        lambda: (
+            served_markers(gateways, "shop") == [{"old"}] * 2
+            and platform.row("edge-1").get("version")
+        )
     )
     nonce = platform.call_ok("GET", f"probes/shop.{BASE_DOMAIN}/ticket")["nonce"]
     assert b"c1/edge-1" in edge.request(f"shop.{BASE_DOMAIN}", PATH + nonce).body
-    other_tenant_rollout = RolloutDriver(platform.gateway, NEARLY_ALL_CALLERS, rules={"hidden": marked_rules("new")})
+    other_tenant_rollout = RolloutDriver(
+        platform.gateway, NEARLY_ALL_CALLERS, rules={"hidden": marked_rules("new")}
+    )
     assert "edge-1" not in str(other_tenant_rollout.wait_for_state("paused", "start"))
     tenant_rollout = RolloutDriver(
-        platform.gateway, {"waves": [{"gateways": ["c1/edge-1"]}]}, rules={"shop": marked_rules("new")}
+        platform.gateway,
+        {"waves": [{"gateways": ["c1/edge-1"]}]},
+        rules={"shop": marked_rules("new")},
     )
     tenant_rollout.wait_for_state("paused", "start")
     assert served_markers(gateways, "shop") == [{"new"}, {"old"}]
-    tenant_view = platform.call_ok("GET", f"rollouts/{tenant_rollout.id}", token=issuing.token(tenants=["acme"]))
+    tenant_view = platform.call_ok(
+        "GET", f"rollouts/{tenant_rollout.id}", token=issuing.token(tenants=["acme"])
+    )
     assert [entry["gateway"] for entry in tenant_view["gateways"]] == ["c1/edge-1"]
     assert tenant_view["hidden_gateways"] == 1
     wait_until(lambda: tenant_rollout.fetch()["traffic"]["new"]["requests"] == 20)
     bundle = platform.call_ok("GET", "bundle?gateway=edge-1").decode()
-    assert (f"rollouts.{tenant_rollout.id}." in bundle, f"rollouts.{other_tenant_rollout.id}." in bundle) == (True, False)
+    assert (
+        f"rollouts.{tenant_rollout.id}." in bundle,
+        f"rollouts.{other_tenant_rollout.id}." in bundle,
+    ) == (True, False)
     tenant_rollout.wait_for_state("complete", "promote")
     other_tenant_rollout.wait_for_state("complete", "promote")
     assert served_markers(gateways, "shop") == [{"new"}, {"new"}]
@@ -161,5 +173,7 @@ def test_rollout_completes_without_an_excluded_gateway() -> None:
         wait_until(lambda: "silent" in str(rollout.fetch()["gateways"]))
         assert rollout.act("remove?gateway=c1/typo") == "not_in_rollout"
         command = ["rollouts", "exclude", rollout.id, gateway_name(other)]
-        assert main([*command, "--endpoint", isolated_platform.url, "--token", issuing.token()]) == 0
+        assert (
+            main([*command, "--endpoint", isolated_platform.url, "--token", issuing.token()]) == 0
+        )
         assert rollout.fetch()["state"] == "complete"

@@ -1,7 +1,7 @@
 """Runs a remote gateway with many apps, using a NATS user that cannot access the bucket.
 
-`python -m tests.e2e.drills.apart [--apps N]` measures the latency and size of each change, then
-searches the gateway's files and memory for another tenant's names.
+`python -m tests.e2e.drills.remote_gateway [--apps N]` measures the latency and size of each change,
+then searches the gateway's files and memory for another tenant's names.
 """
 
 import argparse
@@ -79,7 +79,9 @@ def drill(platform: Platform, seed: Path, count: int, changes: int) -> tuple[str
     edge = platform.remote_gateway("edge-1", OWN, nats={"nkey_seed_file": str(seed)})
     cluster.gateways.append(edge)
     edge.spawn()
-    wait_with_slow_polling(lambda: platform.row("edge-1").get("status") == "acked", "the bundle is in force")
+    wait_with_slow_polling(
+        lambda: platform.row("edge-1").get("status") == "acked", "the bundle is in force"
+    )
     wait_until(lambda: edge.request(host.hostname).status == 200)
     initial_bytes, probe, seconds, sizes = bytes_received(edge), SuspensionProbe(edge), [], []
     for number in range(1, changes + 1):
@@ -92,12 +94,16 @@ def drill(platform: Platform, seed: Path, count: int, changes: int) -> tuple[str
     occurrences = dict.fromkeys((OWN, FOREIGN), 0)
     for data in contents(edge):
         for name in occurrences:
-            occurrences[name] += data.count(name.encode()) + data.count(name.encode().hex().encode())
+            occurrences[name] += data.count(name.encode()) + data.count(
+                name.encode().hex().encode()
+            )
     refused = cluster.nats.log().count("Violation")
     figure = (
         f"{count:,} apps: changes in force in {statistics.median(seconds):.2f} s, at most "
-        f"{max(seconds):.2f} s; at most {max(sizes):,} of {initial_bytes:,} bytes; on its disk and in its "
-        f"memory {occurrences[OWN]:,} own names and {occurrences[FOREIGN]} foreign; {refused} refused by NATS"
+        f"{max(seconds):.2f} s; at most {max(sizes):,} of {initial_bytes:,} bytes; on its disk "
+        "and in its "
+        f"memory {occurrences[OWN]:,} own names and {occurrences[FOREIGN]} foreign; {refused} "
+        "refused by NATS"
     )
     private = occurrences[OWN] > 0 and not occurrences[FOREIGN] and not refused
     return figure, private and max(seconds) <= 2 and 100 * max(sizes) <= initial_bytes

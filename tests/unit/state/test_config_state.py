@@ -120,7 +120,9 @@ def test_state_is_independent_of_history(history: list[KeyValueEntry]) -> None:
         )
     assert states_equal(at_once, from_latest)
     assert states_equal(at_once, one_by_one)
-    readable = [kv_entry for kv_entry in at_once.records.values() if not isinstance(kv_entry, Skipped)]
+    readable = [
+        kv_entry for kv_entry in at_once.records.values() if not isinstance(kv_entry, Skipped)
+    ]
     assert len(readable) + at_once.skipped == len(at_once.records)
 
 
@@ -140,17 +142,27 @@ def test_first_claim_to_a_name_wins(history: list[KeyValueEntry]) -> None:
 
 
 @given(writes(), st.data())
-def test_full_sync_recovers_missed_messages(history: list[KeyValueEntry], data: st.DataObject) -> None:
+def test_full_sync_recovers_missed_messages(
+    history: list[KeyValueEntry], data: st.DataObject
+) -> None:
     expected_state, _ = apply_entries(ConfigState(), history)
     lost = data.draw(st.sets(st.sampled_from(history)))
     sync_start = data.draw(st.integers(0, len(history)))
     delivered = [kv_entry for kv_entry in history if kv_entry not in lost]
-    state, _ = apply_entries(ConfigState(), [kv_entry for kv_entry in delivered if kv_entry.revision <= sync_start])
+    state, _ = apply_entries(
+        ConfigState(), [kv_entry for kv_entry in delivered if kv_entry.revision <= sync_start]
+    )
     # Individual changes arrive during the full read, both before and after their key is read.
     sweep = FullSync("b", sync_start, replace=False)
-    full_read = latest_entries(history) if data.draw(st.booleans()) else latest_entries(history[:sync_start])
+    full_read = (
+        latest_entries(history)
+        if data.draw(st.booleans())
+        else latest_entries(history[:sync_start])
+    )
     new = [kv_entry for kv_entry in history if kv_entry.revision > sync_start]
-    mixed = data.draw(st.permutations([(kv_entry, i) for i, kv_entry in enumerate([*full_read, *new])]))
+    mixed = data.draw(
+        st.permutations([(kv_entry, i) for i, kv_entry in enumerate([*full_read, *new])])
+    )
     order = {
         0: [p for p in mixed if p[1] < len(full_read)],
         1: [p for p in mixed if p[1] >= len(full_read)],
@@ -168,9 +180,14 @@ def test_restored_bucket_replaces_the_state(
 ) -> None:
     """A bucket restored from a backup is applied as one change, regardless of revisions."""
     old, _ = apply_entries(ConfigState(), before)
-    moved = [KeyValueEntry(kv_entry.key, kv_entry.value, kv_entry.revision, kv_entry.time + 0.5) for kv_entry in after]
+    moved = [
+        KeyValueEntry(kv_entry.key, kv_entry.value, kv_entry.revision, kv_entry.time + 0.5)
+        for kv_entry in after
+    ]
     expected_state, _ = apply_entries(ConfigState(), moved)
-    new, difference = apply_entries(old, latest_entries(moved), FullSync("other", len(after), replace=True), "other")
+    new, difference = apply_entries(
+        old, latest_entries(moved), FullSync("other", len(after), replace=True), "other"
+    )
     assert states_equal(new, expected_state)
     assert new.bucket == "other"
     differing = {a for a in APPS if old.stored(app_key(a)) != new.stored(app_key(a))}
@@ -182,7 +199,9 @@ def test_reading_the_same_again_changes_nothing() -> None:
     history = [entry(register(app_id=app_id), n) for n, app_id in enumerate(APPS, 1)]
     state, _ = apply_entries(ConfigState(), history)
     for replace in (False, True):
-        resynced, difference = apply_entries(state, history, FullSync("b", len(history), replace=replace))
+        resynced, difference = apply_entries(
+            state, history, FullSync("b", len(history), replace=replace)
+        )
         assert not difference
         assert states_equal(resynced, state)
         assert resynced.records is state.records

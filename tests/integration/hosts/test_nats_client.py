@@ -63,7 +63,9 @@ async def running_client(
         backoff=(0.05, 0.2),
     )
     for subject in subjects:
-        nats_client.subscribe(subject, handler or (lambda s, p: messages.append((s, p))), limit=limit)
+        nats_client.subscribe(
+            subject, handler or (lambda s, p: messages.append((s, p))), limit=limit
+        )
     await nats_client.start()
     try:
         if up:
@@ -132,7 +134,9 @@ async def test_a_late_pong_is_harmless() -> None:
         assert nats_client.counters["generations"] == 1
 
 
-async def test_a_handler_exception_affects_only_its_message(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_handler_exception_affects_only_its_message(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """An exception in a handler is counted, logged once, and the next message is handled."""
     handled = []
 
@@ -159,7 +163,10 @@ async def test_an_on_state_exception_is_harmless() -> None:
         states.append(up)
         raise RuntimeError("a callback's fault")
 
-    async with Nats() as server, running_client(server.url, on_state=on_state) as (nats_client, messages):
+    async with (
+        Nats() as server,
+        running_client(server.url, on_state=on_state) as (nats_client, messages),
+    ):
         server.kill()
         await until(lambda: not nats_client.connected)
         server.start()
@@ -207,7 +214,9 @@ async def test_bad_credentials_do_not_fail_startup(caplog: pytest.LogCaptureFixt
         assert await round_trip(nats_client, messages, b"after")
 
 
-async def test_exceeding_the_subscription_limit_counts_as_disconnected(caplog: pytest.LogCaptureFixture) -> None:
+async def test_exceeding_the_subscription_limit_counts_as_disconnected(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """The client stays disconnected until the server's `max_subscriptions` limit is lifted.
 
     A connection that lacks a subscription would answer PINGs but deliver no heartbeats.
@@ -226,11 +235,16 @@ async def test_exceeding_the_subscription_limit_counts_as_disconnected(caplog: p
         assert await round_trip(nats_client, messages, b"after")
 
 
-async def test_a_denied_subscription_counts_as_disconnected(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_denied_subscription_counts_as_disconnected(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """A denied or revoked subscription is reported as an outage instead of failing silently."""
     seed, public = user()
     allowed, denied = users(public), users(public, permissions=", permissions: {subscribe: x}")
-    async with Nats(denied) as server, running_client(server.url, nkey_seed=seed, up=False) as (nats_client, messages):
+    async with (
+        Nats(denied) as server,
+        running_client(server.url, nkey_seed=seed, up=False) as (nats_client, messages),
+    ):
         await until(lambda: nats_client.counters["dial_failures"] >= 2)
         assert not nats_client.connected
         assert lines(caplog, "permissions violation for subscription")
@@ -249,7 +263,10 @@ async def test_a_denied_publish_is_logged_and_keeps_the_connection(
     """The permission error is logged only once."""
     seed, public = user()
     config = users(public, permissions=", permissions: {publish: t.ok}")
-    async with Nats(config) as server, running_client(server.url, nkey_seed=seed) as (nats_client, messages):
+    async with (
+        Nats(config) as server,
+        running_client(server.url, nkey_seed=seed) as (nats_client, messages),
+    ):
         for _ in range(3):
             nats_client.publish("t.no", b"1")
         nats_client.publish("t.ok", b"2")
@@ -299,7 +316,10 @@ async def test_a_slow_server_gets_a_longer_timeout() -> None:
     """11.1: a server that 1,000 clients dial at once is slow, and redialing keeps it slow."""
     with Nats() as server, Relay(server.port) as relay:
         relay.delay = 0.3
-        async with running_client(f"nats://127.0.0.1:{relay.port}", timeout=0.2) as (nats_client, _):
+        async with running_client(f"nats://127.0.0.1:{relay.port}", timeout=0.2) as (
+            nats_client,
+            _,
+        ):
             assert nats_client.counters["dial_failures"] >= 1
 
 
@@ -342,7 +362,10 @@ async def test_a_frozen_server_is_noticed() -> None:
     """
     default = inspect.signature(NatsClient).parameters["ping_interval"].default
     assert 3 * default <= 6
-    async with Nats() as server, running_client(server.url, ping_interval=0.2) as (nats_client, messages):
+    async with (
+        Nats() as server,
+        running_client(server.url, ping_interval=0.2) as (nats_client, messages),
+    ):
         server.freeze()
         sent = sum(nats_client.publish("t.a", b"x" * 100_000) for _ in range(200))
         assert sent < 200
@@ -352,14 +375,18 @@ async def test_a_frozen_server_is_noticed() -> None:
         assert await round_trip(nats_client, messages, b"after")
 
 
-async def test_the_client_reconnects_to_a_restarted_server(caplog: pytest.LogCaptureFixture) -> None:
+async def test_the_client_reconnects_to_a_restarted_server(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """Subscriptions are restored after SIGKILL and a restart, and each reconnect is logged."""
     caplog.set_level("INFO")
     async with Nats() as server, running_client(server.url) as (nats_client, messages):
         for generation in (2, 3):
             server.kill()
             server.start()
-            await until(lambda generation=generation: nats_client.counters["generations"] == generation)  # type: ignore[misc]
+            await until(
+                lambda generation=generation: nats_client.counters["generations"] == generation
+            )  # type: ignore[misc]
             await wait_connected(nats_client)
             assert await round_trip(nats_client, messages, b"%d" % generation)
             assert len(lines(caplog, "nats: reconnected after ")) == generation - 1
@@ -382,7 +409,10 @@ async def test_servers_in_order_of_preference() -> None:
     """The first responding server is used, with failover to the next one."""
     async with Nats() as first, Nats() as second:
         unreachable_url = f"nats://127.0.0.1:{free_port()}"
-        async with running_client(unreachable_url, first.url, second.url) as (nats_client, messages):
+        async with running_client(unreachable_url, first.url, second.url) as (
+            nats_client,
+            messages,
+        ):
             assert await round_trip(nats_client, messages, b"first")
             first.kill()
             await until(lambda: nats_client.counters["generations"] == 2)
@@ -480,7 +510,10 @@ async def test_tls(tmp_path: Path) -> None:
             server.start()
             await until(lambda: nats_client.counters["generations"] == 2)
             assert await round_trip(nats_client, messages, b"2")
-        async with running_client(url, tls=ssl.create_default_context(), up=False) as (nats_client, _):
+        async with running_client(url, tls=ssl.create_default_context(), up=False) as (
+            nats_client,
+            _,
+        ):
             await until(lambda: nats_client.counters["dial_failures"] >= 2)
             assert not nats_client.connected
 
@@ -508,7 +541,10 @@ async def test_secrets_are_never_revealed(caplog: pytest.LogCaptureFixture) -> N
     caplog.set_level(logging.DEBUG)
     async with Nats("authorization { user: u, password: right }") as server:
         url = f"nats://u:s3cr%40t@127.0.0.1:{server.port}"
-        async with running_client(url, f"nats://t0k3n@127.0.0.1:{server.port}", up=False) as (nats_client, _):
+        async with running_client(url, f"nats://t0k3n@127.0.0.1:{server.port}", up=False) as (
+            nats_client,
+            _,
+        ):
             await until(lambda: nats_client.counters["dial_failures"] >= 2)
     assert lines(caplog, "cannot connect")
     output = caplog.text + repr(NatsAddress.parse(url)) + str(NatsAddress.parse(url))
@@ -527,7 +563,10 @@ async def test_a_password_is_percent_decoded() -> None:
     """A password with special characters works when it is percent-encoded in the URL."""
     async with (
         Nats('authorization { user: u, password: "p@/:%" }') as server,
-        running_client(f"nats://u:p%40%2F%3A%25@127.0.0.1:{server.port}") as (nats_client, messages),
+        running_client(f"nats://u:p%40%2F%3A%25@127.0.0.1:{server.port}") as (
+            nats_client,
+            messages,
+        ),
     ):
         assert await round_trip(nats_client, messages, b"in")
 

@@ -1,9 +1,9 @@
 """Kills, freezes, slows, empties, demotes and fills Redis under load (6.6).
 
-In `python -m tests.e2e.drills.store [NAME...] [--seconds 10] [--short]`, two gateways share their
-counters while one caller constantly exceeds its limit on both. The drill prints its result last,
-and exits with 1 if an app request failed or was delayed, or the caller exceeded the per-process
-limit.
+In `python -m tests.e2e.drills.redis_outages [NAME...] [--seconds 10] [--short]`, two gateways share
+their counters while one caller constantly exceeds its limit on both. The drill prints its result
+last, and exits with 1 if an app request failed or was delayed, or the caller exceeded the
+per-process limit.
 """
 
 from __future__ import annotations
@@ -94,9 +94,15 @@ OUTAGES = (
     Outage("killed", lambda v, r: v.kill(), lambda v, r: v.start()),
     Outage("frozen", lambda v, r: v.freeze(), lambda v, r: v.thaw()),
     Outage("slow", _delay(0.1), _delay(0.0)),
-    Outage("replica", _redis_command("REPLICAOF", "127.0.0.1", "1"), _redis_command("REPLICAOF", "NO", "ONE")),
     Outage(
-        "full", _redis_command("CONFIG", "SET", "maxmemory", "1"), _redis_command("CONFIG", "SET", "maxmemory", "0")
+        "replica",
+        _redis_command("REPLICAOF", "127.0.0.1", "1"),
+        _redis_command("REPLICAOF", "NO", "ONE"),
+    ),
+    Outage(
+        "full",
+        _redis_command("CONFIG", "SET", "maxmemory", "1"),
+        _redis_command("CONFIG", "SET", "maxmemory", "0"),
     ),
 )
 
@@ -198,7 +204,8 @@ def drill(names: Sequence[str], seconds: float, rate: float) -> tuple[str, bool]
             good = good and not phase.lost and most <= GATEWAYS * LIMIT
             print(figures[-1], flush=True)
         local_fallbacks = sum(
-            metrics(instance)["smartgw_rate_limit_local_fallbacks_total"] for instance in scenario.gateways
+            metrics(instance)["smartgw_rate_limit_local_fallbacks_total"]
+            for instance in scenario.gateways
         )
         return f"{'; '.join(figures)}; {local_fallbacks:.0f} requests counted alone", good
     finally:

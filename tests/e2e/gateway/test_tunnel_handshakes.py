@@ -32,7 +32,9 @@ def gateway() -> Iterator[Gateway]:
     cluster = Cluster(facts["cluster"], enrolled=0)
     try:
         for enrolled in facts["enrolments"]:
-            entry = {name: enrolled[name] for name in ("key", "cluster", "apps")} | {"id": enrolled["host"]}
+            entry = {name: enrolled[name] for name in ("key", "cluster", "apps")} | {
+                "id": enrolled["host"]
+            }
             lines = [f"{name} = {toml(value)}" for name, value in entry.items()]
             if enrolled["expires"] is not None:
                 expires_at = time.time() + 100 * (enrolled["expires"] - facts["now"])

@@ -36,7 +36,9 @@ def test_the_server_starts_restarts_and_stops() -> None:
         try:
             path = Path(store.url.removeprefix("unix://"))
             assert path.parent.stat().st_mode & 0o777 == 0o700
-            async with counters_client(RedisTarget("standalone", (RedisAddress(path=str(path)),))) as client:
+            async with counters_client(
+                RedisTarget("standalone", (RedisAddress(path=str(path)),))
+            ) as client:
                 client.submit("app x 1")
                 assert (await client.take_verdicts(1))[0][0] == 0
                 first_pid = store.pid

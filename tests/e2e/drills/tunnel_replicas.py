@@ -1,6 +1,6 @@
 """Tests hosts that reach several gateways only through HAProxy (contract 13.6, 13.11).
 
-`python -m tests.e2e.drills.tunnel_places change|source` prints its result last.
+`python -m tests.e2e.drills.tunnel_replicas change|source` prints its result last.
 
 `change`: sends 1,000 requests to each of three two-worker gateways. Then, under load, a fourth
 joins, one leaves, and one is killed and restarted. No read may fail, and only the writes in flight
@@ -96,7 +96,10 @@ def _await_hosts(gateway: Gateway) -> None:
         hosts = gateway.hosts().values()
         return Counter(tunnel["replica"] for host in hosts for tunnel in host["tunnels"])
 
-    wait_until(lambda: tunnels_by_replica().total() == 2 * HOSTS * WORKERS, description=lambda: tunnels_by_replica())
+    wait_until(
+        lambda: tunnels_by_replica().total() == 2 * HOSTS * WORKERS,
+        description=lambda: tunnels_by_replica(),
+    )
 
 
 def change() -> tuple[str, bool]:
@@ -156,7 +159,9 @@ def source() -> tuple[str, bool]:
     with contextlib.ExitStack() as stack:
         stack.callback(cluster.nats.stop)
         stack.callback(cluster.stop)
-        instances = cluster.start(*(Gateway(cluster, {"state": {"bucket": BUCKET}}) for _ in range(2)))
+        instances = cluster.start(
+            *(Gateway(cluster, {"state": {"bucket": BUCKET}}) for _ in range(2))
+        )
         balancer = stack.enter_context(Balancer(instances, "source"))
         upstream = Upstream(App())
         stack.callback(upstream.close)

@@ -1,10 +1,10 @@
 """Checks that every domain validation method reliably produces a certificate.
 
-In `python -m tests.e2e.drills.certificate_ways`, two gateways order from Pebble, which rejects 15%
-of nonces, reuses half of the earlier authorizations, and queries the gateways' DNS. Base domains
-are validated in a gateway zone and, through RFC 2136, in a Knot DNS zone. App domains are validated
-by HTTP and by delegation. Each name is ordered four times. Requires root, because name servers are
-queried on port 53.
+In `python -m tests.e2e.drills.certificate_validation`, two gateways order from Pebble, which
+rejects 15% of nonces, reuses half of the earlier authorizations, and queries the gateways' DNS.
+Base domains are validated in a gateway zone and, through RFC 2136, in a Knot DNS zone. App domains
+are validated by HTTP and by delegation. Each name is ordered four times. Requires root, because
+name servers are queried on port 53.
 """
 
 import json
@@ -52,7 +52,9 @@ def main() -> int:
         def resolve(query: dns.message.Message) -> dns.message.Message:
             """Act as a resolver that knows both servers."""
             in_knot_zone = query.question[0].name.to_text().lower().endswith("example.net.")
-            answer = dns.query.udp(query, "127.0.0.1", 2, knot.port if in_knot_zone else gateway_dns_port)
+            answer = dns.query.udp(
+                query, "127.0.0.1", 2, knot.port if in_knot_zone else gateway_dns_port
+            )
             answer.flags |= dns.flags.RA
             return answer
 
@@ -146,7 +148,9 @@ def _order(gateways: Sequence[Gateway], pebble: Pebble, methods: Mapping[str, li
         listed = _call(gateways[0], "GET", "certificates")["certificates"]
         assert isinstance(listed, list)
         busy = [entry["name"] for entry in listed if entry["gateway"] or entry["state"] != "valid"]
-        return busy + [name for group in methods.values() for name in group if count(name) <= round_number]
+        return busy + [
+            name for group in methods.values() for name in group if count(name) <= round_number
+        ]
 
     for round_number in range(TIMES):
         for name in [name for group in methods.values() for name in group if round_number]:
@@ -159,7 +163,10 @@ def _order(gateways: Sequence[Gateway], pebble: Pebble, methods: Mapping[str, li
             logs.count(f"certificates: cannot obtain a certificate for {name}:") for name in names
         )
         good = good and not failed
-        print(f"{method_name}: {sum(map(count, names))} of {NAMES * TIMES} certificates, {failed} failures")
+        print(
+            f"{method_name}: {sum(map(count, names))} of {NAMES * TIMES} certificates, {failed} "
+            "failures"
+        )
     orders, expected = pebble.orders(), 1 + len(methods) * NAMES * TIMES
     print(f"{orders} of {expected} orders within {time.monotonic() - start:.0f} s")
     return good and orders == expected
