@@ -120,7 +120,8 @@ proxy_http_version 1.1; proxy_set_header Connection ""; proxy_set_header Host $h
 proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;
 proxy_set_header X-Forwarded-Proto $scheme;
 upstream app {{
-  server 127.0.0.1:{site.upstream_port}; keepalive {UPSTREAM_KEEPALIVE}; keepalive_requests 1000000000;
+  server 127.0.0.1:{site.upstream_port}; keepalive {UPSTREAM_KEEPALIVE};
+  keepalive_requests 1000000000;
 }}
 server {{ listen 127.0.0.1:{site.port} backlog=4096 default_server; return 404; }}
 server {{

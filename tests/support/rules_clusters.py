@@ -63,8 +63,9 @@ class RulesFederation(Federation):
 
         for gateway in self.gateways.values():
             wait_until(
-                lambda gateway=gateway: has_applied(gateway), description="the rules to be applied"
-            )  # type: ignore[misc]
+                lambda gateway=gateway: has_applied(gateway),  # type: ignore[misc]
+                description="the rules to be applied",
+            )
 
     def app_with_upstream(self, upstream: dict[str, Any], **route: object) -> str:
         """Create an app that sends all requests to this upstream, and return its hostname."""

@@ -212,8 +212,9 @@ def test_base_domains_and_app_domains_get_certificates(site: Site) -> None:
     for name in (f"shop.{BASE_DOMAIN}", app_domain):
         for port in site.ports:
             wait_until(
-                lambda name=name, port=port: site.served_certificate(port, name), description=name
-            )  # type: ignore[misc]
+                lambda name=name, port=port: site.served_certificate(port, name),  # type: ignore[misc]
+                description=name,
+            )
         assert site.served_certificate(site.ports[0], name) == site.served_certificate(
             site.ports[1], name
         )

@@ -78,10 +78,10 @@ def hosts(demo: DemoEnvironment, *clusters: str) -> Iterator[list[Program]]:
         demo.smartgw("apps", "set", "live", "--limit", "100000").check_returncode()
         for cluster_id in demo.clusters:
             wait_until(
-                lambda entry_cluster=cluster_id: (
+                lambda entry_cluster=cluster_id: (  # type: ignore[misc]
                     send_request(demo, "/", entry_cluster=entry_cluster)[0] == 200
                 )
-            )  # type: ignore[misc]
+            )
         yield apps
     finally:
         demo.end(*sidecars, *apps)

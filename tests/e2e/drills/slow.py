@@ -175,7 +175,7 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
                 f"{peak.growth_mib:+.1f} MiB (at most {allowed:.0f}), {swarm.open} not closed in "
                 "time, "
                 f"others alone {before.p99:.2f} ms, beside the attackers and under attack "
-                f"{format_change(baseline, max(connect_phase, during, key=lambda phase: phase.p99))}"
+                f"{format_change(baseline, max(connect_phase, during, key=lambda p: p.p99))}"
             ), good
     finally:
         if swarm is not None:

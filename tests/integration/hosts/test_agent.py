@@ -183,10 +183,10 @@ async def test_the_boot_id_increases(tmp_path: Path, monkeypatch: pytest.MonkeyP
             async with make_agent(nats.url, boot_file=boot_file):
                 # The previous run's leave message may arrive during this run.
                 await until(
-                    lambda run_number=run_number: (
+                    lambda run_number=run_number: (  # type: ignore[misc]
                         collector.kinds().count(MessageKind.ANNOUNCE) >= run_number
                     )
-                )  # type: ignore[misc]
+                )
     boots = [message.boot for message in collector.messages if message.kind is MessageKind.ANNOUNCE]
     assert boots == [future + 1, future + 2]
     assert boot_file.read_text() == f"{future + 2}\n"

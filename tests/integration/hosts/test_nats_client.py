@@ -385,8 +385,8 @@ async def test_the_client_reconnects_to_a_restarted_server(
             server.kill()
             server.start()
             await until(
-                lambda generation=generation: nats_client.counters["generations"] == generation
-            )  # type: ignore[misc]
+                lambda generation=generation: nats_client.counters["generations"] == generation,  # type: ignore[misc]
+            )
             await wait_connected(nats_client)
             assert await round_trip(nats_client, messages, b"%d" % generation)
             assert len(lines(caplog, "nats: reconnected after ")) == generation - 1

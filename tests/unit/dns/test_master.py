@@ -295,7 +295,7 @@ def any_records(draw: st.DrawFn) -> Change:
     labels = draw(st.lists(st.binary(min_size=1, max_size=20), min_size=1, max_size=3))
     owner = b"".join(bytes((len(label),)) + label for label in labels) + ORIGIN
     rdtype = draw(st.sampled_from(TYPES) | st.just(dns.rdatatype.RdataType.make(65_280)))
-    octets = draw(st.binary(max_size=60) | WELL_FORMED.get(int(rdtype), st.none()))
+    octets = draw(st.binary(max_size=60) | WELL_FORMED.get(int(rdtype), st.nothing()))
     try:
         rdata = dns.rdata.from_wire(dns.rdataclass.IN, rdtype, octets, 0, len(octets))
         wire_form = rdata.to_wire()
