@@ -210,7 +210,7 @@ class FakeGateway:
         self.listeners = SimpleNamespace(dns=())
         self.nats = SimpleNamespace(buckets=[])
         self.acks = SimpleNamespace(wait=AsyncMock(return_value=AckResults(["east/g1"])))
-        self.applier = SimpleNamespace(desired=ConfigState())
+        self.applier = SimpleNamespace(active_state=ConfigState())
         self.state = None
         self.api = Api(context)
         self.features = [self.feature(cls) for cls in feature_classes()]
