@@ -87,7 +87,7 @@ class TenantWrites:
             check_pins,
         )
         view: Any = SimpleNamespace(
-            durable=self.store,
+            store=self.store,
             settings=self._proxy.settings,
             audit=Audit("off", "gw", "c1"),
             feature=lambda _: SimpleNamespace(
@@ -95,7 +95,7 @@ class TenantWrites:
             ),
             heartbeat=SimpleNamespace(report_now=lambda: None),
         )
-        rollouts: Any = SimpleNamespace(hearing=_SingleGatewayReports(GATEWAY, 0.0), lease=None)
+        rollouts: Any = SimpleNamespace(tracker=_SingleGatewayReports(GATEWAY, 0.0), lease=None)
         api = ApplyApi(
             view,
             Deletions(view),

@@ -176,7 +176,7 @@ class FakeGateway:
     store: StateStore | None = None
     domains: DomainWatcher | None = None
     settings: Settings = SETTINGS
-    rates: RateLimitsConfig = field(default_factory=RateLimitsConfig)
+    rate_limits: RateLimitsConfig = field(default_factory=RateLimitsConfig)
     explained: Mapping[str, Any] = field(default_factory=lambda: REJECTED_EXPLANATION)
     meter: Meter = field(default_factory=lambda: memory_meter())
     dns: Nameserver = field(default_factory=lambda: Nameserver(SETTINGS, (), None, None))
@@ -232,7 +232,7 @@ class FakeGateway:
     async def refresh(self) -> None:
         self.refreshed += 1
 
-    async def in_force(self) -> None:
+    async def wait_applied(self) -> None:
         pass
 
     async def explain(self, question: ExplainRequest) -> dict[str, Any] | None:

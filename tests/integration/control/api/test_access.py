@@ -208,7 +208,7 @@ async def test_services_are_recognized_on_public_routes(tmp_path: Path) -> None:
     Invalid credentials on those routes are not rejected, counted as rejected or delayed.
     """
     gateway = FakeGateway()
-    gateway.rates = gateway.rates.model_copy(update={"service_requests": 4})
+    gateway.rate_limits = gateway.rate_limits.model_copy(update={"service_requests": 4})
     api, credentials = make_fake_api(gateway, issuing.auth(tmp_path))
     credentials.start()
     cases = [("/healthz", 200), ("/api/v3/discovery/hosts", 200), ("/nowhere", 404)]
@@ -269,7 +269,7 @@ async def test_the_operator_token_is_valid_only_on_the_internal_listener(tmp_pat
 async def test_each_service_has_its_own_rate_limit(tmp_path: Path) -> None:
     """6.2, 10.3: a limited service gets 429 with a retry time, and others are unaffected."""
     gateway = FakeGateway()
-    gateway.rates = gateway.rates.model_copy(update={"service_requests": 3})
+    gateway.rate_limits = gateway.rate_limits.model_copy(update={"service_requests": 3})
     api, credentials = make_fake_api(gateway, issuing.auth(tmp_path))
     credentials.start()
     async with serving(api.public(control=True)) as address, ClientSession() as session:
@@ -286,7 +286,7 @@ async def test_each_service_has_its_own_rate_limit(tmp_path: Path) -> None:
         assert [await status() for _ in range(5)] == [200, 200, 200, 429, 429]
         assert await status(sub="other") == 200
         assert await status(exp="x") == 401
-        gateway.rates = gateway.rates.model_copy(update={"service_requests": 1})
+        gateway.rate_limits = gateway.rate_limits.model_copy(update={"service_requests": 1})
         headers = {"Authorization": f"Bearer {issuing.token()}"}
         async with session.get(f"http://{address}/api/v3/status", headers=headers) as response:
             message = (await response.json())["error"]["message"]

@@ -19,7 +19,9 @@ from tests.support.api.zone_stores import with_zones
 async def gateway(request: pytest.FixtureRequest) -> AsyncIterator[FakeGateway]:
     """Yield a gateway that serves zones, with the rate limits from the test's parameter."""
     store, dns = with_zones()
-    yield FakeGateway(store=store, dns=dns, rates=getattr(request, "param", RateLimitsConfig()))
+    yield FakeGateway(
+        store=store, dns=dns, rate_limits=getattr(request, "param", RateLimitsConfig())
+    )
     await dns.stop()
 
 

@@ -364,18 +364,18 @@ async def test_with_fifty_left_exactly_fifty_are_answered(api: Api) -> None:
 
 async def test_a_rejected_batch_consumes_no_budget(api: Api) -> None:
     """8.5: a batch of 10 takes 10 of each budget or none."""
-    api.gateway.rates = RateLimitsConfig(dns_queries=25)
+    api.gateway.rate_limits = RateLimitsConfig(dns_queries=25)
     answers = await asyncio.gather(*(api.batch(10) for _ in range(10)))
     assert sorted(status for status, _, _ in answers) == [200, 200] + [429] * 8
     assert await api.remaining() == (580, 5, 9_980)
     # Use another session from the same address.
-    api.gateway.rates = RateLimitsConfig(api_requests=595, dns_queries=25)
+    api.gateway.rate_limits = RateLimitsConfig(api_requests=595, dns_queries=25)
     assert await api.remaining(sid="s2") == (574, 25, 10_000)
 
 
 async def test_a_batch_larger_than_the_limit_is_a_bad_request(api: Api) -> None:
     """8.5: a batch that can never fit in the window gets 400 and counts as one request."""
-    api.gateway.rates = RateLimitsConfig(dns_queries=9)
+    api.gateway.rate_limits = RateLimitsConfig(dns_queries=9)
     status, body, fields = await api.batch(10)
     assert (status, body["error"]["reason"]) == (400, "too_many_queries")
     assert fields["X-RateLimit-Remaining"] == "599"
@@ -403,7 +403,7 @@ async def test_addresses_and_sessions_are_counted_separately(api: Api) -> None:
 
 async def test_services_have_their_own_windows(api: Api) -> None:
     """6.2, 8.5: a service is charged per query, regardless of its address."""
-    api.gateway.rates = RateLimitsConfig(service_requests=25)
+    api.gateway.rate_limits = RateLimitsConfig(service_requests=25)
     answers = [await api.batch(10, role="service") for _ in range(3)]
     assert [status for status, _, _ in answers] == [200, 200, 429]
     assert answers[1][2]["X-RateLimit-Remaining"] == "5"
@@ -416,7 +416,7 @@ async def test_services_have_their_own_windows(api: Api) -> None:
 
 async def test_an_address_over_its_limit_is_rejected_first(api: Api) -> None:
     """6.2: 401s and malformed queries count against the address's window."""
-    api.gateway.rates = RateLimitsConfig(api_requests=3)
+    api.gateway.rate_limits = RateLimitsConfig(api_requests=3)
     for _ in range(3):
         assert (await api.call(RESOLVE, role=None))[0] == 401
     for options in ({"role": None}, {"role": "session"}):
