@@ -106,7 +106,7 @@ class TenantWrites:
         self._roll_back = with_arguments(api.roll_back)
         self._watcher = DomainWatcher(
             self.store,
-            cast("Any", SimpleNamespace(look=self._look_up)),
+            cast("Any", SimpleNamespace(check=self._look_up)),
             "c1",
             "gw",
             quorum=lambda: 1,
