@@ -421,7 +421,7 @@ class ExchangeHandler(ABC):
     def run(
         self, exchange: "Exchange", callback: Callable[..., object], *arguments: object
     ) -> None:
-        """Call `work(exchange, *arguments)`. An exception ends this exchange only."""
+        """Call `callback(exchange, *arguments)`. An exception ends this exchange only."""
         try:
             callback(exchange, *arguments)
         except Exception as error:

@@ -67,7 +67,7 @@ PAGES = [REPO / f"{name}.md" for name in ("README", "CHANGELOG", "CONTRIBUTING",
 PAGES += tracked_files(REPO / "docs", ".md")
 RUN_SCRIPT = (REPO / "run").read_text()
 # File names that could be mistaken for settings.
-FILE_NAMES = {"identity.seed"}
+FILE_NAMES = {"identity.seed", "nats.conf"}
 # System programs that the docs may use.
 SYSTEM_PROGRAMS = {
     "curl",
@@ -352,7 +352,7 @@ def host_reasons() -> set[str]:
         values: list[ast.expr] = []
         if isinstance(node, ast.Call):
             values += [word.value for word in node.keywords if word.arg == "reason"]
-            if isinstance(node.func, ast.Attribute) and node.func.attr == "_move":
+            if isinstance(node.func, ast.Attribute) and node.func.attr == "_transition":
                 values += node.args[2:3]
         elif isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "reason":
             values.append(node.value)
