@@ -17,7 +17,9 @@ MAX_PAIRS: Final = 1000
 MAX_UPSTREAMS: Final = 10_000
 """Maximum number of (app, route, upstream) combinations."""
 _RESERVED_PER_TENANT: Final = 16
-"""Number of label values of each kind reserved for a tenant, regardless of other tenants' usage."""
+"""Number of label values of each kind that are guaranteed to every tenant, regardless of other
+tenants' usage.
+"""
 CallLabels = tuple[str, str, int]
 """App id, caller and status."""
 
@@ -112,7 +114,7 @@ class AppCounts:
         if caller in (ANONYMOUS, UNKNOWN):
             return app_id, caller
         pair = app_id, caller
-        # Token and session callers contain a space, which separates out the issuer.
+        # Token and session caller IDs contain a space, which separates the issuer from the subject.
         if " " in caller:
             return app_id, OTHER
         if pair not in self._pairs:

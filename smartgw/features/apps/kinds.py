@@ -1,8 +1,8 @@
-"""Declares the record kinds of apps and their rules.
+"""Declares the record kinds for apps and their rules.
 
 An app stays internal after its last deployment is removed (contract 13.14). Otherwise, editing a
-catalog would publish a model server without any key, and a tenant could do so to an app of the
-platform by dropping the deployment that it was granted.
+catalog could expose a model server without authentication. A tenant could even expose a platform
+app by removing that app's deployment from its own catalog.
 """
 
 from collections.abc import Iterator, Set
@@ -58,9 +58,9 @@ from smartgw_hosts.protocol.ids import check_app_id
 
 
 def keep_internal(desired: ConfigState, change: StateChange) -> dict[str, App]:
-    """Return the records to write so that a change does not open any deployed app.
+    """Return the extra records that keep apps internal when a change removes their deployments.
 
-    An app that the change itself deletes stays deleted.
+    Apps that the change deletes are not recreated.
     """
     dropped: set[str] = set()
     for key, record in change.items():
@@ -135,7 +135,7 @@ def _index_rules(draft: Draft, key: str, _old: Entry | None, _new: Entry | None)
 
 
 def _index_part(draft: Draft, _key: str, old: Entry | None, new: Entry | None) -> None:
-    # Usually the head has not been written yet, or has already been deleted.
+    # Usually there is no head record, because parts are written before it and deleted after it.
     if isinstance(part := record_of(new) or record_of(old), RulesPart):
         head = record_of(draft.stored(rules_key(part.app_id)))
         if isinstance(head, RulesHead) and part.name in head.parts:

@@ -1,6 +1,7 @@
-"""Finds problems in the traffic and configuration of apps (contract 17).
+"""Detects problems in app traffic and configuration (contract 17).
 
-This includes routes to a catalog's model servers that bypass its keys or budgets (13.14).
+One such problem is a route that reaches a catalog's model servers directly, bypassing the catalog's
+API keys or budgets (13.14).
 """
 
 import asyncio
@@ -61,7 +62,7 @@ def _bypass_findings(desired: ConfigState) -> Iterator[Finding]:
                 f"is public and {weakness}",
                 _MAKE_INTERNAL_COMMAND.format(app_id),
             )
-    # A route reaches the hosts of an app without that app's callers and budgets.
+    # A route to another app's hosts bypasses that app's caller restrictions and budgets.
     for head in desired.all_of(RulesHead) if public else ():
         source = get_app(desired, head.app_id)
         if source is None or (weakness := _missing_protection(source)) is None:
@@ -169,7 +170,7 @@ class AppMonitor:
         context.monitor.on_traffic.append(self._count)
 
     def follow(self, desired: ConfigState, difference: StateDiff) -> None:
-        """Start watching the apps affected by newly applied changes for errors."""
+        """Start monitoring errors for the apps affected by newly applied changes."""
         before = self._applied
         self._applied = desired
         now = time.monotonic()

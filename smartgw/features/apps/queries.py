@@ -32,7 +32,7 @@ from smartgw.state.kinds import HasFile, Record
 
 
 class TenantPolicy(NamedTuple):
-    """How the operator's settings for a tenant change the routing of its apps."""
+    """The tenant-level settings that affect how a tenant's apps are routed."""
 
     suspended: bool = False
     networks: tuple[str, ...] = ()
@@ -293,10 +293,10 @@ def routing_update(
 
 
 def _closed_update(desired: ConfigState, app_id: str) -> AppUpdate | None:
-    """Return the update of an app that has no readable record, but must not be open to everyone.
+    """Return a restrictive routing entry for an app that has no readable record.
 
-    An unreadable record may restrict who can call the app (contract 14.3), and a catalog closes
-    the apps that it deploys.
+    Such an app must not be public if its record is unreadable, because the record may restrict
+    callers (contract 14.3), or if it serves a catalog deployment.
     """
     if isinstance(entry := desired.records.get(app_key(app_id)), Skipped):
         label, hostnames = salvage_names(app_id, entry.value)

@@ -329,7 +329,7 @@ _STORED_CATALOG: Final = "catalogue"
 _ACCESS_FIELDS: Final = {
     _STORED_CATALOG if name == "catalog" else name: name for name in ACCESS_POLICY_FIELDS
 }
-"""The API name of each field of the access policy, by its stored name."""
+"""Maps the stored name of each access policy field to its API name."""
 
 
 def register(
@@ -519,7 +519,10 @@ _CALLER_FIELDS: Final = ("anyone", "keys", "sessions", "issuers")
 
 
 def is_fact(key: str) -> bool:
-    """Return whether the entire record takes effect immediately. App records do so only in part."""
+    """Return whether the whole record takes effect immediately.
+
+    This is false for app records, where only some fields take effect immediately.
+    """
     return kind_at(key).staging is None
 
 
@@ -547,10 +550,10 @@ def with_facts(old: Record | None, new: Record | None) -> Record | None:
 
 
 def with_narrower_facts(old: Record | None, new: Record | None) -> Record | None:
-    """Return `old` with only those immediate settings of `new` that restrict access.
+    """Return `old` updated with only the immediate settings of `new` that restrict access.
 
-    This is used for a change that is held back, which may open the app only because it also adds
-    another safeguard.
+    This is used while a change is held back. Relaxing access early would be unsafe, because the
+    change may rely on another safeguard that has not been applied yet.
     """
     if not isinstance(old, App) or not isinstance(new, App):
         return with_facts(old, new)

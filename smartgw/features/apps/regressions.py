@@ -1,8 +1,8 @@
-"""Finds gateway errors that began with a change of an app or its rules (contract 17.8).
+"""Detects gateway errors caused by a change to an app or its rules (contract 17.8).
 
-An error counts against a change only if the changed records can cause it, if it was not as common
-before, and if the app recently served similar requests. The last condition keeps scanners from
-raising an alarm, because they request paths that never worked. Times are monotonic.
+An error is attributed to a change only if the changed records can cause it, its rate has increased,
+and the app recently served similar requests. The last condition prevents false alarms from
+scanners, which request paths that never worked. Times are monotonic.
 """
 
 from collections import Counter, deque
@@ -29,7 +29,9 @@ MIN_SHARE: Final = 0.1
 OUTAGE_SHARE: Final = 0.9
 """Fraction of failing requests at which an app is considered down."""
 ONSET_SECONDS: Final = 90.0
-"""Error-free time after which a change is cleared. A lowered rate limit takes a minute to show."""
+"""How long a change must run without errors to be considered safe. A lowered rate limit takes a
+minute to cause errors.
+"""
 WATCH_SECONDS: Final = 900.0
 """After this time, a change is reported only if its app is down. Other errors may be intended."""
 SECTION_SECONDS: Final = 600.0
@@ -117,8 +119,8 @@ class _WatchedChange:
 
     def failures_caused(self, counts: _Counts) -> Counter[str]:
         """Return the number of requests that failed because of the change, by reason."""
-        # An app that is down needs no earlier traffic as evidence, unless the paths vary like a
-        # scanner's.
+        # If the app is down, no evidence from earlier traffic is needed, unless the requested paths
+        # are so varied that they suggest a scanner.
         repeated = 3 * max(counts.paths.values(), default=0) >= counts.paths.total() > 0
         failures: Counter[str] = Counter()
         for reason, errors in counts.errors.items():
@@ -127,7 +129,8 @@ class _WatchedChange:
             regressed = counts.regressed[reason]
             if reason in ROUTING_ERRORS and repeated and share >= OUTAGE_SHARE:
                 regressed = errors
-            # Doubling the usual share, or closing half of its gap to 100%, is more than noise.
+            # The increase is significant if the error rate has doubled, or has moved halfway from
+            # its baseline to 100%.
             if share >= min(2 * baseline_share, (1 + baseline_share) / 2):
                 failures[reason] = min(regressed, round((share - baseline_share) * counts.requests))
         return +failures

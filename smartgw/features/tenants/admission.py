@@ -44,7 +44,7 @@ from smartgw.state.interface import StateStore, StateUnavailable
 _MINUTE: Final = Span.of(60)
 _MAX_WINDOWS: Final = 20_000
 _UNITS: Final = {Quota.WRITES_PER_MINUTE: 1, Quota.WRITE_BYTES_PER_MINUTE: 1_024}
-"""The counting granularity of each rate, which bounds the memory that a window uses."""
+"""The unit in which each rate is counted. Larger units limit the memory that a window uses."""
 
 
 class TenantAdmission(Admission):
@@ -74,15 +74,15 @@ class TenantAdmission(Admission):
 
     @cached_property
     def sessions(self) -> "TenantAdmission":
-        """Separate quota accounting for sessions that call a tenant's apps.
+        """A separate quota tracker for requests from signed-in users of a tenant's apps.
 
-        Otherwise, any signed-in user could use up the tenant's quotas.
+        If these requests counted against the tenant, any signed-in user could use up its quotas.
         """
         return TenantAdmission(self._durable, self._listener_requests)
 
     @cached_property
     def remote_gateways(self) -> "TenantAdmission":
-        """Separate quota accounting for remote gateways, which always hold a long poll open."""
+        """A separate quota tracker for remote gateways, which always hold a long poll open."""
         return TenantAdmission(self._durable, self._listener_requests)
 
     def refuse_if_suspended(self, tenants: frozenset[str]) -> None:
@@ -110,8 +110,8 @@ class TenantAdmission(Admission):
         if caller is not None and operation.access is Access.GATEWAY:
             served = frozenset(self.gateway_tenants(caller))
             if served and DEFAULT_TENANT not in served:
-                # Remote gateways are limited by their own quota, and any tenant's write triggers a
-                # report from them.
+                # Remote gateways are counted separately, because a write by any tenant makes them
+                # send a report.
                 with self.remote_gateways.request(served, internal=internal, fair_share_only=True):
                     yield unmetered
                 return
@@ -143,7 +143,7 @@ class TenantAdmission(Admission):
                 is_large = operation.most > MAX_BODY and (size is None or size > MAX_BODY)
                 # A rollback has a small body, but may be a large change.
                 if is_large or (operation.dry_runs and not operation.takes):
-                    # Wait until the previous large write of these tenants has ended.
+                    # Wait for the previous large write by these tenants to finish.
                     lock = accounts._large_write_locks.setdefault(tenants, asyncio.Lock())
                     await stack.enter_async_context(lock)
             yield on_bytes if operation.writes else unmetered
@@ -166,9 +166,9 @@ class TenantAdmission(Admission):
         """Count a request while it is in progress.
 
         Args:
-            internal: which listener's connection it occupies. Tenants together get half of a
-                listener's connections, so that the operator can always connect.
-            fair_share_only: do not apply the quota `concurrent_requests`.
+            internal: Whether the request arrived on the internal listener. All tenants combined may
+                use half of a listener's connections, so that the operator can always connect.
+            fair_share_only: Whether to skip the `concurrent_requests` quota.
 
         Raises:
             ApiError: 429 if too many requests are in progress.

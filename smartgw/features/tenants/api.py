@@ -410,8 +410,13 @@ class TenantsApi(Endpoints, tag="tenants"):
 def tenant_of(name: str, body: TenantWrite) -> Tenant:
     """Return the record for a request body. Raises BadBody."""
     if body.suspended and name == DEFAULT_TENANT:
-        fix = "suspend its apps one by one"
-        raise BadBody(("/suspended", f"the tenant default belongs to the platform; {fix}"))
+        fix = "suspend its apps individually instead"
+        raise BadBody(
+            (
+                "/suspended",
+                f'tenant "default" belongs to the platform and cannot be suspended; {fix}',
+            )
+        )
     plugins = body.plugins and sorted({*body.plugins})
     normalized = {"tenant": name, "plugins": plugins, "suspended": bool(body.suspended)}
     return TENANT_CODEC.load(body.model_dump() | normalized)

@@ -1,8 +1,8 @@
-"""The tenant checks that the store runs on every write (contract 16.16).
+"""Tenant checks that the state store runs on every write (contract 16.16).
 
-They reject writes by suspended tenants, and changes that only the platform may make. Because the
-store runs them, they apply equally to a PUT, a change, a rollback and a rollout. The store writes
-only if nothing has changed since the checks passed.
+The checks reject writes by suspended tenants, as well as changes that only the platform may make.
+Because the store runs them, they apply equally to PUT requests, changes, rollbacks and rollouts.
+The store commits a write only if the state has not changed since the checks passed.
 """
 
 import json
@@ -37,7 +37,7 @@ def suspension_message(tenant: str) -> str:
 
 
 class TenantSuspended(ChangeRefused):
-    """A change made with a tenant's token touches a record of a suspended tenant."""
+    """Raised when a tenant token is used to change a suspended tenant's records."""
 
     status = 403
 
@@ -46,10 +46,10 @@ class TenantSuspended(ChangeRefused):
 
 
 def check_tenant_suspension(desired: ConfigState, change: StateChange) -> None:
-    """Raise TenantSuspended unless the author may change these records. The platform always may.
+    """Raise TenantSuspended if a tenant token changes a suspended tenant's records.
 
-    The store runs this at the moment of the write, so it also covers requests that were already in
-    progress, rollouts, and tokens that have other tenants too.
+    Platform tokens are exempt. The store runs this check at write time, so it also covers in-flight
+    requests, rollouts and multi-tenant tokens.
     """
     author = authorship()
     if author is None or author.rights.tenants is None:
@@ -65,9 +65,9 @@ def check_tenant_suspension(desired: ConfigState, change: StateChange) -> None:
 
 
 class SelfService:
-    """Restricts what a tenant's token can change without the operator.
+    """Restricts the changes that can be made with a tenant token.
 
-    `hosted` yields the apps that hosts announce or that their enrollments allow.
+    `hosted` yields the IDs of all apps that a host announces or is enrolled to serve.
     """
 
     def __init__(self, hosted: Callable[[], Iterable[str]], has_file: HasFile) -> None:
@@ -117,15 +117,16 @@ class SelfService:
 
 
 def _reserved_app_ids(desired: ConfigState) -> Iterator[str]:
-    """Yield the apps that catalogs and enrollment tokens reference, even if they have no hosts."""
+    """Yield the app IDs referenced by catalogs or enrollment tokens, even without hosts."""
     yield from deployed_apps(desired)
     for token in desired.listed_records(TOKENS, EnrollmentToken):
         yield from token.apps
 
 
 def _check_deletions(after: ConfigState, change: StateChange) -> None:
-    """Reject deleting a referenced app, because the next app with that ID would inherit
-    the link.
+    """Reject the deletion of an app that another record still references.
+
+    Otherwise, the reference would point to the next app that is created with the same ID.
     """
     keys = (key for key, record in change.items() if record is None)
     if deleted := {*filter(None, map(app_of_key, keys))}:
@@ -149,7 +150,7 @@ def _check_urls(before: ConfigState, after: ConfigState, app_id: str) -> None:
 
 
 def _host_headers(desired: ConfigState, app_id: str) -> set[tuple[str, str]]:
-    """Return each URL that has a `host_header`, with that value."""
+    """Return a (URL, Host header) pair for each upstream URL that sets `host_header`."""
     upstreams = json.loads(get_rules(desired, app_id) or b"{}").get("upstreams") or {}
     return {
         (url, upstream["host_header"])

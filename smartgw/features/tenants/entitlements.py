@@ -1,9 +1,9 @@
-"""Tracks what each tenant stores, and enforces its entitlements (contract 16.16, 16.17).
+"""Tracks each tenant's resource usage and enforces its entitlements (contract 16.16, 16.17).
 
-Every record has a cost that is a sum of items, so a tenant's account is maintained by subtracting
-the old cost of each changed record and adding the new one.
+The cost of a record is the amount that it counts toward each quota. When a record changes, its old
+cost is subtracted from the tenant's account and its new cost is added.
 
-Lowering a limit does not remove anything. It affects only later writes.
+Lowering a limit affects only later writes and never removes existing records.
 """
 
 import json
@@ -41,19 +41,19 @@ _MAX_CACHED_ITEMS: Final = 64
 
 
 class _Window(NamedTuple):
-    """Counts the entries of the `rate_limit` plugin with a window of this length."""
+    """Account key for the number of `rate_limit` entries with this window length."""
 
     seconds: int
 
 
 class _SecretSize(NamedTuple):
-    """Counts the bytes of a secret."""
+    """Account key for the size of a secret in bytes."""
 
     name: str
 
 
 class _Reference(NamedTuple):
-    """Counts how often an app's rules reference a secret."""
+    """Account key for the number of references to a secret in an app's rules."""
 
     app_id: str
     name: str
@@ -73,7 +73,7 @@ class Growth(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _View:
-    """A state with a change overlaid. Unlike `ConfigState.after`, it is cheap to create."""
+    """A view of the state with a change applied, which is cheaper than `with_change`."""
 
     desired: ConfigState
     change: StateChange
@@ -112,7 +112,7 @@ class Ledger:
     def usage(
         self, desired: ConfigState, tenant: str, pending: Iterable[StateChange] = ()
     ) -> Counter[Quota]:
-        """Return a tenant's usage, including what the `pending` changes of rollouts reserve."""
+        """Return a tenant's usage, including the usage reserved by `pending` rollout changes."""
         accounts = self._accounts(desired, tenant)
         account = accounts.account_of(tenant) + accounts.reserved(tenant, pending)
         usage = Counter({item: n for item, n in account.items() if isinstance(item, Quota)})
@@ -129,7 +129,7 @@ class Ledger:
         change: StateChange,
         pending: Iterable[StateChange] = (),
     ) -> list[Growth]:
-        """Return the quotas whose usage a change increases. See `usage` for `pending`."""
+        """Return the quotas for which a change increases usage. `pending` is as in `usage`."""
         accounts = self._accounts(desired, tenant)
         delta = accounts.delta(tenant, change)
         if not +delta:
@@ -199,7 +199,7 @@ class _Accounts:
         self._desired = desired
 
     def delta(self, tenant: str, change: StateChange) -> Account:
-        """Return what a change would add to a tenant's account. Items may be negative."""
+        """Return the effect of a change on a tenant's account. Amounts may be negative."""
         old = _View(self._desired, {})
         new = _View(self._desired, change)
         delta: Account = Counter()
@@ -211,7 +211,10 @@ class _Accounts:
         return delta
 
     def reserved(self, tenant: str, pending: Iterable[StateChange]) -> Account:
-        """Return the usage that rollouts reserve. Reductions are ignored, as rollouts can abort."""
+        """Return the usage reserved by rollouts.
+
+        Reductions are ignored, because a rollout may still be aborted.
+        """
         return sum((+self.delta(tenant, change) for change in pending), Counter())
 
     def _apply_cost(self, tenant: str, cost: Account, sign: int) -> None:
@@ -284,7 +287,7 @@ def _rules_cost(app_id: str, document: bytes) -> Account:
         limits = {json.dumps(entry): entry["rate_limit"] for entry in _limit_entries(rules)}
         windows = [_Window(int(settings["window"])) for settings in limits.values()]
     except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
-        return cost  # no gateway loads rules that cannot be read
+        return cost  # gateways never load unreadable rules
     cost[Quota.CHECKED_URLS] = checked
     cost[Quota.LIMIT_ENTRIES] = len(limits)
     cost.update(windows)
@@ -297,7 +300,7 @@ def _limit_entries(rules: dict[str, Any]) -> Iterator[dict[str, Any]]:
 
 
 def _expanded(account: Account) -> Counter[str]:
-    """Return the bytes that secrets expand to in the rules of each app."""
+    """Return the total size in bytes of the secrets referenced by each app's rules."""
     expanded: Counter[str] = Counter()
     for item, count in account.items():
         if isinstance(item, _Reference):
@@ -323,7 +326,7 @@ class NotEntitled(ChangeRefused):
 
 
 class QuotaExceeded(ChangeRefused):
-    """A change would raise a tenant's usage of a quota to `needed`, which is above the limit."""
+    """Raised when a change would take a tenant over a quota. `needed` is the new usage."""
 
     status = 403
 
@@ -372,7 +375,8 @@ class Entitlements:
         )
         for one in deleted:
             self._check_unused(after, one)
-        # A tenant's own record adds no usage, and one change can have a thousand of them.
+        # Skip tenant records, because they add no usage and a change can contain a thousand of
+        # them.
         counted = {key: record for key, record in change.items() if kind_of(key) != TENANTS}
         for name in sorted(tenants_touched(desired, counted)):
             self._check_quotas(desired, change, _tenant_after(desired, change, name))
@@ -443,14 +447,14 @@ def check_hostnames(desired: ConfigState, app: App, tenant: Tenant, limit: int) 
 
 
 def rules_in(desired: ConfigState, app_id: str) -> tuple[list[Any], list[Any]]:
-    """Return the routes of an app and all entries of its plugins, as JSON values."""
+    """Return an app's routes and all of its plugin entries, as JSON values."""
     rules: dict[str, Any] = json.loads(get_rules(desired, app_id) or b"{}")
     routes = rules.get("routes") or []
     return routes, [entry for owner in (rules, *routes) for entry in owner.get("plugins") or ()]
 
 
 def _moves_rules(desired: ConfigState, record: object) -> bool:
-    """Return whether a record moves an app with rules to another tenant."""
+    """Return whether writing this record would move an app and its rules to another tenant."""
     return (
         isinstance(record, App)
         and app_tenant(desired, record.app_id) != record.effective_tenant
@@ -459,7 +463,7 @@ def _moves_rules(desired: ConfigState, record: object) -> bool:
 
 
 def _check_expansion(desired: ConfigState, app_id: str) -> None:
-    """Reject rules whose secrets expand beyond the hard limit, regardless of quotas."""
+    """Reject rules if their expanded secrets exceed the hard size limit, whatever the quota."""
     sizes = {secret.name: secret.size for secret in app_secrets(desired, app_id)}
     total = sum(sizes.get(name, 0) for name in find_secret_references(get_rules(desired, app_id)))
     if total > MAX_REVEALED_BYTES:

@@ -37,9 +37,7 @@ class TenantsFeature(Feature):
     count_rollouts: Callable[[ConfigState, str], int]
     """Returns the number of a tenant's rollouts in progress. Set by the rollouts feature."""
     pending_changes: PendingChanges
-    """Returns the changes that a tenant's rollouts have yet to store. Set by the
-    rollouts feature.
-    """
+    """Returns the uncommitted changes in a tenant's rollouts. Set by the rollouts feature."""
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -90,7 +88,7 @@ def tenant_checks(
 
 
 def record_affected_tenants(desired: ConfigState, change: StateChange) -> None:
-    """Record which tenants a write affects, so that the call waits only for their gateways."""
+    """Record the tenants affected by a write, so the API waits only for their gateways."""
     if (author := authorship()) is not None:
         for key, record in change.items():
             if is_inventory(key):

@@ -1,8 +1,8 @@
-"""Checks that a change does not give a tenant unauthorized hostnames or models.
+"""Prevents tenants from gaining unauthorized access to hostnames or models.
 
 The store runs these checks on every write, whether it comes from the API, a rollback, a rollout or
-a domain check (contract 16.16). They compare the state before and after the change, so it does not
-matter which record is written, or in which order.
+a domain check (contract 16.16). The checks compare the state before and after the change, so the
+result does not depend on which records are written or in what order.
 """
 
 import math
@@ -80,7 +80,7 @@ def check_grants(desired: ConfigState, change: StateChange) -> None:
 
 
 def shared_deployments(desired: ConfigState, app: App | None) -> set[Grant]:
-    """Return the deployments of a catalog that run on apps outside its tenant."""
+    """Return a catalog's deployments that are served by another tenant's apps."""
     if app is None:
         return set()
     return {
@@ -91,13 +91,16 @@ def shared_deployments(desired: ConfigState, app: App | None) -> set[Grant]:
 
 
 def deployed_apps(desired: ConfigState) -> Iterator[str]:
-    """Yield the ids of the apps that catalogs send calls to."""
+    """Yield the IDs of all apps that serve a catalog deployment."""
     apps = desired.listed_records(APPS, App)
     return (deployed for app in apps for _, _, deployed in _deployments(app))
 
 
 def _check_owner(rights: ServiceRights, before: object, after: object) -> None:
-    """Check ownership. A suspended app is frozen so that its names cannot move to another app."""
+    """Check that the caller may modify an app.
+
+    Suspended apps are frozen, so that their names cannot be moved to another app.
+    """
     for app, message in (
         (before, "is suspended; only the platform can change or delete it"),
         (after, "can be suspended only by the platform; to stop its traffic, retire it"),
@@ -129,7 +132,7 @@ def _check_claim(
 def _check_hostnames(
     before: ConfigState, after: ConfigState, app: App, rights: ServiceRights
 ) -> None:
-    """Reject new hostnames under a wildcard of another tenant or of a suspended app."""
+    """Reject new hostnames that match a wildcard owned by another tenant or a suspended app."""
     old = get_app(before, app.app_id)
     for name in sorted({*app.hostnames}.difference(() if old is None else old.hostnames)):
         holder = get_app(after, name_holder(after, wildcard_of(name)) or "")
@@ -179,7 +182,8 @@ def _check_catalog(
                 app_id, f'change the llm settings of deployment "{deployment_id}"'
             )
         if _fallback_on(new, model) - _fallback_on(old, model):
-            # Calls that fail with these statuses may have run, and would no longer be charged.
+            # A call that fails with one of these statuses may already have run, and falling back
+            # would leave it uncharged.
             raise _platform_only_error(app_id, f'add to fallback_on of model "{model}"')
     old_llm = _llm(old)
     new_llm = _llm(new)
@@ -200,7 +204,7 @@ def _check_catalog(
 
 
 def _discount(old_llm: LlmPolicy, new_llm: LlmPolicy) -> str | None:
-    """Return the change that makes calls cost or reserve less, or None if there is none."""
+    """Describe an edit that lowers the cost or reservation of calls, or return None."""
     old = old_llm.weights
     new = new_llm.weights
     if new.input < old.input or new.cached < old.cached or new.output < old.output:

@@ -1,4 +1,4 @@
-"""The quotas of tenants and their defaults (contract 16.16)."""
+"""Tenant quotas and their default limits (contract 16.16)."""
 
 from collections.abc import Mapping
 from enum import StrEnum
@@ -32,11 +32,11 @@ class QuotaSpec(NamedTuple):
     """The definition of a quota.
 
     Attributes:
-        default: the limit of a tenant whose record does not set one.
-        counts: what the quota counts, as a plural noun phrase.
-        fix: what a tenant can do when it has reached the limit.
-        protects_traffic: the resource is spent while serving traffic, so the default also applies
-            when the operator writes on the tenant's behalf.
+        default: The limit that applies unless the tenant's record overrides it.
+        counts: A plural noun phrase that describes the limited resource.
+        fix: Advice for a tenant that has reached the limit.
+        protects_traffic: Whether the resource is consumed while serving traffic. If so, the default
+            limit also applies when the operator writes on the tenant's behalf.
     """
 
     default: int
@@ -63,13 +63,13 @@ QUOTAS: Final[Mapping[Quota, QuotaSpec]] = {
     Quota.STORED_BYTES: QuotaSpec(16 << 20, "bytes of stored records", "Delete or shorten records"),
     Quota.RULES_BYTES: QuotaSpec(
         4 << 20,
-        "bytes of rules after secrets are expanded",
+        "bytes of rules, including the secrets they reference",
         "Shorten rules or secrets",
         protects_traffic=True,
     ),
     Quota.APP_SECRET_BYTES: QuotaSpec(
         128 << 10,
-        "bytes that secrets expand to in the rules of one app",
+        "bytes of secrets referenced by a single app's rules",
         "Use shorter secrets or fewer references to them",
         protects_traffic=True,
     ),
@@ -81,20 +81,20 @@ QUOTAS: Final[Mapping[Quota, QuotaSpec]] = {
     ),
     Quota.LIMIT_ENTRIES: QuotaSpec(
         1_000,
-        "distinct entries of the `rate_limit` plugin",
+        "distinct `rate_limit` plugin entries",
         "Use the same entry for several routes",
         protects_traffic=True,
     ),
     Quota.LIMIT_WINDOWS: QuotaSpec(
         8,
-        "distinct window lengths of the `rate_limit` plugin",
+        "distinct `rate_limit` window lengths",
         "Reuse a window length",
         protects_traffic=True,
     ),
-    Quota.WRITE_BYTES: QuotaSpec(1 << 20, "bytes in one API write", "Split the change"),
+    Quota.WRITE_BYTES: QuotaSpec(1 << 20, "bytes in a single API write", "Split the change"),
     Quota.WRITES_PER_MINUTE: QuotaSpec(600, "API writes per minute", "Retry later"),
     Quota.WRITE_BYTES_PER_MINUTE: QuotaSpec(
-        16 << 20, "bytes of API writes per minute", "Retry later"
+        16 << 20, "bytes written through the API per minute", "Retry later"
     ),
     Quota.CONCURRENT_REQUESTS: QuotaSpec(
         32, "API requests in progress", "Send fewer requests at once"

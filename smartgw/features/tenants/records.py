@@ -1,4 +1,4 @@
-"""The records of tenants and secrets (contract 16.16, 16.17)."""
+"""Tenant and secret records (contract 16.16, 16.17)."""
 
 from collections.abc import Iterator, Set
 from contextlib import suppress
@@ -74,7 +74,8 @@ class Tenant:
         _Limit | None, Writable(examples=[50], description="The maximum number of routes per app.")
     ] = None
     plugins: Annotated[
-        # A stored name may belong to a plugin that only a newer gateway has.
+        # Stored names are not checked, because a newer gateway may have plugins that this version
+        # lacks.
         Annotated[
             tuple[Id, ...], Field(max_length=_MAX_PLUGINS), AfterValidator(_upgrade_plugin_names)
         ]

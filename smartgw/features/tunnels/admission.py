@@ -17,7 +17,7 @@ class TunnelTrust:
     Attributes:
         names: the lowercase hostnames and IP addresses at which this gateway may be dialed.
         enrollments: enrollments by host ID, or None if they have not been loaded yet.
-        boots: the newest boot of each host that has tunnels to this gateway.
+        boots: the latest boot number of each host that has tunnels to this gateway.
         tokens: enrollment tokens by ID.
         can_store: whether new enrollments can be written to the shared state.
         verifier: whether the platform's verifier can approve hosts that are not enrolled.
@@ -120,10 +120,10 @@ def authorize_handshake(
 
 
 def check_boot(handshake: TunnelHandshake, boots: Mapping[str, int]) -> None:
-    """Raise OpeningRefused if a newer process of the host has tunnels. See `TunnelTrust.boots`.
+    """Raise HandshakeRefused if a newer process on the same host already has tunnels.
 
-    Call this again after any await. An unapproved host must not learn the result before the
-    verifier has approved it.
+    Call this again after any await, because `boots` may have changed. Do not reveal the result to a
+    host until the verifier has approved it.
     """
     if handshake.claims.boot < boots.get(handshake.claims.host_id, 0):
         detail = "a newer process of this host is already connected"

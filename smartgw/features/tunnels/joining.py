@@ -1,9 +1,10 @@
-"""Admits hosts that are not enrolled yet, by token or by the platform's verifier (contract 13.5).
+"""Admits new hosts with an enrollment token or the platform's verifier (contract 13.5).
 
 Times are monotonic seconds.
 
-All hosts of a token are in one record. Hosts that arrive during a write are therefore stored
-together by the next write, and a write that loses against another gateway is repeated.
+All hosts enrolled with the same token are stored in one record. Hosts that arrive during a write
+are therefore batched into the next write, and a write that conflicts with another gateway's write
+is retried.
 """
 
 import asyncio
@@ -57,7 +58,10 @@ _RENEWAL_BATCH_SIZE: Final = 32
 
 @dataclass(frozen=True, slots=True)
 class HostClaim:
-    """The identity sent to the verifier. The key is already proven; the platform issued `token`."""
+    """The host identity that is sent to the verifier.
+
+    The host has already proved that it holds `key`. `token` is issued by the platform.
+    """
 
     host_id: str
     key: PublicKey
@@ -111,8 +115,9 @@ class VerifiedHosts:
         return found.claim == claim and now < found.confirmed + FRESH_APPROVAL_SECONDS
 
     def due(self, connected: Container[str], now: float) -> list[HostClaim]:
-        """Return the hosts due for reverification. `connected` holds the IDs of hosts
-        with tunnels.
+        """Return the hosts that are due for reverification.
+
+        `connected` contains the IDs of the hosts that have tunnels.
         """
         found: list[HostClaim] = []
         for host_id, host in list(self._hosts.items()):
@@ -205,7 +210,8 @@ class JoinWriter:
             if app_key(app_id) in durable.state.records:
                 continue
             try:
-                # Revision 0 only creates, so an existing app keeps its tenant and its settings.
+                # Writing at revision 0 fails if the app exists, so an existing app keeps its tenant
+                # and settings.
                 await durable.write(register(app_id=app_id), 0)
             except Conflict:
                 pass  # another gateway has registered the app
@@ -218,7 +224,10 @@ class JoinWriter:
                 _log.info("app %a was registered by token %s", app_id, token.token_id)
 
     async def _enroll(self, durable: StateStore, key: str, batch: Sequence[JoinRequest]) -> None:
-        """Store a batch and set its refusals. Raises ChangeRefused, StateUnavailable."""
+        """Store a batch of enrollments, and set `refusal` on each rejected request.
+
+        Raises ChangeRefused or StateUnavailable.
+        """
         for _ in range(_MAX_ATTEMPTS):
             stored = durable.state.stored(key)
             if not isinstance(stored, Stored) or not isinstance(stored.record, EnrollmentToken):
@@ -272,7 +281,8 @@ def apps_to_register(request: JoinRequest, settings: Settings) -> list[str]:
     if settings.apps == "registered" or settings.section(RolloutsConfig).require_rollout:
         return []  # the operator has restricted who may register apps
     token = request.token
-    # An ephemeral token has unlimited joins, so its patterns could create unlimited records.
+    # An ephemeral token can be used any number of times, so registering apps that match its
+    # patterns could create an unlimited number of records.
     apps = [app for app in request.apps if not token.ephemeral or app in token.apps]
     return [app for app in apps if "*" not in app][:_MAX_REGISTERED]
 

@@ -1,4 +1,4 @@
-"""Problems of tunnel hosts."""
+"""Problem types for tunneled hosts."""
 
 from smartgw.base.telemetry.problem import ProblemType, Severity
 

@@ -96,7 +96,9 @@ class Siblings:
         return len(self.reports()) == len([*self._book.gateways(self._cluster)])
 
     def unknown_replicas(self) -> Sequence[TunnelReplica]:
-        """Return where hosts should search for gateways whose reports do not arrive (13.13)."""
+        """Return the addresses at which hosts should try gateways that are not
+        reporting (13.13).
+        """
         heartbeat = self._context.heartbeat
         # A NATS server that is cut off from the others accepts connections, but has no live state.
         live = heartbeat.connected and self._context.health.mode != "last_good"
@@ -152,7 +154,9 @@ _MAX_HANDOVER_APPS: Final = 30_000
 _MAX_TUNNELS_PER_HOST: Final = 64
 """Maximum tunnels from one host to one process. A host needs two, plus any that are draining."""
 _MAX_OPENS_PER_MINUTE: Final = 120
-"""Tunnels that one host may open to one process in 60 s. Each one updates every routing table."""
+"""Maximum tunnels that a host may open to one process per minute. The rate is limited because each
+new tunnel updates every routing table.
+"""
 _MAX_REMEMBERED: Final = 50_000
 """Maximum number of hosts whose cluster keys are remembered after they disconnect."""
 _LOCAL_NAMES: Final = frozenset(("localhost", "127.0.0.1", "::1"))
@@ -170,7 +174,7 @@ class _ReportedPins(NamedTuple):
 
 
 class _TunnelShares:
-    """Counts the tunnels of one process by holder. See `HostTunnels._holder`."""
+    """Counts one process's tunnels per tenant or set of apps. See `HostTunnels._holder`."""
 
     def __init__(self) -> None:
         self._holders: dict[int, str] = {}
@@ -351,7 +355,7 @@ class HostTunnels:
         ]
 
     def open_tokens(self) -> list[str]:
-        """Return the ids of the tokens whose join strings may still be used by new hosts."""
+        """Return the IDs of the tokens that can still enroll new hosts."""
         wall = time.time()
         return sorted(
             token.token_id
@@ -378,7 +382,8 @@ class HostTunnels:
         remaining = _MAX_HANDOVER_APPS
         for entry in self.hosts.known():
             record = self.hosts.record(entry.host_id)
-            # Only the apps that the host was granted: the next generation may rely on this list.
+            # Include only the apps that the host may serve, because the next generation may trust
+            # this list.
             if record is None or not record.apps:
                 continue
             description = replace(entry.description, apps=record.apps)
@@ -406,9 +411,10 @@ class HostTunnels:
             self._publish_and_poll()
 
     def hand_over(self, successors: Sequence[TunnelReplica]) -> None:
-        """Tell the hosts to dial the processes of the next generation.
+        """Tell the hosts to dial the next generation's processes.
 
-        A host dials a newly named process at once, even while it backs off from another one.
+        A host dials a newly announced process immediately, even while it is backing off from
+        another process.
         """
         self._successors = successors
         self._successors_until = time.monotonic() + HANDOVER_SECONDS
@@ -523,9 +529,10 @@ class HostTunnels:
         return app_url(apps[0], desired, self._gateway.settings)
 
     def _holder(self, granted: Sequence[str]) -> str:
-        """Return the key of a host's connection share: its tenant, or else its granted apps.
+        """Return the key under which a host's tunnels are counted for fair sharing.
 
-        Granted apps are used because a host can choose which apps it announces.
+        The key is the host's tenant or, if it has none, its granted apps. Announced apps are not
+        used, because the host controls them.
         """
         durable = self._gateway.store
         for app_id in granted:
@@ -591,7 +598,7 @@ class HostTunnels:
     # ---- ephemeral enrollments ----
 
     def idle(self) -> list[str]:
-        """Return the hosts of ephemeral tokens that have had no tunnel here for five minutes."""
+        """Return the ephemeral hosts that have had no tunnel to this gateway for five minutes."""
         now, tokens = time.monotonic(), self._tokens.values()
         enrolled = (host_id for entry in tokens if entry.ephemeral for host_id, _ in entry.hosts)
         disconnected = (host_id for host_id in enrolled if host_id not in self.hosts.boots)
@@ -603,7 +610,7 @@ class HostTunnels:
     async def _end_enrollments(self) -> None:
         """Remove the enrollments of ephemeral hosts that have no tunnel to any gateway."""
         if not self.siblings.all_reporting:
-            return  # they may be connected to a silent gateway, and removal is permanent
+            return  # the hosts may be connected to a gateway that is not reporting
         reports = self.siblings.reports()
         expired = {
             entry for entry in self.idle() if all(entry in report.idle for report in reports)
@@ -686,7 +693,7 @@ class HostTunnels:
         if replicas != self._replicas:
             self._replicas = replicas
             gateway.data_plane.publish(REPLICAS, replicas)
-        if local:  # the count drops during a drain, so it is not saved then
+        if local:  # don't save the count during a drain, when it is dropping
             self._state.set_tunneled_count(
                 max(self.hosts.connected_count, self._count_before_restart())
             )

@@ -66,7 +66,8 @@ class PolicyResource(Model):
     plain_http: bool = Field(examples=[False])
 
 
-# A response has every field of `AppWrite`. Those that are redeclared are documented as required.
+# A response includes every `AppWrite` field. Fields are redeclared here so that they are documented
+# as required.
 class AppResource(StoredObject, PolicyResource, AppWrite):
     """A registered app, as currently applied on this gateway."""
 
@@ -225,7 +226,10 @@ def app_of(app_id: str, body: AppWrite) -> App:
 
 
 def _without_rules(app_id: str, desired: ConfigState) -> StateChange:
-    """Return the deletion of an app's rules. Deleting them earlier would expose the app."""
+    """Return a change that deletes an app's rules.
+
+    The rules must be deleted together with the app, or the app would briefly be unprotected.
+    """
     prefix = rules_part_key(app_id, "")
     parts = (key for key in desired.listed(RULE_PARTS) if key.startswith(prefix))
     return desired.effective_change(dict.fromkeys((*parts, rules_key(app_id))))

@@ -83,7 +83,7 @@ def _list(args: argparse.Namespace) -> int:
 
 
 def _suspended_tenants(api: ApiClient, apps: Sequence[Mapping[str, Any]]) -> set[str]:
-    """Return the suspended tenants of these apps. The apps' own `state` does not reflect that."""
+    """Return which of these apps' tenants are suspended, which an app's `state` omits."""
     tenants = {app["tenant"] for app in apps if app.get("tenant")}
     with suppress(CommandError):  # The token may not be allowed to list tenants.
         listed = api.list_all("/api/v3/tenants", "tenants")["tenants"] if tenants else []
@@ -178,7 +178,7 @@ def _change(api: ApiClient, query: str, args: argparse.Namespace) -> int:
 
     response = update_app(api, args.app, changed, query)
     if response.status == 404 and response.detail("reason") == "unknown_app":
-        # The API treats another tenant's app as missing, even when it is written.
+        # The API reports another tenant's app as not found, even for writes.
         raise CommandError(f'App ID "{args.app}" is taken by another tenant. Choose another ID.')
     app = response_body(response, (200, 201))
     names = ", ".join(app["served"]) or "no hostname"

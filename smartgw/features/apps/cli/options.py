@@ -139,7 +139,7 @@ def _named_number(text: str) -> tuple[str, int | float]:
 
 
 def _prices(amounts: Sequence[tuple[str, float]]) -> dict[str, dict[str, float]] | None:
-    """Return `llm.prices` for amounts that are named MODEL:KIND. Raises CommandError."""
+    """Build `llm.prices` from (MODEL:KIND, amount) pairs. Raises CommandError."""
     prices: dict[str, dict[str, float]] = {}
     for name, amount in amounts:
         model, _, kind = name.rpartition(":")
@@ -287,6 +287,6 @@ OPTIONS: Final = (
     Option("tenant", metavar="ID", help='tenant that owns the app, or "" for none'),
     Option("state", choices=STATES, help="lifecycle state of the app"),
 )
-"""The options of `smartgw apps set`, in the order of its help."""
+"""The options of `smartgw apps set`, in the order shown by `--help`."""
 WRITABLE_FIELDS: Final = (*dict.fromkeys(option.field for option in OPTIONS), "catalog")
 """The writable fields. A PUT replaces the whole app, so a change must send all of them back."""

@@ -60,7 +60,7 @@ _SECTIONS: Final = frozenset(
         "rollout",
     )
 )
-"""Top-level fields that a change can have, but the rules of an app cannot."""
+"""Top-level fields that are valid in a change document but not in a rules document."""
 _MAX_ROWS: Final = 50
 """Maximum number of distinct requests in the table. JSON output is not truncated."""
 
@@ -124,11 +124,11 @@ def _table(app: str, source: "_RulesFile | Mapping[str, Any]") -> "RouteTable":
 
 
 class _RulesFile:
-    """The rules of an app in a file, on their own or as part of a change. Raises CommandError.
+    """An app's rules, read from a rules file or a change document. Raises CommandError.
 
     Attributes:
         rules: The rules as a JSON value.
-        unused: Whether the file also has other records.
+        unused: Whether the file also contains other records.
     """
 
     def __init__(self, name: str, app: str) -> None:

@@ -519,9 +519,10 @@ class ZonesApi(Endpoints, tag="zones"):
         _CONFLICT,
         _UNAVAILABLE,
         description=(
-            "Points the wildcard records for each base domain and its domain verification names "
-            "at these addresses, creating a zone where none exists. This operation is "
-            "idempotent. Repeat it when the gateways' addresses change."
+            "Creates or updates the wildcard records for app hostnames and domain verification "
+            "under each base domain, so that they resolve to the given addresses. Missing zones "
+            "are created. This operation is idempotent. Repeat it when the gateways' addresses "
+            "change."
         )
         + _EFFECTS_TEXT,
         query=zone_forms.DryRun,

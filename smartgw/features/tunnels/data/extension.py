@@ -54,16 +54,20 @@ if TYPE_CHECKING:
 REPLICAS: Final = Topic[Sequence[TunnelReplica]]("tunnel places", Stage.IMMEDIATE)
 """The processes that need tunnels."""
 HANDOVER_BEGAN: Final = Event[None]("tunnel handover began")
-"""Requests should wait longer for each host's first tunnel."""
+"""Signals that a handover has begun, so requests should wait longer for a host's first tunnel."""
 ADMIT: Final = Call[HandshakeRequest, AdmittedTunnel | RefusedTunnel]("admit tunnel")
 ENDED: Final = Event[EndedTunnel]("tunnel ended")
 ROUND_TRIPS: Final = Event[tuple[str, Mapping[int, float]]]("tunnel round trips")
-"""A process's `place_id`, and the round trips of its tunnels in seconds, by their number."""
+"""Reports a replica ID and the round-trip time in seconds of each of its tunnels, keyed by tunnel
+number.
+"""
 
 _MAX_HANDSHAKES: Final = 256
 """Maximum number of concurrent handshakes per process (13.12)."""
 _ACCEPT_PAUSE_INTERVAL: Final = 0.25
-"""Minimum interval between accept pauses, which unauthenticated clients can also trigger."""
+"""Minimum interval between pauses in accepting connections, because unauthenticated clients can
+trigger a pause.
+"""
 _INITIAL_POLL_DELAY: Final = 0.005
 """Initial delay when polling for a complete handshake message. It doubles after each poll."""
 
@@ -208,8 +212,8 @@ class Tunnels(Extension):
         downstream.nonce = HandshakeNonce(nonce, time.monotonic())
         now = self.pools.loop.time()
         if now >= self._next_pause_at:
-            # The host needs a tunnel to every worker, but the kernel may keep choosing the same
-            # one.
+            # The host needs a tunnel to every worker, but the kernel may keep assigning its
+            # connections to the same worker.
             self._next_pause_at = now + _ACCEPT_PAUSE_INTERVAL
             self._plane.listeners.server.pause_accepting()
         body = Greeting(self._plane.settings.cluster, self._replica_id, nonce).encode()
