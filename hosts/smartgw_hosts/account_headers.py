@@ -20,7 +20,7 @@ ACCOUNT_REQUEST_HEADERS: Final = frozenset(
         b"x-hf-bill-to",
     )
 )
-"""With these, a caller could choose which of the operator's accounts pays."""
+"""Headers that would let a caller choose which of the operator's accounts is billed."""
 
 CREDENTIAL_HEADERS: Final = frozenset(
     (b"authorization", b"x-api-key", b"api-key", b"x-goog-api-key", b"ocp-apim-subscription-key")
@@ -38,5 +38,5 @@ _ACCOUNT_RESPONSE_HEADER: Final = re.compile(
 
 
 def is_account_response_header(name: bytes) -> bool:
-    """Return whether a response header is a provider's cookie, or describes the account there."""
+    """Return whether a response header sets a provider cookie or reveals account details."""
     return _ACCOUNT_RESPONSE_HEADER.search(name) is not None

@@ -49,7 +49,7 @@ class ChallengeWatch:
         self._warned = False
 
     def record_challenge(self, at: float) -> bool:
-        """Record the time of the last signed challenge. Return whether it ends a warning."""
+        """Record when a challenge was last signed. Return whether this clears a warning."""
         if at == self._since:
             return False
         self._since = at

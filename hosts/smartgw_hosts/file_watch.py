@@ -1,4 +1,4 @@
-"""Detects changes of files by polling their metadata."""
+"""Detects file changes by polling file metadata."""
 
 import os
 from pathlib import Path
@@ -22,7 +22,7 @@ class FileWatch:
         return self._seen != before
 
     def settled(self) -> bool:
-        """Return True once for each change, when two consecutive calls have seen the same files.
+        """Return True once per change, after the files have been stable for two calls.
 
         The delay keeps the caller from loading a file that is still being written.
         """

@@ -84,7 +84,7 @@ class Guard:
         self._deadline = float("inf")
         self._confirmed_at = 0.0
 
-    # ---- the list ----
+    # ---- cluster list ----
 
     def update(self, clusters: ClusterList, now: float, age: float = 0.0) -> None:
         """Apply a cluster list that its origin confirmed `age` seconds ago."""

@@ -70,7 +70,7 @@ def _key_info(certificate: bytes) -> bytes:
 def _element(data: bytes, offset: int) -> tuple[int, int, int]:
     """Return the tag, start and end of the DER element at `offset` (X.690 8.1)."""
     if data[offset] & 0x1F == 0x1F:
-        # OpenSSL accepts a tag of several bytes, so misreading one could lead to a decoy key.
+        # Reject multi-byte tags: OpenSSL accepts them, so misparsing one could yield a decoy key.
         raise ValueError("multi-byte tags are not valid in certificates")
     size, start = data[offset + 1], offset + 2
     if size >= 0x80:

@@ -1,7 +1,8 @@
-"""Resolves hostnames with the system's resolver and caches the addresses.
+"""Resolves hostnames with the system resolver and caches the addresses.
 
 During a DNS outage, the last good addresses stay in use (RFC 8767). Lookups run in threads. Each
-owner of names has at most two at a time, and slow owners share half of the threads.
+owner (the host or cluster that supplied the name) may run two lookups at a time, and owners with
+slow lookups are limited to half of the threads.
 """
 
 import asyncio

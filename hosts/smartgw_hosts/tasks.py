@@ -24,10 +24,11 @@ async def wait_at_most(event: asyncio.Event, seconds: float | None) -> None:
 
 
 SHUTDOWN_TIMEOUT: Final = 300.0
-"""Default seconds for requests in progress, including streamed responses."""
+"""Default time, in seconds, for in-flight requests and streamed responses to finish."""
 UPGRADED_TIMEOUT: Final = 20.0
-"""Seconds for WebSockets and other upgraded connections. They rarely end by themselves, so waiting
-longer would only delay every restart."""
+"""Shutdown timeout for WebSockets and other upgraded connections. They rarely end by themselves, so
+waiting longer would only delay every restart.
+"""
 _MAX_TIMEOUT: Final = 86_400
 
 

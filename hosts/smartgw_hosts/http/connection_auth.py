@@ -15,13 +15,14 @@ _NAMES: Final = (b"authorization", b"proxy-authorization")
 
 
 def authenticates_connection(head: bytes) -> bool:
-    """Return whether a serialized HTTP/1 request head may log its connection in."""
+    """Return whether an HTTP/1 request head may authenticate the entire connection."""
     return _HEADER.search(head) is not None
 
 
 def without_connection_auth(headers: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-    """Return HTTP/2 headers without credentials that could log the connection in.
+    """Return HTTP/2 headers without credentials that could authenticate the connection.
 
-    Other clients use an HTTP/2 connection at the same time, so closing it afterward is too late.
+    An HTTP/2 connection is shared by concurrent clients, so closing it after the request would be
+    too late.
     """
     return [pair for pair in headers if pair[0] not in _NAMES or not _VALUE.search(pair[1])]

@@ -201,18 +201,17 @@ class RequestHead:
 
     Attributes:
         method, target: as received. An absolute-form target becomes origin-form or `*`.
-        authority: the requested host. That of an absolute-form target has priority over Host (RFC
-            9112 3.2.2).
-        lines: unchanged field lines of kind PASS, MARK and KEPT, with Host and Content-Length,
-            without CRLF. Host has the authority of an absolute-form target.
-        marked: indexes in `lines` of the fields of kind MARK.
-        captured: values of the captured fields by kind, joined by `, `.
-        nominated: the fields that Connection names. They are also removed from the trailers.
+        authority: the requested host. An absolute-form target overrides Host (RFC 9112 3.2.2).
+        lines: the header lines to forward, including Host and Content-Length, without CRLF.
+            They are unchanged, except that an absolute-form target replaces the Host value.
+        marked: indexes in `lines` of the headers of kind MARK.
+        captured: values of the captured headers by kind, joined by `, `.
+        nominated: the headers listed in Connection. They are also removed from the trailers.
         length: length of the body, or CHUNKED.
         version: HTTP_10, HTTP_11 or HTTP_2.
-        keep_alive: the client accepts another response on this connection.
-        upgrade: the requested protocols in lower case, if Connection names Upgrade.
-        expect: the client waits for 100 (Continue).
+        keep_alive: whether the client accepts another response on this connection.
+        upgrade: the requested protocols in lowercase, if Connection lists Upgrade.
+        expect: whether the client is waiting for 100 (Continue).
     """
 
     __slots__ = (

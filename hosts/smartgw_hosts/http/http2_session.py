@@ -119,8 +119,8 @@ class Http2Session(asyncio.Protocol):
         """
         self.flush_queue = flush_queue
         self.loop = loop
-        # Exceeding our limits gets an error response; exceeding the library's closes the
-        # connection.
+        # The library's limits are set higher than ours, because exceeding them closes the
+        # connection instead of producing an error response.
         config = ngh2.Configuration(
             auto_window_update=False,
             max_inbound_header_list_size=2 * bounds.head + 64 * bounds.fields,

@@ -1,6 +1,6 @@
 """Relays bytes between two connections without parsing them.
 
-A half-close and a reset pass to the other side.
+Half-closes and resets are propagated to the other connection.
 """
 
 import asyncio
@@ -69,13 +69,14 @@ def join(
     *,
     first_ended: bool = False,
 ) -> None:
-    """Relay between two connections.
+    """Relay data between two connections.
+
+    A transport whose reading is paused stays paused. Write any pending data after this call, so
+    that back-pressure works.
 
     Args:
-        on_bytes: called for all received data, for a timeout.
-        first_ended: the first connection has already closed its sending side.
-
-    Paused reading stays paused. Write pending data after this call, so that back-pressure works.
+        on_bytes: called whenever data arrives, so that the caller can reset an idle timeout.
+        first_ended: whether the first connection has already closed its sending side.
     """
     first_end = PipeEnd(first, on_first_lost, on_bytes)
     second_end = PipeEnd(second, lambda: None, on_bytes)

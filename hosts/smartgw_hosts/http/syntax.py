@@ -83,9 +83,10 @@ _PLAIN: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789
 
 
 def repair_headers(head: bytes) -> bytes | None:
-    """Return a head without folded lines and without spaces before a colon.
+    """Unfold folded header lines and remove spaces before colons.
 
-    Return None if there are none, or if such a line affects the framing, which is never repaired.
+    Return None if there is nothing to repair, or if a malformed line affects message framing, which
+    is never repaired.
     """
     status, *lines = head.split(b"\r\n")
     fields: list[bytes] = []
@@ -188,7 +189,7 @@ _MAX_STATUS_LINES = 256
 
 
 def status_line(line: bytes) -> tuple[int, bytes, bool]:
-    """Return the status, the phrase with its space, and whether the version is HTTP/1.1."""
+    """Return the status, the reason phrase with its leading space, and an HTTP/1.1 flag."""
     parsed = _STATUS_LINES.get(line)
     if parsed is not None:
         return parsed

@@ -238,7 +238,7 @@ class NatsQueue:
         return True
 
     def _can_finish(self, cutoff: float) -> bool:
-        """Return whether the worker thread has completed the first job or has run out of time."""
+        """Return whether the first job is complete or has timed out in the worker thread."""
         return bool(self._jobs) and (self._jobs[0].completed or self._jobs[0].started_at <= cutoff)
 
     def _finish_next(self, cutoff: float) -> bool:

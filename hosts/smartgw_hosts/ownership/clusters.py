@@ -37,7 +37,7 @@ def owner(app_id: str, ids: Iterable[str]) -> str:
 def owner_index(app_id: str, count: int) -> int:
     """Return the index of an app's owner among `count` sorted ids.
 
-    A change of `count` moves most apps. `smartgw owner --forecast` shows which.
+    Changing `count` moves most apps to a new owner. `smartgw owner --forecast` lists them.
     """
     return int.from_bytes(hashlib.sha256(app_id.encode()).digest()[:4], "big") % count
 
@@ -157,7 +157,7 @@ class ClusterList:
         object.__setattr__(self, "_by_id", {cluster.id: cluster for cluster in self.clusters})
 
     def get(self, cluster_id: str) -> Cluster | None:
-        """Return the cluster with this id, including those that are gone, or None."""
+        """Return the cluster with this id, even if its state is `gone`, or None."""
         return self._by_id.get(cluster_id)
 
     def owner(self, app_id: str) -> str | None:

@@ -64,7 +64,7 @@ class FetchedList:
 
 
 class ClustersSource:
-    """Fetches the list from one gateway's internal listener or its own hostname."""
+    """Fetches the cluster list from one gateway, at its internal listener or hostname."""
 
     def __init__(self, address: Address, tls: ssl.SSLContext | None = None) -> None:
         self.name = str(address)

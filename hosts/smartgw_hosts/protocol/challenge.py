@@ -147,7 +147,7 @@ def verify_response(challenge: Challenge, status: int, body: bytes) -> Verdict:
 
 
 def refused_as_stale(verdict: Verdict) -> bool:
-    """Return whether the host refused because of the challenge's time."""
+    """Return whether the host rejected the challenge because of its timestamp."""
     return verdict.reason is Proof.REFUSED and verdict.detail.endswith(_STALE)
 
 

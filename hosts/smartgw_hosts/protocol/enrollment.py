@@ -45,13 +45,13 @@ class Enrollment:
         return allows(self.apps, app)
 
     def allowed(self, apps: tuple[str, ...]) -> tuple[str, ...]:
-        """Return the apps that this host may serve, in their order."""
+        """Return the subset of `apps` that this host may serve, preserving order."""
         refused = _patterns(self.apps).refused(apps)
         return tuple(app for app in apps if app not in refused) if refused else apps
 
     @property
     def exact_apps(self) -> tuple[str, ...]:
-        """The apps without `*`. They exist before any host announces them."""
+        """The app ids without wildcards. These apps exist even before a host announces them."""
         return tuple(app for app in self.apps if "*" not in app)
 
 

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable
 
 ID_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}"
-"""Cluster, host and gateway ids ("Ids" of the contract)."""
+"""The pattern for cluster, host and gateway ids (see "Ids" in the contract)."""
 
 MAX_APP_ID_BYTES = 256
 """Maximum length of an app id or a model name."""

@@ -191,9 +191,9 @@ def subscription(cluster: str) -> str:
 
 
 def encode(message: Message, cluster: str, identity: Identity) -> tuple[str, bytes]:
-    """Sign a message. Return its subject and its payload.
+    """Sign a message and return its subject and payload.
 
-    Raises ValueError or BusMessageRefused for a message that every gateway would refuse.
+    Raises ValueError or HostMessageRefused for a message that every gateway would reject.
     """
     kind = MessageKind(message.kind)
     subject = f"smartgw.{check_id('cluster id', cluster)}.host.{message.host_id}.{kind}"

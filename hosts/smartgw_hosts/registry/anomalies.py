@@ -1,4 +1,4 @@
-"""Tracks hosts that run twice or whose clock is wrong (contract 1.2)."""
+"""Tracks duplicate host processes and hosts with clock skew (contract 1.2)."""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
@@ -11,7 +11,7 @@ MAX_DUPLICATES: Final = 1000
 MIN_OVERLAP_SECONDS: Final = 9.0
 """How long two processes must overlap before it no longer counts as a restart."""
 DUPLICATE_TTL: Final = 12.0
-"""Seconds of silence after which the older process has ended."""
+"""Seconds without a message after which the older process is assumed to have exited."""
 
 
 @dataclass(slots=True)
@@ -55,7 +55,7 @@ SKEW_TTL = 30.0
 SKEW_REMINDER_INTERVAL = 60.0
 """Interval between the challenges that notify a host of its clock skew."""
 SKEW_CONFIRM_SECONDS = 2.0
-"""Seconds for which old messages must keep the same age before the host's clock is blamed."""
+"""How long messages must arrive with a constant delay before clock skew is reported."""
 
 
 @dataclass(slots=True)
@@ -78,13 +78,13 @@ class ClockSkewTracker:
         self._hosts: dict[str, _SkewedHost] = {}
 
     def record(self, claims: Message, detail: str, now: float, *, age: float = 0.0) -> bool:
-        """Record a message with a wrong time from an enrolled host.
+        """Record a message with a skewed timestamp from an enrolled host.
 
-        Return whether to challenge the host, so that its own log shows the error too.
+        Return whether to challenge the host, so that the error also appears in the host's log.
 
-        `age` is how many seconds old the message claims to be. An old message may only have been
-        queued while the gateway or NATS was frozen. Queued messages arrive in a burst and get
-        younger, whereas those of a slow clock keep arriving with the same age.
+        `age` is the message's age in seconds according to its timestamp. An old message may simply
+        have been queued while the gateway or NATS was frozen. Queued messages arrive in a burst
+        with decreasing ages, whereas messages from a host with a slow clock all have the same age.
         """
         entry = self._hosts.pop(claims.host_id, None)
         if (

@@ -1,8 +1,8 @@
-"""A clock that tolerates steps of the system clock (contract 1.2, 1.7, 2.1).
+"""A clock that tolerates jumps in the system clock (contract 1.2, 1.7, 2.1).
 
-It starts with the wall clock and continues with the monotonic one. It follows a step of the wall
-clock only after hosts have confirmed the new time. So a step alone makes no message or challenge
-stale.
+The clock is initialized from the wall clock and then advances with the monotonic clock. It adopts a
+wall clock step only after hosts have confirmed the new time, so a step by itself never makes
+messages or challenges appear stale.
 """
 
 STEP_CONFIRMATIONS = 8
@@ -44,9 +44,9 @@ class WallClock:
         return now + self._offset
 
     def accepts(self, timestamp: float, now: float, wall: float, *, trusted: bool) -> bool:
-        """Return whether the time of a message is valid.
+        """Return whether a message's timestamp is acceptable.
 
-        Only a `trusted` message is evidence for a step.
+        Only `trusted` messages count toward confirming a wall clock step.
         """
         near_estimate = abs(timestamp - self.estimate(now, wall)) <= self._skew
         near_wall = abs(timestamp - wall) <= self._skew

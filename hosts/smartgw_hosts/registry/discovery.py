@@ -41,7 +41,7 @@ MAX_CONCURRENT_VERIFICATIONS: Final = 64
 """Maximum number of concurrent verifications, so that 10,000 new hosts do not delay requests
 (1.8)."""
 VERIFICATION_RATE: Final = 400.0
-"""Maximum number of new verifications a second, for the same reason."""
+"""Maximum number of verifications started per second, so that requests are not delayed."""
 VERIFICATION_BURST: Final = 2.0
 """Maximum number of verifications that start at once."""
 VERIFICATION_TIMEOUT: Final = 10.0
@@ -56,7 +56,9 @@ BATCH_DELAY_SECONDS: Final = 0.02
 MAX_HOSTS_PER_BATCH: Final = 4
 """Maximum number of changed hosts per routing table update, to limit its cost."""
 MANY_APPS: Final = 100
-"""A host that has, or had, this many apps ends the batch, to limit its cost."""
+"""A batch ends after a host with at least this many apps, before or after the change, to limit the
+cost of one update.
+"""
 BATCH_PAUSE_SECONDS: Final = 0.001
 """Pause between routing table updates, so that requests can run."""
 MAX_CONCURRENT_PROBES: Final = 4
@@ -316,8 +318,8 @@ class Discovery:
         before = self._granted.pop(host_id, ())
         if record is not None:
             self._granted[host_id] = record.granted
-            # Apply a revoked app first, because thousands of changes may be queued (1.4). Hosts
-            # cannot trigger this.
+            # Move app revocations to the front, because thousands of changes may be queued (1.4).
+            # Hosts cannot use this to jump the queue.
             if before and before != record.granted and record.refused_apps:
                 self._changes.move_to_end(host_id, last=False)
         if self._flush_timer is None:

@@ -1,7 +1,7 @@
-"""Reads the enrollment file again when it changes (contract 1.4).
+"""Reloads the enrollment file when it changes (contract 1.4).
 
-A changed file takes effect after it was unchanged between two checks, so a partly written list
-removes no host. A file with an error has no effect.
+A change is applied only after the file has been stable for two consecutive checks, so that a
+partially written file cannot remove hosts. An invalid file is not applied.
 """
 
 import logging
@@ -13,7 +13,7 @@ from smartgw_hosts.file_watch import FileWatch
 from smartgw_hosts.protocol.enrollment import Enrollment, EnrollmentError, parse
 
 POLL_SECONDS = 0.5
-"""Two checks are needed for a change, which must apply within 2 s."""
+"""The polling interval. Detecting a change takes two polls and must take less than 2 s."""
 
 # Matches the error location in messages from `tomllib` and `parse`.
 _ERROR_LOCATION = re.compile(r"at line [0-9]+|entry [0-9]+")

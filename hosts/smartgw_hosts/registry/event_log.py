@@ -26,7 +26,7 @@ CHECKSUM_DIGITS: Final = 16
 """Number of hex digits of the SHA-256 on each line. It detects damage, not forgery."""
 
 MAX_TICK_GAP_SECONDS: Final = 10.0
-"""Maximum time between two recorded ticks, even if they did nothing."""
+"""Maximum time between recorded ticks. An idle tick is recorded once this has elapsed."""
 
 Input = tuple[Any, ...]
 """A kind, the monotonic time and the arguments: see `RecordedPool`."""

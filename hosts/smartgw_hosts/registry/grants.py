@@ -106,7 +106,7 @@ class Grants:
 
     @property
     def entries(self) -> Mapping[str, Enrollment]:
-        """The list by host id, with expired entries and those of other clusters."""
+        """The enrollments by host id, including expired entries and entries for other clusters."""
         return self._enrollments
 
     def watch(self, host_id: str) -> None:

@@ -1,7 +1,7 @@
-"""Decides when a host is challenged next (contract 2.2).
+"""Schedules each host's next challenge (contract 2.2).
 
-It limits the rate of checks, delays them after failures, and spreads the regular ones. A verdict
-counts only with a valid ticket, which identifies the check.
+Checks are rate-limited, back off after failures, and are spread out with jitter. Each check is
+identified by a ticket, and its verdict is accepted only while that ticket is valid.
 """
 
 from typing import Any, Self
@@ -96,10 +96,10 @@ class HealthCheckSchedule:
                 self._by_ticket[check.ticket] = host_id
 
     def begin(self, host_id: str, address: str, now: float) -> int | None:
-        """Return a ticket to check the host at `address` now.
+        """Start a check of the host at `address` and return its ticket.
 
-        Return None if a check is in progress. If the last one was too recent, plan a later check
-        instead.
+        Return None if a check is already in progress, or if the previous check was too recent, in
+        which case a later check is scheduled.
         """
         check = self._by_host.setdefault(host_id, _Check())
         if check.ticket is not None:
@@ -160,7 +160,7 @@ class HealthCheckSchedule:
             check.failures = 0
 
     def hold(self, host_id: str, now: float) -> None:
-        """Invalidate the check in progress, and delay the planned one."""
+        """Invalidate the check in progress, and postpone the next scheduled check."""
         check = self._by_host.setdefault(host_id, _Check())
         self._by_ticket.pop(check.ticket or 0, None)
         check.ticket = None

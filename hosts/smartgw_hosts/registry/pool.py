@@ -43,12 +43,12 @@ from smartgw_hosts.registry.timers import Timers
 _PROVISIONAL, _HEALTHY, _UNHEALTHY = HostState.PROVISIONAL, HostState.HEALTHY, HostState.UNHEALTHY
 
 _PARTS = ("tickets", "clock", "grants", "leases", "checks", "move_checks", "removals")
-"""Attributes with a `dump` of their own."""
+"""The attributes that have their own `dump` method."""
 
 SILENT_HOST_CHALLENGE_RATE = 100.0
-"""Maximum challenges per second to all hosts whose heartbeats a degraded NATS does not deliver."""
+"""Maximum total challenges per second to hosts that are silent while NATS is degraded."""
 RECORD_BYTES = 1024
-"""Memory for a host without enrollment, in addition to its message."""
+"""Estimated memory for an unenrolled host's record, excluding its message."""
 
 
 class Pool:
@@ -195,7 +195,7 @@ class Pool:
         return self._flush()
 
     def enroll(self, enrollments: Iterable[Enrollment], now: float, wall_s: float) -> list[Action]:
-        """Replace the enrollment list. Hosts lose removed rights at once (1.4)."""
+        """Replace the enrollment list. Revocations take effect immediately (1.4)."""
         wall = self._clock.estimate(now, wall_s)
         for host_id in self._grants.replace(enrollments):
             self._apply_enrollment_change(host_id, now, wall)
@@ -217,7 +217,8 @@ class Pool:
                 or grant.key != known.description.key
             ):
                 continue
-            # Any message of this boot is newer than what was stored.
+            # Use a sequence number that makes any message from this boot count as newer than the
+            # stored state.
             message = Message(
                 kind=MessageKind.HEARTBEAT,
                 host_id=known.host_id,
@@ -262,7 +263,8 @@ class Pool:
     def nats_degraded(self, degraded: bool, now: float) -> list[Action]:
         """Record whether a NATS server is unreachable or partitioned (1.7).
 
-        Missed heartbeats prove nothing then, so challenges decide whether a silent host serves.
+        While NATS is degraded, missed heartbeats do not prove that a host is down, so challenges
+        determine whether a silent host keeps receiving requests.
         """
         self._degraded = degraded
         return self._flush()
@@ -448,7 +450,7 @@ class Pool:
         self._check(host, now)
 
     def _may_serve(self, host: Host, now: float) -> bool:
-        """Return whether a passed challenge would be enough for the host to get requests."""
+        """Return whether the host would receive requests if it passed a challenge."""
         return (
             host.record.state is _HEALTHY
             or self._degraded
@@ -456,7 +458,7 @@ class Pool:
         )
 
     def _withdraw(self, host: Host, now: float) -> None:
-        """Stop requests to a host that reports that its app is not ready (3.7)."""
+        """Stop routing to a host that has reported its app as not ready (3.7)."""
         reason = host.description.unready_reason
         self._transition(host, Event.UNREADY, reason, now, UNREADY_REASONS[reason])
 
@@ -546,7 +548,7 @@ class Pool:
             self._set_apps(host, RejectionReason.KEY_CHANGED)
 
     def _trust(self, host: Host, grant: Enrollment) -> None:
-        """Apply a host's enrollment. It no longer counts towards the limits for unknown hosts."""
+        """Apply a host's enrollment, and stop counting the host toward the unenrolled limits."""
         host_id = host.record.host_id
         host.trusted = True
         if self._grants.is_listed(host_id):

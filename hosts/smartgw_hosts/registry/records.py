@@ -10,10 +10,11 @@ from smartgw_hosts.protocol.messages import Description, RejectionReason
 
 @dataclass(frozen=True, slots=True)
 class PoolSettings:
-    """The settings of contract 1.4 to 1.8 and 2.2, in seconds, numbers and bytes.
+    """Host pool settings (contract 1.4 to 1.8, 2.2). Durations are in seconds.
 
-    A lease lasts `missed` heartbeats. `trust` is "enrollment", or "first-use" for development. With
-    the latter, a host without enrollment is bound to its first key and may serve any app.
+    A lease lasts `missed` heartbeat intervals. `trust` is "enrollment", or "first-use" for
+    development. With "first-use", an unenrolled host is bound to the first key it presents and may
+    serve any app.
     """
 
     heartbeat: float = 5.0
@@ -81,7 +82,7 @@ class HostRecord:
 class KnownHost:
     """A host known before a restart, as of its last message (11.2).
 
-    `resolved`: the IP addresses of the name in its address.
+    `resolved` holds the IP addresses to which the host's hostname resolved.
     """
 
     host_id: str

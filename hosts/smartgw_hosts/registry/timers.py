@@ -1,7 +1,7 @@
-"""Finds which of many keys is due next.
+"""A timer queue that finds the next due key.
 
-Each key has one time. A heartbeat that moves it only writes one dictionary entry. Times are spread
-by a hash, not at random, so that a replay gives the same result (contract 1.9).
+Each key has one due time, and postponing it on a heartbeat costs a single dictionary write. Jitter
+comes from a hash instead of a random number, so that replays are deterministic (contract 1.9).
 """
 
 from collections.abc import Mapping
@@ -12,7 +12,7 @@ _SLACK = 64
 
 
 class Timers:
-    """At most one time for each key, as floats of any clock."""
+    """Holds at most one due time per key. Times may come from any clock."""
 
     __slots__ = ("_due", "_heap", "_queued")
 
@@ -57,10 +57,7 @@ class Timers:
         self._due.pop(key, None)
 
     def first(self, until: float) -> str | None:
-        """Return the earliest key that is due by `until`, or None.
-
-        Keys with equal times are sorted.
-        """
+        """Return the earliest key that is due by `until`, or None. Ties are broken by key."""
         while self._heap and self._heap[0][0] <= until:
             at, key = self._heap[0]
             if self._queued.get(key) != at:
@@ -78,7 +75,7 @@ class Timers:
         return None
 
     def pop(self, until: float) -> str | None:
-        """Return the same as `first`, and remove its time."""
+        """Like `first`, but also remove the key."""
         key = self.first(until)
         if key is not None:
             heappop(self._heap)

@@ -76,7 +76,8 @@ class DeploymentPool(AppPool):
         provider = Provider(address) if self.provider is None else self.provider.for_server(address)
         pool = self._pools[deployment] = AppPool(address.host, address.port, provider=provider)
         if provider.check is not None or deployment in self._servers:
-            # A server from the template is first seen with a request, which must not be rejected.
+            # A templated server is discovered only when a request needs it, so assume that it is up
+            # instead of rejecting that request.
             if deployment not in self._servers:
                 pool.first_result.set()
             pool.fails_fast = True

@@ -72,7 +72,7 @@ def read_host_header(text: str) -> str:
 
 
 def read_pinned_key(text: str) -> bytes:
-    """Return the hash in a pin as `curl --pinnedpubkey` takes it. Raises ValueError."""
+    """Parse a pin in `curl --pinnedpubkey` format and return its hash. Raises ValueError."""
     found = _PINNED_KEY.fullmatch(text)
     if found is None:
         raise ValueError("must be sha256// and the hash of the public key in base64")

@@ -163,12 +163,13 @@ class Provider:
         self.own_host = self._host_header or address.authority.removesuffix(
             ":443" if https else ":80"
         )
-        # An https server is assumed to be a third party and learns nothing about callers. A pinned
-        # key or private CA indicates the user's own app, whose logins need cookies, unless the host
-        # logs in on behalf of the callers.
+        # An https server is assumed to be a third party, so caller information is withheld from it.
+        # A pinned key or private CA indicates the user's own app, which needs cookies for its
+        # logins, unless header files supply the credentials.
         self._third_party = https and (bool(self._header_files) or not self._private_trust)
         self._replaces_host = self._third_party or self._host_header is not None
-        # Callers share the host's account there, so they may neither select nor see it.
+        # All callers share the host's provider account, so they must not select an account or see
+        # its details.
         self._hides_account = self._third_party and bool(self._header_files)
         self._replaced = frozenset(self._header_files)
         if self._hides_account:
@@ -215,9 +216,9 @@ class Provider:
         return b"\r\n".join(forwarded) + b"\r\n\r\n"
 
     def omitted_salt(self, request: RequestHead) -> range:
-        """Return the positions in a request body that have a salt which this server must not get.
+        """Return the byte range of the salt in the request body if this server must not get it.
 
-        Gateways put the field right after the opening brace (contract 13.19).
+        Gateways put the `cache_salt` field right after the opening brace (contract 13.19).
         """
         if not self._sends_salt:
             for line in request.lines:
@@ -257,10 +258,10 @@ def unverified_tls() -> ssl.SSLContext:
 
 
 def _without_version(request_line: bytes, headers: list[bytes]) -> bytes:
-    """Return the request line of a model call without its `/v1`, and any other line unchanged.
+    """Strip `/v1` from the request line of a model call. Other requests are unchanged.
 
-    Other requests keep the prefix, because a second spelling of every path would let clients bypass
-    the gateway's rules for a path.
+    Other requests keep the prefix, because making every path reachable under two spellings would
+    let clients bypass the gateway's path rules.
     """
     method, _, rest = request_line.partition(b" ")
     if rest.startswith(b"/v1/") and (

@@ -44,7 +44,7 @@ from smartgw_hosts.sidecar.replies import LOCAL_REPLY_HEADER
 from smartgw_hosts.tasks import wait_at_most
 
 CHECK_TIMEOUT: Final = 3.0
-"""Seconds for the response head. An app that takes longer counts as frozen."""
+"""Timeout for the health check's response head. A slower app is considered unresponsive."""
 FOREIGN_HOST: Final = "smartgw-host-check.example"
 HOST_REJECTIONS: Final = (400, 403, 421)
 _STATUS: Final = re.compile(rb"HTTP/1\.[01] ([1-5][0-9][0-9])[ \r]")
@@ -165,7 +165,7 @@ REMOTE_PROBE_FACTOR: Final = 10
 CHECK_INTERVAL: Final = 2.0
 """Seconds from the start of one health check to the start of the next."""
 CHECK_STREAK: Final = 2
-"""Consecutive check results that change the app's state, as for URLs in rules (contract 15.10)."""
+"""Consecutive results needed to change the app's state, as for rule URLs (contract 15.10)."""
 PROBE_INTERVAL: Final = 60.0
 """Minimum seconds between two tests of whether the app rejects a Host header."""
 MAX_HEADS_PER_ITERATION: Final = 16
@@ -273,7 +273,7 @@ class AppConnection(asyncio.Protocol):
         self._body: Body | None = None
         self._until_close = False
         self._keep_alive = False
-        self._private = False  # the app may have logged this connection in as one client
+        self._private = False  # the app may have authenticated this connection for one client
         self._salt = range(0)  # the positions in the request body to overwrite
         self._body_sent = 0
         self._received_data = False  # data has arrived since the last request
@@ -494,10 +494,10 @@ class AppConnection(asyncio.Protocol):
         client.on_error("app_closed", detail, sent=not self._left_unread(exc))
 
     def _left_unread(self, exc: Exception | None) -> bool:
-        """Return whether the app closed the connection without reading the request.
+        """Return whether the app appears to have closed the connection with the request unread.
 
-        The kernel then sends a reset. An app may also reset a connection after its work, so this is
-        not certain enough to repeat a write.
+        The kernel sends a reset in that case. An app can also reset a connection after processing
+        the request, so this evidence is too weak to justify retrying a write.
         """
         request = self._request
         if request is None or request.method not in _READS or request.length != 0:
