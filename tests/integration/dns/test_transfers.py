@@ -254,7 +254,7 @@ async def test_notify_is_retried_until_the_secondary_has_the_zone(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """8.8: retries back off, and a standby gateway does not notify an up-to-date secondary."""
-    for name, seconds in (("FIRST_PAUSE", 0.01), ("STANDBY", 0.01), ("LONGEST_PAUSE", 0.06)):
+    for name, seconds in (("FIRST_PAUSE", 0.01), ("STANDBY", 0.01), ("MAX_PAUSE", 0.06)):
         monkeypatch.setattr(notifier, name, seconds)
     monkeypatch.setattr(notifier, "_RESPONSE_TIMEOUT", 50)
     primary_rig, secondary_rig = Rig(zone("")), Rig(zone(""))

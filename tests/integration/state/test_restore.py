@@ -62,11 +62,12 @@ def test_only_the_list_of_buckets_can_create_a_stream() -> None:
     for path in (REPO / "smartgw").rglob("*.py"):
         text = path.read_text()
         assert "STREAM.CREATE" not in text or path.name == "jetstream.py", path
-        if "create_question(" in text and path.name != "jetstream.py":
+        if "create_bucket_request(" in text and path.name != "jetstream.py":
             calls = [
                 node
                 for node in ast.walk(ast.parse(text))
-                if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("create_question")
+                if isinstance(node, ast.Call)
+                and ast.unparse(node.func).endswith("create_bucket_request")
             ]
             assert all("kind" in ast.unparse(call.args[2]).lower() for call in calls), path
     permitted = (REPO / "infra/nats/nats.conf").read_text().split("STREAM.CREATE.KV_")[1:]

@@ -355,7 +355,7 @@ def test_transfer_requires_a_known_key() -> None:
 
 def test_response_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """8.4: unique queries are answered without increasing memory use."""
-    for name in ("_MOST_KEPT", "_MOST_FAMILIES"):
+    for name in ("_MAX_CACHE_ENTRIES", "_MAX_FAMILIES"):
         monkeypatch.setattr(respond, name, 10)
     monkeypatch.setattr(respond, "_MAX_CACHE_BYTES", 4_000)
     server = responder(EDGE_CASE_ZONE)

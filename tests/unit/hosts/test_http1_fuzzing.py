@@ -61,7 +61,7 @@ def stripping_partial(data: bytes, bounds: heads.HeadLimits) -> None:
     [
         (heads, "_transfer_coding", lenient_coding, "accepted"),
         (heads, "_content_length", lenient_length, "accepted"),
-        (chunked.ChunkedBody, "_size_line", lenient_size, "accepted"),
+        (chunked.ChunkedBody, "_parse_size_line", lenient_size, "accepted"),
         (fuzz_readers, "check_partial", stripping_partial, "pieces"),
     ],
 )

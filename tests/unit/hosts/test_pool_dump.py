@@ -23,12 +23,12 @@ PARTS = (Pool, Host, HealthCheckSchedule, _Check, CheckIds, Grants, Leases, Wall
 SUPPLIED_ON_LOAD: dict[type, set[str]] = {
     Pool: {"cluster", "settings"},
     Grants: {"_cluster", "_trust"},
-    Leases: {"_term"},
+    Leases: {"_duration"},
     WallClock: {"_skew"},
 }
 """Fields that the loader supplies from the recording's configuration."""
 DERIVED: dict[type, set[str]] = {
-    Pool: {"_apps", "_strangers", "_stranger_bytes", "_changed", "_out"},
+    Pool: {"_apps", "_unenrolled_count", "_unenrolled_bytes", "_changed", "_actions"},
     HealthCheckSchedule: {"_by_ticket"},
     Timers: {"_queued", "_heap"},
 }

@@ -372,7 +372,7 @@ async def test_a_past_change_is_visible_only_if_it_was_and_still_is_the_tenants(
     past: PastRecord, visible: bool
 ) -> None:
     # No record is newer than the generation, so the history is never read.
-    store = cast("Any", SimpleNamespace(desired=state(app() | RIVAL_APP)))
+    store = cast("Any", SimpleNamespace(state=state(app() | RIVAL_APP)))
     assert await can_access_past_change(call_with(ACME), [past], store, generation=100) == visible
     assert await can_access_past_change(
         call_with(UNRESTRICTED_RIGHTS), [past], store, generation=100

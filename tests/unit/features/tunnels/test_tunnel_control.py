@@ -66,16 +66,16 @@ class Gateway:
         self.settings = Settings.model_validate({**values, **parts})
         self.shared = None
         self.view = ClusterView(Mode.NONE, CLUSTER)
-        self.durable = MemoryStore()
-        self.leaving = FakeDrain()
-        self.data_plane = Mock(places=[REPLICA_ID])
+        self.store = MemoryStore()
+        self.drain = FakeDrain()
+        self.data_plane = Mock(replica_ids=[REPLICA_ID])
         self.siblings: list[GatewayReport] = []
         self.heartbeat = Mock()
         self.broken = False
         self.state = DiscoveryState(self.settings, pool_settings(self.settings))
         hosts = TunneledHosts(RECONNECT_SECONDS, self.settings.discovery.unhealthy_ttl)
         self.tunnels = HostTunnels(cast(Context, self), self.state, hosts, self.dialed)
-        self.others = Mock(reports=lambda: self.siblings, all_reporting=True, unknown_places=list)
+        self.others = Mock(reports=lambda: self.siblings, all_reporting=True, unknown_replicas=list)
         self.tunnels.siblings = self.others
 
     def dialed(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
@@ -135,7 +135,7 @@ async def test_a_gateway_waits_for_as_many_hosts_as_before_a_restart(tmp_path: P
     before = Gateway(tmp_path, "first-use")
     before.state.start(lambda: True)
     assert isinstance(await before.open(), AdmittedTunnel)
-    before.leaving.phase = Phase.DRAINING
+    before.drain.phase = Phase.DRAINING
     before.tunnels.on_tunnel_closed(EndedTunnel(REPLICA_ID, 1, TunnelEnd.DRAINED))
     await before.tunnels.stop()
     await before.state.stop()
@@ -168,8 +168,8 @@ async def test_unconfirmed_client_learns_nothing_about_a_host(
     # A token cannot claim the ID either.
     gateway.tunnels.hosts.boots[HOST] = 1
     token = EnrollmentToken("join-1", digest_of("a"), ("*",), 1, time.time() + 600, "", CLUSTER)
-    await gateway.durable.write(token, 0)
-    gateway.tunnels.apply_state(gateway.durable.state)
+    await gateway.store.write(token, 0)
+    gateway.tunnels.apply_state(gateway.store.state)
     assert await gateway.open("another", "join-1.a") is HandshakeReason.NOT_ENROLLED
     gateway.tunnels.hosts.boots[HOST] = 2
     assert await gateway.open("another") is HandshakeReason.NOT_ENROLLED
@@ -187,13 +187,13 @@ async def test_an_ephemeral_enrollment_ends(
     expires_at = time.time() + 60
     token = EnrollmentToken("join-1", digest_of("secret"), ("shop",), 1, expires_at, "", CLUSTER)
     token = replace(token, ephemeral=True)
-    await gateway.durable.write(token)
-    gateway.tunnels.apply_state(gateway.durable.state)
+    await gateway.store.write(token)
+    gateway.tunnels.apply_state(gateway.store.state)
     assert isinstance(await gateway.open(token="join-1.secret"), AdmittedTunnel)
 
     def hosts() -> list[str]:
-        gateway.tunnels.apply_state(gateway.durable.state)
-        (found,) = gateway.durable.state.all_of(EnrollmentToken)
+        gateway.tunnels.apply_state(gateway.store.state)
+        (found,) = gateway.store.state.all_of(EnrollmentToken)
         return [host_id for host_id, _ in found.hosts]
 
     facts = {"gateway": "g2", "cluster": CLUSTER, "version": "1", "revision": None, "mode": "live"}
@@ -231,7 +231,7 @@ async def test_one_tenants_hosts_leave_connections_for_others(tmp_path: Path) ->
     tenants = {"a1": "acme", "a2": "acme", "a3": "acme", "b1": "other"}
     key = identity_of(HOST).public_key
     for app_id, tenant in tenants.items():
-        await gateway.durable.write(register(app_id=app_id, tenant=tenant))
+        await gateway.store.write(register(app_id=app_id, tenant=tenant))
     enrollments = [Enrollment(app_id, key, CLUSTER, (app_id,)) for app_id in tenants]
     gateway.state.pool.enroll(enrollments, time.monotonic(), time.time())
 
@@ -273,8 +273,8 @@ async def with_token(folder: Path, *, uses: int, ephemeral: bool = False) -> Gat
         cluster=CLUSTER,
         ephemeral=ephemeral,
     )
-    await gateway.durable.write(token)
-    gateway.tunnels.apply_state(gateway.durable.state)
+    await gateway.store.write(token)
+    gateway.tunnels.apply_state(gateway.store.state)
     return gateway
 
 
@@ -288,17 +288,17 @@ async def test_concurrent_joins_at_two_gateways_use_a_token_exactly(tmp_path: Pa
     """13.5: write conflicts cause no rejections, and a host's second tunnel is not a second use."""
     first = await with_token(tmp_path / "a", uses=100)
     second = Gateway(tmp_path / "b", "required")
-    second.durable = first.durable
-    second.tunnels.apply_state(first.durable.state)
+    second.store = first.store
+    second.tunnels.apply_state(first.store.state)
     names = [f"h{number}" for number in range(104)]
     answers = await asyncio.gather(
         *(join(target, name) for name in names for target in (first, second))
     )
     assert sum(isinstance(answer, AdmittedTunnel) for answer in answers) == 200
     assert answers.count(HandshakeReason.TOKEN_OVER) == 8
-    (token,) = first.durable.state.all_of(EnrollmentToken)
+    (token,) = first.store.state.all_of(EnrollmentToken)
     assert len(token.hosts) == 100
-    assert first.durable.writes < 10
+    assert first.store.writes < 10
     await first.tunnels.stop()
     await second.tunnels.stop()
 
@@ -317,10 +317,10 @@ async def test_two_keys_cannot_join_with_one_host_id(tmp_path: Path) -> None:
 async def test_only_wrong_tokens_count_against_an_address(tmp_path: Path) -> None:
     """13.12: an unavailable state store does not count against the host."""
     gateway = await with_token(tmp_path, uses=1)
-    gateway.durable.unavailable = True
+    gateway.store.unavailable = True
     for _ in range(70):
         assert await join(gateway, "h1") is HandshakeReason.STATE_UNAVAILABLE
-    gateway.durable.unavailable = False
+    gateway.store.unavailable = False
     guesses = [await gateway.open(token="join-1.guess") for _ in range(11)]
     assert guesses == [HandshakeReason.NOT_ENROLLED] * 10 + [HandshakeReason.TOO_MANY]
     assert isinstance(await join(gateway, "h1"), AdmittedTunnel)
@@ -331,10 +331,10 @@ async def test_joining_registers_only_free_apps_and_names(tmp_path: Path) -> Non
     """13.5: another tenant's app and label are not taken over."""
     gateway = await with_token(tmp_path, uses=5)
     foreign_app = register(app_id="bank", label="money", tenant="acme")
-    await gateway.durable.write(foreign_app)
+    await gateway.store.write(foreign_app)
     for app_id in ("bank", "money", "shop"):
         assert isinstance(await join(gateway, app_id, app_id), AdmittedTunnel)
-    desired = gateway.durable.state
+    desired = gateway.store.state
     assert get_app(desired, "bank") == foreign_app
     assert get_app(desired, "money") is None
     assert get_app(desired, "shop") == register(app_id="shop")
@@ -348,9 +348,9 @@ async def test_an_internal_app_has_no_url(tmp_path: Path) -> None:
     gateway = await with_token(tmp_path, uses=1)
     models = {"qwen": [{"id": "gpu", "app": "gpu", "weight": 1}]}
     catalog = read_access_policy({"protocol": "llm", "catalog": {"models": models}})
-    await gateway.durable.write(App("acme", access=catalog))
-    await gateway.durable.write(App("private", access=AccessPolicy(internal=True)))
-    desired = gateway.durable.state
+    await gateway.store.write(App("acme", access=catalog))
+    await gateway.store.write(App("private", access=AccessPolicy(internal=True)))
+    desired = gateway.store.state
     assert app_url("acme", desired, gateway.settings) == "http://acme.a.test:8080/"
     assert app_url("gpu", desired, gateway.settings) == ""
     assert app_url("private", desired, gateway.settings) == ""
@@ -363,8 +363,8 @@ async def test_joining_registers_nothing_that_the_operator_did_not_choose(tmp_pa
     assert isinstance(await join(gateway, "h1", "blog"), AdmittedTunnel)
     gateway.settings = gateway.settings.model_copy(update={"apps": "registered"})
     assert isinstance(await join(gateway, "h2", "shop"), AdmittedTunnel)
-    assert get_app(gateway.durable.state, "blog") is None
-    assert get_app(gateway.durable.state, "shop") is None
+    assert get_app(gateway.store.state, "blog") is None
+    assert get_app(gateway.store.state, "shop") is None
     await gateway.tunnels.stop()
 
 

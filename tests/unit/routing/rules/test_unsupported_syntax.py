@@ -32,7 +32,7 @@ FOREIGN_NAMES = ("*", "X-*-Id", "*-Id", "X-.*", "^X-", "-Server", "A|B")
 ONCE_ACCEPTED = [
     *(plugin("headers", request={"set": {"X": value}}) for value in FOREIGN_VALUES),
     *(plugin("headers", response={"remove": [name]}) for name in FOREIGN_NAMES),
-    *(plugin("forward_auth", url="http://a", fields=[name]) for name in FOREIGN_NAMES),
+    *(plugin("forward_auth", url="http://a", copy_headers=[name]) for name in FOREIGN_NAMES),
     plugin("headers", request={"set": {"X-*": "1"}}),
     plugin("headers", request={"set": {"X": "{path}" * 33}}),
     plugin("rewrite", to="/new/$1"),

@@ -201,27 +201,27 @@ def charged(operation: str, answer: bytes, step: int = 1_000, **options: Any) ->
 def test_a_client_that_leaves_pays_for_the_output_that_passed(
     operation: str, event: dict[str, Any], tokens: int, step: int
 ) -> None:
-    assert charged(operation, events(event), step, whole=False) == 100
-    assert charged(operation, events(event) * 300, step, whole=False) == 90 + 300 * tokens
+    assert charged(operation, events(event), step, complete=False) == 100
+    assert charged(operation, events(event) * 300, step, complete=False) == 90 + 300 * tokens
 
 
 def test_events_without_new_text_are_free() -> None:
-    assert charged(CHAT, events(delta(content="", role="assistant")) * 300, whole=False) == 100
+    assert charged(CHAT, events(delta(content="", role="assistant")) * 300, complete=False) == 100
     summary = {"type": "response.output_text.done", "text": "a " * 300}
-    assert charged("responses", events(summary), whole=False) == 100
+    assert charged("responses", events(summary), complete=False) == 100
 
 
 @pytest.mark.parametrize("usage", [None, {"prompt_tokens": 1, "completion_tokens": -1}])
 def test_an_answer_without_valid_usage_costs_its_output(usage: object) -> None:
     answer = {"choices": [{"message": {"content": "abc " * 10_000}}], "usage": usage}
-    assert 10_080 <= charged(CHAT, json.dumps(answer).encode(), whole=True) <= 10_100
+    assert 10_080 <= charged(CHAT, json.dumps(answer).encode(), complete=True) <= 10_100
 
 
 def test_usage_of_only_one_of_several_answers_is_not_trusted() -> None:
     usage = {"choices": [], "usage": {"prompt_tokens": 5, "completion_tokens": 20}}
     answer = events(delta(content="a")) * 20 + events(usage)
-    assert charged(CHAT, answer, whole=True) == 25
-    assert charged(CHAT, answer * 4, whole=True, answers=4) == 85
+    assert charged(CHAT, answer, complete=True) == 25
+    assert charged(CHAT, answer * 4, complete=True, answers=4) == 85
 
 
 @pytest.mark.parametrize(

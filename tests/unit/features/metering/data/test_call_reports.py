@@ -74,7 +74,7 @@ def report(
         vhost=SimpleNamespace(app_id="chat"),
         deployed=None,
         forward=None,
-        mark=None,
+        forward_token=None,
         consumer=None,
         status=status,
         reason=reason,
