@@ -39,7 +39,9 @@ _REVERSIBLE: Final = frozenset(
 _READ_BATCH_SIZE: Final = 16
 """Maximum number of concurrent history reads, which share a connection with writes."""
 _MAX_SCANNED_REVISIONS: Final = 5 * MAX_CHANGES
-"""Maximum number of revisions scanned to list changes. Some are internal or already purged."""
+"""Maximum number of revisions scanned when listing changes. It exceeds `MAX_CHANGES` because some
+revisions are internal or have been purged.
+"""
 
 Content = Record | bytes | None
 """A record, a complete rules document, or None if the record does not exist."""
@@ -160,7 +162,7 @@ async def last_changes(durable: StateStore) -> Sequence[ReportedChange]:
 
 
 def _to_reported_change(write: PastWrite, lift: int) -> ReportedChange | None:
-    # Older versions attributed a prober record to the API call during which it was written.
+    # Older versions wrongly attributed prober records to whichever API call was in progress.
     if write.by is None or kind_of(write.key) == PROBERS:
         return None
     cluster, _, gateway = write.by.gateway.partition("/")

@@ -1,10 +1,11 @@
-"""Remembers which manager applied which records (contract 16.21).
+"""Tracks which manager applied each record (contract 16.21).
 
-Each manager has one inventory: the keys of its records. An inventory is stored as a zone part that
-no zone refers to, because gateways of earlier versions can read such a record and ignore it.
+Each manager has one inventory, which lists the keys of its records. An inventory is stored as an
+unreferenced zone part, because older gateways can read such a record and will ignore it.
 
-Deleting a record through its own API leaves a stale key in the inventory. That key is removed
-before anyone else creates the record again, so a manager never inherits a record made by hand.
+Deleting a record through its own API endpoint leaves a stale key in the inventory. The key is
+removed before anyone else recreates the record, so a manager never takes over a manually created
+record.
 """
 
 import json
@@ -135,9 +136,7 @@ class Inventories:
         )
 
     def disown(self, desired: ConfigState, change: StateChange) -> StateChange:
-        """Return the inventory updates that remove stale keys for records that a
-        change recreates.
-        """
+        """Return the inventory updates that remove the stale keys of recreated records."""
         author = authorship()
         created = created_keys(desired, change)
         if not created or (author is not None and author.assigns_managers):

@@ -76,7 +76,7 @@ def encode(
     identity: Identity,
     tunneled: int = 0,
 ) -> bytes:
-    """Return the signed file with hosts from `encode_host`."""
+    """Build a signed snapshot file from hosts serialized by `encode_host`."""
     # "tunnelled" is the stored spelling, which existing cache files use.
     head = json.dumps({**Stamp(cluster, generation, time).to_json(), "tunnelled": tunneled})
     body = b'%b, "hosts": [\n%b\n]}\n' % (head[:-1].encode(), ",\n".join(hosts).encode())
@@ -156,7 +156,7 @@ class HostsFolder(StateFolder):
         return contents
 
     def write(self, hosts: Iterable[str], time: float, tunneled: int = 0) -> None:
-        """Atomically replace the snapshot with hosts from `encode_host`, as of a Unix time."""
+        """Atomically replace the snapshot. `hosts` come from `encode_host`; `time` is Unix time."""
         identity = self.identity()
         self._take_lock()
         # During a handover, the previous process may have written since the snapshot was loaded.
@@ -171,7 +171,8 @@ class HostsFolder(StateFolder):
         )
         self._replace(self.name, data)
         self.generation = generation
-        # Written second, so that a crash in between leaves a snapshot that is still accepted.
+        # Write the generation after the snapshot, so that a crash in between leaves a snapshot that
+        # is still accepted.
         self._replace(self._generation_file, b"%d\n" % generation)
 
 
@@ -386,13 +387,14 @@ class DiscoveryState:
         ]
 
     def can_serve(self) -> bool:
-        """Return whether restored hosts are available, so that the gateway can start
-        without NATS.
-        """
+        """Return whether enough hosts were restored for the gateway to start without NATS."""
         return self._snapshot is not None and self._snapshot.can_serve(self.pool.record)
 
     def missing(self) -> Sequence[str]:
-        """Return what prevents a start without NATS, or nothing if snapshots are disabled."""
+        """Return the reasons why the gateway cannot start without NATS.
+
+        The result is empty if snapshots are disabled.
+        """
         return () if self._snapshot is None else (self._snapshot.missing(),)
 
     def outage_faults(self) -> Iterator[Finding]:

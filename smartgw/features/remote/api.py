@@ -248,7 +248,7 @@ def signer(gateway: Context) -> Identity:
 
 
 def check_gateway_id_free(gateway: Context, name: str) -> None:
-    """Raise ApiError if a regular gateway has this ID, which prevents impersonation."""
+    """Raise ApiError if a regular gateway has this ID, so that it cannot be impersonated."""
     if any(
         report.gateway == name and not report.tenants
         for report, _ in gateway.heartbeat.state_peers()
@@ -443,8 +443,8 @@ class BundlesApi(Endpoints, tag="bundles"):
             raise BadBody(("", "is not a valid gateway report")) from None
         scope = BundleScope(settings.cluster, caller.gateway, caller.tenants)
         sanitized = report.as_remote(scope, settings.state.bucket)
-        # Defaults and tenants enlarge the report, and NATS disconnects clients that exceed
-        # max_payload.
+        # Adding defaults and tenants makes the report larger, so check its size again. NATS
+        # disconnects clients that exceed max_payload.
         if len(sanitized.as_json()) > MAX_BYTES:
             raise BadBody(("", f"must be at most {MAX_BYTES} bytes with all default values"))
         self._gateway.heartbeat.relay(sanitized)

@@ -57,7 +57,10 @@ class RemoteGateway:
         return is_old or hmac.compare_digest(digest, self.digest)
 
     def rotated(self, digest: str, now: float) -> "RemoteGateway":
-        """Return a copy with a new token. During a rotation, this replaces the unused new token."""
+        """Return a copy with a new token.
+
+        If a rotation is already in progress, its unused token is replaced.
+        """
         if now < self.until:
             return replace(self, digest=digest)
         return replace(self, digest=digest, before=self.digest, until=int(now) + ROTATION_SECONDS)

@@ -1,8 +1,8 @@
-"""Runs a remote gateway's state: polls its sources, caches bundles and sends reports (16.8, 16.9).
+"""Keeps a remote gateway's state in sync with its sources (16.8, 16.9).
 
-Bundles are cached exactly as the cluster signed them, so write access to the disk is not enough to
-change them. A remote gateway receives no reports over NATS, because reports name the apps of all
-tenants.
+The service polls for bundles, caches them and sends reports. Bundles are cached exactly as the
+cluster signed them, so an attacker with write access to the disk cannot alter them. A remote
+gateway receives no reports over NATS, because reports name the apps of all tenants.
 """
 
 import asyncio
@@ -41,7 +41,7 @@ _MAX_DELTA_BYTES: Final = 16 << 20
 
 
 class BundleCache(BundleWriter[VerifiedBundle]):
-    """Caches bundles and deltas on disk. `synced_at` is when they were last known current."""
+    """Caches bundles and deltas on disk. `synced_at` is when they were last up to date."""
 
     def __init__(self, folder: Path, seed_file: Path | None, recipient: BundleRecipient) -> None:
         super().__init__(folder, seed_file)
@@ -223,7 +223,8 @@ class BundleFollower:
         head, generation = self._verified.head, self._seen.generation
         if head is None or self.refusal is not None or (self._cache and self._cache.full):
             return {}
-        # An older generation gets an immediate response, which shows that the source is back.
+        # Sending an older generation triggers an immediate response, which shows that the source
+        # has recovered.
         return {"have": head.version, "generation": generation if self.live else generation - 1}
 
     async def _handle_response(self, response: SourceResponse) -> None:
@@ -278,7 +279,10 @@ _EMPTY_REPORT: Final = StateReport(
 
 
 class RemoteState(SyncedState):
-    """A remote gateway's state. Call `load`, then `start`. The first bundle calls `on_loaded`."""
+    """The state of a remote gateway.
+
+    Call `load`, then `start`. `on_loaded` is called when the first bundle arrives.
+    """
 
     def __init__(
         self, settings: Settings, acceptance: ChangeApplier, on_loaded: Callable[[], None]
@@ -340,7 +344,8 @@ class RemoteState(SyncedState):
 
     def _changed(self, desired: ConfigState, difference: StateDiff) -> None:
         self._acceptance.apply(desired, difference)
-        # A remote gateway cannot know whether an API call is waiting for it, so always hurry.
+        # A remote gateway cannot know whether an API call is waiting for it, so treat every change
+        # as urgent.
         self._acceptance.expedite(desired.generation)
         if not self._has_loaded:
             self._has_loaded = True

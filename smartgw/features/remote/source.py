@@ -1,7 +1,8 @@
 """Selects the records for a remote gateway, and builds its bundles and deltas (contract 16.9).
 
-A remote gateway gets its tenants' records, their apps with rules, domains, keys, secrets and
-rollouts, the plugins of all apps, and the hosts of its cluster that may serve these apps.
+A remote gateway receives the records of its tenants, including their apps, rules, domains, keys,
+secrets and rollouts. It also receives the global plugins and the enrollments of the hosts in its
+cluster that may serve those apps.
 """
 
 import asyncio
@@ -163,7 +164,7 @@ class StateSubset:
 
 
 def _tenant(desired: ConfigState, key: str) -> str | None:
-    """Return a record's tenant, even for a newer format that only the recipient can read."""
+    """Return a record's tenant, even if the record is in a format too new for this version."""
     entry = desired.records.get(key)
     if isinstance(entry, Skipped) and entry.newer:
         tenant = parse_object(entry.value).get("tenant", DEFAULT_TENANT)
@@ -172,11 +173,13 @@ def _tenant(desired: ConfigState, key: str) -> str | None:
 
 
 _MAX_VERSIONS: Final = 8
-"""Versions remembered per gateway. Older ones are needed only if a response was lost
+"""Number of versions remembered per gateway. Older versions are needed only if a response was lost
 or rejected.
 """
 _IDLE_SECONDS: Final = 300.0
-"""Idle time after which a gateway is forgotten, so that it may get a full bundle next time."""
+"""Idle time after which a gateway's session is discarded. Its next poll may then return a full
+bundle.
+"""
 
 
 class _GatewaySession:

@@ -21,7 +21,9 @@ from smartgw_hosts.protocol.identity import PublicKey
 
 @dataclass(frozen=True, slots=True)
 class BundleRecipient:
-    """A bundle's expected recipient and trusted signing keys. None skips that check."""
+    """A bundle's expected recipient and trusted signing keys. Fields set to None are
+    not checked.
+    """
 
     cluster: str | None
     gateway: str | None

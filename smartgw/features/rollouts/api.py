@@ -261,8 +261,8 @@ class RolloutsApi(Endpoints, tag="changes"):
             nonlocal created
             created = None
             change = desired.effective_change(plan(desired))
-            # Check again in the write that pins the change, or concurrent rollouts could together
-            # exceed a quota.
+            # Repeat the checks in the write that pins the change. Otherwise, concurrent rollouts
+            # could together exceed a quota.
             for check in durable.checks:
                 check(desired, change)
             facts, rest = self._split(desired, change)
@@ -274,7 +274,7 @@ class RolloutsApi(Endpoints, tag="changes"):
             gateways = rollouts.tracker.eligible_gateways(tenants, time.monotonic())
             _check_waves(strategy, gateways)
             if call.can_access(None):
-                # A tenant may run a remote gateway, which must not fail the operator's rollout.
+                # A tenant-operated remote gateway must not be able to fail the operator's rollout.
                 members = {
                     *rollouts.tracker.eligible_gateways(None, time.monotonic()),
                     *_named_gateways(strategy),
@@ -507,7 +507,7 @@ def _summary(
 
 
 def _check_domains(desired: ConfigState, facts: StateChange) -> None:
-    """Raise BadBody for a domain of an app that exists only once the rollout is complete."""
+    """Raise BadBody if a domain belongs to an app that the rollout has yet to create."""
     for claim in facts.values():
         if not isinstance(claim, DomainClaim):
             continue
@@ -532,7 +532,7 @@ def _check_waves(strategy: Strategy, gateways: list[str]) -> None:
 
 
 def _named_gateways(strategy: Strategy) -> list[str]:
-    """Return the gateways that the waves of a strategy name explicitly."""
+    """Return the gateways that are listed by name in a strategy's waves."""
     lists = (wave.gateways for wave in strategy.waves or () if isinstance(wave.gateways, list))
     return [name for names in lists for name in names]
 

@@ -141,7 +141,7 @@ def _wait_for_rollout(
     explained_wave = 0
     try:
         while rollout["state"] not in _ENDED and (until_finished or _is_busy(rollout)):
-            # A pipeline has no progress line, and its log should show why it is waiting.
+            # In a CI pipeline there is no progress line, so log why the command is waiting.
             if (
                 rollout["state"] == "paused"
                 and rollout["reason"]

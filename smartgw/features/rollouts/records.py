@@ -73,8 +73,8 @@ class WaveMember(RolloutValue):
     """A gateway in a rollout.
 
     Attributes:
-        shares: The percentage of its callers that get the change, before the start and in each
-            wave.
+        shares: The percentage of the gateway's callers that get the change, indexed by wave. Index
+            0 applies before the rollout starts.
         joined: When the gateway joined, or 0 if it was a member from the start.
     """
 
@@ -229,7 +229,9 @@ class Rollout(RolloutValue):
 
     @property
     def rights(self) -> ServiceRights:
-        """The author's rights, which apply to the rollout's records until they are stored."""
+        """The author's permissions, against which the rollout's records are checked
+        until stored.
+        """
         tenants = self.author_tenants
         return ServiceRights(None if tenants is None else frozenset(tenants))
 
@@ -267,10 +269,11 @@ class Pinned:
 
 
 def participates(served: Collection[str], changed: Collection[str] | None) -> bool:
-    """Return whether a gateway that serves some tenants participates in a rollout.
+    """Return whether a gateway that serves the given tenants participates in a rollout.
 
     A remote gateway participates only if every changed record belongs to its tenants. Otherwise, it
-    can neither see nor fail the rollout, and receives its records on completion.
+    cannot see the rollout or cause it to fail, and it receives the changes when the rollout
+    completes.
     """
     return not served or (changed is not None and {*changed} <= {*served})
 

@@ -36,7 +36,8 @@ class ReportTracker:
         self._reports.pop(report.name, None)
         self._reports[report.name] = report, now
         if len(self._reports) > MAX_GATEWAYS:
-            # Remote gateways, which tenants register, must not push out the platform's.
+            # Tenants can register remote gateways, so their reports must not evict those of the
+            # platform's gateways.
             remote = (name for name, (entry, _) in self._reports.items() if entry.tenants)
             del self._reports[next(remote, next(iter(self._reports)))]
 
@@ -101,7 +102,8 @@ class ReportTracker:
             for name, entry in step_reports.items()
             if now - self._reports[name][1] < timeout
         }
-        # If several gateways go silent and none reports, assume that this gateway is partitioned.
+        # If several other gateways exist and all are silent, assume that this gateway is
+        # partitioned.
         others = [seconds for name, seconds in silence.items() if name != self._own_name]
         is_connected = len(others) < 2 or min(others) < stale_seconds or progress.state.is_reverted
         if is_connected:
@@ -114,7 +116,7 @@ class ReportTracker:
             )
             answers |= {name: WaveStatus.SILENT for name in silent if silence[name] >= timeout}
         elif min(others) >= timeout:
-            # They may reconnect one at a time.
+            # Gateways may reconnect one at a time.
             self.interrupt(now)
         for name in self.eligible_gateways(None if rollout.by_operator else rollout.tenants, now):
             if now - self._reports[name][1] < timeout:  # otherwise, it may have been removed
@@ -199,5 +201,5 @@ class ReportTracker:
 
 
 def report_seconds(gateways: int) -> float:
-    """Return the time between two reports of a gateway during a rollout."""
+    """Return the interval in seconds between a gateway's reports during a rollout."""
     return max(1.0, gateways / _REPORTS_PER_SECOND)

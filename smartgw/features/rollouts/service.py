@@ -233,7 +233,7 @@ async def advance(durable: StateStore, rollout_id: str, events: RolloutEvents) -
 
 
 async def reauthorize(durable: StateStore, rollout_id: str) -> None:
-    """Roll back a started rollout if its author could not make the change now.
+    """Roll back a started rollout if its author is no longer allowed to make the change.
 
     Raises StateUnavailable.
     """
@@ -294,8 +294,8 @@ async def _store(durable: StateStore, rollout: Rollout, pinned: Pinned, gateway:
     note = f"{rollout.note} ({summary})" if rollout.note else summary
     with _as_author(rollout, gateway=gateway, note=note):
         committed = await durable.commit(plan)
-    # If nothing changed, a previous leader already stored the change. Its generation is that of its
-    # last write.
+    # If nothing changed, a previous leader already stored the change, so use the generation of the
+    # last record written.
     last = None if committed.change else committed.before.stored([*pinned.change][-1])
     return (
         committed.generation if last is None else last.revision + committed.before.generation_offset
@@ -333,7 +333,7 @@ def _rejection_reason(durable: StateStore, rollout: Rollout) -> str:
 def _as_author(rollout: Rollout, *, gateway: str = "", note: str = "") -> Iterator[None]:
     """Authorize and attribute the writes in this block as the rollout's author."""
     author = Authorship(rollout.author, rollout.request_id, gateway, note, rights=rollout.rights)
-    author.assigns_managers = True  # they were assigned when the rollout was created
+    author.assigns_managers = True  # managers were assigned when the rollout was created
     token = AUTHORSHIP.set(author)
     try:
         with written_by(rollout.id):
@@ -350,7 +350,7 @@ def _is_unchanged(desired: ConfigState, rollout: Rollout) -> bool:
 
 LEADER_POLL_SECONDS: Final = 0.25
 _STALLED_SECONDS: Final = 3.0
-"""A sleep this long means that the process was suspended and has not read the reports yet."""
+"""If a sleep takes this long, the process was suspended and may have unread reports."""
 _log = logging.getLogger(__name__)
 
 
@@ -477,7 +477,7 @@ class Rollouts:
                 self._changed.set()
             try:
                 await self.wait_applied()
-            except Exception:  # the wave fails if this gateway does not report
+            except Exception:  # if this gateway stopped reporting, the wave would fail
                 _log.exception("failed to apply a rollout")
             # After a handover, the new process reports for this gateway.
             if not self._gateway.drain.final:

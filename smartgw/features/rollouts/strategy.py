@@ -139,9 +139,10 @@ class Strategy(RolloutValue):
 
 
 def adapt_strategy(strategy: Strategy, gateways: Collection[str]) -> Strategy:
-    """Adapt a strategy to the fleet size. With one gateway, `staged` ramps up its callers.
+    """Adapt a strategy to the fleet size.
 
-    Otherwise, there would be a single wave, which would complete before handling any request.
+    With only one gateway, `staged` ramps up the percentage of callers instead. Otherwise, the
+    rollout would have a single wave and would complete before handling any requests.
     """
     if strategy.strategy != "staged" or len(gateways) != 1:
         return strategy
@@ -152,9 +153,10 @@ def adapt_strategy(strategy: Strategy, gateways: Collection[str]) -> Strategy:
 def shares_by_wave(
     rollout_id: str, strategy: Strategy, gateways: Collection[str]
 ) -> list[dict[str, int]]:
-    """Return, for each wave, the percentage of callers with the change by `cluster/gateway`.
+    """Return the percentage of callers that get the change, per wave and gateway.
 
-    Percentages never decrease. Waves that add no traffic are omitted.
+    Gateways are keyed by `cluster/gateway`. Percentages never decrease, and waves that add no
+    traffic are omitted.
     """
     order = sorted(gateways, key=lambda name: sha256(f"{rollout_id}/{name}".encode()).digest())
     custom_waves = [(wave.gateways, wave.callers) for wave in strategy.waves or ()]

@@ -1,4 +1,4 @@
-"""Decides what a new rollout stores, and which writes conflict with one (contract 16.11, 16.15)."""
+"""Builds the records for a new rollout, and detects conflicting writes (contract 16.11, 16.15)."""
 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
@@ -103,8 +103,8 @@ def check_order(desired: ConfigState, facts: StateChange, rest: StateChange) -> 
 def check_later_facts(desired: ConfigState, rollout_id: str, pinned: Pinned) -> None:
     """Raise ChangeRefused if a rollout would undo a later suspension or access restriction.
 
-    A deleted app would be open to everyone while hosts announce it, and a name that moves from a
-    suspended app to another app would be served again.
+    This can happen in two ways. Deleting an app makes it public for as long as hosts announce it,
+    and moving a name from a suspended app to another app puts that name back in service.
     """
     pinned_at = generation_of(desired, rollout_id, FIRST_PINNED_PIECE) - desired.generation_offset
     for key, record in pinned.change.items():
@@ -229,7 +229,8 @@ def _conflicts_with(desired: ConfigState, pinned: Pinned, key: str, record: Reco
         return False
     if not isinstance(record, App) or record.tenant != before.tenant:
         return True
-    # The pinned rules were authorized without this access to another tenant's hosts.
+    # This change would grant access to another tenant's hosts, which was not considered when the
+    # pinned rules were authorized.
     granted = shared_deployments(desired, record) - shared_deployments(desired, before)
     return bool(granted) and before.app_id in pinned.apps
 

@@ -88,7 +88,7 @@ class ZoneResults:
     advice: list[str] = field(default_factory=list)
 
     def explain(self, error: ApiError) -> ApiError:
-        """Return an error that also names the zones that were stored before it occurred."""
+        """Return a copy of the error that also lists the zones already stored."""
         if not self.changed:
             return error
         stored = ", ".join(item["record"] for item in self.changed)
@@ -141,7 +141,7 @@ async def apply_zones(
 
 
 def _answers(result: Mapping[str, Any], when: str) -> dict[str, Any]:
-    """Return the records of the DNS answers that change, by name and type."""
+    """Return the `when` (before or after) records of each changed DNS answer, by name and type."""
     return {f"{item['name']} {item['type']}": item[when]["records"] for item in result["direct"]}
 
 
@@ -154,7 +154,7 @@ async def authorize_names(call: Call, body: ChangeWrite, durable: StateStore) ->
         if body.enrollments or body.zones or body.tenants or body.plugins is not None:
             call.allow(None)
         if _foreign_app(call, body, durable.state) is not None:
-            # It may have been registered at another gateway a moment ago.
+            # The app may have been registered at another gateway a moment ago.
             with contextlib.suppress(StateUnavailable):
                 await durable.sync()
             if (app_id := _foreign_app(call, body, durable.state)) is not None:
@@ -192,7 +192,8 @@ def authorize(call: Call, document: ChangeDocument, desired: ConfigState, *, dry
         if isinstance(app, App)
     }
     document.contents.update(apps)
-    # Rejecting a move from a foreign app would reveal which app serves the domain.
+    # Don't reject a move from another tenant's app, because the error would reveal which app serves
+    # the domain.
     document.sources = {
         key: app_id
         for key, app_id in document.sources.items()
@@ -226,7 +227,8 @@ async def can_access_past_change(
     if not app_ids:
         return False
     apps = [app for item in past for app in (item.before, item.after) if isinstance(app, App)]
-    # Rules don't record their tenant, and the app ID may have belonged to another tenant then.
+    # Rules don't record their tenant, and the app ID may have belonged to another tenant when the
+    # change was made.
     for app_id in app_ids - {app.app_id for app in apps}:
         if not app_id or (app := await past_app(durable, app_id, generation)) is None:
             return False
@@ -260,12 +262,12 @@ _UNAVAILABLE_RESPONSE = ResponseSpec(503, "The change cannot be stored now.", mo
 
 @dataclass(slots=True)
 class _ChangePlan:
-    """A change, resolved against the state to which it is applied.
+    """A change that has been resolved against the current state.
 
     Attributes:
-        document: The records to write and delete, including the pruned ones.
-        assignments: The managers that records have afterward.
-        orphans: The keys of the manager's records that the caller omitted and did not prune.
+        document: The records to write and delete, including pruned records.
+        assignments: The manager of each record after the change.
+        orphans: The keys of managed records that the change omits but does not prune.
         advice: Warnings for the caller.
     """
 
@@ -379,8 +381,8 @@ class ApplyApi(Endpoints, tag="changes"):
         advice = takeover_advice(desired, inventories, assignments, manager)
         if body.prune and not managed:
             advice.append(f'manager "{manager.name}" had no records, so there is nothing to prune')
-        # Remove stale keys only along with other writes, so that reapplying a change stores
-        # nothing.
+        # Remove stale keys only if something else is being written, so that reapplying an unchanged
+        # document remains a no-op.
         if any(inventories.manager_of(key) != new for key, new in assignments.items()):
             assignments = dict.fromkeys(stale_keys(desired, inventories, manager)) | assignments
         return _ChangePlan(document, assignments, orphans, advice)
@@ -467,7 +469,7 @@ class ApplyApi(Endpoints, tag="changes"):
             change = planned.document.plan(desired)
             change = {**change, **self._deletions.released_claims(desired, change)}
             self._deletions.check(desired, change)
-            # Inventories first, because a change is named after its last record.
+            # Put the inventories first, because the history names a change after its last record.
             full_change = desired.effective_change({**inventories(desired), **change})
             is_full = len(full_change) > MAX_CHANGE
             return change if is_full else full_change
@@ -547,7 +549,7 @@ class ApplyApi(Endpoints, tag="changes"):
         )
 
     async def _audit_managers(self, call: Call, outcome: _Outcome) -> None:
-        """Write a change that has only reassigned records to the audit log."""
+        """Write an audit log entry for a change that only moved records between managers."""
         inventories = self._inventories.at(outcome.committed.before)
         records = [
             {"record": path_of(key), "before": old and old.name, "after": new and new.name}
@@ -557,7 +559,7 @@ class ApplyApi(Endpoints, tag="changes"):
         await self._audit.record_all(call.service, call.request_id, "change.manager", records)
 
     def _verify_domains(self, committed: Committed) -> list[str]:
-        """Schedule checks of the domains that a change has claimed, and return the next steps."""
+        """Schedule verification of newly claimed domains, and return the user's next steps."""
         advice = []
         for key, claim in committed.change.items():
             if isinstance(claim, DomainClaim) and is_live(claim) and not claim.served:
@@ -590,7 +592,7 @@ def _change_write(value: object) -> ChangeWrite:
 
 
 def _sources_for_rollback(past: Sequence[PastRecord]) -> dict[str, str]:
-    """Return the apps to which a change moved domains, by the key of the claim to restore."""
+    """Map each domain claim to restore to the app that the change moved the domain to."""
     holders = {
         item.after.domain: item.after.app_id
         for item in past
@@ -611,7 +613,7 @@ def _declared(content: Content) -> object:
 
 
 def _check_not_modified(desired: ConfigState, past: Sequence[PastRecord]) -> None:
-    """Raise ApiError if a rollback would undo later changes too."""
+    """Raise ApiError if a rollback would also undo later changes."""
     modified = [
         path_of(item.key)
         for item in past
@@ -637,9 +639,12 @@ def _conflict_pointer(document: ChangeDocument, error: NameTaken) -> str:
 def _changed_records(
     document: ChangeDocument, committed: Committed, in_full: bool
 ) -> list[dict[str, Any]]:
-    """Return each changed record as a `ChangedRecord`. Rules are a digest unless `in_full`."""
+    """Return each changed record as a `ChangedRecord`.
+
+    Rules are replaced by their digest unless `in_full` is set.
+    """
     before = committed.before
-    # A domain that moves is also released by its former app.
+    # Moving a domain also releases the previous app's claim.
     moved = {
         key: None
         for key, claim in committed.change.items()
@@ -662,7 +667,7 @@ def _changed_records(
 
 
 def _exposure_warnings(committed: Committed) -> Iterator[str]:
-    """Yield a warning for each protected app that a change opens, possibly by accident."""
+    """Yield a warning for each protected app that a change makes public."""
     after = cache(lambda: committed.before.with_change(committed.change)[0])
     for key, app in committed.change.items():
         before = committed.before.record(key)
@@ -686,7 +691,7 @@ def _display_value(content: Content, in_full: bool) -> Any:
     if isinstance(content, DomainClaim):
         return _declared(content)
     if isinstance(content, bytes):
-        # Plugins may have secrets.
+        # Plugin settings may contain secrets.
         return json.loads(content) if in_full else {"digest": sha256(content).hexdigest()[:16]}
     if isinstance(content, App):
         return app_fields(content)

@@ -30,7 +30,7 @@ from smartgw.state.interface import ChangeRefused
 from smartgw.state.kinds import describe_key, path_of
 
 _SAFE_PRUNE_COUNT: Final = 10
-"""This many records can be pruned even if they are the majority of a manager's records."""
+"""Pruning up to this many records is allowed even if they are most of the manager's records."""
 _MAX_INVENTORY_CLEANUPS: Final = 10
 """The maximum number of obsolete inventories that one change deletes."""
 
@@ -70,7 +70,7 @@ def find_orphans(
 def assignments_for_apply(
     document: ChangeDocument, desired: ConfigState, manager: Manager | None, *, rollout: bool
 ) -> dict[str, Manager | None]:
-    """Return the managers that a document's records have once it is applied."""
+    """Return the manager that each record in a document will have after it is applied."""
     assignments: dict[str, Manager | None] = {}
     if not rollout:  # a rollout deletes its records later, or never
         assignments |= {key: None for key, content in document.contents.items() if content is None}
@@ -82,7 +82,7 @@ def assignments_for_apply(
 def assignments_for_rollback(
     past: Sequence[PastRecord], inventories: Inventories, is_visible: Callable[[str], bool]
 ) -> dict[str, Manager | None]:
-    """Return the managers from before a past change, except where they have changed since."""
+    """Return the manager assignments to restore, skipping records reassigned since the change."""
     before: dict[str, Manager] = {}
     after: dict[str, Manager] = {}
     for record in past:
@@ -94,14 +94,14 @@ def assignments_for_rollback(
         key: before.get(key)
         for key in before.keys() | after.keys()
         if before.get(key) != after.get(key) == inventories.manager_of(key)
-        # Any other key was stale, and may now be that of a record made by hand.
+        # Other keys were stale, and may now refer to manually created records.
         if key in written or (key in after and is_visible(key))
         if origin_of_key(key) is None  # a rollback leaves zones as they are
     }
 
 
 def may_have_changed_zones(past: Sequence[PastRecord], inventories: Inventories) -> bool:
-    """Return whether zones may have been applied with a past change, which does not list them."""
+    """Return whether a past change may have included zones, which the history omits."""
     inventory_records = (record for record in past if is_inventory(record.key))
     keys = {
         key
@@ -115,7 +115,7 @@ def may_have_changed_zones(past: Sequence[PastRecord], inventories: Inventories)
 
 
 def stale_keys(desired: ConfigState, inventories: Inventories, manager: Manager) -> Iterator[str]:
-    """Yield the keys of deleted records, which are removed to keep inventories bounded."""
+    """Yield the inventory keys of deleted records, so that they can be cleaned up."""
     pinned = {key for _, rollout in active_rollouts(desired) for key in rollout.change}
 
     def is_stale(key: str) -> bool:
@@ -132,7 +132,7 @@ def stale_keys(desired: ConfigState, inventories: Inventories, manager: Manager)
 def takeover_advice(
     desired: ConfigState, inventories: Inventories, assignments: Assignments, manager: Manager
 ) -> list[str]:
-    """Return a line for each other manager from which a change takes records."""
+    """Return a notice for each manager that loses records to this change."""
     taken: dict[str, list[str]] = {}
     for key, new in assignments.items():
         old = inventories.manager_of(key)
@@ -222,7 +222,7 @@ class Deletions:
             raise ApiError(409, "would_expose_app", message)
 
     def _is_announced(self, app_id: str) -> bool:
-        """Return whether hosts of this cluster would keep an app served without its record."""
+        """Return whether this cluster's hosts would keep serving an app after its deletion."""
         serves_unregistered = self._gateway.settings.apps == "announced"
         return serves_unregistered and any(
             app_id in host.apps for host in self._gateway.feature(HostsFeature).known.all()

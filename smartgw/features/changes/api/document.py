@@ -78,7 +78,7 @@ def _check_manager(name: str) -> None:
 
 
 class ChangeWrite(Model):
-    """Records to write and to delete. Each value is the body of the record's own PUT."""
+    """Records to write and delete. Each value has the same format as that record's PUT body."""
 
     apps: dict[str, Any] = Field(default={}, examples=[{"shop": {"limit": 600}}])
     rules: dict[str, Any] = Field(default={}, examples=[{}], description="Rules, keyed by app ID.")
@@ -208,8 +208,8 @@ class ChangeDocument:
         rules: The parsed rules by app ID.
         errors: Validation errors that do not depend on the shared state.
         invalid: The keys of the records that have such errors.
-        stateless: The keys of the apps and tenants that omit their state, and so keep it.
-        sources: The app that a domain moves from, by the key of the new claim.
+        stateless: The keys of apps and tenants whose state is omitted and is therefore preserved.
+        sources: Maps the key of each new domain claim to the app that the domain is moving from.
         zones: The zones by origin. They are stored separately from `contents`.
         undone: For a rollback, the content that the original change wrote. It is used to preserve
             later changes to state and access.

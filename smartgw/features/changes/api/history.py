@@ -21,7 +21,7 @@ from smartgw.features.changes.history import last_changes
 from smartgw.state.interface import StateStore, StateUnavailable
 
 _HISTORY_LOAD_TIMEOUT = 3.0
-"""How long a list request waits for the changes made before this gateway started."""
+"""How long a list request waits for the history from before this gateway started to load."""
 
 
 class ChangesQuery(models.Model):

@@ -109,7 +109,7 @@ class ChangeFiles:
                 raise CommandError(f"{file}: {field} cannot be set in a file; use --{field}")
 
     def _read_zone_files(self, file: str, content: Mapping[str, Any]) -> None:
-        """Replace each zone's `file`, a path relative to the file that names it, with `text`."""
+        """Replace each zone's `file` with its `text`. Paths are relative to the change file."""
         zones = content.get("zones")
         for name, zone in zones.items() if isinstance(zones, dict) else ():
             if not isinstance(zone, dict) or "file" not in zone:
@@ -157,7 +157,8 @@ class ChangeFiles:
             return text
         if file not in self._lines:
             self._lines[file] = SourceLines(self._texts[file])
-        # The lists under `delete` are concatenated, so their indexes are not those of the file.
+        # The `delete` lists of all files are concatenated, so an index does not match the position
+        # in any one file.
         location = "/delete" if parts[1] == "delete" else pointer
         return f"{self._lines[file].locate(file, location)}: {text}"
 
@@ -172,10 +173,10 @@ def prune_options(args: argparse.Namespace) -> dict[str, Any]:
 
 
 def _default_manager(names: Sequence[str]) -> str | None:
-    """Return a manager name derived from the paths' common file or directory.
+    """Return a default manager name, based on the file or directory common to all paths.
 
-    Unrelated repositories can share this name, so it never prunes by default. The prefix separates
-    it from a manager that was explicitly given the same name.
+    Unrelated repositories can end up with the same default name, so it is never used for pruning
+    unless requested. A prefix distinguishes default names from explicit ones.
     """
     if "-" in names:
         return None

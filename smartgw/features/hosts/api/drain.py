@@ -161,7 +161,7 @@ class DrainApi(Endpoints, tag="gateway"):
                 await _store_drain(durable, drain, undo=undo)
                 shared = True
             except StateUnavailable as error:
-                # An operator must be able to take a bad host out during a NATS outage, too.
+                # An operator must be able to drain a bad host even during a NATS outage.
                 if not self._is_local(drain) or durable.state.record(drain.key) is not None:
                     raise not_stored(error) from None
             except ChangeRefused as rejection:
@@ -174,7 +174,7 @@ class DrainApi(Endpoints, tag="gateway"):
         return shared
 
     async def _wait_for_confirmations(self, drain: HostDrain) -> list[str]:
-        """Wait for the gateways, and return those of the host's cluster that have not confirmed."""
+        """Wait for confirmations, and return the unconfirmed gateways in the host's cluster."""
         durable = self._gateway.store
         assert durable is not None
         answers = await self._gateway.acks.wait(durable.state.generation, CONFIRM_SECONDS)

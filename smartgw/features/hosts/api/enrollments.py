@@ -125,7 +125,7 @@ class TokensApi(Endpoints, tag="enrollments"):
     async def list_enrollment_tokens(self, call: Call) -> Reply:
         """List enrollment tokens.
 
-        Returns the tokens of all clusters, each with the hosts enrolled with it.
+        Returns the tokens of all clusters, including the hosts that each token has enrolled.
         """
         return await self._tokens.page(call, "tokens")
 

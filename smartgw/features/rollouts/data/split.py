@@ -60,7 +60,7 @@ class CanaryTable:
         app = self.apps.get(vhost.app_id)
         if app is not None:
             return _access_settings(app.policy) == _access_settings(vhost.policy)
-        # A deleted app is open to everyone while hosts announce it.
+        # Deleting an app makes it public for as long as hosts announce it.
         remaining = self.snapshot().app(vhost.app_id)
         return remaining is None or _access_settings(remaining.policy) == _access_settings(
             vhost.policy
@@ -75,7 +75,10 @@ class CanaryTable:
 
 
 class VariantChooser:
-    """Chooses each request's variant. `count` receives its key and whether the request failed."""
+    """Chooses the old or new rules for each request.
+
+    `count` is called with the variant key and whether the request failed.
+    """
 
     def __init__(
         self,
@@ -132,9 +135,7 @@ class VariantChooser:
         return RolloutVariant(table, platform, cookie, keys, self._count_response)
 
     def _choose_for_forwarded(self, app_id: str) -> RolloutVariant | None:
-        """Handle a forwarded request, which needs the canary table only if its app is
-        new (15.2).
-        """
+        """Choose a forwarded request's variant. Only a new app needs the canary table (15.2)."""
         app_canary = self._by_app.get(app_id)
         if app_canary is None or self._base_snapshot().app(app_id) is not None:
             return None

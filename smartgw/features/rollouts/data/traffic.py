@@ -10,7 +10,7 @@ from smartgw.base.errors import Reason
 MISROUTED: Final = frozenset(
     (Reason.NO_ROUTE, Reason.ROUTE_METHOD_NOT_ALLOWED, Reason.AMBIGUOUS_PATH)
 )
-"""Errors below 500 that count as failures, because bad rules cause them."""
+"""Errors with a status below 500 that count as failures, because bad rules can cause them."""
 _PERCENTAGE_POINT: Final = Fraction(1, 100)
 
 
@@ -32,7 +32,10 @@ def total(counts: Iterable[VariantCount]) -> VariantCount:
 
 
 def has_new_rules(rollout_id: str, caller: str, share: int) -> bool:
-    """Return whether a caller is in the `share` percent. All gateways get the same result."""
+    """Return whether a caller is among the `share` percent who get the new rules.
+
+    The result is the same on every gateway.
+    """
     text = f"{rollout_id}\0{caller}".encode(errors="surrogateescape")
     return int.from_bytes(sha256(text).digest()[:4], "big") * 100 >> 32 < share
 
