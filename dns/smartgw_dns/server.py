@@ -57,7 +57,7 @@ class Counts:
     queries_tcp: int = 0
     answered_udp: int = 0
     answered_tcp: int = 0
-    turned_away: int = 0
+    connections_rejected: int = 0
     unsent: int = 0
 
 
@@ -324,7 +324,7 @@ class _Connection(asyncio.BufferedProtocol):
         self._address = str(peer[0]) if isinstance(peer, tuple) else ""
         server = self._server
         if not server.has_room(self._address):
-            server.counts.turned_away += 1
+            server.counts.connections_rejected += 1
             self.transport.abort()
             return
         self.transport.set_write_buffer_limits(_BYTES_PER_ITERATION)

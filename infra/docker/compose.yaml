@@ -31,7 +31,7 @@ x-smartgw: &smartgw
   security_opt: ["no-new-privileges:true"]
 
 services:
-  bus:
+  nats:
     image: nats:2
     command: ["--config", "/etc/nats/smartgw.conf"]
     environment:
@@ -57,7 +57,7 @@ services:
       SMARTGW_GATEWAY: gw-1
       SMARTGW_BASE_DOMAINS: smart-app.example
       SMARTGW_HOST_NETWORKS: 172.30.0.0/24
-      SMARTGW_NATS__SERVERS: nats://bus:4222
+      SMARTGW_NATS__SERVERS: nats://nats:4222
       SMARTGW_NATS__NKEY_SEED_FILE: /secrets/gw-1.nkey
       SMARTGW_REDIS__SERVERS: valkey://counters:6379
       SMARTGW_ENROLLMENT__FILE: /secrets/enrollment.toml
@@ -71,7 +71,7 @@ services:
       - state:/var/lib/smartgw
     ports: ["8080:8080"]
     networks: [cluster]
-    depends_on: [bus, counters]
+    depends_on: [nats, counters]
 
   app:
     image: python:3.11-slim
@@ -92,7 +92,7 @@ services:
       - --cluster=eu-1
       - --id=shop-1
       - --key=/secrets/shop-1.seed
-      - --nats=nats://bus:4222
+      - --nats=nats://nats:4222
       - --nats-nkey=/secrets/shop-1.nkey
       - --json
     healthcheck: { disable: true }

@@ -28,7 +28,7 @@ def document(rows: Sequence[Row]) -> str:
 
 
 def _line(row: Row, bind: float | None, knot: float | None) -> list[str]:
-    discarded_note = f", {row.set_aside} set aside" if row.set_aside else ""
+    discarded_note = f", {row.discarded} discarded" if row.discarded else ""
     errors = f", **{row.errors} errors**" if row.errors else ""
     return [
         row.proxy,

@@ -195,7 +195,7 @@ def case_table(rows: Sequence[Row], case: str) -> str:
 
 
 def _line(row: Row, nginx: float | None, caddy: float | None) -> list[str]:
-    discarded_note = f", {row.set_aside} set aside" if row.set_aside else ""
+    discarded_note = f", {row.discarded} discarded" if row.discarded else ""
     return [
         row.proxy,
         _number(row.cpu_us),

@@ -37,7 +37,7 @@ class Sample:
 class Row:
     """One row of the results. Values that a case does not measure are None.
 
-    `samples` is the number of samples used and `set_aside` the number discarded. `noisy` means that
+    `samples` is the number of samples used and `discarded` the number discarded. `noisy` means that
     even the samples used came from a busy machine. `idle_kib` is the memory per idle connection.
     """
 
@@ -54,7 +54,7 @@ class Row:
     used: float | None = None
     idle_kib: float | None = None
     samples: int = 1
-    set_aside: int = 0
+    discarded: int = 0
     noisy: bool = False
     errors: int = 0
 
@@ -87,7 +87,7 @@ def row(case: str, proxy: str, samples: Sequence[Sample]) -> Row:
         pss_mib=median_of(lambda sample: sample.pss),
         used=median_of(lambda sample: sample.used),
         samples=len(used),
-        set_aside=len(samples) - len(used),
+        discarded=len(samples) - len(used),
         noisy=noisy,
         errors=sum(sample.errors for sample in samples),
     )

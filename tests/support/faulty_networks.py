@@ -211,7 +211,7 @@ class FaultyFederation(Federation):
                 )
 
     def _reaches(self, source_id: str, app: str) -> bool:
-        return self.request(source_id, app, "/witness", "POST").status == 200
+        return self.request(source_id, app, "/probe-request", "POST").status == 200
 
     @contextlib.contextmanager
     def finishes_before_timeout(self, than: float) -> Iterator[None]:

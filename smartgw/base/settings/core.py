@@ -694,7 +694,7 @@ class ProxyConfig(Section):
 
 Bucket = Annotated[str, StringConstraints(pattern=r"^([A-Za-z0-9][A-Za-z0-9_-]{0,63})?$")]
 _ENROLLMENT_FILE = FileRule(
-    missing_remedy=(
+    missing_fix=(
         "create it (it may be empty) and add the entry that `smartgw keypairs create` prints"
     )
 )
@@ -854,8 +854,8 @@ class StateConfig(Section):
     def _check_remote_credentials(cls, value: object, info: ValidationInfo) -> object:
         sources = info.data.get("sources")
         if sources and not value:
-            remedy = "write the settings that `smartgw remote-gateways create` prints"
-            refuse("is missing, and state.sources needs it", remedy)
+            fix = "write the settings that `smartgw remote-gateways create` prints"
+            refuse("is missing, and state.sources needs it", fix)
         if value and sources == ():
             refuse("applies only to a remote gateway", "set state.sources, or remove this setting")
         return value

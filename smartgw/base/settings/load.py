@@ -46,13 +46,13 @@ class ConfigProblem:
     key: str
     line: int | None
     fault: str
-    remedy: str
+    fix: str
 
     def __str__(self) -> str:
-        """Return `file:line: key: fault; remedy` on one line."""
+        """Return `file:line: key: fault; fix` on one line."""
         place = self.source if self.line is None else f"{self.source}:{self.line}"
         key = f" {self.key}:" if self.key else ""
-        text = f"{place}:{key} {self.fault}; {self.remedy}"
+        text = f"{place}:{key} {self.fault}; {self.fix}"
         # A key or file name may contain terminal control characters.
         return text if text.isprintable() else text.encode("unicode_escape").decode("ascii")
 
@@ -104,13 +104,13 @@ def load(
         found = []
     lines: dict[Place, int] = {}
 
-    def problem(place: Place, fault: str, remedy: str) -> ConfigProblem:
+    def problem(place: Place, fault: str, fix: str) -> ConfigProblem:
         key = _names(place)
         dotted = ".".join(key)
         for length in range(len(key), 0, -1):
             if key[:length] in origins:
                 return ConfigProblem(
-                    source=origins[key[:length]], key=dotted, line=None, fault=fault, remedy=remedy
+                    source=origins[key[:length]], key=dotted, line=None, fault=fault, fix=fix
                 )
         lines.update(() if lines else _lines(text))
         heads = (place[:length] for length in range(len(place), 0, -1))
@@ -120,7 +120,7 @@ def load(
             key=dotted,
             line=line,
             fault=fault,
-            remedy=remedy,
+            fix=fix,
         )
 
     for item in found:
@@ -129,18 +129,16 @@ def load(
         member = item.get("ctx", {}).get("member") if item["type"] == REFUSED else None
         place = _place((*item["loc"], *((member,) if member else ())))
         problems.append(problem(place, *_explain(fields, _names(place), item)))
-    for place, fault, remedy in _file_errors(fields, values, thorough=thorough):
-        problems.append(problem(place, fault, remedy))
+    for place, fault, fix in _file_errors(fields, values, thorough=thorough):
+        problems.append(problem(place, fault, fix))
     if problems or settings is None:
         problems.sort(key=lambda p: (p.line is None, p.line or 0))
         if path is None and not origins:
             fault = f"no --config FILE given, and {FILE_VARIABLE} is not set"
-            remedy = "pass a configuration file, or set the following with environment variables"
+            fix = "pass a configuration file, or set the following with environment variables"
             problems.insert(
                 0,
-                ConfigProblem(
-                    source="configuration", key="", line=None, fault=fault, remedy=remedy
-                ),
+                ConfigProblem(source="configuration", key="", line=None, fault=fault, fix=fix),
             )
         raise ConfigError(problems) from None
     return settings
@@ -149,9 +147,9 @@ def load(
 def _text(path: Path) -> str:
     """Return the file's text. Raises ConfigError."""
 
-    def refused(fault: str, remedy: str) -> ConfigError:
+    def refused(fault: str, fix: str) -> ConfigError:
         return ConfigError(
-            [ConfigProblem(source=str(path), key="", line=None, fault=fault, remedy=remedy)]
+            [ConfigProblem(source=str(path), key="", line=None, fault=fault, fix=fix)]
         )
 
     try:
@@ -177,7 +175,7 @@ def _text(path: Path) -> str:
                     key="",
                     line=line,
                     fault="is not UTF-8",
-                    remedy="save the file as UTF-8 text",
+                    fix="save the file as UTF-8 text",
                 )
             ]
         ) from None
@@ -196,10 +194,8 @@ def _parsed(path: Path, text: str) -> dict[str, Any]:
             line = text.count("\n") + 1
         # Parser errors mention character types and keys, but never values.
         fault = f"is not TOML: {fault}"
-    remedy = 'write [section] and key = value lines, text in "quotes", each key once'
-    raise ConfigError(
-        [ConfigProblem(source=str(path), key="", line=line, fault=fault, remedy=remedy)]
-    )
+    fix = 'write [section] and key = value lines, text in "quotes", each key once'
+    raise ConfigError([ConfigProblem(source=str(path), key="", line=line, fault=fault, fix=fix)])
 
 
 def _anchor_paths(fields: Fields, values: dict[str, Any], folder: Path) -> None:
@@ -228,11 +224,11 @@ def _override(
         key = known.get(name.upper())
         if key is None:
             near = difflib.get_close_matches(name.upper(), known, 1, 0.7)
-            remedy = (
+            fix = (
                 f"did you mean {near[0]}? Otherwise, unset it" if near else f"unset it; {DOCS_HINT}"
             )
             yield ConfigProblem(
-                source=name, key="", line=None, fault="is not a known setting", remedy=remedy
+                source=name, key="", line=None, fault="is not a known setting", fix=fix
             )
             continue
         table = values
@@ -281,7 +277,7 @@ def _file_errors(
                 rule.check(path, table)
         except PydanticCustomError as error:
             context = error.context or {}
-            yield place, context["fault"], context["remedy"]
+            yield place, context["fault"], context["fix"]
 
 
 def _check_path(path: str, rule: FileRule) -> None:
@@ -297,7 +293,7 @@ def _check_path(path: str, rule: FileRule) -> None:
     try:
         mode = os.stat(path).st_mode
     except FileNotFoundError as error:
-        refuse(f"{shown(path)}: {error.strerror}", rule.missing_remedy)
+        refuse(f"{shown(path)}: {error.strerror}", rule.missing_fix)
     except OSError as error:
         refuse(f"{shown(path)}: {error.strerror}", "use the path of an existing file")
     if not stat.S_ISREG(mode):
@@ -422,7 +418,7 @@ def _explain(fields: Fields, key: Key, error: ErrorDetails) -> tuple[str, str]:
     """Return the message and suggested fix for a pydantic error."""
     kind, value, context = error["type"], error["input"], error.get("ctx", {})
     if kind == REFUSED:
-        return context["fault"], context["remedy"]
+        return context["fault"], context["fix"]
     if kind == "extra_forbidden":
         return "is not a known setting", _nearest(fields, key)
     suggestion = f"write {_example(fields, key)}"

@@ -16,7 +16,7 @@ from smartgw_hosts.protocol.ids import check_id
 
 T = TypeVar("T")
 REFUSED = "smartgw"
-"""The pydantic error type of these errors. Its context has `fault` and `remedy`."""
+"""The pydantic error type of these errors. Its context has `fault` and `fix`."""
 
 
 class Section(BaseModel):
@@ -65,22 +65,22 @@ class FileRule:
         check: Calls `refuse` if the content is invalid. It gets the path and the path's table.
         check_limit: If the setting occurs more often, only `smartgw check` runs `check`.
         may_be_missing: What the path must be if it exists. None if it has to exist.
-        missing_remedy: The advice for a file that does not exist.
+        missing_fix: The advice for a file that does not exist.
     """
 
     mode: int = 0o777
     check: Callable[[str, Mapping[str, Any]], None] | None = None
     check_limit: int | None = None
     may_be_missing: Literal["file", "folder"] | None = None
-    missing_remedy: str = "use the path of an existing file"
+    missing_fix: str = "use the path of an existing file"
 
 
-def refuse(fault: str, remedy: str, member: str | None = None) -> NoReturn:
+def refuse(fault: str, fix: str, member: str | None = None) -> NoReturn:
     """Reject a value from a validator, giving the reason and a suggested fix.
 
     `member` is the wrong key if the value is a table.
     """
-    context = {"fault": fault, "remedy": remedy, "member": member}
+    context = {"fault": fault, "fix": fix, "member": member}
     raise PydanticCustomError(REFUSED, "{fault}", context)
 
 
@@ -303,8 +303,8 @@ def _validator_url(value: str) -> str:
         near = match[2] == "localhost"
     # An attacker who can spoof a validator controls the cluster list and its keys.
     if match[1] == "http" and not near:
-        remedy = f'write "https{value[4:]}"; http is for addresses of private networks'
-        refuse(f"{shown(value)} uses unencrypted HTTP", remedy)
+        fix = f'write "https{value[4:]}"; http is for addresses of private networks'
+        refuse(f"{shown(value)} uses unencrypted HTTP", fix)
     return value
 
 

@@ -107,7 +107,7 @@ class DemoApp:
             ("App", app_id),
             ("Cluster", self._cluster),
             ("Host", self._host_id),
-            ("Your address", request.headers.get("unknown", "not told")),
+            ("Your address", request.headers.get("X-Forwarded-For", "unknown")),
         )
         return web.Response(
             text=page(app_id, details, self._counter.read(app_id)),

@@ -55,11 +55,11 @@ _UNTRUSTED_REASONS = ("not_enrolled", "wrong_cluster", "expired_enrollment", "ke
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """The result of one step. The step failed if `remedy` is not empty."""
+    """The result of one step. The step failed if `fix` is not empty."""
 
     name: str
     text: str
-    remedy: str = ""
+    fix: str = ""
 
 
 HostFactory = Callable[[], tuple[HostAgent, Sidecar]]
@@ -77,22 +77,22 @@ async def print_steps(results: AsyncGenerator[CheckResult, None], *, as_json: bo
     async with aclosing(results) as steps:
         async for step in steps:
             if as_json:
-                result = {"step": step.name, "ok": not step.remedy, "text": step.text}
-                print(json.dumps(result | {"remedy": step.remedy or None}), flush=True)
+                result = {"step": step.name, "ok": not step.fix, "text": step.text}
+                print(json.dumps(result | {"fix": step.fix or None}), flush=True)
             else:
                 print("\n".join(_lines(step)), flush=True)
-            if step.remedy:
+            if step.fix:
                 return 1
     return 0
 
 
 def _lines(step: CheckResult) -> Iterator[str]:
     """Yield a step's result and fix. Terminal output is wrapped, except for text to copy."""
-    label = f"{'failed' if step.remedy else 'ok':<7} {step.name:<11} "
+    label = f"{'failed' if step.fix else 'ok':<7} {step.name:<11} "
     columns = width() if sys.stdout.isatty() else sys.maxsize
     yield from with_label(label, step.text, columns)
-    if step.remedy:
-        advice, _, entry = step.remedy.rstrip().partition("\n\n")
+    if step.fix:
+        advice, _, entry = step.fix.rstrip().partition("\n\n")
         yield ""
         for line in advice.splitlines():
             yield from wrap_line(line, columns)
@@ -148,12 +148,10 @@ class _Check:
     async def _check_new_host(self, agent: HostAgent) -> AsyncGenerator[CheckResult, None]:
         args, servers = self._args, ", ".join(_without_user(url) for url in self._args.nats)
         if not await _wait_until(lambda: agent.nats_connected, NATS_CONNECT_TIMEOUT):
-            remedy = "start NATS, or check --nats, --nats-nkey and --nats-ca"
+            fix = "start NATS, or check --nats, --nats-nkey and --nats-ca"
             if "authorization violation" in agent.nats.last_error.lower():
-                remedy = _authorization_fix(args.nats_nkey)
-            yield CheckResult(
-                "nats", agent.nats.last_error or f"{servers} is not responding", remedy
-            )
+                fix = _authorization_fix(args.nats_nkey)
+            yield CheckResult("nats", agent.nats.last_error or f"{servers} is not responding", fix)
             return
         yield CheckResult("nats", f"connected: {servers}")
         yield await self._check_announcement(agent)
@@ -182,8 +180,8 @@ class _Check:
         except NatsUnavailable as error:
             return CheckResult("announced", str(error), "check whether NATS is overloaded")
         if agent.nats.last_error:
-            remedy = f"allow this host's NATS user to publish to {subject}"
-            return CheckResult("announced", agent.nats.last_error, remedy)
+            fix = f"allow this host's NATS user to publish to {subject}"
+            return CheckResult("announced", agent.nats.last_error, fix)
         deadline = time.monotonic() + PROPAGATION_TIMEOUT
         while self._gateways and await self._fetch_host() is None:
             if not await self._can_query_hosts():
@@ -294,11 +292,11 @@ class _Check:
                 trusted,
                 CheckResult("challenged", f"{args.id} passed the key challenge at {args.announce}"),
             ]
-        remedy = (
+        fix = (
             f"see {reason.partition(':')[0]!r} in docs/hosts.md; gateways connect to "
             f"{args.announce}"
         )
-        return [trusted, CheckResult("challenged", summary, remedy)]
+        return [trusted, CheckResult("challenged", summary, fix)]
 
     async def _check_owner(self, agent: HostAgent, app: str) -> CheckResult:
         """Report the app's owner cluster and whether it has a healthy host for the app."""
@@ -338,8 +336,8 @@ async def check_app(provider: Provider, *, http2: bool) -> CheckResult:
         transport, _protocol = await pool.dial(lambda: asyncio.StreamReaderProtocol(reader))
         with closing(transport):
             if http2 and not await speaks_http2(reader, transport):
-                remedy = "omit --http2, or enable cleartext HTTP/2 (h2c) in the app"
-                return CheckResult("app", f"{to} does not support HTTP/2", remedy)
+                fix = "omit --http2, or enable cleartext HTTP/2 (h2c) in the app"
+                return CheckResult("app", f"{to} does not support HTTP/2", fix)
         if provider.check is not None and (failure := await health_failure(pool.dial, provider)):
             fix = "fix the app, or correct --upstream-check"
             return CheckResult("app", f"{to} {failure.text}", fix)
@@ -352,8 +350,8 @@ async def check_app(provider: Provider, *, http2: bool) -> CheckResult:
         problem = f"{to} has no valid certificate ({error.verify_message})"
         return CheckResult("app", problem, await _certificate_fix(to))
     except KeyMismatch as error:
-        remedy = "if the key was replaced on purpose, update --upstream-key"
-        return CheckResult("app", f"{to} {error}", remedy)
+        fix = "if the key was replaced on purpose, update --upstream-key"
+        return CheckResult("app", f"{to} {error}", fix)
     except ssl.SSLError as error:
         problem = f"the TLS handshake with {to} failed ({error.reason})"
         return CheckResult(

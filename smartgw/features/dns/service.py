@@ -342,7 +342,7 @@ def _wire_families(server: Server) -> Iterable[Family]:
     yield counter(
         "smartgw_dns_connections_rejected_total",
         "DNS TCP connections rejected because of a connection limit.",
-        counts.turned_away,
+        counts.connections_rejected,
     )
 
 

@@ -484,7 +484,9 @@ class Domains(Endpoints, tag="domains"):
         base = self._gateway.settings.base_domains[0]
         records = hints.expected_records(claim.domain, claim.app_id, claim.token, base, zone)
         missing = [
-            result for _, result in claim.looks if result.finding.verdict is not ProofVerdict.PROVEN
+            result
+            for _, result in claim.checks
+            if result.finding.verdict is not ProofVerdict.PROVEN
         ]
         proof, finding = (
             (missing[0].proof, missing[0].finding) if missing else (DomainProof.TXT, PROVEN)
@@ -528,7 +530,7 @@ class Domains(Endpoints, tag="domains"):
                     "reason": result.finding.reason and result.finding.reason.value,
                     "observed": result.finding.seen,
                 }
-                for cluster, result in claim.looks
+                for cluster, result in claim.checks
             },
             "reason": finding.reason and finding.reason.value,
             "hint": self._hint(claim, proof, finding, records),
@@ -547,8 +549,8 @@ class Domains(Endpoints, tag="domains"):
         if claim.state in lifecycle.ENDED_STATES:
             return "claim the domain again; its records stay the same for 30 days"
         if finding.reason is not None:
-            verified = [name for name, result in claim.looks if result.finding == PROVEN]
-            missing = [name for name, result in claim.looks if result.finding != PROVEN]
+            verified = [name for name, result in claim.checks if result.finding == PROVEN]
+            missing = [name for name, result in claim.checks if result.finding != PROVEN]
             advice = hints.hint(finding, proof, records)
             # After a DNS fix, one cluster sees the change before the others.
             prefix = (
@@ -561,9 +563,9 @@ class Domains(Endpoints, tag="domains"):
             return "ownership is proven; a service must map the domain before it is served"
         watcher = self._watcher()
         required = 1 if watcher is None else watcher.quorum
-        if claim.looks and not claim.served and len(claim.looks) < required:
+        if claim.checks and not claim.served and len(claim.checks) < required:
             return (
-                f"verified by {len(claim.looks)} cluster(s), but {required} are required "
+                f"verified by {len(claim.checks)} cluster(s), but {required} are required "
                 "(domains.quorum)"
             )
         return ""

@@ -10,7 +10,7 @@ from typing import Annotated, Final
 
 from pydantic import Field
 
-from smartgw.base.codec import Codec, sorted_pairs, stored_as
+from smartgw.base.codec import Alias, Codec, sorted_pairs, stored_as
 from smartgw.base.hostnames import WILDCARD, is_hostname
 from smartgw.control.api.models import AppId, Id, Model, checked_by
 from smartgw.features.apps.queries import (
@@ -89,7 +89,7 @@ class DomainClaim:
         asked: When a check was last requested. The backoff restarts from this time.
         proof: The last successful proof.
         zone: The domain's DNS zone, if known.
-        looks: Each cluster's latest check result, by cluster ID.
+        checks: Each cluster's latest check result, by cluster ID.
         taken: Whether another app has proven the domain and taken it over.
     """
 
@@ -102,9 +102,10 @@ class DomainClaim:
     asked: _Time
     proof: DomainProof | None = None
     zone: _Text = ""
-    looks: Annotated[
+    checks: Annotated[
         tuple[tuple[str, ClusterCheck], ...],
         sorted_pairs(Annotated[dict[Id, _Check], Field(max_length=MAX_CLUSTERS)]),
+        Alias("looks"),
     ] = ()
     taken: bool = False
 

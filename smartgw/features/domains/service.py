@@ -117,7 +117,7 @@ class DomainWatcher:
         quorum: Callable[[], int],
         clock: Callable[[], float] = time.time,
     ) -> None:
-        self.looks = dict.fromkeys(ProofVerdict, 0)
+        self.verdict_counts = dict.fromkeys(ProofVerdict, 0)
         self._store = store
         self._prober = prober
         self._cluster = cluster
@@ -148,14 +148,14 @@ class DomainWatcher:
             "claims": len(self._watched),
             "missing": len(self._missing),
             "missing_names": sorted(names),
-            "checks": {verdict.value: count for verdict, count in self.looks.items()},
+            "checks": {verdict.value: count for verdict, count in self.verdict_counts.items()},
         }
 
     def faults(self, base: str) -> Iterator[Finding]:
         """Yield findings for domains that are not served. `base` is the first base domain."""
         for key in islice(self._missing, MAX_FINDINGS):
             claim = self._watched[key].record
-            failures = [check for _, check in claim.looks if check.finding.reason is not None]
+            failures = [check for _, check in claim.checks if check.finding.reason is not None]
             # No record at all means that the owner has not started yet, which is not a problem.
             if not failures or failures[0].finding.reason is ProofFailure.NOT_FOUND:
                 continue
@@ -292,7 +292,7 @@ class DomainWatcher:
 
     def _clusters_disagree(self, claim: DomainClaim) -> bool:
         """Return whether another cluster disagrees with this one, which calls for a recheck."""
-        verdicts = {cluster: check.finding.verdict for cluster, check in claim.looks}
+        verdicts = {cluster: check.finding.verdict for cluster, check in claim.checks}
         local_verdict = verdicts.get(self._cluster)
         return local_verdict is not None and any(
             verdict is not local_verdict for verdict in verdicts.values()
@@ -443,7 +443,7 @@ class DomainWatcher:
             return await self._end_claim(key)
         started = self._clock()
         result = await self._prober.check(claim)
-        self.looks[result.finding.verdict] += 1
+        self.verdict_counts[result.finding.verdict] += 1
         held = False
         for _ in range(MAX_WRITE_ATTEMPTS):
             stored = self._store.state.stored(key)
@@ -452,13 +452,14 @@ class DomainWatcher:
             now, before = self._clock(), stored.record
             if before.token != claim.token or before.state in lifecycle.ENDED_STATES:
                 return now
-            last = dict(before.looks).get(self._cluster)
+            last = dict(before.checks).get(self._cluster)
             if last is not None and last.at > started:
                 # Another gateway has stored a newer result since this check began.
                 return now + RETRY_SECONDS
             record = self._with_result(before, result, now)
             verdict = combine_verdicts(
-                (cluster_check.finding.verdict for _, cluster_check in record.looks), self._quorum()
+                (cluster_check.finding.verdict for _, cluster_check in record.checks),
+                self._quorum(),
             )
             activates = verdict is ProofVerdict.PROVEN and before.mapped and not before.served
             holder = suspended_holder(self._store.state, before)
@@ -579,11 +580,11 @@ class DomainWatcher:
         is unchanged.
         """
         finding = replace(result.finding, seen=result.finding.seen[:MAX_SEEN_CHARS])
-        checks = dict(claim.looks)
+        checks = dict(claim.checks)
         last = checks.get(self._cluster)
         if last is None or (last.proof, last.finding) != (result.proof, finding):
             checks[self._cluster] = ClusterCheck(now, result.proof, finding)
-        return replace(claim, looks=tuple(sorted(checks.items())), zone=result.zone or claim.zone)
+        return replace(claim, checks=tuple(sorted(checks.items())), zone=result.zone or claim.zone)
 
 
 def _rank(key: str, gateway: str) -> float:
@@ -599,7 +600,7 @@ def _is_app_deleted(app_id: str, state: ConfigState) -> bool:
 
 def _schedule_inputs(claim: DomainClaim) -> tuple[object, ...]:
     """Return the fields that determine a claim's check schedule."""
-    verdicts = [(cluster, check.finding.verdict) for cluster, check in claim.looks]
+    verdicts = [(cluster, check.finding.verdict) for cluster, check in claim.checks]
     return claim.state, claim.mapped, claim.since, claim.asked, claim.token, verdicts
 
 

@@ -190,7 +190,7 @@ DECLARED_APPS: Final = KeyedTopic[bool]("declared apps", Stage.AFTER_APPS, size=
 """The apps that exist without an announcement. They take effect with the next `COMPLETE`."""
 COMPLETE: Final = Topic[bool]("complete", Stage.COMPLETE)
 """Whether the control plane knows all apps."""
-APPLIED_BARRIER: Final = Topic[None]("in force", Stage.LAST, acknowledged=True)
+APPLIED_BARRIER: Final = Topic[None]("applied", Stage.LAST, acknowledged=True)
 """A barrier that a worker acknowledges once everything published earlier is applied."""
 EXPLAIN: Final = Call[ExplainRequest, dict[str, Any] | None]("explain")
 

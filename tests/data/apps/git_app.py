@@ -5,19 +5,19 @@ import tempfile
 
 from werkzeug.middleware.proxy_fix import ProxyFix
 
-TOLD = ("PATH_INFO", "QUERY_STRING", "REQUEST_METHOD", "CONTENT_TYPE", "REMOTE_ADDR")
-TOLD += ("HTTP_CONTENT_ENCODING", "HTTP_GIT_PROTOCOL")
+CGI_VARIABLES = ("PATH_INFO", "QUERY_STRING", "REQUEST_METHOD", "CONTENT_TYPE", "REMOTE_ADDR")
+CGI_VARIABLES += ("HTTP_CONTENT_ENCODING", "HTTP_GIT_PROTOCOL")
 
 
 def git(environ, start_response):
     """Hand a request to git's own server, a CGI program."""
-    told = {name: environ[name] for name in TOLD if name in environ}
-    told |= {"GIT_PROJECT_ROOT": os.environ["REPOSITORIES"], "GIT_HTTP_EXPORT_ALL": "1"}
-    told |= {"REMOTE_USER": "somebody", "PATH": os.environ["PATH"]}
+    env = {name: environ[name] for name in CGI_VARIABLES if name in environ}
+    env |= {"GIT_PROJECT_ROOT": os.environ["REPOSITORIES"], "GIT_HTTP_EXPORT_ALL": "1"}
+    env |= {"REMOTE_USER": "somebody", "PATH": os.environ["PATH"]}
     with tempfile.TemporaryFile() as body:
         shutil.copyfileobj(environ["wsgi.input"], body)  # git sends large ones in chunks
         body.seek(0)
-        with subprocess.Popen(["git", "http-backend"], env=told, stdin=body, stdout=-1) as backend:
+        with subprocess.Popen(["git", "http-backend"], env=env, stdin=body, stdout=-1) as backend:
             fields = {}
             while line := backend.stdout.readline().decode().strip():
                 name, _, fields[name] = line.partition(": ")

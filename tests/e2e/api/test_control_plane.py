@@ -138,10 +138,10 @@ def test_enrollment_grants_and_revokes_host_trust(
     cluster: Cluster, gateways: list[Gateway]
 ) -> None:
     """1.4: enrolling a host makes it trusted, and removal stops routing within 2 s."""
-    host = cluster.host(host_id="stranger", app=cluster.new_app(), wait=False)
-    wait_until(lambda: gateways[0].state("stranger") == "provisional")
+    host = cluster.host(host_id="unenrolled", app=cluster.new_app(), wait=False)
+    wait_until(lambda: gateways[0].state("unenrolled") == "provisional")
     service = Service(gateways[1])
-    path = f"/api/v3/enrollments/{cluster.cluster_id}/stranger"
+    path = f"/api/v3/enrollments/{cluster.cluster_id}/unenrolled"
     body = {"key": host.identity.public_key.text, "apps": [host.app]}
     assert service.call("PUT", path, body).status == 201
     cluster.wait_healthy(host)

@@ -322,7 +322,7 @@ def test_route_can_require_a_caller(cluster: Cluster, gateway: Gateway) -> None:
     _, staff = make_key(gateway, host.app, groups=["staff"])
     wait_until(
         lambda: send_request(gateway, host, target="/known").status == 401,
-        description="rules in force",
+        description="rules applied",
     )
     assert send_request(gateway, host).status == 200
     assert "x-api-key" not in received_headers(

@@ -65,7 +65,7 @@ def check(capsys: pytest.CaptureFixture[str], argv: list[str]) -> tuple[int, lis
     steps = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
     assert [step["ok"] for step in steps[:-1]] == [True] * (len(steps) - 1)
     assert steps[-1]["ok"] == (code == 0)
-    return code, [step["step"] for step in steps], f"{steps[-1]['text']}\n{steps[-1]['remedy']}"
+    return code, [step["step"] for step in steps], f"{steps[-1]['text']}\n{steps[-1]['fix']}"
 
 
 def test_all_steps_pass(host_options: HostOptions, capsys: pytest.CaptureFixture[str]) -> None:
@@ -150,10 +150,10 @@ def test_unenrolled_host_prints_enrollment_entry(
     host_options: HostOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """17.31: no gateway challenges the host, so the check prints the entry to add."""
-    code, steps, text = check(capsys, host_options.argv(id="stranger"))
+    code, steps, text = check(capsys, host_options.argv(id="unenrolled"))
     assert (code, steps[-1]) == (1, "enrolled")
     [entry] = enrollment.parse(text[text.index("[[host]]") :])
-    assert (entry.host_id, entry.cluster, entry.apps) == ("stranger", "c1", ("shop",))
+    assert (entry.host_id, entry.cluster, entry.apps) == ("unenrolled", "c1", ("shop",))
     assert "are not in cluster c1" in text
     assert "do not use the NATS server" in text
 
@@ -163,7 +163,7 @@ def test_check_shows_the_gateways_rejection_reason(
 ) -> None:
     """17.31: an operator with access to the gateway sees the gateway's own reason."""
     gateway = f"http://127.0.0.1:{cluster.gateways[0].internal_port}"
-    code, steps, text = check(capsys, host_options.argv(id="stranger-2", gateway=gateway))
+    code, steps, text = check(capsys, host_options.argv(id="unenrolled-2", gateway=gateway))
     assert (code, steps[-1]) == (1, "enrolled")
     assert "provisional, not_enrolled" in text
     code, steps, text = check(

@@ -36,13 +36,13 @@ def recorded(
             }
         )
         stable_host, departing_host, failing_host = cluster.host(), cluster.host(), cluster.host()
-        cluster.host(wait=False, host_id="stranger")
+        cluster.host(wait=False, host_id="unenrolled")
         departing_host.stop()
         failing_host.upstream.close()
         gateway.request(failing_host.hostname)
         wait_until(lambda: gateway.state(failing_host.host_id) == "unhealthy")
         wait_until(lambda: gateway.state(departing_host.host_id) == "unhealthy")
-        wait_until(lambda: gateway.state("stranger") == "provisional")
+        wait_until(lambda: gateway.state("unenrolled") == "provisional")
         cluster.heartbeating.clear()
         time.sleep(0.7)
         yield gateway, path, [stable_host, departing_host, failing_host]

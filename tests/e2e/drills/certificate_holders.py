@@ -43,7 +43,7 @@ class Step(StrEnum):
     """The progress of an order, according to its holder's last write."""
 
     BEGUN = "begun"
-    OWN_LOOK = "own look"
+    LOCAL_PREFLIGHT = "local preflight"
     OTHERS_LOOK = "others look"
     PROVING = "proving"
     SIGNED = "signed, not stored"
@@ -71,7 +71,7 @@ class Order:
         elif record.looking:
             self.step = Step.OTHERS_LOOK
         elif before is not None and record.answers != before.answers:
-            self.step = Step.PROVING if before.answers else Step.OWN_LOOK
+            self.step = Step.PROVING if before.answers else Step.LOCAL_PREFLIGHT
         return is_allowed
 
 

@@ -131,7 +131,8 @@ def halves(gateways: list[Gateway], nats_cluster: NatsCluster, share: float) -> 
     )
     found, answers = run.count_partial_reads(stored), Counter(run.answers.values())
     return (
-        f"{found} halves in {sum(map(len, run.observations)):,} looks, {kills} NATS servers "
+        f"{found} partial changes in {sum(map(len, run.observations)):,} observations, {kills} "
+        "NATS servers "
         "killed; "
         f"answers {dict(answers)}, {wrong} of them untrue"
     ), not found and not wrong and {200, 409} <= answers.keys() <= {200, 409, 503}

@@ -83,7 +83,7 @@ def main(argv: Sequence[str]) -> int:
     good = sum(seconds <= MAX_PROPAGATION_SECONDS for seconds in durations)
     slowest = max(durations, default=0.0)
     print(
-        f"{good} of {args.writes} in force at all {args.clusters} gateways within "
+        f"{good} of {args.writes} applied at all {args.clusters} gateways within "
         f"{MAX_PROPAGATION_SECONDS:g} s, "
         f"the slowest after {slowest:.2f} s, {refused} refused"
     )

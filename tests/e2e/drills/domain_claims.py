@@ -1,6 +1,6 @@
 """Checks that background writes by gateways do not delay hostname claims through the API.
 
-In `python -m tests.e2e.drills.domain_claims [--claims 3000] [--looks 100]`, one gateway claims
+In `python -m tests.e2e.drills.domain_claims [--claims 3000] [--checks 100]`, one gateway claims
 names, alternately on an idle store and while other gateways write the given number of domain check
 results per second. The drill prints the claim latency and fails if the p99 rises by more than 1.5x.
 """
@@ -49,7 +49,7 @@ async def write_check_results(url: str, per_second: int) -> None:
             False,
             1.0,
             1.0,
-            looks=seen,
+            checks=seen,
         )
         await client.publish(jetstream.subject(BUCKET, key_of(claim)), encode(claim))
         # Do not catch up on writes that were missed while the process was paused.
@@ -63,7 +63,7 @@ class BackgroundWriter:
     def __init__(self, url: str, per_second: int) -> None:
         parent = os.getpid()
         self._process = subprocess.Popen(
-            [sys.executable, "-m", __spec__.name, "--write", url, "--looks", str(per_second)],
+            [sys.executable, "-m", __spec__.name, "--write", url, "--checks", str(per_second)],
             preexec_fn=lambda: die_with(parent),
         )
 
@@ -120,7 +120,7 @@ async def drill(count: int, per_second: int) -> bool:
     rate = written / sum(busy_durations)
     for name, durations in (
         ("alone", idle_durations),
-        (f"beside {rate:.0f} looks a second", busy_durations),
+        (f"beside {rate:.0f} checks a second", busy_durations),
     ):
         durations.sort()
         figures.append(durations[len(durations) * 99 // 100])
@@ -137,12 +137,12 @@ def main(argv: Sequence[str]) -> int:
         "domain_claims", description=(__doc__ or "").partition("\n")[0]
     )
     parser.add_argument("--claims", type=int, default=3_000)
-    parser.add_argument("--looks", type=int, default=100)
+    parser.add_argument("--checks", type=int, default=100)
     parser.add_argument("--write", help=argparse.SUPPRESS)
     args = parser.parse_args(argv)
     if args.write:
-        asyncio.run(write_check_results(args.write, args.looks))
-    return 0 if asyncio.run(drill(args.claims, args.looks)) else 1
+        asyncio.run(write_check_results(args.write, args.checks))
+    return 0 if asyncio.run(drill(args.claims, args.checks)) else 1
 
 
 if __name__ == "__main__":

@@ -115,7 +115,7 @@ def claims(count: int, *, failing: bool) -> list[Record]:
                 START,
                 DomainProof.TXT,
                 zone=f"shop-{number}.example",
-                looks=(("eu", missed if fails else seen),),
+                checks=(("eu", missed if fails else seen),),
             )
         )
     return result

@@ -203,7 +203,7 @@ async def drill(races: int, lives: int) -> bool:
         inherited = await run_concurrently(world.inherit(number) for number in range(lives))
         print(f"  {inherited} of {lives} heirs of an app's id get no request", flush=True)
         moved = await run_concurrently(world.move(number) for number in range(lives))
-        print(f"  {moved} of {lives} new owners are served after one look", flush=True)
+        print(f"  {moved} of {lives} new owners are served after one check", flush=True)
         await gateways.wait_converged()
     finally:
         for node in nodes:

@@ -102,7 +102,7 @@ async def drill(servers: Sequence[CustomersDns], resolver: tuple[str, int]) -> b
     await asyncio.sleep(BOGUS_CACHE_SECONDS)
     good += await check_fix("signatures by another key", tenant, first, ProofFailure.DNSSEC_BOGUS)
     expected = len(MISTAKES) + 3
-    print(f"{good} of {expected} mistakes named by the first look, and mended by its hint")
+    print(f"{good} of {expected} mistakes reported by the first check and fixed by its hint")
     return good == expected
 
 

@@ -145,7 +145,7 @@ class RoutineActivity:
         for gateway in self._up[:3]:
             with suppress(OSError):
                 listed = json.loads(gateway.internal("/api/v3/problems")[1])["problems"]
-                self.counts["looks"] += 1
+                self.counts["polls"] += 1
                 for item in listed:
                     self.problems.setdefault((item["severity"], item["id"]), item["message"])
 

@@ -79,7 +79,7 @@ class Drill:
         return script
 
     def _serve(self, cluster: str, connection: Connection, request: Request) -> None:
-        if request.raw_target == b"/witness":
+        if request.raw_target == b"/probe-request":
             connection.read_body(request)
             connection.reply()
             return
@@ -279,8 +279,8 @@ def _report(drill: Drill, called: int) -> int:
         print(fault)
     print(
         f"{len(drill.outcomes)} requests: {len(faults)} faults, {late} later than "
-        f"{DEADLINE + DEADLINE_SLACK:g} s, most {seconds[-1]:.3f} s, {called} connections to a "
-        "stranger"
+        f"{DEADLINE + DEADLINE_SLACK:g} s, most {seconds[-1]:.3f} s, {called} connections to an "
+        "unverified address"
     )
     return 1 if faults or late or called else 0
 

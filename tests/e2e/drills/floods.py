@@ -50,7 +50,7 @@ def messages(cluster: Cluster, hosts: Sequence[Host], count: int = _KINDS) -> li
     replays = [host.message(MessageKind.HEARTBEAT) for host in hosts]
     for number in range(count):
         host = hosts[number % len(hosts)]
-        unknown_identity = identity_of(f"stranger {number}")
+        unknown_identity = identity_of(f"unenrolled {number}")
         known = Message(
             kind=MessageKind.HEARTBEAT,
             host_id=host.host_id,
@@ -69,7 +69,7 @@ def messages(cluster: Cluster, hosts: Sequence[Host], count: int = _KINDS) -> li
         assert known.description is not None
         unknown = replace(
             known,
-            host_id=f"stranger-{number}",
+            host_id=f"unenrolled-{number}",
             description=replace(known.description, key=unknown_identity.public_key),
         )
         subject, payload = encode(known, cluster.cluster_id, host.identity)

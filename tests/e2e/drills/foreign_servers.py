@@ -42,7 +42,7 @@ class Site(NamedTuple):
 def create_sites(folder: Path, clusters: RulesFederation) -> list[Site]:
     """Write four certificates: valid, wrong name, expired, and signed by an unknown CA."""
     now = time.time()
-    unknown_ca = new_local_ca("a stranger", URL_HOSTNAME, now)
+    unknown_ca = new_local_ca("unknown CA", URL_HOSTNAME, now)
     certificates = {
         "good": clusters.ca.sign([URL_HOSTNAME], now),
         "name": clusters.ca.sign([f"other.{URL_HOSTNAME}"], now),

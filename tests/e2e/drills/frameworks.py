@@ -285,10 +285,10 @@ def drill(names: Sequence[str], environment: Path, folder: Path) -> tuple[str, b
                 continue
             for sdk, hosts in ((False, 2), (False, 1), (True, 2), (True, 1)):
                 other = f"{app}-{'sdk' if sdk else 'sidecar'}-{hosts}"
-                told = f"{hosts} by {'SDK' if sdk else 'sidecars'}"
+                label = f"{hosts} by {'SDK' if sdk else 'sidecars'}"
                 with served(testbed, name, other, hosts, sdk=sdk):
                     results += (
-                        visit(testbed, name, other, candidate, told, balanced=balanced)
+                        visit(testbed, name, other, candidate, label, balanced=balanced)
                         for candidate in clusters
                         for balanced in (True, False)
                     )

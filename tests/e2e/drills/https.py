@@ -1,11 +1,11 @@
 """Measures what certificates and idle TLS clients cost a gateway.
 
-Run it with `python -m tests.e2e.drills.https swaps|renewals|strangers|names|idle`. It exits with 1
-if a handshake or request fails, or if a limit is exceeded.
+Run it with `python -m tests.e2e.drills.https swaps|renewals|unknown-names|names|idle`. It exits
+with 1 if a handshake or request fails, or if a limit is exceeded.
 
 `swaps`: 2,000 handshakes while a certificate file is replaced every second.
 `renewals`: the same while the gateway renews its certificate every second.
-`strangers`: 100,000 handshakes, each for a different unknown name.
+`unknown-names`: 100,000 handshakes, each for a different unknown name.
 `names`: startup time with 10,000 certificates compared to one.
 `idle`: memory per connection after a 1 KiB and a 64 KiB response.
 """
@@ -148,7 +148,7 @@ def _serves_during_changes(
     return not failed and not broken and len(seen_certificates) > ROTATED
 
 
-def strangers(cluster: Cluster, folder: Path) -> bool:
+def unknown_names(cluster: Cluster, folder: Path) -> bool:
     """Request a different unknown name in every handshake, under an app's domain or not."""
     port, https = https_settings(folder, files=[], authorities=["local"])
     resolver = Resolver(respond_nxdomain)
@@ -159,7 +159,7 @@ def strangers(cluster: Cluster, folder: Path) -> bool:
             "domains": {"resolvers": ["{}:{}".format(*resolver.address)]},
         }
     )
-    wait_until(lambda: gateway.log().count(" is in force") >= 2)
+    wait_until(lambda: gateway.log().count(" is active") >= 2)
     unknown, known = b"\x15", b"\x16"  # TLS record types: alert and handshake
     probes = (
         (_hello("n0000000.example.com"), unknown),
@@ -274,7 +274,7 @@ def idle(cluster: Cluster, folder: Path) -> bool:
 DRILLS = {
     "swaps": swaps,
     "renewals": renewals,
-    "strangers": strangers,
+    "unknown-names": unknown_names,
     "names": names,
     "idle": idle,
 }
@@ -286,7 +286,7 @@ def main(argv: Sequence[str]) -> int:
         print(__doc__, file=sys.stderr)
         return 2
     raise_file_limit()
-    nats = Nats(jetstream=argv[0] in ("renewals", "strangers")).start()
+    nats = Nats(jetstream=argv[0] in ("renewals", "unknown-names")).start()
     cluster = Cluster(nats=nats, enrolled=4)
     try:
         with tempfile.TemporaryDirectory(prefix="tls-") as folder:

@@ -161,7 +161,7 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
             routes = args.apps * (args.hostnames + 1)
             figure = (
                 f"{args.apps} apps with {routes} hostnames ready in {ready:.1f} s, "
-                f"{bytes_per_route:.0f} bytes each, a change in force after {slowest * 1000:.0f} "
+                f"{bytes_per_route:.0f} bytes each, a change applied after {slowest * 1000:.0f} "
                 "ms "
                 f"at most with {work:.1f} ms of work, {format_change(baseline, phases[0][1])}, "
                 f"{lost} requests failed also while the whole was read anew and restored"
@@ -208,9 +208,7 @@ def burst(
     probe.wait(last, within=60.0)
     seconds = time.monotonic() - began
     changed = metrics(gateway)["smartgw_state_changes_total"] - changed
-    print(
-        f"a burst of {count} in force {seconds:.1f} s later, as {changed:.0f} changes", flush=True
-    )
+    print(f"a burst of {count} applied {seconds:.1f} s later, as {changed:.0f} changes", flush=True)
     return paced.phase()
 
 
@@ -229,7 +227,7 @@ def measure_restore(
     probe.wait(hostname, within=120.0)
     changed = metrics(gateway)["smartgw_state_changes_total"] - changed
     seconds = time.monotonic() - began
-    print(f"a restored bucket in force after {seconds:.1f} s, as {changed:.0f} change", flush=True)
+    print(f"a restored bucket applied after {seconds:.1f} s, as {changed:.0f} change", flush=True)
     return paced.phase()
 
 

@@ -55,7 +55,7 @@ def clients(folder: Path) -> int:
         status, body = metered.gateway.internal("/api/v3/keys", "POST", expected)
         assert status == 201, body
         key = json.loads(body)["key"]
-        wait_until(lambda: grants_access(metered, host, key), description="the key in force")
+        wait_until(lambda: grants_access(metered, host, key), description="the key applied")
         url = f"http://127.0.0.1:{metered.gateway.port}"
         argv = [sys.executable, str(CLIENTS), url, host.hostname, key]
         done = subprocess.run(argv, env=environment, capture_output=True, text=True)

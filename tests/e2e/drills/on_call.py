@@ -159,7 +159,7 @@ def check_fault(fault: str, demo: Demo, *, show: bool) -> bool:
     print(
         f"{'ok    ' if good else 'WRONG '} {fault:<22} listed after {detected_after:5.1f} s, gone "
         "after "
-        f"{cleared_after:5.1f} s; {seen.get(fault, 'never told')}"
+        f"{cleared_after:5.1f} s; {seen.get(fault, 'never reported')}"
     )
     for other in sorted(others):
         print(f"       a second problem: {other}: {seen[other]}")

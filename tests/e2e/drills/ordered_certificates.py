@@ -312,10 +312,10 @@ def test_preflight_must_also_pass_in_another_cluster(site: Site) -> None:
     settings = firewalled.config.read_text()
 
     def reload(text: str) -> None:
-        before = firewalled.log().count("is in force\n")
+        before = firewalled.log().count("configuration reloaded")
         firewalled.config.write_text(text)
         firewalled.signal(signal.SIGHUP)
-        wait_until(lambda: firewalled.log().count("is in force\n") > before)
+        wait_until(lambda: firewalled.log().count("configuration reloaded") > before)
 
     # This gateway orders nothing itself and probes a closed port.
     reload(settings.replace(f"http_port = {site.web}", "http_port = 1\ndomains = false"))
@@ -331,8 +331,8 @@ def test_preflight_must_also_pass_in_another_cluster(site: Site) -> None:
 def test_unknown_sni_does_not_trigger_an_order(site: Site) -> None:
     """9.2: an unknown name gets a TLS alert and has no other effect (caddy 4014)."""
     before = site.pebble.log().count("order")
-    assert site.served_certificate(site.ports[0], "stranger.example.org") is None
-    assert "stranger.example.org" not in site.pebble.log()
+    assert site.served_certificate(site.ports[0], "unknown.example.org") is None
+    assert "unknown.example.org" not in site.pebble.log()
     assert site.pebble.log().count("order") == before
 
 

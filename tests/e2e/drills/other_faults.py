@@ -139,8 +139,8 @@ def _host_duplicate(demo: RunningDemo) -> Iterator[None]:
 @contextmanager
 def _host_not_enrolled(demo: RunningDemo) -> Iterator[None]:
     """Run a host that is not enrolled."""
-    seed_file(demo.folder / "stranger.seed", "stranger")
-    with _host(demo, "stranger", "stranger.seed"):
+    seed_file(demo.folder / "unenrolled.seed", "unenrolled")
+    with _host(demo, "unenrolled", "unenrolled.seed"):
         yield
 
 

@@ -237,7 +237,7 @@ def stopped(scenario: OutageScenario) -> str:
     degraded = scenario.gateway.internal("/readyz")[1].decode()
     assert "gateway_overloaded" in degraded, degraded
     time.sleep(1.5 * scenario.scale.lease_seconds)
-    return f"lag of {lag:.1f} s told"
+    return f"lag of {lag:.1f} s reported"
 
 
 def stepped(scenario: OutageScenario) -> str:
@@ -266,7 +266,7 @@ def resynchronised(scenario: OutageScenario) -> str:
     time.sleep(max(2.0, 1.5 * scenario.scale.lease_seconds))
     weights = [scenario.gateway.hosts()[host.host_id]["weight"] for host in scenario.hosts]
     assert weights == [50 + number for number in range(len(scenario.hosts))], weights
-    return "all told anew"
+    return "all reported again"
 
 
 OUTAGES = {

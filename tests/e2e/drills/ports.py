@@ -171,7 +171,7 @@ class PortExhaustionScenario:
         self.expect("the host", observer.state(host.host_id), "healthy")
         self.expect("readyz says why", "ports_exhausted" in observer.get("/readyz"), True)
         self.expect("ready", json.loads(observer.get("/readyz"))["ready"], True)
-        self.expect("peers set aside", observer.metric("smartgw_peer_circuit_opens_total"), 0)
+        self.expect("peer circuits opened", observer.metric("smartgw_peer_circuit_opens_total"), 0)
         failures = observer.metric('smartgw_peer_connection_failures_total{reason="unreachable"}')
         self.expect("links that failed", failures, 0)
         violations = observer.metric('smartgw_redis_errors_total{reason="not_tried"}')
@@ -201,7 +201,7 @@ def main(argv: Sequence[str]) -> int:
     for violation in scenario.violations:
         print(f"FAULT {violation}")
     print(
-        f"{len(scenario.seen)} looks, {len(scenario.violations)} faults; logged {log_count} times"
+        f"{len(scenario.seen)} checks, {len(scenario.violations)} faults; logged {log_count} times"
     )
     return 1 if scenario.violations or not log_count else 0
 

@@ -80,7 +80,7 @@ def drill(platform: Platform, seed: Path, count: int, changes: int) -> tuple[str
     cluster.gateways.append(edge)
     edge.spawn()
     wait_with_slow_polling(
-        lambda: platform.row("edge-1").get("status") == "acked", "the bundle is in force"
+        lambda: platform.row("edge-1").get("status") == "acked", "the bundle is applied"
     )
     wait_until(lambda: edge.request(host.hostname).status == 200)
     initial_bytes, probe, seconds, sizes = bytes_received(edge), SuspensionProbe(edge), [], []
@@ -99,7 +99,7 @@ def drill(platform: Platform, seed: Path, count: int, changes: int) -> tuple[str
             )
     refused = cluster.nats.log().count("Violation")
     figure = (
-        f"{count:,} apps: changes in force in {statistics.median(seconds):.2f} s, at most "
+        f"{count:,} apps: changes applied in {statistics.median(seconds):.2f} s, at most "
         f"{max(seconds):.2f} s; at most {max(sizes):,} of {initial_bytes:,} bytes; on its disk "
         "and in its "
         f"memory {occurrences[OWN]:,} own names and {occurrences[FOREIGN]} foreign; {refused} "

@@ -416,8 +416,8 @@ def unreadable_record(demo: DemoEnvironment) -> tuple[object, object]:
             _parse_address(demo.clusters[OWNER]["nats"]), 5
         ) as nats_socket:
             nats_socket.recv(65_536)
-            told = f"PUB {subject} 2\r\n{{}}\r\nPING\r\n"
-            nats_socket.sendall(b'CONNECT {"verbose":false}\r\n' + told.encode())
+            commands = f"PUB {subject} 2\r\n{{}}\r\nPING\r\n"
+            nats_socket.sendall(b'CONNECT {"verbose":false}\r\n' + commands.encode())
             nats_socket.recv(65_536)
         time.sleep(1.0)
         result = demo.smartgw("apps", action, app)
@@ -485,7 +485,7 @@ REPORTS: Mapping[str, Report] = {
     "silent-internal": silent_internal,
     "unreadable-record": unreadable_record,
     "names-away": _tests(
-        "tests/integration/hosts/test_resolver.py::test_known_addresses_serve_while_the_dns_is_away"
+        "tests/integration/hosts/test_resolver.py::test_cached_addresses_are_used_during_a_dns_outage"
     ),
     "own-names": _tests(
         "tests/unit/dns/test_resolution.py::test_nobody_else_is_believed_about_our_names"

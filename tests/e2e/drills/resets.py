@@ -90,7 +90,7 @@ class Drill:
         """Respond with the request target, which starts with the client's address."""
         target = request.raw_target.decode()
         if request.header("x-forwarded-for") != target.split("/")[1]:
-            self.misattributed.append(f"{target}: told {request.header('x-forwarded-for')}")
+            self.misattributed.append(f"{target}: reported as {request.header('x-forwarded-for')}")
         connection.read_body(request)
         if request.method == "POST":
             self.writes[target] += 1

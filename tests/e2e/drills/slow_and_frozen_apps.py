@@ -316,7 +316,9 @@ DRILLS = {"slow": slow, "frozen": frozen, "restarts": restarts}
 
 
 def main(argv: Sequence[str]) -> int:
-    parser = argparse.ArgumentParser("patience", description=(__doc__ or "").partition("\n")[0])
+    parser = argparse.ArgumentParser(
+        "slow_and_frozen_apps", description=(__doc__ or "").partition("\n")[0]
+    )
     parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(DRILLS))
     parser.add_argument("--reads", type=int, default=1_000)
     parser.add_argument("--seconds", type=float, default=20.0, help="that a slow read takes")

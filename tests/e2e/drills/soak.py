@@ -287,9 +287,11 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--minutes", type=float, default=30.0)
     parser.add_argument("--rate", type=float, default=200.0, help="requests a second")
     parser.add_argument("--workers", type=int, default=1)
-    parser.add_argument("--every", type=float, default=5.0, help="seconds between two looks")
-    parser.add_argument("--trace", action="store_true", help="print each look")
-    parser.add_argument("--short", action="store_true", help="half a minute; judges no slope")
+    parser.add_argument("--every", type=float, default=5.0, help="seconds between samples")
+    parser.add_argument("--trace", action="store_true", help="print each sample")
+    parser.add_argument(
+        "--short", action="store_true", help="run for 30 seconds and skip the growth checks"
+    )
     args = parser.parse_args(argv)
     if args.short:
         args.minutes = 0.5

@@ -130,7 +130,7 @@ def drill(cluster: Cluster, folder: Path, records: int, zones: int) -> int:
     )
     pair.change("host1", "large.test")
     print(
-        f"one change: in force at the other gateway within {pair.worst['latency']:.3f} s, "
+        f"one change: applied at the other gateway within {pair.worst['latency']:.3f} s, "
         f"{pair.worst['work'] * 1000:.0f} ms of its work",
         flush=True,
     )

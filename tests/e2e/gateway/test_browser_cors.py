@@ -14,7 +14,7 @@ from tests.support.gateway import BROWSER_DOMAIN, Cluster, Host, MakeHost, wait_
 from tests.support.policy_gateway import PolicyGateway
 from tests.support.upstreams import Connection, Request, per_request
 
-PAGE, UNLISTED_APP, API, PASSTHROUGH_APP = "cors-page", "cors-stranger", "cors-api", "cors-own-api"
+PAGE, UNLISTED_APP, API, PASSTHROUGH_APP = "cors-page", "cors-unlisted", "cors-api", "cors-own-api"
 LIMITED, LIMIT = "cors-limited", 3
 
 # A new tab starts out as a blank page.

@@ -121,7 +121,7 @@ def test_heartbeats_queued_during_a_freeze_are_not_clock_skew() -> None:
         gateway.thaw()
         wait_until(lambda: "stale" in gateway.log(), description=gateway.log)
         # Once this later problem is reported, the gateway has also evaluated the clocks.
-        cluster.host(host_id="stranger", wait=False)
+        cluster.host(host_id="unenrolled", wait=False)
         wait_until(lambda: "host_not_enrolled" in gateway.problems())
         assert "host_clock_skew" not in gateway.log()
         assert gateway.request(host.hostname).status == 200

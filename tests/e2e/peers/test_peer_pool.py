@@ -25,7 +25,7 @@ from tests.support.relays import Relay
 from tests.support.servers import WAIT_TIMEOUT, free_port
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, per_request
 
-UNLISTED_IDENTITY = Identity.from_seed(b"stranger".ljust(32, b"."))
+UNLISTED_IDENTITY = Identity.from_seed(b"unlisted".ljust(32, b"."))
 
 
 @pytest.fixture(scope="module", params=["plain", "tls"])
@@ -386,14 +386,14 @@ def test_unauthenticated_peer_gets_no_request(clusters: Federation, app: str, ki
     assert impostor.received.count(b"HTTP/1.1") == handshakes
 
 
-@pytest.mark.parametrize("key_holder", ["stranger", "c1"])
+@pytest.mark.parametrize("key_holder", ["unlisted", "c1"])
 def test_tls_peer_with_wrong_key_gets_no_data(
     clusters: Federation, app: str, key_holder: str
 ) -> None:
     """4.5: the sender verifies the peer's TLS key before sending any request bytes."""
     if not clusters.tls:
         pytest.skip("plain links have no certificate")
-    key = UNLISTED_IDENTITY if key_holder == "stranger" else clusters.key("c1")
+    key = UNLISTED_IDENTITY if key_holder == "unlisted" else clusters.key("c1")
     impostor = Impostor(OK_RESPONSE % (0, b""), peer_tls.peer_server_context(key, "c2"))
     clusters.update_directory(changed={"c2": {"gateways": [f"https://127.0.0.1:{impostor.port}"]}})
     try:

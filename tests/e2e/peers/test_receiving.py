@@ -32,7 +32,7 @@ from tests.support.raw_http import Downstream, RawResponse
 from tests.support.raw_peer import HELLO_NONCE, Forwarder, cluster_key, entry, write_list
 from tests.support.servers import free_port
 
-UNLISTED_IDENTITY = Identity.from_seed(b"stranger".ljust(32, b"."))
+UNLISTED_IDENTITY = Identity.from_seed(b"unlisted".ljust(32, b"."))
 CLIENT_ADDRESS = "203.0.113.9"
 
 

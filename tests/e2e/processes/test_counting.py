@@ -19,7 +19,7 @@ from tests.support.concurrent_requests import send_concurrently
 from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.generations import children, metric, status
 from tests.support.rate_limits import rate_limit_values
-from tests.support.reported_errors import problem_lines as faults_told
+from tests.support.reported_errors import problem_lines
 from tests.support.servers import alive
 
 GATEWAY_SETTINGS = {
@@ -129,5 +129,5 @@ async def test_configured_redis_is_used_instead_of_managed_redis() -> None:
     counter_store = CounterStore(configured)
     counters = Counters()
     counters.redis_disconnected = 2
-    (line,) = faults_told(counter_store.findings(counters))
+    (line,) = problem_lines(counter_store.findings(counters))
     assert "127.0.0.1:1 is not responding. 2 of 4 processes are using local counters" in line

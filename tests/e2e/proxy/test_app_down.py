@@ -232,7 +232,9 @@ def test_repeated_app_restarts_lose_only_in_flight_requests(
                 # Accepted connections are served to completion, but those in the accept queue are
                 # not.
                 restarted.refuse()
-                wait_until(lambda: state() == "unhealthy", description="the app's end told")
+                wait_until(
+                    lambda: state() == "unhealthy", description="the app to be reported unhealthy"
+                )
                 restarted.listen()
                 wait_until(lambda: state() == "healthy", description="its return")
         finally:

@@ -322,8 +322,8 @@ def test_log_identifies_rejected_key(metered: BudgetGateway) -> None:
     kinds: list[dict[str, Any]] = [{"scopes": ["GET /*"]}, {"expires": "2020-01-01T00:00:00Z"}]
     keys = [make_key(metered.gateway, "*", **kind) for kind in (*kinds, {"tenant": "other"})]
     answers = [metered.call(host, CHAT_REQUEST, CHAT, f"X-Api-Key: {key}") for _, key in keys]
-    told = [(line["status"], line.get("caller")) for line in metered.log_entries_for(*answers)]
-    assert told == [(403, keys[0][0]), (401, keys[1][0]), (401, None)]
+    logged = [(line["status"], line.get("caller")) for line in metered.log_entries_for(*answers)]
+    assert logged == [(403, keys[0][0]), (401, keys[1][0]), (401, None)]
 
 
 def test_out_of_range_numbers_are_client_errors(metered: BudgetGateway) -> None:

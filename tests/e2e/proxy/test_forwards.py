@@ -231,7 +231,7 @@ def mesh_with_epoch_mismatch(
                     )
                     == clusters
                 ),
-                description="the lists in force",
+                description="the lists applied",
             )
         yield wired_clusters
 

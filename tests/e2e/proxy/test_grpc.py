@@ -46,7 +46,7 @@ class App(grpc.GenericRpcHandler):  # type: ignore[misc]
     def echo(self, request: bytes, context: Any) -> bytes:
         """Echo the message, and return request metadata in the trailers."""
         sent = dict(context.invocation_metadata())
-        context.set_trailing_metadata((("x-told", sent.get("x-asked", "")),))
+        context.set_trailing_metadata((("x-echo", sent.get("x-sent", "")),))
         return request
 
     def split(self, request: bytes, context: Any) -> Iterator[bytes]:
@@ -149,9 +149,9 @@ def test_all_four_rpc_types(site: Site, channel_index: int) -> None:
     """3.13: messages are streamed in both directions, with initial and trailing metadata."""
     channel = site.channels[channel_index]
     answer, call = channel.unary_unary("/t.App/Echo").with_call(
-        b"x" * 1_000_000, metadata=(("x-asked", "yes"),), timeout=WAIT_TIMEOUT
+        b"x" * 1_000_000, metadata=(("x-sent", "yes"),), timeout=WAIT_TIMEOUT
     )
-    assert (len(answer), dict(call.trailing_metadata())["x-told"]) == (1_000_000, "yes")
+    assert (len(answer), dict(call.trailing_metadata())["x-echo"]) == (1_000_000, "yes")
     assert list(channel.unary_stream("/t.App/Split")(b"abc", timeout=WAIT_TIMEOUT)) == [
         b"a",
         b"b",

@@ -173,12 +173,12 @@ def test_unauthorized_app_is_rejected(gateway: Gateway, make_host: MakeHost) -> 
 
 def test_unenrolled_host_is_never_dialed(gateway: Gateway, make_host: MakeHost) -> None:
     """1.4: a host whose key is not enrolled stays provisional and is never dialed or routed to."""
-    host = make_host(wait=False, host_id="stranger")
-    wait_until(lambda: gateway.state("stranger") == "provisional")
+    host = make_host(wait=False, host_id="unenrolled")
+    wait_until(lambda: gateway.state("unenrolled") == "provisional")
     assert gateway.request(host.hostname).status == 404
     time.sleep(0.5)
     assert host.upstream.accepted == 0
-    wait_until(lambda: "not_enrolled" in gateway.reason("stranger"))
+    wait_until(lambda: "not_enrolled" in gateway.reason("unenrolled"))
 
 
 def test_messages_signed_with_wrong_key_are_ignored(gateway: Gateway, make_host: MakeHost) -> None:

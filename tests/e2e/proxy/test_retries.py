@@ -94,7 +94,7 @@ async def test_read_is_retried_if_connection_fails_before_sending(unsolicited: b
         request=request,
         request_done=True,
         request_id=b"1",
-        told=lambda _: [],
+        identity_lines=lambda _: [],
         upgrade=None,
         routed=None,
     )

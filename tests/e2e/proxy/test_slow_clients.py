@@ -21,10 +21,10 @@ from tests.support.upstreams import Connection, Request, per_request
 PROBE_AFTER, PROBE_TIMEOUT = 0.5, 1.5
 SLOW_RESPONSE_SECONDS = 3 * (PROBE_AFTER + PROBE_TIMEOUT)
 """Much longer than it takes a probe to time out."""
-PATIENCE = 30.0
+RESPONSE_TIMEOUT = 30.0
 """The request deadline, which no test should reach even on a busy machine."""
 SETTINGS: dict[str, Any] = {
-    "timeouts": {"response_headers": PATIENCE},
+    "timeouts": {"response_headers": RESPONSE_TIMEOUT},
     "upstream": {
         "probe_after": PROBE_AFTER,
         "challenge_timeout": PROBE_TIMEOUT,
@@ -91,7 +91,9 @@ def start_request(
     *request_args: str,
 ) -> Future[RawResponse]:
     """Start a request in the background."""
-    return pool.submit(mesh.request, entry_cluster, app, *request_args, timeout=PATIENCE + 10)
+    return pool.submit(
+        mesh.request, entry_cluster, app, *request_args, timeout=RESPONSE_TIMEOUT + 10
+    )
 
 
 # ---- slow ----
@@ -148,7 +150,8 @@ def test_only_one_probe_is_sent_at_a_time(probing_gateway: Gateway, make_host: M
     before, started = len(host.upstream.challenges), time.monotonic()
     with ThreadPoolExecutor(40) as pool:
         futures = [
-            pool.submit(probing_gateway.request, host.hostname, timeout=PATIENCE) for _ in range(40)
+            pool.submit(probing_gateway.request, host.hostname, timeout=RESPONSE_TIMEOUT)
+            for _ in range(40)
         ]
         assert {item.result().status for item in futures} == {200}
     # Each new connection also received one challenge.
@@ -179,7 +182,7 @@ def test_a_host_that_takes_no_new_connections_finishes_its_work(
     other = make_host(SlowHost("other"), app=draining.app)
     with ThreadPoolExecutor(8) as pool:
         futures = [
-            pool.submit(probing_gateway.request, draining.hostname, timeout=PATIENCE)
+            pool.submit(probing_gateway.request, draining.hostname, timeout=RESPONSE_TIMEOUT)
             for _ in range(8)
         ]
         wait_until(lambda: len(draining.upstream.requests) + len(other.upstream.requests) == 8)
@@ -197,7 +200,8 @@ def test_paused_gateway_does_not_mark_hosts_as_failed(
     make_host(SlowHost("another"), app=host.app)
     with ThreadPoolExecutor(8) as pool:
         ask = [
-            pool.submit(probing_gateway.request, host.hostname, timeout=PATIENCE) for _ in range(8)
+            pool.submit(probing_gateway.request, host.hostname, timeout=RESPONSE_TIMEOUT)
+            for _ in range(8)
         ]
         wait_until(lambda: host.upstream.requests, description="the host's work")
         time.sleep(PROBE_AFTER * 1.2)
@@ -268,7 +272,7 @@ def test_failover_when_all_owner_hosts_are_frozen(mesh: FaultyFederation) -> Non
     for script, host in zip(scripts, hosts, strict=True):
         script.freeze(host)
     for entry_cluster in ("c1", "c2"):
-        answer = mesh.request(entry_cluster, app, f"/r/{entry_cluster}", timeout=PATIENCE)
+        answer = mesh.request(entry_cluster, app, f"/r/{entry_cluster}", timeout=RESPONSE_TIMEOUT)
         assert (answer.status, answer.header("x-failover-cluster")) == (200, "c1")
     for script, host in zip(scripts, hosts, strict=True):
         script.thaw(host)
@@ -286,7 +290,7 @@ def test_failover_when_owner_gateway_is_frozen(mesh: FaultyFederation) -> None:
     try:
         with ThreadPoolExecutor(2) as pool:
             write = start_request(pool, mesh, "c1", app, "/w", "POST")
-            answer = mesh.request("c1", app, "/r", timeout=PATIENCE)
+            answer = mesh.request("c1", app, "/r", timeout=RESPONSE_TIMEOUT)
             assert (answer.status, answer.header("x-failover-cluster")) == (200, "c1")
             mesh.gateways["c2"].thaw()
             assert write.result().status in (200, 504)

@@ -65,7 +65,7 @@ def challenge_for(host: Host) -> bytes:
     """Build a challenge body that `host` would sign if it received it directly."""
     valid_challenge = challenge.Challenge(
         nonce=bytes(range(32)),
-        gateway_id="stranger",
+        gateway_id="unlisted",
         cluster_id=host.cluster.cluster_id,
         host_id=host.host_id,
         address=host.address,

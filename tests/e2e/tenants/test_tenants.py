@@ -443,8 +443,8 @@ def test_secrets_survive_encryption_key_rotation(platform: Platform) -> None:
     it.
     """
     host = platform.cluster.host()
-    platform.call_ok("PUT", "secrets/door", {"value": hash_password(b"b", bytes(16))})
-    rules = {"plugins": [{"basic_auth": {"users": {"a": "secret:door"}}}]}
+    platform.call_ok("PUT", "secrets/login", {"value": hash_password(b"b", bytes(16))})
+    rules = {"plugins": [{"basic_auth": {"users": {"a": "secret:login"}}}]}
     platform.call_ok("POST", "changes", {"apps": {host.app: {}}, "rules": {host.app: rules}})
     new = str(seed_file(platform.folder / "new.seed", "new"))
     other = Platform(

@@ -222,7 +222,7 @@ async def test_rejections_show_the_gateway_error_message(run: Run, gateway: Gate
     store.unavailable = True
     store.age = 90.0
     code, _, err = await run("apps", "suspend", "shop")
-    expected_message = "the bus is away; the change was not stored: try again"
+    expected_message = "NATS is unavailable; the change was not stored: try again"
     assert (code, err) == (1, f"smartgw apps: {expected_message}\n")
     code, out, _ = await run("apps")
     assert out.splitlines()[0] == "NATS is unavailable; this data is from 90 s ago"

@@ -213,7 +213,7 @@ async def test_connections_are_limited_per_network(monkeypatch: pytest.MonkeyPat
         await query_udp(dns_server)
         async with connected(dns_server, "127.0.0.9") as (reader, _):
             assert await is_at_eof(reader)
-        assert dns_server.counts.turned_away == 1
+        assert dns_server.counts.connections_rejected == 1
         async with connected(dns_server, "127.0.1.1") as (reader, writer):
             writer.write(framed_query())
             assert (await read_dns_response(reader)).answer
@@ -248,7 +248,7 @@ async def test_the_longest_idle_connection_is_evicted_at_the_limit(
                 active_writer.write(framed_query())
                 assert (await read_dns_response(first)).answer
             assert len(dns_server.connections) == 2
-            assert dns_server.counts.turned_away == bool(grace_period)
+            assert dns_server.counts.connections_rejected == bool(grace_period)
 
 
 async def test_idle_connections_do_not_block_udp(
@@ -267,7 +267,7 @@ async def test_idle_connections_do_not_block_udp(
             await stack.enter_async_context(connected(dns_server, source))
         assert (await query_udp(dns_server)).answer
         async with asyncio.timeout(WAIT_TIMEOUT):
-            while dns_server.counts.turned_away < 61:  # noqa: ASYNC110 - there is no event to wait for
+            while dns_server.counts.connections_rejected < 61:  # noqa: ASYNC110 - there is no event to wait for
                 await asyncio.sleep(0.01)
         assert len(dns_server.connections) == 200
         writer.write(framed_query())

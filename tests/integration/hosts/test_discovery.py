@@ -224,7 +224,7 @@ async def test_leave() -> None:
         speaker = SimulatedHost()
         async with harness.sending_heartbeats(speaker):
             await harness.until(lambda: harness.state() == HostState.HEALTHY)
-            forger = SimulatedHost(signer="stranger", boot=speaker.boot, sequence=10_000)
+            forger = SimulatedHost(signer="unenrolled", boot=speaker.boot, sequence=10_000)
             harness.publish(forger, MessageKind.LEAVE)
             await harness.until(lambda: harness.pool.counters["bad_signature"] == 1)
             assert harness.state() == HostState.HEALTHY
@@ -444,10 +444,10 @@ async def test_a_removed_enrollment_ends_routing(tmp_path: Path) -> None:
 async def test_a_provisional_host_is_never_dialed() -> None:
     """1.4: a key that is not enrolled stays provisional and is never challenged."""
     async with Nats() as server, running_discovery(server) as harness:
-        async with harness.sending_heartbeats(SimulatedHost("stranger"), SimulatedHost("h1")):
+        async with harness.sending_heartbeats(SimulatedHost("unenrolled"), SimulatedHost("h1")):
             await harness.until(lambda: harness.state("h1") == HostState.HEALTHY)
             await harness.advance(2)
-        assert harness.state("stranger") == HostState.PROVISIONAL
+        assert harness.state("unenrolled") == HostState.PROVISIONAL
         assert {host for host, _, _ in harness.prober.calls} == {"h1"}
 
 
@@ -458,7 +458,7 @@ async def test_rejected_messages_are_counted_and_do_not_affect_others() -> None:
         harness.publisher.publish(f"smartgw.{CLUSTER}.host.h1.heartbeat", b"{}")
         harness.publisher.publish(f"smartgw.{CLUSTER}.host.h1.dance", b"x" * 100)
         harness.publisher.publish(f"smartgw.{CLUSTER}.host.h1.leave", b"x" * 70_000)
-        harness.publish(SimulatedHost(signer="stranger"))
+        harness.publish(SimulatedHost(signer="unenrolled"))
         harness.publish(speaker, ago=60)
         harness.publish(speaker)
         speaker.sequence -= 1

@@ -86,7 +86,7 @@ def test_an_app_that_rejects_every_request_gets_no_host_header_advice() -> None:
 def test_a_pinned_key_replaces_certificate_verification(tls_app: TlsServer) -> None:
     port = tls_app.upstream.port
     address = read_app_address(f"https://127.0.0.1:{port}")
-    assert run_check(Provider(address)).remedy.endswith(f"--upstream-key {tls_app.key}")
+    assert run_check(Provider(address)).fix.endswith(f"--upstream-key {tls_app.key}")
 
     wrong_pin = Provider(address, pinned_keys=[bytes(32)])
     assert "not pinned" in run_check(wrong_pin).text

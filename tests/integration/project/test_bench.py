@@ -142,7 +142,7 @@ def test_noisy_samples_are_discarded(
 ) -> None:
     """12.7: results are medians. Samples taken on a busy machine are discarded and counted."""
     result = row("get-1k-c1", "nginx", samples(*values))
-    actual = (result.cpu_us, result.samples, result.set_aside, result.noisy)
+    actual = (result.cpu_us, result.samples, result.discarded, result.noisy)
     assert actual == (cpu, counted, discarded, noisy)
     assert result.cpu_us_min is not None
     assert result.cpu_us_max is not None
@@ -159,7 +159,7 @@ ROWS = [
     Row("get-1k-c1", "nginx", cpu_us=20.0, rps=9.0, p50_us=5.0, p99_us=6.0, rss_mib=8.0),
     Row("get-1k-c1", "nginx_tuned", cpu_us=16.0),
     Row("get-1k-c1", "caddy", cpu_us=80.0),
-    Row("get-1k-c1", "smartgw", cpu_us=24.0, set_aside=2, errors=3),
+    Row("get-1k-c1", "smartgw", cpu_us=24.0, discarded=2, errors=3),
     Row("get-1k-c1", "smartgw_nolog", cpu_us=22.0),
     Row(IDLE, "nginx", idle_kib=0.5),
     Row(IDLE, "smartgw", idle_kib=1.5),
@@ -172,7 +172,7 @@ def test_ratios_are_against_the_best_variant() -> None:
     text = report.case_table(ROWS, "get-1k-c1")
     smartgw_row = next(line for line in text.splitlines() if line.startswith("| smartgw"))
     assert [cell.strip() for cell in smartgw_row.split("|")][4:6] == ["1.50", "0.30"]
-    assert "2 set aside" in smartgw_row
+    assert "2 discarded" in smartgw_row
     assert "3 errors" in smartgw_row
     assert "| smartgw | 1.50 | 3.00 |" in report.case_table(ROWS, IDLE)
 

@@ -140,7 +140,7 @@ def test_an_unauthorized_server_is_rejected(example: Example, kind: str, lacks: 
         config = f'leafnodes {{ remotes: [{{ url: "{url}"\n{tls} }}] }}'
     expected_error = "authentication error" if lacks == "password" else "handshake error"
     before = len(target.log())
-    with Nats(f"server_name: stranger\n{config}"):
+    with Nats(f"server_name: unlisted\n{config}"):
         wait_until(
             lambda: expected_error in target.log()[before:],
             description=lambda: target.log()[before:][-2000:],
@@ -166,7 +166,7 @@ async def test_only_the_gateway_can_write_the_state_in_the_compose_example(
             await bucket.put("enrolments.eu-1.shop-1", b"{}")
             await host.publish("smartgw.eu-1.host.shop-1.announce", b"")
             await subscription.next_msg(WAIT_TIMEOUT)
-            await host.publish("$KV.smartgw.enrolments.eu-1.stranger", b"{}")
+            await host.publish("$KV.smartgw.enrolments.eu-1.unlisted", b"{}")
             assert "permissions violation" in str(await errors.get()).lower()
         reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
         writer.write(b"CONNECT {}\r\nPING\r\n")

@@ -131,8 +131,10 @@ async def test_a_route_does_not_reach_the_model_hosts_of_others(owner: str | Non
     async with running() as gateway:
         gateway.put_app("gpu", owner, protocol="llm", exposure="internal")
         route = {"name": "all", "match": [{"prefix": "/"}], "to": "model"}
-        gateway.put_app("door", "acme", {"upstreams": {"model": {"app": "gpu"}}, "routes": [route]})
-        result = await gateway.send("door", request="POST /v1/chat/completions")
+        gateway.put_app(
+            "front", "acme", {"upstreams": {"model": {"app": "gpu"}}, "routes": [route]}
+        )
+        result = await gateway.send("front", request="POST /v1/chat/completions")
         assert result == "unresolved_upstream"
 
 

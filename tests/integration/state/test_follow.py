@@ -14,7 +14,7 @@ from smartgw.state.interface import StateUnavailable
 from smartgw.state.jetstream import JetStreamError, entry, parse_delivery_metadata, parse_response
 from smartgw_hosts.nats_client.queue import Delivery
 from tests.support.jetstream_api import back_up, restore_bucket
-from tests.support.reported_errors import problem_lines as faults_told
+from tests.support.reported_errors import problem_lines
 from tests.support.state_stores import BUCKET, GatewayStore, StoreGroup, fill, generate_apps, until
 
 STREAM = jetstream.stream(BUCKET)
@@ -223,7 +223,7 @@ async def test_an_unsatisfiable_replica_count_is_reported(gateways: StoreGroup) 
     await until(lambda: "replicas > 1 not supported" in gateway.store.fault)
     await gateways.add()
     await until(lambda: gateway.store.live)
-    assert "replicated on 1 NATS servers instead of 3" in faults_told(gateway.store.findings())[0]
+    assert "replicated on 1 NATS servers instead of 3" in problem_lines(gateway.store.findings())[0]
 
 
 @pytest.mark.parametrize("payload", [b"", b"[]", b"x", b"[" * 9999, b'{"error":{"err_code":"x"}}'])

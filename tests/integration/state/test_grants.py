@@ -370,7 +370,7 @@ class RandomWrites(RuleBasedStateMachine):
             else:
                 self.operator_suspends("a1", resume=0)
 
-    @rule(change=CHANGES, path=PATHS, as_stranger=st.sampled_from([False] * 5 + [True]))
+    @rule(change=CHANGES, path=PATHS, as_other_tenant=st.sampled_from([False] * 5 + [True]))
     def tenant_writes(self, change: Change, path: str, as_other_tenant: bool) -> None:
         app_id = next(iter(change.get("apps") or change["rules"]))
         is_acme = OWNERS.get(app_id, "acme") == "acme"

@@ -15,7 +15,7 @@ from smartgw.state.kinds import VERSION, encode
 from smartgw_hosts.nats_client.queue import Delivery
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity
-from tests.support.reported_errors import problem_lines as faults_told
+from tests.support.reported_errors import problem_lines
 from tests.support.servers import WAIT_TIMEOUT, Nats
 from tests.support.state_stores import BUCKET, StoreGroup, fill, generate_apps, until
 
@@ -193,7 +193,7 @@ async def test_unreadable_records_are_preserved(gateways: StoreGroup) -> None:
     await until(lambda: gateway.store.state.skipped == 4)
     assert gateway.store.state.newer == 1
     hint = "cannot read 4 of the records in the shared state: a, app bad, app new, ..."
-    assert hint in faults_told(gateway.store.findings())[0]
+    assert hint in problem_lines(gateway.store.findings())[0]
     with pytest.raises(Conflict):
         await gateway.store.write(register(app_id="new"))
     with pytest.raises(Conflict):
@@ -226,7 +226,8 @@ async def test_two_records_that_contradict_each_other(gateways: StoreGroup) -> N
     await gateways.wait_converged()
     assert app_names(first_gateway.store.state, twin) == (None, ("twin.example",))
     assert (
-        "2 names are claimed by more than one app" in faults_told(first_gateway.store.findings())[0]
+        "2 names are claimed by more than one app"
+        in problem_lines(first_gateway.store.findings())[0]
     )
     # Neither record can be rewritten while it claims the shared name, as its owner would change.
     for record, holder in ((register(app_id="shop", limit=1), "twin"), (twin, "shop")):
@@ -245,7 +246,7 @@ async def test_nats_outage(gateways: StoreGroup) -> None:
     gateways.nats.kill()
     await until(lambda: not gateway.store.live)
     assert get_app(gateway.store.state, "shop") == SHOP
-    assert "changes are rejected" in faults_told(gateway.store.findings())[0]
+    assert "changes are rejected" in problem_lines(gateway.store.findings())[0]
     assert gateway.store.age is not None
     for change in (
         gateway.store.write(register(app_id="x")),

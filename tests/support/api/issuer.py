@@ -65,7 +65,7 @@ def forged_credentials() -> dict[str, list[str]]:
     claims = {"iss": NAME, "aud": AUDIENCE, "sub": "tests", "exp": 1 << 36, "role": "service"}
     public = signing_key("k1").public_key()
     pem = public.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
-    wrong_key_token = jwt.encode(claims, signing_key("stranger"), "EdDSA", headers={"kid": "k1"})
+    wrong_key_token = jwt.encode(claims, signing_key("unlisted"), "EdDSA", headers={"kid": "k1"})
     valid_token = token()
     head, payload, _ = valid_token.split(".")
     return {

@@ -43,7 +43,7 @@ class MemoryStore:
 
     async def sync(self) -> None:
         if self.unavailable:
-            raise StateUnavailable("the bus is away")
+            raise StateUnavailable("NATS is unavailable")
         self.resyncs += 1
 
     async def write(self, record: Record, expect: int | None = None) -> Stored:
@@ -82,7 +82,7 @@ class MemoryStore:
 
     def _check_revision(self, key: str, expect: int | None) -> None:
         if self.unavailable:
-            raise StateUnavailable("the bus is away")
+            raise StateUnavailable("NATS is unavailable")
         stored = self.state.records.get(key)
         revision = 0 if stored is None else stored.revision
         if expect is not None and expect != revision:

@@ -188,7 +188,9 @@ def make_entry_points(site: work.Site, rules_site: work.Site) -> list[EntryPoint
         EntryPoint("answers", work.ResponseMeter(site, RESPONSE_TIMEOUT), answers, b"\r\n", head),
         EntryPoint("DNS over UDP", work.packets(tcp=False), work_inputs.PACKETS, b"", packet),
         EntryPoint("DNS over TCP", work.packets(tcp=True), work_inputs.PACKETS, b"", packet),
-        EntryPoint("messages of strangers", work.signed_messages(), messages, b"", message),
+        EntryPoint(
+            "messages from unenrolled hosts", work.signed_messages(), messages, b"", message
+        ),
         EntryPoint(
             "messages of hosts", work.signed_messages(*work_inputs.PATTERNS), messages, b"", message
         ),

@@ -73,7 +73,7 @@ class PoolMachine(RuleBasedStateMachine):
         self.pool = Pool(CLUSTER, SETTINGS)
         self.now = 0.0
         self.last_tick = 0.0
-        self.told: list[tuple[PoolEvent, list[Action]]] = []
+        self.history: list[tuple[PoolEvent, list[Action]]] = []
         self.simulated_hosts = {host_id: SimulatedHost(host_id, apps=APPS) for host_id in IDS}
         self.captured: list[SignedMessage] = []
         self.list: dict[str, Enrollment] = {}
@@ -93,7 +93,7 @@ class PoolMachine(RuleBasedStateMachine):
     def apply_event(self, event: PoolEvent) -> list[Action]:
         before = {record.host_id: record for record in self.pool.records()}
         actions = event(self.pool)
-        self.told.append((event, actions))
+        self.history.append((event, actions))
         after = {record.host_id: record for record in self.pool.records()}
         for host_id in IDS:
             self.track_transition(host_id, before.get(host_id), after.get(host_id))
@@ -475,8 +475,8 @@ class PoolMachine(RuleBasedStateMachine):
     def teardown(self) -> None:
         """1.9: Replaying the recorded messages offline produces the same table."""
         replayed_pool = Pool(CLUSTER, SETTINGS)
-        for told, actions in self.told:
-            assert told(replayed_pool) == actions
+        for event, actions in self.history:
+            assert event(replayed_pool) == actions
         assert replayed_pool.records() == self.pool.records()
         assert replayed_pool.counters == self.pool.counters
 

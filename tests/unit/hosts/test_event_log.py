@@ -54,7 +54,7 @@ class RecordedMachine(PoolMachine):
     def teardown(self) -> None:
         """1.9: A recorded stream can be replayed, from its start or from any later dump."""
         # Ticks that do nothing are left out of a recording.
-        expected = [actions for _, actions in self.told if actions]
+        expected = [actions for _, actions in self.history if actions]
         lines = lines_of(self.recorded)
         pool, actions = replay_lines(lines)
         assert actions == expected
@@ -102,7 +102,7 @@ def lines() -> list[bytes]:
     play.pool.nats_answered(3.5, 3.6)
     play.pool.stalled(12.0, 20.0)
     play.publish(replace(first, sequence=50), MessageKind.LEAVE, 21.0)
-    play.publish(SimulatedHost("stranger"), MessageKind.HEARTBEAT, 21.0)
+    play.publish(SimulatedHost("unenrolled"), MessageKind.HEARTBEAT, 21.0)
     play.tick(22.0)
     kinds = {entry[0] for entry in play.recorded}
     assert len(kinds) == 11, kinds

@@ -44,7 +44,7 @@ def exercised_pool() -> Pool:
         0.0,
         WALL_CLOCK_START,
     )
-    speaker, unenrolled = SimulatedHost("h1"), SimulatedHost("stranger")
+    speaker, unenrolled = SimulatedHost("h1"), SimulatedHost("unenrolled")
     actions = pool.receive(speaker.signed(now=1.0), 1.0, int((WALL_CLOCK_START + 1) * 1000))
     (first,) = [action for action in actions if isinstance(action, Verify)]
     pool.verdict(first.ticket, Verdict(Proof.OK), 1.1)

@@ -228,9 +228,9 @@ class OrderRunner:
             holder="",
             failures=0,
             retry_after=0,
-            looks=0,
+            preflight_failures=0,
             wanted=True,
-            unseen=stored.record.unseen or stored.record.looks > 0,
+            unseen=stored.record.unseen or stored.record.preflight_failures > 0,
         )
         await self._inventory.write(name, requested)
         self._resume(self._inventory.tenant(site))

@@ -293,7 +293,7 @@ class OrderScheduler:
         if key.startswith(f"{GATEWAYS}."):
             self._propagation.changed(key)
         if key == ACCOUNT and self._registering is not None and self._registering.done():
-            self._registering = None  # a restore may have brought back another account
+            self._registering = None  # a restore may have replaced the account
         if not key.startswith(f"{CERTIFICATES}."):
             return
         name = hostname_from_key(key)

@@ -6,12 +6,12 @@ order cannot store a certificate.
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from typing import Annotated, Any, Final, Self
 
 from pydantic import Field
 
-from smartgw.base.codec import OPTIONAL, Codec
+from smartgw.base.codec import OPTIONAL, Alias, Codec
 from smartgw_certs.schedule import (
     MAX_FAILURES_PER_HOUR,
     Failures,
@@ -74,7 +74,7 @@ class CertificateRecord:
         looking: Whether other clusters should now run their preflight checks.
         failures, failed_at, retry_after: The failed orders since the last success.
         lately: The times of recent failed orders, including those before a success.
-        looks, looked_at: The failed preflight checks since the last success.
+        preflight_failures, preflight_failed_at: The failed preflight checks since the last success.
         reason, since: Why the last attempt failed, and when the failures began.
         by_operator: Whether it was uploaded. It is replaced when 1/6 of its lifetime is left.
         issues: The issuance times in the last 7 days.
@@ -99,8 +99,8 @@ class CertificateRecord:
     failed_at: _Count = 0
     retry_after: _Count = 0
     lately: tuple[_Count, ...] = ()
-    looks: _Count = 0
-    looked_at: _Count = 0
+    preflight_failures: Annotated[_Count, Alias("looks")] = 0
+    preflight_failed_at: Annotated[_Count, Alias("looked_at")] = 0
     reason: str = ""
     since: _Count = 0
     by_operator: bool = False
@@ -135,12 +135,16 @@ class CertificateRecord:
             0
             if self.wanted
             else earliest_reissue(self.issues, Period(self.not_before, self.not_after)),
-            next_preflight(self.looks, self.looked_at),
+            next_preflight(self.preflight_failures, self.preflight_failed_at),
         )
 
     def preflight_failed(self, reason: str, now: int) -> Self:
         """Return the updated record after a failed preflight check."""
-        return replace(self._without_lease(reason, now), looks=self.looks + 1, looked_at=now)
+        return replace(
+            self._without_lease(reason, now),
+            preflight_failures=self.preflight_failures + 1,
+            preflight_failed_at=now,
+        )
 
     def failed(self, reason: str, decision: RetryDecision, now: int) -> Self:
         """Return the updated record after a failed order."""
@@ -154,7 +158,7 @@ class CertificateRecord:
             failed_at=now,
             retry_after=decision.wait,
             lately=(*self.lately, now)[-MAX_FAILURES_PER_HOUR:],
-            looks=0,
+            preflight_failures=0,
         )
 
     def _without_lease(self, reason: str, now: int) -> Self:
@@ -176,11 +180,11 @@ class CertificateRecord:
 
 _CODEC: Final = Codec(CertificateRecord)
 _DEFAULTS: Final = {
-    field.name: field.default
-    for field in fields(CertificateRecord)
-    if field.name not in ("names", "answers")
+    name: default
+    for name, default in _CODEC.dump(CertificateRecord(names=("",))).items()
+    if name not in ("names", "answers")
 }
-"""The fields that a record of an earlier version may lack."""
+"""Defaults, by stored name, for the fields that an older record may lack."""
 
 
 def encode(values: Mapping[str, Any]) -> bytes:

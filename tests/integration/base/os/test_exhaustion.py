@@ -12,7 +12,7 @@ from smartgw.base.os.exhaustion import exhausted
 from smartgw.base.telemetry.counters import Counters
 from smartgw.control.health.capacity import exhaustion_findings
 from tests.e2e.drills import ports
-from tests.support.reported_errors import problem_lines as faults_told
+from tests.support.reported_errors import problem_lines
 
 
 def test_port_exhaustion_does_not_mark_hosts_or_peers_as_failed() -> None:
@@ -56,4 +56,4 @@ def test_readyz_reports_exhaustion_while_it_lasts() -> None:
     counters = Counters()
     assert list(exhaustion_findings(counters)) == []
     counters.sockets_exhausted = 2
-    assert "no free local port" in faults_told(exhaustion_findings(counters))[0]
+    assert "no free local port" in problem_lines(exhaustion_findings(counters))[0]

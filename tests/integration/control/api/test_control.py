@@ -384,7 +384,7 @@ async def test_reads_work_and_writes_fail_while_nats_is_down(call: Caller) -> No
         response = await call(method, "/api/v3/apps/shop", body)
         assert (response.status, response.error["reason"]) == (503, "state_unavailable")
         assert response.headers["Retry-After"] == "1"
-        expected = "the bus is away; the change was not stored: try again"
+        expected = "NATS is unavailable; the change was not stored: try again"
         assert response.error["message"] == expected
     read = await call("GET", "/api/v3/apps/shop")
     assert (read.status, read.headers["Age"]) == (200, "42")
@@ -584,13 +584,13 @@ async def test_rules_are_replaced_as_a_whole(call: Caller) -> None:
 async def test_likely_mistakes_produce_warnings(call: Caller) -> None:
     """15.8: covers another router's variable syntax, unmatched requests and a missing plugin."""
     await call("PUT", "/api/v3/apps/shop", {})
-    plugins = [{"python": {"file": "door.py"}}]
+    plugins = [{"python": {"file": "guard.py"}}]
     rules = {"routes": [{"name": "item", "match": [{"path": "/a/:id"}]}], "plugins": plugins}
     written = await call("PUT", "/api/v3/apps/shop/rules", rules)
     assert [warning["route"] for warning in written.body["advice"]] == ["item", None, None]
     assert "404" in written.body["advice"][1]["message"]
     written = await call("PUT", "/api/v3/plugins", {"plugins": plugins})
-    assert "door.py" in written.body["advice"][0]["message"]
+    assert "guard.py" in written.body["advice"][0]["message"]
 
 
 async def test_all_errors_in_rules_are_reported(call: Caller) -> None:

@@ -18,7 +18,7 @@ from smartgw.control.api.authentication import MIN_RELOAD_SECONDS, Credentials, 
 from smartgw.proxy.auth.jwt import Refusal, Role
 from tests.support.api import issuer as issuing
 from tests.support.api.server import serving
-from tests.support.reported_errors import problem_lines as faults_told
+from tests.support.reported_errors import problem_lines
 
 
 @asynccontextmanager
@@ -163,10 +163,10 @@ async def test_a_changed_key_file_is_reloaded(
             pytest.fail("the new key does not count")
         path.write_text("{")
         await eventually(lambda: list(verifier.findings()))
-        assert "not a JWK set" in faults_told(verifier.findings())[0]
+        assert "not a JWK set" in problem_lines(verifier.findings())[0]
         assert await verifier.service(field, internal=False)
         os.unlink(path)
-        await eventually(lambda: "No such file" in faults_told(verifier.findings())[0])
+        await eventually(lambda: "No such file" in problem_lines(verifier.findings())[0])
         assert await verifier.service(field, internal=False)
         path.write_bytes(issuing.key_set("k1"))
         await eventually(lambda: not list(verifier.findings()))

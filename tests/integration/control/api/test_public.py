@@ -78,7 +78,7 @@ async def test_only_hosts_that_were_verified_are_shown_in_brief(api: Api) -> Non
     api.gateway.all_hosts = [
         FakeHost("h2", state="unhealthy"),
         FakeHost("h1", region='"é'),
-        FakeHost("stranger", state="provisional", verified_at=None),
+        FakeHost("unenrolled", state="provisional", verified_at=None),
     ]
     assert await api.get(HOSTS) == (
         200,

@@ -69,7 +69,7 @@ async def test_thousands_of_hosts_arrive_in_bounded_messages(tmp_path: Path) -> 
     [
         ({}, "list_hosts", [200]),
         ({}, "drain", [503]),
-        ({"signer": "stranger"}, "list_hosts", []),
+        ({"signer": "unlisted"}, "list_hosts", []),
         ({"bucket": "another"}, "list_hosts", []),
     ],
 )

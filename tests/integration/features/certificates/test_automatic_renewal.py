@@ -533,7 +533,7 @@ async def test_a_failed_check_is_repeated_without_placing_an_order(
     fleet.resolves = False
     orders_before = pebble.orders()
     gateway = await fleet.start(pebble)
-    record = await gateway.wait_for(lambda record: record.looks >= 2)
+    record = await gateway.wait_for(lambda record: record.preflight_failures >= 2)
     assert "has no address" in record.reason
     assert (record.failures, pebble.orders()) == (0, orders_before)
 
@@ -544,7 +544,7 @@ async def test_a_failed_check_is_repeated_without_placing_an_order(
 async def test_a_manual_renewal_skips_the_check_that_failed(fleet: Fleet, pebble: Pebble) -> None:
     fleet.resolves = False
     gateway = await fleet.start(pebble)
-    await gateway.wait_for(lambda record: record.looks and not record.holder)
+    await gateway.wait_for(lambda record: record.preflight_failures and not record.holder)
     assert not await gateway.orders.renew("unknown.example.com")
     assert await gateway.orders.renew(NAME)
     first = await gateway.certificate()

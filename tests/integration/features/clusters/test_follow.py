@@ -22,7 +22,7 @@ from tests.support.directory_server import (
     list_text,
     validator,
 )
-from tests.support.reported_errors import problem_lines as faults_told
+from tests.support.reported_errors import problem_lines
 from tests.support.servers import WAIT_TIMEOUT
 
 
@@ -89,18 +89,18 @@ async def test_a_file_is_watched_and_each_change_is_published_once(
         path.write_bytes(b'{"clusters": [')
         await until(lambda: follower.view.mode is Mode.GRACE)
         assert len(published) == 3
-        assert any("not JSON" in line for line in faults_told(follower.faults()))
+        assert any("not JSON" in line for line in problem_lines(follower.faults()))
         assert follower.status()["refused"] == {"not_json": 1}
         path.write_bytes(list_text("c1", "c2"))
         await until(lambda: follower.view.mode is Mode.FRESH)
-        assert faults_told(follower.faults()) == []
+        assert problem_lines(follower.faults()) == []
 
 
 async def test_without_a_directory_there_are_no_peers() -> None:
     """4.3: a single cluster needs no directory."""
     async with running_follower() as follower:
         assert follower.view == ClusterView(Mode.NONE, "c1")
-        assert faults_told(follower.faults()) == []
+        assert problem_lines(follower.faults()) == []
         assert follower.status()["mode"] == "none"
         assert follower.confirmed_ago is None
 
@@ -117,7 +117,7 @@ async def test_the_grace_period_ends_even_if_a_validator_hangs() -> None:
             await until(lambda: follower.view.mode is Mode.UNKNOWN)
             assert follower.view.owner("shop") is None
             assert follower.view.keys == {"c2": (cluster_key(2),)}
-            assert "Owners are unknown" in faults_told(follower.faults())[0]
+            assert "Owners are unknown" in problem_lines(follower.faults())[0]
             server.response = http_response(list_text("c1", "c2"))
             await until(lambda: follower.view.mode is Mode.FRESH)
             assert [view.mode.value for view in published] == ["fresh", "grace", "unknown", "fresh"]
@@ -186,7 +186,7 @@ async def test_startup_does_not_wait_forever_for_a_list(monkeypatch: pytest.Monk
         server.response = None
         async with running_follower(validators=[server.url]) as follower:
             assert follower.view.mode is Mode.UNKNOWN
-            assert faults_told(follower.faults()) != []
+            assert problem_lines(follower.faults()) != []
 
 
 async def test_a_failing_callback_does_not_stop_polling() -> None:

@@ -95,7 +95,7 @@ async def test_a_hint_names_the_cluster_that_misses_the_record(call: Caller) -> 
         name: ClusterCheck(time.time(), DomainProof.TXT, observation)
         for name, observation in (("east", PROVEN), ("west", GONE))
     }
-    await call.store.write(replace(claim, looks=tuple(checks.items())))
+    await call.store.write(replace(claim, checks=tuple(checks.items())))
     _, domain_status = await call("session", "GET")
     assert domain_status["state"] == "pending"
     assert domain_status["hint"].startswith(

@@ -285,7 +285,7 @@ async def test_a_truncated_response_is_attributed_to_the_app(
         try:
             async with asyncio.timeout(WAIT_TIMEOUT):
                 pool.take(WaitingExchange())
-                await pools.handler.told
+                await pools.handler.outcome
             assert bool(pool._gateways[0].failing) is failing
         finally:
             links.close()

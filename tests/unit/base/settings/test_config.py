@@ -231,7 +231,7 @@ def test_each_error_is_reported(
     first = problems[0]
     assert (first.source, first.key) == (str(file), key)
     assert message in first.fault
-    assert fix in first.remedy
+    assert fix in first.fix
     assert {p.key for p in problems} == {key}
 
 
@@ -242,7 +242,7 @@ def test_required_settings(tmp_path: Path, key: str) -> None:
     file.write_text(toml({k: v for k, v in VALID_SETTINGS.items() if k != key}))
     [problem] = load_problems(file)
     assert (problem.key, problem.fault) == (key, "is missing")
-    assert problem.remedy.startswith(f"write {key} = ")
+    assert problem.fix.startswith(f"write {key} = ")
 
 
 def test_all_errors_are_reported_with_line_numbers(tmp_path: Path) -> None:
@@ -286,16 +286,16 @@ def test_invalid_toml(
     [problem] = load_problems(file)
     assert (problem.source, problem.line) == (str(file), line)
     assert message in problem.fault
-    assert fix in problem.remedy.replace('"', "")
+    assert fix in problem.fix.replace('"', "")
 
 
 def test_missing_file(tmp_path: Path) -> None:
     """11.5: missing files, directories and invalid names produce different errors."""
     [missing] = load_problems(tmp_path / "none.toml")
     assert (missing.source, missing.fault) == (str(tmp_path / "none.toml"), "does not exist")
-    assert "--config" in missing.remedy
+    assert "--config" in missing.fix
     [folder] = load_problems(tmp_path)
-    assert (folder.fault, folder.remedy) == (
+    assert (folder.fault, folder.fix) == (
         "is a directory",
         f"name a file: {tmp_path / 'smartgw.toml'}",
     )
@@ -328,7 +328,7 @@ def test_environment_errors_name_the_variable(tmp_path: Path) -> None:
         ("SMARTGW_HOST_NETWORKS", "host_networks"),
         ("SMARTGW_BASE_DOMAINS", "base_domains"),
     }
-    fixes = {p.source: p.remedy for p in problems}
+    fixes = {p.source: p.fix for p in problems}
     assert fixes["SMARTGW_NATS__SERVRS"] == (
         "did you mean SMARTGW_NATS__SERVERS? Otherwise, unset it"
     )
@@ -358,14 +358,14 @@ def test_seed_file_must_be_private(tmp_path: Path) -> None:
     [problem] = load_problems(file)
     assert problem.key == "nats.nkey_seed_file"
     assert "accessible to other users" in problem.fault
-    assert problem.remedy == f"run: chmod 600 '{seed}'"
+    assert problem.fix == f"run: chmod 600 '{seed}'"
     seed.chmod(0o600)
     assert load_config(file, {}).nats.nkey_seed_file == seed
     seed.write_text(SEED[:-1])
     [problem] = load_problems(file)
     assert problem.fault.endswith("does not contain a NATS user seed")
     assert SEED[:-1] not in str(problem)
-    assert "nk -gen user" in problem.remedy
+    assert "nk -gen user" in problem.fix
 
 
 SECRET = "SUAM" + "QWERTYUIOPASDFGHJKLZXCVBNM234567QWERTYUIOPASDFGHJKLZXC"
@@ -439,7 +439,7 @@ def test_load_raises_nothing_but_config_errors(
         problems = error.problems
     for problem in problems:
         assert problem.fault
-        assert problem.remedy
+        assert problem.fix
         assert str(problem).isprintable()
 
 

@@ -19,7 +19,7 @@ def load_errors(folder: Path, text: str) -> str:
         load_config(path, {})
     except ConfigError as error:
         return "\n".join(
-            f"{problem.key}: {problem.fault}; {problem.remedy}" for problem in error.problems
+            f"{problem.key}: {problem.fault}; {problem.fix}" for problem in error.problems
         )
     return ""
 

@@ -97,7 +97,7 @@ def test_password_file_must_be_private(tmp_path: Path) -> None:
         load_config(path, {})
     (problem,) = caught.value.problems
     assert (problem.key, problem.line) == ("redis.password_file", 8)
-    assert "chmod 600" in problem.remedy
+    assert "chmod 600" in problem.fix
     secret.chmod(0o600)
     settings = load_config(path, {})
     addresses = redis_target(settings)

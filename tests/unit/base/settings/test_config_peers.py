@@ -71,7 +71,7 @@ def test_a_directory_needs_an_identity(tmp_path: Path) -> None:
     (problem,) = caught.value.problems
     assert problem.key == "peers"
     assert problem.line == 5
-    assert "smartgw keypairs create" in problem.remedy
+    assert "smartgw keypairs create" in problem.fix
     keyfile.generate(tmp_path / "cluster.seed")
     path.write_text(f'{path.read_text()}[identity]\nseed_file = "cluster.seed"\n')
     settings = load_config(path, {})

@@ -168,10 +168,10 @@ async def test_a_dead_worker_has_no_tunnels() -> None:
     left: list[str] = []
     worker_pool = pool()
     worker_pool.handlers.subscribe(topics.WORKER_EXITED, left.append)
-    worker_pool.handlers.handle(Call[float, None]("judge"), asyncio.sleep)
+    worker_pool.handlers.handle(Call[float, None]("validate"), asyncio.sleep)
     slot = worker_pool.slots[0]
     slot.replica_id = "p1"
-    slot._receive(Request("judge", 0, 1))
+    slot._receive(Request("validate", 0, 1))
     slot._clean_up()
     await run_loop_iterations()
     assert left == ["p1", "p1"]

@@ -223,7 +223,7 @@ async def test_unproven_claim_keeps_its_reason() -> None:
     assert await harness.run_checks() is ClaimState.EXPIRED
     harness.now += 29 * DAY
     assert await harness.run_checks() is ClaimState.EXPIRED
-    assert dict(harness.get_claim().looks)["eu"].finding == GONE
+    assert dict(harness.get_claim().checks)["eu"].finding == GONE
     await harness.stop()
 
 

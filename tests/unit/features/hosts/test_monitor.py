@@ -243,9 +243,9 @@ def test_many_apps_are_checked_incrementally(reason: str) -> None:
         assert len(queried) <= APP_BATCH_SIZE
         queried.clear()
         findings.append(finding)
-    told = root_causes(filter(None, findings), GATEWAY)
-    assert told[0].severity == "critical"
-    assert f"app-0004 and {len(apps) - 4 - len(told)} more" in told[-1].effect
+    causes = root_causes(filter(None, findings), GATEWAY)
+    assert causes[0].severity == "critical"
+    assert f"app-0004 and {len(apps) - 4 - len(causes)} more" in causes[-1].effect
     pending_search = search()
     next(pending_search)
     monitor.apply_changes([replace(host("h0"), apps=apps)], [], 100.0)

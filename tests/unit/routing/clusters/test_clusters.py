@@ -17,7 +17,7 @@ from smartgw.routing.clusters.view import (
 )
 from smartgw_hosts.ownership.clusters import ClusterList, ClusterListReason, parse
 from smartgw_hosts.protocol.identity import Identity, PublicKey
-from tests.support.reported_errors import problem_lines as faults_told
+from tests.support.reported_errors import problem_lines
 
 GRACE = 30.0
 
@@ -244,7 +244,7 @@ def test_mode_follows_from_the_list_history(steps: list[tuple[str, float, bool]]
 )
 def test_directory_problems_are_reported(view: ClusterView, expected: list[str]) -> None:
     """4.4: the mode is shown, and an unlisted cluster key is reported."""
-    lines = faults_told(directory_findings(view, key(1), "file", ""))
+    lines = problem_lines(directory_findings(view, key(1), "file", ""))
     assert len(lines) == len(expected)
     for line, part in zip(lines, expected, strict=True):
         assert line.startswith("directory_")
@@ -257,6 +257,6 @@ def test_directory_problems_are_reported(view: ClusterView, expected: list[str])
 def test_a_source_that_fails_is_named(mode: Mode, effect: str) -> None:
     """4.4, 17.1: the problem includes the cause and the current impact."""
     view = ClusterView(mode, "c1", cluster_list("c1", "c2"))
-    (line,) = faults_told(directory_findings(view, None, "list.json", "list.json: not JSON"))
+    (line,) = problem_lines(directory_findings(view, None, "list.json", "list.json: not JSON"))
     assert "cannot be read: list.json: not JSON." in line
     assert effect in line

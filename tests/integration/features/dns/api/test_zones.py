@@ -539,7 +539,7 @@ async def test_writes_fail_while_nats_is_down(example: Api) -> None:
     payload = {"ttl": 60, "rdata": ["192.0.2.2"]}
     status, error = await example.expect_error("PUT", path, payload)
     assert (status, error["reason"]) == (503, "state_unavailable")
-    assert error["message"] == "the bus is away; the change was not stored: try again"
+    assert error["message"] == "NATS is unavailable; the change was not stored: try again"
     await example.expect_success("GET", f"{ZONES}/example.com")
     await example.expect_success("PUT", f"{path}?dry_run=true", payload)
 
@@ -803,7 +803,10 @@ async def test_a_partial_update_of_several_zones_is_reported(
     status, error = await api.expect_error("PUT", "/api/v3/dns/app-wildcards", payload)
     assert (status, error["message"]) == (
         503,
-        "b.test: the bus is away; the change was not stored: try again (already changed: a.test.)",
+        (
+            "b.test: NATS is unavailable; the change was not stored: try again (already changed: "
+            "a.test.)"
+        ),
     )
 
 
