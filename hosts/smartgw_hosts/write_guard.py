@@ -82,8 +82,8 @@ class WriteGuard:
     def check(self, app_id: str) -> bool:
         """Check a write that did not arrive over HTTP, such as a function call.
 
-        Return True if this cluster is the owner, and False if the owner is unknown: then the write
-        is allowed too. Raises NotOwner if it must not be processed here.
+        Return True if this cluster is the owner, or False if the owner is unknown. The write is
+        allowed in both cases. Raises NotOwner if another cluster owns the app.
         """
         verdict = self._check_app(app_id)
         if isinstance(verdict, NotOwner):
@@ -116,7 +116,7 @@ class WriteGuard:
             self._log(logging.WARNING, "unsure", text)
         return verdict
 
-    # ---- the list ----
+    # ---- cluster list ----
 
     def start(self) -> None:
         """Start polling the cluster list in the background."""

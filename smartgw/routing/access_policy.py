@@ -101,15 +101,16 @@ LLM_IDLE_TIMEOUT: Final = 300
 
 @dataclass(frozen=True, slots=True)
 class AccessPolicy:
-    """Who may call an app, and what that costs.
+    """Defines who may call an app and how calls are metered.
 
     Attributes:
         anyone, keys, sessions, issuers: the accepted kinds of callers. Any match is enough.
-        internal: the app is served only on `listen.private`.
+        internal: whether the app is served only on `listen.private`.
         max_body: maximum size of a request body in bytes, or None.
         llm: None unless `protocol` is LLM.
-        catalog: the models that the app serves instead of having hosts, or None (contract 13.14).
-        public: the app stays reachable from outside even if a catalog deploys it (contract 13.14).
+        catalog: the model catalog, for an app that has no hosts of its own (contract 13.14).
+        public: whether the app stays externally reachable when a catalog uses it as a deployment
+            (contract 13.14).
     """
 
     anyone: bool = True

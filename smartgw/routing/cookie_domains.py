@@ -1,4 +1,4 @@
-"""Counts each tenant's hostnames below each domain, to limit cookie scope (contract 3.5)."""
+"""Counts each tenant's hostnames per parent domain, to limit cookie scope (contract 3.5)."""
 
 from collections.abc import Iterable
 

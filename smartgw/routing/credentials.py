@@ -84,7 +84,7 @@ def extract_credential(
 
 
 def without_keys(lines: Sequence[bytes]) -> list[bytes]:
-    """Return the header lines for a public app, keeping its credentials but not API keys."""
+    """Strip gateway API keys from a public app's headers, keeping the app's own credentials."""
     remaining = []
     for line in lines:
         if _KEY_TEXT.search(line) is not None:
@@ -140,7 +140,7 @@ def _without_cookies(
     if not credentials and len(pairs) < _MAX_COOKIES:
         return line
     if credentials:
-        # The first one is the most specific (RFC 6265 5.4).
+        # Use the first cookie, because browsers list the most specific one first (RFC 6265 5.4).
         value = credentials[0].partition(b"=")[2]
         presented.cookie = presented.cookie or (value if _CREDENTIAL.fullmatch(value) else b"")
     others = [pair for pair in pairs if pair.partition(b"=")[0] not in names]

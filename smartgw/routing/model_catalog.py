@@ -11,7 +11,7 @@ MAX_DEPLOYMENTS: Final = 16
 """Maximum number of deployments per model."""
 MAX_WEIGHT: Final = 1_000_000
 ERROR_STATUSES: Final = (500, 502)
-"""Statuses after which a model may opt in to fallback, although the call may have run."""
+"""Statuses for which a model can enable fallback, even though the call may already have run."""
 
 
 class AppAvailability(Enum):

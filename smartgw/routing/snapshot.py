@@ -133,7 +133,7 @@ class VirtualHost:
 
 
 def shares_of(hosts: Iterable[HostEntry]) -> tuple[int, ...]:
-    """Return the running sums of the hosts' weights, or nothing if all are equal."""
+    """Return the running sums of the hosts' weights, or an empty tuple if they are all equal."""
     weights = [host.weight for host in hosts]
     return tuple(accumulate(weights)) if len(set(weights)) > 1 else ()
 
@@ -158,7 +158,8 @@ def _in_subset(host: HostEntry, subset: HostSubset) -> bool:
 def entries_of(urls: UrlUpstream, tenant: str, networks: Networks | None) -> tuple[HostEntry, ...]:
     """Return the entries of a tenant's URL upstream, with an `address` unique to the tenant."""
     pinned = "" if urls.key is None else urls.key.hex()
-    # A connection is reused only where the same networks are allowed as when it was opened.
+    # Include the allowed networks in the key, so that a connection is reused only under the
+    # restrictions it was opened with.
     scope = "" if networks is None else f" [{','.join([str(network) for network in networks])}]"
     suffix = f"{pinned} {urls.check or ''} {tenant}{scope}"
     if urls.host_header is not None:
@@ -261,7 +262,7 @@ class Snapshot:
         return app_id
 
     def covers_other_tenants(self, tenant: str, domain: bytes) -> bool:
-        """Return whether another tenant's app has this hostname, or any below it; O(1)."""
+        """Return whether another tenant has an app at this domain or a subdomain of it; O(1)."""
         app_id = self._app_id_for(domain)
         named = None if app_id is None else self.app(app_id)
         if named is not None and (named.tenant or DEFAULT_TENANT) != (tenant or DEFAULT_TENANT):

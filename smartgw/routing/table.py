@@ -161,7 +161,8 @@ class RoutingTable:
         self._changing: dict[str, Placement] = {}
         self._building: list[str] = []  # the placed hosts to which `_due` belongs
         self._due: list[str] = []
-        # The ids are sorted. Apps with the same hosts mostly share them, and their entries.
+        # Sorted host ids by app. Apps with the same hosts usually share the id tuple and the host
+        # entries.
         self._hosts_of: ShardedDict[tuple[str, ...]] = ShardedDict()
         self._serving: dict[
             tuple[str, ...], tuple[tuple[HostEntry, ...], tuple[int, ...], tuple[HostEntry, ...]]
@@ -227,7 +228,7 @@ class RoutingTable:
         return len(self._waiting)
 
     def step(self) -> Snapshot:
-        """Build at most `APPS_PER_STEP` of the apps that are due. Return the next Snapshot."""
+        """Rebuild up to `APPS_PER_STEP` pending apps and return the next Snapshot."""
         if not self._due:
             self._place_batch()
         apps = self._due[-APPS_PER_STEP:]
@@ -272,7 +273,7 @@ class RoutingTable:
         return self._registered.get(app_id)
 
     def force_suspended(self, app_ids: Collection[str], *, forced: bool) -> Snapshot:
-        """Suspend apps regardless of their registration, or stop doing so. It applies at once."""
+        """Turn forced suspension of apps on or off, immediately overriding their registration."""
         if forced:
             self._forced_suspended.update(app_ids)
         else:
@@ -299,7 +300,7 @@ class RoutingTable:
             self._build(draft, app_id, registered=None)
             free = default_label(app_id) is not None and not self._reserved.has_label(app_id)
             if free and draft.labels.get(app_id.encode()) is None:
-                # If hosts announce it, it is served like any app that is not registered.
+                # A removed app that hosts still announce is served as an unregistered app.
                 draft.labels.put(app_id.encode(), app_id)
         for update in updates:
             self._build(draft, update.app_id, update)
@@ -503,7 +504,9 @@ class RoutingTable:
         return tenant != DEFAULT_TENANT and len(self._apps_of_tenant[tenant]) < app_count
 
     def _label(self, draft: _Draft, label: bytes) -> None:
-        """Assign a label to its registered app, else to the app with this default label (3.3)."""
+        """Assign a label to the app that registered it, or else the app it is the default for
+        (3.3).
+        """
         text = label.decode()
         holder = self._label_holders.get(label)
         if holder is None and default_label(text) is not None and self._unregistered(text):

@@ -14,7 +14,7 @@ from typing import Final
 _FOLDER = ".well-known"
 _RESERVED = frozenset(("smartgw", "smartgw-challenge"))
 _SIGNIFICANT_SEGMENTS = frozenset(("", ".", "..", _FOLDER, *_RESERVED))
-# Limits that no legitimate path containing both reserved names exceeds.
+# Limits for paths that contain both reserved names. Legitimate paths stay well within them.
 _MAX_DECODINGS = 4
 _MAX_SEGMENTS = 32
 _MAX_BYTES = 1_024
@@ -147,8 +147,8 @@ def _shortest(match: re.Match[bytes]) -> bytes:
 def _may_be_reserved(path: str) -> bool:
     """Return whether any interpretation of a decoded path is reserved.
 
-    One pass tracks all possible depths at once. It may refuse a path that no host reads this way. A
-    name without a slash after it belongs to the app.
+    A single pass tracks all possible depths, so false positives are possible. A reserved name that
+    is not followed by a slash is passed to the app.
     """
     parts = path.split("/")[1:]
     if len(parts) > _MAX_SEGMENTS or path.count("\\") > _MAX_SEGMENTS:

@@ -211,14 +211,14 @@ class TunnelAgent:
         raise Superseded(f"a newer process of host {self._host_id} has taken over its tunnels")
 
     def update(self, *, ready: bool, reason: str = APP_UNREACHABLE) -> None:
-        """Tell gateways whether the app can serve requests, and why not (contract 3.7)."""
+        """Report to gateways whether the app is ready and, if not, the reason (contract 3.7)."""
         before = self._description
         if ready != before.ready or (not ready and reason != before.unready_reason):
             self._description = replace(before, ready=ready, unready_reason=reason)
             self._replace_tunnels()
 
     def _replace_tunnels(self) -> None:
-        """Open all tunnels again, because a host describes itself only in the handshake."""
+        """Reopen all tunnels, because the host description is sent only in the handshake."""
         self._version += 1
         self._plan.renew()
         self._wake.set()
@@ -337,7 +337,8 @@ class TunnelAgent:
 
         `common` is true for a configured URL, which may lead to a different replica each time.
         """
-        # Any local user can listen on a learned loopback URL, and without TLS nothing is proven.
+        # Any local user could listen on a learned loopback URL, and without TLS the server cannot
+        # be authenticated.
         if url.scheme == "http" and not self._allows_plaintext:
             raise OSError(
                 "this host was configured with TLS, so it does not dial a gateway without TLS; "
@@ -425,7 +426,8 @@ class TunnelAgent:
         for other in self._open:
             if other.replica == tunnel.replica and other.version < tunnel.version:
                 other.leave()
-                # It may carry a stream for hours, but its gateway can no longer update the keys.
+                # The outdated tunnel may carry a stream for hours, but its gateway can no longer
+                # send key updates over it.
                 self._proven_keys.pop(other, None)
                 self._listed_keys.pop(other, None)
 
@@ -446,9 +448,10 @@ class TunnelAgent:
             self._update_pins()
 
     def _update_pins(self) -> None:
-        """Pin the keys that any connected gateway lists or uses.
+        """Pin every key that a connected gateway advertises or uses.
 
-        Gateways get a new directory at different times, so a single list must not retire a key.
+        Gateways receive a new directory at different times, so a key is not retired just because
+        one gateway's list omits it.
         """
         if self._listed_keys and not self._stopping:
             keys = frozenset(self._proven_keys.values()).union(*self._listed_keys.values())
@@ -459,8 +462,8 @@ class TunnelAgent:
         proven = self._proven_keys.pop(tunnel, None)
         newest = next(reversed(self._listed_keys), None) is tunnel
         listed = self._listed_keys.pop(tunnel, ())
-        # This tunnel may have kept a retired key alive. But losing the newest list must not let an
-        # outdated list retire the next key.
+        # Recompute the pins, because this tunnel may have been the last one using a retired key.
+        # Losing the newest key list must not, however, let an older list retire the incoming key.
         if proven is not None and not (newest and proven in listed):
             self._update_pins()
         self._open.discard(tunnel)

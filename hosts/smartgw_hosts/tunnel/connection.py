@@ -63,9 +63,10 @@ _MAX_MISSED: Final = 3
 
 
 def _stream_limit() -> int:
-    """Return how many streams a tunnel may carry at a time (contract 13.8).
+    """Return the maximum number of concurrent streams per tunnel (contract 13.8).
 
-    Each stream may need a connection to the app, and a host has two tunnels to a gateway process.
+    The limit depends on the file descriptor limit, because each stream may need a connection to the
+    app and a host opens two tunnels per gateway process.
     """
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     return max(_MIN_STREAMS, min(MAX_STREAMS, (files - _RESERVE_FILES) // 2))
@@ -327,7 +328,7 @@ class TunneledRequest:
         self._owner.keys_listed(self._tunnel, keys)
 
     def lost(self) -> None:
-        """Handle the end of the stream. The app's request is aborted if it is not over."""
+        """Handle the end of the stream, aborting the request to the app if it is still running."""
         relay, self._relay = self._relay, None
         if relay is not None:
             relay.connection_lost(None)
@@ -479,7 +480,7 @@ class TunneledRequest:
             )
 
     def on_refused(self) -> None:
-        """Pass the app's refusal on, so that the gateway retries and does not blame the host."""
+        """Forward the app's refusal, so that the gateway retries without penalizing the host."""
         self._drop_app(clean=False)
         if self._responding:
             self.reset()
@@ -526,4 +527,4 @@ class _StreamPipe(StreamTransport):
 
 
 def _noop() -> None:
-    """Do nothing: the gateway ends idle WebSockets."""
+    """Do nothing, because the gateway is responsible for closing idle WebSockets."""

@@ -32,7 +32,9 @@ MAX_HANDSHAKE_BYTES: Final = 8_192
 NONCE_BYTES: Final = 32
 REPLICA_ID_BYTES: Final = 8
 MAX_PINS: Final = 16
-"""A cluster has two keys during a rotation. Gateways with different directories may list more."""
+"""Maximum number of pinned keys. A rotation needs only two, but gateways with different directories
+may list more.
+"""
 
 _CONTEXT: Final = b"smartgw/tunnel/v1"
 
@@ -84,7 +86,7 @@ HANDSHAKE_STATUS: Final = {
     HandshakeReason.TOO_MANY: 429,
     HandshakeReason.OVERLOADED: 503,
 }
-"""The status of each refusal."""
+"""The HTTP status code for each rejection reason."""
 HANDSHAKE_FIXES: Final = {
     HandshakeReason.WRONG_CLUSTER: "dial a gateway of the host's own cluster",
     HandshakeReason.WRONG_ADDRESS: "add the dialed name to tunnels.server_names at the gateways",
@@ -185,7 +187,7 @@ def encode_handshake(
     token: str | None = None,
     pins: Iterable[PublicKey] | None = None,
 ) -> bytes:
-    """Sign the message that opens a tunnel. Our own HTTP/2 server allows any number of resets."""
+    """Build the signed handshake message, which declares no limit on stream resets."""
     document = messages.message_to_json(message)
     document |= {"cluster": greeting.cluster, "nonce": greeting.nonce, "resets": 0}
     if token is not None:

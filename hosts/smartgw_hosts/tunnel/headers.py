@@ -1,4 +1,4 @@
-"""Converts requests of a tunnel to HTTP/1.1 heads, and the app's responses back (RFC 9113 8)."""
+"""Converts tunneled requests to HTTP/1.1, and responses back to HTTP/2 (RFC 9113 8)."""
 
 import base64
 import hashlib
@@ -9,9 +9,9 @@ from smartgw_hosts.http.heads import ResponseHead
 HeaderPairs = Iterable[tuple[bytes, bytes]]
 
 METHOD_HEADER = b"x-smartgw-method"
-"""The client's method in a CONNECT that upgrades to another protocol than WebSocket."""
+"""Carries the client's method in a CONNECT request for a non-WebSocket upgrade."""
 SWITCHED_HEADER = b"x-smartgw-switched"
-"""Marks the response to such a CONNECT if the app answered 101. Any other response is ordinary."""
+"""Set on the response to a non-WebSocket upgrade if the app replied with 101."""
 
 # RFC 6455 1.3.
 _WEBSOCKET_GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"

@@ -1,4 +1,4 @@
-"""Connections to an app that speaks HTTP/2, such as a gRPC server. Each carries many requests."""
+"""Multiplexed connections to an app that speaks HTTP/2, such as a gRPC server."""
 
 import asyncio
 from typing import Final, Protocol, cast
@@ -40,7 +40,7 @@ class Http2AppPool:
         return next((AppStream(session) for session in self._open if session.has_room), None)
 
     async def connect(self) -> "AppStream":
-        """Return a stream of a new connection. Raises OSError, including TimeoutError."""
+        """Open a connection and return a stream on it. Raises OSError, including TimeoutError."""
         while (stream := self.take()) is None:
             if self._dialing is None:
                 self._dialing = asyncio.create_task(self._dial())
@@ -138,7 +138,7 @@ class AppSession(Http2ClientSession["AppStream"]):
 
 
 class AppStream:
-    """One request to the app. It has the methods of an `AppConnection` that a request needs."""
+    """One HTTP/2 request to the app, with the same request methods as `AppConnection`."""
 
     __slots__ = ("_client", "_h2", "_session", "held", "number", "paused")
 

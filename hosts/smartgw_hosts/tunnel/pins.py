@@ -1,7 +1,7 @@
-"""The cluster keys that a tunnel host accepts, and how they follow a key rotation (contract 13.4).
+"""Tracks the cluster keys that a tunnel host accepts across key rotations (contract 13.4).
 
-A gateway that has proven a pinned key lists the cluster's current keys. The host stores that list,
-and prefers it to the pins it was started with, which may have been retired since.
+After authenticating with a pinned key, a gateway sends the cluster's current keys. The host stores
+them and prefers them to its configured pins, which may since have been retired.
 """
 
 import json
@@ -21,21 +21,21 @@ _log = logging.getLogger(__name__)
 
 
 def state_directory() -> Path:
-    """Return the directory for a host's files when the user names none."""
+    """Return the default directory for a host's state files."""
     base = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
     return Path(base) / "smartgw"
 
 
 class PinnedKeys:
-    """The keys of which a gateway must prove one.
+    """The set of keys that a gateway may authenticate with.
 
     Args:
-        configured: The pins from the command line or the join string. If the file has never seen
-            one of them, the operator has supplied a new key, which replaces the stored keys.
+        configured: The pins from the command line or the join string. A pin that is not recorded
+            in the file counts as a new key from the operator, and replaces the stored keys.
         path: The file for learned keys. It is written only when the keys change.
 
     Attributes:
-        keys: The keys that are accepted now.
+        keys: The keys that are currently accepted.
         stored: The keys that will be accepted after a restart.
 
     Raises:
@@ -105,7 +105,7 @@ class PinnedKeys:
             "retired": [key.text for key in retired if key not in self.keys],
         }
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        # Two processes of one host overlap during a restart.
+        # Include the pid in the name, because the old and new processes overlap during a restart.
         temporary = self._path.with_name(f"{self._path.name}.{os.getpid()}.new")
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW
         try:

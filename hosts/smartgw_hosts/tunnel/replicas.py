@@ -24,7 +24,7 @@ MAX_MISSED_DIALS: Final = 20
 
 MAX_KNOWN_URLS: Final = 256
 RETIRED_SECONDS: Final = 86_400.0
-"""How long a search includes the URL of a gateway that has left, because it may start again."""
+"""How long to keep searching at a departed gateway's URL, in case the gateway restarts."""
 
 _MAX_PAUSE: Final = 30.0
 _SEARCH_PAUSE: Final = 10.0
@@ -106,7 +106,7 @@ class TunnelPlan:
         self._missed: dict[str, int] = {}
         self.unreached: frozenset[str] = frozenset()
         self._incomplete: set[str] = set()
-        # For each gateway URL, when a complete list first omitted it.
+        # Maps each gateway URL to the time it first went missing from a complete replica list.
         self._retired_at: dict[str, float | None] = {}
         self._remember(known_urls)
         self._common_failed = False
@@ -209,7 +209,8 @@ class TunnelPlan:
         if useful:
             entry.due = now
         elif entry.idle <= MAX_MISSED_DIALS:
-            # A worker briefly stops accepting after it answers, so every other dial is immediate.
+            # A worker briefly stops accepting connections after it responds, so an immediate redial
+            # tends to reach another worker. Every second dial therefore skips the pause.
             pause = (
                 _REDIAL_PAUSE * (entry.idle % 2 == 0) if any(self._replica_lists.values()) else 1.0
             )
@@ -256,7 +257,7 @@ class TunnelPlan:
         return self.searching and self.reached < self.expected and dials >= MAX_MISSED_DIALS
 
     def known_urls(self) -> list[str]:
-        """Return the URLs of the gateways that belong to the cluster, as far as known."""
+        """Return the known URLs of the cluster's current gateways."""
         return [url for url, retired_at in self._retired_at.items() if retired_at is None]
 
     def missing(self) -> dict[str, str | None]:
@@ -287,7 +288,7 @@ class TunnelPlan:
         return max(0.0, min(due) - now) if due else None
 
     def _retire_urls(self, now: float) -> None:
-        """Retire the URLs that complete lists omit, and forget those that retired long ago."""
+        """Retire URLs that are missing from complete replica lists, and drop long-retired URLs."""
         complete = any(self._replica_lists.values()) and not self.searching
         listed_urls = {
             url for replicas in self._replica_lists.values() for url in replicas.values()
@@ -306,8 +307,8 @@ class TunnelPlan:
         """Return the targets that lead to missing replicas."""
         needed = set(self.missing().values())
         if not any(self._replica_lists.values()):
-            # This also applies while the only gateway drains, because another may replace it at
-            # that address.
+            # Also dial the configured URLs while the only gateway is draining, because a
+            # replacement may start at the same address.
             needed.add(None)
         if self.searching or (self._common_failed and not any(self._replica_lists.values())):
             # A connected gateway names all of its own processes, so its URL needs no search.

@@ -63,7 +63,7 @@ class NextAction(Enum):
     END = auto()
     """Report this failure, without trying another cluster."""
     FOLLOW = auto()
-    """Try the owner according to the newest list, once."""
+    """Retry once at the owner named by the newest cluster list."""
 
 
 _FAILURE = (
@@ -76,7 +76,7 @@ _FAILURE = (
 _RETURN_RESPONSE = {Outcome.ANSWERED: NextAction.RETURN, Outcome.FAILED: NextAction.RETURN}
 _RETURN_SUSPENDED = {Outcome.SUSPENDED: NextAction.RETURN}
 _TRY_NEXT = dict.fromkeys(_FAILURE, NextAction.NEXT)
-# The write may have been processed, and only the client knows whether a repeat is safe.
+# The write may have been processed, and only the client knows whether retrying it is safe.
 _NO_RETRY = dict.fromkeys(_FAILURE, NextAction.END)
 # A forwarded request travels only one hop, so its 421 is not followed.
 _ONE_HOP = {Outcome.MISPLACED: NextAction.END}
@@ -271,7 +271,7 @@ class RetryBudget:
         return True
 
     def _roll(self, now: float) -> None:
-        """Start a new interval of a second if the last one is over."""
+        """Advance to a new one-second bucket if the current bucket has ended."""
         if self._traffic or self._retries:
             self._past.append((self._second, self._traffic, self._retries))
         self._second = int(now)
@@ -343,9 +343,9 @@ class Failover:
     def order(self, view: ClusterView, app_id: str) -> tuple[str, ...]:
         """Return the peers in the order in which an app's requests try them (contract 5.2).
 
-        This is rendezvous hashing. Each app has its own order, so the load of a dead cluster
-        spreads. A new or removed cluster does not change the order of the others. Draining clusters
-        come last.
+        Rendezvous hashing gives each app its own order, which spreads a failed cluster's load
+        across the remaining peers. Adding or removing a cluster does not reorder the others.
+        Draining clusters come last.
         """
         self._apply_view(view)
         order = self._orders.get(app_id)

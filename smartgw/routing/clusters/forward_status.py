@@ -17,7 +17,8 @@ _FAILURE = (502, 503, 504)
 """Gateway error statuses that mean this cluster could not serve the request (contract 4.7)."""
 # Fallbacks for reasons that a newer gateway version introduced.
 _UNKNOWN = {503: Reason.NO_UPSTREAM, 504: Reason.UPSTREAM_TIMEOUT}
-# Gateways of the previous version parse the header, so it keeps their names for these reasons.
+# Gateways running the previous version also parse this header, so these reasons keep their old
+# names on the wire.
 _WIRE_NAMES = {
     Reason.ACCESS_POLICY_STALE: "access_unknown",
     Reason.OWNER_MISMATCH: "owner_unclear",
@@ -67,7 +68,7 @@ def line(
         declined: see `ForwardStatus`.
     """
     parts = []
-    # A catalog reports full hosts as 429.
+    # A catalog responds with 429 when all hosts are at capacity.
     if reason is not None and (status in _FAILURE or reason is Reason.SATURATED):
         name = _WIRE_NAMES.get(reason, reason.value)
         parts.append(b"failed=%b; sent=%b" % (name.encode(), sent))

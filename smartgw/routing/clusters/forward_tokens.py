@@ -1,6 +1,6 @@
-"""Forward tokens: sign and verify forwarded requests between clusters (4.5).
+"""Signs and verifies the forward tokens on requests between clusters (4.5).
 
-docs/forwarding.md describes the scheme and its protection.
+docs/forwarding.md describes the scheme and its security properties.
 """
 
 import binascii
@@ -45,7 +45,7 @@ _NUMBERS = Struct(">QIQ")
 _METADATA_OFFSET: Final[int] = _KEY.size
 _NUMBERS_OFFSET: Final[int] = _METADATA_OFFSET + _METADATA.size
 _IDENTITY_OFFSET: Final[int] = _NUMBERS_OFFSET + _NUMBERS.size
-# Compiled code would look these up at each call.
+# Bind these once, because compiled code would otherwise look them up on every call.
 _pack_numbers: Final = _NUMBERS.pack
 _unpack_numbers: Final = _NUMBERS.unpack_from
 _pack_lengths: Final = Struct(">IIII").pack
@@ -70,7 +70,7 @@ _MAX_TOKEN_BYTES: Final[int] = (
 )
 _FINAL_CHARS_ONE_BYTE: Final = b"AQgw"
 _FINAL_CHARS_TWO_BYTES: Final = b"AEIMQUYcgkosw048"
-"""The last character of base64 before its padding, for one byte and for two (RFC 4648 3.5)."""
+"""The valid last base64 characters when the final group has one or two bytes (RFC 4648 3.5)."""
 _ANY: Glob = (b"", b"")
 _ALL_HOSTS = HostSubset()
 """The selector for a route to another app. A route to a host subset names the subset."""
@@ -154,11 +154,11 @@ class ForwardToken:
 
 
 class PairKey:
-    """The shared secret of two clusters for one direction, derived from one key of each.
+    """The shared secret for one direction between two clusters, derived from their keys.
 
     Attributes:
-        key_id: 8 public bytes that identify it.
-        sender, receiver: the clusters' ids.
+        key_id: the secret's public 8-byte identifier.
+        sender, receiver: the cluster ids.
     """
 
     __slots__ = ("_handshake_hash", "_token_hash", "key_id", "receiver", "sender")
@@ -180,7 +180,9 @@ class PairKey:
         return tag.digest()
 
     def handshake_tag(self, sender_nonce: bytes, link_nonce: bytes) -> bytes:
-        """Return the tag by which one end of a new connection proves its cluster's key."""
+        """Return the tag with which one end of a new connection proves it holds its
+        cluster's key.
+        """
         tag = self._handshake_hash.copy()
         tag.update(_joined(sender_nonce, link_nonce, b"", b""))
         return tag.digest()
@@ -212,10 +214,10 @@ def key_id(sender: str, sender_key: PublicKey, receiver: str, receiver_key: Publ
 
 
 class Keyring:
-    """The shared secrets between this cluster and those on one list of clusters.
+    """The secrets that this cluster shares with each cluster in a cluster list.
 
-    Clusters may have two keys during a key change. Every pair of keys is valid. Secrets are derived
-    on first use.
+    A cluster may have two keys during a key rotation, and every combination of keys is valid.
+    Secrets are derived on first use.
     """
 
     def __init__(

@@ -30,7 +30,7 @@ class Replay(Enum):
     IMPOSSIBLE = auto()
     """The body is no longer buffered, or the client has received a part of a response."""
     UPLOADING = auto()
-    """The body so far is buffered and was sent, but the client has not finished it."""
+    """The client is still uploading, and the body received so far is buffered and was sent."""
     READY = auto()
 
 
@@ -48,7 +48,7 @@ class Failure(Enum):
     SILENT = auto()
     """The host or peer received the request and then became unresponsive."""
     CLUSTER_FAILED = auto()
-    """A cluster may have processed the request, but has no usable response."""
+    """A cluster may have processed the request, but returned no usable response."""
     MODEL_FAILED = auto()
     """A model server declined the call, or dropped it."""
     CAP_REFUSED = auto()
@@ -141,9 +141,9 @@ NO_AVAILABLE_HOST: Final = frozenset(
         Reason.UPSTREAM_UNVERIFIED,
     )
 )
-"""Reasons reported by a peer that mean none of its hosts can accept the request."""
+"""Peer-reported reasons indicating that none of the peer's hosts can accept the request."""
 NO_HOST: Final = NO_AVAILABLE_HOST | {Reason.NOT_READY, Reason.FORWARD_REFUSED}
-"""Reasons reported by a peer that mean no host received the request, so a retry is cheap."""
+"""Peer-reported reasons indicating that no host received the request, so a retry is cheap."""
 UNREACHABLE: Final = frozenset(
     (Reason.UPSTREAM_REFUSED, Reason.UPSTREAM_UNVERIFIED, Reason.CONNECT_TIMEOUT)
 )

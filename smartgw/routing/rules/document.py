@@ -11,7 +11,9 @@ from smartgw.routing.rules.paths import PathPattern
 from smartgw.routing.rules.plugin_entry import PluginEntry
 
 MAX_EXCLUDED_UPSTREAMS: Final = 4
-"""Maximum upstreams that another upstream can exclude, because forward tokens list them."""
+"""Maximum number of upstreams that one upstream can exclude. Exclusions are limited because they
+must fit in a forward token.
+"""
 HOSTS: Final = "hosts"
 """The built-in upstream of every app, which contains all of its verified hosts."""
 

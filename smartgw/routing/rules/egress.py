@@ -1,8 +1,9 @@
-"""Restricts where the URLs in a tenant's rules may lead (contract 16.16).
+"""Restricts the destinations of URL upstreams in a tenant's rules (contract 16.16).
 
-A gateway connects from inside the platform, so servers may trust its address. A tenant must not
-borrow that trust. Its URLs reach only public addresses and the networks in its record, and its
-requests carry a Via element by which all gateways of the installation reject them.
+A gateway connects from inside the platform, so servers may trust its IP address, and tenants must
+not be able to exploit that trust. A tenant's URLs can reach only public addresses and the networks
+listed in the tenant's record. The requests also carry a Via element that makes every gateway in the
+installation reject them.
 """
 
 import re

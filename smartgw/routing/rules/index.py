@@ -63,7 +63,7 @@ def checks_of(match: RouteMatch) -> list[Check]:
 
 
 def choose_trigrams(checks: Iterable[Check]) -> None:
-    """Assign each glob the trigram that is rarest among all of these checks."""
+    """Assign each glob its rarest trigram, counted across all of these checks."""
     glob_trigrams = {
         candidate: _trigrams(candidate.glob)
         for candidate in checks

@@ -25,7 +25,7 @@ _ESCAPES: Final = {(a + b).encode(): bytes.fromhex(a + b) for a in hexdigits for
 _END: Final = re.compile(rb"[\0-\x1f\x7f?#]")
 """Characters that end a decoded path on some hosts and never occur in legitimate paths."""
 _SPACES: Final = b"\x85\xa0"
-"""White space for hosts that read the request line as Latin-1."""
+"""Bytes that count as whitespace on hosts that decode the request line as Latin-1."""
 _PARAMETERS: Final = re.compile(rb";[^/]*")
 
 
@@ -83,7 +83,7 @@ def segments_of(path: bytes) -> Segments:
 
 
 def path_after(path: bytes, count: int) -> bytes:
-    """Return the raw rest of a path after `count` segments: empty, or from the next slash on."""
+    """Return the raw path after `count` segments. The result is empty or starts with a slash."""
     index = 0
     for _ in range(count):
         index = path.find(b"/", index + 1)

@@ -110,7 +110,7 @@ def _option(
 
 
 def _read_ca(text: str) -> str:
-    """Validate PEM certificates. Rules are not secret, so anything else, such as a key, fails."""
+    """Validate PEM certificates, rejecting other content such as keys: rules are not secret."""
     # Imported late, because it takes 7 MiB and few rules have a CA.
     from cryptography import x509
 
@@ -371,7 +371,7 @@ def _criteria(form: FieldReader, field_name: str, strict: bool) -> tuple[Criteri
 
 
 def _criterion_error(field_name: str, name: str, value: object) -> str:
-    """Return why a criterion cannot mean what its author intended, or an empty string."""
+    """Return an error message if a criterion is probably a mistake, or an empty string."""
     if "*" in name or name.startswith("^"):
         return "name patterns are not supported in a match; write the full name"
     if not isinstance(value, str):

@@ -259,7 +259,7 @@ class RouteTable:
         `tried` contains rows that are already known not to select another route.
         """
         seen = {tuple(map(id, tried))}
-        # Beyond the longest pattern, all that matters is that the path continues.
+        # Segments beyond the longest pattern can be ignored; it only matters that there are some.
         depth = self._depth
         starts = {
             (*variant[:depth], b"") if len(variant) > depth else variant: None
