@@ -488,7 +488,7 @@ REPORTS: Mapping[str, Report] = {
         "tests/integration/hosts/test_resolver.py::test_cached_addresses_are_used_during_a_dns_outage"
     ),
     "own-names": _tests(
-        "tests/unit/dns/test_resolution.py::test_nobody_else_is_believed_about_our_names"
+        "tests/unit/dns/test_resolution.py::test_resolvers_are_not_trusted_for_local_names"
     ),
 }
 
