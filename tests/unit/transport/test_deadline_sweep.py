@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from smartgw.base.settings.core import TimeoutsConfig
 from smartgw.transport.exchange import Exchange
-from smartgw.transport.timeouts import NEVER, DeadlineChecker, TimedDownstream
+from smartgw.transport.timeouts import NEVER, DeadlineChecker, TimedDownstream, Timeouts
 
 EARLY = 0.001
 """How many seconds early an event loop timer may fire."""
@@ -218,9 +218,9 @@ def test_traffic_in_either_direction_keeps_an_exchange_alive() -> None:
     """3.11: request data counts as progress during a response, as gRPC streams need."""
     clock, unused = Clock(), Mock()
     stubs = dict.fromkeys(TimedDownstream.__abstractmethods__, unused)
-    timing = SimpleNamespace(loop=clock, deadlines=TimeoutsConfig(response_body_idle=60.0))
+    timing = SimpleNamespace(loop=clock, timeouts=Timeouts(TimeoutsConfig(response_body_idle=60.0)))
     client = type("Client", (TimedDownstream,), stubs)(unused, unused, timing)
-    exchange = client.exchange = Mock(spec=Exchange, status=200, gap=0)
+    exchange = client.exchange = Mock(spec=Exchange, status=200, idle_timeout=0)
     client.await_progress(written=True)
     clock.run(50)
     client.await_body(exchange)

@@ -33,7 +33,7 @@ CLAIM = "/api/v3/apps/{}/domains/www.example.org"
 
 def store_with(*records: Record) -> Any:
     desired, _ = ConfigState().with_change({key_of(record): record for record in records})
-    return Mock(desired=desired, delete=AsyncMock())
+    return Mock(state=desired, delete=AsyncMock())
 
 
 def admission_with(*records: Record) -> Admission:

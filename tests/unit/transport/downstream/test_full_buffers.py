@@ -11,6 +11,7 @@ import pytest
 from smartgw.base.settings.core import TimeoutsConfig
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.headers import request_names
+from smartgw.transport.timeouts import Timeouts
 from smartgw.transport.upgrade import Relay
 from smartgw_hosts.http.heads import HeadLimits
 
@@ -18,9 +19,9 @@ from smartgw_hosts.http.heads import HeadLimits
 @pytest.fixture
 def listening() -> Mock:
     """Return a mock listener whose handler does nothing."""
-    mock = Mock(deadlines=TimeoutsConfig(), bounds=HeadLimits(), retiring=False)
+    mock = Mock(timeouts=Timeouts(TimeoutsConfig()), bounds=HeadLimits(), retiring=False)
     mock.loop.time.return_value = 0.0
-    mock.address.return_value = Mock(hsts=None, link=None, trusted=False)
+    mock.address.return_value = Mock(hsts=None, peer_connection=None, trusted=False)
     mock.handler.request_names = request_names(())
     return mock
 
@@ -38,7 +39,7 @@ def client(listening: Mock) -> Any:
     mock = Http1Downstream(listening, b"http")
     mock.connection_made(Mock())
     mock.pause_writing()
-    mock.exchange = Mock(gap=0.0, upgrade=b"websocket")
+    mock.exchange = Mock(idle_timeout=0.0, upgrade=b"websocket")
     return mock
 
 

@@ -49,7 +49,9 @@ class Wire:
 
     def tunnel(self, resets: int | None) -> TunnelClient:
         """Set up the connection as a tunnel to a host with the given reset limit."""
-        listener = Mock(loop=self.loop, bounds=HeadLimits(), keep=5.0, deadlines=Mock(answer=2.0))
+        listener = Mock(
+            loop=self.loop, bounds=HeadLimits(), idle_timeout=5.0, checker=Mock(probe_after=2.0)
+        )
         listener.handler.flush_queue = self.flushes
         listener.hand_over.return_value = self.transport
         self.client = TunnelClient(
