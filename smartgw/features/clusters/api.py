@@ -1,4 +1,4 @@
-"""The public API that lists the clusters and names the owner of an app."""
+"""Public API endpoints that list clusters and look up an app's owner cluster."""
 
 import math
 from collections.abc import Mapping
@@ -66,7 +66,9 @@ class OwnerQuery(Model):
 
 
 class Owner(Model):
-    """An app's owner cluster. If it is unknown (null), each cluster serves the app itself."""
+    """An app's owner cluster. If the owner is unknown (null), every cluster serves the
+    app locally.
+    """
 
     app_id: str = Field(examples=["shop"])
     owner: str | None = Field(examples=["eu-1"])

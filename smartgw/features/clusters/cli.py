@@ -112,7 +112,7 @@ def _known_apps(gateway: ApiEndpoint) -> list[str]:
 
 
 def _warn_about_typos(apps: Sequence[str], gateway: ApiEndpoint) -> None:
-    """Warn about unknown apps that may be typos. Any ID hashes to an owner."""
+    """Warn about unknown app IDs, because even a mistyped ID hashes to an owner."""
     for app in apps[:MAX_TYPO_CHECKS]:
         if send_api_request(gateway, "GET", f"/api/v3/apps/{segment(app)}").status != 404:
             continue

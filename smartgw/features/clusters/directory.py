@@ -224,7 +224,7 @@ class DirectoryFollower:
             self._wake.set()
 
     def refresh(self) -> None:
-        """Read the sources soon, because a host knows a newer list (4.8)."""
+        """Schedule an early poll, because a host has reported a newer cluster list (4.8)."""
         self._wake.set()
 
     # ---- status ----
@@ -382,7 +382,7 @@ class DirectoryFollower:
             self._log(logging.INFO, source.name, text)
 
     async def _watch_grace(self) -> None:
-        """End the grace period in time, even during a slow read."""
+        """End the grace period on time, even if a slow read is in progress."""
         while True:
             await asyncio.sleep(0.25)
             directory = self._directory

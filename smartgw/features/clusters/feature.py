@@ -66,10 +66,10 @@ class ClustersFeature(Feature):
         return {"directory": self.directory.view.clusters is not None}
 
     async def take_over(self, takeover: Takeover) -> None:
-        """Refuse to take over if only the running generation has read the directory.
+        """Refuse to take over if the running generation has the directory but this one does not.
 
-        Without the directory, this generation would refuse the other clusters' connections, which
-        the running generation still accepts with the last directory that it read.
+        Without the directory, this generation would reject connections from other clusters that the
+        running generation still accepts.
         """
         if takeover.state.get("directory") is True and self.directory.view.clusters is None:
             for fault in self.directory.faults():

@@ -1,4 +1,4 @@
-"""Computes which apps a change of the directory would move (contract 4.1)."""
+"""Predicts which apps would change owner after a directory change (contract 4.1)."""
 
 import math
 from collections.abc import Iterable
@@ -17,11 +17,11 @@ class Move:
 
 
 def share(before: Iterable[str], after: Iterable[str]) -> float:
-    """Return the exact share of all possible apps that would move, from 0 to 1.
+    """Return the fraction of all possible app IDs whose owner would change, from 0 to 1.
 
-    Both lists must have at least one cluster. The result depends on the hash modulo the least
-    common multiple of both lengths, so one period is enough. The incomplete last period of 2**32 is
-    negligible.
+    Both lists must have at least one cluster. Ownership repeats with a period equal to the least
+    common multiple of the two list lengths, so checking one period is enough. The partial period at
+    the end of the 32-bit hash range is negligible.
     """
     old, new = sorted_ids(before), sorted_ids(after)
     period = math.lcm(len(old), len(new))

@@ -15,7 +15,7 @@ MAX_SAMPLED_APPS: Final = 10_000
 
 @dataclass(frozen=True, slots=True)
 class _Outage:
-    """A cluster's apps as text, and the request counters when the cluster became unreachable."""
+    """A summary of an unreachable cluster's apps, and the counters at the start of the outage."""
 
     apps: str
     errors: int
@@ -23,7 +23,7 @@ class _Outage:
 
 
 class ClusterMonitor:
-    """Counts the requests that each outage of a cluster has affected."""
+    """Counts the requests affected by each cluster outage."""
 
     def __init__(self, context: Context) -> None:
         self._context = context

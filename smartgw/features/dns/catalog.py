@@ -72,16 +72,15 @@ class Version:
         return record
 
     def is_rolled_back_by(self, head: Stored | Skipped | None) -> bool:
-        """Return whether a stored head is older than this version, as after a backup
-        is restored.
-        """
+        """Return whether the stored head is older than this version, e.g. after a restore."""
         current = self.head
         if head is None or head.time >= current.time:
             return False
         if head.revision < current.revision or current.time - head.time > _MAX_CLOCK_SKEW:
             return True
-        # `smartgw restore` gives a record a new revision but keeps its time. A slightly earlier
-        # time alone may also come from the clock of a new NATS leader.
+        # `smartgw restore` gives a record a new revision but keeps its timestamp. A slightly
+        # earlier timestamp is not proof of a restore, because a new NATS leader's clock may be
+        # behind.
         record = head.record if isinstance(head, Stored) else None
         return (
             isinstance(record, ZoneHead)

@@ -135,10 +135,10 @@ class ZoneKeys:
             await self.set_ds(origin, None)  # another gateway may have set it meanwhile
 
     async def check_end(self, origin: bytes, *, store: bool = True) -> Signing | None:
-        """Check that no resolver still expects the zone to be signed, and return its signing state.
+        """Check that signing can be turned off safely, and return the zone's signing state.
 
-        With `store`, the parent's answers are saved, because the DS TTL counts from when the record
-        was last seen.
+        It is safe once no resolver expects the zone to be signed. If `store` is set, the parent's
+        answers are saved, because the DS TTL is counted from when the record was last seen.
         """
         before = self.signing(origin)
         if before is None:
@@ -191,7 +191,9 @@ class ZoneKeys:
         return entry is not None and entry.get(NS) is not None and entry.get(DS) is None
 
     def needs_reencryption(self, signing: Signing) -> bool:
-        """Return whether a key is encrypted with a key that all gateways have rotated out (9.4)."""
+        """Return whether a zone key uses an encryption key that every gateway has
+        replaced (9.4).
+        """
         encryptor = self._encryptor
         return (
             encryptor is not None
@@ -247,8 +249,9 @@ class ZoneKeys:
         )
 
     def _now(self) -> int:
-        """Return the time, checked against NATS because a wrong clock invalidates
-        all signatures.
+        """Return the current time after checking it against the NATS server's clock.
+
+        A wrong clock would invalidate all signatures.
         """
         now, nats_time = self.clock(), self._store.state_store.nats_time
         if nats_time is not None and abs(now - nats_time) > steps.CLOCK_TOLERANCE:
@@ -264,7 +267,7 @@ class ZoneKeys:
 
 _TICK_SECONDS: Final = 1.0
 _MAX_PENDING_INTERVAL, _MAX_IDLE_INTERVAL = 300.0, 3_600.0
-"""Maximum seconds between checks of a parent: while a DS change is expected, and otherwise."""
+"""Maximum seconds between checks of the parent zone, with and without a pending DS change."""
 _MAX_CONCURRENT_STEPS: Final = 16
 _BATCH_SIZE: Final = 100
 
@@ -324,7 +327,7 @@ class SigningScheduler:
             if self._zones_changed:
                 await self._restore_ds()
             now = self._keys.clock()
-            # A check that is too far ahead was scheduled before the clock was set back.
+            # If a check is scheduled too far in the future, the clock has been set back.
             due = [
                 key
                 for key, (at, _) in self._schedule.items()
@@ -354,7 +357,9 @@ class SigningScheduler:
         elif signing.state is SigningState.ANCHORED:
             pause = _MAX_IDLE_INTERVAL
         elif not signing.ending and (signing.keys[-1].known_at or 0) > now:
-            pause = _MAX_PENDING_INTERVAL  # no DS is expected before it is offered
+            pause = (
+                _MAX_PENDING_INTERVAL  # the parent cannot have a DS record before one is offered
+            )
         self._schedule[origin] = min(now + pause, due), min(2 * pause, _MAX_PENDING_INTERVAL)
 
     async def _step(self, origin: bytes) -> None:

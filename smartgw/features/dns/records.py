@@ -29,9 +29,11 @@ _ORIGINS: Final = "origins"
 ID_BYTES: Final = 10
 """The number of random bytes in a part name, enough to rule out collisions."""
 SIGNED_HEAD_VERSION: Final = 2
-"""The head version for signed zones, so that gateways that cannot sign do not serve them."""
+"""Record version for the head of a signed zone. It prevents gateways without DNSSEC support from
+serving the zone.
+"""
 INVENTORY_ORIGIN: Final = read_name("managers.smartgw.invalid.")
-"""The parts of this reserved name (RFC 6761) hold inventories; see `managers.py`."""
+"""Reserved zone name (RFC 6761) under which manager inventories are stored. See `managers.py`."""
 
 _DNSKEY_BYTES: Final = 68
 """The size of a DNSKEY record for ECDSA P-256."""

@@ -219,7 +219,7 @@ def _source_address(listen: Sequence[str], host: str) -> str | None:
         for item in local_addresses
         if (item.version, item.is_loopback) == (destination.version, destination.is_loopback)
     ]
-    # The one with the longest common prefix is probably in the same network.
+    # The address with the longest common prefix is probably on the same network.
     return (
         str(min(candidates, key=lambda item: int(item) ^ int(destination))) if candidates else None
     )

@@ -213,8 +213,9 @@ class Nameserver:
         )
 
     def update_peers(self, reports: Iterable[GatewayReport]) -> None:
-        """Process the other gateways' heartbeats. The gateway whose name sorts first notifies
-        first.
+        """Process the other gateways' heartbeats.
+
+        The gateway with the lowest name is the first to notify secondaries.
         """
         # A tenant's remote gateway has no zones.
         peers = {item.name: item.dns for item in reports if item.dns and not item.tenants}

@@ -21,7 +21,7 @@ from smartgw.base.settings.values import (
 
 _NAME = re.compile(r"[a-z0-9_/-]{1,63}(\.[a-z0-9_/-]{1,63})*")
 _MAX_NAME_LENGTH = 200
-"""A catalog zone needs room for the labels of its members."""
+"""Shorter than the DNS limit, to leave room for the member labels in a catalog zone."""
 _MIN_SECRET_BYTES = 16
 
 
@@ -43,7 +43,7 @@ def _zones(value: str) -> str:
 
 
 def tsig_secret(text: bytes) -> bytes:
-    """Return the secret in the file of a TSIG key. Raises ValueError."""
+    """Decode the secret from the contents of a TSIG key file. Raises ValueError."""
     secret = base64.b64decode(b"".join(text.split()), validate=True)
     if len(secret) < _MIN_SECRET_BYTES:
         raise ValueError("too short")

@@ -152,7 +152,8 @@ class ZoneStore:
         """Replace a zone's keys, incrementing the serial if the signed zone changes.
 
         Raises:
-            Conflict: The zone no longer has the keys `before` or the serial `at`.
+            Conflict: The zone's keys no longer match `before`, or its serial no longer matches
+                `at`.
             StateUnavailable: The change may not have been stored.
         """
         stored_head = self.state_store.state.stored(head_key(origin))
@@ -274,9 +275,7 @@ class ZoneStore:
         return written
 
     def _is_intact(self, head: ZoneHead) -> bool:
-        """Return whether all of a zone's parts are still valid, so the next version can
-        reuse them.
-        """
+        """Return whether all of a zone's parts are still valid and can be reused."""
         stored, prefix = self.state_store.state.stored, part_key(head.origin, "")
         return all(stored(prefix + name) is not None for name in head.parts)
 

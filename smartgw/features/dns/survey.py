@@ -1,4 +1,4 @@
-"""Queries a zone's name servers for its serial, and its parent's for the DS record."""
+"""Queries a zone's name servers for its serial, and the parent zone's for its DS record."""
 
 import asyncio
 import contextlib

@@ -107,7 +107,9 @@ class DomainWrite(Model):
 
 
 class ExpectedRecord(Model):
-    """A DNS record as DNS providers ask for it. Any one of these records proves ownership."""
+    """A DNS record to create at your DNS provider. Any one of the listed records
+    proves ownership.
+    """
 
     proof: DomainProof
     type: str = Field(
@@ -123,7 +125,7 @@ class ExpectedRecord(Model):
 
 
 class DomainCheck(Model):
-    """The most recent change in the result of one cluster's checks."""
+    """One cluster's check result, as of the last time that it changed."""
 
     at: Time
     proof: DomainProof
@@ -316,10 +318,10 @@ class Domains(Endpoints, tag="domains"):
     async def _transfer(
         self, call: Call, store: StateStore, domain: str, source: str, app_id: str
     ) -> None:
-        """Move a domain to another app. It keeps its token, so its DNS records stay valid.
+        """Move a domain to another app. The token is preserved, so the DNS records stay valid.
 
-        The new claim is stored before the old one is deleted. If this fails in between, the next
-        check still finds the proof.
+        The new claim is stored before the old one is deleted. If the move fails between these
+        steps, the next check still finds the proof.
         """
         state = store.state
         claim, released = moved_claims(state, domain, source, app_id, {})
@@ -338,7 +340,7 @@ class Domains(Endpoints, tag="domains"):
     async def _check_contested(
         self, watcher: "DomainWatcher", claim: DomainClaim | None, *, mapped: bool
     ) -> None:
-        """Raise ApiError if another app still holds the domain that this claim has proven."""
+        """Raise ApiError if ownership is proven but another app still holds the domain."""
         if not mapped or claim is None or claim.state is not ClaimState.PROVEN:
             return
         if await watcher.is_held_by_other(claim, claim.proof or DomainProof.FILE):
@@ -416,9 +418,7 @@ class Domains(Endpoints, tag="domains"):
         raise conflict_error()
 
     async def app_deleted(self, app_id: str) -> None:
-        """Release a deleted app's claims, so that a new app with the same ID does not
-        inherit them.
-        """
+        """Release a deleted app's claims, so that a new app with its ID cannot inherit them."""
         watcher = self._watcher()
         if watcher is not None:
             try:
@@ -594,9 +594,9 @@ def released_claim(claim: DomainClaim, *, app_deleted: bool = False) -> DomainCl
 def moved_claims(
     state: ConfigState, domain: str, source: str, app_id: str, written: Mapping[str, object]
 ) -> tuple[DomainClaim, DomainClaim]:
-    """Return the claims of `app_id` and of `source` after a served domain has moved between them.
+    """Return the updated claims for moving a served domain from `source` to `app_id`.
 
-    `written` has the other records of the same change, which may include the app `app_id`.
+    `written` contains the other records in the same change, which may include the target app.
 
     Raises:
         ApiError: The apps belong to different tenants, or `source` does not serve the domain.

@@ -47,7 +47,7 @@ _APP = argument("--app", metavar="APP", help="app ID, if several apps claim the 
 
 
 def run(args: argparse.Namespace) -> int:
-    """Run `check`, `print_lines` or `remove`."""
+    """Run the selected action on each domain."""
     api = connect(args)
     domains = [_run_action(api, args, domain) for domain in args.domains]
     return print_result(args, {"domains": domains}, ())
@@ -151,7 +151,7 @@ def _claim(api: ApiClient, app: str, domain: str, source: str | None = None) -> 
 
 
 def _register(api: ApiClient, app: str) -> None:
-    """Register an app that is only announced, because only registered apps can have domains."""
+    """Register the app if hosts only announce it, because domains require a registered app."""
     path = f"/api/v3/apps/{segment(app)}"
     if api.request("GET", path).status != 404:
         return

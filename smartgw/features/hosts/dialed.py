@@ -56,7 +56,7 @@ class TunneledHosts:
         self._tunnels: dict[TunnelId, str] = {}
         self._changed: dict[str, None] = {}
         self.boots: dict[str, int] = {}
-        """The newest boot of each host that has tunnels."""
+        """The latest boot number of each host that has tunnels."""
 
     def __len__(self) -> int:
         return len(self._hosts)
@@ -93,7 +93,7 @@ class TunneledHosts:
         return "" if host is None else host.last_end
 
     def known(self) -> list[KnownHost]:
-        """Return the hosts that have tunnels or are expected, for the next generation."""
+        """Return the connected and expected hosts, to hand over to the next generation."""
         hosts = self._hosts.values()
         handshakes = (host.handshake for host in hosts if host.tunnels or host.expected_until)
         return [
@@ -163,7 +163,8 @@ class TunneledHosts:
         """Add a tunnel. The host description with the highest boot and sequence number wins."""
         claims, host = handshake.claims, self._get_or_create_host(handshake, now)
         before = host.handshake.claims
-        # A process without tunnels has exited, and its successor may have a lower boot number.
+        # If the host has no tunnels, its previous process has exited, so accept the new process
+        # even if its boot number is lower.
         restarted = not host.tunnels and claims.boot != before.boot
         if restarted or (claims.boot, claims.sequence) >= (before.boot, before.sequence):
             host.handshake = handshake

@@ -79,9 +79,9 @@ class HostsFeature(Feature):
     )
 
     tunnel_address: Callable[[str], tuple[str | None, tuple[str, ...]]]
-    """Returns the URL at which hosts dial a cluster, and the keys to pin. Set by tunnels."""
+    """Returns a cluster's tunnel URL and the keys to pin. Set by the tunnels feature."""
     is_app_closed: Callable[[str], bool]
-    """Returns whether an app is internal or requires a credential. Set by apps."""
+    """Returns whether an app is internal or requires a credential. Set by the apps feature."""
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)

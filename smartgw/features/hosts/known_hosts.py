@@ -102,7 +102,8 @@ class KnownHosts:
 
     def apply_tunneled(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
         """Apply changes and removals of tunneled hosts."""
-        # The address that a tunneled host reports is the gateway's, so it must not be dialed.
+        # A tunneled host reports the gateway's address instead of its own, so never dial that
+        # address.
         routing_updates = [
             replace(self._update(entry), address=TUNNEL, resolved=()) for entry in updates
         ]
@@ -158,7 +159,7 @@ def host_update(
 
 
 def with_drain_state(record: HostRecord, drained: Collection[str]) -> HostRecord:
-    """Return the record for the status, where a healthy drained host is shown as `drained`."""
+    """Return a host's record for display, with a healthy drained host shown as `drained`."""
     if record.host_id not in drained or record.state is not HostState.HEALTHY:
         return record
     undo = f"smartgw undrain --host {record.host_id}"

@@ -68,7 +68,9 @@ _HOST_FIX: Final = (
 
 OwnershipCheck = Callable[[str], bool]
 _Effect = Callable[[Sequence[str], bool], str]
-"""Describes the impact of apps having no host, given whether this cluster owns them."""
+"""A function that describes the impact of apps losing their hosts. The flag is true if this cluster
+owns the apps.
+"""
 
 
 class HostMonitor:
@@ -303,7 +305,7 @@ class HostMonitor:
     def _app_down_finding(
         self, last: HostRecord, apps: list[str], without_host: _Effect, *, severe: bool
     ) -> Finding:
-        """Return the finding for apps that lost the same last host.
+        """Return a finding for the apps that went down when the same host was lost.
 
         `severe` is true if this cluster owns the apps.
         """

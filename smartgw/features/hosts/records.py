@@ -103,7 +103,7 @@ _TOKEN: Final = Codec(
 
 
 def _read_token(stored: Mapping[str, Any]) -> EnrollmentToken:
-    # Only ephemeral tokens have the field `ended`, so that earlier versions can read all others.
+    # Only ephemeral tokens store `ended`, so that older versions can still read all other tokens.
     return _TOKEN.load(stored, ephemeral="ended" in stored)
 
 

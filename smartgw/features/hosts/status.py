@@ -1,4 +1,4 @@
-"""The status sections and metrics of hosts and their discovery (contract 11.3)."""
+"""Status sections and metrics for hosts and host discovery (contract 11.3)."""
 
 import asyncio
 import heapq

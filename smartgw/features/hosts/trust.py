@@ -55,7 +55,7 @@ class EnrollmentRegistry:
         )
 
     def enrolled_apps(self) -> Iterator[str]:
-        """Yield the apps of all enrollments, including those shadowed by the same host ID."""
+        """Yield the apps of all enrollments, even those overridden by another for the same host."""
         for enrollment in (*self._all_stored, *(() if self._file is None else self._file.current)):
             yield from enrollment.exact_apps
 
@@ -84,7 +84,7 @@ class EnrollmentRegistry:
             self._publish()
 
     def enroll(self, stored: Iterable[Enrollment]) -> None:
-        """Replace the enrollments of the shared state, for all clusters."""
+        """Replace the enrollments that come from the shared state, for all clusters."""
         # The local cluster's enrollment wins. Another cluster's is kept only to explain why a host
         # with that ID is not trusted.
         local_last = sorted(stored, key=lambda e: (e.cluster == self._cluster, e.cluster))

@@ -64,7 +64,7 @@ REVOKED_RETENTION_SECONDS: Final = 30 * 86_400.0
 """How long a revoked key stays listed. A later write deletes its record."""
 _PURGE_BATCH_SIZE: Final = 20
 _SCAN_SECONDS: Final = 600.0
-"""The interval between searches for old revoked keys, each of which reads all records."""
+"""Interval between scans for old revoked keys. Each scan reads all records."""
 
 _KeyId = Annotated[str, Field(examples=["k3v9x0q2m7ab"])]
 

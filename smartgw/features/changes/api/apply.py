@@ -141,7 +141,7 @@ async def apply_zones(
 
 
 def _answers(result: Mapping[str, Any], when: str) -> dict[str, Any]:
-    """Return the `when` (before or after) records of each changed DNS answer, by name and type."""
+    """Return the records of each changed DNS answer. `when` is "before" or "after"."""
     return {f"{item['name']} {item['type']}": item[when]["records"] for item in result["direct"]}
 
 

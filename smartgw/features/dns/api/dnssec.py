@@ -43,7 +43,7 @@ _NO_KEY: Final = "has a DS that matches no key of the zone"
 
 
 class ForceQuery(Model):
-    """Whether to skip the waits that keep a zone valid."""
+    """Whether to skip the waiting periods that prevent DNSSEC validation failures."""
 
     force: Flag = Field(
         default="false",
@@ -150,7 +150,8 @@ class DnssecApi(Endpoints, tag="zones"):
                 )
 
         await self._writes.run_key_step(origin, attempt)
-        # Run the next step now instead of in the background, so the response can give its date.
+        # Run the next step now instead of in the background, so that the response can include the
+        # resulting schedule.
         with contextlib.suppress(TimeoutError, Conflict, StateUnavailable, UnsafeStep):
             async with asyncio.timeout(_FIRST_STEP_TIMEOUT):
                 await self._writes.loaded().keys.step(origin)

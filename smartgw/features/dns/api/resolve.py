@@ -235,7 +235,9 @@ class Resolve(Endpoints, tag="dns"):
         return web.Response(body=response, content_type=WIRE, headers=headers)
 
     async def _charge(self, call: Call, queries: int) -> tuple[Nameserver, Forwarder | None]:
-        """Charge the caller, and return the DNS server and the forwarder it may use, if any.
+        """Charge the caller, and return the DNS server and forwarder to use.
+
+        The forwarder is None if the caller's queries cannot be forwarded.
 
         Raises:
             ApiError: Zones are still loading, or the caller is over its limit.

@@ -57,11 +57,17 @@ T = TypeVar("T")
 LARGE_ZONE_RECORDS: Final = 2_000
 """Zones with more records are processed in a thread."""
 _MAX_INLINE_ANSWERS: Final = 50
-"""Above this many changed answers (100 us each), the response is built in a thread."""
+"""Responses with more changed answers than this are built in a thread. Each answer takes about 100
+us.
+"""
 _MAX_INLINE_BYTES: Final = 20_000
-"""The same threshold in bytes of rdata, which take about 1 ms per 1,000 bytes."""
+"""Responses with more bytes of rdata than this are built in a thread. Each 1,000 bytes take about 1
+ms.
+"""
 _MAX_AUDITED_ANSWERS: Final = 10
-"""The maximum number of direct and of indirect answer changes in an audit log entry."""
+"""Maximum number of changed answers in an audit log entry. Direct and indirect changes are limited
+separately.
+"""
 _MAX_ATTEMPTS: Final = 6
 _CATCH_UP_TIMEOUT: Final = 2.0
 """Seconds to wait for a concurrent change before the next attempt."""
@@ -252,9 +258,9 @@ class ZoneWrites:
 
     @contextlib.asynccontextmanager
     async def _zone_lock(self, origin: bytes) -> AsyncIterator[None]:
-        """Serialize the changes of a zone, for a limited time.
+        """Serialize writes to a zone, waiting at most `_LOCK_TIMEOUT` for the lock.
 
-        Concurrent changes would conflict in the store, and all but one would have to be repeated.
+        Concurrent writes would conflict in the store, and all but one would have to be retried.
         """
         lock = self._locks.get(origin)
         if lock is None:
@@ -439,7 +445,7 @@ def _reply(attempt: _Attempt, current: Version | None, status: int = 200) -> Rep
 def _audit_states(
     before: Version | None, after: Version | None, effects: Differences
 ) -> tuple[dict[str, Any] | None, dict[str, Any] | None]:
-    """Summarize both versions for the audit log, with the first answers that differ."""
+    """Summarize the old and new zone for the audit log, including the first changed answers."""
     changed = differences_json(
         (*effects.own[:_MAX_AUDITED_ANSWERS], *effects.others[:_MAX_AUDITED_ANSWERS])
     )

@@ -89,8 +89,8 @@ _PROOF_WIRE_LABEL = bytes((len(PROOF_LABEL),)) + PROOF_LABEL.encode()
 _MAX_INLINE_RDATA_BYTES = 20_000
 """Above this many bytes, rdata is converted to text in a thread."""
 _MAX_INLINE_FILE_BYTES = 5_000
-"""Zone files above this size are parsed in a thread. It corresponds to about 100 records, which
-take up to 350 us each.
+"""Zone files larger than this are parsed in a thread. This is about 100 records, each of which
+takes up to 350 us.
 """
 _MAX_INLINE_NAME_BYTES = 500
 """Changes whose names exceed this many bytes are processed in a thread. Each label can add a
@@ -570,7 +570,8 @@ class ZonesApi(Endpoints, tag="zones"):
             ]
 
         def make(before: Version | None) -> Plan:
-            # Any record under the verification label hides the first wildcard there (RFC 4592 4.4).
+            # Any record under the verification label would hide the base domain's wildcard there
+            # (RFC 4592 4.4), so that label needs its own wildcard.
             wildcard = records(b"\x01*" + base) + records(b"\x01*" + _PROOF_WIRE_LABEL + base)
             if before is not None:
                 return plan_edit(before, wildcard)
@@ -608,5 +609,5 @@ class ZonesApi(Endpoints, tag="zones"):
         return version
 
     def _first_serial(self) -> int:
-        """Return a first serial that is higher than any of a deleted zone with this name."""
+        """Return an initial serial higher than any used by a deleted zone of the same name."""
         return int(time.time()) & 0xFFFF_FFFF or 1

@@ -1,4 +1,4 @@
-"""`smartgw api-keys`: makes, lists, changes, rotates and revokes API keys (14.5)."""
+"""`smartgw api-keys`: creates, lists, updates, rotates and revokes API keys (14.5)."""
 
 import argparse
 from collections.abc import Iterator, Mapping, Sequence
@@ -88,7 +88,7 @@ def _revoke(args: argparse.Namespace) -> int:
 
 
 def _tenant_warnings(api: ApiClient, key: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a warning for each listed app that the key cannot access because of its tenant."""
+    """Yield a warning for each of the key's apps that belongs to a different tenant."""
     for app_id in key["apps"]:
         if "*" in app_id:
             continue

@@ -1,6 +1,4 @@
-"""`smartgw dev-tokens create`: creates tokens and their keys, for development (contract 12.4,
-10.2).
-"""
+"""`smartgw dev-tokens`: creates development tokens and signing keys (contract 12.4, 10.2)."""
 
 import argparse
 import json
@@ -84,7 +82,7 @@ def _write_key_set(args: argparse.Namespace, key: PublicKey, issuer: str, audien
 
 
 def _issuer_error(text: str, path: Path) -> str:
-    """Rewrite a key file error, which assumes a host key, to refer to an issuer key."""
+    """Reword a key file error so that it refers to an issuer key instead of a host key."""
     index = text.find(", and a key is never overwritten")
     if index >= 0:
         return f"{text[:index]}, and a key is never overwritten; choose another name"
