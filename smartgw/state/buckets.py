@@ -1,7 +1,7 @@
 """The list of all JetStream buckets that gateways use (contract 11.9).
 
-A bucket can only be created from an entry of `BucketKind`, and `smartgw backup` goes through the
-same entries, so a new bucket cannot be left out of backups by accident.
+Buckets can only be created from a `BucketKind` member, and `smartgw backup` iterates over the same
+enum, so a new bucket cannot be accidentally left out of backups.
 """
 
 from enum import Enum

@@ -321,7 +321,9 @@ class FullSync:
 
 
 Affected = Callable[[ConfigState, Set[str]], Iterable[str]]
-"""Computes the names to mark from the finished state and causes. See `Draft.mark_later`."""
+"""Given the final state and the recorded causes, returns the names to mark.
+See `Draft.mark_later`.
+"""
 
 
 class Draft:
@@ -436,8 +438,8 @@ class Draft:
         self._changed[group].add(name)
 
     def mark_later(self, group: str, affected: Affected, cause: str) -> None:
-        """Mark the names that `affected` returns for the finished state, in one call for all
-        causes.
+        """Defer marking until the state is built, when `affected` is called once with
+        all causes.
         """
         self._deferred[group, affected].add(cause)
 

@@ -20,7 +20,9 @@ ChangePlan = Callable[[ConfigState], StateChange]
 ChangeCheck = Callable[[ConfigState, StateChange], None]
 """Validates a change against the current state. Raises ChangeRefused to reject it."""
 Prerequisite = Callable[[ConfigState, StateChange], StateChange]
-"""Given the state and a change, returns the records to store with or before the change."""
+"""Given the state and a change, returns extra records that must be stored no later than
+the change.
+"""
 
 
 @dataclass(slots=True)
@@ -70,7 +72,10 @@ def without_authorship() -> Iterator[None]:
 
 
 def note_unchanged(state: ConfigState, keys: Iterable[str]) -> None:
-    """Note on the current call that records need no write. A gateway may still reject them."""
+    """Record on the current API call that these records already have the requested value.
+
+    A gateway may still have rejected the changes that wrote them.
+    """
     if (call := authorship()) is not None:
         entries = filter(None, map(state.stored, keys))
         call.unchanged_generations |= {

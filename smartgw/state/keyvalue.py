@@ -92,12 +92,12 @@ class NatsRequester:
 
 
 class KeyValue:
-    """Sends the requests for the bucket `name`. All methods raise BusAway and JetStreamError.
+    """A client for the bucket `name`. All methods may raise NatsUnavailable or JetStreamError.
 
     Args:
         kind: Determines the bucket's retention if it has to be created.
         timeout: Seconds to wait for each response.
-        guard: Returns a context manager for a request's subject, which may translate its errors.
+        guard: Given a request's subject, returns a context manager that may translate errors.
 
     Attributes:
         clock_offset: The server's Unix time minus the local monotonic time, or None if unknown.
@@ -179,11 +179,11 @@ class KeyValue:
         prefix: str = "",
         tolerate: Collection[int] = (),
     ) -> int:
-        """Write a value and return its revision, or 0 after an error code in `tolerate`.
+        """Write a value and return its revision, or 0 if it fails with an error code in `tolerate`.
 
         Args:
             headers: From `jetstream.put_headers` or `jetstream.delete_headers`.
-            prefix: `Bucket.writes`, if the bucket may be a mirror.
+            prefix: `Bucket.write_prefix`, if the bucket may be a mirror.
         """
         subject = prefix + key if prefix else jetstream.subject(self.name, key)
         response = await self.call(subject, value, headers, tolerate=tolerate)

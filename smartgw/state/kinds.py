@@ -68,45 +68,45 @@ class Staging:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Kind(Generic[R]):
-    """Tells the shared state how to handle one class of records.
+    """Describes how the shared state handles one class of records.
 
     Most kinds need only the attributes up to `tenants`.
 
     Attributes:
-        prefix: The first word of the keys, such as `apps`.
+        prefix: The first segment of the keys, such as `apps`.
         model: The class of the records.
         key: Returns the key of a record.
         read: Parses the stored JSON fields, which include the version `v`. Raises ValueError.
         write: Returns the JSON fields to store, without `v`.
         version: The highest format version of this kind that the gateway reads.
         version_of: Returns the format version that is needed to read a record.
-        describe: Turns the part of a key after the prefix into text for people. If it is None or
-            raises ValueError, the key is shown.
-        tenants: Returns the tenants that own a record, or none for the platform.
-        parent: Returns the key of the record whose tenants own the record under a key, or None.
+        describe: Converts a key, without its prefix, to human-readable text. If it is None or
+            raises ValueError, the raw key is shown.
+        tenants: Returns the tenants that own a record. Empty for platform records.
+        parent: Given a key, returns the key of the record that it inherits tenants from, or None.
         quota: The name of the tenant quota that the records count against, or None.
-        path: Returns the name of the record under a key in change documents. None stands for the
-            key with slashes.
-        references: Returns the keys of the records that a record needs.
-        listed: Returns whether `ConfigState.listed` includes a record. List the few records that
-            writes look for, so that no write has to scan the whole state.
-        index: Gets a draft, a key, and its old and new entry. Updates the feature's indexes, and
-            marks what else the change affects. Both entries are the same one if the record only
-            gained or lost a contested name.
-        claims: Returns the names that only one record in the whole state may have.
-        claimant: Returns the ID under which errors name the claiming record under a key.
+        path: Given a key, returns the record's name in change documents, or None to use the key
+            with slashes as separators.
+        references: Returns the keys of the records that a record depends on.
+        listed: Returns whether `ConfigState.listed` includes a record. Use it for the few records
+            that writes need to find, so that no write has to scan the whole state.
+        index: Called with a draft, a key, and the old and new entries. Updates the feature's
+            indexes and marks anything else that the change affects. The two entries are identical
+            if the record only gained or lost a contested name.
+        claims: Returns the record's names that must be unique across the state.
+        claimant: Given a key, returns the ID that identifies the record in name conflict errors.
         check_names: Raises NameTaken if a record claims a reserved name.
-        implied: Returns more records that a change of any kind must write. They skip the checks,
-            because the author need not have the right to write them.
-        frees_quota: Returns whether a tenant's write, or with None a deletion, is safe even if
-            other records change at the same time.
+        implied: Returns additional records that a change of any kind must write. They skip the
+            checks, because the author may not have permission to write them.
+        frees_quota: Returns whether a tenant's write (a deletion if the argument is None) is safe
+            even if other records change concurrently.
         parts: Returns the keys of the records that hold the rest of a large record.
-        is_part: The records have no effect until the record that lists them is written.
-        history: For how long the bucket keeps earlier versions. `kept` allows a rollback of a
-            deletion.
-        versioned: False for the gateways' own notes, which bundles and checksums omit.
-        baseline: Even gateways that do not report their formats can read version 1.
-        staging: None if a change always takes effect at once.
+        is_part: Whether these records take effect only once the record listing them is written.
+        history: How long the bucket keeps earlier versions. `kept` allows a deletion to be rolled
+            back.
+        versioned: False for gateway bookkeeping records, which bundles and checksums omit.
+        baseline: Whether gateways that do not report their formats can read version 1.
+        staging: None if changes always take effect immediately.
     """
 
     prefix: str

@@ -61,7 +61,8 @@ class SyncedState(ABC):
     async def start(self) -> None:
         """Start syncing from the source in the background."""
         if self._disk_cache is not None:
-            # Persist an empty state too, or a restart without the source would wait for it.
+            # Persist the state even if it is empty. Otherwise a gateway that restarts while the
+            # source is unavailable would have to wait for the source.
             self._disk_cache.start(lambda: self.loaded)
 
     async def stop(self) -> None:

@@ -68,7 +68,7 @@ CONFLICT_RETRY_DELAY: Final = 0.02
 MAX_NAMED_RECORDS: Final = 3
 """The number of records to name in a problem message."""
 CONFIRMATION_POLLS: Final = 20
-"""How often to poll for a write whose response was lost, over one more response timeout."""
+"""The number of polls, spread over one response timeout, for a write whose response was lost."""
 _MAX_UNACKED_BYTES: Final = 512 << 10
 """Bytes of a batch to send before waiting for an acknowledgment. The client buffers 1 MiB."""
 _CONFLICTS_BEFORE_PAUSE: Final = 2
@@ -300,7 +300,8 @@ class JetStreamStore:
         ) as error:
             self._counters["write_failures"] += 1
             reason = str(error) or f"timed out after {CHANGE_TIMEOUT:g} s"
-            # The follower reports a lost bucket, and stops doing so once it is restored.
+            # A lost bucket is reported by the follower, which clears the error once the bucket is
+            # restored.
             self._write_error = "" if self._follower.needs_restore else reason
             raise StateUnavailable(reason, sent=progress.sent) from None
         self._write_error = ""
@@ -418,7 +419,8 @@ class JetStreamStore:
             change = state.effective_change(plan(state))
             change = {**self._prerequisites(state, change), **change}
             exclusive = self._check_batch(state, change)
-            # Added after the checks, because the author need not have the right to write these.
+            # Add implied records after the checks, because the author may not have permission to
+            # write them.
             if implied := _implied(state, change):
                 change = {**change, **implied}
                 exclusive = True
@@ -441,7 +443,7 @@ class JetStreamStore:
                 return Committed(revision + state.generation_offset, state, change)
 
     async def _write_implied(self, change: StateChange) -> bool:
-        """Write one of the records that a change implies. Return False if there are none."""
+        """Write one record implied by a change. Return False if there are none."""
 
         def plan(state: ConfigState) -> StateChange:
             return dict(islice(_implied(state, change).items(), 1))
@@ -553,7 +555,7 @@ class JetStreamStore:
         return await self._send(key, value, headers, change, progress)
 
     def _record_generation(self, key: str, revision: int) -> None:
-        """Record the generation that a write produced on the current API call."""
+        """Record a write's generation on the current API call."""
         if (call := authorship()) is not None and not kind_at(key).is_part:
             call.generation = revision + self.state.generation_offset
 

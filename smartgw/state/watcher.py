@@ -36,7 +36,7 @@ The larger window is for the first read of a new or restored bucket, during whic
 applied.
 """
 BACKLOG_THRESHOLD: Final = 100
-"""With more pending writes than this, processing is not throttled. Throttling allows under 1,000
+"""Throttling is disabled when more writes than this are pending. Throttling allows fewer than 1,000
 writes per second, which would delay an app suspension for minutes behind a large import.
 """
 BACKGROUND_READ_PAUSE: Final = 0.004
@@ -341,7 +341,9 @@ class BucketFollower:
         while revision + BACKLOG_THRESHOLD < known:
             await asyncio.sleep(RESTORE_SETTLE_SECONDS)
             before, revision = revision, (await self.kv.info()).revision
-            if revision <= before + BACKLOG_THRESHOLD:  # this few writes come from other gateways
+            if (
+                revision <= before + BACKLOG_THRESHOLD
+            ):  # so few new writes come from gateways, not from a restore
                 return
 
     async def _find(self) -> Bucket:

@@ -27,7 +27,9 @@ MAX_LINE: Final = 64 << 10
 """Maximum length in bytes. A longer line omits `before` and `after`."""
 _MAX_WAITING: Final = 256
 _TIMEOUT: Final = 2.0
-"""Seconds that a request waits for its audit line. On a slower disk, the line is written later."""
+"""Seconds that a request waits for its audit line to be written. If the disk is slower, the request
+continues and the line is written later.
+"""
 
 _Lines = Sequence[Mapping[str, Any]]
 _log = logging.getLogger(__name__)

@@ -4,12 +4,12 @@ Issuer keys are polled, and reloaded when a token refers to an unknown key. Reje
 by reason. Tokens never appear in logs or metrics.
 
 The operator token is stored in a file that only the gateway's user can read, so that `smartgw
-status` and `smartgw drain` work without an issuer. It is valid only on the internal listener, which
-proves that it knows the token before the command sends it.
+status` and `smartgw drain` work without an issuer. It is valid only on the internal listener. The
+CLI sends the token only after the listener has proven that it already knows it.
 
-A dashboard sign-in exchanges a one-time code for a token (17.18, 17.19) that is read-only or has
-its creator's permissions. The token is not stored: every gateway with the same identity can verify
-it, even after a restart.
+A dashboard sign-in exchanges a one-time code for a token (17.18, 17.19) that is either read-only or
+has the permissions of the code's creator. The token is not stored: every gateway with the same
+identity can verify it, even after a restart.
 """
 
 import asyncio

@@ -166,8 +166,9 @@ def signer_of(data: bytes) -> bytes:
 VERSION_DIGITS: Final = 24
 _CHUNK_LINES: Final = 128
 _CHUNKS_PER_STEP: Final = 64
-"""About 1 MiB per hashing step. Each step releases the GIL, which a busy event loop then holds for
-5 ms. Joining all chunks at once would allocate fresh pages, which costs more than the SHA-256.
+"""About 1 MiB per hashing step. Steps are large because each one releases the GIL, and a busy event
+loop then holds it for 5 ms. Joining all chunks at once would allocate fresh pages, which costs more
+than the SHA-256.
 """
 
 RecordValues = Mapping[str, bytes | None]

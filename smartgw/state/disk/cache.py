@@ -51,7 +51,7 @@ JOURNAL_ENTRY_FORMAT: Final = SignedFormat(
 SMALL_BUNDLE_RECORDS: Final = 1_000
 """A bundle with at most this many records is rewritten soon after each change."""
 _MIN_JOURNAL_BYTES: Final = 1 << 20
-"""Changes are appended until the journal exceeds both this size and that of its bundle."""
+"""The journal is compacted once it is larger than both this size and its bundle."""
 _YIELD_EVERY: Final = 64
 
 
