@@ -192,7 +192,7 @@ class RecordBucket:
             await self._refill()
 
     async def _refill(self) -> None:
-        """Write back the records that this gateway kept when the bucket lost them."""
+        """Write this gateway's local copies of lost records back to the bucket."""
         while self._write_back and not self.fault and self._full_sync is None:
             key = self._write_back.pop()
             try:
@@ -270,10 +270,10 @@ class RecordBucket:
             self._on_change((entry.key,))
 
     def _keep_certificate(self, entry: KeyValueEntry, *, replaced: bool) -> KeyValueEntry:
-        """Return the entry, with this gateway's valid certificate if the entry would drop it.
+        """Return the entry, preserving the local certificate if it is valid and would be lost.
 
-        That happens when a gateway without a copy starts an order in a recreated bucket, and when
-        a restored backup is so old that its certificate has expired.
+        The certificate would be lost if a gateway without a local copy starts an order in a
+        recreated bucket, or if a restored backup is so old that its certificate has expired.
         """
         if entry.value is None or not (replaced or b'"chain":""' in entry.value):
             return entry

@@ -111,7 +111,7 @@ class RecordCache(RecordReader):
         self._write.execute("UPDATE bucket SET identity = ?, revision = ?", (identity, revision))
 
     def urgent_keys(self) -> list[str]:
-        """Return all keys except those of certificates with no order in progress."""
+        """Return the keys of all non-certificate records and of orders in progress."""
         query = """SELECT key FROM records WHERE instr(value, '"holder":""') = 0"""
         return [key for (key,) in self._connection.execute(query)]
 
@@ -166,7 +166,7 @@ class RecordCache(RecordReader):
         return self._column("SELECT key FROM records WHERE instr(value, ?)", text.encode())
 
     def _column(self, query: str, *parameters: bytes) -> list[str]:
-        """Return the single column of a query, on a connection of the calling thread."""
+        """Run a single-column query on a new connection, so that any thread can call this."""
         with contextlib.closing(connect(self.path)) as database:
             return [value for (value,) in database.execute(query, parameters)]
 

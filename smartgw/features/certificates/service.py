@@ -1,7 +1,7 @@
 """Runs certificate management: the NATS connection, the bucket, orders and key rotation (9.4).
 
-After the encryption keys are rotated and all gateways encrypt with the same key, each stored secret
-is re-encrypted by one gateway.
+After a key rotation, once all gateways use the same encryption key, each stored secret is assigned
+to one gateway for re-encryption.
 """
 
 import asyncio

@@ -22,7 +22,7 @@ from smartgw.base.settings.values import (
 
 
 def _check_certificate(path: str, table: Mapping[str, Any]) -> None:
-    # Imported late: it takes 7 MiB, and most gateways have no certificate files.
+    # Imported lazily, because the libraries use 7 MiB and most gateways have no certificate files.
     from smartgw.features.certificates.data.files import read_files
     from smartgw_certs.checks import REJECTION_HINTS, CertificateRefused
 
@@ -43,7 +43,7 @@ class CertificateFiles(Section):
         description="PEM file with the certificate and its chain, in any order. A change applies "
         "within three seconds. If the new certificate is invalid, the old one stays.",
     )
-    # Many systems have a group of programs that may read TLS keys.
+    # Allow group access, because many systems grant access to TLS keys through a group.
     key: Annotated[FilePath, FileRule(mode=0o640)] = Field(
         examples=["/etc/smartgw/tls/shop.key"],
         description=(

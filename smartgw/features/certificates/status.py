@@ -114,9 +114,7 @@ class CertificateOverview:
                 heapq.heapify(self._expiries)
 
     def seconds_left(self, now: float) -> float | None:
-        """Return the seconds until the earliest expiry, or None if there is no
-        valid certificate.
-        """
+        """Return the seconds until the earliest expiry, or None if no certificate is valid."""
         while self._expiries:
             end, name = self._expiries[0]
             state, current_expiry = self._names.get(name, (None, 0))

@@ -10,7 +10,7 @@ from smartgw.features.domains.proofs import DomainProof, ProofFailure, ProofFind
 
 @dataclass(frozen=True, slots=True)
 class ProofRecord:
-    """A DNS record as DNS providers ask for it, or the URL and content of a proof file.
+    """A DNS record to create, or the URL and content of a proof file.
 
     Attributes:
         host: The name relative to its zone, or "@" for the apex.

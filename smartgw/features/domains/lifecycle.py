@@ -72,7 +72,7 @@ def request(
 ) -> ClaimLifecycle:
     """Return a claim's state after an app requests its domain.
 
-    `token` is used if the claim needs a new one. `held` means that another app keeps the domain.
+    `token` is used if the claim needs a new token. `held` means that another app holds the domain.
     """
     if claim is None or claim.is_deletable(now):
         return ClaimLifecycle(
@@ -163,7 +163,8 @@ def resume(claim: ClaimLifecycle, now: float) -> ClaimLifecycle:
         while due < now - MAX_BACKOFF_SECONDS:
             failed_checks += 1
             pause = _backoff(failed_checks)
-            # Skip equal intervals in one step, because `since` can be arbitrarily old.
+            # Skip over repeated maximum-length intervals in one step, because `since` can be
+            # arbitrarily old.
             steps = int((now - due) // pause) if pause == MAX_BACKOFF_SECONDS else 1
             failed_checks += steps - 1
             due += steps * pause
@@ -219,5 +220,6 @@ def should_move(
         return False
     if holder is None or not holder.served:
         return True
-    # A file proof does not count here, because the holder itself serves the domain.
+    # A file proof does not count here, because the current holder serves the domain and therefore
+    # controls the file.
     return holder.proof is DomainProof.FILE or holder_verdict is not ProofVerdict.PROVEN

@@ -256,7 +256,8 @@ class ProofProber:
     async def _addresses(self, domain: str) -> tuple[str, ...]:
         """Return a domain's addresses without querying the resolver for the domain itself.
 
-        The resolver would cache the old answer and miss the CNAME record that the tenant sets next.
+        Otherwise, the resolver would cache the current answer and miss the CNAME record that the
+        tenant is about to create.
         """
         results, targets = dict[str, None](), set[str]()
         for rdtype in ("A", "AAAA"):
@@ -276,7 +277,7 @@ class ProofProber:
         return response.zone, response.servers
 
     async def _points_to_gateways(self, claim: Claim) -> bool:
-        """Return whether a domain resolves to the gateways, which cannot serve its proof file."""
+        """Return whether a domain resolves to the gateways, making a file proof impossible."""
         domain_addresses = set(await self._resolver.addresses(claim.domain))
         for base in self._bases():
             gateway_addresses = await self._resolver.addresses(

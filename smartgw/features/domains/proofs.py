@@ -153,8 +153,8 @@ def wrong_names(domain: str, zone: str, proof: DomainProof) -> tuple[str, ...]:
 def evaluate_servers(token: str, answers: Mapping[str, DnsAnswer]) -> ProofFinding | None:
     """Evaluate the answers from the zone's name servers.
 
-    Returns None if every server that responded has the proof. Query the resolver only after that,
-    because it would cache a negative answer.
+    Returns None if every server that responded has the proof. Do not query the resolver before
+    then, because it would cache a negative answer.
     """
     responses = {server: answer for server, answer in answers.items() if answer.is_definitive}
     if not responses:
@@ -236,7 +236,7 @@ class AliasCheck:
         self._visited = {name}
 
     def feed(self, answers: Mapping[str, DnsAnswer]) -> ProofFinding | None:
-        """Evaluate the answers for `name`. PROVEN still needs `confirm`."""
+        """Evaluate the answers for `name`. A PROVEN result must be checked with `confirm`."""
         responses = {server: answer for server, answer in answers.items() if answer.is_definitive}
         if not responses:
             return _unclear(ProofFailure.NO_ANSWER, self.name)
@@ -266,9 +266,7 @@ class AliasCheck:
         return None
 
     def confirm(self, answer: DnsAnswer) -> ProofFinding:
-        """Evaluate the resolver's answer for the original name, after `feed` has
-        returned PROVEN.
-        """
+        """Evaluate the resolver's answer for the original name, once `feed` returns PROVEN."""
         fault = _resolver_failure(answer)
         if fault is not None:
             return fault
@@ -380,7 +378,8 @@ def _rank(finding: ProofFinding) -> float:
     """Order findings by how much they help the tenant, starting with the most helpful."""
     order = list(ProofFailure)
     if finding == _WRONG_FILE:
-        # This is evidence that the tenant tried the file, while a missing record shows no attempt.
+        # Rank this higher because it shows that the tenant tried the file method, whereas a missing
+        # record shows no attempt.
         return order.index(ProofFailure.NO_CNAME) - 0.5
     return order.index(finding.reason or order[-1])
 

@@ -1,7 +1,7 @@
-"""The stored claims to custom domains (contract 7.4).
+"""Stored records for custom domain claims (contract 7.4).
 
-A check is written only when its result changes, so a record holds the current state and each
-cluster's most recently changed result.
+A check result is written only when it differs from the previous result, so each record holds the
+claim's current state and the last result change for each cluster.
 """
 
 from collections.abc import Iterator, Set
@@ -42,7 +42,7 @@ _Text = Annotated[str, Field(max_length=MAX_SEEN_CHARS)]
 
 @dataclass(frozen=True, slots=True)
 class ClusterCheck:
-    """A cluster's most recently changed check result. `proof` is the deciding proof."""
+    """A cluster's check result as of its last change. `proof` is the deciding proof."""
 
     at: float
     proof: DomainProof
@@ -150,7 +150,7 @@ def domain_key(domain: str, app_id: str) -> str:
 
 
 def claim_of_key(key: str) -> tuple[str, str] | None:
-    """Return the domain and the app of a key from `domain_key`, or None for any other key."""
+    """Return the (domain, app ID) encoded by `domain_key`, or None for any other key."""
     kind, *names = key.split(".")
     if kind != DOMAINS:
         return None
@@ -214,7 +214,7 @@ KINDS: Final = (
 
 
 def suspended_holder(state: ConfigState, claim: DomainClaim) -> str | None:
-    """Return the app that serves a claim's domain, if it is suspended and has the same tenant."""
+    """Return the app serving a claim's domain if it is a suspended app of the same tenant."""
     app = get_app(state, serving_app(state, claim.domain) or "")
     if app is None or app.state is not AppState.SUSPENDED:
         return None

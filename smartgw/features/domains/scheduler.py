@@ -1,7 +1,8 @@
-"""Shares the slots for domain checks and certificate orders fairly by tenant, then by app.
+"""Fair scheduling of domain checks and certificate orders, by tenant and then by app.
 
-A tenant may hold only as many slots as remain free, so a tenant with slow servers can never hold
-all of them. With 32 slots, five such tenants still leave one for a sixth.
+A tenant's slot count is limited by the number of slots that are still free, so a tenant with slow
+servers can never occupy all of them. With 32 slots, five such tenants still leave a slot for a
+sixth.
 """
 
 from collections import Counter, OrderedDict

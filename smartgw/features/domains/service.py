@@ -156,7 +156,8 @@ class DomainWatcher:
         for key in islice(self._missing, MAX_FINDINGS):
             claim = self._watched[key].record
             failures = [check for _, check in claim.checks if check.finding.reason is not None]
-            # No record at all means that the owner has not started yet, which is not a problem.
+            # If there is no record at all, the owner has not started setup yet, so don't report a
+            # problem.
             if not failures or failures[0].finding.reason is ProofFailure.NOT_FOUND:
                 continue
             zone = claim.zone or registered_domain(proof_domain(claim.domain))
@@ -306,7 +307,7 @@ class DomainWatcher:
                 self._schedule(key, IMMEDIATELY)
 
     def _staggered(self, key: str, due: float) -> float:
-        """Stagger a due time by gateway, so that only the first one stores a new result."""
+        """Offset a due time per gateway, so that only the first gateway stores a new result."""
         return due + STAGGER_SECONDS * _rank(key, self._gateway)
 
     def _schedule(self, key: str, due: float) -> None:
@@ -385,7 +386,7 @@ class DomainWatcher:
         return f"tenant {app.tenant}"
 
     async def _announce_presence(self, now: float) -> None:
-        """Announce to the other gateways that this one checks its share of domains."""
+        """Tell the other gateways that this gateway is available to check domains."""
         self._present_until = now + PRESENCE_SECONDS
         try:
             await self._store.write(DomainProber(self._cluster, self._gateway, now))
@@ -395,8 +396,8 @@ class DomainWatcher:
     def _is_assigned(self, key: str, claim: DomainClaim) -> bool:
         """Return whether this gateway is responsible for checking a claim.
 
-        All gateways check claims that lack a proof, because it takes hours to notice that a gateway
-        has stopped.
+        Unproven claims are checked by every gateway, because it can take hours to detect that the
+        assigned gateway has stopped.
         """
         if claim.state in (ClaimState.PENDING, ClaimState.FAILING):
             return True
@@ -464,7 +465,7 @@ class DomainWatcher:
             activates = verdict is ProofVerdict.PROVEN and before.mapped and not before.served
             holder = suspended_holder(self._store.state, before)
             if activates and holder not in (None, claim.app_id):
-                held = True  # or an older claim could bypass the suspension (16.16)
+                held = True  # otherwise, an older claim could bypass the suspension (16.16)
             try:
                 held = held or (activates and await self.is_held_by_other(before, result.proof))
             except Conflict:
@@ -484,7 +485,8 @@ class DomainWatcher:
             )
             deactivates = before.served and after is not None and not after.served
             if deactivates and suspended_holder(self._store.state, before) == claim.app_id:
-                # Otherwise its tenant could free the name by removing the proof (16.16).
+                # A suspended app keeps its domain. Otherwise, its tenant could free the name by
+                # removing the proof (16.16).
                 after = replace(before.life, next_check=now + lifecycle.HOUR)
             try:
                 if after is None:
@@ -542,7 +544,8 @@ class DomainWatcher:
 
     async def release(self, app_id: str) -> None:
         """End all claims of an app that is about to be deleted. Raises StateUnavailable."""
-        # A claim without an app counts toward no quota, so a tenant must not leave any behind.
+        # Claims of deleted apps don't count toward any quota, so purge them when a tenant deletes
+        # the app.
         author = authorship()
         purge = author is not None and not author.rights.can_access(None)
         for key in tuple(self._keys_by_app.get(app_id, ())):
@@ -576,9 +579,7 @@ class DomainWatcher:
         return self._clock() + RETRY_SECONDS
 
     def _with_result(self, claim: DomainClaim, result: CheckResult, now: float) -> DomainClaim:
-        """Return the claim with this cluster's result, keeping the stored one if it
-        is unchanged.
-        """
+        """Return the claim updated with this cluster's result, unless the result is unchanged."""
         finding = replace(result.finding, seen=result.finding.seen[:MAX_SEEN_CHARS])
         checks = dict(claim.checks)
         last = checks.get(self._cluster)
@@ -588,7 +589,7 @@ class DomainWatcher:
 
 
 def _rank(key: str, gateway: str) -> float:
-    """Return a number in [0, 1). The gateway with the highest one checks the claim."""
+    """Return a hash in [0, 1). The gateway with the highest value checks the claim."""
     digest = blake2b(f"{gateway}\0{key}".encode(), digest_size=4).digest()
     return int.from_bytes(digest, "big") / 2**32
 

@@ -295,7 +295,7 @@ class Orderer:
         await self._propagation.wait_for_revision(order.revision)
         if error := await self.preflight.check_http(name, token, answer):
             return error
-        # Ask other clusters to check only now that every gateway serves the response.
+        # Request checks from other clusters only after every gateway serves the challenge response.
         await order.write(replace(order.record, looking=True))
         clusters = self._settings().section(DomainsConfig).quorum or 2
         return await self._propagation.remote_error(token, clusters - 1)

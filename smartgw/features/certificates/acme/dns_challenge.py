@@ -49,9 +49,7 @@ class DnsChallengePublisher:
         self._resolver = resolver
 
     async def record_name(self, domain: str) -> str | None:
-        """Return the name of a domain's challenge record, or None if it is not in a
-        writable zone.
-        """
+        """Return the name of a domain's challenge record, or None if its zone is not writable."""
         name = f"{LABEL}.{domain}"
         for _ in range(_MAX_ALIASES):
             target = (await self._resolver.resolve(name, "CNAME")).target

@@ -28,7 +28,7 @@ class StoredCertificate:
 
     @property
     def held_until(self) -> float:
-        """The Unix time at which the lease of its order expires, or 0 without an order."""
+        """When the order's lease expires in Unix seconds, or 0 if no order is in progress."""
         return self.written + LEASE_TTL_SECONDS if self.record.holder else 0.0
 
 

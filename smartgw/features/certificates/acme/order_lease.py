@@ -1,4 +1,4 @@
-"""The lease that a gateway holds on an order, renewed by rewriting its record (contract 9.3)."""
+"""A gateway's lease on a certificate order, renewed by rewriting the record (contract 9.3)."""
 
 import asyncio
 import contextlib
@@ -47,7 +47,7 @@ def in_thread(work: Callable[[], T]) -> "asyncio.Future[T]":
 
 
 class PreflightFailed(Exception):
-    """The order would fail, according to the gateway's preflight checks."""
+    """Raised when the preflight checks show that an order would fail."""
 
 
 class OrderLease:
@@ -76,7 +76,8 @@ class OrderLease:
         deadline = time.monotonic() + WRITE_RETRY_SECONDS
         while True:
             try:
-                # Shield the write: after a cancellation, the next write needs its revision.
+                # Shield the write from cancellation, because the next write needs the resulting
+                # revision.
                 writing = asyncio.ensure_future(self._write(record))
                 writing.add_done_callback(lambda done: done.cancelled() or done.exception())
                 return await asyncio.shield(writing)

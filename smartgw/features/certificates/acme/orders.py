@@ -271,10 +271,10 @@ class OrderRunner:
         return next((ca for ca in cas if (tenant, ca) not in self._unavailable), None)
 
     def _pause(self, tenant: str, cas: Sequence[str], reason: str) -> None:
-        """Delay orders, because every CA is down or needs an operator to act.
+        """Pause ordering because every CA is down or requires operator action.
 
-        A tenant's domain may have provoked the error, so it pauses only that tenant's orders. An
-        error in one of the platform's orders pauses all of them.
+        An error in a tenant's order pauses only that tenant's orders, because the tenant's domain
+        may have caused it. An error in a platform order pauses all orders.
         """
         # After the pause, every CA gets another try.
         for ca in cas:

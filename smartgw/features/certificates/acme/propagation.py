@@ -92,7 +92,8 @@ class PropagationTracker:
         self._others.pop(key, None)
         self._unresponsive.discard(key)
         if key == self._key and entry is None:
-            # The bucket was restored. Without this record, no gateway would wait for this one.
+            # The bucket was restored without this gateway's report. Rewrite it, or other gateways
+            # would not wait for this gateway.
             self.confirm(self._bucket.position[1])
         if key != self._key and entry is not None and entry.value is not None:
             try:
@@ -102,7 +103,7 @@ class PropagationTracker:
         self._report_received.set()
 
     def confirm(self, revision: int) -> None:
-        """Schedule a report that this gateway serves a revision that another gateway waits for."""
+        """Schedule a report confirming that this gateway serves the given revision."""
         # Revisions restart at 1 in a recreated bucket.
         served_revision = min(self._report.shows, self._bucket.position[1])
         self._report = replace(self._report, shows=max(served_revision, revision))

@@ -1,8 +1,8 @@
 """Tracks when each certificate is due, and starts its order (contract 9.2, 9.3, 9.9).
 
-All gateways compute the same due times from the same records. Due times follow the renewal windows
-that the CA suggests (RFC 9773), which move forward when it is going to revoke a certificate. Large
-numbers of changes are processed in slices, so that traffic is not held up.
+All gateways compute the same due times from the same records. Due times follow the CA's suggested
+renewal windows (RFC 9773), which the CA moves earlier when it plans to revoke a certificate. Large
+numbers of changes are processed in time slices, so that traffic is not delayed.
 """
 
 import asyncio
@@ -256,7 +256,8 @@ class OrderScheduler:
         own = {site.names[0]: site for site in own_sites(settings.base_domains, settings.hostnames)}
         removed = self._inventory.own.keys() - own.keys()
         self._inventory.own = own
-        # A removed name that kept its renewal time would have its certificate deleted at that time.
+        # Reschedule removed names too. Otherwise, their certificates would be deleted at the
+        # previously planned renewal time.
         for name in (*own, *removed):
             self._schedule(name)
         self._wake.set()
@@ -312,7 +313,7 @@ class OrderScheduler:
         self._serve_challenges(key, stored)
 
     def _serve_challenges(self, key: str, stored: StoredCertificate | None) -> None:
-        """Answer the challenges of an order in progress, and confirm that to its gateway."""
+        """Serve the challenges of an order in progress, and notify the ordering gateway."""
         if stored is None or not (stored.record.holder or stored.record.answers):
             if self._pending.pop(key, None) is not None:
                 self._serve({key: None})
@@ -362,7 +363,8 @@ class OrderScheduler:
             self._wake.clear()
             now = time.time()
             wait = RECHECK_SECONDS
-            # Only the first backlog holds up orders: a tenant that keeps writing can refill it.
+            # Wait only for the initial backlog. Otherwise, a tenant could block all orders by
+            # writing continuously.
             caught_up = caught_up or (bucket.loaded and not self._backlog)
             current = caught_up and bucket.loaded and not bucket.fault
             if current and now >= self._runner.last_pause(PLATFORM).until:
@@ -414,12 +416,13 @@ class OrderScheduler:
 
         `slot` is the tenant whose slot the attempt holds, or None.
         """
-        # The name may change meanwhile, so check it again soon.
+        # The name's settings may change during the attempt, so check it again soon.
         delay = PROPAGATION_SECONDS
         try:
             if (site := self._inventory.site(name)) is not None:
                 delay = await self._runner.run(site)
-            # Do not delete while the backlog may still contain the name's domain.
+            # Don't delete the certificate while the backlog may still contain a claim for this
+            # name.
             elif self._inventory.get(name).exists and not self._backlog:
                 await self._inventory.write(name, None)
         except (Conflict, StateUnavailable) as error:

@@ -111,7 +111,7 @@ class CertificateRecord:
 
     @property
     def issued(self) -> IssuedCertificate | None:
-        """The input for scheduling a renewal, or None if a certificate is needed right away."""
+        """The data needed to schedule a renewal, or None if a certificate is needed now."""
         if not self.chain or self.wanted:
             return None
         return IssuedCertificate(self.id, Period(self.not_before, self.not_after))
@@ -184,7 +184,7 @@ _DEFAULTS: Final = {
     for name, default in _CODEC.dump(CertificateRecord(names=("",))).items()
     if name not in ("names", "answers")
 }
-"""Defaults, by stored name, for the fields that an older record may lack."""
+"""Defaults for the fields that records written by older versions may lack."""
 
 
 def encode(values: Mapping[str, Any]) -> bytes:
