@@ -83,11 +83,11 @@ def test_posts_are_flushed_at_the_end_of_the_iteration() -> None:
     assert [transport.events for transport in transports] == [[], []]
     assert first.get_write_buffer_size() == 2
     assert len(loop.callbacks) == 1
-    loop.turn()
+    loop.run_iteration()
     assert [transport.events for transport in transports] == [["a", "c"], ["b"]]
     assert first.get_write_buffer_size() == 0
     first.post(b"d")
-    loop.turn()
+    loop.run_iteration()
     assert transports[0].events == ["a", "c", "d"]
 
 
@@ -112,7 +112,7 @@ def test_flush_can_run_before_other_callbacks() -> None:
     assert [transport.events for transport in transports] == [["a"], ["b"]]
     first.post(b"c")
     first._flush_queue.flush_all()
-    loop.turn()
+    loop.run_iteration()
     assert [transport.events for transport in transports] == [["a", "c"], ["b"]]
 
 
@@ -127,7 +127,7 @@ def test_deferred_frames_are_written_together() -> None:
 
     first._flush_queue.call_before_flush(lambda: make(first, b"a"))
     first._flush_queue.call_before_flush(lambda: make(second, b"b"))
-    loop.turn()
+    loop.run_iteration()
     assert snapshots == [[[], []], [[], []]]
     assert [transport.events for transport in transports] == [["a"], ["b"]]
     assert not loop.callbacks
@@ -143,9 +143,9 @@ def test_write_error_affects_only_its_connection() -> None:
     bad.write = broken
     first.post(b"a")
     second.post(b"b")
-    loop.turn()
+    loop.run_iteration()
     assert (bad.events, good.events) == (["abort"], ["b"])
-    assert loop.told == "this transport is broken"
+    assert loop.last_error == "this transport is broken"
 
 
 def test_posted_data_is_dropped_for_a_closed_connection() -> None:
@@ -154,7 +154,7 @@ def test_posted_data_is_dropped_for_a_closed_connection() -> None:
     first.post(b"a")
     second.post(b"b")
     closed_transport.closing = True
-    loop.turn()
+    loop.run_iteration()
     assert (closed_transport.events, open_transport.events) == ([], ["b"])
 
 
@@ -181,7 +181,7 @@ def test_writes_keep_their_order(calls: list[str], end: str) -> None:
     events = []
     for number, call in enumerate(calls):
         if call == "turn":
-            loop.turn()
+            loop.run_iteration()
             continue
         letter = chr(ord("a") + number)
         events.append(letter)
@@ -189,5 +189,5 @@ def test_writes_keep_their_order(calls: list[str], end: str) -> None:
     if end:
         events.append(end)
         ENDS[end](buffered)
-    loop.turn()
+    loop.run_iteration()
     assert transport.events == events
