@@ -55,7 +55,7 @@ def as_tuple(json_type: Any) -> GetPydanticSchema:
 
 
 def sorted_pairs(json_type: Any) -> GetPydanticSchema:
-    """Return the annotation for a JSON object that is kept as a sorted tuple of its items."""
+    """Return the annotation for a JSON object that is held in memory as a sorted tuple of items."""
     return stored_as(json_type, load=lambda items: tuple(sorted(items.items())), dump=dict)
 
 
@@ -167,7 +167,7 @@ class Codec(Generic[T]):
 
     @cached_property
     def _adapter(self) -> TypeAdapter[dict[str, Any]]:
-        # Built on first use, so that a kind without records costs nothing.
+        # Built on first use, so that unused record kinds add no startup cost.
         return TypeAdapter(self._json_type)
 
     @property

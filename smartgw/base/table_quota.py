@@ -3,15 +3,15 @@
 from typing import Final
 
 _GUARANTEED_ENTRIES: Final = 256
-"""Table entries that every tenant gets, however many the other tenants hold."""
+"""The number of entries guaranteed to each tenant, regardless of other tenants' usage."""
 
 
 class TableQuota:
     """Counts the entries of a table by tenant.
 
-    Entries can outlive their request by a day, so room for other tenants must be free before those
-    tenants exist. One tenant alone gets `capacity` entries, and all tenants together less than
-    twice as many, plus a small guaranteed number each.
+    Entries can outlive their request by a day, so room must be reserved for tenants that have not
+    sent traffic yet. A single tenant can use `capacity` entries. All tenants together can use less
+    than twice that, plus a small guaranteed number per tenant.
     """
 
     __slots__ = ("_by_tenant", "_guaranteed", "_total", "capacity")
@@ -29,12 +29,12 @@ class TableQuota:
         return max(0, fair, self._guaranteed - held)
 
     def add(self, tenant: str, entries: int = 1) -> None:
-        """Count new entries of a tenant."""
+        """Record entries that a tenant has added."""
         self._total += entries
         self._by_tenant[tenant] = self._by_tenant.get(tenant, 0) + entries
 
     def remove(self, tenant: str, entries: int = 1) -> None:
-        """Count removed entries of a tenant."""
+        """Record entries that a tenant has removed."""
         self._total -= entries
         remaining = self._by_tenant.pop(tenant, 0) - entries
         if remaining > 0:

@@ -88,7 +88,7 @@ class Context:
     apps: AppLookup
     """Set by the feature that registers apps."""
 
-    # Available from `Feature.load` on.
+    # Available once `Feature.load` is called.
     data_plane: DataPlane
     """Serves the traffic, in this process or in workers."""
 

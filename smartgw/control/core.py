@@ -176,7 +176,7 @@ class Core(Context):
         await self.nats.stop()
 
     async def stop(self) -> None:
-        """Stop the remaining services. The API stops last, to report the status until the end."""
+        """Stop the remaining services. The API stops last, so that the status stays available."""
         if self.shared is not None:
             await self.shared.stop()
         await self.nats_client.stop()
@@ -215,8 +215,8 @@ class Core(Context):
             self.applier.release_files()
         await self.data_plane.run_drain_step(step)
         if step is DrainStep.STOP and not self.drain.final:
-            # Refuse clients once no worker polls the sockets anymore. Closing the sockets would
-            # free the addresses, and undoing the drain might not get them back.
+            # Refuse new connections once all workers have stopped accepting. The sockets stay open,
+            # because another program could otherwise take the addresses before the drain is undone.
             loop = asyncio.get_running_loop()
             self._refuse_timer = loop.call_later(
                 _REFUSE_DELAY_SECONDS, refuse_clients, self.listeners.public

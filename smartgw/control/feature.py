@@ -26,7 +26,7 @@ class Tag(NamedTuple):
 
 
 class PathParameter(NamedTuple):
-    """Describes `{name}` in the paths of operations: by `max_length` if set, else by `pattern`."""
+    """Describes a `{name}` path parameter, validated by `max_length` if set, or else `pattern`."""
 
     name: str
     description: str
@@ -62,7 +62,7 @@ class Feature:
     """The tags and path parameters that the feature's routes introduce, for OpenAPI."""
 
     stops_first: ClassVar[bool] = False
-    """Stop before the health monitor and the workers, because the feature's tasks use them."""
+    """Whether to stop before the health monitor and the workers, for features that use them."""
 
     def __init__(self, context: Context) -> None:
         self.context = context
@@ -84,7 +84,7 @@ class Feature:
     # ---- lifecycle ----
 
     async def load(self) -> None:
-        """Read files and prepare for `apply`, which may be called as soon as all have loaded."""
+        """Read files and prepare for `apply`, which may be called once all features have loaded."""
 
     async def start(self) -> None:
         """Start background work. The state cached on disk, if any, has been applied."""

@@ -344,7 +344,7 @@ class Handover:
         context = self._context
         context.heartbeat.reporting = False
         await context.drain.begin(wait=False, final=True)
-        # This comes first, or load balancers would see "not ready" while a slow feature stops.
+        # Do this first, or load balancers would see "not ready" while a slow feature is stopping.
         await self._api_listeners.close_internal()
         for feature in context.features:
             await feature.release_sockets()

@@ -19,7 +19,7 @@ T = TypeVar("T")
 _SWITCH_SECONDS: Final = 0.0005
 _DEFAULT_SWITCH_SECONDS: Final = sys.getswitchinterval()
 _FREEZE_THRESHOLD: Final = 100_000
-"""A job that allocates more objects than this has them excluded from garbage collection."""
+"""If a job allocates more objects than this, they are excluded from garbage collection."""
 
 
 class BackgroundExecutor:

@@ -83,7 +83,7 @@ def _is_abandoned(path: Path, mtime: float) -> bool:
     except FileNotFoundError:
         return time.time() > mtime + _CREATION_GRACE_SECONDS
     try:
-        # Shared, so that two concurrent checks do not mistake each other for the owner.
+        # Take a shared lock, so that two concurrent checks do not mistake each other for the owner.
         fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
         return False

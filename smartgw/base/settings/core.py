@@ -339,7 +339,7 @@ class UpstreamConfig(Section):
 
 
 def _check_key_set(path: str, table: Mapping[str, Any]) -> None:
-    # Imported late: workers read settings too, and most verify no tokens.
+    # Imported lazily, because workers also load the settings and most never verify tokens.
     from smartgw.base.jwks import MAX_JWKS_BYTES, InvalidKeySet, parse_keys
 
     name = shown(str(Path(path)))
@@ -862,9 +862,7 @@ class StateConfig(Section):
 
     @property
     def required(self) -> bool:
-        """Whether the operator configured the bucket, so that nothing is served before it
-        was read.
-        """
+        """Whether the bucket was explicitly configured, and so must be read before serving."""
         return "bucket" in self.model_fields_set
 
 
@@ -1283,10 +1281,11 @@ def _default_gateway_id() -> str:
 
 
 class Settings(Section):
-    """The settings of one gateway. Read a feature's table with `section`.
+    """The settings of one gateway. Use `section` to read a feature's table.
 
-    `load` returns an instance of the subclass from `compose`, which has validated every table. A
-    worker creates this class from that instance's values, so it imports only the sections it reads.
+    `load` returns an instance of the subclass built by `compose`, which validates every table.
+    Workers instantiate this base class from the validated values, so that they import only the
+    sections they use.
     """
 
     model_config = ConfigDict(extra="allow", defer_build=True)
@@ -1476,7 +1475,7 @@ def compose(sections: Iterable[type[FeatureSection]]) -> type[Settings]:
     for name, section in by_name.items():
         kind = Annotated[section, RESTART] if section.needs_restart else section
         fields[name] = (kind, Field(default=section(), validate_default=True))
-    # Pydantic takes the order of fields from the last base class, and their types from the first.
+    # Pydantic takes the field order from the last base class, and the field types from the first.
     layout = create_model("Layout", __config__=ConfigDict(defer_build=True), **fields)
 
     def check(value: object, info: ValidationInfo) -> object:

@@ -25,9 +25,9 @@ from smartgw.base.settings.values import REFUSED, FileRule, refuse, shown
 
 PREFIX = "SMARTGW_"
 FILE_VARIABLE = "SMARTGW_CONFIG"
-# Not settings, but names that a gateway may inherit: its file, the gateway that commands ask and
-# the token that they show, the programs that demo and tests start, and the options of `smartgw
-# host` (all but what may be a misspelt host_networks).
+# Variables that a gateway may inherit but that are not settings: the config file path, the CLI's
+# endpoint and token, the programs that the demo and tests start, and the options of `smartgw host`
+# (except names that could be a misspelling of host_networks).
 OTHER_VARIABLES = re.compile(
     r"SMARTGW_(CONFIG|ENDPOINT|TOKEN(_FILE)?|NATIVE|NATS_SERVER|VALKEY_SERVER|CHROMIUM|HOST_(?!NET)[A-Z0-9_]+)"
 )
@@ -58,7 +58,7 @@ class ConfigProblem:
 
 
 class ConfigError(Exception):
-    """An invalid configuration. `problems` has all errors."""
+    """The configuration is invalid. `problems` lists all errors."""
 
     def __init__(self, problems: Sequence[ConfigProblem]) -> None:
         super().__init__("\n".join(map(str, problems)))
@@ -67,19 +67,21 @@ class ConfigError(Exception):
 
 Key = tuple[str, ...]
 Place = tuple[str | int, ...]
-"""A key with the number, from 0, of each table of a list: ("auth", "issuer", 1, "audience")."""
+"""A key that includes the 0-based index of each table in a list, such as ("auth", "issuer", 1,
+"audience").
+"""
 Fields = Mapping[Key, FieldInfo]
 
 
 def load(
     model: type[Settings], path: Path | None, env: Mapping[str, str], *, thorough: bool = False
 ) -> Settings:
-    """Return the settings of a file, overridden by `SMARTGW_*` variables of `env`.
+    """Load the settings from a file, with overrides from the `SMARTGW_*` variables in `env`.
 
     Args:
         model: The model of the whole file, from `compose`.
-        path: The file. With None, the file in SMARTGW_CONFIG is used, if any. Relative paths in
-            the file start at its folder.
+        path: The file, or None to use SMARTGW_CONFIG if it is set. Relative paths in the file are
+            resolved against the file's directory.
         env: The environment.
         thorough: Check the content of all files, ignoring `FileRule.check_limit`.
 
@@ -125,7 +127,7 @@ def load(
 
     for item in found:
         if item["type"] == "too_short" and item["input"]:
-            continue  # pydantic counts the valid members only; the others have their own line
+            continue  # a side effect of invalid list items, which are reported separately
         member = item.get("ctx", {}).get("member") if item["type"] == REFUSED else None
         place = _place((*item["loc"], *((member,) if member else ())))
         problems.append(problem(place, *_explain(fields, _names(place), item)))
@@ -209,9 +211,9 @@ def _anchor_paths(fields: Fields, values: dict[str, Any], folder: Path) -> None:
 def _override(
     fields: Fields, values: dict[str, Any], env: Mapping[str, str], origins: dict[Key, str]
 ) -> Iterator[ConfigProblem]:
-    """Apply the variables of `env` to `values`, and yield errors for unknown names.
+    """Apply the variables in `env` to `values`, and yield errors for unknown variables.
 
-    `origins` gets the variable of each key.
+    The variable that set each key is recorded in `origins`.
     """
     known = {
         PREFIX + "__".join(key).upper(): key
@@ -240,7 +242,7 @@ def _override(
 
 
 def _from_variable(fields: Fields, key: Key, text: str) -> object:
-    """Return the value of a variable. Lists are JSON or separated by commas."""
+    """Parse an environment variable's value. Lists may be JSON or comma-separated."""
     kind = fields[key].annotation
     if str(kind).startswith("tuple"):
         if text.lstrip().startswith("["):
@@ -262,7 +264,7 @@ def _from_variable(fields: Fields, key: Key, text: str) -> object:
 def _file_errors(
     fields: Fields, values: dict[str, Any], *, thorough: bool
 ) -> Iterator[tuple[Place, str, str]]:
-    """Yield the errors of the files that the settings name, even if other settings are invalid."""
+    """Yield errors for the files that the settings refer to, even if other settings are invalid."""
     paths = list(_paths(fields, values))
     counts = Counter(_names(place) for place, _ in paths)
     for place, table in paths:
@@ -281,7 +283,9 @@ def _file_errors(
 
 
 def _check_path(path: str, rule: FileRule) -> None:
-    """Call `refuse` unless the path exists with the type and the permissions of its rule."""
+    """Call `refuse` unless the path exists and has the type and permissions that
+    `rule` requires.
+    """
     if _is_seed(path):
         refuse(
             "contains a seed instead of a path",
@@ -306,7 +310,7 @@ def _check_path(path: str, rule: FileRule) -> None:
 
 
 def _check_optional_path(path: Path, kind: str) -> None:
-    """Call `refuse` unless the path is a file or folder, as `kind` says, or can become one."""
+    """Call `refuse` unless the path is a file or folder, according to `kind`, or can be created."""
     is_kind = stat.S_ISDIR if kind == "folder" else stat.S_ISREG
     try:
         if not is_kind(path.stat().st_mode):
@@ -336,7 +340,7 @@ def _model(field: FieldInfo) -> type[BaseModel] | None:
 
 
 def _fields(model: type[BaseModel], above: Key = ()) -> Iterator[tuple[Key, FieldInfo]]:
-    """Yield each setting with its key, sections and arrays of tables before their members."""
+    """Yield each setting with its key. Tables and arrays of tables precede their fields."""
     for name, field in model.model_fields.items():
         key = (*above, name)
         yield key, field
@@ -347,7 +351,7 @@ def _fields(model: type[BaseModel], above: Key = ()) -> Iterator[tuple[Key, Fiel
 def _paths(
     fields: Fields, table: dict[str, Any], above: Place = ()
 ) -> Iterator[tuple[Place, dict[str, Any]]]:
-    """Yield the place of each path in the settings, and the table that has it."""
+    """Yield the location of each path setting, and the table that contains it."""
     for name, value in table.items():
         place = (*above, name)
         field = fields.get(_names(place))
@@ -362,7 +366,7 @@ def _paths(
 
 
 def _place(location: Sequence[int | str]) -> Place:
-    """Return the key in a pydantic location, without the indexes of its list."""
+    """Convert a pydantic error location to a key, dropping the indexes into a list value."""
     place = tuple(location)
     for end, part in enumerate(place):
         if isinstance(part, int) and not isinstance(next(iter(place[end + 1 :]), None), str):
@@ -402,7 +406,7 @@ def _split(dotted: str) -> Key:
 
 # Error messages.
 
-# What pydantic expected, by the beginning of its error type.
+# Describes the expected value for each pydantic error type prefix.
 EXPECTED = {
     "string": "text",
     "tuple": "a list",

@@ -1,13 +1,14 @@
-"""Request headers that apps trust from a proxy (contract 3.5).
+"""Request headers that apps trust when they come from a proxy (contract 3.5).
 
-Any client can send them, so they pass from trusted proxies only. Each group names the programs that
-read them.
+Any client could forge these headers, so they are forwarded only from trusted proxies. The comment
+on each group lists the software that reads them.
 """
 
 from typing import Final
 
 _CLIENT: Final = (
-    # Rails, PHP frameworks, Java servers (WebLogic, Tomcat behind Apache) and CDNs' own names.
+    # The client's address, as read by Rails, PHP frameworks and Java servers (WebLogic, Tomcat
+    # behind Apache), plus CDN-specific headers.
     "X-Real-IP",
     "X-Real-Port",
     "True-Client-IP",
@@ -38,8 +39,9 @@ _CLIENT: Final = (
     "X-AppEngine-*",
 )
 _PLACE: Final = (
-    # X-Forwarded-Port, -Prefix, -Ssl, -Scheme, -Server ..: Flask, Django, Rails, Spring, Symfony,
-    # Laravel, ASP.NET, Express. gunicorn takes SCRIPT_NAME and PATH_INFO as a prefix and a path.
+    # X-Forwarded-Port, -Prefix, -Ssl, -Scheme, -Server and similar headers: Flask, Django, Rails,
+    # Spring, Symfony, Laravel, ASP.NET, Express. gunicorn reads SCRIPT_NAME and PATH_INFO as the
+    # path prefix and the path.
     "X-Forwarded-*",
     "X-Host",
     "X-Original-*",
@@ -53,7 +55,7 @@ _PLACE: Final = (
     "X-ProxyPort",
     "X-ProxyContextPath",
     "X-Ingress-Path",
-    # Whether the client came by TLS: gunicorn, PHP, IIS.
+    # Whether the client connected over TLS: gunicorn, PHP, IIS.
     "X-Scheme",
     "X-URL-Scheme",
     "X-SSL",
@@ -66,8 +68,9 @@ _PLACE: Final = (
     "MS-ASPNETCORE-*",
 )
 _USER: Final = (
-    # Who a proxy has signed in: REMOTE_USER of Django and WSGI, Grafana, oauth2-proxy, Authelia,
-    # authentik, AWS, Google, Azure; and client certificates as nginx and Apache pass them.
+    # The user that a proxy has authenticated: REMOTE_USER in Django and WSGI, Grafana,
+    # oauth2-proxy, Authelia, authentik, AWS, Google and Azure. Also client certificates as
+    # forwarded by nginx and Apache.
     "Remote-User",
     "Remote-Name",
     "Remote-Email",
@@ -92,7 +95,8 @@ _USER: Final = (
     "Client-Cert-Chain",
 )
 _SERVER: Final = (
-    # HTTP_PROXY of CGI programs (CVE-2016-5385), and what Rack and Symfony leave to a proxy.
+    # HTTP_PROXY in CGI programs (CVE-2016-5385), and headers with which Rack and Symfony delegate
+    # work to a proxy.
     "Proxy",
     "X-Sendfile-Type",
     "X-Accel-*",

@@ -1,4 +1,4 @@
-"""The types of settings, each with its error message."""
+"""Value types for settings, with their validation errors."""
 
 import re
 from collections.abc import Callable, Mapping
@@ -16,11 +16,11 @@ from smartgw_hosts.protocol.ids import check_id
 
 T = TypeVar("T")
 REFUSED = "smartgw"
-"""The pydantic error type of these errors. Its context has `fault` and `fix`."""
+"""The pydantic error type that `refuse` raises. Its context holds the cause and the fix."""
 
 
 class Section(BaseModel):
-    """An immutable table of the file that refuses unknown keys."""
+    """An immutable table in the configuration file. Unknown keys are rejected."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
@@ -78,7 +78,7 @@ class FileRule:
 def refuse(fault: str, fix: str, member: str | None = None) -> NoReturn:
     """Reject a value from a validator, giving the reason and a suggested fix.
 
-    `member` is the wrong key if the value is a table.
+    If the value is a table, `member` names the invalid key.
     """
     context = {"fault": fault, "fix": fix, "member": member}
     raise PydanticCustomError(REFUSED, "{fault}", context)
@@ -109,9 +109,9 @@ def _id(value: str) -> str:
 
 
 def _dns_name(value: str) -> str:
-    """Return a lower-case A-label name with at least two labels.
+    """Validate a lowercase A-label name with at least two labels.
 
-    The error suggests the canonical form.
+    If the name is not canonical, the error suggests the canonical form.
     """
     name = value.lower().removeprefix("*.").strip(".")
     try:
@@ -203,7 +203,7 @@ def _number(value: object) -> object:
 
 
 def unique(values: tuple[T, ...]) -> tuple[T, ...]:
-    """Return the values, or refuse duplicates."""
+    """Return the values unchanged, rejecting duplicates."""
     for index, value in enumerate(values):
         if value in values[:index]:
             refuse(f"{shown(str(value))} is listed twice", "remove the duplicate")
@@ -260,7 +260,7 @@ def is_email(value: str) -> bool:
 
 
 def is_keys_url(value: str) -> bool:
-    """Return whether keys may be read from a URL."""
+    """Return whether a URL is an acceptable source of issuer keys."""
     try:
         _keys_url(value)
     except ValueError:
@@ -309,7 +309,8 @@ def _validator_url(value: str) -> str:
 
 
 def _socket_path(value: str) -> str:
-    # The kernel's sockaddr_un holds 107 bytes and a NUL; a name for the new one is longer.
+    # The kernel's sockaddr_un holds 107 bytes plus a NUL, and the temporary socket name adds a
+    # suffix.
     if not value.startswith("/") or "\0" in value or len(value.encode()) > 100:
         refuse(
             f"{shown(value)} is not an absolute path of at most 100 bytes",

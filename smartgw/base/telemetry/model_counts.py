@@ -162,7 +162,9 @@ class ModelCounts:
             self.series[bounded].add(histograms)
 
     def _bounded(self, labels: ModelLabels) -> ModelLabels:
-        """Return the labels to count under, and charge a new combination to its tenant."""
+        """Return the labels under which to count a call, charging new combinations to
+        the tenant.
+        """
         app_id = labels.app_id
         if app_id == _OTHER:
             return labels

@@ -44,7 +44,9 @@ BODY_SECONDS: Final = 30.0
 _MIN_BYTES_PER_SECOND: Final = 256 << 10
 """The minimum upload rate for a large body."""
 _REJECTION_DELAY_SECONDS: Final = 0.005
-"""Every 401 is delayed until this long after the request, which exceeds any credential check."""
+"""Minimum time before a 401 is sent. It exceeds the duration of any credential check, so timing
+reveals nothing.
+"""
 _ENCODED = re.compile("(?:[^%]|%[0-9A-Fa-f]{2})*")
 
 T = TypeVar("T")
@@ -77,7 +79,7 @@ class OperationScope(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ResponseSpec:
-    """A response that an operation may return, in addition to those its properties imply."""
+    """A response that an operation may return, besides those implied by its properties."""
 
     status: int
     text: str
@@ -301,14 +303,14 @@ class Endpoints:
 
 
 def unmetered(chunk: int, total: int) -> None:
-    """Accept a chunk that counts toward no quota."""
+    """Do nothing. This is the body chunk callback for requests that have no quota."""
 
 
 class Admission:
     """Applies tenant limits to API requests. This base class enforces none."""
 
     def refuse_if_suspended(self, tenants: frozenset[str]) -> None:
-        """Raise ApiError if suspension prevents a token for these tenants from writing."""
+        """Raise ApiError if a token for these tenants cannot write because of a suspension."""
 
     async def can_access_app(self, rights: ServiceRights, app_id: str) -> bool:
         """Return whether an app belongs to one of a token's tenants."""
@@ -557,9 +559,9 @@ def _path(operation: Operation, path: str) -> dict[str, str]:
 
 
 def _percent_decode(text: str, name: str) -> str:
-    """Decode percent-encoded text (RFC 3986 2.1). Raises ApiError, which names the parameter.
+    """Decode percent-encoded text (RFC 3986 2.1). Raises ApiError naming the parameter.
 
-    Only one spelling of each value is accepted, except for needlessly encoded characters.
+    Malformed encodings are rejected, but unnecessarily encoded characters are accepted.
     """
     try:
         if not _ENCODED.fullmatch(text):

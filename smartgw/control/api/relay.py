@@ -1,4 +1,4 @@
-"""Runs a read-only API operation on another gateway, for the parameter `gateway` (17.37)."""
+"""Relays read-only API operations to the gateway named in `?gateway=` (17.37)."""
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
@@ -25,7 +25,9 @@ RELAY_SECONDS: Final = 5.0
 QUERY_ALL_SECONDS: Final = 1.5
 """How long a query to all gateways waits for the slowest one."""
 MAX_PAGE: Final = 500
-"""The maximum page size from another gateway. This many hosts usually fit in one NATS message."""
+"""The maximum size of a page from another gateway. This many hosts usually fit in one
+NATS message.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +66,7 @@ class Relay:
         return tuple(self.bind(*bound) if bound[0].relayed else bound for bound in bounds)
 
     def bind(self, operation: Operation, read: Read) -> BoundOperation:
-        """Return an operation with the additional parameter `gateway`. Its body must be a dict."""
+        """Add the `gateway` parameter to an operation, whose response body must be a dict."""
         self.register(operation, read)
         parameter = Field(
             default="",

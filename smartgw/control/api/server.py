@@ -152,8 +152,8 @@ class Runner(web.AppRunner):
 
     async def drain(self) -> None:
         """Close open connections gracefully, without dropping a request."""
-        # Shut down twice to end the dashboard's streams: first the open ones, then any late
-        # arrivals.
+        # Run the shutdown hooks twice: once to end the open dashboard streams, and again for any
+        # that were opened during the drain.
         await self.shutdown()
         await cast(_Server, self.server).drain()
         await self.shutdown()
@@ -428,7 +428,7 @@ class ApiListeners:
         folders = [scratch_dir] if self._state is None else [self._state, scratch_dir]
         address = format_authority(*sock.getsockname()[:2])
         self._operator.write(folders, address)
-        with contextlib.suppress(OSError):  # commands then need --endpoint
+        with contextlib.suppress(OSError):  # on failure, CLI commands need --endpoint
             write_private(scratch_dir / ENDPOINT_FILE, f"{address} {self._api.installation_id}\n")
 
     def configure(self, timeouts: TimeoutsConfig) -> None:

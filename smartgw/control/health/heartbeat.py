@@ -44,7 +44,7 @@ MAX_BYTES: Final = 60_000
 """Keeps a signed report below the `max_payload` in infra/nats/nats.conf."""
 MAX_GATEWAYS: Final = 1000
 MAX_REMOTE_GATEWAYS: Final = 500
-"""Tenants register remote gateways, which must not crowd out the platform's gateways."""
+"""A separate limit, so that tenants' remote gateways cannot crowd out the platform's gateways."""
 MAX_REFUSALS: Final = 32
 MAX_IDLE: Final = 100
 """The maximum number of idle hosts with ephemeral enrollments that a report lists."""
@@ -114,9 +114,9 @@ class StateReport(ReportModel):
     Attributes:
         generation: All changes up to this generation are applied.
         version: The version of the applied records.
-        wanted_generation, wanted_version: The generation and version of the shared state.
+        desired_generation, desired_version: The generation and version of the shared state.
         last_good_version: The last version that was applied without any rejection.
-        lift: See `ConfigState.generation`.
+        lift: The generation offset. See `ConfigState.generation`.
         counts: The number of applied records, by kind.
         refused: The rejected changes, newest first.
     """
@@ -223,7 +223,9 @@ class GatewayReport(ReportModel):
         return not (self.tenants and tenants) or not {None, *self.tenants}.isdisjoint(tenants)
 
     def answered(self, lift: int) -> int | None:
-        """Return the last generation processed. Older versions report a revision, plus `lift`."""
+        """Return the last generation processed. For older gateways, this is the revision plus
+        `lift`.
+        """
         if self.state is not None:
             return self.state.answered
         return self.revision + lift if self.reads is None and self.revision is not None else None
@@ -235,8 +237,8 @@ class GatewayReport(ReportModel):
     def as_remote(self, scope: BundleScope, bucket: str) -> "GatewayReport":
         """Return a remote gateway's report, reduced to the fields that can be trusted.
 
-        A tenant may operate the gateway, so its problems, which contain advice for operators, are
-        dropped too.
+        The report's problems are dropped too, because they contain advice for operators and the
+        gateway may be run by a tenant.
         """
         return GatewayReport(
             gateway=scope.gateway,
@@ -371,7 +373,7 @@ class ReportTable:
             before.expected = min(before.expected, revision or 0)
             behind = report.revision is not None and report.revision < before.expected
             overdue = now - before.expected_at >= OUTDATED_SECONDS
-            # A gateway that runs on its last good state reports that problem itself.
+            # A gateway running on its last good state already reports that as a problem.
             before.outdated = behind and report.mode == "live" and (overdue or before.outdated)
             if overdue and not behind:
                 before.expected = revision or 0
@@ -484,7 +486,7 @@ def gateway_subject(cluster: str, gateway: str) -> Subject:
 
 @dataclass(frozen=True, slots=True)
 class SharedProblem:
-    """A problem with the gateways that report it."""
+    """A problem, together with the gateways that report it."""
 
     problem: ReportedProblem
     gateways: tuple[str, ...]

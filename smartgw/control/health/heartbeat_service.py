@@ -132,13 +132,13 @@ class Heartbeat:
                 yield report, current
 
     def presence(self) -> list[Presence]:
-        """Return the other gateways of this shared state, and when each last reported."""
+        """Return the other gateways that share this state, and when each last reported."""
         listening = 0.0 if self.nats is None else self.nats.reconnected_at or 0.0
         gateways = self.reports.presence(time.monotonic(), listening)
         return [entry for entry in gateways if self.shares_state(entry.report)]
 
     def shares_state(self, report: GatewayReport) -> bool:
-        """Return whether a gateway has the same shared state. NATS may hold several states."""
+        """Return whether a gateway uses the same shared state, since NATS may host several."""
         return report.revision is not None and report.bucket in (None, self._settings.state.bucket)
 
     def findings(self, now: float) -> Iterator[Finding]:
@@ -184,7 +184,7 @@ class Heartbeat:
         self._send(report)
 
     def forget(self, report: GatewayReport) -> None:
-        """Treat the gateway of a report as if it had shut down gracefully."""
+        """Treat the gateway that sent this report as if it had shut down gracefully."""
         last = report.model_copy(update={"leaving": True})
         self.reports.record(last, time.monotonic())
         self._notify(last)

@@ -99,7 +99,7 @@ class BucketStatus:
 
     @property
     def degraded(self) -> bool:
-        """Whether the bucket shows that its servers have lost contact with each other."""
+        """Whether any replica is offline, meaning that the servers have lost contact."""
         if self.error:
             return self.configured > 1
         return any(replica.state is ReplicaState.OFFLINE for replica in self.replicas)
@@ -130,7 +130,7 @@ def evaluate_servers(observations: Iterable[Observation]) -> list[ServerStatus]:
 
 
 def isolated(servers: Sequence[ServerStatus]) -> set[str]:
-    """Return the partitioned servers if most servers are up, so that clients should leave them."""
+    """Return the partitioned servers that clients should leave, provided most servers are up."""
     up = sum(server.state is ServerState.UP for server in servers)
     if 2 * up <= len(servers):
         return set()

@@ -50,7 +50,7 @@ MAX_ADVERTISED: Final = 16
 """Maximum number of monitored addresses that are not in `nats.servers`."""
 REPLICATED_POLL_SECONDS: Final = 2.0
 SINGLE_POLL_SECONDS: Final = 30.0
-"""Time between two queries for the buckets, with and without replicas."""
+"""The bucket polling intervals for replicated and unreplicated buckets, respectively."""
 
 _GENERATED_NAME: Final = re.compile(r"N[A-Z2-7]{55}")
 """The id that a server without `server_name` uses as its name. It changes with each start."""
@@ -165,7 +165,8 @@ class NatsMonitor:
             error = "" if client.connected else "no connection"
             self._servers = evaluate_servers([Observation(name, address, error)])
             return  # the only server's failure is reported as nats_down
-        # After a full outage, the monitor's connections need a moment to return, too.
+        # After a full outage, reset the failure counts to give the monitor's own connections time
+        # to reconnect.
         earlier = self._server_failures if client.connected else {}
         self._server_failures = {
             server.name: earlier.get(server.name, 0) + 1
@@ -175,7 +176,7 @@ class NatsMonitor:
         self._leave_isolated_servers()
 
     async def _update_probes(self, client: NatsClient) -> None:
-        """Open a connection to each new address, and close those of servers that are long gone."""
+        """Connect to new addresses, and close the probes of long-unreachable servers."""
         probes = self._probes.values()
         if self._may_test_routes and any(
             "permissions violation" in p.client.last_error for p in probes

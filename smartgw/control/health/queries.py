@@ -76,10 +76,10 @@ class _Pending:
 
 
 class GatewayQueries:
-    """Sends queries, and answers those of other gateways with `handler`.
+    """Sends queries to other gateways, and answers their queries with `handler`.
 
     Args:
-        publish: sends a NATS message, and returns False without a connection.
+        publish: sends a NATS message, and returns False if NATS is disconnected.
         keys_of: returns the keys of a cluster, or None if its gateways are not trusted.
     """
 

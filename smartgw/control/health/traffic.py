@@ -254,14 +254,14 @@ class TrafficWatch:
         for host_id in sorted(with_errors | app.unanswered.keys()):
             errors, unanswered = self._failure_streak(app_id, host_id)
             throttled = len(working) > (host_id in working)
-            # The errors of an app's only host are those of the app, which `app_failing` reports.
+            # If the app has only one host, `app_failing` already reports that host's errors.
             if (errors + unanswered if throttled else unanswered) >= CONSECUTIVE_FAILURES:
                 yield _failing_host_finding(
                     app_id, host_id, errors, unanswered, throttled=throttled
                 )
 
     def _failure_streak(self, app_id: str, host_id: str) -> tuple[int, int]:
-        """Return a host's 5xx and missing responses since the last step with a success."""
+        """Count a host's 5xx and missing responses since the last step in which it succeeded."""
         key = app_id, host_id
         errors = 0
         unanswered = 0

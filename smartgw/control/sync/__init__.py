@@ -1,1 +1,1 @@
-"""Applies changes of the shared state, and reports whether they were accepted."""
+"""Applies changes to the shared state, and reports whether they were accepted."""

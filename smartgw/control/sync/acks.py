@@ -1,4 +1,4 @@
-"""Derives from their reports which gateways applied or rejected a change (contract 16.4)."""
+"""Uses gateway reports to determine which gateways applied or rejected a change (16.4)."""
 
 import asyncio
 import contextlib

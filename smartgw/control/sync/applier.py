@@ -314,7 +314,8 @@ class ChangeApplier:
         self._persist()
         if self._unapplied is not None:
             diff |= self._unapplied
-        # If applying fails, keep the diff, because the next change's ACK also covers this change.
+        # If applying fails, keep the diff for the next attempt, because acknowledging a later
+        # change also acknowledges this one.
         self._unapplied = diff
         with without_authorship():
             self._on_change(self.active_state, diff)

@@ -127,7 +127,7 @@ class ChangeFilter:
         return True
 
     def has_crashed(self, generation: int) -> bool:
-        """Return whether a generation passed to `start_probation` was rejected."""
+        """Return whether a generation on probation was rejected after a crash."""
         return any(generation in item.generations for item in self.refused)
 
     def _initialize(self, now: float) -> None:
@@ -230,8 +230,9 @@ class ChangeFilter:
     def _depends_on(self, later: TrackedChange, earlier: TrackedChange) -> bool:
         """Return whether a change depends on an earlier change.
 
-        It does if it writes the same record, references a record that the earlier change adds, or
-        claims a name or deletes a record that the earlier change releases.
+        This is the case if the later change writes the same record, references a record that the
+        earlier change adds, claims a name that the earlier change releases, or deletes a record
+        that the earlier change stops referencing.
         """
         target, former = self.target, earlier.former
         if not former.keys().isdisjoint(later.former):
@@ -246,10 +247,10 @@ class ChangeFilter:
         )
 
     def _handle_tenant_moves(self, diff: StateDiff) -> None:
-        """Discard the previous versions of records that moved to another tenant, and their
-        children.
+        """Discard the previous versions of records that changed tenant, and of their children.
 
-        Reverting to them would accept the old tenant's keys, or expose the new tenant's secrets.
+        Reverting to those versions would accept the old tenant's keys or expose the new tenant's
+        secrets.
         """
         moved = {
             key
@@ -286,8 +287,8 @@ class ChangeFilter:
             is_replay = change.generations[-1] <= probation.generations[-1]
             if is_replay or not self._depends_on(change, probation):
                 return  # the earlier change remains the suspect
-        # A larger change comes from a restore or a long outage, and is too big to keep for
-        # reverting.
+        # Changes above this size come from a restore or a long outage, and are too large to keep a
+        # copy for reverting.
         self.probation = change if len(change.former) <= 2 * MAX_CHANGE else None
         self._probation_ends = now + PROBATION_SECONDS
 

@@ -130,7 +130,9 @@ class DataPlane:
         self.local.routes.register(lookup, changed, linked)
 
     def delivered(self, topic: Topic[Any]) -> Callable[[], bool]:
-        """Return a check of whether all serving workers have acknowledged the current value."""
+        """Return a predicate that is true once all serving workers acknowledge the
+        current value.
+        """
         return lambda: True
 
     async def wait_applied(self) -> None:
@@ -141,7 +143,7 @@ class DataPlane:
 
     @property
     def loaded(self) -> bool:
-        """Whether every routing table has had a complete state. Later changes do not reset it."""
+        """Whether every routing table has loaded a complete state at least once."""
         return self.local.routes.changes.loaded
 
     @property
@@ -172,7 +174,7 @@ class DataPlane:
         return self.local.counters
 
     def log_lines(self) -> tuple[int, int]:
-        """Return the number of written and of dropped lines of the access log."""
+        """Return the numbers of access log lines written and dropped."""
         return self.local.log.written, self.local.log.dropped
 
     def take_traffic(self) -> TrafficCounts:

@@ -48,7 +48,7 @@ from smartgw.proxy.worker.topics import (
 
 
 class Retained(NamedTuple):
-    """The current value of a topic, and how often the topic was published.
+    """The current value of a topic, and the number of times it has been published.
 
     The value of a keyed topic is a dict or a `LazyTable`.
     """
@@ -207,11 +207,11 @@ def _kernel_state(pid: int | None) -> str:
 
 @dataclass
 class PoolState:
-    """What the slots of a pool share, including everything that a new worker is sent.
+    """State shared by a pool's slots, including everything that is sent to a new worker.
 
     Attributes:
         handlers: The control plane's handlers for the workers' events and calls.
-        traffic: The workers' counts by app and host since they were last taken.
+        traffic: The workers' counts by app and host since they were last collected.
     """
 
     settings: Settings
@@ -454,7 +454,7 @@ class WorkerSlot:
         if replica_id == self.replica_id:
             self.send(Response(request.number, response))
         else:
-            # The handler may have recorded something for the worker after its exit.
+            # The handler may have recorded state for this worker after the worker exited.
             self._pool.handlers.notify(WORKER_EXITED, replica_id)
 
     def _set_report(self, report: Report) -> None:
