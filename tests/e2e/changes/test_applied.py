@@ -88,7 +88,7 @@ def test_invalid_change_stores_nothing(gateway_pair: list[Gateway], run: Run) ->
     assert "b.toml:3: /rules/nobody: no app nobody" in text
     assert "b.toml:1: /delete/0: must be" in text
     Path("a.json").write_text('{"apps": {"fine": {}}}')
-    assert "b.toml: /apps/fine is in a.json too" in run("apply .")[1]
+    assert "b.toml: /apps/fine is also defined in a.json" in run("apply .")[1]
     conflict = apply(gateway_pair[0], 409, apps={"fine": {}, "other": {"label": "fine"}})
     assert (conflict["reason"], conflict["pointer"]) == ("name_taken", "/apps/other/label")
     apply(gateway_pair[0], 400, apps={"fine": {}, **{f"a{n}": {} for n in range(1000)}})

@@ -221,9 +221,9 @@ def test_hundreds_of_concurrent_handshakes(receiver: Receiver) -> None:
     """
     gateway = receiver.start(limits={"connections": 8})
     receiver.cluster.wait_healthy(receiver.host)
-    connections = (
+    address = (
         "127.0.0.1",
-        int(re.findall(r'links = "\S+:(\d+)"', gateway.config.read_text())[0]),
+        int(re.findall(r'peers = "\S+:(\d+)"', gateway.config.read_text())[0]),
     )
     _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))  # as the gateway does
@@ -231,16 +231,14 @@ def test_hundreds_of_concurrent_handshakes(receiver: Receiver) -> None:
         stack.callback(gateway.stop)
 
         def connect(source: str, count: int) -> list[Downstream]:
-            return [
-                stack.enter_context(Downstream(connections, source=source)) for _ in range(count)
-            ]
+            return [stack.enter_context(Downstream(address, source=source)) for _ in range(count)]
 
         first = connect("127.0.0.8", 1)[0]
         oldest, second, *_ = connect("127.0.0.9", auxiliary_limit(files))
         assert oldest.closed()
         assert gateway.request(receiver.host.hostname).status == 200
-        for cluster_id in (first, second):
-            pinned_tls.pinned_client_context().wrap_socket(cluster_id.socket).close()
+        for client in (first, second):
+            pinned_tls.pinned_client_context().wrap_socket(client.socket).close()
 
 
 # ---- invalid forwards ----
