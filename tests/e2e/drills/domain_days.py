@@ -93,7 +93,7 @@ class FakeDns:
 class SilentProber:
     """A fake `ProofProber` that simulates unresponsive DNS."""
 
-    async def look(self, claim: Claim, only: DomainProof | None = None) -> CheckResult:
+    async def check(self, claim: Claim, only: DomainProof | None = None) -> CheckResult:
         await asyncio.sleep(len(DomainProof) * authority.QUERY_TIMEOUT)
         return CheckResult(DomainProof.TXT, UNCLEAR, "")
 

@@ -50,7 +50,7 @@ class Table:
 
     tokens: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
 
-    async def look(self, claim: Claim, only: DomainProof | None = None) -> CheckResult:
+    async def check(self, claim: Claim, only: DomainProof | None = None) -> CheckResult:
         is_published = claim.token in self.tokens[claim.domain]
         return CheckResult(DomainProof.TXT, PROVEN if is_published else GONE, "example.com")
 

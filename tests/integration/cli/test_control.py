@@ -401,9 +401,11 @@ async def test_explain_shows_related_problems(run: Run, gateway: Gateway) -> Non
         gateway.monitor.history.update(report, time.time() - ago)
     lines = (await run("explain", "shop.smart-app.test"))[1].splitlines()
     assert lines[0] == "g1 of cluster east: 503 no_upstream"
-    assert [line for line in lines if line.startswith(("critical", "info"))] == [
-        "info      shop refused 1 of 2 requests of the last minute; c sent 100 % of them."
-    ]
+    (problem,) = [line for line in lines if line.startswith(("critical", "info"))]
+    continuation = lines[lines.index(problem) + 1].strip()
+    assert f"{problem} {continuation}" == (
+        "info      shop rate limited 1 of 2 requests in the last minute; c sent 100% of them."
+    )
 
 
 async def test_explain_does_not_blame_hosts_for_a_rate_limit(run: Run, gateway: Gateway) -> None:

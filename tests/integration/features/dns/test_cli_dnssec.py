@@ -151,7 +151,7 @@ async def test_a_version_that_cannot_be_signed_is_not_applied(zones: Run, gatewa
     broken_signing = replace(head.signing, keys=(replace(head.signing.keys[0], dnskey=bytes(68)),))
     await gateway.dns.store.put_signing(CHILD, head.signing, broken_signing)
     assert gateway.dns.zones.version(CHILD).zone.serial == head.serial
-    assert "does not belong" in problems(gateway)["zone_rejected"]["why"]
+    assert "does not match its DNSKEY" in problems(gateway)["zone_rejected"]["why"]
     assert "is not signed" in await zones("unsign a.z --force")
     assert problems(gateway) == {}
 
@@ -160,11 +160,11 @@ async def test_an_import_over_a_corrupt_record_keeps_the_keys(zones: Run, gatewa
     """8.10: the parent zone may have a DS record for those keys."""
     await zones("sign a.z")
     await zones("export a.z -o child")
-    key, store = gateway.dns.keys.signing(CHILD).keys[0], gateway.durable
+    key, store = gateway.dns.keys.signing(CHILD).keys[0], gateway.store
     draft, revision = Draft(store.state), store.state.revision + 1
     draft.apply_entry(KeyValueEntry(head_key(CHILD), b"garbage", revision, time.time()))
     store.state, _ = draft.build(revision, "b")
-    gateway.dns.follow(store.state, [CHILD])
+    gateway.dns.apply(store.state, [CHILD])
     await zones("import child")
     assert gateway.dns.keys.signing(CHILD).keys[0].dnskey == key.dnskey
 
@@ -172,10 +172,10 @@ async def test_an_import_over_a_corrupt_record_keeps_the_keys(zones: Run, gatewa
 async def test_a_skewed_clock_pauses_key_management(zones: Run, gateway: Any) -> None:
     """8.9: the status names the clock, and later the signatures that were not renewed."""
     await zones("sign a.z")
-    gateway.durable.nats_time = time.time() - DAY
+    gateway.store.nats_time = time.time() - DAY
     assert problems(gateway) == {"gateway_clock_skew": {"minutes": 1_440, "side": "ahead of"}}
     assert "synchronize the clocks" in await zones("unsign a.z", 1)
-    gateway.dns.keys.wall = lambda: time.time() + 8 * DAY
+    gateway.dns.keys.clock = lambda: time.time() + 8 * DAY
     assert problems(gateway)["signatures_expiring"]["zones"] == "a.z."
 
 
@@ -189,10 +189,10 @@ async def test_keys_are_reencrypted_when_the_encryption_key_rotates(
         dns = DnsReport(vault_keys=ids)
         return [GatewayReport(gateway="g", cluster="far", problems=(), dns=dns, **fixed)]
 
-    gateway.dns.receive(other_gateways("another"))
+    gateway.dns.update_peers(other_gateways("another"))
     assert "far/g would be unable to decrypt" in await zones("sign a.z", 1)
-    gateway.dns.receive([])
-    unsigned = gateway.durable.state
+    gateway.dns.update_peers([])
+    unsigned = gateway.store.state
     await zones("sign a.z")
     head = gateway.dns.store.head(CHILD)
     with pytest.raises(ChangeRefused, match="too old"):
@@ -200,9 +200,9 @@ async def test_keys_are_reencrypted_when_the_encryption_key_rotates(
     await gateway.dns.stop()
     settings = with_encryption(tmp_path, "new", "vault")
     encryptor: Any = load_encryptor(settings)
-    dns: Any = with_zones(settings, gateway.durable)[1]
-    dns.receive(other_gateways(encryptor.second, encryptor.key_id))
+    dns: Any = with_zones(settings, gateway.store)[1]
+    dns.update_peers(other_gateways(encryptor.second, encryptor.key_id))
     assert not dns.keys.needs_reencryption(dns.keys.signing(CHILD))
-    dns.receive(other_gateways(encryptor.key_id, encryptor.second))
+    dns.update_peers(other_gateways(encryptor.key_id, encryptor.second))
     await until(lambda: dns.keys.signing(CHILD).keys[0].sealed.startswith(encryptor.key_id))
     await dns.stop()

@@ -44,7 +44,7 @@ class FakeDns:
     def __post_init__(self) -> None:
         self.answered.set()
 
-    async def look(self, claim: Claim, only: DomainProof | None = None) -> CheckResult:
+    async def check(self, claim: Claim, only: DomainProof | None = None) -> CheckResult:
         self.check_count += 1
         if self.slow and claim.app_id.startswith(self.slow):
             await asyncio.Event().wait()
