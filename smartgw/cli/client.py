@@ -42,7 +42,7 @@ LIST_PAGE_SIZE = 1000
 MAX_CONCURRENT = 8
 """The maximum number of gateways that a command queries concurrently."""
 MAX_NAMES = 20_000
-"""The maximum number of names to search for a suggestion, which takes up to half a second."""
+"""The maximum number of names searched for a suggestion. That many take about half a second."""
 _LIST_ENDPOINTS = {
     "unknown_app": ("/api/v3/apps", "apps", "app_id"),
     "unknown_host": ("/api/v3/hosts", "hosts", "host_id"),
@@ -50,7 +50,7 @@ _LIST_ENDPOINTS = {
     "unknown_key": ("/api/v3/keys", "keys", "id"),
     "unknown_zone": ("/api/v3/dns/zones", "zones", "zone"),
 }
-"""Maps a 404 reason to the path, list field and ID field of the endpoint with the valid names."""
+"""For each 404 reason, the endpoint that lists the valid names: path, list field and ID field."""
 _RELAYED_PATHS = re.compile(r"/api/v3/(?:status|explain|requests|hosts(?:/[^/?]+)?)(?:\?.*)?")
 """Matches the operations that a gateway can relay to another gateway."""
 _ADDRESS = re.compile(

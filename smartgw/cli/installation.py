@@ -138,7 +138,8 @@ def _format_ready_count(
     gateways: Sequence[Mapping[str, Any]], total: int, *, connected: bool
 ) -> str:
     if connected and total and not gateways:
-        # The gateways may be down or use a different NATS. `cluster_unreachable` shows which.
+        # The gateways may be down or connected to a different NATS. The `cluster_unreachable`
+        # problem distinguishes the two cases.
         return "no reports"
     ready = sum(entry["state"] == "ready" for entry in gateways)
     unknown = 0 if connected else total - sum(entry["state"] != "unknown" for entry in gateways)

@@ -71,7 +71,7 @@ JSON = argument("--json", action="store_true", help="print JSON instead of text"
 
 
 def inherited(*arguments: Argument) -> tuple[Argument, ...]:
-    """Return a command's options for one of its actions, so that they work in either position."""
+    """Copy a command's options to an action, so that they work before or after its name."""
     # Without SUPPRESS, the action's default would overwrite a value given before the action.
     return tuple(
         argument(*flags, **settings, default=argparse.SUPPRESS) for flags, settings in arguments

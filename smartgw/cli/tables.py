@@ -42,7 +42,8 @@ def problem_lines(reports: Iterable[Sequence[Mapping[str, Any]]]) -> Iterable[st
     for problem in ordered[:MAX_PROBLEMS]:
         message = problem["message"]
         if counts[problem["id"]] > 1 and problem["subject"]["kind"] == "gateway":
-            # Most messages do not name their gateway and would otherwise appear to be duplicates.
+            # Name the gateway, because otherwise messages from different gateways would appear to
+            # be duplicates.
             message = f"{problem['subject']['name']}: {message}"
         yield from with_label(f"{problem['severity']:<9} ", sanitize(message), columns)
         since = f"Since {problem['since'][11:16]} UTC, for {duration(problem['duration_seconds'])}."

@@ -18,12 +18,12 @@ from smartgw.base.settings.load import load
 
 @cache
 def settings_model() -> type[Settings]:
-    """Return the model of the whole file, with the `SECTIONS` of each feature's `settings.py`."""
+    """Return the settings model, including the `SECTIONS` of each feature's `settings.py`."""
     packages = pkgutil.iter_modules(features.__path__, f"{features.__name__}.")
     names = filter(importlib.util.find_spec, (f"{package.name}.settings" for package in packages))
     return compose(section for name in names for section in importlib.import_module(name).SECTIONS)
 
 
 def load_config(path: Path | None, env: Mapping[str, str], *, thorough: bool = False) -> Settings:
-    """Return the settings of a file and the environment. See `load` for arguments and errors."""
+    """Load settings from a file and the environment. See `load` for arguments and errors."""
     return load(settings_model(), path, env, thorough=thorough)

@@ -33,7 +33,7 @@ _FORMAT: Final = "smartgw-backup"
 _VERSION: Final = 1
 _MAX_LINE_BYTES: Final = 2 * jetstream.MAX_MESSAGE_BYTES
 _KEY: Final = re.compile(r"[^\x00-\x20\x7f.*>]+(\.[^\x00-\x20\x7f.*>]+)*")
-"""A key becomes part of a NATS subject, so a file must not supply spaces or wildcards."""
+"""Matches valid keys. Keys become part of NATS subjects, so spaces and wildcards are rejected."""
 _MAX_TIMESTAMP: Final = 1e10
 _KINDS: Final = {kind.label: kind for kind in DURABLE_BUCKETS}
 _ENCRYPTED_KINDS: Final = (SECRETS, HEADS)
@@ -86,7 +86,7 @@ def _encrypted_values(kind: BucketKind, entry: KeyValueEntry) -> Iterator[str]:
 
 
 def write_backup(path: Path, backup: Backup) -> None:
-    """Write a backup with mode 0600. `path` is replaced only after the new file was read back.
+    """Write a backup with mode 0600, replacing `path` only after verifying the new file.
 
     Raises:
         BackupError: The file could not be written. An existing file at `path` is unchanged.

@@ -61,7 +61,7 @@ def _keeps_live(kind: BucketKind, live: KeyValueEntry, backed_up: KeyValueEntry)
 
 
 def needs_force(kind: BucketKind, plan: RestorePlan, live: BucketSnapshot | None) -> bool:
-    """Return whether a plan changes live data. Finishing an interrupted restore does not."""
+    """Return whether a plan changes live data, other than to finish an interrupted restore."""
     if live is None or RESTORE_KEY in live.records:
         return False
     # Adding to a state that is in use can bring back a deleted key or enrollment.
@@ -74,7 +74,8 @@ def newer_changes(backup: BucketSnapshot, copy: BucketSnapshot) -> int:
     if not copy.records:
         return 0
     written = max((entry.time for entry in backup.records.values()), default=0.0)
-    # Revisions start over in a recreated bucket, and a deletion leaves no time behind.
+    # Check both revisions and timestamps, because revisions restart in a recreated bucket and
+    # deletions leave no timestamp.
     is_newer = copy.revision > backup.revision or any(
         entry.time > written for entry in copy.records.values()
     )
@@ -102,7 +103,7 @@ async def restore_bucket(
     marker = await client.put(kind, RESTORE_KEY, b"{}", jetstream.put_headers(jetstream.ROLLUP))
     removal = jetstream.put_headers(jetstream.DELETION, jetstream.ROLLUP)
     if kind is BucketKind.USAGE:
-        # The deletion marker also stops gateways that notice the loss late from reporting it.
+        # The delete marker also prevents a gateway that detects the loss late from reporting it.
         await client.put(kind, LOST_KEY, b"", removal)
     # A gateway's write may have been in flight when the marker was set, so repeat until the bucket
     # matches.

@@ -159,7 +159,7 @@ class UsageApi(Endpoints, tag="apps"):
 
     def __init__(self, ledger: Callable[[], UsageLedger]) -> None:
         self._ledger = ledger
-        # Each report reads the documents of all tenants, so tenants get one report at a time.
+        # Each report reads the documents of all tenants, so tenants' reports run one at a time.
         self._tenant_report_lock = asyncio.Lock()
 
     @endpoint(

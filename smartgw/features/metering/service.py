@@ -81,7 +81,7 @@ class UsageLedger:
         self._book.add(today().isoformat(), calls, tenants)
 
     def faults(self) -> Iterator[Finding]:
-        """Yield a fault if the bucket was lost and has not been restored."""
+        """Yield a finding if the bucket was lost and has not been restored."""
         if self._lost:
             reason = f"the bucket {self._bucket} was lost and has been recreated"
             yield bucket_lost(self._bucket, reason, "Usage reports lack the usage before the loss.")

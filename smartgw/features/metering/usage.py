@@ -83,9 +83,9 @@ class _Day:
         self._models = TableQuota(2 * MAX_ROWS, 2 * _GUARANTEED_ROWS)
 
     def row(self, key: UsageKey) -> UsageSums:
-        """Return the row of a key or, beyond the quotas, a row with `(other)` in some fields.
+        """Return the row for a key, or an aggregated `(other)` row if a quota is exceeded.
 
-        Models have their own quota, so that many model names never cost a caller its row.
+        Models have a separate quota, so that a flood of model names cannot displace a caller's row.
         """
         if key not in self.rows:
             key = self._pair(key)._replace(model=key.model)
@@ -97,7 +97,7 @@ class _Day:
         return self.rows.setdefault(key, UsageSums())
 
     def _pair(self, key: UsageKey) -> UsageKey:
-        """Return the app and caller to count under: the real ones if the quotas allow it."""
+        """Return the (app, caller) key to count under, aggregated if a quota is exceeded."""
         tenant = key.tenant
         for caller, quota in ((key.caller, self._callers), (OTHER, self._apps)):
             pair = UsageKey(key.app_id, caller, tenant=tenant)
@@ -207,7 +207,7 @@ DIMENSIONS: Final = {
     "caller": "caller",
     "model": "model",
 }
-"""Maps what a report can be grouped by to the name of its column."""
+"""Maps each `group_by` dimension to its column name."""
 _FORMULA: Final = re.compile(r"""(?:^|(?<=[;,]))(?=[\s"]*[-=+@\uff0b\uff0d\uff1d\uff20])""")
 """The start of a formula. Spreadsheets in many locales also start a new cell at a semicolon."""
 

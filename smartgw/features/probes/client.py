@@ -18,7 +18,7 @@ PROBE_TIMEOUT: Final = 5.0
 MAX_ADDRESSES: Final = 16
 _MAX_BYTES: Final = 16_384
 _PROXY_HEADERS: Final = ("Server", "Via", "X-Cache", "X-Served-By", "CF-Ray")
-"""Response headers that reveal a proxy, because a gateway never sets them on a probe response."""
+"""Response headers that reveal a proxy, because a gateway never sets them in probe responses."""
 
 
 class _BufferSocket(io.BytesIO):

@@ -138,9 +138,7 @@ class Probes:
         await cancel_and_wait(self._task)
 
     async def ticket(self, hostname: str) -> ProbeTicket:
-        """Return the expected results and a nonce that all gateways answer for at least
-        a minute.
-        """
+        """Return the expected results and a nonce that stays valid for at least a minute."""
         settings, now = self._gateway.settings, time.time()
         generation = self._gateway.applier.active_state.generation
         if nonce_expiry(self._nonce) < now + _NONCE_SECONDS / 2:
@@ -276,7 +274,10 @@ class Probes:
 
 
 def _hostnames(state: ConfigState, changed: Iterable[str]) -> set[str]:
-    """Return the custom hostnames of these apps and domains. Labels need no DNS record."""
+    """Return the custom hostnames of these apps and domains.
+
+    Labels under a base domain are omitted because they need no DNS record of their own.
+    """
     names: set[str] = set()
     for app_id in changed:
         if (domain := domain_of(app_id)) is not None and name_holder(state, domain) is not None:

@@ -122,7 +122,7 @@ def _access_notes(
         try:
             answer = api.request("GET", f"/api/v3/apps/{segment(app_id)}")
         except CommandError:
-            break  # The model has been saved, so the command has succeeded.
+            break  # The model is already saved, so a failed lookup must not fail the command.
         if answer.status not in (200, 404):
             continue
         # An unregistered app cannot have been made public.

@@ -43,7 +43,7 @@ _FILES: Final = frozenset(
 )
 """Values of `type` for objects that contain a file."""
 _ITEMS_WITH_CONTENT: Final = frozenset((b"", b"message", b"reasoning", b"compaction"))
-"""Values of `type` for input items that are mere references unless they have content."""
+"""Values of `type` for input items that refer to a stored item when they have no content."""
 _LONGEST_NUMBER: Final = 24
 """Maximum length of a 64-bit number. Longer numbers are counted as text."""
 
@@ -136,7 +136,7 @@ class _Container:
         self.data[self.name] = self.data.get(self.name, 0) + size
 
     def file_bytes(self) -> int:
-        """Return the bytes that a host reads as files, once `type` is known for certain."""
+        """Return the size of the data that a host treats as files. `type` must be final."""
         if self.data is None:
             return 0
         carriers = self.layout.carriers
@@ -203,7 +203,7 @@ class BodyReader:
         self._names = 0
         self._field = b""  # the current top-level field name
         self._start = 0  # offset of that field's value
-        self._in_string = False  # inside a string, which the next attributes describe
+        self._in_string = False  # True inside a string. The attributes below describe that string.
         self._is_name = False
         self._prefix = b""
         self._length = 0
@@ -447,8 +447,10 @@ class BodyReader:
         self._end_value()
 
     def _enter_field(self, inner: _Container, name: bytes) -> None:
-        """Begin a field. Raises BadCall if a host might mistake it for a field that the gateway
-        reads.
+        """Begin a field.
+
+        Raises:
+            BadCall: A host might mistake the name for one of the fields that the gateway reads.
         """
         layout = inner.layout
         child = layout.fields.get(name)

@@ -171,7 +171,7 @@ class MeteredCall(Call):
 
 
 def call_of(exchange: Exchange) -> MeteredCall:
-    """Return the call of an exchange that is known to have one."""
+    """Return the exchange's metered call, which must exist."""
     return cast("MeteredCall", exchange.call)
 
 

@@ -13,11 +13,11 @@ from smartgw.routing.model_catalog import ANY_MODEL, cost_of, find_price
 from smartgw.transport.exchange import Exchange
 
 MAX_NAMES_PER_CALLER: Final = 16
-"""Model names outside an app's record that one caller gets rows for, per day and worker."""
+"""Maximum unconfigured model names that get usage rows, per caller, day and worker."""
 _MAX_NAMES: Final = 16_384
 _DAY_SECONDS: Final = 86_400
 _PLAUSIBLE_NAME: Final = re.compile(r"(?!sgw_)[\w./][\w.:/@+ -]{0,127}", re.ASCII)
-"""Excludes an API key that a client sent as the model by mistake."""
+"""Matches plausible model names, but not an API key sent as the model by mistake."""
 
 
 class ClientModelNames:
@@ -138,7 +138,7 @@ def _is_rejected(exchange: Exchange) -> bool:
 
 
 def _estimate(call: MeteredCall) -> TokenCounts:
-    """Estimate the tokens of a call without usage, so that leaving a stream early is not free."""
+    """Estimate the tokens of a call that reported no usage, such as an aborted stream."""
     usage = call.usage
     known = None if usage is None else usage.known
     if known is None:

@@ -1,4 +1,4 @@
-"""The budgets of one caller at one app (contract 14.11)."""
+"""Per-caller budgets for an app (contract 14.11)."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -72,7 +72,7 @@ class CallerBudgets:
         return min(left) if left else None
 
     def shortfall(self, results: Sequence[int]) -> str:
-        """Describe the budget with the least left, for an error. See `LimitHeaders.results`."""
+        """Describe the most depleted budget for an error message. See `LimitHeaders.results`."""
         index = tightest(self.policies, results)
         policy = self.policies[index]
         left = max(0, policy.limit - results[2 * index])

@@ -21,7 +21,7 @@ MAX_BYTES: Final = 4_096
 """Size of the largest error response that is inspected."""
 MAX_CORRECTIONS: Final = 5
 SHOULD_RETRY: Final = b"X-Should-Retry"
-"""The response header by which OpenAI's and Anthropic's SDKs decide whether to repeat a call."""
+"""The response header that tells the OpenAI and Anthropic SDKs whether to retry a call."""
 
 _NUMBER: Final = r"(\d{1,9})\b"
 _FIELD: Final = r"max_(?:completion_|output_|new_)?tokens"
@@ -45,7 +45,9 @@ _OTHER_FIELD: Final = re.compile(
 to move the cap to a field that the server ignores."""
 MAX_ENTRIES: Final = 16_384
 LIFETIME_SECONDS: Final = 3_600.0
-"""How long limits are used, because a server may restart with a larger context."""
+"""How long learned limits are cached. They expire because a server may restart with a larger
+context window.
+"""
 
 
 @dataclass(slots=True)
@@ -58,12 +60,12 @@ class HeldRefusal:
 
 @dataclass(frozen=True, slots=True)
 class ReportedLimits:
-    """The limits of a model that an error message names.
+    """The model limits reported in an error message.
 
     Attributes:
-        context: tokens of prompt and output together, 0 if unknown.
-        output: tokens of output, 0 if unknown.
-        newer_field: the server accepts the cap only as `max_completion_tokens`.
+        context: the maximum prompt and output tokens combined, or 0 if unknown.
+        output: the maximum output tokens, or 0 if unknown.
+        newer_field: whether the server accepts the cap only as `max_completion_tokens`.
     """
 
     context: int = 0
@@ -84,7 +86,7 @@ def reported_limits(error: bytes) -> ReportedLimits:
 
 
 def with_newer_field(plan: CallPlan) -> CallPlan:
-    """Return a plan that has the gateway's cap in `max_completion_tokens`."""
+    """Return a plan that sends the gateway's cap as `max_completion_tokens`."""
     changes = {name: value for name, value in plan.changes.items() if name != plan.cap_field}
     changes["max_completion_tokens"] = plan.cap
     return replace(plan, changes=changes, cap_field="max_completion_tokens")
@@ -106,7 +108,7 @@ def corrected_plan(plan: CallPlan, error: bytes, corrections: int) -> CallPlan |
     if plan.cap_field == "max_tokens" and limits.newer_field:
         return with_newer_field(plan)
     text = error.decode(errors="replace").lower()
-    # Without exact numbers, ever larger steps find a cap that fits in few attempts.
+    # Without exact numbers, reduce the cap more sharply each time to keep the retries few.
     guess = max(plan.min_cap, plan.cap >> (corrections + 1))
     cap = _fitting_cap(text, limits, plan.prompt, plan.cap, guess)
     return with_cap(plan, cap) if plan.min_cap <= cap < plan.cap else None
@@ -179,7 +181,7 @@ class CapLimits:
         cap: int,
         now: float,
     ) -> None:
-        """Add the limits in an error to those of earlier errors."""
+        """Merge the limits from an error response with those learned earlier."""
         before = self.get(key, now)
         if before is not None:
             reported = ReportedLimits(
@@ -221,8 +223,8 @@ def fit_limits(
     elif reported.context and fingerprint is not None:
         cap = min(cap, _cautious_cap(reported.context, plan.prompt, has_history=has_history))
     elif reported.context and plan.prompt <= reported.context // 8:
-        # The estimate for a longer prompt would waste too much context, so rely on the server's
-        # count.
+        # The estimate is too imprecise for long prompts and would waste context, so rely on the
+        # server's token count.
         cap = min(cap, reported.context - plan.prompt)
     return with_reserved_cap(plan, max(cap, plan.min_cap), weights)
 

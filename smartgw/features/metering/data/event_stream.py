@@ -193,7 +193,7 @@ class EventStream:
         self._held_size = 0
 
     def _hold(self, output: list[bytes], part: bytes) -> None:
-        """Buffer part of an event, unless the event is too large to contain only usage."""
+        """Buffer part of an event, unless it is too large to be a usage-only event."""
         self._held_size += len(part)
         if self._held_size <= MAX_BUFFERED_EVENT_BYTES:
             self._held.append(part)

@@ -52,7 +52,7 @@ class Metering(Extension):
         self._catalogs.configure(settings)
 
     def _explain(self, recorder: Recorder, exchange: Exchange) -> bool:
-        """Record the price, and for a catalog the deployments of its default or first model."""
+        """Record the price and, for a catalog, the deployments of its default or first model."""
         call = self._calls.classify(exchange)
         if isinstance(call, Reason):
             recorder.refuse("price", call, exchange.detail)

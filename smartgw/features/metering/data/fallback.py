@@ -27,7 +27,7 @@ _NONE: Final[frozenset[str]] = frozenset()
 
 
 def is_repeatable(call: CallFormat | None, target: bytes, body: HeldBody | None) -> bool:
-    """Return whether a POST is an inference call that neither stores nor reads state on its server.
+    """Return whether a POST is a stateless inference call, which is safe to retry.
 
     Servers coerce values such as "true" and 1, so only `false` and `null` turn a field off.
 
@@ -76,12 +76,12 @@ class SavedResponse:
         self._body = None
 
     def render(self) -> tuple[ResponseHead, bytes]:
-        """Return the head, with the length of the saved body, and that body."""
+        """Return the response head, with its length updated, and the saved body."""
         head = self.head
         body = bytes(self._body or b"")
         head.length = len(body)
         length = b"Content-Length: %d" % len(body)
-        # In place, because `head.marked` has the positions of other lines.
+        # Edit in place, because `head.marked` holds the indexes of other lines.
         for index, line in enumerate(head.lines):
             if line[:15].lower() == b"content-length:":
                 head.lines[index] = length
@@ -133,7 +133,7 @@ class Fallback:
         self.peer_declined = False
 
     def applies_to(self, reason: Reason) -> bool:
-        """Return whether another server is tried after one received the call and gave no response.
+        """Return whether to try another server after one received the call but did not respond.
 
         A server that shuts down closes its connections, so a reset counts as unreachable. A
         malformed response counts as a 502.
@@ -159,7 +159,7 @@ class CooldownKey(NamedTuple):
 
 
 class Cooldowns:
-    """The cooldowns of one process. A server is named by its host id, or by a peer's cluster id."""
+    """The cooldowns of one process. Servers are identified by host ID or peer cluster ID."""
 
     def __init__(self) -> None:
         self._until: dict[CooldownKey, dict[str, float]] = {}

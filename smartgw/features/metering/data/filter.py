@@ -378,7 +378,7 @@ class CallMeter(CallHandler):
         )
 
     def _has_other_limits(self, exchange: Exchange, call: MeteredCall, llm: LlmPolicy) -> bool:
-        """Return whether a call's cap was fitted to another deployment, or has to fit this one."""
+        """Return whether learned limits require a new cap after a change of deployment."""
         before = call.cap_key
         key = _cap_key(exchange, call, llm)
         if before is None or before == key:
@@ -514,7 +514,8 @@ class CallMeter(CallHandler):
         target = request.target if stored is None else stored.upstream_target(request.target)
         head = request.copy(request.method, target, request.authority, lines)
         if call.body is not None and call.body.size:
-            # Read as a URL-encoded form or as UTF-7, a JSON string could contain any field.
+            # If the host parsed the body as a URL-encoded form or as UTF-7, a JSON string could
+            # smuggle in any field.
             lines = [line for line in lines if LINE_NAMES[line] not in _BODY_HEADERS]
             lines.append(b"Content-Type: " + call.body.effective_content_type)
             pending = _body_for_host(call, call.body, request.target)
@@ -558,7 +559,7 @@ class CallMeter(CallHandler):
             self._proxy.deliver(exchange, refusal.head, refusal.body, done)
 
     def _correct_cap(self, exchange: Exchange, call: MeteredCall, refusal: HeldRefusal) -> bool:
-        """Learn from a complete error response. Return whether to send the call again (14.14)."""
+        """Record the limits in an error response, and return whether to retry the call (14.14)."""
         assert call.plan is not None
         assert call.cap_key is not None
         planned = corrected_plan(call.plan, refusal.body, call.corrections)
@@ -573,7 +574,7 @@ class CallMeter(CallHandler):
             now=time.monotonic(),
         )
         if not self._proxy.router.may_retry(exchange, Failure.CAP_REFUSED):
-            # Only the client may repeat a write. Its next attempt gets the corrected cap.
+            # Only the client may retry a call that stores state. Its retry gets the corrected cap.
             if first_value(refusal.head.lines, SHOULD_RETRY.lower()) is None:
                 refusal.head.lines.append(b"%b: true" % SHOULD_RETRY)
             return False
@@ -703,7 +704,7 @@ def _cap_key(exchange: Exchange, call: MeteredCall, llm: LlmPolicy) -> CapKey:
 
 
 def _fingerprint(call: MeteredCall) -> int | None:
-    """Return a value that recognizes a client's retry, or None if the gateway may retry itself."""
+    """Return a hash that identifies a client's retry, or None if the gateway can retry."""
     assert call.body is not None
     if call.repeatable:
         return None
@@ -731,7 +732,7 @@ def _refit(call: MeteredCall, budgets: CallerBudgets, results: Sequence[int]) ->
 
 
 def _needs_model_rename(request: RequestHead, llm: LlmPolicy) -> bool:
-    """Return whether `llm.model` has to be put into a body with a fixed price (14.14)."""
+    """Return whether `llm.model` must be set in the body of a fixed-price call (14.14)."""
     if llm.model is None or request.length == 0:
         return False
     media_type = content_type(request).partition(b";")[0].strip().lower()
@@ -743,7 +744,7 @@ def _needs_model_rename(request: RequestHead, llm: LlmPolicy) -> bool:
 
 
 def _allow_fallback(exchange: Exchange, call: MeteredCall, model: str) -> None:
-    """Decide after which failures another server may get a call (13.27). Raises BadCall."""
+    """Decide which failures allow fallback to another server (13.27). Raises BadCall."""
     fallback = call.fallback
     catalog = call.terms.catalog
     request = exchange.request
@@ -755,7 +756,7 @@ def _allow_fallback(exchange: Exchange, call: MeteredCall, model: str) -> None:
 
 
 def _sender_falls_back(exchange: Exchange, call: MeteredCall) -> bool:
-    """Return whether a forwarded call has failed so that its sender tries another server."""
+    """Return whether a forwarded call failed in a way that makes the sending peer fall back."""
     fallback = call.fallback
     if fallback is None or exchange.forward_token is None or call.terms.catalog is None:
         return False
@@ -781,7 +782,7 @@ def _invalid_body(exchange: Exchange, error: BadCall) -> Reason:
 
 
 def _amount(call: MeteredCall) -> str:
-    """Return what a call reserves, in tokens if a token costs one unit."""
+    """Format a call's reservation, as tokens if each token costs one unit."""
     llm = call.llm
     in_tokens = call.format is not None and llm is not None and llm.weights == TokenWeights()
     return pluralize(call.units, "token" if in_tokens else "unit")
@@ -795,7 +796,7 @@ def _forbidden_model(exchange: Exchange, model: str) -> Reason:
 
 
 def _restrict_model_list(exchange: Exchange, call: MeteredCall) -> Reason | None:
-    """Hide the host's other models from a key that may use only some (14.9)."""
+    """Filter the host's model list if the API key is restricted to certain models (14.9)."""
     consumer = exchange.consumer
     if consumer is None or not consumer.is_limited:
         return None
@@ -811,7 +812,7 @@ def _restrict_model_list(exchange: Exchange, call: MeteredCall) -> Reason | None
 
 
 def _rewritten_target(exchange: Exchange) -> bytes | None:
-    """Return the target that the upstream gets, or None if it is the client's."""
+    """Return the rewritten upstream target, or None if the target is unchanged."""
     return None if exchange.routed is None else target_of(exchange, exchange.routed)
 
 

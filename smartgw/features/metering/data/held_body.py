@@ -155,7 +155,7 @@ class HeldBody:
         return [*parts, *self._slice(position, self.size)]
 
     def spliced(self, start: int, end: int, data: bytes) -> list[bytes]:
-        """Return the body with `data` in place of a range of bytes."""
+        """Return the body with a byte range replaced by `data`."""
         return [*self._slice(0, start), data, *self._slice(end, self.size)]
 
     def remove(self, names: list[str]) -> None:
@@ -178,7 +178,7 @@ class HeldBody:
                     data[data.index(b",", start)] = _SPACE
             is_first = False
             start = end
-        # In place, because the exchange refers to the same list.
+        # Update in place, because the exchange refers to the same list.
         self.parts.clear()
         for offset in range(0, len(data), _MAX_VALUE):
             self.parts.append(bytes(data[offset : offset + _MAX_VALUE]))

@@ -1,6 +1,4 @@
-"""Describes the fields that the gateway reads, and where files appear, per format
-(contract 14.13).
-"""
+"""Per-format request layouts: the fields to read and where files appear (contract 14.13)."""
 
 from collections.abc import Iterable, Mapping
 from typing import Final
@@ -26,14 +24,14 @@ OPTION_GROUPS: Final = (
     "generation_config",
     "extra_body",
 )
-"""Objects in which engines and other proxies accept the same fields."""
+"""Nested objects in which engines and other proxies also accept the fields above."""
 
 
 def fold(name: bytes) -> bytes:
-    """Return a field name as the most lenient JSON decoders compare it.
+    """Normalize a field name the way the most lenient JSON decoders do.
 
-    Go ignores case, including that of the Kelvin sign and the long s. Other decoders also accept
-    camel case, or stop at a NUL. A leading underscore marks a private field and is kept.
+    Go ignores case, even for the Kelvin sign and the long s. Other decoders also accept camel case,
+    or stop at a NUL. A leading underscore marks a private field and is kept.
     """
     if not name.isascii():
         name = name.decode().upper().casefold().encode()
@@ -77,7 +75,7 @@ class Layout:
 
 
 PLAIN: Final = Layout()
-"""A value without files or fields that the gateway reads."""
+"""A value that contains no files and no fields that the gateway reads."""
 TOP_LEVEL_ONLY: Final = Layout()
 """A field that must not appear at this position."""
 

@@ -37,10 +37,10 @@ class ModelListFilter:
             self._body += payload
 
     def finish(self) -> bytes:
-        """Return the filtered list, which is empty if the host's is invalid or too large.
+        """Return the filtered list, or an empty list if the response is invalid or too large.
 
-        Other fields are left out, because they name models too: `models` in llama.cpp, `first_id`
-        and `last_id` at Anthropic.
+        Other fields are dropped because they also reveal model names: `models` in llama.cpp, and
+        `first_id` and `last_id` in Anthropic's API.
         """
         try:
             document = json.loads(self._body) if len(self._body) <= MAX_BYTES else None

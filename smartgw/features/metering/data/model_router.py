@@ -31,7 +31,7 @@ from smartgw_hosts.http.heads import ResponseHead
 _ERROR_BODY_SECONDS: Final = 1.0
 """How long a fallback waits for the body of a model server's error response."""
 _UNSERVED: Final = frozenset((*OUTCOMES, *PEER_REASONS.values()))
-"""Reasons that depend on the hosts or clusters that were tried, and not on the request."""
+"""Failure reasons caused by the hosts or clusters that were tried, not by the request."""
 
 
 class ModelRouter(ModelRouting):
@@ -44,7 +44,7 @@ class ModelRouter(ModelRouting):
         self._cooldowns = cooldowns
 
     def route_pinned(self, exchange: Exchange, vhost: VirtualHost) -> None:
-        """Send a request to the host that stores its response, and to no other (13.25)."""
+        """Send a request only to the host that stores the response it refers to (13.25)."""
         router, routed, stored = self._router, exchange.routed, call_of(exchange).stored
         assert stored is not None
         home = stored.home
@@ -62,7 +62,7 @@ class ModelRouter(ModelRouting):
         if routed is not None:
             routed.fallbacks = []
         if not vhost.external:
-            # A traffic split may have chosen another version than the one that has the response.
+            # A traffic split may have chosen a version that does not have the stored response.
             exchange.target = router.table_of(exchange).app(vhost.app_id) or vhost
         if stored.peer is None:
             router.dispatch(exchange, None)
@@ -86,7 +86,7 @@ class ModelRouter(ModelRouting):
         tried = exchange.track_attempts().tried or set()
         hosts = self._router.untried_hosts(exchange, tried) if len(tried) < MAX_HOSTS_TRIED else []
         if not hosts and not tried and not skips:
-            return None  # all hosts are full or gone, and their pools report which
+            return None  # All hosts are full or gone. Their pools report the exact reason.
         return [host for host in hosts if host.host_id not in cooling] or hosts
 
     def is_answer(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> bool:
@@ -103,7 +103,8 @@ class ModelRouter(ModelRouting):
             return True  # a 429 may be the peer's own limit, which must not be evaded
         pool = exchange.pool
         retry_after = headers.first_value(head.lines, b"retry-after")
-        # Servers answer some malformed calls with 500, which must not divert other callers.
+        # Some malformed calls cause a 500, so other callers must not avoid the server because of
+        # it.
         self._cool_down(exchange, pool, retry_after, only_caller=head.status == 500)
         cause = FallbackCause.DECLINED if head.status in DECLINED else FallbackCause.ERROR
         if pool is None or not self._take_retry(exchange, cause):
@@ -130,7 +131,7 @@ class ModelRouter(ModelRouting):
         return saved is not None
 
     def _abandon_error_body(self, exchange: Exchange, saved: SavedResponse) -> None:
-        """Fall back without the body of an error response, if that is still incomplete."""
+        """Stop waiting for the body of an error response, and fall back."""
         if _fallback_of(exchange).reading is saved and not exchange.stopped:
             saved.discard_body()
             self.fall_back(exchange)
@@ -141,8 +142,8 @@ class ModelRouter(ModelRouting):
             return False
         self._cool_down(exchange, exchange.pool)
         if call_of(exchange).repeatable and fallback.count and not fallback.revisits:
-            # The call may return once to the servers that it has left, because in a rolling
-            # restart a server goes down just after the previous one has come back.
+            # Allow one more pass over the servers already tried, because in a rolling restart a
+            # server goes down just after the previous one has come back.
             fallback.revisits = True
             exchange.track_attempts().tried = None
             if (deployed := exchange.deployed) is not None:
@@ -185,9 +186,10 @@ class ModelRouter(ModelRouting):
             self._proxy.counters.model_cooldowns += 1
 
     def _take_retry(self, exchange: Exchange, cause: FallbackCause) -> bool:
-        """Return whether a call that a server has received goes to another server, and count that.
+        """Return whether an already delivered call may be retried elsewhere, and count the retry.
 
-        The retry budget is that of the app that the client called, which tenants do not share.
+        The retry is charged to the budget of the app that the client called, so tenants never share
+        a retry budget.
         """
         router = self._router
         assert exchange.vhost is not None
@@ -203,7 +205,7 @@ class ModelRouter(ModelRouting):
         return True
 
     def _has_next_server(self, exchange: Exchange, pool: ConnectionPool | None) -> bool:
-        """Return whether a call has anywhere to go after the host or peer of this pool."""
+        """Return whether another server is left to try after this pool's host or peer."""
         deployed, plan = exchange.deployed, exchange.plan
         if deployed is not None and deployed.others:
             return True

@@ -49,7 +49,7 @@ class Catalogs:
     def __init__(self, settings: Settings, router: Router) -> None:
         self._router = router
         self.cooldowns = Cooldowns()
-        # Without the cluster's key, salts differ between processes, but still keep tenants apart.
+        # Without a cluster key, salts differ between processes but still isolate tenants.
         self._identity = load_gateway_identity(settings) or Identity.from_seed(
             os.urandom(SEED_BYTES)
         )
@@ -211,7 +211,7 @@ class Catalogs:
         return deployed
 
     def _standings(self, deployments: Sequence[Deployment]) -> dict[str, AppAvailability]:
-        """Return the state of the local hosts of each active app that may get calls."""
+        """Return the availability of local hosts for each active app in these deployments."""
         standings = {}
         for entry in deployments:
             vhost = self._router.snapshot.app(entry.app_id) if entry.weight else None

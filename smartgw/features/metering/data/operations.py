@@ -186,13 +186,13 @@ def find_rewritten(
 
 
 def takes_model(target: bytes) -> bool:
-    """Return whether an operation with a fixed price is known to have a `model` field."""
+    """Return whether a fixed-price operation is known to have a `model` field."""
     path = target.partition(b"?")[0]
     return path in TOKEN_COUNTS or path.startswith((b"/v1/audio/", b"/v1/images/"))
 
 
 def model_in(terms: AccessPolicy, target: bytes) -> str | None:
-    """Return the model that a path of the Open Inference Protocol names, or None."""
+    """Return the model named in an Open Inference Protocol path, or None."""
     parts = target.partition(b"?")[0].split(b"/", 4)
     if terms.protocol is not AppProtocol.V2 or parts[:3] != _MODELS or len(parts) < 4:
         return None

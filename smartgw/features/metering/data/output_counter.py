@@ -15,13 +15,13 @@ _MAX_KEY: Final = 64
 _MAX_TOKEN: Final = 16
 """Text up to this many bytes may be a single token."""
 _BYTES_PER_TOKEN: Final = 4
-"""A typical rather than worst-case ratio, so that a response within its cap costs about what was
-reserved.
+"""A typical ratio rather than the worst case, so that a response that stays within its cap costs
+roughly the reserved amount.
 """
 
 
 def _strings_of(names: bytes) -> re.Pattern[bytes]:
-    """Return a pattern for the name and the string value of these fields, even if it is cut off."""
+    """Return a pattern that captures the name and (possibly truncated) value of these fields."""
     return re.compile(rb'"(%b)"\s{0,8}:\s{0,8}"([^"\\]*+(?:\\.[^"\\]*+)*+)' % names)
 
 

@@ -87,7 +87,8 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmPolicy, max_units: int | No
     if not call.caps:
         return CallPlan(prompt, cap=None, reserved=cost(weights, prompt, 0, 0), changes=changes)
     caps: list[int] = []
-    # An engine may ignore the fields of other engines, so these can only raise the reservation.
+    # An engine may ignore limits meant for other engines, so those limits can only raise the
+    # reservation.
     other_limit = 0
     per_input = 1
     for path, name, value in _output_fields(body):
@@ -106,7 +107,7 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmPolicy, max_units: int | No
     if any(caps):
         cap = max(*caps, other_limit)
     else:
-        # Ollama reads a cap of 0 as unlimited, so that cap reserves the app's default output.
+        # Ollama treats a cap of 0 as unlimited, so reserve the app's default output in that case.
         cap = (
             _DEFAULT_COMPLETION_TOKENS if call.name == "completions" and not caps else terms.output
         )
@@ -175,7 +176,7 @@ def _affordable_cap(weights: TokenWeights, prompt: int, answers: int, cap: int, 
 
 
 def _batch_overhead(call: CallFormat, body: HeldBody, terms: LlmPolicy, inputs: int) -> int:
-    """Return the tokens that repeat for each input, beyond the allowance for a template."""
+    """Return the extra prompt tokens incurred by each input of a batch."""
     repeated = 0
     if body.entries(call.query) == 1:
         repeated = -(-body.size_of(call.query) * _THOUSANDTHS // terms.bytes_per_token)

@@ -14,7 +14,7 @@ _ACCEPT_ENCODING: Final = frozenset((b"accept-encoding",))
 
 
 def remove_caller_account(exchange: Exchange) -> None:
-    """Remove a client's account headers from its request. Those that a plugin has set remain."""
+    """Remove the client's account headers from a request, keeping those set by plugins."""
     names = ACCOUNT_REQUEST_HEADERS.intersection(
         [LINE_NAMES[line] for line in exchange.request.lines]
     )

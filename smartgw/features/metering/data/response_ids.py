@@ -42,7 +42,7 @@ _LINE_START: Final = len(_BYTE_ORDER_MARK + _DATA)
 
 
 def tag_of(name: str) -> bytes:
-    """Return the short hash that stands for a cluster, an app or a deployment in an id."""
+    """Return the short hash that represents a cluster, app or deployment in a response ID."""
     return blake2b(name.encode(), digest_size=TAG_BYTES, person=b"smartgw-home").digest()
 
 
@@ -94,7 +94,7 @@ def parse_id(text: str) -> ResponseId | None:
 
 
 class ResponseKeys:
-    """Signs ids with the first of its secrets, and verifies them with any."""
+    """Signs IDs with the first secret, and accepts IDs signed with any of the secrets."""
 
     def __init__(self, secrets: Sequence[bytes]) -> None:
         self._keys = [
@@ -103,7 +103,7 @@ class ResponseKeys:
         ]
 
     def sign(self, owner: Sequence[str], home: Home, upstream_id: str) -> str:
-        """Return the id that `owner` gets in place of the host's own."""
+        """Return the signed ID that `owner` receives instead of the host's ID."""
         key_id, secret = self._keys[0]
         model = home.model.encode()
         header = _HEADER.pack(
@@ -160,7 +160,7 @@ class _Document:
         return b"".join(output)
 
     def flush(self) -> bytes:
-        """Return the start of an id that never ended."""
+        """Return the buffered part of an unterminated ID."""
         held = self._id or b""
         self._id = None
         return held
@@ -220,10 +220,10 @@ class _Document:
 
 
 class IdRewriter:
-    """Rewrites the ids of responses, but not those of their items. Other bytes stay unchanged."""
+    """Rewrites response IDs, leaving item IDs and all other bytes unchanged."""
 
     def __init__(self, replace: Callable[[str], str], *, streamed: bool) -> None:
-        """`replace` maps a host's id to the client's, which must need no escaping in JSON."""
+        """`replace` maps a host ID to the client-facing ID, which must not need JSON escaping."""
         self._replace = replace
         self._streamed = streamed
         self._document = _Document(replace, is_event=streamed)
@@ -291,13 +291,13 @@ class StoredCall:
 
     @property
     def body_changes(self) -> dict[str, object]:
-        """The fields of the body that the host gets in place of the client's."""
+        """The body fields to override before the request is sent to the host."""
         if self.in_path or not self.upstream_id:
             return {}
         return {"previous_response_id": self.upstream_id}
 
     def upstream_target(self, target: bytes) -> bytes:
-        """Return the request target with the host's own id."""
+        """Return the request target with the signed ID replaced by the host's original ID."""
         if not self.in_path or not self.upstream_id:
             return target
         path, question, query = target.partition(b"?")

@@ -99,10 +99,10 @@ class StoredResponses:
     def resolve(
         self, exchange: Exchange, stored: StoredCall, body: HeldBody | None
     ) -> Reason | None:
-        """Pin a call to the home of the response that it names. Return why it is rejected, or None.
+        """Pin a call to the host that stores its response. Return a rejection reason or None.
 
         Args:
-            body: the complete JSON body, or None if the id is in the path.
+            body: the complete JSON body, or None if the ID is in the path.
 
         Raises:
             BadCall: the body refers to stored state in a way that cannot be verified.
@@ -135,7 +135,7 @@ class StoredResponses:
     def sign(
         self, exchange: Exchange, stored: StoredCall, head: ResponseHead, *, done: bool
     ) -> None:
-        """Start to rewrite the ids in a local host's response. `done`: its body is complete."""
+        """Start rewriting the IDs in a local host's response. `done` means the body is complete."""
         has_body = exchange.request.method != b"HEAD" and head.status != 204
         if not has_body or not 200 <= head.status < 300:
             return

@@ -1,7 +1,8 @@
 """Decides which probe nonces a gateway answers (contract 16.18).
 
 A gateway publishes its nonce in its heartbeat. It also signs the nonce with the cluster key, so
-that a gateway cut off from NATS answers too, since those are the gateways a probe must detect.
+that gateways disconnected from NATS can verify it. Those are the gateways that a probe most needs
+to detect.
 """
 
 from collections.abc import Iterable
