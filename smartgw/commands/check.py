@@ -186,8 +186,8 @@ def _summary(settings: "Settings", hosts: int) -> Iterator[str]:
         *listen.http,
         *(f"https {address}" for address in listen.https),
         *(f"edge {address}" for address in listen.edge),
-        *(f"trusted {address}" for address in listen.private),
-        *([f"links {listen.peers}"] if listen.peers else []),
+        *(f"private {address}" for address in listen.private),
+        *([f"peers {listen.peers}"] if listen.peers else []),
         *(f"dns {address}" for address in settings.section(DnsConfig).listen),
         f"internal {listen.internal}",
     ]

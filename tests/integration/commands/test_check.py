@@ -56,7 +56,7 @@ def test_the_summary_has_every_listener_and_service(
     out = capsys.readouterr().out
     for expected in (
         "https 0.0.0.0:443",
-        "links 0.0.0.0:8443",
+        "peers 0.0.0.0:8443",
         "dns 127.0.0.1:53",
         "10.0.0.5:6379",
     ):
