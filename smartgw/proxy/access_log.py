@@ -1,8 +1,8 @@
 """Writes the access log in batches (contract 11.3).
 
-Traffic never waits for the log. If the disk is full or slow, lines are dropped and counted. The
-event loop formats lines in small slices, because a thread would hold the GIL for up to 5 ms. A
-thread only writes, which releases the GIL.
+Traffic never waits for the log. If the disk is full or slow, lines are dropped and counted. Lines
+are formatted on the event loop in small slices, because formatting in a thread would hold the GIL
+for up to 5 ms. Only the writes, which release the GIL, happen in a thread.
 """
 
 import asyncio
@@ -111,9 +111,9 @@ class _Writer(threading.Thread):
         poller.poll()
 
     def _chunk_end(self, data: bytes, start: int) -> int:
-        """Return the end of the next piece to write.
+        """Return the end offset of the next chunk to write.
 
-        Workers may share a pipe. There, only writes of up to PIPE_BUF bytes are atomic (pipe(7)).
+        Workers may share a pipe, and pipe writes are atomic only up to PIPE_BUF bytes (pipe(7)).
         """
         end = data.rfind(b"\n", start, start + select.PIPE_BUF) + 1 if self._is_pipe else 0
         return end or len(data)

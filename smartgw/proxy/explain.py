@@ -88,7 +88,7 @@ class Explanation:
         except MessageRefused as error:
             self._recorder.refuse("read", PARSE_ERROR_REASONS[error.status], error.reason)
             return self._result
-        # Verifying a forward token would count it.
+        # Drop the forward token, because verifying it would update the counters.
         request.captured = {k: v for k, v in request.captured.items() if k != headers.FORWARD}
         exchange = Exchange(client, request, self._now, timeout)
         if self._passes_filters(exchange):
@@ -162,7 +162,7 @@ class Explanation:
         return True
 
     def _secure(self, exchange: Exchange) -> bool:
-        # The redirect is reported for the URL, although a preflight itself is not redirected.
+        # Report the redirect for the URL, even though a preflight itself is never redirected.
         preflight, exchange.preflight = exchange.preflight, None
         if self._filters.redirect_to_https(exchange) is not None:
             self._recorder.step(
@@ -443,7 +443,7 @@ class Explanation:
     def _address_refusal(self, host: HostEntry) -> str:
         """Return why the IP address in an upstream URL is not allowed, or an empty string.
 
-        A pool only knows the errors of its own worker, which may not have tried the URL yet.
+        The address is checked directly, because this worker's pool may not have tried the URL yet.
         """
         if host.url is None:
             return ""

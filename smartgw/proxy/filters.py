@@ -228,7 +228,8 @@ class Filters:
         hostname = exchange.hostname or exchange.request.authority
         vhost = snapshot.lookup(hostname) if forward_token is None else None
         if vhost is not None:
-            # The table only contains normalized hostnames, so this one is normalized.
+            # The table contains only normalized hostnames, so a match means that the hostname is
+            # already normalized.
             exchange.hostname = hostname
         elif not self.normalize_hostname(exchange):
             return _tunnel_or_default(exchange, Reason.BAD_HOSTNAME)
@@ -379,9 +380,9 @@ class Filters:
     def _may_connect(self, tenant: str, others: int) -> bool:
         """Return whether a tenant is within its share of the client and upstream connections.
 
-        These can run out before `limits.requests` is reached, and WebSockets do not count as
-        requests. Each request or WebSocket uses at most one connection of each kind, so together
-        they stand for the tenant's connections.
+        Connections can run out before `limits.requests` is reached, and WebSockets do not count as
+        requests. Each request or WebSocket uses at most one connection of each kind, so their sum
+        is used as the tenant's connection count.
         """
         pools = self._router.pools
         counters = self._counters
@@ -472,7 +473,7 @@ class Filters:
 
 
 def _bypasses_catalog(exchange: Exchange, vhost: VirtualHost) -> bool:
-    """Return whether a peer has routed a request to a deployed app other than through a catalog."""
+    """Return whether a forwarded request is routed to a catalog-only app without a catalog."""
     return vhost.policy.catalog_only and exchange.deployed is None
 
 

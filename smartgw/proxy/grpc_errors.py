@@ -31,7 +31,9 @@ _BODY_HEADERS: Final = (b"content-type:", b"content-length:")
 
 
 def media_type(request: RequestHead) -> bytes | None:
-    """Return the media type of a gRPC or gRPC-Web call without its suffix, else None."""
+    """Return a gRPC or gRPC-Web call's media type without its suffix, or None for
+    other requests.
+    """
     if request.method != b"POST":
         return None
     content_type = first_value(request.lines, b"content-type") or b""
@@ -49,7 +51,7 @@ def status_lines(reason: Reason, answer: ErrorSpec, detail: str) -> list[bytes]:
 
 
 def rejected_over_http1(status: int) -> list[bytes]:
-    """Return the lines that replace an HTTP/1 app's rejection of a gRPC call."""
+    """Return the gRPC status headers to send when an HTTP/1 app rejects a gRPC call."""
     return [
         b"grpc-status: %d" % _UNIMPLEMENTED,
         b"grpc-message: The app answered %d over HTTP/1.1; %b" % (status, HTTP2_ADVICE.encode()),
@@ -58,10 +60,10 @@ def rejected_over_http1(status: int) -> list[bytes]:
 
 
 def response(media: bytes, lines: list[bytes]) -> tuple[list[bytes], bytes]:
-    """Return the lines and body of a 200 response for an error that has `status_lines`.
+    """Return the headers and body of the 200 response that carries a gRPC error.
 
-    gRPC gets headers only. gRPC-Web also gets the status in the body, because a page of another
-    origin cannot read these headers.
+    `lines` must include the `status_lines`. gRPC responses have only headers. gRPC-Web responses
+    repeat the status in the body, because cross-origin pages cannot read these headers.
     """
     body = b""
     if media != GRPC:

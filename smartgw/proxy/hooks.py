@@ -127,7 +127,7 @@ class CallHandler(ABC):
 
 
 class ModelRouting(ABC):
-    """Moves a call between model servers. The router uses it only if `Call.is_model` is set."""
+    """Moves calls between model servers. Used only for calls with `Call.is_model` set."""
 
     @abstractmethod
     def route_pinned(self, exchange: Exchange, vhost: VirtualHost) -> None:
@@ -135,7 +135,7 @@ class ModelRouting(ABC):
 
     @abstractmethod
     def candidates(self, exchange: Exchange) -> list[HostEntry] | None:
-        """Return the local hosts that may get the call, or None if no host has to be avoided."""
+        """Return the local hosts eligible for the call, or None if all hosts are eligible."""
 
     @abstractmethod
     def unreachable(self, exchange: Exchange, pool: ConnectionPool | None) -> None:
@@ -143,12 +143,14 @@ class ModelRouting(ABC):
 
     @abstractmethod
     def interrupted(self, exchange: Exchange) -> bool:
-        """Discard a held error response after a failure. Return whether the call has moved."""
+        """Discard a buffered error response after a failure. Return whether the call
+        was rerouted.
+        """
 
     @abstractmethod
     def dropped(self, exchange: Exchange, reason: Reason, *, peer_replied: bool) -> bool:
-        """Handle a server that got the call but did not respond. Return whether the call moved."""
+        """Handle a server that received the call but did not respond. Return True if rerouted."""
 
     @abstractmethod
     def exhausted(self, exchange: Exchange, reason: Reason, detail: str) -> None:
-        """Fall back or fail a call whose upstream has no hosts or clusters left."""
+        """Fall back to another deployment, or fail the call, when no host or cluster is left."""

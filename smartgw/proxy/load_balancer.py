@@ -108,10 +108,10 @@ def is_failing(host: Candidate, app_id: str) -> bool:
 
 
 def pick_by_hash(hosts: Sequence[P], caller: bytes) -> P | None:
-    """Return the host of a caller, or None without hosts.
+    """Return the host assigned to a caller, or None if there are no hosts.
 
-    This is weighted rendezvous hashing. Every gateway finds the same host without shared state. If
-    a host leaves, only its own callers move.
+    This uses weighted rendezvous hashing, so every gateway picks the same host without shared
+    state. When a host is removed, only that host's callers are reassigned.
     """
     best, highest = None, -1.0
     for host in hosts:
@@ -131,6 +131,6 @@ def _two_by_weight(shares: Sequence[int], draw: Callable[[], float]) -> tuple[in
     begin = shares[first - 1] if first else 0
     weight = shares[first] - begin
     point = draw() * (total - weight)
-    # The sum may be rounded up to the total.
+    # Floating-point rounding can make the value equal to the total.
     second = bisect_right(shares, point if point < begin else point + weight)
     return first, min(second, len(shares) - 1)

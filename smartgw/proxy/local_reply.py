@@ -114,7 +114,7 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
 
 
 def grpc_media_type(exchange: Exchange, status: int) -> bytes | None:
-    """Return the media type in which an error goes out as a gRPC response, or None for HTTP."""
+    """Return the gRPC media type for an error response, or None to send a plain HTTP error."""
     media = grpc_errors.media_type(exchange.request)
     if media is None:
         return None
@@ -139,7 +139,8 @@ def _is_grpc_over_http1(exchange: Exchange) -> bool:
         return False
     if grpc_errors.media_type(exchange.request) != grpc_errors.GRPC:
         return False
-    # The hosts of an app may differ, but this is only a hint.
+    # The app's hosts may use different HTTP versions, which is acceptable because the result is
+    # only used for a hint.
     return bool(target.hosts) and not target.hosts[0].http2 and not target.hosts[-1].http2
 
 
@@ -152,7 +153,7 @@ def only_client_can_retry(exchange: Exchange, reason: Reason) -> bool:
 
 
 def is_grpc_stream(exchange: Exchange) -> bool:
-    """Return whether a response that has begun can end with a gRPC status in its trailers."""
+    """Return whether a response in progress can be ended with a gRPC status trailer."""
     request = exchange.request
     if exchange.status != 200 or request.version != HTTP_2:
         return False

@@ -69,7 +69,7 @@ _REPORT: Final = 24
 _RATE_LIMITED: Final = Reason.RATE_LIMITED.value
 _AUTH_UNAVAILABLE: Final = Reason.AUTH_UNAVAILABLE.value
 _SECTION_SAMPLES: Final = 8
-"""Successful requests per batch that are sampled to record their section of the app."""
+"""The number of successful requests per batch whose `section_bit` is recorded."""
 _NO_RESPONSE: Final = frozenset(
     (
         Reason.UPSTREAM_TIMEOUT.value,
@@ -164,7 +164,7 @@ def build_log_entry(exchange: Exchange, duration: float, own_cluster: str) -> En
 
 
 def _login_failure(exchange: Exchange) -> str:
-    """Return how a login service made a request fail, or "" if none did."""
+    """Describe the login service error that failed the request, or return "" if there was none."""
     if exchange.reason is Reason.AUTH_UNAVAILABLE:
         return exchange.detail
     routed = exchange.routed

@@ -58,7 +58,7 @@ _HOST_UNREACHABLE: Final = NO_HOST - {Reason.SATURATED} | {
     Reason.PEER_UNREACHABLE,
     Reason.OWNER_MISMATCH,
 }
-"""Reasons which mean that the host of a pinned call cannot be reached (13.25)."""
+"""Error reasons indicating that a pinned call's host is unreachable (13.25)."""
 _PROBE_LINES: Final = (b"Content-Type: application/json", b"Cache-Control: no-store")
 
 
@@ -171,9 +171,8 @@ class Proxy(ExchangeHandler):
         self.refuse(exchange, Reason.RESERVED_PATH)
 
     def _stop(self, exchange: Exchange, reason: Reason) -> None:
-        """Refuse a request with a filter's reason.
-
-        Charge the rate limit first, if that has not happened (6.2).
+        """Reject a request with a filter's reason, charging the rate limit first if
+        needed (6.2).
         """
         if exchange.limits is None and reason is not Reason.FORWARD_REFUSED:
             if reason in RATE_LIMIT_EXEMPT_REASONS:
@@ -470,9 +469,8 @@ class Proxy(ExchangeHandler):
         self.settle(exchange)
 
     def switch(self, exchange: Exchange, head: ResponseHead, stream: UpstreamStream) -> None:
-        """Relay bytes after a valid 101 response.
-
-        Answer 502 if it does not match the request (3.6).
+        """Start relaying after a 101 response, or send 502 if it does not match the
+        request (3.6).
         """
         if exchange.upgrade is None or not confirms_upgrade(exchange, head):
             self.upstream_failed(
@@ -497,7 +495,7 @@ class Proxy(ExchangeHandler):
     # ---- completion and errors ----
 
     def downstream_lost(self, exchange: Exchange) -> None:
-        """Cancel the request, without counting a failure of the host (3.6)."""
+        """Cancel the request without counting it as a host failure (3.6)."""
         self.counters.downstream_aborts += 1
         self.router.drop(exchange)
         self.settle(exchange)
@@ -563,10 +561,10 @@ class Proxy(ExchangeHandler):
         """Count the capacity limit that rejected a request, and return its description (3.11)."""
         limit = exchange.exceeded_limit
         if limit is None and reason is Reason.SATURATED and exchange.target is None:
-            # A model catalog has found all hosts full, without choosing one.
+            # A model catalog found all hosts at capacity, so no host was chosen.
             limit = CapacityLimit.TUNNEL_STREAMS
         if limit is None:
-            return exchange.detail  # the listener or another cluster has counted this one
+            return exchange.detail  # already counted by the listener or another cluster
         self.counters.capacity_rejected[limit] += 1
         return limit.detail
 

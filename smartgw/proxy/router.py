@@ -1,9 +1,9 @@
 """Sends each request to a cluster and a host, and retries elsewhere (contract 3.7, 4, 5).
 
-`dispatch` is the loop: it tries the next host or cluster until one responds, or the client gets an
-error. `routing/clusters/retries.py` decides whether a request may be sent again,
-`routing/clusters/failover.py` chooses clusters, and `load_balancer.py` chooses hosts. What a
-request has been through is in its `Attempts`.
+`dispatch` is the main loop: it tries hosts and clusters until one responds or the request fails.
+`routing/clusters/retries.py` decides whether a request may be retried,
+`routing/clusters/failover.py` chooses clusters, and `load_balancer.py` chooses hosts. Each
+request's retry history is stored in its `Attempts`.
 """
 
 import logging
@@ -67,7 +67,7 @@ _PEER_SLACK: Final = 0.05
 """A peer has its own clock, so it may report the deadline this many seconds early."""
 
 _APP_FAILED = (Reason.UPSTREAM_REFUSED, Reason.UPSTREAM_RESET, Reason.UPSTREAM_MALFORMED)
-"""Reasons by which a sidecar reports a failure of its app."""
+"""The error reasons with which a sidecar reports that its app failed."""
 _NO_HOST_REASONS = (Reason.NO_UPSTREAM, Reason.NOT_READY)
 """Peer errors that may not apply to the other gateways in the peer's cluster."""
 _SENT = {b"none": Sent.NONE, b"partial": Sent.PARTIAL, b"full": Sent.FULL}
@@ -153,7 +153,8 @@ class Router:
                 self._counters.directory_epoch_mismatches += 1
             exchange.set_timeout(forward_token.remaining_ms / 1000)
             if vhost.app_id != forward_token.app_id:
-                # The app that the client called is charged, and another app's hosts serve it.
+                # Another app's hosts serve the request, but the app that the client called is
+                # charged.
                 vhost = self.table_of(exchange).app(forward_token.app_id)
                 if vhost is None:
                     self._handler.fail(exchange, Reason.NO_UPSTREAM)
@@ -348,7 +349,7 @@ class Router:
             self.send_on_stream(exchange, stream)
 
     def send_on_stream(self, exchange: Exchange, stream: UpstreamStream) -> None:
-        """Send the request on a verified connection. From now on, a retry needs `may_retry`."""
+        """Send the request on a verified connection. Any later retry must pass `may_retry`."""
         try:
             exchange.upstream = stream
             exchange.sent = _FULL if exchange.request_done else _PARTIAL
@@ -381,7 +382,7 @@ class Router:
             self._handler.crashed(exchange, error)
 
     def drop(self, exchange: Exchange) -> None:
-        """Release the connection of an exchange, or its place in the queue for a connection."""
+        """Release an exchange's connection, or remove the exchange from the connection queue."""
         upstream = exchange.upstream
         if upstream is not None:
             exchange.upstream = None
@@ -456,7 +457,7 @@ class Router:
         self.dispatch(exchange, None)
 
     def failed(self, exchange: Exchange, reason: Reason, detail: str = "") -> None:
-        """Try another cluster after an attempt that got no response, or answer with an error."""
+        """Fail over to another cluster after an attempt got no response, or send an error."""
         if _is_model_call(exchange) and self.models.interrupted(exchange):
             return
         if reason is Reason.UPSTREAM_RESET and self._retry_tunnel(exchange, Failure.TUNNEL_LOST):
@@ -484,9 +485,10 @@ class Router:
         self._counters.upstream_attempt_failures += 1
 
     def on_unprocessed(self, exchange: Exchange) -> None:
-        """Retry a request that the host has certainly not processed (RFC 9113 8.7).
+        """Retry a request that the host is known not to have processed (RFC 9113 8.7).
 
-        Usually only the connection ended, so the first retry may go to the same host.
+        The usual cause is a closed connection rather than a failed host, so the first retry may go
+        to the same host.
         """
         pool, attempts = exchange.pool, exchange.track_attempts()
         assert pool is not None
@@ -639,14 +641,14 @@ class Router:
         if _is_model_call(exchange):
             self.models.unreachable(exchange, pool)
         if exchange.deployed is None:
-            # The app accepts no connections, and the host will soon announce that.
+            # The app is not accepting connections, which the host will soon announce.
             pool.failures[exchange.app_id] = FAILURE_THRESHOLD
         self._retry_unprocessed(exchange, reason, excluded=pool)
         return True
 
     def _accept_peer_response(self, exchange: Exchange, head: ResponseHead) -> bool:
         if not head.captured and head.status < 500:
-            # The common case: the peer reports nothing, and such a status is never retried.
+            # The common case: the peer reported no failure, and this status is never retried.
             self.end_attempt(exchange, Outcome.ANSWERED, peer_replied=True)
             return True
         attempts, call = exchange.track_attempts(), exchange.call
@@ -655,7 +657,7 @@ class Router:
         report = parse(head.captured.get(headers.ANSWER), head.status)
         reason, unsent = report.failed, report.sent == b"none"
         if call is not None and not call.format_name and not report.declined:
-            # The peer has charged a request that reached its host, so a retry is free.
+            # The peer already charged for the request if it reached a host, so a retry is free.
             call.paid = call.paid or reason is None or not unsent
         if reason in (Reason.OVERLOADED, Reason.SATURATED) and attempts.failure is None:
             limit = limit_named_in(headers.first_value(head.lines, b"proxy-status") or b"")
@@ -707,7 +709,7 @@ class Router:
         """
         pool = exchange.pool
         if reason in _NO_HOST_REASONS and unsent and pool is not None and self.peers is not None:
-            # Another gateway of the same cluster may know a host (4.7).
+            # Another gateway in the same cluster may have a host for the app (4.7).
             peer = self.peers.get(pool.cluster_id)
             siblings = None if peer is None else peer.had_no_host(exchange)
             if siblings is not None and self.may_retry(exchange, Failure.UNPROCESSED):
@@ -723,7 +725,7 @@ class Router:
         return not unsent and self._falls_back(exchange, reason, peer_replied=True)
 
     def _on_misdirected(self, exchange: Exchange) -> None:
-        """Handle a refusal by a local host because another cluster owns the app (contract 4.8)."""
+        """Handle a local host rejecting a write because another cluster owns the app (4.8)."""
         self._counters.misdirected_writes += 1
         allowed = self.may_retry(exchange, Failure.NOT_SERVED)
         _refund_attempt(exchange)
@@ -754,8 +756,8 @@ class Router:
     def add_sticky_headers(self, exchange: Exchange, status: int, lines: list[bytes]) -> None:
         """Add the sticky session headers to a host's response (contract 3.7).
 
-        A cluster that answers in place of the owner keeps the caller's cookie, because the owner's
-        host may still be healthy.
+        A cluster that serves a request on the owner's behalf leaves the caller's cookie unchanged,
+        because the owner's host may still be healthy.
         """
         target, forward_token, plan = exchange.target, exchange.forward_token, exchange.plan
         if forward_token is not None:
@@ -781,10 +783,10 @@ class Router:
     # ---- moving to the route's next upstream ----
 
     def _has_next_upstream(self, exchange: Exchange) -> bool:
-        """Return whether the route's next upstream gets the request if this one has no host.
+        """Return whether the request falls back to the route's next upstream if no host is left.
 
-        Only the cluster that should serve the request decides that. Failover to other clusters is
-        for the last upstream.
+        Only the cluster that is meant to serve the request makes this decision. Failover to other
+        clusters applies only to the last upstream.
         """
         routed, plan = exchange.routed, exchange.plan
         if routed is None or not routed.fallbacks or (plan is not None and plan.attempt_count >= 2):
@@ -881,17 +883,18 @@ class Router:
     # ---- the end of an attempt ----
 
     def exhausted(self, exchange: Exchange, reason: Reason, detail: str = "") -> None:
-        """End a request for which no host or cluster of its upstream is left."""
+        """Fail a request whose upstream has no hosts or clusters left to try."""
         if _is_model_call(exchange):
             self.models.exhausted(exchange, reason, detail)
         else:
             self._handler.fail(exchange, reason, detail)
 
     def error_reason(self, exchange: Exchange, reason: Reason) -> Reason:
-        """Return the reason for an error response when no host or cluster is left.
+        """Return the error reason to report when no host or cluster is left.
 
-        This is the first failure, unless the deadline has passed (contract 5) or a response has
-        begun. A call that a model server may have run reports how that attempt failed.
+        This is the reason for the first failure, unless the deadline has passed (contract 5) or a
+        response has started. If a model server may have run the call, that attempt's failure is
+        reported instead.
         """
         first = exchange.track_attempts().failure
         if self.is_overdue(exchange):
@@ -920,9 +923,9 @@ class Router:
 
 
 def _owner_has_no_host(exchange: Exchange, plan: RetryPlan, *, peer_replied: bool) -> str:
-    """Return the error detail if the app's owner reported that it has no host, else "" (3.4).
+    """Return the error detail if the app's owner reported having no host, or "" (3.4).
 
-    A peer that only left the list has reported nothing about its hosts.
+    A peer that was merely removed from the cluster list does not count as having reported this.
     """
     attempt, view = plan.attempt, exchange.view
     if attempt is None or view is None or not view.affinity:
@@ -944,6 +947,6 @@ def _may_have_run(exchange: Exchange) -> bool:
 
 
 def _refund_attempt(exchange: Exchange) -> None:
-    """Do not count an attempt that the host never processed."""
+    """Exclude an attempt that the host never processed from the attempt count."""
     if exchange.call is not None and exchange.forward is None:
         exchange.call.attempts -= 1

@@ -162,11 +162,11 @@ def _tokens(value: bytes) -> list[bytes]:
 
 
 def host_token(app_id: str, host_id: str, key: PublicKey | None) -> bytes:
-    """Return the token for a host in the cookies of one app.
+    """Return the token that identifies a host in an app's cookies.
 
-    It is a hash of facts that all gateways know, so it needs no shared state. It survives restarts
-    and changes of the cluster's key. Callers do not know the host's key, so they cannot identify
-    the host, or recognize it behind another app.
+    The token is a hash of values that all gateways know, so it needs no shared state and survives
+    restarts and cluster key rotations. Callers do not know the host's key, so they cannot identify
+    the host or correlate it across apps.
     """
     # IDs never contain NUL, so it is a safe separator.
     secret = b"" if key is None else key.value
@@ -202,7 +202,7 @@ def identity_of(sticky: Sticky, request: RequestHead) -> bytes | None:
     if sticky.by is StickyBy.COOKIE:
         return next(cookies(request, sticky.name or CALLER_COOKIE), None) or None
     if _session_token(sticky, request) is not None:
-        # The session's first request had no id, and the later ones must be routed as it was.
+        # The session's first request had no id, and later requests must be routed the same way.
         return None
     return (sticky.by is StickyBy.HEADER and _header(sticky, request)) or None
 
@@ -219,9 +219,9 @@ def tag_session(
     responder: tuple[str, PublicKey | None],
     lines: list[bytes],
 ) -> None:
-    """Prefix a session id that a host has created with the host's token, in the response `lines`.
+    """Prefix a host-generated session id in the response `lines` with the host's token.
 
-    A value that the client chose and the host only repeats stays unchanged.
+    A client-chosen value that the host merely echoes is left unchanged.
     """
     sticky = vhost.policy.sticky
     if sticky is None or sticky.by is not StickyBy.HEADER:
@@ -236,7 +236,7 @@ def tag_session(
 
 
 def for_host(sticky: Sticky, request: RequestHead) -> RequestHead:
-    """Return the request without the gateway's cookies and without the prefix of its session id."""
+    """Return the request without the gateway's cookies and session id prefix."""
     request = strip_gateway_cookies(request)
     if sticky.by is StickyBy.HEADER:
         start = len(sticky.name) + 1

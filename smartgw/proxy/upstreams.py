@@ -64,7 +64,7 @@ def prepare(exchange: Exchange, routed: Routed) -> Reason | None:
 
 
 def _set_forwarded_prefix(exchange: Exchange, routed: Routed) -> bool:
-    """Put the prefix that `strip_path` removes in X-Forwarded-Prefix, unless a rule decides it.
+    """Set X-Forwarded-Prefix to the prefix that `strip_path` removes, unless a rule overrides it.
 
     Returns:
         False if the prefix is too long for a header.
@@ -78,7 +78,8 @@ def _set_forwarded_prefix(exchange: Exchange, routed: Routed) -> bool:
         replaced = any([_PREFIX in names for names in routed.guarded])
         if replaced or outer != first_value(routed.received.lines, _PREFIX):
             return True
-    # Only a trusted proxy can send this header, for the prefix that it has stripped itself.
+    # An existing value can only come from a trusted proxy, and holds the prefix that the proxy
+    # stripped.
     value = (outer or b"").rstrip(b"/") + escape_path(prefix)
     if len(value) > _MAX_PREFIX_BYTES:
         return False

@@ -148,8 +148,8 @@ class TrafficCounts:
         if row is None:
             app_id, _, status, refused, model = key
             if not self._take_row("calls", app_id):
-                # Usage is billed, so it stays with its app. Keeping only the class of the status
-                # limits these rows to a few per app.
+                # Overflow rows keep the app id, because usage is billed. Reducing the status to its
+                # class limits these rows to a few per app.
                 key = (app_id, OTHER, status // 100 * 100, refused, model)
                 if model and key not in self.calls and not self._take_row("call_models", app_id):
                     key = (app_id, OTHER, key[2], refused, OTHER)
@@ -215,7 +215,7 @@ class TrafficCounts:
         return host
 
     def _count(self, table: str, counts: dict[Any, int], key: tuple[str, ...], count: int) -> bool:
-        """Add a count whose key begins with an app id. Return False if there is no room."""
+        """Increment a count whose key starts with an app id. Return False if the table is full."""
         if key not in counts and not self._take_row(table, key[0]):
             return False
         counts[key] = counts.get(key, 0) + count
@@ -235,7 +235,7 @@ class TrafficCounts:
 
 
 def section_bit(method: bytes, target: bytes) -> int:
-    """Return the bit that stands for a method and the first segment of a path in a bit set."""
+    """Hash a method and the first path segment to one bit of a bit set."""
     segment = target[1:_SECTION_BYTES].partition(b"?")[0].partition(b"/")[0]
     return 1 << (crc32(method + b"/" + segment) % _SECTION_BITS)
 

@@ -78,7 +78,8 @@ class CredentialWatch:
         self._handler = handler
         self._snapshot = snapshot
         self._is_trusted = is_trusted
-        # The value is set once a request must end, because it may not be possible to end it yet.
+        # Maps each open request to its pending rejection, if any. The rejection is stored because a
+        # request cannot always be terminated immediately.
         self._open: dict[Exchange, CallerRefusal | None] = {}
         self._checked_snapshot: Snapshot | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -162,7 +163,7 @@ class CredentialWatch:
 
 
 def requires_caller(routed: Routed | None) -> bool:
-    """Return whether a plugin of the request admits callers by their identity."""
+    """Return whether the request's plugins include `require_caller`."""
     if routed is None:
         return False
     return any([plugin.name == consumers.NAME for plugin in routed.plugins])

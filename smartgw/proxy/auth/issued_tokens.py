@@ -55,10 +55,10 @@ class IssuedTokens:
         return remaining
 
     def redact(self, lines: list[bytes]) -> list[bytes]:
-        """Return the lines without the secret part of each credential.
+        """Return the lines with the secret part of each credential removed.
 
-        Routes match on these lines. Otherwise a tenant could learn a credential character by
-        character, from the route that each request takes.
+        Routes are matched against the redacted lines. Otherwise a tenant could recover a credential
+        character by character by observing which route each request takes.
         """
         payloads = self._find(lines)
         if payloads is None:

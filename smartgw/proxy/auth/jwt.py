@@ -131,7 +131,7 @@ def extract_bearer_token(header_values: Sequence[str]) -> str | Refusal:
 
 @dataclass(frozen=True, slots=True)
 class UnverifiedClaims:
-    """The unverified claims of a token that select its key."""
+    """The fields of an unverified token that are used to select the verification key."""
 
     issuer: str
     kid: str | None
@@ -139,7 +139,7 @@ class UnverifiedClaims:
 
 
 def peek_claims(token: str) -> UnverifiedClaims | Refusal:
-    """Return the issuer and key id that a token claims, or why it is refused."""
+    """Return a token's unverified issuer and key id, or the reason for rejecting it."""
     try:
         if len(token) > MAX_TOKEN_BYTES:
             return Refusal.MALFORMED

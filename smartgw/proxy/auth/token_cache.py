@@ -203,7 +203,8 @@ class AppTokens:
             verdict.consumer = consumer
         if isinstance(consumer, CallerRefusal):
             if consumer.reason is Reason.NOT_ALLOWED:
-                # As with a valid key, the access log and usage reports name who was rejected.
+                # Identify the caller even though access is denied, so that the access log and usage
+                # reports show who was rejected, as they do for API keys.
                 exchange.consumer = to_consumer(verdict.caller)
             return consumer
         exchange.consumer = consumer
@@ -246,10 +247,10 @@ class AppTokens:
             self._start_fetch(issuer)
 
     def _start_fetch(self, issuer: _CachedIssuer) -> None:
-        """Query the keys of an issuer, unless a query is already running.
+        """Start fetching an issuer's keys, unless a fetch is already in progress.
 
-        Anyone can send tokens with unknown key ids, and every answer contains the whole key set.
-        Waiting requests share one query so that they cannot flood the channel to a worker.
+        Anyone can send tokens with unknown key ids, and every response contains the whole key set.
+        Waiting requests share one fetch so that they cannot flood the worker's channel.
         """
         if issuer.fetching:
             return
@@ -277,11 +278,13 @@ class AppTokens:
         finally:
             issuer.fetching = False
         issuer.fetched_at = time.monotonic()
-        # A reload may have replaced the issuer meanwhile, and requests verify with the new one.
+        # A reload may have replaced the issuer during the fetch, and requests are verified against
+        # the new issuer.
         current = self._issuers.get(name, issuer)
         self._apply_keys(current, content)
         keys = current.issuer.keys
-        # The source refetches only for a key that it lacks. If it had `kid`, it may not have tried.
+        # The source refetches only when it lacks the requested key. If it already had `kid`, the
+        # result says nothing about other missing keys.
         conclusive = kid is None or keys.find(kid) is None
         waiting = issuer.waiting
         issuer.waiting = []

@@ -31,7 +31,7 @@ TIMEOUT: Final = 1.0
 _MAX_RETIRED: Final = 8
 """Maximum timed-out connections that are kept open to receive a late reply."""
 _PURGE_AFTER: Final = 256
-"""Expired charges that may stay in the queue until the next batch is sent."""
+"""Maximum number of expired charges left in the queue before they are purged."""
 
 
 @dataclass(slots=True)
@@ -51,7 +51,7 @@ class BudgetCounters(SharedCounters):
     _purpose = "budgets"
 
     def __init__(self, limits: SharedCounters, timeout: float = TIMEOUT) -> None:
-        """Use the same Redis as `limits`, the counters of the rate limits."""
+        """Connect to the same Redis as `limits`, which holds the rate limit counters."""
         super().__init__(
             limits._target,
             limits._tag,
@@ -179,7 +179,9 @@ class BudgetCounters(SharedCounters):
             self._call(callback, context, CHECK_FAILED, ())
 
     def _retire(self, connection: RedisConnection, batch: list[QueuedChecks]) -> None:
-        """Keep listening, because Redis still runs a command whose connection has been closed."""
+        """Keep a timed-out connection open for its reply, since Redis runs the
+        command regardless.
+        """
 
         def on_reply(reply: Any) -> None:
             self._retired.remove(connection)

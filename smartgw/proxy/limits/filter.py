@@ -100,7 +100,7 @@ class Meter:
             self.app_store.correct(checks, _tenant_of(budgets))
 
     def retract_refusal(self) -> None:
-        """Uncount the last rejection, because the call is being retried for fewer units."""
+        """Undo the count of the last rejection, because the call is retried with fewer units."""
         self._counters.rate_limited_requests["metered"] -= 1
 
     @property
@@ -194,7 +194,7 @@ UNKNOWN: Final = WindowKind("unknown", "unknown hostnames")
 GATEWAY_WINDOW: Final = WindowKind("gateway", "the gateway's own hostnames")
 # The same window, used for requests that the API charges itself (8.5).
 API_CHARGED_WINDOW: Final = WindowKind(GATEWAY_WINDOW.name, GATEWAY_WINDOW.description)
-# Limits how many credentials are still verified for an address that is over its limit.
+# Limits the number of credential checks for an address that is over its rate limit.
 CREDENTIAL_WINDOW: Final = WindowKind("signed", "credentials of an address")
 
 
@@ -438,9 +438,9 @@ class Limits:
         return Reason.RATE_LIMITED
 
     def _has_credentials(self, exchange: Exchange) -> bool:
-        """Return whether a request has credentials and its address may have them verified.
+        """Return whether a request has credentials and its address is allowed another check.
 
-        Verification is rate limited because each one costs a signature check.
+        Credential checks are rate limited because each one costs a signature verification.
         """
         if first_value(exchange.request.lines, b"authorization") is None:
             return False

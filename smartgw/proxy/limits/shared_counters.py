@@ -248,9 +248,9 @@ class SharedCounters:
             self._fail(StoreFault.TIMEOUT)
 
     def _fail(self, error: StoreFault) -> None:
-        """Open the breaker.
+        """Open the circuit breaker.
 
-        The checks in progress may still be charged, so they count as charged.
+        In-flight checks are treated as charged, because Redis may still apply them.
         """
         connection, self._connection = self._connection, None
         self.breaker.open(error, self._loop.time())

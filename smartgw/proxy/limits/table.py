@@ -64,7 +64,8 @@ class Table:
         self._previous: dict[Hashable, Window] = {}
         self._expired: dict[Hashable, Window] = {}
         self._shared: dict[int, Window] = {}
-        # The number of overflow windows is fixed while any is in use, so that keys keep theirs.
+        # The number of overflow windows stays fixed while any of them is in use, so that each key
+        # keeps mapping to the same window.
         self._slots = 0
         self._overflowed_at = 0
         self._rotated_at = 0
@@ -79,12 +80,12 @@ class Table:
         return len(self._current) + len(self._previous) + len(self._expired) + len(self._shared)
 
     def find(self, key: Hashable, now: int) -> Window:
-        """Return the window of a key, which may be new. Call `Window.settle` before you read it."""
+        """Return a key's window, creating it if needed. Call `Window.settle` before reading it."""
         window = self._current.get(key)
         return self._promote_or_create(key, now) if window is None else window
 
     def peek(self, key: Hashable) -> Window | None:
-        """Return the window of a key, or None. Call `Window.settle` before you read it."""
+        """Return a key's window, or None. Call `Window.settle` before reading it."""
         window = self.exclusive(key)
         if window is None and self._slots:
             return self._shared.get(hash(key) % self._slots)
@@ -95,7 +96,7 @@ class Table:
         return self._current.get(key) or self._previous.get(key)
 
     def _promote_or_create(self, key: Hashable, now: int) -> Window:
-        """Return the window of a key that was not used in this period."""
+        """Return the window for a key that has not been used in the current period."""
         if now - self._rotated_at >= self.span.length:
             self._rotate(now)
         window = self._previous.pop(key, None)
@@ -113,7 +114,8 @@ class Table:
         if shared is not None:
             shared.settle(now, self.span)
             if shared.used:
-                # This key may have used the overflow window, so keep it there until that empties.
+                # This key may have been charged to the overflow window, so keep using that window
+                # until it is empty.
                 return True
         return not self._quota.available(self.tenant)
 
@@ -181,12 +183,13 @@ class TenantTables:
 
     @property
     def overflows(self) -> int:
-        """How often a new caller got an overflow window."""
+        """The number of times that a new caller was given an overflow window."""
         return self._removed_overflows + sum([table.overflows for table in self._rotation])
 
     def table(self, tenant: str, span: Span) -> Table:
-        """Return a table. Only those of the empty tenant may be kept across calls
-        of `evict_idle`.
+        """Return a tenant's table for a window length.
+
+        Do not keep the result across calls to `evict_idle`, unless `tenant` is empty.
         """
         table = self._tables.get((tenant, span.length))
         if table is None:

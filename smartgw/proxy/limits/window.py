@@ -17,17 +17,17 @@ _MAX_PACKED_UNITS: Final = 255
 
 
 class Window:
-    """The used units of one key.
+    """A sliding window that tracks the units used by one key.
 
-    `charge` does everything. The other methods are its steps, for charges to several windows. They
-    need a window that `settle` has updated.
+    `charge` performs a complete charge. The other methods expose its individual steps, for charging
+    several windows atomically, and require a prior call to `settle`.
 
-    The newest timestamp is exact. Older ones take three bytes for each cell: the distance from the
-    previous cell, the position in the cell, and up to 255 units. So a key with 600 units in 60 s
-    takes at most 1.3 KiB, and a unit counts at most 250 ms too long.
+    The newest timestamp is exact. Older timestamps are packed into three bytes per cell: the
+    distance from the previous cell, the position in the cell, and up to 255 units. A key with 600
+    units in 60 s therefore takes at most 1.3 KiB, and a unit expires at most 250 ms late.
 
     Attributes:
-        used: units that count now.
+        used: the units currently in the window.
         due: when the oldest timestamp leaves the window.
         newest: the newest timestamp, with `count` units. `end` is the end of its cell.
         gap: number of cells between the last packed timestamp and the newest.
@@ -53,10 +53,10 @@ class Window:
         return 0
 
     def settle(self, now: int, span: Span) -> int:
-        """Remove expired units. Return the timestamp for a charge at this time.
+        """Remove expired units, and return the timestamp to use for a charge at `now`.
 
-        If the clock was set back, the timestamps move with it. So units expire neither early nor
-        late.
+        If the clock has moved backward, the stored timestamps are shifted to match, so that units
+        expire neither early nor late.
         """
         if now < self.newest:
             shift = (self.newest - now) // span.cell * span.cell
@@ -108,7 +108,7 @@ class Window:
         self.end = (now // span.cell + 1) * span.cell
 
     def _pack(self, span: Span) -> None:
-        """Move the newest timestamp to the packed ones, which rounds it."""
+        """Round the newest timestamp and append it to the packed timestamps."""
         start = self.end - span.cell
         step = -((start - self.newest) // span.step)
         packed = bytearray(self.packed)
@@ -126,7 +126,7 @@ class Window:
     def wait(self, now: int, units: int, limit: int, span: Span) -> int:
         """Return the time until these units fit, 0 if they fit now, or NEVER.
 
-        Other charges can make it longer.
+        The actual wait may be longer if other charges arrive in the meantime.
         """
         excess = self.used + units - limit
         if excess <= 0 or not units:
@@ -160,10 +160,10 @@ class Window:
         return self.due - now
 
     def refund(self, timestamp: int, units: int, span: Span) -> None:
-        """Return the units of a charge made at `timestamp`. The window must be settled.
+        """Refund the units of a charge made at `timestamp`. Call `settle` first.
 
-        If they are no longer in the newest timestamp, the oldest units are removed. The others then
-        count longer, never shorter.
+        If the charge is no longer in the newest entry, the oldest units are removed instead. This
+        can delay the expiry of the remaining units, but never advances it.
         """
         units = min(units, self.used)
         if self.end - span.cell <= timestamp < self.end and self.count >= units:
@@ -198,7 +198,7 @@ class Quota:
         self.used = 0
 
     def settle(self, now: int) -> None:
-        """Start a new day if necessary. A clock that was set back starts none."""
+        """Reset the usage if a new day has started. A clock that moves backward has no effect."""
         day = now // DAY
         if day > self.day:
             self.day = day

@@ -144,7 +144,7 @@ class _Check:
 
 
 class _ResultCache:
-    """Keys of checked passwords. A tenant that has used its quota evicts only its own."""
+    """A cache of password check keys. A tenant at its quota evicts only its own entries."""
 
     def __init__(self) -> None:
         self._quota = TableQuota(_MAX_CACHED_RESULTS)
@@ -209,7 +209,7 @@ class PasswordChecks:
     def _has_room(self, tenant: str, app_id: str) -> bool:
         share = self._queue.share
         if tenant and not share.tenant_usage(tenant):
-            return True  # The queue is small, so a few tenants together could fill it.
+            return True  # Otherwise a few tenants together could fill the small queue.
         return share.member_usage(app_id) < _MAX_CHECKS_PER_APP and share.allows(
             _MAX_WAITING, tenant, app_id
         )

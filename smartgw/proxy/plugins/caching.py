@@ -1,4 +1,4 @@
-"""Keeps rules from making errors and refusals cacheable (contract 3.10)."""
+"""Prevents rules from making errors and rejections cacheable (contract 3.10)."""
 
 from typing import Final
 

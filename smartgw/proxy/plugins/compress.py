@@ -153,8 +153,9 @@ _NO_COMPRESS_HEADERS: Final = frozenset(
 _VARY: Final = b"Vary: Accept-Encoding"
 _LENGTHS: Final = (b"content-length:", b"accept-ranges:")
 _CONDITIONS: Final = (b"if-match:", b"if-none-match:", b"if:")
-"""Headers that compare ETags. `If` is WebDAV's. If-Range is absent on purpose: a range of the app's
-bytes cannot complete a compressed copy."""
+"""Request headers that compare ETags, including WebDAV's `If`. If-Range is deliberately omitted,
+because a range of the uncompressed body cannot complete a compressed copy.
+"""
 _SUFFIX: Final = b"-smartgw-"
 _GATEWAY_ETAG: Final = re.compile(rb'(?:W/)?("[^"]*)' + _SUFFIX + rb'(gzip|br|zstd)"')
 
@@ -165,7 +166,7 @@ class CompressPlugin(Plugin):
     handles_responses = True
 
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
-        """Change the ETags of compressed responses back to the app's own."""
+        """Restore the app's original ETags in the request's conditional headers."""
         old = exchange.request
         if not any(_SUFFIX in line for line in old.lines):
             return None
@@ -234,9 +235,10 @@ def _coding(request_lines: list[bytes]) -> bytes | None:
 
 
 def _with_gateway_etag(line: bytes, coding: bytes) -> bytes:
-    """Return a strong ETag as a weak one, because the bytes differ now (RFC 9110 8.8.1).
+    """Convert a strong ETag to a weak one, because compression changes the bytes (RFC 9110 8.8.1).
 
-    The suffix tells it apart from the app's own weak ETags, which must come back unchanged.
+    A suffix distinguishes the result from the app's own weak ETags, which must be passed back to
+    the app unchanged.
     """
     if line[:5].lower() != b"etag:":
         return line
@@ -261,7 +263,7 @@ def _with_app_etags(line: bytes, cached_coding: bytes | None) -> bytes:
 
 
 def _revalidate(request_lines: list[bytes], response: PluginResponse) -> None:
-    """Confirm the ETag that the client has, so that its cache finds its copy."""
+    """Echo the client's ETag in a 304 response, so that the client can find its cached copy."""
     if_none_match = first_value(request_lines, b"if-none-match")
     coding = _coding(request_lines)
     if if_none_match is None or coding is None:

@@ -76,7 +76,7 @@ class AuthRequest(PluginOperation):
 
 @dataclass(frozen=True)
 class ServiceFailure:
-    """Why a login service gave no usable response. Clients see `cause`, so it has no address."""
+    """A login service failure. `cause` is shown to clients, so it must not contain addresses."""
 
     cause: str
 

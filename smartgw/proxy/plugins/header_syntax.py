@@ -16,7 +16,7 @@ IsReserved = Callable[[bytes], bool]
 
 _PATTERN: Final = re.compile(r"(?![-~!])[^*^|+]*[^*^|+.]\*")
 _FOREIGN: Final = re.compile(r"[*^|+]|\A[-~!]|\$\Z")
-"""Characters that are legal in a name, but are operators in the rules of other proxies."""
+"""Characters that are legal in a header name but act as operators in other proxies' rules."""
 _ALTERNATIVES: Final = {
     b"host": (
         "to change the Host that the app receives, use `smartgw host --host-header NAME`, "
@@ -136,10 +136,11 @@ _NETWORK_PATH: Final = {
     b"refresh": re.compile(rb"""([\d.]*[\s;,]*(?:url\s*=\s*)?['"]?)//+""", re.IGNORECASE),
     b"link": re.compile(rb"(<)//+"),
 }
-"""For each header that holds a URL, a value whose URL names another site by starting with `//`.
-The group is the text before the URL."""
+"""For each URL-valued header, a pattern that matches a value whose URL starts with `//` and
+therefore points to another site. The group captures the text before the URL.
+"""
 _CACHED_BYTES: Final = 128
-"""Length from which a cache lookup is cheaper than searching a value for unsafe bytes."""
+"""The length above which a cache lookup is cheaper than scanning a value for unsafe bytes."""
 
 
 class HeaderTemplate:

@@ -209,16 +209,16 @@ class HeadersPlugin(Plugin):
 
 
 def change_response(routed: Routed, response: PluginResponse, changes: HeaderChanges) -> None:
-    """Apply changes to the headers of a response, and their removals to its trailers."""
+    """Apply header changes to a response. Removed headers are also removed from its trailers."""
     response.lines = changes.apply(response.lines)
     if changes.dropped:
         routed.guarded_in_response = (*routed.guarded_in_response, changes.dropped)
 
 
 def change_request(exchange: "Exchange", routed: Routed, changes: HeaderChanges) -> None:
-    """Apply changes to the headers of a request, and their removals to its trailers.
+    """Apply header changes to a request. Removed headers are also removed from its trailers.
 
-    The log keeps the headers that the client sent.
+    The access log still uses the headers that the client sent.
     """
     if changes.dropped:
         routed.guarded = (*routed.guarded, changes.dropped)

@@ -174,7 +174,7 @@ class LoginServices:
         return allowed
 
     def _session(self, auth_request: AuthRequest) -> aiohttp.ClientSession:
-        """Return the session of a service. Each has its own, so that a slow one delays no other."""
+        """Return a service's HTTP session. Sessions are separate to isolate slow services."""
         key = _service_key(auth_request)
         session = self._sessions.pop(key, None)
         if session is None:
@@ -215,7 +215,8 @@ def _diagnose(error: Exception, bounds: HeadLimits) -> tuple[str, str]:
         return "failed the TLS handshake", ""
     cause = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error
     if isinstance(cause, _ForbiddenAddress) or isinstance(error, aiohttp.ClientConnectorDNSError):
-        # One text for both, so that a tenant cannot find out which internal names exist.
+        # Use the same message for both cases, so that a tenant cannot discover which internal names
+        # exist.
         return "has no address that the gateway may connect to", str(cause)
     if isinstance(cause, TimeoutError):
         return f"did not respond within {_TIMEOUT_SECONDS:g} s", ""

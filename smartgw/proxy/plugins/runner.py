@@ -268,7 +268,8 @@ class PluginRunner:
             if response.lines is not lines:
                 excess = _excess(self.head_bounds, response.lines, b"")
                 if excess and _grew(lines, response.lines):
-                    # The error response would pass the same plugins, and grow in the same way.
+                    # Running the error response through the same plugins would make it too large as
+                    # well.
                     routed.plugins = ()
                     return _too_large(plugin, "response", excess)
             response.remaining -= 1
@@ -324,7 +325,7 @@ def _excess(bounds: HeadLimits, lines: Sequence[bytes], target: bytes) -> str:
 
 
 def _grew(before: list[bytes], after: list[bytes]) -> bool:
-    """Return whether a head has more lines or bytes than before. Peers may send larger heads."""
+    """Return whether plugins added lines or bytes. A peer's head may already exceed the limits."""
     return len(after) > len(before) or sum(map(len, after)) > sum(map(len, before))
 
 

@@ -19,7 +19,7 @@ _MIN_BCRYPT_COST: Final = 4
 # The last character of the salt encodes only two bits, and the library rejects other values.
 _BCRYPT: Final = re.compile(r"\$2[aby]\$([0-9]{2})\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}\Z")
 _BCRYPT_BYTES: Final = 72
-"""bcrypt ignores the rest of a password, as did the tool that created the hash."""
+"""bcrypt uses only this many bytes of a password, so longer passwords are truncated."""
 
 
 def hash_password(password: bytes, salt: bytes) -> str:

@@ -1,12 +1,12 @@
-"""Applies changes of apps to the routing table, so that no tenant delays another (contract 16.2).
+"""Applies app changes to the routing table, so that no tenant delays another (contract 16.2).
 
 Compiling rules can take a second per app. Each change is therefore split into one batch per tenant,
-and the batches take turns. A batch is published as soon as its own rules are compiled. Changes that
-arrive meanwhile merge into one waiting batch, so a stream of writes neither postpones the running
-batch nor grows the queue.
+and the batches are processed round-robin. A batch is published as soon as its own rules are
+compiled. Changes that arrive in the meantime are merged into one waiting batch, so a stream of
+writes neither postpones the running batch nor grows the queue.
 
-Batches keep their order when they have a tenant, an app or a name in common, and a change that
-spans tenants stays one batch. A suspension does not wait for its batch.
+Batches that share a tenant, an app or a name are applied in order, and a change that spans tenants
+is not split. Suspensions take effect without waiting for their batch.
 """
 
 import asyncio
@@ -29,8 +29,9 @@ SLICE_SECONDS: Final = 0.001
 """After this much work, pause for an equal time so that requests can be served."""
 _MAX_PAUSE_SECONDS: Final = 0.05
 _SUSPENSION_DELAY_SECONDS: Final = 0.1
-"""A suspension waits this long for its batch. A quick change that suspends an app and moves its
-names to another app thus causes no error in between."""
+"""How long a suspension waits for its batch before it is applied on its own. The delay avoids a
+window of errors when a small change suspends an app and moves its names to another app.
+"""
 _LARGE_RULES_BYTES: Final = 8_192
 """Rules over this many bytes are compiled in a thread. 256 KiB takes about a second."""
 _GLOBAL_KEY: Final = "\0"
@@ -113,7 +114,7 @@ class ChangeQueue:
         self._running = _DisjointBatches()
         self._unfinished: set[_Batch] = set()
         self._tasks: set[asyncio.Task[None]] = set()
-        # Both are first come, first served, so the running batches go round robin.
+        # The lock and the executor are both FIFO, so running batches are served round-robin.
         self._lock = asyncio.Lock()
         self._executor = BackgroundExecutor()
         self._busy_seconds = 0.0

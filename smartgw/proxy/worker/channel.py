@@ -1,9 +1,11 @@
 """The message channel between the control process and a worker, and its messages.
 
-Both sides are our own processes of one version, so they exchange pickled objects. Features add no
-messages: their topics, events and calls travel as `Publication`, `Request` and `Response`.
+Both ends are gateway processes of the same version, so they exchange pickled objects. Features do
+not add message types: their topics, events and calls are sent as `Publication`, `Request` and
+`Response`.
 
-Writes never block. A side that does not read gets no more messages after a limit.
+Writes never block. If the other end stops reading, the channel is closed once the write buffer
+reaches a limit.
 """
 
 import asyncio
@@ -63,7 +65,7 @@ class Publication(NamedTuple):
 
 
 class Ack(NamedTuple):
-    """Follows a value of an acknowledged topic. The worker sends it back."""
+    """Sent after each value of an acknowledged topic. The worker echoes it back."""
 
     topic: str
     version: int
@@ -85,7 +87,7 @@ class Response(NamedTuple):
 
 
 class Report(NamedTuple):
-    """A worker's statistics. `traffic` counts since the last report, the others since the start."""
+    """A worker's statistics. `traffic` is reset with each report; the counters are cumulative."""
 
     counters: Mapping[str, Any]
     traffic: TrafficCounts
@@ -123,7 +125,7 @@ for _compiled in _COMPILED:
 
 
 def encode(message: Message) -> bytes:
-    """Return the message with its length, 4 bytes big-endian."""
+    """Serialize a message with a 4-byte big-endian length prefix."""
     data = pickle.dumps(message, pickle.HIGHEST_PROTOCOL)
     return len(data).to_bytes(4, "big") + data
 
@@ -155,10 +157,10 @@ class FrameDecoder:
 HIGH_WATER = 256 << 10
 """Unsent bytes above which `wait_writable` blocks."""
 MAX_UNSENT_BYTES = 8 << 20
-"""Unsent bytes after which the other side counts as stuck and the channel is closed.
+"""Unsent bytes above which the other end is considered stuck and the channel is closed.
 
-The largest unsent message does not count. Tenants influence the size of messages, and a size alone
-says nothing about whether the other side is reading.
+The largest unsent message is excluded, because tenants can influence message sizes and one large
+message does not mean that the other end has stopped reading.
 """
 
 
@@ -207,7 +209,7 @@ class Channel(asyncio.Protocol):
         self.send(Publication(event.name, value))
 
     async def call(self, call: Call[T, R], argument: T) -> R:
-        """Send a request and wait for the response, even if the channel closes."""
+        """Send a request and wait for the response. Closing the channel does not end the wait."""
         number = next(self._numbers)
         response: asyncio.Future[R] = asyncio.get_running_loop().create_future()
         self._calls[number] = response

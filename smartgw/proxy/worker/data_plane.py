@@ -179,7 +179,7 @@ class Extension:
         return ()
 
     async def stop(self) -> None:
-        """Release all resources. The listeners are closed already, the pools not yet."""
+        """Release all resources. Called after the listeners close and before the pools close."""
 
 
 class LocalDataPlane:

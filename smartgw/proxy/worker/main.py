@@ -85,7 +85,7 @@ class Worker:
                     work.cancel()
             if self._plane is not None:
                 await self._plane.stop()
-                self._report(self._plane)  # includes the requests that stopping has aborted
+                self._report(self._plane)  # includes the requests aborted by the shutdown
             self._channel.close()
             # The channel is flushed in the next iteration of the loop.
             await asyncio.sleep(0.05)
@@ -110,7 +110,8 @@ class Worker:
                 self._start_deferred(plane)
             case Publication(name, value):
                 plane.handlers.dispatch(name, value)
-                # Let requests run. Before the first apps are active, there are none to delay.
+                # Yield to requests, unless the initial state is still loading and there is no
+                # traffic yet.
                 await asyncio.sleep(PAUSE_SECONDS if name == APPS.name and changes.loaded else 0)
             case Ack(APPLIED_BARRIER.name) if self._deferred_task is not None or not changes.idle:
                 self._deferred_ack = message
@@ -164,7 +165,7 @@ class Worker:
                     await plane.handlers.dispatch_async(name, value)
                 if ack is not None:
                     self._channel.send(ack)
-        except Exception:  # exit, so that another worker takes this one's place
+        except Exception:  # exit, so that this worker is replaced
             _log.exception("the worker cannot apply a rollout")
             self._stop()
         finally:
@@ -178,7 +179,7 @@ class Worker:
                     await asyncio.sleep(POLL_SECONDS)
         try:
             await plane.listeners.accept()
-        except Exception:  # exit, so that another worker takes this one's place
+        except Exception:  # exit, so that this worker is replaced
             _log.exception("the worker cannot accept clients")
             self._stop()
         else:

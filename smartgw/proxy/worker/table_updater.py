@@ -56,7 +56,7 @@ class UrlUpstreams:
                 self._watch(f"{app_id}\0{name}", apps[app_id])
 
     def set_variants(self, variants: Mapping[str, Mapping[str, AppUpdate]]) -> None:
-        """Also check the URLs of named variants of the routing table, each with its apps by id."""
+        """Set the routing table variants whose URLs are also checked, as apps by id per variant."""
         previous, self._variants = self._variants, variants
         for name, apps in {**previous, **variants}.items():
             for app_id, app in apps.items():
@@ -93,7 +93,7 @@ class UrlUpstreams:
 POLL_SECONDS: Final = 0.005
 """The interval of polls that wait for a change to take effect."""
 _INITIAL_SLICE_SECONDS: Final = 0.01
-"""Seconds of work on the first state between two iterations of the event loop."""
+"""Seconds of work per event loop iteration while the initial state is loading."""
 _MANY_HOSTS: Final = 8
 """While at least this many hosts are pending, garbage collection skips the table."""
 
@@ -119,7 +119,7 @@ class TableUpdater:
     def __init__(
         self, settings: Settings, proxy: Proxy, server: Listener, handlers: topics.Handlers
     ) -> None:
-        # With a shared state, the suspended apps are unknown until that state has been read.
+        # With shared state, suspensions are unknown until the state has been read.
         stateless = not settings.state.bucket
         self.table = RoutingTable(settings.base_domains, settings.hostnames, announced=stateless)
         self.encryptor = load_encryptor(settings)
@@ -127,7 +127,8 @@ class TableUpdater:
         self.urls = UrlUpstreams(proxy.router.pools, self.table)
         self._proxy = proxy
         self._server = server
-        # A remote gateway cannot tell an unregistered app from a closed one of another tenant.
+        # A remote gateway cannot distinguish an unregistered app from another tenant's restricted
+        # app.
         self._announced = settings.apps == "announced" and not settings.state.sources
         self._platform = proxy.filters.platform
         self._declared: dict[str, bool] = {}
@@ -214,7 +215,7 @@ class TableUpdater:
             self._stage_slice()
 
     def _stage_slice(self) -> None:
-        """Pass a part of the oldest generation to the queue. Later writes go into the next one."""
+        """Stage a slice of the oldest generation. Later writes go into the next generation."""
         self._register_timer = None
         self._flush()
         if self._staging is None:
@@ -281,5 +282,5 @@ class TableUpdater:
         self._rebuilding.record(len(self.snapshot.apps), time.monotonic(), large_backlog=much_left)
 
     def _flush(self) -> None:
-        """Write pending responses, so that they do not wait for the work on the table."""
+        """Flush pending responses, so that they are not delayed by table updates."""
         self._proxy.flush_queue.flush_all()

@@ -70,9 +70,9 @@ class Topic(Event[T]):
 
 
 class DeferredTopic(Topic[T]):
-    """A topic whose coroutine subscriber runs after the apps published before it are active.
+    """A topic whose async subscriber runs only once all previously published apps are active.
 
-    Other topics do not wait for it, because they may bring suspensions or revoked keys.
+    Other topics do not wait for it, because they may carry suspensions or key revocations.
     """
 
 
@@ -91,7 +91,9 @@ class KeyedTopic(Topic[Mapping[str, T | None]]):
     def split(
         self, keys: Iterable[str], lookup: Callable[[str], T | None]
     ) -> Iterator[dict[str, T | None]]:
-        """Yield the values of some keys in parts. A value is looked up when its part is due."""
+        """Yield the values for these keys in parts, looking up each value only when it
+        is needed.
+        """
         part: dict[str, T | None] = {}
         total = 0
         for key in keys:
@@ -181,11 +183,13 @@ CLUSTERS: Final = Topic[ClusterView]("clusters", Stage.FIRST, in_control_process
 """The clusters for new requests (contract 4.6)."""
 HOSTS: Final = KeyedTopic[HostUpdate]("hosts", Stage.HOSTS, size=_host_bytes)
 API_KEYS: Final = KeyedTopic[ApiKey]("api keys", Stage.API_KEYS)
-"""Requests that a changed key no longer allows are ended (contract 14.5)."""
+"""API key changes. Open requests that a changed key no longer allows are terminated (14.5)."""
 APPS: Final = KeyedTopic[Update]("apps", Stage.APPS, size=_app_bytes, part_bytes=4_096)
 """Registered apps, domains and the platform's plugins. See `DataPlane.register`."""
 APPS_COMMITTED: Final = Event[Sequence[Collection[str]]]("apps committed")
-"""Follows the last part of a change of `APPS`, with the groups of ids that take effect together."""
+"""Sent after the last part of an `APPS` change, with the groups of ids that take
+effect together.
+"""
 DECLARED_APPS: Final = KeyedTopic[bool]("declared apps", Stage.AFTER_APPS, size=lambda _: 3)
 """The apps that exist without an announcement. They take effect with the next `COMPLETE`."""
 COMPLETE: Final = Topic[bool]("complete", Stage.COMPLETE)
@@ -198,7 +202,7 @@ EXPLAIN: Final = Call[ExplainRequest, dict[str, Any] | None]("explain")
 
 HOST_UNREACHABLE: Final = Event[str]("host unreachable")
 CLUSTERS_STALE: Final = Event[None]("clusters stale")
-"""A host knows a newer list of clusters (contract 4.8)."""
+"""Sent when a host reports a newer cluster list (contract 4.8)."""
 WORKER_EXITED: Final = Event[str]("worker exited")
 """Carries the worker's `ProcessConfig.place_id`. It may be sent more than once."""
 ISSUER_KEYS: Final = Call[tuple[str, str | None], tuple[bytes | None, bool]]("issuer keys")

@@ -80,7 +80,7 @@ class PythonProcess(asyncio.SubprocessProtocol):
         self._send_soon()
 
     def has_room(self, limit: int, tenant: str, app_id: str) -> bool:
-        """Return whether another call may wait. Calls whose clients have left do not count."""
+        """Return whether another call can be queued, ignoring calls from disconnected clients."""
         if self._fits(limit, tenant, app_id):
             return True
         for call in [call for call in self.queue if call.exchange.ended]:
@@ -91,7 +91,8 @@ class PythonProcess(asyncio.SubprocessProtocol):
         free = limit - len(self.calls) - len(self.queue)
         if not tenant:
             return free > 0
-        # The queue is small, so every tenant may have one call in it whatever the others hold.
+        # The queue is small, so each tenant is guaranteed one slot regardless of other tenants'
+        # usage.
         return self.queue.share.usage(tenant, app_id) < max(1, free)
 
     def take_calls(self) -> list[Call]:
@@ -249,7 +250,7 @@ class _File:
         self.process: PythonProcess | None = None
 
     def is_circuit_open(self, tenant: str, app_id: str, now: float) -> bool:
-        """Return whether an app's calls fail without being tried."""
+        """Return whether an app's calls are currently rejected without running the plugin."""
         crashing = self.crashing.get(tenant)
         if self.circuit.is_open(now) or (crashing is not None and crashing.is_open(now)):
             return True
@@ -391,7 +392,8 @@ class PythonFiles:
             text = f"the plugin {name} keeps failing for {app_id} and is disabled"
             _log(logging.WARNING, f"{name} alone", f"{text} for {CIRCUIT_SECONDS:.0f} s")
             now = self._loop.time()
-            # Restart in case its state is corrupt, but rarely, because other apps must wait.
+            # Restart the process in case its state is corrupt. Restarts are rate limited because
+            # they delay other apps.
             if file.process is not None and now - file.restarted_at >= CIRCUIT_SECONDS:
                 file.restarted_at = now
                 process, file.process = file.process, None
