@@ -48,10 +48,10 @@ def make_host(cluster: Cluster) -> Iterator[MakeHost]:
 def long_nats_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Extend in-process store timeouts, so that a slow machine is not treated as a failure."""
     for name in (
-        "store.LONGEST",
-        "store.ANSWER_TIMEOUT",
-        "watcher.ANSWER_TIMEOUT",
-        "watcher.SILENT",
+        "store.CHANGE_TIMEOUT",
+        "store.RESPONSE_TIMEOUT",
+        "watcher.RESPONSE_TIMEOUT",
+        "watcher.HEARTBEAT_TIMEOUT",
     ):
         monkeypatch.setattr(f"smartgw.state.{name}", WAIT_TIMEOUT)
     monkeypatch.setattr("smartgw.state.view.MAX_BATCH_DELAY", WAIT_TIMEOUT)
