@@ -209,7 +209,7 @@ class PasswordChecks:
     def _has_room(self, tenant: str, app_id: str) -> bool:
         share = self._queue.share
         if tenant and not share.tenant_usage(tenant):
-            return True  # Otherwise a few tenants together could fill the small queue.
+            return True  # Each tenant is guaranteed one slot, even if others have filled the queue.
         return share.member_usage(app_id) < _MAX_CHECKS_PER_APP and share.allows(
             _MAX_WAITING, tenant, app_id
         )
