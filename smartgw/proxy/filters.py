@@ -473,7 +473,7 @@ class Filters:
 
 
 def _bypasses_catalog(exchange: Exchange, vhost: VirtualHost) -> bool:
-    """Return whether a forwarded request is routed to a catalog-only app without a catalog."""
+    """Return whether a forwarded request targets a catalog-only app directly."""
     return vhost.policy.catalog_only and exchange.deployed is None
 
 
