@@ -57,7 +57,7 @@ def test_write_is_applied_promptly_on_all_gateways(
             for gateway in gateways:
                 wait_until(
                     lambda gateway=gateway, status=status: (  # type: ignore[misc]
-                        gateway.ask(host.hostname).status == status
+                        gateway.request(host.hostname).status == status
                     ),
                     description=f"{state} at all gateways",
                 )
@@ -88,7 +88,7 @@ def test_a_custom_domain_may_share_its_cookies(cluster: Cluster, gateways: list[
     service.put(host.app, hostnames=["shop.example.com"])
     service.put("neighbor", hostnames=["other.example.com", "a.shop.example.com"])
     for gateway in gateways:
-        wait_until(lambda gateway=gateway: gateway.ask("shop.example.com").status == 200)  # type: ignore[misc]
+        wait_until(lambda gateway=gateway: gateway.request("shop.example.com").status == 200)  # type: ignore[misc]
         cookies = [
             value.decode()
             for value in gateway.request("shop.example.com").header_values("set-cookie")
@@ -148,7 +148,7 @@ def test_enrollment_grants_and_revokes_host_trust(
     assert gateways[0].request(host.hostname).status == 200
     assert service.call("DELETE", path).status == 204
     for gateway in gateways:
-        wait_until(lambda gateway=gateway: gateway.ask(host.hostname).status != 200)  # type: ignore[misc]
+        wait_until(lambda gateway=gateway: gateway.request(host.hostname).status != 200)  # type: ignore[misc]
     host.stop()
 
 

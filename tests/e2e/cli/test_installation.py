@@ -162,7 +162,7 @@ def test_drain_applies_at_every_gateway(installation: Installation, run: Run) ->
 
     wait_for_output(run, east2, "undrain --host host-50", "back in use in cluster east")
     for gateway in (east1, east2):
-        wait_until(lambda gateway=gateway: gateway.ask(host.hostname).status == 200)  # type: ignore[misc]
+        wait_until(lambda gateway=gateway: gateway.request(host.hostname).status == 200)  # type: ignore[misc]
 
 
 @pytest.mark.parametrize("path", ["installation", "hosts?", "status?", "explain?host=a&"])
@@ -239,7 +239,7 @@ def test_commands_find_the_local_gateway(
         assert name(gateway) in capsys.readouterr().out
         # Commands fetch the operator token without credentials, which must not count as a
         # rejection.
-        assert "credential is refused" not in gateway.log()
+        assert "rejected a credential" not in gateway.log()
     finally:
         gateway.stop()
         cluster.stop()
