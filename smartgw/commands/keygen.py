@@ -1,7 +1,6 @@
-"""`smartgw keypairs create`: creates the key of a host or of a cluster, and shows its use (12.4,
-1.4).
+"""`smartgw keypairs create`: creates a host or cluster key (contract 12.4, 1.4).
 
-It never prints the private key.
+The command explains how to use the key, and never prints the private key.
 """
 
 import argparse

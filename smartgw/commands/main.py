@@ -352,7 +352,10 @@ def _configure(parser: Parser, command: Command, default_handler: Handler | None
 
 
 def _load_config(path: "Path | None") -> "Settings":
-    """Load a gateway's settings for a feature's command, which cannot import other features."""
+    """Load a gateway's settings on behalf of a feature's command.
+
+    The command cannot do so itself, because features may not import each other.
+    """
     from smartgw.commands.config import load_config
 
     return load_config(path, os.environ)

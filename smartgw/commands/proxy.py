@@ -190,8 +190,10 @@ class _Site:
         ]
 
     def diagnose(self) -> str | None:
-        """Return the action that the user must take, "" to keep waiting, or None if the site
-        is up.
+        """Diagnose the site.
+
+        Returns:
+            The action that the user must take, "" to keep waiting, or None if the site is up.
         """
         try:
             socket.create_connection((self._to.host, self._to.port), 5).close()

@@ -1,6 +1,6 @@
-"""The files of a single-machine site, which `smartgw proxy` uses and `--save` keeps (17.32).
+"""Generates the files of a single-machine site for `smartgw proxy` (17.32).
 
-They include systemd units, so that the site can run without the command.
+`--save` keeps the files. They include systemd units, so that the site can run without the command.
 """
 
 import json
@@ -45,7 +45,7 @@ _RENAMED: Final = {
     " --bus ": " --nats ",
     " --bus-nkey ": " --nats-nkey ",
 }
-"""Text that earlier versions wrote to a site's files, and its current equivalent."""
+"""Maps names in files saved by earlier versions to their current equivalents."""
 _UNIT_TEMPLATE: Final = """\
 # Written by `smartgw proxy`. To have systemd run the site:
 #   sudo systemctl enable --now {folder}/*.service

@@ -59,7 +59,8 @@ async def _restore(
         if not args.json:
             print(line, flush=True)
 
-    # The state comes last, so that restored apps find their certificates and order no new ones.
+    # Restore the state last, so that restored apps find their certificates instead of ordering new
+    # ones.
     kinds = [kind for kind in reversed(DURABLE_BUCKETS) if not args.only or kind.label in args.only]
     live = {kind: await client.read(kind) for kind in kinds}
     if backup is None:
@@ -70,7 +71,7 @@ async def _restore(
         }
         state = sources.get(BucketKind.STATE)
         if args.from_gateway and state is not None and not state.records:
-            # Restoring an empty copy would make the other gateways drop theirs.
+            # Restoring an empty state would make the other gateways discard their copies.
             raise CommandError(
                 "this gateway's copy of the shared state is empty. Run the command on another "
                 "gateway's machine, choose other buckets with --only, or start over with --empty"
@@ -152,7 +153,7 @@ async def _restore(
 def _changes_only_on_gateway(
     backup: "Backup", live: "BucketSnapshot | None", settings: "Settings"
 ) -> int:
-    """Return how many changes since a backup survive only in this gateway's copy of the state."""
+    """Count the changes made since a backup that exist only in this gateway's state copy."""
     from smartgw.features.backup.archive import BackupError
     from smartgw.features.backup.restore import newer_changes
     from smartgw.features.backup.sources import data_of, from_gateway

@@ -63,7 +63,7 @@ def _sections() -> Iterator[str]:
 
 
 def _setting(key: str, variable: str, field: FieldInfo) -> str:
-    """Return one setting. `variable` is empty in an array of tables."""
+    """Format one setting. `variable` is empty for settings in an array of tables."""
     facts = [_default(field)]
     if get_origin(field.annotation) is Literal:
         facts.append(

@@ -81,7 +81,7 @@ def _lines(
     failed_count: int,
     args: argparse.Namespace,
 ) -> Iterator[str]:
-    """Yield the report for the gateways that responded. `failed_count` others did not."""
+    """Yield the status report. `failed_count` is the number of unresponsive gateways."""
     if reports:
         problems = [gateway["problems"] for gateway in reports]
         active = active_problems(problems)

@@ -1,1 +1,1 @@
-"""Connections to clients, hosts and peers. This layer knows no routing rules."""
+"""Connections to clients, hosts and peers. This layer is independent of routing rules."""

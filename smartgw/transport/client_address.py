@@ -33,7 +33,7 @@ from smartgw_certs.selection import Certificate
 from smartgw_hosts.http.heads import HTTP_11, RequestHead, is_token
 
 MAX_HOPS: Final = 32
-"""Maximum number of proxies that are evaluated, the nearest first."""
+"""Maximum number of proxy hops to evaluate, starting with the nearest."""
 _MAX_ELEMENTS_BYTES: Final = 4_096
 # Traefik reports `ws` or `wss` for a WebSocket handshake.
 _SCHEMES: Final = {b"http": b"http", b"https": b"https", b"ws": b"http", b"wss": b"https"}
@@ -115,8 +115,8 @@ class ForwardedHeaders:
         host = authority
         if not is_token(host):
             # A value from a trusted peer may have originated anywhere, so it is escaped (RFC 9110
-            # 5.6.4). A regular expression would take 1 us per quote, before the hostname is
-            # validated.
+            # 5.6.4). This runs before the hostname is validated, so avoid a regular expression,
+            # which would take 1 us per quote.
             host = b'"%b"' % host.replace(b"\\", b"\\\\").replace(b'"', b'\\"')
         return [
             b"X-Forwarded-For: " + address,
@@ -135,9 +135,9 @@ def _split(value: bytes) -> list[bytes]:
 
 
 def _value_at(values: list[bytes], index: int) -> bytes:
-    """Return the value that belongs to the client.
+    """Return the list element for the client's hop.
 
-    A proxy that replaces the header leaves only one value.
+    If a proxy replaced the header instead of appending to it, there is only one element.
     """
     if not values:
         return b""
@@ -196,10 +196,10 @@ class PeerConnectionState:
 
 
 class ForwardVerifier:
-    """The keys and the clock for the peer connections of this process.
+    """Verifies the handshakes and forward tokens of incoming peer connections.
 
-    The clock is the wall clock at the start, continued by the monotonic clock. Senders learn it
-    when they connect, so a step of either wall clock makes no token stale.
+    Its clock starts at the wall clock time and then advances monotonically. Senders synchronize
+    with it when they connect, so a wall clock jump on either side does not invalidate tokens.
     """
 
     def __init__(
@@ -208,13 +208,10 @@ class ForwardVerifier:
         counters: Counters,
         on_peer_verified: Callable[[str], None],
     ) -> None:
-        """`on_peer_verified` is called with the address of a connection after its first valid
-        token.
-        """
+        """`on_peer_verified` gets a connection's address after its first valid token."""
         self.on_peer_verified = on_peer_verified
         self.keyring: Keyring | None = None
-        """The keys shared with the clusters in the current directory, or None without a directory.
-        """
+        """The keys shared with the clusters in the cluster directory, or None if there is none."""
         self._loop = loop
         self._counters = counters
         self._offset = time.time() - loop.time()
@@ -412,7 +409,7 @@ class ClientAddress:
         return self._lines
 
     def caller_scheme(self, request: RequestHead) -> bytes:
-        """Return b"http" or b"https": how the client connected, possibly to a trusted proxy."""
+        """Return the scheme that the client used, even if it came through a trusted proxy."""
         if self.trusted:
             reported = self._forwarded.reported_client(
                 self.peer, self.scheme, b"", request.captured

@@ -37,9 +37,7 @@ write.
 
 
 PENDING_LIMIT: Final = 65_536
-"""Maximum size of the request body to buffer before an upstream connection exists
-(contract 5.6).
-"""
+"""Maximum request body bytes buffered while waiting for an upstream (contract 5.6)."""
 
 
 class Sent(IntEnum):
@@ -190,15 +188,14 @@ class UpstreamStream(ABC):
 
     @abstractmethod
     def abort_all(self) -> None:
-        """Abort everything on this connection, because the host lost its enrollment
-        (contract 1.4).
-        """
+        """Abort all requests on this connection after the host is unenrolled (contract 1.4)."""
 
     @abstractmethod
     def take_over(self, protocol: asyncio.Protocol) -> tuple[asyncio.Transport, bytes]:
         """Pass the transport to `protocol` after a 101 response.
 
-        Return the bytes that followed it.
+        Returns:
+            The transport, and any bytes received after the response.
         """
 
     @abstractmethod
@@ -385,9 +382,7 @@ class ExchangeHandler(ABC):
 
     @abstractmethod
     def reply(self, exchange: "Exchange", head: ResponseHead, payload: bytes, done: bool) -> None:
-        """Process the response head and the first bytes of the body, which is complete
-        if `done`.
-        """
+        """Process the response head and initial body bytes. `done` means the body is complete."""
 
     @abstractmethod
     def reply_body(self, exchange: "Exchange", payload: bytes) -> None:
@@ -412,9 +407,7 @@ class ExchangeHandler(ABC):
 
     @abstractmethod
     def upstream_failed(self, exchange: "Exchange", reason: Reason, detail: str) -> None:
-        """Handle a malformed or incomplete response, after at least part of the request
-        was sent.
-        """
+        """Handle a malformed or incomplete response to a partly or fully sent request."""
 
     # ---- internal errors ----
 
@@ -732,9 +725,7 @@ class Exchange:
 
     @property
     def private(self) -> bool:
-        """Whether the client is on the private listener, and so may call any app
-        (contract 14.3).
-        """
+        """Whether the client uses the private listener and may call any app (contract 14.3)."""
         forward_token = self.forward_token
         return (
             self.downstream.client_address.private
@@ -743,7 +734,7 @@ class Exchange:
         )
 
     def identity_lines(self, request: RequestHead) -> list[bytes]:
-        """Return the header lines that identify the client to a host, and the app if Host does not.
+        """Return the header lines that identify the client and, if Host does not name it, the app.
 
         `request` is the head that the host receives. Call this only after routing.
         """

@@ -13,7 +13,7 @@ _GRPC: Final = b"application/grpc"
 _WEB, _TEXT = _GRPC + b"-web", _GRPC + b"-web-text"
 _TRAILERS: Final = b"\x80"
 _PADDED: Final = re.compile(rb"[^=]+=*")
-"""Base64 with padding, which may follow each flush of the sender."""
+"""Matches one base64 segment. A sender may add padding each time it flushes."""
 
 
 class GrpcWebCall:
@@ -27,9 +27,7 @@ class GrpcWebCall:
 
     @classmethod
     def from_headers(cls, headers: list[tuple[bytes, bytes]]) -> Self | None:
-        """Convert the headers of a gRPC-Web request to gRPC in place. Return None for other
-        requests.
-        """
+        """Convert gRPC-Web request headers to gRPC in place. Return None for other requests."""
         for index, (name, value) in enumerate(headers):
             if name == b"content-type":
                 if not value.startswith(_WEB):

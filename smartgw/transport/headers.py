@@ -173,18 +173,14 @@ def response_names() -> HeaderClassifier:
 
 
 def peer_response_names() -> HeaderClassifier:
-    """Return the classifier for response headers from peers, whose rate limit headers
-    pass (6.2).
-    """
+    """Return the classifier for peer response headers. Rate limit headers pass through (6.2)."""
     # The client needs to know the output cap that the serving cluster applied.
     read = {b"x-smartgw-answer": ANSWER, b"x-smartgw-output-cap": PASS}
     return _response_names(read, RESERVED_HEADER_PREFIXES)
 
 
 def api_response_names() -> HeaderClassifier:
-    """Return the classifier for response headers from the gateway's API, which has its
-    own limits.
-    """
+    """Return the classifier for responses from the gateway's API, which sets its own limits."""
     return _response_names({b"x-smartgw-caller": CALLER}, RESERVED_HEADER_PREFIXES)
 
 
@@ -364,8 +360,8 @@ def parse_peer_response(
 ) -> ResponseHead:
     """Parse the response head of a peer gateway, like `parse_response`.
 
-    The rate limit headers differ in each response, and come last. Without them the parser can reuse
-    its cached result, which saves about 7% of the cost of a forward.
+    The rate limit headers come last and differ in each response. Splitting them off lets the parser
+    reuse its cached result, which saves about 7% of the cost of forwarding a request.
     """
     lines = head.rsplit(b"\r\n", len(_LAST_LINES))
     rest = lines.pop(0)
@@ -455,11 +451,11 @@ def add_hsts(lines: list[bytes], seconds: int) -> None:
 def without_wide_domain(
     line: bytes, base_domains: Sequence[bytes], is_shared: Callable[[bytes], bool] | None = None
 ) -> bytes:
-    """Remove from a Set-Cookie line a Domain that is a base domain or above one.
+    """Strip a cookie's Domain attribute if it is a base domain or a parent of one.
 
     Browsers would send such a cookie to the apps of all tenants (contract 3.5). Without Domain,
-    they send it to the app's own hostname only (RFC 6265 4.1.2.3). `is_shared` returns whether
-    any other domain covers another tenant's hostname, and so is removed too.
+    they send it only to the app's own hostname (RFC 6265 4.1.2.3). `is_shared` returns whether a
+    domain covers another tenant's hostname, in which case that domain is also stripped.
     """
     if b"domain" not in line.lower():
         return line

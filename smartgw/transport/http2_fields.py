@@ -1,6 +1,6 @@
-"""Converts HTTP/2 field sections to and from the heads that all HTTP versions share (RFC 9113 8).
+"""Converts between HTTP/2 header blocks and version-independent heads (RFC 9113 8).
 
-Requests go through the strict parser for HTTP/1, so both versions follow the same rules.
+Requests go through the strict HTTP/1 parser, so both versions follow the same rules.
 """
 
 import base64
@@ -48,8 +48,8 @@ _UNIQUE: Final[list[tuple[bytes, bytes]]] = [
     (b"X-RateLimit-Remaining: ", b"x-ratelimit-remaining"),
     (b"RateLimit: ", b"ratelimit"),
 ]
-"""Gateway headers that differ in nearly every message. In the HPACK table they would evict other
-entries and slow down lookups.
+"""Gateway headers that differ in nearly every message. If indexed, they would evict other entries
+from the HPACK table and slow down lookups.
 """
 _new_tuple: Final = tuple.__new__
 """Creates a NamedTuple in half the time of its constructor."""
@@ -213,7 +213,7 @@ def as_upgrade_response(fields: Fields, request: RequestHead, protocol: bytes) -
 def read_response(
     fields: Fields, done: bool, names: HeaderClassifier, bounds: HeadLimits, request_method: bytes
 ) -> ResponseHead:
-    """Return the head of a host's response. `done`: there is no body.
+    """Parse the head of a host's response. `done` means that there is no body.
 
     Raises MessageRefused, as `parse_response` does.
     """

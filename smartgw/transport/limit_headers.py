@@ -1,7 +1,7 @@
 """The headers that report a caller's remaining rate limit and budgets (contract 6.2, 14.19).
 
-They are formatted only when the response is sent. A forwarded request passes on the serving
-cluster's headers instead, which saves 3,000 instructions.
+They are formatted only when the response is sent. A forwarded request uses the serving cluster's
+headers instead, so it skips the formatting and saves 3,000 instructions.
 """
 
 from collections.abc import Sequence
@@ -106,7 +106,7 @@ class LimitHeaders:
             self._add_token_headers(lines)
 
     def _add_token_headers(self, lines: list[bytes]) -> None:
-        """Append OpenAI's headers, which describe a single budget: the one with the least left."""
+        """Append OpenAI-style rate limit headers for the most depleted budget."""
         index = tightest(self.budgets, self.results)
         budget = self.budgets[index]
         used = self.results[2 * index]

@@ -1,7 +1,6 @@
-"""TLS between gateways with self-signed certificates, which are trusted by their key (contract
-4.5).
+"""TLS between gateways, using self-signed certificates with pinned keys (contract 4.5).
 
-The directory of clusters lists the valid keys.
+The cluster directory lists the valid keys.
 """
 
 import asyncio

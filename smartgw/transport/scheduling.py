@@ -13,7 +13,9 @@ from smartgw_hosts.http.chunked import ChunkedBody
 MAX_REQUESTS = 16
 """Maximum number of pipelined requests in an event loop iteration."""
 _SLOW_LANE_DEBT, _MAX_DEBT = 2, 32
-"""The debt, in unproductive steps, at which an address moves to the slow lane, and its maximum."""
+"""The debt at which an address moves to the slow lane, and the maximum debt. Both are measured in
+unproductive steps.
+"""
 _CREDIT = 3
 """The number of unproductive steps that one useful result cancels."""
 _SLOW_WORK_SECONDS, _SLOW_PAUSE_SECONDS = 0.0001, 0.002
@@ -36,9 +38,10 @@ class FairScheduler:
     """Schedules connections with expensive work, one per event loop iteration.
 
     Client addresses are served round-robin, so an address with many connections does not delay the
-    others. A request takes several iterations, and would wait behind a flood in each. So an address
-    whose work has been unproductive moves to the slow lane, which pauses between steps. Otherwise
-    the two lanes alternate.
+    others. That alone is not enough, because a request takes several iterations and would wait
+    behind a flood in each of them. An address whose work has been unproductive therefore moves to
+    the slow lane, which pauses between steps. When the slow lane is not paused, the two lanes
+    alternate.
     """
 
     def __init__(

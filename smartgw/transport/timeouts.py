@@ -196,9 +196,7 @@ class TimedDownstream(Downstream):
         return self._timing.timeouts.response_body
 
     def expire(self, now: float) -> None:
-        """Handle an expired deadline. The state of the exchange determines which
-        timeout applies.
-        """
+        """Handle an expired deadline according to the state of the exchange."""
         handler, timeouts = self._handler, self._timing.timeouts
         exchange = self.exchange
         if self._made_progress(exchange):
@@ -221,9 +219,7 @@ class TimedDownstream(Downstream):
             handler.run(exchange, handler.timed_out, self.is_write_blocked())
 
     def _made_progress(self, exchange: Exchange | None) -> bool:
-        """Return whether the client, or the host during an upload, has read since the
-        last check.
-        """
+        """Return whether the client (or the host, in an upload) read data since the last check."""
         previous, unsent_now = self._unsent, 0
         if exchange is None or exchange.status:
             unsent_now = self.unsent()

@@ -14,7 +14,9 @@ from typing import Any, Final, cast
 from smartgw_hosts.http.writer import BufferedWriter, FlushQueue
 
 _MAX_RECORD_BYTES: Final = 16_384
-"""Maximum size of a TLS record. A MemoryBIO never shrinks."""
+"""Maximum size of a TLS record. Data is fed in pieces of this size, because a MemoryBIO never
+shrinks.
+"""
 _SHORT_RECORD: Final = b"\x17\x03\x03\x00"
 """Start of a record with less than 256 bytes (RFC 8446 5.2)."""
 # Limits on short records without application data. Each may be a KeyUpdate, which costs a hundred
@@ -26,8 +28,8 @@ _MAX_UNSEARCHED_BYTES: Final = 2_048
 searching 1.4 KB takes 4,000 instructions.
 """
 _INITIAL_SMALL_READS: Final = 32
-"""The number of times that a connection's large reads are decrypted one record at a time. A
-flooding connection is closed within that many, before the rest of its data is decrypted.
+"""How many of a connection's first decryption steps are limited to one record's size. A flooding
+connection is detected and closed within these steps, before the rest of its data is decrypted.
 """
 _DECRYPT_BUDGET_SECONDS: Final = 0.000_5
 """Seconds of decryption after which the rest of a read waits for the next event loop iteration.
@@ -86,9 +88,7 @@ class TlsLayer(asyncio.Protocol):
         """Process handshake data. Call `_begin` when the handshake is complete."""
 
     def _begin(self, app_protocol: asyncio.Protocol, rest: bytes) -> None:
-        """Start the protocol above TLS. `rest` holds the bytes that OpenSSL has not
-        received yet.
-        """
+        """Start the application protocol. `rest` holds the bytes not yet passed to OpenSSL."""
         self._app_protocol = app_protocol
         app_protocol.connection_made(cast("asyncio.BaseTransport", self))
         self._decrypt(rest)
@@ -139,7 +139,8 @@ class TlsLayer(asyncio.Protocol):
                 self._incoming.write(batch)
                 records = self._records()
                 parts += records
-                # Count only if `batch_size` found many, because counting is as slow as decrypting.
+                # Count short records only if `batch_size` found many, because counting is as slow
+                # as decrypting.
                 if (
                     size == _SMALL_BATCH_BYTES
                     and batch.count(_SHORT_RECORD) > len(records) + _MAX_EMPTY_RECORDS

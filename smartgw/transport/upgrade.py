@@ -1,7 +1,7 @@
-"""Relays the bytes of an upgraded connection, with back-pressure and half-close (contract 3.6).
+"""Relays the bytes of an upgraded connection, with backpressure and half-close (contract 3.6).
 
-Each direction ends separately. The relay ends with its second direction, with a broken connection,
-or after its idle timeout.
+Each direction closes separately. The relay ends when both directions have closed, a connection
+breaks, or the idle timeout expires.
 """
 
 import asyncio

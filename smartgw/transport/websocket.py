@@ -13,8 +13,7 @@ _MAX_HEADER_BYTES = 14
 
 
 class FrameTracker:
-    """Tracks frame boundaries in a stream that arrives in arbitrary chunks, without buffering
-    payloads.
+    """Tracks frame boundaries across arbitrary chunks, without buffering payloads.
 
     Attributes:
         closing: a close frame has started, and no frame may follow it (RFC 6455 5.5.1).

@@ -176,9 +176,7 @@ def wait_for(
 def stop_children(
     children: Sequence[Child], force: Callable[[], bool], grace: float = GRACE_SECONDS
 ) -> None:
-    """Send SIGTERM to all children, then SIGKILL after `grace` seconds or once `force()`
-    is true.
-    """
+    """Send SIGTERM to all children, then SIGKILL after `grace` seconds or on `force()`."""
     for child in children:
         child.signal(signal.SIGTERM)
         child.signal(signal.SIGCONT)

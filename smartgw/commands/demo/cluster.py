@@ -295,9 +295,7 @@ class ClusterLayout:
         return [f"nats://{cluster.nats}" for cluster in self._self_first(clusters)]
 
     def _state_dir(self, clusters: Sequence["ClusterLayout"]) -> Path:
-        """Return the state cache directory, which depends on the cluster count as
-        in `_nats_conf`.
-        """
+        """Return the state cache directory. There is one per cluster count; see `_nats_conf`."""
         return self.file(f"state-{len(clusters)}")
 
     def _self_first(self, clusters: Sequence["ClusterLayout"]) -> list["ClusterLayout"]:
@@ -355,7 +353,7 @@ class ClusterLayout:
             "state": {
                 "dir": str(self._state_dir(clusters)),
                 "bucket": "smartgw",
-                # Two replicas would need both servers for a quorum, so neither could fail.
+                # With two replicas, a quorum needs both servers, so no failure could be tolerated.
                 "replicas": 3 if len(clusters) > 2 else 1,
             },
             "dns": {"listen": [self.dns]},

@@ -132,7 +132,7 @@ class DemoProcesses:
                 (f"{cluster.cluster_id}-valkey", cluster.valkey_command()),
             ):
                 self.services[name] = self._child(cluster, name, command)
-        # While they start, import the modules that gateways and hosts need, so that all forks share
+        # While the services start, import the gateway and host modules so that all forks share
         # them.
         importlib.import_module("smartgw.app").feature_classes()
         importlib.import_module("smartgw.commands.demo.app")

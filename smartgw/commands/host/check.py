@@ -409,7 +409,7 @@ def _can_list_hosts(gateway: ApiEndpoint) -> bool:
 
 
 def _has_host(gateway: ApiEndpoint, app: str) -> bool:
-    """Return whether any of a gateway's first 1,000 hosts is healthy and serves the app."""
+    """Return whether a healthy host serves the app, checking only the first 1,000 hosts."""
     with suppress(Unreachable):
         response = send_api_request(gateway, "GET", "/api/v3/hosts?limit=1000")
         if response.status == 200:

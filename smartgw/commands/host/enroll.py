@@ -100,7 +100,7 @@ def _list_tokens(args: argparse.Namespace) -> int:
 
 
 def _token(args: argparse.Namespace) -> int:
-    """Make a token and print its join string, or take a token back."""
+    """Create a join token and print its join string, or revoke a token."""
     api = connect(args, exact=not args.cluster)
     cluster = args.cluster or _gateway_cluster(api)
     path = f"/api/v3/enrollment-tokens/{cluster}/"

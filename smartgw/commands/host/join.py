@@ -212,7 +212,7 @@ class DemoHost:
         return all(self._serves(cluster, address) for cluster in self.demo.clusters)
 
     def is_internal(self) -> bool:
-        """Return whether the app is internal, as it is when it serves a deployment."""
+        """Return whether the app is internal, which is the case for a deployment's app."""
         try:
             app = send_api_request(
                 self.cluster.gateway, "GET", f"/api/v3/apps/{segment(self.apps[0])}"

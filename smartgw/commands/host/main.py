@@ -292,8 +292,11 @@ def _create_host(args: argparse.Namespace) -> tuple[HostAgent, Sidecar]:
 
 
 def _create_agent(args: argparse.Namespace) -> HostAgent:
-    """Create the agent. Raises OSError for an unreadable file and ValueError for an
-    invalid file.
+    """Create the host agent.
+
+    Raises:
+        OSError: A file cannot be read.
+        ValueError: A file is invalid.
     """
     key: Path = args.key
     return HostAgent(

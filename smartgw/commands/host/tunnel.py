@@ -188,7 +188,8 @@ async def _serve(args: argparse.Namespace) -> None:
             try:
                 await agent.wait()
             except Superseded as superseded:
-                # Exit successfully, because a restart by a supervisor would take the tunnels back.
+                # Exit with status 0. Otherwise a supervisor would restart this process, which would
+                # take the tunnels back from its replacement.
                 _log.warning("%s; exiting", superseded)
             finally:
                 _log.info("shutting down: waiting for in-flight requests to finish")

@@ -19,9 +19,9 @@ _BACKLOG = 4_096
 _PAUSE_SECONDS = 0.05
 """Long enough for another worker to accept all queued connections."""
 ACCEPT_BATCH_SIZE = 8
-"""Connections to accept per socket and iteration, which saves 30% of their CPU time.
+"""Connections to accept per socket per loop iteration. Batching saves 30% of the CPU time.
 
-Batching is used only while connections are queuing, because otherwise seven calls would fail for
+It is used only while connections are queuing, because otherwise seven accept calls would fail for
 each connection.
 """
 _BATCH_SECONDS = 5.0
@@ -59,9 +59,7 @@ class Acceptor:
     async def add(
         self, sockets: Iterable[socket.socket], protocol_factory: Callable[[], asyncio.Protocol]
     ) -> None:
-        """Also accept on these sockets. `protocol_factory` returns the protocol of
-        each connection.
-        """
+        """Start accepting on these sockets, creating protocols with `protocol_factory`."""
         for sock in sockets:
             endpoint = _Endpoint(sock, protocol_factory)
             self._endpoints.append(endpoint)

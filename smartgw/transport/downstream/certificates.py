@@ -1,10 +1,11 @@
-"""The TLS contexts for clients, created on first use and limited to cheap key exchanges.
+"""Client-facing TLS contexts, created on first use and limited to cheap key exchanges.
 
-OpenSSL accepts groups that cost the server up to 300 times as much as X25519, and the client
-chooses. Python can restrict a context to one group only, so the ClientHello decides which context a
-client gets. All clients support at least one of the cheap groups.
+The client chooses the key exchange group, and OpenSSL accepts groups that cost the server up to 300
+times as much as X25519. Python can only restrict a context to a single group, so the context is
+selected from the ClientHello. All clients support at least one of the cheap groups.
 
-A context takes 20 KiB and a millisecond, so 10,000 certificates do not slow down the start.
+Each context takes 20 KiB and a millisecond to create. Creating them lazily keeps startup fast even
+with 10,000 certificates.
 """
 
 import contextlib
@@ -59,9 +60,9 @@ def has_hello(data: bytes) -> bool:
 
 
 def read_hello(hello: bytes) -> tuple[int, bytes]:
-    """Return the key exchange group for a client, and the server name that it sent, or b"".
+    """Return the key exchange group for a client, and its SNI name or b"".
 
-    The group is the client's first with a key share, or else the first that it supports.
+    The first group with a key share is preferred, then the first group that the client supports.
     """
     shared, supported, name = _parse_hello(hello)
     for group in shared:
@@ -134,9 +135,9 @@ class ServerTls(ssl.SSLObject):
 
 
 class ServerCertificates:
-    """Chooses a certificate by SNI. Open connections keep theirs when it changes.
+    """Selects a certificate by SNI. Certificate changes do not affect open connections.
 
-    `is_served` returns whether this gateway serves a lower-case hostname.
+    `is_served` returns whether this gateway serves a lowercase hostname.
     """
 
     def __init__(
@@ -144,7 +145,7 @@ class ServerCertificates:
     ) -> None:
         self.base_domain = base_domain
         self.from_files: Sequence[Certificate] = ()
-        """The operator's certificates. A change replaces the sequence."""
+        """The certificates from the operator's files. The sequence is replaced, never mutated."""
         self._is_served = is_served
         self._protocols = list(protocols)
         self._index = CertificateIndex()
@@ -211,9 +212,7 @@ class ServerCertificates:
         return None
 
     def _context_for(self, certificate: Certificate, group: int) -> ssl.SSLContext | None:
-        """Return the context for a certificate, or None if the certificate turns out to
-        be invalid.
-        """
+        """Return the context for a certificate, or None if the certificate is invalid."""
         context = self._contexts.get((certificate, group))
         if context is None:
             loaded = certificate if certificate.load is None else certificate.load()
@@ -228,9 +227,7 @@ class ServerCertificates:
         return context
 
     def _initial_context(self, group: int) -> ssl.SSLContext:
-        """Return the initial context for a key exchange group, used until the server name
-        is known.
-        """
+        """Return the context that a key exchange group uses until the server name is known."""
         context = self._context(group)
         context.sni_callback = self._choose
         return context

@@ -41,7 +41,7 @@ _PHRASES: Final = {
 _HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0"
 """The HTTP/2 preface and the first byte of the next frame, which clients send at once."""
 _HTTP2_PREFACE_TIMEOUT = 1.0
-"""Timeout for that byte. Without it, the request is refused as HTTP/1."""
+"""How long to wait for the byte after the preface before rejecting the request as HTTP/1."""
 # Pipelined bytes to buffer during an exchange. Anything beyond that stays in the socket.
 _MAX_PIPELINED: Final = 65_536
 # A rejected client is drained for at most this many linger periods, even if it keeps sending.
@@ -454,7 +454,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         else:
             self.await_progress(written=True)
             if self._write_paused:
-                self.pause_writing()  # the buffer may have filled before this upstream was known
+                self.pause_writing()  # the buffer may have filled before this upstream was attached
 
     def send_body(self, payload: bytes) -> None:
         self.await_progress(written=True)
@@ -505,10 +505,10 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
     def hand_off(
         self, protocol: asyncio.Protocol, upgrade: bytes, headers: bytes
     ) -> asyncio.Transport:
-        """Respond with 101 and pass the transport to `protocol`, so that it no longer counts as a
-        client.
+        """Respond with 101 and pass the transport to `protocol`.
 
-        `headers` holds additional header lines, each with its line ending.
+        The connection then no longer counts as a client connection. `headers` holds additional
+        header lines, each with its line ending.
         """
         self.transport.write(
             b"HTTP/1.1 101 Switching Protocols\r\n"
@@ -572,7 +572,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self.transport.write_eof()
 
     def _process_next(self) -> None:
-        """Process the next request, unless the client does not read its responses."""
+        """Process the next request, unless the client has stopped reading its responses."""
         if self._write_paused or self._closing or self.exchange is not None:
             return
         if self.paused:
@@ -598,9 +598,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self.transport.abort()
 
     def abort_short_lived(self) -> None:
-        """Close the connection after a long-lived exchange ends, or abort it for any other
-        exchange.
-        """
+        """Abort the connection, unless its exchange is long-lived and is allowed to finish."""
         if self.exchange is not None and self.exchange.long_lived:
             self.exchange.request.keep_alive = False
         else:

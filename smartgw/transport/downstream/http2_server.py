@@ -36,7 +36,7 @@ _MAX_STREAMS: Final = 128
 _STREAM_WINDOW: Final = 262_144
 _CONNECTION_WINDOW: Final = 1_048_576
 _MIN_INITIAL_WINDOW: Final = 1_024
-"""A client that intends to read its responses never starts with a smaller window."""
+"""The smallest initial window expected from a client that intends to read its responses."""
 _FREE_UNREAD_BYTES: Final = 524_288
 """Unread bytes that each connection may buffer without being charged, enough for one download."""
 
@@ -189,10 +189,10 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             handler.crashed(exchange, error)
 
     def grow_window(self) -> None:
-        """Grow the window of the connection along with those of its streams.
+        """Grow the connection's flow control window along with the stream windows.
 
-        It grows twice as much, because the library reopens a window only when half of it has been
-        acknowledged, and a stalled upload must not block the other streams.
+        It grows twice as much as they do, because the library reopens a window only after half of
+        it has been acknowledged, and a stalled upload must not block the other streams.
         """
         growth = sum(stream.growth for stream in self._streams.values())
         window = _CONNECTION_WINDOW + 2 * growth
@@ -203,10 +203,10 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
     # ---- data buffered for the client ----
 
     def account_buffered(self) -> None:
-        """Account for unread responses, and abort the connection if its address has too many.
+        """Account for unread responses, and abort the connection if its address is over the limit.
 
-        A flow control window cannot be revoked, so stalled uploads beyond the initial window count
-        too.
+        Stalled uploads beyond the initial window also count, because a flow control window cannot
+        be revoked.
         """
         size = max(self._h2.queued_body_size(), self.finished) - _FREE_UNREAD_BYTES
         if self._window > _CONNECTION_WINDOW and not self._closing:
@@ -395,7 +395,7 @@ class Http2Stream(TimedDownstream):
         return 0 if self._window is None else self._window.size - _STREAM_WINDOW
 
     def _grow_window(self, received: int) -> None:
-        """Let the client send more at once, as long as the upstream keeps up."""
+        """Grow the stream's receive window, as long as the upstream keeps up."""
         listener = self._connection.listener
         window = self._window
         if window is None:
@@ -433,7 +433,8 @@ class Http2Stream(TimedDownstream):
             self._connection.finished -= self._largest_chunk
         else:
             self._release()
-        # Both refer to this stream. That cycle would keep the connection and its unsent data.
+        # Break the reference cycles with this stream, which would keep the connection and its
+        # unsent data alive.
         self._relay = self._bodyless_exchange = None
         if relay is not None:
             relay.connection_lost(None)

@@ -1,4 +1,4 @@
-"""Accepts clients of `listen.https`: TLS, then HTTP/1.1 or HTTP/2, as ALPN selected."""
+"""Accepts `listen.https` clients: TLS, then HTTP/1.1 or HTTP/2 as negotiated by ALPN."""
 
 import asyncio
 
@@ -10,9 +10,10 @@ from smartgw.transport.downstream.tls_server import Handshakes, TlsTransport
 
 
 class HttpsServer:
-    """Creates the protocol of each connection.
+    """The protocol factory for HTTPS connections.
 
-    `hsts`: seconds for Strict-Transport-Security, or None.
+    Attributes:
+        hsts: the Strict-Transport-Security max-age in seconds, or None.
     """
 
     def __init__(self, listener: Listener, certificates: ServerCertificates) -> None:

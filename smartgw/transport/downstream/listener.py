@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 _MEMORY_INTERVAL, _MEMORY_NEAR_INTERVAL = 0.1, 0.02
 # Batches use extra descriptors, and cannot stop exactly at the limit.
 _BATCH_HEADROOM = 32 * ACCEPT_BATCH_SIZE
-# Seconds for the requests of a cluster that left the directory to finish.
+# Grace period for in-flight requests from a cluster that was removed from the directory.
 _PEER_GRACE_SECONDS = 0.5
 _MAX_UNREAD_BYTES = 1 << 30
 
@@ -126,9 +126,9 @@ class Listener(Timing):
     async def listen(
         self, sockets: Iterable[socket.socket], protocol_factory: Callable[[], asyncio.Protocol]
     ) -> None:
-        """Accept on bound sockets, without closing them later.
+        """Accept connections on bound sockets, which the caller remains responsible for closing.
 
-        `protocol_factory` returns the protocol of each connection. The protocol calls `admit` once
+        `protocol_factory` creates the protocol for each connection. The protocol calls `admit` once
         it knows the client's address.
         """
         if self._timer is None:
@@ -136,7 +136,7 @@ class Listener(Timing):
         await self._acceptor.add(sockets, protocol_factory)
 
     def update_keyring(self, keyring: Keyring) -> None:
-        """Replace the keys of the clusters. Peer connections of removed clusters end (4.5)."""
+        """Replace the cluster keys, and close peer connections from removed clusters (4.5)."""
         self.token_verifier.keyring = keyring
         removed = [
             connection
@@ -198,9 +198,7 @@ class Listener(Timing):
             self._acceptor.pause_briefly()
 
     def address(self, scheme: bytes, client: str | None, untrusted: bool) -> ClientAddress:
-        """Return the `ClientAddress` for a new connection. The arguments are those of
-        that class.
-        """
+        """Create the `ClientAddress` for a new connection. See that class for the arguments."""
         return ClientAddress(self.forwarded, self.token_verifier, scheme, client, untrusted)
 
     def replace(self, connection: ClientConnection, successor: ClientConnection) -> None:

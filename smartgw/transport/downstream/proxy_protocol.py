@@ -20,7 +20,7 @@ _V1_SIGNATURE = b"PROXY "
 _V2_SIGNATURE = b"\r\n\r\n\x00\r\nQUIT\n"
 _MAX_V1_BYTES = 107
 _MAX_V2_BYTES = 2_048
-"""Maximum size of addresses and type-length-values. Some load balancers send certificate names."""
+"""Maximum size of the addresses and TLVs. Some load balancers include certificate names."""
 
 
 class InvalidProxyHeader(ValueError):

@@ -55,7 +55,7 @@ class Handshakes:
         self._listener.checker.add(connection)
 
     def _eviction_candidates(self, client_key: str) -> dict["TlsTransport", None] | None:
-        """Return the connections whose oldest must be evicted for this client, or None."""
+        """Return the connections to evict from to make room for this client, or None."""
         from_client = self._by_client.get(client_key)
         pending = 0 if from_client is None else len(from_client)
         fair = can_acquire_share(MAX_HANDSHAKES, len(self._unfinished), pending)
@@ -201,9 +201,7 @@ class TlsTransport(TlsLayer):
         self._begin(protocol_factory(tls), rest)
 
     def _respond(self) -> None:
-        """Close the connection after rejecting a renegotiation, which a client could repeat
-        forever.
-        """
+        """Close the connection on a renegotiation attempt, which a client could repeat forever."""
         self._flush()
         if self._tls is not None and self._tls.version() != "TLSv1.3":
             self.transport.abort()

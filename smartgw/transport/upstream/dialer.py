@@ -64,7 +64,7 @@ _RECOVERY_SECONDS = 10.0
 _MAX_ADDRESSES = 4
 """Maximum number of addresses to try for one name."""
 _NAMES_PER_TENANT = 512
-"""Maximum number of names in a tenant's rules that are cached, or waiting to be resolved."""
+"""Maximum number of cached or pending DNS lookups for one tenant's upstream URLs."""
 UNIX = "unix:"
 """Scheme for the gateway's own API, which needs no verification."""
 
@@ -72,9 +72,7 @@ UNIX = "unix:"
 _log = logging.getLogger(__name__)
 
 _UNREACHABLE_ERRNOS = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ETIMEDOUT, errno.EHOSTDOWN)
-"""Connection errors that mean the machine is down. A running machine would refuse
-the connection.
-"""
+"""Errors that mean the machine is down. A running machine would refuse the connection."""
 
 
 class ConnectFailed(Exception):
@@ -137,9 +135,11 @@ class Dialer:
         threads = max(2, min(MAX_LOOKUP_THREADS, descriptors.auxiliary_file_limit()))
         self.hosts = CachingResolver(threads)
         self.peers = CachingResolver(threads)
-        """Resolve the names of hosts, with host ids as owners, and the names of peer gateways."""
+        """`hosts` resolves host addresses, with a quota per host ID. `peers` resolves peer
+        gateways.
+        """
         self.urls = CachingResolver(threads, names_per_owner=_NAMES_PER_TENANT)
-        """Resolves the names in rules. Its owners are tenants, so each has its own share."""
+        """Resolves the hostnames of upstream URLs, with a quota per tenant."""
         self._recovering: asyncio.TimerHandle | None = None
         self._own: SocketAddresses = frozenset()
         self._gateways: SocketAddresses = frozenset()
@@ -169,9 +169,9 @@ class Dialer:
         self._gateways = own | listed
 
     def cache_addresses(self, host: HostUpdate) -> None:
-        """Cache the addresses of a host's name, as the control process resolved them.
+        """Cache the IP addresses that the control process resolved for a host.
 
-        The name server may be unreachable by the time the first connection is needed.
+        The DNS server may be unreachable by the time the first connection is needed.
         """
         if host.resolved:
             name = parse_address(host.address).host
@@ -358,7 +358,7 @@ class Dialer:
         *,
         prove: bool,
     ) -> UpstreamConnection:
-        """Open a connection to the first address of a name that can be verified.
+        """Try each IP address of a hostname, and return the first verified connection.
 
         Raises the ConnectFailed of the last attempt.
         """
@@ -522,9 +522,7 @@ class Dialer:
         )
 
     def _reject_own_listener(self, transport: asyncio.Transport, own_port: int) -> None:
-        """Raise AddressRefused if the connection reached one of this gateway's
-        wildcard listeners.
-        """
+        """Raise AddressRefused if the gateway connected to one of its own wildcard listeners."""
         if self._is_wildcard_port(own_port):
             local_address, remote = (
                 transport.get_extra_info("sockname"),
@@ -585,7 +583,7 @@ def _tls_for_ca(ca: str) -> ssl.SSLContext:
 
 
 def url_owner(tenant: str) -> str:
-    """Return a tenant's owner id for `Dialer.urls`. The resolver treats an empty id as none."""
+    """Return a tenant's owner ID for `Dialer.urls`. An empty ID would mean no owner."""
     return f"tenant {tenant}"
 
 

@@ -32,7 +32,7 @@ W = TypeVar("W", bound=QueuedRequest)
 
 
 class Shares(Generic[C]):
-    """The number of connections that each app holds. Only connections above half of the pool count.
+    """Counts each app's connections, but only those taken while the pool is over half full.
 
     `apps` maps connections to their tenant and app.
     """

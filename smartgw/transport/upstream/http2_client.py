@@ -229,7 +229,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         self.opened.transport_closed()
 
     def _flush(self) -> None:
-        # Keep frames back from a closing connection, so that their requests can be retried.
+        # Don't send frames on a closing connection, so that their requests can be retried.
         if not self.transport.is_closing():
             self.flushes += not self._write_paused
             super()._flush()
@@ -306,7 +306,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         return self._h2.remote_settings[ngh2.Setting.ENABLE_CONNECT_PROTOCOL] == 1
 
     def new_window(self, tenant: str) -> GrowingWindow:
-        """Return the window of a response, whose growth counts toward the share of a tenant."""
+        """Return a flow control window for a response. Its growth is charged to `tenant`."""
         return GrowingWindow(self._window_budget, tenant, self._initial_window)
 
     def count_flood(self) -> None:
@@ -480,7 +480,7 @@ class ClientStream(UpstreamStream):
     # ---- receiving the response ----
 
     def take_head(self, fields: tuple[tuple[bytes, bytes], ...], done: bool) -> None:
-        """Process the head of a response, or of a 1xx response. `done`: there is no body."""
+        """Process a final or interim response head. `done` means that there is no body."""
         exchange, client = self.exchange, self._client
         if exchange is None:
             return
@@ -560,7 +560,7 @@ class ClientStream(UpstreamStream):
             self._grow_window(len(payload))
 
     def _grow_window(self, received: int) -> None:
-        """Let the host send more at once, as long as the client keeps up."""
+        """Grow the stream's receive window, as long as the client keeps up."""
         window = self._window
         if window is None:
             window = self._client.new_window(self._tenant)

@@ -1,4 +1,4 @@
-"""Checks whether a host or peer that keeps requests waiting is still alive (contract 5.1).
+"""Checks whether a slow host or peer is still alive (contract 5.1).
 
 Each host and each peer gateway has at most one check at a time, on a separate connection.
 """
@@ -32,7 +32,7 @@ class CheckTarget(Protocol):
         """Open a new connection. Return False if there is no response, not even a refusal."""
 
     def on_unresponsive(self) -> bool:
-        """Retry elsewhere all requests for which that is safe.
+        """Retry the waiting requests elsewhere, if they are safe to retry.
 
         Return whether other requests are still waiting for this target.
         """

@@ -169,7 +169,7 @@ _PROBE_SECONDS = 5.0
 _AVOID_SECONDS = 2.0
 """Seconds for which a gateway that had no host for an app receives no requests for that app."""
 _AVOID_LARGE_SECONDS = 60.0
-"""The same, for requests whose body may be too large to resend to a second gateway."""
+"""Like `_AVOID_SECONDS`, but for requests whose body may be too large to resend."""
 _MAX_AVOIDED_APPS = 4096
 _MAX_SUBSETS = 16
 """Maximum number of pools for subsets of one peer's gateways."""
@@ -240,8 +240,8 @@ class GatewayEndpoint(PoolEndpoint):
 class PeerPool(ExchangePool):
     """The connections to the gateways of one peer cluster.
 
-    All gateways of a pool serve one queue. So requests that must avoid some gateways use a subset:
-    another pool, which leaves out the `excluded` URLs.
+    All gateways in a pool share one queue. Requests that must avoid some gateways therefore use a
+    separate pool that omits the `excluded` URLs.
     """
 
     __slots__ = (
@@ -373,7 +373,7 @@ class PeerPool(ExchangePool):
         self.open_at(min(self._choices(), key=lambda gate: (gate.load, random.random())))
 
     def _choices(self) -> list[GatewayEndpoint]:
-        """Return the gateways that can be dialed now, preferring to wait for a working one."""
+        """Return the gateways to dial now. A busy healthy gateway is preferred to a failing one."""
         gateways = [gate for gate in self._gateways if not gate.failing] or self._gateways
         return [
             gate for gate in gateways if gate.needs_connection() and not self._is_window_full(gate)
@@ -394,7 +394,7 @@ class PeerPool(ExchangePool):
             if gate.last_response > last_response:
                 busy = failed.dropped or failed.silent
             else:
-                # A single request gains nothing by a smaller window, and its failover would wait.
+                # A smaller window would not help a single request, and would delay its failover.
                 busy = failed.dropped and len(self.waiting) > 1
             if prove or tls is None or gate.failing or not busy:
                 raise
@@ -600,7 +600,7 @@ class PeerPool(ExchangePool):
 
 
 def _reported_since(reported: dict[str, float], start: float) -> frozenset[str]:
-    """Return the URLs whose time is after `start`."""
+    """Return the URLs of the gateways that reported after `start`."""
     return frozenset(url for url, reported_at in reported.items() if reported_at > start)
 
 

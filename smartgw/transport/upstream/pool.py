@@ -227,7 +227,7 @@ class PoolEndpoint(ConnectionOwner):
         return True
 
     def on_unresponsive(self) -> bool:
-        """Retry the waiting requests elsewhere where that is safe. Return whether any remain."""
+        """Retry waiting requests elsewhere if that is safe. Return whether any remain."""
         self.pool.mark_suspect(self, "it has stopped responding")
         # Idle connections lead to the same unresponsive server, so force a new verification.
         self.pool.close_idle(self)
@@ -806,7 +806,7 @@ class Pools:
                 pool.retire(abort)
 
     def restrict(self, host_id: str, may_serve: Callable[[str], bool]) -> None:
-        """Abort the requests of a host for apps that `may_serve` does not allow."""
+        """Abort a host's requests for apps that `may_serve` does not allow."""
         for pool in list(self._by_host.get(host_id, ())):
             pool.restrict(may_serve)
 
@@ -823,7 +823,7 @@ class Pools:
                 self._by_host.pop(pool.host_id, None)
 
     def recent_cutoff(self, now: float) -> float:
-        """Return the time after which a host must have responded to be tried as a fallback.
+        """Return the earliest last-response time that qualifies a host as a fallback.
 
         The fallback and the unresponsive host were health-checked at the same time.
         """

@@ -193,7 +193,7 @@ class TunnelClient(Http2Client):
         self.round_trip = self.loop.time() - self._pinged
 
     def check_liveness(self, now: float, timeout: float) -> None:
-        """Ping a host that keeps requests waiting. Any data within `timeout` seconds counts."""
+        """Ping a slow host. Any data received within `timeout` seconds counts as a reply."""
         if not self._check_started and self.ready and not self._closing:
             self._check_started = now
             self._ping(now)
@@ -297,7 +297,8 @@ _NO_SHARES: Shares[UpstreamConnection] = Shares()
 class TunnelPool(HostPool):
     """The tunnels of one host. A request uses the least loaded tunnel.
 
-    While the host has no tunnel it is suspect, and requests that no other host can take wait.
+    A host without a tunnel is marked as suspect. Requests wait for it to reconnect only if no other
+    host can serve them.
     """
 
     __slots__ = ("_reconnect_deadline", "_tunnels")

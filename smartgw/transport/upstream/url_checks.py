@@ -1,7 +1,7 @@
-"""Schedules the health checks of upstream URLs, with a fair share for each tenant (contract 15.10).
+"""Schedules the health checks of upstream URLs fairly among tenants (contract 15.10).
 
-Rules can name any number of URLs, so the cost of checking them is limited here. A tenant with more
-URLs than its share covers gets a longer interval between checks, and no other tenant is affected.
+Rules can name any number of URLs, so the cost of checking them is limited here. If a tenant has too
+many URLs for its share, each is checked less often, and no other tenant is affected.
 """
 
 import asyncio
@@ -59,7 +59,8 @@ class UrlChecks:
         self._tenants: dict[str, _TenantChecks] = {}
         self._running: set[UrlPool] = set()
         self._finished = asyncio.Event()
-        # The lock is first come, first served, and a tenant waits for it only once: round robin.
+        # The lock is FIFO and each tenant has at most one waiter, so tenants are served
+        # round-robin.
         self._start_lock = asyncio.Lock()
         self._next_start = 0.0
 
@@ -99,7 +100,7 @@ class UrlChecks:
             del self._tenants[tenant]
 
     def _check_interval(self, checks: _TenantChecks) -> float:
-        """Return the seconds between two checks that spread a tenant's URLs over the interval."""
+        """Return the delay between checks that spreads a tenant's URLs evenly over the interval."""
         return max(
             self._pools.url_check_interval / max(1, checks.url_count), 1 / MAX_PER_SECOND_PER_TENANT
         )

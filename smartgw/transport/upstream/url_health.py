@@ -5,7 +5,7 @@ from typing import Final
 _MAX_FAILURES: Final = 5
 """Consecutive requests without a response after which the URL is ejected for a while."""
 _CHECK_THRESHOLD: Final = 2
-"""Consecutive health checks with a different result that change the URL's state."""
+"""Consecutive failed or passed health checks needed to change the URL's state."""
 
 
 class UrlHealth:

@@ -176,7 +176,7 @@ def _affordable_cap(weights: TokenWeights, prompt: int, answers: int, cap: int, 
 
 
 def _batch_overhead(call: CallFormat, body: HeldBody, terms: LlmPolicy, inputs: int) -> int:
-    """Return the extra prompt tokens incurred by each input of a batch."""
+    """Return the extra prompt tokens that a batch needs, beyond the template allowance."""
     repeated = 0
     if body.entries(call.query) == 1:
         repeated = -(-body.size_of(call.query) * _THOUSANDTHS // terms.bytes_per_token)
