@@ -345,7 +345,7 @@ def test_a_url_with_its_own_ca_and_host_header(
 TLS_ERROR_MESSAGES = {
     "name": "mismatch",
     "expired": "has expired",
-    "key": "another key",
+    "key": "does not match the pinned key",
     "none": "",
 }
 
