@@ -497,9 +497,8 @@ def _introduction(processes: DemoProcesses, args: argparse.Namespace) -> Iterato
     typed = first.http, first.https, first.internal, first.nats
     moved = [pair for pair in first.taken if f"127.0.0.1:{pair.used}" in typed]
     if moved:
-        yield "Ports are taken: using " + ", ".join(
-            "Some ports are in use: using " for item in moved
-        )
+        replacements = ", ".join(f"{port.used} for {port.wanted}" for port in moved)
+        yield f"Some ports are in use: using {replacements}"
     yield from introduction(
         info=processes.describe(),
         folder=args.dir.absolute(),

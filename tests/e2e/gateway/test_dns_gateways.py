@@ -162,7 +162,7 @@ def test_concurrent_edits_at_several_gateways_lose_nothing(gateways: list[Namese
     for gateway in gateways:
         wait_until(
             lambda gateway=gateway: (  # type: ignore[misc]
-                gateway.done("GET", f"{ZONES}/busy.test")["serial"] == 2 + len(created)
+                gateway.call_ok("GET", f"{ZONES}/busy.test")["serial"] == 2 + len(created)
             ),
         )
         assert gateway.call_ok("GET", f"{ZONES}/busy.test")["records"] == 4 + len(created)

@@ -166,7 +166,7 @@ async def test_a_zone_is_applied_only_when_complete(pair: list[ZoneGateway]) -> 
         part = ZonePart(ORIGIN, f"{number:016}", content)
         await first_gateway.store.write(part)
     for gateway in pair:
-        await until(lambda gateway=gateway: gateway.ask("www.z. A").endswith(" 192.0.2.2"))  # type: ignore[misc]
+        await until(lambda gateway=gateway: gateway.query("www.z. A").endswith(" 192.0.2.2"))  # type: ignore[misc]
         assert not gateway.zones.errors
 
 

@@ -104,7 +104,7 @@ async def test_the_cluster_node_that_owns_the_slot_is_used() -> None:
         first_node.request("CLUSTER", "ADDSLOTSRANGE", "0", "8191")
         second_node.request("CLUSTER", "ADDSLOTSRANGE", "8192", "16383")
         for node in (first_node, second_node):
-            await until(lambda m=node: "cluster_state:ok" in m.ask("CLUSTER", "INFO"))  # type: ignore[misc]
+            await until(lambda m=node: "cluster_state:ok" in m.request("CLUSTER", "INFO"))  # type: ignore[misc]
         owner, rest = (first_node, second_node) if SLOT < 8192 else (second_node, first_node)
         endpoints = RedisTarget("cluster", (RedisAddress("127.0.0.1", rest.port),))
         async with counters_client(endpoints) as client:
