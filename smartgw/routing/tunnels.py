@@ -41,7 +41,7 @@ class TunnelReplica:
     An empty id represents unknown processes, which hosts have to discover (13.13).
     """
 
-    place_id: str
+    replica_id: str
     url: str = ""
 
 
@@ -57,7 +57,7 @@ class HandshakeRequest:
         capacity: the process's limit on upstream connections, which tunnels count against.
     """
 
-    place_id: str
+    replica_id: str
     number: int
     opening: TunnelHandshake
     nonce: HandshakeNonce | None
@@ -99,6 +99,6 @@ class RefusedTunnel:
 class EndedTunnel:
     """A notification that an accepted tunnel has closed."""
 
-    place_id: str
+    replica_id: str
     number: int
     end: TunnelEnd

@@ -128,7 +128,9 @@ def encode(entry: Input, previous_checksum: str) -> tuple[bytes, str]:
 
 @dataclass(frozen=True, slots=True)
 class RecordedInput:
-    """One line. `line` counts from 1. `wall` is the approximate Unix time of the input."""
+    """One line of a recording. `line` counts from 1. `wall` is the approximate Unix time of the
+    input.
+    """
 
     line: int
     wall: float

@@ -159,7 +159,7 @@ class DataPlane:
     @property
     def replica_ids(self) -> list[str]:
         """The replica id of each serving process."""
-        return [self.local.process.place_id]
+        return [self.local.process.replica_id]
 
     @property
     def connections(self) -> int:

@@ -234,7 +234,7 @@ class PoolState:
         if limit is not None:
             part = limit // (self.settings.processes.workers + 1)
             values["limits"]["memory_mib"] = max(1, part >> 20)
-        return Configure(values, self.api, replace(self.process, place_id=replica_id))
+        return Configure(values, self.api, replace(self.process, replica_id=replica_id))
 
     def run_drain_step(self, step: DrainStep) -> None:
         """Record a drain step, so that it applies to workers that start later."""
@@ -257,7 +257,7 @@ class WorkerSlot:
     """Keeps one worker process running.
 
     Attributes:
-        replica_id: The current worker's `ProcessConfig.place_id`, or "" between two workers.
+        replica_id: The current worker's `ProcessConfig.replica_id`, or "" between two workers.
         feed: The current worker's feed, or None between two workers.
         report: The current worker's last report.
         exited: The sum of the last reports of this slot's earlier workers.

@@ -77,7 +77,7 @@ class TunnelsFeature(Feature):
     async def take_over(self, takeover: Takeover) -> None:
         """Make every process hold requests for the tunneled hosts that are about to reconnect."""
         await takeover.sync(
-            {"places": [[replica.place_id, replica.url] for replica in self.service.own_replicas]}
+            {"places": [[replica.replica_id, replica.url] for replica in self.service.own_replicas]}
         )
         expected = takeover.state.get("dialled", ())
         self.service.expect(expected)
@@ -99,7 +99,7 @@ class TunnelsFeature(Feature):
 
     async def check(self, now: float) -> Sequence[Finding]:
         # Other gateways direct hosts to the reported replicas, so report changes immediately.
-        replicas = tuple((replica.place_id, replica.url) for replica in self.service.own_replicas)
+        replicas = tuple((replica.replica_id, replica.url) for replica in self.service.own_replicas)
         if replicas != self._reported_replicas:
             self._reported_replicas = replicas
             self.context.heartbeat.report_soon()

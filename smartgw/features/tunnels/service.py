@@ -109,7 +109,7 @@ class Siblings:
             entry for entry in reports if entry.cluster == self._cluster and not entry.tenants
         )
         urls = {url for report in siblings for _, url in report.places}
-        return [TunnelReplica(place_id="", url=url) for url in sorted({"", *urls})]
+        return [TunnelReplica(replica_id="", url=url) for url in sorted({"", *urls})]
 
 
 class PinState(StrEnum):
@@ -284,7 +284,7 @@ class HostTunnels:
 
     def _counts(self) -> Mapping[str, int]:
         """Return how many hosts have tunnels to each process."""
-        return self.hosts.count_by_replica(replica.place_id for replica in self.own_replicas)
+        return self.hosts.count_by_replica(replica.replica_id for replica in self.own_replicas)
 
     def wait_reasons(self) -> Sequence[str]:
         """Return the reasons why a newly started gateway is still waiting for hosts."""
@@ -438,9 +438,9 @@ class HostTunnels:
         except Exception:  # the host must get a response even after an internal error
             _log.exception("failed to process a tunnel handshake")
             self.hosts.remove_tunnel(
-                (pending.place_id, pending.number), TunnelEnd.LOST, time.monotonic()
+                (pending.replica_id, pending.number), TunnelEnd.LOST, time.monotonic()
             )
-            self._release(pending.place_id, pending.number)
+            self._release(pending.replica_id, pending.number)
             return RefusedTunnel(HandshakeReason.NOT_READY, "internal gateway error; try again")
 
     async def _authorize(self, pending: HandshakeRequest) -> AdmittedTunnel | RefusedTunnel:
@@ -481,13 +481,13 @@ class HostTunnels:
             return RefusedTunnel(rejection.reason, rejection.detail)
         self._anonymous_limit.record_result(caller, now, succeeded=True)
         replicas = [replica for replica, _ in self.hosts.tunnels(claims.host_id)]
-        if replicas.count(pending.place_id) >= _MAX_TUNNELS_PER_HOST:
+        if replicas.count(pending.replica_id) >= _MAX_TUNNELS_PER_HOST:
             return RefusedTunnel(
                 HandshakeReason.OVERLOADED, "this host has too many tunnels to this gateway"
             )
         # Counted after the signature check, so that nobody else can use up a host's allowance.
         if wait := self._open_rate_limit.wait(
-            f"{claims.host_id} {pending.place_id}", now, known=False
+            f"{claims.host_id} {pending.replica_id}", now, known=False
         ):
             detail = (
                 f"this host has opened {_MAX_OPENS_PER_MINUTE} tunnels to this gateway within 60 s"
@@ -495,7 +495,7 @@ class HostTunnels:
             return RefusedTunnel(HandshakeReason.TOO_MANY, detail, wait)
         grant = self._grant_of(claims.host_id, description.key)
         holder = self._holder(grant.apps if isinstance(grant, Enrollment) else admission.apps)
-        shares = self._shares.setdefault(pending.place_id, _TunnelShares())
+        shares = self._shares.setdefault(pending.replica_id, _TunnelShares())
         if not shares.add(pending.number, holder, pending.capacity):
             detail = (
                 "the hosts of this tenant or these apps have reached their share of connections"
@@ -504,7 +504,7 @@ class HostTunnels:
             self._rate_limited_log(logging.WARNING, "share", text)
             return RefusedTunnel(HandshakeReason.OVERLOADED, detail)
         self.hosts.add_tunnel(
-            (pending.place_id, pending.number), handshake, grant, time.monotonic()
+            (pending.replica_id, pending.number), handshake, grant, time.monotonic()
         )
         self._remember_pins(claims.host_id, description.key)
         self._publish_and_poll()
@@ -665,12 +665,12 @@ class HostTunnels:
     def on_tunnel_closed(self, on_tunnel_closed: EndedTunnel) -> None:
         """Record that a tunnel has closed."""
         now, reason = time.monotonic(), on_tunnel_closed.end
-        self._release(on_tunnel_closed.place_id, on_tunnel_closed.number)
+        self._release(on_tunnel_closed.replica_id, on_tunnel_closed.number)
         tunnel = self.hosts.remove_tunnel(
-            (on_tunnel_closed.place_id, on_tunnel_closed.number), reason, now
+            (on_tunnel_closed.replica_id, on_tunnel_closed.number), reason, now
         )
         if tunnel is not None:
-            text = f"tunnel from {tunnel.host_id} to replica {on_tunnel_closed.place_id}"
+            text = f"tunnel from {tunnel.host_id} to replica {on_tunnel_closed.replica_id}"
             self._rate_limited_log(
                 logging.INFO, reason, f"{text} closed after {now - tunnel.since:.0f} s: {reason}"
             )

@@ -97,7 +97,7 @@ class BasicAuthPlugin(Plugin):
             return CheckPassword(name + b":" + password, self._decoy)
         return CheckPassword(password, hashed)
 
-    def copied(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
+    def resume_request(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
         if result == BUSY:
             exchange.exceeded_limit = CapacityLimit.PASSWORD_CHECKS
             return PluginRefusal(Reason.OVERLOADED)

@@ -130,7 +130,7 @@ class ForwardAuthPlugin(Plugin):
         tenant = "" if self.is_platform else exchange.vhost.tenant
         return AuthRequest(self._url, tuple(lines), networks, tenant)
 
-    def copied(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
+    def resume_request(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
         if isinstance(result, ServiceFailure):
             return PluginRefusal(Reason.AUTH_UNAVAILABLE, f"the login service {result.cause}")
         assert isinstance(result, PluginAnswer)

@@ -97,7 +97,7 @@ class Plugin(PluginEntry):
         """Modify, respond to or reject a request."""
         return None
 
-    def copied(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
+    def resume_request(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
         """Continue `request` with the result of its operation."""
         raise NotImplementedError
 

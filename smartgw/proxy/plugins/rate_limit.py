@@ -65,7 +65,7 @@ class RateLimitPlugin(Plugin):
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
         return self._charge
 
-    def copied(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
+    def resume_request(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
         if result == 0:
             return None
         assert isinstance(result, int)

@@ -95,7 +95,7 @@ class PluginRunner:
                 outcome = plugin.request(exchange, routed)
             else:
                 routed.io_result = None
-                outcome = plugin.copied(exchange, routed, result)
+                outcome = plugin.resume_request(exchange, routed, result)
             if exchange.request is not head or routed.target is not target:
                 lines = exchange.request.lines
                 excess = _excess(self.head_bounds, lines, routed.target or head.target)

@@ -144,7 +144,7 @@ Endpoints = frozenset[tuple[str, int]]
 
 
 def new_replica_id() -> str:
-    """Return a random value for `ProcessConfig.place_id`."""
+    """Return a random value for `ProcessConfig.replica_id`."""
     return secrets.token_hex(REPLICA_ID_BYTES)
 
 
@@ -155,13 +155,13 @@ class ProcessConfig:
     Attributes:
         modules: The dotted names of the features' `data` modules.
         own: The gateway's own addresses, which are never dialed as hosts (contract 2.5).
-        place_id: Identifies the process to the control plane and to hosts that dial it.
+        replica_id: Identifies the process to the control plane and to hosts that dial it.
         secret: Random bytes that all processes of the gateway share until it restarts.
     """
 
     modules: tuple[str, ...] = ()
     own: Endpoints = frozenset()
-    place_id: str = field(default_factory=new_replica_id)
+    replica_id: str = field(default_factory=new_replica_id)
     secret: bytes = field(default_factory=secrets.token_bytes, repr=False)
 
 

@@ -204,6 +204,6 @@ HOST_UNREACHABLE: Final = Event[str]("host unreachable")
 CLUSTERS_STALE: Final = Event[None]("clusters stale")
 """Sent when a host reports a newer cluster list (contract 4.8)."""
 WORKER_EXITED: Final = Event[str]("worker exited")
-"""Carries the worker's `ProcessConfig.place_id`. It may be sent more than once."""
+"""Carries the worker's `ProcessConfig.replica_id`. It may be sent more than once."""
 ISSUER_KEYS: Final = Call[tuple[str, str | None], tuple[bytes | None, bool]]("issuer keys")
 """The arguments and the result of `IssuerSource.issuer_keys`."""

@@ -125,7 +125,7 @@ class Tunnels(Extension):
         self.pools = plane.pools
         self._plane = plane
         self._proxy = plane.proxy
-        self._replica_id = plane.process.place_id
+        self._replica_id = plane.process.replica_id
         self._control = plane.control
         self._next_pause_at = 0.0
         self._windows = WindowBudget()
@@ -152,14 +152,14 @@ class Tunnels(Extension):
         """Send the list of replicas and the cluster's keys to all hosts."""
         self._replicas = replicas
         listed = [
-            {"id": replica.place_id, "url": replica.url}
+            {"id": replica.replica_id, "url": replica.url}
             if replica.url
-            else {"id": replica.place_id}
+            else {"id": replica.replica_id}
             for replica in replicas
-            if replica.place_id
+            if replica.replica_id
         ]
         message: dict[str, object] = {"place": self._replica_id, "places": listed}
-        if unknown := [replica.url for replica in replicas if not replica.place_id]:
+        if unknown := [replica.url for replica in replicas if not replica.replica_id]:
             message["search"] = [url for url in unknown if url]
         if self._keys:
             message["keys"] = [key.text for key in self._keys]
@@ -243,7 +243,7 @@ class Tunnels(Extension):
         self._count += 1
         number, client = self._count, exchange.client
         pending = HandshakeRequest(
-            place_id=self._replica_id,
+            replica_id=self._replica_id,
             number=number,
             opening=handshake,
             nonce=nonce,

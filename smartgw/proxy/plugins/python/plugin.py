@@ -88,7 +88,7 @@ class PythonPlugin(Plugin):
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
         return self._call("before_request", exchange, routed, response=None)
 
-    def copied(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
+    def resume_request(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
         if not isinstance(result, dict):
             return self._failure("failed")
         try:

@@ -39,7 +39,7 @@ RESOURCE = Resource(
 )
 
 
-def test_operations_are_named_and_the_page_is_derived() -> None:
+def test_operation_names_and_the_list_model_are_derived() -> None:
     operations = {operation.name: operation for operation, _ in RESOURCE.routes(Mock())}
     assert list(operations) == ["list_tenants", "read_tenant", "put_tenant", "delete_tenant"]
     page = operations["list_tenants"].outcomes[0].model
