@@ -215,7 +215,7 @@ def test_changed_certificate_file_is_reloaded(site: Site, make_host: MakeHost) -
         client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         assert client.read_response().status == 200
         (site.folder / "site.pem").write_text("nothing")
-        wait_until(lambda: "site.pem is refused" in str(site.gateway.problems()))
+        wait_until(lambda: "site.pem was rejected" in str(site.gateway.problems()))
         assert served_certificate() == after
     write_certificate(site.folder)
     wait_until(lambda: "site.pem" not in str(site.gateway.problems()))
