@@ -30,7 +30,7 @@ def _patterns(table: str) -> list[str]:
 # files of a new feature need no entry.
 DOES_IO = _patterns("""
     smartgw: __main__ app cli commands transport
-    smartgw.base: build http_client identity os vault
+    smartgw.base: build encryption http_client identity os
     smartgw.base.settings: core load values
     smartgw.control: api core handover readiness workers
     smartgw.control.health: api heartbeat_service monitor nats_monitor queries status
@@ -53,15 +53,15 @@ DOES_IO = _patterns("""
         upstreams worker
     smartgw.proxy.auth: filter token_cache
     smartgw.proxy.limits: budget_counters filter redis_connection redis_discovery shared_counters
-    smartgw.proxy.plugins: basic_auth limit login_services runner
+    smartgw.proxy.plugins: basic_auth login_services rate_limit runner
     smartgw.proxy.plugins.python: interpreter process
-    smartgw.state: bus keyvalue predecessor service store tenant_queue view watcher
+    smartgw.state: keyvalue nats_connection predecessor service store tenant_queue view watcher
     smartgw.state.disk: cache folder
     smartgw_certs: account
     smartgw_dns: authority forwarder server
     smartgw_dns.transfers: notifier
-    smartgw_hosts: agent boot bus file_watch keyfile middleware pinned_tls resolver tasks
-        write_guard
+    smartgw_hosts: agent boot file_watch keyfile middleware nats_client pinned_tls resolver
+        tasks write_guard
     smartgw_hosts.http: http2_session relay writer
     smartgw_hosts.ownership: source
     smartgw_hosts.protocol: rate_limited_log
@@ -78,7 +78,7 @@ PURE = _patterns("""
     smartgw.features.certificates.data: records
     smartgw.features.hosts.api: models
     smartgw.features.metering.data: body_reader call call_reports caller_budgets cap_refusal
-        event_stream fallback held_body layouts member_reader model_list operations output_counter
+        event_stream fallback field_reader held_body layouts model_list operations output_counter
         plan provider_headers requested_model response_ids salts usage
     smartgw.features.probes.data: nonce
     smartgw.features.rollouts.data: traffic
