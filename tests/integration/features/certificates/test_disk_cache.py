@@ -32,7 +32,7 @@ records = RecordCache(Path(sys.argv[1]))
 for number in itertools.count(1):
     records.put(KeyValueEntry(f"key-{number % 50}", bytes(3_000), number, 0.0))
     if number % 100 == 0:
-        records.tidy()
+        records.checkpoint()
     print(number, flush=True)
 """
 
