@@ -155,7 +155,7 @@ def _covers(other: Certificate, domain: str, now: float) -> bool:
 
 
 def _limits_exhausted(usage: RateLimitUsage) -> bool:
-    # Counting the tenant's orders twice reserves part of the limit for other tenants.
+    # The tenant's own orders count twice, which reserves part of the limit for other tenants.
     if 5 * (usage.orders + usage.per_tenant) >= 4 * LIMITS.orders:
         return True
     return any(

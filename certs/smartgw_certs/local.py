@@ -62,7 +62,7 @@ class LocalCa:
 
 
 def load_local_ca(root: bytes, key: bytes) -> LocalCa:
-    """Load a private CA from PEM. Only the first certificate is used, because clients trust it.
+    """Load a private CA from PEM, using only the first certificate, which clients trust.
 
     Raises:
         ValueError: The root certificate was not created with this key.

@@ -14,7 +14,7 @@ DAY: Final = 86_400
 RETRY_DELAYS: Final = (MINUTE, 10 * MINUTE, 100 * MINUTE, DAY)
 """Backoff in seconds after the first, second, third and any later consecutive failure."""
 MIN_RETRY_DELAY: Final = 15 * MINUTE
-"""The lower bound on the backoff, which shrinks as a certificate nears expiry."""
+"""The backoff shrinks as a certificate nears expiry, but never below this value."""
 MAX_RETRY_DELAY: Final = 7 * DAY
 """The longest Retry-After from a CA that is honored."""
 FIRST_PREFLIGHT_DELAY: Final = 5
@@ -161,8 +161,8 @@ _OPERATOR_ERRORS: Final = frozenset(
     ("userActionRequired", "accountDoesNotExist", "externalAccountRequired")
 )
 _REPLACES_ERRORS: Final = frozenset(("alreadyReplaced", "conflict", "malformed", "unauthorized"))
-"""ACME has no error type for a `replaces` certificate that is unknown or belongs to another
-account, so CAs use any of these.
+"""The errors that CAs return when the `replaces` certificate is unknown or belongs to another
+account. ACME has no dedicated error type for this.
 """
 
 

@@ -72,8 +72,8 @@ class NameServerClient:
     async def query(self, name: str, rdtype: str, registered: str) -> ZoneAnswers:
         """Query every name server of the zone that contains `name`.
 
-        Only `registered`, the name's registered domain, is sent to the resolver, because it exists
-        before the tenant creates any record.
+        Only `registered`, the name's registered domain, is sent to the resolver. Unlike the
+        tenant's records, it already exists, so no negative answer is cached.
         """
         question, kind = dns.name.from_text(name), dns.rdatatype.from_text(rdtype)
         if (local := self._answer_locally(question, kind)) is not None:
@@ -94,7 +94,10 @@ class NameServerClient:
         )
 
     async def query_parent(self, zone: str) -> dict[str, DnsAnswer]:
-        """Query the parent zone's name servers for the DS; empty if none can be found."""
+        """Query the parent zone's name servers for a zone's DS records.
+
+        The result is empty if no parent name server is found.
+        """
         name = parent = dns.name.from_text(zone)
         if name != dns.name.root:
             parent = name.parent()
@@ -193,7 +196,8 @@ class NameServerClient:
             await self._throttle(ip)
             return await _exchange(question, ip, self._port)
 
-        # A zone can point all its server names at one address, to fill that server's queue.
+        # Query each address only once. Otherwise a zone could flood a server's queue by pointing
+        # all of its name servers at that address.
         ips = list(dict.fromkeys(servers.values()))
         found = dict(zip(ips, await asyncio.gather(*map(query_server, ips)), strict=True))
         return {server: found[ip] for server, ip in servers.items()}
@@ -239,7 +243,7 @@ async def query_address(address: tuple[str, int], name: str, rdtype: str) -> Dns
 
 
 def serial_in(message: dns.message.Message) -> int | None:
-    """Return the serial in an authoritative answer for an SOA, or None."""
+    """Return the serial from an authoritative SOA response, or None."""
     first = message.answer[0] if message.answer and message.flags & dns.flags.AA else None
     return int(first[0].serial) if first and first.rdtype == dns.rdatatype.SOA else None
 
@@ -259,7 +263,7 @@ async def _exchange(
 
 
 def _parse_answer(message: dns.message.Message | None, name: dns.name.Name) -> DnsAnswer:
-    """Parse an answer: the records at the name, and the addresses at the end of its aliases."""
+    """Extract the name's records, and the addresses at the end of its CNAME chain."""
     if message is None:
         return DnsAnswer("timeout")
     texts: list[bytes] = []
@@ -298,7 +302,7 @@ def _parse_answer(message: dns.message.Message | None, name: dns.name.Name) -> D
 def _referral(
     message: dns.message.Message, name: dns.name.Name, zone: dns.name.Name
 ) -> tuple[dns.name.Name, list[dns.name.Name]] | None:
-    """Return the zone that a referral leads to, and its name servers, or None."""
+    """Return the delegated zone and name servers in a referral, or None if there is none."""
     if message.flags & dns.flags.AA or message.answer or message.rcode() != dns.rcode.NOERROR:
         return None
     for rrset in message.authority:

@@ -5,18 +5,18 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class DnsAnswer:
-    """The answer of one server to one question.
+    """One server's response to a query.
 
     Attributes:
-        rcode: the response code as text, "timeout" without an answer.
+        rcode: the response code as text, or "timeout" if there was no response.
         texts: the joined strings of each TXT record.
-        target: target of the name's CNAME, or None.
-        addresses: the addresses at the end of the aliases, if they were requested.
-        caa: flags, tag and value of each CAA record.
+        target: the target of the name's CNAME, or None.
+        addresses: the addresses at the end of the CNAME chain, if they were requested.
+        caa: the flags, tag and value of each CAA record.
         authoritative: False if the server does not have the zone.
         without_checks: after a resolver's SERVFAIL, the response code without DNSSEC validation.
-        serial: that of the name's SOA, or None.
-        ds, ds_ttl: the rdata of its DS records in wire format, and their TTL.
+        serial: the serial in the name's SOA record, or None.
+        ds, ds_ttl: the wire-format rdata of the name's DS records, and their TTL.
     """
 
     rcode: str = "NOERROR"

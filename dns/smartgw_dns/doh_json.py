@@ -1,4 +1,4 @@
-"""Renders answers as the JSON of Google's and Cloudflare's DNS over HTTPS (contract 8.1, 8.6)."""
+"""Renders answers in the JSON format of Google and Cloudflare DoH (contract 8.1, 8.6)."""
 
 import struct
 from collections.abc import Iterable, Iterator
@@ -32,7 +32,7 @@ _MAX_CACHED_RDATA_BYTES = 300  # the text of rdata up to this size is cached
 
 
 def answer_json(qname: bytes, rdtype: int, answer: Answer, *, recursion: bool) -> dict[str, Any]:
-    """Return an answer from the gateway's zones. `recursion`: the client may use resolvers."""
+    """Convert a local answer to JSON. `recursion` is whether the client may use recursion."""
     document = _head(qname, rdtype, answer.rcode, aa=answer.authoritative, tc=False, ra=recursion)
     sections = {
         "Answer": answer.answer,

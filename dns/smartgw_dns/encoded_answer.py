@@ -61,10 +61,10 @@ class EncodedAnswer:
         counts, body: the answer, authority and additional sections, without OPT.
         short_counts, short_body: the same without optional records.
         account: groups similar answers for rate limiting.
-        zone: None if the answer is for one name only. Otherwise it is also for all names of this
-            length with the same `place`. These differ in their first label, and have no entry in
-            the zone and no zone of their own.
-        gap: None if the answer is complete.
+        zone: None if the answer is valid for only one name. Otherwise it is valid for all names of
+            the same length that match the same entry. Those names differ in their first label, and
+            have neither an entry nor a zone of their own.
+        gap: the NSEC proof that is still missing, or None if the answer is complete.
     """
 
     flags: int
@@ -87,10 +87,10 @@ class EncodedAnswer:
 def encode_for_name(
     catalog: Catalog, zone: Zone, place: Match, qname: bytes, qtype: int, dnssec: bool = False
 ) -> tuple[EncodedAnswer, bool]:
-    """Encode the answer for a name, if possible for all names with the same length and `place`.
+    """Encode an answer, making it reusable for names of the same length and match if possible.
 
-    Also return whether the answer may be cached for these. With `dnssec` it has proofs, except
-    for its `gap`.
+    Also return whether the answer may be cached for those names. With `dnssec`, the answer includes
+    all proofs except the one for its `gap`.
     """
     account = account_of(place, qtype)
     placeholder = _placeholder_name(qname, place)
@@ -109,7 +109,10 @@ def encode_for_name(
 def _write_open(
     answer: Answer, placeholder: bytes, account: object, zone: SignedZone
 ) -> EncodedAnswer:
-    """Encode an answer for all gaps. It has no optional addresses, so that a proof can follow."""
+    """Encode an answer without its NSEC proof.
+
+    Optional additional records are omitted, so that the proof can be appended later.
+    """
     proven = prove(replace(answer, additional=()), first_gap=False)
     written = write(proven, placeholder, account, zone)
     present = (o.rrset.records(o.owner)[0] for o in proven.authority if o.rrset.rdtype == NSEC)
@@ -117,10 +120,10 @@ def _write_open(
 
 
 def account_of(place: Match, qtype: int) -> object:
-    """Return the group of an answer for rate limiting: its entry and its type.
+    """Return an answer's rate limiting group, which consists of its entry and type.
 
-    The type is 0 if it does not exist. Otherwise 65,000 types of an alias would allow 65,000 times
-    the rate.
+    All nonexistent types count as type 0. Otherwise an attacker could multiply the rate by querying
+    each of the 65,000 types.
     """
     entry = place.entry
     if place.fit is MatchKind.DNAME:
@@ -163,7 +166,8 @@ def _shared_suffix(place: Match) -> bytes:
 def _serves_all(answer: Answer, place: Match) -> bool:
     """Return whether an answer is valid for all names that match the same entry.
 
-    An alias chain that loops back to the entry is not, because it ends at the original name.
+    This is false for an alias chain that loops back to the entry, because that chain ends at the
+    original name.
     """
     first, *others = (step.place for step in answer.steps)
     return (first.key, first.fit) == (place.key, place.fit) and all(
@@ -189,7 +193,7 @@ def _contains_placeholder(answer: Answer, placeholder: bytes, place: Match) -> b
 
 
 def write(answer: Answer, qname: bytes, account: object, zone: Zone | None = None) -> EncodedAnswer:
-    """Encode an answer with compression, as it follows the question."""
+    """Encode the sections that follow the question, using name compression."""
     flags = answer.rcode | (_AA if answer.authoritative else 0)
     needed = answer.additional[: answer.glue]
     full = _sections(qname, answer.answer, answer.authority, answer.additional)

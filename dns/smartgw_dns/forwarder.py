@@ -97,7 +97,7 @@ class Forwarder:
 
 
 def reply(query: bytes, answer: dns.message.Message) -> bytes | None:
-    """Return the response to a query from the resolvers' answer, or None for an invalid query."""
+    """Build a client's response from the resolver's answer, or None if the query is invalid."""
     try:
         request = dns.message.from_wire(query)
         response = dns.message.make_response(request, recursion_available=True)
@@ -109,7 +109,7 @@ def reply(query: bytes, answer: dns.message.Message) -> bytes | None:
     try:
         return response.to_wire(max_size=65_535)
     except dns.exception.TooBig:
-        # The answer only fit without the OPT record for the client.
+        # Adding the client's OPT record made the response too large.
         response.answer = []
         response.authority = []
         response.flags |= dns.flags.TC

@@ -22,14 +22,14 @@ IN = int(dns.rdataclass.IN)
 HEADER = 12  # octets, RFC 1035 4.1.1
 _ONE_QUESTION = bytes((0, 1, 0, 0, 0, 0))
 _OPT_PREFIX = bytes((0, 0, int(dns.rdatatype.OPT)))
-OPT_BYTES = 11  # of an OPT record without options, RFC 6891 6.1.2
+OPT_BYTES = 11  # size of an OPT record without options, RFC 6891 6.1.2
 TYPE_AND_CLASS = 4  # bytes of a question after its name
 AXFR, IXFR = int(dns.rdatatype.AXFR), int(dns.rdatatype.IXFR)
 _SOA_NUMBERS = 20  # octets at the end of an SOA, which begin with the serial
 # Upper bounds for a legitimate query, including padding, a cookie and a signature.
 _MAX_QUERY_BYTES, _MAX_QUERY_RECORDS = 1_232, 8
 _COUNTS = struct.Struct("!4H")
-_TYPE_AND_CLASS = struct.Struct("!HH")  # of a question; code and length of an option
+_TYPE_AND_CLASS = struct.Struct("!HH")  # also fits an option's code and length
 _ANSWER, _AUTHORITY = 1, 2  # sections of a message
 _NO_QUESTION = b"", 0, 0
 _OPT, _TSIG = int(dns.rdatatype.OPT), int(dns.rdatatype.TSIG)
@@ -71,18 +71,19 @@ class QuerySignature:
 
 @dataclass(frozen=True, slots=True)
 class Query:
-    """A question, or an invalid query.
+    """A parsed query, which may be invalid.
 
     Attributes:
-        ident: the message id, 2 bytes.
-        flags: opcode and RD of the query.
-        qname: in wire format with its original case, empty without a question.
-        qtype, qclass: type and class.
-        edns: None without an OPT record.
-        error: response code for an invalid query, else 0.
-        tsig: the TSIG record of the response, which says that the key is unknown.
-        signature: of an otherwise valid query. `error` is NOTAUTH until it is verified.
-        serial: that of the SOA in an IXFR query.
+        ident: the 2-byte message ID.
+        flags: the query's opcode and RD flag.
+        qname: the name in wire format with its original case, or empty if there is no question.
+        qtype, qclass: the query type and class.
+        edns: the OPT record, or None.
+        error: the response code if the query is invalid, otherwise 0.
+        tsig: the TSIG record with which the response reports an unknown key.
+        signature: the TSIG signature of an otherwise valid query. `error` is NOTAUTH until the
+            signature is verified.
+        serial: the SOA serial in an IXFR query.
     """
 
     ident: bytes
@@ -138,8 +139,9 @@ def parse_simple(packet: bytes) -> Query | None:
 
 
 def _plain_opt(packet: bytes, at: int) -> Edns | None:
-    """Parse an OPT record of version 0 at the end of a packet, with at most a cookie, or return
-    None.
+    """Parse a trailing EDNS0 OPT record whose only option, if any, is a cookie.
+
+    Return None for anything else.
     """
     options = at + OPT_BYTES
     if packet[at : at + 3] != _OPT_PREFIX or len(packet) < options:

@@ -1,8 +1,8 @@
-"""Decides which answers response rate limiting drops or truncates.
+"""Response rate limiting: decides which responses to drop or truncate.
 
-A flood of queries with a forged address would send the answers to a victim. Above the rate, half of
-the answers are dropped and the others truncated. A real client then uses TCP, where addresses
-cannot be forged.
+Queries with a spoofed source address could flood a victim with responses. Above the rate limit,
+half of the responses are dropped and the rest are truncated. A real client then retries over TCP,
+where addresses cannot be spoofed.
 """
 
 from collections.abc import Hashable
@@ -37,12 +37,12 @@ class ResponseRateLimiter:
         self._counts: dict[tuple[bytes, Hashable], int] = {}
 
     def check(self, address: str, account: Hashable, now: float) -> RateVerdict:
-        """Return what may be sent to an address.
+        """Decide whether to send, truncate or drop a response to an address.
 
         Args:
-            account: the group of similar answers. For a wildcard or a missing name, this is the
-                deciding entry, not the name.
-            now: seconds of any clock.
+            account: the group of similar answers. Wildcard matches and nonexistent names are
+                grouped by the matched entry instead of by name.
+            now: the current time in seconds, on any clock.
         """
         if not self.rate:
             return _ANSWER

@@ -81,7 +81,7 @@ _CacheKey = tuple[bytes, bytes, int, MatchKind, int, bool]
 zone is included because its apex is also a name in the parent zone, which answers for its DS.
 """
 Transfer = Iterator[bytes | None]
-"""The messages of a zone transfer. None stands for a short step of work without a message."""
+"""The messages of a zone transfer. None marks a step that produced no message."""
 
 
 class SignedQueries(Protocol):
@@ -116,14 +116,14 @@ class _Splice:
 
 @dataclass(frozen=True, slots=True)
 class _Family:
-    """A cached response for all queries that differ only in their id and first label.
+    """A cached response for all queries that differ only in their ID and first label.
 
     Attributes:
-        head: the header after the id.
+        head: the header after the ID.
         rest: the part after the question.
         account: the group for rate limiting.
-        entries, zones: names in these need another answer.
-        splice: None if the response is complete.
+        entries, zones: names found in these maps must not get this response.
+        splice: the data for inserting an NSEC proof, or None if the response is complete.
     """
 
     head: bytes
@@ -389,7 +389,9 @@ class Responder:
     def _verify(
         self, packet: bytes, query: Query, address: str, max_bytes: int, *, tcp: bool
     ) -> bytes | Transfer | None:
-        """Answer a signed query. Rejections use up budget, because anyone can name a key."""
+        """Answer a signed query. Rejections use up time budget, because key names are
+        not secret.
+        """
         if self.signed is None:
             return None
         started = self._wall()
@@ -445,7 +447,7 @@ class Responder:
         )
 
     def _alias_lacks_type(self, place: Match, qname: bytes, qtype: int) -> bool:
-        """Return whether an alias ends at a name without this type, so the answer is shared."""
+        """Return whether an alias's final target lacks this type, making the answer shareable."""
         if place.fit is MatchKind.DNAME or qtype in (ANY, CNAME, DS) or place.entry.get(qtype):
             return False
         last = self._catalog.lookup_wire(qname, qtype).steps[-1].place
@@ -531,9 +533,9 @@ class Responder:
 
 
 def _lacks_type(place: Match, key: bytes, qtype: int) -> bool:
-    """Return whether all missing types of a name have the same answer.
+    """Return whether a query gets the answer that all missing types of its name share.
 
-    This is so if the name does not exist, lies in another zone, or has neither this type nor a
+    That is the case if the name does not exist, is in another zone, or has neither this type nor a
     CNAME.
     """
     if place.fit is MatchKind.DNAME or qtype == ANY:
@@ -546,7 +548,7 @@ def _lacks_type(place: Match, key: bytes, qtype: int) -> bool:
 
 @cache
 def _opt(error: int, dnssec_ok: bool, *, not_authoritative: bool, with_cookie: bool) -> bytes:
-    """Return an OPT record. A cookie is at its end, so that it can be replaced."""
+    """Build an OPT record. Any cookie comes last, so that it can be replaced."""
     message = dns.message.QueryMessage(0)
     options: list[dns.edns.Option] = []
     if not_authoritative:
@@ -561,8 +563,9 @@ def _opt(error: int, dnssec_ok: bool, *, not_authoritative: bool, with_cookie: b
 
 
 def _family_key(packet: bytes, key: bytes, end: int) -> bytes:
-    """Return a packet's cache key: all but its id and first label, with a lowercase name.
+    """Return a cache key: the packet with its name lowercased, minus the ID and first label.
 
-    `key` ends at `end`. The length of the first label is included.
+    `key` is the lowercase name, which ends at offset `end`. The length of the first label is
+    included.
     """
     return packet[2 : HEADER + 1] + key[key[0] + 1 :] + packet[end:]

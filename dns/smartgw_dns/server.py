@@ -95,9 +95,9 @@ def bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
 
 
 def _prepare(sock: socket.socket) -> None:
-    """Turn off path MTU discovery for answers, which are small.
+    """Disable path MTU discovery, which is unnecessary because responses are small.
 
-    A forged ICMP message could otherwise cause fragments, and a fragment can be forged too.
+    Otherwise a forged ICMP message could force fragmentation, and fragments can be spoofed.
     """
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _UDP_BUFFER)
     if sock.family == socket.AF_INET6:
@@ -107,11 +107,11 @@ def _prepare(sock: socket.socket) -> None:
 
 
 class Server:
-    """Serves pairs of sockets from `bind`, and closes them at the end.
+    """Serves the socket pairs from `bind`, and closes them when it stops.
 
     Args:
-        idle: idle timeout of TCP connections in seconds.
-        connections: maximum number of TCP connections.
+        idle: the idle timeout of TCP connections in seconds.
+        connections: the maximum number of TCP connections.
     """
 
     def __init__(
@@ -421,7 +421,7 @@ class _Connection(asyncio.BufferedProtocol):
             self._server.send_soon(self)
 
     def _answer(self) -> None:
-        """Answer complete messages, a limited number at a time, and only while the client reads."""
+        """Answer a batch of complete messages, unless the client has stopped reading."""
         server = self._server
         answers: list[bytes] = []
         buffer, at, octets = self._buffer, 0, 0
@@ -482,7 +482,7 @@ class _Connection(asyncio.BufferedProtocol):
 
 
 def _message_end(buffer: bytes, at: int) -> int:
-    """Return the end of the message whose length is at `at`, or 0 if it is incomplete."""
+    """Return the end offset of the length-prefixed message at `at`, or 0 if it is incomplete."""
     begin = at + _LENGTH_BYTES
     end = begin + int.from_bytes(buffer[at:begin], "big")
     return end if begin <= end <= len(buffer) else 0

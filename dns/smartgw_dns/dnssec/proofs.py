@@ -19,9 +19,9 @@ datagram.
 
 
 def prove(answer: Answer, *, first_gap: bool = True) -> Answer:
-    """Return the answer with its proofs, or the same object if none of its zones is signed.
+    """Add DNSSEC proofs to an answer. Return it unchanged if none of its zones is signed.
 
-    Without `first_gap`, it lacks the proof that the name of the question does not exist.
+    If `first_gap` is false, the proof that the queried name does not exist is omitted.
     """
     steps = answer.steps
     if not any(isinstance(step.zone, SignedZone) for step in steps):
@@ -63,14 +63,16 @@ def prove(answer: Answer, *, first_gap: bool = True) -> Answer:
 
 
 def _is_source(step: LookupStep, owned: OwnedRRset) -> bool:
-    """Return whether an rrset of the answer section comes from the entry of this step."""
+    """Return whether an RRset in the answer section came from this lookup step."""
     if step.place.fit is MatchKind.DNAME:
         return owned.rrset.rdtype == DNAME and owned.owner == step.place.entry.owner
     return owned.owner == step.name
 
 
 def _signed(zone: Zone, owned: OwnedRRset, key: bytes = b"") -> Iterator[OwnedRRset]:
-    """Yield an rrset and its signatures. `key` is its name in the zone, if that is a wildcard."""
+    """Yield an RRset and its signatures. `key` is the wildcard that it was expanded from,
+    if any.
+    """
     yield owned
     key = key or owned.owner.lower()
     if isinstance(zone, SignedZone) and zone.signs(key, owned.rrset.rdtype):

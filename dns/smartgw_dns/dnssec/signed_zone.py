@@ -110,7 +110,7 @@ _MAX_EXPIRE: Final = 366 * DAY
 _GENERATED_TYPES: Final = frozenset({RRSIG, NSEC, 50, 51})  # with NSEC3 and NSEC3PARAM
 _GENERATED_APEX_TYPES: Final = _GENERATED_TYPES | {DNSKEY, CDS, CDNSKEY}
 _OBSOLETE: Final = frozenset({3, 4, 7, 8, 9, 14, 23, 24, 30, 38})
-"""Types with names in their rdata that validators put in lower case, and dnspython may not."""
+"""Types whose rdata contains names that validators lowercase but dnspython might not."""
 _DELETE: Final = {CDS: bytes(5), CDNSKEY: b"\0\0\3\0\0"}  # RFC 8078 4
 
 
@@ -135,7 +135,7 @@ class SignedZone(Zone):
         return match.entry.get(rdtype)
 
     def published(self, key: bytes) -> Iterator[RRset]:
-        """See `Zone`. The signatures of each rrset follow it."""
+        """See `Zone`. Each RRset is followed by its signatures."""
         entry = self.entries.get(key)
         if entry is None or not entry.rrsets:
             return
@@ -159,7 +159,7 @@ class SignedZone(Zone):
         return self.match(key_of_rank(self.order.floor(rank(key)))).key
 
     def nsec(self, key: bytes) -> RRset:
-        """Return the NSEC record of a name that has one. Its TTL follows RFC 9077."""
+        """Return the NSEC record at a name, which must have one. Its TTL follows RFC 9077."""
         entry = self.entries.get(key)
         assert entry is not None, "the owner of an NSEC record has other records"
         types = tuple(rrset.rdtype for rrset in entry.rrsets)
@@ -184,7 +184,7 @@ class SignedZone(Zone):
 def sign(
     zone: Zone, signing: Signing, unseal: Callable[[str], bytes], before: Zone | None = None
 ) -> SignedZone:
-    """Return the signed zone. With a signed version `before`, the cost depends on the change.
+    """Sign a zone. If the previous version `before` is signed, only the changes are processed.
 
     `unseal` decrypts a private key. Raises ValueError if the zone would not validate.
     """
@@ -253,7 +253,7 @@ def _rejection_reason(entry: Entry, rrset: RRset, *, at_apex: bool) -> ZoneRule 
 
 
 def _key_records(zone: Zone, signing: Signing) -> Iterator[Change]:
-    """Yield the keys, and the records that tell the parent which DS to have (RFC 7344)."""
+    """Yield the DNSKEY records, and the CDS and CDNSKEY records for the parent (RFC 7344)."""
     rdatas = {DNSKEY: tuple(key.dnskey for key in signing.keys)}
     if signing.ending:
         rdatas |= {rdtype: (rdata,) for rdtype, rdata in _DELETE.items()}

@@ -85,7 +85,7 @@ class ZoneSigner:
         self._cache: dict[bytes, bytes] = {}
 
     def sign(self, key: bytes, rrset: RRset) -> tuple[bytes, ...]:
-        """Return the RRSIG rdata of each key, for an rrset at a name in lower case."""
+        """Sign an RRset at a lowercase name, and return one RRSIG rdata per key."""
         inception, expiration = (timestamp % (1 << 32) for timestamp in self.validity)
         labels = len(label_offsets(key)) - key.startswith(ASTERISK)
         fields = (rrset.rdtype, ALGORITHM, labels, rrset.ttl, expiration, inception)

@@ -36,7 +36,7 @@ class SigningState(StrEnum):
 
 
 class AtParent(StrEnum):
-    """How many of the parent's servers show the DS of a key."""
+    """How many of the parent zone's name servers publish a key's DS record."""
 
     NONE = "none"
     SOME = "some"
@@ -75,7 +75,7 @@ class ZoneKey:
     ds_until: int = 0
 
     def is_needed(self, now: float) -> bool:
-        """Return whether a resolver may have its DS."""
+        """Return whether a resolver may still rely on this key's DS record."""
         return self.at_parent is not AtParent.NONE or now < self.ds_until
 
 
@@ -109,24 +109,24 @@ class Signing:
 
     @property
     def wanted(self) -> ZoneKey | None:
-        """The key whose DS the parent should have now, or None."""
+        """The key whose DS record the parent zone should publish now, or None."""
         offered = [key for key in self.keys if key.offered and not self.ending]
         return offered[-1] if offered else None
 
     @property
     def published(self) -> object:
-        """A value that changes whenever the signed zone does, and so needs a higher serial."""
+        """A value that changes whenever the signed records change and need a new serial."""
         wanted = self.wanted and self.wanted.dnskey
         return [key.dnskey for key in self.keys], wanted, self.ending, self.renewed
 
     @property
     def fresh_until(self) -> int:
-        """The last time at which a secondary can refresh and still expire before the signatures."""
+        """The latest refresh time at which a secondary's copy expires before its signatures do."""
         return self.renewed + WEEK + RENEWAL_GRACE
 
     def validity(self, expire: int) -> tuple[int, int]:
         """Return the inception and expiration of all signatures, given the SOA's `expire`."""
-        # At least a day, so that a usual new TTL does not change all signatures.
+        # Allow at least a day, so that a typical TTL change does not change every signature.
         return self.renewed - INCEPTION_BACKDATE, self.fresh_until + expire + max(self.ttl, DAY)
 
     def is_overdue(self, now: float) -> bool:
@@ -147,7 +147,7 @@ class ParentView:
         servers: per server, the DNSKEY rdata of keys that have a DS; None without a response.
         ttl: the highest TTL of these DS records.
         ours: whether the gateways host the parent zone and set the DS themselves.
-        foreign: whether a server has DS records that all match no key.
+        foreign: whether a server has DS records, none of which matches a key of the zone.
     """
 
     servers: Mapping[str, frozenset[bytes] | None]
@@ -183,7 +183,7 @@ def advance(signing: Signing, parent: ParentView, now: int, *, propagated: bool)
 
 
 def observe(signing: Signing, parent: ParentView, now: int) -> Signing:
-    """Return the state with the DS records that the parent shows now."""
+    """Return the state updated with the parent zone's current DS records."""
     ds_ttl = max(signing.ds_ttl, parent.ttl)
     keys = tuple(
         _observe_key(key, parent, now + ds_ttl + PROPAGATION_SECONDS) for key in signing.keys
@@ -218,7 +218,7 @@ def skip_cache_wait(signing: Signing, now: int) -> Signing:
 
 
 def withdraw(signing: Signing, now: int) -> Signing:
-    """Return the state that asks the parent to remove the DS, and ends when that is safe."""
+    """Ask the parent zone to remove the DS record, and stop signing once that is safe."""
     keys = tuple(_assume_ds_pending(key, now) if key.awaited else key for key in signing.keys)
     return replace(signing, keys=keys, ending=True)
 

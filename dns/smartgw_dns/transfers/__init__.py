@@ -1,1 +1,1 @@
-"""Zones for secondaries: transfers, NOTIFY and catalog zones."""
+"""Support for secondary servers: zone transfers, NOTIFY and catalog zones."""

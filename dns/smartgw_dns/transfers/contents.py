@@ -73,7 +73,7 @@ def incremental(old: Zone, new: Zone) -> Steps:
 
 
 def _affected(old: Zone, new: Zone, key: bytes) -> Iterator[bytes]:
-    """Yield the names whose records, signatures or NSEC may differ because of one name."""
+    """Yield the names whose records, signatures or NSEC may be affected by a changed name."""
     if old.entries.get(key) == new.entries.get(key):
         return
     yield key

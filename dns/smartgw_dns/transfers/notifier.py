@@ -170,7 +170,8 @@ class Notifier:
             return
         serial = copy.serial = None if isinstance(answer, str) else serial_in(answer)
         if serial is None and origin == self.secondary.catalog:
-            # Knot does not answer queries for a catalog zone; its members show that it arrived.
+            # Knot does not answer queries for a catalog zone, so its member zones are the only
+            # evidence that the catalog was transferred.
             await self._notify(origin, copy)
             serial = None if copy.error else wanted
         ahead = serial is not None and is_higher(serial, zone.serial)

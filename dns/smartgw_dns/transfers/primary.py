@@ -56,13 +56,14 @@ _PTR = 12
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Secondary:
-    """The servers that share one TSIG key.
+    """A group of secondary servers that share a TSIG key.
 
     Attributes:
-        name: name of the key, without the last dot.
-        addresses: IP addresses and ports that get NOTIFY.
-        zones: keys of its zones, where `*.x` stands for all below x; None for all zones.
-        catalog: key of its catalog zone, or None.
+        name: the key name, without the trailing dot.
+        addresses: the IP addresses and ports that receive NOTIFY.
+        zones: the origins that may be transferred, or None for all. `*.x` matches every zone below
+            x.
+        catalog: the origin of the group's catalog zone, or None.
     """
 
     name: str
@@ -163,7 +164,8 @@ class TsigExchange:
     def _sign_first(self, message: bytes, now: int) -> bytes:
         rdata = self._request_tsig
         if self.error == dns.rcode.BADTIME:
-            # Signed at the client's time, so that it can verify ours (RFC 8945 5.2.3).
+            # Sign with the client's timestamp, so that the client can verify the response (RFC 8945
+            # 5.2.3).
             rdata, now = rdata.replace(error=self.error, other=now.to_bytes(6)), rdata.time_signed
         if self.error == dns.rcode.BADSIG:
             rdata = rdata.replace(error=self.error, mac=b"", other=b"")
@@ -255,7 +257,7 @@ class Primary:
         return changed
 
     def zone_for(self, secondary: Secondary, origin: bytes) -> Zone | None:
-        """Return a zone or catalog zone if the secondary may have it."""
+        """Return a zone or catalog zone if the secondary may transfer it."""
         if origin == secondary.catalog:
             return self._catalogs[secondary]
         return self._responder.catalog.zones.get(origin) if secondary.may_transfer(origin) else None

@@ -38,8 +38,9 @@ A, AAAA = int(dns.rdatatype.A), int(dns.rdatatype.AAAA)
 SIGNATURES = frozenset({int(dns.rdatatype.SIG), int(dns.rdatatype.RRSIG)})
 # Meta types for messages and transfers (RFC 6895 3.1), which never occur as zone data.
 META_TYPES = frozenset({0, int(dns.rdatatype.OPT), *range(249, 255)})
-# Maximum CNAME or DNAME restarts; resolvers continue from the last alias. BIND has the same limit
-# (max-query-restarts). More could chain more compression pointers than clients follow.
+# Maximum CNAME or DNAME restarts, after which resolvers continue from the last alias. BIND has the
+# same limit (max-query-restarts). A longer chain could have more compression pointers than clients
+# follow.
 MAX_ALIAS_STEPS = 11
 # Maximum records after a CNAME synthesized from a DNAME. These answers are encoded per name, at 100
 # us per record. Above the limit, the client queries the target, whose answer is cached.
@@ -242,7 +243,7 @@ def _add_referral(builder: _AnswerBuilder, zone: Zone, place: Match) -> None:
 
 
 def _redirect(builder: _AnswerBuilder, entry: Entry, name: bytes) -> bytes | None:
-    """Replace the owner of a DNAME in a name by its target (RFC 6672 2.2, 3.1)."""
+    """Rewrite a name by substituting a DNAME's target for its owner (RFC 6672 2.2, 3.1)."""
     dname = entry.get(DNAME)
     assert dname is not None, "a redirection has a DNAME record"
     if all(owned.rrset is not dname for owned in builder.answer):
@@ -293,10 +294,10 @@ def target_of(rdata: bytes, at: int) -> bytes:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Catalog:
-    """The zones by origin. Each version is equal only to itself.
+    """An immutable set of zones, indexed by origin. Catalogs are compared by identity.
 
     Attributes:
-        zones: by the key of their origin.
+        zones: the zones by lowercase origin.
         deepest: the largest number of labels in an origin.
     """
 
@@ -319,7 +320,7 @@ class Catalog:
         return (zone for _, zone in self.zones.items())
 
     def find(self, key: bytes, rdtype: int) -> Zone | None:
-        """Return the zone that answers for a name and type, or None: then the answer is REFUSED."""
+        """Return the zone that answers for a name and type, or None if the query is refused."""
         labels = label_offsets(key)
         get = self.zones.get
         for at in (*labels[max(0, len(labels) - self.deepest) :], len(key) - 1):

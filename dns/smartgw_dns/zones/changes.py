@@ -113,7 +113,7 @@ def compare(
 
     Args:
         after: the result of `edits.edit(before, changes)`.
-        other_zones: the other zones, which aliases may lead to, and which have their own names.
+        other_zones: the remaining zones, which may contain alias targets or take over some names.
     """
     zones = other_zones or Catalog()
     old, new = zones.changed([before]), zones.changed([after])
@@ -177,7 +177,7 @@ def _names(before: Zone, after: Zone, changes: Sequence[Change]) -> tuple[dict[b
 
 
 def _created_or_deleted(before: Zone, after: Zone, owner: bytes) -> Iterator[bytes]:
-    """Yield this name and those above it that exist in only one version."""
+    """Yield the name and its ancestors, if they exist in only one of the two versions."""
     name = owner
     while (before.entries.get(name.lower()) is None) != (after.entries.get(name.lower()) is None):
         yield name
@@ -185,7 +185,7 @@ def _created_or_deleted(before: Zone, after: Zone, owner: bytes) -> Iterator[byt
 
 
 def _add_below(names: dict[bytes, bytes], name: bytes) -> None:
-    """Add all names below this one that do not exist."""
+    """Add a wildcard that represents all nonexistent names below this name."""
     if len(name) + len(ASTERISK) <= MAX_NAME_BYTES:
         names.setdefault(ASTERISK + name.lower(), ASTERISK + name)
 
@@ -242,7 +242,7 @@ def _ancestor_offsets(name: bytes) -> Iterator[int]:
 
 
 def _index(leading: _Leading, entries: Iterable[tuple[bytes, Entry]], origin: bytes) -> None:
-    """Add the records that lead to other names: owner and type by the key of the target."""
+    """Index the records that point to other names, mapping each target to owners and types."""
     for key, entry in entries:
         for rrset in entry.rrsets:
             if rrset.rdtype in LEADING and (rrset.rdtype != NS or key != origin):
@@ -269,7 +269,7 @@ def _types(
 
 
 def _effect(key: bytes, before: Match, after: Match) -> tuple[Effect, bytes]:
-    """Return why the answer of an unwritten name changes, and the entry that causes it."""
+    """Return why a write indirectly changes a name's answer, and the entry responsible."""
     old_fit, new_fit = _fit(key, before), _fit(key, after)
     if new_fit in _HIDDEN and (old_fit not in _HIDDEN or len(after.key) < len(before.key)):
         return Effect.OCCLUDED, after.key

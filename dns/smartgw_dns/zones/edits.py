@@ -56,7 +56,7 @@ class ZoneRule(Enum):
 
     @property
     def description(self) -> str:
-        """The description of the error, which follows the name."""
+        """The error description, worded to follow the name in a message."""
         return _DESCRIPTIONS[self]
 
 
@@ -140,7 +140,7 @@ def edit(zone: Zone, changes: Iterable[Change]) -> Zone:
 
 
 def apply(zone: Zone, changes: Iterable[Change]) -> Zone:
-    """Return the zone with exactly these changes from another server, including its SOA.
+    """Apply changes from another server verbatim, including its SOA.
 
     Raises EditRefused.
     """
@@ -230,7 +230,7 @@ def _check(entry: Entry, *, at_apex: bool) -> None:
 
 
 class _Draft:
-    """The entries of a zone while it changes. `changed` has the new ones, None for deleted ones."""
+    """A zone being edited. `changed` holds the new entries, with None for deletions."""
 
     def __init__(self, zone: Zone) -> None:
         self.origin = zone.origin
@@ -288,7 +288,7 @@ class _Draft:
             )
 
     def _attach_to_parent(self, owner: bytes, child: bytes) -> None:
-        """Add a new entry to the count of its parent, which is created if necessary."""
+        """Increment the child count of an entry's parent, creating the parent if necessary."""
         if child == self.origin:
             return
         key = owner.lower()

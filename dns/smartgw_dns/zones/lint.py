@@ -107,7 +107,7 @@ def _check_alias(catalog: Catalog, entry: Entry) -> Iterator[Finding]:
 
 
 def _check_providers(zone: Zone) -> Iterator[Finding]:
-    """Warn of name servers of a previous provider."""
+    """Warn about NS records that still point to a previous DNS provider."""
     servers = zone.apex.get(NS)
     assert servers is not None, "a zone has name servers"
     for server in map(text_of, servers.rdatas):
@@ -122,7 +122,7 @@ def _check_providers(zone: Zone) -> Iterator[Finding]:
 
 
 def _check_shadowing(zone: Zone, key: bytes, entry: Entry) -> Iterator[Finding]:
-    """Warn of an empty name that hides a wildcard."""
+    """Warn about an empty non-terminal that shadows a wildcard."""
     wildcard = zone.entries.get(ASTERISK + parent(key)) if key != zone.origin else None
     if wildcard is not None and wildcard.rrsets and not key.startswith(ASTERISK):
         description = f"exists without records, so {text_of(wildcard.owner)} does not answer for it"
@@ -130,7 +130,7 @@ def _check_shadowing(zone: Zone, key: bytes, entry: Entry) -> Iterator[Finding]:
 
 
 def _check_targets(zone: Zone, key: bytes, entry: Entry) -> Iterator[Finding]:
-    """Warn of servers without an address: RFC 2181 10.3, and missing glue of a delegation."""
+    """Warn about targets without an address (RFC 2181 10.3) and delegations without glue."""
     for rrset in entry.rrsets:
         at = TARGET_OFFSETS.get(rrset.rdtype)
         for rdata in rrset.rdatas if at is not None else ():
@@ -159,7 +159,7 @@ Shadow = tuple[str, tuple[str, ...]]
 
 
 def shadows(zone: Zone, base: bytes) -> Iterator[Shadow | None]:
-    """Yield the names directly below `base` that shadow its wildcard without resolving.
+    """Yield the names directly below `base` that shadow its wildcard but do not resolve.
 
     None is yielded for every other name, so that the caller can pause in a large zone.
     """

@@ -38,7 +38,8 @@ from smartgw_dns.zones.records import (
 from smartgw_dns.zones.zone import SOA, RRset, Zone, name_of, text_of, type_text, wire_of, within
 
 MAX_ZONE_RECORDS = 1_000_000
-# Stops a short line from costing more than a long file. BIND has no limit, but a /16 is enough.
+# Keeps one $GENERATE line from costing more than a large file. BIND has no limit, but this is
+# enough for a /16.
 MAX_GENERATED_RECORDS = 65_536
 MAX_GENERATED_CHARS = 32 << 20  # characters of their owners and rdata
 _MAX_TEMPLATE_CHARS = 300_000  # the longest rdata, with every byte escaped as \\ddd
@@ -99,7 +100,7 @@ def read(
 
 
 def write(zone: Zone) -> Iterator[str]:
-    """Yield the lines of a master file, which `read` converts to the same zone."""
+    """Yield the lines of a master file that `read` parses back into the same zone."""
     apex = name_of(zone.apex.owner)
     yield f"$ORIGIN {apex}\n"
     end = str(apex).lower().rstrip(".") or "."
@@ -107,7 +108,8 @@ def write(zone: Zone) -> Iterator[str]:
         name = name_of(entry.owner)
         owner = name.relativize(apex).to_text()
         if owner.lower().endswith(end):
-            # It would be mistaken for an absolute name that lacks its trailing dot.
+            # In relative form, this name would be mistaken for an absolute name that lacks its
+            # trailing dot.
             owner = name.to_text()
         # The SOA comes first in a file (RFC 1035 5.2).
         for rrset in sorted(zone.published(key), key=lambda r: r.rdtype != SOA):
@@ -134,7 +136,7 @@ def rdata_text(rdtype: int, wire: bytes) -> str:
 class BoundedTokenizer(dns.tokenizer.Tokenizer):
     """A tokenizer that limits the number of tokens in an entry.
 
-    dnspython would first collect them all, and need gigabytes for 32 MiB of single letters.
+    dnspython collects all tokens first, which takes gigabytes for 32 MiB of one-letter tokens.
     """
 
     count = 0
@@ -171,7 +173,7 @@ class Reader:
         self.sets: dict[bytes, tuple[Change, ...]] = {}
         # Running byte totals of the larger RRsets.
         self.sizes: dict[tuple[bytes, int], int] = {}
-        # One object for each TTL, not one for each record.
+        # TTLs are interned to save memory.
         self.ttls: dict[int, int] = {}
 
     def changes(self) -> Iterator[Change]:

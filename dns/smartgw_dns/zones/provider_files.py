@@ -1,7 +1,7 @@
-"""Reads zone files as DNS providers export them.
+"""Reads zone files exported by DNS providers.
 
-docs/dns.md lists the differences from RFC 1035. A name without trailing dot is completed only if it
-is unambiguous.
+docs/dns.md lists the differences from RFC 1035. A name without a trailing dot is qualified only if
+its meaning is unambiguous.
 """
 
 import re
@@ -104,7 +104,8 @@ def read(text: str, origin: bytes, present: Zone | None = None) -> Zone:
     servers = zone.apex.get(NS)
     assert servers is not None, "a zone has name servers"
     if {rdata.lower() for rdata in servers.rdatas} <= {name.key for name in missing}:
-        # No name server would be reachable, so this provider must omit all trailing dots.
+        # Read as relative names, none of the name servers would exist, so this provider evidently
+        # omits all trailing dots.
         tokenizer = _Tokenizer(text, origin, frozenset(name.text for name in missing))
         return _read(text, tokenizer, origin, present)
     first, lines = missing[0], sorted({name.line for name in missing})[1 : _MAX_REPORTED_LINES + 1]
@@ -119,7 +120,7 @@ def read(text: str, origin: bytes, present: Zone | None = None) -> Zone:
 
 
 def apex_of(text: str) -> str | None:
-    """Return the zone of a file from the owner of its SOA, or None."""
+    """Return a file's zone name, based on the owner of its SOA, or None."""
     soa = _SOA_LINE.search(text)
     if soa is None:
         return None
@@ -315,7 +316,7 @@ def _retained_records(reader: Reader, present: Zone | None) -> Iterator[Change]:
 
 
 def _name_exists(zone: Zone, key: bytes) -> bool:
-    """Return whether a zone has a name, other than by a wildcard directly below its apex."""
+    """Return whether a name exists in a zone, ignoring the wildcard at the apex."""
     if not within(key, zone.origin):
         return True
     place = zone.match(key)

@@ -57,7 +57,7 @@ def strings(tok: dns.tokenizer.Tokenizer) -> Strings | None:
 
 
 def text_rdata(rdtype: int, found: Strings) -> dns.rdata.Rdata:
-    """Return the rdata of these strings. Its comment is stored as dnspython does."""
+    """Build rdata from text strings, preserving the comment as dnspython does."""
     wire = b"".join(
         bytes((len(piece),)) + piece for string in found.strings for piece in _pieces(string)
     )
@@ -67,9 +67,9 @@ def text_rdata(rdtype: int, found: Strings) -> dns.rdata.Rdata:
 
 
 def in_quotes(rdtype: int, text: str) -> str:
-    """Return the rdata for a master file: text without quotes becomes one quoted string.
+    """Wrap unquoted text rdata in quotes, so that it parses as a single string.
 
-    Text with `;` stays unchanged, because the rest could be a comment.
+    Text that contains `;` is left unchanged, because the rest could be a comment.
     """
     if rdtype not in TEXT_TYPES or text.startswith(_GENERIC) or not text.strip():
         return text
@@ -97,7 +97,7 @@ class RecordRefused(ValueError):
 
 
 class AsciiNames(dns.name.IDNACodec):
-    """Refuses names outside ASCII, because their A-label depends on the version of IDNA."""
+    """Rejects non-ASCII names, because their A-labels depend on the IDNA version."""
 
     def encode(self, label: str) -> bytes:
         """Refuse the label."""

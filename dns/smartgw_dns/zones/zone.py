@@ -1,13 +1,13 @@
-"""The data model of a zone: names in wire format, rrsets, and the lookup of a name.
+"""The data model of a zone: wire-format names, RRsets and name lookup.
 
-`wire` is the uncompressed name as written (RFC 1035 3.1). `key` is the same in lower case, for
-comparison (RFC 4343). Lower case does not change the length bytes, which are at most 63 and thus
-below "A".
+A `wire` is an uncompressed name in its original case (RFC 1035 3.1). A `key` is the same name in
+lowercase, for comparison (RFC 4343). Lowercasing never changes the length bytes, because they are
+at most 63, which is below "A".
 
-The map consists of many small dictionaries, and a change copies only the affected ones. So a change
-of a map with 100,000 entries takes microseconds.
+`BytesMap` is sharded into many small dictionaries, and an update copies only the affected shards.
+Updating a map with 100,000 entries therefore takes microseconds.
 
-`Zone.place` implements RFC 1034 4.3.2 step 3, with delegations, DNAME, wildcards (RFC 4592) and
+`Zone.match` implements RFC 1034 4.3.2 step 3, with delegations, DNAME, wildcards (RFC 4592) and
 empty non-terminals.
 """
 
@@ -32,9 +32,9 @@ MAX_NAME_BYTES = 255  # octets of a name, RFC 1035 2.3.4
 
 
 def wire_of(name: dns.name.Name) -> bytes:
-    """Return the wire format of an absolute name with its case.
+    """Convert an absolute name to wire format, preserving its case.
 
-    Raises ValueError for a relative one.
+    Raises ValueError for a relative name.
     """
     if not name.is_absolute():
         raise ValueError(f"the name {name} is not absolute")
@@ -42,7 +42,7 @@ def wire_of(name: dns.name.Name) -> bytes:
 
 
 def name_of(wire: bytes) -> dns.name.Name:
-    """Return the dnspython name of a wire format or key."""
+    """Convert a wire-format name to a dnspython name."""
     return dns.name.from_wire(wire, 0)[0]
 
 
@@ -77,9 +77,9 @@ def order(key: bytes) -> tuple[bytes, ...]:
 
 
 def rank(key: bytes) -> bytes:
-    """Return bytes that sort as `order` does, in a third of the memory.
+    """Return a sort key equivalent to `order`, as bytes that take a third of the memory.
 
-    The rank of a name begins with that of its parent.
+    A name's rank starts with its parent's rank.
     """
     ranked, at = b"", 0
     while length := key[at]:
@@ -89,7 +89,7 @@ def rank(key: bytes) -> bytes:
 
 
 def label_rank(label: bytes) -> bytes:
-    """Return the part of a rank for one label. Octet 0 ends it, so octets 0 and 1 are escaped."""
+    """Encode one label of a rank. Byte 0 terminates it, so bytes 0 and 1 are escaped."""
     return label.replace(b"\1", b"\1\3").replace(b"\0", b"\1\2") + b"\0"
 
 
@@ -113,10 +113,10 @@ _SHARD_SHIFT = 32
 
 @dataclass(frozen=True, slots=True, eq=False)
 class BytesMap(Generic[V]):
-    """An immutable map from bytes to values other than None. Each one is equal only to itself.
+    """An immutable map from bytes to non-None values. Maps are compared by identity.
 
     Attributes:
-        size: number of entries.
+        size: the number of entries.
     """
 
     _parts: tuple[dict[bytes, V], ...] = ({},)
@@ -146,7 +146,7 @@ class BytesMap(Generic[V]):
             yield from (key for key in part if self.get(key) is None)
 
     def changed(self, changes: Mapping[bytes, V | None]) -> "BytesMap[V]":
-        """Return the map with these values. None removes a key."""
+        """Return a copy with these changes applied. A value of None removes its key."""
         parts = list(self._parts)
         if self.size + len(changes) > _MAX_SHARD_ENTRIES * len(parts):
             parts = _reshard(self.items(), self.size + len(changes))
@@ -272,17 +272,17 @@ class Match:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Zone:
-    """A zone. Each version is equal only to itself. `edits.py` and `Zone.of` create zones.
+    """An immutable zone version, compared by identity. Create it with `edits.py` or `Zone.of`.
 
     Attributes:
-        origin: key of its apex.
+        origin: the lowercase name of the apex.
         entries: all names, including empty non-terminals.
         apex: the entry at the origin.
-        negative: the SOA for negative answers. Its TTL is the lower of its own and MINIMUM (RFC
-            2308 3).
-        serial: serial of the SOA.
-        records: number of records.
-        leading: the entries with a type of LEADING, so that a write need not search for them.
+        negative: the SOA for negative answers, with its TTL capped at MINIMUM (RFC 2308 3).
+        serial: the SOA serial.
+        records: the number of records.
+        leading: the entries that have a type in `LEADING`, so that a write need not search for
+            them.
     """
 
     origin: bytes

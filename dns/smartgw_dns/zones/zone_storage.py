@@ -177,7 +177,8 @@ class StoredDifference:
         return sum(_HEAD.unpack_from(packed, 1 + packed[0])[2] for packed in self.packed)
 
     def __iter__(self) -> Iterator[Change]:
-        # Apply deletions first, so that a name rewritten in another case keeps no old data.
+        # Apply deletions first, so that a name rewritten with different capitalization keeps no old
+        # data.
         for key, rdtype in self.removed:
             yield Change(key, rdtype, rrset=None)
         yield from map(unpack, self.packed)

@@ -19,7 +19,10 @@ from tests.support.tenant_gateways import FileSource, Platform, make_remote_gate
 
 
 def bundles(folder: Path) -> Iterator[Outcome]:
-    """16.6: A remote gateway's verdict on each bundle. It is reused until it accepts one."""
+    """16.6: A remote gateway's verdict on each bundle.
+
+    The same gateway is reused until it accepts a bundle.
+    """
     manifest = json.loads((folder / "bundles.json").read_text())
     cases = manifest["bundles"]
     cluster, current_marker = Cluster(manifest["cluster"], enrolled=1), None

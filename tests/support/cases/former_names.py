@@ -1,4 +1,4 @@
-"""Translates case files, which keep the names from before the API was renamed."""
+"""Translates the old API names in case files to the current names."""
 
 import json
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""Translates the error reasons and outcomes in case files, which keep their original names."""
+"""Translates the old error reasons and outcomes in case files to the current names."""
 
 from typing import Any
 

@@ -25,5 +25,5 @@ def host(*argv: str, **environment: str) -> Iterator[subprocess.Popen[str]]:
         yield process
     finally:
         process.kill()
-        # Pass unread errors on, so that they are checked for tracebacks.
+        # Forward any unread stderr output, so that it is checked for tracebacks.
         sys.stderr.write(process.communicate()[1] or "")
