@@ -120,8 +120,9 @@ class _Check:
         yield check_key(args)
         try:
             agent, sidecar = create_host()
-        except OSError:
-            yield CheckResult("options", "check the file path", "correct the file's name")
+        except OSError as error:
+            detail = f"{error.filename}: {error.strerror}"
+            yield CheckResult("options", detail, "check the file path")
             return
         except ValueError as error:
             yield CheckResult("options", str(error), "check the corresponding option")
