@@ -50,8 +50,8 @@ class Federation:
             member_id: Cluster(member_id, self.nats, enrolled=enrolled) for member_id in ids
         }
         for cluster in self.clusters.values():
-            # Enroll a host that never starts, so that every gateway knows the apps wherever they
-            # run.
+            # Enroll a host that never starts, so that every gateway knows all apps, even those
+            # hosted in other clusters.
             cluster.entries.append(cluster.entry("absent", [f"app-{n}" for n in range(MAX_APPS)]))
             cluster.write_enrollment()
         self.urls: dict[str, list[str]] = {member_id: [] for member_id in ids}

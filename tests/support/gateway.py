@@ -329,7 +329,7 @@ class Gateway(Server):
     def wait_for_routing_table(self, changes: int = 1) -> None:
         """Wait until the routing table reflects the given number of host changes."""
         time.sleep(TABLE_UPDATE_DELAY)
-        # Each response implies a loop iteration, and each iteration applies a few changes.
+        # Each request forces an event loop iteration, and each iteration applies a few changes.
         for _ in range(2 + changes // 2):
             self.internal("/healthz")
 
@@ -603,7 +603,8 @@ class Cluster:
         self._fast_heartbeats_since = time.monotonic()
 
     def _send_heartbeats(self) -> None:
-        # Heartbeats from 100 hosts twice a second cost each gateway a tenth of a core.
+        # Heartbeats are usually slow, because sending them twice a second from 100 hosts costs each
+        # gateway a tenth of a core.
         last = 0.0
         while not self._stop.wait(0.5):
             now = time.monotonic()

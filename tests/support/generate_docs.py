@@ -159,7 +159,8 @@ def exposition() -> tuple[ScrapedMetric, ...]:
         wait_until(lambda: b"_certificate_expiry_seconds " in gateway.internal("/metrics")[1])
         text = gateway.internal("/metrics")[1].decode()
         gateway.internal("/metrics/apps")
-        # App metrics start with the first scrape. An enrolled app without a host yields an error.
+        # App metrics are collected only after the first scrape. A request to an enrolled app
+        # without a host produces an error sample.
         gateway.request(f"list-1.{BASE_DOMAIN}")
         wait_until(lambda: b'reason="' in gateway.internal("/metrics/apps")[1])
         _call_a_model(cluster, gateway)

@@ -109,7 +109,7 @@ class InProcessProxy:
         client: str = "192.0.2.1",
         inside: bool = False,
     ) -> Exchange:
-        """Return a request without a body that the proxy has not seen yet."""
+        """Build a new bodyless request without passing it to the proxy."""
         address = ClientAddress(ForwardedHeaders("c1", ()), self._verifier, b"http", client)
         address.private = inside
         lines = [f"{request} HTTP/1.1", f"Host: {app_id}.apps.example"]

@@ -13,7 +13,7 @@ from tests.support.upstreams import Connection, Request, Script, per_request
 
 MIB = 1 << 20
 LARGE_BODY_BYTES = 96 * MIB
-MAX_GROWTH_MIB = 2  # MiB
+MAX_GROWTH_MIB = 2
 BLOCK = bytes(256 << 10)
 
 

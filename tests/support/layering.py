@@ -88,7 +88,7 @@ PURE = _patterns("""
 
 
 def module_name(package: str, path: Path) -> str:
-    """Return the name that a file of a package is imported under."""
+    """Return the dotted module name of a file in a package."""
     parts = path.relative_to(PACKAGES[package]).with_suffix("").parts
     return ".".join([package, *parts]).removesuffix(".__init__")
 
@@ -102,6 +102,6 @@ def does_io(module: str) -> bool:
 
 
 def matches(module: str, pattern: str) -> bool:
-    """Return whether a pattern names a module or one of the packages that contain it."""
+    """Return whether a pattern matches a module or one of its parent packages."""
     depth = pattern.count(".") + 1
     return fnmatchcase(".".join(module.split(".")[:depth]), pattern)

@@ -41,7 +41,7 @@ class Answer(NamedTuple):
 
 
 def app_with_rules(app_id: str, tenant: str, rules: Mapping[str, Any], **app: Any) -> list[Record]:
-    """Return the records of an app and its rules, and of a tenant that may reach loopback."""
+    """Return the records for an app, its rules, and a tenant allowed to reach loopback."""
     first, *rest = split_rules(json.dumps(rules, separators=(",", ":")).encode())
     parts = [RulesPart(app_id, part_name(os.urandom(ID_BYTES)), content) for content in rest]
     head = RulesHead(app_id, first, tuple(part.name for part in parts))
@@ -50,7 +50,7 @@ def app_with_rules(app_id: str, tenant: str, rules: Mapping[str, Any], **app: An
 
 
 def static_response_rules(text: str) -> dict[str, Any]:
-    """Return rules that answer every request with a text."""
+    """Return rules that respond to every request with a fixed text."""
     return {"plugins": [{"respond": {"status": 200, "body": text}}]}
 
 
@@ -86,7 +86,7 @@ class LocalPlane:
         self._port = port
 
     def store(self, *changes: list[Record]) -> StateDiff:
-        """Advance the state by some atomic changes, without passing it to the data plane."""
+        """Apply atomic changes to the state without passing them to the data plane."""
         draft = Draft(self.state)
         revision = self.state.revision
         for change in changes:

@@ -6,7 +6,7 @@ from tests.support.paths import REPO
 
 
 def pins(lock: str) -> dict[str, str]:
-    """Return name -> the pinned version with its hashes."""
+    """Map each package name to its pinned version and hashes."""
     logical = (REPO / lock).read_text().replace("\\\n", " ").splitlines()
     lines = [line for line in logical if line and not line.startswith("#")]
     assert all(re.match(r"[a-z0-9-]+==\S+ .*--hash=sha256:", line) for line in lines)

@@ -36,7 +36,10 @@ _INITIAL_ENVIRONMENT = _startup_environment()
 
 
 def measuring_coverage() -> bool:
-    """Not a constant, because pytest-cov can start after this module is imported."""
+    """Return whether coverage is being measured.
+
+    This is a function because pytest-cov can start after this module is imported.
+    """
     return "COVERAGE_PROCESS_CONFIG" in os.environ
 
 
@@ -176,7 +179,8 @@ def main() -> None:
     if measuring_coverage():
         import coverage
 
-        # Forks do not report the imports above, and this process exits after the report is made.
+        # Save coverage now. Forks do not report the imports above, and this process exits only
+        # after the coverage report has been generated.
         if current := coverage.Coverage.current():
             current.save()
         os.register_at_fork(after_in_child=_save_coverage_on_signal)

@@ -39,8 +39,9 @@ class Program(ForkedProcess):
         return os.pread(self._errors, 1 << 20, 0).decode()
 
     def communicate(self, timeout: float | None = None) -> tuple[str, str]:
-        """Wait for the exit and return the remaining stdout, which must fit in a pipe,
-        and stderr.
+        """Wait for the program to exit, and return its remaining stdout and its stderr.
+
+        The remaining stdout must fit in the pipe buffer.
         """
         self.wait(timeout)
         if self.stdout.closed:

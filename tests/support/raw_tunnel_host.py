@@ -31,7 +31,7 @@ def response(stream: int, *headers: tuple[str, str]) -> bytes:
 
 
 class RawHost:
-    """Opens a tunnel with a valid key, and then leaves every frame to the test."""
+    """Opens a tunnel with a valid key, and then lets the test read and write raw frames."""
 
     def __init__(self, cluster: Cluster, gateway: Gateway) -> None:
         host_id, app = cluster.new_host_id(), cluster.new_app()

@@ -1,6 +1,6 @@
-"""Every write path of one gateway on a real store, and the routing table that results.
+"""Exercises a gateway's write paths against a real store, and builds the routing table.
 
-Only DNS, the HTTP layer of the API and the gateways' reports are replaced.
+Only DNS, the API's HTTP layer and the gateways' reports are faked.
 """
 
 import json
@@ -120,7 +120,7 @@ class TenantWrites:
     # ---- writes ----
 
     async def write(self, author: str, record: Record) -> str:
-        """Write one record, as its PUT does."""
+        """Write one record, as its PUT endpoint does."""
         return await _run_as(author, lambda: self.store.write(record))
 
     async def put(self, author: str, change: dict[str, Any]) -> str:
@@ -190,7 +190,7 @@ class TenantWrites:
     # ---- the result ----
 
     def variants(self) -> Iterator[ConfigState]:
-        """Yield the state, and the state of each rollout that has traffic."""
+        """Yield the stable state, then the state of each rollout that receives traffic."""
         yield self.state
         for _, _, after in self._canaries():
             yield after

@@ -18,7 +18,7 @@ _CIPHER = "ECDHE-ECDSA-AES256-GCM-SHA384"
 
 
 class TlsRecords:
-    """A socket replacement that has completed its handshake. Without `name`, it is the server."""
+    """A socket-like TLS endpoint with a completed handshake. It is a server if `name` is None."""
 
     def __init__(
         self, sock: socket.socket, context: ssl.SSLContext, name: str | None = None
@@ -88,7 +88,7 @@ class TlsRecords:
         else:
             block = _key_block(secrets["CLIENT_RANDOM"], peer_random + own_random)
             keys = block[:32], block[64:68]
-        # Finished was the first record.
+        # The Finished message was the first encrypted record.
         return b"".join(_record_12(*keys, n + 1, message) for n in range(first, self._sealed))
 
 

@@ -261,8 +261,8 @@ class Upstream:
         listener = socket.socket()
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if self.small_buffers:
-            # Accepted sockets inherit this. A full-size loopback segment would not fit in the
-            # buffer.
+            # Accepted sockets inherit these options. The segment size is reduced because a
+            # full-size loopback segment would not fit in the buffer.
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
             listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 536)
         listener.bind(("127.0.0.1", self.port))

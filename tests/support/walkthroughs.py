@@ -1,4 +1,4 @@
-"""Types the commands that the docs show into a terminal, and checks their output."""
+"""Runs the commands shown in the docs and checks their output."""
 
 import json
 import os

@@ -80,7 +80,7 @@ class Interrupted(Exception):
 
 
 class Signals:
-    """Counts shutdown signals. SIGUSR1 sets `restart_requested`."""
+    """Counts shutdown signals, and records restart requests (SIGUSR1)."""
 
     def __init__(self) -> None:
         self.count = 0

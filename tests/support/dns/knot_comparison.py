@@ -298,7 +298,7 @@ def parse_tool_output(text: str) -> list[ToolOutput]:
     return [
         ToolOutput({part: frozenset(lines) for part, lines in found.items()})
         for found in messages
-        # Knot first demands its own cookie, so compare the response to the retry.
+        # Knot rejects a first query that lacks its cookie, so compare the response to the retry.
         if "QUERY BADCOOKIE" not in found.get("header", ())
     ]
 

@@ -89,7 +89,7 @@ def _name(rng: random.Random, origin: str) -> str:
 def _is_loadable(
     records: dict[str, dict[str, list[str]]], owner: str, rdtype: str, origin: str
 ) -> bool:
-    """Return whether all four servers accept the record. Each rejects some that we allow."""
+    """Return whether all four servers accept the record. They are stricter than our server."""
     existing_types = set(records.get(owner, {}))
     if "CNAME" in existing_types or (rdtype == "CNAME" and existing_types):
         return False

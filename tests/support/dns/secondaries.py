@@ -186,7 +186,7 @@ class NsdSecondary(SecondaryServer, Nsd):
 
 
 class PdnsSecondary(SecondaryServer, Pdns):
-    """PowerDNS with SQLite. It uses AXFR, because 4.7 denies new names after an IXFR."""
+    """PowerDNS with SQLite. Uses AXFR, because 4.7 denies that names added by IXFR exist."""
 
     name = "pdns"
     catalog = False
@@ -217,7 +217,8 @@ class PdnsSecondary(SecondaryServer, Pdns):
                 lines = [*map(str.split, self.text.splitlines())]
                 for program, *args in lines[:3]:
                     subprocess.run([program, argv[-1], *args], check=True, capture_output=True)
-                # Further zones copy the rows of the first, since each command is slow to start.
+                # Copy the first zone's rows for the other zones, because each command is slow to
+                # start.
                 connection.executemany(
                     "insert into domains (name, master, type) "
                     "select ?, master, type from domains where id = 1",
@@ -247,8 +248,9 @@ class Primaries:
     secondaries: list[SecondaryServer]
 
     def call(self, method: str, path: str, body: Any = None, at: int = 0) -> Any:
-        """Call a path under /api/v3/dns/zones and return the body. A string is sent as a
-        zone file.
+        """Call a path under /api/v3/dns/zones and return the response body.
+
+        A string `body` is sent as a zone file.
         """
         gateway = self.gateways[at]
         endpoint = ApiEndpoint(
@@ -271,7 +273,7 @@ class Primaries:
         return response.body
 
     def wait_in_sync(self, zone: str, at: int = 0, timeout: float = WAIT_TIMEOUT) -> None:
-        """Wait until all running servers match one gateway's version of a zone, or its absence."""
+        """Wait until all running servers agree with one gateway on a zone's serial or absence."""
         ports = [
             port for port, server in zip(self.ports, self.gateways, strict=True) if server.running
         ]

@@ -413,7 +413,7 @@ Make = Callable[..., dict[str, object]]
 
 
 def in_json(make: Make, max_bytes: int) -> Iterator[Input]:
-    """Yield objects with one extra field of each kind that is slow to parse."""
+    """Yield JSON objects that each have one extra field that is slow to parse."""
 
     def make_input(
         label: str, opens: str, closes: str = "", begin: str = "", end: str = ""

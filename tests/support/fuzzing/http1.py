@@ -64,7 +64,10 @@ class Case:
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """A case on which parsers disagree. `reader` is the other parser, or "" for ours alone."""
+    """A case on which parsers disagree.
+
+    `reader` names the other parser, or is "" if only our parser is involved.
+    """
 
     description: str
     reader: str
@@ -219,7 +222,7 @@ def differences(case: Case) -> tuple[list[Difference], Reading]:
 
 
 def _is_repairable(head: bytes, bounds: HeadLimits) -> bool:
-    """Return whether a response head is within the limits as received, and so repairable."""
+    """Return whether a raw response head is within the size limits and can be repaired."""
     return len(head) <= bounds.head and head.count(b"\r\n") <= bounds.fields
 
 

@@ -1,7 +1,7 @@
 """Generates HTTP/1 fuzzing inputs from a grammar of edge cases, seed files and mutations.
 
-All randomness comes from one `random.RandomSignature`, so a seed reproduces a run. Each part of a
-message is usually valid, so that the parser gets far enough to reach the invalid part.
+All randomness comes from one `random.Random`, so a seed reproduces a run. Each part of a message is
+usually valid, so that the parser gets far enough to reach the invalid part.
 """
 
 from __future__ import annotations

@@ -61,7 +61,7 @@ PoolEvent = Callable[[Pool], list[Action]]
 
 @dataclass(frozen=True)
 class IssuedChallenge:
-    """A Verify action, and how often its host had lost its health when it was issued."""
+    """A Verify action, and the number of times its host had become unhealthy by then."""
 
     verify: Verify
     health_epoch: int
@@ -79,7 +79,8 @@ class PoolMachine(RuleBasedStateMachine):
         self.list: dict[str, Enrollment] = {}
         self.issued: dict[int, IssuedChallenge] = {}
         self.answered: set[int] = set()
-        # Per host: the last accepted message, its time, and the proof since it was last unhealthy.
+        # Per host: the last accepted message, when it arrived, and any successful verification
+        # since the host was last unhealthy.
         self.last: dict[str, tuple[bytes, int, int]] = {}
         self.last_heard_at: dict[str, float] = {}
         self.ready: dict[str, bool] = {}
