@@ -84,7 +84,7 @@ def validate(validate_json: Callable[..., T], value: object) -> T:
     try:
         return validate_json(to_json(value), strict=True)
     except PydanticSerializationError:
-        raise ValueError("nested too deep") from None
+        raise ValueError("nested too deeply") from None
     except ValidationError as error:
         first = error.errors(include_url=False, include_input=False)[0]
         path = (ascii(str(part)[:40])[1:-1] for part in first["loc"])

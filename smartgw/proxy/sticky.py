@@ -306,7 +306,7 @@ def explain_affinity(
             f"{gateway_cookie}{' (the host is draining)' if host.drained else ''}"
         )
     if sticky.name and not _has_session(request, sticky.name):
-        return f"the request lacks the app's {name} cookie"
+        return f"the request does not have the app's {name} cookie"
     if any(True for _ in cookies(request, STICKY_COOKIE)):
         return (
             f"the host in the cookie {gateway_cookie} is unavailable; the response sets a new host"

@@ -528,7 +528,7 @@ class JetStreamStore:
         the changed records to be as they are in `before`.
         """
         bucket, batch, unconfirmed = self._follower.bucket, secrets.token_hex(12), 0
-        assert bucket is not None, "the bucket must have been read before a write"
+        assert bucket is not None, "the bucket must be read before it can be written to"
         for position, (key, record) in enumerate(change.items(), 1):
             existing, last = before.records.get(key), position == len(change)
             replaces = 0 if existing is None else existing.revision
@@ -564,7 +564,7 @@ class JetStreamStore:
     ) -> int:
         """Write a change's last record, and return its revision once it is applied locally."""
         before, bucket = self._view.entry_at(key), self._follower.bucket
-        assert bucket is not None, "the bucket must have been read before a write"
+        assert bucket is not None, "the bucket must be read before it can be written to"
         try:
             async with self._send_slots:
                 progress.sent = True

@@ -246,7 +246,7 @@ class DiscoveryConfig(Section):
     )
     max_provisional_bytes: Count = Field(
         default=4 << 20,
-        description="Maximum memory for unverified hosts, by default 4 MiB.",
+        description="Maximum memory for unverified hosts. Defaults to 4 MiB.",
     )
     max_hosts: Count = Field(
         default=50_000,
@@ -291,8 +291,8 @@ class UpstreamConfig(Section):
     )
     challenge_timeout: Seconds = Field(
         default=2.0,
-        description="Timeout of a challenge in seconds. A higher value tolerates busy hosts, but "
-        "delays the first request on a connection.",
+        description="Identity challenge timeout in seconds. A higher value tolerates busy hosts, "
+        "but delays the first request on a connection.",
     )
     probe_after: Seconds = Field(
         default=2.0,
@@ -369,8 +369,10 @@ class IssuerConfig(Section):
     jwks_file: Annotated[FilePath | None, FileRule(check=_check_key_set)] = Field(
         default=None,
         examples=["/etc/smartgw/issuer.jwks.json"],
-        description="File with its public keys, a JWK set. `smartgw dev-tokens "
-        "init` creates one. A change applies within two seconds.",
+        description=(
+            "File containing the issuer's public keys as a JWK set. `smartgw dev-tokens init` "
+            "creates one. Changes take effect within two seconds."
+        ),
     )
     jwks_url: KeysUrl | None = Field(
         default=None,
@@ -642,9 +644,12 @@ class ProxyConfig(Section):
     )
     upgrades: Annotated[tuple[str, ...], AfterValidator(unique)] = Field(
         default=("websocket",),
-        description="Protocols that a connection may be upgraded to. The gateway relays their "
-        "bytes unchecked. h2c and TLS are never allowed. The request may have any method (GET for "
-        "WebSocket), but no body: with a body, it reaches the app without `Upgrade`.",
+        description=(
+            "Protocols that a connection may be upgraded to. The gateway relays upgraded traffic "
+            "without inspecting it. h2c and TLS are never allowed. An upgrade request may use "
+            "any method (GET for WebSocket). If it has a body, it is forwarded without the "
+            "`Upgrade` header."
+        ),
     )
     removed_headers: Annotated[tuple[FieldName, ...], AfterValidator(unique)] = Field(
         default=FROM_PROXIES,
@@ -784,7 +789,7 @@ class StateConfig(Section):
     replicas: Literal[1, 3, 5] = Field(
         default=1,
         description="Number of NATS servers that store the bucket, if this gateway creates it. Use"
-        " 3 in a NATS cluster, so that one server may fail.",
+        " 3 in a NATS cluster, to tolerate the loss of one server.",
     )
     resync_interval: Seconds = Field(
         default=300.0,
@@ -906,8 +911,10 @@ class PeersConfig(Section):
     file: Annotated[FilePath | None, FileRule(may_be_missing="file")] = Field(
         default=None,
         examples=["/etc/smartgw/clusters.json"],
-        description="File with the list of clusters. A change applies within a second. Use the "
-        "same file at all gateways of all clusters. Set either this or `peers.validators`.",
+        description=(
+            "File that lists the clusters. Changes take effect within a second. Use the same "
+            "file on every gateway in every cluster. Set either this or `peers.validators`."
+        ),
     )
     validators: Annotated[tuple[ValidatorUrl, ...], AfterValidator(unique)] = Field(
         default=(),
@@ -1090,8 +1097,8 @@ class RedisConfig(Section):
     password_file: Annotated[FilePath | None, SECRET_FILE] = Field(
         default=None,
         examples=["/etc/smartgw/store.password"],
-        description="File with the password in its first line, readable by its owner only. Without"
-        " it, the gateway connects without authentication.",
+        description="File containing the password on its first line, readable only by its owner. "
+        "If unset, the gateway connects without authentication.",
     )
     tls_ca: FilePath | None = Field(
         default=None,
@@ -1196,13 +1203,15 @@ class LogConfig(Section):
     audit: NeedsRestart[AuditSink] = Field(
         default="stderr",
         description="Destination of the audit log, with one JSON line for each change through the "
-        'API: "stderr", "stdout", "off", or an absolute path. A change waits for its line, at most'
-        " two seconds. Lines that cannot be written are counted.",
+        'API: "stderr", "stdout", "off", or an absolute path. Each change waits up to two'
+        " seconds for its line to be written. Lines that cannot be written are counted.",
     )
     level: Literal["debug", "info", "warning", "error"] = Field(
         default="info",
-        description='Level of the gateway\'s log on stderr. "debug" is for diagnosis, because it '
-        "costs time for every message of the bus.",
+        description=(
+            'Level of the gateway\'s log on stderr. "debug" is for troubleshooting only, because '
+            "it adds overhead to every NATS message."
+        ),
     )
 
 
@@ -1305,8 +1314,11 @@ class Settings(Section):
     base_domains: Annotated[tuple[DnsName, ...], AfterValidator(unique)] = Field(
         min_length=1,
         examples=[["smart-app.example"]],
-        description="Domains below which every app has a hostname, `<label>.<base domain>`, as "
-        "lower-case A-labels. Point a wildcard DNS record of each at the gateways.",
+        description=(
+            "Domains under which every app gets a hostname, `<label>.<base domain>`. Write them "
+            "as lowercase A-labels, and point a wildcard DNS record for each domain at the "
+            "gateways."
+        ),
     )
     hostnames: Annotated[tuple[DnsName, ...], AfterValidator(unique)] = Field(
         default=(),

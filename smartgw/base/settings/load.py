@@ -466,6 +466,6 @@ def _example(fields: Fields, key: Key) -> str:
     if model := _model(field):
         if model is field.annotation:
             return f"[{key[-1]}] with its keys below it"
-        return f"[[{'.'.join(key)}]] with its keys below it, once for each"
+        return f"[[{'.'.join(key)}]] with its keys below it, once for each entry"
     value = field.examples[0] if field.examples else field.get_default()
     return f"{key[-1]} = {json.dumps(value)}"

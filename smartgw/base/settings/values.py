@@ -104,7 +104,7 @@ def _id(value: str) -> str:
     except ValueError:
         refuse(
             f"{shown(value)} is not a valid ID",
-            "write 1 to 64 letters, digits, '-' or '_', the first a letter or digit",
+            "write 1 to 64 letters, digits, '-' or '_', starting with a letter or digit",
         )
 
 
@@ -303,7 +303,7 @@ def _validator_url(value: str) -> str:
         near = match[2] == "localhost"
     # An attacker who can spoof a validator controls the cluster list and its keys.
     if match[1] == "http" and not near:
-        fix = f'write "https{value[4:]}"; http is for addresses of private networks'
+        fix = f'write "https{value[4:]}"; http is allowed only for private addresses'
         refuse(f"{shown(value)} uses unencrypted HTTP", fix)
     return value
 
@@ -323,7 +323,7 @@ def _check_seed(path: str, table: Mapping[str, Any]) -> None:
     try:
         keyfile.load(path)
     except keyfile.KeyFileError as error:
-        refuse(str(error), "use the path of a file that `smartgw keypairs create` made")
+        refuse(str(error), "use the path of a file that `smartgw keypairs create` generated")
 
 
 SECRET_FILE = FileRule(mode=0o600)

@@ -40,8 +40,11 @@ class CertificateFiles(Section):
     # With many certificates, an invalid one must not keep the others from being served.
     certificate: Annotated[FilePath, FileRule(check=_check_certificate, check_limit=100)] = Field(
         examples=["/etc/smartgw/tls/shop.pem"],
-        description="PEM file with the certificate and its chain, in any order. A change applies "
-        "within three seconds. If the new certificate is invalid, the old one stays.",
+        description=(
+            "PEM file with the certificate and its chain, in any order. Changes take effect "
+            "within three seconds. If the new certificate is invalid, the previous one remains "
+            "in use."
+        ),
     )
     # Allow group access, because many systems grant access to TLS keys through a group.
     key: Annotated[FilePath, FileRule(mode=0o640)] = Field(
@@ -73,13 +76,14 @@ class DnsUpdates(Section):
 
     zone: Text = Field(examples=["smart-app.example"], description="Name of the zone.")
     server: AddressPort = Field(
-        examples=["192.0.2.53:53"], description="IP address and port of its primary server."
+        examples=["192.0.2.53:53"], description="IP address and port of the zone's primary server."
     )
     key_name: Text = Field(
         examples=["smartgw"], description="Name of the TSIG key (HMAC-SHA256) for the updates."
     )
     key_file: Annotated[FilePath, SECRET_FILE] = Field(
-        examples=["/etc/smartgw/tsig.key"], description="File with the TSIG key in base64."
+        examples=["/etc/smartgw/tsig.key"],
+        description="File containing the base64-encoded TSIG key.",
     )
 
 

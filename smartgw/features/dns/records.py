@@ -190,7 +190,7 @@ def _describe(name: str) -> str:
     if is_inventory(f"{PARTS}.{name}"):
         return "the inventory of a manager"
     if (origin := origin_of_key(f"{HEADS}.{name}")) is None:
-        raise ValueError("not the key of a zone")
+        raise ValueError("not a zone record key")
     return f"zone {text_of(origin)}"
 
 

@@ -72,14 +72,18 @@ class SecondaryConfig(Section):
         ),
     )
     key_name: Annotated[str, AfterValidator(_name)] = Field(
-        examples=["ns2"], description="Name of the TSIG key, the same as at the secondary."
+        examples=["ns2"],
+        description="Name of the TSIG key. It must match the name configured on the secondary.",
     )
     key_file: Annotated[FilePath, FileRule(mode=0o600, check=_check_tsig_key)] = Field(
         examples=["/etc/smartgw/ns2.key"],
-        description="File with the secret of the key in base64: `openssl rand -base64 32`.",
+        description=(
+            "File containing the base64-encoded TSIG secret. Generate one with `openssl rand "
+            "-base64 32`."
+        ),
     )
     algorithm: Literal["hmac-sha256", "hmac-sha384", "hmac-sha512"] = Field(
-        default="hmac-sha256", description="Algorithm of the key."
+        default="hmac-sha256", description="The TSIG key's algorithm."
     )
     zones: tuple[Annotated[str, AfterValidator(_zones)], ...] | None = Field(
         default=None,
@@ -118,9 +122,9 @@ class DnsConfig(FeatureSection):
         default=(),
         max_length=16,
         examples=[["192.0.2.53:53", "[2001:db8::53]:53"]],
-        description="IP addresses and ports of the DNS server, over UDP and TCP. None by default: "
-        "then only the API answers queries. A port below 1024 needs permission to bind it. Use the"
-        " addresses that clients query instead of 0.0.0.0.",
+        description="IP addresses and ports of the DNS server, over UDP and TCP. If unset, "
+        "queries are answered only through the API. Binding a port below 1024 "
+        "requires privileges. Use the addresses that clients query instead of 0.0.0.0.",
     )
     response_rate_limit: Annotated[int, BeforeValidator(_rate), Field(ge=0, le=1_000_000)] = Field(
         default=200,
@@ -136,15 +140,17 @@ class DnsConfig(FeatureSection):
         max_length=8,
         examples=[["10.0.0.53:53"]],
         description="Resolvers that answer services' API queries for names outside the gateway's "
-        "zones. None by default: then such queries are refused. Sessions and the DNS server never "
+        "zones. If unset, such queries are refused. Sessions and the DNS server never "
         "use them.",
     )
     secondary: Annotated[tuple[SecondaryConfig, ...], AfterValidator(_check_unique_key_names)] = (
         Field(
             default=(),
             max_length=64,
-            description="Secondary name servers, each as a table `[[dns.secondary]]`. Give all "
-            "gateways the same tables.",
+            description=(
+                "Secondary name servers, one `[[dns.secondary]]` table each. Use the same tables "
+                "on all gateways."
+            ),
         )
     )
 

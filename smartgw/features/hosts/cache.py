@@ -108,7 +108,7 @@ def decode(data: bytes, *, cluster: str, key: PublicKey, min_generation: int) ->
 def _parse_host(entry: object) -> KnownHost:
     """Parse and validate one host, which a different version may have written."""
     if not isinstance(entry, dict):
-        raise ValueError("hosts: must be objects")
+        raise ValueError("hosts: each entry must be an object")
     boot, resolved = entry.get("boot"), entry.get("resolved", [])
     if type(boot) is not int or boot not in SAFE_INTEGERS:
         raise ValueError("boot: must be 0 to 2**53 - 1")

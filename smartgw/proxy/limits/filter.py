@@ -195,7 +195,7 @@ GATEWAY_WINDOW: Final = WindowKind("gateway", "the gateway's own hostnames")
 # The same window, used for requests that the API charges itself (8.5).
 API_CHARGED_WINDOW: Final = WindowKind(GATEWAY_WINDOW.name, GATEWAY_WINDOW.description)
 # Limits the number of credential checks for an address that is over its rate limit.
-CREDENTIAL_WINDOW: Final = WindowKind("signed", "credentials of an address")
+CREDENTIAL_WINDOW: Final = WindowKind("signed", "authentication attempts from one address")
 
 
 class CallerWindow:

@@ -130,7 +130,7 @@ class _HeaderRules:
                 text = split_secret_reference(text)[0]
                 secret = revealed[len(text) :]
             if (text + secret).encode().translate(None, LINE_BYTES):
-                reader.refuse(name, "has a control character in its value; leave it out")
+                reader.refuse(name, "has a control character in its value; remove it")
             normalized = read_name(settings, pointer, name, is_reserved)
             value = HeaderTemplate(settings, pointer, name.encode(errors="replace"), text, secret)
             headers.append((normalized, value))

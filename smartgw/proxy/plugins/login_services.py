@@ -170,7 +170,7 @@ class LoginServices:
             raise _ForbiddenAddress(str(refusal)) from None
         allowed = [ip for ip in permitted if not dialer.is_own_listener(ip, auth_request.url.port)]
         if not allowed:
-            raise _ForbiddenAddress("it is this gateway itself")
+            raise _ForbiddenAddress("the address belongs to this gateway")
         return allowed
 
     def _session(self, auth_request: AuthRequest) -> aiohttp.ClientSession:
@@ -232,7 +232,7 @@ def _diagnose(error: Exception, bounds: HeadLimits) -> tuple[str, str]:
         return "sent an invalid HTTP response", ""
     if isinstance(error, aiohttp.ClientConnectionError | aiohttp.ClientPayloadError):
         return "closed the connection before its response was complete", ""
-    return "could not be asked", type(error).__name__
+    return "could not be reached", type(error).__name__
 
 
 def _report(

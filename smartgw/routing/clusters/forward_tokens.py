@@ -462,7 +462,7 @@ def _decode_caller(raw: bytes) -> tuple[Consumer | None, bool, bytes]:
     """Decode an encoded caller and return the remaining bytes. Raises ValueError."""
     code, inside, start = raw[0] & (_INTERNAL_FLAG - 1), raw[0] >= _INTERNAL_FLAG, 1
     if code >= len(_CONSUMER_KINDS):
-        raise ValueError("the kind of consumer is not known")
+        raise ValueError("unknown consumer type")
     kind = _CONSUMER_KINDS[code]
     if kind is None:
         return None, inside, raw[start:]
@@ -494,7 +494,7 @@ def _decode_hosts(raw: bytes) -> HostSubset:
         globs.append(_glob(raw[1:end]))
         raw = raw[end:]
     if len(globs) % 2 or not 2 <= len(globs) <= _MAX_PATTERNS:
-        raise ValueError("the number of versions and regions is wrong")
+        raise ValueError("wrong number of versions and regions")
     without = [HostSubset(globs[n], globs[n + 1]) for n in range(2, len(globs), 2)]
     return HostSubset(globs[0], globs[1], tuple(without))
 

@@ -28,7 +28,9 @@ class Networks:
                 settings.add_error(pointer, f"must be a network, such as 192.0.2.0/24: {error}")
                 continue
             if not consistent:
-                settings.add_error(pointer, f"{text} is both allowed and denied: write it once")
+                settings.add_error(
+                    pointer, f"{text} is both allowed and denied; remove it from one list"
+                )
         return bool(texts)
 
     def add(self, text: str, *, allowed: bool) -> bool:

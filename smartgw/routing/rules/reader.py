@@ -413,7 +413,7 @@ def _methods(form: FieldReader) -> frozenset[bytes]:
     found: set[bytes] = set()
     for pointer, name in form.texts("methods", MAX_METHODS):
         if name in ("CONNECT", "TRACE"):
-            form.add_error(pointer, f"{name} never reaches an app; leave it out")
+            form.add_error(pointer, f"{name} never reaches an app; remove it")
         elif not _METHOD.match(name):
             form.add_error(
                 pointer, f"{format_value(name)} is not an uppercase method name, such as GET"

@@ -106,7 +106,8 @@ class PeerHandshake(ForwardSigner):
         result = finish(body.strip(), self._keyring, self._cluster.id, self._nonce)
         if not isinstance(result, Handshake):
             return Verdict(
-                Proof.BAD_SIGNATURE, f"the peer did not prove its cluster's key: {result.value}"
+                Proof.BAD_SIGNATURE,
+                f"the peer failed to prove that it holds its cluster's key: {result.value}",
             )
         self.session = result
         self._signer = TokenSigner(result.key, result.nonce)
@@ -123,11 +124,11 @@ class PeerHandshake(ForwardSigner):
         signer, view = self._signer, exchange.view
         target, kind = exchange.target, exchange.forward
         assert signer is not None, "requests are sent only after the handshake"
-        assert target is not None, "only routed requests are forwarded"
-        assert kind is not None, "the router sets the reason for a forward"
-        assert view is not None, "peers exist only with a directory"
+        assert target is not None, "a request must be routed before it is forwarded"
+        assert kind is not None, "the router must set the forwarding reason"
+        assert view is not None, "peer connections require a cluster directory"
         epoch = view.epoch
-        assert epoch is not None, "peers exist only with a directory"
+        assert epoch is not None, "peer connections require a cluster directory"
         now = self._loop.time()
         remaining_ms = int((exchange.response_deadline - now) * 1000)
         self._counter += 1
@@ -176,7 +177,7 @@ _MAX_SUBSETS = 16
 
 INITIAL_DIAL_WINDOW, _MAX_DIAL_WINDOW = 32, 256
 """The initial and the maximum size of a `DialWindow`."""
-_BUSY = Verdict(Proof.UNREACHABLE, "busy with handshakes")
+_BUSY = Verdict(Proof.UNREACHABLE, "too many handshakes in progress")
 """The verdict for a dropped handshake that is retried. No request fails, and the gateway stays in
 use.
 """

@@ -689,7 +689,7 @@ def decode_cursor(text: str) -> RRsetPosition | None:
     try:
         key = base64.b32hexdecode(name.upper() + "=" * (-len(name) % 8))
         if not (rdtype.isdigit() and key.endswith(ROOT) and within(key, ROOT)):
-            raise ValueError("not a position in a zone")
+            raise ValueError("invalid zone cursor")
         return order(key), int(rdtype)
     except (ValueError, IndexError):
         message = "cursor is invalid; use the next_cursor from the previous page"

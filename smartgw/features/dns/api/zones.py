@@ -280,7 +280,7 @@ class ZonesApi(Endpoints, tag="zones"):
     @endpoint(
         "GET",
         "/api/v3/dns/zones/{zone}/rrsets",
-        ResponseSpec(200, "A page of rrsets.", zone_forms.RRsets),
+        ResponseSpec(200, "A page of record sets.", zone_forms.RRsets),
         _UNAVAILABLE,
     )
     async def list_rrsets(self, call: Call, query: zone_forms.RRsetListQuery) -> Reply:

@@ -61,8 +61,8 @@ _STATES = {
     "unsigned": "is not signed",
     "signed": "is signed; resolvers validate it once its parent has the DS",
     "anchored": "is anchored: it is signed, and its parent has the DS",
-    "rolling": "is rolling: the old and the new key both sign",
-    "unsigning": "is unsigning: it stays signed while resolvers may have its DS",
+    "rolling": "is rolling: it is signed with both the old and the new key",
+    "unsigning": "is unsigning: it stays signed while resolvers may have its DS record cached",
 }
 
 
