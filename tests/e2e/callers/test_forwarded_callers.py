@@ -99,7 +99,7 @@ def stream(connection: Connection, request: Request) -> None:
 def test_streams_end_with_their_key_in_all_clusters(
     federation: Federation, invalidation: str
 ) -> None:
-    """14.5: this holds at the owner, across forwards, and on a gateway with two workers."""
+    """14.5: streams end with their key at the owner, across forwards and with two workers."""
     app = f"stream-{invalidation}"
     first = federation.gateways["c1"]
     register(first, app, callers=["keys"])

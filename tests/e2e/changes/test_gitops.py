@@ -125,7 +125,7 @@ def test_wrong_input_prunes_nothing(platform: Platform, run: Run) -> None:
 def test_repositories_with_the_same_directory_name_do_not_prune_each_other(
     platform: Platform, run: Run
 ) -> None:
-    """This holds for the default manager and for an explicit one named after the directory."""
+    """Repositories do not prune each other, even if a manager is named after the directory."""
     write("east/deploy/apps.json", apps={"east": {}})
     write("west/deploy/apps.json", apps={"west": {}})
     run("apply east/deploy")

@@ -191,7 +191,7 @@ def test_a_key_rotation_loses_no_request(
 
 
 def test_gateways_with_different_keys_see_each_other(tmp_path: Path) -> None:
-    """Otherwise hosts would not learn of a gateway that has already switched keys."""
+    """Gateways with different keys see each other, so hosts learn of all of them."""
     seeds = [seed_file(tmp_path / f"{name}.seed", name) for name in ("old", "new")]
     keys: list[PublicKey] = [keyfile.load(seed).public_key for seed in seeds]
     addresses = [f"127.0.0.1:{free_port()}" for _ in seeds]

@@ -25,7 +25,7 @@ def test_a_host_loses_its_traffic_when_its_enrollment_expires(
 def test_the_gateway_drops_a_tunnel_whose_pings_go_unanswered(
     cluster: Cluster, gateway: Gateway
 ) -> None:
-    """13.7: the connections of a frozen host stay open."""
+    """13.7: the gateway drops a frozen host's tunnel even though its connection stays open."""
     host_id = cluster.new_host_id()
     url = f"http://127.0.0.1:{gateway.port}"
     with (

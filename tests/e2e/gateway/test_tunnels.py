@@ -241,7 +241,7 @@ def test_a_host_finds_every_gateway() -> None:
 def test_ordinary_response_is_not_treated_as_a_websocket(
     cluster: Cluster, gateway: Gateway, length: int
 ) -> None:
-    """13.10: otherwise a client could smuggle requests to the app past the gateway."""
+    """13.10: an ordinary response never starts a WebSocket, which would allow smuggling."""
 
     def page(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % length + b"ab"[:length])

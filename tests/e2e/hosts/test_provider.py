@@ -175,7 +175,7 @@ def test_invalid_key_file_keeps_the_previous_key(
 
 @pytest.mark.parametrize("text", ["secret", "Host=secret", "a b=secret", "Authorization=secret"])
 def test_invalid_option_is_not_echoed(text: str) -> None:
-    """14.20: the option's value might be the key itself."""
+    """14.20: an invalid option's value is not echoed, because it might be the key."""
     with pytest.raises(ValueError, match="file") as refused:
         HeaderFile(*parse_header_file(text))
     assert "secret" not in str(refused.value)

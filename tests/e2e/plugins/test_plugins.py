@@ -312,8 +312,9 @@ def test_ambiguous_path_is_not_sent_to_auth_service(
 def test_auth_service_gets_no_spoofed_request_headers(
     plugged: PluginGateway, service: Upstream
 ) -> None:
-    """15.13: Authelia prefers these headers to the gateway's, and trusted proxies relay them from
-    clients.
+    """15.13: client-supplied headers that describe the request never reach the auth service.
+
+    Authelia prefers such headers to the gateway's, and trusted proxies relay them from clients.
     """
     fields = {"X-Original-URL": "https://a.test/open", "X-Original-Method": "OPTIONS"}
     auth = {"forward_auth": {"url": f"http://127.0.0.1:{service.port}"}}
@@ -373,7 +374,7 @@ def test_operators_see_why_a_login_service_fails(plugged: PluginGateway) -> None
 
 
 def test_a_login_service_may_send_headers_as_large_as_an_app(plugged: PluginGateway) -> None:
-    """15.13: the limit is `limits.header_line_bytes`, and the error names it."""
+    """15.13: `limits.header_line_bytes` limits login service headers, and the error names it."""
 
     def grant(connection: Connection, request: Request) -> None:
         connection.reply(b"", "202 Accepted", "X-Token: " + "t" * int(request.raw_target[1:]))

@@ -78,7 +78,7 @@ def test_plugin_sees_route_and_variables(plugged: PluginGateway) -> None:
 
 
 def test_changed_plugin_file_is_reloaded(plugged: PluginGateway) -> None:
-    """15.14: the change takes effect without a restart."""
+    """15.14: a change to a plugin file takes effect without a restart."""
     file = plugged.plugin_dir / "news.py"
     file.write_text("def before_request(request): return request.answer(201)")
     host = plugged.app([python("news")])
@@ -269,7 +269,7 @@ def test_plugin_circuit_breaker() -> None:
 
 @pytest.mark.expected_traceback("KeyError: 'a'")
 def test_plugin_errors_in_one_app_do_not_affect_another(plugged: PluginGateway) -> None:
-    """15.14: both apps use the same plugin file, but the settings of one app make it raise."""
+    """15.14: a plugin that raises for one app still works for another app."""
     (plugged.plugin_dir / "shared.py").write_text(
         "def before_request(request): request.settings['a']"
     )

@@ -201,9 +201,7 @@ def test_successor_does_not_start_if_predecessor_hangs(generations: Cluster) -> 
 
 
 async def test_readiness_waits_past_lease_while_table_is_loading() -> None:
-    """11.1: otherwise the new generation would return 503 for apps that the old
-    generation serves.
-    """
+    """11.1: a new generation is not ready until its host table loads, which avoids 503s."""
     plane = SimpleNamespace(filling=True, settled=True)
     discovery = SimpleNamespace(heartbeat=-1.0, missed=2)  # the lease has already expired
     context: Any = SimpleNamespace(

@@ -188,7 +188,7 @@ def test_either_process_is_killed_at_each_step(
 def test_requests_wait_for_slow_tunnel_hosts(
     cluster: Cluster, generations: list[Gateway], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """13.11: this includes a host that the verifier admitted, and one that joined late."""
+    """13.11: requests wait for slow tunnel hosts, including verifier-admitted and late ones."""
 
     def confirm(connection: Connection, request: Request) -> None:
         connection.read_body(request)
@@ -339,7 +339,9 @@ def test_handovers_under_load_lose_no_request(
     siblings: int,
     pause: float,
 ) -> None:
-    """11.1, 13.11: with a sidecar app and a tunnel app, and with one or several workers."""
+    """11.1, 13.11: handovers under load lose no sidecar or tunnel request, with any
+    worker count.
+    """
     changes = {"processes": {"workers": 1}, "state": {"dir": str(tmp_path / "state")}}
     first = gateway_with_handover(cluster, changes)
     generations.append(first)

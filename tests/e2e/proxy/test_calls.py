@@ -327,7 +327,7 @@ def test_log_identifies_rejected_key(metered: BudgetGateway) -> None:
 
 
 def test_out_of_range_numbers_are_client_errors(metered: BudgetGateway) -> None:
-    """14.15: this also holds after a long prompt, which is parsed incrementally."""
+    """14.15: an out-of-range number is a client error, even after a long prompt."""
     host, prompt = metered.app(), b'"prompt": "%b"' % (b"x" * 400_000)
     for extra_fields in (
         b'"n": ' + b"9" * 5_000,
@@ -414,8 +414,9 @@ def test_usage_survives_gateway_restart(metered: BudgetGateway) -> None:
 
 
 def test_calls_and_streams_get_longer_drain_timeout(metered: BudgetGateway) -> None:
-    """11.1: this holds even on a shared HTTP/2 connection. The gateway exits after the
-    last call.
+    """11.1: calls get a longer drain timeout, even on a shared HTTP/2 connection.
+
+    The gateway exits after the last call.
     """
     release = threading.Event()
 

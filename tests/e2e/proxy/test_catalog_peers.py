@@ -110,7 +110,10 @@ def test_the_peer_corrects_a_cap_that_its_host_refuses(clusters: Federation) -> 
 
 
 def test_deployment_without_hosts_in_any_cluster_is_skipped(clusters: Federation) -> None:
-    """13.17: the other deployments get its share. A model has no capacity only if none is left."""
+    """13.17: a deployment without hosts is skipped, and the others get its share.
+
+    A model has no capacity only if no deployment is left.
+    """
     unserved, local = {"id": "gone", "app": "nobody", "weight": 1_000}, clusters.gateways["c1"]
     hostname = catalog(clusters, "halved", unserved, REMOTE_DEPLOYMENT)
     for _ in range(30):

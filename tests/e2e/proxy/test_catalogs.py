@@ -118,7 +118,7 @@ def test_errors_use_openai_format(
 
 
 def test_other_tenants_model_appears_not_to_exist(gateway: Gateway) -> None:
-    """13.16: the responses are identical except for the request id."""
+    """13.16: another tenant's model gets the same response as a model that does not exist."""
     responses = []
     for name in ("secret", "nobody-has-this"):
         answer = call(gateway, {"model": name})

@@ -70,7 +70,7 @@ def send_from_edge(target: str, hostname: str, *fields: str) -> RawResponse:
 def test_edge_headers_select_the_app(
     gateway: Gateway, hostname: str, tenant: str | None, app: str | None, expected_app: str | None
 ) -> None:
-    """15.16: both headers take precedence over the hostname, which is the fallback for either."""
+    """15.16: the edge headers take precedence over the hostname, which is the fallback."""
     fields = [f"X-Tenant-ID: {tenant}"] * (tenant is not None)
     fields += [f"x_gateway_id: {app}"] * (app is not None)
     answer = send_from_edge("/proxy/a%2Fb?c", hostname, *fields)

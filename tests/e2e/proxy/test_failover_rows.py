@@ -239,7 +239,7 @@ def test_read_fails_over_when_owners_app_has_stopped(mesh: FaultyFederation) -> 
 def test_read_is_served_locally_when_owner_is_unreachable(
     mesh: FaultyFederation, mode: str, method: str
 ) -> None:
-    """5, row 3; 5.4: the local instance is tried first."""
+    """5, row 3; 5.4: a read goes to the local instance first when the owner is unreachable."""
     app = mesh.app("c2")
     hosts = mesh.start_hosts(app)
     mesh.relays["c2"].set(mode)
@@ -251,7 +251,7 @@ def test_read_is_served_locally_when_owner_is_unreachable(
 
 @pytest.mark.parametrize("mode", ["die", "mute"])
 def test_read_interrupted_at_owner_is_served_locally(mesh: FaultyFederation, mode: str) -> None:
-    """5, row 3: the peer connection breaks or stalls during the request."""
+    """5, row 3: a read is served locally if the peer connection breaks or stalls."""
     app = mesh.app("c2")
     mesh.start_hosts(app)
     assert mesh.request("c1", app, "/warm").header("x-host-of") == "c2"
@@ -261,7 +261,7 @@ def test_read_interrupted_at_owner_is_served_locally(mesh: FaultyFederation, mod
 
 
 def test_other_peers_serve_read_without_local_instance(mesh: FaultyFederation) -> None:
-    """5, row 3: the other peers are tried next."""
+    """5, row 3: without a local instance, a read is tried at the other peers."""
     app = mesh.app("c2")
     stopped_host = mesh.host("c1", app)
     mesh.start_hosts(app, "c3")
@@ -327,7 +327,7 @@ def test_owner_with_open_circuit_is_not_reported_as_having_no_host(mesh: FaultyF
 def test_owner_response_is_returned_unchanged(
     mesh: FaultyFederation, status: str, method: str
 ) -> None:
-    """5, row 4: this covers 2xx, 3xx and 4xx. Redirects are not followed."""
+    """5, row 4: the owner's 2xx, 3xx and 4xx responses are returned unchanged."""
     app = mesh.app("c2")
     header = "Location: http://elsewhere.example/"
     mesh.host(
@@ -350,7 +350,7 @@ def test_owner_response_is_returned_unchanged(
 
 @pytest.mark.parametrize("status", ["302 Found", "404 Not Found"])
 def test_failover_peer_response_is_returned_unchanged(mesh: FaultyFederation, status: str) -> None:
-    """5, row 4: the same applies to responses from any other peer."""
+    """5, row 4: a failover peer's response is returned unchanged."""
     app = mesh.app("c1")
     mesh.host("c1", app).upstream.kill()
     first, second = peer_order(mesh, app)
@@ -367,7 +367,7 @@ def test_failover_peer_response_is_returned_unchanged(mesh: FaultyFederation, st
 
 @pytest.mark.parametrize("status", ["500 Oops", "503 Busy", "599 Odd"])
 def test_a_failover_peer_that_answers_500_is_skipped(mesh: FaultyFederation, status: str) -> None:
-    """5, row 5: the next peer is tried."""
+    """5, row 5: when a failover peer returns 500, the next peer is tried."""
     app = mesh.app("c1")
     mesh.host("c1", app).upstream.kill()
     first, second = peer_order(mesh, app)
@@ -384,7 +384,7 @@ def test_a_failover_peer_that_answers_500_is_skipped(mesh: FaultyFederation, sta
     covering_pairs(("500 Oops", "502 Bad", "503 Busy", "504 Late"), ("GET", "POST")),
 )
 def test_5xx_from_owners_app_is_returned(mesh: FaultyFederation, status: str, method: str) -> None:
-    """5, row 6: the response comes from the app, so it is returned to the client."""
+    """5, row 6: a 5xx from the owner's app is returned to the client."""
     app = mesh.app("c2")
     mesh.host("c2", app, respond_as("c2", status))
     others = mesh.start_hosts(app, "c1", "c3")
@@ -396,7 +396,7 @@ def test_5xx_from_owners_app_is_returned(mesh: FaultyFederation, status: str, me
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
 def test_5xx_from_local_app_is_returned(mesh: FaultyFederation, method: str) -> None:
-    """5, row 6: this holds both when the local cluster is the owner and when it is the fallback."""
+    """5, row 6: a local app's 5xx is returned, whether its cluster is owner or fallback."""
     app = mesh.app("c1")
     mesh.host("c1", app, respond_as("c1", "500 Oops"))
     other = mesh.start_hosts(app, "c2")["c2"]

@@ -110,7 +110,7 @@ def test_tenants_take_turns() -> None:
 
 
 def test_tenant_with_many_apps_cannot_take_all_connections() -> None:
-    """3.7: another tenant is served immediately."""
+    """3.7: a tenant with many apps cannot delay another tenant's requests."""
     pool = Pool(512)
     for number in range(2_000):
         pool.submit(f"noisy/{number}")
@@ -167,7 +167,7 @@ def two_app_script(slow: str, release: threading.Event) -> Script:
 
 
 def test_slow_app_does_not_exhaust_host_connections(cluster: Cluster) -> None:
-    """3.7: one of two apps on a host has twice as many requests as the connection limit."""
+    """3.7: a slow app cannot take all connections to a host that serves two apps."""
     release, apps = threading.Event(), [cluster.new_app(), cluster.new_app()]
     gateway = cluster.gateway(SMALL_POOL_SETTINGS)
     host = cluster.host(two_app_script(apps[0], release), apps)
@@ -180,7 +180,7 @@ def test_slow_app_does_not_exhaust_host_connections(cluster: Cluster) -> None:
 
 
 def test_slow_app_does_not_exhaust_peer_connections(tmp_path: Path) -> None:
-    """3.7, 4.2: the same applies to two apps owned by another cluster, including their writes."""
+    """3.7, 4.2: a slow app cannot take all peer connections from another app or its writes."""
     release = threading.Event()
     with Federation(tmp_path, ("c1", "c2"), settings=SMALL_POOL_SETTINGS) as clusters:
         slow, other = clusters.app("c2"), clusters.app("c2")

@@ -181,9 +181,7 @@ def test_empty_directory_serves_every_app_locally(mesh: FaultyFederation) -> Non
 
 
 def test_unlisted_cluster_cannot_serve_writes(mesh: FaultyFederation) -> None:
-    """4.1, 4.5: it owns no apps and peers reject its forwards, but it serves reads from
-    its hosts.
-    """
+    """4.1, 4.5: an unlisted cluster serves reads, but owns no apps and cannot forward."""
     app = mesh.app("c1")
     hosts = mesh.start_hosts(app)
     assert mesh.request("c3", app).status == 200  # opens a peer connection
@@ -341,7 +339,7 @@ def test_forward_is_never_routed_to_the_gateway_itself(mesh: FaultyFederation) -
 
 
 def test_app_unknown_to_its_owner_is_served_locally(mesh: FaultyFederation) -> None:
-    """4.7: the sender treats this failure like an unreachable owner."""
+    """4.7: an owner that does not know the app is treated as unreachable."""
     app = next(f"late-{n}" for n in range(99) if owner_of(mesh, f"late-{n}") == "c2")
     mesh.start_hosts(app, "c1")
     answer = mesh.request("c1", app, "/r")

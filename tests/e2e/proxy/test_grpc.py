@@ -260,7 +260,7 @@ def test_gateway_error_has_grpc_status_and_reason(site: Site) -> None:
 
 @pytest.mark.parametrize("kind", ["application/grpc-web", "application/grpc-web-text"])
 def test_gateway_error_in_grpc_web(site: Site, kind: str) -> None:
-    """3.13: the status is also in the body, where cross-origin web pages can read it."""
+    """3.13: a gRPC-Web error has its status in the body, where cross-origin pages can read it."""
     content_type = f"Content-Type: {kind}+proto"
     answer = site.gateway.request(f"nobody.{BASE_DOMAIN}", "/t.App/Echo", "POST", content_type)
     assert (answer.status, answer.header("content-type")) == (200, kind)

@@ -128,7 +128,7 @@ def test_unsent_request_is_retried(gateway: Gateway, make_host: MakeHost) -> Non
 def test_interim_responses_and_trailers_are_forwarded(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """3.13: both HTTP/1.1 and HTTP/2 clients receive them."""
+    """3.13: HTTP/1.1 and HTTP/2 clients both receive interim responses and trailers."""
 
     def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         if isinstance(event, ev.StreamEnded):

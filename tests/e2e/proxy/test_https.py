@@ -297,7 +297,7 @@ def test_stalled_handshakes_do_not_block_other_clients(site: Site, make_host: Ma
 
 
 def test_non_ascii_server_name_is_not_logged(site: Site) -> None:
-    """9.8: the client gets an alert, and cannot fill the disk by sending such names."""
+    """9.8: a non-ASCII server name gets a TLS alert and is not logged."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     tls = client_context().wrap_bio(incoming, outgoing, server_hostname="aaaa.smart-app.test")
     with pytest.raises(ssl.SSLWantReadError):

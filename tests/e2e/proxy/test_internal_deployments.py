@@ -54,8 +54,9 @@ def bypasses(platform: Platform) -> dict[str, str]:
 
 
 def test_deployed_app_is_internal_until_exposed(platform: Platform) -> None:
-    """13.14: this covers its label, its hostnames and other apps' routes. `status` reports each app
-    that is exposed.
+    """13.14: until it is exposed, a deployed app is unreachable by label, hostname or route.
+
+    `status` reports each app that is exposed.
     """
     platform.cluster.host(serve, "gpu")
     record = {"hostnames": ["gpu.example"]}
@@ -158,8 +159,9 @@ def test_catalog_forwards_only_inference_operations(platform: Platform) -> None:
 
 
 def test_the_default_catalog_is_served_at_the_gateways_address(platform: Platform) -> None:
-    """13.14: only under /v1/, not for unknown hostnames, and subject to the catalog's
-    access rules.
+    """13.14: the gateway's address serves the default catalog only under /v1/.
+
+    The catalog's access rules apply, and unknown hostnames do not serve it.
     """
 
     def listing(authority: str, path: str = "/v1/models") -> int:

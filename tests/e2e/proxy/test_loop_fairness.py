@@ -95,7 +95,7 @@ def test_large_chunks_are_decoded_in_one_iteration() -> None:
 def test_deferred_decoding_respects_host_backpressure(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """3.6: otherwise an upload with tiny chunks in every read would pile up in the gateway."""
+    """3.6: deferred decoding obeys backpressure, so tiny chunks cannot pile up in memory."""
     done = threading.Event()
     host = make_host(per_request(lambda *_: done.wait(WAIT_TIMEOUT)), small_buffers=True)
     part = TINY_CHUNK * 3_000 + b"8000\r\n" + bytes(0x8000) + b"\r\n"
@@ -174,7 +174,7 @@ def test_unproductive_work_backs_off() -> None:
 
 
 def test_slow_lane_never_runs_twice_in_a_row() -> None:
-    """9.4: its work can be too short to trigger a backoff, yet each item takes a loop iteration."""
+    """9.4: the slow lane never runs twice in a row, even if its work is too short for backoff."""
     soon: list[Callable[[], None]] = []
     executed: list[str] = []
     loop: Any = SimpleNamespace(call_soon=soon.append)

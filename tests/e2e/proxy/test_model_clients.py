@@ -132,7 +132,7 @@ def test_models_set_warns_about_shared_engine_caches(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """13.19: the gateway cannot tell which engine a host runs."""
+    """13.19: `models set` warns about shared caches because a host's engine is unknown."""
     monkeypatch.setenv("SMARTGW_ENDPOINT", f"http://127.0.0.1:{metered.gateway.internal_port}")
     monkeypatch.setenv("SMARTGW_TOKEN", metered.gateway.operator_token())
     catalog = metered.cluster.new_app()
@@ -183,7 +183,7 @@ def test_token_headers_describe_the_tightest_budget(metered: BudgetGateway, host
 
 @pytest.mark.parametrize("is_catalog", [True, False])
 def test_a_key_sees_only_its_models(metered: BudgetGateway, host: Host, is_catalog: bool) -> None:
-    """14.9: other models appear not to exist."""
+    """14.9: models that a key may not use appear not to exist."""
     app = catalog(metered, host, callers=["anyone", "keys"]) if is_catalog else host.app
     key = key_for(metered, app, "sm*")
     for query in ("", "?chunked", "?long"):

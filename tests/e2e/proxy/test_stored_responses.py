@@ -325,7 +325,7 @@ def session_server() -> Script:
 
 
 def test_a_session_stays_at_the_host_that_created_its_id(clusters: Federation) -> None:
-    """3.7: this holds on every gateway, even after another host has joined."""
+    """3.7: every gateway keeps a session on its original host, even after another joins."""
     app = clusters.app("c2")
     hosts = [clusters.host("c2", app, session_server()) for _ in range(2)]
     put(clusters, app, sticky={"header": SESSION})

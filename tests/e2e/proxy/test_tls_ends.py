@@ -173,9 +173,7 @@ def test_partial_handshake_message_closes_connection(site: Site, tmp_path: Path)
 
 
 def test_client_that_renegotiates_is_disconnected(site: Site, tmp_path: Path) -> None:
-    """3.11: each attempt produces an alert, and alerts would pile up if the client does
-    not read.
-    """
+    """3.11: a client that renegotiates TLS is disconnected, so unread alerts cannot pile up."""
     context = enable_forging(client_context(), tmp_path)
     context.maximum_version = ssl.TLSVersion.TLSv1_2
     with site.client(context, "x.smart-app.test") as client:
@@ -185,7 +183,7 @@ def test_client_that_renegotiates_is_disconnected(site: Site, tmp_path: Path) ->
 
 
 def test_a_host_that_renegotiates_during_an_upload(site: Site) -> None:
-    """3.6: the rest of the body cannot be sent, and the log explains why."""
+    """3.6: TLS renegotiation by a host aborts an upload, and the log explains why."""
     started = threading.Event()
 
     def renegotiate(connection: Connection) -> None:
@@ -207,7 +205,7 @@ def test_a_host_that_renegotiates_during_an_upload(site: Site) -> None:
 
 
 def test_handshakes_from_one_address_cannot_take_all_connections(site: Site) -> None:
-    """3.11: this holds even if the connection limit is lower than the handshake limit."""
+    """3.11: one address's handshakes cannot take all connections, even with a low limit."""
     host = site.host()
     with contextlib.ExitStack() as idle_clients:
         for _ in range(2 * _MAX_CONNECTIONS):

@@ -147,7 +147,7 @@ def test_request_is_identical_in_every_cluster(
 def test_write_goes_to_owner_of_upstream_app(
     two_clusters: RulesFederation, placements: dict[str, Placement], at: str
 ) -> None:
-    """15.9: this holds from any cluster, even if another cluster owns the app with the route."""
+    """15.9: a write from any cluster goes to the owner of the upstream app, not the route's."""
     other, host = placements["forwarded"].other, placements["forwarded"].hosts["other"]
     rules = {
         "routes": [{"name": "pay", "match": [{"prefix": "/"}], "to": "pay"}],
@@ -303,8 +303,8 @@ def test_url_upstream_gets_its_own_host_and_path(
 def test_a_url_with_its_own_ca_and_host_header(
     two_clusters: RulesFederation, tmp_path: Path
 ) -> None:
-    """15.9, 15.11: the options also apply to health checks, but not to other users of the
-    same URL.
+    """15.9, 15.11: an upstream's CA and Host apply to its health checks, but not to other
+    upstreams.
     """
     authority = new_local_ca("private", URL_HOSTNAME, time.time())
     server = TlsServer(tmp_path, authority)
@@ -377,8 +377,9 @@ def test_server_that_fails_tls_verification_gets_no_request(
 
 
 def test_forbidden_addresses_are_never_dialed(two_clusters: RulesFederation) -> None:
-    """15.9, 2.5: this covers plain HTTP outside host_networks, private addresses and gateway
-    addresses.
+    """15.9, 2.5: forbidden upstream addresses are never dialed.
+
+    These are private addresses, gateway addresses, and plain HTTP outside host_networks.
     """
     gateway_port = two_clusters.gateways["c2"].port
     for url in ("http://192.0.2.1", "https://10.0.0.5", f"http://127.0.0.1:{gateway_port}"):

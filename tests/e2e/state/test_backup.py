@@ -176,7 +176,10 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installation]:
 def test_restore_recovers_everything_after_losing_all_disks(
     site: Installation, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The gateway loses its own copies too, and registers a new ACME account before the restore."""
+    """A restore recovers everything, even if the gateway has lost its own copies.
+
+    The gateway registers a new ACME account before the restore.
+    """
     # A multi-record change is an atomic batch, whose entries carry extra metadata.
     site.call("/api/v3/changes", "POST", {"apps": {"batch-1": {}, "batch-2": {}}})
     data, accounts = site.data(), site.accounts()

@@ -156,7 +156,10 @@ def test_each_operation_with_each_kind_of_token(platform: Platform) -> None:
 
 
 def test_tenant_cannot_take_another_tenants_resources(platform: Platform) -> None:
-    """16.16: not by overwriting, moving or deploying it, and not through the dashboard."""
+    """16.16: a tenant cannot overwrite, move or deploy another tenant's resources.
+
+    The dashboard enforces the same restriction.
+    """
     for name in ("acme", "beta"):
         platform.call_ok("PUT", f"tenants/{name}", {"hostnames": 1})
     platform.call_ok("PUT", "apps/bank", {"hostnames": ["bank.example"]}, BETA)
@@ -358,8 +361,9 @@ def test_tenant_record_limits_are_enforced(platform: Platform) -> None:
 
 
 def test_rejected_rules_leave_no_parts_behind(platform: Platform) -> None:
-    """16.2, 16.16: leftover parts would let a tenant fill the state. Secrets in the last part count
-    too.
+    """16.2, 16.16: rejected rules leave no parts behind that could fill the shared state.
+
+    This includes rules that are rejected for a secret in the last part.
     """
     platform.call_ok("PUT", "apps/large", {}, ACME)
     routes = [{"name": f"r{n}", "match": [{"path": f"/{n:0200}"}]} for n in range(300)]
@@ -375,7 +379,7 @@ def test_rejected_rules_leave_no_parts_behind(platform: Platform) -> None:
 
 
 def test_remote_gateways_per_tenant_are_limited(platform: Platform) -> None:
-    """16.9: each remote gateway consumes platform resources."""
+    """16.9: remote gateways are limited per tenant because they consume platform resources."""
     instance = (
         platform.call("PUT", f"remote-gateways/b{n}", {"tenants": ["beta"]}, BETA)
         for n in range(11)
@@ -385,7 +389,7 @@ def test_remote_gateways_per_tenant_are_limited(platform: Platform) -> None:
 
 @pytest.mark.parametrize("tenants", [None, ["acme"]])
 def test_dry_run_requires_read_permission(platform: Platform, tenants: list[str] | None) -> None:
-    """16.16: a dry run reveals the current records."""
+    """16.16: a dry run requires read permission because it reveals the current records."""
     change = {"apps": {"dry": {}}, "dry_run": True}
     for right, status in (("read", 200), ("write", 403)):
         assert (

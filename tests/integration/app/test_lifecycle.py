@@ -61,7 +61,10 @@ def sample_state() -> ConfigState:
 
 
 async def test_keys_are_applied_before_apps_and_apps_before_enrollments(tmp_path: Path) -> None:
-    """Otherwise an app would reject a key of the same change, or a host would serve too early."""
+    """A change applies keys first, then apps, then enrollments.
+
+    Otherwise an app would reject a key from the same change, or a host would serve too early.
+    """
     listeners = Mock(Listeners, dns=())
     core = Core(settings_in(tmp_path), listeners, app.feature_classes(), as_json=False)
     plane = core.data_plane = Mock()
@@ -244,7 +247,7 @@ async def test_the_addresses_are_freed_if_a_feature_cannot_be_created(
 async def test_a_handover_closes_the_internal_api_before_it_waits_for_features(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Both generations share that socket, and the old one would report that it is not ready."""
+    """A handover closes the internal API first, so the old process cannot report not ready."""
     gateway = app.SmartGateway(settings_in(tmp_path))
     await gateway.start()
     core = gateway.core

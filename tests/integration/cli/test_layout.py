@@ -51,7 +51,7 @@ def test_columns_that_do_not_fit_continue_on_the_next_line() -> None:
 
 
 def test_a_name_longer_than_a_line_is_not_split() -> None:
-    """12.4: this applies to every column."""
+    """12.4: a name that is longer than a line is not split, in any column."""
     name = "a" * 60 + "." + "b" * 40
     assert " ".join(table([(name, "valid", f"see {name}")])).split() == [name, "valid", "see", name]
 

@@ -20,7 +20,7 @@ def test_every_line_of_a_message_has_its_time_and_level() -> None:
 
 
 def test_a_terminal_gets_lines_that_fit() -> None:
-    """17.23: people read the output of `smartgw host` directly."""
+    """17.23: the output of `smartgw host` fits the width of a terminal."""
     program = (
         "import logging; from smartgw.cli.process import log_to_stderr as log; "
         "log('info', as_json=False); logging.error('word ' * 40)"

@@ -42,7 +42,7 @@ def test_a_valid_configuration_prints_a_summary(
 def test_the_summary_has_every_listener_and_service(
     file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.4: HTTPS, peer connections, DNS and Redis are shown too."""
+    """12.4: the summary includes HTTPS, peer connections, DNS and Redis."""
     keyfile.generate(file.parent / "cluster.seed")
     file.write_text(
         VALID_CONFIG + '[listen]\nhttps = ["0.0.0.0:443"]\npeers = "0.0.0.0:8443"\n'

@@ -138,7 +138,7 @@ async def test_json_holds_every_host(endpoint: str, capsys: pytest.CaptureFixtur
     ("silent", "begins"), [(0, "Nothing is wrong."), (1, "Some gateways are not")]
 )
 def test_an_unresponsive_gateway_is_not_reported_as_healthy(silent: int, begins: str) -> None:
-    """17.22: the other gateways take a few seconds to notice that it is down."""
+    """17.22: an unresponsive gateway is not shown as healthy, even before its peers notice."""
     lines = status._lines([{"problems": []}], installation.merge([]), silent, parse())
     assert next(lines).startswith(begins)
 

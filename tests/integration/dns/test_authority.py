@@ -86,7 +86,7 @@ async def net() -> AsyncIterator[DnsNetwork]:
 
 
 async def test_name_servers_are_queried_directly(net: DnsNetwork) -> None:
-    """7.6: a resolver that is queried too early would cache the negative answer."""
+    """7.6: name servers are queried directly, since a resolver could cache a negative answer."""
     net.ns1.records[NAME, "TXT"] = ['"smartgw-" "verify=abc"']
     result = await net.authority.query(NAME, "TXT", "example.com")
     assert result.zone == "example.com"

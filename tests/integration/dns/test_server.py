@@ -315,7 +315,7 @@ async def test_a_server_that_did_not_start_can_be_stopped() -> None:
 
 
 def test_a_non_local_address_cannot_be_bound() -> None:
-    """8.4: the error is reported, and no socket leaks."""
+    """8.4: binding a non-local address reports an error and leaks no socket."""
     before = open_files()
     for port in (0, 53_535):
         with pytest.raises(OSError, match=r"192\.0\.2\.1|assign"):

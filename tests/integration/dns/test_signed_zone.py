@@ -166,7 +166,7 @@ def test_signatures_are_sent_on_request_and_never_partially() -> None:
     ],
 )
 def test_a_zone_that_would_not_validate_is_not_signed(line: str, rule: str) -> None:
-    """8.11: this applies both to the first version and to later edits."""
+    """8.11: a zone that would not validate is not signed, initially or after an edit."""
     for before in (None, signed(zone(""))):
         with pytest.raises(EditRefused) as exc_info:
             signed(zone(f"{line}\n"), before)

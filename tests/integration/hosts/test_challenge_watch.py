@@ -54,7 +54,7 @@ def warnings(
 def test_the_warning_is_logged_once_and_then_rarely(
     arguments: dict[str, object], expected: list[tuple[int, int]]
 ) -> None:
-    """17.31: it appears after 10 s and then every 10 minutes, unless the host is challenged."""
+    """17.31: an unchallenged host logs a warning after 10 s and then every 10 minutes."""
     assert warnings(**arguments) == expected  # type: ignore[arg-type]
 
 

@@ -135,7 +135,7 @@ async def test_a_gateway_without_a_list() -> None:
 async def test_an_invalid_response_is_reported(
     response: bytes | list[bytes], expected_error: str
 ) -> None:
-    """4.3: any other response is rejected with a one-line message."""
+    """4.3: an invalid response is rejected with a one-line message."""
     async with validator() as server:
         server.response = response
         assert expected_error in await fetch_error(source_of(server))
@@ -149,7 +149,7 @@ async def test_an_unreachable_gateway() -> None:
 
 
 async def test_an_unresponsive_gateway_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    """4.8: the gateway accepts the connection but never responds."""
+    """4.8: a request times out if the gateway accepts the connection but never responds."""
     monkeypatch.setattr(source, "TIMEOUT", 0.1)
     async with validator() as server:
         server.response = None

@@ -566,7 +566,7 @@ async def test_many_hosts_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_hosts_with_many_apps_are_applied_one_at_a_time() -> None:
-    """1.8, 1.4: each gets its own batch, and a host that loses its enrollment jumps the queue."""
+    """1.8, 1.4: hosts with many apps are applied one at a time, and unenrolled hosts go first."""
     names = [f"h{number}" for number in range(10)]
     trust, apps = FixedTrust(*names), tuple(f"app-{number}" for number in range(MANY_APPS))
     async with Nats() as server, running_discovery(server, trust, PoolSettings()) as harness:

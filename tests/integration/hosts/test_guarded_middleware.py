@@ -161,7 +161,7 @@ async def test_the_guard_is_configurable() -> None:
 
 
 async def test_the_guard_can_be_called_directly() -> None:
-    """4.8: the same rule applies to calls that do not arrive over HTTP."""
+    """4.8: the write guard can be called directly for work that does not arrive over HTTP."""
     async with agent() as source:
         assert source.owner_of(REMOTE_APP) == "c2"
         assert source.guard.check(LOCAL_APP)

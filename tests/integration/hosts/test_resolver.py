@@ -181,7 +181,7 @@ async def test_cached_addresses_are_shared_between_processes(zone: Zone) -> None
 
 
 async def test_a_connection_uses_the_first_address_that_accepts_it(zone: Zone) -> None:
-    """2.5: later connections try that address first."""
+    """2.5: later connections start with the address that accepted the first connection."""
     server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.3", 0)
     port = server.sockets[0].getsockname()[1]
     zone.addresses["app.test."] = ["127.0.0.2", "127.0.0.3"]

@@ -185,7 +185,7 @@ def test_the_overview_has_a_line_for_each_case() -> None:
 
 
 def test_the_json_has_the_fields_in_the_contract() -> None:
-    """12.7: it has the machine, and rows with case, proxy, cpu_us, rps, p50_us, p99_us, rss_mib."""
+    """12.7: the JSON output describes the machine and has the row fields in the contract."""
     results = report.results({"cores": "2"}, ROWS)
     rows = results["rows"]
     assert results["machine"] == {"cores": "2"}
@@ -443,7 +443,7 @@ def test_forwards_are_compared_with_a_local_request() -> None:
 
 
 def test_a_tunnel_host_is_compared_with_a_direct_host() -> None:
-    """12.7, 13: shows the gateway's extra cost within the same run."""
+    """12.7, 13: one run measures a tunnel host and a direct host to show the extra cost."""
     rows = [Row(DIRECT, "smartgw", cpu_us=20.0), Row(TUNNEL, "smartgw", cpu_us=30.0)]
     assert " 1.50 times " in report.tunnel(rows)
     assert report.tunnel(rows[:1]) == ""

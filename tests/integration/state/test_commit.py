@@ -32,7 +32,7 @@ def watch_limits(gateway: GatewayStore) -> list[list[int | None]]:
 
 
 async def test_a_change_is_never_partially_visible(gateways: StoreGroup) -> None:
-    """16.2: this holds with two writers and during repeated full resyncs."""
+    """16.2: a change is never partially visible, even with two writers and full resyncs."""
     writers = await gateways.add(), await gateways.add()
     observed = watch_limits(await gateways.add(reconcile=0.01))
 
@@ -104,7 +104,7 @@ async def test_a_bucket_of_an_earlier_version(gateways: StoreGroup) -> None:
 async def test_the_bucket_records_the_author_and_the_replaced_revision(
     gateways: StoreGroup,
 ) -> None:
-    """16.17: this also holds for deletions and for any note text."""
+    """16.17: the bucket records the author and replaced revision, even for deletions."""
     store = (await gateways.add()).store
     await store.commit(lambda _: apps_with_limit(2, 1))
     note = "ü\r\nKV-Operation: DEL"

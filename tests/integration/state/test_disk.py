@@ -214,7 +214,7 @@ while True:
 
 
 def test_a_kill_during_a_write_leaves_a_complete_snapshot(tmp_path: Path) -> None:
-    """11.2: this holds wherever in the write the process is killed."""
+    """11.2: killing the process at any point in a write leaves a complete snapshot."""
     root = REPO
     generation = 0
     command, pipe = [sys.executable, "-c", WRITER_PROGRAM, str(tmp_path / "s")], subprocess.PIPE

@@ -81,7 +81,7 @@ def test_invalid_authority_has_no_hostname(authority: bytes) -> None:
 
 @given(st.binary(max_size=30) | st.text("aZ-_.:[]0f%@ ", max_size=20).map(str.encode))
 def test_normalization_is_idempotent(authority: bytes) -> None:
-    """3.2: the result is stable regardless of case and port."""
+    """3.2: hostname normalization is idempotent, regardless of case and port."""
     hostname = hostname_of(authority)
     if hostname is not None:
         assert hostname_of(hostname) == hostname

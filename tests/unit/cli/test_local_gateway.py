@@ -73,7 +73,7 @@ def test_commands_about_one_cluster_do_not_pick_a_gateway(
 
 
 def test_the_address_of_a_killed_gateway_is_ignored(publish: Publish) -> None:
-    """Another user may have taken its port."""
+    """A killed gateway's address is ignored, because another user may now have its port."""
     lock = publish("127.0.0.2:9080") / "lock"
     lock.unlink()
     lock.touch()

@@ -28,7 +28,7 @@ def set_record(name: str, rdtype: str, rdata: str) -> Change:
 
 
 def test_child_name_shadows_the_wildcard_for_its_parent() -> None:
-    """8.6: The affected names are reported (D04)."""
+    """8.6: names that a new child name hides from a wildcard are reported (D04)."""
     before = zone("* A 192.0.2.1\n")
     tlsa = set_record("_443._tcp.www.z.", "TLSA", "3 1 1 " + "ab" * 32)
     assert effects(before, tlsa) == [

@@ -113,7 +113,7 @@ def test_change_report_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_long_records_count_by_their_length() -> None:
-    """8.6: the limit also accounts for record length."""
+    """8.6: the size limit of a change report accounts for record length."""
     before = zone("")
     text = " ".join(["x" * 255] * 240)
     written = [read_rrset(f"h{n}.z.", "TXT", 300, [text]) for n in range(20)]

@@ -20,7 +20,7 @@ def changed_names(differences: Differences) -> tuple[list[str], list[str]]:
 
 
 def test_new_zone_takes_over_names_from_its_parent() -> None:
-    """8.6: the affected names are reported."""
+    """8.6: the names that a new zone takes over from its parent are reported."""
     found = compare_zone_presence(Catalog.of([PARENT_ZONE]), None, CHILD_ZONE)
     assert changed_names(found) == (
         ["sub.z. NS", "sub.z. SOA", "new.sub.z. A"],

@@ -185,7 +185,7 @@ def test_a_request_through_a_proxy_is_not_signed(name: bytes) -> None:
 
 @pytest.mark.parametrize("name", [b"Via-X", b"X-Via", b"Forwarded-For", b"", b"\xff", b"Trivia"])
 def test_other_headers_are_ignored(name: bytes) -> None:
-    """2.1: only these two headers indicate a proxy (RFC 9110 7.6.3, RFC 7239)."""
+    """2.1: only Via and Forwarded indicate a proxy (RFC 9110 7.6.3, RFC 7239)."""
     assert send_challenge(_responder(), headers=[(name, b"x")])[0] == 200
 
 

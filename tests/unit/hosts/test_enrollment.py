@@ -183,7 +183,7 @@ def matches(pattern: str, app: str) -> bool:
 
 
 def test_multi_wildcard_patterns_are_limited() -> None:
-    """1.4: each one is tried against every announced app."""
+    """1.4: multi-wildcard patterns are limited, since each is tried against every app."""
     assert check_patterns(("*a*",) * MAX_MULTI_WILDCARD_PATTERNS + ("a*",) * 500)
     with pytest.raises(ValueError, match="more than one"):
         check_patterns(("*a*",) * (MAX_MULTI_WILDCARD_PATTERNS + 1))

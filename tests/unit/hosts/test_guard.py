@@ -106,7 +106,7 @@ def test_an_empty_list() -> None:
 
 
 def test_a_cluster_that_is_gone_or_not_listed() -> None:
-    """4.1, 4.8: hosts of such a cluster own no apps."""
+    """4.1, 4.8: hosts in a cluster that is gone or unlisted own no apps."""
     for clusters in (cluster_list("c1", "c2", gone=("c1",)), cluster_list("c2")):
         decision = make_guard(clusters).check(LOCAL_APP, 100.0)
         assert isinstance(decision, NotOwner)

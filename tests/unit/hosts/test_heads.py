@@ -467,7 +467,7 @@ def test_header_cache_does_not_affect_parsing(
 
 @pytest.mark.parametrize("head", [b"Host: a\r\nX-A: 1", b"X-A: 1\r\nHost: a"])
 def test_repeated_headers_are_not_parsed_again(head: bytes) -> None:
-    """3.5: this holds wherever Host appears; Node.js and wrk may send it last."""
+    """3.5: repeated headers are not parsed again, even if Host comes last (Node.js, wrk)."""
     names = HeaderClassifier(header_kind)
     first = parse_request(b"GET /1 HTTP/1.1\r\n" + head, names, HeadLimits())
     names.lines.clear()

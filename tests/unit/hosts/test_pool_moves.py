@@ -135,7 +135,7 @@ def test_old_address_is_rechecked_when_the_move_fails(play: PoolDriver, h1: Simu
 def test_old_address_fails_while_the_new_one_is_challenged(
     play: PoolDriver, h1: SimulatedHost
 ) -> None:
-    """N04: The failure neither cancels nor restarts the move."""
+    """N04: A failure at the old address neither cancels nor restarts a host's move."""
     play.add_healthy_host(h1)
     before, verification = moved(play, h1)
     play.pool.verdict(verification.ticket, BAD, 5.0)

@@ -41,7 +41,7 @@ URL = "https://gw.example:8443"
 
 @pytest.mark.parametrize("part", tunnel_cases.PARTS, ids=lambda part: part.__name__)
 def test_cases(part: Part) -> None:
-    """13.3 to 13.21: covers handshake responses, retries, caller limits and models."""
+    """13.3 to 13.21: handshake responses, retries, caller limits and models match the cases."""
     found = [*part(CASES)]
     assert found
     assert [(case, want, got) for case, want, got in found if want != got] == []
@@ -65,7 +65,7 @@ def test_handshake_round_trip() -> None:
 
 
 def test_handshake_is_not_a_valid_nats_message() -> None:
-    """13.2: it fails as `bad_subject`, or as a badly signed announcement."""
+    """13.2: a handshake replayed over NATS fails as `bad_subject` or as a bad signature."""
     with pytest.raises(HostMessageRefused) as refused:
         decode("smartgw.eu-1.host.gpu-7.tunnel", handshake(), cluster="eu-1")
     assert refused.value.reason is RejectionReason.BAD_SUBJECT
@@ -84,7 +84,7 @@ def test_a_join_string_holds_all_that_a_host_needs() -> None:
 
 
 def test_unauthenticated_handshakes_are_rate_limited() -> None:
-    """13.12: the limit is 60 per 60 s, ignoring valid ones; 0 disables it."""
+    """13.12: unauthenticated handshakes are limited to 60 per 60 s, and 0 disables the limit."""
     limit, unlimited = HandshakeLimiter(), HandshakeLimiter(0, 0)
     for number in range(60):
         assert not limit.wait("a", number / 10, known=False)

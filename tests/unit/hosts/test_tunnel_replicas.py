@@ -169,7 +169,7 @@ def test_a_search_continues_until_the_list_is_complete() -> None:
 
 
 def test_a_search_includes_a_gateway_that_left_within_a_day() -> None:
-    """13.13: the gateway may restart while NATS is down."""
+    """13.13: a search includes recently departed gateways, which may restart without NATS."""
     own_url = "https://gw-1.example:8443"
     plan = connected({"a": own_url}, search=[URL])
     plan.record_replicas("a", {"a": own_url})

@@ -21,7 +21,9 @@ def handshake(boot: int = 5, sequence: int = 1, *, ready: bool = True) -> Tunnel
 
 
 def test_host_outlives_its_last_tunnel_briefly() -> None:
-    """13.7: it stays healthy for 2 s, becomes `tunnels_lost` and is then removed."""
+    """13.7: a host without tunnels stays healthy for 2 s, becomes `tunnels_lost`, then
+    is removed.
+    """
     hosts = TunneledHosts(reconnect_timeout=2.0, retention=300.0)
     hosts.add_tunnel(("a", 1), handshake(), GRANT, 10.0)
     hosts.add_tunnel(("b", 1), handshake(sequence=2), GRANT, 10.0)

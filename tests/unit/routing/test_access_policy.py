@@ -35,7 +35,7 @@ def test_default_app_has_no_policy() -> None:
 
 
 def test_llm_apps_have_budgets_and_longer_timeouts() -> None:
-    """14.1: the defaults of `llm`."""
+    """14.1: LLM apps have budgets and longer timeouts by default."""
     access = read_access_policy({"protocol": "llm"})
     assert access is not None
     assert (access.budget, access.max_body) == (LLM_BUDGETS, 32 << 20)

@@ -562,7 +562,7 @@ def test_a_small_change_overtakes_large_ones() -> None:
 
 
 def test_a_host_that_keeps_changing_its_apps_lets_the_table_complete() -> None:
-    """11.2: otherwise a starting gateway would never become ready or return 404."""
+    """11.2: the table completes even if a host keeps changing its apps."""
     routing = make_table()
     routing.apply([host_with_many_apps("h1"), host_with_many_apps("h2")], [])
     routing.declare((), True)

@@ -177,7 +177,7 @@ def test_escapes_are_decoded_as_everywhere(parts: list[bytes]) -> None:
 
 
 def test_all_unicode_lookalikes_are_known() -> None:
-    """3.1: this checks every code point in this Python's Unicode version."""
+    """3.1: the list of lookalike characters is complete for this Python's Unicode version."""
     names = ".well-known", "smartgw-challenge"
     for code in range(128, sys.maxunicode + 1):
         char = chr(code)

@@ -338,7 +338,7 @@ UNUSUAL_LINES = (
 @pytest.mark.parametrize("unusual_line", UNUSUAL_LINES, ids=range(len(UNUSUAL_LINES)))
 @pytest.mark.parametrize("status", [b"200 OK", b"204 No Content"])
 def test_a_peers_response_is_read_like_any_other(status: bytes, unusual_line: bytes) -> None:
-    """3.5, 6.2: this holds for cached heads and any position among the rate limit headers."""
+    """3.5, 6.2: a peer's response is parsed like any other, cached or not, in any header order."""
     names, bounds = headers.peer_response_names(), HeadLimits()
 
     def read(parse: Callable[..., ResponseHead], head: bytes) -> object:
@@ -364,7 +364,7 @@ def test_a_peers_response_is_read_like_any_other(status: bytes, unusual_line: by
 
 
 def test_peer_rate_limit_values_are_not_cached() -> None:
-    """4.5: they differ in every response and would evict reusable lines."""
+    """4.5: a peer's rate limit headers are not cached, because they change every time."""
     names, bounds = headers.peer_response_names(), HeadLimits()
     head = b"\r\n".join((b"HTTP/1.1 200 OK", b"Content-Length: 3", *LIMIT_LINES))
     headers.parse_peer_response(head, names, bounds, b"GET")

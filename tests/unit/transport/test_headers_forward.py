@@ -83,7 +83,7 @@ _SOME_LINES = (b"x-smartgw-forward: m", b"X-Request-Id: i", b"Host: a", b"X-A: 1
 
 @given(st.lists(st.sampled_from(_SOME_LINES), max_size=5))
 def test_a_head_of_a_peer_is_read_like_any_other(lines: list[bytes]) -> None:
-    """4.5: this holds for any number and position of forward tokens, including none."""
+    """4.5: a peer's request is parsed like any other, with any number of forward tokens."""
     assume(lines.count(b"X-Request-Id: i") < 2)
 
     def read(parse: Callable[..., RequestHead]) -> object:

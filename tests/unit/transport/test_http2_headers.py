@@ -43,7 +43,7 @@ def outcome(fields: Fields, names: HeaderClassifier, done: bool) -> object:
     ],
 )
 def test_cached_headers_are_validated_as_strictly(fields: Fields, done: bool) -> None:
-    """3.6: cached headers are validated as strictly."""
+    """3.6: cached headers are validated as strictly as new headers."""
     http2_fields._sections.clear()
     first = outcome(fields, headers.request_names(()), done)
     known = headers.request_names(())
@@ -52,7 +52,7 @@ def test_cached_headers_are_validated_as_strictly(fields: Fields, done: bool) ->
 
 
 def test_never_indexed_header_stays_never_indexed() -> None:
-    """3.5: the flag is preserved even if the same line was also sent without it."""
+    """3.5: a never-indexed header keeps its flag, even if it was also sent without it."""
     plain = http2_fields.plain_fields([b"X-Key: abc", b"Connection: close", b"X-Key: abc"])
     assert plain == [(b"x-key", b"abc")] * 2
     assert not any(isinstance(field, NeverIndexedHeader) for field in plain)

@@ -594,7 +594,7 @@ async def test_likely_mistakes_produce_warnings(call: Caller) -> None:
 
 
 async def test_all_errors_in_rules_are_reported(call: Caller) -> None:
-    """15.8: each error has a pointer."""
+    """15.8: every error in the rules is reported with a JSON pointer."""
     routes = [{"name": "A b", "match": [{"path": "/a*"}]}, {"plugins": [{"cors": {}}]}]
     await call("PUT", "/api/v3/apps/shop", {})
     rejected = await call("PUT", "/api/v3/apps/shop/rules", {"routes": routes})
@@ -622,7 +622,7 @@ async def test_rules_may_be_toml(call: Caller) -> None:
     ids=["nan", "inf", "nested", "large", "dotted"],
 )
 async def test_toml_that_no_gateway_could_read_is_refused(call: Caller, value: str) -> None:
-    """15.1: rejects values that JSON lacks, that are too large as JSON or are slow to parse."""
+    """15.1: TOML is rejected if it has non-JSON values, is too large or is slow to parse."""
     await call("PUT", "/api/v3/apps/shop", {})
     text = f"plugins = [{{python = {{file = 'a.py', settings = {{a = {value}}}}}}}]".encode()
     kind = {"Content_Type": "application/toml"}

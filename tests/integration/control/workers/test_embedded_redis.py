@@ -28,7 +28,7 @@ def valkey_executable() -> str:
 
 
 def test_the_server_starts_restarts_and_stops() -> None:
-    """6.6: it listens on a private socket, restarts after a crash and stops with the gateway."""
+    """6.6: embedded Redis uses a private socket, restarts on a crash and stops on shutdown."""
 
     async def run() -> None:
         store = EmbeddedValkey(valkey_executable())

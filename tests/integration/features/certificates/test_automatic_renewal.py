@@ -268,8 +268,9 @@ async def test_a_reload_updates_the_contact_address(
 
 
 async def test_an_upload_with_an_unrelated_certificate_is_rejected(fleet: Fleet) -> None:
-    """9.7: this holds even if the real issuer is included. Duplicates and any order
-    are accepted.
+    """9.7: an unrelated certificate in an upload is rejected, even alongside the real issuer.
+
+    Duplicate certificates and any order are accepted.
     """
     name = PRIVATE_CA_NAME
     gateway = await fleet.start(hostnames=[name])

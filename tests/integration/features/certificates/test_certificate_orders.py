@@ -182,7 +182,7 @@ def _resolve_to_loopback(query: dns.message.Message) -> dns.message.Message:
 
 
 async def test_servers_that_share_an_address_are_queried_once() -> None:
-    """7.6: a zone could otherwise fill the queue of a name server that other tenants use too."""
+    """7.6: name servers that share an address are queried once, so a zone cannot flood them."""
     questions: list[dns.message.Message] = []
 
     def count(query: dns.message.Message) -> dns.message.Message:
@@ -232,7 +232,10 @@ async def test_a_zone_at_another_server_is_updated() -> None:
 async def test_the_ca_is_notified_after_the_last_name_server_has_the_record(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """9.1: otherwise the CA may query a lagging server and fail (acme-dns-certbot 26)."""
+    """9.1: the CA is notified only after every name server has the record.
+
+    Otherwise the CA may query a lagging server and fail (acme-dns-certbot 26).
+    """
     monkeypatch.setattr(dns_challenge, "PROPAGATION_SECONDS", 0.0)
     monkeypatch.setattr(dns_challenge, "_MAX_POLLS", 3)
     servers = {"ns1.example.com.": "127.0.0.1", "ns2.example.com.": "127.0.0.77"}

@@ -182,7 +182,7 @@ async def test_a_restored_bucket_replaces_the_cache(tmp_path: Path) -> None:
 async def test_a_locked_file_loses_no_record(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """9.3: otherwise the CA could request a challenge response that the gateway has missed."""
+    """9.3: a locked cache file loses no record, so no challenge response is missed."""
     monkeypatch.setattr(watcher, "RESYNC_JITTER_SECONDS", 3_600.0)
     async with Nats(jetstream=True) as server:
         nats_client = NatsClient((server.url,), name="gw", on_state=lambda up: bucket.on_bus(up))

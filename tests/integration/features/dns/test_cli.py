@@ -119,7 +119,7 @@ async def test_the_export_of_a_provider_is_imported(run: Run, tmp_path: Path) ->
 
 
 async def test_an_export_with_only_records_is_imported(run: Run, tmp_path: Path) -> None:
-    """8.6: the error says what to do first, after which the import succeeds."""
+    """8.6: importing a records-only export fails with a hint, and works once it is followed."""
     path = tmp_path / "example.org.txt"
     path.write_text((PROVIDERS / "cloudflare-records.txt").read_text())
     code, _, err = await run("zones", "import", str(path))
@@ -132,7 +132,7 @@ async def test_an_export_with_only_records_is_imported(run: Run, tmp_path: Path)
 
 
 async def test_a_txt_value_with_spaces_is_one_string(run: Run) -> None:
-    """8.6: it is not split at spaces, because readers join strings directly (RFC 7208 3.3)."""
+    """8.6: a TXT value is not split at spaces, since readers concatenate (RFC 7208 3.3)."""
     await run("zones", "create", "example.org", "--nameserver", "ns1.example.net.")
     for text in ("v=spf1 include:_spf.example.net ~all", "x" * 300):
         assert (await run("zones", "set", "example.org", "@", "TXT", text))[0] == 0

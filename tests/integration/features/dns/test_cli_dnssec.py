@@ -114,7 +114,7 @@ async def test_a_registrar_gets_the_ds_in_time(
 
 
 async def test_no_write_breaks_a_signed_zone(zones: Run) -> None:
-    """8.11: the same holds for a local child zone. An import keeps the keys."""
+    """8.11: no write breaks a signed zone or its local child, and an import keeps the keys."""
     await zones("create b.a.z -n ns.z")
     assert "zones set a.z. b.a.z. NS ns.z." in await zones("sign a.z", 1)
     await zones("set a.z. b.a.z. NS ns.z.")
@@ -133,7 +133,7 @@ async def test_no_write_breaks_a_signed_zone(zones: Run) -> None:
 
 
 async def test_a_ds_cannot_be_written_too_early(zones: Run) -> None:
-    """8.10, 8.11: resolvers that have the child's unsigned answers would reject them."""
+    """8.10, 8.11: a DS record is rejected while resolvers may still cache unsigned answers."""
     await zones("sign z")
     ds = json.loads(await zones("sign a.z --json"))["keys"][0]["ds"]
     assert "the gateways set it" in await zones(f"set z a DS '{ds}'", 1)

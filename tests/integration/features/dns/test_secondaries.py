@@ -34,7 +34,7 @@ from tests.support.state_stores import BUCKET, fill, generate_apps, until
 async def test_busy_clients_do_not_lock_out_a_secondary(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """8.7: otherwise the secondary's zone would expire. Any notation of its address matches."""
+    """8.7: busy clients cannot lock out a secondary, however its address is written."""
     monkeypatch.setattr(server, "_MIN_IDLE_SECONDS", 2 * WAIT_TIMEOUT)
     table = SecondaryConfig.model_validate(secondary_table(tmp_path, "ns2", "[0:0::1]:53"))
     async with (

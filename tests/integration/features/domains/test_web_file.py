@@ -120,7 +120,7 @@ async def test_each_dial_is_validated_separately(site: Site) -> None:
 
 
 async def test_a_large_or_compressed_response_is_not_a_proof(site: Site) -> None:
-    """7.2: the limit is 1 KiB, and nothing is decompressed."""
+    """7.2: a response that is compressed or larger than 1 KiB is not accepted as proof."""
     site.answer = lambda request: web.Response(body=b"x" * 10_000_000)
     assert (await site.fetch()).reason is ProofFailure.HTTP_ANSWER
     compressed = gzip.compress(file_content(TOKEN, "shop").encode())

@@ -152,7 +152,7 @@ async def test_the_script_is_resent_after_noscript() -> None:
 async def test_a_redis_that_rejects_writes_counts_as_unavailable(
     break_command: Sequence[str], repair_command: Sequence[str], expected_error: StoreFault
 ) -> None:
-    """6.6: this covers a server that has become a replica or is out of memory."""
+    """6.6: a Redis that is a replica or out of memory counts as unavailable."""
     with Valkey() as server:
         async with counters_client(direct_endpoints(server)) as client:
             server.request(*break_command)

@@ -49,7 +49,7 @@ def test_random_histories_agree(script: Script) -> None:
 
 
 def test_both_implementations_agree_on_clock_jumps(script: Script) -> None:
-    """6.6: both handle a clock that goes backward in the same way."""
+    """6.6: the Lua and Python windows handle a backward clock jump in the same way."""
     for number in range(HISTORY_COUNT // 2):
         rng = random.Random(number)
         window, now = Window(), START

@@ -130,7 +130,7 @@ async def test_a_burst_waits_for_the_gateway_that_works() -> None:
 
 
 async def test_a_burst_at_a_silent_gateway_waits_for_one_timeout() -> None:
-    """4.5, 5.1: requests whose handshake has not started also fail over at that timeout."""
+    """4.5, 5.1: a burst of requests to a silent gateway fails over after a single timeout."""
     pools: Any = Pools()
     _, pool = make_peer_pool(pools, SILENT, scheme="https")
     for _ in range(3 * INITIAL_DIAL_WINDOW):
@@ -160,7 +160,7 @@ async def test_a_burst_fails_over_together_when_no_gateway_is_left(
 
 
 async def test_a_single_request_fails_over_after_one_dropped_handshake() -> None:
-    """4.5: a load balancer without backends accepts connections and then closes them."""
+    """4.5: a request fails over when a peer accepts the connection and then closes it."""
     pools: Any = Pools()
     _, pool = make_peer_pool(pools, DROPPING, scheme="https")
     pool.take(WaitingExchange())

@@ -103,7 +103,7 @@ def with_handshake(context: ssl.SSLContext, follow: Callable[[ssl.SSLObject], by
 async def test_tiny_records_after_the_handshake_yield_to_the_event_loop(
     context: ssl.SSLContext,
 ) -> None:
-    """3.11: they are batched like later records, or each new connection could block the loop."""
+    """3.11: tiny TLS records after the handshake are batched, so they cannot block the loop."""
 
     def tiny(tls: ssl.SSLObject) -> bytes:
         for _ in range(2_000):

@@ -47,7 +47,7 @@ SETTINGS = {"cluster": "c1", "base_domains": ["apps.test"], "host_networks": ["1
 
 
 async def test_only_allowed_addresses_of_a_name_are_dialed() -> None:
-    """15.9, 2.5: this holds even if the name's addresses change between the check and the dial."""
+    """15.9, 2.5: only allowed addresses are dialed, even if DNS changes after the check."""
     loop = asyncio.get_running_loop()
     connections: asyncio.Queue[str] = asyncio.Queue()
 

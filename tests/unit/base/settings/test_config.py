@@ -93,7 +93,7 @@ def test_environment_overrides_the_file(tmp_path: Path) -> None:
 
 
 def test_variables_set_every_kind_of_number(tmp_path: Path) -> None:
-    """11.5: this includes optional and enumerated numbers, which the Helm chart relies on."""
+    """11.5: environment variables can set optional and enumerated numbers, as Helm requires."""
     file = tmp_path / "smartgw.toml"
     file.write_text(toml(VALID_SETTINGS))
     found = load_config(file, {"SMARTGW_LIMITS__MEMORY_MIB": "900", "SMARTGW_STATE__REPLICAS": "3"})

@@ -73,7 +73,7 @@ def test_a_problem_says_cause_effect_and_next_step() -> None:
 
 
 def test_thousands_of_findings_are_capped() -> None:
-    """17.2: the most urgent are reported, even if they quote invalid text."""
+    """17.2: only the most urgent findings are reported, even if they quote invalid text."""
     hosts = [Subject(SubjectKind.HOST, f"h{number:05}") for number in range(10_000)]
     facts = {"disk": "", "why": "caf\udce9\x1b"}
     findings = [Finding(DISK_FULL, facts, host) for host in hosts]

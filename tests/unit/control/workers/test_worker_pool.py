@@ -164,7 +164,7 @@ def test_declared_apps(before: set[str], after: set[str], complete: bool) -> Non
 
 
 async def test_a_dead_worker_has_no_tunnels() -> None:
-    """13.7: this includes tunnels whose handshake was verified after the worker died."""
+    """13.7: a dead worker has no tunnels, even if a handshake is verified after it dies."""
     left: list[str] = []
     worker_pool = pool()
     worker_pool.handlers.subscribe(topics.WORKER_EXITED, left.append)

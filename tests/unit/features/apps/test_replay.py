@@ -46,7 +46,7 @@ def test_actual_route_is_among_the_candidates(
 
 
 def test_requests_rejected_before_routing_are_skipped() -> None:
-    """15.8: such a request would be rejected again."""
+    """15.8: replay skips requests that were rejected before routing."""
     assert past_outcome({"route": None, "reason": "rate_limited"}) is None
     assert past_outcome({"route": None, "reason": "no_route"}) == "no_route"
     assert past_outcome({"route": "api", "reason": "upstream_reset"}) == "api"

@@ -166,7 +166,7 @@ async def test_force_skips_a_wait_that_was_needed(world: DnssecSimulation, actio
 
 
 async def test_a_renewal_raises_the_serial(world: DnssecSimulation) -> None:
-    """8.9: otherwise signatures would expire on secondaries (PowerDNS issue 12505)."""
+    """8.9: re-signing raises the serial, so secondaries refresh (PowerDNS issue 12505)."""
     await world.anchor()
     serial = world.copy.serial
     await world.advance(70)
@@ -185,7 +185,7 @@ async def test_a_rollover_waits_for_the_old_ds(world: DnssecSimulation) -> None:
 
 
 async def test_a_ds_left_at_the_parent_keeps_the_zone_signed(world: DnssecSimulation) -> None:
-    """8.10: this holds however long the DS remains (dnscontrol issue 2055)."""
+    """8.10: a zone stays signed as long as its parent has a DS (dnscontrol issue 2055)."""
     await world.anchor()
     await world.keys.withdraw(ORIGIN)
     await world.advance(60, forgetting=True)

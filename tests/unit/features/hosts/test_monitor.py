@@ -193,7 +193,7 @@ def test_an_app_whose_owner_never_had_a_host() -> None:
 
 
 def test_apps_that_lose_their_last_host_are_one_problem() -> None:
-    """17.3: the apps share one cause and one next step."""
+    """17.3: apps that lose their last host are reported as one problem with one next step."""
     monitor = HostMonitor("east", EventLog())
     both = replace(host("h0"), apps=("blog", "shop"))
     monitor.apply_changes([both], [], 0.0)

@@ -65,7 +65,7 @@ def scope_of(state: ConfigState) -> StateSubset:
 
 
 def test_other_tenants_are_excluded() -> None:
-    """16.9: their apps are also removed from the enrollment of a shared host."""
+    """16.9: other tenants' apps are excluded, even from the enrollment of a shared host."""
     values = scope_of(with_records(ConfigState(), *TENANT_RECORDS, *FOREIGN_RECORDS)).values
     hosts = Enrollment("both", KEY, "c1", ("shop", "s*")), Enrollment("dials", KEY, "c1", ("*",))
     assert {decode(key, value) for key, value in values.items()} == {*TENANT_RECORDS, *hosts}

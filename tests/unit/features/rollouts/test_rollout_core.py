@@ -135,7 +135,7 @@ def test_an_abort_ends_a_timed_pause(aborted: bool, share: int) -> None:
 
 
 def test_a_dead_canary_is_not_promoted() -> None:
-    """16.12: `promote_after` may be shorter than the silence timeout."""
+    """16.12: a dead canary is not promoted, even if `promote_after` elapses before it times out."""
     leader = LedRollout(promote_after=10)
     assert leader.report_at(1, "abc", new=(200, 0)) == "paused"
     assert leader.report_at(10, "ac") == "paused"
@@ -177,7 +177,7 @@ def test_a_killed_gateway_can_be_removed() -> None:
 
 
 def test_untested_change_is_not_promoted() -> None:
-    """16.12: the only canary gateway has shut down."""
+    """16.12: a change is not promoted if the only canary gateway has shut down."""
     leader = LedRollout(promote_after=10)
     leader.report_at(1, "b", leaving=True, new=(200, 0))
     assert [leader.report_at(5, "ac"), leader.report_at(20, "ac")] == ["paused", "paused"]

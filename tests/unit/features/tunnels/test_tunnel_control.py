@@ -120,7 +120,7 @@ async def test_first_use_mode_trusts_the_first_key(tmp_path: Path) -> None:
 
 
 async def test_internal_error_gets_a_response(tmp_path: Path) -> None:
-    """13.3: the host can retry instead of waiting forever."""
+    """13.3: an internal error gets a response, so the host can retry instead of waiting."""
     gateway = Gateway(tmp_path, "first-use")
     gateway.broken = True
     assert await gateway.open() is HandshakeReason.NOT_READY
@@ -179,7 +179,7 @@ async def test_unconfirmed_client_learns_nothing_about_a_host(
 async def test_an_ephemeral_enrollment_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """13.5: it expires after the last tunnel closes, which frees its use of the token."""
+    """13.5: an ephemeral enrollment expires after its last tunnel, freeing a token use."""
     monkeypatch.setattr(service, "EPHEMERAL_SECONDS", 0.0)
     monkeypatch.setattr(service, "REPORT_SECONDS", 0.0)
     monkeypatch.setattr(service, "POLL_INTERVAL", 0.01)
@@ -251,7 +251,7 @@ async def test_one_tenants_hosts_leave_connections_for_others(tmp_path: Path) ->
 
 
 async def test_host_reconnects_are_rate_limited(tmp_path: Path) -> None:
-    """13.12: each tunnel change updates the routing table of every process."""
+    """13.12: host reconnects are rate limited, because each one updates every routing table."""
     gateway = Gateway(tmp_path, "first-use")
     for number in range(120):
         assert isinstance(await gateway.open(number=number), AdmittedTunnel)
@@ -344,7 +344,7 @@ async def test_joining_registers_only_free_apps_and_names(tmp_path: Path) -> Non
 
 
 async def test_an_internal_app_has_no_url(tmp_path: Path) -> None:
-    """The host would print a URL that returns 404."""
+    """An internal app has no URL, because the host would print one that returns 404."""
     gateway = await with_token(tmp_path, uses=1)
     models = {"qwen": [{"id": "gpu", "app": "gpu", "weight": 1}]}
     catalog = read_access_policy({"protocol": "llm", "catalog": {"models": models}})

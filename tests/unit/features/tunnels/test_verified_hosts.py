@@ -23,7 +23,7 @@ def confirmed() -> VerifiedHosts:
 
 
 def test_approval_is_cached() -> None:
-    """13.5: it lasts five minutes for a key and token, or an hour for the key in an outage."""
+    """13.5: an approval is cached for five minutes, or for an hour per key in an outage."""
     hosts, other = confirmed(), replace(CLAIM, token="another")
     assert hosts.is_approved(CLAIM, FRESH_APPROVAL_SECONDS - 1)
     assert not hosts.is_approved(CLAIM, FRESH_APPROVAL_SECONDS)

@@ -150,7 +150,7 @@ def test_clocks_may_differ_by_the_skew() -> None:
 
 
 def test_other_algorithms_are_rejected() -> None:
-    """10.2: this covers `none`, HS256 with the public key, Ed448 and a false `alg`."""
+    """10.2: `none`, HS256 with the public key, Ed448 and a false `alg` are all rejected."""
     claims = dict(CLAIMS)
     header = {"alg": "none", "kid": "k1"}
     for alg in ("none", "None", "NONE", "", "eddsa", "Ed25519", "ES256", None, 1, ["EdDSA"]):

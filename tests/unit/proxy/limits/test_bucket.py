@@ -56,7 +56,7 @@ def test_no_fraction_is_lost(limit: int, steps: list[tuple[int, int, bool]]) -> 
 def test_all_budgets_change_or_none(
     limits: tuple[int, int, int], steps: list[tuple[int, int, bool]]
 ) -> None:
-    """14.11: this holds for any order of calls and settlements, and no bucket overfills."""
+    """14.11: a call changes all budgets or none, in any order, and no bucket overfills."""
     counts, now, taken = memory(), 0, [0]
     names = ("app", "caller", "day")
 

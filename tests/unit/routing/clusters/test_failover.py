@@ -261,7 +261,7 @@ def test_a_421_of_the_guard_is_followed_once() -> None:
 
 
 def test_421_to_self_or_an_unknown_owner_is_not_followed() -> None:
-    """4.8: the client gets a 503 instead."""
+    """4.8: a 421 that names this cluster or an unknown owner becomes a 503."""
     for view in (THREE_CLUSTERS, ClusterView(Mode.UNKNOWN, "c1")):
         plan = RetryPlan(Failover(), THREE_CLUSTERS, LOCAL_APP, read=False)
         plan.after_local(30.0, attempted=True)
@@ -313,7 +313,7 @@ def test_a_dead_clusters_load_spreads() -> None:
 
 
 def test_adding_or_removing_a_peer_keeps_the_order() -> None:
-    """5.2: this is the defining property of rendezvous hashing."""
+    """5.2: adding or removing a peer does not change the order of the other peers."""
     five_clusters, four_clusters = (
         view_of("c1", "c2", "c3", "c4", "c5"),
         view_of("c1", "c2", "c3", "c5"),

@@ -40,7 +40,7 @@ def test_the_apps_own_503_is_not_tagged() -> None:
 
 
 def test_unknown_reason_is_still_a_failure() -> None:
-    """4.7: clusters may run different versions."""
+    """4.7: an unknown reason is still a failure, since clusters may run different versions."""
     value = b"failed=of_tomorrow; sent=none"
     assert parse(value, 503).failed is Reason.NO_UPSTREAM
     assert parse(value, 504).failed is Reason.UPSTREAM_TIMEOUT

@@ -132,7 +132,7 @@ def table_lookup(table: RouteTable, request: dict[str, Any]) -> tuple[str | None
 def test_table_agrees_with_the_reference(
     routes: list[dict[str, Any]], requests: list[dict[str, Any]], rng: random.Random
 ) -> None:
-    """15.3 to 15.6: the result is also independent of route order, except for ties."""
+    """15.3 to 15.6: the table matches the reference, regardless of route order except for ties."""
     named = [{"name": f"r{number}", **route} for number, route in enumerate(routes)]
     orders = named, rng.sample(named, len(named))
     try:
@@ -205,7 +205,7 @@ def test_a_request_with_too_many_values_is_refused() -> None:
 
 
 def test_unreadable_rules_reject_all_requests(monkeypatch: pytest.MonkeyPatch) -> None:
-    """15.7: their guards are unknown; other apps must not be affected."""
+    """15.7: an app with unreadable rules rejects all requests, and other apps are unaffected."""
     update = AppUpdate("shop", None, (), AppPolicy(), b'{"plugins": []}')
     tables = [
         app_rules.with_compiled_rules(replace(update, rules=rules)).policy.rules
@@ -273,7 +273,7 @@ def test_partially_lenient_hosts_are_covered(path: bytes) -> None:
 
 @pytest.mark.parametrize("literal", [False, True])
 def test_lowercase_method_does_not_bypass_a_guard(literal: bool) -> None:
-    """15.7: Flask, Django and aiohttp treat `post` as POST."""
+    """15.7: a lowercase method cannot bypass a guard, since many apps treat `post` as POST."""
     table = guarded_table({"prefix": "/a", "methods": ["POST"]}, literal_paths=literal)
     for path in (b"/a",) if literal else (b"/a", b"/A"):
         assert table.find(b"Post", b"x", b"", path, []) == RouteMiss(Reason.BAD_REQUEST)
@@ -282,7 +282,7 @@ def test_lowercase_method_does_not_bypass_a_guard(literal: bool) -> None:
 
 
 def test_a_long_value_counts_as_many() -> None:
-    """15.15: each wildcard pattern scans the entire value."""
+    """15.15: a long value costs more, because each wildcard pattern scans all of it."""
     routes = [{"name": f"r{n}", "match": [{"headers": {"a": f"*a{n}a*"}}]} for n in range(1_000)]
     table = RouteTable("shop", read({"routes": routes}))
     for size, reason in ((500, Reason.NO_ROUTE), (30_000, Reason.HEADERS_TOO_LARGE)):
@@ -290,7 +290,7 @@ def test_a_long_value_counts_as_many() -> None:
 
 
 def test_many_patterns_and_many_readings_do_not_multiply() -> None:
-    """15.15: otherwise one app's rules could block all other apps for seconds."""
+    """15.15: many patterns and many path interpretations do not multiply the matching cost."""
     paths = ["/".join(parts) for parts in product(*(("a", f"{{v{n}}}") for n in range(9)))]
     routes = [{"name": f"r{n}", "match": [{"prefix": f"/{path}"}]} for n, path in enumerate(paths)]
     closed = {"name": "closed", "plugins": [lax_paths.GUARD]}
@@ -320,7 +320,7 @@ def test_browser_request_passes_a_thousand_wildcard_patterns() -> None:
 
 @pytest.mark.parametrize("count", [20, 40, 1_000])
 def test_long_cookie_is_matched_against_many_patterns(count: int) -> None:
-    """15.15: 8 KB of cookies is normal."""
+    """15.15: a normal 8 KB cookie can be matched against many patterns."""
     matches = [{"headers": {"Cookie": f"*tenant=t{n};*"}} for n in range(count)]
     routes = [{"name": f"r{n}", "match": [match]} for n, match in enumerate(matches)]
     line = b"Cookie: tenant=t%d; s=%b" % (count - 1, b"session-" * 1_000)
@@ -329,6 +329,6 @@ def test_long_cookie_is_matched_against_many_patterns(count: int) -> None:
 
 
 def test_escapes_are_decoded_as_urllib_does() -> None:
-    """15.4: this includes malformed escapes."""
+    """15.4: percent escapes, including malformed ones, are decoded as urllib does."""
     for parts in product((b"", b"%", b"2", b"5", b"f", b"F", b"g"), repeat=5):
         assert decoded(b"".join(parts)) == unquote_to_bytes(b"".join(parts))

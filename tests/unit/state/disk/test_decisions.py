@@ -185,7 +185,7 @@ async def test_on_disk_is_true_or_raises(disk: Disk) -> None:
 
 
 def test_a_damaged_file_is_never_served() -> None:
-    """11.2: the file is truncated and altered at every byte."""
+    """11.2: a file that is truncated or altered at any byte is never served."""
     for index in range(len(DATA)):
         assert rejection_reason(DATA[:index]) is FileRejectReason.TRUNCATED
         data = bytearray(DATA)

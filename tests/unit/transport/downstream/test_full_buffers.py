@@ -44,13 +44,13 @@ def client(listening: Mock) -> Any:
 
 
 def test_a_response_is_held_back(client: Any) -> None:
-    """3.6: otherwise an entire download would be buffered in the gateway."""
+    """3.6: a response is paused for a slow client instead of being buffered in full."""
     client.send_head(client.exchange, 200, b"", [], 1 << 40, b"", False)
     assert client.exchange.upstream.pause_reading.called
 
 
 def test_a_websocket_is_held_back(client: Any) -> None:
-    """3.6: the same backpressure applies to WebSocket data from the app."""
+    """3.6: WebSocket data from the app is paused for a slow client."""
     upstream, transport = Mock(), Mock(is_closing=lambda: False)
     upstream.take_over.return_value = transport, b""
     client.upgrade(client.exchange, Mock(status=101, phrase=b"", lines=[]), upstream)
@@ -59,9 +59,7 @@ def test_a_websocket_is_held_back(client: Any) -> None:
 
 @pytest.mark.parametrize("chunks", [0, 10_000])
 def test_pipelined_requests_stay_in_the_socket(listening: Mock, chunks: int) -> None:
-    """3.11: otherwise each response would trigger a read, and each request would copy
-    the backlog.
-    """
+    """3.11: pipelined requests stay in the socket, so the backlog is not copied repeatedly."""
     request = b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
     request += b"1\r\nx\r\n" * chunks + b"0\r\n\r\n"
     read = request * (262_144 // len(request))

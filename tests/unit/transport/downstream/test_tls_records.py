@@ -124,7 +124,7 @@ def test_buffers_stay_small(ends: TlsPair) -> None:
 
 @pytest.mark.parametrize("before", [0, 1_000_000])
 def test_tiny_records_yield_to_the_event_loop(ends: TlsPair, before: int) -> None:
-    """3.11: one read can hold 10,000 records, and the loop makes 32 reads in a row."""
+    """3.11: a read full of tiny TLS records yields to the event loop."""
     ends.client.write(bytes(before))
     ends.send()
     ends.run_until_idle()
@@ -165,7 +165,7 @@ def test_half_close_loses_no_buffered_data(ends: TlsPair) -> None:
 
 
 def test_partial_clienthello_is_not_queued(tmp_path: Path) -> None:
-    """9.4: it would count against a legitimate address and let attackers fill the queue."""
+    """9.4: a partial ClientHello is not queued, so attackers cannot fill the queue."""
     ends = TlsPair(tmp_path)
     with contextlib.suppress(ssl.SSLWantReadError):
         ends.client.do_handshake()

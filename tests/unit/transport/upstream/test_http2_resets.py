@@ -92,7 +92,7 @@ def test_heads_that_cross_a_reset_are_no_flood() -> None:
 
 
 def test_websockets_that_end_count_as_resets() -> None:
-    """13.10: the gateway resets their streams, and hosts treat too many resets as an attack."""
+    """13.10: ended WebSockets count as stream resets, which hosts treat as an attack in bulk."""
     wire = Wire()
     tunnel = wire.tunnel(None)
     wire.exchange_data()
@@ -107,7 +107,7 @@ def test_websockets_that_end_count_as_resets() -> None:
 
 
 def test_a_reset_waits_for_no_stream_that_has_ended() -> None:
-    """13.10: otherwise attackers could delay resets indefinitely and keep all streams busy."""
+    """13.10: a reset does not wait for ended streams, so attackers cannot delay it forever."""
     wire = Wire()
     tunnel = wire.tunnel(None)
     for _ in range(1_000):
