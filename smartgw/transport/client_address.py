@@ -427,12 +427,12 @@ class ClientAddress:
 
         `token` is the value of `x-smartgw-forward`.
         """
-        verify_forward_token = self._verifier.verify_token(self.peer_connection, request, token)
-        if verify_forward_token is not None and not self.verified_peer:
+        forward_token = self._verifier.verify_token(self.peer_connection, request, token)
+        if forward_token is not None and not self.verified_peer:
             # Only a valid token proves that the handshake was not replayed.
             self.verified_peer = True
             self._verifier.on_peer_verified(self.peer)
-        return verify_forward_token
+        return forward_token
 
 
 def remote_address(transport: asyncio.BaseTransport) -> str:

@@ -124,11 +124,7 @@ class TunnelPlan:
 
         `search` is the result of `read_search`.
         """
-        known = {
-            replica
-            for record_replicas in self._replica_lists.values()
-            for replica in record_replicas
-        }
+        known = {replica for listed in self._replica_lists.values() for replica in listed}
         self._replica_lists[sender] = replicas
         self._common_failed = False
         self._remember(url for url in (*replicas.values(), *(search or ())) if url is not None)
@@ -136,13 +132,7 @@ class TunnelPlan:
             self._incomplete.discard(sender)
         else:
             self._incomplete.add(sender)
-        count = len(
-            {
-                replica
-                for record_replicas in self._replica_lists.values()
-                for replica in record_replicas
-            }
-        )
+        count = len({replica for listed in self._replica_lists.values() for replica in listed})
         self.expected = max(self.expected, count) if self.searching else count
         for target in self._targets.values():
             target.failures = 0

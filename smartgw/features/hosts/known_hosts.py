@@ -109,10 +109,8 @@ class KnownHosts:
         ]
         self._route([replace(entry, address="") for entry in updates], routing_updates, removed)
         self._forget_drains(removed)
-        if apply_announced := [
-            entry for entry in map(self._pool.record, removed) if entry is not None
-        ]:
-            self.apply_announced(apply_announced, [])
+        if announced := [entry for entry in map(self._pool.record, removed) if entry is not None]:
+            self.apply_announced(announced, [])
 
     def _for_display(self, records: list[HostRecord]) -> list[HostRecord]:
         if self.discovery is not None:

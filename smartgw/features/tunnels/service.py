@@ -662,15 +662,13 @@ class HostTunnels:
 
     # ---- tunnel and process events ----
 
-    def on_tunnel_closed(self, on_tunnel_closed: EndedTunnel) -> None:
+    def on_tunnel_closed(self, closed: EndedTunnel) -> None:
         """Record that a tunnel has closed."""
-        now, reason = time.monotonic(), on_tunnel_closed.end
-        self._release(on_tunnel_closed.replica_id, on_tunnel_closed.number)
-        tunnel = self.hosts.remove_tunnel(
-            (on_tunnel_closed.replica_id, on_tunnel_closed.number), reason, now
-        )
+        now, reason = time.monotonic(), closed.end
+        self._release(closed.replica_id, closed.number)
+        tunnel = self.hosts.remove_tunnel((closed.replica_id, closed.number), reason, now)
         if tunnel is not None:
-            text = f"tunnel from {tunnel.host_id} to replica {on_tunnel_closed.replica_id}"
+            text = f"tunnel from {tunnel.host_id} to replica {closed.replica_id}"
             self._rate_limited_log(
                 logging.INFO, reason, f"{text} closed after {now - tunnel.since:.0f} s: {reason}"
             )
