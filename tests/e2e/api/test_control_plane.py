@@ -116,7 +116,7 @@ def test_control_paths_on_app_hostname_go_to_the_app(cluster: Cluster, gateway: 
 
 
 def test_both_listeners_answer_the_same_401(gateway: Gateway) -> None:
-    """10.1: the public listener returns the same body, with no internal headers."""
+    """10.1: both listeners return the same 401 body, and the public one has no internal headers."""
     distinct_responses = set()
     for kind, headers in issuing.forged_credentials().items():
         lines = [f"Authorization: {header}" for header in headers]

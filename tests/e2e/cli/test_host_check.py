@@ -100,7 +100,7 @@ def test_first_failing_step_suggests_a_fix(
 def test_a_rejected_nkey_is_printed(
     host_options: HostOptions, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """17.31: NATS is running, so the fix is to add the key to its configuration."""
+    """17.31: when NATS rejects the nkey, the check prints the key to add to its configuration."""
     other = user_key(tmp_path / "other.nk")
     seed = tmp_path / "host.nk"
     public = user_key(seed)
@@ -119,7 +119,7 @@ def test_a_rejected_nkey_is_printed(
 def test_https_url_for_plain_http_app(
     host_options: HostOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """17.31: the app is already running, so the check must not suggest starting it."""
+    """17.31: for an https URL to a running HTTP app, the check does not suggest starting it."""
     plain = Upstream(refuse_tls)
     code, steps, text = check(capsys, host_options.argv(to=f"https://127.0.0.1:{plain.port}"))
     plain.close()

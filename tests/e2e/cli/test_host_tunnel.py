@@ -85,7 +85,7 @@ def test_host_connects_only_to_gateway_with_pinned_key(
 
 
 def test_upstream_options_apply_through_a_tunnel(tunnel_setup: TunnelSetup, tmp_path: Path) -> None:
-    """12.4: a pinned key, a base path, the Host header and a health check."""
+    """12.4: a tunnel host supports a pinned key, a base path, a Host header and a health check."""
     key = tmp_path / "nas.seed"
     hostname = tunnel_setup.enroll("nas", key)
     app = TlsServer(tmp_path, new_local_ca("private", "localhost", time.time()))
@@ -239,7 +239,7 @@ def test_host_never_joins_the_wrong_cluster(
 def test_a_hundred_hosts_join_with_one_token_without_a_rejection(
     tunnel_setup: TunnelSetup, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """13.5, 13.12: the hosts start at the same time from the same address."""
+    """13.5, 13.12: a hundred hosts can join with one token at once from the same address."""
     join_info = read_join(join_string(tunnel_setup, capsys, "--app", "fleet", "--uses", "100"))
 
     def rejections() -> list[bytes]:

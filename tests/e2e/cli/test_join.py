@@ -202,7 +202,7 @@ def test_host_waits_for_the_app(demo: Demo, tmp_path: Path) -> None:
 
 
 def test_the_demos_own_apps_keep_their_names(demo: Demo, tmp_path: Path) -> None:
-    """17.30: the directory may be named after a demo app or have a reserved name."""
+    """17.30: a host can join from a directory that has a reserved or demo app name."""
     with PlainApp("x") as app:
         for folder in ("shop", "verify"):
             with host(tmp_path / folder, app.url, *demo_args(demo)) as running:
@@ -321,7 +321,7 @@ def test_demo_receives_only_its_own_token(
 def test_cluster_not_in_the_demo_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """17.30: the name is either a real cluster, which needs more options, or a typo."""
+    """17.30: an unknown cluster name is reported as either a real cluster or a typo."""
     monkeypatch.chdir(tmp_path)
     plant_demo_file(tmp_path, "127.0.0.1:9").chmod(0o600)
     with pytest.raises(SystemExit):

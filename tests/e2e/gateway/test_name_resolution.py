@@ -179,7 +179,7 @@ def test_requests_continue_during_dns_outage(gateway: NamedGateway, name_server:
 
 
 def test_host_announcing_endless_new_names_does_not_affect_others(gateway: NamedGateway) -> None:
-    """1.4, 2.5: the names are not resolved, and other named hosts still join and stay."""
+    """1.4, 2.5: a host that keeps announcing new names does not affect other named hosts."""
     host = _start_named_host(gateway, "stays.test")
     greedy = gateway.cluster.host(wait=False)
     stopped = threading.Event()
@@ -235,7 +235,7 @@ def test_gateway_starting_during_dns_outage_uses_saved_addresses(
 def test_nats_and_redis_reconnect_during_dns_outage(
     gateway: NamedGateway, name_server: Dns
 ) -> None:
-    """1.7, 6.6: NATS and Redis restart while their names cannot be resolved."""
+    """1.7, 6.6: the gateway reconnects to NATS and Redis while their names cannot be resolved."""
 
     def wait_for(name: str, *, above: bool) -> None:
         wait_until(lambda: (_metric(gateway, name) > 0) == above, description=f"{name}, {above=}")

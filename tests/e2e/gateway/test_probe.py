@@ -91,7 +91,7 @@ def test_wrong_address_is_detected(probed_gateway: Gateway) -> None:
 def test_cdn_with_different_certificate_is_detected(
     probed_gateway: Gateway, tmp_path: Path
 ) -> None:
-    """16.18: the CDN terminates TLS itself and forwards the client address."""
+    """16.18: the probe detects a CDN that terminates TLS with a different certificate."""
     files, context = write_certificate(tmp_path), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(files["certificate"], files["key"])
 
@@ -110,7 +110,7 @@ def test_cdn_with_different_certificate_is_detected(
 def test_gateway_with_outdated_generation_is_detected(
     probed_gateway: Gateway, seed: Path, tmp_path: Path
 ) -> None:
-    """16.18: the gateway has lost NATS and is serving the state saved on disk."""
+    """16.18: the probe detects a gateway that lost NATS and serves outdated state."""
     settings = {"identity": {"seed_file": str(seed)}, "state": {"dir": str(tmp_path / "state")}}
     with Gateway(probed_gateway.cluster, settings | {"processes": {"workers": 2}}) as old:
         wait_for_all_reports([probed_gateway, old])

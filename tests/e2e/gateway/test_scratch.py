@@ -60,7 +60,7 @@ def test_only_folders_of_dead_processes_are_removed(tmp_path: Path) -> None:
 
 
 def test_unlocked_folder_is_kept_for_a_grace_period(tmp_path: Path) -> None:
-    """11.1: a directory without a lock may be brand new, or its creator may have died."""
+    """11.1: an unlocked directory is kept for a grace period, because it may be brand new."""
     fresh, abandoned, foreign = (tmp_path / name for name in (f"{PREFIX}1", f"{PREFIX}2", "other"))
     for path in (fresh, abandoned, foreign):
         path.mkdir()

@@ -12,7 +12,7 @@ from tests.support.upstreams import Upstream, serve
 def test_a_host_loses_its_traffic_when_its_enrollment_expires(
     cluster: Cluster, gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """1.4: the host keeps sending heartbeats, and the enrollment file does not change."""
+    """1.4: an enrollment expires on time, even if heartbeats continue and the file is unchanged."""
     expires = datetime.now(UTC) + timedelta(seconds=20)
     cluster.enroll(cluster.entry("temporary", ["*"], expires=expires.isoformat()))
     host = make_host(host_id="temporary")

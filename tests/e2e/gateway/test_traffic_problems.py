@@ -158,7 +158,7 @@ def test_breaking_change_to_the_app_record_is_reported(
 
 
 def test_failing_login_service_is_reported(gateway: Gateway) -> None:
-    """The service's 5xx reaches clients, and a few requests are enough to report it."""
+    """A login service that returns 5xx is reported after only a few requests."""
     host = new_app(gateway)
     failing = per_request(lambda connection, _: connection.reply(b"", "500 Internal Server Error"))
     with closing(Upstream(failing)) as service:

@@ -301,7 +301,7 @@ class GarbageLoggingGateway(Gateway):
 
 
 def test_closed_tunnel_is_freed_immediately(cluster: Cluster) -> None:
-    """3.11: unsent uploads on its streams must not wait for the garbage collector."""
+    """3.11: a closed tunnel frees its unsent uploads without waiting for garbage collection."""
     (gateway,) = cluster.start(GarbageLoggingGateway(cluster))
     try:
         with tunneled_host(cluster, gateway) as host:

@@ -23,7 +23,7 @@ authorization { users: [{ user: a, password: a, permissions: {
 
 
 def test_missing_nats_permission_for_reports_is_reported() -> None:
-    """17.5: a gateway with only the basic NATS permissions would otherwise appear healthy."""
+    """17.5: a gateway that lacks the NATS permission for health reports says so."""
     cluster = Cluster(nats=Nats(RESTRICTED_NATS_CONFIG, jetstream=True).start())
     try:
         (gateway,) = cluster.start(Gateway(cluster, {"state": {"bucket": BUCKET}}))
@@ -34,7 +34,7 @@ def test_missing_nats_permission_for_reports_is_reported() -> None:
 
 
 def test_unreachable_cluster_lists_only_affected_apps(tmp_path: Path) -> None:
-    """17.3: retired and suspended apps return 503 anyway, so they never see the 502."""
+    """17.3: an unreachable cluster's problem omits retired and suspended apps."""
     apps = [app for app in map("app-{}".format, range(20)) if owner(app, ("c1", "c2")) == "c2"]
     states = dict(zip(apps, ("retired", "suspended", "active"), strict=False))
     path, local_cluster = tmp_path / "clusters.json", cluster_list_entry("c1", 1)

@@ -103,7 +103,7 @@ def test_frozen_or_failing_app_is_removed_and_restored(clusters: Federation, kin
 
 
 def test_a_frozen_app_without_a_check_is_reported(clusters: Federation) -> None:
-    """The app's clients give up long before the gateway's own timeout."""
+    """A frozen app is reported even if its clients give up before the gateway's timeout."""
     gateway = clusters.gateways["c1"]
     host = clusters.host("c1", clusters.app("c1"), per_request(lambda connection, request: None))
     with ExitStack() as stack:

@@ -298,9 +298,7 @@ def test_forward_auth_allows_or_denies(plugged: PluginGateway, service: Upstream
 def test_ambiguous_path_is_not_sent_to_auth_service(
     plugged: PluginGateway, service: Upstream, path: str
 ) -> None:
-    """15.7: the service might allow everything under /open while the app resolves a
-    different path.
-    """
+    """15.7: an ambiguous path is not sent to the auth service, which might misread it."""
     auth = {"forward_auth": {"url": f"http://127.0.0.1:{service.port}"}}
     host, before = plugged.app([auth]), len(service.requests)
     answer = send_request(plugged, host, path, "Cookie: session=1")

@@ -120,7 +120,7 @@ def test_old_generation_keeps_serving_if_successor_dies(generations: Cluster) ->
 def test_successor_without_directory_does_not_take_over(
     generations: Cluster, tmp_path: Path
 ) -> None:
-    """11.1: the running gateway still has the last valid directory, so it keeps serving."""
+    """11.1: a successor without a directory does not take over from a gateway that has one."""
     directory = tmp_path / "clusters.json"
     seed = seed_file(tmp_path / "cluster.seed", "cluster")
     entry = {

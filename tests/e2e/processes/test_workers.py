@@ -71,7 +71,7 @@ def test_two_workers_serve(workers_cluster: Cluster, two_worker_gateway: Gateway
 def test_workers_import_nothing_from_working_directory(
     workers_cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """17.33: the working directory may contain another version's checkout or an app's modules."""
+    """17.33: workers import nothing from the working directory, which may hold other code."""
     (tmp_path / "smartgw.py").write_text("raise SystemExit(1)")
     gateway = Gateway(workers_cluster, TWO_WORKERS)
     monkeypatch.chdir(tmp_path)

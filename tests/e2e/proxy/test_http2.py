@@ -415,9 +415,7 @@ def test_drain_closes_connections_gracefully(cluster: Cluster, make_host: MakeHo
 
 
 def test_frequent_window_updates_are_not_a_flood(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.12: some clients send one or two WINDOW_UPDATE frames for every small event, and gRPC
-    clients send a PING.
-    """
+    """3.12: a WINDOW_UPDATE or PING for every small event is not treated as a flood."""
     events = 3_000
 
     def behavior(connection: Connection, request: Request) -> None:
@@ -583,9 +581,7 @@ def test_unread_responses_are_limited(
 def test_unread_responses_are_freed_when_connection_closes(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """3.12: reference cycles among blocked streams, relays and unfinished requests used to keep 19
-    MiB per connection alive until garbage collection.
-    """
+    """3.12: unread responses are freed when the connection closes, without garbage collection."""
 
     def behavior(connection: Connection, request: Request) -> None:
         if request.raw_target == b"/":

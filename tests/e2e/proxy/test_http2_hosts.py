@@ -393,9 +393,7 @@ def test_websockets_to_hosts(gateway: Gateway, make_host: MakeHost) -> None:
 
 
 def test_rejected_websocket_releases_its_stream(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.13: the host is not required to reset the stream (RFC 9113 8.1), so streams could
-    run out.
-    """
+    """3.13: a rejected WebSocket frees its stream without a host reset (RFC 9113 8.1)."""
 
     def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):

@@ -93,7 +93,7 @@ def test_deployed_app_is_internal_until_exposed(platform: Platform) -> None:
 def test_unregistered_app_stays_internal_before_and_after_deployment(
     platform: Platform, removal_method: str
 ) -> None:
-    """13.14: before its host starts, and after its last deployment is removed."""
+    """13.14: an app is internal before its host starts and after its last deployment is removed."""
     app = f"early-{removal_method}"
     name = f"catalog-{removal_method}"
     put(platform, name, catalog(app))

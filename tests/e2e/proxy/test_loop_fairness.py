@@ -191,9 +191,7 @@ def test_slow_lane_never_runs_twice_in_a_row() -> None:
 
 
 def test_closed_connection_is_removed_from_the_queue() -> None:
-    """3.12: while queued, it would hold on to its frames without counting toward any connection
-    limit.
-    """
+    """3.12: a closed connection leaves the queue, where it would hold frames outside any limit."""
     listening = Mock(bounds=HeadLimits(), deadlines=TimeoutsConfig(), loop=Mock(time=lambda: 0.0))
     listening.turns = scheduling.FairScheduler(listening.loop)
     connection = Http2Connection(listening, Mock(peer="192.0.2.1"))

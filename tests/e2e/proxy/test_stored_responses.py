@@ -270,7 +270,7 @@ def test_call_is_not_rerouted_when_its_home_host_is_gone(clusters: Federation) -
 
 
 def test_call_waits_for_its_home_host_instead_of_falling_back(clusters: Federation) -> None:
-    """The home host declines a call, cools down and later restarts, while other hosts are idle."""
+    """A call waits for its home host to cool down or restart, even if other hosts are idle."""
     server = model_server()
     home = clusters.host("c2", "patient", server)
     put(clusters, "patient", exposure="internal")

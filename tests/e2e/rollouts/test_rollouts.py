@@ -194,7 +194,7 @@ def test_apps_are_added_and_removed_in_waves(pair: Pair, app: str) -> None:
 
 
 def test_abort_removes_a_new_restricted_app_completely(pair: Pair) -> None:
-    """16.14: a leftover record would expose the registered app without its rules."""
+    """16.14: an abort removes a new restricted app completely, so it is never exposed."""
     fresh = pair[0].cluster.host().app
     change = {"apps": {fresh: {"callers": ["keys"]}}, "rules": {fresh: marked_rules("new")}}
     rollout = RolloutDriver(pair[0], strategy_for(pair[1]), **change)
@@ -276,7 +276,7 @@ def test_review_is_enforced(pair: Pair, app: str) -> None:
 def test_invalid_strategy_error_points_to_the_field(
     pair: Pair, rollout: object, pointer: str
 ) -> None:
-    """16.10: a mistyped gateway name would otherwise make the last wave the first."""
+    """16.10: an invalid strategy, such as a mistyped gateway name, is reported by field."""
     answer = call(pair[0], "POST", "changes", {"apps": {"never": {}}, "rollout": rollout})
     assert answer["error"]["pointer"] == pointer
 

@@ -90,7 +90,7 @@ def test_secret_used_by_a_rollout_cannot_be_deleted(platform: Platform) -> None:
 
 
 def test_a_catalog_keeps_its_deployments(platform: Platform) -> None:
-    """16.11, 16.16: a dangling deployment would expose the next app that takes the ID."""
+    """16.11, 16.16: a rollout never leaves a catalog with a deployment whose app is gone."""
     catalog = {"llm": {}, "catalog": {"models": {"m": [{"id": "d", "app": "gpu"}]}}}
     platform.call_ok("PUT", "apps/gpu", {})
     rollout = RolloutDriver(platform.gateway, "canary", apps={"models": catalog})
@@ -162,7 +162,7 @@ def test_remote_gateway_joins_only_its_tenants_rollouts(platform: Platform) -> N
 
 
 def test_rollout_completes_without_an_excluded_gateway() -> None:
-    """16.11: a killed gateway would otherwise block the rollout for an hour."""
+    """16.11: a rollout completes without waiting for a killed gateway that was excluded."""
     with run_platform() as isolated_platform:
         other = isolated_platform.cluster.gateway(isolated_platform.settings)
         wait_for_all_reports([isolated_platform.gateway, other])

@@ -92,9 +92,7 @@ def test_health_checks_need_a_grant(two_clusters: RulesFederation, server: TlsSe
 def test_gateways_reject_requests_to_a_tenants_url(
     two_clusters: RulesFederation, make_rules: Any
 ) -> None:
-    """The URL may point to a load balancer, which gateways do not recognize as a
-    gateway address.
-    """
+    """Gateways reject requests sent to a tenant's URL upstream, even through a load balancer."""
     target = new_app(
         two_clusters, None, routes=[{"name": "all", "plugins": [{"respond": {"status": 200}}]}]
     )

@@ -186,7 +186,7 @@ def test_tenant_cannot_take_another_tenants_resources(platform: Platform) -> Non
 
 
 def test_reused_app_id_does_not_expose_old_history(platform: Platform) -> None:
-    """16.14, 16.16: a rollback dry run shows old rules, which may contain passwords."""
+    """16.14, 16.16: a reused app ID does not expose the old rules, which may contain passwords."""
 
     def written(bearer: str, marker: str) -> object:
         platform.call_ok("PUT", "apps/heir", {}, bearer)
@@ -219,9 +219,7 @@ def write_via_each_path(
 
 
 def test_concurrent_writes_leave_no_orphaned_records(platform: Platform) -> None:
-    """16.2, 16.16: rules or a catalog that outlive an app would apply to the next app with
-    that id.
-    """
+    """16.2, 16.16: concurrent writes leave no rules or catalog that outlives its app."""
 
     def statuses(*calls: tuple[str, str, object]) -> list[int]:
         sent = [
@@ -302,7 +300,7 @@ def test_a_suspended_app_keeps_its_domains(platform: Platform) -> None:
 
 
 def test_tenant_cannot_claim_unregistered_app(platform: Platform) -> None:
-    """16.16: a tenant could otherwise take over the app's hosts or its callers."""
+    """16.16: a tenant cannot claim an unregistered app and take over its hosts or callers."""
     app = platform.cluster.host().app
     assert write_via_each_path(platform, ACME, app, {"label": "elsewhere"}) == {(409, "name_taken")}
     assert write_via_each_path(platform, ACME, "thief", {"label": app}) == {(409, "name_taken")}
@@ -310,8 +308,9 @@ def test_tenant_cannot_claim_unregistered_app(platform: Platform) -> None:
 
 
 def test_hostnames_and_python_plugins_require_platform_grant(platform: Platform) -> None:
-    """15.13, 16.16: a tenant without a record keeps the ones it was granted, but cannot
-    add more.
+    """15.13, 16.16: hostnames and Python plugins require a grant from the platform.
+
+    A tenant without a record keeps what it was granted, but cannot add more.
     """
     bearer, names = token(tenants=["fresh"]), {"hostnames": ["www.fresh.example"]}
     assert write_via_each_path(platform, bearer, "fresh", names) == {(403, "not_entitled")}
@@ -324,7 +323,7 @@ def test_hostnames_and_python_plugins_require_platform_grant(platform: Platform)
 
 
 def test_plain_http_upstream_requires_platform_grant(platform: Platform) -> None:
-    """15.9, 16.16: plain HTTP could reach the hosts of other tenants' restricted apps directly."""
+    """15.9, 16.16: a plain HTTP upstream needs a grant, since it could reach others' hosts."""
     platform.call_ok("PUT", "apps/tunnel", {}, ACME)
     path, url = "apps/tunnel/rules", "http://127.0.0.1:8000"
     granted_rules = {"upstreams": {"inside": {"urls": ["https://example.com", url]}}}

@@ -116,7 +116,7 @@ def test_the_sidecar_times_out_an_incomplete_request() -> None:
 def test_a_host_replaces_a_tunnel_whose_pings_go_unanswered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """13.7: the connection stays open, as it does when a NAT device forgets it."""
+    """13.7: a host replaces a tunnel whose pings go unanswered, even if it stays open."""
     gateway = FakeTunnelGateway()
     with closing(Upstream(serve)) as app, run_tunnel_host(gateway, app.port):
         monkeypatch.setattr(connection, "PING_SECONDS", 1.0)

@@ -85,7 +85,7 @@ async def test_keys_are_applied_before_apps_and_apps_before_enrollments(tmp_path
 async def test_the_cached_state_is_applied_before_hosts_are_discovered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The state says which hosts are enrolled and which apps are suspended."""
+    """The cached state is applied before host discovery, which needs its enrollments."""
     gateway = app.SmartGateway(settings_in(tmp_path))
     start_discovery = Discovery.start
     enrolled: list[str] = []

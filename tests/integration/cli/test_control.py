@@ -340,7 +340,7 @@ async def test_a_host_is_enrolled_and_removed(run: Run) -> None:
 
 
 async def test_app_details_include_recent_errors(run: Run, gateway: Gateway) -> None:
-    """17.12: shows the last minute's traffic by host, errors by reason, and failed requests."""
+    """17.12: the command shows recent traffic by host, errors by reason and failed requests."""
     await run("apps", "set", "shop")
     counts = TrafficCounts()
     for host, status in (("h1", 200), ("h1", 500), ("", 503)):
@@ -382,7 +382,7 @@ async def test_app_details_include_recent_errors(run: Run, gateway: Gateway) -> 
 
 
 async def test_a_refusal_is_explained(run: Run, gateway: Gateway) -> None:
-    """10.4, 12.4: shows the outcome and the reason why each host gets no requests."""
+    """10.4, 12.4: `explain` shows the outcome and the reason why each host gets no requests."""
     gateway.all_hosts = [FakeHost("h1", state="unhealthy", reason="lease_expired")]
     code, out, _ = await run("explain", "shop.smart-app.test")
     lines = out.splitlines()
@@ -395,7 +395,7 @@ async def test_a_refusal_is_explained(run: Run, gateway: Gateway) -> None:
 
 
 async def test_explain_shows_related_problems(run: Run, gateway: Gateway) -> None:
-    """17.9: shows the problems that any gateway reports for the app or its clusters."""
+    """17.9: `explain` shows the problems that any gateway reports for the app or its clusters."""
     for ago in (9, 8):
         report = root_causes([LIMITED, NATS_FINDING], GATEWAY)
         gateway.monitor.history.update(report, time.time() - ago)

@@ -16,7 +16,7 @@ def test_every_case_of_the_ferret_dataset() -> None:
 
 
 def test_every_query_against_the_corner_case_zone(capsys: pytest.CaptureFixture[str]) -> None:
-    """8.3: covers wildcards, empty non-terminals, chains, loops, referrals, case and escapes."""
+    """8.3: the cases cover wildcards, empty non-terminals, chains, loops, referrals and escapes."""
     arguments = ["queries.tsv", "--zone", "smart-app.test.zone", "--udp"]
     assert main([a if a.startswith("-") else str(DATA / a) for a in arguments]) == 0
     assert capsys.readouterr().out == "21 passed, 0 failed\n"

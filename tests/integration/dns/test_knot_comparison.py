@@ -18,7 +18,7 @@ DNS_DOCS = REPO / "docs/dns.md"
 
 
 def test_answers_match_knot(capsys: pytest.CaptureFixture[str]) -> None:
-    """8.4: covers EDNS, truncation and the other features that dig and kdig can exercise."""
+    """8.4: answers match Knot for EDNS, truncation and other dig and kdig features."""
     find_daemon("knotd")
     for tool in ("dig", "kdig"):
         find_binary(tool, f"SMARTGW_TEST_{tool.upper()}")

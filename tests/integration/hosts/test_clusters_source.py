@@ -142,7 +142,7 @@ async def test_an_invalid_response_is_reported(
 
 
 async def test_an_unreachable_gateway() -> None:
-    """4.4: the gateway refuses connections or its name does not resolve."""
+    """4.4: a refused connection or an unresolvable gateway name is reported."""
     dead = ClustersSource(parse_address(f"http://127.0.0.1:{free_port()}"))
     assert await fetch_error(dead) == "connection refused"
     assert await fetch_error(ClustersSource(parse_address("http://nobody.invalid")))

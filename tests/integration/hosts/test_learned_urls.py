@@ -13,7 +13,7 @@ from tests.support.servers import WAIT_TIMEOUT
 async def test_a_host_with_tls_does_not_dial_a_learned_url_without_tls(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Any server at that URL would get the token and a tunnel without proving the pinned key."""
+    """A host that uses TLS never dials a learned plain URL, which would expose its token."""
     dialed = []
 
     def accept(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -157,7 +157,10 @@ def test_sidecar_errors_are_marked(script: object, reason: str, field: str) -> N
     ],
 )
 def test_a_read_request_that_an_exiting_app_left_unread(head: bytes, sent: str) -> None:
-    """3.7: another host may retry it. A reset is not proof enough for a write or with a body."""
+    """3.7: a request is reported as unsent only if another host can safely retry it.
+
+    A reset is not sufficient proof for a write or for a request with a body.
+    """
     app = Upstream(per_request(reset))
     with sidecar(app.port) as running, running.connect() as client:
         client.send(head)

@@ -427,7 +427,9 @@ async def test_the_signer_signs_and_echoes() -> None:
 
 
 def test_forwards_are_compared_with_a_local_request() -> None:
-    """12.7: shows both gateways' total CPU, the added p50 and the rate when the owner is down."""
+    """12.7: the forwarding benchmark shows total CPU, added p50 and the rate with the
+    owner down.
+    """
     rows = [
         Row("get-1k-c1", "smartgw", cpu_us=20.0, p50_us=100.0, rps=8_000.0),
         Row("get-1k-c1", "smartgw_forward", cpu_us=47.0, p50_us=160.0, rps=4_000.0),

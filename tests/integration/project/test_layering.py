@@ -188,7 +188,7 @@ def _io_in(path: Path) -> set[str]:
 
 
 def test_no_module_is_part_of_an_import_cycle() -> None:
-    """Covers what the `cycles` contract misses: its skipped packages and `__init__.py` files."""
+    """There are no import cycles in the packages and files that import-linter skips."""
     graph = {
         module: (imports(path) if module in TYPE_CYCLES else _all_imports(path)) & NAMES - {module}
         for _, module, path in MODULES
@@ -215,7 +215,7 @@ def test_io_lists_name_modules_that_exist() -> None:
 
 
 def test_compiled_modules_exist() -> None:
-    """A stale name would silently turn off all compiled modules."""
+    """Every listed compiled module exists, because a stale name would disable them all."""
     assert set(native.MODULES) - NAMES == set()
 
 

@@ -112,7 +112,7 @@ def test_the_requirements_are_for_every_python() -> None:
 
 
 def test_docs_never_suggest_installing_by_name(source: Path) -> None:
-    """17.33: anyone could own the project's name on a public index."""
+    """17.33: the docs never install by name, which anyone could own on a public index."""
     by_name = re.compile(r"install (-\S+ )*['\"`]?smart[-_]gateway")
     texts = [*source.rglob("*.py"), *source.rglob("*.md")]
     assert [path.name for path in texts if by_name.search(path.read_text())] == []

@@ -69,7 +69,7 @@ async def test_a_domain_cannot_be_taken(gateways: StoreGroup) -> None:
 
 
 async def test_a_rollback_does_not_verify_a_domain(gateways: StoreGroup) -> None:
-    """The proof may no longer exist at the time of the rollback."""
+    """A rollback does not verify a domain, because its proof may no longer exist."""
     writes = await verified(gateways)
     assert await writes.apply(OPERATOR, {"delete": [f"domains/old/{DOMAIN}"]}) == OK
     assert await writes.roll_back(OPERATOR, writes.state.generation) == OK

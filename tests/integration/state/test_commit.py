@@ -60,7 +60,7 @@ async def test_the_largest_change(gateways: StoreGroup) -> None:
 
 
 async def test_a_stream_of_writes_starves_no_change(gateways: StoreGroup) -> None:
-    """16.2: creating apps needs the bucket to be unchanged for longer than other writers pause."""
+    """16.2: a steady stream of writes does not starve a change that creates apps."""
     first_store, second_store = (await gateways.add()).store, (await gateways.add()).store
     change, plans = apps_with_limit(500, 1), []
 

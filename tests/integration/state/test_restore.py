@@ -125,7 +125,7 @@ def test_a_backup_that_fails_verification_leaves_the_previous_file(
 
 
 def test_an_empty_state_does_not_replace_a_good_backup(tmp_path: Path) -> None:
-    """A gateway without a copy cannot tell a recreated bucket from a new installation."""
+    """An empty state never replaces a good backup, because the bucket may have been lost."""
     good = Backup(1.0, {STATE: apps("app", 1)})
     write_backup(tmp_path / "backup", good)
     with pytest.raises(BackupError, match="is empty"):

@@ -78,7 +78,7 @@ def test_every_reason_has_a_response(reason: Reason) -> None:
     ],
 )
 def test_statuses_match_the_contract(reason: Reason, status: int) -> None:
-    """3.4, 3.5, 5: unknown 404, no upstream 503, CONNECT 405, reset 502, timeout 504."""
+    """3.4, 3.5, 5: each gateway error has its status, such as 404 for an unknown hostname."""
     assert ERROR_SPECS[reason].status == status
 
 

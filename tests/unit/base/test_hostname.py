@@ -43,7 +43,7 @@ from smartgw.base.hostname import hostname_of
     ],
 )
 def test_hostnames(authority: bytes, hostname: bytes) -> None:
-    """3.2: lower-cased, port and one trailing dot dropped; IDN in A-label form (R01-R04)."""
+    """3.2: hostnames are lowercased A-labels without a port or trailing dot (R01-R04)."""
     assert hostname_of(authority) == hostname
 
 

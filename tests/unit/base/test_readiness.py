@@ -40,7 +40,7 @@ OVERLOADED = render_finding(Finding(GATEWAY_OVERLOADED, {"late": 90}), GATEWAY)
 def test_missing_and_degraded_dependencies(
     facts: dict[str, Any], missing: list[str], degraded: list[str]
 ) -> None:
-    """11.3: `/readyz` lists both, but only missing ones fail the check."""
+    """11.3: `/readyz` lists missing and degraded components, but fails only for missing ones."""
     found = evaluate_readiness(**{**HEALTHY_FACTS, **facts})
     assert found.ready == (not missing)
     for lines, prefixes in ((found.missing, missing), (found.degraded, degraded)):

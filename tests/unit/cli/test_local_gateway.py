@@ -63,7 +63,7 @@ def test_commands_about_one_cluster_do_not_pick_a_gateway(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """The gateways of one installation may belong to different clusters."""
+    """Cluster-specific commands do not pick a gateway, since it may be in another cluster."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("SMARTGW_ENDPOINT", raising=False)
     publish("127.0.0.2:1")

@@ -36,7 +36,7 @@ def test_all_record_types_are_encoded_portably() -> None:
 
 @pytest.mark.parametrize(("kind", "rdata"), [("A", "192.0.2.{}"), ("MX", "{} mail.many.z.")])
 def test_long_answers_are_complete(kind: str, rdata: str) -> None:
-    """8.4: covers large RRsets and long names, which dnspython encodes slowly."""
+    """8.4: large RRsets and long names, which dnspython encodes slowly, are encoded correctly."""
     expected = {rdata.format(number) for number in range(200)}
     many = "".join(f"many {kind} {value}\n" for value in expected)
     text = f"$ORIGIN z.\n$TTL 300\n{SOA}{NS}{many}alias CNAME many\nd DNAME few\nx.few TXT x\n"

@@ -290,7 +290,7 @@ def test_own_listeners_are_never_dialed(
 
 
 def test_own_listener_must_be_an_ip_address() -> None:
-    """2.5: a hostname would never match, so it would protect nothing."""
+    """2.5: the gateway's own listener must be an IP address, since a name never matches."""
     with pytest.raises(ValueError, match="gateway"):
         check_host_ip("10.0.0.5", 80, _HOST_NETWORKS, frozenset([("gateway", 80)]))
 

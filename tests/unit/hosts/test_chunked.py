@@ -149,7 +149,7 @@ def test_broken_bodies(data: bytes) -> None:
 
 @pytest.mark.parametrize("byte", range(256))
 def test_every_byte(byte: int) -> None:
-    """R36: checks all 256 byte values in sizes, extensions, and trailer names and values."""
+    """R36: all 256 byte values are checked in chunk sizes, extensions and trailers."""
     probe = bytes([byte])
     text = byte == 9 or 32 <= byte != 127
     sizes = {b"5" + probe + b"\r\n", probe + b"5\r\n"}

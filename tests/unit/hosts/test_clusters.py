@@ -50,7 +50,7 @@ def parse_error(data: bytes, *, by_hand: bool = False) -> ListRefused:
 
 
 def test_all_cluster_fields_are_parsed() -> None:
-    """4.3: ID, gateway URLs, up to two public keys, state, switches and epoch."""
+    """4.3: a cluster list has IDs, gateway URLs, public keys, states, switches and an epoch."""
     urls = ["http://[2001:DB8::1]:80/", "http://GW.example-1"]
     found = parse(
         text(

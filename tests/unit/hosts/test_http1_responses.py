@@ -174,7 +174,7 @@ def test_error_names_the_invalid_header(line: bytes, reason: str) -> None:
 @pytest.mark.parametrize("status", [b"100", b"102", b"103", b"105", b"199", b"101"])
 @pytest.mark.parametrize("line", [b"Content-Length: 6", b"Transfer-Encoding: chunked"])
 def test_interim_response_with_a_body(status: bytes, line: bytes) -> None:
-    """3.6: the framing is ambiguous, because llhttp would read a body."""
+    """3.6: an interim response that declares a body has ambiguous framing."""
     assert is_response_rejected(b"HTTP/1.1 " + status + b" x", line)
     assert not is_response_rejected(b"HTTP/1.1 " + status + b" x", b"Content-Length: 0")
 

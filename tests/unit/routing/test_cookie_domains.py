@@ -18,7 +18,7 @@ STEPS = st.lists(
 
 @given(STEPS)
 def test_the_index_matches_a_scan(steps: list[tuple[str, str | None, bool]]) -> None:
-    """Apps and domains are added, removed and moved between tenants in any order."""
+    """The index matches a full scan however apps and domains are added, removed or moved."""
     table = RoutingTable(["apps.example"], ())
     tenants: dict[str, str] = {}
     holders: dict[str, str | None] = {}

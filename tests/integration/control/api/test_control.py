@@ -582,7 +582,7 @@ async def test_rules_are_replaced_as_a_whole(call: Caller) -> None:
 
 
 async def test_likely_mistakes_produce_warnings(call: Caller) -> None:
-    """15.8: covers another router's variable syntax, unmatched requests and a missing plugin."""
+    """15.8: likely mistakes in rules, such as another router's syntax, produce warnings."""
     await call("PUT", "/api/v3/apps/shop", {})
     plugins = [{"python": {"file": "guard.py"}}]
     rules = {"routes": [{"name": "item", "match": [{"path": "/a/:id"}]}], "plugins": plugins}

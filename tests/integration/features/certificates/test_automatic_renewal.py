@@ -400,7 +400,7 @@ async def test_the_ca_moves_a_renewal_forward(
 
 
 async def test_a_window_before_1970_does_not_corrupt_the_record(fleet: Fleet) -> None:
-    """Records cannot hold negative times, and an unreadable record loses its certificate."""
+    """A renewal window before 1970 does not corrupt the certificate record."""
     ca = Acme2Certifier()
     set_renewal_info(ca, renewalthreshold_pctg=-50_000)
     async with ca:
@@ -518,7 +518,7 @@ async def test_certificates_survive_an_emptied_bucket(
 async def test_account_registration_is_retried(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """CAA records may have to name the account before the first order."""
+    """Account registration is retried, because CAA records may need to name the account."""
     monkeypatch.setattr(authorities, "_REGISTER_RETRY_SECONDS", 0.1)
     ca = Pebble()
     gateway = await fleet.start(ca, hostnames=[])
@@ -591,7 +591,7 @@ async def test_an_overdue_renewal_is_reported(
 async def test_stalled_validations_of_a_tenant_delay_nobody_else(
     fleet: Fleet, pebble: Pebble, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A tenant's servers decide how long the CA needs to validate its domains."""
+    """One tenant's stalled domain validations do not delay other tenants."""
     stalled, released = threading.Event(), threading.Event()
     poll = acme.client.ClientV2.poll_authorizations
 

@@ -54,7 +54,7 @@ def test_the_default_output_is_a_table(capsys: pytest.CaptureFixture[str]) -> No
 
 
 def test_a_forecast_offline(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    """4.1: shows the fraction of all apps, and the known apps, that would move."""
+    """4.1: the command shows the fraction of all apps, and the known apps, that would move."""
     (tmp_path / "apps.txt").write_bytes("blog\r\n\nünïcode-app\na\n".encode())
     file = str(tmp_path / "apps.txt")
     words = ["--forecast", "shop", "--apps-file", file, "--clusters", "c1,c2,c3", "--add", "c4"]

@@ -157,7 +157,7 @@ async def test_a_version_that_cannot_be_signed_is_not_applied(zones: Run, gatewa
 
 
 async def test_an_import_over_a_corrupt_record_keeps_the_keys(zones: Run, gateway: Any) -> None:
-    """8.10: the parent zone may have a DS record for those keys."""
+    """8.10: an import over a corrupt record keeps the keys, which a parent DS may refer to."""
     await zones("sign a.z")
     await zones("export a.z -o child")
     key, store = gateway.dns.keys.signing(CHILD).keys[0], gateway.store

@@ -37,7 +37,7 @@ async def test_the_hint_fixes_the_mistake(name: str, resolver: Resolver) -> None
 async def test_the_resolver_is_not_queried_too_early(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """7.6: the resolver would cache the negative answer for a day, whatever the tenant sets."""
+    """7.6: the resolver is not queried early, because it would cache the negative answer."""
     queried = list[str]()
     resolve = NameServerClient.resolve
 

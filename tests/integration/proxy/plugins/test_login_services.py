@@ -22,7 +22,7 @@ class FakeExchange:
 
 
 async def test_a_service_that_is_down_retains_no_request() -> None:
-    """3.12: a request keeps its connection alive, which may hold 19 MiB of unread responses."""
+    """3.12: a login service that is down retains no request, which would pin its connection."""
     dialer: Any = SimpleNamespace(
         allowed=lambda _, addresses, __: addresses,
         is_own_listener=lambda *_: False,

@@ -170,7 +170,7 @@ async def test_a_single_request_fails_over_after_one_dropped_handshake() -> None
 
 
 async def test_the_last_handshakes_of_a_burst_fail_no_gateway_that_responds() -> None:
-    """4.5: freed connections have served the burst, so its remaining handshakes are surplus."""
+    """4.5: surplus handshakes after a burst do not mark a responsive gateway as failed."""
     pools: Any = Pools()
     _, pool = make_peer_pool(pools, DROPPING, scheme="https")
     burst = [WaitingExchange() for _ in range(INITIAL_DIAL_WINDOW)]

@@ -146,7 +146,7 @@ async def test_a_pinned_key_of_a_broken_connection(context: ssl.SSLContext) -> N
 
 
 async def test_a_failed_handshake_leaves_no_cycle() -> None:
-    """3.11: every request may dial again, and the garbage collector runs rarely."""
+    """3.11: a failed handshake leaves no reference cycle for the garbage collector."""
 
     async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(65_536)

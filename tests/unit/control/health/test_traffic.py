@@ -123,7 +123,7 @@ def test_counts_are_bounded() -> None:
 
 
 def test_recent_history_is_retained() -> None:
-    """17.12: 15 minutes per app and host, an hour per gateway; quiet rows are evicted."""
+    """17.12: history lasts 15 minutes per app and host, and an hour per gateway."""
     monitor = TrafficWatch(0.0)
 
     def send(step: int, *hosts: str) -> dict[str, Any]:

@@ -128,7 +128,7 @@ def test_no_app_is_held_for_another_tenant() -> None:
     "later", [App("other", label="freed"), RulesHead("other", b'{"upstreams":{"u":{"app":"new"}}}')]
 )
 def test_dependent_change_is_held_back(later: Record) -> None:
-    """16.4: the change needs a name or an app that a rejected change affects."""
+    """16.4: a change is held back if it needs a name or app that a rejected change affects."""
     refusals = make_refusals(set())
     apply_changes(refusals, [App("a", label="freed"), App("other")])
     apply_changes(refusals, [App("a"), App("new"), rules("a", 1, missing_plugin=True)])

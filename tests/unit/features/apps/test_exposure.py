@@ -89,7 +89,7 @@ def test_unreadable_catalog_keeps_its_apps_internal() -> None:
 async def test_a_peer_reaches_a_deployed_app_only_through_a_catalog(
     by_route: bool, deployment: bytes | None, outcome: str
 ) -> None:
-    """A peer that has not received the catalog yet may still forward other requests."""
+    """A peer reaches a deployed app only through a catalog, even if the peer is out of date."""
     gateway = InProcessProxy()
     gateway.put_app("gpu")
     update = routing_update(state(app("one", "gpu"), app("gpu")), "gpu")

@@ -214,7 +214,7 @@ async def test_a_secondary_that_is_cut_off_expires_first(
 
 
 async def test_pending_ds_is_waited_for(world: DnssecSimulation) -> None:
-    """8.10: a slow parent may publish a DS after the operator has decided against it."""
+    """8.10: a pending DS is waited for, because a slow parent may still publish it."""
     world.delay = WEEK
     await world.attempt("sign")
     await world.advance(4)

@@ -376,7 +376,7 @@ async def test_a_tenant_runs_few_requested_checks_at_once() -> None:
 
 
 async def test_the_prober_record_is_not_attributed_to_an_api_call() -> None:
-    """16.17: the call that adds the first domain starts the watcher, and may still be running."""
+    """16.17: the prober record is not attributed to the API call that started the watcher."""
     harness = WatcherHarness("eu")
     author: asyncio.Future[Authorship | None] = asyncio.get_running_loop().create_future()
 

@@ -371,7 +371,7 @@ async def test_joining_registers_nothing_that_the_operator_did_not_choose(tmp_pa
 async def test_offline_hosts_are_a_problem_only_during_a_key_rotation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """13.4: a host that has never reported its keys may be locked out by the next step."""
+    """13.4: offline hosts are a problem only during a key rotation, which may lock them out."""
     monkeypatch.setattr("smartgw.features.tunnels.service.START_SECONDS", 0.0)
     old, new = (identity_of(name).public_key for name in ("old", "new"))
     gateway = Gateway(tmp_path, "first-use")

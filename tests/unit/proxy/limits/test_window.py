@@ -206,7 +206,7 @@ def test_a_window_slides() -> None:
 
 
 def test_599_at_t_59_then_20_a_second() -> None:
-    """R48: 599 at t=59 s, then 20 a second: never more than 600 in any 60 s."""
+    """R48: a burst at the end of a window never allows more than 600 requests in any 60 s."""
     window = Window()
     admitted = [EPOCH + 59 * SECOND] * 599
     assert not any(window.charge(t, 1, LIMIT, MINUTE) for t in admitted)
@@ -261,7 +261,7 @@ def test_erratic_clock_keeps_the_window_consistent(steps: list[tuple[int, int]])
 
 
 def test_a_full_key_takes_little_memory() -> None:
-    """6.7: at most 1.3 KiB a key with a limit of 600, however the requests are spread."""
+    """6.7: a key with a limit of 600 takes at most 1.3 KiB, however its requests are spread."""
     worst = 0
     for gap in (1_000, 20_000, 100_000, 249_999, 250_000, 250_001, 251_000):
         window = Window()

@@ -97,7 +97,7 @@ async def test_busy_worker_gets_no_more_messages(monkeypatch: pytest.MonkeyPatch
 
 
 async def test_one_large_message_does_not_close_the_channel() -> None:
-    """A large rollout would otherwise kill every worker, and each replacement as it starts."""
+    """A large rollout does not kill the workers or their replacements."""
     local_socket, remote_socket = socket.socketpair()
     received = asyncio.Queue[str]()
     receiver = await connected(remote_socket, lambda message: received.put_nowait(message.name))

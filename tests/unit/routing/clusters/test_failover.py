@@ -381,7 +381,7 @@ def test_one_success_resets_the_failure_count() -> None:
 
 
 def test_slow_app_does_not_open_the_circuit() -> None:
-    """5.2: requests may time out while the peer's gateway is healthy."""
+    """5.2: a slow app does not open the circuit while the peer's gateway is healthy."""
     breaker = Breaker()
     for n in range(100):
         assert not breaker.end(breaker.begin(n, "a"), n + 60.0, "a", Outcome.TIMED_OUT, False)
@@ -423,7 +423,7 @@ def test_client_disconnects_do_not_count_against_a_peer() -> None:
 
 
 def test_old_requests_do_not_reopen_the_circuit() -> None:
-    """5.2: requests that hung during an outage may fail after recovery."""
+    """5.2: requests that hung during an outage do not reopen the circuit after recovery."""
     breaker = Breaker()
     old = [breaker.begin(0.0, "a") for _ in range(20)]
     _fail(breaker, 0.0, 5)

@@ -301,7 +301,7 @@ def test_many_patterns_and_many_readings_do_not_multiply() -> None:
 
 
 def test_browser_request_passes_a_thousand_wildcard_patterns() -> None:
-    """15.15: long paths, queries, user agents and cookie lists are normal."""
+    """15.15: a normal browser request can be matched against a thousand wildcard patterns."""
     kinds = (("headers", "User-Agent"), ("cookies", "c7"), ("query", "q"))
     routes = [
         {"name": f"r{n}", "match": [{kind: {name: f"*Robot/{n})*"}} for kind, name in kinds]}

@@ -195,7 +195,7 @@ def test_a_damaged_file_is_never_served() -> None:
 
 @pytest.mark.parametrize("scope", [replace(SCOPE, cluster="c2"), replace(SCOPE, tenants=("a",))])
 def test_bundle_with_another_scope_is_rejected(scope: BundleScope) -> None:
-    """16.6: a partial state would leave other tenants' restricted apps open."""
+    """16.6: a bundle with another scope is rejected, since it could expose restricted apps."""
     assert (
         rejection_reason(bundle_of(STATE, scope, 1.0, CLUSTER_IDENTITY))
         is FileRejectReason.FOREIGN_SCOPE

@@ -78,7 +78,7 @@ def test_pipelined_requests_stay_in_the_socket(listening: Mock, chunks: int) -> 
 
 
 def test_pending_chunks_pause_reading(listening: Mock) -> None:
-    """3.11: the body reader of a model call may resume faster than chunks are parsed."""
+    """3.11: reading pauses while received chunks are still waiting to be parsed."""
     client = Http1Downstream(listening, b"http")
     client.connection_made(Mock(is_closing=lambda: False))
     head = b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"

@@ -209,7 +209,7 @@ def test_stream_parsing_does_not_depend_on_chunking(data: st.DataObject) -> None
 
 
 def test_field_names_count_toward_the_memory_limit() -> None:
-    """14.12: many field names take far more memory than the body itself."""
+    """14.12: field names count toward the memory limit, since they can outweigh the body."""
     body, data = HeldBody(), json.dumps(dict.fromkeys(range(2_000), 0)).encode()
     tracemalloc.start()
     try:

@@ -67,7 +67,7 @@ async def test_certificate_survives_the_last_heartbeat() -> None:
 
 
 async def test_a_lost_answer_does_not_end_an_order() -> None:
-    """9.3: abandoning the order would delay the certificate by a minute."""
+    """9.3: a lost response does not end an order, which would delay the certificate."""
     bucket = SlowBucket(lost=1)
     bucket.answer.set()
     order = OrderLease(cast(RecordBucket, bucket), STARTED, 0)
