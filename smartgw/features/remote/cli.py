@@ -120,7 +120,7 @@ def _settings(registration: Mapping[str, Any], source: ApiEndpoint) -> Iterator[
         f'gateway = "{registration["gateway"]}"',
         "",
     )
-    yield from ("[state]", f'from = ["{url}"]', f'keys = ["{registration["key"]}"]')
+    yield from ("[state]", f'sources = ["{url}"]', f'public_keys = ["{registration["key"]}"]')
     yield from ('token_file = "/etc/smartgw/gateway.token"', 'dir = "/var/lib/smartgw"')
 
 

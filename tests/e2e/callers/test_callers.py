@@ -78,7 +78,7 @@ def test_api_key_grants_access(cluster: Cluster, gateway: Gateway) -> None:
     key_id, key = make_key(gateway, host.app, scopes=["GET /open/*"])
     refused = send_request(gateway, host)
     assert status_and_reason(refused) == (401, "unauthorized")
-    assert refused.one("www-authenticate") == "Bearer"
+    assert refused.header("www-authenticate") == "Bearer"
     for header in (f"Authorization: Bearer {key}", f"X-Api-Key: {key}", f"api-key: {key}"):
         fields = received_headers(send_request(gateway, host, header, target="/open/a"))
         assert fields["x-smartgw-caller"] == f'key;id="{key_id}"'

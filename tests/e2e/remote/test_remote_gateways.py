@@ -336,7 +336,7 @@ def test_last_good_bundle_is_served_when_sources_are_missing_or_invalid(
     good = platform.call_ok("GET", "bundle?gateway=edge-1")
     with FileSource(platform) as source:
         edge.config.write_text(
-            re.sub("from = .*", f'from = ["{source.url}"]', edge.config.read_text())
+            re.sub("sources = .*", f'sources = ["{source.url}"]', edge.config.read_text())
         )
         edge.start()
         wait_until(lambda: edge.request("new.example").status == 200)
