@@ -114,7 +114,7 @@ def test_a_child_that_dies_is_reported_with_the_end_of_its_log(
     with pytest.raises(ChildFailed) as exc_info:
         wait_for(lambda: False, [child], WAIT_TIMEOUT, "ready")
     assert str(exc_info.value) == (
-        f"a-child ended with 1; the end of {tmp_path / 'log'}:\n    no such ?[31mport"
+        f"a-child exited with code 1; last lines of {tmp_path / 'log'}:\n    no such ?[31mport"
     )
 
 

@@ -54,7 +54,7 @@ async def test_a_record_is_created_listed_read_and_deleted(tmp_path: Path) -> No
     credentials.start()
     application = web.Application(middlewares=[handle_errors])
     guard = AccessGuard(credentials, ServiceRates(RateLimitsConfig), internal=False)
-    mount(application, RESOURCE.routes(Mock(durable=MemoryStore(), audit=audit)), guard)
+    mount(application, RESOURCE.routes(Mock(store=MemoryStore(), audit=audit)), guard)
     headers = {"Authorization": f"Bearer {issuer.token()}"}
     async with serving(application) as address, ClientSession(headers=headers) as session:
         url = f"http://{address}/api/v3/limits"

@@ -62,9 +62,9 @@ def test_the_server_exits_when_the_gateway_is_killed() -> None:
     """6.6: no process remains after the gateway gets SIGKILL."""
     script = (
         "import asyncio, uvloop\n"
-        "from smartgw.control.workers.embedded_valkey import EmbeddedValkey, find\n"
+        "from smartgw.control.workers.embedded_valkey import EmbeddedValkey, find_valkey\n"
         "async def run():\n"
-        "    store = EmbeddedValkey(find())\n"
+        "    store = EmbeddedValkey(find_valkey())\n"
         "    await store.start()\n"
         "    print(store.pid, store.url, flush=True)\n"
         "    await asyncio.sleep(60)\n"

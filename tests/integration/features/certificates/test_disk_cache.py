@@ -121,7 +121,7 @@ async def test_a_sync_to_a_full_disk_does_not_count_as_complete(tmp_path: Path) 
         else:
             records.path.unlink()
         try:
-            with pytest.raises(watcher.WatchInterrupted, match="cannot be kept"):
+            with pytest.raises(watcher.WatchInterrupted, match="cannot be saved"):
                 await bucket.end_sync(sweep)
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, limits)

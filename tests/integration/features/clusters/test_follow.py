@@ -110,7 +110,9 @@ async def test_the_grace_period_ends_even_if_a_validator_hangs() -> None:
     async with validator() as server:
         server.response = http_response(list_text("c1", "c2"))
         published: list[ClusterView] = []
-        async with running_follower(published, validators=[server.url], grace=0.6) as follower:
+        async with running_follower(
+            published, validators=[server.url], grace_period=0.6
+        ) as follower:
             server.response = http_response(b"", 500)
             await until(lambda: follower.view.mode is Mode.GRACE)
             server.response = None
@@ -153,7 +155,7 @@ async def test_a_refresh_can_be_requested() -> None:
     """4.8: a 421 from a peer triggers a refresh of the list, and repeated triggers are safe."""
     async with validator() as server:
         server.response = http_response(list_text("c1", "c2"))
-        async with running_follower(interval=25.0, validators=[server.url]) as follower:
+        async with running_follower(poll_interval=25.0, validators=[server.url]) as follower:
             server.response = http_response(list_text("c1", "c3"))
             for _ in range(100):
                 follower.refresh()
@@ -167,7 +169,7 @@ async def test_a_reload_changes_the_list_source(tmp_path: Path) -> None:
     path = tmp_path / "clusters.json"
     async with validator() as server:
         server.response = http_response(list_text("c1", "c2"))
-        async with running_follower(validators=[server.url], interval=25.0) as follower:
+        async with running_follower(validators=[server.url], poll_interval=25.0) as follower:
             follower.configure(PeersConfig(file=path))
             assert list(follower.view.peers) == ["c2"]
             await until(lambda: follower.view.mode is Mode.GRACE)
