@@ -42,9 +42,9 @@ class IdleHost(ConnectionPool):
         self.full = full
         self.weight = 100
         self.suspect = False
-        self.fault = ""
+        self.last_error = ""
 
-    def is_out(self) -> bool:
+    def is_ejected(self) -> bool:
         return self.full
 
     def acquire(self, exchange: Exchange) -> None:

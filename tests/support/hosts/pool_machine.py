@@ -220,7 +220,7 @@ class PoolMachine(RuleBasedStateMachine):
         self.captured.append(message)
         self.publish(message)
 
-    @rule(later=st.sampled_from([1.0, 5.0]))
+    @rule(elapsed=st.sampled_from([1.0, 5.0]))
     def run_normally(self, elapsed: float) -> None:
         """Simulate normal operation, which is the most common case."""
         self.wait(elapsed)
@@ -281,7 +281,7 @@ class PoolMachine(RuleBasedStateMachine):
         assert not actions or isinstance(actions[0], Ignored)
         assert self.pool.record(host_id) == record
 
-    @rule(host_id=hosts, kind=kinds, late=st.sampled_from([-600.0, -31.0, 31.0, 600.0]))
+    @rule(host_id=hosts, kind=kinds, delay=st.sampled_from([-600.0, -31.0, 31.0, 600.0]))
     def send_with_clock_skew(self, host_id: str, kind: MessageKind, delay: float) -> None:
         """N07: A message outside the clock skew window is rejected."""
         message = self.simulated_hosts[host_id].signed(kind, self.now + delay)
@@ -355,7 +355,7 @@ class PoolMachine(RuleBasedStateMachine):
         self.apply_event(lambda pool: pool.suspect(host_id, now))
         assert self.pool.record(host_id) == before
 
-    @rule(later=seconds)
+    @rule(elapsed=seconds)
     def wait(self, elapsed: float) -> None:
         """Advance time in small steps, like the listener's ticks, without any messages."""
         self.now += elapsed

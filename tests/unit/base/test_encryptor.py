@@ -69,4 +69,4 @@ def test_cluster_identity_is_the_default_encryption_key(tmp_path: Path) -> None:
         "encryption": {"key_file": str(encryption_key)},
     }
     assert sealed_by(identity=both["identity"]) != sealed_by(**both)
-    assert sealed_by(**both) == sealed_by(vault=both["vault"])
+    assert sealed_by(**both) == sealed_by(encryption=both["encryption"])

@@ -26,8 +26,8 @@ def test_a_lost_bucket_is_reported_as_soon_as_nats_is_back(
     monkeypatch.setattr(bus, "_RECOVERY_SECONDS", 1e6)
     context = MagicMock()
     context.data_plane.counters.return_value = Counters()
-    context.bus.connected = connected
-    context.bus.reconnected_at = time.monotonic() - back_since
+    context.nats_client.connected = connected
+    context.nats_client.reconnected_at = time.monotonic() - back_since
     context.shared.findings.return_value = [
         Finding(BUCKET_LOST),
         Finding(STATE_DOWN),

@@ -13,7 +13,7 @@ for step in range(100):
     for _ in range(before // 20):
         garbage = []
         garbage.append(garbage)
-    rebuilding.note(100, 300.0 * step, much_left=True)
+    rebuilding.record(100, 300.0 * step, large_backlog=True)
 print(sys.getallocatedblocks() / before)
 """
 
