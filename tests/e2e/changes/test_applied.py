@@ -85,7 +85,7 @@ def test_invalid_change_stores_nothing(gateway_pair: list[Gateway], run: Run) ->
     Path("b.toml").write_text('delete = ["keys/x"]\n[apps.fine]\n[rules.nobody]\n')
     code, text = run("apply .")
     assert (code, text.count("a.json:1: /apps/a")) == (1, 30)
-    assert "b.toml:3: /rules/nobody: no app nobody" in text
+    assert "b.toml:3: /rules/nobody: app nobody is not registered" in text
     assert "b.toml:1: /delete/0: must be" in text
     Path("a.json").write_text('{"apps": {"fine": {}}}')
     assert "b.toml: /apps/fine is also defined in a.json" in run("apply .")[1]

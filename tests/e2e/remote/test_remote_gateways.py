@@ -348,7 +348,7 @@ def test_last_good_bundle_is_served_when_sources_are_missing_or_invalid(
         ):
             assert source.verdict(data) == why
             assert smartgw(platform, "gateways") == 1
-            assert re.search(f"edge-1 refuses .*{why}", capsys.readouterr().out)
+            assert re.search(f"edge-1 rejected .*{why}", capsys.readouterr().out)
             assert edge.request("new.example").status == 200
         assert source.verdict(good) is None
         edge.terminate()
