@@ -288,7 +288,7 @@ class Proxy(ExchangeHandler):
         if exchange.call is not None:
             self.router.calls.sanitize(exchange, head)
         if head.marked:
-            self._narrow_cookies(exchange, head)
+            self._strip_wide_cookie_domains(exchange, head)
             assert exchange.vhost is not None
             cors.remove(exchange.vhost.policy, head.lines, head.marked)
         if exchange.downstream.send_interim(head):
@@ -368,7 +368,7 @@ class Proxy(ExchangeHandler):
         """Add the gateway's headers to a response head."""
         exchange.status = head.status
         if head.marked:
-            self._narrow_cookies(exchange, head)
+            self._strip_wide_cookie_domains(exchange, head)
         lines, vhost = head.lines, exchange.vhost
         assert vhost is not None
         if exchange.forward is None:
@@ -390,7 +390,7 @@ class Proxy(ExchangeHandler):
         if view.epoch != exchange.forward_token.epoch or exchange.call is not None:
             add_forward_status(exchange, exchange.forward_token, view, lines)
 
-    def _narrow_cookies(self, exchange: Exchange, head: ResponseHead) -> None:
+    def _strip_wide_cookie_domains(self, exchange: Exchange, head: ResponseHead) -> None:
         lines = head.lines
         for index in head.marked:
             lines[index] = self._narrow_cookie(exchange, lines[index])

@@ -68,7 +68,9 @@ CONFLICT_RETRY_DELAY: Final = 0.02
 MAX_NAMED_RECORDS: Final = 3
 """The number of records to name in a problem message."""
 CONFIRMATION_POLLS: Final = 20
-"""The number of polls, spread over one response timeout, for a write whose response was lost."""
+"""How many times the bucket is read, within one response timeout, to find out whether a write whose
+response was lost took effect.
+"""
 _MAX_UNACKED_BYTES: Final = 512 << 10
 """Bytes of a batch to send before waiting for an acknowledgment. The client buffers 1 MiB."""
 _CONFLICTS_BEFORE_PAUSE: Final = 2

@@ -87,7 +87,9 @@ class Audit:
     async def record_all(
         self, caller: Caller, request_id: str, action: str, records: Sequence[Mapping[str, Any]]
     ) -> None:
-        """Write an audit line per record of a change. Each has `record`, `before` and `after`."""
+        """Write one audit line for each changed record. Each line has `record`, `before` and
+        `after`.
+        """
         before = {entry["record"]: entry["before"] for entry in records}
         after = {entry["record"]: entry["after"] for entry in records}
         line = self._report_change(

@@ -201,7 +201,9 @@ class TlsTransport(TlsLayer):
         self._begin(protocol_factory(tls), rest)
 
     def _respond(self) -> None:
-        """Close the connection on a renegotiation attempt, which a client could repeat forever."""
+        """Send pending TLS messages. Close the connection after a renegotiation attempt, which a
+        client could repeat forever.
+        """
         self._flush()
         if self._tls is not None and self._tls.version() != "TLSv1.3":
             self.transport.abort()

@@ -97,7 +97,9 @@ def test_a_text_is_compressed(fetch: Callable[..., RawResponse], coding: str) ->
 def test_ineligible_responses_are_not_compressed(
     fetch: Callable[..., RawResponse], path: str, varies: bool
 ) -> None:
-    """15.13: event streams, cookie responses, no-transform and non-text types stay uncompressed."""
+    """15.13: a response stays uncompressed if it is an event stream or not text, sets a cookie, or
+    has no-transform.
+    """
     answer = fetch(path, BROWSER_ENCODINGS)
     assert (answer.body, answer.header("etag")) == (TEXT, '"a"')
     assert int(answer.header("content-length")) == len(TEXT)
