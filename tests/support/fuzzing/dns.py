@@ -82,7 +82,7 @@ def catalog() -> Catalog:
 
 def small_cache() -> AbstractContextManager[object]:
     """Shrink the response cache, so that eviction is exercised and memory peaks early."""
-    return mock.patch.multiple(respond, _MOST_KEPT=CACHE_SIZE, _MOST_FAMILIES=CACHE_SIZE)
+    return mock.patch.multiple(respond, _MAX_CACHE_ENTRIES=CACHE_SIZE, _MAX_FAMILIES=CACHE_SIZE)
 
 
 def make_responder() -> Responder:

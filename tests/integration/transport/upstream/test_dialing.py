@@ -39,8 +39,8 @@ class Pools:
         self.idle = 75.0
         self.limit = 1_000
         self.loop = asyncio.get_running_loop()
-        self.wanting: dict[object, None] = {}
-        self.resting: dict[object, None] = {}
+        self.blocked_pools: dict[object, None] = {}
+        self.with_idle: dict[object, None] = {}
         self.hang = False
         self.refused = asyncio.Event()
         self.hanging = asyncio.Event()
@@ -54,8 +54,8 @@ class Pools:
     def make_room(self) -> bool:
         return True
 
-    def freed(self) -> None:
-        assert not self.wanting
+    def assign_free_slots(self) -> None:
+        assert not self.blocked_pools
 
     def spawn(self, coroutine: Coroutine[None, None, None]) -> None:
         self.tasks.append(asyncio.get_running_loop().create_task(coroutine))
@@ -97,15 +97,15 @@ async def test_no_request_waits_for_a_probe_of_an_unavailable_gateway(
     try:
         # The less loaded of two gateways is chosen, so one request goes to the unavailable one.
         exchanges = [WaitingExchange() for _ in range(3)]
-        assert pool.take(exchanges[0]) is pool.take(exchanges[1]) is None
+        assert pool.acquire(exchanges[0]) is pool.acquire(exchanges[1]) is None
         async with asyncio.timeout(WAIT_TIMEOUT):
-            await pools.record_rejection.wait()
+            await pools.refused.wait()
             pools.hang = True
             await pools.hanging.wait()
-            assert pools.asked[HEALTHY] == 2
-            pool.take(exchanges[2])
+            assert pools.dials[HEALTHY] == 2
+            pool.acquire(exchanges[2])
             await asyncio.sleep(0)
-        assert pools.asked[HEALTHY] == 3
+        assert pools.dials[HEALTHY] == 3
         assert not pools.failed
     finally:
         links.close()
@@ -118,11 +118,11 @@ async def test_a_burst_waits_for_the_gateway_that_works() -> None:
     links, pool = make_peer_pool(pools, UNAVAILABLE, HEALTHY, scheme="https")
     try:
         for _ in range(3 * INITIAL_DIAL_WINDOW):
-            pool.take(WaitingExchange())
+            pool.acquire(WaitingExchange())
         async with asyncio.timeout(WAIT_TIMEOUT):
-            await pools.record_rejection.wait()
+            await pools.refused.wait()
         await asyncio.sleep(0)
-        assert pools.asked == {UNAVAILABLE: INITIAL_DIAL_WINDOW, HEALTHY: INITIAL_DIAL_WINDOW}
+        assert pools.dials == {UNAVAILABLE: INITIAL_DIAL_WINDOW, HEALTHY: INITIAL_DIAL_WINDOW}
         assert not pools.failed
     finally:
         links.close()
@@ -134,7 +134,7 @@ async def test_a_burst_at_a_silent_gateway_waits_for_one_timeout() -> None:
     pools: Any = Pools()
     _, pool = make_peer_pool(pools, SILENT, scheme="https")
     for _ in range(3 * INITIAL_DIAL_WINDOW):
-        pool.take(WaitingExchange())
+        pool.acquire(WaitingExchange())
     await pools.tasks[0]
     assert len(pools.failed) == 3 * INITIAL_DIAL_WINDOW
     await cancel_and_wait(*pools.tasks)
@@ -152,21 +152,21 @@ async def test_a_burst_fails_over_together_when_no_gateway_is_left(
     for endpoint in pool.endpoints[:-1]:
         pool.mark_suspect(endpoint, "it has failed before")
     for _ in range(10 * INITIAL_DIAL_WINDOW):
-        pool.take(WaitingExchange())
+        pool.acquire(WaitingExchange())
     for task in pools.tasks:
         await task
     assert len(pools.failed) == 10 * INITIAL_DIAL_WINDOW
-    assert pools.asked.total() <= rounds * INITIAL_DIAL_WINDOW
+    assert pools.dials.total() <= rounds * INITIAL_DIAL_WINDOW
 
 
 async def test_a_single_request_fails_over_after_one_dropped_handshake() -> None:
     """4.5: a request fails over when a peer accepts the connection and then closes it."""
     pools: Any = Pools()
     _, pool = make_peer_pool(pools, DROPPING, scheme="https")
-    pool.take(WaitingExchange())
+    pool.acquire(WaitingExchange())
     for task in pools.tasks:
         await task
-    assert (len(pools.failed), pools.asked.total()) == (1, 1)
+    assert (len(pools.failed), pools.dials.total()) == (1, 1)
 
 
 async def test_the_last_handshakes_of_a_burst_fail_no_gateway_that_responds() -> None:
@@ -175,9 +175,9 @@ async def test_the_last_handshakes_of_a_burst_fail_no_gateway_that_responds() ->
     _, pool = make_peer_pool(pools, DROPPING, scheme="https")
     burst = [WaitingExchange() for _ in range(INITIAL_DIAL_WINDOW)]
     for exchange in burst:
-        pool.take(exchange)
+        pool.acquire(exchange)
     await asyncio.sleep(0)
-    pool.endpoints[0].heard = pools.loop.time()
+    pool.endpoints[0].last_response = pools.loop.time()
     for exchange in burst:
         pool.withdraw(exchange)
     await asyncio.gather(*pools.tasks)
@@ -228,7 +228,7 @@ class ConnectingPools(Pools):
     def __init__(self) -> None:
         super().__init__()
         self.handler: Any = Handler(self)
-        self.deadlines = DeadlineChecker(asyncio.get_running_loop(), 1.0)
+        self.checker = DeadlineChecker(asyncio.get_running_loop(), 1.0)
 
     async def dial_gateway(self, gateway: Gateway, *_: object) -> Any:
         loop = asyncio.get_running_loop()
@@ -238,12 +238,12 @@ class ConnectingPools(Pools):
             return UpstreamConnection(
                 self.handler,
                 loop,
-                self.deadlines,
+                self.checker,
                 HeadLimits(),
                 headers.peer_response_names(),
                 handshake=None,
                 on_proof=lambda *_: None,
-                on_lost=self.freed,
+                on_lost=self.assign_free_slots,
                 signer=signer,
             )
 
@@ -284,7 +284,7 @@ async def test_a_truncated_response_is_attributed_to_the_app(
         links, pool = make_peer_pool(pools, port)
         try:
             async with asyncio.timeout(WAIT_TIMEOUT):
-                pool.take(WaitingExchange())
+                pool.acquire(WaitingExchange())
                 await pools.handler.outcome
             assert bool(pool._gateways[0].failing) is failing
         finally:
