@@ -95,10 +95,10 @@ def test_sockets_of_another_process_are_left_alone(env: dict[str, str]) -> None:
 def test_a_descriptor_that_is_not_a_socket_is_reported(tmp_path: Path) -> None:
     """11.5: the error names the unusable descriptor that the service manager passed."""
     script = (
-        "import os; from smartgw.base.os.listeners import activated\n"
+        "import os; from smartgw.base.os.listeners import activated_sockets\n"
         f"fd = os.open({str(tmp_path)!r}, os.O_RDONLY); os.dup2(fd, 3)\n"
         "env = {'LISTEN_PID': str(os.getpid()), 'LISTEN_FDS': '1'}\n"
-        "try: activated(env, os.getpid())\n"
+        "try: activated_sockets(env, os.getpid())\n"
         "except OSError as error: print(type(error).__name__, error)\n"
     )
     result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
