@@ -203,7 +203,9 @@ def test_successor_does_not_start_if_predecessor_hangs(generations: Cluster) -> 
 async def test_readiness_waits_past_lease_while_table_is_loading() -> None:
     """11.1: a new generation is not ready until its host table loads, which avoids 503s."""
     plane = SimpleNamespace(filling=True, settled=True)
-    discovery = SimpleNamespace(heartbeat=-1.0, missed=2)  # the lease has already expired
+    discovery = SimpleNamespace(
+        heartbeat_interval=-1.0, max_missed_heartbeats=2
+    )  # the lease has already expired
     context: Any = SimpleNamespace(
         settings=SimpleNamespace(discovery=discovery), data_plane=plane, shared=None
     )
