@@ -34,7 +34,7 @@ OVERLOADED = render_finding(Finding(GATEWAY_OVERLOADED, {"late": 90}), GATEWAY)
         ({"known": False, "without_table": ["snapshot: none yet"]}, ["table", "snapshot"], []),
         ({"undecided": ["state: x"]}, ["state: x"], []),
         ({"serving": False}, ["workers: no worker is serving"], []),
-        ({"problems": [OVERLOADED]}, [], ["gateway_overloaded: gw-1 has too much work"]),
+        ({"problems": [OVERLOADED]}, [], ["gateway_overloaded: gw-1 is overloaded"]),
     ],
 )
 def test_missing_and_degraded_dependencies(
