@@ -80,8 +80,8 @@ class Site:
         words = shlex.split(register)
         self._run(*words[1:])
         self.hostname = words[words.index("--hostnames") + 1]
-        _, command, app, filename = shlex.split(write_rules)
-        self._run(command, app, self._save(filename, code_block("examples.md", heading, "toml")))
+        _, *command, app, filename = shlex.split(write_rules)
+        self._run(*command, app, self._save(filename, code_block("examples.md", heading, "toml")))
         self.host = self._cluster.host(per_request(stand_in), app)
 
     def apply_rules(self, heading: str) -> None:
