@@ -17,13 +17,13 @@ from smartgw.control import handover
 from smartgw.control.handover import Handover
 
 _HOOKS = {
-    "ask": (handover, "ask"),
+    "ask": (handover, "request_handover"),
     "start": (SmartGateway, "_start_parts"),
     "sync": (handover.Takeover, "sync"),
     "take": (handover.Takeover, "take"),
     "offer": (handover.HandoverServer, "open"),
     "negotiate": (handover.HandoverServer, "_negotiate"),
-    "read": (handover, "_exactly"),
+    "read": (handover, "_read_exactly"),
     "receive": (handover, "_receive"),
     "release_sockets": (Handover, "release_sockets"),
     "release_files": (Handover, "release_files"),

@@ -14,6 +14,6 @@ if __name__ == "__main__":
     defaults = cache.HostSnapshotWriter.__init__.__kwdefaults__
     assert defaults is not None
     defaults["interval"] = 0.001
-    vars(cache).update(REFRESH=0)
+    vars(cache).update(REFRESH_INTERVAL=0)
     vars(os).update(fsync=lambda _: None)
     sys.exit(main.main(sys.argv[1:]))
