@@ -18,7 +18,7 @@ from smartgw.control.handover import Handover
 
 _HOOKS = {
     "ask": (handover, "request_handover"),
-    "start": (SmartGateway, "_start_parts"),
+    "start": (SmartGateway, "_start_components"),
     "sync": (handover.Takeover, "sync"),
     "take": (handover.Takeover, "take"),
     "offer": (handover.HandoverServer, "open"),
