@@ -47,7 +47,7 @@ class FakeChannel:
     def notify(self, event: topics.Event[Any], value: object) -> None:
         self.send(Publication(event.name, value))
 
-    async def room(self) -> None:
+    async def wait_writable(self) -> None:
         await self.free.wait()
 
 
