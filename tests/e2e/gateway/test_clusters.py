@@ -86,8 +86,8 @@ def test_gateway_acts_as_validator_for_others(clusters: list[Cluster], tmp_path:
             tmp_path,
             "c2",
             validators=[f"http://127.0.0.1:{follower.internal_port}"],
-            interval=0.3,
-            grace=5.0,
+            poll_interval=0.3,
+            grace_period=5.0,
         )
     )
     assert voters(second) == ["c1", "c2", "c3"]
