@@ -297,10 +297,10 @@ class _WorkerThread:
 
     def __init__(self) -> None:
         self._batches: SimpleQueue[Sequence[_PendingJob]] = SimpleQueue()
-        self._thread = threading.Thread(target=self._run, name="bus jobs", daemon=True)
+        self._worker_thread = threading.Thread(target=self._run, name="bus jobs", daemon=True)
         previous_size = threading.stack_size(STACK_BYTES)
         try:
-            self._thread.start()
+            self._worker_thread.start()
         finally:
             threading.stack_size(previous_size)
 
@@ -311,7 +311,7 @@ class _WorkerThread:
     def stop(self) -> None:
         """Stop the thread and wait up to one second for it to exit."""
         self._batches.put(())
-        self._thread.join(1.0)
+        self._worker_thread.join(1.0)
 
     def _run(self) -> None:
         while jobs := self._batches.get():
