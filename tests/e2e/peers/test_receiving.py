@@ -520,7 +520,7 @@ def test_removed_clusters_connections_are_closed(receiver: Receiver, state: str)
     def stream(connection: Any) -> None:
         connection.request()
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nfirst")
-        connection.ended(20)
+        connection.wait_closed(20)
 
     host, slow = receiver.host, receiver.cluster.host(stream)
     c3 = entry("c3", "http://127.0.0.1:3")
@@ -622,7 +622,7 @@ def test_remaining_deadline_is_enforced(receiver: Receiver) -> None:
 
     def hang(connection: Any) -> None:
         connection.head()
-        connection.ended()
+        connection.wait_closed()
 
     host: Host = receiver.cluster.host(hang)
     with receiver.forwarder() as peer:

@@ -69,7 +69,7 @@ def test_origin_defaults_to_the_soa_owner() -> None:
     assert master.read("$ORIGIN y.\n" + HEAD).origin == wire("y.")
     with pytest.raises(MasterRefused, match=r"line 1: the first record is not the SOA"):
         master.read("a.y. 1 A 192.0.2.1\n")
-    with pytest.raises(MasterRefused, match=r"line 1: @ is not absolute"):
+    with pytest.raises(MasterRefused, match=r"line 1: @ is a relative name"):
         master.read(HEAD)
 
 
