@@ -32,7 +32,7 @@ def test_variable_with_unclosed_quote_is_reported(
 ) -> None:
     """12.6: the error is reported up front, without a traceback."""
     monkeypatch.setenv(variable, "-DNAME=it's")
-    with pytest.raises(compiler.CompileError, match=f"{variable} cannot be read"):
+    with pytest.raises(compiler.CompileError, match=f"cannot parse {variable} "):
         compiler.build(tmp_path / "out")
 
 

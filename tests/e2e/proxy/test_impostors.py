@@ -137,7 +137,7 @@ def test_host_without_challenge_responder_gets_no_traffic(
     host = make_host(
         respond_raw(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n"),
         wait=False,
-        handles_responses=False,
+        responds=False,
     )
     wait_until(lambda: gateway.state(host.host_id) == "unhealthy")
     gateway.wait_for_routing_table()

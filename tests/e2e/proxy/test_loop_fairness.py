@@ -21,6 +21,7 @@ from hypothesis import strategies as st
 from smartgw.base.settings.core import TimeoutsConfig
 from smartgw.transport import scheduling
 from smartgw.transport.downstream.http2_server import Http2Connection
+from smartgw.transport.timeouts import Timeouts
 from smartgw_hosts.http.chunked import ChunkedBody
 from smartgw_hosts.http.heads import HeadLimits
 from tests.e2e.drills.http2 import PREFACE, SETTINGS, frame
@@ -180,11 +181,11 @@ def test_slow_lane_never_runs_twice_in_a_row() -> None:
     loop: Any = SimpleNamespace(call_soon=soon.append)
     queue = scheduling.FairScheduler(loop, lambda: 0.0)
     for holder in "b" * 9:
-        queue.add(holder, Mock(go_on=partial(executed.append, holder)))
+        queue.add(holder, Mock(run_step=partial(executed.append, holder)))
     for _ in range(3):
         soon.pop()()
     for holder in "xyz":
-        queue.add(holder, Mock(go_on=partial(executed.append, holder)))
+        queue.add(holder, Mock(run_step=partial(executed.append, holder)))
     while soon:
         soon.pop()()
     assert "".join(executed) == "bbbxbybzbbbb"
@@ -192,12 +193,14 @@ def test_slow_lane_never_runs_twice_in_a_row() -> None:
 
 def test_closed_connection_is_removed_from_the_queue() -> None:
     """3.12: a closed connection leaves the queue, where it would hold frames outside any limit."""
-    listening = Mock(bounds=HeadLimits(), deadlines=TimeoutsConfig(), loop=Mock(time=lambda: 0.0))
-    listening.turns = scheduling.FairScheduler(listening.loop)
-    connection = Http2Connection(listening, Mock(peer="192.0.2.1"))
+    listener = Mock(
+        bounds=HeadLimits(), timeouts=Timeouts(TimeoutsConfig()), loop=Mock(time=lambda: 0.0)
+    )
+    listener.scheduler = scheduling.FairScheduler(listener.loop)
+    connection = Http2Connection(listener, Mock(peer="192.0.2.1"))
     connection.take_over(Mock(), PREFACE + frame(SETTINGS, 0, 0) * 100)
     connection.connection_lost(None)
-    assert not listening.scheduling._fast
+    assert not listener.scheduler._fast
 
 
 CHUNKS = st.lists(
