@@ -76,7 +76,7 @@ async def test_read_is_retried_if_connection_fails_before_sending(unsolicited: b
         flush_queue=FlushQueue(loop),
         counters=SimpleNamespace(upstream_connections=0, upstream_connections_total=0),
         run=lambda exchange, work, *arguments: work(exchange, *arguments),
-        not_begun=retries.append,
+        retry_unprocessed=retries.append,
     )
     bounds, names = HeadLimits(), headers.response_names()
     connection = UpstreamConnection(
