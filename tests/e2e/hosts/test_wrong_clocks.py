@@ -107,7 +107,7 @@ def test_clock_skew_appears_in_status_and_host_log(cluster: Cluster, gateway: Ga
     try:
         skewed_host.spawn()
         wait_until(lambda: gateway.reason(host_id) == "stale", description=skewed_host.log)
-        assert "clock is +9" in gateway.hosts()[host_id]["detail"]
+        assert "differs from the gateway's by +9" in gateway.hosts()[host_id]["detail"]
         wait_until(
             lambda: "synchronize the clock" in skewed_host.log(), description=skewed_host.log
         )
