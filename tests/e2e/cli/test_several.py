@@ -20,7 +20,7 @@ QUERY_COMMANDS = (
         "apps show shop",
         "owner shop blog",
     ),
-    *("owner --forecast --add eu-9", "explain shop.smart-app.localhost", "zones", "enroll"),
+    *("owner --forecast --add eu-9", "explain shop.smart-app.localhost", "zones", "enrollments"),
     *(
         "explain https://shop.smart-app.localhost/a?b=1 --method POST",
         "dig shop.smart-app.localhost",
