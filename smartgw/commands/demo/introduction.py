@@ -52,7 +52,7 @@ def _first_steps(info: DemoInfo, command: str, dir_option: str) -> Lines:
             f"curl -X POST {_origin(app['hostname'], entry_cluster)}/counter",
             f"goes to {owner['id']}",
         ),
-        (f"{command} page{dir_option}", "status page"),
+        (f"{command} dashboard{dir_option}", "web dashboard"),
         (f"{command} explain {app['hostname']}{dir_option}", "how it is routed"),
         (f"{command} apps suspend {app['app_id']}{dir_option}", "undo: resume"),
         (f"{command} host http://127.0.0.1:3000{dir_option}", "your app joins"),

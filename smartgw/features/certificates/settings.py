@@ -224,8 +224,8 @@ class AcmeConfig(FeatureSection):
             if valid[name].key_file is None and valid["identity"].seed_file is None:
                 refuse(
                     "is missing, and acme.directories requires it to encrypt private keys",
-                    "run `smartgw keygen --encryption encryption.seed` and set this to the file's "
-                    "path",
+                    "run `smartgw keypairs create --encryption encryption.seed` and set this to "
+                    "the file's path",
                     "key_file",
                 )
 
