@@ -24,7 +24,7 @@ from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.protocol.enrollment import enrollment_entry
 from smartgw_hosts.protocol.identity import Identity, PublicKey
-from smartgw_hosts.protocol.ids import check_app_ids, check_id
+from smartgw_hosts.protocol.ids import check_app_ids, check_cluster_id, check_id
 from smartgw_hosts.protocol.messages import MessageKind
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait
@@ -174,7 +174,7 @@ class HostAgent:
         gateways: Sequence[str] = (),
         gateway_tls: SSLContext | None = None,
     ) -> None:
-        self._cluster = check_id("cluster id", cluster)
+        self._cluster = check_cluster_id(cluster)
         self._host_id = check_id("host id", host_id)
         self._identity = identity
         self._heartbeat = heartbeat

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 from smartgw.cli.output import WIDTH, print_error
 from smartgw.cli.suggest import did_you_mean
 from smartgw_hosts.protocol.addresses import Address, AddressRefused, parse_address
-from smartgw_hosts.protocol.ids import check_id
+from smartgw_hosts.protocol.ids import check_cluster_id, check_id
 
 COMMON_OPTIONS = ("--endpoint", "--token-file", "--token", "--dir", "--json", "--version", "--help")
 """Options shared by several commands. They are listed last in the help."""
@@ -234,4 +234,4 @@ def _wrap_example(line: str, width: int) -> Iterator[str]:
 
 
 check_host = partial(check_id, "host id")
-check_cluster = partial(check_id, "cluster id")
+check_cluster = check_cluster_id

@@ -49,6 +49,9 @@ class AppLookup(Protocol):
     def is_catalog_only(self, app_id: str) -> bool:
         """Return whether an app is reached only as a deployment of a catalog."""
 
+    def owner(self, app_id: str) -> str | None:
+        """Return an app's effective owner: a cluster id, "any", or None if it is unknown."""
+
     def holder(self, name: str) -> str | None:
         """Return the id of the app that owns a label or hostname, or None."""
 

@@ -102,6 +102,10 @@ class AppPolicy:
         networks: the non-public networks that the app's URL upstreams may reach (16.16). None for
             the platform's apps, which can also reach `host_networks`.
         catalog_only: the app serves a deployment, so other apps' routes cannot reach it (13.14).
+        owner: the cluster that the app is pinned to, "any", or None for the formula (4.9).
+            `ClusterView.owner` gives the effective owner.
+        owner_epoch: the ownership epoch, which every step of a move raises.
+        moving_to: the target of the move in progress, or None.
     """
 
     state: AppState = AppState.ACTIVE
@@ -116,6 +120,9 @@ class AppPolicy:
     access: AccessPolicy | None = None
     networks: Networks | None = None
     catalog_only: bool = False
+    owner: str | None = None
+    owner_epoch: int = 0
+    moving_to: str | None = None
 
 
 DEFAULT_POLICY = AppPolicy()

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.protocol.identity import KeyRefused, PublicKey
-from smartgw_hosts.protocol.ids import ID_PATTERN, safe_repr
+from smartgw_hosts.protocol.ids import ANY_CLUSTER, ID_PATTERN, safe_repr
 from smartgw_hosts.protocol.strict_json import parse_object
 
 EPOCH_DIGITS = 16
@@ -264,6 +264,8 @@ def _cluster(location: str, entry: object, strict: bool) -> Cluster:
     cluster_id = entry.get("id")
     if not isinstance(cluster_id, str) or not _ID.fullmatch(cluster_id):
         raise _malformed(f"{location}.id: must match {ID_PATTERN}")
+    if cluster_id == ANY_CLUSTER:
+        raise _malformed(f'{location}.id: "{ANY_CLUSTER}" is reserved; choose another id')
     location = f"{location} ({cluster_id})"
     try:
         state = ClusterState(str(entry.get("state")))

@@ -9,6 +9,9 @@ from collections.abc import Iterable
 ID_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}"
 """The pattern for cluster, host and gateway ids (see "Ids" in the contract)."""
 
+ANY_CLUSTER = "any"
+"""The `owner` of an app that every cluster may serve. No cluster can have this id."""
+
 MAX_APP_ID_BYTES = 256
 """Maximum length of an app id or a model name."""
 
@@ -26,6 +29,16 @@ def check_id(label: str, value: object) -> str:
     if isinstance(value, str) and _ID.fullmatch(value):
         return value
     raise ValueError(f"{label} {safe_repr(value)}: must match {ID_PATTERN}")
+
+
+def check_cluster_id(value: object) -> str:
+    """Return `value` if a cluster may have this id. Raises ValueError."""
+    if value == ANY_CLUSTER:
+        raise ValueError(
+            f'cluster id "{ANY_CLUSTER}" is reserved for apps that every cluster serves; '
+            "choose another id"
+        )
+    return check_id("cluster id", value)
 
 
 def check_app_id(value: object) -> str:

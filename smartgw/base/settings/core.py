@@ -29,6 +29,7 @@ from smartgw.base.settings.values import (
     SEED_FILE,
     Access,
     AuditSink,
+    ClusterId,
     CollectorUrl,
     Count,
     DnsName,
@@ -1299,7 +1300,7 @@ class Settings(Section):
 
     model_config = ConfigDict(extra="allow", defer_build=True)
 
-    cluster: NeedsRestart[Id] = Field(
+    cluster: NeedsRestart[ClusterId] = Field(
         examples=["eu-1"],
         description="ID of this cluster, used in its hosts' NATS subjects.",
     )

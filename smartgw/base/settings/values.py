@@ -12,7 +12,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 from pydantic_core import PydanticCustomError
 
 from smartgw_hosts import keyfile
-from smartgw_hosts.protocol.ids import check_id
+from smartgw_hosts.protocol.ids import check_cluster_id, check_id
 
 T = TypeVar("T")
 REFUSED = "smartgw"
@@ -330,6 +330,7 @@ SECRET_FILE = FileRule(mode=0o600)
 SEED_FILE = FileRule(check=_check_seed)
 
 Id = Annotated[str, AfterValidator(_id)]
+ClusterId = Annotated[Id, AfterValidator(check_cluster_id)]
 DnsName = Annotated[str, AfterValidator(_dns_name)]
 HostPort = Annotated[str, AfterValidator(_host_port)]
 AddressPort = Annotated[HostPort, AfterValidator(_address)]

@@ -27,7 +27,7 @@ from smartgw_hosts.agent import HostAgent
 from smartgw_hosts.nats_client.connection import NatsAddress
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.identity import PublicKey
-from smartgw_hosts.protocol.ids import check_app_id, check_id
+from smartgw_hosts.protocol.ids import check_app_id, check_cluster_id, check_id
 from smartgw_hosts.protocol.messages import MAX_TEXT_BYTES, WEIGHT_RANGE
 from smartgw_hosts.sidecar.deployments import ANY_DEPLOYMENT, read_server
 from smartgw_hosts.sidecar.options import (
@@ -556,7 +556,7 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
     (
         "cluster",
         "ID",
-        argument_type(lambda text: check_id("cluster id", text)),
+        argument_type(check_cluster_id),
         None,
         "cluster ID",
     ),

@@ -27,8 +27,8 @@ from smartgw.features.apps.queries import (
     undecryptable_secrets,
 )
 from smartgw.features.apps.records import (
-    ACCESS_POLICY_VERSION,
     APPS,
+    PLACEMENT_VERSION,
     PLATFORM,
     PLATFORM_KEY,
     RULE_PARTS,
@@ -163,8 +163,8 @@ KINDS: Final = (
         key=lambda app: app_key(app.app_id),
         read=read_app,
         write=write_app,
-        version=ACCESS_POLICY_VERSION,
-        version_of=lambda app: 1 if app.access is None else ACCESS_POLICY_VERSION,
+        version=PLACEMENT_VERSION,
+        version_of=attrgetter("format_version"),
         describe=lambda name: f"app {check_app_id(bytes.fromhex(name).decode())}",
         tenants=lambda app: (app.effective_tenant,),
         references=_app_references,

@@ -145,6 +145,10 @@ class RegisteredApps:
         state = self._context.state
         return state is not None and is_catalog_only(state, app_id)
 
+    def owner(self, app_id: str) -> str | None:
+        app = self.get(app_id)
+        return self._context.view.owner(app_id, None if app is None else app.owner)
+
     def holder(self, name: str) -> str | None:
         state = self._context.state
         return None if state is None else name_holder(state, name)

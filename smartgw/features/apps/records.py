@@ -3,7 +3,7 @@
 A small rules document fits in a single head record. A larger one is split into parts that the head
 lists. Parts are immutable, so writing the head applies the change atomically.
 
-"Facts" are settings that take effect immediately, such as an app's state and allowed callers.
+"Facts" are settings that take effect immediately, such as an app's state, owner and callers.
 Neither a rejected earlier change nor a rollout delays them.
 """
 
@@ -59,12 +59,19 @@ from smartgw_hosts.protocol.strict_json import parse_object
 APPS: Final = "apps"
 ACCESS_POLICY_VERSION: Final = 2
 """Record version of an app with an access policy. Version 1 gateways must not serve such an app."""
+PLACEMENT_VERSION: Final = 3
+"""Record version of an app with an owner. Older gateways would send its writes elsewhere."""
+MAX_OWNER_EPOCH: Final = (1 << 32) - 1
 MAX_HOSTNAMES: Final = 1_000
 MAX_ORIGINS: Final = 100
 _LABEL_KEY = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._/-]{0,61}[A-Za-z0-9])?\Z")
 LABEL_DESCRIPTION: Final = (
     "The app's subdomain under each base domain. If null, the app ID is used, provided it is a "
     "valid DNS label."
+)
+OWNER_DESCRIPTION: Final = (
+    "The cluster that receives the app's writes, or `any` if every cluster may. If null, a hash of "
+    "the app ID selects the cluster. Only a move changes the owner of an existing app."
 )
 STICKY_DESCRIPTION: Final = (
     "How callers stick to a healthy host: by a gateway cookie, an app cookie, a header or the "
@@ -157,6 +164,8 @@ class App:
     already be canonical, which is much faster to validate.
 
     Attributes:
+        owner_epoch: Raised when a move starts and again when it ends (contract 4.9).
+        moving_to: The target of the move in progress, or None.
         access: The access policy, or None if the app is open to everyone and has no budget.
     """
 
@@ -271,6 +280,29 @@ class App:
         ),
     ] = None
     access: AccessPolicy | None = None
+    owner: Annotated[
+        Id | None, OPTIONAL, Writable(examples=["eu-1"], description=OWNER_DESCRIPTION)
+    ] = None
+    owner_epoch: Annotated[int, Field(ge=0, le=MAX_OWNER_EPOCH), OPTIONAL] = 0
+    moving_to: Annotated[Id | None, OPTIONAL] = None
+
+    @property
+    def has_placement(self) -> bool:
+        """Whether the app has an `owner`, is moving, or has ever started a move."""
+        return self.owner is not None or self.owner_epoch > 0 or self.moving_to is not None
+
+    def with_placement_of(self, other: "App") -> "App":
+        """Return a copy with the `owner`, `owner_epoch` and `moving_to` of `other`."""
+        return replace(
+            self, owner=other.owner, owner_epoch=other.owner_epoch, moving_to=other.moving_to
+        )
+
+    @property
+    def format_version(self) -> int:
+        """The oldest record version that can hold the app."""
+        if self.has_placement:
+            return PLACEMENT_VERSION
+        return 1 if self.access is None else ACCESS_POLICY_VERSION
 
     @property
     def effective_tenant(self) -> str:
@@ -305,6 +337,7 @@ class App:
         head, gap = self.timeouts.response_headers, self.timeouts.idle
         has_overrides = self.origins or self.cors_passthrough or self.limit or head or gap
         has_options = self.sticky is not None or self.plain_http or self.access is not None
+        has_options = has_options or self.has_placement
         if self.state is AppState.ACTIVE and not has_overrides and not has_options:
             return DEFAULT_POLICY
         origins = frozenset(origin.encode() for origin in self.origins)
@@ -321,6 +354,9 @@ class App:
             self.plain_http,
             rules=None,
             access=self.access,
+            owner=self.owner,
+            owner_epoch=self.owner_epoch,
+            moving_to=self.moving_to,
         )
 
 
@@ -527,7 +563,7 @@ def is_fact(key: str) -> bool:
 
 
 def with_facts(old: Record | None, new: Record | None) -> Record | None:
-    """Return `old` with the immediate settings of `new`: state, callers and exposure.
+    """Return `old` with the immediate settings of `new`: state, placement, callers, exposure.
 
     An app without a record is active and open, so a record is created only if `new` differs from
     that default.
@@ -546,6 +582,7 @@ def with_facts(old: Record | None, new: Record | None) -> Record | None:
         public=new_access.public,
     )
     after = replace(before, state=new.state, access=None if access == OPEN_ACCESS else access)
+    after = after.with_placement_of(new)
     return old if after == before else after
 
 
@@ -553,7 +590,8 @@ def with_narrower_facts(old: Record | None, new: Record | None) -> Record | None
     """Return `old` updated with only the immediate settings of `new` that restrict access.
 
     This is used while a change is held back. Relaxing access early would be unsafe, because the
-    change may rely on another safeguard that has not been applied yet.
+    change may rely on another safeguard that has not been applied yet. The placement is always
+    copied, because all gateways must agree on the owner.
     """
     if not isinstance(old, App) or not isinstance(new, App):
         return with_facts(old, new)
@@ -574,7 +612,7 @@ def with_narrower_facts(old: Record | None, new: Record | None) -> Record | None
         public=old_access.public and new_access.public,
     )
     state = old.state if new.state is AppState.ACTIVE else new.state
-    return with_facts(old, App(new.app_id, state=state, access=access))
+    return with_facts(old, App(new.app_id, state=state, access=access).with_placement_of(new))
 
 
 def with_later_facts(old: App, before: App, after: App) -> Record | None:
@@ -595,4 +633,6 @@ def with_later_facts(old: App, before: App, after: App) -> Record | None:
     )
     callers = current_access if same_callers else new_access
     access = replace(callers, internal=exposure.internal, public=exposure.public)
-    return with_facts(old, App(old.app_id, state=state, access=access))
+    facts = App(old.app_id, state=state, access=access)
+    moved = before.with_placement_of(after) != before
+    return with_facts(old, facts.with_placement_of(after if moved else old))

@@ -75,7 +75,7 @@ class ClusterMonitor:
         context = self._context
         owned: list[str] = []
         for count, app_id in enumerate(context.apps.ids(), 1):
-            if context.apps.is_active(app_id) and context.view.owner(app_id) == cluster:
+            if context.apps.is_active(app_id) and context.apps.owner(app_id) == cluster:
                 owned.append(app_id)
             if count == MAX_SAMPLED_APPS:
                 return f"its apps, {100 * len(owned) // count} % of all,"

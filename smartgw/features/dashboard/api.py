@@ -263,7 +263,7 @@ class OverviewApi(Endpoints, tag="gateway"):
                 severities.setdefault(problem.name, problem.severity)
         table = AppTable(
             desired=None if gateway.store is None else gateway.store.state,
-            owner=gateway.view.owner,
+            owner=gateway.apps.owner,
             hosts=gateway.feature(HostsFeature).monitor,
             traffic=gateway.monitor.traffic,
             severities=severities,

@@ -173,7 +173,7 @@ class HostsFeature(Feature):
         steps = self.monitor.faults(
             now,
             skewed=discovery.clock_skew.status_records((), now),
-            owns=lambda app_id: view.owner(app_id) in (None, context.settings.cluster),
+            owns=lambda app_id: context.apps.owner(app_id) in (None, context.settings.cluster),
             expected=context.apps.is_active,
             peers=view.failover and bool(view.peers),
             duplicates=discovery.duplicates.confirmed(now),

@@ -64,8 +64,15 @@ class ClusterView:
         object.__setattr__(self, "peers", peers)
         object.__setattr__(self, "epoch", None if self.clusters is None else self.clusters.epoch)
 
-    def owner(self, app_id: str) -> str | None:
-        """Return the id of the app's owner, or None if this cluster must serve it (4.4)."""
+    def owner(self, app_id: str, pinned: str | None = None) -> str | None:
+        """Return an app's effective owner: a cluster id, "any", or None if it is unknown (4.4).
+
+        Args:
+            pinned: the `owner` field of the app's record, which overrides the formula even if the
+                directory does not list that cluster (4.9).
+        """
+        if pinned is not None:
+            return pinned
         return None if self.clusters is None else self.clusters.owner(app_id)
 
     @property

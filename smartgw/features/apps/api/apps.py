@@ -35,6 +35,7 @@ from smartgw.features.apps.records import (
     APP_CODEC,
     APPS,
     LABEL_DESCRIPTION,
+    OWNER_DESCRIPTION,
     RULE_PARTS,
     STICKY_DESCRIPTION,
     App,
@@ -76,6 +77,13 @@ class AppResource(StoredObject, PolicyResource, AppWrite):
     hostnames: list[str] = Field(examples=[["www.shop.example"]])
     labels: dict[str, str] = Field(examples=[{"tier": "gold"}])
     tenant: str | None = Field(examples=["acme"])
+    owner: str | None = Field(examples=["eu-1"], description=OWNER_DESCRIPTION)
+    owner_epoch: int = Field(
+        examples=[0], description="Read-only. Raised when a move starts and again when it ends."
+    )
+    moving_to: str | None = Field(
+        examples=["us-1"], description="Read-only. The target of the move in progress, or null."
+    )
     internal: bool = Field(
         examples=[False],
         description=(

@@ -294,7 +294,7 @@ class ExplainApi(Endpoints, tag="gateway"):
         durable = self._gateway.store
         registered = owner = None
         if app_id is not None:
-            owner = self._gateway.view.owner(app_id)
+            owner = self._gateway.apps.owner(app_id)
             if durable is not None and durable.age is not None:
                 registered = get_app(durable.state, app_id) is not None
         return Reply(

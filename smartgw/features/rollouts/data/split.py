@@ -161,6 +161,9 @@ def _access_settings(policy: AppPolicy) -> tuple[object, ...]:
     access = policy.access or OPEN_ACCESS
     return (
         policy.state,
+        policy.owner,
+        policy.owner_epoch,
+        policy.moving_to,
         access.anyone,
         access.keys,
         access.sessions,
