@@ -65,7 +65,7 @@ COMMON_VALUES: Final = {
 MISSPELLED_VALUES: Final[tuple[dict[str, Any], ...]] = (
     {"replica": 2, "settings": SETTINGS},
     {"settings": SETTINGS | {"clutser": "eu-1"}},
-    {"settings": SETTINGS | {"rates": {"request": 600}}},
+    {"settings": SETTINGS | {"rate_limits": {"request": 600}}},
     {"settings": SETTINGS | {"listen": {"http": ["0.0.0.0:80"]}}},
     {"settings": SETTINGS | {"processes": {"workers": 0}}},
     {"settings": {}},

@@ -32,8 +32,16 @@ from tests.support.paths import REPO
 BASELINE_COMMIT = "9c40375"
 MAX_COST_RATIO, MIN_GAIN_RATIO = 0.25, 0.9
 ROUNDS, SECONDS = 5, 2
-_BASELINE_BUILD = "from smartgw.commands.compile import _compile; _compile(work, work / 'out')"
-_CURRENT_BUILD = "from smartgw.base.build.compiler import build; build(work / 'out')"
+_BASELINE_BUILD = """
+from smartgw.cli.compile import _compile
+from smartgw.native import place as build_dir
+_compile(work, work / "out")
+"""
+_CURRENT_BUILD = """
+from smartgw.base.build.compiler import build
+from smartgw.base.build.native import build_dir
+build(work / "out")
+"""
 _LOCAL_OUTPUT_PATCH = """
 import sysconfig
 sysconfig.get_config_vars()["platbase"] = {checkout!r}
@@ -41,12 +49,11 @@ sysconfig.get_config_vars()["platbase"] = {checkout!r}
 """Keeps compiled modules inside the checkout so that the environment is not modified."""
 _MEASURED = """
 import os, pathlib, resource, shutil
-from smartgw.base.build import native
 os.sched_setaffinity(0, [{core}])
 work = pathlib.Path({work!r})
 {code}
 used = resource.getrusage(resource.RUSAGE_CHILDREN)
-shutil.copytree(work / "out", native.place(), dirs_exist_ok=True)
+shutil.copytree(work / "out", build_dir(), dirs_exist_ok=True)
 print(used.ru_utime + used.ru_stime, used.ru_maxrss / 1024)
 """
 _SERVED = """

@@ -98,7 +98,9 @@ def hand_over_with_keys(generations: list[Gateway], key_files: Mapping[str, Path
     section = "".join(f"{name} = {json.dumps(str(path))}\n" for name, path in key_files.items())
     for number, gateway in enumerate(generations[-2:]):
         text = gateway.config.read_text()
-        gateway.config.write_text(re.sub(r"\[vault\]\n(?:.+\n)*", f"[encryption]\n{section}", text))
+        text, replaced = re.subn(r"(?<=\[encryption\]\n)(?:.+\n)+", section, text)
+        assert replaced == 1, text
+        gateway.config.write_text(text)
         generations.append(Successor(gateway).start())
         print(f"gateway {number + 1} has {', '.join(key_files)}", flush=True)
 

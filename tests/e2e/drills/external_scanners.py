@@ -68,7 +68,7 @@ def site() -> Iterator[Site]:
         with tempfile.TemporaryDirectory(prefix="smartgw-testers-") as name:
             folder = Path(name)
             (folder / "ca.pem").write_bytes(shared_ca().root)
-            port, https = https_settings(folder, hsts=HSTS_SECONDS)
+            port, https = https_settings(folder, hsts_max_age=HSTS_SECONDS)
             cluster.gateway(https)
             yield Site(port, cluster.host(per_request(slow), "shop"), folder)
     finally:

@@ -53,6 +53,7 @@ MAX_STARTUP_CPU_SECONDS = 3.0
 """CPU time allowed for these certificates at startup. Two thirds goes to parsing settings."""
 IDLE, SETTLED = 1_000, 200
 MAX_KIB_PER_CONNECTION = {1_024: 24.0, 65_536: 48.0}
+LOCAL_CA = {"acme": {"directories": ["local"]}}
 
 
 def swaps(cluster: Cluster, folder: Path) -> bool:
@@ -69,9 +70,11 @@ def swaps(cluster: Cluster, folder: Path) -> bool:
 
 def renewals(cluster: Cluster, folder: Path) -> bool:
     """Connect clients while the gateway renews its certificate from its internal CA."""
-    port, https = https_settings(folder, files=[], authorities=["local"])
+    port, https = https_settings(folder, files=[])
     encryption = {"key_file": str(seed_file(folder / "vault.seed", "vault"))}
-    gateway = cluster.gateway({**https, "encryption": encryption, "processes": {"workers": 2}})
+    gateway = cluster.gateway(
+        {**https, **LOCAL_CA, "encryption": encryption, "processes": {"workers": 2}}
+    )
 
     def list_certificates() -> dict[str, Any]:
         found: dict[str, Any] = json.loads(gateway.internal("/api/v3/certificates")[1])
@@ -150,11 +153,12 @@ def _serves_during_changes(
 
 def unknown_names(cluster: Cluster, folder: Path) -> bool:
     """Request a different unknown name in every handshake, under an app's domain or not."""
-    port, https = https_settings(folder, files=[], authorities=["local"])
+    port, https = https_settings(folder, files=[])
     resolver = Resolver(respond_nxdomain)
     gateway = cluster.gateway(
         {
             **https,
+            **LOCAL_CA,
             "encryption": {"key_file": str(seed_file(folder / "vault.seed", "vault"))},
             "domains": {"resolvers": ["{}:{}".format(*resolver.address)]},
         }

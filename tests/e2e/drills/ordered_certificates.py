@@ -318,7 +318,7 @@ def test_preflight_must_also_pass_in_another_cluster(site: Site) -> None:
         wait_until(lambda: firewalled.log().count("configuration reloaded") > before)
 
     # This gateway orders nothing itself and probes a closed port.
-    reload(settings.replace(f"http_port = {site.web}", "http_port = 1\ndomains = false"))
+    reload(settings.replace(f"http_port = {site.web}", "http_port = 1\ncustom_domains = false"))
     site.app(name)
     wait_until(lambda: "http_unreachable" in site.reason(name))
     assert site.reason(name).endswith("(from two)")

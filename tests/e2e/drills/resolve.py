@@ -74,7 +74,8 @@ def main(argv: Sequence[str]) -> int:
     cluster = Cluster(nats=nats, enrolled=1)
     try:
         with tempfile.TemporaryDirectory() as folder:
-            limits = dict.fromkeys(("own", "queries", "dns_queries_per_day"), 1_000_000_000)
+            names = ("api_requests", "dns_queries", "dns_queries_per_day")
+            limits = dict.fromkeys(names, 1_000_000_000)
             gateway = cluster.gateway({**issuing.settings(Path(folder)), "rate_limits": limits})
             made = zone("*.apps A 192.0.2.2\n")
             packed = pack(made)

@@ -50,7 +50,7 @@ def cases(seconds: float) -> list[Case]:
     """Return the resource shortages to test. Request heads time out after `seconds`."""
     # A head just under the size limit, with each line within the line limit.
     head = b"GET / HTTP/1.1\r\n" + (b"X-Filler: " + b"x" * 15_000 + b"\r\n") * 2
-    timeouts = {"head": seconds}
+    timeouts = {"request_headers": seconds}
     open_to_all = {"connections_per_address": 2_000}
     return [
         Case(

@@ -74,10 +74,11 @@ class DemoHost(Server):
         super().__init__()
         self._cluster = cluster
         self._id = cluster.new_host_id()
+        nats_flag = "--bus" if module == OLD_DEMO_APP else "--nats"
         self._command = [
             *(python, "-Pm", module, f"--cluster={cluster.cluster_id}"),
             *(f"--host-id={self._id}", f"--key={seed_file(self.folder / 'seed', self._id)}"),
-            *(f"--nats={cluster.nats.url}", f"--state={counters}", "--heartbeat=1"),
+            *(f"{nats_flag}={cluster.nats.url}", f"--state={counters}", "--heartbeat=1"),
             *(f"--app={app}" for app in APPS),
         ]
 
