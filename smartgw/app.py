@@ -30,6 +30,7 @@ FEATURES = (
     "smartgw.features.domains.feature.DomainsFeature",
     "smartgw.features.tenants.feature.TenantsFeature",
     "smartgw.features.remote.feature.RemoteFeature",
+    "smartgw.features.moves.feature.MovesFeature",
     "smartgw.features.certificates.feature.CertificatesFeature",
     "smartgw.features.rollouts.feature.RolloutsFeature",
     "smartgw.features.changes.feature.ChangesFeature",

@@ -71,6 +71,7 @@ class Reason(StrEnum):
     LOOP_DETECTED = "loop_detected"
     APP_SUSPENDED = "app_suspended"
     APP_RETIRED = "app_retired"
+    APP_MOVING = "app_moving"
     NOT_READY = "not_ready"
     NO_UPSTREAM = "no_upstream"
     UNRESOLVED_UPSTREAM = "unresolved_upstream"
@@ -419,6 +420,13 @@ ERROR_SPECS: dict[Reason, ErrorSpec] = {
         source=_INTERNAL,
         error="http_request_denied",
         text="This app is suspended.",
+    ),
+    Reason.APP_MOVING: ErrorSpec(
+        status=503,
+        phrase="Service Unavailable",
+        source=_INTERNAL,
+        error="destination_unavailable",
+        text="Writes are paused while this app moves to another cluster; try again in a moment.",
     ),
     Reason.APP_RETIRED: ErrorSpec(
         status=503,

@@ -151,6 +151,12 @@ class Parser(argparse.ArgumentParser):
             return added
         return super().add_argument(*flags, **settings)
 
+    def add_subparsers(self, **settings: Any) -> Any:
+        # This parser also sees the options of its actions, and would reject `--to` as an ambiguous
+        # abbreviation of `--token` and `--token-file`.
+        self.allow_abbrev = False
+        return super().add_subparsers(**settings)
+
     def format_usage(self) -> str:
         self._actions.sort(key=_option_sort_key)
         return super().format_usage()

@@ -263,6 +263,8 @@ class Proxy(ExchangeHandler):
             exchange.routed.held = None
         if exchange.pool is not None:
             exchange.pool.failed(exchange.app_id)
+            if exchange.pool.tunneled:
+                self.router.fence.abandon(exchange)  # the app may outlive its tunnel
         if exchange.status:
             self.fail(exchange, reason, detail)
         else:
@@ -497,6 +499,7 @@ class Proxy(ExchangeHandler):
     def downstream_lost(self, exchange: Exchange) -> None:
         """Cancel the request without counting it as a host failure (3.6)."""
         self.counters.downstream_aborts += 1
+        self.router.fence.abandon(exchange)
         self.router.drop(exchange)
         self.settle(exchange)
 
@@ -509,6 +512,7 @@ class Proxy(ExchangeHandler):
                 self.router.end_attempt(exchange, None)
                 self.fail(exchange, Reason.OVERLOADED)
                 return
+        self.router.fence.abandon(exchange)
         stalled = by_client and exchange.status
         timeout_reason = self.router.error_reason(exchange, Reason.UPSTREAM_TIMEOUT)
         self.fail(exchange, Reason.CLIENT_STALLED if stalled else timeout_reason)

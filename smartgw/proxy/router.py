@@ -18,6 +18,7 @@ from smartgw.proxy import sticky, upstreams
 from smartgw.proxy.forwarded_charges import charge_line
 from smartgw.proxy.hooks import CallHandler, ModelRouting
 from smartgw.proxy.load_balancer import FAILURE_THRESHOLD, pick
+from smartgw.proxy.write_fence import WriteFence
 from smartgw.routing.clusters.failover import (
     Attempt,
     AttemptTarget,
@@ -100,6 +101,7 @@ class Router:
         own_vhost: the virtual host of the gateway's API, or None if it is disabled.
         base_domains: the base domains, in configuration order.
         refresh_clusters: called when a host reports a newer cluster list (4.8).
+        fence: pauses the writes of apps that are moving.
         calls, models: the hooks for exchanges with a `Call`, set by the feature that creates calls.
     """
 
@@ -128,6 +130,7 @@ class Router:
         self.refresh_clusters = refresh_clusters
         self.failover = Failover()
         self.callers = sticky.StickySessions()
+        self.fence = WriteFence(handler, self._loop.time)
 
     # ---- choosing an upstream, a cluster and a host ----
 
@@ -187,6 +190,8 @@ class Router:
     def _route_to(self, exchange: Exchange, target: VirtualHost) -> None:
         """Send a request to the cluster that owns this upstream's app, or to one of its hosts."""
         exchange.target = target
+        if self.fence.cutoffs and self._is_fenced(exchange):
+            return
         self.failover.budget(target.app_id).count(exchange.started)
         if exchange.call is not None and exchange.call.pinned_host is not None:
             self.models.route_pinned(exchange, target)
@@ -340,6 +345,8 @@ class Router:
 
     def _assign(self, exchange: Exchange, pool: ConnectionPool) -> None:
         """Assign the exchange to a pool. `send_on_stream` follows when a connection is free."""
+        if self.fence.cutoffs and self._is_fenced(exchange):
+            return  # a retry, or a request that was waiting for a host when the move began
         exchange.pool = pool
         pool.outstanding += 1
         if exchange.trace is not None:
@@ -347,6 +354,14 @@ class Router:
         stream = pool.acquire(exchange)
         if stream is not None:
             self.send_on_stream(exchange, stream)
+
+    def _is_fenced(self, exchange: Exchange) -> bool:
+        """Reject a write to an app that is moving, and return whether it was rejected (4.15)."""
+        if not self.fence.blocks(exchange):
+            return False
+        self.end_attempt(exchange, None)
+        self._handler.fail(exchange, Reason.APP_MOVING)
+        return True
 
     def send_on_stream(self, exchange: Exchange, stream: UpstreamStream) -> None:
         """Send the request on a verified connection. Any later retry must pass `may_retry`."""

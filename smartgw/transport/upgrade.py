@@ -147,6 +147,7 @@ class Relay(UpgradedConnection):
     """A pair of relay ends. Any received data extends `deadline`.
 
     Attributes:
+        app_id: the app whose move closes the relay, or empty for a URL upstream.
         on_released: called once when both connections have closed. That can be long after `close`
             if one side does not read its remaining data.
     """
@@ -156,6 +157,7 @@ class Relay(UpgradedConnection):
         "_idle",
         "_loop",
         "_on_closed",
+        "app_id",
         "deadline",
         "down",
         "on_released",
@@ -181,6 +183,7 @@ class Relay(UpgradedConnection):
         self._loop = loop
         self._checker = checker
         self._idle = idle
+        self.app_id = ""
         self._on_closed: Callable[[Relay], None] | None = on_closed
         self.on_released: Callable[[], None] | None = None
         self.down = RelayEnd(self, on_lost[0])

@@ -81,6 +81,7 @@ MODULES = (
     "smartgw.transport.headers",
     "smartgw.proxy.limits.filter",
     "smartgw.proxy.router",
+    "smartgw.proxy.write_fence",
     "smartgw.transport.upstream.fair_queue",
     "smartgw_hosts.http.writer",
     "smartgw.proxy.proxy",

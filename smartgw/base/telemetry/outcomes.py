@@ -97,7 +97,7 @@ _REASONS: Final = {
         Reason.PEER_UNRESPONSIVE,
     ),
     RequestOutcome.CANCELLED: (Reason.CLIENT_STALLED,),
-    RequestOutcome.DISABLED: (Reason.APP_SUSPENDED, Reason.APP_RETIRED),
+    RequestOutcome.DISABLED: (Reason.APP_SUSPENDED, Reason.APP_RETIRED, Reason.APP_MOVING),
     RequestOutcome.NOT_READY: (
         Reason.NOT_READY,
         Reason.REDIS_UNAVAILABLE,

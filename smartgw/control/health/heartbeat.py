@@ -46,6 +46,7 @@ MAX_GATEWAYS: Final = 1000
 MAX_REMOTE_GATEWAYS: Final = 500
 """A separate limit, so that tenants' remote gateways cannot crowd out the platform's gateways."""
 MAX_REFUSALS: Final = 32
+MAX_DRAINING: Final = 500
 MAX_IDLE: Final = 100
 """The maximum number of idle hosts with ephemeral enrollments that a report lists."""
 
@@ -185,6 +186,7 @@ class GatewayReport(ReportModel):
         awaits: The generation whose acknowledgments the gateway is waiting for, or 0.
         leads: The gateway holds the rollout lease.
         drained: The gateway accepts no requests, so rollouts exclude it.
+        draining: Digests of the moving apps whose writes have not stopped yet (4.15).
         nonce: The nonce of the gateway's last probe (16.18).
         tenants: The tenants of a remote gateway. Empty for other gateways.
         answers_queries: Other gateways can query the gateway over NATS (17.37).
@@ -209,6 +211,7 @@ class GatewayReport(ReportModel):
     rollouts: tuple[ReportedRollout, ...] = ()
     leads: bool = False
     drained: bool = False
+    draining: Annotated[tuple[Name, ...], Field(max_length=MAX_DRAINING)] = ()
     nonce: Name = ""
     tenants: tuple[Name, ...] = ()
     answers_queries: bool = False
@@ -250,6 +253,7 @@ class GatewayReport(ReportModel):
             mode=self.mode,
             leaving=self.leaving,
             drained=self.drained,
+            draining=self.draining,
             problems=(),
             reads=self.reads,
             state=self.state and self.state.model_copy(update={"lift": 0}),

@@ -23,10 +23,12 @@ from smartgw.proxy.worker.topics import (
     DECLARED_APPS,
     EXPLAIN,
     HOSTS,
+    Call,
     DeferredTopic,
     Event,
     Handlers,
     KeyedTopic,
+    R,
     Stage,
     T,
     Topic,
@@ -37,6 +39,7 @@ from smartgw.routing.table import HostUpdate
 START_SECONDS = 60.0
 SCRAPE_SECONDS = 0.5
 EXPLAIN_SECONDS = 1.0
+CALL_SECONDS = 1.0
 STOP_SECONDS = 5.0
 
 
@@ -188,6 +191,11 @@ class DataPlane:
     async def explain(self, query: ExplainRequest) -> dict[str, Any] | None:
         """Explain how a request would be routed, or return None if no process responds."""
         return await self.local.handlers.call(EXPLAIN, query)
+
+    async def call_all(self, call: Call[T, R], argument: T) -> list[R | None]:
+        """Return each serving process's response to a call, or None if it did not respond."""
+        response = await self.local.handlers.call(call, argument)
+        return [response]
 
 
 class WorkerPool(DataPlane):
@@ -367,6 +375,15 @@ class WorkerPool(DataPlane):
                     if explanation is not None:
                         return explanation
         return None
+
+    async def call_all(self, call: Call[T, R], argument: T) -> list[R | None]:
+        async def response_of(feed: Feed) -> R | None:
+            with contextlib.suppress(TimeoutError, ConnectionError):
+                async with asyncio.timeout(CALL_SECONDS):
+                    return await feed.channel.call(call, argument)
+            return None
+
+        return await asyncio.gather(*map(response_of, self._feeds()))
 
     async def _tick(self) -> None:
         while True:

@@ -14,6 +14,7 @@ from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.secrets import find_secret_references
 from smartgw.features.apps.queries import (
     DEPLOYED,
+    MOVING,
     ROUTING,
     app_of_claim,
     apps_under_wildcards,
@@ -90,6 +91,10 @@ def _index_app(draft: Draft, key: str, old: Entry | None, new: Entry | None) -> 
         draft.mark(ROUTING, app_id)
     if isinstance(before, App) and isinstance(after, App) and before.tenant != after.tenant:
         draft.mark_later(ROUTING, _apps_under_wildcards_of, after.app_id)
+    if isinstance(after, App) and after.moving_to is not None:
+        draft.index(MOVING).put(after.app_id, after.owner_epoch)
+    elif isinstance(before, App) and before.moving_to is not None:
+        draft.index(MOVING).drop(before.app_id)
     deployments = stored_deployments(key, new)
     for deployed in stored_deployments(key, old) ^ deployments:
         counts = draft.index(DEPLOYED)

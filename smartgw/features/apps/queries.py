@@ -42,6 +42,8 @@ ROUTING: Final = "routing"
 """The `StateDiff` group that holds the IDs whose `routing_update` may have changed."""
 DEPLOYED: Final = Index[int]()
 """For each app that serves a deployment, the number of catalogs that reference it."""
+MOVING: Final = Index[int]()
+"""The ownership epoch of each app that is moving."""
 TENANT_POLICIES: Final = Index[TenantPolicy]()
 """Non-default tenant policies by tenant, maintained by the tenants feature."""
 _DEFAULT_POLICY: Final = TenantPolicy()

@@ -89,5 +89,6 @@ KINDS: Final = (
         describe="gateway {}".format,
         tenants=lambda gateway: gateway.tenants,
         quota="remote_gateways",
+        listed=lambda _: True,
     ),
 )

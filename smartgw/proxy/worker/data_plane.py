@@ -252,6 +252,8 @@ class LocalDataPlane:
         self.handlers.subscribe(topics.API_KEYS, self.proxy.filters.callers.update_keys)
         self.handlers.subscribe(topics.ACCESS_STALE, self._set_access_stale)
         self.handlers.handle(topics.EXPLAIN, self._explain)
+        self.handlers.handle(topics.DRAINED_APPS, self._drained_apps)
+        self.handlers.handle(topics.HOST_COUNT, self._host_count)
         for module in process.modules:
             importlib.import_module(module).install(self)
 
@@ -351,6 +353,13 @@ class LocalDataPlane:
         client = Http1Downstream(self.listeners.server, b"http", query.client)
         timeout = self.listeners.server.timeouts.response_head
         return await Explanation(self.proxy, query, now).build(client, self.bounds, timeout)
+
+    async def _drained_apps(self, _: None) -> dict[str, int]:
+        return self.proxy.router.fence.drained()
+
+    async def _host_count(self, app_id: str) -> int:
+        vhost = self.routes.snapshot.app(app_id)
+        return 0 if vhost is None else len(vhost.hosts)
 
     def _set_bounds(self) -> None:
         # All connections share this one object.

@@ -18,7 +18,7 @@ from smartgw.proxy.app_rules import platform_plugins
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.worker import topics
 from smartgw.proxy.worker.change_queue import SLICE_SECONDS, ChangeQueue, Update
-from smartgw.routing.policy import AppState
+from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy, AppState
 from smartgw.routing.rules.document import UrlUpstream
 from smartgw.routing.snapshot import Snapshot
 from smartgw.routing.table import AppUpdate, HostUpdate, PlatformUpdate, RoutingTable
@@ -132,6 +132,7 @@ class TableUpdater:
         self._announced = settings.apps == "announced" and not settings.state.sources
         self._platform = proxy.filters.platform
         self._declared: dict[str, bool] = {}
+        self._moves: dict[str, tuple[AppPolicy, AppPolicy]] = {}
         self._apps: Collection[str] = ()
         self._complete = False
         self._pending: _Generation | None = None
@@ -247,6 +248,7 @@ class TableUpdater:
     def stage_update(self, changed_id: str, update: Update | None) -> None:
         """Process an update whose rules are compiled. It takes effect with `publish_apps`."""
         self._flush()
+        self._stage_move(changed_id, update)
         if update is None:
             self.table.register((), (changed_id,))
         elif isinstance(update, PlatformUpdate):
@@ -267,6 +269,35 @@ class TableUpdater:
         if self._complete and not snapshot.complete:
             snapshot = self.table.declare(self._apps, True)
         self._publish(snapshot)
+        self._apply_moves()
+
+    def _stage_move(self, app_id: str, update: Update | None) -> None:
+        """Remember an app's old and new policy if the update is a step of a move (4.15)."""
+        registered = self.table.registration(app_id)
+        before = DEFAULT_POLICY if registered is None else registered.policy
+        after = update.policy if isinstance(update, AppUpdate) else DEFAULT_POLICY
+        if after.moving_to is not None or before.moving_to is not None:
+            if (after.moving_to, after.owner_epoch) != (before.moving_to, before.owner_epoch):
+                self._moves[app_id] = before, after
+        elif registered is not None and after.owner_epoch > before.owner_epoch:
+            # This gateway was cut off during a whole move, and must still end the old writes.
+            self._moves[app_id] = before, after
+
+    def _apply_moves(self) -> None:
+        """Pause and resume writes, in the same step in which the routing table changes."""
+        fence = self._proxy.router.fence
+        fence.expire()
+        moves, self._moves = self._moves, {}
+        pausing = {
+            app_id: after.owner_epoch
+            for app_id, (before, after) in moves.items()
+            if after.moving_to is not None or before.moving_to is None
+        }
+        if pausing:
+            fence.pause(pausing, self._server.exchanges(), self._server.relays)
+        for app_id, (before, after) in moves.items():
+            if after.moving_to is None and fence.is_paused(app_id):
+                fence.resume(app_id, moved=after.owner != before.owner)
 
     def _publish(self, snapshot: Snapshot) -> None:
         self._proxy.router.snapshot = snapshot

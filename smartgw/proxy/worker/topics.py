@@ -197,6 +197,10 @@ COMPLETE: Final = Topic[bool]("complete", Stage.COMPLETE)
 APPLIED_BARRIER: Final = Topic[None]("applied", Stage.LAST, acknowledged=True)
 """A barrier that a worker acknowledges once everything published earlier is applied."""
 EXPLAIN: Final = Call[ExplainRequest, dict[str, Any] | None]("explain")
+DRAINED_APPS: Final = Call[None, dict[str, int]]("drained apps")
+"""Returns the ownership epoch of each moving app that has no write in flight (contract 4.15)."""
+HOST_COUNT: Final = Call[str, int]("host count")
+"""Returns the number of hosts that get an app's requests."""
 
 # ---- to the control plane ----
 

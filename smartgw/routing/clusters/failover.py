@@ -38,7 +38,7 @@ class Outcome(IntEnum):
     FAILED = auto()
     """A response of 500 and above from the app."""
     SUSPENDED = auto()
-    """The app is suspended or retired in that cluster (contract 3.4)."""
+    """The app is suspended, retired or moving in that cluster (contract 3.4, 4.15)."""
     MISPLACED = auto()
     """A host rejected the request with 421 without processing it (contract 4.8)."""
     NOTHING = auto()

@@ -117,6 +117,7 @@ OUTCOMES: Final = {
     Reason.OWNER_MISMATCH: Outcome.MISPLACED,
     Reason.APP_SUSPENDED: Outcome.SUSPENDED,
     Reason.APP_RETIRED: Outcome.SUSPENDED,
+    Reason.APP_MOVING: Outcome.SUSPENDED,
     Reason.INTERNAL_ERROR: Outcome.BROKEN,
 }
 """Maps a failure reason to the attempt's outcome. Other reasons are caused by the client."""

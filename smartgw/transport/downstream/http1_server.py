@@ -597,6 +597,10 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         """Abort the connection and its exchange."""
         self.transport.abort()
 
+    def exchanges(self) -> list[Exchange]:
+        """Return the request in progress, if there is one."""
+        return [] if self.exchange is None else [self.exchange]
+
     def abort_short_lived(self) -> None:
         """Abort the connection, unless its exchange is long-lived and is allowed to finish."""
         if self.exchange is not None and self.exchange.long_lived:

@@ -270,6 +270,10 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         """Close the connection gracefully."""
         self.leave()
 
+    def exchanges(self) -> list[Exchange]:
+        """Return the requests in progress."""
+        return [stream.exchange for stream in self._streams.values() if stream.exchange is not None]
+
     def abort_short_lived(self) -> None:
         """Abort all but the long-lived streams, and close the connection when those end."""
         streams = self._streams.values()
@@ -559,6 +563,10 @@ class Http2Stream(TimedDownstream):
 
     def close_idle(self) -> None:
         """Do nothing: the connection closes its streams."""
+
+    def exchanges(self) -> list[Exchange]:
+        """Return nothing: the connection lists the requests of its streams."""
+        return []
 
     def abort_short_lived(self) -> None:
         """Do nothing: the connection aborts its streams."""

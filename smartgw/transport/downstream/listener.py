@@ -64,6 +64,9 @@ class ClientConnection(Protocol):
     def abort(self) -> None:
         """Abort the connection and its exchanges."""
 
+    def exchanges(self) -> list[Exchange]:
+        """Return the requests in progress."""
+
 
 class Listener(Timing):
     """The state that all client connections of a process share."""
@@ -221,6 +224,8 @@ class Listener(Timing):
             websocket=exchange.upgrade == b"websocket",
         )
         exchange.relay = relay
+        if exchange.target is not None and not exchange.target.external:
+            relay.app_id = exchange.app_id
         if exchange.tenant:
             adjust_count(self.handler.upgraded, exchange.tenant, 1)
             relay.on_released = partial(adjust_count, self.handler.upgraded, exchange.tenant, -1)
@@ -262,6 +267,10 @@ class Listener(Timing):
     def accepting(self) -> bool:
         """Whether this process accepts connections."""
         return self._acceptor.open
+
+    def exchanges(self) -> list[Exchange]:
+        """Return all requests in progress. This is O(n) in connections."""
+        return [exchange for connection in self._open for exchange in connection.exchanges()]
 
     def close_idle_connections(self) -> None:
         """Close idle connections, and send WebSockets a close frame."""

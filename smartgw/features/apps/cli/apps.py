@@ -24,6 +24,7 @@ from smartgw.cli.errors import CommandError
 from smartgw.cli.output import field_lines, listing, plural, print_result, with_label
 from smartgw.cli.parser import Command, argument
 from smartgw.cli.wait import WAIT_OPTIONS, connect_for_write, print_write_result
+from smartgw.features.apps.cli.move import MOVE
 from smartgw.features.apps.cli.options import OPTIONS, STATES, WRITABLE_FIELDS, changed_fields
 
 EXAMPLES = f"""\
@@ -42,6 +43,7 @@ examples:
   smartgw apps set chat --sticky cookie
   smartgw apps set chat --callers keys role:invoker@https://id.example
   smartgw apps set chat --protocol llm --llm-output 1024 --llm-weights output=4
+  smartgw apps move shop --to us-1
   smartgw apps suspend shop
   smartgw apps resume shop
   smartgw apps show shop --json
@@ -211,6 +213,7 @@ COMMAND = Command(
             "retire an app, so that requests get 503 app_retired", _APP, *WAIT_OPTIONS
         ),
         "resume": action("resume serving a suspended or retired app", _APP, *WAIT_OPTIONS),
+        "move": MOVE,
         "delete": action("delete an app's registration and settings", _APP, *WAIT_OPTIONS),
         "set": action(
             "register an app or update its settings",

@@ -1,0 +1,127 @@
+"""`smartgw apps move`: changes the owner of an app (contract 4.15)."""
+
+import argparse
+import shlex
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from smartgw.cli.client import TIMEOUT, ApiClient, Unreachable, action, connect, segment
+from smartgw.cli.errors import CommandError
+from smartgw.cli.output import print_result, report
+from smartgw.cli.parser import argument
+
+_STEP_SECONDS: Final = 15
+"""The longest time that the gateway may wait for other gateways during one request."""
+_REASONS: Final = {
+    "pending": "has not applied the change yet",
+    "draining": "has writes in flight (a write whose client left counts until its timeout)",
+    "silent": "is not reporting",
+    "rejected": "rejected the change; see smartgw gateways",
+    "starting": "has just started and is still discovering the other gateways",
+}
+_FORCE_RISK: Final = (
+    "A gateway that has not confirmed may still send writes to the old owner, where they can be "
+    "acknowledged and then lost. Writes still in flight are aborted."
+)
+
+
+def run(args: argparse.Namespace) -> int:
+    api = connect(args).with_timeout(TIMEOUT + _STEP_SECONDS)
+    path = f"/api/v3/apps/{segment(args.app)}/move"
+    if args.abort:
+        if args.hold or args.force:
+            raise CommandError("--abort cannot be combined with --hold or --force")
+        move = api.delete(path, name=args.app)
+    elif args.to is None:
+        raise CommandError("pass --to CLUSTER to move the app, or --abort to cancel its move")
+    else:
+        move = _move(api, path, args)
+    return print_result(args, move, _summary(args, move))
+
+
+def _move(api: ApiClient, path: str, args: argparse.Namespace) -> Any:
+    """Repeat the request until the move is held or complete, and show what it is waiting for."""
+    body = {"to": args.to, "hold": args.hold, "force": args.force}
+    unfinished = (
+        f"Writes may still be paused. Run the command again to continue, or cancel the move with: "
+        f"smartgw apps move {shlex.quote(args.app)} --abort"
+    )
+    if args.force:
+        report([f"Warning: --force does not wait for every gateway. {_FORCE_RISK}"], sys.stderr)
+    report([f"Moving {args.app} to {args.to} ..."], sys.stderr)
+    shown = None
+    try:
+        while (move := api.post(path, body, name=args.app))["phase"] == "pausing":
+            body["owner_epoch"] = move["owner_epoch"]
+            if move["unconfirmed"] != shown:
+                shown = move["unconfirmed"]
+                report(_waiting_lines(shown), sys.stderr)
+    except KeyboardInterrupt:
+        report([unfinished], sys.stderr)
+        raise
+    except CommandError as error:
+        if shown is not None or (isinstance(error, Unreachable) and error.changed):
+            raise CommandError(f"{error}\n{unfinished}") from None
+        raise
+    return move
+
+
+def _gateway_lines(gateways: Sequence[Mapping[str, str]]) -> Iterator[str]:
+    for row in gateways:
+        yield f"  {row['gateway']} {_REASONS.get(row['reason'], row['reason'])}"
+
+
+def _waiting_lines(gateways: Sequence[Mapping[str, str]]) -> Iterator[str]:
+    yield "Writes are paused. Waiting for these gateways to confirm:"
+    yield from _gateway_lines(gateways)
+    if any(row["reason"] in ("silent", "rejected") for row in gateways):
+        yield f"If you are sure that they are stopped, run again with --force. {_FORCE_RISK}"
+
+
+def _summary(args: argparse.Namespace, move: Mapping[str, Any]) -> Iterator[str]:
+    owner = "any cluster" if move["owner"] == "any" else move["owner"] or "this cluster"
+    command = f"smartgw apps move {shlex.quote(args.app)}"
+    if move["unconfirmed"]:
+        yield "Continued without confirmation from:"
+        yield from _gateway_lines(move["unconfirmed"])
+    match move["phase"]:
+        case "unchanged":
+            yield f"{args.app} is already owned by {owner}."
+        case "held":
+            yield f"Writes to {args.app} are paused, and it is still owned by {owner}."
+            yield f"To finish the move, run: {command} --to {args.to}"
+            yield f"To cancel it, run: {command} --abort"
+        case "aborted":
+            yield f"Aborted the move. {args.app} is still owned by {owner}; writes have resumed."
+        case _:
+            yield f"{args.app} is now owned by {owner}; writes have resumed."
+    skipped = {row["gateway"] for row in move["unconfirmed"]}
+    if late := [row["gateway"] for row in move["not_resumed"] if row["gateway"] not in skipped]:
+        yield f"Not applied yet on {', '.join(late)}. For details, run: smartgw gateways"
+
+
+MOVE: Final = action(
+    "move an app to another owner cluster, pausing its writes meanwhile",
+    argument("app", metavar="APP", help="app ID"),
+    argument("--to", metavar="CLUSTER", one_of="step", help="the new owner: a cluster ID, or any"),
+    argument(
+        "--abort",
+        action="store_true",
+        one_of="step",
+        help="cancel an unfinished move and resume writes at the current owner",
+    ),
+    argument(
+        "--hold",
+        action="store_true",
+        help="stop once writes have drained, so that you can promote a database; run again "
+        "without --hold to finish",
+    ),
+    argument(
+        "--force",
+        action="store_true",
+        help="continue without gateways that do not confirm, which may still write to the old "
+        "owner",
+    ),
+    run=run,
+)
