@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from typing import Protocol
 
 from smartgw.base.readiness import FILL_SECONDS, InitialTableWait, Readiness, evaluate_readiness
-from smartgw.base.telemetry.problem import GATEWAY_SUBJECTS
+from smartgw.base.telemetry.problem import GATEWAY_SUBJECTS, Problem
 from smartgw.control.context import Context
 from smartgw.control.health import history
 from smartgw.control.health.heartbeat import gateway_subject
@@ -86,9 +86,18 @@ class ReadinessTracker:
     def check(self) -> Readiness:
         """Return the unmet readiness conditions and this gateway's problems."""
         context = self._context
-        workers = context.data_plane.slots
         subject = gateway_subject(context.settings.cluster, context.settings.gateway)
         problems = history.root_causes(context.health.findings(), subject)
+        return self._evaluate([item for item in problems if item.subject.kind in GATEWAY_SUBJECTS])
+
+    @property
+    def ready(self) -> bool:
+        """Whether the gateway is ready. Cheaper than `check`, because it ignores problems."""
+        return self._evaluate(()).ready
+
+    def _evaluate(self, problems: Sequence[Problem]) -> Readiness:
+        context = self._context
+        workers = context.data_plane.slots
         known = self.discovery_complete or self.hosts.can_serve()
         pending = self._pending()
         if known and not pending:
@@ -101,7 +110,7 @@ class ReadinessTracker:
             serving=not workers or any(worker.serving.is_set() for worker in workers),
             without_table=self.hosts.missing(),
             undecided=pending,
-            problems=[problem for problem in problems if problem.subject.kind in GATEWAY_SUBJECTS],
+            problems=problems,
             state=None if context.shared is None else context.shared.summary(),
         )
 

@@ -41,12 +41,11 @@ DOES_IO = _patterns("""
     smartgw.features.certificates: acme bucket bucket_file status
     smartgw.features.changes: history
     smartgw.features.clusters: directory monitor
-    smartgw.features.dns: catalog keys secondaries shadows store survey
+    smartgw.features.dns: catalog failover keys secondaries shadows store survey
     smartgw.features.domains: prober
     smartgw.features.hosts: cache known_hosts recording status trust
     smartgw.features.probes: addresses client
     smartgw.features.remote: authentication client source
-    smartgw.features.rollouts: lease
     smartgw.features.tenants: admission
     smartgw.features.tunnels: joining
     smartgw.proxy: access_log app_rules explain filters hooks https local_reply proxy router tracer
@@ -55,7 +54,7 @@ DOES_IO = _patterns("""
     smartgw.proxy.limits: budget_counters filter redis_connection redis_discovery shared_counters
     smartgw.proxy.plugins: basic_auth login_services rate_limit runner
     smartgw.proxy.plugins.python: interpreter process
-    smartgw.state: keyvalue nats_connection predecessor service store tenant_queue view watcher
+    smartgw.state: keyvalue lease nats_connection predecessor service store tenant_queue view watcher
     smartgw.state.disk: cache folder
     smartgw_certs: account
     smartgw_dns: authority forwarder server

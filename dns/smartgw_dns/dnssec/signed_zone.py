@@ -39,7 +39,6 @@ from smartgw_dns.zones.zone import (
     parent,
     rank,
     text_of,
-    type_text,
     within,
 )
 
@@ -276,7 +275,7 @@ def _is_signed(match: Match, key: bytes, rdtype: int) -> bool:
 
 @lru_cache(1_024)
 def _bitmap(types: tuple[int, ...]) -> bytes:
-    names = " ".join(map(type_text, (*types, RRSIG, NSEC)))
+    names = " ".join(f"TYPE{rdtype}" for rdtype in (*types, RRSIG, NSEC))
     return dns.rdata.from_text("IN", "NSEC", f". {names}").to_digestable().removeprefix(ROOT)
 
 

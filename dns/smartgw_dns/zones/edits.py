@@ -11,6 +11,7 @@ from enum import Enum
 from smartgw_dns.zones.zone import (
     CNAME,
     DNAME,
+    GATEWAYS,
     LEADING,
     NS,
     SOA,
@@ -53,6 +54,11 @@ class ZoneRule(Enum):
     OBSOLETE_TYPE = "obsolete_type"
     WILDCARD_NS = "wildcard_ns"
     OUTLIVES_SIGNATURES = "outlives_signatures"
+    BAD_GATEWAYS = "bad_gateways_record"
+    TOO_MANY_GATEWAYS = "too_many_gateways_records"
+    WILDCARD_OWNER = "wildcard_owner"
+    MANAGED_ADDRESSES = "managed_addresses"
+    NO_PUBLIC_ADDRESSES = "no_public_addresses"
 
     @property
     def description(self) -> str:
@@ -88,6 +94,24 @@ _DESCRIPTIONS = {
     ZoneRule.OUTLIVES_SIGNATURES: "has a TTL above 30 days or an EXPIRE above 366 days, which is "
     "too "
     "long for a signed zone",
+    ZoneRule.BAD_GATEWAYS: (
+        'must have a single GATEWAYS record, "all" or "owner", with a TTL of at most 60 seconds'
+    ),
+    ZoneRule.TOO_MANY_GATEWAYS: (
+        "has more than 1,000 GATEWAYS records; use a wildcard, or CNAME records to one name"
+    ),
+    ZoneRule.WILDCARD_OWNER: (
+        'is a wildcard, which has no owner cluster; use "GATEWAYS all" here, and "GATEWAYS owner" '
+        "at an app's hostname"
+    ),
+    ZoneRule.MANAGED_ADDRESSES: (
+        "has a GATEWAYS record, so its A and AAAA records are managed automatically; delete the "
+        "GATEWAYS record to set them yourself"
+    ),
+    ZoneRule.NO_PUBLIC_ADDRESSES: (
+        "cannot point to the gateways, because no gateway reports a public address; set "
+        "dns.public_addresses on each gateway"
+    ),
 }
 
 
@@ -238,6 +262,8 @@ class _Draft:
         self.records = zone.records
         self.changed: dict[bytes, Entry | None] = {}
         self._leading = zone.leading
+        self._declared = zone.declared
+        self._declarations: dict[bytes, bool] = {}
 
     def zone(self) -> Zone:
         leading: dict[bytes, Entry | None] = {}
@@ -247,7 +273,11 @@ class _Draft:
             elif self._leading.get(key) is not None:
                 leading[key] = None
         entries = self.entries.changed(self.changed)
-        return Zone.of(self.origin, entries, self.records, self._leading.changed(leading))
+        declared = self._declared
+        if self._declarations:
+            added = (key for key, present in self._declarations.items() if present)
+            declared = declared.difference(self._declarations).union(added)
+        return Zone.of(self.origin, entries, self.records, self._leading.changed(leading), declared)
 
     def get(self, key: bytes) -> Entry | None:
         return self.changed[key] if key in self.changed else self.entries.get(key)
@@ -263,6 +293,8 @@ class _Draft:
                 return
             self._attach_to_parent(parent(owner), key)
             entry = Entry(key if key == owner else owner, (), 0)
+        if rdtype == GATEWAYS:
+            self._declarations[key] = rrset is not None
         rrsets = [r for r in entry.rrsets if r.rdtype != rdtype]
         self.records -= sum(len(r.rdatas) for r in entry.rrsets if r.rdtype == rdtype)
         if rrset is not None:

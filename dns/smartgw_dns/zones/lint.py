@@ -11,6 +11,7 @@ from smartgw_dns.zones.zone import (
     ASTERISK,
     CNAME,
     DNAME,
+    GATEWAYS,
     NS,
     Entry,
     MatchKind,
@@ -142,14 +143,16 @@ def _check_targets(zone: Zone, key: bytes, entry: Entry) -> Iterator[Finding]:
             found = place.entry if place.fit in (MatchKind.EXACT, MatchKind.WILDCARD) else None
             if rrset.rdtype == NS and key != zone.origin and within(target.lower(), key):
                 glue = zone.entries.get(target.lower())
-                if glue is None or not (glue.get(A) or glue.get(AAAA)):
+                if glue is None or not _has_address(glue):
                     yield _finding(Advice.NO_GLUE, entry, f"has {name}, which has no glue record")
             elif found is not None and found.get(CNAME):
                 yield _finding(Advice.TARGET_IS_ALIAS, entry, f"has {name}, which is an alias")
-            elif place.fit is MatchKind.MISSING or (
-                found and not (found.get(A) or found.get(AAAA))
-            ):
+            elif place.fit is MatchKind.MISSING or (found and not _has_address(found)):
                 yield _finding(Advice.NO_ADDRESS, entry, f"has {name}, which has no address")
+
+
+def _has_address(entry: Entry) -> bool:
+    return any(rrset.rdtype in (A, AAAA, GATEWAYS) for rrset in entry.rrsets)
 
 
 _RESOLVING_TYPES = frozenset({A, AAAA, CNAME, DNAME, NS})

@@ -29,13 +29,24 @@ from smartgw_dns.zones.edits import (
 )
 from smartgw_dns.zones.records import (
     ASCII_NAMES,
+    GATEWAY_MODES,
     MAX_TTL,
     RecordRefused,
     distinct,
     parse_rdata,
     read_type,
 )
-from smartgw_dns.zones.zone import SOA, RRset, Zone, name_of, text_of, type_text, wire_of, within
+from smartgw_dns.zones.zone import (
+    GATEWAYS,
+    SOA,
+    RRset,
+    Zone,
+    name_of,
+    text_of,
+    type_text,
+    wire_of,
+    within,
+)
 
 MAX_ZONE_RECORDS = 1_000_000
 # Keeps one $GENERATE line from costing more than a large file. BIND has no limit, but this is
@@ -115,7 +126,13 @@ def write(zone: Zone) -> Iterator[str]:
         for rrset in sorted(zone.published(key), key=lambda r: r.rdtype != SOA):
             head = f"{owner} {rrset.ttl} IN {type_text(rrset.rdtype)}"
             for wire in rrset.rdatas:
-                yield f"{head} {rdata_text(rrset.rdtype, wire)}\n"
+                text = rdata_text(rrset.rdtype, wire)
+                if rrset.rdtype == GATEWAYS:
+                    # Other name servers can load only the RFC 3597 form.
+                    generic = f"TYPE{GATEWAYS} \\# {len(wire)} {wire.hex()}"
+                    yield f"{owner} {rrset.ttl} IN {generic} ; GATEWAYS {text}\n"
+                else:
+                    yield f"{head} {text}\n"
 
 
 def rdata_text(rdtype: int, wire: bytes) -> str:
@@ -125,6 +142,8 @@ def rdata_text(rdtype: int, wire: bytes) -> str:
     if family is not None:
         # Fast path for the most common records: 2 us instead of 100.
         return dns.inet.inet_ntop(family, wire)
+    if rdtype == GATEWAYS and wire in GATEWAY_MODES:
+        return wire.decode()
     text = dns.rdata.from_wire(dns.rdataclass.IN, code, wire, 0, len(wire)).to_text()
     try:
         round_trips = dns.rdata.from_text(dns.rdataclass.IN, code, text).to_wire() == wire

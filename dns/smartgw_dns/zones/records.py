@@ -13,10 +13,23 @@ import dns.rdatatype
 import dns.tokenizer
 
 from smartgw_dns.zones.edits import Change
-from smartgw_dns.zones.zone import CNAME, DNAME, RRset, name_of, text_of, type_text, wire_of
+from smartgw_dns.zones.zone import (
+    CNAME,
+    DNAME,
+    GATEWAYS,
+    RRset,
+    name_of,
+    text_of,
+    type_text,
+    wire_of,
+)
 
 TEXT_TYPES: Final = frozenset((16, 56, 99, 258, 261, 262))  # TXT, NINFO, SPF, AVC, RESINFO, WALLET
 MAX_STRING_BYTES: Final = 255
+ALL_GATEWAYS: Final = b"all"
+PREFER_OWNER: Final = b"owner"
+GATEWAY_MODES: Final = (ALL_GATEWAYS, PREFER_OWNER)
+"""The valid rdata of a GATEWAYS record."""
 _GENERIC: Final = r"\#"
 _ESCAPE: Final = re.compile(r"\\.", re.DOTALL)
 _SPECIAL_CHARS: Final = re.compile('[";]')
@@ -142,6 +155,8 @@ def read_type(text: object) -> int:
     """Return the code of a record type. Raises RecordRefused."""
     if not isinstance(text, str) or not text.isascii():
         raise RecordRefused("type", "the type must be a string such as A or TYPE65280")
+    if text.upper() == type_text(GATEWAYS):
+        return GATEWAYS
     try:
         rdtype = dns.rdatatype.from_text(text)
     except (dns.exception.DNSException, ValueError) as error:
@@ -209,6 +224,8 @@ def parse_rdata(
     found = strings(tok) if rdtype in TEXT_TYPES else None
     if found is not None:
         rdata = text_rdata(rdtype, found)
+    elif rdtype == GATEWAYS and not _is_generic(tok):
+        rdata = _gateways_rdata(tok)
     else:
         rdata = dns.rdata.from_text(
             dns.rdataclass.IN,
@@ -221,6 +238,21 @@ def parse_rdata(
     if len(rdata.to_wire(origin=dns.name.root) or b"") > MAX_RDATA_BYTES:
         raise ValueError(f"longer than {MAX_RDATA_BYTES} octets")
     return rdata
+
+
+def _is_generic(tok: dns.tokenizer.Tokenizer) -> bool:
+    """Return whether the rdata that follows has the RFC 3597 format."""
+    token = tok.get()
+    tok.unget(token)
+    return bool(token.is_identifier() and token.value == _GENERIC)
+
+
+def _gateways_rdata(tok: dns.tokenizer.Tokenizer) -> dns.rdata.Rdata:
+    mode = tok.get().value.lower().encode()
+    if mode not in GATEWAY_MODES:
+        raise ValueError('write "all" or "owner"')
+    tok.get_eol()
+    return dns.rdata.GenericRdata(dns.rdataclass.IN, dns.rdatatype.RdataType.make(GATEWAYS), mode)
 
 
 def read_rrset(name: object, rdtype: object, ttl: object, rdatas: Sequence[object]) -> Change:

@@ -14,7 +14,7 @@ empty non-terminals.
 import heapq
 import struct
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from functools import cache
 from itertools import compress
@@ -185,6 +185,8 @@ CNAME, DNAME = int(dns.rdatatype.CNAME), int(dns.rdatatype.DNAME)
 RRSIG, NSEC, DNSKEY = int(dns.rdatatype.RRSIG), int(dns.rdatatype.NSEC), int(dns.rdatatype.DNSKEY)
 LEADING = frozenset({CNAME, DNAME, NS})
 """The record types that redirect a lookup to another name."""
+GATEWAYS = 65_367
+"""The private-use type (RFC 6895 3.1) that stands for the gateways. See `declarations.py`."""
 RECORD_HEAD = struct.Struct("!HHIH")
 """Type, class, TTL and length of the rdata, which follow the owner of a record (RFC 1035 4.1.3)."""
 _IN = int(dns.rdataclass.IN)
@@ -283,6 +285,7 @@ class Zone:
         records: the number of records.
         leading: the entries that have a type in `LEADING`, so that a write need not search for
             them.
+        declared: the keys of the names that have a GATEWAYS record.
     """
 
     origin: bytes
@@ -292,10 +295,16 @@ class Zone:
     serial: int
     records: int
     leading: BytesMap[Entry]
+    declared: frozenset[bytes] = field(default=frozenset(), kw_only=True)
 
     @classmethod
     def of(
-        cls, origin: bytes, entries: BytesMap[Entry], records: int, leading: BytesMap[Entry]
+        cls,
+        origin: bytes,
+        entries: BytesMap[Entry],
+        records: int,
+        leading: BytesMap[Entry],
+        declared: frozenset[bytes],
     ) -> "Zone":
         """Return the zone with these entries.
 
@@ -308,7 +317,8 @@ class Zone:
         rdata = soa.rdatas[0]
         ttl = min(soa.ttl, int.from_bytes(rdata[-4:], "big"))
         serial = int.from_bytes(rdata[-20:-16], "big")
-        return cls(origin, entries, apex, RRset(SOA, ttl, soa.rdatas), serial, records, leading)
+        negative = RRset(SOA, ttl, soa.rdatas)
+        return cls(origin, entries, apex, negative, serial, records, leading, declared=declared)
 
     @classmethod
     def unknown(cls, origin: bytes) -> "Zone":
@@ -375,4 +385,6 @@ class Zone:
 @cache
 def type_text(rdtype: int) -> str:
     """Return the mnemonic of a type, or a form such as `TYPE65280`."""
+    if rdtype == GATEWAYS:
+        return "GATEWAYS"
     return dns.rdatatype.to_text(dns.rdatatype.RdataType.make(rdtype))

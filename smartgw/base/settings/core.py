@@ -1241,7 +1241,8 @@ class ProcessesConfig(Section):
         description=(
             "Seconds for which a stopping gateway reports not ready while still accepting "
             "connections, so that load balancers can remove it. Use 0 if there is no load "
-            "balancer."
+            "balancer. A gateway that is listed in a `GATEWAYS` DNS record also waits for the "
+            "record's TTL."
         ),
     )
     drain_timeout: Seconds = Field(

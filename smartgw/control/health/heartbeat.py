@@ -6,7 +6,7 @@ A gateway reports a new problem immediately, and sends a full report every five 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Final
+from typing import Annotated, Final, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
@@ -47,6 +47,7 @@ MAX_REMOTE_GATEWAYS: Final = 500
 """A separate limit, so that tenants' remote gateways cannot crowd out the platform's gateways."""
 MAX_REFUSALS: Final = 32
 MAX_DRAINING: Final = 500
+MAX_PUBLIC_ADDRESSES: Final = 8
 MAX_IDLE: Final = 100
 """The maximum number of idle hosts with ephemeral enrollments that a report lists."""
 
@@ -146,10 +147,19 @@ class StateReport(ReportModel):
 
 
 class DnsReport(ReportModel):
-    """The DNS secondaries that a gateway notifies, and the ids of its encryption keys."""
+    """The DNS section of a gateway's report.
+
+    Attributes:
+        notifies: The secondaries that the gateway notifies.
+        vault_keys: The ids of its encryption keys.
+        addresses: Its public IP addresses (8.12).
+        status: `ready`, `draining` or `unready`. Empty without public addresses.
+    """
 
     notifies: Annotated[tuple[Name, ...], Field(max_length=1024)] = ()
     vault_keys: Annotated[tuple[Name, ...], Field(max_length=2)] = ()
+    addresses: Annotated[tuple[Name, ...], Field(max_length=MAX_PUBLIC_ADDRESSES)] = ()
+    status: Name = ""
 
 
 class ReportedRollout(ReportModel):
@@ -342,6 +352,13 @@ class Presence:
     report: GatewayReport
     seconds: float
     silent: bool
+
+
+class Listening(NamedTuple):
+    """A period, in monotonic seconds, during which NATS is known to have delivered reports."""
+
+    since: float
+    until: float
 
 
 class ReportTable:

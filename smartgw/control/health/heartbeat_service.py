@@ -15,6 +15,7 @@ from smartgw.control.health.heartbeat import (
     REPORT_SECONDS,
     REPORTS,
     GatewayReport,
+    Listening,
     Presence,
     ReportTable,
     SharedProblem,
@@ -33,6 +34,8 @@ _MIN_REPLY_SECONDS: Final = 1.0
 """The minimum time between reports sent in reply to new gateways, because many may
 start together.
 """
+_MAX_ECHO_GAP_SECONDS: Final = 2 * HEARTBEAT_SECONDS
+"""If none of this gateway's own reports comes back for this long, NATS was interrupted."""
 
 
 class Heartbeat:
@@ -88,6 +91,7 @@ class Heartbeat:
         self._revision = revision
         self._errors = CounterWindow()
         self._due = self._reported_at = 0.0
+        self._listening: Listening | None = None
         changes.publish = self._publish_change
 
     async def start(self) -> None:
@@ -110,6 +114,14 @@ class Heartbeat:
     def connected(self) -> bool:
         """Whether reports can be received."""
         return self.nats is not None and self.nats.connected
+
+    def listening(self, now: float) -> Listening | None:
+        """Return the ongoing period in which this gateway has received its own reports, or None.
+
+        Unlike `connected`, this also notices a NATS server that hangs.
+        """
+        period = self._listening
+        return None if period is None or now - period.until > _MAX_ECHO_GAP_SECONDS else period
 
     def problems(self) -> list[SharedProblem]:
         """Return the problems of all gateways, the most urgent first."""
@@ -202,6 +214,7 @@ class Heartbeat:
         )
 
     def _on_nats_state(self, connected: bool) -> None:
+        self._listening = None
         if connected:
             self.report_now()
 
@@ -226,7 +239,12 @@ class Heartbeat:
     # ---- receiving ----
 
     def _receive(self, subject: str, payload: bytes) -> None:
-        if subject == self._subject or self.queries.receive(subject, payload):
+        if subject == self._subject:
+            now = time.monotonic()
+            period = self.listening(now)
+            self._listening = Listening(since=now if period is None else period.since, until=now)
+            return
+        if self.queries.receive(subject, payload):
             return
         keys = self._keys_of(subject.split(".")[1])
         if (report := decode(payload, subject, keys)) is not None:

@@ -12,7 +12,9 @@ from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.dns.api.resolve import Resolve
 from smartgw.features.dns.api.zones import ZonesApi
+from smartgw.features.dns.failover import DnsFailover
 from smartgw.features.dns.problems import (
+    DNS_FAILOVER_STALLED,
     DS_MISMATCH,
     GATEWAY_CLOCK_SKEW,
     HOSTNAME_SHADOWED,
@@ -58,6 +60,7 @@ class DnsFeature(Feature):
     kinds = KINDS
 
     problems = (
+        DNS_FAILOVER_STALLED,
         DS_MISMATCH,
         GATEWAY_CLOCK_SKEW,
         HOSTNAME_SHADOWED,
@@ -75,11 +78,18 @@ class DnsFeature(Feature):
             context.store,
             load_cluster_identity(context.settings),
         )
+        self._failover = DnsFailover(context, self.nameserver)
         self.zones_api = ZonesApi(
-            lambda: self.nameserver, context.audit, lambda: context.settings.base_domains
+            lambda: self.nameserver,
+            context.audit,
+            lambda: context.settings.base_domains,
+            self._failover,
         )
         self._shadows = ShadowMonitor()
-        context.heartbeat.reporters.append(lambda: {"dns": self.nameserver.report()})
+        context.heartbeat.reporters.append(self._report)
+
+    def _report(self) -> Mapping[str, Any]:
+        return {"dns": self.nameserver.report().model_copy(update=self._failover.report())}
 
     @classmethod
     def addresses(cls, settings: Settings) -> Sequence[str]:
@@ -91,6 +101,7 @@ class DnsFeature(Feature):
 
     async def load(self) -> None:
         self.nameserver.zones.start()
+        self._failover.start()
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         self.nameserver.apply(state, changed_zones(changed))
@@ -102,16 +113,19 @@ class DnsFeature(Feature):
         return self.nameserver.known
 
     async def release_sockets(self) -> None:
+        await self._failover.stop()
         await self.nameserver.release()
 
     async def stop(self) -> None:
+        await self._failover.stop()
         await self.nameserver.stop()
 
     def findings(self) -> Iterable[Finding]:
-        return self.nameserver.errors()
+        return (*self.nameserver.errors(), *self._failover.findings())
 
     async def check(self, now: float) -> Sequence[Finding]:
         context = self.context
+        self._failover.check(now)
         await self._shadows.scan(self.nameserver.zones.catalog, context.settings.base_domains)
         self.nameserver.update_peers(
             report for report, recent in context.heartbeat.reports.last(now) if recent

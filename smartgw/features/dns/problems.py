@@ -2,6 +2,13 @@
 
 from smartgw.base.telemetry.problem import ProblemType, Severity
 
+DNS_FAILOVER_STALLED = ProblemType(
+    id="dns_failover_stalled",
+    severity=Severity.WARNING,
+    message="The zone {zone} still lists a gateway address that should be removed: {why}.",
+    effect="Some clients may be sent to a gateway that is down.",
+    next="Check that NATS accepts writes and that every gateway is listed by: smartgw status",
+)
 DS_MISMATCH = ProblemType(
     id="ds_mismatch",
     severity=Severity.CRITICAL,

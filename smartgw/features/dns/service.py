@@ -64,6 +64,7 @@ class Nameserver:
         executor: Runs work on large zones in a thread.
         zones: The active zones.
         store: Writes zones. None if there is no state store.
+        declaring: The origins of the zones that have GATEWAYS records.
         responder: Answers DNS packets.
         secondaries: Serves and notifies secondaries. None if none are configured.
         forwarder: Forwards queries to other resolvers. None if forwarding is off.
@@ -87,6 +88,7 @@ class Nameserver:
         self._settings = settings
         self._encryptor = load_encryptor(settings)
         self.zones = Zones(self._changed, self.executor, self._encryptor)
+        self.declaring: set[bytes] = set()
         self.store = None if store is None else ZoneStore(store, self.zones, self.executor)
         self.responder = Responder(_cookie_secret(identity), dns.response_rate_limit, time.time)
         resolvers = [split_host_port(address) for address in dns.resolvers]
@@ -145,6 +147,11 @@ class Nameserver:
         for origin in catalog.zones.differing(before.zones):
             if self.secondaries is not None:
                 self.secondaries.zone_changed(origin)
+            version = self.zones.version(origin)
+            if version is not None and version.zone.declared:
+                self.declaring.add(origin)
+            else:
+                self.declaring.discard(origin)
             zone = catalog.zones.get(origin)
             needed = isinstance(zone, SignedZone) and self.store is not None and not self._released
             if needed and self._signing_scheduler is None:

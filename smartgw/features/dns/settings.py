@@ -3,6 +3,7 @@
 import base64
 import re
 from collections.abc import Mapping
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -36,6 +37,16 @@ def _name(value: str) -> str:
     if not _NAME.fullmatch(name) or len(name) > _MAX_NAME_LENGTH:
         refuse(f"{shown(value)} is not a DNS name", "write ASCII labels with dots between them")
     return name
+
+
+def _public_address(value: str) -> str:
+    try:
+        address = ip_address(value)
+    except ValueError:
+        refuse(f"{shown(value)} is not an IP address", 'write "192.0.2.10", without a port')
+    if address.is_unspecified or address.is_multicast or "%" in value:
+        refuse(f"{shown(value)} cannot be published in DNS", "write the address that clients use")
+    return str(address)
 
 
 def _zones(value: str) -> str:
@@ -126,6 +137,18 @@ class DnsConfig(FeatureSection):
         "queries are answered only through the API. Binding a port below 1024 "
         "requires privileges. Use the addresses that clients query instead of 0.0.0.0.",
     )
+    public_addresses: Annotated[
+        tuple[Annotated[str, AfterValidator(_public_address)], ...], AfterValidator(unique)
+    ] = Field(
+        default=(),
+        max_length=8,
+        examples=[["192.0.2.10", "2001:db8::10"]],
+        description=(
+            "IP addresses at which clients reach this gateway. Names with a `GATEWAYS` record "
+            "resolve to these addresses while the gateway is ready. List only this gateway's "
+            "addresses, or those of its load balancer. `dns.listen` is not required."
+        ),
+    )
     response_rate_limit: Annotated[int, BeforeValidator(_rate), Field(ge=0, le=1_000_000)] = Field(
         default=200,
         description=(
@@ -156,20 +179,21 @@ class DnsConfig(FeatureSection):
 
     @classmethod
     def check(cls, name: str, valid: Mapping[str, Any]) -> None:
-        """Reject a DNS listener on a gateway that has no zones."""
+        """Reject a DNS listener or public addresses on a gateway that has no zones."""
         state = valid.get("state")
-        if name != cls.name or not state or not valid[name].listen:
+        if name != cls.name or not state:
+            return
+        key = next((key for key in ("listen", "public_addresses") if getattr(valid[name], key)), "")
+        if not key:
             return
         if not state.bucket:
             refuse(
                 "requires state.bucket, where zones are stored",
-                'write bucket = "smartgw" under [state], or remove dns.listen',
-                "listen",
+                f'write bucket = "smartgw" under [state], or remove dns.{key}',
+                key,
             )
         if state.sources:
-            refuse(
-                "is not supported on a remote gateway, which has no zones", "remove it", "listen"
-            )
+            refuse("is not supported on a remote gateway, which has no zones", "remove it", key)
 
 
 SECTIONS = (DnsConfig,)

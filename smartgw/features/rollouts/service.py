@@ -34,7 +34,6 @@ from smartgw.features.apps.records import PLATFORM, app_key, rules_key
 from smartgw.features.domains.records import DOMAINS
 from smartgw.features.rollouts.data.extension import CANARIES
 from smartgw.features.rollouts.data.traffic import MISROUTED, VariantCount, total
-from smartgw.features.rollouts.lease import LeaderLease
 from smartgw.features.rollouts.machine import RolloutMachine
 from smartgw.features.rollouts.problems import ROLLOUT_STUCK
 from smartgw.features.rollouts.records import (
@@ -72,6 +71,7 @@ from smartgw.state.interface import (
     StateUnavailable,
 )
 from smartgw.state.kinds import describe_key, key_of
+from smartgw.state.lease import LeaderLease
 from smartgw.state.store import JetStreamStore
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait
@@ -389,7 +389,9 @@ class Rollouts:
         gateway.heartbeat.reporters.append(self._report_fields)
         if store is not None:
             state = settings.state
-            self.lease = LeaderLease(store.requests, state.bucket, state.replicas, self._name)
+            self.lease = LeaderLease(
+                store.requests, state.bucket, state.replicas, self._name, key="rollouts"
+            )
             store.checks += (check_pins, self._check_required)
             self._tasks.append(asyncio.create_task(self._lead(store, self.lease), name="leader"))
 

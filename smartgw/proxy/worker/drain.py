@@ -70,10 +70,13 @@ class Drain:
         self.phase = Phase.SERVING
         self.final = False
 
-    def begin(self, now: float, *, wait: bool = True, final: bool = False) -> list[DrainStep]:
+    def begin(
+        self, now: float, *, wait: bool = True, final: bool = False, keep_accepting: bool = False
+    ) -> list[DrainStep]:
         """Start a drain. With `wait`, report not ready first so that load balancers notice.
 
-        If a drain is already running, this can only make it final or skip the wait.
+        If a drain is already running, this can only make it final or skip the wait. For
+        `keep_accepting`, see `tick`.
         """
         steps: list[DrainStep] = []
         if final and not self.final and self.phase not in (Phase.SERVING, Phase.UNREADY):
@@ -85,7 +88,7 @@ class Drain:
             steps.append(DrainStep.RETIRE)
         if self.phase is Phase.UNREADY and not wait:
             self._deadline = now
-        return steps + self.tick(now, 1)
+        return steps + self.tick(now, 1, keep_accepting=wait and keep_accepting)
 
     def undo(self) -> list[DrainStep]:
         """End the drain and serve again, unless it is final."""
@@ -94,10 +97,17 @@ class Drain:
         self.phase = Phase.SERVING
         return [DrainStep.RESUME]
 
-    def tick(self, now: float, connections: int) -> list[DrainStep]:
-        """Return the steps that are due. `connections` is the number of open client connections."""
+    def tick(
+        self, now: float, connections: int, *, keep_accepting: bool = False
+    ) -> list[DrainStep]:
+        """Return the steps that are due.
+
+        Args:
+            connections: The number of open client connections.
+            keep_accepting: Extends the wait beyond `shutdown_delay`.
+        """
         steps: list[DrainStep] = []
-        if self.phase is Phase.UNREADY and now >= self._deadline:
+        if self.phase is Phase.UNREADY and now >= self._deadline and not keep_accepting:
             self.phase = Phase.DRAINING
             self._stopped_at = now
             self._deadline = now + self._config.drain_timeout
@@ -133,6 +143,8 @@ class DrainController:
 
     Attributes:
         ended: set when a final drain completes.
+        must_keep_accepting: Returns whether new clients are still expected, for example because
+            resolvers have cached the gateway's address. It must eventually return False.
     """
 
     def __init__(
@@ -147,6 +159,7 @@ class DrainController:
         self._lock = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
         self.ended = asyncio.Event()
+        self.must_keep_accepting: Callable[[], bool] = lambda: False
 
     @property
     def phase(self) -> Phase:
@@ -165,7 +178,8 @@ class DrainController:
     async def begin(self, *, wait: bool = True, final: bool = False) -> None:
         """Start a drain, and run the first steps. See `Drain.begin`."""
         now = asyncio.get_running_loop().time()
-        await self._run_steps(self._drain.begin(now, wait=wait, final=final))
+        keep = wait and self.must_keep_accepting()
+        await self._run_steps(self._drain.begin(now, wait=wait, final=final, keep_accepting=keep))
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._tick(), name="drain")
 
@@ -183,7 +197,8 @@ class DrainController:
         while self.phase not in (Phase.SERVING, Phase.DRAINED):
             await asyncio.sleep(TICK_SECONDS)
             connections = await self._connections()
-            await self._run_steps(self._drain.tick(loop.time(), connections))
+            keep = self.phase is Phase.UNREADY and self.must_keep_accepting()
+            await self._run_steps(self._drain.tick(loop.time(), connections, keep_accepting=keep))
         if self.phase is Phase.DRAINED and self.final:
             self.ended.set()
 

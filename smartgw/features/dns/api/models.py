@@ -333,13 +333,22 @@ class Changes(Model):
 class AppWildcards(Model):
     """The gateway addresses that app hostnames under every base domain resolve to."""
 
-    addresses: list[Annotated[str, Field(max_length=45)]] = Field(
-        min_length=1,
-        max_length=100,
+    addresses: (
+        Annotated[list[Annotated[str, Field(max_length=45)]], Field(min_length=1, max_length=100)]
+        | None
+    ) = Field(
+        default=None,
         examples=[["192.0.2.10", "2001:db8::10"]],
-        description="IPv4 and IPv6 addresses of the gateways.",
+        description=(
+            "Fixed IPv4 and IPv6 addresses. If omitted, the wildcards get `GATEWAYS` records, "
+            "which resolve to the public addresses of the ready gateways."
+        ),
     )
-    ttl: Seconds = Field(default=300, description="The TTL of the wildcard records, in seconds.")
+    ttl: Seconds | None = Field(
+        default=None,
+        examples=[300],
+        description="The TTL in seconds. Defaults to 300 with `addresses`, and to 20 without.",
+    )
     nameservers: Annotated[list[Name], Field(min_length=1, max_length=16)] | None = Field(
         default=None,
         examples=[_SERVERS],

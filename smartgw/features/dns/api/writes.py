@@ -31,6 +31,7 @@ from smartgw.control.api.resources import (
 )
 from smartgw.control.api.responses import ApiError, Tags, preconditions_hold
 from smartgw.features.dns.catalog import Version
+from smartgw.features.dns.failover import DnsFailover
 from smartgw.features.dns.records import ZoneHead, head_key, part_key
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.dns.store import ZoneStore
@@ -47,7 +48,8 @@ from smartgw_dns.dnssec.signing import UnsafeStep
 from smartgw_dns.doh_json import difference_size, differences_json
 from smartgw_dns.zones.catalog import DS, Catalog
 from smartgw_dns.zones.changes import Differences, compare, compare_zone_presence
-from smartgw_dns.zones.edits import Change, EditRefused, difference, edit
+from smartgw_dns.zones.declarations import implied_changes
+from smartgw_dns.zones.edits import Change, EditRefused, apply, difference, edit
 from smartgw_dns.zones.lint import Finding
 from smartgw_dns.zones.zone import DNAME, NS, Zone, text_of
 
@@ -145,7 +147,8 @@ class _Attempt:
 class ZoneWrites:
     """Applies zone changes. `dns` returns the current DNS server."""
 
-    def __init__(self, dns: Callable[[], Nameserver], audit: Audit) -> None:
+    def __init__(self, dns: Callable[[], Nameserver], audit: Audit, failover: DnsFailover) -> None:
+        self._failover = failover
         self._dns = dns
         self._audit = audit
         self._locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
@@ -200,7 +203,19 @@ class ZoneWrites:
         except ApiError as error:
             raise self.with_hint(error, change.origin) from None
         large = change.large or _is_large(before, plan.zone)
+        plan = await self._work(large, self.with_addresses, before, plan)
         return _Attempt(change=change, dns=dns, before=before, over=over, plan=plan, large=large)
+
+    def with_addresses(self, before: Version | None, plan: Plan) -> Plan:
+        """Add the addresses that the plan's GATEWAYS records stand for. Raises EditRefused."""
+        if plan.zone is None:
+            return plan
+        old = None if before is None else before.zone
+        implied = implied_changes(old, plan.zone, plan.changes, self._failover.initial_addresses)
+        if not implied:
+            return plan
+        changes = None if plan.changes is None else [*plan.changes, *implied]
+        return Plan(apply(plan.zone, implied), changes, plan.advice)
 
     async def _check(self, attempt: _Attempt) -> None:
         """Refuse a plan that would break DNSSEC, and find the answers that it changes."""

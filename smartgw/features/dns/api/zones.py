@@ -55,13 +55,15 @@ from smartgw.features.dns.api.writes import (
     plan_edit,
 )
 from smartgw.features.dns.catalog import Version
+from smartgw.features.dns.failover import DnsFailover
 from smartgw.features.dns.records import HEADS, head_key
 from smartgw.features.dns.service import Nameserver
 from smartgw_dns.dnssec.signed_zone import keep_ds
+from smartgw_dns.zones.declarations import DEFAULT_TTL, Addresses
 from smartgw_dns.zones.edits import Change, build
 from smartgw_dns.zones.lint import Finding
-from smartgw_dns.zones.records import absolute, read_name, read_type
-from smartgw_dns.zones.zone import SOA, RRset, Zone, text_of, type_text
+from smartgw_dns.zones.records import ALL_GATEWAYS, absolute, read_name, read_type
+from smartgw_dns.zones.zone import GATEWAYS, SOA, RRset, Zone, text_of, type_text
 
 MASTER = "text/dns"
 MAX_ZONE_FILE_BYTES = 32 << 20
@@ -86,6 +88,7 @@ _EFFECTS_TEXT = (
 
 
 _PROOF_WIRE_LABEL = bytes((len(PROOF_LABEL),)) + PROOF_LABEL.encode()
+_FIXED_WILDCARD_TTL = 300
 _MAX_INLINE_RDATA_BYTES = 20_000
 """Above this many bytes, rdata is converted to text in a thread."""
 _MAX_INLINE_FILE_BYTES = 5_000
@@ -104,6 +107,7 @@ class ZonesApi(Endpoints, tag="zones"):
     Args:
         dns: Returns the current DNS server.
         base_domains: Returns the parent domains of app hostnames.
+        failover: Provides the addresses for GATEWAYS records.
     """
 
     def __init__(
@@ -111,8 +115,10 @@ class ZonesApi(Endpoints, tag="zones"):
         dns: Callable[[], Nameserver],
         audit: Audit,
         base_domains: Callable[[], tuple[str, ...]],
+        failover: DnsFailover,
     ) -> None:
-        self._writes = ZoneWrites(dns, audit)
+        self._failover = failover
+        self._writes = ZoneWrites(dns, audit, failover)
         self._base_domains = base_domains
         self.bounds += DnssecApi(self._writes, audit).bounds
 
@@ -496,6 +502,8 @@ class ZonesApi(Endpoints, tag="zones"):
             zone, advice = parsed[0]
             if before is not None:
                 zone = keep_ds(self._writes.loaded().zones.catalog, before.zone, zone)
+                # Compare with the addresses in place, so that an unchanged file changes nothing.
+                zone = self._writes.with_addresses(before, Plan(zone, None)).zone or zone
                 zone = next_version(before.zone, zone)
             return Plan(zone, changes=None, advice=advice)
 
@@ -520,9 +528,8 @@ class ZonesApi(Endpoints, tag="zones"):
         _UNAVAILABLE,
         description=(
             "Creates or updates the wildcard records for app hostnames and domain verification "
-            "under each base domain, so that they resolve to the given addresses. Missing zones "
-            "are created. This operation is idempotent. Repeat it when the gateways' addresses "
-            "change."
+            "under each base domain, so that they resolve to the ready gateways or to the given "
+            "addresses. Missing zones are created. This operation is idempotent."
         )
         + _EFFECTS_TEXT,
         query=zone_forms.DryRun,
@@ -531,7 +538,7 @@ class ZonesApi(Endpoints, tag="zones"):
         """Point all app hostnames at the gateways."""
         errors, nameservers = BodyErrors(), None
         with errors:
-            addresses = parse_addresses(body.addresses)
+            addresses = None if body.addresses is None else parse_addresses(body.addresses)
         with errors:
             nameservers = None if body.nameservers is None else parse_nameservers(body.nameservers)
         errors.raise_if_any()
@@ -554,25 +561,35 @@ class ZonesApi(Endpoints, tag="zones"):
         self,
         call: Call,
         base: bytes,
-        addresses: dict[int, tuple[bytes, ...]],
+        addresses: Addresses | None,
         nameservers: list[bytes] | None,
     ) -> Any:
         """Set the wildcard records for one base domain, and return the effects."""
         parent = (await self._writes.newest(dry_run=is_dry_run(call))).find(base, SOA)
         origin = base if parent is None else parent.origin
-        ttl = call.body.ttl
+        default_ttl = DEFAULT_TTL if addresses is None else _FIXED_WILDCARD_TTL
+        ttl = default_ttl if call.body.ttl is None else call.body.ttl
         servers = [b"\x02ns" + base] if nameservers is None else nameservers
 
-        def records(owner: bytes) -> list[Change]:
+        def fixed(owner: bytes, by_type: Addresses, seconds: int) -> list[Change]:
             return [
-                Change(owner, rdtype, RRset(rdtype, ttl, items) if items else None)
-                for rdtype, items in addresses.items()
+                Change(owner, rdtype, RRset(rdtype, seconds, items) if items else None)
+                for rdtype, items in by_type.items()
             ]
+
+        def records(owner: bytes, before: Version | None) -> list[Change]:
+            if addresses is None:
+                return [Change(owner, GATEWAYS, RRset(GATEWAYS, ttl, (ALL_GATEWAYS,)))]
+            changes = fixed(owner, addresses, ttl)
+            if before is not None and owner in before.zone.declared:
+                changes.append(Change(owner, GATEWAYS, rrset=None))
+            return changes
 
         def make(before: Version | None) -> Plan:
             # Any record under the verification label would hide the base domain's wildcard there
             # (RFC 4592 4.4), so that label needs its own wildcard.
-            wildcard = records(b"\x01*" + base) + records(b"\x01*" + _PROOF_WIRE_LABEL + base)
+            wildcard = records(b"\x01*" + base, before)
+            wildcard += records(b"\x01*" + _PROOF_WIRE_LABEL + base, before)
             if before is not None:
                 return plan_edit(before, wildcard)
             soa = zone_forms.ZoneWrite(nameservers=["."])
@@ -586,8 +603,12 @@ class ZonesApi(Endpoints, tag="zones"):
                 times=times,
                 serial=self._first_serial(),
             )
-            if nameservers is None:
-                zone_records += records(servers[0])
+            if nameservers is None and addresses is not None:
+                zone_records += fixed(servers[0], addresses, ttl)
+            elif nameservers is None:
+                # A name server's addresses must match the fixed glue records at the registrar.
+                known = self._failover.known_addresses()
+                zone_records += fixed(servers[0], known, _FIXED_WILDCARD_TTL)
             return Plan(build(base, zone_records + wildcard), None)
 
         change = ZoneChange(

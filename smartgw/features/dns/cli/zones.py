@@ -33,6 +33,7 @@ from smartgw.cli.output import (
 )
 from smartgw.cli.parser import Command, argument
 from smartgw.features.dns.cli import dnssec
+from smartgw_dns.zones.declarations import DEFAULT_TTL
 from smartgw_dns.zones.provider_files import apex_of
 
 EXAMPLES = f"""\
@@ -51,7 +52,9 @@ examples:
   smartgw zones import example.com.zone
   smartgw zones import zones/
   smartgw zones export example.com > example.com.zone
+  smartgw zones wildcard
   smartgw zones wildcard 192.0.2.10 2001:db8::10
+  smartgw zones set example.com @ GATEWAYS all
   smartgw zones delete example.com www A
   smartgw zones sign example.com
   smartgw zones check example.com
@@ -81,7 +84,7 @@ def run(args: argparse.Namespace) -> int:
         case "import":
             return _import(api, args)
         case "wildcard":
-            body = {"addresses": args.addresses}
+            body = {"addresses": args.addresses} if args.addresses else {}
             path = f"/api/v3/dns/app-wildcards{_query(args)}"
             results = api.put(path, body)
             return print_result(args, results, _effects(results["zones"]))
@@ -98,7 +101,8 @@ def _write(api: ApiClient, args: argparse.Namespace) -> ApiResponse:
                 body["contact"] = args.contact
             return api.request("PUT", f"{path}{query}", body)
         case "set":
-            body = {"ttl": args.ttl, "rdata": args.rdata}
+            default_ttl = DEFAULT_TTL if args.type.upper() == "GATEWAYS" else 300
+            body = {"ttl": default_ttl if args.ttl is None else args.ttl, "rdata": args.rdata}
             return api.request("PUT", f"{_rrset_path(args)}{query}", body)
         case "delete" if args.name is None:
             if args.force:
@@ -366,7 +370,11 @@ COMMAND = Command(
             argument(
                 "rdata", metavar="RDATA", nargs="+", help="record data, one argument per record"
             ),
-            argument("--ttl", type=int, default=300, help="time to live in seconds (default: 300)"),
+            argument(
+                "--ttl",
+                type=int,
+                help=f"time to live in seconds (default: 300, or {DEFAULT_TTL} for GATEWAYS)",
+            ),
         ),
         "delete": action(
             "delete records or an entire zone",
@@ -425,7 +433,10 @@ COMMAND = Command(
             "point all app hostnames at the gateways with wildcard records",
             _DRY_RUN,
             argument(
-                "addresses", metavar="ADDRESS", nargs="+", help="public IP address of a gateway"
+                "addresses",
+                metavar="ADDRESS",
+                nargs="*",
+                help="fixed IP address (default: the public addresses of the ready gateways)",
             ),
         ),
         **dnssec.ACTIONS,

@@ -11,7 +11,8 @@ EXAMPLES = f"""\
 A drained gateway fails its readiness check, waits for processes.shutdown_delay, and stops accepting
 connections. Open requests get processes.drain_timeout to finish, and streams get
 processes.stream_drain_timeout. The process keeps running and stays drained until you run `smartgw
-undrain` or restart it.
+undrain` or restart it. A gateway that is listed in a GATEWAYS DNS record keeps accepting
+connections until it has been removed and the record's TTL has passed.
 
 A drained host gets no new requests from any gateway, but its in-flight requests continue. The host
 can be in any cluster. It stays drained until you undrain it, even if it or a gateway restarts.

@@ -30,6 +30,15 @@ def test_the_order_of_sigterm() -> None:
     assert drain.phase.value == "drained"
 
 
+def test_the_wait_lasts_while_clients_are_expected() -> None:
+    """8.12: a gateway that is still in DNS keeps accepting, unless the wait is skipped."""
+    drain = Drain(ProcessesConfig(shutdown_delay=0))
+    assert drain.begin(0.0, keep_accepting=True) == [DrainStep.RETIRE]
+    assert drain.tick(20.0, 0, keep_accepting=True) == []
+    assert drain.tick(21.0, 0) == [DrainStep.STOP]
+    assert DrainStep.STOP in Drain(DEFAULTS).begin(0.0, wait=False, keep_accepting=True)
+
+
 def test_streams_never_have_less_than_requests() -> None:
     """11.1: with `stream_drain_timeout = 0`, streams end together with requests."""
     drain = Drain(ProcessesConfig(stream_drain_timeout=0))

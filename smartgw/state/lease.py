@@ -1,4 +1,4 @@
-"""The lease that elects the rollout leader (contract 16.19).
+"""A lease that elects one gateway as the leader for a job (contract 8.12, 16.19).
 
 The lease is a key in a bucket with a short TTL, so no clocks are compared. Two leaders are harmless
 because, as in 9.3, each step is a compare-and-swap on the previous step's revision.
@@ -21,9 +21,12 @@ _ACQUIRE_INTERVAL: Final = 1.0
 
 
 class LeaderLease:
-    """The leader lease for the gateway `holder`. `bucket` is the shared state's bucket."""
+    """The lease named `key`, for the gateway `holder`. `bucket` is the shared state's bucket."""
 
-    def __init__(self, requests: NatsRequester, bucket: str, replicas: int, holder: str) -> None:
+    def __init__(
+        self, requests: NatsRequester, bucket: str, replicas: int, holder: str, *, key: str
+    ) -> None:
+        self._key = key
         self._replicas = replicas
         self._holder = holder.encode()
         self._kv = KeyValue(requests, BucketKind.LEASES.bucket(bucket), BucketKind.LEASES)
@@ -47,7 +50,9 @@ class LeaderLease:
                     self._attempted_at = now
                 except (NatsUnavailable, JetStreamError) as error:
                     self._bucket_exists = False
-                    message = f"rollouts require write access to the bucket {self._kv.name}"
+                    message = (
+                        f"the {self._key} lease requires write access to the bucket {self._kv.name}"
+                    )
                     raise StateUnavailable(f"{message}: {error}") from None
         return self.held
 
@@ -58,5 +63,5 @@ class LeaderLease:
             self._bucket_exists = True
         headers = jetstream.put_headers(key_revision=self._revision if self.held else 0)
         return await self._kv.put(
-            "rollouts", self._holder, headers, tolerate=jetstream.WRONG_SEQUENCE
+            self._key, self._holder, headers, tolerate=jetstream.WRONG_SEQUENCE
         )

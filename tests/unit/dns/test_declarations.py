@@ -1,0 +1,98 @@
+"""GATEWAYS records in zone files and edits (8.12)."""
+
+import dns.zone
+import pytest
+
+from smartgw_dns.zones import master, provider_files
+from smartgw_dns.zones.catalog import AAAA, A
+from smartgw_dns.zones.declarations import addresses_of, implied_changes
+from smartgw_dns.zones.edits import Change, EditRefused, ZoneRule, apply, difference, edit
+from smartgw_dns.zones.lint import lint
+from smartgw_dns.zones.records import read_rrset
+from smartgw_dns.zones.zone import GATEWAYS, Zone
+from tests.support.dns.signed_zones import signed
+from tests.support.dns.zones import NS, SOA, wire
+
+WWW = wire("www.z.")
+READY = {A: (bytes((192, 0, 2, 1)),), AAAA: ()}
+
+
+def parse(records: str) -> Zone:
+    return provider_files.read(f"$TTL 300\n{SOA}{NS}{records}\n", wire("z."))
+
+
+def write(before: Zone, *changes: Change) -> Zone:
+    after = edit(before, changes)
+    return apply(after, implied_changes(before, after, changes, lambda *_: READY))
+
+
+def declared() -> Zone:
+    static = parse("www A 203.0.113.1\nwww AAAA 2001:db8::1")
+    return write(static, read_rrset("WWW.z.", "gateways", 20, ["all"]))
+
+
+def test_a_declaration_replaces_static_addresses_and_takes_its_own_along() -> None:
+    zone = declared()
+    entry = zone.entries.get(WWW)
+    assert entry is not None
+    assert addresses_of(entry) == READY
+    assert {rrset.ttl for rrset in entry.rrsets} == {20}
+    deleted = write(zone, Change(WWW, GATEWAYS, None))
+    assert deleted.entries.get(WWW) is None
+    assert not deleted.declared
+
+
+@pytest.mark.parametrize(
+    "change", [read_rrset("www.z.", "AAAA", 20, ["2001:db8::2"]), Change(WWW, A, None)]
+)
+def test_managed_addresses_cannot_be_written(change: Change) -> None:
+    with pytest.raises(EditRefused) as refused:
+        write(declared(), change)
+    assert refused.value.rule is ZoneRule.MANAGED_ADDRESSES
+
+
+def test_a_signed_zone_lists_the_declaration_in_its_nsec_record() -> None:
+    loaded = dns.zone.from_text("".join(master.write(signed(declared()))))
+    assert f"TYPE{GATEWAYS}" in str(loaded.get_rrset("www", "NSEC"))
+
+
+def test_an_export_round_trips_and_other_software_can_load_it() -> None:
+    zone = declared()
+    text = "".join(master.write(zone))
+    assert "; GATEWAYS all" in text
+    assert not difference(zone, provider_files.read(text, zone.origin))
+    assert dns.zone.from_text(text).get_rrset("www", f"TYPE{GATEWAYS}")
+
+
+def test_an_import_keeps_the_current_addresses() -> None:
+    current = declared()
+    imported = parse("www 20 GATEWAYS all ; comment\nwww 20 A 203.0.113.9")
+    changes = implied_changes(current, imported, None, lambda *_: pytest.fail("not new"))
+    assert apply(imported, changes).entries.get(WWW) == current.entries.get(WWW)
+
+
+def test_a_declared_name_counts_as_having_an_address() -> None:
+    findings = lint(parse("www 20 GATEWAYS all\nmail MX 10 www"))
+    assert not [finding for finding in findings if "www" in finding.message]
+
+
+@pytest.mark.parametrize(
+    ("records", "rule"),
+    [
+        ("www 61 GATEWAYS all", ZoneRule.BAD_GATEWAYS),
+        ("www 20 GATEWAYS all\nwww 20 GATEWAYS owner", ZoneRule.BAD_GATEWAYS),
+        (r"www 20 TYPE65367 \# 1 00", ZoneRule.BAD_GATEWAYS),
+        ("* 20 GATEWAYS owner", ZoneRule.WILDCARD_OWNER),
+        ("$GENERATE 0-1000 n$ 20 GATEWAYS all", ZoneRule.TOO_MANY_GATEWAYS),
+    ],
+)
+def test_invalid_declarations(records: str, rule: ZoneRule) -> None:
+    with pytest.raises(EditRefused) as refused:
+        implied_changes(None, parse(records), None, lambda *_: READY)
+    assert refused.value.rule is rule
+
+
+@pytest.mark.parametrize("rdata", ["east", "all owner", ""])
+def test_invalid_rdata(rdata: str) -> None:
+    with pytest.raises(master.MasterRefused, match="invalid GATEWAYS rdata"):
+        parse(f"www 20 GATEWAYS {rdata}")
