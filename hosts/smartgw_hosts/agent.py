@@ -208,6 +208,7 @@ class HostAgent:
         )
         self._log = RateLimitedLogger(SKEW_LOG_INTERVAL, _log)
         self.guard = WriteGuard(cluster, lambda: self._description.apps, gateways, gateway_tls)
+        self.responder.on_notice = self.guard.learn
 
     @property
     def description(self) -> messages.Description:
@@ -232,7 +233,7 @@ class HostAgent:
         return (self._description.address, *old)
 
     def owner_of(self, app_id: str) -> str | None:
-        """Return the cluster that owns an app, or None if it is unknown (contract 4.1, 4.4).
+        """Return the cluster that owns an app, "any", or None if it is unknown (contract 4.9).
 
         Raises ValueError for an invalid app id.
         """

@@ -1,5 +1,5 @@
 """Decides whether a host may process a write, which only the owner cluster may do
-(contract 4.8).
+(contract 4.8, 4.9).
 """
 
 import json
@@ -9,7 +9,8 @@ from typing import Final
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
 from smartgw_hosts.ownership.clusters import ClusterList
-from smartgw_hosts.protocol.ids import check_app_id
+from smartgw_hosts.protocol.ids import ANY_CLUSTER, check_app_id
+from smartgw_hosts.protocol.placement import Notice, Placement
 
 APP_HEADER: Final = b"x-smartgw-app"
 """Header that names the app when the hostname does not. Only gateways set it (contract 3.5)."""
@@ -34,10 +35,14 @@ class NotOwner(Exception):
     """The write must not be processed by this cluster.
 
     `owner` is the cluster that owns the app, according to the cluster list with the given `epoch`.
+    For a pinned or moved app, `epoch` is the app's ownership epoch, and `owner` is this host's own
+    cluster if the app is moving away or the write has an older epoch.
     """
 
-    def __init__(self, owner: str, epoch: str) -> None:
-        super().__init__(f"cluster {owner} owns the app according to cluster list epoch {epoch}")
+    def __init__(self, owner: str, epoch: str, reason: str = "") -> None:
+        super().__init__(
+            reason or f"cluster {owner} owns the app according to cluster list epoch {epoch}"
+        )
         self.owner = owner
         self.epoch = epoch
 
@@ -83,6 +88,19 @@ class Guard:
         self._standalone = False
         self._deadline = float("inf")
         self._confirmed_at = 0.0
+        self._notice = Notice(generation=0, placements={})
+
+    # ---- placements ----
+
+    def learn(self, notice: Notice) -> None:
+        """Replace the placements, unless a gateway with a newer state has sent a notice."""
+        if notice.generation >= self._notice.generation:
+            self._notice = notice
+
+    @property
+    def has_placements(self) -> bool:
+        """Whether any app of this host is known to be pinned or moved."""
+        return bool(self._notice.placements)
 
     # ---- cluster list ----
 
@@ -117,18 +135,37 @@ class Guard:
     # ---- queries ----
 
     def owner_of(self, app_id: str, now: float) -> str | None:
-        """Return the cluster that owns an app, or None if it is unknown.
+        """Return the cluster that owns an app, "any", or None if it is unknown.
 
         Raises ValueError for an invalid app id.
         """
-        check_app_id(app_id)
+        placement = self._notice.placements.get(check_app_id(app_id))
+        if placement is not None and placement.owner is not None:
+            return placement.owner
         if self._standalone:
             return self._cluster
         clusters = self.clusters(now)
         return None if clusters is None else clusters.owner(app_id)
 
-    def check(self, app_id: str | None, now: float) -> Accept | NotOwner:
-        """Check a write and count the result. `app_id` is None if the app is unknown."""
+    def check(
+        self, app_id: str | None, now: float, routed_by: Placement | None = None
+    ) -> Accept | NotOwner:
+        """Check a write and count the result.
+
+        Args:
+            app_id: None if the app is unknown.
+            routed_by: the placement that came with the write. Unless it is older than the last
+                notice, it applies, so that a new owner accepts writes before the next notice.
+        """
+        placement = None if app_id is None else self._notice.placements.get(app_id)
+        if routed_by is not None and (placement is None or routed_by.epoch >= placement.epoch):
+            placement = routed_by
+        if placement is not None:
+            if reason := self._refusal(placement, routed_by):
+                self.counters["refused"] += 1
+                return NotOwner(placement.owner or self._cluster, str(placement.epoch), reason)
+            if placement.owner is not None:
+                return Accept.SURE
         if self._standalone:
             return Accept.SURE
         clusters = self.clusters(now)
@@ -142,6 +179,15 @@ class Guard:
             return Accept.SURE
         self.counters["refused"] += 1
         return NotOwner(owner, clusters.epoch)
+
+    def _refusal(self, placement: Placement, routed_by: Placement | None) -> str:
+        if placement.moving:
+            return "the app is moving to another cluster"
+        if placement.owner not in (None, ANY_CLUSTER, self._cluster):
+            return f"the app is pinned to cluster {placement.owner}"
+        if routed_by is not None and routed_by.epoch < placement.epoch:
+            return f"its ownership epoch {routed_by.epoch} is older than {placement.epoch}"
+        return ""
 
 
 def is_write(method: str) -> bool:

@@ -4,6 +4,7 @@ import asyncio
 import json
 import time
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from smartgw_hosts.agent import HostAgent
@@ -204,8 +205,17 @@ def _responder(source: HostAgent | ChallengeResponder) -> ChallengeResponder:
 
 def _guard(source: HostAgent | ChallengeResponder, guard: WriteGuard | bool) -> WriteGuard | None:
     if isinstance(guard, WriteGuard):
+        if not isinstance(source, HostAgent):
+            source.on_notice = guard.learn
+        elif guard is not source.guard:
+            source.responder.on_notice = partial(_tell_all, (source.guard, guard))
         return guard
     return source.guard if guard and isinstance(source, HostAgent) else None
+
+
+def _tell_all(guards: Iterable[WriteGuard], notice: str) -> None:
+    for guard in guards:
+        guard.learn(notice)
 
 
 def _answer(

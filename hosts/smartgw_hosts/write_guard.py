@@ -24,6 +24,12 @@ from smartgw_hosts.ownership.source import (
     NoListReason,
 )
 from smartgw_hosts.protocol.addresses import AddressRefused, parse_address
+from smartgw_hosts.protocol.placement import (
+    PLACEMENT_HEADER,
+    Placement,
+    parse_notice,
+    parse_placement,
+)
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait
 
@@ -43,7 +49,8 @@ class WriteGuard:
     Args:
         gateways: URLs of this cluster's gateways, such as `http://10.0.0.2:9080` (internal
             listener) or `https://gateway.example` (own hostname). The first one that returns a
-            cluster list is used. Without any, every write is processed and flagged.
+            cluster list is used. Without any, every write is processed and flagged, except for
+            pinned and moved apps, whose owners the gateways send to the host.
         tls: the TLS context for `https` URLs. The default uses the system's CAs.
 
     Raises:
@@ -73,7 +80,7 @@ class WriteGuard:
         return dict(self._guard.counters)
 
     def owner_of(self, app_id: str) -> str | None:
-        """Return the cluster that owns an app, or None if it is unknown.
+        """Return the cluster that owns an app, "any", or None if it is unknown.
 
         Raises ValueError for an invalid app id.
         """
@@ -83,7 +90,7 @@ class WriteGuard:
         """Check a write that did not arrive over HTTP, such as a function call.
 
         Return True if this cluster is the owner, or False if the owner is unknown. The write is
-        allowed in both cases. Raises NotOwner if another cluster owns the app.
+        allowed in both cases. Raises NotOwner if another cluster owns the app, or it is moving.
         """
         verdict = self._check_app(app_id)
         if isinstance(verdict, NotOwner):
@@ -100,12 +107,19 @@ class WriteGuard:
         if not is_write(method):
             return Accept.SURE
         headers = [*headers]
-        if any(name.lower() == DEPLOYMENT_HEADER for name, _ in headers):
-            return Accept.SURE
-        return self._check_app(app_for_request(headers, self._apps()))
+        routed_by = None
+        for name, value in headers:
+            lower = name.lower()
+            if lower == DEPLOYMENT_HEADER:
+                return Accept.SURE
+            if lower == PLACEMENT_HEADER:
+                routed_by = parse_placement(value.decode("latin-1").strip())
+        return self._check_app(app_for_request(headers, self._apps()), routed_by)
 
-    def _check_app(self, app_id: str | None) -> Accept | NotOwner:
-        verdict = self._guard.check(app_id, time.monotonic())
+    def _check_app(
+        self, app_id: str | None, routed_by: Placement | None = None
+    ) -> Accept | NotOwner:
+        verdict = self._guard.check(app_id, time.monotonic(), routed_by)
         if isinstance(verdict, NotOwner):
             self._log(logging.WARNING, "refused", f"a write for {app_id!a} was refused: {verdict}")
             self._wake.set()
@@ -116,6 +130,21 @@ class WriteGuard:
             self._log(logging.WARNING, "unsure", text)
         return verdict
 
+    # ---- placements ----
+
+    def learn(self, notice: str) -> None:
+        """Apply a gateway's notice of pinned and moved apps (contract 4.9)."""
+        parsed = parse_notice(notice)
+        if parsed is None:
+            self._log(logging.WARNING, "notice", "ignoring a malformed notice of app placements")
+        else:
+            self._guard.learn(parsed)
+
+    @property
+    def has_placements(self) -> bool:
+        """Whether any app of this host is known to be pinned or moved."""
+        return self._guard.has_placements
+
     # ---- cluster list ----
 
     def start(self) -> None:
@@ -124,7 +153,8 @@ class WriteGuard:
             self._task = asyncio.create_task(self._poll_forever(), name="smartgw-host-clusters")
         else:
             _log.info(
-                "no gateway is configured for ownership checks, so this host accepts all writes"
+                "no gateway is configured for ownership checks, so this host accepts all writes "
+                "except those for apps that are pinned to another cluster"
             )
 
     async def stop(self) -> None:

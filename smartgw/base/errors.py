@@ -91,6 +91,7 @@ class Reason(StrEnum):
     PEER_TIMEOUT = "peer_timeout"
     PEER_UNRESPONSIVE = "peer_unresponsive"
     OWNER_MISMATCH = "owner_mismatch"
+    OWNER_UNLISTED = "owner_unlisted"
     FORWARD_REFUSED = "forward_refused"
     INTERNAL_ERROR = "internal_error"
 
@@ -560,6 +561,13 @@ ERROR_SPECS: dict[Reason, ErrorSpec] = {
         source=_PEER,
         error="connection_timeout",
         text="The app's owner cluster stopped responding.",
+    ),
+    Reason.OWNER_UNLISTED: ErrorSpec(
+        status=503,
+        phrase="Service Unavailable",
+        source=_PEER,
+        error="destination_unavailable",
+        text="The cluster that owns this app is not in the cluster directory, so writes fail.",
     ),
     # The host that rejected the request did not process it (contract 4.8).
     Reason.OWNER_MISMATCH: ErrorSpec(

@@ -25,6 +25,7 @@ from smartgw.routing.clusters.failover import (
     RetryPlan,
     owner_elsewhere,
 )
+from smartgw.routing.clusters.placement import unlisted_owner_refusal
 from smartgw.routing.policy import write_sticky
 from smartgw.routing.rules.describe import match_text
 from smartgw.routing.rules.routed import DeployedCall, Routed
@@ -34,6 +35,7 @@ from smartgw.transport.exchange import SAFE_METHODS, Downstream, Exchange, Filte
 from smartgw_hosts.http.heads import HeadLimits, MessageRefused, parse_request
 from smartgw_hosts.protocol.addresses import AddressRefused
 from smartgw_hosts.protocol.challenge import Proof
+from smartgw_hosts.protocol.ids import ANY_CLUSTER
 
 MAX_ROUTES: Final = 20
 
@@ -325,7 +327,10 @@ class Explanation:
         if target.hosts or target.external:
             return bool(target.hosts)
         view = self._proxy.router.view
-        return bool(view.peers) and owner_elsewhere(view, target.app_id) is not None
+        return (
+            bool(view.peers)
+            and owner_elsewhere(view, target.app_id, target.policy.owner) is not None
+        )
 
     def _plan(self, exchange: Exchange, vhost: VirtualHost) -> None:
         """List the hosts and clusters that would be tried in turn if each one failed."""
@@ -336,7 +341,13 @@ class Explanation:
         local = self._local_attempt(vhost)
         local_only = not view.peers or vhost.external
         owned = upstreams.is_owned(exchange)
-        owner = owner_elsewhere(view, vhost.app_id) if owned and not local_only else None
+        pinned = vhost.policy.owner if owned else None
+        if not is_read and (refusal := unlisted_owner_refusal(view, pinned)) is not None:
+            self._recorder.refuse("plan", *refusal)
+            return
+        anywhere = pinned == ANY_CLUSTER
+        owned = owned and not anywhere
+        owner = owner_elsewhere(view, vhost.app_id, pinned) if owned and not local_only else None
         if exchange.deployed is not None:
             attempts += self._model_attempts(exchange.deployed)
         elif local_only:
@@ -344,7 +355,14 @@ class Explanation:
                 attempts.append(local)
         else:
             failover = proxy.router.failover.isolated_copy()
-            plan = RetryPlan(failover, view, vhost.app_id, read=is_read, owned=owned)
+            plan = RetryPlan(
+                failover,
+                view,
+                vhost.app_id,
+                read=is_read,
+                owned=owned,
+                seeks_hosts=anywhere and not vhost.hosts,
+            )
             if owner is None:
                 plan.after_local(exchange.response_deadline, attempted=bool(vhost.hosts))
                 if vhost.hosts:

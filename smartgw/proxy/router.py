@@ -26,8 +26,15 @@ from smartgw.routing.clusters.failover import (
     NextAction,
     Outcome,
     RetryPlan,
+    owner_elsewhere,
 )
 from smartgw.routing.clusters.forward_status import parse
+from smartgw.routing.clusters.placement import (
+    BEHIND_DETAIL,
+    forwarded_write_refusal,
+    is_behind,
+    unlisted_owner_refusal,
+)
 from smartgw.routing.clusters.retries import (
     LOCAL_REASONS,
     NO_AVAILABLE_HOST,
@@ -56,11 +63,14 @@ from smartgw.transport.exchange import (
 from smartgw.transport.upstream.peer_pool import PeerPools
 from smartgw.transport.upstream.pool import HostPool, Pools
 from smartgw_hosts.http.heads import ResponseHead
+from smartgw_hosts.protocol.ids import ANY_CLUSTER
 
 MAX_HOSTS_TRIED: Final = 4
 """Maximum number of local hosts that are tried for a request."""
 _MAX_POLLS: Final = 40
 """How many times a request polls for a moving host's new address or an app's new owner."""
+_MAX_EPOCH_POLLS: Final = 10
+"""How many times a forwarded write polls for the ownership epoch that its sender already has."""
 _POLL_SECONDS: Final = 0.05
 _TIMER_SLACK: Final = 0.001
 """A timer of the event loop may fire this many seconds before its deadline."""
@@ -162,10 +172,13 @@ class Router:
                 if vhost is None:
                     self._handler.fail(exchange, Reason.NO_UPSTREAM)
                     return
-            self._route_to(
-                exchange,
-                vhost if forward_token.hosts is None else vhost.for_upstream(forward_token.hosts),
-            )
+            hosts = forward_token.hosts
+            target = vhost if hosts is None else vhost.for_upstream(hosts)
+            if forward_token.owner_epoch is None:
+                self._route_to(exchange, target)
+            else:
+                exchange.target = target
+                self._await_epoch(exchange, _MAX_EPOCH_POLLS)
             return
         timeout = policy.head if routed is None else routed.timeout or policy.head
         if timeout is not None:
@@ -176,6 +189,23 @@ class Router:
             self.route_to_next(exchange)
         else:
             self._handler.fail(exchange, reason)
+
+    def _await_epoch(self, exchange: Exchange, polls_left: int) -> None:
+        """Route a forwarded write once this gateway has the sender's ownership epoch (4.9).
+
+        Gateways apply a move milliseconds apart, so waiting avoids errors at the new owner. If this
+        gateway is cut off instead, `not_ready` makes the sender try the cluster's other gateways.
+        """
+        if exchange.stopped:
+            return
+        assert exchange.forward_token is not None
+        target = self._refresh_upstream(exchange)
+        if target is not None and not is_behind(target.policy, exchange.forward_token.owner_epoch):
+            self._route_to(exchange, target)
+        elif polls_left:
+            self._poll_later(exchange, self._await_epoch, polls_left - 1)
+        else:
+            self._handler.fail(exchange, Reason.NOT_READY, BEHIND_DETAIL)
 
     def route_to_next(self, exchange: Exchange) -> None:
         """Send a request to the next upstream of its route (15.10, 15.12)."""
@@ -198,7 +228,12 @@ class Router:
             return
         view, owner = exchange.view, None
         assert view is not None
-        if view.peers and exchange.forward_token is None and upstreams.is_owned(exchange):
+        if target.placement_line is not None and upstreams.is_owned(exchange):
+            if self._refuses_write(exchange, view, target):
+                return
+            if exchange.forward_token is None:
+                owner = owner_elsewhere(view, target.app_id, target.policy.owner)
+        elif view.peers and exchange.forward_token is None and upstreams.is_owned(exchange):
             owner = self.failover.owner(view, target.app_id)
         if owner is None:
             self.dispatch(exchange, None)
@@ -209,16 +244,34 @@ class Router:
         )
         self.forward(exchange, first)
 
+    def _refuses_write(self, exchange: Exchange, view: ClusterView, target: VirtualHost) -> bool:
+        """Reject a write that a pinned or moved app's owner cannot get, and return True (4.9)."""
+        if exchange.request.method in SAFE_METHODS:
+            return False
+        forward_token, policy = exchange.forward_token, target.policy
+        if forward_token is not None:
+            detail = forwarded_write_refusal(self._cluster, policy, forward_token.owner_epoch)
+            if detail is not None:
+                self._counters.misdirected_writes += 1
+                self._handler.fail(exchange, Reason.OWNER_MISMATCH, detail)
+                return True
+        refusal = unlisted_owner_refusal(view, policy.owner)
+        if refusal is not None:
+            self._handler.fail(exchange, refusal[0], refusal[1])
+        return refusal is not None
+
     def _new_plan(self, exchange: Exchange, view: ClusterView) -> RetryPlan:
         """Create a cross-cluster retry plan, attach it to the exchange and return it."""
-        deployed = exchange.deployed
+        deployed, target = exchange.deployed, exchange.target
+        anywhere = deployed is None and target is not None and target.policy.owner == ANY_CLUSTER
         plan = exchange.track_attempts().plan = RetryPlan(
             self.failover,
             view,
             exchange.app_id,
             read=exchange.request.method in SAFE_METHODS,
-            owned=upstreams.is_owned(exchange),
+            owned=upstreams.is_owned(exchange) and not anywhere,
             skipped=() if deployed is None else deployed.skipped,
+            seeks_hosts=anywhere and target is not None and not target.hosts,
         )
         return plan
 
@@ -637,7 +690,9 @@ class Router:
             self.end_attempt(exchange, Outcome.ANSWERED, peer_replied=True)
         elif not self._accept_peer_response(exchange, head):
             return False
-        if plan is not None and plan.attempt is not None and plan.attempt.cluster != plan.intended:
+        if plan is None or plan.seeks_hosts:
+            return True
+        if plan.attempt is not None and plan.attempt.cluster != plan.intended:
             self._counters.failovers += 1
             head.lines.append(b"X-Failover-Cluster: " + plan.attempt.cluster.encode())
         return True
@@ -696,7 +751,7 @@ class Router:
                 and _is_model_call(exchange)
             ):
                 self.models.unreachable(exchange, exchange.pool)
-            attempt = self._next_cluster(exchange, reason, peer_replied=True)
+            attempt = self._next_cluster(exchange, reason, peer_replied=True, unsent=unsent)
         if attempt is not None:
             self.cancel_attempt(exchange)
             self.dispatch(exchange, attempt)
@@ -759,7 +814,13 @@ class Router:
             return
         plan = exchange.plan
         assert plan is not None
-        attempt = plan.follow(self.view, exchange.response_deadline, self._loop.time())
+        target = self._refresh_upstream(exchange)
+        if target is not None and target.policy.moving_to is not None:
+            # Waiting would delay the move, which waits for this write.
+            self._handler.fail(exchange, Reason.OWNER_MISMATCH)
+            return
+        pinned = None if target is None else target.policy.owner
+        attempt = plan.follow(self.view, exchange.response_deadline, self._loop.time(), pinned)
         if attempt is not None:
             exchange.view = self.view
             self.dispatch(exchange, attempt)
@@ -775,11 +836,11 @@ class Router:
         because the owner's host may still be healthy.
         """
         target, forward_token, plan = exchange.target, exchange.forward_token, exchange.plan
+        assert target is not None
         if forward_token is not None:
-            owned = forward_token.kind is TokenKind.AFFINITY
+            owned = forward_token.kind is TokenKind.AFFINITY or target.policy.owner == ANY_CLUSTER
         else:
             owned = plan is None or plan.intended == self._cluster
-        assert target is not None
         if exchange.pool is None:
             return  # a buffered error response from a host that the call no longer uses
         request, host = exchange.request, cast("HostPool", exchange.pool)
@@ -823,10 +884,16 @@ class Router:
     # ---- failover to other clusters ----
 
     def _next_cluster(
-        self, exchange: Exchange, reason: Reason, *, peer_replied: bool
+        self, exchange: Exchange, reason: Reason, *, peer_replied: bool, unsent: bool = False
     ) -> Attempt | None:
-        """End a failed attempt, and return the attempt at the next cluster or None."""
+        """End a failed attempt, and return the attempt at the next cluster or None.
+
+        `unsent` means that a peer has reported that none of its hosts received the request.
+        """
         outcome = OUTCOMES.get(reason)
+        if outcome in (Outcome.NOTHING, Outcome.REFUSED) and not unsent and _wrote(exchange):
+            # A peer reports its first failure, although a later host may have received the write.
+            outcome = Outcome.BROKEN
         if outcome is None:
             self.end_attempt(exchange, None, peer_replied=peer_replied)
         elif self._failover_plan(exchange) is not None:
@@ -943,12 +1010,19 @@ def _owner_has_no_host(exchange: Exchange, plan: RetryPlan, *, peer_replied: boo
     A peer that was merely removed from the cluster list does not count as having reported this.
     """
     attempt, view = plan.attempt, exchange.view
-    if attempt is None or view is None or not view.affinity:
+    pinned = None if exchange.target is None else exchange.target.policy.owner
+    if attempt is None or view is None or (pinned is None and not view.affinity):
         return ""
     reported = peer_replied or attempt.target is AttemptTarget.LOCAL
-    if not reported or view.owner(exchange.app_id) != attempt.cluster:
+    if not reported or view.owner(exchange.app_id, pinned) != attempt.cluster:
         return ""
     return f"cluster {attempt.cluster} owns this app and has no healthy host for it"
+
+
+def _wrote(exchange: Exchange) -> bool:
+    """Return whether the current attempt has sent a write that only one cluster may receive."""
+    is_write = exchange.request.method not in SAFE_METHODS
+    return is_write and exchange.sent is not _NONE and exchange.deployed is None
 
 
 def _is_model_call(exchange: Exchange) -> bool:

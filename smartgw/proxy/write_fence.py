@@ -26,6 +26,14 @@ def is_write(exchange: Exchange) -> bool:
     return unsafe and upstreams.is_owned(exchange)
 
 
+def _has_current_epoch(exchange: Exchange) -> bool:
+    """Return whether a peer forwarded a write after it had applied the end of the move (4.9)."""
+    token, target = exchange.forward_token, exchange.target
+    if token is None or target is None or target.policy.moving_to is not None:
+        return False
+    return token.owner_epoch == target.policy.owner_epoch
+
+
 class WriteFence:
     """Rejects the writes of moving apps, and tracks the writes that their hosts already have.
 
@@ -49,7 +57,9 @@ class WriteFence:
     def blocks(self, exchange: Exchange) -> bool:
         """Return whether a routed request must be rejected because of a move."""
         cutoff = self.cutoffs.get(exchange.app_id)
-        return cutoff is not None and exchange.started <= cutoff and is_write(exchange)
+        if cutoff is None or exchange.started > cutoff or not is_write(exchange):
+            return False
+        return cutoff == _PAUSED or not _has_current_epoch(exchange)
 
     def is_paused(self, app_id: str) -> bool:
         """Return whether an app's writes are paused."""

@@ -12,6 +12,7 @@ from smartgw.routing.access_policy import AccessPolicy
 from smartgw.routing.rules.egress import Networks
 from smartgw.routing.rules.table import RouteTable
 from smartgw_hosts.http.syntax import is_token
+from smartgw_hosts.protocol.placement import Placement
 
 STICKY_COOKIE: Final = b"smartgw_host"
 """The gateway's cookie for sticky sessions."""
@@ -123,6 +124,13 @@ class AppPolicy:
     owner: str | None = None
     owner_epoch: int = 0
     moving_to: str | None = None
+
+    @property
+    def placement(self) -> Placement | None:
+        """The app's placement, or None if the app has never been pinned or moved."""
+        if self.owner is None and not self.owner_epoch and self.moving_to is None:
+            return None
+        return Placement(self.owner, self.owner_epoch, moving=self.moving_to is not None)
 
 
 DEFAULT_POLICY = AppPolicy()

@@ -71,6 +71,8 @@ class VirtualHost:
         upstream: the host subset or URL upstream that `hosts` represents; None for all hosts.
         prefix: the hostname prefix from which a host can derive the app (see `guard.app_of`).
         external: whether `hosts` are external URLs that belong to no cluster.
+        placement_line: the header that tells hosts the app's placement (4.9), or None if the app
+            has never been pinned or moved.
     """
 
     app_id: str
@@ -83,6 +85,7 @@ class VirtualHost:
     upstream: HostSubset | UrlUpstream | None = None
     prefix: bytes = field(init=False)
     external: bool = field(init=False)
+    placement_line: bytes | None = field(init=False)
     _upstream_cache: "dict[HostSubset | UrlUpstream, VirtualHost] | None" = field(
         init=False, repr=False
     )
@@ -90,6 +93,9 @@ class VirtualHost:
     def __post_init__(self) -> None:
         object.__setattr__(self, "_upstream_cache", None)
         object.__setattr__(self, "external", isinstance(self.upstream, UrlUpstream))
+        placement = self.policy.placement
+        line = None if placement is None else b"X-Smartgw-Placement: " + placement.text.encode()
+        object.__setattr__(self, "placement_line", line)
         app = self.app_id
         # The gateway's API has no app id and needs no prefix. No hostname begins with a dot.
         prefix = f"{app}." if app and is_dns_label(app) and app == app.lower() else app and "."

@@ -74,6 +74,7 @@ class AdmittedTunnel:
         http2: the host's app speaks HTTP/2.
         holder: the account charged for the tunnel's connection and flow control window.
         app_url: the URL of the host's first app, or "" if that app has no hostname.
+        notice: the placements of the host's apps (contract 4.9), or "".
     """
 
     host_id: str
@@ -84,6 +85,7 @@ class AdmittedTunnel:
     http2: bool = False
     holder: str = ""
     app_url: str = ""
+    notice: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -747,6 +747,8 @@ class Exchange:
             return lines
         if self.consumer is not None:
             lines = [self.consumer.line, *lines]
+        if target.placement_line is not None and request.method not in SAFE_METHODS:
+            lines = [target.placement_line, *lines]
         return lines if name.startswith(target.prefix) else [guard.app_line(target.app_id), *lines]
 
     def set_timeout(self, seconds: float) -> None:

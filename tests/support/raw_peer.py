@@ -50,6 +50,7 @@ def sign(
         token.hosts,
         token.consumer,
         token.inside,
+        token.owner_epoch,
     )
 
 
@@ -91,7 +92,7 @@ def token_fields(token: ForwardToken | TokenFault) -> dict[str, object] | TokenF
     if isinstance(token, TokenFault):
         return token
     names = ("sender", "audience", "kind", "client", "scheme", "app_id", "epoch", "hosts")
-    numbers = ("time_ms", "remaining_ms", "counter")
+    numbers = ("time_ms", "remaining_ms", "counter", "owner_epoch")
     return {name: getattr(token, name) for name in (*names, *numbers, "consumer", "inside")}
 
 

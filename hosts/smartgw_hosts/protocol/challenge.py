@@ -12,6 +12,7 @@ from enum import StrEnum
 from smartgw_hosts.protocol.addresses import AddressRefused, parse_address
 from smartgw_hosts.protocol.identity import Identity, PublicKey, decode64, encode64
 from smartgw_hosts.protocol.ids import check_id
+from smartgw_hosts.protocol.placement import NOTICE_HEADER
 from smartgw_hosts.protocol.strict_json import parse_object
 
 PATH = b"/.well-known/smartgw/challenge"
@@ -108,8 +109,8 @@ def signed_bytes(challenge: Challenge) -> bytes:
     return b"".join(len(field).to_bytes(4, "big") + field for field in fields)
 
 
-def request(challenge: Challenge) -> bytes:
-    """Return the challenge as a complete HTTP/1.1 request."""
+def request(challenge: Challenge, notice: str = "") -> bytes:
+    """Return the challenge as a complete HTTP/1.1 request, with a notice of placements (4.9)."""
     body = json.dumps(
         {
             "nonce": encode64(challenge.nonce),
@@ -122,10 +123,11 @@ def request(challenge: Challenge) -> bytes:
         }
     ).encode()
     authority = parse_address(challenge.address).authority.encode()
+    notice_line = b"%b: %b\r\n" % (NOTICE_HEADER, notice.encode()) if notice else b""
     return (
         b"POST %b HTTP/1.1\r\nHost: %b\r\nContent-Type: application/json\r\n"
-        b"Accept: application/json\r\nContent-Length: %d\r\n\r\n%b"
-    ) % (PATH, authority, len(body), body)
+        b"Accept: application/json\r\n%bContent-Length: %d\r\n\r\n%b"
+    ) % (PATH, authority, notice_line, len(body), body)
 
 
 def verify_response(challenge: Challenge, status: int, body: bytes) -> Verdict:
@@ -194,7 +196,8 @@ class ChallengeResponder:
         """Create a responder. Raises ValueError for an invalid id.
 
         `signed_at` is the monotonic time of the last signed challenge, and `declined` is the reason
-        why a later challenge was not signed.
+        why a later challenge was not signed. `on_notice` is called with the notice of placements
+        in each valid challenge (contract 4.9).
 
         Args:
             addresses: returns the announced addresses, in the format of `parse_address`.
@@ -203,6 +206,7 @@ class ChallengeResponder:
         """
         self.signed_at: float | None = None
         self.declined = ""
+        self.on_notice: Callable[[str], None] = lambda notice: None
         self._identity = identity
         self._host_id = check_id("host id", host_id)
         self._cluster_id = check_id("cluster id", cluster_id)
@@ -231,6 +235,7 @@ class ChallengeResponder:
             now: monotonic seconds.
             now_ms: Unix time in milliseconds.
         """
+        headers = [*headers]
         try:
             _check_request(method, raw_target, headers, body)
             challenge = _parse_challenge(body)
@@ -240,6 +245,9 @@ class ChallengeResponder:
             if declined.status == 403:
                 self.declined = declined.text
             return declined.status, json.dumps({"error": declined.text}).encode()
+        for name, value in headers:
+            if name.lower() == NOTICE_HEADER:
+                self.on_notice(value.decode("latin-1").strip())
         self.signed_at = now
         self.declined = ""
         signature = self._identity.sign(CONTEXT, signed_bytes(challenge))

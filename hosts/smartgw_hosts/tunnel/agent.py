@@ -124,7 +124,8 @@ class TunnelAgent:
         tunnels: the number of tunnels to each gateway process.
         boot_file: stores the last boot number, so that it increases even if the clock steps back.
         gateways_file: stores learned gateway URLs, which are needed to restart while NATS is down.
-        guard: rejects writes for apps owned by other clusters (contract 4.8).
+        guard: rejects writes for apps owned by other clusters (contract 4.8). Without it,
+            only the writes of pinned and moved apps are checked (4.9).
         http2: whether the app speaks HTTP/2, which gRPC requires.
         deployments: the model deployment servers; see `DeploymentPool`.
         provider: the upstream options, such as TLS, the Host header and the health check.
@@ -165,6 +166,7 @@ class TunnelAgent:
         self._app = pool_for(to, deployments, provider, http2=http2)
         self.pool: AppPool | Http2AppPool = self._app
         self.guard = guard
+        self._notified_guard = guard
         self.windows = WindowBudget()
         self._gateways = [parse_address(url) for url in gateways]
         self._host_id = check_id("host id", host_id)
@@ -439,6 +441,16 @@ class TunnelAgent:
             _log.info("a gateway is out of contact with the others; searching for gateways")
         self._plan.record_replicas(tunnel.replica, replicas, search)
         self._wake.set()
+
+    def placements_listed(self, cluster: str, notice: str) -> None:
+        """Pass a gateway's notice of placements to the write guard (contract 4.9)."""
+        guard = self._notified_guard
+        if guard is None:
+            guard = self._notified_guard = WriteGuard(cluster, lambda: self._description.apps)
+        guard.learn(notice)
+        if guard.has_placements:
+            # Until now, checking requests would have cost time without rejecting any.
+            self.guard = guard
 
     def keys_listed(self, tunnel: TunnelConnection, keys: tuple[PublicKey, ...]) -> None:
         # Only a gateway that has proven a pinned key may change the pins.

@@ -43,6 +43,7 @@ from smartgw_hosts.tunnel.replicas import (
     MAX_REPLICA_LIST_BYTES,
     PATH,
     read_cluster_keys,
+    read_notice,
     read_replicas,
     read_search,
 )
@@ -89,6 +90,9 @@ class TunnelOwner(Protocol):
 
     def keys_listed(self, tunnel: "TunnelConnection", keys: tuple[PublicKey, ...]) -> None:
         """Handle the cluster keys that a gateway has listed."""
+
+    def placements_listed(self, cluster: str, notice: str) -> None:
+        """Handle the notice of placements from a gateway of `cluster`."""
 
     def lost(self, tunnel: "TunnelConnection") -> None:
         """Forget a tunnel that has ended."""
@@ -319,9 +323,12 @@ class TunneledRequest:
             replicas = read_replicas(body)
             search = read_search(body)
             keys = read_cluster_keys(body)
+            notice = read_notice(body)
         except ValueError as error:
             self._send_local_reply(400, error_body(400, "malformed", str(error)))
             return
+        if notice is not None:
+            self._owner.placements_listed(*notice)
         self._h2.send_response(self.number, [(b":status", b"204")], end_stream=True)
         self._tunnel.flush_soon()
         self._tunnel.on_replicas_listed(replicas, search)

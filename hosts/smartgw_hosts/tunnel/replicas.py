@@ -75,6 +75,18 @@ def read_cluster_keys(data: bytes) -> tuple[PublicKey, ...]:
     return parse_keys(parse_object(data).get("keys", []))
 
 
+def read_notice(data: bytes) -> tuple[str, str] | None:
+    """Return the gateway's cluster and its notice of placements (contract 4.9), if it sent one.
+
+    Raises ValueError.
+    """
+    document = parse_object(data)
+    notice = document.get("placements")
+    if not isinstance(notice, str):
+        return None
+    return check_id("cluster id", document.get("cluster")), notice
+
+
 class _Target:
     """The dial state of a replica's URL, or of the configured URLs."""
 

@@ -82,6 +82,7 @@ _REASONS: Final = {
         Reason.PEER_RESET,
         Reason.PEER_MALFORMED,
         Reason.OWNER_MISMATCH,
+        Reason.OWNER_UNLISTED,
         Reason.FORWARD_REFUSED,
         Reason.LOOP_DETECTED,
         Reason.AUTH_UNAVAILABLE,

@@ -32,6 +32,7 @@ from smartgw_hosts.pinned_tls import key_hash
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.enrollment import enrollment_entry
+from smartgw_hosts.protocol.ids import ANY_CLUSTER
 from smartgw_hosts.sidecar.deployments import ANY_DEPLOYMENT
 from smartgw_hosts.sidecar.options import format_pinned_key, read_app_address
 from smartgw_hosts.sidecar.provider import Provider, unverified_tls
@@ -307,6 +308,8 @@ class _Check:
         owner = agent.owner_of(app)
         if owner is None:
             return CheckResult("owner", f"unknown for {app_name}; pass --gateway to look it up")
+        if owner == ANY_CLUSTER:
+            return CheckResult("owner", f"any cluster serves {app_name}, including this one")
         if owner == cluster:
             return CheckResult("owner", f"{cluster} owns {app_name}: reads and writes come here")
         owner_cluster = self._demo and self._demo.cluster(owner)

@@ -54,7 +54,8 @@ from smartgw.features.apps.records import (
 )
 from smartgw.state.config_state import ConfigState, Draft, Entry, StateChange, record_of
 from smartgw.state.interface import NameTaken
-from smartgw.state.kinds import HasFile, Kind, Staging
+from smartgw.state.kinds import HasFile, Kind, Record, Staging
+from smartgw.state.placements import PLACED, PLACEMENTS
 from smartgw_hosts.protocol.ids import check_app_id
 
 
@@ -91,6 +92,7 @@ def _index_app(draft: Draft, key: str, old: Entry | None, new: Entry | None) -> 
         draft.mark(ROUTING, app_id)
     if isinstance(before, App) and isinstance(after, App) and before.tenant != after.tenant:
         draft.mark_later(ROUTING, _apps_under_wildcards_of, after.app_id)
+    _index_placement(draft, before, after)
     if isinstance(after, App) and after.moving_to is not None:
         draft.index(MOVING).put(after.app_id, after.owner_epoch)
     elif isinstance(before, App) and before.moving_to is not None:
@@ -105,6 +107,17 @@ def _index_app(draft: Draft, key: str, old: Entry | None, new: Entry | None) -> 
             counts.drop(deployed)
         if not old_count or not new_count:
             draft.mark(ROUTING, deployed)
+
+
+def _index_placement(draft: Draft, before: Record | None, after: Record | None) -> None:
+    if isinstance(after, App) and after.has_placement:
+        app_id, placement = after.app_id, after.policy.placement
+        if placement is not None and draft.index(PLACEMENTS).get(app_id) != placement:
+            draft.index(PLACEMENTS).put(app_id, placement)
+            draft.mark(PLACED, app_id)
+    elif isinstance(before, App) and before.has_placement:
+        draft.index(PLACEMENTS).drop(before.app_id)
+        draft.mark(PLACED, before.app_id)
 
 
 def _apps_under_wildcards_of(desired: ConfigState, app_ids: Set[str]) -> Iterator[str]:

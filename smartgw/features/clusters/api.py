@@ -17,8 +17,10 @@ from smartgw.control.api.operations import (
     endpoint,
 )
 from smartgw.control.api.responses import ApiError, parameter
+from smartgw.control.context import Context
 from smartgw.features.clusters.directory import DirectoryFollower
 from smartgw.routing.clusters.view import Mode
+from smartgw.state.placements import PLACEMENTS
 from smartgw_hosts.ownership.clusters import PATH, ClusterList
 from smartgw_hosts.protocol.ids import check_app_id
 
@@ -71,7 +73,12 @@ class Owner(Model):
     """
 
     app_id: str = Field(examples=["shop"])
-    owner: str | None = Field(examples=["eu-1"])
+    owner: str | None = Field(
+        examples=["eu-1"], description="A cluster ID, or `any` if every cluster accepts writes."
+    )
+    pinned: bool = Field(
+        examples=[False], description="Whether the app's record sets the owner, not the formula."
+    )
     epoch: str | None = Field(examples=["ac4a0bb3c8d2bca3"])
     mode: Literal["none", "fresh", "grace", "unknown"] = Field(examples=["fresh"])
 
@@ -79,7 +86,8 @@ class Owner(Model):
 class ClustersApi(Endpoints, tag="discovery"):
     """Endpoints for the cluster directory and app ownership."""
 
-    def __init__(self, directory: DirectoryFollower) -> None:
+    def __init__(self, directory: DirectoryFollower, context: Context) -> None:
+        self._context = context
         self._directory = directory
         self._cached_response: tuple[ClusterList, bytes] | None = None
 
@@ -124,11 +132,14 @@ class ClustersApi(Endpoints, tag="discovery"):
         it.
         """
         app_id = parameter(check_app_id, query.app, "app")
-        view = self._directory.view
+        view, state = self._directory.view, self._context.state
+        placement = None if state is None else state.index(PLACEMENTS).get(app_id)
+        pinned = None if placement is None else placement.owner
         return Reply(
             Owner(
                 app_id=app_id,
-                owner=view.owner(app_id),
+                owner=view.owner(app_id, pinned),
+                pinned=pinned is not None,
                 epoch=view.epoch,
                 mode=view.mode.value,
             )

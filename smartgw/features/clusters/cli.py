@@ -1,10 +1,11 @@
 """`smartgw owner`: shows owner clusters, and forecasts ownership changes (12.4, 4.1)."""
 
 import argparse
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
+from urllib.parse import urlencode
 
 from smartgw.cli.client import (
     GATEWAY_OPTIONS,
@@ -25,7 +26,8 @@ from smartgw_hosts.ownership.clusters import PATH, epoch, owner, sorted_ids
 EXAMPLES = f"""\
 The list of clusters comes from a running gateway, unless you pass --clusters to work offline. A
 forecast shows the fraction of all apps that would change owner, and lists the affected apps among
-the gateway's apps, the APP arguments and --apps-file.
+the gateway's apps, the APP arguments and --apps-file. Pinned apps keep their owner; offline, they
+are unknown and the formula is shown.
 
 {GATEWAY_SELECTION_HELP}
 examples:
@@ -37,6 +39,8 @@ examples:
 
 MAX_ROWS = 60
 MAX_TYPO_CHECKS = 10
+MAX_LOOKUPS = 20
+"""For more apps than this, listing all apps is cheaper than looking up each owner."""
 MAX_FILE_BYTES = 64 << 20
 
 
@@ -55,29 +59,39 @@ def run(args: argparse.Namespace) -> int:
     _check_usage(args)
     apps = [*args.apps, *_from_file(args.apps_file)]
     if args.clusters:
-        return _print_owners(args, apps, OwnerCandidates(args.clusters, None))
+        return _print_owners(args, apps, OwnerCandidates(args.clusters, None), pins={})
     api = connect(args)
     # Send all remaining requests to the gateway that responded.
     gateway, clusters = _fetch_clusters(api)
-    _print_owners(args, [*apps, *(_known_apps(gateway) if args.forecast else [])], clusters)
+    if args.forecast:
+        apps += _known_apps(gateway)
+    _print_owners(args, apps, clusters, _fetch_pins(gateway, apps, listing_all=args.forecast))
     _warn_about_typos(args.apps, gateway)
     return api.report_unreachable("owner")
 
 
-def _print_owners(args: argparse.Namespace, apps: Sequence[str], clusters: OwnerCandidates) -> int:
+def _print_owners(
+    args: argparse.Namespace,
+    apps: Sequence[str],
+    clusters: OwnerCandidates,
+    pins: Mapping[str, str],
+) -> int:
     if args.forecast:
-        return _print_forecast(
-            args, list(dict.fromkeys(apps)), clusters.ids, _clusters_after_change(args, clusters)
-        )
-    owners = {app: owner(app, clusters.ids) for app in apps}
+        after = _clusters_after_change(args, clusters)
+        return _print_forecast(args, list(dict.fromkeys([*apps, *pins])), clusters.ids, after, pins)
+    owners = {app: pins.get(app) or owner(app, clusters.ids) for app in apps}
     result = {
         "epoch": epoch(clusters.ids),
         "clusters": list(clusters.ids),
         "mode": clusters.mode,
-        "owners": [{"app_id": app, "owner": cluster} for app, cluster in owners.items()],
+        "owners": [
+            {"app_id": app, "owner": cluster} | ({"pinned": True} if app in pins else {})
+            for app, cluster in owners.items()
+        ],
     }
     mode = "" if clusters.mode in (None, "fresh") else f" ({clusters.mode})"
-    rows = table([("APP", "OWNER"), *owners.items()])
+    shown = ((app, f"{name} (pinned)" if app in pins else name) for app, name in owners.items())
+    rows = table([("APP", "OWNER"), *shown])
     return print_result(
         args, result, chain([f"{_describe_clusters(clusters.ids)}{mode}", ""], rows)
     )
@@ -99,6 +113,25 @@ def _fetch_clusters(api: ApiClient) -> tuple[ApiEndpoint, OwnerCandidates]:
         )
     mode = send_api_request(gateway, "GET", "/api/v3/discovery/owner?app=-").body["mode"]
     return gateway, OwnerCandidates(sorted_ids(ids), mode)
+
+
+def _fetch_pins(gateway: ApiEndpoint, apps: Sequence[str], *, listing_all: bool) -> dict[str, str]:
+    """Return the owners of the pinned apps among `apps`, or of all pinned apps."""
+    api = ApiClient(gateway)
+    if listing_all or len(apps) > MAX_LOOKUPS:
+        try:
+            registered = (app for page in api.pages("/api/v3/apps") for app in page["apps"])
+            return {app["app_id"]: app["owner"] for app in registered if app.get("owner")}
+        except CommandError as error:
+            if len(apps) > MAX_LOOKUPS:
+                print_error("smartgw owner", f"assuming that most apps are not pinned: {error}")
+    pins = {}
+    for app in apps[:MAX_LOOKUPS]:
+        path = f"/api/v3/discovery/owner?{urlencode({'app': app})}"
+        response = send_api_request(gateway, "GET", path)
+        if response.status == 200 and response.body.get("pinned"):
+            pins[app] = response.body["owner"]
+    return pins
 
 
 def _known_apps(gateway: ApiEndpoint) -> list[str]:
@@ -125,15 +158,22 @@ def _warn_about_typos(apps: Sequence[str], gateway: ApiEndpoint) -> None:
 
 
 def _print_forecast(
-    args: argparse.Namespace, apps: Sequence[str], before: Sequence[str], after: Sequence[str]
+    args: argparse.Namespace,
+    apps: Sequence[str],
+    before: Sequence[str],
+    after: Sequence[str],
+    pins: Mapping[str, str],
 ) -> int:
-    moving = moves(apps, before, after)
+    moving = moves((app for app in apps if app not in pins), before, after)
+    stranded = sorted(app for app, cluster in pins.items() if cluster in {*before} - {*after})
     moved_share = share(before, after)
     result = {
         "before": {"clusters": list(before), "epoch": epoch(before)},
         "after": {"clusters": list(after), "epoch": epoch(after)},
         "share": round(moved_share, 6),
         "known": len(apps),
+        "pinned": len(pins),
+        "stranded": stranded,
         "moves": [
             {"app_id": m.app_id, "owner": m.owner, "next_owner": m.next_owner} for m in moving
         ],
@@ -146,6 +186,13 @@ def _print_forecast(
             f"{plural(len(apps), 'apps')} known"
         ),
     ]
+    if pins:
+        lines.append(f"stays  {plural(len(pins), 'apps')} pinned")
+    if stranded:
+        lines.append(
+            f"writes would fail for {abbreviate(stranded, 8)}, pinned to a removed cluster; "
+            "first run: smartgw apps move APP --to CLUSTER"
+        )
     if moving:
         rows = [(move.app_id, move.owner, move.next_owner) for move in moving]
         lines += ["", *listing(("APP", "OWNER", "NEW OWNER"), rows, "", MAX_ROWS)]

@@ -18,6 +18,7 @@ from smartgw.features.clusters.problems import (
     CLUSTER_UNREACHABLE,
     DIRECTORY_DOWN,
     DIRECTORY_MISMATCH,
+    OWNER_UNLISTED,
 )
 from smartgw.proxy.worker import topics
 from smartgw.routing.clusters.view import ClusterView
@@ -29,7 +30,7 @@ class ClustersFeature(Feature):
     """The cluster directory, and the owner cluster of each app."""
 
     api_tags = (Tag("discovery", "Public information about clusters and hosts."),)
-    problems = (CLUSTER_UNREACHABLE, DIRECTORY_DOWN, DIRECTORY_MISMATCH)
+    problems = (CLUSTER_UNREACHABLE, DIRECTORY_DOWN, DIRECTORY_MISMATCH, OWNER_UNLISTED)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -42,7 +43,7 @@ class ClustersFeature(Feature):
         self._probing: asyncio.Task[None] | None = None
 
     def routes(self) -> Iterable[BoundOperation]:
-        return ClustersApi(self.directory).bounds
+        return ClustersApi(self.directory, self.context).bounds
 
     async def load(self) -> None:
         handlers = self.context.data_plane.handlers
@@ -83,7 +84,7 @@ class ClustersFeature(Feature):
         return self.directory.faults()
 
     async def check(self, now: float) -> Sequence[Finding]:
-        return await self._monitor.check()
+        return [*await self._monitor.check(), *await self._monitor.unlisted_owners()]
 
     async def status(self) -> Mapping[str, Any]:
         return {"peers": self.directory.status()}

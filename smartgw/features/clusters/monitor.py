@@ -1,16 +1,22 @@
-"""Reports clusters in which no gateway is reachable (contract 17.3)."""
+"""Reports unreachable clusters (contract 17.3), and pinned owners that are not listed (4.9)."""
 
 import asyncio
 from dataclasses import dataclass
 from typing import Final
 
+from smartgw.base.persistent_map import PersistentMap
 from smartgw.base.telemetry.problem import Finding, Subject, SubjectKind
 from smartgw.control.context import Context
 from smartgw.control.health.events import summarize_names
-from smartgw.features.clusters.problems import CLUSTER_UNREACHABLE
+from smartgw.features.clusters.problems import CLUSTER_UNREACHABLE, OWNER_UNLISTED
+from smartgw.routing.clusters.view import ClusterView, Mode
+from smartgw.state.placements import PLACEMENTS
+from smartgw_hosts.protocol.ids import ANY_CLUSTER
+from smartgw_hosts.protocol.placement import Placement
 
 MAX_SAMPLED_APPS: Final = 10_000
 """Number of apps sampled to estimate the share that an unreachable cluster owns."""
+MAX_UNLISTED_OWNERS: Final = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +34,7 @@ class ClusterMonitor:
     def __init__(self, context: Context) -> None:
         self._context = context
         self._outages: dict[str, _Outage] = {}
+        self._unlisted: tuple[object, object, list[Finding]] = (None, None, [])
 
     async def check(self) -> list[Finding]:
         """Return a finding for each unreachable cluster."""
@@ -38,6 +45,18 @@ class ClusterMonitor:
             apps = await asyncio.to_thread(self._apps_of, cluster)
             self._outages[cluster] = _Outage(apps, *self._totals())
         return [self._finding(cluster, outage) for cluster, outage in self._outages.items()]
+
+    async def unlisted_owners(self) -> list[Finding]:
+        """Return a finding for each cluster that has pinned apps but cannot own any."""
+        view, state = self._context.view, self._context.state
+        # Without a directory, `directory_down` is the cause, and moving apps would not help.
+        if state is None or view.mode is Mode.UNKNOWN or not state.index(PLACEMENTS):
+            return []
+        placements = state.index(PLACEMENTS)
+        if view is not self._unlisted[0] or placements is not self._unlisted[1]:
+            findings = await asyncio.to_thread(_unlisted_owners, view, placements)
+            self._unlisted = view, placements, findings
+        return self._unlisted[2]
 
     def _totals(self) -> tuple[int, int]:
         """Return how many requests failed because of peers, and how many failed over."""
@@ -80,3 +99,19 @@ class ClusterMonitor:
             if count == MAX_SAMPLED_APPS:
                 return f"its apps, {100 * len(owned) // count} % of all,"
         return summarize_names(owned, 3) if owned else "its apps"
+
+
+def _unlisted_owners(view: ClusterView, placements: PersistentMap[str, Placement]) -> list[Finding]:
+    stranded: dict[str, list[str]] = {}
+    for app_id, placement in placements.items():
+        owner = placement.owner
+        if owner is not None and owner != ANY_CLUSTER and not view.lists(owner):
+            stranded.setdefault(owner, []).append(app_id)
+    return [
+        Finding(
+            OWNER_UNLISTED,
+            {"cluster": cluster, "apps": summarize_names(sorted(apps), 3), "app": min(apps)},
+            Subject(SubjectKind.CLUSTER, cluster),
+        )
+        for cluster, apps in sorted(stranded.items())[:MAX_UNLISTED_OWNERS]
+    ]

@@ -28,6 +28,13 @@ DIRECTORY_MISMATCH = ProblemType(
     effect="Peers reject requests from this cluster, or do not forward any to it.",
     next="Correct the directory entry for {cluster}.",
 )
+OWNER_UNLISTED = ProblemType(
+    id="owner_unlisted",
+    severity=Severity.CRITICAL,
+    message="Apps are pinned to cluster {cluster}, which the directory does not list: {apps}.",
+    effect="Their writes get 503. Reads go to the hosts of other clusters.",
+    next="List {cluster} in the directory, or run: smartgw apps move {app} --to CLUSTER --force",
+)
 
 
 def directory_findings(

@@ -20,6 +20,7 @@ from smartgw.features.hosts.cache import DiscoveryState, lag_findings
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import KnownHosts, host_update, pool_settings
 from smartgw.features.hosts.monitor import HostMonitor
+from smartgw.features.hosts.notices import hosts_of, notice_for
 from smartgw.features.hosts.problems import (
     APP_DOWN,
     ENROLLMENT_REJECTED,
@@ -41,9 +42,12 @@ from smartgw.routing.table import HostUpdate
 from smartgw.routing.tunnels import RECONNECT_SECONDS
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.nats_connection import outage_findings
+from smartgw.state.placements import PLACED
+from smartgw_hosts.protocol.ids import ANY_CLUSTER
 from smartgw_hosts.protocol.messages import RejectionReason
+from smartgw_hosts.protocol.placement import MAX_NOTICE_HEADER_BYTES
 from smartgw_hosts.registry.discovery import Discovery
-from smartgw_hosts.registry.records import HostRecord, KnownHost
+from smartgw_hosts.registry.records import HostRecord, HostState, KnownHost
 
 _FORGERY_REASONS = (str(RejectionReason.BAD_SIGNATURE), str(RejectionReason.UNKNOWN_KEY))
 _SLICE_SECONDS = 0.002
@@ -94,6 +98,7 @@ class HostsFeature(Feature):
         self._cached: Iterable[KnownHost] = ()
         self.monitor = HostMonitor(settings.cluster, context.changes.events)
         self._forged = CounterWindow()
+        self._awaiting_notice: set[str] = set()
         context.readiness.hosts = self.state
 
     def routes(self) -> Iterable[BoundOperation]:
@@ -120,6 +125,7 @@ class HostsFeature(Feature):
             on_update=self.known.apply_announced,
             degraded=context.nats.degraded,
         )
+        context.data_plane.local.pools.dialer.notice_for = self._notice_for
         self._cached = await self.state.load(context.data_plane.local.pools.dialer.hosts)
 
     async def start(self) -> None:
@@ -138,6 +144,26 @@ class HostsFeature(Feature):
                     if drain.cluster == cluster
                 }
             )
+        if placed := changed.of(PLACED):
+            affected = hosts_of(placed, self.state.pool.records())
+            self._awaiting_notice.update(host.host_id for host in affected)
+            self._send_notices()
+
+    def _send_notices(self) -> None:
+        """Challenge the hosts whose placements have changed, because challenges carry notices.
+
+        Challenges are rate-limited, so `check` repeats this until each host has had one.
+        """
+        for host_id in list(self._awaiting_notice):
+            host = self.state.pool.record(host_id)
+            if host is None or host.state is not HostState.HEALTHY:
+                self._awaiting_notice.discard(host_id)  # it is challenged before it serves again
+            else:
+                self.known.suspect(host_id)
+
+    def _notice_for(self, host_id: str) -> str:
+        self._awaiting_notice.discard(host_id)
+        return notice_for(self.context, self.state.pool.record(host_id), MAX_NOTICE_HEADER_BYTES)
 
     def prepare_reload(self, settings: Settings) -> None:
         if self.trust is not None:
@@ -170,10 +196,13 @@ class HostsFeature(Feature):
         view = context.view
         discovery = self.known.discovery
         assert discovery is not None, "not loaded"
+        self._send_notices()
+        # With peers, an app that any cluster may serve needs no host in this cluster.
+        local_owners = (None, context.settings.cluster, None if view.peers else ANY_CLUSTER)
         steps = self.monitor.faults(
             now,
             skewed=discovery.clock_skew.status_records((), now),
-            owns=lambda app_id: context.apps.owner(app_id) in (None, context.settings.cluster),
+            owns=lambda app_id: context.apps.owner(app_id) in local_owners,
             expected=context.apps.is_active,
             peers=view.failover and bool(view.peers),
             duplicates=discovery.duplicates.confirmed(now),

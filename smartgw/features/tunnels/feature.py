@@ -18,6 +18,7 @@ from smartgw.features.tunnels.problems import CLUSTER_KEY_PENDING, TUNNELS_MISSI
 from smartgw.features.tunnels.service import HostTunnels
 from smartgw.routing.tunnels import HANDOVER_SECONDS, TunnelReplica
 from smartgw.state.config_state import ConfigState, StateDiff
+from smartgw.state.placements import PLACED
 
 
 class TunnelsFeature(Feature):
@@ -55,6 +56,8 @@ class TunnelsFeature(Feature):
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         if (changed.of(ENROLLMENTS) or changed.of(TOKENS)) and self._hosts.trust is not None:
             self._hosts.trust.enroll(self.service.apply_state(state))
+        if placed := changed.of(PLACED):
+            self.service.send_notices(placed)
 
     async def stop(self) -> None:
         await self.service.stop()

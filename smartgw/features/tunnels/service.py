@@ -12,7 +12,7 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from ipaddress import ip_address
@@ -32,6 +32,7 @@ from smartgw.control.health.heartbeat import MAX_IDLE, REPORT_SECONDS, GatewayRe
 from smartgw.features.apps.queries import get_app
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.dialed import TunneledHosts
+from smartgw.features.hosts.notices import hosts_of, notice_for
 from smartgw.features.hosts.records import token_key
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.tunnels.admission import (
@@ -42,7 +43,7 @@ from smartgw.features.tunnels.admission import (
     not_enrolled,
 )
 from smartgw.features.tunnels.anonymous_limit import HandshakeLimiter
-from smartgw.features.tunnels.data.extension import ADMIT, ENDED, REPLICAS, ROUND_TRIPS
+from smartgw.features.tunnels.data.extension import ADMIT, ENDED, NOTICE, REPLICAS, ROUND_TRIPS
 from smartgw.features.tunnels.joining import (
     HostClaim,
     HostVerifier,
@@ -71,6 +72,7 @@ from smartgw_hosts.protocol.messages import (
     description_to_json,
     read_description,
 )
+from smartgw_hosts.protocol.placement import MAX_TUNNEL_NOTICE_BYTES
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.registry.grants import Grant
 from smartgw_hosts.registry.records import HostRecord, KnownHost
@@ -243,10 +245,23 @@ class HostTunnels:
 
     def subscribe(self, handlers: Handlers) -> None:
         """Handle the data planes' requests and events about tunnels."""
-        handlers.handle(ADMIT, self.authorize)
+        handlers.handle(ADMIT, self._admit_with_notice)
         handlers.subscribe(ENDED, self.on_tunnel_closed)
         handlers.subscribe(ROUND_TRIPS, lambda measured: self.hosts.record_round_trips(*measured))
         handlers.subscribe(WORKER_EXITED, self.on_worker_exited)
+
+    async def _admit_with_notice(self, request: HandshakeRequest) -> AdmittedTunnel | RefusedTunnel:
+        answer = await self.authorize(request)
+        if isinstance(answer, RefusedTunnel):
+            return answer
+        host = self.hosts.record(answer.host_id)
+        return replace(answer, notice=notice_for(self._gateway, host, MAX_TUNNEL_NOTICE_BYTES))
+
+    def send_notices(self, app_ids: Set[str]) -> None:
+        """Tell the hosts of these apps that their placement has changed (contract 4.9)."""
+        for host in hosts_of(app_ids, self.hosts.records()):
+            notice = notice_for(self._gateway, host, MAX_TUNNEL_NOTICE_BYTES)
+            self._gateway.data_plane.broadcast(NOTICE, (host.host_id, notice))
 
     def start(self) -> None:
         """Start the period in which the gateway waits for hosts to connect."""

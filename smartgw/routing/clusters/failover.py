@@ -121,8 +121,13 @@ class Attempt:
         self.cluster = cluster
 
 
-def owner_elsewhere(view: ClusterView, app_id: str) -> str | None:
-    """Return the cluster that owns the app, or None if it is this one (contract 4.2, 4.4)."""
+def owner_elsewhere(view: ClusterView, app_id: str, pinned: str | None = None) -> str | None:
+    """Return the peer that owns the app, or None to begin in this cluster (4.2, 4.4, 4.9).
+
+    `pinned` is the `owner` of the app's record, which applies even if affinity is off.
+    """
+    if pinned is not None:
+        return pinned if pinned in view.peers else None
     clusters = view.clusters
     if clusters is None or not clusters.affinity:
         return None
@@ -372,6 +377,8 @@ class RetryPlan:
         attempt_count: the number of attempts so far, including those before this plan.
         intended: the cluster that should serve the request.
         in_flight: whether the current attempt is at a peer and has not ended.
+        seeks_hosts: any cluster may serve the app and this one has no host for it, so trying
+            peers is not a failover (contract 4.9).
     """
 
     __slots__ = (
@@ -390,6 +397,7 @@ class RetryPlan:
         "attempt_count",
         "in_flight",
         "intended",
+        "seeks_hosts",
     )
 
     def __init__(
@@ -401,6 +409,7 @@ class RetryPlan:
         read: bool,
         owned: bool = True,
         skipped: Container[str] = (),
+        seeks_hosts: bool = False,
     ) -> None:
         """Start a plan without any attempt.
 
@@ -409,6 +418,7 @@ class RetryPlan:
             owned: one cluster owns the app.
             skipped: peers that are not tried.
         """
+        self.seeks_hosts = seeks_hosts
         self._skipped = skipped
         self._failover = failover
         self._view = view
@@ -456,7 +466,7 @@ class RetryPlan:
         queue = self._queue
         if queue is None:
             queue = self._queue = deque()
-            if self._table is not WRITE and self._view.failover:
+            if self._table is not WRITE and (self._view.failover or self.seeks_hosts):
                 if self._local:
                     queue.append((AttemptTarget.LOCAL, self._view.own_id))
                 order = self._failover.order(self._view, self._app)
@@ -495,17 +505,22 @@ class RetryPlan:
             return None
         return self._begin(*chosen, now)
 
-    def follow(self, view: ClusterView, deadline: float, now: float) -> Attempt | None:
+    def follow(
+        self, view: ClusterView, deadline: float, now: float, pinned: str | None = None
+    ) -> Attempt | None:
         """Return an attempt at the app's new owner after a 421, or None (contract 4.8).
 
-        `view` is the newest list of clusters. A request follows only one 421.
+        `view` is the newest list of clusters, and `pinned` the app's newest `owner`. A request
+        follows only one 421.
         """
-        owner = view.owner(self._app)
+        owner = view.owner(self._app, pinned)
         if self._followed or owner is None or owner not in view.peers or now >= deadline:
             return None
         if not self._failover.breaker(owner).admits_last_resort(self._app):
             return None
         self._followed = True
+        if self._table is OWNERLESS_WRITE:
+            self._table = WRITE
         self._queue = deque()
         self._circuit_open.clear()
         self._view = view

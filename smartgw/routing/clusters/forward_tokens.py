@@ -30,8 +30,10 @@ MAX_COUNTER: Final = (1 << 64) - 1
 _VERSION_BASIC: Final = 1
 _VERSION_WITH_HOSTS: Final = 2
 _VERSION_WITH_CALLER: Final = 3
-"""Token versions. Version 2 adds the host selector and version 3 the caller. Only routes and
-restricted apps need them, so gateways that support only version 1 can still serve other apps.
+_VERSION_WITH_OWNER_EPOCH: Final = 4
+"""Token versions. Version 2 adds the host selector, version 3 the caller, and version 4 the
+ownership epoch. Only routes, restricted apps and pinned or moved apps need them, so gateways that
+support only version 1 can still serve other apps.
 """
 _CONTEXT = b"smartgw/forward-key/v1"
 # BLAKE2 personalization strings that separate the uses of one key.
@@ -59,11 +61,13 @@ _INTERNAL_FLAG = 128
 _MAX_NAME = 1_024
 """Maximum size in bytes of a name, issuer or role."""
 _MIN_TOKEN_BYTES: Final[int] = _IDENTITY_OFFSET + 1 + 4 + 1 + 1 + 2 + 1 + TAG_BYTES
+_OWNER_EPOCH_BYTES: Final = 4
 _MAX_CALLER_BYTES = 1 + 3 * (2 + _MAX_NAME)
 _MAX_IDENTITY_BYTES = 1 + 16 + 1 + 64 + 2 + MAX_APP_ID_BYTES
 _MAX_TOKEN_BYTES: Final[int] = (
     _IDENTITY_OFFSET
     + _MAX_IDENTITY_BYTES
+    + _OWNER_EPOCH_BYTES
     + _MAX_CALLER_BYTES
     + _MAX_PATTERNS * (1 + 64)
     + TAG_BYTES
@@ -99,6 +103,7 @@ class ForwardToken:
         hosts: the hosts that a route selected. None means all hosts of the hostname's app.
         consumer: the authenticated caller, or None if only the address is known.
         inside: the client is part of the platform and may call any app.
+        owner_epoch: the sender's ownership epoch for a write to a pinned or moved app (4.9).
     """
 
     __slots__ = (
@@ -111,6 +116,7 @@ class ForwardToken:
         "hosts",
         "inside",
         "kind",
+        "owner_epoch",
         "remaining_ms",
         "scheme",
         "sender",
@@ -132,6 +138,7 @@ class ForwardToken:
         hosts: HostSubset | None = None,
         consumer: Consumer | None = None,
         inside: bool = False,
+        owner_epoch: int | None = None,
     ) -> None:
         self.sender = sender
         self.audience = audience
@@ -146,6 +153,7 @@ class ForwardToken:
         self.hosts = hosts
         self.consumer = consumer
         self.inside = inside
+        self.owner_epoch = owner_epoch
 
     @property
     def by_route(self) -> bool:
@@ -302,6 +310,7 @@ class TokenSigner:
         hosts: HostSubset | None = None,
         consumer: Consumer | None = None,
         inside: bool = False,
+        owner_epoch: int | None = None,
     ) -> bytes:
         """Return the value of `x-smartgw-forward`. For the arguments, see `ForwardToken`.
 
@@ -310,7 +319,9 @@ class TokenSigner:
         if not 0 < counter <= MAX_COUNTER or not 0 <= remaining_ms <= MAX_REMAINING_MS:
             raise ValueError("forward token: the counter or remaining time is out of bounds")
         version = _VERSION_BASIC if hosts is None else _VERSION_WITH_HOSTS
-        if consumer is not None or inside:
+        if owner_epoch is not None:
+            version = _VERSION_WITH_OWNER_EPOCH
+        elif consumer is not None or inside:
             version = _VERSION_WITH_CALLER
         key = self._key
         metadata, identity_fields = _encoded(
@@ -321,7 +332,9 @@ class TokenSigner:
             _pack_numbers(time_ms, remaining_ms, counter),
             identity_fields,
         )
-        if version == _VERSION_WITH_CALLER:
+        if owner_epoch is not None:
+            fields += owner_epoch.to_bytes(_OWNER_EPOCH_BYTES, "big")
+        if version >= _VERSION_WITH_CALLER:
             fields += _encode_caller(consumer, inside)
         if hosts is not None:
             fields += _encode_hosts(hosts)
@@ -384,6 +397,7 @@ def verify(
         template.hosts,
         template.consumer,
         template.inside,
+        template.owner_epoch,
     )
 
 
@@ -399,6 +413,7 @@ def _decoded(value: bytes) -> bytes | None:
         _VERSION_BASIC,
         _VERSION_WITH_HOSTS,
         _VERSION_WITH_CALLER,
+        _VERSION_WITH_OWNER_EPOCH,
     ):
         return None
     # Reject padded input whose last character has unused bits set.
@@ -523,7 +538,11 @@ def _template(raw: bytes) -> ForwardToken | None:
             return None
         cluster = check_id("audience", audience.decode())
         consumer, inside = None, False
-        if version == _VERSION_WITH_CALLER:
+        owner_epoch: int | None = None
+        if version == _VERSION_WITH_OWNER_EPOCH:
+            owner_epoch = int.from_bytes(rest[:_OWNER_EPOCH_BYTES], "big")
+            rest = rest[_OWNER_EPOCH_BYTES:]
+        if version >= _VERSION_WITH_CALLER:
             consumer, inside, rest = _decode_caller(rest)
         hosts = _decode_hosts(rest) if rest or version == _VERSION_WITH_HOSTS else None
         app_id = check_app_id(app.decode())
@@ -543,6 +562,7 @@ def _template(raw: bytes) -> ForwardToken | None:
         hosts=hosts,
         consumer=consumer,
         inside=inside,
+        owner_epoch=owner_epoch,
     )
 
 

@@ -115,6 +115,7 @@ OUTCOMES: Final = {
     Reason.UPSTREAM_UNRESPONSIVE: Outcome.SILENT,
     Reason.PEER_UNRESPONSIVE: Outcome.SILENT,
     Reason.OWNER_MISMATCH: Outcome.MISPLACED,
+    Reason.OWNER_UNLISTED: Outcome.MISPLACED,
     Reason.APP_SUSPENDED: Outcome.SUSPENDED,
     Reason.APP_RETIRED: Outcome.SUSPENDED,
     Reason.APP_MOVING: Outcome.SUSPENDED,

@@ -75,6 +75,15 @@ class ClusterView:
             return pinned
         return None if self.clusters is None else self.clusters.owner(app_id)
 
+    def lists(self, cluster_id: str) -> bool:
+        """Return whether a cluster can own apps. Without an active list, only this one can."""
+        if cluster_id != self.own_id:
+            return cluster_id in self.peers
+        if self.clusters is None or not self.clusters.voters:
+            return True
+        own = self.clusters.get(cluster_id)
+        return own is not None and own.can_own_apps
+
     @property
     def affinity(self) -> bool:
         """Whether requests go to the owner (4.2)."""

@@ -93,11 +93,12 @@ class ConnectFailed(Exception):
 class HostHandshake:
     """The handshake in which a host proves its key. See `http1_client.Handshake`."""
 
-    def __init__(self, challenge: Challenge) -> None:
+    def __init__(self, challenge: Challenge, notice: str) -> None:
         self._challenge = challenge
+        self._notice = notice
 
     def build_request(self, transport: asyncio.Transport) -> bytes:
-        return request(self._challenge)
+        return request(self._challenge, self._notice)
 
     def verify(self, status: int, body: bytes) -> Verdict:
         return verify_response(self._challenge, status, body)
@@ -147,6 +148,8 @@ class Dialer:
         self._checker = checker
         self._bounds = bounds
         self._peer_bounds = bounds_for_peers(bounds)
+        self.notice_for: Callable[[str], str] = lambda host_id: ""
+        """Returns the notice of placements for a host's challenge. Workers send none (4.9)."""
         self.configure(settings)
 
     def configure(self, settings: "Settings") -> None:
@@ -336,7 +339,10 @@ class Dialer:
             ]
 
         async def connect(ip: str, proven: VerdictFuture) -> UpstreamConnection:
-            handshake = HostHandshake(self._challenge(host_id, text, key)) if prove else None
+            handshake = None
+            if prove:
+                challenge = self._challenge(host_id, text, key)
+                handshake = HostHandshake(challenge, self.notice_for(host_id))
             return await self._connect(address, ip, handshake, proven)
 
         return await self._dial_name(

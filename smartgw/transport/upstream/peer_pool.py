@@ -25,7 +25,7 @@ from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.rules.document import HostSubset
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.transport import headers
-from smartgw.transport.exchange import PENDING_LIMIT, Exchange, UpstreamStream
+from smartgw.transport.exchange import PENDING_LIMIT, SAFE_METHODS, Exchange, UpstreamStream
 from smartgw.transport.upstream.dialer import ConnectFailed
 from smartgw.transport.upstream.http1_client import ForwardSigner, UpstreamConnection
 from smartgw.transport.upstream.pool import REASON_FOR_PROOF, ExchangePool, PoolEndpoint, Pools
@@ -149,10 +149,18 @@ class PeerHandshake(ForwardSigner):
             exchange.consumer,
             # Older gateways do not know this flag, so it is set only for apps that need it.
             target.policy.access is not None and exchange.private,
+            None if target.placement_line is None else _owner_epoch(exchange, target),
         )
         return headers.forward_head(
             request, token, exchange.forwarding, exchange.request_id, exchange.upgrade
         )
+
+
+def _owner_epoch(exchange: Exchange, target: VirtualHost) -> int | None:
+    """Return the ownership epoch for a write. Reads and model calls may go to any cluster."""
+    if exchange.request.method in SAFE_METHODS or exchange.deployed is not None:
+        return None
+    return target.policy.owner_epoch
 
 
 def _selected_hosts(exchange: Exchange, target: VirtualHost) -> HostSubset | None:

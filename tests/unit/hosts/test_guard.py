@@ -19,6 +19,7 @@ from smartgw_hosts.guard import (
 )
 from smartgw_hosts.ownership.clusters import ClusterList, owner, parse
 from smartgw_hosts.protocol.identity import Identity
+from smartgw_hosts.protocol.placement import Notice, Placement, parse_notice
 
 IDS = ("c1", "c2", "c3")
 LOCAL_APP, REMOTE_APP = (
@@ -204,3 +205,57 @@ def test_any_app_id_can_be_named(app: str) -> None:
     assert value.decode().isprintable()
     assert b" " not in value
     assert app_for_request([(name, value)], ["other"]) == app
+
+
+@pytest.mark.parametrize(
+    ("known", "routed_by", "accepted"),
+    [
+        (None, Placement("c1", 0), True),
+        (None, Placement("any", 0), True),
+        (None, Placement(None, 2), False),
+        (Placement("c1", 2), None, True),
+        (Placement("c1", 4), Placement("c1", 2), False),
+        (Placement("any", 4), Placement("c1", 2), False),
+        (Placement("c2", 2), None, False),
+        (Placement("c2", 2), Placement("c1", 0), False),
+        (Placement("c1", 1, moving=True), Placement("c1", 0), False),
+        (Placement("c1", 1, moving=True), None, False),
+        (Placement("c2", 1, moving=True), Placement("c1", 2), True),
+    ],
+)
+def test_placements_override_the_formula(
+    known: Placement | None, routed_by: Placement | None, accepted: bool
+) -> None:
+    """4.9: the newer placement applies, and a write with an older epoch is rejected."""
+    guard = make_guard(cluster_list(*IDS))
+    guard.learn(Notice(1, {} if known is None else {REMOTE_APP: known}))
+    assert (guard.check(REMOTE_APP, 100.0, routed_by) is Accept.SURE) == accepted
+
+
+def test_an_older_notice_does_not_lift_the_fence() -> None:
+    """4.9: a gateway that was cut off cannot undo a move, but a deletion does."""
+    guard = make_guard(cluster_list(*IDS))
+    guard.learn(Notice(9, {LOCAL_APP: Placement("c2", 2)}))
+    guard.learn(Notice(7, {}))
+    assert isinstance(guard.check(LOCAL_APP, 100.0), NotOwner)
+    assert guard.owner_of(LOCAL_APP, 100.0) == "c2"
+    guard.learn(Notice(10, {}))
+    assert guard.check(LOCAL_APP, 100.0) is Accept.SURE
+
+
+@given(
+    st.dictionaries(
+        st.text(min_size=1),
+        st.builds(Placement, st.sampled_from((None, *IDS)), st.integers(0, 1 << 32), st.booleans()),
+    ),
+    st.integers(20, 200),
+)
+def test_a_notice_round_trips(placements: dict[str, Placement], max_bytes: int) -> None:
+    """4.9: no app ID can forge an entry, and a truncated notice keeps its first entries."""
+    notice = Notice(3, placements)
+    assert parse_notice(notice.text(1 << 20)) == notice
+    text = notice.text(max_bytes)
+    truncated = parse_notice(text)
+    assert truncated is not None
+    assert len(text.encode("ascii")) <= max_bytes
+    assert [*truncated.placements.items()] == [*placements.items()][: len(truncated.placements)]

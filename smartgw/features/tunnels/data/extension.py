@@ -56,6 +56,8 @@ REPLICAS: Final = Topic[Sequence[TunnelReplica]]("tunnel places", Stage.IMMEDIAT
 HANDOVER_BEGAN: Final = Event[None]("tunnel handover began")
 """Signals that a handover has begun, so requests should wait longer for a host's first tunnel."""
 ADMIT: Final = Call[HandshakeRequest, AdmittedTunnel | RefusedTunnel]("admit tunnel")
+NOTICE: Final = Event[tuple[str, str]]("placement notice")
+"""A host ID and the new notice of placements for that host (contract 4.9)."""
 ENDED: Final = Event[EndedTunnel]("tunnel ended")
 ROUND_TRIPS: Final = Event[tuple[str, Mapping[int, float]]]("tunnel round trips")
 """Reports a replica ID and the round-trip time in seconds of each of its tunnels, keyed by tunnel
@@ -131,6 +133,7 @@ class Tunnels(Extension):
         self._windows = WindowBudget()
         self._handshakes: set[asyncio.Task[None]] = set()
         self._tunnels: dict[int, TunnelClient] = {}
+        self._notices: dict[int, tuple[str, str]] = {}
         self._count = 0
         self._rtt_timer: asyncio.TimerHandle | None = None
         self._keys: Sequence[PublicKey] = ()
@@ -139,6 +142,7 @@ class Tunnels(Extension):
         plane.proxy.open_tunnel = self.open
         plane.handlers.subscribe(REPLICAS, self._set_replicas)
         plane.handlers.subscribe(CLUSTERS, self._set_keys)
+        plane.handlers.subscribe(NOTICE, self._set_notice)
         plane.handlers.subscribe(HANDOVER_BEGAN, self._expect_hosts)
 
     def configure(self, settings: Settings) -> None:
@@ -163,9 +167,23 @@ class Tunnels(Extension):
             message["search"] = [url for url in unknown if url]
         if self._keys:
             message["keys"] = [key.text for key in self._keys]
+        message["cluster"] = self._plane.settings.cluster
         self._announcement = json.dumps(message).encode()
-        for tunnel in list(self._tunnels.values()):
-            tunnel.send_replicas(self._announcement)
+        for number, tunnel in list(self._tunnels.items()):
+            tunnel.send_replicas(self._announcement_for(number))
+
+    def _announcement_for(self, number: int) -> bytes:
+        """Return the list of replicas for one tunnel, with its host's notice of placements."""
+        _, notice = self._notices.get(number, ("", ""))
+        if not notice:
+            return self._announcement
+        return b'%b, "placements": %b}' % (self._announcement[:-1], json.dumps(notice).encode())
+
+    def _set_notice(self, update: tuple[str, str]) -> None:
+        for number, (host_id, _) in list(self._notices.items()):
+            if host_id == update[0] and (tunnel := self._tunnels.get(number)) is not None:
+                self._notices[number] = update
+                tunnel.send_replicas(self._announcement_for(number))
 
     def _set_keys(self, view: ClusterView) -> None:
         """Send the cluster's keys in the directory to all hosts if they have changed (13.4)."""
@@ -273,12 +291,13 @@ class Tunnels(Extension):
         )
         assert isinstance(pool, TunnelPool)
         accepted = _AcceptedConnection(self, downstream, number, admitted.app_url)
+        self._notices[number] = admitted.host_id, admitted.notice
         tunnel = TunnelClient(
             connection=accepted,
             owner=pool,
             admitted=admitted,
             windows=self._windows,
-            replicas=self._announcement,
+            replicas=self._announcement_for(number),
             max_requests=self._max_streams,
         )
         accepted.tunnel = self._tunnels[number] = tunnel
@@ -299,6 +318,7 @@ class Tunnels(Extension):
     def ended(self, number: int, reason: TunnelEnd) -> None:
         """Forget a tunnel that has closed."""
         self._tunnels.pop(number, None)
+        self._notices.pop(number, None)
         self._control.notify(ENDED, EndedTunnel(self._replica_id, number, reason))
         self.pools.assign_free_slots()
 

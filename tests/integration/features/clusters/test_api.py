@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -42,7 +43,7 @@ def stub() -> Stub:
 @pytest.fixture
 async def client(stub: Stub) -> AsyncIterator[Client]:
     application = web.Application(middlewares=[handle_errors])
-    bounds = ClustersApi(cast(Any, stub)).bounds
+    bounds = ClustersApi(cast(Any, stub), cast(Any, SimpleNamespace(state=None))).bounds
     mount(application, bounds, AccessGuard(cast(Any, None), cast(Any, None), internal=False))
     async with TestClient(TestServer(application)) as test_client:
         yield test_client
@@ -99,6 +100,7 @@ async def test_the_owner_of_an_app_is_returned(stub: Stub, client: Client) -> No
             assert await response.json() == {
                 "app_id": app,
                 "owner": stub.view.clusters.owner(app),
+                "pinned": False,
                 "epoch": stub.view.epoch,
                 "mode": "fresh",
             }
@@ -109,7 +111,13 @@ async def test_an_owner_that_is_unknown_is_null(stub: Stub, client: Client) -> N
     for stub.view, mode in ((ClusterView(Mode.UNKNOWN, "c1"), "unknown"), (EMPTY_VIEW, "none")):
         status, body = await get_discovery(client, "owner?app=shop")
         assert status == 200
-        assert body == {"app_id": "shop", "owner": None, "epoch": None, "mode": mode}
+        assert body == {
+            "app_id": "shop",
+            "owner": None,
+            "pinned": False,
+            "epoch": None,
+            "mode": mode,
+        }
 
 
 @pytest.mark.parametrize("query", ["", "?app=", f"?app={'x' * 257}", "?app=%00", "?App=a", "?app"])

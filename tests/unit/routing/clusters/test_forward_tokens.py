@@ -483,3 +483,12 @@ def test_a_cluster_has_no_key_with_itself() -> None:
 def test_no_key_shows_its_secret() -> None:
     """Secrets never appear in logs or errors."""
     assert repr(_key(_SENDER, "c2")).count("secret") == 0
+
+
+@given(_tokens, st.integers(0, (1 << 32) - 1))
+def test_ownership_epoch_needs_version_4(token: ForwardToken, owner_epoch: int) -> None:
+    """4.9: the epoch is authenticated with all other fields, in a version that old peers reject."""
+    token.owner_epoch = owner_epoch
+    value = sign(_key(_SENDER, "c2"), token, *_REQUEST, _NONCE)
+    assert base64.b64decode(value)[0] == 4
+    assert token_fields(_unseal(value)) == token_fields(token)

@@ -1,0 +1,28 @@
+"""Tells the write guards of this cluster's hosts where their apps are placed (contract 4.9)."""
+
+from collections.abc import Iterable, Iterator, Set
+
+from smartgw.control.context import Context
+from smartgw.state.placements import PLACEMENTS
+from smartgw_hosts.protocol.ids import ANY_CLUSTER
+from smartgw_hosts.protocol.placement import Notice
+from smartgw_hosts.registry.records import HostRecord
+
+
+def notice_for(context: Context, host: HostRecord | None, max_bytes: int) -> str:
+    """Return the notice for a host, or "" if the host or the shared state is unknown."""
+    state = context.state
+    if host is None or state is None or context.shared is None or not context.shared.known:
+        return ""
+    known = state.index(PLACEMENTS)
+    apps = host.apps if known else ()
+    placed = [(app_id, found) for app_id in apps if (found := known.get(app_id)) is not None]
+    # If the notice is truncated, keep the apps whose writes this host must reject.
+    writable = (context.settings.cluster, ANY_CLUSTER)
+    placed.sort(key=lambda item: (item[1].owner in writable and not item[1].moving, -item[1].epoch))
+    return Notice(state.generation, dict(placed)).text(max_bytes)
+
+
+def hosts_of(app_ids: Set[str], hosts: Iterable[HostRecord]) -> Iterator[HostRecord]:
+    """Yield the hosts that serve any of these apps."""
+    return (host for host in hosts if not app_ids.isdisjoint(host.apps))
