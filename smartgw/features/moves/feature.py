@@ -2,6 +2,8 @@
 
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final
 
 from smartgw.base.telemetry.problem import Finding, Subject, SubjectKind
@@ -13,10 +15,14 @@ from smartgw.features.apps.queries import MOVING, get_app
 from smartgw.features.moves.api import MovesApi
 from smartgw.features.moves.problems import MOVE_UNFINISHED
 from smartgw.features.moves.service import DrainReporter
+from smartgw.proxy.worker.topics import WORKER_EXITED
+from smartgw.state import predecessor
 from smartgw.state.config_state import ConfigState, StateDiff
 
 UNFINISHED_SECONDS: Final = 10.0
 """A move that takes longer than this is reported as a problem."""
+_MARKER: Final = "running"
+"""A file in `state.dir` that a graceful shutdown removes, so that a restart can detect a crash."""
 _UNKNOWN_PROCESS: Final = (0, "")
 
 
@@ -30,15 +36,38 @@ class MovesFeature(Feature):
         super().__init__(context)
         self._reporter = DrainReporter(context)
         self._first_seen: dict[tuple[str, int], float] = {}
+        self._marker: Path | None = None
 
     def routes(self) -> Iterable[BoundOperation]:
         return MovesApi(self.context).bounds
+
+    async def load(self) -> None:
+        handlers = self.context.data_plane.handlers
+        handlers.subscribe(WORKER_EXITED, lambda _: self._reporter.record_crash())
+        folder = self.context.settings.state.dir
+        if folder is not None and not predecessor.holds_locks() and (folder / _MARKER).exists():
+            self._reporter.record_crash()
+
+    def started(self) -> None:
+        # During a handover, the marker belongs to the previous process until `take_over`.
+        if not predecessor.holds_locks():
+            self._mark_running()
+
+    def _mark_running(self) -> None:
+        if self.context.shared is not None and (folder := self.context.settings.state.dir):
+            self._marker = folder / _MARKER
+            # The state snapshot is in the same directory, and already reports errors.
+            with suppress(OSError):
+                self._marker.touch(0o600)
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         self._reporter.update()
 
     async def stop(self) -> None:
         await self._reporter.stop()
+        if self._marker is not None:
+            with suppress(OSError):
+                self._marker.unlink()
 
     async def check(self, now: float) -> Sequence[Finding]:
         state = self.context.state
@@ -62,3 +91,7 @@ class MovesFeature(Feature):
 
     async def take_over(self, takeover: Takeover) -> None:
         self._reporter.succeed(takeover.state.get("processes", [_UNKNOWN_PROCESS]))
+        self._mark_running()
+
+    async def release_files(self) -> None:
+        self._marker = None

@@ -14,6 +14,8 @@ from smartgw.proxy.worker.topics import DRAINED_APPS
 from smartgw_hosts.tasks import cancel_and_wait
 
 _POLL_SECONDS: Final = 0.05
+CRASH_SECONDS: Final = 10.0
+"""Seconds that hosts get to finish the writes of a crashed process, of which there is no record."""
 _EXIT_SECONDS: Final = 10.0
 """Seconds that a process may need to exit after its drain."""
 
@@ -54,6 +56,7 @@ class DrainReporter:
         self._context = context
         self._drained: dict[str, int] = {}
         self._predecessors: list[Predecessor] = []
+        self._unknown_until = 0.0
         self._task: asyncio.Task[None] | None = None
         context.heartbeat.reporters.append(lambda: {"draining": draining_digests(self._draining())})
 
@@ -65,6 +68,10 @@ class DrainReporter:
         }
         if self._draining() and (self._task is None or self._task.done()):
             self._task = asyncio.create_task(self._poll(), name="moves")
+
+    def record_crash(self) -> None:
+        """Delay confirmations, because a process has died with an unknown number of writes."""
+        self._unknown_until = time.monotonic() + CRASH_SECONDS
 
     async def stop(self) -> None:
         """Stop polling."""
@@ -98,7 +105,7 @@ class DrainReporter:
     async def _poll(self) -> None:
         while before := self._draining():
             answers = await self._context.data_plane.call_all(DRAINED_APPS, None)
-            if not self._running_predecessors():
+            if time.monotonic() >= self._unknown_until and not self._running_predecessors():
                 for app_id, epoch in self._moving().items():
                     if all(answer and answer.get(app_id) == epoch for answer in answers):
                         self._drained[app_id] = epoch

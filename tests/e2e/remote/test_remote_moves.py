@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -77,6 +78,34 @@ def test_tenant_moves_only_its_own_app_and_waits_for_its_gateway(platform: Platf
     audit = platform.folder / "audit.jsonl"
     for action in ("app.move_start", "app.move_abort", "app.move"):
         assert f'"{action}"' in audit.read_text()
+
+
+@pytest.mark.slow
+def test_gateway_that_crashed_gives_its_writes_time_to_finish(
+    platform: Platform, tmp_path: Path
+) -> None:
+    settings = {
+        "identity": platform.settings["identity"],
+        "state": {"dir": str(tmp_path)},
+        "processes": {"shutdown_delay": 0},
+    }
+    gateway = platform.cluster.gateway(settings)
+    app = SlowApp(platform)
+    with gateway.downstream() as client:
+        client.send(app.post.encode())
+        wait_until(app.received.is_set)
+        gateway.kill()
+    assert [row["gateway"] for row in move(platform, app.id)["unconfirmed"]] == [
+        gateway_name(gateway)
+    ]
+    gateway.start()
+    draining = [{"gateway": gateway_name(gateway), "reason": "draining"}]
+    assert move(platform, app.id)["unconfirmed"] == draining
+    app.release.set()
+    wait_until(lambda: move(platform, app.id)["phase"] == "moved")
+    gateway.terminate()
+    assert not (tmp_path / "running").exists()
+    gateway.stop()
 
 
 def test_move_waits_for_the_process_that_a_handover_replaced(platform: Platform) -> None:

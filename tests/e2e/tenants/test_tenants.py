@@ -74,6 +74,7 @@ class ApiOperation:
         )
         body = {
             "put_app": {"tenant": tenant},
+            "move_app": {"to": "any"},
             "put_secret": {"value": "other"},
             "put_remote_gateway": {"tenants": [tenant]},
             "apply_change": {"rules": {resources["app_id"]: {"literal_paths": True}}},

@@ -61,7 +61,7 @@ def test_report_of_many_moves_is_small_and_confirms_none(count: int) -> None:
 
 def test_restarted_gateway_learns_of_gateways_that_it_has_not_heard() -> None:
     problems = tuple(
-        ReportedProblem.model_construct(id="gateway_not_reporting", name=name, ended=None)  # type: ignore[call-arg]
+        ReportedProblem.model_construct(id="gateway_not_reporting", name=name, ended=None)
         for name in ("west/cut-off", "east/edge-of-others")
     )
     reports = [report(problems=problems), report(gateway="edge-1", tenants=("acme",))]

@@ -1,0 +1,239 @@
+"""4.15 to 4.17: moving an app between two clusters, one of which has two workers."""
+
+import json
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from smartgw.commands.main import main
+from tests.support.federation import Federation
+from tests.support.gateway import Gateway, wait_until
+from tests.support.raw_http import Downstream, RawResponse
+from tests.support.rollout_gateways import gateway_name, wait_for_all_reports
+from tests.support.upstreams import Connection, Request, accept_websocket, per_request
+
+Cli = Callable[..., tuple[int, str]]
+
+
+@pytest.fixture(scope="module")
+def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
+    settings = {
+        "c1": {"upstream": {"max_connections_per_host": 2}},
+        "c2": {"processes": {"workers": 2}},
+    }
+    folder = tmp_path_factory.mktemp("moves")
+    with Federation(folder, ("c1", "c2"), settings=settings, jetstream=True) as running:
+        wait_for_all_reports([*running.gateways.values()])
+        yield running
+
+
+@pytest.fixture
+def cli(federation: Federation, capsys: pytest.CaptureFixture[str]) -> Cli:
+    def run(*arguments: str, at: str = "c1") -> tuple[int, str]:
+        endpoint = f"127.0.0.1:{federation.gateways[at].internal_port}"
+        code = main(["apps", "move", *arguments, "--endpoint", endpoint])
+        output = capsys.readouterr()
+        return code, " ".join((output.err + output.out).split())
+
+    return run
+
+
+class Shop:
+    """An app whose hosts answer with their cluster. Requests to /slow wait for `release`."""
+
+    def __init__(self, federation: Federation, owner: str, *others: str, **record: object) -> None:
+        self.federation = federation
+        self.id = federation.app(owner)
+        self.hostname = federation.hostname(self.id)
+        self.release = threading.Event()
+        self.received: list[tuple[str, str]] = []
+        assert self.api("PUT", "?wait=10", record)[0] == 201
+        self.hosts = {cluster: self._host(cluster) for cluster in (owner, *others)}
+
+    def _host(self, cluster: str) -> Any:
+        def respond(connection: Connection, request: Request) -> None:
+            if request.header_values("upgrade"):
+                accept_websocket(connection, request)
+                connection.wait_closed()
+                return
+            connection.read_body(request)
+            self.received.append((cluster, request.raw_target.decode()))
+            if request.raw_target == b"/slow":
+                self.release.wait(60)
+            connection.reply(cluster.encode())
+
+        return self.federation.host(cluster, self.id, per_request(respond))
+
+    def api(self, method: str, path: str, body: object = None, at: str = "c1") -> tuple[int, Any]:
+        gateway = self.federation.gateways[at]
+        status, answer = gateway.internal(f"/api/v3/apps/{self.id}{path}", method, body)
+        return status, json.loads(answer)
+
+    def move(self, to: str, at: str = "c1", **options: object) -> Any:
+        """Send one request of a move, and return the progress or the reason of the error."""
+        while True:
+            status, move = self.api("POST", "/move", {"to": to, **options}, at)
+            if status != 200:
+                return move["error"]["reason"]
+            if all(row["reason"] != "starting" for row in move["unconfirmed"]):
+                return move
+
+    def post(self, at: str, path: str = "/") -> RawResponse:
+        return self.federation.gateways[at].request(self.hostname, path, "POST", body=b"order")
+
+    def writers(self) -> list[bytes]:
+        """Return the cluster that accepts a write through each gateway."""
+        return [self.post(at).body for at in self.federation.gateways]
+
+    def start_write(self, at: str, path: str) -> Downstream:
+        client = self.federation.gateways[at].downstream()
+        head = f"POST {path} HTTP/1.1\r\nHost: {self.hostname}\r\nContent-Length: 0\r\n\r\n"
+        client.send(head.encode())
+        return client
+
+
+def assert_paused(response: RawResponse) -> None:
+    assert response.status == 503
+    assert b"app_moving" in response.body
+    assert response.header("retry-after") == "1"
+    assert response.header("x-smartgw-request-sent") == "none"
+
+
+def waiting_for(gateway: Gateway, reason: str) -> list[dict[str, str]]:
+    return [{"gateway": gateway_name(gateway), "reason": reason}]
+
+
+def test_app_moves_from_its_formula_owner_back_and_to_any(federation: Federation, cli: Cli) -> None:
+    shop = Shop(federation, "c1", "c2")
+    assert shop.writers() == [b"c1", b"c1"]
+    for target, writers in (
+        ("c2", [b"c2", b"c2"]),
+        ("c1", [b"c1", b"c1"]),
+        ("any", [b"c1", b"c2"]),
+    ):
+        code, output = cli(shop.id, "--to", target)
+        assert code == 0
+        assert f"is now owned by {target}" in output
+        assert shop.writers() == writers
+    assert "already owned" in cli(shop.id, "--to", "any")[1]
+    assert shop.api("GET", "")[1]["owner_epoch"] == 6
+
+
+def test_bad_targets_are_refused_before_writes_pause(federation: Federation, cli: Cli) -> None:
+    shop = Shop(federation, "c1")
+    for at in federation.gateways:
+        code, output = cli(shop.id, "--to", "c2", "--force", at=at)
+        assert code == 1
+        assert 'no healthy host in cluster "c2"' in output
+    assert "choose c1, c2 or any" in cli(shop.id, "--to", "c3")[1]
+    assert "is not moving" in cli(shop.id, "--abort")[1]
+    assert "not registered" in cli("absent", "--to", "c2")[1]
+    assert shop.api("GET", "")[1]["owner_epoch"] == 0
+
+
+def test_held_move_pauses_only_writes_until_it_is_aborted(federation: Federation, cli: Cli) -> None:
+    shop = Shop(federation, "c1", "c2")
+    other = Shop(federation, "c1")
+    assert "are paused" in cli(shop.id, "--to", "c2", "--hold")[1]
+    for at, gateway in federation.gateways.items():
+        assert_paused(shop.post(at))
+        assert gateway.request(shop.hostname).body == b"c1"
+    assert other.writers() == [b"c1", b"c1"]
+    assert shop.move("any") == "move_in_progress"
+    wait_until(lambda: "move_unfinished" in federation.gateways["c2"].problems(), 40)
+    problem = federation.gateways["c2"].problems()["move_unfinished"]
+    assert f"smartgw apps move {shop.id} --to c2" in problem["next_step"]
+
+    federation.remove_host(shop.hosts["c2"])
+    assert shop.move("c2") == "no_healthy_host"
+    assert cli(shop.id, "--abort", at="c2")[0] == 0
+    assert shop.writers() == [b"c1", b"c1"]
+    # A command that was still waiting must not start the aborted move again.
+    assert shop.move("c2", owner_epoch=1) == "move_superseded"
+    assert shop.api("GET", "")[1]["owner"] is None
+
+
+def test_queued_writes_are_rejected_and_sent_ones_finish(federation: Federation) -> None:
+    shop = Shop(federation, "c1", "c2")
+    with shop.start_write("c1", "/slow") as first:
+        wait_until(lambda: shop.received)
+        with shop.start_write("c1", "/slow") as second, shop.start_write("c2", "/queued") as queued:
+            wait_until(lambda: federation.metric("c1", "smartgw_requests_in_flight") == 3)
+            move = shop.move("c2")
+            assert move["phase"] == "pausing"
+            assert waiting_for(federation.gateways["c1"], "draining")[0] in move["unconfirmed"]
+            shop.release.set()
+            statuses = [client.read_response("POST").status for client in (first, second)]
+            assert_paused(queued.read_response("POST"))
+    assert statuses.count(200) == len(shop.received) >= 1
+    assert shop.move("c2", at="c2")["phase"] == "moved"
+    assert ("c1", "/queued") not in shop.received
+
+
+def test_write_whose_client_left_delays_the_move(federation: Federation) -> None:
+    shop = Shop(federation, "c2", "c1", timeouts={"response_headers": 600})
+    with shop.start_write("c1", "/slow"):
+        wait_until(lambda: shop.received)
+    wait_until(lambda: federation.metric("c2", "smartgw_requests_in_flight") == 0)
+    assert shop.move("c1")["unconfirmed"] == waiting_for(federation.gateways["c2"], "draining")
+    assert shop.api("DELETE", "/move")[1]["phase"] == "aborted"
+    shop.release.set()
+
+
+def test_websockets_are_closed_and_cannot_reopen_during_the_pause(federation: Federation) -> None:
+    shop = Shop(federation, "c2", "c1")
+    handshake = (
+        f"GET / HTTP/1.1\r\nHost: {shop.hostname}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
+        "Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
+    ).encode()
+    clients = [gateway.downstream() for gateway in federation.gateways.values()]
+    for client in clients:
+        client.send(handshake)
+        assert client.head().status == 101
+    assert shop.move("c1", hold=True)["phase"] == "held"
+    for client, gateway in zip(clients, federation.gateways.values(), strict=True):
+        with client, gateway.downstream() as again:
+            frame = client.read_to_end()
+            assert (frame[0], frame[2:4]) == (0x88, (1001).to_bytes(2))
+            again.send(handshake)
+            assert again.head().status == 503
+    assert shop.move("c1")["phase"] == "moved"
+
+
+def test_concurrent_moves_to_different_targets_do_not_interleave(federation: Federation) -> None:
+    shop = Shop(federation, "c1", "c2")
+    with ThreadPoolExecutor() as pool:
+        futures = [
+            pool.submit(shop.move, target, at, hold=True)
+            for target, at in (("c2", "c1"), ("any", "c2"))
+        ]
+        results = [future.result() for future in futures]
+    (refusal,) = [result for result in results if isinstance(result, str)]
+    assert refusal in ("move_in_progress", "move_superseded")
+    assert shop.api("DELETE", "/move")[1]["owner_epoch"] == 2
+
+
+def test_silent_gateway_is_named_and_only_force_skips_it(federation: Federation, cli: Cli) -> None:
+    shop = Shop(federation, "c2", "c1")
+    frozen = federation.gateways["c2"]
+    with shop.start_write("c2", "/slow") as client:
+        wait_until(lambda: shop.received)
+        frozen.freeze()
+        try:
+            move = shop.move("c1")
+            assert move["phase"] == "pausing"
+            assert [row["gateway"] for row in move["unconfirmed"]] == [gateway_name(frozen)]
+            code, output = cli(shop.id, "--to", "c1", "--force")
+        finally:
+            frozen.thaw()
+        assert code == 0
+        assert "may still send writes to the old owner" in output
+        assert f"without confirmation from: {gateway_name(frozen)}" in output
+        # The gateway catches up, and ends the write that the old owner still has.
+        aborted = client.read_response("POST")
+        assert (aborted.status, aborted.header("x-smartgw-request-sent")) == (503, "full")
+    shop.release.set()
+    wait_until(lambda: shop.writers() == [b"c1", b"c1"])
