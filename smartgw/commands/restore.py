@@ -2,6 +2,7 @@
 
 import argparse
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -78,6 +79,10 @@ async def _restore(
             )
     else:
         sources = {kind: backup.buckets[kind] for kind in kinds if kind in backup.buckets}
+        if BucketKind.STATE in sources:
+            sources[BucketKind.STATE] = _keep_owners(
+                sources[BucketKind.STATE], live[BucketKind.STATE], settings
+            )
     if not args.ignore_missing_keys:
         _check_keys(Backup(time.time(), sources), settings)
 
@@ -148,6 +153,20 @@ async def _restore(
             "Gateways have no copy of past usage. Use: smartgw restore --only usage FILE"
         )
     return report
+
+
+def _keep_owners(
+    backup: "BucketSnapshot", live: "BucketSnapshot | None", settings: "Settings"
+) -> "BucketSnapshot":
+    """Apply the moves made since a backup, using the gateway's copy if the bucket is lost."""
+    from smartgw.features.backup.archive import BackupError
+    from smartgw.features.backup.restore import with_later_placements
+    from smartgw.features.backup.sources import data_of, from_gateway, needs_restore
+
+    if needs_restore(BucketKind.STATE, live):
+        with suppress(BackupError):
+            backup = with_later_placements(backup, from_gateway(BucketKind.STATE, settings).records)
+    return with_later_placements(backup, data_of(BucketKind.STATE, live).records)
 
 
 def _changes_only_on_gateway(

@@ -100,6 +100,8 @@ class Kind(Generic[R]):
             checks, because the author may not have permission to write them.
         frees_quota: Returns whether a tenant's write (a deletion if the argument is None) is safe
             even if other records change concurrently.
+        is_exclusive: Given the old and the new record, returns whether a commit must fail if any
+            other record has changed since the commit was planned.
         parts: Returns the keys of the records that hold the rest of a large record.
         is_part: Whether these records take effect only once the record listing them is written.
         history: How long the bucket keeps earlier versions. `kept` allows a deletion to be rolled
@@ -129,6 +131,7 @@ class Kind(Generic[R]):
     check_names: Callable[[R, Reserved], None] = lambda *_: None
     implied: "Callable[[ConfigState, StateChange], StateChange] | None" = None
     frees_quota: Callable[[R | None], bool] = lambda record: record is None
+    is_exclusive: Callable[[R, R], bool] = lambda *_: False
     parts: Callable[[R], Iterable[str]] = lambda _: ()
     is_part: bool = False
     history: Literal["none", "until_deleted", "kept"] = "until_deleted"

@@ -497,6 +497,10 @@ class JetStreamStore:
                 record is None
                 or self._claims_new_names(record, existing, change)
                 or existing is None
+                or (
+                    isinstance(existing, Stored)
+                    and kind_at(key).is_exclusive(existing.record, record)
+                )
             )
             for name in claims_of(record):
                 if claimed.setdefault(name, key) != key:

@@ -3,8 +3,7 @@
 import argparse
 import secrets
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -12,7 +11,6 @@ from smartgw.cli.client import (
     GATEWAY_OPTIONS,
     GATEWAY_SELECTION_HELP,
     ApiClient,
-    ApiEndpoint,
     action,
     connect,
     send_api_request,
@@ -28,21 +26,22 @@ from smartgw.cli.parser import (
     check_host,
     int_in_range,
 )
-from smartgw.cli.suggest import did_you_mean
 from smartgw.commands.host import join
+from smartgw.commands.host.placement import Placement
 from smartgw.features.hosts.tokens import MAX_USES, SECRET_BYTES, JoinString, digest_of, token_text
 from smartgw_hosts.keyfile import KeyFileError, load
-from smartgw_hosts.ownership.clusters import PATH as CLUSTERS
 from smartgw_hosts.protocol.identity import PublicKey
 
 DEFAULT_TOKEN_TTL = 86_400
-MAX_OWNER_LOOKUPS = 10
 
 
 EXAMPLES = f"""\
 An enrollment allows the host with a given public key to serve certain apps. The list also shows
 join tokens and the hosts that used them, but not the entries of enrollment files. Changes apply
 within two seconds. Deleting an enrollment stops the host's traffic and closes its connections.
+
+With several clusters, a host joins the cluster that owns its app. If you choose another one with
+--cluster and the app has no hosts yet, the app is pinned to that cluster.
 
 {GATEWAY_SELECTION_HELP}
 examples:
@@ -54,6 +53,9 @@ examples:
 TOKEN_EXAMPLES = f"""\
 A join token lets a new host enroll itself and connect through a tunnel. `create` prints the command
 to run on the host. Deleting a token also removes the hosts that joined with it.
+
+With several clusters, the host joins the cluster that owns its app. If you choose another one with
+--cluster and the app has no hosts yet, the app is pinned to that cluster.
 
 {GATEWAY_SELECTION_HELP}
 examples:
@@ -72,7 +74,8 @@ def run(args: argparse.Namespace) -> int:
         listed["tokens"] = _fetch_tokens(api, args.cluster)
         print_result(args, listed, _tables(listed["enrollments"], listed["tokens"]))
         return api.report_unreachable("enrollments")
-    cluster = args.cluster or _gateway_cluster(api)
+    placement = Placement.fetch(api)
+    cluster = args.cluster or _enrollment_cluster(placement, args)
     path = f"/api/v3/enrollments/{cluster}/{args.host}"
     if args.action == "delete":
         api.delete(path, name=args.host)
@@ -80,10 +83,55 @@ def run(args: argparse.Namespace) -> int:
         text = f"host {args.host} of {cluster} is no longer enrolled"
     else:
         params = {"key": _public_key(args.key), "apps": args.apps, "expires": args.expires}
+        if args.cluster:
+            _print_notes(placement.pin(cluster, args.apps))
         result = api.put(path, params)
         text = f"host {args.host} of {cluster} may serve {', '.join(result['apps'])}"
-        _warn_if_unroutable(api.responder, cluster, result["apps"])
+        _print_notes(placement.warnings(cluster, result["apps"]))
     return print_result(args, result, [text])
+
+
+def _enrollment_cluster(placement: Placement, args: argparse.Namespace) -> str:
+    """Return the cluster of the host's enrollment, or the owner of its apps if it has none."""
+    api = placement.api
+    enrolled = []
+    for cluster in placement.clusters:
+        response = api.request("GET", f"/api/v3/enrollments/{cluster}/{args.host}")
+        # Host IDs are unique only within a cluster, so an enrollment for other apps may belong to
+        # a different host.
+        if response.status == 200 and (
+            args.action == "delete" or {*response.body["apps"]} & {*args.apps}
+        ):
+            enrolled.append(cluster)
+    if len(enrolled) > 1:
+        raise CommandError(
+            f"host {args.host} is enrolled in {' and '.join(enrolled)}; choose one with --cluster"
+        )
+    if enrolled:
+        return enrolled[0]
+    owner = placement.default_cluster(args.apps) if args.action == "create" else None
+    return owner or _gateway_cluster(api)
+
+
+def _token_cluster(placement: Placement, args: argparse.Namespace) -> str:
+    """Return the cluster of the token to delete, or the owner of a new token's apps."""
+    if args.action == "create":
+        cluster = placement.default_cluster(args.apps)
+        if args.url and cluster not in (None, _gateway_cluster(placement.api)):
+            raise CommandError(
+                f"cluster {cluster} owns the app, so add --cluster to say which cluster --url "
+                "belongs to"
+            )
+    else:
+        tokens = _fetch_tokens(placement.api, None)
+        found = [token["cluster"] for token in tokens if token["token_id"] == args.token_id]
+        cluster = found[0] if len(found) == 1 else None
+    return cluster or _gateway_cluster(placement.api)
+
+
+def _print_notes(notes: Iterable[str]) -> None:
+    for note in notes:
+        print_error("smartgw", note)
 
 
 def _fetch_tokens(api: ApiClient, cluster: str | None) -> list[Any]:
@@ -102,7 +150,8 @@ def _list_tokens(args: argparse.Namespace) -> int:
 def _token(args: argparse.Namespace) -> int:
     """Create a join token and print its join string, or revoke a token."""
     api = connect(args, exact=not args.cluster)
-    cluster = args.cluster or _gateway_cluster(api)
+    placement = Placement.fetch(api)
+    cluster = args.cluster or _token_cluster(placement, args)
     path = f"/api/v3/enrollment-tokens/{cluster}/"
     if args.action == "delete":
         api.delete(path + args.token_id)
@@ -138,8 +187,13 @@ def _token(args: argparse.Namespace) -> int:
             "For other machines, set listen.https and hostnames, or listen.peers and "
             "tunnels.server_names (see docs/tunnels.md).",
         )
-    _warn_if_unroutable(gateway, cluster, args.apps)
     join.register_in_demo(args.dir, gateway, args.apps)
+    if args.cluster:
+        _print_notes(placement.pin(cluster, args.apps))
+    _print_notes(placement.warnings(cluster, args.apps))
+    patterns = [app for app in args.apps if "*" in app]
+    if patterns and placement.has_owners:
+        _print_notes([_pattern_note(cluster, patterns, ephemeral=args.ephemeral)])
     pin = None if result["pin"] is None else PublicKey.parse(result["pin"])
     join_string = JoinString(
         url=url,
@@ -158,6 +212,8 @@ def _token(args: argparse.Namespace) -> int:
         "Run this on the host, with the address of its app. It is shown only once.",
         f"It expires at {result['expires']}.",
     ]
+    if placement.has_owners:
+        lines.append(f"The host will join cluster {cluster}.")
     return print_result(args, {**result, "join": join_string.encode()}, lines)
 
 
@@ -167,28 +223,18 @@ def is_local_only(url: str) -> bool:
     return parts.scheme == "http" or parts.hostname in ("0.0.0.0", "::")
 
 
-def _warn_if_unroutable(gateway: ApiEndpoint, cluster: str, apps: Sequence[str]) -> None:
-    """Warn if a host might not receive any requests.
-
-    This is not an error, because the cluster may be added later or the host may be a fallback for
-    the owner cluster.
-    """
-    with suppress(CommandError):  # no cluster directory means a single cluster
-        directory = ApiClient(gateway).get(CLUSTERS)
-        ids = [item["id"] for item in directory["clusters"]]
-        if cluster not in ids:
-            hint = did_you_mean(cluster, ids)
-            print_error("smartgw", f"the directory has no cluster {cluster}{hint}")
-        elif directory["affinity"]:
-            for app in [app for app in apps if "*" not in app][:MAX_OWNER_LOOKUPS]:
-                if (owner := ApiClient(gateway).owner_of(app)) not in (None, cluster):
-                    print_error(
-                        "smartgw",
-                        (
-                            f"{owner} owns {app}, so a host in {cluster} is only a fallback for "
-                            f"reads; writes need a host with --cluster {owner}"
-                        ),
-                    )
+def _pattern_note(cluster: str, patterns: Sequence[str], *, ephemeral: bool) -> str:
+    """Explain which cluster will own the apps that match a token's wildcards."""
+    apps = f"apps that match {', '.join(patterns)}"
+    if ephemeral:
+        return (
+            f"Ephemeral hosts do not register {apps}. For their writes to reach {cluster}, first "
+            f"run: smartgw apps set APP --owner {cluster}"
+        )
+    return (
+        f"New {apps} are pinned to cluster {cluster} when their first host joins, unless another "
+        "cluster has enrollments for them."
+    )
 
 
 def _gateway_cluster(api: ApiClient) -> str:
@@ -244,9 +290,13 @@ def _table(enrollments: Sequence[Mapping[str, Any]]) -> Iterator[str]:
 
 
 def _public_key(key: str) -> str:
-    """Return the public key of a key file. A literal key is passed through for the API to check."""
+    """Return the public key that is given literally or as a key file."""
     if key.startswith("ed25519:"):
-        return key
+        # Fail before an app is pinned for a host that cannot be enrolled.
+        try:
+            return PublicKey.parse(key).text
+        except ValueError as error:
+            raise CommandError(f"--key: {error}") from None
     try:
         return load(key).public_key.text
     except KeyFileError as error:
@@ -268,7 +318,7 @@ _CLUSTER = argument(
     "--cluster",
     metavar="ID",
     type=argument_type(check_cluster),
-    help="the host's cluster (default: the gateway's cluster)",
+    help="the host's cluster (default: the app's owner cluster)",
 )
 _CLUSTER_FILTER = argument(
     "--cluster", metavar="ID", type=argument_type(check_cluster), help="filter by cluster"

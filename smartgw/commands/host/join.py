@@ -29,6 +29,7 @@ from smartgw.cli.client import (
 )
 from smartgw.cli.credentials import MAX_DEMO_FILE_BYTES, read_trusted_file
 from smartgw.cli.errors import CommandError
+from smartgw.commands.host.placement import Placement
 from smartgw.features.apps.cli.options import WRITABLE_FIELDS
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.ids import check_id
@@ -280,12 +281,19 @@ def _join(
         apps, chosen_id = [name], host_id or f"{name}_1"
     if chosen_id is None:
         raise CommandError(f"{MAX_NAME_CANDIDATES - 1} hosts are already running for {apps[0]}")
-    owners = {app: ApiClient(gateway).owner_of(app) for app in apps}
-    cluster, notes = _choose_cluster(demo, cluster_id, owners)
+    placement = Placement.fetch(ApiClient(gateway))
+    cluster = demo.cluster(cluster_id or placement.default_cluster(apps)) or demo.clusters[0]
     path = key or locks.folder / f"{chosen_id}.seed"
     if key is None:
         _ensure_key(path)
-    _enroll(gateway, cluster, chosen_id, path, apps)
+    try:
+        public_key = keyfile.load(path).public_key.text
+    except keyfile.KeyFileError as error:
+        raise CommandError(str(error)) from None
+    notes = placement.pin(cluster_id, apps) if cluster_id else []
+    enrollment_path = f"/api/v3/enrollments/{cluster.cluster_id}/{chosen_id}"
+    ApiClient(gateway).put(enrollment_path, {"key": public_key, "apps": list(apps)})
+    notes += placement.warnings(cluster.cluster_id, apps)
     state, served = registered[0]["state"], registered[0]["served"]
     if state != "active":
         notes.append(f"{apps[0]} is {state} and gets no requests: smartgw apps resume {apps[0]}")
@@ -374,26 +382,6 @@ def _require_object(value: Any) -> Mapping[str, Any]:
     return value
 
 
-def _choose_cluster(
-    demo: Demo, cluster_id: str | None, owners: Mapping[str, str | None]
-) -> tuple[DemoCluster, list[str]]:
-    """Return the cluster to join, and notes for the user."""
-    requested = demo.cluster(cluster_id)
-    if requested is not None:
-        return requested, [
-            f"{owner} owns {app}, so writes go there and not to {cluster_id}: omit --cluster"
-            for app, owner in owners.items()
-            if owner not in (None, cluster_id)
-        ]
-    distinct_owners = {owner for owner in owners.values() if owner is not None}
-    if len(distinct_owners) > 1:
-        summary = ", ".join(f"{app} ({owner})" for app, owner in owners.items())
-        raise CommandError(
-            f"the apps have different owners: {summary}; run a separate `smartgw host` for each"
-        )
-    return demo.cluster(next(iter(distinct_owners), None)) or demo.clusters[0], []
-
-
 def _ensure_key(path: Path) -> None:
     """Generate the key file if it is missing or incomplete."""
     try:
@@ -402,14 +390,3 @@ def _ensure_key(path: Path) -> None:
         path.unlink(missing_ok=True)
         keyfile.make_folder(path)
         keyfile.generate(path)
-
-
-def _enroll(
-    gateway: ApiEndpoint, cluster: DemoCluster, host_id: str, path: Path, apps: Sequence[str]
-) -> None:
-    try:
-        key = keyfile.load(path).public_key.text
-    except keyfile.KeyFileError as error:
-        raise CommandError(str(error)) from None
-    enrollment_path = f"/api/v3/enrollments/{cluster.cluster_id}/{host_id}"
-    ApiClient(gateway).put(enrollment_path, {"key": key, "apps": list(apps)})

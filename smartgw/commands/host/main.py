@@ -17,6 +17,7 @@ from typing import TypeVar
 
 from smartgw.cli.client import DEMO_FOLDER
 from smartgw.cli.errors import CommandError
+from smartgw.cli.output import print_error
 from smartgw.cli.parser import Command, address, argument, argument_type
 from smartgw.cli.process import cancel_on_signal, log_to_stderr, raise_open_file_limit
 from smartgw.commands.host import join, tunnel
@@ -187,6 +188,12 @@ def _validate_upstream_options(args: argparse.Namespace) -> None:
 
 
 def _run(args: argparse.Namespace, demo_host: join.DemoHost | None) -> int:
+    for note in () if demo_host is None else demo_host.notes:
+        # --check logs only errors, but it must also report that it has pinned an app.
+        if args.check:
+            print_error("smartgw host", note)
+        else:
+            _log.warning("%s", note)
     if args.check:
         return asyncio.run(check(args, lambda: _create_host(args), demo_host))
     try:
@@ -241,8 +248,6 @@ async def _wait_for_app(sidecar: Sidecar) -> None:
 
 async def _print_url_when_served(demo_host: join.DemoHost, address: str, *, as_json: bool) -> None:
     """Print the app's URL as soon as it is served."""
-    for note in demo_host.notes:
-        _log.warning("%s", note)
     while True:
         if await asyncio.to_thread(demo_host.is_served, address):
             break
@@ -558,7 +563,7 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
         "ID",
         argument_type(check_cluster_id),
         None,
-        "cluster ID",
+        "cluster ID (in a demo, the default is the app's owner, and a new app is pinned here)",
     ),
     ("id", "ID", argument_type(lambda text: check_id("host id", text)), None, "host ID"),
     ("key", "FILE", Path, None, "this host's private key file, from `smartgw keypairs create`"),

@@ -10,9 +10,11 @@ from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.apps.api.apps import AppsApi
 from smartgw.features.apps.api.explain import ExplainApi
 from smartgw.features.apps.api.metrics import AppMetricsApi
+from smartgw.features.apps.api.pin import PinApi
 from smartgw.features.apps.api.rules import RulesApi
 from smartgw.features.apps.kinds import KINDS
 from smartgw.features.apps.monitor import AppMonitor, RegisteredApps
+from smartgw.features.apps.placement import check_placement
 from smartgw.features.apps.problems import CATALOG_BYPASSED, CHANGE_FAILING
 from smartgw.features.apps.queries import changed_apps, is_closed_app, linked_apps, routing_update
 from smartgw.features.dns.records import changed_zones
@@ -48,6 +50,14 @@ class AppsFeature(Feature):
         self.explain_hostname: Callable[[str], list[dict[str, str]]] = lambda hostname: []
         """Returns additional `explain` steps for a hostname that no app serves."""
         context.feature(HostsFeature).is_app_closed = self._is_closed
+        self.pins = PinApi(context)
+
+    async def load(self) -> None:
+        context = self.context
+        if context.store is not None:
+            context.store.checks.append(
+                lambda state, change: check_placement(context.view, state, change)
+            )
 
     def routes(self) -> Iterable[BoundOperation]:
         context = self.context
@@ -56,6 +66,7 @@ class AppsFeature(Feature):
             lambda: context.store, context.audit, lambda: context.settings.plugins.dir
         ).bounds
         yield from ExplainApi(context, context.api.relay, self.explain_hostname).bounds
+        yield from context.api.relay.extend(self.pins.bounds)
         yield from AppMetricsApi(self._monitor.counts).bounds
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:

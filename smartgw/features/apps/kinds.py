@@ -195,6 +195,8 @@ KINDS: Final = (
         # Otherwise, rules written concurrently with a deletion would be inherited by the next app
         # with this ID.
         frees_quota=lambda _: False,
+        # A pin is valid only as long as no host has been enrolled.
+        is_exclusive=lambda old, new: new.owner != old.owner and not old.has_placement,
         history="kept",
         baseline=True,
         staging=Staging(

@@ -5,9 +5,11 @@ switch to the restored state in one step afterward, so an interrupted restore is
 """
 
 import asyncio
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from typing import Final
 
+from smartgw.features.apps.records import APPS, App
 from smartgw.features.backup.archive import BackupError, BucketSnapshot, Records
 from smartgw.features.backup.client import BucketClient, for_each
 from smartgw.features.backup.sources import data_of
@@ -15,7 +17,7 @@ from smartgw.features.certificates.records import expiry_of
 from smartgw.state import jetstream
 from smartgw.state.buckets import LOST_KEY, RESTORE_KEY, BucketKind
 from smartgw.state.config_state import KeyValueEntry
-from smartgw.state.kinds import kind_at
+from smartgw.state.kinds import UnreadableRecord, decode, encode, kind_at, kind_of
 
 _ATTEMPTS: Final = 5
 _RETRY_SECONDS: Final = 0.5
@@ -58,6 +60,26 @@ def _keeps_live(kind: BucketKind, live: KeyValueEntry, backed_up: KeyValueEntry)
         expiry = expiry_of(live)
         return expiry is not None and expiry >= (expiry_of(backed_up) or 0)
     return kind is BucketKind.USAGE
+
+
+def with_later_placements(backup: BucketSnapshot, current: Records) -> BucketSnapshot:
+    """Return a backup of the state in which each app keeps an owner that it has received since.
+
+    A restore does not move an app's data back, and write guards reject an earlier ownership epoch.
+    """
+    records = dict(backup.records)
+    for key, entry in backup.records.items():
+        other = current.get(key)
+        if kind_of(key) != APPS or other is None or other.value == entry.value:
+            continue
+        with suppress(UnreadableRecord):
+            old = decode(key, entry.value or b"")
+            new = decode(key, other.value or b"")
+            assert isinstance(old, App)
+            assert isinstance(new, App)
+            if new.has_placement and new.owner_epoch >= old.owner_epoch:
+                records[key] = replace(entry, value=encode(old.with_placement_of(new)))
+    return replace(backup, records=records)
 
 
 def needs_force(kind: BucketKind, plan: RestorePlan, live: BucketSnapshot | None) -> bool:

@@ -28,6 +28,7 @@ from smartgw.control.api.resources import UNAVAILABLE, Records, no_state, not_st
 from smartgw.control.api.responses import ApiError, parameter
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import HEARTBEAT_SECONDS, GatewayReport
+from smartgw.features.apps.placement import changing_owner
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import APPS, App, app_key
 from smartgw.features.moves.confirmations import Obstacle, obstacle_of, unheard_gateways
@@ -227,7 +228,8 @@ class MovesApi(Endpoints, tag="apps"):
                 raise _superseded(app.app_id)
             return current.with_placement_of(after)
 
-        await self._apps.change(call, app_key(app.app_id), make, {"app_id": app.app_id}, action)
+        with changing_owner():
+            await self._apps.change(call, app_key(app.app_id), make, {"app_id": app.app_id}, action)
         return after
 
     # ---- the target ----

@@ -12,7 +12,7 @@ import contextlib
 import logging
 import random
 import time
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -163,11 +163,17 @@ class JoinWriter:
     Args:
         settings: returns the current settings.
         enrollments: returns the current enrollments by host id.
+        owner_for: returns the `owner` of a new app that a token's host registers. Raises
+            StateUnavailable.
     """
 
     def __init__(
-        self, settings: Callable[[], Settings], enrollments: Callable[[], Mapping[str, Enrollment]]
+        self,
+        settings: Callable[[], Settings],
+        enrollments: Callable[[], Mapping[str, Enrollment]],
+        owner_for: Callable[[str, EnrollmentToken], Awaitable[str | None]],
     ) -> None:
+        self._owner_for = owner_for
         self._settings = settings
         self._enrollments = enrollments
         self._waiting: list[JoinRequest] = []
@@ -206,13 +212,24 @@ class JoinWriter:
             request.decided = True
             if request.refusal is None:
                 apps.update(apps_to_register(request, self._settings()))
+        token = (
+            durable.state.get(token_key(token.cluster, token.token_id), EnrollmentToken) or token
+        )
+        can_pin = True
         for app_id in sorted(apps):
             if app_key(app_id) in durable.state.records:
                 continue
+            owner = None
             try:
-                # Writing at revision 0 fails if the app exists, so an existing app keeps its tenant
-                # and settings.
-                await durable.write(register(app_id=app_id), 0)
+                if can_pin:
+                    owner = await self._owner_for(app_id, token)
+            except StateUnavailable as error:
+                can_pin = False  # waiting again for each app would time out the handshake
+                _log.warning("app %a was not pinned to this cluster: %s", app_id, error)
+            try:
+                # Writing at revision 0 fails if the app exists, so an existing app keeps its
+                # tenant, owner and settings.
+                await durable.write(register(app_id=app_id, owner=owner), 0)
             except Conflict:
                 pass  # another gateway has registered the app
             except (ChangeRefused, NameTaken) as error:
@@ -221,7 +238,8 @@ class JoinWriter:
                 _log.warning("app %a was not registered for its host: %s", app_id, error)
                 return
             else:
-                _log.info("app %a was registered by token %s", app_id, token.token_id)
+                pin = "" if owner is None else f" and pinned to {owner}"
+                _log.info("app %a was registered by token %s%s", app_id, token.token_id, pin)
 
     async def _enroll(self, durable: StateStore, key: str, batch: Sequence[JoinRequest]) -> None:
         """Store a batch of enrollments, and set `refusal` on each rejected request.

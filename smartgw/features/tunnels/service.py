@@ -29,6 +29,7 @@ from smartgw.base.telemetry.problem import Finding
 from smartgw.control.context import Context
 from smartgw.control.health.events import summarize_names
 from smartgw.control.health.heartbeat import MAX_IDLE, REPORT_SECONDS, GatewayReport
+from smartgw.features.apps.feature import AppsFeature
 from smartgw.features.apps.queries import get_app
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.dialed import TunneledHosts
@@ -229,7 +230,13 @@ class HostTunnels:
         self._shares: dict[str, _TunnelShares] = {}
         self._verifier = HostVerifier(lambda: gateway.settings)
         self._tokens: Mapping[str, EnrollmentToken] = {}
-        self._joins = JoinWriter(lambda: gateway.settings, lambda: self._pool.enrollments)
+        self._joins = JoinWriter(
+            settings=lambda: gateway.settings,
+            enrollments=lambda: self._pool.enrollments,
+            owner_for=lambda app_id, token: gateway.feature(AppsFeature).pins.owner_for_joined_host(
+                app_id, token
+            ),
+        )
         self._idle: dict[str, float] = {}
         identity = load_cluster_identity(settings)
         self.own_key = None if identity is None else identity.public_key

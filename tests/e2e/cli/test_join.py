@@ -22,7 +22,7 @@ from smartgw.features.apps.api.apps import AppWrite
 from smartgw.features.apps.cli.options import WRITABLE_FIELDS
 from smartgw_hosts.ownership.clusters import owner
 from smartgw_hosts.protocol import enrollment
-from tests.support.demo import Demo
+from tests.support.demo import Demo, demo_request
 from tests.support.gateway import wait_until
 from tests.support.plain_app import EXPECTED_APP_RESULTS, PlainApp, exercise_app
 from tests.support.programs import SMARTGW, Program
@@ -238,6 +238,21 @@ def test_manually_configured_host_finds_the_demos_nats(demo: Demo, tmp_path: Pat
             file.write_text(before)
 
 
+def test_choosing_a_cluster_pins_a_new_app(demo: Demo, tmp_path: Path) -> None:
+    """4.18: the first POST works through every cluster, and a later host takes nothing over."""
+    name = name_owned_by("west", "chosen")
+    with PlainApp(name) as app:
+        argv = (app.url, "--app", name, *demo_args(demo), "--cluster")
+        with host(tmp_path, *argv, "north") as first:
+            assert first.url()
+            first.wait_for_log(f'Pinned app "{name}" to cluster north')
+            for index in range(len(CLUSTERS)):
+                response = demo_request(demo.manifest(), "/", "POST", app=name, cluster_index=index)
+                assert response[0] == 200, response
+            with host(tmp_path, *argv, "west") as second:
+                second.wait_for_log(f"north owns {name}, so a host in west is only a fallback")
+
+
 def test_check_names_the_cluster_that_receives_writes(
     demo: Demo, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -245,11 +260,14 @@ def test_check_names_the_cluster_that_receives_writes(
     name = name_owned_by("west", "astray")
     with PlainApp(name) as app:
         argv = ["host", app.url, "--app", name, *demo_args(demo), "--check"]
+        assert main(argv) == 0, capsys.readouterr().out
+        hostname = f"{name}.smart-app.localhost"
+        wait_until(lambda: status(demo, hostname, "west") == 503, description="the host to leave")
+        capsys.readouterr()
         assert main([*argv, "--cluster", "east"]) == 1
         output = capsys.readouterr().out
         assert f"failed  owner       west owns {name} and has no healthy host for it" in output
         assert output.endswith("join that cluster: --cluster west\n")
-        assert main(argv) == 0, capsys.readouterr().out
 
 
 # ---- untrusted demo.json ----

@@ -336,7 +336,7 @@ async def test_a_host_is_enrolled_and_removed(run: Run) -> None:
     code, out, _ = await run("enrollments", "list", "--cluster", "east", "--json")
     assert json.loads(out)["enrollments"] == []
     code, _, err = await run("enrollments", "create", "shop-3", "--key", "ed25519:x", "--app", "a")
-    assert (code, "/key: public key" in err) == (1, True)
+    assert (code, "--key: public key" in err) == (1, True)
 
 
 async def test_app_details_include_recent_errors(run: Run, gateway: Gateway) -> None:

@@ -30,6 +30,7 @@ from smartgw.features.apps.access_policy import (
     parse_access_policy,
     write_access_policy,
 )
+from smartgw.features.apps.placement import keep_placement
 from smartgw.features.apps.queries import app_names, is_internal_app
 from smartgw.features.apps.records import (
     APP_CODEC,
@@ -112,7 +113,10 @@ class AppsQuery(Page):
 
 
 _CONFLICT_RESPONSE = ResponseSpec(
-    409, "A name belongs to another app, or the app was modified concurrently.", models.Error
+    409,
+    "A name belongs to another app, `owner` differs from the current one, or the app "
+    "was modified concurrently.",
+    models.Error,
 )
 
 
@@ -169,8 +173,9 @@ class AppsApi(Endpoints, tag="apps"):
     async def put_app(self, call: Call, body: AppWrite) -> Reply:
         """Register or replace an app.
 
-        Replaces the entire app, so omitted fields are reset to their defaults. The request is
-        idempotent, and the change takes effect on every gateway within two seconds.
+        Replaces the entire app, so omitted fields are reset to their defaults, except for `owner`,
+        which only a move can change. The request is idempotent, and the change takes effect on
+        every gateway within two seconds.
         """
         app_id = _app_id(call)
         app = app_of(app_id, body)
@@ -180,7 +185,10 @@ class AppsApi(Endpoints, tag="apps"):
             return f"/hostnames/{names.index(name)}" if name in names else "/label"
 
         app = replace(app, tenant=resolve_tenant(call.service.rights, app.tenant))
-        return await self._apps.put(call, app, {"app_id": app_id}, pointer_for)
+        make = partial(keep_placement, app, sets_owner="owner" in body.model_fields_set)
+        return await self._apps.change(
+            call, app_key(app_id), make, {"app_id": app_id}, pointer_of=pointer_for
+        )
 
     @endpoint(
         "DELETE",

@@ -189,6 +189,8 @@ def _change(api: ApiClient, query: str, args: argparse.Namespace) -> int:
     summary = f"{args.app} {verb} {app['state']}, {preposition} {names}"
     if app.get("internal"):
         summary += " (internal: not reachable from outside)"
+    if response.status == 201 and app.get("owner"):
+        summary += f"; its owner is pinned to {app['owner']}"
     return print_write_result(args, app, [summary, *_suspension_notes(api, app)])
 
 

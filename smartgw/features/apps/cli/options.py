@@ -285,6 +285,11 @@ OPTIONS: Final = (
         help='maximum request body size, or "default"',
     ),
     Option("tenant", metavar="ID", help='tenant that owns the app, or "" for none'),
+    Option(
+        "owner",
+        metavar="CLUSTER",
+        help='cluster that receives the writes of a new app, or "any"; later, use `apps move`',
+    ),
     Option("state", choices=STATES, help="lifecycle state of the app"),
 )
 """The options of `smartgw apps set`, in the order shown by `--help`."""

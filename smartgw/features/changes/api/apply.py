@@ -50,7 +50,13 @@ from smartgw.features.changes.api.document import (
     pointer_to,
     read_document,
 )
-from smartgw.features.changes.history import Content, PastRecord, past_app, past_change
+from smartgw.features.changes.history import (
+    Content,
+    PastRecord,
+    last_version,
+    past_app,
+    past_change,
+)
 from smartgw.features.changes.managers import Assignments, Inventories, Manager, is_live
 from smartgw.features.dns.api.zones import ZonesApi
 from smartgw.features.dns.records import head_key, is_inventory
@@ -424,6 +430,7 @@ class ApplyApi(Endpoints, tag="changes"):
             undone={item.key: item.after for item in records},
             sources=_sources_for_rollback(records),
         )
+        await self._restore_last_placements(document, body.generation)
         body = body.model_copy(update={"note": body.note or f"undoes {body.generation}"})
         if None in document.contents.values():
             await self._deletions.prepare(self._durable().state)
@@ -445,6 +452,18 @@ class ApplyApi(Endpoints, tag="changes"):
         return await self._respond(
             call, "change.rollback", outcome, ZoneResults(), dry_run=body.dry_run
         )
+
+    async def _restore_last_placements(self, document: ChangeDocument, generation: int) -> None:
+        """Give each deleted app that a rollback restores the owner that it had most recently."""
+        durable = self._durable()
+        try:
+            await durable.sync()
+            for key, app in document.contents.items():
+                if isinstance(app, App) and key not in durable.state.records:
+                    last = await last_version(durable, app, generation)
+                    document.contents[key] = app.with_placement_of(last)
+        except StateUnavailable as error:
+            raise not_stored(error) from None
 
     async def _commit(
         self,
@@ -612,13 +631,19 @@ def _declared(content: Content) -> object:
     return content
 
 
+def _is_modified(desired: ConfigState, item: PastRecord) -> bool:
+    current = content_in(desired, item.key)
+    versions = [item.after, item.before]
+    apps = [version for version in versions if isinstance(version, App)]
+    if isinstance(current, App) and len(apps) == len(versions):
+        # A later move is no obstacle, because a rollback keeps the current placement.
+        return all(app.with_placement_of(current) != current for app in apps)
+    return _declared(current) not in map(_declared, versions)
+
+
 def _check_not_modified(desired: ConfigState, past: Sequence[PastRecord]) -> None:
     """Raise ApiError if a rollback would also undo later changes."""
-    modified = [
-        path_of(item.key)
-        for item in past
-        if _declared(content_in(desired, item.key)) not in map(_declared, (item.after, item.before))
-    ]
+    modified = [path_of(item.key) for item in past if _is_modified(desired, item)]
     if modified:
         message = (
             f"records changed since then: {summarize_names(modified)}; a forced rollback also "

@@ -22,6 +22,7 @@ from smartgw.control.api.operations import json_pointer, validated
 from smartgw.control.api.responses import BadBody, BodyError
 from smartgw.features.apps.api.apps import AppWrite, app_of
 from smartgw.features.apps.api.rules import canonical_json
+from smartgw.features.apps.placement import keep_placement, needs_move, same_placement
 from smartgw.features.apps.queries import get_app, get_rules, name_holder
 from smartgw.features.apps.records import (
     PLATFORM,
@@ -209,6 +210,7 @@ class ChangeDocument:
         errors: Validation errors that do not depend on the shared state.
         invalid: The keys of the records that have such errors.
         stateless: The keys of apps and tenants whose state is omitted and is therefore preserved.
+        with_owner: The keys of the apps that specify `owner`. All others keep their current owner.
         sources: Maps the key of each new domain claim to the app that the domain is moving from.
         zones: The zones by origin. They are stored separately from `contents`.
         undone: For a rollback, the content that the original change wrote. It is used to preserve
@@ -220,6 +222,7 @@ class ChangeDocument:
     errors: list[BodyError] = field(default_factory=list)
     invalid: set[str] = field(default_factory=set)
     stateless: set[str] = field(default_factory=set)
+    with_owner: set[str] = field(default_factory=set)
     undone: dict[str, Content] = field(default_factory=dict)
     sources: dict[str, str] = field(default_factory=dict)
     zones: dict[bytes, ZoneFile] = field(default_factory=dict)
@@ -280,7 +283,7 @@ class ChangeDocument:
     def _preserve_current_state(
         self, key: str, requested: Record | None, current: Record | None
     ) -> Record | None:
-        """Merge in the current state so that a write does not lift a suspension by accident."""
+        """Merge in the current state, so that a write does not lift a suspension or move an app."""
         undone = self.undone.get(key)
         if isinstance(current, Tenant) and isinstance(requested, Tenant):
             changed_since = isinstance(undone, Tenant) and undone.suspended != current.suspended
@@ -288,6 +291,10 @@ class ChangeDocument:
                 return replace(requested, suspended=current.suspended)
         if not isinstance(current, App):
             return requested
+        if isinstance(requested, App):
+            if isinstance(undone, App) and not same_placement(requested, undone):
+                raise needs_move(current, requested.owner)
+            requested = keep_placement(requested, current, sets_owner=key in self.with_owner)
         if isinstance(undone, App) and with_facts(undone, current) != undone:
             return (
                 with_later_facts(requested, undone, current)
@@ -406,6 +413,8 @@ def _content(document: ChangeDocument, section: str, name: str, value: Any) -> C
         record = app_of(name, validated(AppWrite, data))
         if "state" not in value:
             document.stateless.add(app_key(name))
+        if "owner" in value:
+            document.with_owner.add(app_key(name))
     elif section == "tenants":
         tenant = validated(TenantWrite, data)
         record = tenant_of(name, tenant)

@@ -1,0 +1,225 @@
+"""Pins a new app to the cluster of its first host (contract 4.18).
+
+Hosts are not part of the shared state, so an app counts as new only if no stored enrollment or used
+join token names it, and every cluster confirms that it knows no host of the app. The pin is written
+with compare-and-swap on the whole bucket, so it loses against any concurrent enrollment or pin.
+"""
+
+from collections.abc import Container
+from dataclasses import replace
+
+from pydantic import Field
+
+from smartgw.control.api.models import Error, Id, Model
+from smartgw.control.api.operations import (
+    Call,
+    Endpoints,
+    OperationScope,
+    Reply,
+    ResponseSpec,
+    endpoint,
+)
+from smartgw.control.api.relay import ReadCall
+from smartgw.control.api.resources import (
+    UNAVAILABLE,
+    name_taken,
+    newer_version,
+    no_state,
+    not_stored,
+)
+from smartgw.control.api.responses import parameter
+from smartgw.control.context import Context
+from smartgw.features.apps.placement import changing_owner, check_known
+from smartgw.features.apps.queries import get_app
+from smartgw.features.apps.records import App, app_key
+from smartgw.features.hosts.feature import HostsFeature
+from smartgw.features.hosts.records import TOKENS
+from smartgw.features.hosts.tokens import EnrollmentToken
+from smartgw.state.config_state import ConfigState, StateChange
+from smartgw.state.interface import ChangeRefused, Conflict, NameTaken, StateUnavailable
+from smartgw_hosts.protocol.enrollment import Enrollment
+from smartgw_hosts.protocol.ids import check_app_id
+
+
+class HostPresence(Model):
+    """What a gateway knows about the hosts of an app."""
+
+    has_hosts: bool = Field(
+        examples=[True],
+        description="Whether a verified host announces the app, or an enrollment names it.",
+    )
+    allows_hosts: bool = Field(
+        examples=[True],
+        description="Whether an enrollment in this cluster allows the app, even by a wildcard.",
+    )
+
+
+class PinWrite(Model):
+    """The cluster that the first host of an app is about to join."""
+
+    cluster: Id = Field(examples=["eu-1"])
+
+
+class PinResult(Model):
+    """The owner of an app after a request to pin it."""
+
+    owner: str | None = Field(examples=["eu-1"], description="Null if the owner is unknown.")
+    pinned: bool = Field(examples=[True], description="Whether this request pinned the app.")
+
+
+class PinApi(Endpoints, tag="apps"):
+    """Decides whether an app is new, and pins it."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._hosts = context.feature(HostsFeature)
+
+    @endpoint(
+        "GET",
+        "/api/v3/apps/{app_id}/host-presence",
+        ResponseSpec(200, "What this gateway knows.", HostPresence),
+        relayed=True,
+        about=OperationScope.PLATFORM,
+    )
+    async def read_host_presence(self, call: ReadCall) -> Reply:
+        """Check whether an app has hosts.
+
+        Considers hosts in any state and enrollment files, and also works for unregistered apps.
+        """
+        app_id = parameter(check_app_id, call.path["app_id"], "app_id")
+        trust = self._hosts.trust
+        cluster = self._context.settings.cluster
+        enrollments = () if trust is None else trust.current
+        allowed = any(item.cluster == cluster and item.allows(app_id) for item in enrollments)
+        return Reply({"has_hosts": self._has_local_hosts(app_id), "allows_hosts": allowed})
+
+    @endpoint(
+        "POST",
+        "/api/v3/apps/{app_id}/pin",
+        ResponseSpec(200, "The app's owner, which may be another cluster.", PinResult),
+        ResponseSpec(409, "The app cannot be registered.", Error),
+        UNAVAILABLE,
+        about=OperationScope.PLATFORM,
+    )
+    async def pin_app(self, call: Call, body: PinWrite) -> Reply:
+        """Pin a new app to a cluster.
+
+        Call this before enrolling the app's first host. It registers the app if necessary. Nothing
+        changes if the cluster already owns the app, or if the app has an `owner`, hosts or
+        enrollments.
+        """
+        context = self._context
+        app_id = parameter(check_app_id, call.path["app_id"], "app_id")
+        store = context.store
+        if store is None:
+            raise no_state()
+        check_known(context.view, body.cluster)
+
+        def plan(state: ConfigState) -> StateChange:
+            app = get_app(state, app_id)
+            if not _is_unplaced(state, app_id):
+                return {}
+            if app is not None:
+                return {app_key(app_id): replace(app, owner=body.cluster, owner_epoch=1)}
+            if context.settings.apps == "registered":
+                message = (
+                    f'App "{app_id}" is not registered. '
+                    f"Run: smartgw apps set APP --owner {body.cluster}"
+                )
+                raise ChangeRefused("not_registered", message)
+            return {app_key(app_id): App(app_id, owner=body.cluster)}
+
+        pinned = False
+        try:
+            await store.sync()
+            if (
+                self._needs_pin(app_id, body.cluster)
+                and _is_unplaced(store.state, app_id)
+                and not self._has_local_hosts(app_id)
+                and not await self._has_remote_hosts(app_id)
+            ):
+                with changing_owner():
+                    pinned = bool((await store.commit(plan)).change)
+        except NameTaken as error:
+            raise name_taken(call, store.state, error, "/label") from None
+        except Conflict:
+            raise newer_version("the app") from None
+        except StateUnavailable as error:
+            raise not_stored(error) from None
+        if pinned:
+            await context.audit.record(
+                call.service,
+                call.request_id,
+                action="app.pin",
+                subject={"app_id": app_id},
+                before={"owner": None},
+                after={"owner": body.cluster},
+            )
+        owner = body.cluster if pinned else context.apps.owner(app_id)
+        return Reply(PinResult(owner=owner, pinned=pinned))
+
+    async def owner_for_joined_host(self, app_id: str, token: EnrollmentToken) -> str | None:
+        """Return the `owner` with which a host that used a join token registers a new app.
+
+        A host is trusted less than an operator, so even a wildcard enrollment in another cluster
+        prevents the pin: that cluster may have had hosts of the app.
+
+        Args:
+            token: The token, including the hosts that have just joined.
+
+        Raises:
+            StateUnavailable: A cluster did not answer.
+        """
+        if (
+            not self._needs_pin(app_id, token.cluster)
+            or self._has_local_hosts(app_id, ignored=dict(token.hosts))
+            or await self._has_remote_hosts(app_id, or_wildcards=True)
+        ):
+            return None
+        state = self._context.state
+        return token.cluster if state is not None and _is_unplaced(state, app_id) else None
+
+    def _needs_pin(self, app_id: str, cluster: str) -> bool:
+        view = self._context.view
+        return view.affinity and view.owner(app_id) not in (None, cluster)
+
+    def _has_local_hosts(self, app_id: str, ignored: Container[str] = ()) -> bool:
+        trust = self._hosts.trust
+        if trust is not None and app_id in trust.enrolled_apps():
+            return True
+        # Anyone on NATS can announce an unverified host.
+        return any(
+            app_id in host.apps and host.verified_at is not None and host.host_id not in ignored
+            for host in self._hosts.known.all()
+        )
+
+    async def _has_remote_hosts(self, app_id: str, *, or_wildcards: bool = False) -> bool:
+        """Query the other clusters. Raises StateUnavailable if one of them does not answer."""
+        peers = self._context.view.peers
+        answers = await self._context.api.relay.query_all(
+            self.operations["read_host_presence"], {"app_id": app_id}
+        )
+        silent = set(peers)
+        for name, answer in answers.items():
+            cluster = name.partition("/")[0]
+            if answer is None or cluster not in peers:
+                continue
+            if answer.get("has_hosts") or (or_wildcards and answer.get("allows_hosts")):
+                return True
+            silent.discard(cluster)
+        if silent:
+            raise StateUnavailable(
+                f"no gateway of {', '.join(sorted(silent))} confirmed that the app has no hosts"
+            )
+        return False
+
+
+def _is_unplaced(state: ConfigState, app_id: str) -> bool:
+    """Return whether the shared state has neither an owner nor a trace of a host for an app."""
+    app = get_app(state, app_id)
+    if app_key(app_id) in state.unreadable or (app is not None and app.has_placement):
+        return False
+    tokens = state.listed_records(TOKENS, EnrollmentToken)
+    if any(app_id in token.apps and (token.hosts or token.ended) for token in tokens):
+        return False
+    return not any(app_id in enrollment.apps for enrollment in state.all_of(Enrollment))

@@ -1,0 +1,115 @@
+"""Ensures that only a move changes the owner of an existing app (contract 4.19).
+
+An app's placement is its `owner`, `owner_epoch` and `moving_to`. Code that replaces an app carries
+the placement over with `keep_placement`. `check_placement` runs on every write to the shared state,
+so a write that fails to do so is rejected instead of separating the app from its data.
+"""
+
+import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import replace
+from typing import Final
+
+from smartgw.features.apps.records import App
+from smartgw.routing.clusters.view import ClusterView, Mode
+from smartgw.state.config_state import ConfigState, StateChange
+from smartgw.state.interface import ChangeRefused
+from smartgw.state.kinds import Record
+from smartgw_hosts.protocol.ids import ANY_CLUSTER
+
+_MAY_CHANGE_OWNER: Final = ContextVar("may_change_owner", default=False)
+
+
+class UnknownCluster(ChangeRefused):
+    """A request names a cluster that cannot own apps."""
+
+    status = 400
+
+
+class DirectoryUnknown(ChangeRefused):
+    """A cluster cannot be verified, because no directory is active."""
+
+    status = 503
+
+
+@contextmanager
+def changing_owner() -> Iterator[None]:
+    """Allow the writes in this block to change the placement of existing apps."""
+    token = _MAY_CHANGE_OWNER.set(True)
+    try:
+        yield
+    finally:
+        _MAY_CHANGE_OWNER.reset(token)
+
+
+def keep_placement(requested: App, current: Record | None, *, sets_owner: bool) -> App:
+    """Return the app to store, with the placement of the record that it replaces.
+
+    Args:
+        sets_owner: Whether the request includes `owner`. That value is kept, so that
+            `check_placement` rejects it if it differs from the current one.
+    """
+    if not isinstance(current, App):
+        return requested
+    kept = requested.with_placement_of(current)
+    return replace(kept, owner=requested.owner) if sets_owner else kept
+
+
+def same_placement(first: App, second: App) -> bool:
+    """Return whether two versions of an app have the same owner, epoch and move."""
+    return first.with_placement_of(second) == first
+
+
+def check_placement(view: ClusterView, state: ConfigState, change: StateChange) -> None:
+    """Validate the placement of each app in a change.
+
+    Raises:
+        ChangeRefused: The change alters a placement, deletes an app during its move, or creates an
+            app in an unknown cluster.
+    """
+    if _MAY_CHANGE_OWNER.get():
+        return
+    for key, after in change.items():
+        before = state.record(key)
+        if not isinstance(before, App):
+            if isinstance(after, App) and after.owner not in (None, ANY_CLUSTER):
+                check_known(view, str(after.owner))
+        elif isinstance(after, App):
+            if not same_placement(before, after):
+                raise needs_move(before, after.owner)
+        elif before.moving_to is not None:
+            message = (
+                f'App "{before.app_id}" cannot be deleted while it is moving to '
+                f'"{before.moving_to}". Finish or abort the move with `smartgw apps move` first.'
+            )
+            raise ChangeRefused("needs_move", message)
+
+
+def check_known(view: ClusterView, cluster: str) -> None:
+    """Raise ChangeRefused unless a cluster is known and can own apps."""
+    if view.mode is Mode.NONE:
+        known = [view.own_id]
+    elif view.clusters is None:
+        message = (
+            f'Cluster "{cluster}" cannot be verified because the cluster directory is unavailable. '
+            "Run `smartgw status` for details, and try again."
+        )
+        raise DirectoryUnknown("directory_unknown", message)
+    else:
+        known = sorted(item.id for item in view.clusters.clusters if item.can_own_apps)
+    if cluster not in known:
+        message = f'Unknown cluster "{cluster}". Known clusters: {", ".join(known)}.'
+        raise UnknownCluster("unknown_cluster", message, {"clusters": known})
+
+
+def needs_move(app: App, owner: str | None) -> ChangeRefused:
+    """Return the error for a change that would give an existing app a different owner."""
+    current = "is not pinned" if app.owner is None else f'has the owner "{app.owner}"'
+    target = "CLUSTER" if owner in (None, app.owner) else owner
+    message = (
+        f'App "{app.app_id}" {current}, and only a move can change the owner of an existing app. '
+        f"Run: smartgw apps move {shlex.quote(app.app_id)} --to {target}"
+    )
+    return ChangeRefused("needs_move", message)

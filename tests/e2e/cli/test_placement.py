@@ -1,0 +1,301 @@
+"""4.18, 4.19: a new app runs where its first host joins, and only a move changes its owner."""
+
+import json
+import os
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from http.client import HTTPConnection
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from smartgw.commands.main import main
+from smartgw_hosts.ownership.clusters import owner
+from tests.support.federation import Federation
+from tests.support.gateway import identity_of, wait_until
+from tests.support.plain_app import PlainApp
+from tests.support.programs import SMARTGW, Program
+from tests.support.servers import WAIT_TIMEOUT
+
+CLUSTERS = ("east", "north", "west")
+KEY = identity_of("placement").public_key.text
+Run = Callable[..., tuple[int, str, str]]
+_numbers = count()
+
+
+@pytest.fixture(scope="module")
+def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
+    folder = tmp_path_factory.mktemp("placement")
+    with Federation(folder, CLUSTERS, enrolled=0, jetstream=True) as running:
+        # A pin needs an answer from every cluster, so the gateways must know each other.
+        for cluster in CLUSTERS:
+            app = new_app("north" if cluster == "west" else "west")
+            wait_until(lambda c=cluster, a=app: pin(running, a, c)[0] == 200)  # type: ignore[misc]
+        yield running
+
+
+@pytest.fixture(scope="module")
+def upstream() -> Iterator[PlainApp]:
+    with PlainApp("plain") as app:
+        yield app
+
+
+@pytest.fixture
+def run(federation: Federation, capsys: pytest.CaptureFixture[str]) -> Run:
+    """Run a command against east's gateway."""
+
+    def run_command(*words: str) -> tuple[int, str, str]:
+        code = main([*words, f"--endpoint=127.0.0.1:{federation.gateways['east'].internal_port}"])
+        out, err = capsys.readouterr()
+        return code, out, " ".join(err.split())
+
+    return run_command
+
+
+def new_app(formula_owner: str, prefix: str = "shop") -> str:
+    names = (f"{prefix}-{number}" for number in _numbers)
+    return next(name for name in names if owner(name, CLUSTERS) == formula_owner)
+
+
+def api(
+    federation: Federation, method: str, path: str, body: object = None, at: str = "east"
+) -> tuple[int, Any]:
+    status, content = federation.gateways[at].internal(f"/api/v3/{path}", method, body)
+    return status, json.loads(content) if content else None
+
+
+def pin(federation: Federation, app: str, cluster: str) -> tuple[int, Any]:
+    return api(federation, "POST", f"apps/{app}/pin", {"cluster": cluster}, at=cluster)
+
+
+def placement(federation: Federation, app: str) -> tuple[str | None, int]:
+    record = api(federation, "GET", f"apps/{app}")[1]
+    return record.get("owner"), record.get("owner_epoch", 0)
+
+
+def post(federation: Federation, app: str, cluster: str) -> int:
+    port = federation.gateways[cluster].port
+    connection = HTTPConnection("127.0.0.1", port, timeout=WAIT_TIMEOUT)
+    try:
+        connection.request("POST", "/", b"x", {"Host": federation.hostname(app)})
+        return connection.getresponse().status
+    finally:
+        connection.close()
+
+
+def wait_for_writes(federation: Federation, app: str) -> None:
+    wait_until(lambda: all(post(federation, app, cluster) == 200 for cluster in CLUSTERS))
+
+
+@contextmanager
+def joined(folder: Path, upstream: PlainApp, token: str, *options: str) -> Iterator[None]:
+    """Run a tunnel host with the JSON output of `join-tokens create`."""
+    argv = [upstream.url, "--join", json.loads(token)["join"], f"--key={folder}/host.seed"]
+    process = Program(
+        [*SMARTGW, "host", *argv, *options], env={**os.environ, "XDG_STATE_HOME": str(folder)}
+    )
+    try:
+        assert process.stdout.readline().startswith("http"), process.errors
+        yield
+    finally:
+        process.close()
+
+
+@pytest.mark.parametrize("chosen", [None, "north"])
+def test_the_first_post_works_with_a_join_token(
+    federation: Federation, upstream: PlainApp, run: Run, tmp_path: Path, chosen: str | None
+) -> None:
+    app = new_app("west")
+    options = [f"--cluster={chosen}"] if chosen else []
+    _, token, notes = run("join-tokens", "create", "--app", app, "--json", *options)
+    assert json.loads(token)["cluster"] == (chosen or "west")
+    assert (f'Pinned app "{app}" to cluster north' in notes) == bool(chosen)
+    with joined(tmp_path, upstream, token):
+        wait_for_writes(federation, app)
+    _, _, notes = run("join-tokens", "create", "--app", app, "--cluster=east")
+    assert f"apps move {app} --to east" in notes
+    assert placement(federation, app) == (chosen, 0)
+    assert run("join-tokens", "delete", json.loads(token)["token_id"])[0] == 0
+
+
+def test_a_wildcard_token_pins_only_apps_that_are_new(
+    federation: Federation, upstream: PlainApp, run: Run, tmp_path: Path
+) -> None:
+    new, registered, foreign = (new_app("west", "ci") for _ in range(3))
+    allowed = new_app("west", "ci-old")
+    api(federation, "PUT", f"apps/{registered}", {})
+    api(federation, "PUT", f"apps/{foreign}", {"tenant": "acme"})
+    api(federation, "PUT", "enrollments/west/old?wait=30", {"key": KEY, "apps": ["ci-old-*"]})
+    wait_until(
+        lambda: api(federation, "GET", f"apps/{allowed}/host-presence", at="west")[1][
+            "allows_hosts"
+        ]
+    )
+    _, token, notes = run("join-tokens", "create", "--app=ci-*", "--json")
+    assert "are pinned to cluster east" in notes
+    apps = (new, registered, foreign, allowed)
+    with joined(tmp_path, upstream, token, *(f"--app={app}" for app in apps)):
+        wait_for_writes(federation, new)
+        assert [placement(federation, app)[0] for app in apps] == ["east", None, None, None]
+
+
+def test_enrollments_follow_the_owner(federation: Federation, run: Run) -> None:
+    app, other = new_app("west"), new_app("north")
+    create = ("enrollments", "create", "--key", KEY, "--app", app)
+    assert "different owners" in run(*create, "--app", other, "h1")[2]
+    assert run(*create, "h1")[1:] == (f"host h1 of west may serve {app}\n", "")
+    assert "only a fallback for reads" in run(*create, "h2", "--cluster=east")[2]
+    assert "host h2 of east" in run(*create, "h2")[1]
+    assert placement(federation, app) == (None, 0)
+    assert "host h1 of west" in run("enrollments", "delete", "h1")[1]
+
+    run("apps", "set", other, "--limit=7")
+    create = ("enrollments", "create", "--key", KEY, "--app", other)
+    assert "Pinned" in run(*create, "h3", "--cluster=west")[2]
+    assert "host h4 of west" in run(*create, "h4")[1]
+    assert api(federation, "GET", f"apps/{other}")[1]["limit"] == 7
+
+
+def test_hosts_from_another_clusters_enrollment_file_prevent_a_pin(federation: Federation) -> None:
+    app = new_app("west")
+    west = federation.clusters["west"]
+    west.enroll(west.entry("from-file", [f"{app}*"]))
+    federation.host("west", app, host_id="from-file")
+    assert pin(federation, app, "east") == (200, {"owner": "west", "pinned": False})
+
+
+@pytest.mark.parametrize("registered", [False, True])
+def test_exactly_one_of_two_first_hosts_wins(federation: Federation, registered: bool) -> None:
+    for _ in range(5):
+        app = new_app("west")
+        if registered:
+            api(federation, "PUT", f"apps/{app}", {})
+        with ThreadPoolExecutor() as pool:
+            futures = [pool.submit(pin, federation, app, name) for name in ("east", "north")]
+        results = [future.result()[1] for future in futures]
+        assert sorted(result["pinned"] for result in results) == [False, True]
+        assert results[0]["owner"] == results[1]["owner"]
+
+
+def test_apps_set_chooses_the_owner_only_at_creation(federation: Federation, run: Run) -> None:
+    app = new_app("west")
+    assert "Known clusters: east, north, west" in run("apps", "set", app, "--owner=esat")[2]
+    assert "pinned to north" in run("apps", "set", app, "--owner=north")[1]
+    assert run("apps", "set", app, "--tenant=acme")[0] == 0
+    assert f"apps move {app} --to east" in run("apps", "set", app, "--owner=east")[2]
+    assert placement(federation, app) == ("north", 0)
+
+
+def test_writes_keep_the_owner_or_are_rejected(federation: Federation) -> None:
+    app = new_app("west")
+    api(federation, "PUT", f"apps/{app}", {})
+    pin(federation, app, "east")
+    limits = count(1)
+    writes: list[Callable[[dict[str, Any]], tuple[int, Any]]] = [
+        lambda body: api(federation, "PUT", f"apps/{app}", body),
+        lambda body: api(federation, "POST", "changes", {"apps": {app: body}}),
+        lambda body: api(federation, "POST", "changes", {"apps": {app: body}, "dry_run": True}),
+        lambda body: api(
+            federation,
+            "POST",
+            "changes",
+            {"apps": {app: body}, "rollout": {"strategy": "immediate"}},
+        ),
+    ]
+    for write in writes:
+        for different in ("west", "any", None):
+            status, answer = write({"owner": different})
+            assert (status, answer["error"]["reason"]) == (409, "needs_move")
+        limit = next(limits)
+        status, answer = write({"limit": limit})
+        assert status == 200, answer
+    assert api(federation, "POST", f"rollouts/{answer['rollout']['id']}/start")[0] == 200
+    wait_until(lambda: api(federation, "GET", f"apps/{app}")[1]["limit"] == limit)
+    assert placement(federation, app) == ("east", 1)
+
+
+def test_a_rollout_keeps_an_owner_that_was_set_after_it_was_created(federation: Federation) -> None:
+    app = new_app("west")
+    api(federation, "PUT", f"apps/{app}", {})
+    change = {"apps": {app: {"limit": 5}}, "rollout": {"strategy": "immediate"}}
+    rollout = api(federation, "POST", "changes", change)[1]["rollout"]["id"]
+    assert pin(federation, app, "east")[1]["pinned"]
+    assert api(federation, "POST", f"rollouts/{rollout}/start")[0] == 200
+    wait_until(lambda: api(federation, "GET", f"apps/{app}")[1]["limit"] == 5)
+    assert placement(federation, app) == ("east", 1)
+
+
+def test_rollbacks_keep_the_owner(federation: Federation) -> None:
+    app = new_app("west")
+
+    def apply(**change: object) -> int:
+        return int(api(federation, "POST", "changes", change)[1]["generation"])
+
+    def roll_back(generation: int, *, force: bool = False) -> tuple[int, Any]:
+        return api(federation, "POST", "rollbacks", {"generation": generation, "force": force})
+
+    apply(apps={app: {"limit": 1}})
+    before_pin = apply(apps={app: {"limit": 2}})
+    assert pin(federation, app, "east")[1]["pinned"]
+    assert roll_back(apply(), force=True)[1]["error"]["reason"] == "needs_move"
+    assert roll_back(before_pin)[0] == 200
+    assert api(federation, "GET", f"apps/{app}")[1]["limit"] == 1
+    assert placement(federation, app) == ("east", 1)
+
+    assert roll_back(apply(delete=[f"apps/{app}"]))[0] == 200
+    assert placement(federation, app) == ("east", 1)
+    apply(delete=[f"apps/{app}"])
+    assert roll_back(before_pin, force=True)[0] == 200
+    assert placement(federation, app) == ("east", 1)
+
+
+def test_a_move_survives_other_changes(federation: Federation, run: Run) -> None:
+    app = new_app("west")
+    north = federation.clusters["north"]
+    north.enroll(north.entry("moved", [app]))
+    federation.host("north", app, host_id="moved")
+    api(federation, "PUT", f"apps/{app}", {"owner": "east"})
+    assert run("apps", "move", app, "--to=north", "--hold")[0] == 0
+    assert api(federation, "PUT", f"apps/{app}", {"limit": 3})[1]["moving_to"] == "north"
+    assert api(federation, "DELETE", f"apps/{app}")[1]["error"]["reason"] == "needs_move"
+    assert run("apps", "move", app, "--to=north")[0] == 0
+    generation = api(federation, "POST", "changes", {})[1]["generation"]
+    _, answer = api(federation, "POST", "rollbacks", {"generation": generation, "force": True})
+    assert f"apps move {app} --to east" in answer["error"]["message"]
+    assert placement(federation, app) == ("north", 2)
+
+
+def test_a_restore_keeps_a_later_owner(federation: Federation, tmp_path: Path) -> None:
+    app = new_app("west")
+    config = f"--config={federation.gateways['east'].config}"
+    backup = str(tmp_path / "state.backup")
+    api(federation, "PUT", f"apps/{app}", {"limit": 1})
+    assert main(["backup", config, backup]) == 0
+    assert pin(federation, app, "east")[1]["pinned"]
+    api(federation, "PUT", f"apps/{app}", {"limit": 2})
+    assert main(["restore", config, "--force", "--only=state", backup]) == 0
+    wait_until(lambda: api(federation, "GET", f"apps/{app}")[1].get("limit") == 1)
+    assert placement(federation, app) == ("east", 1)
+
+
+def test_an_unreachable_cluster_prevents_a_pin_but_not_the_enrollment(
+    federation: Federation, run: Run
+) -> None:
+    app = new_app("west")
+    federation.urls["south"] = ["http://127.0.0.1:1"]
+    try:
+        federation.update_directory()
+        current = api(federation, "GET", f"discovery/owner?app={app}")[1]["owner"]
+        cluster = "north" if current == "east" else "east"
+        code, _, notes = run(
+            "enrollments", "create", "h9", "--key", KEY, "--app", app, "--cluster", cluster
+        )
+        assert code == 0
+        assert "no gateway of south confirmed" in notes
+        assert api(federation, "GET", f"apps/{app}")[0] == 404
+    finally:
+        del federation.urls["south"]
+        federation.update_directory()
