@@ -46,6 +46,21 @@ def set_addresses(entry: Entry, ttl: int, addresses: Addresses) -> Iterator[Chan
             yield Change(entry.owner, rdtype, rrset)
 
 
+def with_address_deletions(zone: Zone, written: Sequence[Change]) -> list[Change]:
+    """Return a user's changes, preceded by the deletion of each deleted declaration's addresses.
+
+    The deletions come first so that the same write can put other addresses or a CNAME there.
+    """
+    last = {change.owner.lower(): change for change in written if change.rdtype == GATEWAYS}
+    deletions = (
+        Change(change.owner, rdtype, rrset=None)
+        for key, change in last.items()
+        if change.rrset is None and key in zone.declared
+        for rdtype in ADDRESS_TYPES
+    )
+    return [*deletions, *written]
+
+
 def implied_changes(
     before: Zone | None,
     after: Zone,
@@ -55,7 +70,7 @@ def implied_changes(
     """Validate the declarations in a user's write, and return the address changes they imply.
 
     An unchanged declaration keeps its current addresses, so importing the same file again changes
-    nothing. Deleting a declaration deletes its addresses, unless the same write replaces them.
+    nothing.
 
     Args:
         before: The current zone, if any.
@@ -66,9 +81,9 @@ def implied_changes(
     Raises:
         EditRefused: A declaration is invalid, or the user wrote addresses at a declared name.
     """
-    previous = frozenset[bytes]() if before is None else before.declared
-    if not (previous or after.declared):
+    if not after.declared:
         return []
+    previous = frozenset[bytes]() if before is None else before.declared
     if len(after.declared) > MAX_DECLARATIONS:
         raise EditRefused(ZoneRule.TOO_MANY_GATEWAYS, after.origin)
     explicit = {(change.owner.lower(), change.rdtype): change for change in written or ()}
@@ -85,13 +100,6 @@ def implied_changes(
             _validate(entry.owner, declaration)
             addresses = initial(entry, declaration)
         changes += set_addresses(entry, declaration.ttl, addresses)
-    if written is not None:
-        changes += (
-            Change(key, rdtype, rrset=None)
-            for key in previous - after.declared
-            for rdtype in ADDRESS_TYPES
-            if (key, rdtype) not in explicit
-        )
     return changes
 
 

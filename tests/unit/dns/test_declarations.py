@@ -5,7 +5,7 @@ import pytest
 
 from smartgw_dns.zones import master, provider_files
 from smartgw_dns.zones.catalog import AAAA, A
-from smartgw_dns.zones.declarations import addresses_of, implied_changes
+from smartgw_dns.zones.declarations import addresses_of, implied_changes, with_address_deletions
 from smartgw_dns.zones.edits import Change, EditRefused, ZoneRule, apply, difference, edit
 from smartgw_dns.zones.lint import lint
 from smartgw_dns.zones.records import read_rrset
@@ -22,8 +22,9 @@ def parse(records: str) -> Zone:
 
 
 def write(before: Zone, *changes: Change) -> Zone:
-    after = edit(before, changes)
-    return apply(after, implied_changes(before, after, changes, lambda *_: READY))
+    written = with_address_deletions(before, changes)
+    after = edit(before, written)
+    return apply(after, implied_changes(before, after, written, lambda *_: READY))
 
 
 def declared() -> Zone:
@@ -96,3 +97,11 @@ def test_invalid_declarations(records: str, rule: ZoneRule) -> None:
 def test_invalid_rdata(rdata: str) -> None:
     with pytest.raises(master.MasterRefused, match="invalid GATEWAYS rdata"):
         parse(f"www 20 GATEWAYS {rdata}")
+
+
+@pytest.mark.parametrize(("rdtype", "rdata"), [("CNAME", "cdn.example."), ("A", "203.0.113.7")])
+def test_one_write_replaces_a_declaration(rdtype: str, rdata: str) -> None:
+    change = read_rrset("www.z.", rdtype, 300, [rdata])
+    entry = write(declared(), change, Change(WWW, GATEWAYS, None)).entries.get(WWW)
+    assert entry is not None
+    assert entry.rrsets == (change.rrset,)

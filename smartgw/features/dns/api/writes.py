@@ -48,7 +48,7 @@ from smartgw_dns.dnssec.signing import UnsafeStep
 from smartgw_dns.doh_json import difference_size, differences_json
 from smartgw_dns.zones.catalog import DS, Catalog
 from smartgw_dns.zones.changes import Differences, compare, compare_zone_presence
-from smartgw_dns.zones.declarations import implied_changes
+from smartgw_dns.zones.declarations import implied_changes, with_address_deletions
 from smartgw_dns.zones.edits import Change, EditRefused, apply, difference, edit
 from smartgw_dns.zones.lint import Finding
 from smartgw_dns.zones.zone import DNAME, NS, Zone, text_of
@@ -360,6 +360,7 @@ def _check_signed(catalog: Catalog, attempt: _Attempt) -> None:
 def plan_edit(before: Version | None, changes: Sequence[Change]) -> Plan:
     """Return the plan for these changes. Raises EditRefused."""
     assert before is not None, "only an existing zone can be edited"
+    changes = with_address_deletions(before.zone, changes)
     return Plan(edit(before.zone, changes), changes)
 
 
