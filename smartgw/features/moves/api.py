@@ -34,6 +34,7 @@ from smartgw.features.apps.records import APPS, App, app_key
 from smartgw.features.moves.confirmations import Obstacle, obstacle_of, unheard_gateways
 from smartgw.features.remote.records import GATEWAYS, RemoteGateway
 from smartgw.proxy.worker.topics import HOST_COUNT
+from smartgw.routing.clusters.view import Mode
 from smartgw.state.interface import StateStore, StateUnavailable
 from smartgw.state.kinds import Record
 from smartgw_hosts.protocol.ids import ANY_CLUSTER, check_app_id
@@ -155,7 +156,7 @@ class MovesApi(Endpoints, tag="apps"):
             )
             raise ApiError(409, "move_in_progress", message)
         if app.moving_to is None:
-            await self._check_target(app, body.to)
+            await self._check_target(app, body.to, force=body.force)
             app = await self._step(call, app, "move_start", owner=app.owner, moving_to=body.to)
         unconfirmed = await self._wait_for_gateways(app)
         # The move may have been aborted, or completed by another request, in the meantime.
@@ -168,7 +169,7 @@ class MovesApi(Endpoints, tag="apps"):
             return self._reply(call, app, "pausing", unconfirmed)
         if body.hold:
             return self._reply(call, app, "held", unconfirmed)
-        await self._check_target(app, body.to)
+        await self._check_target(app, body.to, force=body.force)
         action = "move_force" if unconfirmed else "move"
         app = await self._step(call, app, action, owner=body.to, moving_to=None)
         not_resumed = await self._wait_for_gateways(app, skipped=unconfirmed)
@@ -240,11 +241,19 @@ class MovesApi(Endpoints, tag="apps"):
         listed = () if view.clusters is None else view.clusters.clusters
         return sorted(item.id for item in listed if item.can_own_apps) or [view.own_id]
 
-    async def _check_target(self, app: App, target: str) -> None:
+    async def _check_target(self, app: App, target: str, *, force: bool) -> None:
         """Raise ApiError unless the target is known and has a healthy host for the app."""
         clusters = self._clusters()
         note = "" if app.moving_to is None else ". Writes stay paused until you finish or abort"
-        if target != ANY_CLUSTER and target not in clusters:
+        is_known = target == ANY_CLUSTER or target in clusters
+        # Without the directory, a whole cluster could be missing from the confirmations.
+        if self._context.view.mode is Mode.UNKNOWN and not (force and is_known):
+            message = (
+                "the cluster directory is unavailable, so the other clusters are unknown; see "
+                f"smartgw status, or move the app to {clusters[0]} with --force{note}"
+            )
+            raise ApiError(503, "directory_unknown", message)
+        if not is_known:
             message = f'unknown cluster "{target}"; choose {", ".join(clusters)} or any{note}'
             raise ApiError(400, "unknown_cluster", message, pointer="/to")
         candidates = clusters if target == ANY_CLUSTER else [target]

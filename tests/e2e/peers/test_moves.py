@@ -237,3 +237,17 @@ def test_silent_gateway_is_named_and_only_force_skips_it(federation: Federation,
         assert (aborted.status, aborted.header("x-smartgw-request-sent")) == (503, "full")
     shop.release.set()
     wait_until(lambda: shop.writers() == [b"c1", b"c1"])
+
+
+def test_move_needs_force_while_the_directory_is_unknown(federation: Federation) -> None:
+    shop = Shop(federation, "c2", "c1")
+    gateway = federation.gateways["c1"]
+    federation.write("c1", "c2")
+    try:
+        wait_until(lambda: b'"unknown"' in gateway.internal("/api/v3/discovery/owner?app=a")[1])
+        assert [shop.move(target) for target in ("c2", "c1", "any")] == ["directory_unknown"] * 3
+        assert shop.move("c2", force=True) == "directory_unknown"
+        assert shop.api("GET", "")[1]["owner_epoch"] == 0
+        assert shop.move("c1", force=True)["phase"] == "moved"
+    finally:
+        federation.update_directory()
