@@ -88,7 +88,7 @@ def _hint(args: argparse.Namespace, key: PublicKey) -> str:
             f"For a cluster:\n  smartgw keypairs show {path} --cluster ID\n"
         )
     return (
-        f"In the list of clusters, in the entry of {args.cluster}:\n\n"
+        f"In the cluster directory (peers.file), in the entry for {args.cluster}:\n\n"
         f'"keys": [{json.dumps(key.text)}]\n\n'
         "In the configuration of each of its gateways:\n\n"
         f"[identity]\nseed_file = {json.dumps(str(args.path.absolute()), ensure_ascii=False)}\n"

@@ -329,14 +329,16 @@ def make_parser(selected: Collection[str]) -> Parser:
         subparser = commands.add_parser(name, description=f"{entry.summary}.", **listing)
         if name in selected:
             _configure(subparser, _load(name))
-            subparser.set_defaults(usage_error=subparser.error, load_config=_load_config)
+            subparser.set_defaults(load_config=_load_config)
     return parser
 
 
 def _configure(parser: Parser, command: Command, default_handler: Handler | None = None) -> None:
     """Add the arguments, handler and actions of `command` to its parser."""
     parser.epilog = command.epilog
-    parser.set_defaults(run=command.run or default_handler, **command.defaults)
+    parser.set_defaults(
+        run=command.run or default_handler, usage_error=parser.error, **command.defaults
+    )
     for flags, settings in command.arguments:
         parser.add_argument(*flags, **settings)
     if not command.actions:

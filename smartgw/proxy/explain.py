@@ -17,6 +17,7 @@ from smartgw.proxy.limits.filter import RATE_LIMIT_EXEMPT_REASONS
 from smartgw.proxy.load_balancer import is_failing
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.sticky import explain_affinity
+from smartgw.proxy.write_fence import is_write
 from smartgw.routing import cors
 from smartgw.routing.clusters.failover import (
     AttemptTarget,
@@ -279,8 +280,20 @@ class Explanation:
             target = self._upstream(exchange, exchange.routed, exchange.vhost)
         if isinstance(target, Reason):
             self._recorder.refuse("upstream", target)
-        else:
+        elif self._passes_write_fence(exchange, target):
             self._plan(exchange, target)
+
+    def _passes_write_fence(self, exchange: Exchange, vhost: VirtualHost) -> bool:
+        """Report a move in progress. Return False if the move pauses this request."""
+        moving_to = vhost.policy.moving_to
+        if moving_to is None:
+            return True
+        detail = f"writes are paused while {vhost.app_id} moves to {moving_to}"
+        if is_write(exchange):
+            self._recorder.refuse("move", Reason.APP_MOVING, detail)
+            return False
+        self._recorder.step("move", f"{detail}, but this request is not affected")
+        return True
 
     def _describe_route(self, routed: Routed) -> None:
         """Report the route and its plugins in execution order."""

@@ -72,7 +72,7 @@ class ClusterMonitor:
         errors, failovers = self._totals()
         lost = errors - outage.errors
         moved = failovers - outage.failovers
-        counts = f" So far {lost:,} requests failed, and {moved:,} were served elsewhere."
+        counts = f" Requests so far: {lost:,} failed, {moved:,} served elsewhere."
         facts = {
             "cluster": cluster,
             "gateways": f"{len(failed)} of {len(failed)} gateways are failing",

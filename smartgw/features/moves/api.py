@@ -5,6 +5,7 @@ compare-and-swap that requires the ownership epoch which the step was decided on
 """
 
 import asyncio
+import shlex
 import time
 from collections.abc import Mapping
 from dataclasses import replace
@@ -152,7 +153,7 @@ class MovesApi(Endpoints, tag="apps"):
         if app.moving_to not in (None, body.to):
             message = (
                 f'app "{app.app_id}" is already moving to {app.moving_to}; finish that move, or '
-                "cancel it with: smartgw apps move APP --abort"
+                f"cancel it with: smartgw apps move {shlex.quote(app.app_id)} --abort"
             )
             raise ApiError(409, "move_in_progress", message)
         if app.moving_to is None:
@@ -211,7 +212,10 @@ class MovesApi(Endpoints, tag="apps"):
         except StateUnavailable as error:
             raise not_stored(error) from None
         app = get_app(self._store.state, app_id)
-        message = f"app {app_id} is not registered; register it with: smartgw apps set APP"
+        message = (
+            f"app {app_id} is not registered; "
+            f"register it with: smartgw apps set {shlex.quote(app_id)}"
+        )
         missing = ApiError(404, "unknown_app", message)
         if app is None:
             raise missing

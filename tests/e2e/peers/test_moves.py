@@ -156,6 +156,29 @@ def test_held_move_pauses_only_writes_until_it_is_aborted(federation: Federation
     assert shop.api("GET", "")[1]["owner"] is None
 
 
+def test_commands_show_a_held_move(
+    federation: Federation, cli: Cli, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def output(*arguments: str, at: str = "c1") -> str:
+        main([*arguments, "--endpoint", f"127.0.0.1:{federation.gateways[at].internal_port}"])
+        return " ".join(capsys.readouterr().out.split())
+
+    shop = Shop(federation, "c1", "c2")
+    assert cli(shop.id, "--to", "c2", "--hold")[0] == 0
+    for at in federation.gateways:
+        assert "503 app_moving" in output("explain", shop.hostname, "--method", "POST", at=at)
+        read = output("explain", shop.hostname, at=at)
+        assert "moves to c2, but this request is not affected" in read
+        assert "app_moving" not in read
+    assert "(moving to c2)" in output("apps", "list")
+    assert "Writes are paused" in output("apps", "show", shop.id)
+    assert f"smartgw apps move {shop.id} --abort" in cli(shop.id, "--to", "any")[1]
+
+    assert cli(shop.id, "--to", "c2")[0] == 0
+    assert "app_moving" not in output("explain", shop.hostname, "--method", "POST")
+    assert f"{shop.id} active c2 " in output("apps", "list")
+
+
 def test_queued_writes_are_rejected_and_sent_ones_finish(federation: Federation) -> None:
     shop = Shop(federation, "c1", "c2")
     with shop.start_write("c1", "/slow") as first:

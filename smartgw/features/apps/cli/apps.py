@@ -61,6 +61,7 @@ def run(args: argparse.Namespace) -> int:
         routes_response = api.request("GET", f"{path}/routes?limit=1")
         lines = (
             *_suspension_notes(api, app),
+            *_move_notes(app),
             *_app_field_lines(app),
             *_rules(args.app, routes_response),
             *traffic.traffic_lines(app_traffic),
@@ -98,23 +99,38 @@ def _suspension_notes(api: ApiClient, app: Mapping[str, Any]) -> Iterator[str]:
         yield f'Tenant "{tenant}" is suspended, so this app returns 503.'
 
 
+def _move_notes(app: Mapping[str, Any]) -> Iterator[str]:
+    if target := app.get("moving_to"):
+        yield f"Writes are paused while this app moves to {target}."
+
+
 def _table(apps: Sequence[Mapping[str, Any]], suspended: set[str]) -> Iterator[str]:
     show_tenants = any(app.get("tenant") for app in apps)
+    show_owners = any(app.get("owner") or app.get("moving_to") for app in apps)
     rows = []
     for app in apps:
         origins = "its own CORS" if app["cors_passthrough"] else _abbreviate(app["origins"])
         limit = "-" if app["limit"] is None else str(app["limit"])
         state = "tenant suspended" if app.get("tenant") in suspended else app["state"]
         row = [app["app_id"], state, _abbreviate(app["served"]), limit, origins]
+        if show_owners:
+            row.insert(2, _owner_text(app))
         if show_tenants:
             row.insert(1, app.get("tenant") or DEFAULT_TENANT)
         rows.append(row)
     headings = ["APP", "STATE", "SERVED AS", "LIMIT", "ORIGINS"]
+    if show_owners:
+        headings.insert(2, "PINNED TO")
     if show_tenants:
         headings.insert(1, "TENANT")
     return listing(
         headings, rows, "no apps are registered; to register one, run: smartgw apps set APP"
     )
+
+
+def _owner_text(app: Mapping[str, Any]) -> str:
+    owner: str = app.get("owner") or "-"
+    return f"{owner} (moving to {app['moving_to']})" if app.get("moving_to") else owner
 
 
 def _abbreviate(values: Sequence[str]) -> str:

@@ -27,16 +27,13 @@ _FORCE_RISK: Final = (
 
 
 def run(args: argparse.Namespace) -> int:
+    if args.abort and (args.hold or args.force):
+        args.usage_error("--abort cannot be combined with --hold or --force")
+    if not args.abort and args.to is None:
+        args.usage_error("pass --to CLUSTER to move the app, or --abort to cancel its move")
     api = connect(args).with_timeout(TIMEOUT + _STEP_SECONDS)
     path = f"/api/v3/apps/{segment(args.app)}/move"
-    if args.abort:
-        if args.hold or args.force:
-            raise CommandError("--abort cannot be combined with --hold or --force")
-        move = api.delete(path, name=args.app)
-    elif args.to is None:
-        raise CommandError("pass --to CLUSTER to move the app, or --abort to cancel its move")
-    else:
-        move = _move(api, path, args)
+    move = api.delete(path, name=args.app) if args.abort else _move(api, path, args)
     return print_result(args, move, _summary(args, move))
 
 

@@ -40,7 +40,7 @@ def run(args: argparse.Namespace) -> int:
             f"the demo has several gateways; choose one with --endpoint: {addresses}"
         )
     answer = api.post("/api/v3/drain", {"undo": args.undo})
-    status = {"serving": "in use", "drained": "drained"}.get(answer["phase"], "draining")
+    status = {"serving": "back in use", "drained": "drained"}.get(answer["phase"], "draining")
     return print_result(args, answer, [f"the gateway at {api.responder.address} is {status}"])
 
 
