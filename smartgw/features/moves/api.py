@@ -171,6 +171,9 @@ class MovesApi(Endpoints, tag="apps"):
         if body.hold:
             return self._reply(call, app, "held", unconfirmed)
         await self._check_target(app, body.to, force=body.force)
+        if call.request.transport is None:
+            # Whoever interrupted the command expects that the move can still be aborted.
+            return self._reply(call, app, "pausing", unconfirmed)
         action = "move_force" if unconfirmed else "move"
         app = await self._step(call, app, action, owner=body.to, moving_to=None)
         not_resumed = await self._wait_for_gateways(app, skipped=unconfirmed)

@@ -2,8 +2,11 @@
 
 import json
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.client import HTTPConnection
 from typing import Any
 
 import pytest
@@ -194,6 +197,27 @@ def test_queued_writes_are_rejected_and_sent_ones_finish(federation: Federation)
     assert statuses.count(200) == len(shop.received) >= 1
     assert shop.move("c2", at="c2")["phase"] == "moved"
     assert ("c1", "/queued") not in shop.received
+
+
+def test_interrupted_request_does_not_change_the_owner(federation: Federation) -> None:
+    shop = Shop(federation, "c1", "c2")
+    assert shop.move("c1")["phase"] == "moved"  # waits until the gateway has finished starting
+    gateway = federation.gateways["c1"]
+    with shop.start_write("c1", "/slow") as client:
+        wait_until(lambda: shop.received)
+        with closing(HTTPConnection("127.0.0.1", gateway.internal_port)) as command:
+            headers = {
+                "Authorization": f"Bearer {gateway.operator_token()}",
+                "Content-Type": "application/json",
+            }
+            command.request("POST", f"/api/v3/apps/{shop.id}/move", '{"to": "c2"}', headers)
+            wait_until(lambda: shop.api("GET", "")[1]["moving_to"] == "c2")
+        shop.release.set()
+        assert client.read_response("POST").status == 200
+    assert shop.move("c2", hold=True)["phase"] == "held"
+    time.sleep(1.0)  # nothing shows when the interrupted request has ended
+    assert shop.api("DELETE", "/move")[1].get("phase") == "aborted"
+    assert shop.writers() == [b"c1", b"c1"]
 
 
 def test_write_whose_client_left_delays_the_move(federation: Federation) -> None:
