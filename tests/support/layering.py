@@ -49,7 +49,7 @@ DOES_IO = _patterns("""
     smartgw.features.tenants: admission
     smartgw.features.tunnels: joining
     smartgw.proxy: access_log app_rules explain filters hooks https local_reply proxy router tracer
-        upstreams worker
+        upstreams worker write_fence
     smartgw.proxy.auth: filter token_cache
     smartgw.proxy.limits: budget_counters filter redis_connection redis_discovery shared_counters
     smartgw.proxy.plugins: basic_auth login_services rate_limit runner

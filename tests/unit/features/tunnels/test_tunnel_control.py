@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import cast
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -71,6 +71,8 @@ class Gateway:
         self.data_plane = Mock(replica_ids=[REPLICA_ID])
         self.siblings: list[GatewayReport] = []
         self.heartbeat = Mock()
+        pins = Mock(owner_for_joined_host=AsyncMock(return_value=None))
+        self.feature = Mock(return_value=Mock(pins=pins))
         self.broken = False
         self.state = DiscoveryState(self.settings, pool_settings(self.settings))
         hosts = TunneledHosts(RECONNECT_SECONDS, self.settings.discovery.unhealthy_ttl)
