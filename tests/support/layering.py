@@ -54,7 +54,8 @@ DOES_IO = _patterns("""
     smartgw.proxy.limits: budget_counters filter redis_connection redis_discovery shared_counters
     smartgw.proxy.plugins: basic_auth login_services rate_limit runner
     smartgw.proxy.plugins.python: interpreter process
-    smartgw.state: keyvalue lease nats_connection predecessor service store tenant_queue view watcher
+    smartgw.state: keyvalue lease nats_connection predecessor service store tenant_queue view
+        watcher
     smartgw.state.disk: cache folder
     smartgw_certs: account
     smartgw_dns: authority forwarder server
