@@ -1,0 +1,1 @@
+"""Installations that `smartgw init` and `smartgw join` create and maintain."""

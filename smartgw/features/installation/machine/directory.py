@@ -1,0 +1,104 @@
+"""The layout of a machine's directory."""
+
+import json
+from dataclasses import dataclass
+from pathlib import Path
+
+from smartgw.base.os.scratch import write_private
+from smartgw.features.installation.membership import Membership
+
+
+@dataclass(frozen=True, slots=True)
+class MachineDirectory:
+    """The directory that holds everything a machine needs. Only its owner can read it.
+
+    The operator may edit `config`. The supervisor rewrites the files in `managed`.
+    """
+
+    root: Path
+
+    @property
+    def config(self) -> Path:
+        """The gateway's configuration file, which is written once."""
+        return self.root / "smartgw.toml"
+
+    @property
+    def managed(self) -> Path:
+        """The files that are derived from the membership, such as `nats.conf`."""
+        return self.root / "managed"
+
+    @property
+    def keys(self) -> Path:
+        """The machine's private keys and its copies of the shared secrets."""
+        return self.root / "keys"
+
+    @property
+    def data(self) -> Path:
+        """The data of the gateway and of NATS, each in its own subdirectory."""
+        return self.root / "data"
+
+    @property
+    def run(self) -> Path:
+        """Sockets, locks and pid files."""
+        return self.root / "run"
+
+    @property
+    def cluster_key(self) -> Path:
+        """The file that `identity.seed_file` names."""
+        return self.keys / "cluster.seed"
+
+    @property
+    def encryption_key(self) -> Path:
+        """The file that `encryption.key_file` names."""
+        return self.keys / "encryption.seed"
+
+    @property
+    def tls_certificate(self) -> Path:
+        """The machine's internal certificate, valid as a server and as a client."""
+        return self.managed / "machine.pem"
+
+    @property
+    def tls_key(self) -> Path:
+        """The private key of `tls_certificate`."""
+        return self.keys / "machine.key"
+
+    @property
+    def tls_roots(self) -> Path:
+        """The CA certificates of all current machines."""
+        return self.managed / "roots.pem"
+
+    @property
+    def nats_config(self) -> Path:
+        return self.managed / "nats.conf"
+
+    @property
+    def nats_credentials(self) -> Path:
+        """The gateway's NATS credentials."""
+        return self.keys / "gateway.creds"
+
+    @property
+    def cluster_directory(self) -> Path:
+        """The file that `peers.file` names."""
+        return self.managed / "clusters.json"
+
+    @property
+    def _membership(self) -> Path:
+        return self.managed / "membership.json"
+
+    def create(self) -> None:
+        """Create the directory and its subdirectories. Raises OSError."""
+        for path in (self.root, self.managed, self.keys, self.data, self.run):
+            path.mkdir(mode=0o700, parents=True, exist_ok=True)
+
+    def load(self) -> tuple[str, Membership] | None:
+        """Return the machine's ID and the last membership it saw, or None if it has not joined."""
+        try:
+            document = json.loads(self._membership.read_bytes())
+        except FileNotFoundError:
+            return None
+        return document["machine"], Membership.from_json(document)
+
+    def save(self, machine_id: str, membership: Membership) -> None:
+        """Store the membership, so that the machine can start while the others are down."""
+        document = {"machine": machine_id, **membership.to_json()}
+        write_private(self._membership, json.dumps(document, indent=2))

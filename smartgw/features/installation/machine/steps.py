@@ -1,0 +1,67 @@
+"""The interface between the supervisor and the steps that it repeats."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+from smartgw.cli.client import ApiEndpoint
+from smartgw.features.installation.machine.directory import MachineDirectory
+from smartgw.features.installation.membership import Membership
+from smartgw.features.installation.records import Machine
+
+
+class Services(Protocol):
+    """The supervised processes, by name. A process that exits is restarted with a backoff."""
+
+    async def ensure(self, name: str, command: Sequence[str]) -> None:
+        """Start the service unless it is running."""
+
+    async def stop(self, name: str) -> None:
+        """Stop the service, wait for it to exit, and keep it stopped."""
+
+    def reload(self, name: str) -> None:
+        """Send SIGHUP to the service if it is running."""
+
+    def is_running(self, name: str) -> bool: ...
+
+    async def replace_gateway(self) -> bool:
+        """Hand over to a new gateway process. Return False if the old one had to keep serving."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LocalMachine:
+    """What a step works with.
+
+    Attributes:
+        record: This machine's record in `membership`.
+        api: The local gateway's API with operator credentials. The gateway may not be running.
+    """
+
+    directory: MachineDirectory
+    membership: Membership
+    record: Machine
+    services: Services
+    api: ApiEndpoint
+
+
+class Step(Protocol):
+    """Brings one part of the machine in line with the membership.
+
+    The supervisor calls every step in order about once a second, starting before the gateway
+    exists. A step must be cheap when nothing has changed, and must be able to continue after the
+    supervisor was killed at any point.
+    """
+
+    @property
+    def name(self) -> str: ...
+
+    async def reconcile(self, machine: LocalMachine) -> str | None:
+        """Do the next piece of work, without waiting for other machines.
+
+        Returns:
+            The value to publish in `Machine.progress` under the step's name, or None for no entry.
+            Each new value is a write to the shared state, so values must change rarely.
+        """
+
+    async def close(self) -> None:
+        """Release the step's connections and listeners."""

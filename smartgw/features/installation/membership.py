@@ -1,0 +1,56 @@
+"""A consistent view of an installation's records."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from smartgw.features.installation.records import (
+    CLUSTER_CODEC,
+    INSTALLATION_CODEC,
+    MACHINE_CODEC,
+    Cluster,
+    Installation,
+    Machine,
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Membership:
+    """An installation with its clusters and machines, as of one revision of the shared state.
+
+    Attributes:
+        machines: The machines in the order in which they joined.
+        revision: The highest revision among the records, or 0 before they are first stored.
+    """
+
+    installation: Installation
+    clusters: tuple[Cluster, ...]
+    machines: tuple[Machine, ...]
+    revision: int = 0
+
+    def machine(self, machine_id: str) -> Machine | None:
+        return next((machine for machine in self.machines if machine.id == machine_id), None)
+
+    def cluster(self, cluster_id: str) -> Cluster | None:
+        return next((cluster for cluster in self.clusters if cluster.id == cluster_id), None)
+
+    def machines_in(self, cluster_id: str) -> tuple[Machine, ...]:
+        return tuple(machine for machine in self.machines if machine.cluster == cluster_id)
+
+    def to_json(self) -> dict[str, Any]:
+        return {
+            "installation": INSTALLATION_CODEC.dump(self.installation),
+            "clusters": [CLUSTER_CODEC.dump(cluster) for cluster in self.clusters],
+            "machines": [MACHINE_CODEC.dump(machine) for machine in self.machines],
+            "revision": self.revision,
+        }
+
+    @classmethod
+    def from_json(cls, document: Mapping[str, Any]) -> "Membership":
+        """The inverse of `to_json`. Raises ValueError, LookupError or TypeError."""
+        return cls(
+            installation=INSTALLATION_CODEC.load(document["installation"]),
+            clusters=tuple(map(CLUSTER_CODEC.load, document["clusters"])),
+            machines=tuple(map(MACHINE_CODEC.load, document["machines"])),
+            revision=int(document["revision"]),
+        )

@@ -1,0 +1,153 @@
+"""The records that describe an installation and its machines.
+
+They are the desired state. Each machine's supervisor reads them, updates its own files and
+processes, and reports its progress in its own record. They contain no plaintext secrets.
+"""
+
+from dataclasses import dataclass
+from typing import Annotated, Final, Literal
+
+from pydantic import Field
+
+from smartgw.base.codec import OPTIONAL, Codec, UnixSeconds, sorted_pairs
+from smartgw.control.api.models import Id
+from smartgw.state.kinds import Kind
+
+INSTALLATION_KEY: Final = "installation.settings"
+
+MachineState = Literal["joining", "active", "leaving"]
+_Port = Annotated[int, Field(ge=1, le=65_535)]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Installation:
+    """The settings that `smartgw init` chose and that every joining machine inherits.
+
+    Attributes:
+        id: A random ID that tells installations apart.
+        domain: The base domain.
+        acme_directory: `letsencrypt`, `local` or an ACME directory URL.
+        acme_ca: The PEM certificates for verifying the ACME server, if it needs any.
+        email: The contact address of the ACME account.
+        nats_account: The public key of the NATS account that holds the shared state.
+        nats_system_account: The public key of the NATS system account.
+    """
+
+    id: Id
+    domain: str
+    acme_directory: str = "letsencrypt"
+    acme_ca: str | None = None
+    email: str | None = None
+    nats_account: str
+    nats_system_account: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Cluster:
+    """A cluster of the installation. It exists from its first machine's join until its last leaves.
+
+    Attributes:
+        keys: The cluster's public key, or two during a rotation.
+    """
+
+    id: Id
+    keys: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Ports:
+    """The ports that a machine listens on. `internal` is bound to loopback only."""
+
+    http: _Port = 80
+    https: _Port = 443
+    peers: _Port = 8443
+    nats: _Port = 4222
+    nats_routes: _Port = 6222
+    redis: _Port = 6380
+    internal: _Port = 9080
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MachineKeys:
+    """The public halves of the keys that a machine generates for itself.
+
+    Other machines trust these keys for as long as the machine's record lists them.
+
+    Attributes:
+        ca: The PEM certificate of the CA that signs the machine's internal TLS certificate.
+        box: The base64 X25519 key to which shared secrets are encrypted for this machine.
+        nats_gateway: The NATS account signing key for the machine's own gateway.
+        nats_hosts: The scoped NATS account signing key for the hosts' credentials.
+        nats_system: The signing key for the NATS system account.
+    """
+
+    ca: str
+    box: str
+    nats_gateway: str
+    nats_hosts: str
+    nats_system: str
+
+
+_PORTS: Final = Codec(Ports)
+_MACHINE_KEYS: Final = Codec(MachineKeys)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Machine:
+    """A machine that runs a gateway, a NATS server and Valkey.
+
+    Attributes:
+        id: The ID of the machine, its gateway and its NATS server.
+        address: The IP address at which other machines reach it.
+        public_address: The IP address at which clients reach it.
+        joined_at: When it joined, in Unix seconds.
+        version: The installed version of Smart Gateway.
+        progress: What each step of its supervisor last reported, by step name.
+    """
+
+    id: Id
+    cluster: Id
+    address: str
+    public_address: str
+    ports: Annotated[Ports, _PORTS]
+    keys: Annotated[MachineKeys, _MACHINE_KEYS]
+    state: MachineState
+    joined_at: UnixSeconds
+    version: str
+    progress: Annotated[tuple[tuple[str, str], ...], sorted_pairs(dict[str, str]), OPTIONAL] = ()
+
+
+INSTALLATION_CODEC: Final = Codec(Installation)
+CLUSTER_CODEC: Final = Codec(Cluster)
+MACHINE_CODEC: Final = Codec(Machine)
+
+INSTALLATIONS: Final = Kind(
+    prefix="installation",
+    model=Installation,
+    key=lambda _: INSTALLATION_KEY,
+    read=INSTALLATION_CODEC.load,
+    write=INSTALLATION_CODEC.dump,
+    history="none",
+    versioned=False,
+)
+CLUSTERS: Final = Kind(
+    prefix="clusters",
+    model=Cluster,
+    key=lambda cluster: f"clusters.{cluster.id}",
+    read=CLUSTER_CODEC.load,
+    write=CLUSTER_CODEC.dump,
+    listed=lambda _: True,
+    history="none",
+    versioned=False,
+)
+MACHINES: Final = Kind(
+    prefix="machines",
+    model=Machine,
+    key=lambda machine: f"machines.{machine.id}",
+    read=MACHINE_CODEC.load,
+    write=MACHINE_CODEC.dump,
+    listed=lambda _: True,
+    history="none",
+    versioned=False,
+)
+KINDS: Final = (INSTALLATIONS, CLUSTERS, MACHINES)
