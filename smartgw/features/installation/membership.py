@@ -28,6 +28,21 @@ class Membership:
     machines: tuple[Machine, ...]
     revision: int = 0
 
+    @property
+    def active(self) -> tuple[Machine, ...]:
+        """The machines that serve traffic."""
+        return tuple(machine for machine in self.machines if machine.state == "active")
+
+    @property
+    def staying(self) -> tuple[Machine, ...]:
+        """The machines that make up the installation once the current change is complete."""
+        return tuple(machine for machine in self.machines if machine.state in ("joining", "active"))
+
+    @property
+    def trusted(self) -> tuple[Machine, ...]:
+        """The machines whose keys are accepted."""
+        return tuple(machine for machine in self.machines if machine.state != "removed")
+
     def machine(self, machine_id: str) -> Machine | None:
         return next((machine for machine in self.machines if machine.id == machine_id), None)
 

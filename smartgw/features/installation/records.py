@@ -15,7 +15,16 @@ from smartgw.state.kinds import Kind
 
 INSTALLATION_KEY: Final = "installation.settings"
 
-MachineState = Literal["joining", "active", "leaving"]
+MachineState = Literal["joining", "active", "leaving", "removed"]
+"""Where a machine is in its life. Only one machine joins or leaves at a time.
+
+- `joining`: trusted, and being added to NATS. It is not yet listed in the cluster directory.
+- `active`: a full member.
+- `leaving`: drained and no longer listed, but trusted and running until its data has moved.
+- `removed`: presumed dead and no longer trusted. The other machines drop it without its help.
+
+The record of a machine that is leaving or removed is deleted once NATS no longer depends on it.
+"""
 _Port = Annotated[int, Field(ge=1, le=65_535)]
 
 
