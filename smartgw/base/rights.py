@@ -14,6 +14,8 @@ class Right(StrEnum):
     ROLLOUT = "rollout"
     APPROVE = "approve"
     GATEWAYS = "gateways"
+    ADMIN = "admin"
+    """Manages API tokens and the installation's machines. It amounts to root on every gateway."""
 
 
 ALL_RIGHTS: Final = frozenset(Right)

@@ -397,12 +397,14 @@ class IssuerConfig(Section):
             '`role` claim, which is optional for "caller" and for an issuer with a single role.'
         ),
     )
-    permissions: tuple[Literal["read", "write", "rollout", "approve", "gateways"], ...] = Field(
-        default=("read", "write", "rollout", "approve", "gateways"),
-        description=(
-            "Upper bound on the API permissions of this issuer's service tokens, regardless of "
-            "their claims."
-        ),
+    permissions: tuple[Literal["read", "write", "rollout", "approve", "gateways", "admin"], ...] = (
+        Field(
+            default=("read", "write", "rollout", "approve", "gateways"),
+            description=(
+                "Upper bound on the API permissions of this issuer's service tokens, regardless of "
+                'their claims. Add "admin" to let them manage API tokens and machines.'
+            ),
+        )
     )
     role_claim: Text = Field(
         default="roles",

@@ -161,7 +161,7 @@ class DashboardSignIn:
         reader = (READ_ONLY_ISSUER, match[3], *ALL_RIGHTS - {Right.READ})
         claims = reader if match[4] is None else json.loads(decode64(match[4]))
         issuer, subject, *denied = claims
-        rights = ServiceRights(may=ALL_RIGHTS.difference(denied))
+        rights = ServiceRights(may=ALL_RIGHTS.difference(denied, [Right.ADMIN]))
         return Caller(Role.SERVICE, issuer, subject, subject, rights=rights)
 
     def _proof(self, text: str) -> str:
