@@ -9,7 +9,7 @@ import contextlib
 import logging
 import random
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from ssl import SSLContext
@@ -19,6 +19,7 @@ from typing import Final, Self
 from smartgw_hosts.boot import next_boot
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
 from smartgw_hosts.nats_client.connection import NatsAddress
+from smartgw_hosts.nats_client.credentials import NatsCredentials
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.challenge import ChallengeResponder
@@ -164,7 +165,8 @@ class HostAgent:
         apps: Iterable[str],
         nats_servers: Sequence[str],
         nkey_seed: str | None = None,
-        tls: SSLContext | None = None,
+        credentials: Callable[[], NatsCredentials] | None = None,
+        tls: SSLContext | Callable[[], SSLContext] | None = None,
         weight: int = 100,
         region: str = "",
         version: str = "",
@@ -197,6 +199,7 @@ class HostAgent:
             nats_servers,
             name=f"smartgw-host-{host_id}",
             nkey_seed=nkey_seed,
+            credentials=credentials,
             tls=tls,
             on_state=self._on_nats_state,
         )

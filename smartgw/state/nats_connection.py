@@ -12,6 +12,7 @@ from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.problem import Finding, Subject, SubjectKind
 from smartgw.state.problems import BUCKET_LOST, NATS_DOWN
 from smartgw_hosts.nats_client.client import NatsClient
+from smartgw_hosts.nats_client.credentials import NatsCredentials
 
 _RECOVERY_SECONDS = 15.0
 
@@ -20,12 +21,18 @@ def create_nats_client(
     settings: Settings, purpose: str, before: Callable[[], None], on_state: Callable[[bool], None]
 ) -> NatsClient:
     """Create a NATS client without starting it. `purpose` is included in the connection name."""
-    seed, ca = settings.nats.nkey_seed_file, settings.nats.tls_ca
+    seed = settings.nats.nkey_seed_file
+    credentials = settings.nats.credentials_file
+    ca = settings.nats.tls_ca
     return NatsClient(
         settings.nats.servers,
         name=f"smartgw {settings.cluster} {settings.gateway} {purpose}",
         nkey_seed=None if seed is None else seed.read_text().strip(),
-        tls=None if ca is None else ssl.create_default_context(cafile=str(ca)),
+        # These files are read for each connection, so that they can change without a restart.
+        credentials=(lambda: NatsCredentials.parse(credentials.read_text()))
+        if credentials
+        else None,
+        tls=(lambda: ssl.create_default_context(cafile=ca)) if ca else None,
         on_state=on_state,
         before_batch=before,
     )

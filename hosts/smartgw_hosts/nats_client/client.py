@@ -16,6 +16,7 @@ import nkeys
 from nats.protocol.command import hpub_cmd, pub_cmd
 
 from smartgw_hosts.nats_client.connection import NatsAddress, NatsConnection
+from smartgw_hosts.nats_client.credentials import NatsCredentials
 from smartgw_hosts.nats_client.queue import Delivery, Handler, NatsQueue, QueuedSubscription
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.resolver import CachingResolver
@@ -60,6 +61,8 @@ class NatsClient:
 
     Args:
         servers: URLs in order of preference. Other servers in the NATS cluster are discovered.
+        credentials: called before each connection attempt, so that renewed credentials apply.
+        tls: a context, or a function that returns one for each connection attempt.
         on_state: called on the event loop with the new state after each connect or disconnect.
         before_batch: called before each batch of messages, so that urgent work can run first.
 
@@ -73,7 +76,8 @@ class NatsClient:
         *,
         name: str,
         nkey_seed: str | None = None,
-        tls: ssl.SSLContext | None = None,
+        credentials: Callable[[], NatsCredentials] | None = None,
+        tls: ssl.SSLContext | Callable[[], ssl.SSLContext] | None = None,
         on_state: Callable[[bool], None] | None = None,
         before_batch: Callable[[], None] | None = None,
         ping_interval: float = PING_INTERVAL,
@@ -97,6 +101,7 @@ class NatsClient:
             except Exception:  # the library raises many exception types, and some include the seed
                 raise ValueError("nats: invalid NKey seed; expected a user seed (SU...)") from None
         self._name = name
+        self._credentials = credentials
         self._tls = tls
         self._on_state = on_state
         self._before_batch = before_batch
@@ -151,6 +156,7 @@ class NatsClient:
             [address.url],
             name=f"{self._name} monitor",
             nkey_seed=self._nkey_seed,
+            credentials=self._credentials,
             tls=self._tls,
             ping_interval=self._ping_interval,
             timeout=self._timeout,
@@ -321,7 +327,8 @@ class NatsClient:
                     self.queue.subscriptions,
                     name=self._name,
                     nkey_seed=self._nkey_seed,
-                    tls=self._tls,
+                    credentials=self._credentials() if self._credentials else None,
+                    tls=self._tls() if callable(self._tls) else self._tls,
                     timeout=self._dial_timeout,
                     ping_interval=self._ping_interval,
                 )

@@ -16,6 +16,7 @@ from nats import errors
 from nats.aio.client import Client
 from nats.protocol.parser import Parser
 
+from smartgw_hosts.nats_client.credentials import NatsCredentials
 from smartgw_hosts.protocol.addresses import format_authority
 
 MAX_UNSENT_BYTES = 1 << 20
@@ -122,6 +123,7 @@ class NatsConnection(Client):
         *,
         name: str,
         nkey_seed: str | None,
+        credentials: NatsCredentials | None,
         tls: ssl.SSLContext | None,
         timeout: float,
         ping_interval: float,
@@ -134,6 +136,9 @@ class NatsConnection(Client):
         self._wants_tls = address.scheme == "tls" or tls is not None
         self.peer_ip = address.host
         options: dict[str, Any] = {**address.credentials()}
+        if credentials is not None:
+            options["user_jwt_cb"] = credentials.jwt.encode
+            options["signature_cb"] = credentials.sign
         if tls is not None:
             options["tls"] = tls
         if address.tls_name is not None:

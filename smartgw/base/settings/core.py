@@ -55,6 +55,7 @@ from smartgw.base.settings.values import (
     split_host_port,
     unique,
 )
+from smartgw_hosts.nats_client.credentials import NatsCredentials
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id
 
@@ -163,7 +164,20 @@ def _check_nkey_seed(path: str, table: Mapping[str, Any]) -> None:
     )
 
 
+def _check_nats_credentials(path: str, table: Mapping[str, Any]) -> None:
+    if table.get("nkey_seed_file") is not None:
+        refuse("cannot be combined with nats.nkey_seed_file", "remove one of the two settings")
+    try:
+        NatsCredentials.parse(Path(path).read_text())
+    except (OSError, ValueError):
+        refuse(
+            f"{shown(path)} does not contain NATS credentials",
+            "use a .creds file with a user JWT and a seed, as `nsc generate creds` prints it",
+        )
+
+
 _NKEY_SEED_FILE = FileRule(mode=0o600, check=_check_nkey_seed)
+_NATS_CREDENTIALS_FILE = FileRule(mode=0o600, check=_check_nats_credentials)
 
 
 class NatsConfig(Section):
@@ -183,6 +197,14 @@ class NatsConfig(Section):
         description=(
             "File containing the NKey seed used to authenticate to NATS. Must be readable only "
             "by its owner. If unset, the gateway connects anonymously."
+        ),
+    )
+    credentials_file: Annotated[FilePath | None, _NATS_CREDENTIALS_FILE] = Field(
+        default=None,
+        examples=["/etc/smartgw/gateway.creds"],
+        description=(
+            "A `.creds` file for NATS servers that use JWT authentication, instead of "
+            "`nkey_seed_file`. Must be readable only by its owner. It is read for each connection."
         ),
     )
     tls_ca: FilePath | None = Field(

@@ -52,6 +52,11 @@ class Membership:
     def machines_in(self, cluster_id: str) -> tuple[Machine, ...]:
         return tuple(machine for machine in self.machines if machine.cluster == cluster_id)
 
+    @property
+    def tls_roots(self) -> str:
+        """The CA certificates of the trusted machines in PEM format."""
+        return "".join(keys.ca for machine in self.trusted for keys in machine.trusted_keys)
+
     def to_json(self) -> dict[str, Any]:
         return {
             "installation": INSTALLATION_CODEC.dump(self.installation),

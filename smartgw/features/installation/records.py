@@ -84,16 +84,20 @@ class MachineKeys:
 
     Attributes:
         ca: The PEM certificate of the CA that signs the machine's internal TLS certificate.
+        tls_pin: The SHA-256 hash of that certificate's public key, which survives renewals.
         box: The base64 X25519 key to which shared secrets are encrypted for this machine.
         nats_gateway: The NATS account signing key for the machine's own gateway.
         nats_hosts: The scoped NATS account signing key for the hosts' credentials.
+        nats_admin: The NATS account signing key for the machine's supervisor.
         nats_system: The signing key for the NATS system account.
     """
 
     ca: str
+    tls_pin: str
     box: str
     nats_gateway: str
     nats_hosts: str
+    nats_admin: str
     nats_system: str
 
 
@@ -124,6 +128,11 @@ class Machine:
     joined_at: UnixSeconds
     version: str
     progress: Annotated[tuple[tuple[str, str], ...], sorted_pairs(dict[str, str]), OPTIONAL] = ()
+
+    @property
+    def trusted_keys(self) -> tuple[MachineKeys, ...]:
+        """The keys that other machines accept from this one."""
+        return (self.keys,)
 
 
 INSTALLATION_CODEC: Final = Codec(Installation)

@@ -53,6 +53,16 @@ class MachineDirectory:
         return self.keys / "encryption.seed"
 
     @property
+    def machine_key(self) -> Path:
+        """The seed from which the private halves of `MachineKeys` are derived."""
+        return self.keys / "machine.seed"
+
+    @property
+    def nats_operator_key(self) -> Path:
+        """The key that signs the accounts in `nats_config`. No other server trusts it."""
+        return self.keys / "nats-operator.seed"
+
+    @property
     def tls_certificate(self) -> Path:
         """The machine's internal certificate, valid as a server and as a client."""
         return self.managed / "machine.pem"

@@ -1,0 +1,38 @@
+"""The step that maintains the files with which a machine authenticates itself and the others."""
+
+import time
+
+from smartgw.features.installation.machine.directory import MachineDirectory
+from smartgw.features.installation.machine.keys import load_keys, write_if_changed
+from smartgw.features.installation.machine.nats_auth import gateway_credentials
+from smartgw.features.installation.machine.steps import LocalMachine
+from smartgw.features.installation.membership import Membership
+from smartgw.features.installation.records import Machine
+
+
+def write_credentials(
+    directory: MachineDirectory, membership: Membership, record: Machine, *, now: float
+) -> None:
+    """Write the trusted CAs, the internal certificate and the gateway's NATS credentials.
+
+    Raises OSError or KeyFileError.
+    """
+    keys = load_keys(directory)
+    addresses = (record.address, record.public_address, "127.0.0.1")
+    credentials = gateway_credentials(keys, membership.installation, record)
+    write_if_changed(directory.tls_roots, membership.tls_roots)
+    write_if_changed(directory.tls_key, keys.tls_key)
+    write_if_changed(directory.tls_certificate, keys.certificate(addresses, now))
+    write_if_changed(directory.nats_credentials, credentials.text)
+
+
+class CredentialsStep:
+    """Follows changes of the membership and renews the certificate. Later steps read its files."""
+
+    name = "credentials"
+
+    async def reconcile(self, machine: LocalMachine) -> None:
+        write_credentials(machine.directory, machine.membership, machine.record, now=time.time())
+
+    async def close(self) -> None:
+        pass

@@ -1,0 +1,157 @@
+"""The JWTs that decide who may do what on an installation's NATS servers.
+
+All servers have the same two accounts, but each server has its own operator, which lists the
+signing keys of the current machines. Credentials work for as long as their signing key is listed.
+"""
+
+import base64
+import json
+import os
+from collections.abc import Mapping
+from typing import Any, Final
+
+from smartgw.base.settings.core import StateConfig
+from smartgw.features.installation.machine.keys import PrivateKeys
+from smartgw.features.installation.membership import Membership
+from smartgw.features.installation.records import Installation, Machine
+from smartgw.state import jetstream
+from smartgw.state.buckets import BucketKind
+from smartgw_hosts.nats_client.credentials import NatsCredentials, NKey, is_user_key
+from smartgw_hosts.protocol.ids import check_id
+
+HOST_CREDENTIALS_SECONDS: Final = 86_400
+
+_HEADER: Final = b'{"typ":"JWT","alg":"ed25519-nkey"}'
+_UNLIMITED: Final = {"subs": -1, "data": -1, "payload": -1}
+_ACCOUNT_LIMITS: Final = {**_UNLIMITED, "conn": -1, "imports": -1, "exports": -1, "wildcards": True}
+_JETSTREAM_LIMITS: Final = {"mem_storage": -1, "disk_storage": -1, "streams": -1, "consumer": -1}
+_BUCKET_OPERATIONS: Final = (
+    "STREAM.INFO.{}",
+    "STREAM.CREATE.{}",
+    "STREAM.UPDATE.{}",
+    "STREAM.MSG.GET.{}",
+    "DIRECT.GET.{}.>",
+    "CONSUMER.CREATE.{}.>",
+    "CONSUMER.INFO.{}.*",
+    "CONSUMER.MSG.NEXT.{}.*",
+    "CONSUMER.DELETE.{}.*",
+)
+
+
+def operator_jwt(operator: NKey, installation: Installation) -> str:
+    claims = {"type": "operator", "system_account": installation.nats_system_account}
+    return _sign(operator, operator.public_key, installation.id, claims)
+
+
+def account_jwts(operator: NKey, membership: Membership, *, fenced: bool) -> dict[str, str]:
+    """Return the JWTs of both accounts by public key. If `fenced`, gateways cannot connect."""
+    signers: list[object] = []
+    system_signers = []
+    for machine in membership.trusted:
+        for keys in machine.trusted_keys:
+            signers += [keys.nats_admin, _host_scope(keys.nats_hosts, machine.cluster)]
+            if not fenced:
+                signers.append(keys.nats_gateway)
+            system_signers.append(keys.nats_system)
+    account = membership.installation.nats_account
+    system = membership.installation.nats_system_account
+    claims = {
+        "type": "account",
+        "limits": {**_ACCOUNT_LIMITS, **_JETSTREAM_LIMITS},
+        "signing_keys": signers,
+    }
+    system_claims = {"type": "account", "limits": _ACCOUNT_LIMITS, "signing_keys": system_signers}
+    return {
+        account: _sign(operator, account, "smartgw", claims),
+        system: _sign(operator, system, "SYS", system_claims),
+    }
+
+
+def gateway_credentials(
+    keys: PrivateKeys, installation: Installation, machine: Machine
+) -> NatsCredentials:
+    """Return credentials with which the machine's gateway can use, but not delete, its buckets."""
+    inbox = f"_INBOX.smartgw.{machine.cluster}.{machine.id}"
+    publish = [f"smartgw.{machine.cluster}.gateway.{machine.id}.report", f"{inbox}.monitor.*"]
+    for kind in BucketKind:
+        bucket = kind.bucket(StateConfig().bucket)
+        stream = jetstream.stream(bucket)
+        publish.append(jetstream.subject(bucket, ">"))
+        publish += [f"$JS.API.{operation.format(stream)}" for operation in _BUCKET_OPERATIONS]
+    subscribe = [f"smartgw.{machine.cluster}.host.*.*", "smartgw.*.gateway.*.report", f"{inbox}.>"]
+    claims = {
+        **_user_of(installation.nats_account),
+        **_UNLIMITED,
+        "pub": {"allow": publish},
+        "sub": {"allow": subscribe},
+    }
+    user = keys.nats_gateway_user
+    return NatsCredentials(_sign(keys.nats_gateway, user.public_key, machine.id, claims), user)
+
+
+def admin_credentials(
+    keys: PrivateKeys, installation: Installation, *, system: bool = False
+) -> NatsCredentials:
+    """Return a supervisor's unrestricted credentials for the state's or the system account."""
+    signer = keys.nats_system if system else keys.nats_admin
+    account = installation.nats_system_account if system else installation.nats_account
+    user = NKey("U", os.urandom(32))
+    claims = {**_user_of(account), **_UNLIMITED}
+    return NatsCredentials(_sign(signer, user.public_key, "supervisor", claims), user)
+
+
+def issue_host_credentials(
+    keys: PrivateKeys, installation: Installation, *, host_id: str, user_key: str, now: float
+) -> str:
+    """Return a JWT with which a host can announce itself in the signing machine's cluster.
+
+    Args:
+        user_key: The public half of an NKey that the host generated.
+
+    Raises:
+        ValueError: The host ID or the key is invalid.
+    """
+    # The ID becomes part of a subject, so a host named `*` could speak for every host.
+    check_id("host id", host_id)
+    if not is_user_key(user_key):
+        raise ValueError("NATS user key: expected a public NKey that begins with U")
+    return _sign(
+        keys.nats_hosts,
+        user_key,
+        host_id,
+        _user_of(installation.nats_account),
+        exp=int(now) + HOST_CREDENTIALS_SECONDS,
+    )
+
+
+def _host_scope(signing_key: str, cluster: str) -> dict[str, Any]:
+    """Return a signing key whose users get these permissions, whatever their JWTs say."""
+    prefix = f"smartgw.{cluster}.host." + "{{name()}}"
+    template = {
+        **_UNLIMITED,
+        "pub": {"allow": [f"{prefix}.{kind}" for kind in ("announce", "heartbeat", "leave")]},
+        "sub": {"deny": [">"]},
+        "payload": 65_536,
+    }
+    return {"kind": "user_scope", "key": signing_key, "role": "host", "template": template}
+
+
+def _user_of(account: str) -> dict[str, str]:
+    return {"type": "user", "issuer_account": account}
+
+
+def _sign(signer: NKey, subject: str, name: str, claims: Mapping[str, Any], **times: int) -> str:
+    payload = {
+        "iat": 1,  # constant, so that the same claims always give the same JWT
+        "iss": signer.public_key,
+        "sub": subject,
+        "name": name,
+        "nats": {**claims, "version": 2},
+        **times,
+    }
+    signed = f"{_base64(_HEADER)}.{_base64(json.dumps(payload, separators=(',', ':')).encode())}"
+    return f"{signed}.{_base64(signer.sign(signed.encode()))}"
+
+
+def _base64(data: bytes) -> str:
+    return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
