@@ -11,13 +11,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from smartgw.base.os.network import has_ipv6
 from smartgw.base.os.scratch import write_private
 from smartgw.commands.demo.cluster import (
     BASE_DOMAIN,
     INTERNAL_PORT,
     NATS_PORT,
     PortAllocator,
-    has_ipv6,
     nats_binary,
     regenerate_key,
     toml,

@@ -1310,7 +1310,7 @@ class TracesConfig(Section):
     )
 
 
-def _default_gateway_id() -> str:
+def default_gateway_id() -> str:
     name = re.sub(r"[^A-Za-z0-9_-]+", "-", os.uname().nodename.partition(".")[0])
     return name.lstrip("-_")[:64] or "gateway"
 
@@ -1330,7 +1330,7 @@ class Settings(Section):
         description="ID of this cluster, used in its hosts' NATS subjects.",
     )
     gateway: NeedsRestart[Id] = Field(
-        default_factory=_default_gateway_id,
+        default_factory=default_gateway_id,
         examples=["gw-1"],
         description=(
             "ID of this gateway, used in the Via header, logs and challenges. Derived from the "

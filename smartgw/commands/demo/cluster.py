@@ -3,10 +3,8 @@
 import json
 import os
 import re
-import shutil
 import socket
 import sys
-import sysconfig
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -15,6 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from smartgw.base.build.extras import install_command
+from smartgw.base.os.network import has_ipv6
+from smartgw.base.os.programs import find_nats_server
 from smartgw.base.os.scratch import write_private
 from smartgw.commands.demo.model import MIRROR, MODEL
 from smartgw.control.workers import embedded_valkey
@@ -107,16 +107,6 @@ def _is_udp_free(port: int) -> bool:
             probe.bind(("0.0.0.0", port))
         except OSError:
             return False
-    return True
-
-
-def has_ipv6() -> bool:
-    """Return whether this machine supports IPv6."""
-    try:
-        with socket.socket(socket.AF_INET6) as probe:
-            probe.bind(("::1", 0))
-    except OSError:
-        return False
     return True
 
 
@@ -383,9 +373,7 @@ class ClusterLayout:
 
 def nats_binary() -> str:
     """Return the path of the bundled or system nats-server. Raises FileNotFoundError."""
-    scripts = sysconfig.get_path("scripts")
-    path = os.pathsep.join((scripts, os.environ.get("PATH", os.defpath)))
-    binary = shutil.which("nats-server", path=path)
+    binary = find_nats_server()
     if binary is None:
         raise FileNotFoundError(f"nats-server is not installed; run: {install_command('embedded')}")
     return binary

@@ -38,6 +38,8 @@ class Installation:
         acme_directory: `letsencrypt`, `local` or an ACME directory URL.
         acme_ca: The PEM certificates for verifying the ACME server, if it needs any.
         email: The contact address of the ACME account.
+        host_networks: Networks for `host_networks` in addition to the private ones.
+        backup_key: The public half of the backup key, in base64.
         nats_account: The public key of the NATS account that holds the shared state.
         nats_system_account: The public key of the NATS system account.
     """
@@ -47,8 +49,15 @@ class Installation:
     acme_directory: str = "letsencrypt"
     acme_ca: str | None = None
     email: str | None = None
+    host_networks: tuple[str, ...] = ()
+    backup_key: str | None = None
     nats_account: str
     nats_system_account: str
+
+    @property
+    def api_hostname(self) -> str:
+        """The hostname of the public API, which the wildcard DNS record covers."""
+        return f"api.{self.domain}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -92,6 +92,16 @@ class MachineDirectory:
         return self.managed / "clusters.json"
 
     @property
+    def acme_ca(self) -> Path:
+        """The file that `acme.ca_file` names, if the ACME server needs one."""
+        return self.managed / "acme-ca.pem"
+
+    @property
+    def backup_key(self) -> Path:
+        """Where `smartgw init` leaves the backup key for the operator to take away."""
+        return self.root / "backup.key"
+
+    @property
     def _membership(self) -> Path:
         return self.managed / "membership.json"
 

@@ -1,0 +1,124 @@
+"""The options that several installation commands share."""
+
+import argparse
+from ipaddress import ip_address
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from smartgw.cli.parser import Argument, argument, argument_type, int_in_range
+from smartgw_hosts.protocol.ids import check_id
+
+if TYPE_CHECKING:
+    from smartgw.features.installation.machine.directory import MachineDirectory
+
+PORT_OPTIONS: Final = {
+    "http": ("--http-port", "port for HTTP (default: 80)"),
+    "https": ("--https-port", "port for HTTPS (default: 443)"),
+    "peers": ("--peer-port", "port for tunnels and other gateways (default: 8443)"),
+    "nats": ("--nats-port", "port for NATS clients (default: 4222)"),
+    "nats_routes": ("--nats-route-port", "port for other NATS servers (default: 6222)"),
+    "redis": ("--redis-port", "port for shared rate limits (default: 6380)"),
+    "internal": ("--internal-port", "loopback port for the API and metrics (default: 9080)"),
+}
+"""The flag and the help text for each field of `Ports`."""
+
+
+def _ip_address(text: str) -> str:
+    address = ip_address(text)
+    if address.is_unspecified or address.is_multicast or address.is_link_local or "%" in text:
+        raise ValueError(f"{text} is not an address that other machines can connect to")
+    return str(address)
+
+
+def _email(text: str) -> str:
+    from smartgw.base.settings.values import is_email
+
+    if not is_email(text):
+        raise ValueError(f"{text!r} is not an email address such as ops@example.com")
+    return text
+
+
+def _acme_directory(text: str) -> str:
+    if text not in ("letsencrypt", "local") and not text.startswith("https://"):
+        raise ValueError(f"{text!r} is not letsencrypt, local or an https:// URL")
+    return text
+
+
+def port_option(name: str) -> Argument:
+    """Return the option for a field of `Ports`."""
+    flag, text = PORT_OPTIONS[name]
+    return argument(
+        flag, dest=f"{name}_port", metavar="PORT", type=int_in_range(1, 65_535), help=text
+    )
+
+
+DIR: Final = argument(
+    "--dir",
+    metavar="DIR",
+    type=Path,
+    help="this machine's directory (default: $SMARTGW_DIR, else /var/lib/smartgw for root and "
+    "~/.local/state/smartgw/machine for other users)",
+)
+MACHINE_OPTIONS: Final = (
+    argument(
+        "--id",
+        metavar="ID",
+        type=argument_type(lambda text: check_id("machine id", text)),
+        help="this machine's ID (default: its hostname)",
+    ),
+    argument(
+        "--address",
+        metavar="IP",
+        type=argument_type(_ip_address),
+        help="address at which other gateways reach this machine (default: that of the "
+        "default route)",
+    ),
+    argument(
+        "--public-address",
+        metavar="IP",
+        type=argument_type(_ip_address),
+        help="address at which clients and hosts reach this machine (default: --address)",
+    ),
+    argument(
+        "--workers",
+        metavar="N",
+        type=int_in_range(1, 64),
+        help="number of worker processes (default: 1)",
+    ),
+    *map(port_option, PORT_OPTIONS),
+    DIR,
+)
+"""The options that describe a new machine. They are None unless given."""
+ACME_OPTIONS: Final = (
+    argument(
+        "--email",
+        metavar="ADDRESS",
+        type=argument_type(_email),
+        help="contact address for the ACME account; some CAs require one",
+    ),
+    argument(
+        "--acme-directory",
+        metavar="URL",
+        type=argument_type(_acme_directory),
+        help="ACME directory URL, or `local` for the built-in CA (default: letsencrypt)",
+    ),
+    argument(
+        "--acme-ca",
+        metavar="FILE",
+        type=Path,
+        help="PEM file with the CA certificate for verifying the ACME server",
+    ),
+)
+
+
+def given_ports(args: argparse.Namespace) -> dict[str, int]:
+    """Return the ports on the command line, by field of `Ports`."""
+    ports = {name: getattr(args, f"{name}_port", None) for name in PORT_OPTIONS}
+    return {name: port for name, port in ports.items() if port is not None}
+
+
+def directory_from(args: argparse.Namespace) -> "MachineDirectory":
+    """Return the directory that `DIR` selects."""
+    from smartgw.features.installation.machine.directory import MachineDirectory
+
+    return MachineDirectory((args.dir or Path("/var/lib/smartgw")).absolute())

@@ -1,0 +1,120 @@
+"""The parts of setting up a machine that `init`, `join` and `proxy` share."""
+
+import argparse
+import time
+import tomllib
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from importlib.metadata import version
+from ipaddress import ip_address
+
+from smartgw.base.os.network import default_address
+from smartgw.base.settings.core import default_gateway_id
+from smartgw.cli.errors import CommandError
+from smartgw.cli.output import table
+from smartgw.features.installation.cli.options import PORT_OPTIONS, given_ports
+from smartgw.features.installation.machine.directory import MachineDirectory
+from smartgw.features.installation.machine.keys import generate_keys
+from smartgw.features.installation.machine.plan import MachinePlan
+from smartgw.features.installation.records import Machine, MachineState, Ports
+
+Arguments = Mapping[str, tuple[object, object]]
+"""By option: the value on the command line (None if omitted), and the value that is in effect."""
+
+
+def plan_machine(args: argparse.Namespace) -> MachinePlan:
+    """Fill in the defaults of `MACHINE_OPTIONS`, changing nothing. Raises CommandError."""
+    address = args.address or default_address()
+    if address is None:
+        raise CommandError(
+            "cannot detect this machine's address, because it has no default route; pass one "
+            "from `ip address` as --address"
+        )
+    return MachinePlan(
+        id=args.id or default_gateway_id(),
+        address=address,
+        public_address=args.public_address or address,
+        ports=Ports(**given_ports(args)),
+    )
+
+
+def prepare_machine(
+    directory: MachineDirectory, plan: MachinePlan, *, cluster: str, state: MachineState
+) -> Machine:
+    """Create the directory and the machine's own keys, and return its record. Raises OSError.
+
+    The machine counts as set up only once the caller has also stored the shared secrets, called
+    `write_config` and, last of all, `directory.save`. Until then, everything can be repeated.
+    """
+    directory.create()
+    return Machine(
+        id=plan.id,
+        cluster=cluster,
+        address=plan.address,
+        public_address=plan.public_address,
+        ports=plan.ports,
+        keys=generate_keys(directory),
+        state=state,
+        joined_at=time.time(),
+        version=version("smart-gateway"),
+    )
+
+
+def machine_arguments(
+    args: argparse.Namespace, directory: MachineDirectory, machine: Machine
+) -> Arguments:
+    """Pair `MACHINE_OPTIONS` with the values that a machine was set up with."""
+    workers = args.workers
+    with suppress(OSError, ValueError):
+        workers = tomllib.loads(directory.config.read_text()).get("processes", {}).get("workers", 1)
+    return {
+        "--id": (args.id, machine.id),
+        "--address": (args.address, machine.address),
+        "--public-address": (args.public_address, machine.public_address),
+        "--workers": (args.workers, workers),
+        **{
+            PORT_OPTIONS[name][0]: (port, getattr(machine.ports, name))
+            for name, port in given_ports(args).items()
+        },
+    }
+
+
+def reject_changes(directory: MachineDirectory, arguments: Arguments) -> None:
+    """Raise CommandError if a repeated command asks for something other than the first did."""
+    changes = [
+        f"a different {flag}" if current is None or "\n" in str(current) else f"{flag} {current}"
+        for flag, (given, current) in arguments.items()
+        if given not in (None, current)
+    ]
+    if changes:
+        raise CommandError(
+            f"this machine is already set up with {' and '.join(changes)}, so nothing was changed; "
+            f"to change a setting, edit {directory.config}; to start over and lose this "
+            f"machine's data, stop it and delete {directory.root}"
+        )
+
+
+def dns_record(domain: str, machine: Machine) -> tuple[str, str, str]:
+    """Return the name, type and value of the DNS record that sends clients to a machine."""
+    kind = "A" if ip_address(machine.public_address).version == 4 else "AAAA"
+    return f"*.{domain}", kind, machine.public_address
+
+
+def firewall_rules(machine: Machine) -> dict[str, list[int]]:
+    """Return the TCP ports to open, by who connects to them."""
+    ports = machine.ports
+    return {
+        "clients": [ports.http, ports.https],
+        "hosts and other gateways": [ports.peers, ports.nats],
+        "other gateways": [ports.nats_routes, ports.redis],
+    }
+
+
+def firewall_lines(machine: Machine) -> Iterator[str]:
+    """Yield the instructions for the machine's firewall."""
+    yield "Allow these TCP ports in your firewall:"
+    rows = [
+        (", ".join(map(str, ports)), f"from {source}")
+        for source, ports in firewall_rules(machine).items()
+    ]
+    yield from (f"  {line}" for line in table(rows))

@@ -1,0 +1,168 @@
+"""Generates a machine's smartgw.toml.
+
+The file is written once and then belongs to the operator. It never mentions another machine:
+everything that changes with the membership is in a managed file that it refers to.
+"""
+
+import json
+from collections.abc import Iterator, Mapping
+from ipaddress import IPv4Network, ip_address, ip_network
+from pathlib import Path
+from typing import Any, Final
+
+from smartgw.base.os.network import has_ipv6
+from smartgw.base.os.scratch import write_private
+from smartgw.features.installation.machine.directory import MachineDirectory
+from smartgw.features.installation.records import Installation, Machine
+from smartgw_hosts.protocol.addresses import check_public_ip, format_authority
+
+Tables = dict[str, dict[str, Any]]
+"""Settings by table. The top-level settings are in the table with an empty name."""
+
+_PRIVATE_NETWORKS: Final = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16")
+_SHARED_ADDRESS_SPACE: Final = IPv4Network("100.64.0.0/10")
+_ALIBABA_METADATA: Final = IPv4Network("100.100.0.0/16")
+_HEADER: Final = """\
+# The gateway's settings. You can edit this file: it is never rewritten, and needs no changes when
+# machines join or leave. Run `smartgw check --config FILE` after editing it.
+"""
+_COMMENTS: Final = {
+    "host_networks": "Where hosts that announce themselves on NATS may be. Tunnels work anywhere.",
+    "rate_limits.requests": "Per client address, app and minute. Apps can set their own limit.",
+    "log.access": 'Use "stdout", or the absolute path of a file that you rotate.',
+    "processes.shutdown_delay": "Raise this if a load balancer needs time to notice a shutdown.",
+}
+
+
+def settings(
+    directory: MachineDirectory, installation: Installation, machine: Machine, *, workers: int = 1
+) -> Tables:
+    """Return the settings of a new machine."""
+    ports = machine.ports
+    host_networks = _unique(
+        *_PRIVATE_NETWORKS, *_networks_around(machine.address), *installation.host_networks
+    )
+    # Certificate orders check a name's address first, so an intranet must allow its own addresses.
+    intranet = _networks_around(machine.public_address)
+    uses_private_ca = installation.acme_directory != "letsencrypt"
+    return {
+        "": {
+            "cluster": machine.cluster,
+            "gateway": machine.id,
+            "base_domains": [installation.domain],
+            "hostnames": [installation.api_hostname],
+            "host_networks": host_networks,
+        },
+        "listen": {
+            "http": listen_addresses(machine.public_address, ports.http),
+            "https": listen_addresses(machine.public_address, ports.https),
+            "peers": peer_listen_address(machine.address, ports.peers),
+            "internal": f"127.0.0.1:{ports.internal}",
+        },
+        "acme": {
+            "directories": [installation.acme_directory],
+            "email": installation.email,
+            "ca_file": installation.acme_ca and directory.acme_ca,
+        },
+        "dns": {"public_addresses": [machine.public_address]},
+        "domains": {"private_networks": intranet if uses_private_ca and intranet else None},
+        "tunnels": {
+            # Hosts dial every gateway at its own URL, so they need no load balancer.
+            "url": f"https://{format_authority(machine.public_address, ports.peers)}",
+            "server_names": _unique(machine.public_address, machine.address),
+        },
+        # A single page can load hundreds of files, and many users may share an address.
+        "rate_limits": {"requests": 6_000},
+        # An access log would eventually fill the disk of an unattended machine.
+        "log": {"access": "off"},
+        "processes": {
+            "workers": workers,
+            "handover_socket": directory.run / "handover.sock",
+            "shutdown_delay": 0,
+        },
+        "nats": {
+            "servers": [f"tls://{format_authority(machine.address, ports.nats)}"],
+            "credentials_file": directory.nats_credentials,
+            "tls_ca": directory.tls_roots,
+        },
+        "state": {"dir": directory.data / "gateway", "bucket": "smartgw"},
+        "identity": {"seed_file": directory.cluster_key},
+        "encryption": {"key_file": directory.encryption_key},
+        "peers": {"file": directory.cluster_directory},
+    }
+
+
+def write_config(
+    directory: MachineDirectory,
+    installation: Installation,
+    machine: Machine,
+    *,
+    workers: int = 1,
+    overrides: Tables | None = None,
+) -> None:
+    """Write smartgw.toml. Call this only before the machine's membership is first saved.
+
+    Raises:
+        OSError: A file could not be written.
+    """
+    if installation.acme_ca is not None:
+        write_private(directory.acme_ca, installation.acme_ca)
+    tables = settings(directory, installation, machine, workers=workers)
+    for name, values in (overrides or {}).items():
+        tables.setdefault(name, {}).update(values)
+    write_private(directory.config, _HEADER + "".join(f"{line}\n" for line in _lines(tables)))
+
+
+def listen_addresses(address: str, port: int) -> list[str]:
+    """Return the addresses to bind so that clients can connect to `address`.
+
+    A loopback address is bound by itself, which keeps a trial installation private. Any other
+    address may belong to a NAT, so all interfaces are bound.
+    """
+    if ip_address(address).is_loopback:
+        return [format_authority(address, port)]
+    return wildcard_addresses(port)
+
+
+def wildcard_addresses(port: int) -> list[str]:
+    """Return the addresses for a port on all interfaces, IPv4 first."""
+    return [f"0.0.0.0:{port}", *([f"[::]:{port}"] if has_ipv6() else [])]
+
+
+def peer_listen_address(address: str, port: int) -> str:
+    """Return the value of `listen.peers`, which takes a single address."""
+    return listen_addresses(address, port)[0 if ip_address(address).version == 4 else -1]
+
+
+def _networks_around(text: str) -> list[str]:
+    """Return the private networks that the neighbors of an address are likely to be in.
+
+    The result is empty for a public address, and never includes a cloud's metadata service.
+    """
+    address = ip_address(text)
+    if check_public_ip(text) is None:
+        return []
+    if address.is_loopback:
+        return ["127.0.0.0/8" if address.version == 4 else "::1/128"]
+    if any(address in ip_network(network) for network in _PRIVATE_NETWORKS):
+        return list(_PRIVATE_NETWORKS)
+    if address in _SHARED_ADDRESS_SPACE:  # used by Tailscale
+        return list(map(str, sorted(_SHARED_ADDRESS_SPACE.address_exclude(_ALIBABA_METADATA))))
+    return [str(ip_network((text, 24 if address.version == 4 else 48), strict=False))]
+
+
+def _unique(*values: str) -> list[str]:
+    return list(dict.fromkeys(values))
+
+
+def _lines(tables: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
+    for table, values in tables.items():
+        present = {name: value for name, value in values.items() if value is not None}
+        if present:
+            yield f"\n[{table}]" if table else ""
+        for name, value in present.items():
+            if comment := _COMMENTS.get(f"{table}.{name}".lstrip(".")):
+                yield f"# {comment}"
+            # JSON strings, numbers and lists are valid TOML.
+            text = json.dumps(str(value) if isinstance(value, Path) else value, ensure_ascii=False)
+            yield f"{name} = {text}"
