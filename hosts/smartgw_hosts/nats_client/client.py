@@ -65,6 +65,7 @@ class NatsClient:
         tls: a context, or a function that returns one for each connection attempt.
         on_state: called on the event loop with the new state after each connect or disconnect.
         before_batch: called before each batch of messages, so that urgent work can run first.
+        pinned: whether to ignore discovered servers and leave the logging of outages to the owner.
 
     Raises:
         ValueError: if a server URL or the seed is invalid. The message omits the value.
@@ -83,6 +84,7 @@ class NatsClient:
         ping_interval: float = PING_INTERVAL,
         timeout: float = 2.0,
         backoff: tuple[float, float] = (0.2, 5.0),
+        pinned: bool = False,
     ) -> None:
         if not servers:
             raise ValueError("nats: no server configured; expected at least one nats://host:port")
@@ -93,7 +95,7 @@ class NatsClient:
         self._discovered: tuple[NatsAddress, ...] = ()
         self._failed_at: dict[str, float] = {}
         self._address: NatsAddress | None = None
-        self._pinned = False
+        self._pinned = pinned
         self._nkey_seed = nkey_seed.strip() if nkey_seed is not None else None
         if self._nkey_seed is not None:
             try:
@@ -161,9 +163,9 @@ class NatsClient:
             ping_interval=self._ping_interval,
             timeout=self._timeout,
             backoff=(0.2, 1.0),  # a recovered server should not be reported as down for long
+            pinned=True,
         )
         client._configured = (address,)
-        client._pinned = True
         return client
 
     def reconnect(self) -> None:

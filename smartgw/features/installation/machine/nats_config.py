@@ -2,7 +2,7 @@
 
 import hashlib
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +22,7 @@ def render_nats_config(
     server_name: str | None = None,
     cluster_name: str = "smartgw",
     fenced: bool = False,
+    metadata: Mapping[str, str] | None = None,
 ) -> str:
     """Return the content of `nats.conf`, which changes exactly when the server must reload.
 
@@ -31,6 +32,7 @@ def render_nats_config(
         store_dir: Where JetStream stores the buckets, or None to disable JetStream.
         server_name: Defaults to the machine's ID.
         fenced: Whether to lock out the gateways. Supervisors and hosts can still connect.
+        metadata: What the server tells the supervisors of the other machines.
     """
     directory = machine.directory
     record = machine.record
@@ -47,6 +49,8 @@ def render_nats_config(
         "resolver": "MEMORY",
         "resolver_preload": account_jwts(operator, machine.membership, fenced=fenced),
     }
+    if metadata:
+        config["server_metadata"] = metadata
     if store_dir is not None:
         config["jetstream"] = {"store_dir": str(store_dir)}
     if routes:

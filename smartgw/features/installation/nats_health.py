@@ -1,0 +1,64 @@
+"""What a machine's supervisor knows about NATS, for the gateway and for commands.
+
+It is kept in a local file because it matters most when the shared state cannot be written.
+"""
+
+import json
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from smartgw.features.installation.machine.directory import MachineDirectory
+from smartgw.features.installation.membership import Membership
+from smartgw.features.installation.nats_plan import Layout, Observation, peer_of
+from smartgw.features.installation.records import Machine
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NatsHealth:
+    """The state of the installation's NATS servers, as seen from one machine.
+
+    Attributes:
+        servers: The number of servers that vote on changes.
+        down: The IDs of the machines whose servers do not respond.
+        excluded: Whether the other machines have continued without this one.
+    """
+
+    servers: int = 1
+    down: tuple[str, ...] = ()
+    excluded: bool = False
+
+    @classmethod
+    def observed(
+        cls, membership: Membership, local: Machine, layout: Layout, seen: Observation
+    ) -> "NatsHealth":
+        others = [other for other in membership.trusted if other.id != local.id]
+        if local.state != "joining" and (seen.refused_by or not layout.committed):
+            return cls(excluded=local.state != "active" or len(seen.layouts) == 0)
+        if not (layout.committed and layout.clustered):
+            return cls()
+        if seen.cluster is None:
+            down = tuple(other.id for other in others if other.id not in seen.layouts)
+            return cls(servers=seen.cluster_size or len(others) + 1, down=down)
+        offline = seen.cluster.members - seen.cluster.online
+        down = tuple(other.id for other in others if peer_of(other) in offline)
+        return cls(servers=len(seen.cluster.members), down=down)
+
+    @staticmethod
+    def path(directory: MachineDirectory) -> Path:
+        return directory.run / "nats.json"
+
+    @classmethod
+    def load(cls, directory: MachineDirectory) -> "NatsHealth":
+        """Return what the supervisor last saw, or the defaults if it has not looked yet."""
+        try:
+            document = json.loads(cls.path(directory).read_bytes())
+            return cls(
+                servers=document["servers"],
+                down=tuple(document["down"]),
+                excluded=document["excluded"],
+            )
+        except (OSError, ValueError, KeyError):
+            return cls()
+
+    def to_json(self) -> str:
+        return json.dumps(asdict(self))
