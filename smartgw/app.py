@@ -29,6 +29,7 @@ FEATURES = (
     "smartgw.features.dns.feature.DnsFeature",
     "smartgw.features.domains.feature.DomainsFeature",
     "smartgw.features.tenants.feature.TenantsFeature",
+    "smartgw.features.tokens.feature.TokensFeature",
     "smartgw.features.remote.feature.RemoteFeature",
     "smartgw.features.moves.feature.MovesFeature",
     "smartgw.features.certificates.feature.CertificatesFeature",

@@ -2,6 +2,7 @@
 
 import gc
 import os
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -36,6 +37,9 @@ settings.register_profile("thorough", settings.get_profile("smartgw"), max_examp
 settings.register_profile("longest", settings.get_profile("smartgw"), max_examples=10_000)
 settings.load_profile("smartgw")
 load_kinds()
+# Commands under test must never use the contexts that the developer saved with `smartgw login`.
+os.environ["XDG_CONFIG_HOME"] = str(Path(tempfile.gettempdir(), f"smartgw-config-{os.getpid()}"))
+os.environ.pop("SMARTGW_CONTEXT", None)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -24,6 +24,7 @@ from typing import Any
 from urllib.parse import quote, urlencode
 
 from smartgw.cli import credentials, local_gateway, progress
+from smartgw.cli.contexts import CONTEXT_VARIABLE, LOCAL, load_contexts
 from smartgw.cli.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, ConnectionAddresses
 from smartgw.cli.errors import CommandError
 from smartgw.cli.operator_proof import NONCE_HEADER
@@ -58,9 +59,10 @@ _ADDRESS = re.compile(
     re.ASCII | re.IGNORECASE,
 )
 GATEWAY_SELECTION_HELP = f"""\
-The command connects to --endpoint, ${ENDPOINT_VARIABLE}, the demo running in --dir, or the gateway
-on this machine, in that order of preference. It authenticates with --token-file, --token,
-${TOKEN_VARIABLE} or ${TOKEN_FILE_VARIABLE}. Without a token, it uses the local gateway's operator
+The command connects to --context or --endpoint, ${ENDPOINT_VARIABLE}, ${CONTEXT_VARIABLE}, the demo
+running in --dir, the current context (see `smartgw login`), or the gateway on this machine, in that
+order of preference. It authenticates with --token-file, --token, ${TOKEN_VARIABLE} or
+${TOKEN_FILE_VARIABLE}. Without a token, it uses the context's token or the local gateway's operator
 token, which only the gateway's user and root can read. A demo is only ever sent its own token.
 """
 
@@ -90,6 +92,8 @@ class ApiEndpoint:
         timeout: The timeout in seconds. Requests with non-JSON bodies use a longer timeout.
         relay_to: The `cluster/gateway` to which queries about hosts and requests are relayed.
         name: The `cluster/gateway` that handles the queries, if known.
+        ca: The PEM certificates that replace the system's trusted CAs, if any.
+        context: The name of the saved context that the address comes from, if any.
     """
 
     address: str
@@ -97,6 +101,8 @@ class ApiEndpoint:
     timeout: float = TIMEOUT
     relay_to: str = ""
     name: str = ""
+    ca: str | None = field(default=None, repr=False)
+    context: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,6 +138,7 @@ class ApiResponse:
 
 
 GATEWAY_OPTIONS = (
+    argument("--context", metavar="NAME", help="context saved by `smartgw login`"),
     argument(
         "--endpoint",
         metavar="HOST:PORT",
@@ -181,6 +188,12 @@ def endpoints(
     folder = args.dir or DEMO_FOLDER
     demo = credentials.load_demo_credentials(folder, explicit=args.dir is not None)
     token = credentials.explicit_token(args)
+    if args.context:
+        if args.endpoint or args.dir:
+            raise CommandError("--context cannot be combined with --endpoint or --dir")
+        # A token in the environment was not meant for a context that is chosen by option.
+        token = token if credentials.token_option(args) else None
+        return [_context_endpoint(args.context, token, exact=exact)]
     if explicit_address := args.endpoint or os.environ.get(ENDPOINT_VARIABLE):
         if "@" in explicit_address:
             raise CommandError(
@@ -190,6 +203,8 @@ def endpoints(
         if token is None and explicit_address in demo.addresses:
             token = demo.tokens.get(role)
         return [ApiEndpoint(explicit_address, token)]
+    if args.dir is None and (name := os.environ.get(CONTEXT_VARIABLE)):
+        return [_context_endpoint(name, token, exact=exact)]
     if demo.addresses:
         if token not in demo.tokens.values():
             # Never send the user's own token to an address that came from demo.json.
@@ -205,7 +220,16 @@ def endpoints(
         raise CommandError(
             f"{args.dir}: no demo found in this directory; pass the demo's directory with --dir"
         )
-    return [ApiEndpoint(local_gateway.find(DEFAULT_ENDPOINT, exact=exact), token)]
+    name = LOCAL if local_gateway.is_named_by_environment() else load_contexts().current
+    return [_context_endpoint(name, token, exact=exact)]
+
+
+def _context_endpoint(name: str, token: str | None, *, exact: bool) -> ApiEndpoint:
+    """Return the endpoint of a context. `token`, if any, replaces the context's own token."""
+    saved = None if name == LOCAL else load_contexts().find(name)
+    if saved is None:
+        return ApiEndpoint(local_gateway.find(DEFAULT_ENDPOINT, exact=exact), token)
+    return ApiEndpoint(saved.endpoint, token or saved.token, ca=saved.ca, context=name)
 
 
 # ---- single requests ----
@@ -280,6 +304,11 @@ def _send_once(
         else:
             value = json.loads(raw_body) if raw_body else None
         answer = ApiResponse(response.status, value, response.headers.get("ETag"), response_headers)
+    except ssl.SSLCertVerificationError as error:
+        raise Unreachable(
+            f"cannot verify the certificate of {endpoint.address} ({error.verify_message}); for a "
+            "private CA, use `smartgw login --ca FILE` or set SSL_CERT_FILE"
+        ) from None
     except (OSError, ValueError, http.client.HTTPException) as error:
         reason = error.strerror if isinstance(error, OSError) and error.strerror else error
         if write_sent and not isinstance(error, ValueError):
@@ -290,9 +319,11 @@ def _send_once(
                 ),
                 changed=True,
             ) from None
+        fix = "start a gateway, or pass its internal listener with --endpoint HOST:PORT"
+        if endpoint.context:
+            fix = f"this is context {endpoint.context}, see smartgw contexts"
         raise Unreachable(
-            f"cannot reach a gateway at {endpoint.address} ({reason}); start a gateway, or pass "
-            "its internal listener with --endpoint HOST:PORT"
+            f"cannot reach a gateway at {endpoint.address} ({reason}); {fix}"
         ) from None
     finally:
         if connection is not None:
@@ -301,6 +332,11 @@ def _send_once(
         raise Unreachable(
             f"{endpoint.address} returned an unexpected response for {path} (status "
             f"{response.status}); pass a gateway's internal listener with --endpoint HOST:PORT"
+        )
+    if answer.status == 401 and endpoint.context:
+        raise CommandError(
+            f"{endpoint.address} rejected the token, which may be expired or revoked; log in again "
+            f"with: smartgw login {endpoint.address} --name {endpoint.context}"
         )
     if answer.status != 401 or endpoint.token is not None:
         return answer, None
@@ -335,7 +371,8 @@ def _connect(
                 f"{addresses.host}; use https://, or pass the IP address directly"
             )
         if tls:
-            sock = ssl.create_default_context().wrap_socket(sock, server_hostname=host)
+            context = ssl.create_default_context(cadata=endpoint.ca)
+            sock = context.wrap_socket(sock, server_hostname=host)
     except BaseException:
         sock.close()
         raise
@@ -358,8 +395,8 @@ def response_body(answer: ApiResponse, expected: Sequence[int] = (200,)) -> Any:
         return answer.body
     if answer.status == 401:
         raise CommandError(
-            "the gateway requires a service token; pass it with --token-file, or run this "
-            "command on the gateway's machine as the user that runs the gateway"
+            "the gateway requires a service token; run `smartgw login`, pass --token-file, or run "
+            "this command on the gateway's machine as the user that runs the gateway"
         )
     raise CommandError(answer.error)
 

@@ -2,7 +2,8 @@
 
 | Token source | Sent to |
 |---|---|
-| An option or variable | The explicitly selected gateway, or else the local gateway |
+| An option or variable | The selected endpoint or context, or else the local gateway |
+| A saved context | The endpoint of that context |
 | A demo | The gateways listed in its demo.json |
 | The operator token file | A local gateway that has proved that it knows the token |
 """
@@ -115,27 +116,30 @@ def explicit_token(args: argparse.Namespace) -> str | None:
         CommandError: The token is malformed, or its file cannot be read.
     """
     if args.token is not None:
-        return _validate_token("--token", str(args.token))
+        return validate_token("--token", str(args.token))
     path = args.token_file
     if path is None:
         if token := os.environ.get(TOKEN_VARIABLE):
-            return _validate_token(f"${TOKEN_VARIABLE}", token)
+            return validate_token(f"${TOKEN_VARIABLE}", token)
         path = os.environ.get(TOKEN_FILE_VARIABLE)
-    if not path:
-        return None
+    return read_token_file(Path(path)) if path else None
+
+
+def read_token_file(path: Path) -> str:
+    """Return the token in a file. Raises CommandError."""
     try:
         with open(path, encoding="ascii") as file:
-            return _validate_token(str(path), file.read(MAX_TOKEN_LENGTH + 1).strip())
+            return validate_token(str(path), file.read(MAX_TOKEN_LENGTH + 1).strip())
     except (OSError, UnicodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "not an ASCII text file"
         raise CommandError(f"{path}: cannot read the token: {reason}") from None
 
 
-def _validate_token(source: str, token: str) -> str:
+def validate_token(source: str, token: str) -> str:
     """Validate the token's format and return it. Errors never include the token."""
     if len(token) > MAX_TOKEN_LENGTH or not _TOKEN.fullmatch(token):
         raise CommandError(
-            f"{source}: does not contain a valid token; create one with `smartgw dev-tokens create`"
+            f"{source}: does not contain a valid token; create one with `smartgw tokens create`"
         )
     return token
 

@@ -55,6 +55,11 @@ def find(default: str, *, exact: bool = False) -> str:
     return min(installations)
 
 
+def is_named_by_environment() -> bool:
+    """Return whether an environment variable selects a particular local gateway."""
+    return bool(os.environ.get(LISTEN_VARIABLE) or os.environ.get(CONFIG_VARIABLE))
+
+
 def _running_gateways() -> dict[str, str]:
     """Map the address of each of the current user's running gateways to its installation."""
     installations = {}

@@ -21,7 +21,16 @@ from smartgw.cli.suggest import did_you_mean
 from smartgw_hosts.protocol.addresses import Address, AddressRefused, parse_address
 from smartgw_hosts.protocol.ids import check_cluster_id, check_id
 
-COMMON_OPTIONS = ("--endpoint", "--token-file", "--token", "--dir", "--json", "--version", "--help")
+COMMON_OPTIONS = (
+    "--context",
+    "--endpoint",
+    "--token-file",
+    "--token",
+    "--dir",
+    "--json",
+    "--version",
+    "--help",
+)
 """Options shared by several commands. They are listed last in the help."""
 
 T = TypeVar("T")

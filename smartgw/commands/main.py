@@ -199,10 +199,13 @@ COMMANDS = {
         "Print a shell completion script",
         extras="terminal",
     ),
+    "contexts": Entry(
+        "smartgw.commands.login:CONTEXTS", Group.OTHER, "List and switch saved installations"
+    ),
     "dev-tokens": Entry(
         "smartgw.features.keys.cli.token",
         Group.OTHER,
-        "Create signed API tokens for development",
+        "Simulate an identity provider for development",
         extras="gateway",
     ),
     "dig": Entry(
@@ -223,6 +226,10 @@ COMMANDS = {
         Group.OTHER,
         "Create and inspect host, cluster and encryption keys",
     ),
+    "login": Entry(
+        "smartgw.commands.login:LOGIN", Group.OTHER, "Save an installation's URL and API token"
+    ),
+    "logout": Entry("smartgw.commands.login:LOGOUT", Group.OTHER, "Remove a saved context"),
     "owner": Entry("smartgw.features.clusters.cli", Group.OTHER, "Show which cluster owns an app"),
     "probe": Entry(
         "smartgw.features.probes.cli",
@@ -237,6 +244,9 @@ COMMANDS = {
         Group.OTHER,
         "Replay a recording of host discovery",
         extras="gateway",
+    ),
+    "tokens": Entry(
+        "smartgw.features.tokens.cli", Group.OTHER, "Manage API tokens for people and pipelines"
     ),
     "undrain": Entry(
         "smartgw.features.hosts.cli.drain:UNDRAIN",

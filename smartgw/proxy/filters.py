@@ -454,6 +454,8 @@ class Filters:
         plain = access is None and exchange.forward_token is None and exchange.routed is None
         result: Reason | FilterAction | None = None
         if not plain or headers.CREDENTIAL in exchange.request.captured:
+            if plain and exchange.vhost is self._router.own_vhost:
+                return None  # API tokens look like API keys, and the API verifies them itself.
             result = self.callers.authenticate(exchange, access)
         if exchange.forward_token is None and reaches_tenant(exchange.vhost):
             self.callers.strip_credentials(exchange)

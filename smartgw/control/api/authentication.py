@@ -320,6 +320,11 @@ async def _fetch_document(url: str, resolver: CachingResolver) -> bytes | KeyLoa
     return content if status == 200 else KeyLoadFailure(f"responded with status {status}")
 
 
+API_TOKEN_ISSUER: Final = "api-token"
+API_TOKEN_PREFIX: Final = "sgw_servicetoken_"
+"""Shaped like the start of an API key, so that the proxy also hides tokens from apps and logs."""
+_API_TOKEN: Final = re.compile(rf"(?i:bearer) ({API_TOKEN_PREFIX}[\w-]{{1,200}})", re.ASCII)
+
 RENEWAL_SECONDS = 2.0
 """The maximum time that a request with an unknown key id waits for a reload."""
 
@@ -329,7 +334,7 @@ class Credentials:
 
     `operator` holds the operator token, which is accepted as a service on the internal listener.
     `identity` returns the key that signs dashboard tokens, or None. `refused` counts rejections by
-    reason.
+    reason. The feature that stores API tokens replaces `verify_api_token`.
     """
 
     def __init__(
@@ -339,6 +344,7 @@ class Credentials:
         identity: Callable[[], Identity | None] = lambda: None,
     ) -> None:
         self.operator = operator
+        self.verify_api_token: Callable[[str], Caller | Refusal] = lambda _: Refusal.UNKNOWN_KEY
         self._identity = identity
         self.refused: Counter[Refusal] = Counter({reason: 0 for reason in Refusal})
         self._log = RateLimitedLogger(60.0, _log)
@@ -408,6 +414,12 @@ class Credentials:
 
     async def caller(self, headers: Sequence[str]) -> Caller | None:
         """Return the calling service or session, or None."""
+        verdict = self._api_token_verdict(headers)
+        if isinstance(verdict, Refusal):
+            self._refuse(verdict, API_TOKEN_ISSUER)
+            return None
+        if verdict is not None:
+            return verdict
         token = extract_bearer_token(headers)
         verdict = self._verify(token)
         # `Refusal` is also a string, so check for it explicitly.
@@ -426,8 +438,12 @@ class Credentials:
 
         This never reloads keys and does not count rejections.
         """
-        verdict = self._verify(extract_bearer_token(headers))
+        verdict = self._api_token_verdict(headers) or self._verify(extract_bearer_token(headers))
         return verdict if isinstance(verdict, Caller) else None
+
+    def is_revoked(self, headers: Sequence[str]) -> bool:
+        """Return whether a request's API token is no longer valid. Event streams poll this."""
+        return isinstance(self._api_token_verdict(headers), Refusal)
 
     async def issuer_keys(self, issuer: str, kid: str | None) -> tuple[bytes | None, bool]:
         """Implement `smartgw.proxy.auth.token_cache.IssuerSource`."""
@@ -437,6 +453,11 @@ class Credentials:
         if source.content is None or (kid is not None and source.keys.find(kid) is None):
             await source.renew()
         return source.content, source.content is not None and not source.error
+
+    def _api_token_verdict(self, headers: Sequence[str]) -> Caller | Refusal | None:
+        """Verify an API token. Return None for any other kind of credential."""
+        match = _API_TOKEN.fullmatch(headers[0]) if len(headers) == 1 else None
+        return None if match is None else self.verify_api_token(match[1])
 
     def _verify(self, token: str | Refusal) -> Caller | Refusal:
         issuers = {

@@ -21,7 +21,13 @@ from pydantic import Field
 from smartgw.base.rights import Right
 from smartgw.base.telemetry.problem import Severity, SubjectKind
 from smartgw.control.api import models
-from smartgw.control.api.authentication import CODE_SECONDS, READ_ONLY_ISSUER, DashboardSignIn
+from smartgw.control.api.authentication import (
+    API_TOKEN_ISSUER,
+    CODE_SECONDS,
+    READ_ONLY_ISSUER,
+    Credentials,
+    DashboardSignIn,
+)
 from smartgw.control.api.operations import (
     Access,
     AccessGuard,
@@ -95,6 +101,13 @@ async def serve_dashboard(
                 "read_only",
                 "a dashboard session cannot create another session; run: smartgw dashboard",
             )
+        if caller.issuer == API_TOKEN_ISSUER:
+            # Sessions are not stored, so one would outlive the token's revocation.
+            message = (
+                "an API token cannot open the dashboard; run `smartgw dashboard --context local` "
+                "on the gateway's machine"
+            )
+            raise ApiError(403, "not_allowed", message)
         code = sign_in.code(time.time(), caller if action == "write" else None)
         return json_response({"code": code, "seconds": CODE_SECONDS})
     # The code is sent in a header, which a cross-origin page cannot do without a preflight.
@@ -433,8 +446,11 @@ class _CachedResponse:
 class LiveStreams(Endpoints, tag="gateway"):
     """Streams the responses of read-only, unmetered JSON operations."""
 
-    def __init__(self, routes: Callable[[], Iterable[BoundOperation]]) -> None:
+    def __init__(
+        self, routes: Callable[[], Iterable[BoundOperation]], credentials: Credentials
+    ) -> None:
         self._routes = routes
+        self._credentials = credentials
         self._responses: dict[tuple[str | None, str], _CachedResponse] = {}
         self._open = 0
         self._cooldown_until = 0.0
@@ -525,6 +541,8 @@ class LiveStreams(Endpoints, tag="gateway"):
         sent_at = 0.0
         while not self._closing.is_set() and loop.time() < end:
             if (transport := request.transport) is None:
+                return
+            if self._credentials.is_revoked(request.headers.getall("Authorization", ())):
                 return
             # Skip this round while the client has not yet read the previous event.
             if not transport.get_write_buffer_size():

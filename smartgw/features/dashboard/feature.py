@@ -28,7 +28,7 @@ class DashboardFeature(Feature):
 
     @cached_property
     def _streams(self) -> LiveStreams:
-        return LiveStreams(lambda: self.context.api.routes)
+        return LiveStreams(lambda: self.context.api.routes, self.context.credentials)
 
     def routes(self) -> Iterable[BoundOperation]:
         return (*OverviewApi(self.context).bounds, *self._streams.bounds)

@@ -6,6 +6,7 @@ import os
 import sys
 
 from smartgw.cli.client import GATEWAY_OPTIONS, GATEWAY_SELECTION_HELP, connect
+from smartgw.cli.errors import CommandError
 from smartgw.cli.parser import Command, argument
 
 EXAMPLES = f"""\
@@ -27,6 +28,11 @@ examples:
 
 def run(args: argparse.Namespace) -> int:
     api = connect(args)
+    if context := api.responder.context:
+        raise CommandError(
+            f"the dashboard is not available through context {context}; use `smartgw top`, or run "
+            "this command with --context local on a gateway's machine"
+        )
     code = api.post(f"/dashboard/{'write' if args.write else 'code'}")["code"]
     address = api.responder.address.rstrip("/")
     origin = address if "://" in address else f"http://{address}"

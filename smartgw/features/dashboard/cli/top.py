@@ -43,7 +43,12 @@ def run(args: argparse.Namespace) -> int:
 
 def _run_command(arguments: Sequence[str], args: argparse.Namespace) -> str:
     """Run a smartgw command against the same gateways and return its output."""
-    options = {"--endpoint": args.endpoint, "--dir": args.dir, "--token-file": args.token_file}
+    options = {
+        "--context": args.context,
+        "--endpoint": args.endpoint,
+        "--dir": args.dir,
+        "--token-file": args.token_file,
+    }
     flags = [part for flag, value in options.items() if value for part in (flag, str(value))]
     # Other users can see command-line arguments, but not the environment.
     token = {TOKEN_VARIABLE: args.token} if args.token else {}

@@ -34,6 +34,11 @@ def run(args: argparse.Namespace) -> int:
         return _drain_host(api, args)
     if args.cluster:
         raise CommandError("--cluster can only be used together with --host")
+    if context := api.responder.context:
+        raise CommandError(
+            f"context {context} can reach any of its gateways; on the machine that you want to "
+            "drain or undrain, run this command with --context local"
+        )
     if len(api.gateways) > 1:
         addresses = ", ".join(gateway.address for gateway in api.gateways)
         raise CommandError(

@@ -9,6 +9,7 @@ import pytest
 from aiohttp import ClientSession
 
 from smartgw.app import feature_classes
+from smartgw.base.rights import Right
 from smartgw.control.api.operations import Access, Operation
 from tests.support.api import issuer as issuing
 from tests.support.api.fakes import FakeGateway, FakeHost, make_fake_api
@@ -130,7 +131,10 @@ async def test_services_are_authorized(listener: ApiListener) -> None:
         for operation in control_operations(listener):
             field = f"Bearer {issuing.token()}"
             status, body, _ = await call(session, listener, operation, [field])
-            assert status not in (401, 403, 405, 500), (operation.name, body)
+            if operation.required_right is Right.ADMIN:
+                assert status == 403, "an issuer does not grant admin by default"
+            else:
+                assert status not in (401, 403, 405, 500), (operation.name, body)
 
 
 async def test_authentication_precedes_request_validation(listener: ApiListener) -> None:

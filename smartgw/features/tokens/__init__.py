@@ -1,0 +1,1 @@
+"""API tokens, which authenticate people and pipelines without an identity provider."""
