@@ -37,6 +37,7 @@ FEATURES = (
     "smartgw.features.changes.feature.ChangesFeature",
     "smartgw.features.probes.feature.ProbesFeature",
     "smartgw.features.metering.feature.MeteringFeature",
+    "smartgw.features.installation.feature.InstallationFeature",
     "smartgw.features.dashboard.feature.DashboardFeature",
 )
 """The features, in the order in which their hooks are called."""
@@ -60,6 +61,8 @@ class SmartGateway:
     Args:
         activated: Sockets inherited from the service manager (socket activation).
         as_json: Whether workers log in JSON.
+        require_ready: Whether a handover fails if it would replace a ready gateway with one that
+            is not ready.
     """
 
     def __init__(
@@ -68,11 +71,13 @@ class SmartGateway:
         *,
         activated: Sequence[ListeningSocket] = (),
         as_json: bool = False,
+        require_ready: bool = False,
     ) -> None:
         load_kinds()
         self._settings = settings
         self._activated = activated
         self._as_json = as_json
+        self._require_ready = require_ready
         self._core: Core | None = None
 
     @property
@@ -98,7 +103,7 @@ class SmartGateway:
             if takeover is not None:
                 with predecessor.running():
                     await self._start_components(reporting=False)
-                    await core.handover.take_over(takeover)
+                    await core.handover.take_over(takeover, require_ready=self._require_ready)
             else:
                 await self._start_components(reporting=True)
                 await core.api_listeners.open_internal(listeners.internal.socket)

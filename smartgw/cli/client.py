@@ -154,7 +154,7 @@ GATEWAY_OPTIONS = (
         "--dir",
         metavar="DIR",
         type=Path,
-        help=f"directory of a running demo (default: {DEMO_FOLDER})",
+        help=f"directory of a machine or a running demo (default: {DEMO_FOLDER})",
     ),
     JSON,
 )
@@ -216,10 +216,8 @@ def endpoints(
             token = demo.tokens.get(role)
         return [ApiEndpoint(address, token) for address in demo.addresses]
     if args.dir is not None:
-        # Fail instead of falling back, which could change the wrong gateway.
-        raise CommandError(
-            f"{args.dir}: no demo found in this directory; pass the demo's directory with --dir"
-        )
+        # Never fall back to another gateway, which could be the wrong one to change.
+        return [ApiEndpoint(local_gateway.machine_address(args.dir, DEFAULT_ENDPOINT), token)]
     name = LOCAL if local_gateway.is_named_by_environment() else load_contexts().current
     return [_context_endpoint(name, token, exact=exact)]
 

@@ -17,9 +17,38 @@ from smartgw.cli.errors import CommandError
 
 CONFIG_VARIABLE = "SMARTGW_CONFIG"
 LISTEN_VARIABLE = "SMARTGW_LISTEN__INTERNAL"
+DIRECTORY_VARIABLE = "SMARTGW_DIR"
+SYSTEM_DIRECTORY = Path("/var/lib/smartgw")
+CONFIG_NAME = "smartgw.toml"
 SYSTEM_CONFIG = Path("/etc/smartgw/smartgw.toml")
 _MAX_FILE_BYTES = 1 << 20
 _LOOPBACK = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}
+
+
+def machine_directory(explicit: Path | None = None) -> Path:
+    """Return the directory of the machine that `smartgw init` or `smartgw join` sets up."""
+    if chosen := explicit or os.environ.get(DIRECTORY_VARIABLE):
+        return Path(os.path.abspath(chosen))
+    # The service user owns the system directory.
+    if os.geteuid() == 0 or os.access(SYSTEM_DIRECTORY, os.W_OK):
+        return SYSTEM_DIRECTORY
+    state_home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    return Path(state_home, "smartgw", "machine")
+
+
+def machine_address(directory: Path, default: str) -> str:
+    """Return the address of the gateway in a machine's directory. Raises CommandError."""
+    try:
+        return _configured_address(directory / CONFIG_NAME, default)
+    except PermissionError:
+        raise CommandError(f"cannot read {directory}; run this command with sudo") from None
+    except (FileNotFoundError, NotADirectoryError):
+        raise CommandError(
+            f"{directory}: no demo found in this directory, and no machine; pass the right "
+            "directory with --dir"
+        ) from None
+    except (OSError, ValueError) as error:
+        raise CommandError(f"cannot read {directory / CONFIG_NAME}: {error}") from None
 
 
 def find(default: str, *, exact: bool = False) -> str:
@@ -42,6 +71,10 @@ def find(default: str, *, exact: bool = False) -> str:
                 f"cannot read listen.internal from ${CONFIG_VARIABLE} ({path}: {reason}); "
                 "name the gateway with --endpoint HOST:PORT"
             ) from None
+    # The unit's private /tmp hides its gateway from `_running_gateways`.
+    directory = machine_directory()
+    if os.environ.get(DIRECTORY_VARIABLE) or os.path.exists(directory / CONFIG_NAME):
+        return machine_address(directory, default)
     installations = _running_gateways()
     for address in _system_addresses(default):
         installations.setdefault(address, "")

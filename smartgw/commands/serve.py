@@ -74,7 +74,14 @@ def run(args: argparse.Namespace) -> int:
     try:
         inherited_sockets = activated_sockets(os.environ, os.getpid())
         uvloop.run(
-            _serve(settings, read_settings, inherited_sockets, early_sighups, as_json=args.json)
+            _serve(
+                settings,
+                read_settings,
+                inherited_sockets,
+                early_sighups,
+                as_json=args.json,
+                require_ready=args.require_ready,
+            )
         )
     except EnrollmentError as error:
         raise CommandError(f"the enrollment file is invalid\n{error}") from None
@@ -95,6 +102,7 @@ async def _serve(
     early_sighups: Sequence[int],
     *,
     as_json: bool,
+    require_ready: bool = False,
 ) -> None:
     """Run a gateway until it shuts down.
 
@@ -113,7 +121,9 @@ async def _serve(
             "TRUST ON FIRST USE is enabled: anyone with access to NATS can take over an app's "
             'traffic. Use it only for development; otherwise set enrollment.mode = "required"'
         )
-    gateway = SmartGateway(settings, activated=inherited_sockets, as_json=as_json)
+    gateway = SmartGateway(
+        settings, activated=inherited_sockets, as_json=as_json, require_ready=require_ready
+    )
     tasks: set[asyncio.Task[None]] = set()
 
     def spawn(coroutine: Coroutine[None, None, None]) -> None:
@@ -184,6 +194,11 @@ COMMAND = Command(
             "--workers",
             metavar="N",
             help="number of worker processes (overrides processes.workers)",
+        ),
+        argument(
+            "--require-ready",
+            action="store_true",
+            help="exit instead of replacing a ready gateway with one that is not ready",
         ),
         argument("--json", action="store_true", help="log JSON lines to stderr"),
     ),

@@ -301,12 +301,18 @@ class Handover:
         self._api_listeners = api_listeners
         self._offer: HandoverServer | None = None
 
-    async def take_over(self, takeover: Takeover) -> None:
-        """Replace the running gateway once this process is able to serve its hosts."""
+    async def take_over(self, takeover: Takeover, *, require_ready: bool = False) -> None:
+        """Replace the running gateway once this process is able to serve its hosts.
+
+        Raises:
+            HandoverFailed: `require_ready` is true, and only the running gateway is ready.
+        """
         context = self._context
         await context.readiness.wait_for(takeover.hosts)
         # The previous process must not stop while one of our workers is being replaced.
         await context.data_plane.wait_started()
+        if require_ready and takeover.state.get("ready"):
+            await self._wait_until_ready()
         for feature in context.features:
             await feature.take_over(takeover)
         await context.data_plane.run_drain_step(DrainStep.RESUME)
@@ -314,6 +320,15 @@ class Handover:
         await takeover.take()
         context.heartbeat.reporting = True
         context.heartbeat.report_now()
+
+    async def _wait_until_ready(self) -> None:
+        readiness = self._context.readiness
+        deadline = time.monotonic() + _TIMEOUT
+        while not readiness.ready:
+            if time.monotonic() > deadline:
+                missing = "; ".join(readiness.check().missing)
+                raise HandoverFailed(0, f"this gateway is not ready to take over ({missing})")
+            await asyncio.sleep(0.05)
 
     def offer(self, *, needed: bool) -> None:
         """Listen for the next process, if handover is enabled. See `HandoverServer.open`."""
@@ -329,8 +344,9 @@ class Handover:
     # ---- in the old process, called by `HandoverServer` ----
 
     def state(self) -> Mapping[str, Any]:
-        """Return the ids of the healthy hosts, and the fields that features add."""
-        state = {"hosts": self._context.readiness.hosts.routed()}
+        """Return the ids of the healthy hosts, the readiness, and the fields that features add."""
+        readiness = self._context.readiness
+        state = {"hosts": readiness.hosts.routed(), "ready": readiness.ready}
         for feature in self._context.features:
             state.update(feature.handover_state())
         return state

@@ -123,6 +123,9 @@ LIBRARY = "smartgw_native"
 """The name of the shared library into which mypyc links all compiled modules."""
 CODE_FILE = f"{LIBRARY}__mypyc{EXTENSION_SUFFIXES[0]}"
 
+VARIABLE = "SMARTGW_NATIVE"
+"""Set to `off` to ignore compiled modules, or to an absolute path to build them there."""
+
 _ROOTS = Path(__file__).parents[3], Path(__file__).parents[3] / "hosts"
 _active = False
 
@@ -147,15 +150,27 @@ def stub_file(module: str) -> str:
     return module.rpartition(".")[0] + EXTENSION_SUFFIXES[0]
 
 
-def build_dir() -> Path:
-    """Return the directory of compiled modules for the current source and Python version."""
+def is_checkout() -> bool:
+    """Return whether the package is running from a source checkout."""
+    return (_ROOTS[0] / "pyproject.toml").exists()
+
+
+def build_dir(location: str | None = None) -> Path:
+    """Return the directory of compiled modules for the current source and Python version.
+
+    Args:
+        location: Where to look if the environment has no build. It overrides `VARIABLE`.
+    """
     digest = hashlib.sha256()
     for module, path in sources().items():
         # The file name includes the ABI tag, which all builds of a Python version share.
         digest.update(f"\0{module}\0{stub_file(module)}\0".encode() + path.read_bytes())
     folder = Path(LIBRARY, digest.hexdigest()[:16])
-    wheel_dir = _ROOTS[0] / folder
-    return wheel_dir if wheel_dir.is_dir() else sysconfig.get_path("platlib") / folder
+    candidates = [_ROOTS[0] / folder, sysconfig.get_path("platlib") / folder]
+    location = location or os.environ.get(VARIABLE, "")
+    if os.path.isabs(location):
+        candidates.append(location / folder)
+    return next(filter(Path.is_dir, candidates), candidates[-1])
 
 
 def install() -> bool:
@@ -164,7 +179,7 @@ def install() -> bool:
     Set `SMARTGW_NATIVE=off` to disable compiled modules when debugging.
     """
     global _active
-    if os.environ.get("SMARTGW_NATIVE") == "off":
+    if os.environ.get(VARIABLE) == "off":
         return False
     try:
         folder = build_dir()

@@ -17,6 +17,7 @@ import contextlib
 import hmac
 import json
 import logging
+import os
 import re
 import secrets
 import time
@@ -70,9 +71,10 @@ class Operator:
     def write(self, folders: Sequence[Path], endpoint: str) -> None:
         """Write the token file to the first writable directory. Failures are only logged.
 
-        `endpoint` is the address of the internal listener, which is stored with the token.
+        `endpoint` is the address of the internal listener, which is stored with the token. The pid
+        tells a supervisor which process is serving.
         """
-        text = json.dumps({"endpoint": endpoint, "token": self._token}) + "\n"
+        text = json.dumps({"endpoint": endpoint, "token": self._token, "pid": os.getpid()}) + "\n"
         for folder in folders:
             try:
                 folder.mkdir(mode=0o700, exist_ok=True)

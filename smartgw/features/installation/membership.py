@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 from smartgw.features.installation.records import (
     CLUSTER_CODEC,
@@ -12,6 +12,9 @@ from smartgw.features.installation.records import (
     Installation,
     Machine,
 )
+
+MEMBERSHIP_PATH: Final = "/api/v3/membership"
+PROGRESS_PATH: Final = f"{MEMBERSHIP_PATH}/progress"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -5,6 +5,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from smartgw.cli.local_gateway import machine_directory
 from smartgw.cli.parser import Argument, argument, argument_type, int_in_range
 from smartgw_hosts.protocol.ids import check_id
 
@@ -121,4 +122,4 @@ def directory_from(args: argparse.Namespace) -> "MachineDirectory":
     """Return the directory that `DIR` selects."""
     from smartgw.features.installation.machine.directory import MachineDirectory
 
-    return MachineDirectory((args.dir or Path("/var/lib/smartgw")).absolute())
+    return MachineDirectory(machine_directory(args.dir))

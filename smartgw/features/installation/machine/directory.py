@@ -43,6 +43,31 @@ class MachineDirectory:
         return self.root / "run"
 
     @property
+    def logs(self) -> Path:
+        """The output of the supervised processes."""
+        return self.root / "logs"
+
+    def log(self, name: str) -> Path:
+        return self.logs / f"{name}.log"
+
+    @property
+    def left(self) -> Path:
+        """A marker that the machine has left or was removed, and must not start again."""
+        return self.root / "left"
+
+    @property
+    def supervisor_lock(self) -> Path:
+        return self.run / "supervisor.lock"
+
+    @property
+    def supervisor_status(self) -> Path:
+        return self.run / "supervisor.json"
+
+    @property
+    def upgrade_request(self) -> Path:
+        return self.run / "upgrade.json"
+
+    @property
     def cluster_key(self) -> Path:
         """The file that `identity.seed_file` names."""
         return self.keys / "cluster.seed"

@@ -14,7 +14,10 @@ class Services(Protocol):
     """The supervised processes, by name. A process that exits is restarted with a backoff."""
 
     async def ensure(self, name: str, command: Sequence[str]) -> None:
-        """Start the service unless it is running."""
+        """Start the service unless it is running.
+
+        Call this in every round, so that an upgrade can restart a program that has changed.
+        """
 
     async def stop(self, name: str) -> None:
         """Stop the service, wait for it to exit, and keep it stopped."""

@@ -1,0 +1,150 @@
+"""API endpoints for the records of an installation (contract 18)."""
+
+from typing import Annotated, Any
+
+from pydantic import Field
+
+from smartgw.base.rights import Right
+from smartgw.control.api.authentication import Operator
+from smartgw.control.api.models import Error, Model
+from smartgw.control.api.operations import Call, Endpoints, Reply, ResponseSpec, endpoint
+from smartgw.control.api.resources import newer_version, no_state, not_stored, unavailable
+from smartgw.control.api.responses import ApiError, BadBody
+from smartgw.control.context import Context
+from smartgw.features.installation import service
+from smartgw.features.installation.membership import MEMBERSHIP_PATH, PROGRESS_PATH, Membership
+from smartgw.features.installation.records import Machine
+from smartgw.state.config_state import ConfigState, StateChange
+from smartgw.state.interface import ChangePlan, StateUnavailable
+from smartgw.state.kinds import key_of
+from smartgw.state.store import JetStreamStore
+
+
+class MembershipRecords(Model):
+    """An installation's settings, clusters and machines, as they are stored."""
+
+    installation: dict[str, Any] = Field(examples=[{"id": "4f2a", "domain": "apps.example.com"}])
+    clusters: list[dict[str, Any]] = Field(examples=[[{"id": "east"}]])
+    machines: list[dict[str, Any]] = Field(
+        examples=[[{"id": "gw-1", "cluster": "east", "state": "active"}]],
+        description="The machines in the order in which they joined.",
+    )
+    revision: int = Field(examples=[42], description="The highest revision among the records.")
+
+
+class MembershipView(MembershipRecords):
+    """This gateway's copy of the membership."""
+
+    live: bool = Field(examples=[True], description="False while NATS is unavailable.")
+    state_revision: int = Field(
+        examples=[57], description="The revision of the shared state that the copy belongs to."
+    )
+
+
+class ProgressReport(Model):
+    """A supervisor's report about its machine."""
+
+    version: str = Field(max_length=64, examples=["1.0.0"])
+    progress: dict[Annotated[str, Field(max_length=64)], Annotated[str, Field(max_length=2000)]] = (
+        Field(max_length=16, examples=[{"nats": "ready"}])
+    )
+
+
+_STORED = ResponseSpec(204, "The records are stored.")
+_UNAVAILABLE = ResponseSpec(503, "The shared state is unavailable.", Error)
+
+
+class MembershipApi(Endpoints, tag="installation"):
+    """The endpoints through which a supervisor reads the membership and reports its progress."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+
+    @endpoint(
+        "GET",
+        MEMBERSHIP_PATH,
+        ResponseSpec(200, "The installation's records.", MembershipView),
+        ResponseSpec(404, "The installation was not created by `smartgw init`.", Error),
+        ResponseSpec(409, "A newer version has written one of the records.", Error),
+        _UNAVAILABLE,
+        right=Right.ADMIN,
+    )
+    async def get_membership(self, call: Call) -> Reply:
+        """Get the installation's clusters and machines."""
+        store = self._store()
+        if service.has_unreadable_records(store.state):
+            # A partial list would look as if a machine had been removed.
+            raise newer_version("a record of the installation")
+        membership = service.membership_of(store.state)
+        if membership is None and not store.live:
+            raise unavailable(f"{store.fault}; try again")
+        if membership is None:
+            message = "this installation was not created by `smartgw init`"
+            raise ApiError(404, "no_installation", message)
+        freshness = {"live": store.live, "state_revision": store.state.revision}
+        return Reply(membership.to_json() | freshness)
+
+    @endpoint(
+        "PUT",
+        MEMBERSHIP_PATH,
+        _STORED,
+        _UNAVAILABLE,
+        right=Right.ADMIN,
+        internal=True,
+    )
+    async def create_membership(self, call: Call, body: MembershipRecords) -> Reply:
+        """Store the first records of an installation.
+
+        The supervisor calls this once after `smartgw init`, with the operator token. The only
+        machine must be the one that runs this gateway.
+        """
+        _require_operator(call)
+        try:
+            membership = Membership.from_json(body.model_dump())
+        except ValueError as error:
+            raise BadBody(("", str(error))) from None
+        if [machine.id for machine in membership.machines] != [self._context.settings.gateway]:
+            raise BadBody(("/machines", "must contain only the machine of this gateway"))
+        return await self._commit(lambda state: service.first_records(state, membership))
+
+    @endpoint(
+        "PUT",
+        PROGRESS_PATH,
+        _STORED,
+        ResponseSpec(404, "This gateway's machine has no record.", Error),
+        _UNAVAILABLE,
+        right=Right.ADMIN,
+        internal=True,
+    )
+    async def report_progress(self, call: Call, body: ProgressReport) -> Reply:
+        """Report the progress of this gateway's machine.
+
+        The supervisor calls this with the operator token.
+        """
+        _require_operator(call)
+        machine_id = self._context.settings.gateway
+
+        def plan(state: ConfigState) -> StateChange:
+            machine = state.get(f"machines.{machine_id}", Machine)
+            if machine is None:
+                raise ApiError(404, "unknown_machine", f"no machine is named {machine_id}")
+            return {key_of(machine): service.with_progress(machine, body.progress, body.version)}
+
+        return await self._commit(plan)
+
+    async def _commit(self, plan: ChangePlan) -> Reply:
+        try:
+            await self._store().commit(plan)
+        except StateUnavailable as error:
+            raise not_stored(error) from None
+        return Reply(status=204)
+
+    def _store(self) -> JetStreamStore:
+        if self._context.store is None:
+            raise no_state()
+        return self._context.store
+
+
+def _require_operator(call: Call) -> None:
+    if call.caller is not Operator.caller:
+        raise ApiError(403, "not_allowed", "only the machine's own supervisor may call this")

@@ -1,0 +1,98 @@
+"""`smartgw upgrade`: moves this machine to the installed version (contract 18.7)."""
+
+import argparse
+import os
+import secrets
+import sys
+import time
+from typing import TYPE_CHECKING, Final
+
+from smartgw.cli import progress
+from smartgw.cli.errors import CommandError
+from smartgw.cli.output import print_result
+from smartgw.cli.parser import JSON, Command
+from smartgw.features.installation.cli.options import DIR, directory_from
+
+if TYPE_CHECKING:
+    from smartgw.features.installation.machine.directory import MachineDirectory
+    from smartgw.features.installation.machine.status import SupervisorStatus
+
+EXAMPLES = """\
+Install the new version first, and then run its `smartgw upgrade` on one machine at a time. A new
+gateway takes over the connections once it is ready; otherwise the running version keeps serving.
+The supervisor follows, and restarts NATS and Valkey if their programs have changed.
+
+Prefer a new virtual environment: to go back, run `smartgw upgrade` from the old one. The command
+also applies the settings in smartgw.toml that need a restart.
+
+examples:
+  sudo /opt/smartgw-1.1/bin/smartgw upgrade
+  smartgw upgrade --dir /srv/smartgw
+"""
+_TIMEOUT: Final = 600.0
+
+
+def run(args: argparse.Namespace) -> int:
+    from smartgw.features.installation.machine import systemd
+    from smartgw.features.installation.machine.start import wait_until_ready
+    from smartgw.features.installation.machine.status import read_status
+    from smartgw.features.installation.machine.supervisor import load_machine
+    from smartgw.features.installation.machine.upgrade import UpgradeRequest
+
+    directory = directory_from(args)
+    _, membership = load_machine(directory)
+    before = read_status(directory)
+    if before is None:
+        raise CommandError(
+            "this machine is not running; start it with `systemctl start smartgw` or `smartgw run`"
+        )
+    has_unit = systemd.is_installed(directory)
+    if has_unit and os.geteuid() != 0:
+        raise CommandError(f"the upgrade must update {systemd.UNIT}; run this command with sudo")
+    for machine in membership.machines:
+        if machine.state in ("joining", "leaving"):
+            raise CommandError(
+                f"{machine.id} is {machine.state}; wait until it has finished, or run: "
+                f"smartgw remove {machine.id}"
+            )
+    request = UpgradeRequest(id=secrets.token_hex(8), python=sys.executable)
+    request.send(directory)
+    with progress.waiting("upgrading ..."):
+        after = _wait_for_result(directory, request.id)
+        if after.upgrade_error:
+            raise CommandError(f"{after.upgrade_error}. {_advice(before, has_unit=has_unit)}")
+        if has_unit:
+            systemd.write_unit(directory)
+        if before.ready:
+            wait_until_ready(directory)
+    result = {"previous_version": before.version, "version": after.version, "python": after.python}
+    text = f"This machine now runs version {after.version} (previously {before.version})."
+    return print_result(args, result, text)
+
+
+def _wait_for_result(directory: "MachineDirectory", request_id: str) -> "SupervisorStatus":
+    from smartgw.features.installation.machine.status import read_status
+
+    deadline = time.monotonic() + _TIMEOUT
+    while (status := read_status(directory)) is not None and time.monotonic() < deadline:
+        if status.upgrade == request_id:
+            return status
+        time.sleep(0.1)
+    state = "stopped during" if status is None else "has not finished"
+    raise CommandError(f"the supervisor {state} the upgrade; see its log, and try again")
+
+
+def _advice(running: "SupervisorStatus", *, has_unit: bool) -> str:
+    advice = f"The machine stays on version {running.version}"
+    if running.python == sys.executable:
+        return f"{advice} until it restarts, so fix the error or reinstall that version"
+    if has_unit:
+        return f"{advice}. The service cannot see new environments in /home, /root or /tmp"
+    return advice
+
+
+COMMAND = Command(
+    epilog=EXAMPLES,
+    arguments=(DIR, JSON),
+    run=run,
+)

@@ -1,0 +1,90 @@
+"""Starts a machine's supervisor, as a systemd unit or in the foreground."""
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from smartgw.cli.client import ApiEndpoint
+from smartgw.cli.errors import CommandError
+from smartgw.cli.process import log_to_stderr
+from smartgw.features.installation.machine import systemd
+from smartgw.features.installation.machine.directory import MachineDirectory
+from smartgw.features.installation.machine.status import read_status
+from smartgw.features.installation.machine.supervisor import Supervisor
+
+START_SECONDS: Final = 120.0
+
+
+def start(
+    directory: MachineDirectory,
+    on_ready: Callable[[ApiEndpoint], object],
+    *,
+    foreground: bool = False,
+    timeout: float = START_SECONDS,
+) -> None:
+    """Start the machine unless it is running, and call `on_ready` once it is up.
+
+    With systemd and root, this installs the unit and returns after `on_ready`. Otherwise this
+    process becomes the supervisor: `on_ready` runs in a thread, an exception from it stops the
+    machine, and the function returns when the machine has stopped.
+
+    Args:
+        directory: The directory, with its configuration and membership in place.
+        on_ready: Receives the gateway's API once it has found the machine's record in NATS.
+        foreground: Whether to supervise in this process even if systemd is available.
+        timeout: The seconds to wait for the machine.
+
+    Raises:
+        CommandError: The machine did not start. Exceptions from `on_ready` propagate too.
+    """
+
+    def announce() -> None:
+        on_ready(wait_until_ready(directory, timeout))
+
+    if read_status(directory) is not None:
+        announce()
+    elif systemd.is_available() and not foreground:
+        systemd.install(directory)
+        announce()
+    else:
+        log_to_stderr("warning", as_json=False)
+        asyncio.run(_supervise(Supervisor(directory), announce))
+
+
+def wait_until_ready(directory: MachineDirectory, timeout: float = START_SECONDS) -> ApiEndpoint:
+    """Wait until the gateway has found the machine's record in NATS. Raises CommandError."""
+    deadline = time.monotonic() + timeout
+    while (status := read_status(directory)) is None or not status.ready:
+        if directory.left.exists():
+            raise CommandError("this machine was removed from the installation")
+        if time.monotonic() > deadline:
+            if status is None:
+                raise CommandError("the supervisor is not running; see `journalctl -u smartgw`")
+            reason = status.describe_errors() or "the gateway cannot read the state from NATS"
+            raise CommandError(
+                f"the machine did not start within {timeout:g} s ({reason}); see {directory.logs}"
+            )
+        time.sleep(0.05)
+    return ApiEndpoint(status.api)
+
+
+async def _supervise(supervisor: Supervisor, announce: Callable[[], None]) -> None:
+    loop = asyncio.get_running_loop()
+    failures: list[BaseException] = []
+
+    def run_announce() -> None:
+        try:
+            announce()
+        except BaseException as error:
+            failures.append(error)
+            with suppress(RuntimeError):  # the supervisor has already stopped
+                loop.call_soon_threadsafe(supervisor.stop)
+
+    # A daemon thread, so that Ctrl-C does not wait for it.
+    threading.Thread(target=run_announce, daemon=True).start()
+    await supervisor.run()
+    if failures:
+        raise failures[0]

@@ -1,0 +1,191 @@
+"""The systemd unit that runs the supervisor."""
+
+import json
+import os
+import pwd
+import re
+import subprocess
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+import smartgw_hosts
+from smartgw.base.build import record
+from smartgw.cli.errors import CommandError
+from smartgw.features.installation.machine.directory import MachineDirectory
+from smartgw.features.installation.machine.services import smartgw_command
+
+UNIT: Final = "smartgw.service"
+UNIT_FILE: Final = Path("/etc/systemd/system") / UNIT
+USER: Final = "smartgw"
+_HIDDEN: Final = tuple(map(Path, ("/home", "/root", "/run/user", "/tmp", "/var/tmp")))
+"""The directories that ProtectHome= and PrivateTmp= replace with empty ones."""
+_SAFE_WORD: Final = re.compile(r"[\w@%$+=,./-]+", re.ASCII)
+_TEMPLATE: Final = """\
+# Written by smartgw, and rewritten by `smartgw upgrade`. To change it: systemctl edit smartgw
+[Unit]
+Description=Smart Gateway
+Wants=network-online.target
+After=network-online.target
+StartLimitIntervalSec=0
+
+[Service]
+Type=exec
+{start}
+ExecReload=/bin/kill -HUP $MAINPID
+Restart=on-failure
+RestartSec=1
+# The machine has left its installation.
+RestartPreventExitStatus={left_code}
+SuccessExitStatus={left_code}
+# The supervisor drains the gateway first and stops NATS last.
+KillMode=mixed
+TimeoutStopSec=430
+# The supervisor restarts a process that runs out of memory.
+OOMPolicy=continue
+
+User={user}
+Group={user}
+LimitNOFILE=200000
+{mounts}
+
+# For ports below 1024.
+AmbientCapabilities=CAP_NET_BIND_SERVICE
+CapabilityBoundingSet=CAP_NET_BIND_SERVICE
+NoNewPrivileges=yes
+ProtectSystem=strict
+ProtectHome=tmpfs
+ProtectProc=invisible
+ProtectClock=yes
+ProtectHostname=yes
+ProtectControlGroups=yes
+ProtectKernelLogs=yes
+ProtectKernelModules=yes
+ProtectKernelTunables=yes
+PrivateTmp=yes
+PrivateDevices=yes
+PrivateMounts=yes
+# NATS lists the network interfaces over netlink.
+RestrictAddressFamilies=AF_INET AF_INET6 AF_UNIX AF_NETLINK
+RestrictNamespaces=yes
+RestrictRealtime=yes
+RestrictSUIDSGID=yes
+LockPersonality=yes
+SystemCallArchitectures=native
+SystemCallFilter=@system-service
+SystemCallFilter=~@privileged
+SystemCallErrorNumber=EPERM
+UMask=0077
+
+[Install]
+WantedBy=multi-user.target
+"""
+LEFT_EXIT_CODE: Final = 3
+"""The exit code of `smartgw run` on a machine that has left its installation."""
+
+
+def is_available() -> bool:
+    """Return whether this process can install a system unit (see sd_booted(3))."""
+    return os.geteuid() == 0 and Path("/run/systemd/system").is_dir()
+
+
+def render_unit(directory: MachineDirectory, python: str, code: Iterable[Path]) -> str:
+    """Return the unit file.
+
+    Args:
+        directory: The only directory that the service can write to.
+        python: The interpreter that runs the supervisor.
+        code: The directories that the service must be able to read. Those under a home directory
+            are mounted into the sandbox, where the permissions of their parents do not apply.
+    """
+    hidden = sorted({path for path in code if _is_hidden(path)})
+    outermost = [path for path in hidden if not any(parent in hidden for parent in path.parents)]
+    mounts = [f"BindReadOnlyPaths={_quote(str(path))}" for path in outermost]
+    setting = "BindPaths" if _is_hidden(directory.root) else "ReadWritePaths"
+    mounts.append(f"{setting}={_quote(str(directory.root))}")
+    command = smartgw_command(python, "run", *_directory_option(directory))
+    return _TEMPLATE.format(
+        start=f"ExecStart={_command_line(command)}",
+        left_code=LEFT_EXIT_CODE,
+        user=USER,
+        mounts="\n".join(mounts),
+    )
+
+
+def code_directories() -> set[Path]:
+    """Return the directories that hold this interpreter and its packages."""
+    paths = {Path(sys.prefix), Path(sys.base_prefix), record.ROOT}
+    paths.add(Path(smartgw_hosts.__file__).parents[1])
+    # A virtual environment's interpreter is a chain of links, each of which must be visible.
+    link = Path(sys.executable)
+    while link.is_symlink():
+        link = Path(os.path.normpath(link.parent / link.readlink()))
+        paths.add(link.parent)
+    return paths | {path.resolve() for path in paths}
+
+
+def is_installed(directory: MachineDirectory) -> bool:
+    """Return whether the unit exists and runs the machine in `directory`."""
+    try:
+        return f" {_command_line(_directory_option(directory))}\n" in UNIT_FILE.read_text()
+    except OSError:
+        return False
+
+
+def install(directory: MachineDirectory) -> None:
+    """Create the service user, give it the directory, and start the unit. Raises CommandError."""
+    if UNIT_FILE.exists() and not is_installed(directory):
+        raise CommandError(
+            f"{UNIT_FILE} runs another machine directory; remove that unit, or pass --foreground"
+        )
+    for path in code_directories():
+        if path.stat().st_mode & 0o005 != 0o005:
+            raise CommandError(f"the user {USER} cannot read {path}; run: chmod -R a+rX {path}")
+    try:
+        pwd.getpwnam(USER)
+    except KeyError:
+        options = ("--system", "--user-group", "--no-create-home", "--shell", "/usr/sbin/nologin")
+        _run("useradd", *options, "--home-dir", str(directory.root), USER)
+    _run("chown", "-R", "--no-dereference", f"{USER}:{USER}", str(directory.root))
+    write_unit(directory)
+    _run("systemctl", "enable", "--now", UNIT)
+
+
+def write_unit(directory: MachineDirectory) -> None:
+    """Point the unit at this Python environment, from its next start. Raises CommandError."""
+    draft = UNIT_FILE.with_name(f".{UNIT}.new")
+    try:
+        draft.write_text(render_unit(directory, sys.executable, code_directories()))
+        draft.chmod(0o644)
+        draft.replace(UNIT_FILE)
+    except OSError as error:
+        raise CommandError(f"cannot write {UNIT_FILE}: {error.strerror}") from None
+    _run("systemctl", "daemon-reload")
+
+
+def _run(*command: str) -> None:
+    try:
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
+    except OSError as error:
+        raise CommandError(f"cannot run {command[0]}: {error.strerror}") from None
+    if result.returncode:
+        raise CommandError(f"`{' '.join(command)}` failed: {result.stderr.strip()}")
+
+
+def _directory_option(directory: MachineDirectory) -> tuple[str, str]:
+    return "--dir", str(directory.root)
+
+
+def _is_hidden(path: Path) -> bool:
+    return any(path.is_relative_to(hidden) for hidden in _HIDDEN)
+
+
+def _command_line(words: Iterable[str]) -> str:
+    """Join arguments as in systemd.service(5), "Command lines"."""
+    return " ".join(_quote(word.replace("$", "$$")) for word in words)
+
+
+def _quote(word: str) -> str:
+    escaped = word.replace("%", "%%")
+    return escaped if _SAFE_WORD.fullmatch(escaped) else json.dumps(escaped, ensure_ascii=False)

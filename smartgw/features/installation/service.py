@@ -1,0 +1,63 @@
+"""Reads and changes an installation's records in the shared state."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from smartgw.features.installation.membership import Membership
+from smartgw.features.installation.records import (
+    CLUSTERS,
+    INSTALLATION_KEY,
+    KINDS,
+    MACHINES,
+    Cluster,
+    Installation,
+    Machine,
+)
+from smartgw.state.config_state import ConfigState, StateChange
+from smartgw.state.kinds import Record, key_of, kind_of
+
+
+def membership_of(state: ConfigState) -> Membership | None:
+    """Return the installation's records, or None if it was not created by `smartgw init`."""
+    installation = state.get(INSTALLATION_KEY, Installation)
+    if installation is None:
+        return None
+    clusters = state.listed_records(CLUSTERS.prefix, Cluster)
+    machines = state.listed_records(MACHINES.prefix, Machine)
+    return Membership(
+        installation=installation,
+        clusters=tuple(sorted(clusters, key=lambda cluster: cluster.id)),
+        machines=tuple(sorted(machines, key=lambda machine: (machine.joined_at, machine.id))),
+        revision=max(entry.revision for entry in map(state.stored, _keys(state)) if entry),
+    )
+
+
+def has_unreadable_records(state: ConfigState) -> bool:
+    """Return whether `membership_of` would leave out a record that this version cannot read."""
+    prefixes = {kind.prefix for kind in KINDS}
+    return any(kind_of(key) in prefixes for key in state.unreadable)
+
+
+def first_records(state: ConfigState, membership: Membership) -> StateChange:
+    """Return the change that stores a new one-machine installation.
+
+    The change replaces the records of a restored backup, whose machines no longer exist. It is
+    empty once the machine is stored, so that repeating it never undoes a later change.
+    """
+    (machine,) = membership.machines
+    stored = state.get(key_of(machine), Machine)
+    if stored is not None and stored.keys == machine.keys:
+        return {}
+    change: dict[str, Record | None] = dict.fromkeys(_keys(state))
+    for record in (membership.installation, *membership.clusters, machine):
+        change[key_of(record)] = record
+    return change
+
+
+def with_progress(machine: Machine, progress: Mapping[str, str], version: str) -> Machine:
+    """Return a machine's record with the latest report of its supervisor."""
+    return replace(machine, progress=tuple(sorted(progress.items())), version=version)
+
+
+def _keys(state: ConfigState) -> list[str]:
+    return [INSTALLATION_KEY, *state.listed(CLUSTERS.prefix), *state.listed(MACHINES.prefix)]
