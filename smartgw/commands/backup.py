@@ -10,8 +10,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from smartgw.cli.errors import CommandError
+from smartgw.cli.local_gateway import CONFIG_NAME, CONFIG_VARIABLE, machine_directory
 from smartgw.cli.output import print_result
 from smartgw.cli.parser import JSON, Command, argument
+from smartgw.features.installation.cli.options import DIR
 
 if TYPE_CHECKING:
     from smartgw.base.settings.core import Settings
@@ -23,9 +25,11 @@ EXAMPLES = """\
 Run it on a gateway's machine. It connects to NATS with the gateway's own
 settings, and gateways keep running. FILE gets mode 0600 and is replaced only
 after the new backup has been verified. Secrets stay encrypted, so keep the
-encryption keys that the command lists in a separate, safe place.
+backup key from `smartgw init`, or else the encryption keys that the command
+lists, in a separate, safe place.
 
 examples:
+  smartgw backup monday.backup
   smartgw backup --config /etc/smartgw/smartgw.toml monday.backup
   smartgw backup --verify monday.backup
 """
@@ -33,8 +37,9 @@ CONFIG = argument(
     "--config",
     metavar="FILE",
     type=Path,
-    help="gateway configuration file (default: $SMARTGW_CONFIG)",
+    help="gateway configuration file (default: $SMARTGW_CONFIG, or the one in --dir)",
 )
+CONFIG_OPTIONS = (CONFIG, DIR)
 
 
 T = TypeVar("T")
@@ -73,6 +78,12 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _key_lines(backup: "Backup", local: dict[str, Path] | None) -> Iterator[str]:
+    from smartgw.commands.init.recovery import recoverable_machines
+
+    if recoverable_machines(backup):
+        yield "To restore it on a new machine, you need only the backup key:"
+        yield "  smartgw init --restore FILE --backup-key backup.key"
+        return
     required = backup.required_keys()
     if not required:
         yield "No encryption key is needed to restore it."
@@ -83,16 +94,28 @@ def _key_lines(backup: "Backup", local: dict[str, Path] | None) -> Iterator[str]
         yield f"  {key_id} ({count:,} {'secret' if count == 1 else 'secrets'}{location})"
 
 
+def config_path(args: argparse.Namespace) -> Path | None:
+    """Return the gateway's configuration file, given the `CONFIG_OPTIONS`."""
+    machine_config = machine_directory(args.dir) / CONFIG_NAME
+    if args.config or args.dir:
+        return Path(args.config or machine_config)
+    if path := os.environ.get(CONFIG_VARIABLE):
+        return Path(path)
+    return machine_config if os.path.exists(machine_config) else None
+
+
 def load_settings(args: argparse.Namespace) -> "Settings":
     """Load the settings of a gateway that uses the buckets. Raises CommandError."""
-    from smartgw.base.settings.load import FILE_VARIABLE, ConfigError
+    from smartgw.base.settings.load import ConfigError
 
+    path = config_path(args)
     try:
-        settings: Settings = args.load_config(args.config)
+        settings: Settings = args.load_config(path)
     except ConfigError as error:
-        if args.config is None and not os.environ.get(FILE_VARIABLE):
+        if path is None:
             raise CommandError(
-                f"name the gateway's configuration file with --config FILE or ${FILE_VARIABLE}"
+                f"name the gateway's configuration file with --config FILE or ${CONFIG_VARIABLE}; "
+                "after `sudo smartgw init`, run this command with sudo instead"
             ) from None
         raise CommandError(str(error.problems[0])) from None
     if not settings.state.bucket or settings.state.sources:
@@ -131,7 +154,7 @@ COMMAND = Command(
     epilog=EXAMPLES,
     arguments=(
         argument("file", metavar="FILE", type=Path, help="backup file"),
-        CONFIG,
+        *CONFIG_OPTIONS,
         argument(
             "--verify", action="store_true", help="verify and describe FILE instead of writing it"
         ),

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 from smartgw.cli.output import print_result
 from smartgw.cli.parser import JSON, Command, argument, inherited
-from smartgw.commands.backup import CONFIG, load_settings, with_nats
+from smartgw.commands.backup import CONFIG_OPTIONS, load_settings, with_nats
 from smartgw.state.buckets import BucketKind
 
 if TYPE_CHECKING:
@@ -49,11 +49,13 @@ def run(args: argparse.Namespace) -> int:
 
 COMMAND = Command(
     epilog=EXAMPLES,
-    arguments=(CONFIG, JSON),
+    arguments=(*CONFIG_OPTIONS, JSON),
     run=run,
     defaults={"replicas": None},
     actions={
-        "list": Command(help="list the buckets", epilog="", arguments=inherited(CONFIG, JSON)),
+        "list": Command(
+            help="list the buckets", epilog="", arguments=inherited(*CONFIG_OPTIONS, JSON)
+        ),
         "set": Command(
             help="change the replica count of all buckets",
             epilog="",
@@ -65,7 +67,7 @@ COMMAND = Command(
                     required=True,
                     help="number of NATS servers that store each bucket",
                 ),
-                *inherited(CONFIG, JSON),
+                *inherited(*CONFIG_OPTIONS, JSON),
             ),
         ),
     },

@@ -52,6 +52,12 @@ class Entry(NamedTuple):
 
 
 COMMANDS = {
+    "init": Entry(
+        "smartgw.commands.init.main",
+        Group.START,
+        "Create an installation, with this machine as its first gateway",
+        extras="gateway,embedded",
+    ),
     "demo": Entry(
         "smartgw.commands.demo.main",
         Group.START,
@@ -64,7 +70,12 @@ COMMANDS = {
         "Serve one app on its own domain with automatic HTTPS",
         extras="gateway,embedded",
     ),
-    "serve": Entry("smartgw.commands.serve", Group.START, "Run a gateway", extras="gateway"),
+    "serve": Entry(
+        "smartgw.commands.serve",
+        Group.OPERATE,
+        "Run a gateway from a configuration file",
+        extras="gateway",
+    ),
     "host": Entry(
         "smartgw.commands.host.main", Group.START, "Connect an app on this machine to the gateways"
     ),
@@ -87,7 +98,7 @@ COMMANDS = {
     "dashboard": Entry(
         "smartgw.features.dashboard.cli.dashboard", Group.INSPECT, "Open the web dashboard"
     ),
-    "events": Entry("smartgw.commands.events", Group.INSPECT, "Show recent events"),
+    "events": Entry("smartgw.commands.events", Group.OTHER, "Show recent events"),
     "apply": Entry(
         "smartgw.features.changes.cli.commands:APPLY",
         Group.DEPLOY,
@@ -142,7 +153,7 @@ COMMANDS = {
     ),
     "check": Entry(
         "smartgw.commands.check",
-        Group.OPERATE,
+        Group.OTHER,
         "Validate a gateway's configuration file",
         extras="gateway",
     ),
@@ -151,11 +162,11 @@ COMMANDS = {
     ),
     "join-tokens": Entry(
         "smartgw.commands.host.enroll:JOIN_TOKENS",
-        Group.OPERATE,
+        Group.OTHER,
         "Manage the tokens that let new hosts join",
     ),
     "gateways": Entry(
-        "smartgw.features.remote.cli", Group.OPERATE, "Show whether each gateway is up to date"
+        "smartgw.features.remote.cli", Group.OTHER, "Show whether each gateway is up to date"
     ),
     "drain": Entry(
         "smartgw.features.hosts.cli.drain", Group.OPERATE, "Take a gateway or host out of service"
@@ -297,7 +308,11 @@ def _group_lines(group: Group) -> list[str]:
     if group is not Group.OTHER:
         return [f"  {name:<13} {COMMANDS[name].summary}" for name in names]
     return textwrap.wrap(
-        ", ".join(names), WIDTH, initial_indent="  ", subsequent_indent="  ", break_on_hyphens=False
+        ", ".join(sorted(names)),
+        WIDTH,
+        initial_indent="  ",
+        subsequent_indent="  ",
+        break_on_hyphens=False,
     )
 
 

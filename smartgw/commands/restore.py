@@ -9,12 +9,18 @@ from typing import TYPE_CHECKING
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import print_result
 from smartgw.cli.parser import JSON, Command, argument
-from smartgw.commands.backup import CONFIG, load_settings, local_keys, with_nats
+from smartgw.commands.backup import (
+    CONFIG_OPTIONS,
+    config_path,
+    load_settings,
+    local_keys,
+    with_nats,
+)
 from smartgw.state.buckets import DURABLE_BUCKETS, RESTORE_KEY, BucketKind
 
 if TYPE_CHECKING:
     from smartgw.base.settings.core import Settings
-    from smartgw.features.backup.archive import Backup, BucketSnapshot
+    from smartgw.features.backup.archive import Backup, BucketSnapshot, Records
     from smartgw.features.backup.client import BucketClient
 
 
@@ -22,7 +28,8 @@ EXAMPLES = """\
 Run it on a gateway's machine, and keep the gateways running: they switch to
 the restored state in one step. Nothing is written unless the whole file is
 valid and this gateway has the encryption keys that it needs. If a restore is
-interrupted, run it again.
+interrupted, run it again. Machines and clusters stay as they are now. To
+rebuild an installation on a new machine, use `smartgw init --restore`.
 
 examples:
   smartgw restore --config /etc/smartgw/smartgw.toml monday.backup
@@ -80,8 +87,8 @@ async def _restore(
     else:
         sources = {kind: backup.buckets[kind] for kind in kinds if kind in backup.buckets}
         if BucketKind.STATE in sources:
-            sources[BucketKind.STATE] = _keep_owners(
-                sources[BucketKind.STATE], live[BucketKind.STATE], settings
+            sources[BucketKind.STATE] = _keep_current(
+                sources[BucketKind.STATE], live[BucketKind.STATE], settings, config_path(args)
             )
     if not args.ignore_missing_keys:
         _check_keys(Backup(time.time(), sources), settings)
@@ -155,18 +162,42 @@ async def _restore(
     return report
 
 
-def _keep_owners(
-    backup: "BucketSnapshot", live: "BucketSnapshot | None", settings: "Settings"
+def _keep_current(
+    backup: "BucketSnapshot",
+    live: "BucketSnapshot | None",
+    settings: "Settings",
+    config: Path | None,
 ) -> "BucketSnapshot":
-    """Apply the moves made since a backup, using the gateway's copy if the bucket is lost."""
+    """Keep the current machines and app owners, using the gateway's copy if the bucket is lost."""
     from smartgw.features.backup.archive import BackupError
-    from smartgw.features.backup.restore import with_later_placements
+    from smartgw.features.backup.restore import with_later_placements, with_membership_of
     from smartgw.features.backup.sources import data_of, from_gateway, needs_restore
 
+    backup = with_membership_of(backup, {})
     if needs_restore(BucketKind.STATE, live):
+        copy: Records = {}
         with suppress(BackupError):
-            backup = with_later_placements(backup, from_gateway(BucketKind.STATE, settings).records)
+            copy = from_gateway(BucketKind.STATE, settings).records
+        backup = with_later_placements(backup, copy)
+        backup = with_membership_of(backup, copy or _saved_membership(config))
     return with_later_placements(backup, data_of(BucketKind.STATE, live).records)
+
+
+def _saved_membership(config: Path | None) -> "Records":
+    """Return the records that the supervisor has saved next to a configuration file, if any."""
+    from smartgw.features.installation.machine.directory import MachineDirectory
+    from smartgw.state.config_state import KeyValueEntry
+    from smartgw.state.kinds import encode, key_of
+
+    saved = None if config is None else MachineDirectory(config.parent).load()
+    if saved is None:
+        return {}
+    _, membership = saved
+    records = (membership.installation, *membership.clusters, *membership.machines)
+    return {
+        key_of(record): KeyValueEntry(key_of(record), encode(record), 0, time.time())
+        for record in records
+    }
 
 
 def _changes_only_on_gateway(
@@ -209,7 +240,7 @@ COMMAND = Command(
             nargs="?",
             help="backup file created by `smartgw backup`",
         ),
-        CONFIG,
+        *CONFIG_OPTIONS,
         argument(
             "--from-gateway",
             action="store_true",

@@ -107,6 +107,8 @@ class Kind(Generic[R]):
         history: How long the bucket keeps earlier versions. `kept` allows a deletion to be rolled
             back.
         versioned: False for gateway bookkeeping records, which bundles and checksums omit.
+        is_restored: False for records that say which machines are trusted. A restore keeps the
+            current ones, because earlier ones could let a removed machine back in.
         baseline: Whether gateways that do not report their formats can read version 1.
         staging: None if changes always take effect immediately.
     """
@@ -136,6 +138,7 @@ class Kind(Generic[R]):
     is_part: bool = False
     history: Literal["none", "until_deleted", "kept"] = "until_deleted"
     versioned: bool = True
+    is_restored: bool = True
     baseline: bool = False
     staging: Staging | None = None
 

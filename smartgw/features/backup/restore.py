@@ -40,8 +40,8 @@ class RestorePlan:
 def plan_restore(kind: BucketKind, backed_up: Records, live: Records) -> RestorePlan:
     """Compare a backup with the live data of a bucket.
 
-    The shared state is made identical to the backup. Certificates and usage are merged, so that a
-    restore never brings back an older certificate or a lower count.
+    The shared state is made identical to the backup, except for its membership. Certificates and
+    usage are merged, so that a restore never brings back an older certificate or a lower count.
     """
     plan = RestorePlan(add=[], overwrite=[], delete=[])
     for key, entry in backed_up.items():
@@ -51,7 +51,8 @@ def plan_restore(kind: BucketKind, backed_up: Records, live: Records) -> Restore
         elif current.value != entry.value and not _keeps_live(kind, current, entry):
             plan.overwrite.append(entry)
     if kind is BucketKind.STATE:
-        plan.delete.extend(entry for key, entry in live.items() if key not in backed_up)
+        rewound = _without_membership(live)
+        plan.delete.extend(entry for key, entry in rewound.items() if key not in backed_up)
     return plan
 
 
@@ -59,7 +60,17 @@ def _keeps_live(kind: BucketKind, live: KeyValueEntry, backed_up: KeyValueEntry)
     if kind is BucketKind.CERTS:
         expiry = expiry_of(live)
         return expiry is not None and expiry >= (expiry_of(backed_up) or 0)
-    return kind is BucketKind.USAGE
+    return kind is BucketKind.USAGE or not kind_at(live.key).is_restored
+
+
+def _without_membership(records: Records) -> Records:
+    return {key: entry for key, entry in records.items() if kind_at(key).is_restored}
+
+
+def with_membership_of(backup: BucketSnapshot, current: Records) -> BucketSnapshot:
+    """Return a backup of the state whose machines and clusters are those of `current`."""
+    kept = {key: entry for key, entry in current.items() if not kind_at(key).is_restored}
+    return replace(backup, records={**_without_membership(backup.records), **kept})
 
 
 def with_later_placements(backup: BucketSnapshot, current: Records) -> BucketSnapshot:
@@ -101,7 +112,7 @@ def newer_changes(backup: BucketSnapshot, copy: BucketSnapshot) -> int:
     is_newer = copy.revision > backup.revision or any(
         entry.time > written for entry in copy.records.values()
     )
-    plan = plan_restore(BucketKind.STATE, backup.records, copy.records)
+    plan = plan_restore(BucketKind.STATE, _without_membership(backup.records), copy.records)
     return len(plan.add) + len(plan.overwrite) + len(plan.delete) if is_newer else 0
 
 

@@ -156,6 +156,7 @@ INSTALLATIONS: Final = Kind(
     write=INSTALLATION_CODEC.dump,
     history="none",
     versioned=False,
+    is_restored=False,
 )
 CLUSTERS: Final = Kind(
     prefix="clusters",
@@ -166,6 +167,7 @@ CLUSTERS: Final = Kind(
     listed=lambda _: True,
     history="none",
     versioned=False,
+    is_restored=False,
 )
 MACHINES: Final = Kind(
     prefix="machines",
@@ -176,5 +178,6 @@ MACHINES: Final = Kind(
     listed=lambda _: True,
     history="none",
     versioned=False,
+    is_restored=False,
 )
 KINDS: Final = (INSTALLATIONS, CLUSTERS, MACHINES)

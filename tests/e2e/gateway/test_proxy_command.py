@@ -4,7 +4,6 @@ import contextlib
 import os
 import shlex
 import signal
-import socket
 import ssl
 import subprocess
 import tomllib
@@ -16,7 +15,9 @@ import dns.rdatatype
 import dns.rrset
 import pytest
 
-from smartgw.commands.proxy_files import plan_site
+from smartgw.cli.errors import CommandError
+from smartgw.commands.main import make_parser
+from smartgw.commands.proxy_site import Site, prepare_site
 from tests.support.certs.pebble import Pebble
 from tests.support.demo import is_open
 from tests.support.dns.resolvers import Resolver
@@ -168,18 +169,37 @@ def test_saved_units_serve_the_same_site(machine: Machine, tmp_path: Path) -> No
         wait_until(lambda: machine.served_certificate() == before)
 
 
+def _prepare(folder: Path, *options: str) -> Site:
+    site = ["proxy", "--from", NAME, "--to", "http://127.0.0.1:3000", *options]
+    return prepare_site(folder, make_parser(["proxy"]).parse_args(site))
+
+
+def _free_ports() -> list[str]:
+    return ["--http-port", str(free_port()), "--https-port", str(free_port())]
+
+
 def test_a_saved_site_starts_again(tmp_path: Path) -> None:
     """17.32: a saved site reuses its ports, and edited settings are never overwritten."""
-    site = ("http://127.0.0.1:3000", (80, 443), "local", None)
-    first = plan_site(tmp_path, *site)
-    first.write()
-    with socket.create_server(("127.0.0.1", first.internal_port)):
-        assert plan_site(tmp_path, *site) == first
-    first.write()
-    with (tmp_path / "smartgw.toml").open("a") as file:
-        file.write("# mine\n")
-    with pytest.raises(FileExistsError):
-        first.write()
+    ports = _free_ports()
+    first = _prepare(tmp_path, *ports)
+    edited = first.directory.config.read_text() + "# mine\n"
+    first.directory.config.write_text(edited)
+    assert _prepare(tmp_path, *ports) == _prepare(tmp_path) == first
+    with pytest.raises(CommandError, match=f"already set up with --http-port {ports[1]} and"):
+        _prepare(tmp_path, *_free_ports())
+    with pytest.raises(CommandError, match="--acme-directory letsencrypt"):
+        _prepare(tmp_path, "--acme-directory", "local")
+    assert first.directory.config.read_text() == edited
+
+
+def test_a_site_saved_by_an_earlier_version_is_left_alone(tmp_path: Path) -> None:
+    """17.32: the error says how to continue, and the old units keep their files."""
+    files = dict.fromkeys(("ports.json", "nats.conf", "smartgw.toml"), "old")
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    with pytest.raises(CommandError, match=r"earlier version.*--save to a new directory"):
+        _prepare(tmp_path, *_free_ports())
+    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == files
 
 
 def test_startup_problems_are_reported(machine: Machine, tmp_path: Path) -> None:
@@ -196,13 +216,13 @@ def test_startup_problems_are_reported(machine: Machine, tmp_path: Path) -> None
 
 def test_a_saved_site_takes_a_new_contact_address(tmp_path: Path) -> None:
     """9.5: `--email` replaces the saved address, and a start without it keeps the address."""
-    site = ("http://127.0.0.1:3000", (80, 443), "letsencrypt", None)
-    for email_args, saved in (
+    ports = _free_ports()
+    for email, saved in (
         (None, None),
         ("a@example.com", "a@example.com"),
         ("b@example.com", "b@example.com"),
         (None, "b@example.com"),
     ):
-        plan_site(tmp_path, *site, contact=email_args).write()
+        _prepare(tmp_path, *ports, *(["--email", email] if email else []))
         settings = tomllib.loads((tmp_path / "smartgw.toml").read_text())
         assert settings["acme"].get("email") == saved

@@ -43,12 +43,17 @@ class BackupKey:
 
     def secrets_of(self, machine: Machine) -> SharedSecrets | None:
         """Return the secrets that a machine published for this key, or None."""
-        sealed = dict(machine.progress).get(STEP, "")
+        sealed = dict(machine.progress).get(STEP, "").rpartition(" ")[2]
         try:
             plaintext = SealedBox(self._key).decrypt(base64.b64decode(sealed))
             return SharedSecrets(**json.loads(plaintext))
         except (CryptoError, ValueError, TypeError):
             return None
+
+
+def published_key_ids(machine: Machine) -> list[str]:
+    """Return the IDs of the encryption keys among the secrets that a machine published."""
+    return dict(machine.progress).get(STEP, "").split()[:-1]
 
 
 class BackupKeyStep:
@@ -58,7 +63,7 @@ class BackupKeyStep:
 
     def __init__(self) -> None:
         self._inputs: tuple[str, SharedSecrets] | None = None
-        self._sealed: str | None = None
+        self._published: str | None = None
 
     async def reconcile(self, machine: LocalMachine) -> str | None:
         recipient = machine.membership.installation.backup_key
@@ -70,9 +75,10 @@ class BackupKeyStep:
         )
         # Encryption is randomized, and every new value is a write to the shared state.
         if (recipient, secrets) != self._inputs:
-            self._sealed = seal(recipient, json.dumps(asdict(secrets)).encode())
+            key_id = keyfile.load(machine.directory.encryption_key).public_key.key_id
+            self._published = f"{key_id} {seal(recipient, json.dumps(asdict(secrets)).encode())}"
             self._inputs = recipient, secrets
-        return self._sealed
+        return self._published
 
     async def close(self) -> None:
         pass

@@ -20,6 +20,7 @@ from smartgw.base.settings.values import split_host_port
 from smartgw.cli.errors import CommandError
 from smartgw.control.workers.embedded_valkey import find_valkey
 from smartgw.features.installation.cli.options import PORT_OPTIONS
+from smartgw.features.installation.machine import systemd
 from smartgw.features.installation.machine.config import listen_addresses, peer_listen_address
 from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.machine.plan import MachinePlan
@@ -38,8 +39,13 @@ _DNS_TIMEOUT: Final = 2.0
 _SET_CLOCK: Final = "enable time synchronization with `sudo timedatectl set-ntp true`"
 
 
-def check_machine(directory: MachineDirectory, plan: MachinePlan) -> list[str]:
+def check_machine(
+    directory: MachineDirectory, plan: MachinePlan, *, as_service: bool = True
+) -> list[str]:
     """Check the programs, directory, ports, clock and limits that a new machine needs.
+
+    Args:
+        as_service: Whether the machine is installed as a service if systemd is available.
 
     Returns:
         Warnings about conditions that do not prevent a start.
@@ -51,6 +57,8 @@ def check_machine(directory: MachineDirectory, plan: MachinePlan) -> list[str]:
         if path is None:
             raise CommandError(f"{name} is not installed; run: {install_command('embedded')}")
     warnings = [*_check_directory(directory), *_check_clock(), *_check_open_files()]
+    if as_service and systemd.is_available():
+        _check_service(directory)
     _check_ports(plan)
     return warnings
 
@@ -80,6 +88,16 @@ def _check_directory(directory: MachineDirectory) -> Iterator[str]:
         raise CommandError(f"{message}; free up space, or choose another directory")
     if free < _RECOMMENDED_FREE_BYTES:
         yield f"{message}; changes will fail if the disk fills up"
+
+
+def _check_service(directory: MachineDirectory) -> None:
+    others = {path.name for path in directory.root.glob("*")} - {"lost+found"}
+    if others and not directory.managed.exists():
+        raise CommandError(
+            f"{directory.root} is not empty, and the service would take ownership of its files; "
+            "choose another directory with --dir"
+        )
+    systemd.check_installable(directory)
 
 
 def _check_clock() -> Iterator[str]:

@@ -106,7 +106,7 @@ def render_unit(directory: MachineDirectory, python: str, code: Iterable[Path]) 
     mounts.append(f"{setting}={_quote(str(directory.root))}")
     command = smartgw_command(python, "run", *_directory_option(directory))
     return _TEMPLATE.format(
-        start=f"ExecStart={_command_line(command)}",
+        start=f"ExecStart={command_line(command)}",
         left_code=LEFT_EXIT_CODE,
         user=USER,
         mounts="\n".join(mounts),
@@ -128,13 +128,13 @@ def code_directories() -> set[Path]:
 def is_installed(directory: MachineDirectory) -> bool:
     """Return whether the unit exists and runs the machine in `directory`."""
     try:
-        return f" {_command_line(_directory_option(directory))}\n" in UNIT_FILE.read_text()
+        return f" {command_line(_directory_option(directory))}\n" in UNIT_FILE.read_text()
     except OSError:
         return False
 
 
-def install(directory: MachineDirectory) -> None:
-    """Create the service user, give it the directory, and start the unit. Raises CommandError."""
+def check_installable(directory: MachineDirectory) -> None:
+    """Raise CommandError if the unit cannot run the machine in `directory`."""
     if UNIT_FILE.exists() and not is_installed(directory):
         raise CommandError(
             f"{UNIT_FILE} runs another machine directory; remove that unit, or pass --foreground"
@@ -142,6 +142,11 @@ def install(directory: MachineDirectory) -> None:
     for path in code_directories():
         if path.stat().st_mode & 0o005 != 0o005:
             raise CommandError(f"the user {USER} cannot read {path}; run: chmod -R a+rX {path}")
+
+
+def install(directory: MachineDirectory) -> None:
+    """Create the service user, give it the directory, and start the unit. Raises CommandError."""
+    check_installable(directory)
     try:
         pwd.getpwnam(USER)
     except KeyError:
@@ -181,7 +186,7 @@ def _is_hidden(path: Path) -> bool:
     return any(path.is_relative_to(hidden) for hidden in _HIDDEN)
 
 
-def _command_line(words: Iterable[str]) -> str:
+def command_line(words: Iterable[str]) -> str:
     """Join arguments as in systemd.service(5), "Command lines"."""
     return " ".join(_quote(word.replace("$", "$$")) for word in words)
 

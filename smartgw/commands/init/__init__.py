@@ -1,0 +1,1 @@
+"""`smartgw init`, which creates an installation or rebuilds one from a backup."""

@@ -1,0 +1,138 @@
+"""`smartgw init --restore`: rebuilds an installation from a backup and the backup key."""
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TypeVar, cast
+
+from smartgw.app import load_kinds
+from smartgw.base.os.scratch import write_private
+from smartgw.cli.errors import CommandError
+from smartgw.features.backup.archive import Backup, read_backup
+from smartgw.features.installation.machine.backup_key import (
+    BackupKey,
+    SharedSecrets,
+    published_key_ids,
+)
+from smartgw.features.installation.machine.directory import MachineDirectory
+from smartgw.features.installation.records import INSTALLATIONS, MACHINES, Installation, Machine
+from smartgw.state.buckets import BucketKind
+from smartgw.state.kinds import Kind, UnreadableRecord, decode, kind_of
+from smartgw_hosts import keyfile
+
+R = TypeVar("R")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Source:
+    """A verified backup. `secrets` has the keys of each cluster, starting with the oldest."""
+
+    path: Path
+    installation: Installation
+    secrets: Mapping[str, SharedSecrets]
+
+    def choose_cluster(self, wanted: str | None) -> str:
+        """Return the cluster that this machine takes over. Raises CommandError."""
+        if wanted is not None and wanted not in self.secrets:
+            raise CommandError(
+                f"the backup has no cluster {wanted}; choose from: {', '.join(self.secrets)}"
+            )
+        return wanted or next(iter(self.secrets))
+
+
+def read(path: Path, key_file: Path) -> Source:
+    """Verify a backup and decrypt its keys. Raises CommandError."""
+    load_kinds()
+    backup = read_backup(path)
+    installation = next(_records(backup, INSTALLATIONS), None)
+    if installation is None:
+        raise CommandError(
+            f"{path} is from a newer version, or from gateways that `smartgw init` did not set "
+            "up; upgrade smartgw, or set up a gateway by hand and use `smartgw restore`"
+        )
+    try:
+        key = BackupKey(key_file)
+    except keyfile.KeyFileError as error:
+        raise CommandError(f"--backup-key: {str(error).partition('; create a key')[0]}") from None
+    if key.public != installation.backup_key:
+        raise CommandError(
+            f"{key_file} is not the backup key of {path}; use the backup.key that `smartgw init` "
+            f"created for {installation.domain}"
+        )
+    secrets: dict[str, SharedSecrets] = {}
+    for machine in recoverable_machines(backup):
+        if (found := key.secrets_of(machine)) is not None:
+            secrets.setdefault(machine.cluster, found)
+    if not secrets:
+        raise CommandError(f"{path} was written while its keys were changing; use another backup")
+    return Source(path=path, installation=installation, secrets=secrets)
+
+
+def recoverable_machines(backup: Backup) -> list[Machine]:
+    """Return the machines whose published keys decrypt all secrets of a backup, oldest first."""
+    required = backup.required_keys().keys()
+    return [
+        machine
+        for machine in sorted(_records(backup, MACHINES), key=lambda machine: machine.joined_at)
+        if machine.state == "active"
+        and (published := set(published_key_ids(machine)))
+        and published >= required
+    ]
+
+
+def _records(backup: Backup, kind: Kind[R]) -> Iterator[R]:
+    state = backup.buckets.get(BucketKind.STATE)
+    for key, entry in state.records.items() if state else ():
+        if kind_of(key) == kind.prefix:
+            with suppress(UnreadableRecord):
+                yield cast(R, decode(key, entry.value or b""))
+
+
+def prepare(directory: MachineDirectory, source: Source, cluster: str) -> None:
+    """Write the restored keys, and note that the buckets are still empty. Raises OSError."""
+    write_private(_pending(directory), "")
+    write_private(directory.cluster_key, source.secrets[cluster].cluster_key)
+    write_private(directory.encryption_key, source.secrets[cluster].encryption_key)
+
+
+def check_repeat(
+    directory: MachineDirectory, installation: Installation, source: Source | None
+) -> None:
+    """Raise CommandError unless the command matches how the machine was set up."""
+    if source is not None and source.installation.id != installation.id:
+        raise CommandError(
+            f"this machine already belongs to another installation ({installation.domain}); "
+            f"restore on a new machine, or stop this one and delete {directory.root}"
+        )
+    if source is None and _pending(directory).exists():
+        raise CommandError("a restore was interrupted; run `smartgw init --restore` again")
+
+
+def finish(directory: MachineDirectory, source: Source) -> None:
+    """Fill the buckets of the running machine, unless that has been done. Raises CommandError."""
+    if not _pending(directory).exists():
+        print(
+            "The data was left unchanged, because this machine is already set up. To go back to "
+            "the backup, use `smartgw restore --force`.",
+            file=sys.stderr,
+        )
+        return
+    options = ["--config", str(directory.config), "--force", "--replicas", "1", "--json"]
+    result = subprocess.run(
+        [sys.executable, "-Pm", "smartgw", "restore", *options, "--", str(source.path)],
+        capture_output=True,
+        text=True,
+    )
+    if result.returncode:
+        raise CommandError(result.stderr.strip())
+    _pending(directory).unlink()
+    count = sum(change["add"] for change in json.loads(result.stdout)["changes"].values())
+    print(f"Restored {count:,} records from {source.path}.", file=sys.stderr)
+
+
+def _pending(directory: MachineDirectory) -> Path:
+    return directory.managed / "restore-pending"

@@ -1,0 +1,172 @@
+"""Sets up the first machine, starts it, and tells the operator what to do next."""
+
+import argparse
+import os
+import shlex
+import sys
+from collections.abc import Iterator
+from dataclasses import replace
+from ipaddress import ip_address
+from typing import Final
+
+from smartgw.cli.client import ApiEndpoint
+from smartgw.cli.errors import CommandError
+from smartgw.cli.local_gateway import machine_directory
+from smartgw.cli.output import print_error, print_result
+from smartgw.commands.init import recovery
+from smartgw.features.installation.cli.create import (
+    acme_arguments,
+    create_first_machine,
+    new_installation,
+    reporting_write_errors,
+)
+from smartgw.features.installation.cli.options import directory_from
+from smartgw.features.installation.cli.setup import (
+    Arguments,
+    dns_record,
+    firewall_lines,
+    firewall_rules,
+    machine_arguments,
+    plan_machine,
+    reject_changes,
+)
+from smartgw.features.installation.machine import preflight
+from smartgw.features.installation.machine.backup_key import BackupKey
+from smartgw.features.installation.machine.directory import MachineDirectory
+from smartgw.features.installation.machine.start import start
+from smartgw.features.installation.membership import Membership
+from smartgw.features.installation.records import Installation, Machine
+from smartgw_hosts import keyfile
+from smartgw_hosts.protocol.addresses import check_public_ip
+
+_DEFAULT_CLUSTER: Final = "main"
+
+
+def initialize(args: argparse.Namespace) -> int:
+    directory = directory_from(args)
+    source = None if args.restore is None else recovery.read(args.restore, args.backup_key)
+    with reporting_write_errors(directory):
+        machine_id, membership = directory.load() or _set_up(args, directory, source)
+    installation = membership.installation
+    machine = membership.machine(machine_id)
+    if machine is None:
+        raise CommandError(
+            f"this machine has left its installation; delete {directory.root} to start over"
+        )
+    recovery.check_repeat(directory, installation, source)
+    reject_changes(
+        directory,
+        {
+            **_installation_arguments(args, installation),
+            "--cluster": (args.cluster, machine.cluster),
+            **machine_arguments(args, directory, machine),
+        },
+    )
+
+    def on_ready(api: ApiEndpoint) -> None:
+        if source is not None:
+            recovery.finish(directory, source)
+        _print_summary(args, directory, installation, machine)
+
+    start(directory, on_ready, foreground=args.foreground)
+    return 0
+
+
+def _set_up(
+    args: argparse.Namespace, directory: MachineDirectory, source: recovery.Source | None
+) -> tuple[str, Membership]:
+    """Check the machine, and then write its files."""
+    plan = plan_machine(args)
+    if source is None:
+        installation = new_installation(args, args.domain)
+        installation = replace(installation, host_networks=tuple(args.host_network or ()))
+        cluster = args.cluster or _DEFAULT_CLUSTER
+    else:
+        installation = source.installation
+        cluster = source.choose_cluster(args.cluster)
+        for flag, (given, saved) in _installation_arguments(args, installation).items():
+            if given not in (None, saved):
+                raise CommandError(f"{flag} differs from the backup's setting; omit {flag}")
+    for warning in preflight.check_machine(directory, plan, as_service=not args.foreground):
+        print_error("smartgw init", f"warning: {warning}")
+
+    directory.create()
+    if source is None:
+        if not directory.backup_key.exists():
+            keyfile.generate(directory.backup_key)
+        installation = replace(installation, backup_key=BackupKey(directory.backup_key).public)
+    else:
+        recovery.prepare(directory, source, cluster)
+    workers = args.workers or 1
+    return plan.id, create_first_machine(
+        directory, plan, installation, cluster=cluster, workers=workers
+    )
+
+
+def _installation_arguments(args: argparse.Namespace, installation: Installation) -> Arguments:
+    networks = args.host_network and " ".join(args.host_network)
+    return {
+        "--domain": (args.domain, installation.domain),
+        "--host-network": (networks, " ".join(installation.host_networks) or None),
+        **acme_arguments(args, installation),
+    }
+
+
+def _print_summary(
+    args: argparse.Namespace,
+    directory: MachineDirectory,
+    installation: Installation,
+    machine: Machine,
+) -> None:
+    name, kind, value = dns_record(installation.domain, machine)
+    resolved = preflight.resolve_wildcard(installation.domain)
+    has_backup_key = directory.backup_key.exists()
+    summary = {
+        "machine": machine.id,
+        "cluster": machine.cluster,
+        "domain": installation.domain,
+        "dir": str(directory.root),
+        "dns_records": [{"name": name, "type": kind, "value": value, "exists": value in resolved}],
+        "firewall": firewall_rules(machine),
+        "backup_key": str(directory.backup_key) if has_backup_key else None,
+    }
+    lines = [
+        f"Gateway {machine.id} is running in cluster {machine.cluster}.",
+        f"Its settings are in {directory.config}",
+        "",
+        *_dns_lines(installation, machine, resolved),
+        "",
+        *firewall_lines(machine),
+    ]
+    if has_backup_key:
+        lines += [
+            "",
+            "Move the backup key off this machine and keep it secret. You need it to restore a "
+            "backup on a new machine:",
+            f"  {directory.backup_key}",
+        ]
+    # Commands are printed unwrapped, so that they can be copied.
+    sudo = "sudo " if os.environ.get("SUDO_UID") else ""
+    is_default = directory.root == machine_directory(None)
+    option = "" if is_default else f" --dir {shlex.quote(str(directory.root))}"
+    print_result(args, summary, lines)
+    if not args.json:
+        print(f"\nNext, connect an app:\n  {sudo}smartgw invite host --app NAME{option}")
+        print(f"Or add a gateway:\n  {sudo}smartgw invite gateway{option}")
+    sys.stdout.flush()
+
+
+def _dns_lines(installation: Installation, machine: Machine, resolved: set[str]) -> Iterator[str]:
+    name, kind, value = dns_record(installation.domain, machine)
+    if value in resolved:
+        yield f"DNS is set up: {name} points to {value}."
+        return
+    yield "Create this DNS record. Certificates are ordered once it exists:"
+    yield f"  {name}.  {kind}  {value}"
+    if resolved:
+        yield f"The name currently points to {', '.join(sorted(resolved))}."
+    if check_public_ip(value) is not None and not ip_address(value).is_loopback:
+        yield (
+            f"{value} is a private address. If this machine is behind NAT, use the public address "
+            "in the record, and in the [dns] and [tunnels] settings."
+        )

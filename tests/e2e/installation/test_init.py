@@ -1,0 +1,132 @@
+"""`smartgw init`, `backup` and `init --restore` with real servers (contract 18)."""
+
+import contextlib
+import shutil
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from smartgw_hosts import keyfile
+from tests.support.gateway import wait_until
+from tests.support.installation import DOMAIN, InstalledMachine
+from tests.support.programs import SMARTGW, Program, run
+from tests.support.raw_http import Downstream
+from tests.support.upstreams import Upstream, serve
+
+
+def _succeeds(result: tuple[int, str, str]) -> str:
+    code, output, errors = result
+    assert code == 0, output + errors
+    return output
+
+
+def _back_up(machine: InstalledMachine, path: Path) -> None:
+    wait_until(lambda: "backup" in dict(machine.membership.machines[0].progress))
+    assert "you need only the backup key" in _succeeds(machine.run("backup", str(path)))
+
+
+def _serves_shop(machine: InstalledMachine) -> bool:
+    with contextlib.suppress(OSError), Downstream((machine.address, machine.ports.http)) as client:
+        client.send(b"GET / HTTP/1.1\r\nHost: shop.%b\r\n\r\n" % DOMAIN.encode())
+        return client.read_response().status == 200
+    return False
+
+
+@contextlib.contextmanager
+def _tunnel_host(machine: InstalledMachine, key: Path) -> Iterator[None]:
+    """Run a host for the app `shop`, which pins the machine's cluster key."""
+    public_key = keyfile.generate(key).public_key.text
+    machine.api.put("/api/v3/apps/shop", {"label": "shop", "plain_http": True})
+    machine.api.put("/api/v3/enrollments/east/shop-1", {"key": public_key, "apps": ["shop"]})
+    app = Upstream(serve)
+    options = ["--app", "shop", "--id", "shop-1", "--key", str(key)]
+    options += ["--tunnel", f"https://{machine.address}:{machine.ports.peers}"]
+    options += ["--pin", machine.membership.clusters[0].keys[0]]
+    host = Program([*SMARTGW, "host", app.address, *options])
+    try:
+        yield
+    finally:
+        host.kill()
+        host.communicate()
+        app.close()
+
+
+def test_init_can_be_repeated_but_not_changed(tmp_path: Path) -> None:
+    with InstalledMachine(tmp_path) as machine:
+        result = machine.init("--email", "ops@example.com")
+        assert result["dns_records"] == [
+            {"name": f"*.{DOMAIN}", "type": "A", "value": "127.0.0.1", "exists": False}
+        ]
+        assert result["firewall"]["clients"] == [machine.ports.http, machine.ports.https]
+        config = machine.directory.config.read_text()
+        backup_key = Path(result["backup_key"]).read_text()
+
+        output = _succeeds(machine.run("init", "--domain", DOMAIN, "--id", machine.id))
+        assert f"*.{DOMAIN}.  A  127.0.0.1" in output
+        assert f"smartgw invite gateway --dir {machine.directory.root}\n" in output
+        assert backup_key.strip() not in output
+
+        code, _, errors = machine.run("init", "--domain", "other.test", "--workers", "2")
+        assert code == 1
+        assert f"already set up with --domain {DOMAIN} and --workers 1" in errors
+        assert machine.directory.config.read_text() == config
+        assert machine.directory.backup_key.read_text() == backup_key
+
+
+@pytest.mark.slow
+def test_a_backup_and_its_key_rebuild_the_installation(tmp_path: Path) -> None:
+    backup = tmp_path / "monday.backup"
+    key = tmp_path / "backup.key"
+    with InstalledMachine(tmp_path, "old") as old, InstalledMachine(tmp_path, "new") as new:
+        old.init("--cluster", "east")
+        old.directory.backup_key.rename(key)
+        with _tunnel_host(old, tmp_path / "host.seed"):
+            wait_until(lambda: _serves_shop(old))
+            wait_until(lambda: _issued(old))
+            _back_up(old, backup)
+            encryption_key = old.directory.encryption_key.read_text()
+            old.stop(signal.SIGKILL)
+            shutil.rmtree(old.directory.root)
+
+            keyfile.generate(tmp_path / "wrong.key")
+            restore = ["init", "--restore", str(backup), "--backup-key"]
+            assert "is not the backup key" in new.run(*restore, str(tmp_path / "wrong.key"))[2]
+            assert not new.directory.root.exists()
+
+            new.ports = old.ports
+            new.api = old.api
+            assert new.set_up(*restore, str(key))["cluster"] == "east"
+            wait_until(lambda: _serves_shop(new))
+        assert new.directory.encryption_key.read_text() == encryption_key
+        assert _machines(new) == ["new"]
+
+        # Repeating the command must not go back to the backup.
+        new.api.put("/api/v3/apps/blog", {})
+        _succeeds(new.run(*restore, str(key)))
+        assert new.api.request("GET", "/api/v3/apps/blog").status == 200
+
+        # A plain restore does, but the machine in the backup stays gone.
+        _succeeds(new.run("restore", "--force", str(backup)))
+        wait_until(lambda: new.api.request("GET", "/api/v3/apps/blog").status == 404)
+        assert _machines(new) == ["new"]
+
+        # The same holds if NATS and the gateway have both lost their data.
+        _back_up(new, tmp_path / "tuesday.backup")
+        new.stop()
+        shutil.rmtree(new.directory.data)
+        new.directory.create()
+        new.start()
+        _succeeds(new.run("restore", str(backup)))
+        wait_until(lambda: run("apps", "show", "shop", "--dir", str(new.directory.root))[0] == 0)
+        assert _machines(new) == ["new"]
+
+
+def _issued(machine: InstalledMachine) -> bool:
+    certificates = machine.api.get("/api/v3/certificates")["certificates"]
+    return any(entry["state"] not in ("missing", "ordering") for entry in certificates)
+
+
+def _machines(machine: InstalledMachine) -> list[str]:
+    return [entry["id"] for entry in machine.api.get("/api/v3/membership")["machines"]]

@@ -1,0 +1,102 @@
+"""Machines that `smartgw init` and `smartgw join` set up, each on its own loopback ports."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Self
+
+from smartgw.cli.client import ApiClient, ApiEndpoint
+from smartgw.features.installation.cli.options import PORT_OPTIONS
+from smartgw.features.installation.machine.directory import MachineDirectory
+from smartgw.features.installation.membership import Membership
+from smartgw.features.installation.records import Ports
+from tests.support.process_logs import ProcessLog
+from tests.support.programs import SMARTGW, Program, run
+from tests.support.servers import WAIT_TIMEOUT, free_port
+
+DOMAIN = "apps.test"
+
+
+class InstalledMachine:
+    """A machine whose supervisor runs in the foreground. Use it as a context manager.
+
+    Args:
+        folder: The parent of the machine's directory. Keep its path short.
+        env: Additional environment variables for the machine's processes.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        machine_id: str = "gw-1",
+        *,
+        address: str = "127.0.0.1",
+        env: Mapping[str, str] | None = None,
+    ) -> None:
+        self.id = machine_id
+        self.address = address
+        self.directory = MachineDirectory(folder / machine_id)
+        self.ports = Ports(**{name: free_port() for name in PORT_OPTIONS})
+        self.api = ApiClient(ApiEndpoint(f"127.0.0.1:{self.ports.internal}"))
+        self.process: Program | None = None
+        self._env = {**os.environ, **(env or {})}
+        self._logs = ProcessLog(machine_id, self.directory.root, "logs/*.log")
+
+    @property
+    def options(self) -> list[str]:
+        """The options that describe this machine to `init` and `join`."""
+        options = ["--dir", str(self.directory.root), "--id", self.id, "--address", self.address]
+        for name, (flag, _) in PORT_OPTIONS.items():
+            options += [flag, str(getattr(self.ports, name))]
+        return [*options, "--foreground"]
+
+    @property
+    def membership(self) -> Membership:
+        """The membership that the supervisor last saved."""
+        saved = self.directory.load()
+        assert saved is not None
+        return saved[1]
+
+    def spawn(self, *args: str) -> Program:
+        """Start a command that becomes the machine's supervisor, without waiting for it."""
+        assert self.process is None, "the machine is already running"
+        self.process = Program([*SMARTGW, *args], env=self._env)
+        return self.process
+
+    def set_up(self, *args: str) -> Any:
+        """Run `init` or `join` with these arguments, and return its result once it is printed."""
+        process = self.spawn(*args, *self.options, "--json")
+        line = process.stdout.readline()
+        assert line, process.errors
+        return json.loads(line)
+
+    def init(self, *args: str) -> Any:
+        """Create an installation for `DOMAIN`, with certificates from the built-in CA."""
+        return self.set_up("init", "--domain", DOMAIN, *args)
+
+    def start(self) -> None:
+        """Start a machine that has been set up, without waiting for it."""
+        self.spawn("run", "--dir", str(self.directory.root))
+
+    def run(self, *args: str) -> tuple[int, str, str]:
+        """Run a command on this machine, and return its exit code, stdout and stderr."""
+        return run(*args, "--dir", str(self.directory.root))
+
+    def stop(self, number: signal.Signals = signal.SIGTERM) -> None:
+        """Stop the supervisor, if it is running. With SIGKILL, this is like a loss of power."""
+        process, self.process = self.process, None
+        if process is not None:
+            if process.poll() is None:
+                process.send_signal(number)
+            process.communicate(WAIT_TIMEOUT)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop(signal.SIGKILL)
+        self._logs.close()
