@@ -14,11 +14,15 @@ from dataclasses import replace
 from pathlib import Path
 from ssl import SSLContext
 from types import TracebackType
-from typing import Final, Self
+from typing import Any, Final, Self
 
+from smartgw_hosts import keyfile
 from smartgw_hosts.boot import next_boot
+from smartgw_hosts.joining.client import CheckInClient
+from smartgw_hosts.joining.identity import beside, ensure_identity
+from smartgw_hosts.joining.renewal import Renewal
+from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
-from smartgw_hosts.nats_client.connection import NatsAddress
 from smartgw_hosts.nats_client.credentials import NatsCredentials
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.addresses import parse_address
@@ -140,7 +144,7 @@ class HostAgent:
     """Announces a host to the gateways for the duration of an `async with` block.
 
     If NATS is unavailable, the agent announces the host once it connects. Use a new agent for each
-    block.
+    block. `join` creates an agent from a join token.
 
     Args:
         address: the URL at which gateways reach the app, such as `http://10.0.0.5:9000` (contract
@@ -150,6 +154,7 @@ class HostAgent:
         boot_file: stores the last boot number, so that it increases even if the clock steps back.
         gateways: gateway URLs from which `guard` fetches the cluster list (contract 4.8).
         gateway_tls: the TLS context for `https` gateway URLs.
+        check_in: obtains the NATS servers, credentials and cluster list. `join` sets it.
 
     Raises:
         ValueError: if an argument has a value that gateways would reject.
@@ -175,6 +180,7 @@ class HostAgent:
         boot_file: Path | None = None,
         gateways: Sequence[str] = (),
         gateway_tls: SSLContext | None = None,
+        check_in: CheckInClient | None = None,
     ) -> None:
         self._cluster = check_cluster_id(cluster)
         self._host_id = check_id("host id", host_id)
@@ -202,8 +208,8 @@ class HostAgent:
             credentials=credentials,
             tls=tls,
             on_state=self._on_nats_state,
+            deferred=check_in is not None,
         )
-        self._nats_addresses = ", ".join(str(NatsAddress.parse(server)) for server in nats_servers)
         self._heartbeat_task: asyncio.Task[None] | None = None
         self._watch_task: asyncio.Task[None] | None = None
         self.responder = ChallengeResponder(
@@ -212,6 +218,63 @@ class HostAgent:
         self._log = RateLimitedLogger(SKEW_LOG_INTERVAL, _log)
         self.guard = WriteGuard(cluster, lambda: self._description.apps, gateways, gateway_tls)
         self.responder.on_notice = self.guard.learn
+        self.renewal: Renewal | None = None
+        if check_in is not None:
+            self.renewal = Renewal(check_in, self.nats, self.guard, lambda: self._description.apps)
+
+    @classmethod
+    def join(
+        cls,
+        token: str | JoinToken,
+        *,
+        address: str,
+        apps: Iterable[str] | None = None,
+        host_id: str | None = None,
+        key_file: str | Path | None = None,
+        gateway_tls: SSLContext | None = None,
+        **options: Any,
+    ) -> Self:
+        """Create an agent from the token that `smartgw invite host` prints.
+
+        The agent enrolls its key when it is first entered. From then on, it proves that key to
+        renew its NATS credentials. If a gateway rejects the host, the agent logs why and retries.
+
+        Args:
+            address: the URL at which gateways reach the app, such as `http://10.0.0.5:9000`.
+            apps: the apps to serve. The default is the apps that the token names.
+            host_id: the default is the machine's name and the start of the key ID.
+            key_file: the host's key, which is created if it is missing and must survive restarts.
+                The default is a file in `~/.local/state/smartgw`.
+            gateway_tls: verifies the gateways' certificates if the token pins no key.
+            **options: `weight`, `region`, `version`, `http2` or `heartbeat`.
+
+        Raises:
+            ValueError: if the token or another argument is invalid.
+            OSError: if the state files cannot be read or written.
+            keyfile.KeyFileError: if the key file cannot be used.
+        """
+        if isinstance(token, str):
+            token = JoinToken.parse(token)
+        served = check_app_ids(token.default_apps if apps is None else apps)
+        if not served:
+            raise ValueError("apps: required, because the token names only patterns")
+        key_file, default_id = ensure_identity(token, address, Path(key_file) if key_file else None)
+        host_id = host_id or default_id
+        return cls(
+            cluster=token.cluster,
+            host_id=host_id,
+            identity=keyfile.load(key_file),
+            address=address,
+            apps=served,
+            nats_servers=(),
+            boot_file=beside(key_file, "boot"),
+            check_in=CheckInClient(token, host_id=host_id, key_file=key_file, tls=gateway_tls),
+            **options,
+        )
+
+    @property
+    def host_id(self) -> str:
+        return self._host_id
 
     @property
     def description(self) -> messages.Description:
@@ -293,7 +356,7 @@ class HostAgent:
             self._send_heartbeats(), name="smartgw-host-heartbeats"
         )
         self._watch_task = asyncio.create_task(self._watch_challenges(), name="smartgw-host-watch")
-        self.guard.start()
+        (self.renewal or self.guard).start()
         await self.nats.start()
         return self
 
@@ -308,7 +371,7 @@ class HostAgent:
         await cancel_and_wait(*tasks)
         self._left_at = time.monotonic()
         await self._leave()
-        await self.guard.stop()
+        await (self.renewal or self.guard).stop()
         try:
             async with asyncio.timeout(LEAVE_TIMEOUT):
                 await self.nats.stop()  # flushes published messages first
@@ -344,6 +407,8 @@ class HostAgent:
     def _on_nats_state(self, connected: bool) -> None:
         if connected and self._heartbeat_task is not None:
             self._send(MessageKind.ANNOUNCE)
+        elif not connected and self.renewal is not None:
+            self.guard.poll_soon()  # the credentials may have been revoked with their issuer
 
     async def _send_heartbeats(self) -> None:
         while True:
@@ -372,12 +437,20 @@ class HostAgent:
 
     def diagnose(self) -> tuple[str, str]:
         """Return the likely causes of missing challenges, and the enrollment entry or ""."""
+        if self.renewal is not None and not self.responder.declined:
+            if not self.nats.connected:
+                return self.nats.last_error or "it has no NATS credentials yet", ""
+            address = self._description.address
+            return (
+                f"check that gateways can connect to {address}: smartgw hosts show {self._host_id}",
+                "",
+            )
         return diagnose_missing_challenges(
             host_id=self._host_id,
             key=self._identity.public_key,
             cluster=self._cluster,
             apps=self._description.apps,
-            nats=self._nats_addresses,
+            nats=", ".join(self.nats.addresses),
             connected=self.nats.connected,
             declined=self.responder.declined,
         )

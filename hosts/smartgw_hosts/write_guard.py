@@ -31,7 +31,7 @@ from smartgw_hosts.protocol.placement import (
     parse_placement,
 )
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
 
 POLL_INTERVAL: Final = 5.0
 """Maximum seconds between polls. Jitter shortens each interval by up to 10%."""
@@ -122,7 +122,7 @@ class WriteGuard:
         verdict = self._guard.check(app_id, time.monotonic(), routed_by)
         if isinstance(verdict, NotOwner):
             self._log(logging.WARNING, "refused", f"a write for {app_id!a} was refused: {verdict}")
-            self._wake.set()
+            self.poll_soon()
         elif verdict is Accept.UNSURE and self._sources:
             text = (
                 f"a write for {app_id!a} was processed without knowing which cluster owns the app"
@@ -171,15 +171,18 @@ class WriteGuard:
                 self._guard.start_grace_period()
                 text = "failed to update the cluster list; retrying"
                 self._log(logging.ERROR, "fault", text, error=error)
-            await asyncio.sleep(MIN_POLL_INTERVAL)
-            try:
-                async with asyncio.timeout(
-                    POLL_INTERVAL * random.uniform(0.9, 1.0) - MIN_POLL_INTERVAL
-                ):
-                    await self._wake.wait()
-            except TimeoutError:
-                pass
-            self._wake.clear()
+            await self.wait_for_next_poll()
+
+    async def wait_for_next_poll(self) -> None:
+        """Wait until the cluster list should be fetched again."""
+        await asyncio.sleep(MIN_POLL_INTERVAL)
+        interval = POLL_INTERVAL * random.uniform(0.9, 1.0)
+        await wait_at_most(self._wake, interval - MIN_POLL_INTERVAL)
+        self._wake.clear()
+
+    def poll_soon(self) -> None:
+        """End `wait_for_next_poll` as early as the minimum interval allows."""
+        self._wake.set()
 
     async def _poll(self) -> None:
         no_list_reason: NoListReason | None = None
@@ -191,22 +194,28 @@ class WriteGuard:
                         raise ClusterListUnavailable(
                             f"its list was last confirmed {answer.age:g} s ago"
                         )
-                    self._guard.update(answer.clusters, time.monotonic(), answer.age)
-                    self._log_change(answer.clusters.epoch, f"from {source.name}")
+                    self.update(answer, source.name)
                     return
             except ClusterListUnavailable as error:
                 text = f"no list of clusters from {source.name}: {error}"
                 self._log(logging.WARNING, source.name, text)
             else:
                 no_list_reason = no_list_reason or answer
-        match no_list_reason:
+        self.update(no_list_reason)
+
+    def update(self, answer: FetchedList | NoListReason | None, source: str = "") -> None:
+        """Apply the result of a poll. None means that no gateway responded."""
+        match answer:
+            case FetchedList(clusters, age) if age < LIST_GRACE_SECONDS:
+                self._guard.update(clusters, time.monotonic(), age)
+                self._log_change(clusters.epoch, f"from {source}")
             case NoListReason.ALONE:
                 self._guard.set_standalone()
-                self._log_change(no_list_reason, "there is none, this cluster is the only one")
+                self._log_change(answer, "there is none, this cluster is the only one")
             case NoListReason.UNKNOWN:
                 self._guard.clear()
-                self._log_change(no_list_reason, "the gateways have none, so no write is refused")
-            case None:
+                self._log_change(answer, "the gateways have none, so no write is refused")
+            case _:
                 self._guard.start_grace_period()
                 self._logged_state = None
 

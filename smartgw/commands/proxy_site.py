@@ -12,6 +12,7 @@ from typing import Final
 
 from smartgw.base.os.scratch import write_private
 from smartgw.cli.errors import CommandError
+from smartgw.cli.systemd import command_line
 from smartgw.commands.demo.cluster import BASE_DOMAIN, PortAllocator
 from smartgw.features.installation.cli.create import (
     acme_arguments,
@@ -25,7 +26,6 @@ from smartgw.features.installation.machine import preflight
 from smartgw.features.installation.machine.config import Tables, wildcard_addresses
 from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.machine.plan import MachinePlan
-from smartgw.features.installation.machine.systemd import command_line
 from smartgw.features.installation.records import Machine, Ports
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.enrollment import enrollment_entry

@@ -20,6 +20,7 @@ from smartgw_hosts.nats_client.credentials import NatsCredentials
 from smartgw_hosts.nats_client.queue import Delivery, Handler, NatsQueue, QueuedSubscription
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.resolver import CachingResolver
+from smartgw_hosts.tasks import wait_at_most
 
 _log = logging.getLogger(__name__)
 
@@ -63,6 +64,7 @@ class NatsClient:
         servers: URLs in order of preference. Other servers in the NATS cluster are discovered.
         credentials: called before each connection attempt, so that renewed credentials apply.
         tls: a context, or a function that returns one for each connection attempt.
+        deferred: whether `reconfigure` provides the servers later.
         on_state: called on the event loop with the new state after each connect or disconnect.
         before_batch: called before each batch of messages, so that urgent work can run first.
         pinned: whether to ignore discovered servers and leave the logging of outages to the owner.
@@ -85,8 +87,9 @@ class NatsClient:
         timeout: float = 2.0,
         backoff: tuple[float, float] = (0.2, 5.0),
         pinned: bool = False,
+        deferred: bool = False,
     ) -> None:
-        if not servers:
+        if not servers and not deferred:
             raise ValueError("nats: no server configured; expected at least one nats://host:port")
         self._configured = tuple(
             NatsAddress.parse(text, f"NATS server {number}")
@@ -122,6 +125,7 @@ class NatsClient:
         self._lost_at: float | None = None  # monotonic; None before the first connection
         self._task: asyncio.Task[None] | None = None
         self._up = asyncio.Event()
+        self._reconfigured = asyncio.Event()
         self.counters: dict[str, int] = dict.fromkeys(
             ("messages", "drops", "handler_errors", "errors", "dial_failures", "generations"), 0
         )
@@ -167,6 +171,16 @@ class NatsClient:
         )
         client._configured = (address,)
         return client
+
+    def reconfigure(
+        self, servers: Sequence[str], *, credentials: NatsCredentials, tls: ssl.SSLContext
+    ) -> None:
+        """Use these settings from the next connection on. Raises ValueError for an invalid URL."""
+        self._configured = tuple(map(NatsAddress.parse, servers))
+        self._discovered = ()
+        self._credentials = lambda: credentials
+        self._tls = tls
+        self._reconfigured.set()
 
     def reconnect(self) -> None:
         """Drop the connection, and prefer another server for the next one."""
@@ -267,6 +281,7 @@ class NatsClient:
         attempt = 0
         while True:
             started_at = time.monotonic()
+            self._reconfigured.clear()
             try:
                 if (dialed := await self._dial_any()) is not None:
                     await self._serve(*dialed)
@@ -274,7 +289,8 @@ class NatsClient:
                 self._log(logging.ERROR, "supervisor", "nats: unexpected error", error=error)
             min_delay, max_delay = self._backoff
             attempt = 0 if time.monotonic() - started_at > 2 * max_delay else attempt + 1
-            await asyncio.sleep(min(max_delay, min_delay * 2 ** min(attempt, 16)) * random.random())
+            delay = min(max_delay, min_delay * 2 ** min(attempt, 16)) * random.random()
+            await wait_at_most(self._reconfigured, delay)
 
     async def _dial_any(self) -> tuple[NatsConnection, NatsAddress] | None:
         """Return the first connection that succeeds, or None if every server fails.

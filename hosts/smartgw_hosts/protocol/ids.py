@@ -4,6 +4,7 @@ A valid id is safe in a NATS subject, a log line and a file name. Ids are never 
 """
 
 import re
+import unicodedata
 from collections.abc import Iterable
 
 ID_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}"
@@ -80,6 +81,15 @@ def is_dns_label(text: str) -> bool:
     2.3.1).
     """
     return _LABEL.fullmatch(text) is not None
+
+
+def to_label(text: str) -> str:
+    """Convert text, such as a directory name, to a hostname label, which may be empty.
+
+    The label is limited to 50 characters to leave room for a numeric suffix.
+    """
+    plain = unicodedata.normalize("NFKD", text.casefold()).encode("ascii", "ignore").decode()
+    return re.sub(r"[^a-z0-9]+", "-", plain).strip("-")[:50].rstrip("-")
 
 
 def safe_repr(value: object) -> str:

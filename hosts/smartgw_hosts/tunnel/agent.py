@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import json
 import logging
 import random
 import ssl
@@ -34,62 +33,13 @@ from smartgw_hosts.tunnel.connection import TunnelConnection
 from smartgw_hosts.tunnel.dial import GatewayDialer, TunnelRefused
 from smartgw_hosts.tunnel.handshake import Greeting, HandshakeReason, encode_handshake
 from smartgw_hosts.tunnel.http2_app import Http2AppPool
+from smartgw_hosts.tunnel.known_gateways import KnownGateways
 from smartgw_hosts.tunnel.pins import PinnedKeys, state_directory
 from smartgw_hosts.tunnel.replicas import MAX_MISSED_DIALS, TunnelPlan
 from smartgw_hosts.tunnel.windows import WindowBudget
 from smartgw_hosts.write_guard import WriteGuard
 
 _log = logging.getLogger(__name__)
-
-
-class KnownGateways:
-    """The file with the gateway URLs that a host has learned over its tunnels.
-
-    Args:
-        path: the file, or None to store nothing.
-        configured: the URLs that the host was started with. A file that was written for other URLs
-            may describe another installation, and is ignored.
-
-    Attributes:
-        urls: the stored URLs. A missing or damaged file counts as empty.
-    """
-
-    def __init__(self, path: Path | None, configured: Sequence[str]) -> None:
-        self._path = path
-        self._configured = sorted(configured)
-        self.urls = self._load()
-
-    def _load(self) -> list[str]:
-        if self._path is None:
-            return []
-        try:
-            stored = json.loads(self._path.read_bytes())
-            if stored["configured"] != self._configured:
-                return []
-            return [str(parse_address(url)) for url in stored["learned"] if isinstance(url, str)]
-        except FileNotFoundError:
-            return []
-        except (OSError, ValueError, LookupError, TypeError) as error:
-            _log.warning("ignoring the gateway list in %s: %s", self._path, error)
-            return []
-
-    def save(self, urls: Iterable[str]) -> None:
-        """Replace the stored URLs if they have changed. Errors are logged."""
-        learned = sorted(urls)
-        if self._path is None or learned == self.urls:
-            return
-        self.urls = learned
-        temporary = self._path.with_name(f"{self._path.name}.new")
-        try:
-            temporary.write_text(json.dumps({"configured": self._configured, "learned": learned}))
-            temporary.replace(self._path)
-        except OSError as error:
-            _log.warning(
-                "cannot store the gateway list in %s: %s. If this host restarts while NATS is "
-                "down, it may not find every gateway",
-                self._path,
-                error.strerror,
-            )
 
 
 DIAL_TIMEOUT: Final = 10.0
@@ -311,8 +261,8 @@ class TunnelAgent:
         if target is None:
             # Counted separately, so that dials to other URLs cannot cause a configured URL to be
             # skipped.
-            self._configured_dial_count += 1
             attempt, number = divmod(self._configured_dial_count, len(self._gateways))
+            self._configured_dial_count += 1
             url = self._gateways[number]
         else:
             attempt = self._dial_count

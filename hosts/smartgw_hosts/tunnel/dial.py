@@ -23,6 +23,7 @@ from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.tunnel.handshake import (
     APP_URL_HEADER,
     HANDSHAKE_FIXES,
+    NONCE_HEADER,
     PATH,
     PROTOCOL,
     Greeting,
@@ -33,7 +34,7 @@ from smartgw_hosts.tunnel.headers import header_pairs
 from smartgw_hosts.tunnel.pins import PinnedKeys
 
 _BOUNDS: Final = HeadLimits(head=16_384)
-_MAX_BODY_BYTES: Final = 65_536
+_MAX_BODY_BYTES: Final = 1 << 20
 _NAMES: Final = HeaderClassifier(lambda _: PASS)
 _APP_URL: Final = re.compile(rb"https?://[\w.:-]{1,260}/")
 _MAX_RETRY_AFTER_SECONDS: Final = 60
@@ -108,6 +109,19 @@ class GatewayConnection(asyncio.Protocol):
             if name == APP_URL_HEADER and _APP_URL.fullmatch(value):
                 self.app_url = value.decode()
         return self.transport, self._data
+
+    async def check_in(self, url: Address, message: bytes) -> tuple[bytes, str]:
+        """Send the signed message as a check-in. Return the response body and the next nonce.
+
+        Raises OSError or TunnelRefused.
+        """
+        head = b"PUT %b HTTP/1.1\r\nHost: %b\r\nContent-Length: %d\r\n\r\n"
+        response, body = await self.send_request(
+            head % (PATH, url.authority.encode(), len(message)) + message
+        )
+        if response.status != 200:
+            raise _refusal(response, body)
+        return body, dict(header_pairs(response.lines)).get(NONCE_HEADER, b"").decode("latin-1")
 
     async def send_request(
         self, request: bytes, *, bodiless: bool = False

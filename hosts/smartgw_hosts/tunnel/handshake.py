@@ -10,6 +10,7 @@ from enum import StrEnum
 from typing import Final
 
 from smartgw_hosts.http.heads import RequestHead
+from smartgw_hosts.nats_client.credentials import is_user_key
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.identity import Identity, PublicKey, decode64
 from smartgw_hosts.protocol.ids import check_id
@@ -26,6 +27,8 @@ PATH: Final = b"/.well-known/smartgw/tunnel"
 """The path of both handshake requests."""
 APP_URL_HEADER: Final = b"smartgw-app-url"
 """The header of the 101 response that tells a host the URL of its app."""
+NONCE_HEADER: Final = b"smartgw-nonce"
+"""The header of a check-in response with the nonce for the next check-in on that connection."""
 PROTOCOL: Final = b"smartgw-tunnel/1"
 """The protocol that the second request upgrades to."""
 MAX_HANDSHAKE_BYTES: Final = 8_192
@@ -60,6 +63,7 @@ class HandshakeReason(StrEnum):
     EXPIRED_ENROLLMENT = "expired_enrollment"
     APP_REFUSED = "app_refused"
     SUPERSEDED_BOOT = "superseded_boot"
+    NO_CREDENTIALS = "no_credentials"
     TOO_MANY = "too_many"
     OVERLOADED = "overloaded"
 
@@ -83,6 +87,7 @@ HANDSHAKE_STATUS: Final = {
     HandshakeReason.EXPIRED_ENROLLMENT: 403,
     HandshakeReason.APP_REFUSED: 403,
     HandshakeReason.SUPERSEDED_BOOT: 409,
+    HandshakeReason.NO_CREDENTIALS: 501,
     HandshakeReason.TOO_MANY: 429,
     HandshakeReason.OVERLOADED: 503,
 }
@@ -90,11 +95,18 @@ HANDSHAKE_STATUS: Final = {
 HANDSHAKE_FIXES: Final = {
     HandshakeReason.WRONG_CLUSTER: "dial a gateway of the host's own cluster",
     HandshakeReason.WRONG_ADDRESS: "add the dialed name to tunnels.server_names at the gateways",
-    HandshakeReason.NOT_ENROLLED: "enroll the host with this key: smartgw enrollments create",
+    HandshakeReason.NOT_ENROLLED: (
+        "if the join token is wrong or was revoked, create a new one with `smartgw invite host`; "
+        "without a token, enroll the host with this key: smartgw enrollments create"
+    ),
     HandshakeReason.BAD_SIGNATURE: "use the key file whose public key is enrolled",
-    HandshakeReason.TOKEN_OVER: "create a new token: smartgw join-tokens create",
+    HandshakeReason.TOKEN_OVER: "create a new token: smartgw invite host --app APP",
     HandshakeReason.EXPIRED_ENROLLMENT: "enroll the host again: smartgw enrollments create",
     HandshakeReason.APP_REFUSED: "allow the app in the host's enrollment",
+    HandshakeReason.NO_CREDENTIALS: (
+        "use a tunnel by omitting --listen, or enroll the host and give it NATS credentials by "
+        "hand (see docs/hosts.md)"
+    ),
 }
 """Fixes for the operator. Other rejections are either retried or indicate a protocol error."""
 
@@ -154,7 +166,7 @@ def read_greeting(data: bytes) -> Greeting:
 
 @dataclass(frozen=True, slots=True)
 class TunnelHandshake:
-    """A well-formed message that opens a tunnel. Nothing in it is verified.
+    """A well-formed message that opens a tunnel or checks in. Nothing in it is verified.
 
     Attributes:
         claims: an announcement, whose address is the URL that the host dialed.
@@ -163,6 +175,7 @@ class TunnelHandshake:
             of common HTTP/2 servers.
         pins: the cluster keys that the host has stored, or None if it does not report them. A host
             that verifies certificates reports an empty list.
+        nats_user: the public NKey for which a check-in requests NATS credentials, or None.
     """
 
     claims: Message
@@ -174,6 +187,7 @@ class TunnelHandshake:
     signed: bytes
     signature: bytes
     pins: tuple[PublicKey, ...] | None = None
+    nats_user: str | None = None
 
     def is_signed_by(self, key: PublicKey) -> bool:
         """Return whether `key` signed the message."""
@@ -186,6 +200,7 @@ def encode_handshake(
     identity: Identity,
     token: str | None = None,
     pins: Iterable[PublicKey] | None = None,
+    nats_user: str | None = None,
 ) -> bytes:
     """Build the signed handshake message, which declares no limit on stream resets."""
     document = messages.message_to_json(message)
@@ -194,12 +209,14 @@ def encode_handshake(
         document["token"] = token
     if pins is not None:
         document["pins"] = sorted(key.text for key in pins)
+    if nats_user is not None:
+        document["nats_user"] = nats_user
     return messages.sign(_subject(greeting.cluster, message.host_id), document, _CONTEXT, identity)
 
 
 def handshake_length(request: RequestHead) -> int:
     """Return the length of the message that follows this head. Raises HandshakeRefused."""
-    if PROTOCOL not in request.upgrade:
+    if request.method != b"PUT" and PROTOCOL not in request.upgrade:
         detail = f"needs Connection: Upgrade and Upgrade: {PROTOCOL.decode()}"
         raise HandshakeRefused(HandshakeReason.UPGRADE_REQUIRED, detail)
     has_length = any(line[:15].lower() == b"content-length:" for line in request.lines)
@@ -229,6 +246,9 @@ def read_handshake(data: bytes, length: int) -> TunnelHandshake:
         if resets is not None and not (type(resets) is int and resets >= 0):
             raise ValueError("resets: must be a non-negative integer")
         pins = parse_keys(document["pins"]) if "pins" in document else None
+        nats_user = document.get("nats_user")
+        if not (nats_user is None or (type(nats_user) is str and is_user_key(nats_user))):
+            raise ValueError("nats_user: must be the public NKey of a user")
         claims = messages.read_message(document, MessageKind.ANNOUNCE)
     except HostMessageRefused as refused:
         too_many = refused.reason is RejectionReason.TOO_MANY
@@ -239,7 +259,16 @@ def read_handshake(data: bytes, length: int) -> TunnelHandshake:
     assert claims.description is not None, "an announcement always has a description"
     signed = messages.signed_bytes(_subject(cluster, claims.host_id), body)
     return TunnelHandshake(
-        claims, claims.description, cluster, nonce, token, resets, signed, signature, pins
+        claims,
+        claims.description,
+        cluster,
+        nonce,
+        token,
+        resets,
+        signed,
+        signature,
+        pins,
+        nats_user,
     )
 
 

@@ -30,7 +30,7 @@ class PinnedKeys:
     """The set of keys that a gateway may authenticate with.
 
     Args:
-        configured: The pins from the command line or the join string. A pin that is not recorded
+        configured: The pins from the command line or the join token. A pin that is not recorded
             in the file counts as a new key from the operator, and replaces the stored keys.
         path: The file for learned keys. It is written only when the keys change.
 
@@ -70,7 +70,7 @@ class PinnedKeys:
             reason = error.strerror if isinstance(error, OSError) else error
             raise ValueError(
                 f"cannot read the stored cluster keys in {self._path} ({reason}); fix the file, or "
-                "delete it and start the host with the cluster's current key or a new join string"
+                "delete it and start the host with the cluster's current key or a new join token"
             ) from None
 
     def replace(self, keys: frozenset[PublicKey]) -> bool:
@@ -140,9 +140,9 @@ class PinnedKeys:
         else:
             cause = (
                 f"its key is {key.text}. Either it is another server, or the cluster's key was "
-                "rotated while this host was offline or after its join string was created. If "
+                "rotated while this host was offline or after its join token was created. If "
                 "`smartgw cluster-keys` on a gateway shows that key, restart this host with that "
-                "key as --pin, or with a new join string"
+                "key as --pin, or with a new join token"
             )
         raise OSError(
             f"the server does not prove the pinned key {_format_keys(self.keys)}: {cause}"

@@ -26,6 +26,8 @@ from smartgw.cli.output import width, with_label, wrap_line
 from smartgw.commands.host import join
 from smartgw_hosts import keyfile
 from smartgw_hosts.agent import FIRST_CHALLENGE_SECONDS, HostAgent
+from smartgw_hosts.joining.client import describe_failure
+from smartgw_hosts.joining.renewal import Renewal
 from smartgw_hosts.nats_client.client import NatsUnavailable
 from smartgw_hosts.nats_client.user_key import user_key
 from smartgw_hosts.pinned_tls import key_hash
@@ -45,6 +47,7 @@ from smartgw_hosts.sidecar.upstream import (
     host_header_advice,
     speaks_http2,
 )
+from smartgw_hosts.tunnel.dial import TunnelRefused
 
 NATS_CONNECT_TIMEOUT = 7.0
 """The timeout in seconds for connecting to NATS. A single attempt can take 6 s."""
@@ -105,7 +108,9 @@ class _Check:
 
     def __init__(self, args: argparse.Namespace, demo_host: join.DemoHost | None) -> None:
         self._args = args
-        self._demo = demo_host.demo if demo_host else find_demo_with_cluster(args.cluster)
+        self._demo = demo_host.demo if demo_host else None
+        if self._demo is None and not args.join:
+            self._demo = find_demo_with_cluster(args.cluster)
         demo_cluster = self._demo and self._demo.cluster(args.cluster)
         self._gateways: Sequence[ApiEndpoint] = (
             [demo_cluster.gateway]
@@ -129,13 +134,16 @@ class _Check:
             yield CheckResult("options", str(error), "check the corresponding option")
             return
         async with AsyncExitStack() as stack:
+            if agent.renewal is not None:
+                stack.push_async_callback(agent.renewal.stop)
+                yield await _check_token(agent.renewal)
             try:
                 await stack.enter_async_context(sidecar)
             except OSError as error:
                 yield await self._port_in_use(error)
                 stack.push_async_callback(agent.guard.stop)
                 agent.guard.start()
-                for step in await self._check_running_host():
+                for step in () if args.join else await self._check_running_host():
                     yield step
             else:
                 yield CheckResult("port", f"can listen on {args.listen.authority}")
@@ -148,10 +156,12 @@ class _Check:
     # ---- a host started for this check ----
 
     async def _check_new_host(self, agent: HostAgent) -> AsyncGenerator[CheckResult, None]:
-        args, servers = self._args, ", ".join(_without_user(url) for url in self._args.nats)
+        args, servers = self._args, ", ".join(agent.nats.addresses)
         if not await _wait_until(lambda: agent.nats_connected, NATS_CONNECT_TIMEOUT):
             fix = "start NATS, or check --nats, --nats-nkey and --nats-ca"
-            if "authorization violation" in agent.nats.last_error.lower():
+            if args.join:
+                fix = f"allow connections from this machine to {servers}, or use a tunnel"
+            elif "authorization violation" in agent.nats.last_error.lower():
                 fix = _authorization_fix(args.nats_nkey)
             yield CheckResult("nats", agent.nats.last_error or f"{servers} is not responding", fix)
             return
@@ -323,6 +333,15 @@ class _Check:
         return CheckResult("owner", text)
 
 
+async def _check_token(renewal: Renewal) -> CheckResult:
+    """Check that a gateway enrolls the host and issues NATS credentials."""
+    try:
+        await renewal.check_in()
+    except (OSError, TunnelRefused) as error:
+        return CheckResult("token", "no gateway issued NATS credentials", describe_failure(error))
+    return CheckResult("token", "a gateway accepts this host and has issued NATS credentials")
+
+
 def upstream_servers(args: argparse.Namespace) -> list[Provider]:
     """Return the upstream options for the app and for each named `--deployment` server."""
     app: Provider = args.provider
@@ -430,10 +449,6 @@ def _authorization_fix(seed_file: Path | None) -> str:
         f"add this host's public NKey {user_key(seed_file)} to the users in nats.conf on every "
         "NATS server, then reload the servers"
     )
-
-
-def _without_user(url: str) -> str:
-    return url.rpartition("@")[2].rpartition("://")[2]
 
 
 async def _wait_until(condition: Callable[[], bool], seconds: float) -> bool:

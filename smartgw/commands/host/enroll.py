@@ -28,7 +28,8 @@ from smartgw.cli.parser import (
 )
 from smartgw.commands.host import join
 from smartgw.commands.host.placement import Placement
-from smartgw.features.hosts.tokens import MAX_USES, SECRET_BYTES, JoinString, digest_of, token_text
+from smartgw.features.hosts.tokens import MAX_USES, SECRET_BYTES, digest_of, token_text
+from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.keyfile import KeyFileError, load
 from smartgw_hosts.protocol.identity import PublicKey
 
@@ -51,8 +52,9 @@ examples:
   smartgw enrollments delete shop-1
 """
 TOKEN_EXAMPLES = f"""\
-A join token lets a new host enroll itself and connect through a tunnel. `create` prints the command
-to run on the host. Deleting a token also removes the hosts that joined with it.
+A join token lets a new host enroll itself and connect to the gateways. `create` is the same as
+`smartgw invite host`, and prints the command to run on the host. Deleting a token also removes the
+hosts that joined with it.
 
 With several clusters, the host joins the cluster that owns its app. If you choose another one with
 --cluster and the app has no hosts yet, the app is pinned to that cluster.
@@ -142,13 +144,13 @@ def _fetch_tokens(api: ApiClient, cluster: str | None) -> list[Any]:
 def _list_tokens(args: argparse.Namespace) -> int:
     api = connect(args)
     tokens = _fetch_tokens(api, args.cluster)
-    hint = "No join tokens. Create one with: smartgw join-tokens create --app APP"
+    hint = "No join tokens. Create one with: smartgw invite host --app APP"
     print_result(args, {"tokens": tokens}, _tables((), tokens) if tokens else [hint])
     return api.report_unreachable("join-tokens")
 
 
 def _token(args: argparse.Namespace) -> int:
-    """Create a join token and print its join string, or revoke a token."""
+    """Create a join token and print the command that uses it, or revoke a token."""
     api = connect(args, exact=not args.cluster)
     placement = Placement.fetch(api)
     cluster = args.cluster or _token_cluster(placement, args)
@@ -172,18 +174,18 @@ def _token(args: argparse.Namespace) -> int:
     }
     result = api.put(path + token_id, params)
     gateway = api.responder
-    url = args.url or result["url"]
-    if url is None:
+    urls = args.url or result["urls"]
+    if not urls:
         send_api_request(gateway, "DELETE", path + token_id)
         raise CommandError(
             f'{gateway.address} does not know how hosts reach cluster "{cluster}". Run this '
             "command against a gateway of that cluster with --endpoint, or pass that gateway's "
             "public HTTPS address with --url."
         )
-    if not args.url and is_local_only(url):
+    if not args.url and all(map(is_local_only, urls)):
         print_error(
-            "smartgw join-tokens",
-            f"this join string points to {url}, so it works only on the gateway's own machine. "
+            "smartgw",
+            f"this token points to {urls[0]}, so it works only on the gateway's own machine. "
             "For other machines, set listen.https and hostnames, or listen.peers and "
             "tunnels.server_names (see docs/tunnels.md).",
         )
@@ -194,27 +196,28 @@ def _token(args: argparse.Namespace) -> int:
     patterns = [app for app in args.apps if "*" in app]
     if patterns and placement.has_owners:
         _print_notes([_pattern_note(cluster, patterns, ephemeral=args.ephemeral)])
-    pin = None if result["pin"] is None else PublicKey.parse(result["pin"])
-    join_string = JoinString(
-        url=url,
-        pin=pin,
-        token=text,
+    token = JoinToken(
+        cluster=cluster,
+        urls=tuple(urls),
+        pins=tuple(map(PublicKey.parse, result["pins"])),
+        secret=text,
         apps=tuple(args.apps),
         prefix=args.prefix or "",
-        cluster=cluster,
-        other_pins=tuple(map(PublicKey.parse, result.get("other_pins", ()))),
+        single_use=params["uses"] == 1,
     )
+    if not args.json:
+        # Printed directly, because wrapping would split the command when it is pasted.
+        app = "" if token.default_apps else " --app APP"
+        print(f"smartgw host http://127.0.0.1:3000{app} --join {token.encode()}")
     lines = [
-        # Break the line explicitly. Automatic wrapping would split the command when it is pasted.
-        "smartgw host --to http://127.0.0.1:3000 \\",
-        f"--join={join_string.encode()}",
         "",
         "Run this on the host, with the address of its app. It is shown only once.",
-        f"It expires at {result['expires']}.",
+        "Add --install to run the host as a systemd service.",
+        f"The token expires at {result['expires']}.",
     ]
     if placement.has_owners:
         lines.append(f"The host will join cluster {cluster}.")
-    return print_result(args, {**result, "join": join_string.encode()}, lines)
+    return print_result(args, {**result, "join": token.encode()}, lines)
 
 
 def is_local_only(url: str) -> bool:
@@ -378,13 +381,14 @@ JOIN_TOKENS = Command(
             argument(
                 "--ephemeral",
                 action="store_true",
-                help="delete each host's enrollment 5 minutes after its last tunnel closes",
+                help="delete each host's enrollment 5 minutes after it disconnects",
             ),
             argument(
                 "--url",
                 metavar="URL",
+                action="append",
                 type=argument_type(lambda text: str(address(text))),
-                help="gateway URL for hosts to connect to (default: from the gateway's settings)",
+                help="gateway URL for hosts to connect to (repeatable; default: all known URLs)",
             ),
             _CLUSTER,
         ),

@@ -8,8 +8,6 @@ import fcntl
 import ipaddress
 import json
 import os
-import re
-import unicodedata
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -32,7 +30,7 @@ from smartgw.cli.errors import CommandError
 from smartgw.commands.host.placement import Placement
 from smartgw.features.apps.cli.options import WRITABLE_FIELDS
 from smartgw_hosts import keyfile
-from smartgw_hosts.protocol.ids import check_id
+from smartgw_hosts.protocol.ids import check_id, to_label
 
 STARTED_AS = "RUN_STARTED_AS"
 """The environment variable in which `./run` records how it was invoked. It locates the demo
@@ -129,15 +127,6 @@ def _require_loopback(address: str) -> str:
 
 
 # ---- names ----
-
-
-def to_label(text: str) -> str:
-    """Convert text, such as a directory name, to a hostname label, which may be empty.
-
-    The label is limited to 50 characters to leave room for a numeric suffix.
-    """
-    plain = unicodedata.normalize("NFKD", text.casefold()).encode("ascii", "ignore").decode()
-    return re.sub(r"[^a-z0-9]+", "-", plain).strip("-")[:50].rstrip("-")
 
 
 def _numbered(name: str, separator: str, first: str) -> Iterator[str]:

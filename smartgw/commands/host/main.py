@@ -13,18 +13,20 @@ import ssl
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from pathlib import Path
-from typing import TypeVar
+from typing import Any
 
 from smartgw.cli.client import DEMO_FOLDER
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import print_error
 from smartgw.cli.parser import Command, address, argument, argument_type
 from smartgw.cli.process import cancel_on_signal, log_to_stderr, raise_open_file_limit
-from smartgw.commands.host import join, tunnel
+from smartgw.commands.host import join, service, token, tunnel
 from smartgw.commands.host.check import check, find_demo_with_cluster
-from smartgw.features.hosts.tokens import read_join
 from smartgw_hosts import keyfile
 from smartgw_hosts.agent import HostAgent
+from smartgw_hosts.joining.client import describe_failure
+from smartgw_hosts.joining.renewal import Renewal
+from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.nats_client.connection import NatsAddress
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.identity import PublicKey
@@ -41,9 +43,7 @@ from smartgw_hosts.sidecar.options import (
 from smartgw_hosts.sidecar.provider import HeaderFile, Provider, parse_header_file
 from smartgw_hosts.sidecar.server import Sidecar
 from smartgw_hosts.tasks import SHUTDOWN_TIMEOUT, check_shutdown_timeout
-
-_T = TypeVar("_T")
-
+from smartgw_hosts.tunnel.dial import TunnelRefused
 
 EXAMPLES = """\
 If a demo is running, the app's address is all you need. The app is named after the current
@@ -51,7 +51,15 @@ directory (or --app), registered and enrolled automatically, and its URL is prin
 
   smartgw host http://127.0.0.1:3000
 
-In a real cluster, an operator must enroll the host first:
+For a real cluster, `smartgw invite host --app shop` on a gateway prints a token. The host opens a
+tunnel, so it needs no open port. With --listen, gateways connect to the host instead. --install
+runs it as a systemd service:
+
+  smartgw host http://127.0.0.1:3000 --join TOKEN
+  smartgw host http://127.0.0.1:3000 --join TOKEN --listen 0.0.0.0:9000
+  smartgw host http://127.0.0.1:3000 --join TOKEN --install
+
+Without a token, an operator must enroll the host first:
 
   1. Create a key and print the entry for the gateways' enrollment file:
      smartgw keypairs create shop-1.seed --host shop-1 --cluster eu-1 --app shop
@@ -111,13 +119,22 @@ _POLL_INTERVAL = 0.2
 def run(args: argparse.Namespace) -> int:
     args.socket = None
     _fill_from_environment(args)
+    if args.join and args.join_file:
+        args.usage_error("pass either --join or --join-file")
+    args.join = args.join or args.join_file
+    if args.install or args.uninstall:
+        service.require_systemd(args)
+    if args.uninstall:
+        return service.uninstall(args.uninstall)
     if args.deployment and (args.raw or args.http2):
         args.usage_error(
             "--deployment cannot be used with --raw or --http2, because those modes do not parse "
             "requests"
         )
     args.provider = _provider(args)
-    uses_tunnel = bool(args.tunnel or args.join)
+    if args.join:
+        token.fill_options(args)
+    uses_tunnel = bool(args.tunnel or (args.join and not token.listens(args)))
     demo_host = None if uses_tunnel else _fill_missing_options(args)
     if uses_tunnel:
         tunnel.fill_missing_options(args)
@@ -203,11 +220,21 @@ def _run(args: argparse.Namespace, demo_host: join.DemoHost | None) -> int:
     except (ValueError, keyfile.KeyFileError) as error:
         raise CommandError(str(error)) from None
     try:
+        if args.install:
+            if not service.Service(args.id).unit.exists():
+                _require_free_port(args.listen)
+            return service.install(args)
         asyncio.run(_serve(sidecar, agent, args, demo_host))
     except OSError as error:
         reason = error.strerror or str(error)
         raise CommandError(f"cannot listen on {args.listen.authority}: {reason}") from None
     return 0
+
+
+def _require_free_port(listen: Address) -> None:
+    """Raise OSError if the address cannot be bound."""
+    family = socket.AF_INET6 if ":" in listen.host else socket.AF_INET
+    socket.create_server((listen.host, listen.port), family=family).close()
 
 
 async def _serve(
@@ -226,6 +253,8 @@ async def _serve(
         async with sidecar:
             if demo_host is not None:
                 await _wait_for_app(sidecar)
+            if agent.renewal is not None:
+                await _first_check_in(agent.renewal)
             async with agent:
                 apps = ", ".join(ascii(app)[1:-1] for app in agent.description.apps)
                 text = "host for %s: listening on %s, forwarding to %s, announced as %s"
@@ -233,9 +262,30 @@ async def _serve(
                 try:
                     if demo_host is not None:
                         await _print_url_when_served(demo_host, args.announce, as_json=args.json)
+                    if agent.renewal is not None:
+                        await _wait_until_challenged(sidecar, agent)
+                        token.print_url(args, agent.renewal.app_url)
                     await asyncio.Event().wait()
                 finally:
                     _log.info("shutting down: waiting for in-flight requests to finish")
+
+
+async def _first_check_in(renewal: Renewal) -> None:
+    """Raise CommandError if a gateway rejects the host for a reason that needs the operator."""
+    try:
+        await renewal.check_in()
+    except (OSError, TunnelRefused) as error:
+        if isinstance(error, TunnelRefused) and error.fix:
+            raise CommandError(describe_failure(error)) from None
+
+
+async def _wait_until_challenged(sidecar: Sidecar, agent: HostAgent) -> None:
+    """Wait until the app is up and a gateway has verified the host."""
+    await _wait_for_app(sidecar)
+    while True:
+        if agent.responder.signed_at is not None:
+            return
+        await asyncio.sleep(_POLL_INTERVAL)
 
 
 async def _wait_for_app(sidecar: Sidecar) -> None:
@@ -304,6 +354,23 @@ def _create_agent(args: argparse.Namespace) -> HostAgent:
         ValueError: A file is invalid.
     """
     key: Path = args.key
+    gateway_tls = tls_context_for(args.gateway_ca) if args.gateway_ca else None
+    description = {
+        "weight": args.weight,
+        "region": args.region,
+        "version": args.app_version,
+        "http2": args.http2,
+    }
+    if args.join:
+        return HostAgent.join(
+            args.join,
+            address=args.announce,
+            apps=args.app,
+            host_id=args.id,
+            key_file=key,
+            gateway_tls=gateway_tls,
+            **description,
+        )
     return HostAgent(
         cluster=args.cluster,
         host_id=args.id,
@@ -313,13 +380,10 @@ def _create_agent(args: argparse.Namespace) -> HostAgent:
         nats_servers=args.nats,
         nkey_seed=args.nats_nkey.read_text() if args.nats_nkey else None,
         tls=tls_context_for(args.nats_ca) if args.nats_ca else None,
-        weight=args.weight,
-        region=args.region,
-        version=args.app_version,
-        http2=args.http2,
         boot_file=key.with_name(f"{key.name}.boot"),
         gateways=() if args.raw or args.http2 else args.gateway or (),
-        gateway_tls=tls_context_for(args.gateway_ca) if args.gateway_ca else None,
+        gateway_tls=gateway_tls,
+        **description,
     )
 
 
@@ -339,13 +403,13 @@ def _fill_missing_options(args: argparse.Namespace) -> join.DemoHost | None:
     missing = [
         f"--{name} (or {_env_name(name)})" for name in _REQUIRED_OPTIONS if not getattr(args, name)
     ]
-    demo = _find_demo(args) if args.to and (missing or args.demo) else None
+    demo = _find_demo(args) if args.to and not args.join and (missing or args.demo) else None
     if missing and demo is None:
         message = f"missing required options: {', '.join(missing)}"
         if args.to and args.cluster is None:
             message = (
                 "no demo is running here (--dir names its folder). To join a real gateway, add "
-                "--join with the string from `smartgw join-tokens create --app APP`, or pass "
+                "--join with the token from `smartgw invite host --app APP`, or pass "
                 f"{', '.join(missing)}"
             )
         elif args.to and (other := join.find()):
@@ -374,6 +438,9 @@ def _fill_from_environment(args: argparse.Namespace) -> None:
             repeatable = name in _REPEATABLE_OPTIONS
             value = [parse(part.strip()) for part in text.split(",")] if repeatable else parse(text)
             setattr(args, attribute, value)
+            if text != default:
+                parts = text.split(",") if repeatable else [text]
+                args.given = (*args.given, *((name, part.strip()) for part in parts))
         except argparse.ArgumentTypeError as error:
             args.usage_error(f"{_env_name(name)}: {error}")
     for name, _ in _SWITCHES:
@@ -419,8 +486,11 @@ def _default_nats_urls(cluster_id: str) -> list[str]:
 
 
 def _fill_addresses(args: argparse.Namespace) -> None:
+    wildcard = args.listen.host in ("0.0.0.0", "::")
+    if args.announce is None and wildcard and args.join:
+        args.announce = token.route_to_gateways(args.join, args.listen)
     if args.announce is None:
-        if args.listen.host in ("0.0.0.0", "::"):
+        if wildcard:
             args.usage_error(
                 f"--announce (or {_env_name('announce')}) must say how gateways reach this "
                 f"machine, because --listen {args.listen.authority} binds all interfaces"
@@ -450,6 +520,13 @@ def _listener(text: str) -> Address:
     if not text.rpartition(":")[2].isdigit():
         raise ValueError(f"{text[:80]!a} must be host:port, such as 0.0.0.0:9000 or [::]:9000")
     return address(f"http://{text}")
+
+
+def _join_file(text: str) -> JoinToken:
+    try:
+        return JoinToken.parse(Path(text).read_text(errors="replace"))
+    except OSError as error:
+        raise ValueError(f"cannot read {text[:80]!a} ({error.strerror})") from None
 
 
 def _weight(text: str) -> int:
@@ -484,6 +561,29 @@ def _printable_text(text: str) -> str:
     if not text.isprintable() or len(text.encode()) > MAX_TEXT_BYTES:
         raise ValueError(f"{text[:80]!a} must be printable and at most {MAX_TEXT_BYTES} bytes")
     return text
+
+
+class _Option(argparse.Action):
+    """Parses an option, and records its text in `given` so that --install can repeat it."""
+
+    def __init__(self, *args: Any, parse: Callable[[str], object], **settings: Any) -> None:
+        super().__init__(*args, **settings)
+        self._parse = parse
+
+    def __call__(
+        self, parser: argparse.ArgumentParser, args: Any, text: Any, flag: str | None = None
+    ) -> None:
+        if text is None:  # the optional URL is absent
+            return
+        try:
+            value = self._parse(text)
+        except argparse.ArgumentTypeError as error:
+            raise argparse.ArgumentError(self, str(error)) from None
+        name = "to" if self.dest == "url" else self.dest.replace("_", "-")
+        if name in _REPEATABLE_OPTIONS:
+            value = [*(getattr(args, self.dest) or ()), value]
+        setattr(args, self.dest, value)
+        args.given = (*args.given, (name, text))
 
 
 _SWITCHES = (
@@ -543,9 +643,8 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
         argument_type(_listener),
         None,
         (
-            f"address to accept gateway connections on (default: {_DEFAULT_LISTEN}, or any free "
-            "port when "
-            "joining a demo)"
+            f"address to accept gateway connections on (default: {_DEFAULT_LISTEN}, any free port "
+            "in a demo, or a tunnel with --join)"
         ),
     ),
     (
@@ -618,13 +717,17 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
     ),
     (
         "join",
-        "STRING",
-        argument_type(read_join),
+        "TOKEN",
+        argument_type(JoinToken.parse),
         None,
-        (
-            "join string from `smartgw join-tokens create`, which contains the gateway URL, pin "
-            "and token"
-        ),
+        "token from `smartgw invite host`, which enrolls this host and names its gateways",
+    ),
+    (
+        "join-file",
+        "FILE",
+        argument_type(_join_file),
+        None,
+        "file with the token for --join, which keeps it out of the process list",
     ),
     (
         "token-file",
@@ -697,7 +800,8 @@ COMMAND = Command(
             "url",
             metavar="URL",
             nargs="?",
-            type=argument_type(_app_address),
+            action=_Option,
+            parse=argument_type(_app_address),
             help="the app's address, such as http://127.0.0.1:3000 (same as --to)",
         ),
         *(
@@ -705,8 +809,8 @@ COMMAND = Command(
                 *((f"--{name}", "--host-id") if name == "id" else (f"--{name}",)),
                 dest=name.replace("-", "_"),
                 metavar=metavar,
-                type=parse,
-                action="append" if name in _REPEATABLE_OPTIONS else "store",
+                action=_Option,
+                parse=parse,
                 help=f"{text} (repeatable)" if name in _REPEATABLE_OPTIONS else text,
             )
             for name, metavar, parse, _, text in _OPTIONS
@@ -727,7 +831,19 @@ COMMAND = Command(
             action="store_true",
             help="test each setup step, report the first failure and exit",
         ),
+        argument(
+            "--install",
+            action="store_true",
+            help="set up and start a systemd service with these options (needs --join and root)",
+        ),
+        argument(
+            "--uninstall",
+            metavar="ID",
+            type=argument_type(lambda text: check_id("host id", text)),
+            help="stop and remove the systemd service of the host with this ID",
+        ),
         argument("--json", action="store_true", help="print JSON lines instead of text"),
     ),
     run=run,
+    defaults={"given": ()},
 )

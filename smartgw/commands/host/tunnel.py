@@ -2,21 +2,17 @@
 
 import argparse
 import asyncio
-import hashlib
-import json
 import logging
-import os
-import socket
 import ssl
 from collections.abc import AsyncGenerator
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from smartgw.base.build.extras import install_command
 from smartgw.cli.errors import CommandError
 from smartgw.cli.process import cancel_on_signal
+from smartgw.commands.host import service
 from smartgw.commands.host.check import (
     CheckResult,
     check_app,
@@ -24,11 +20,10 @@ from smartgw.commands.host.check import (
     print_steps,
     upstream_servers,
 )
-from smartgw.commands.host.join import to_label
-from smartgw.features.hosts.tokens import JoinString
+from smartgw.commands.host.token import print_url
 from smartgw_hosts import keyfile
+from smartgw_hosts.joining.identity import beside, pin_file_for
 from smartgw_hosts.tunnel.handshake import HandshakeReason
-from smartgw_hosts.tunnel.pins import state_directory
 from smartgw_hosts.write_guard import WriteGuard
 
 if TYPE_CHECKING:
@@ -40,10 +35,12 @@ _log = logging.getLogger("smartgw.host")
 
 
 def fill_missing_options(args: argparse.Namespace) -> None:
-    """Fill in missing options from the join string, exiting on usage errors."""
+    """Fill in missing options from the join token, exiting on usage errors."""
     args.token = None
     if args.join:
-        _join(args, args.join)
+        args.tunnel = args.join.urls
+        args.pin = args.join.pins
+        args.token = args.join.secret
     missing = [f"--{name}" for name in _REQUIRED_OPTIONS if not getattr(args, name)]
     if missing:
         args.usage_error(f"--tunnel also requires: {', '.join(missing)}")
@@ -56,81 +53,14 @@ def fill_missing_options(args: argparse.Namespace) -> None:
         args.usage_error("--gateway needs --cluster to determine which writes this cluster owns")
 
 
-def _join(args: argparse.Namespace, join_string: JoinString) -> None:
-    args.tunnel = args.tunnel or [join_string.url]
-    args.pin = args.pin or join_string.pins
-    args.app = args.app or [app for app in join_string.apps if "*" not in app]
-    args.token = join_string.token
-    if join_string.cluster and args.cluster not in (None, join_string.cluster):
-        args.usage_error(
-            f'the join string is for cluster "{join_string.cluster}", not "{args.cluster}"; create '
-            f"one for that cluster with: smartgw join-tokens create --cluster {args.cluster} "
-            "--app APP"
-        )
-    args.cluster = args.cluster or join_string.cluster or None
-    try:
-        args.key = args.key or _default_key(join_string, str(args.to))
-        # The first start enrolls the key and the ID, and later starts must reuse both.
-        id_file = args.key.with_name(f"{args.key.name}.id")
-        if not args.key.exists():
-            keyfile.make_folder(args.key)
-            key_id = keyfile.generate(args.key).public_key.key_id
-            machine = to_label(socket.gethostname().partition(".")[0]) or "host"
-            id_file.write_text(f"{machine}-{key_id[:8]}\n")
-        key_id = keyfile.load(args.key).public_key.key_id
-        if not args.id and not join_string.prefix and id_file.exists():
-            args.id = id_file.read_text().strip()
-    except keyfile.KeyFileError as error:
-        raise CommandError(str(error)) from None
-    except OSError as error:
-        raise CommandError(f"{error.filename}: {error.strerror}; use --key FILE") from None
-    args.id = args.id or f"{join_string.prefix or 'host-'}{key_id}"
-
-
-def _default_key(join_string: JoinString, upstream: str) -> Path:
-    """Return the default key file of a joining host. Raises OSError or keyfile.KeyFileError.
-
-    The file is named after the cluster, apps and upstream, so that a new join string reuses the
-    same host identity. A symlink named after the token still finds the file when the app moves to
-    another port.
-    """
-    link = state_directory() / f"{join_string.token.partition('.')[0]}.seed"
-    fingerprint = json.dumps(
-        [join_string.cluster, sorted(join_string.apps), join_string.prefix, upstream]
-    )
-    keyfile.make_folder(link)
-    with suppress(FileExistsError):
-        link.symlink_to(f"host-{hashlib.sha256(fingerprint.encode()).hexdigest()[:16]}.seed")
-    return link.resolve()
-
-
-def _pin_file(key: Path) -> Path | None:
-    """Return the file for learned cluster keys, or None for the default in the state directory."""
-    sibling = key.with_name(f"{key.name}.pins")
-    return sibling if sibling.exists() or os.access(key.parent, os.W_OK) else None
-
-
-def _print_url(args: argparse.Namespace, url: str) -> None:
-    if not url:
-        app = ascii(args.app[0])[1:-1]
-        fix = f"smartgw apps set {app} --label NAME"
-        _log.info(
-            "%s is ready and has no public URL, as expected for an internal app such as a "
-            "catalog's deployment. If it should be public but has no hostname, run: %s",
-            app,
-            fix,
-        )
-        return
-    result = {"app_id": args.app[0], "host_id": args.id, "urls": [url]}
-    with suppress(BrokenPipeError):  # the app is served even if nobody reads the output
-        print(json.dumps(result) if args.json else url, flush=True)
-
-
 def run(args: argparse.Namespace) -> int:
     """Serve until a signal arrives or a newer process of this host takes over."""
     try:
         if args.check:
             return asyncio.run(print_steps(_steps(args), as_json=args.json))
+        if args.install:
+            _create_agent(args)  # validates the options that the service will use
+            return service.install(args)
         asyncio.run(_serve(args))
     except OSError as error:
         raise CommandError(f"{error.filename}: cannot read the file ({error.strerror})") from None
@@ -155,17 +85,17 @@ def _create_agent(args: argparse.Namespace) -> "TunnelAgent":
         host_id=args.id,
         identity=keyfile.load(args.key),
         pin=args.pin,
-        pin_file=_pin_file(args.key),
+        pin_file=pin_file_for(args.key),
         tls=tls,
         token=args.token_file or args.token,
         cluster=args.cluster,
-        on_serving=None if args.check else partial(_print_url, args),
+        on_serving=None if args.check else partial(print_url, args),
         insecure=args.insecure,
         weight=args.weight,
         region=args.region,
         version=args.app_version,
-        boot_file=args.key.with_name(f"{args.key.name}.boot"),
-        gateways_file=args.key.with_name(f"{args.key.name}.gateways"),
+        boot_file=beside(args.key, "boot"),
+        gateways_file=beside(args.key, "gateways"),
         guard=WriteGuard(args.cluster, lambda: apps, args.gateway, tls) if args.gateway else None,
         http2=args.http2,
         deployments=dict(args.deployment or ()),
@@ -201,8 +131,18 @@ async def _steps(args: argparse.Namespace) -> AsyncGenerator[CheckResult, None]:
         yield await check_app(server, http2=args.http2)
     yield check_key(args)
     agent = _create_agent(args)
+    failure = None
     for number, url in enumerate(args.tunnel):
-        yield await _check_tunnel(agent, number, url)
+        result = await _check_tunnel(agent, number, url)
+        if not args.join:
+            yield result
+        elif not result.fix:
+            yield result
+            return  # a token also lists addresses that only some hosts can reach
+        else:
+            failure = failure or result
+    if failure is not None:
+        yield failure
 
 
 async def _check_tunnel(agent: "TunnelAgent", number: int, url: str) -> CheckResult:

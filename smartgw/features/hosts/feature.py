@@ -82,8 +82,8 @@ class HostsFeature(Feature):
         HOST_UNVERIFIED,
     )
 
-    tunnel_address: Callable[[str], tuple[str | None, tuple[str, ...]]]
-    """Returns a cluster's tunnel URL and the keys to pin. Set by the tunnels feature."""
+    tunnel_address: Callable[[str], tuple[Sequence[str], Sequence[str]]]
+    """Returns a cluster's gateway URLs and the keys to pin. Set by the tunnels feature."""
     is_app_closed: Callable[[str], bool]
     """Returns whether an app is internal or requires a credential. Set by the apps feature."""
 

@@ -2,25 +2,19 @@
 
 import hashlib
 import hmac
-import json
 import re
 from collections.abc import Container, Iterator
 from dataclasses import dataclass, replace
 from typing import Final
 
-from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.enrollment import Enrollment
-from smartgw_hosts.protocol.identity import PublicKey, decode64, encode64
-from smartgw_hosts.protocol.ids import check_app_id, check_id
-from smartgw_hosts.protocol.strict_json import parse_object
-from smartgw_hosts.tunnel.handshake import parse_keys
+from smartgw_hosts.protocol.identity import PublicKey, encode64
 
 SECRET_BYTES: Final = 32
 MAX_USES: Final = 400
 """The maximum number of hosts that fit in a token's record."""
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
-_PREFIX: Final = "smartgw-join:"
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,70 +82,3 @@ def check_digest(value: object) -> str:
 def token_text(token_id: str, secret: bytes) -> str:
     """Encode a token in the format that hosts send."""
     return f"{token_id}.{encode64(secret)}"
-
-
-@dataclass(frozen=True, slots=True)
-class JoinString:
-    """Everything that a host needs to join a cluster, encoded as a single string.
-
-    Attributes:
-        url: the gateway's address.
-        pin: the gateway's pinned public key, or None to verify its certificate against a CA.
-        token: the encoded enrollment token.
-        apps: the apps that the host serves by default.
-        prefix: the required prefix of the host ID.
-        cluster: the cluster that the token belongs to, or "" if unspecified.
-        other_pins: the cluster's other keys during a key rotation.
-    """
-
-    url: str
-    pin: PublicKey | None
-    token: str
-    apps: tuple[str, ...]
-    prefix: str = ""
-    cluster: str = ""
-    other_pins: tuple[PublicKey, ...] = ()
-
-    @property
-    def pins(self) -> tuple[PublicKey, ...]:
-        """All pinned gateway keys."""
-        return () if self.pin is None else (self.pin, *self.other_pins)
-
-    def encode(self) -> str:
-        """Encode the fields as a join string."""
-        fields = {
-            "url": self.url,
-            "pin": None if self.pin is None else self.pin.text,
-            "token": self.token,
-            "apps": self.apps,
-            "prefix": self.prefix,
-            "cluster": self.cluster,
-        }
-        if self.other_pins:
-            fields["other_pins"] = tuple(key.text for key in self.other_pins)
-        return _PREFIX + encode64(json.dumps(fields, separators=(",", ":")).encode())
-
-
-def read_join(text: str) -> JoinString:
-    """Parse a join string. Raises ValueError with a message that never quotes the input."""
-    try:
-        fields = parse_object(decode64(text.strip().removeprefix(_PREFIX)))
-        url, pin, token = (fields[name] for name in ("url", "pin", "token"))
-        apps, prefix = fields["apps"], fields["prefix"]
-        cluster = fields.get("cluster")
-        if not (isinstance(url, str) and isinstance(token, str) and isinstance(apps, list)):
-            raise ValueError
-        return JoinString(
-            url=str(parse_address(url)),
-            pin=PublicKey.parse(pin) if isinstance(pin, str) else None,
-            token=token,
-            apps=tuple(map(check_app_id, apps)),
-            prefix=check_id("prefix", prefix) if prefix else "",
-            cluster=check_id("cluster id", cluster) if cluster else "",
-            other_pins=parse_keys(fields.get("other_pins", [])),
-        )
-    except (KeyError, ValueError):
-        pass
-    raise ValueError(
-        "invalid join string; copy the complete string printed by `smartgw join-tokens create`"
-    )

@@ -10,10 +10,12 @@ from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, Tag
 from smartgw.features.installation.api import MembershipApi
+from smartgw.features.installation.host_access import InstallationAccess
 from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.machine.status import read_status
 from smartgw.features.installation.problems import MACHINE_FAILING
 from smartgw.features.installation.records import KINDS
+from smartgw.features.tunnels.feature import TunnelsFeature
 
 
 class InstallationFeature(Feature):
@@ -28,6 +30,9 @@ class InstallationFeature(Feature):
         # The supervisor sets this variable for the gateway that it runs.
         root = os.environ.get(DIRECTORY_VARIABLE)
         self._directory = MachineDirectory(Path(root)) if root else None
+        context.feature(TunnelsFeature).service.access = InstallationAccess(
+            context, self._directory
+        )
 
     def routes(self) -> Iterable[BoundOperation]:
         return (*MembershipApi(self.context).bounds,)

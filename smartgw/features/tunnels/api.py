@@ -23,7 +23,9 @@ class PendingHost(models.Model):
     """A host that has not confirmed the cluster's current keys."""
 
     host_id: str = Field(examples=["gpu-7"])
-    connected: bool = Field(description="Whether the host has a tunnel to this gateway.")
+    connected: bool = Field(
+        description="Whether the host has a tunnel to this gateway or is known from NATS."
+    )
     state: str = Field(
         examples=["missing_key"], description="`missing_key`, `retired_key` or `unknown`."
     )

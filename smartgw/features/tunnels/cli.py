@@ -58,14 +58,15 @@ def _lines(report: Mapping[str, Any]) -> Iterator[str]:
         yield ""
         yield (
             "Start the hosts that are offline, and check the logs of the connected hosts. You can "
-            "ignore offline hosts that connect through NATS, because they pin no cluster key."
+            "ignore offline hosts that connect through NATS without a join token, because they "
+            "pin no cluster key."
         )
     if len(listed) > 1 and report["open_tokens"]:
         yield ""
         yield (
             f"These tokens can still enroll hosts: {', '.join(report['open_tokens'])}. A join "
-            "string that was created before the new key was listed contains only the old key. "
-            "Replace the string, or add --pin with the new key once the gateways use that key."
+            "token that was created before the new key was listed contains only the old key. "
+            "Replace the token, or add --pin with the new key once the gateways use that key."
         )
 
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, S
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from ipaddress import ip_address
-from typing import Final, NamedTuple, cast
+from typing import Final, NamedTuple, Protocol, cast
 
 from smartgw.base.client_ip import client_ip_key
 from smartgw.base.fair_share import can_acquire_share
@@ -31,12 +31,14 @@ from smartgw.control.health.events import summarize_names
 from smartgw.control.health.heartbeat import MAX_IDLE, REPORT_SECONDS, GatewayReport
 from smartgw.features.apps.feature import AppsFeature
 from smartgw.features.apps.queries import get_app
+from smartgw.features.clusters.feature import ClustersFeature
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.notices import hosts_of, notice_for
 from smartgw.features.hosts.records import token_key
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.tunnels.admission import (
+    Admission,
     TunnelTrust,
     allowed_apps,
     authorize_handshake,
@@ -44,7 +46,14 @@ from smartgw.features.tunnels.admission import (
     not_enrolled,
 )
 from smartgw.features.tunnels.anonymous_limit import HandshakeLimiter
-from smartgw.features.tunnels.data.extension import ADMIT, ENDED, NOTICE, REPLICAS, ROUND_TRIPS
+from smartgw.features.tunnels.data.extension import (
+    ADMIT,
+    CHECK_IN,
+    ENDED,
+    NOTICE,
+    REPLICAS,
+    ROUND_TRIPS,
+)
 from smartgw.features.tunnels.joining import (
     HostClaim,
     HostVerifier,
@@ -65,6 +74,8 @@ from smartgw.routing.tunnels import (
 )
 from smartgw.state.config_state import ConfigState, Stored
 from smartgw.state.interface import Conflict, StateUnavailable
+from smartgw_hosts.joining.messages import CheckInResponse, NatsAccess
+from smartgw_hosts.joining.token import MAX_URLS
 from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
@@ -79,6 +90,20 @@ from smartgw_hosts.registry.grants import Grant
 from smartgw_hosts.registry.records import HostRecord, KnownHost
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.tunnel.handshake import HandshakeReason, HandshakeRefused, TunnelHandshake
+
+
+class HostAccess(Protocol):
+    """What an installation that `smartgw init` created offers to its hosts."""
+
+    def gateway_urls(self, cluster_id: str) -> Sequence[str]:
+        """Return the URLs of a cluster's gateways, in order of preference."""
+
+    @property
+    def issues_credentials(self) -> bool:
+        """Whether this gateway can sign NATS credentials."""
+
+    def issue_credentials(self, host_id: str, nats_user: str) -> NatsAccess:
+        """Return the credentials of an authenticated host. Raises HandshakeRefused."""
 
 
 class Siblings:
@@ -162,6 +187,8 @@ new tunnel updates every routing table.
 """
 _MAX_REMEMBERED: Final = 50_000
 """Maximum number of hosts whose cluster keys are remembered after they disconnect."""
+_CHECK_IN_SECONDS: Final = 15.0
+"""Time without a check-in after which a host on NATS must be checking in with another gateway."""
 _LOCAL_NAMES: Final = frozenset(("localhost", "127.0.0.1", "::1"))
 _UNLISTED: Final = (RejectionReason.NOT_ENROLLED, RejectionReason.WRONG_CLUSTER)
 
@@ -174,6 +201,7 @@ class _ReportedPins(NamedTuple):
     host_key: PublicKey
     pins: tuple[PublicKey, ...] | None
     enrolled: bool
+    checked_in_at: float = math.inf
 
 
 class _TunnelShares:
@@ -207,6 +235,9 @@ class HostTunnels:
         hosts: the table of tunneled hosts, which this object maintains.
         on_hosts: called with the changed hosts and the IDs of removed hosts.
     """
+
+    access: HostAccess | None = None
+    """Set by the installation feature."""
 
     def __init__(
         self,
@@ -253,6 +284,7 @@ class HostTunnels:
     def subscribe(self, handlers: Handlers) -> None:
         """Handle the data planes' requests and events about tunnels."""
         handlers.handle(ADMIT, self._admit_with_notice)
+        handlers.handle(CHECK_IN, self.check_in)
         handlers.subscribe(ENDED, self.on_tunnel_closed)
         handlers.subscribe(ROUND_TRIPS, lambda measured: self.hosts.record_round_trips(*measured))
         handlers.subscribe(WORKER_EXITED, self.on_worker_exited)
@@ -352,7 +384,7 @@ class HostTunnels:
         """Return the stored cluster keys of every host that may use tunnels, sorted by id.
 
         An enrollment does not say how its host connects, so this includes all enrolled hosts that
-        are not known from NATS.
+        are not known from NATS, and the hosts on NATS that check in with this gateway.
         """
         cluster = self._gateway.settings.cluster
         keys = self.cluster_keys
@@ -362,14 +394,16 @@ class HostTunnels:
             expired = enrollment.expires is not None and enrollment.expires <= wall
             if enrollment.cluster == cluster and not expired:
                 reported = self._pins.get(host_id)
+                on_nats = self._pool.record(host_id) is not None
                 if reported is not None and reported.host_key == enrollment.key:
-                    found[host_id] = reported.pins
-                elif self._pool.record(host_id) is None:
+                    if not on_nats or time.monotonic() < reported.checked_in_at + _CHECK_IN_SECONDS:
+                        found[host_id] = reported.pins
+                elif not on_nats:
                     found[host_id] = None
         return [
             HostPins(
                 host_id=host_id,
-                connected=host_id in self.hosts.boots,
+                connected=host_id in self.hosts.boots or self._pool.record(host_id) is not None,
                 state=pin_state(found[host_id], keys),
                 pins=found[host_id],
             )
@@ -386,15 +420,11 @@ class HostTunnels:
             if token.expires > wall and (token.ephemeral or not token.is_exhausted(wall))
         )
 
-    def _remember_pins(self, host_id: str, host_key: PublicKey) -> None:
+    def _remember_pins(self, host_id: str, reported: _ReportedPins) -> None:
         self._pins.pop(host_id, None)
         if len(self._pins) >= _MAX_REMEMBERED:
             del self._pins[next(iter(self._pins))]
-        self._pins[host_id] = _ReportedPins(
-            host_key=host_key,
-            pins=self.hosts.pins(host_id),
-            enrolled=host_id in self._pool.enrollments,
-        )
+        self._pins[host_id] = reported
 
     # ---- the next generation of this gateway ----
 
@@ -465,10 +495,13 @@ class HostTunnels:
             self._release(pending.replica_id, pending.number)
             return RefusedTunnel(HandshakeReason.NOT_READY, "internal gateway error; try again")
 
-    async def _authorize(self, pending: HandshakeRequest) -> AdmittedTunnel | RefusedTunnel:
+    async def _authenticate(
+        self, pending: HandshakeRequest, trust: TunnelTrust
+    ) -> Admission | RefusedTunnel:
+        """Verify a host's handshake, and enroll the host if it has a valid token."""
         handshake, caller = pending.opening, client_ip_key(pending.client)
         claims, description = handshake.claims, handshake.description
-        trust, now, wall = self._trust(pending), time.monotonic(), time.time()
+        now, wall = time.monotonic(), time.time()
         verified = self._verifier.enrollment(claims.host_id)
         known = trust.is_enrolled(handshake) or (
             verified is not None and verified.key == description.key
@@ -499,9 +532,17 @@ class HostTunnels:
         except HandshakeRefused as rejection:
             if not (has_valid_token and rejection.reason is HandshakeReason.STATE_UNAVAILABLE):
                 self._anonymous_limit.record_result(caller, now, succeeded=False)
-            _log.info("rejected a tunnel from %s: %s", claims.host_id, rejection)
+            _log.info("rejected a handshake from %s: %s", claims.host_id, rejection)
             return RefusedTunnel(rejection.reason, rejection.detail)
         self._anonymous_limit.record_result(caller, now, succeeded=True)
+        return admission
+
+    async def _authorize(self, pending: HandshakeRequest) -> AdmittedTunnel | RefusedTunnel:
+        admission = await self._authenticate(pending, self._trust(pending))
+        if isinstance(admission, RefusedTunnel):
+            return admission
+        handshake = pending.opening
+        claims, description = handshake.claims, handshake.description
         replicas = [replica for replica, _ in self.hosts.tunnels(claims.host_id)]
         if replicas.count(pending.replica_id) >= _MAX_TUNNELS_PER_HOST:
             return RefusedTunnel(
@@ -509,7 +550,7 @@ class HostTunnels:
             )
         # Counted after the signature check, so that nobody else can use up a host's allowance.
         if wait := self._open_rate_limit.wait(
-            f"{claims.host_id} {pending.replica_id}", now, known=False
+            f"{claims.host_id} {pending.replica_id}", time.monotonic(), known=False
         ):
             detail = (
                 f"this host has opened {_MAX_OPENS_PER_MINUTE} tunnels to this gateway within 60 s"
@@ -528,7 +569,12 @@ class HostTunnels:
         self.hosts.add_tunnel(
             (pending.replica_id, pending.number), handshake, grant, time.monotonic()
         )
-        self._remember_pins(claims.host_id, description.key)
+        reported = _ReportedPins(
+            host_key=description.key,
+            pins=self.hosts.pins(claims.host_id),
+            enrolled=claims.host_id in self._pool.enrollments,
+        )
+        self._remember_pins(claims.host_id, reported)
         self._publish_and_poll()
         return AdmittedTunnel(
             claims.host_id,
@@ -538,12 +584,58 @@ class HostTunnels:
             handshake.resets,
             description.http2,
             holder=holder,
-            app_url=self._app_url(grant, description.apps),
+            app_url=self._app_url(
+                grant.allowed(description.apps) if isinstance(grant, Enrollment) else ()
+            ),
         )
 
-    def _app_url(self, grant: Grant, announced: tuple[str, ...]) -> str:
+    async def check_in(self, pending: HandshakeRequest) -> bytes | RefusedTunnel:
+        """Return the response to a host's check-in (13.29)."""
+        try:
+            return await self._check_in(pending)
+        except HandshakeRefused as rejection:
+            return RefusedTunnel(rejection.reason, rejection.detail)
+        except Exception:  # the host must get a response even after an internal error
+            _log.exception("failed to process a host's check-in")
+            return RefusedTunnel(HandshakeReason.NOT_READY, "internal gateway error; try again")
+
+    async def _check_in(self, pending: HandshakeRequest) -> bytes | RefusedTunnel:
+        handshake, access = pending.opening, self.access
+        host_id, nats_user = handshake.claims.host_id, handshake.nats_user
+        # Checked first, so that the attempt does not use up the token.
+        if nats_user is not None and not (access and access.issues_credentials):
+            detail = "this gateway was not set up by smartgw init, so it has no NATS signing key"
+            return RefusedTunnel(HandshakeReason.NO_CREDENTIALS, detail)
+        trust = self._trust(pending)
+        # Neither first use nor the verifier's approval may give a host access to NATS.
+        enrollments = None if trust.enrollments is None else self._pool.enrollments
+        trust = replace(trust, enrollments=enrollments, verifier=False, boots={})
+        admission = await self._authenticate(pending, trust)
+        if isinstance(admission, RefusedTunnel):
+            return admission
+        now = time.monotonic()
+        if wait := self._open_rate_limit.wait(host_id, now, known=False):
+            return RefusedTunnel(HandshakeReason.TOO_MANY, "this host checks in too often", wait)
+        self._idle.pop(host_id, None)
+        if host_id not in self.hosts.boots:
+            reported = _ReportedPins(
+                handshake.description.key, handshake.pins, enrolled=True, checked_in_at=now
+            )
+            self._remember_pins(host_id, reported)
+        clusters = self._gateway.view.clusters
+        age = self._gateway.feature(ClustersFeature).directory.confirmed_ago
+        response = CheckInResponse(
+            app_url=self._app_url(admission.apps),
+            gateways=self.address_of(self._gateway.settings.cluster)[0],
+            keys=self.cluster_keys,
+            clusters="" if clusters is None or age is None else clusters.text().decode(),
+            clusters_age=age or 0.0,
+            nats=access.issue_credentials(host_id, nats_user) if access and nats_user else None,
+        )
+        return response.encode()
+
+    def _app_url(self, apps: Sequence[str]) -> str:
         """Return the URL of the first app that a host may serve, or "" if there is none."""
-        apps = grant.allowed(announced) if isinstance(grant, Enrollment) else ()
         if not apps:
             return ""
         durable = self._gateway.store
@@ -578,35 +670,54 @@ class HostTunnels:
         )
         return [*by_token, *desired.all_of(Enrollment)]
 
-    def address_of(self, cluster_id: str) -> tuple[str | None, tuple[str, ...]]:
-        """Return the URL at which hosts reach a cluster, and the keys to pin there.
+    def address_of(self, cluster_id: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
+        """Return the URLs at which hosts reach a cluster, and the keys to pin there.
 
-        The URL is None if this gateway does not know it. There are no keys if no pin is needed.
+        There are no URLs if this gateway knows none, and no keys if no pin is needed.
         """
         if cluster_id == self._gateway.settings.cluster:
-            return self._own_address()
-        peer = self._gateway.view.peers.get(cluster_id)
-        if peer is None or not peer.gateways:
-            return None, ()
-        first = peer.gateways[0]
-        if peer.plain:
-            # Gateways accept tunnels without TLS only from their own machine.
-            local = ip_address(first.host).is_loopback if first.is_ip_address else False
-            return (first.url if local or first.host == "localhost" else None), ()
-        return first.url, tuple(key.text for key in peer.keys)
+            urls, pins = self._own_address()
+        else:
+            urls, pins = self._peer_address(cluster_id)
+        if self.access is not None and pins:
+            urls = self.access.gateway_urls(cluster_id) or urls
+        return tuple(dict.fromkeys(urls))[:MAX_URLS], pins
 
-    def _own_address(self) -> tuple[str, tuple[str, ...]]:
-        settings = self._gateway.settings
+    def _peer_address(self, cluster_id: str) -> tuple[Sequence[str], tuple[str, ...]]:
+        peer = self._gateway.view.peers.get(cluster_id)
+        if peer is None:
+            return (), ()
+        if not peer.plain:
+            return [entry.url for entry in peer.gateways], tuple(key.text for key in peer.keys)
+        # Gateways accept tunnels without TLS only from their own machine.
+        local = [
+            entry.url
+            for entry in peer.gateways
+            if (
+                ip_address(entry.host).is_loopback
+                if entry.is_ip_address
+                else entry.host == "localhost"
+            )
+        ]
+        return local, ()
+
+    def _own_address(self) -> tuple[Sequence[str], tuple[str, ...]]:
+        settings, view = self._gateway.settings, self._gateway.view
         listen, local = settings.listen, settings.section(TunnelsConfig)
         if listen.peers is not None:
             bound, port = split_host_port(listen.peers)
-            listed = sorted(self._gateway.view.gateway_names)
-            names = (*local.server_names, *listed, *settings.hostnames, bound)
-            url = f"https://{format_authority(names[0], port)}"
-            return url, tuple(key.text for key in self.cluster_keys)
+            names = (*local.server_names, *sorted(view.gateway_names), *settings.hostnames, bound)
+            own = None if view.clusters is None else view.clusters.get(settings.cluster)
+            others = (
+                *(entry.url for entry in (own.gateways if own else ())),
+                *(url for report in self.siblings.reports() for _, url in report.places),
+            )
+            urls = [f"https://{format_authority(names[0], port)}"]
+            urls += (url for url in others if url.startswith("https:"))
+            return urls, tuple(key.text for key in self.cluster_keys)
         if listen.https and settings.hostnames:
-            return f"https://{settings.hostnames[0]}:{split_host_port(listen.https[0])[1]}", ()
-        return f"http://{format_authority(*split_host_port(listen.http[0]))}", ()
+            return [f"https://{settings.hostnames[0]}:{split_host_port(listen.https[0])[1]}"], ()
+        return [f"http://{format_authority(*split_host_port(listen.http[0]))}"], ()
 
     async def _replace(self, token: EnrollmentToken, changed: EnrollmentToken) -> None:
         """Store a changed token. Raises Conflict, StateUnavailable."""

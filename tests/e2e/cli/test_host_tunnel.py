@@ -15,11 +15,11 @@ from pathlib import Path
 import pytest
 
 from smartgw.commands.host.enroll import is_local_only
-from smartgw.commands.host.join import to_label
 from smartgw.commands.main import main
-from smartgw.features.hosts.tokens import read_join
 from smartgw_certs.local import new_local_ca
 from smartgw_hosts import keyfile
+from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.protocol.ids import to_label
 from smartgw_hosts.tunnel.agent import TunnelAgent
 from tests.support.cli.host import host
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, identity_of, wait_until
@@ -142,10 +142,10 @@ def test_join_string_is_enough_to_run_a_host(
     created = json.loads(capsys.readouterr().out)
     assert main(["join-tokens", "create", "--app", "joined", *endpoint_args[:2]]) == 0
     command = capsys.readouterr().out.partition("\n\n")[0]
-    # The printed two-line command can be pasted into a shell as is.
+    # The printed command can be pasted into a shell as is.
     shell = f"smartgw() {{ printf '%s\\n' \"$@\"; }}; {command}"
     words = subprocess.run(["sh", "-c", shell], capture_output=True, text=True, check=True).stdout
-    assert re.fullmatch(r"host\n--to\nhttp://\S+\n--join=smartgw-join:\S+\n", words)
+    assert re.fullmatch(r"host\nhttp://\S+\n--join\nsmartgw-join:\S+\n", words)
     argv = ("--to", tunnel_setup.app.address, "--join", created["join"])
     with host(*argv, XDG_STATE_HOME=str(tmp_path / "first")):
         wait_until(lambda: tunnel_setup.serves(hostname))
@@ -228,7 +228,7 @@ def test_host_never_joins_the_wrong_cluster(
     ]
     with pytest.raises(SystemExit):
         main([*argv, join_string(tunnel_setup, capsys, "--app", "a"), "--cluster", "north"])
-    assert "the join string is for cluster" in " ".join(capsys.readouterr().err.split())
+    assert "the join token is for cluster" in " ".join(capsys.readouterr().err.split())
     wrong_cluster_string = join_string(
         tunnel_setup, capsys, "--app", "a", "--cluster", "north", "--url", tunnel_setup.url
     )
@@ -240,7 +240,9 @@ def test_a_hundred_hosts_join_with_one_token_without_a_rejection(
     tunnel_setup: TunnelSetup, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """13.5, 13.12: a hundred hosts can join with one token at once from the same address."""
-    join_info = read_join(join_string(tunnel_setup, capsys, "--app", "fleet", "--uses", "100"))
+    join_info = JoinToken.parse(
+        join_string(tunnel_setup, capsys, "--app", "fleet", "--uses", "100")
+    )
 
     def rejections() -> list[bytes]:
         lines = tunnel_setup.gateway.internal("/metrics")[1].splitlines()
@@ -251,13 +253,13 @@ def test_a_hundred_hosts_join_with_one_token_without_a_rejection(
     async def join_all() -> None:
         agents = [
             TunnelAgent(
-                gateways=[join_info.url],
+                gateways=join_info.urls,
                 to=("127.0.0.1", tunnel_setup.app.port),
                 apps=join_info.apps,
                 host_id=f"fleet-{number}",
                 identity=identity_of(f"fleet-{number}"),
-                pin=join_info.pin,
-                token=join_info.token,
+                pin=join_info.pins,
+                token=join_info.secret,
             )
             for number in range(100)
         ]
@@ -298,7 +300,7 @@ def test_a_host_in_another_language_serves(tunnel_setup: TunnelSetup, tmp_path: 
     ("argv", "expected"),
     [
         (["--tunnel", "https://gw.example"], "--tunnel also requires: --app, --id, --key"),
-        (["--join", "smartgw-join:bm90aGluZw"], "invalid join string"),
+        (["--join", "smartgw-join:bm90aGluZw"], "invalid join token"),
         (
             *(["--tunnel", "https://a.example", "--app", "a", "--id", "a", "--key", "a", "--raw"],),
             "--raw cannot be used with --tunnel, because tunnels carry HTTP/2",

@@ -22,6 +22,7 @@ from smartgw.features.apps.api.apps import AppWrite
 from smartgw.features.apps.cli.options import WRITABLE_FIELDS
 from smartgw_hosts.ownership.clusters import owner
 from smartgw_hosts.protocol import enrollment
+from smartgw_hosts.protocol.ids import to_label
 from tests.support.demo import Demo, demo_request
 from tests.support.gateway import wait_until
 from tests.support.plain_app import EXPECTED_APP_RESULTS, PlainApp, exercise_app
@@ -377,4 +378,4 @@ def test_missing_demo_error_lists_required_options(
 )
 def test_label_is_derived_from_directory_name(folder: str, label: str) -> None:
     """17.30: any directory name with usable characters becomes a hostname label."""
-    assert join.to_label(folder) == label
+    assert to_label(folder) == label

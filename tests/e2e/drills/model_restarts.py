@@ -88,10 +88,17 @@ def run_cli(demo: DemoEnvironment, *arguments: str) -> str:
 
 def join_by_tunnel(demo: DemoEnvironment, server: ModelServer) -> None:
     printed = run_cli(demo, "join-tokens", "create", "--app", "tunnel", "--app", "both")
-    join = re.search(r"--join=\S+", printed)
+    join = re.search(r"smartgw-join:\S+", printed)
     assert join is not None, printed
     command = [sys.executable, "-m", "smartgw", "host", f"http://127.0.0.1:{server.port}/v1"]
-    command += [join[0], "--id", server.host_id, "--key", str(demo.folder / "tunnel.seed")]
+    command += [
+        "--join",
+        join[0],
+        "--id",
+        server.host_id,
+        "--key",
+        str(demo.folder / "tunnel.seed"),
+    ]
     command += ["--gateway-ca", str(demo.folder / "demo/ca.pem")]
     demo.start(command).wait_for_output("accepted this host's tunnel")
 

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from smartgw.commands.main import main
-from smartgw.features.hosts.tokens import read_join
 from smartgw_hosts import keyfile
+from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.identity import PublicKey
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, seed_file, wait_until
 from tests.support.generations import Successor, exit_code, gateway_with_handover, signal_and_wait
@@ -28,7 +28,9 @@ class JoinedHost(TunnelHostProcess):
     """`smartgw host --join`."""
 
     def __init__(self, cluster: Cluster, host_id: str, to_port: int, join: str) -> None:
-        super().__init__(cluster, host_id, host_id, to_port, read_join(join).url, "--join", join)
+        super().__init__(
+            cluster, host_id, host_id, to_port, JoinToken.parse(join).urls[0], "--join", join
+        )
 
 
 @contextmanager

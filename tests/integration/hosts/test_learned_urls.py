@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from smartgw_hosts.tunnel.agent import KnownGateways, TunnelAgent
+from smartgw_hosts.tunnel.agent import TunnelAgent
+from smartgw_hosts.tunnel.known_gateways import KnownGateways
 from tests.support.hosts.tunnels import APP, HOST, IDENTITY
 from tests.support.servers import WAIT_TIMEOUT
 

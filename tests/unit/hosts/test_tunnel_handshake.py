@@ -4,7 +4,6 @@
 
 import pytest
 
-from smartgw.features.hosts.tokens import JoinString, read_join
 from smartgw.features.tunnels.anonymous_limit import HandshakeLimiter
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.messages import (
@@ -72,15 +71,6 @@ def test_handshake_is_not_a_valid_nats_message() -> None:
     announced = decode("smartgw.eu-1.host.gpu-7.announce", handshake(), cluster="eu-1")
     with pytest.raises(HostMessageRefused, match="bad_signature"):
         announced.check(IDENTITY.public_key)
-
-
-def test_a_join_string_holds_all_that_a_host_needs() -> None:
-    """13.5: the string holds the address, pin and secret, none of which appear in errors."""
-    join_string = JoinString(URL, IDENTITY.public_key, "join-1.secret", ("shop",), "edge-")
-    assert read_join(join_string.encode()) == join_string
-    with pytest.raises(ValueError, match="invalid join string") as refused:
-        read_join(join_string.encode()[:-4])
-    assert refused.value.__cause__ is None
 
 
 def test_unauthenticated_handshakes_are_rate_limited() -> None:

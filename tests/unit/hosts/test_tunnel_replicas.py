@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw_hosts.tunnel.agent import KnownGateways
+from smartgw_hosts.tunnel.known_gateways import KnownGateways
 from smartgw_hosts.tunnel.replicas import (
     MAX_MISSED_DIALS,
     RETIRED_SECONDS,

@@ -1,6 +1,6 @@
 """API operations for enrollments and enrollment tokens (contract 10.1, 1.4)."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -98,12 +98,12 @@ class TokensApi(Endpoints, tag="enrollments"):
     """API operations for enrollment tokens.
 
     Args:
-        tunnel_address: returns a cluster's tunnel URL, if known, and the keys that hosts should
+        tunnel_address: returns a cluster's known gateway URLs, and the keys that hosts should
             pin.
     """
 
     def __init__(
-        self, context: Context, tunnel_address: Callable[[str], tuple[str | None, tuple[str, ...]]]
+        self, context: Context, tunnel_address: Callable[[str], tuple[Sequence[str], Sequence[str]]]
     ) -> None:
         self._context = context
         self._tunnel_address = tunnel_address
@@ -186,7 +186,7 @@ class TokensApi(Endpoints, tag="enrollments"):
         return await self._tokens.delete(call, token_key(cluster, token_id), subject)
 
     def _token_json(self, desired: ConfigState, token: EnrollmentToken) -> dict[str, Any]:
-        url, pins = self._tunnel_address(token.cluster)
+        urls, pins = self._tunnel_address(token.cluster)
         return {
             "token_id": token.token_id,
             "cluster": token.cluster,
@@ -196,9 +196,8 @@ class TokensApi(Endpoints, tag="enrollments"):
             "prefix": token.prefix,
             "ephemeral": token.ephemeral,
             "hosts": [host_id for host_id, _ in token.hosts],
-            "url": url,
-            "pin": pins[0] if pins else None,
-            "other_pins": list(pins[1:]),
+            "urls": list(urls),
+            "pins": list(pins),
         }
 
 

@@ -133,16 +133,13 @@ class TokenResource(StoredObject):
     prefix: str
     ephemeral: bool
     hosts: list[str] = Field(description="The hosts enrolled with this token.")
-    url: str | None = Field(
-        examples=["https://gw.example:8443"],
-        description="The URL that hosts use to connect to the token's cluster, or null if unknown.",
+    urls: list[str] = Field(
+        examples=[["https://gw.example:8443"]],
+        description="The known URLs at which hosts connect to the gateways of the token's cluster.",
     )
-    pin: str | None = Field(
-        description=(
-            "The gateway key to pin, or null if hosts verify the gateway's certificate instead."
-        )
+    pins: list[str] = Field(
+        description="The cluster's keys, or none if hosts verify the gateway's certificate instead."
     )
-    other_pins: list[str] = Field(description="The cluster's other keys during a key rotation.")
 
 
 class Tokens(StoredPage):

@@ -1,27 +1,28 @@
 """The systemd unit that runs the supervisor."""
 
-import json
 import os
-import pwd
-import re
-import subprocess
 import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-import smartgw_hosts
-from smartgw.base.build import record
 from smartgw.cli.errors import CommandError
+from smartgw.cli.systemd import (
+    check_code_readable,
+    code_directories,
+    command_line,
+    ensure_user,
+    is_hidden,
+    quote,
+    read_only_mounts,
+    run,
+)
 from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.machine.services import smartgw_command
 
 UNIT: Final = "smartgw.service"
 UNIT_FILE: Final = Path("/etc/systemd/system") / UNIT
 USER: Final = "smartgw"
-_HIDDEN: Final = tuple(map(Path, ("/home", "/root", "/run/user", "/tmp", "/var/tmp")))
-"""The directories that ProtectHome= and PrivateTmp= replace with empty ones."""
-_SAFE_WORD: Final = re.compile(r"[\w@%$+=,./-]+", re.ASCII)
 _TEMPLATE: Final = """\
 # Written by smartgw, and rewritten by `smartgw upgrade`. To change it: systemctl edit smartgw
 [Unit]
@@ -99,11 +100,9 @@ def render_unit(directory: MachineDirectory, python: str, code: Iterable[Path]) 
         code: The directories that the service must be able to read. Those under a home directory
             are mounted into the sandbox, where the permissions of their parents do not apply.
     """
-    hidden = sorted({path for path in code if _is_hidden(path)})
-    outermost = [path for path in hidden if not any(parent in hidden for parent in path.parents)]
-    mounts = [f"BindReadOnlyPaths={_quote(str(path))}" for path in outermost]
-    setting = "BindPaths" if _is_hidden(directory.root) else "ReadWritePaths"
-    mounts.append(f"{setting}={_quote(str(directory.root))}")
+    mounts = read_only_mounts(code)
+    setting = "BindPaths" if is_hidden(directory.root) else "ReadWritePaths"
+    mounts.append(f"{setting}={quote(str(directory.root))}")
     command = smartgw_command(python, "run", *_directory_option(directory))
     return _TEMPLATE.format(
         start=f"ExecStart={command_line(command)}",
@@ -111,18 +110,6 @@ def render_unit(directory: MachineDirectory, python: str, code: Iterable[Path]) 
         user=USER,
         mounts="\n".join(mounts),
     )
-
-
-def code_directories() -> set[Path]:
-    """Return the directories that hold this interpreter and its packages."""
-    paths = {Path(sys.prefix), Path(sys.base_prefix), record.ROOT}
-    paths.add(Path(smartgw_hosts.__file__).parents[1])
-    # A virtual environment's interpreter is a chain of links, each of which must be visible.
-    link = Path(sys.executable)
-    while link.is_symlink():
-        link = Path(os.path.normpath(link.parent / link.readlink()))
-        paths.add(link.parent)
-    return paths | {path.resolve() for path in paths}
 
 
 def is_installed(directory: MachineDirectory) -> bool:
@@ -139,22 +126,16 @@ def check_installable(directory: MachineDirectory) -> None:
         raise CommandError(
             f"{UNIT_FILE} runs another machine directory; remove that unit, or pass --foreground"
         )
-    for path in code_directories():
-        if path.stat().st_mode & 0o005 != 0o005:
-            raise CommandError(f"the user {USER} cannot read {path}; run: chmod -R a+rX {path}")
+    check_code_readable(USER)
 
 
 def install(directory: MachineDirectory) -> None:
     """Create the service user, give it the directory, and start the unit. Raises CommandError."""
     check_installable(directory)
-    try:
-        pwd.getpwnam(USER)
-    except KeyError:
-        options = ("--system", "--user-group", "--no-create-home", "--shell", "/usr/sbin/nologin")
-        _run("useradd", *options, "--home-dir", str(directory.root), USER)
-    _run("chown", "-R", "--no-dereference", f"{USER}:{USER}", str(directory.root))
+    ensure_user(USER, home=directory.root)
+    run("chown", "-R", "--no-dereference", f"{USER}:{USER}", str(directory.root))
     write_unit(directory)
-    _run("systemctl", "enable", "--now", UNIT)
+    run("systemctl", "enable", "--now", UNIT)
 
 
 def write_unit(directory: MachineDirectory) -> None:
@@ -166,31 +147,8 @@ def write_unit(directory: MachineDirectory) -> None:
         draft.replace(UNIT_FILE)
     except OSError as error:
         raise CommandError(f"cannot write {UNIT_FILE}: {error.strerror}") from None
-    _run("systemctl", "daemon-reload")
-
-
-def _run(*command: str) -> None:
-    try:
-        result = subprocess.run(command, capture_output=True, text=True, check=False)
-    except OSError as error:
-        raise CommandError(f"cannot run {command[0]}: {error.strerror}") from None
-    if result.returncode:
-        raise CommandError(f"`{' '.join(command)}` failed: {result.stderr.strip()}")
+    run("systemctl", "daemon-reload")
 
 
 def _directory_option(directory: MachineDirectory) -> tuple[str, str]:
     return "--dir", str(directory.root)
-
-
-def _is_hidden(path: Path) -> bool:
-    return any(path.is_relative_to(hidden) for hidden in _HIDDEN)
-
-
-def command_line(words: Iterable[str]) -> str:
-    """Join arguments as in systemd.service(5), "Command lines"."""
-    return " ".join(_quote(word.replace("$", "$$")) for word in words)
-
-
-def _quote(word: str) -> str:
-    escaped = word.replace("%", "%%")
-    return escaped if _SAFE_WORD.fullmatch(escaped) else json.dumps(escaped, ensure_ascii=False)

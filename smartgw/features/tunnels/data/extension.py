@@ -39,6 +39,7 @@ from smartgw_hosts.tunnel.handshake import (
     APP_URL_HEADER,
     HANDSHAKE_STATUS,
     NONCE_BYTES,
+    NONCE_HEADER,
     PROTOCOL,
     Greeting,
     HandshakeReason,
@@ -56,6 +57,8 @@ REPLICAS: Final = Topic[Sequence[TunnelReplica]]("tunnel places", Stage.IMMEDIAT
 HANDOVER_BEGAN: Final = Event[None]("tunnel handover began")
 """Signals that a handover has begun, so requests should wait longer for a host's first tunnel."""
 ADMIT: Final = Call[HandshakeRequest, AdmittedTunnel | RefusedTunnel]("admit tunnel")
+CHECK_IN: Final = Call[HandshakeRequest, bytes | RefusedTunnel]("check in")
+"""Returns the body of the response to a host's check-in (contract 13.29)."""
 NOTICE: Final = Event[tuple[str, str]]("placement notice")
 """A host ID and the new notice of placements for that host (contract 4.9)."""
 ENDED: Final = Event[EndedTunnel]("tunnel ended")
@@ -202,7 +205,7 @@ class Tunnels(Extension):
     # ---- handshakes ----
 
     def open(self, exchange: Exchange) -> None:
-        """Handle either of the two requests of a tunnel handshake."""
+        """Handle either of the two requests of a tunnel handshake or a check-in."""
         downstream, request = exchange.downstream, exchange.request
         private = downstream.client_address.caller_scheme(request) == b"https" or _is_local(
             exchange.client
@@ -226,8 +229,7 @@ class Tunnels(Extension):
             task.add_done_callback(handshakes.discard)
 
     def _greet(self, exchange: Exchange, downstream: Http1Downstream) -> None:
-        nonce = encode64(os.urandom(NONCE_BYTES))
-        downstream.nonce = HandshakeNonce(nonce, time.monotonic())
+        nonce = _issue_nonce(downstream)
         now = self.pools.loop.time()
         if now >= self._next_pause_at:
             # The host needs a tunnel to every worker, but the kernel may keep assigning its
@@ -269,6 +271,9 @@ class Tunnels(Extension):
             local=_is_local(client),
             capacity=self.pools.max_connections,
         )
+        if exchange.request.method == b"PUT":
+            await self._check_in(exchange, downstream, pending)
+            return
         answer = await self._control.call(ADMIT, pending)
         if isinstance(answer, RefusedTunnel):
             if not exchange.ended:
@@ -279,6 +284,18 @@ class Tunnels(Extension):
             self._proxy.fail(exchange, Reason.BAD_REQUEST)
         else:
             self._admit(exchange, downstream, number, answer)
+
+    async def _check_in(
+        self, exchange: Exchange, downstream: Http1Downstream, pending: HandshakeRequest
+    ) -> None:
+        answer = await self._control.call(CHECK_IN, pending)
+        if exchange.ended:
+            return
+        if isinstance(answer, RefusedTunnel):
+            self._refuse(exchange, answer.fault, answer.detail, answer.wait)
+        else:
+            nonce = b"%b: %b" % (NONCE_HEADER, _issue_nonce(downstream).encode())
+            self._respond(exchange, 200, [nonce], answer, close=False)
 
     def _admit(
         self, exchange: Exchange, downstream: Http1Downstream, number: int, admitted: AdmittedTunnel
@@ -354,6 +371,12 @@ class Tunnels(Extension):
             *lines,
         ]
         self._proxy.answer(exchange, status, lines, body, close)
+
+
+def _issue_nonce(downstream: Http1Downstream) -> str:
+    nonce = encode64(os.urandom(NONCE_BYTES))
+    downstream.nonce = HandshakeNonce(nonce, time.monotonic())
+    return nonce
 
 
 def _is_local(client: str) -> bool:

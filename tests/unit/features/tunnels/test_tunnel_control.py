@@ -407,8 +407,8 @@ def test_a_token_of_another_cluster_gets_that_clusters_address(tmp_path: Path) -
     directory = parse(json.dumps({"clusters": listed}).encode(), strict=True)
     gateway = Gateway(tmp_path, "required")
     gateway.view = ClusterView(Mode.FRESH, CLUSTER, directory)
-    assert gateway.tunnels.address_of("north") == ("https://north.test:8443", (keys[0],))
-    assert gateway.tunnels.address_of("near") == ("http://127.0.0.1:8081", ())
+    assert gateway.tunnels.address_of("north") == (("https://north.test:8443",), (keys[0],))
+    assert gateway.tunnels.address_of("near") == (("http://127.0.0.1:8081",), ())
     assert gateway.tunnels.address_of("rotating")[1] == tuple(keys[3:])
     for cluster_id in ("plain", "unknown"):
-        assert gateway.tunnels.address_of(cluster_id) == (None, ())
+        assert gateway.tunnels.address_of(cluster_id) == ((), ())

@@ -1,0 +1,1 @@
+"""Joining with a token: the host's identity, and its access to NATS."""

@@ -1,0 +1,179 @@
+"""Checks in with any gateway of a host's cluster (contract 13.29)."""
+
+import asyncio
+import ssl
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from smartgw_hosts import keyfile
+from smartgw_hosts.joining.identity import beside, pin_file_for
+from smartgw_hosts.joining.messages import CheckInResponse
+from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.protocol.addresses import parse_address
+from smartgw_hosts.protocol.messages import Description, Message, MessageKind
+from smartgw_hosts.tunnel.dial import GatewayConnection, GatewayDialer, TunnelRefused
+from smartgw_hosts.tunnel.handshake import Greeting, HandshakeReason, encode_handshake
+from smartgw_hosts.tunnel.known_gateways import KnownGateways
+from smartgw_hosts.tunnel.pins import PinnedKeys, state_directory
+
+CONNECT_TIMEOUT: Final = 3.0
+"""Short, so that a host finds another gateway before its lease expires."""
+RESPONSE_TIMEOUT: Final = 10.0
+"""Allows for storing the enrollment of a new host."""
+_REUSE_SECONDS: Final = 8.0
+"""How long a connection may be idle, because its nonce expires after 10 s."""
+
+
+class _Session(NamedTuple):
+    """An open connection with the greeting for its next request."""
+
+    url: str
+    connection: GatewayConnection
+    greeting: Greeting
+    greeted_at: float
+
+
+class CheckInClient:
+    """Enrolls a host and keeps track of its cluster's gateways and keys.
+
+    Raises:
+        ValueError: The stored cluster keys are unreadable.
+        keyfile.KeyFileError: The key file cannot be used.
+    """
+
+    def __init__(
+        self,
+        token: JoinToken,
+        *,
+        host_id: str,
+        key_file: Path,
+        tls: ssl.SSLContext | None = None,
+    ) -> None:
+        self._token = token
+        self._host_id = host_id
+        self._identity = keyfile.load(key_file)
+        fallback = state_directory() / f"{self._identity.public_key.key_id}.pins"
+        self._pins = PinnedKeys(token.pins, pin_file_for(key_file) or fallback)
+        self._known = KnownGateways(beside(key_file, "gateways"), token.urls)
+        self._dialer = GatewayDialer(self._pins, tls)
+        self._session: _Session | None = None
+        self._failed_at: dict[str, float] = {}
+        self._dial_count = 0
+        self._enrolled = False
+
+    async def check_in(self, apps: tuple[str, ...], nats_user: str | None) -> CheckInResponse:
+        """Check in with the first gateway that responds.
+
+        Args:
+            nats_user: The public NKey to request NATS credentials for, or None.
+
+        Raises:
+            TunnelRefused: A gateway rejected the host, and no other gateway accepted it.
+            OSError: No gateway responded.
+        """
+        # The token's order applies, except that departed gateways come last.
+        listed = [url for url in self._token.urls if url in self._known.urls]
+        urls = dict.fromkeys((*listed, *self._known.urls, *self._token.urls))
+        self._failed_at = {url: at for url, at in self._failed_at.items() if url in urls}
+        ordered = sorted(urls, key=lambda url: self._failed_at.get(url, float("-inf")))
+        if self._session is not None:
+            ordered.insert(0, self._session.url)
+        errors: dict[str, str] = {}
+        refusal = None
+        for url in ordered:
+            try:
+                return await self._check_in_at(url, apps, nats_user)
+            except TunnelRefused as refused:
+                self._enrolled = False
+                # Only a gateway's own trouble is a reason to try the next one.
+                if refused.fix:
+                    self._failed_at[url] = time.monotonic()
+                    raise
+                refusal = refused
+            except (OSError, ValueError) as error:
+                errors[url] = str(error) or "timed out"
+            self._failed_at[url] = time.monotonic()
+        details = "; ".join(f"{url}: {error}" for url, error in errors.items())
+        raise refusal or OSError(f"no gateway is reachable ({details})")
+
+    def prefer_another_gateway(self) -> None:
+        """Try the current gateway last from now on."""
+        if self._session is not None:
+            self._failed_at[self._session.url] = time.monotonic()
+            self.close()
+
+    def close(self) -> None:
+        session, self._session = self._session, None
+        if session is not None:
+            session.connection.transport.abort()
+
+    async def _check_in_at(
+        self, url: str, apps: tuple[str, ...], nats_user: str | None
+    ) -> CheckInResponse:
+        session = self._session
+        reused = session is not None and time.monotonic() < session.greeted_at + _REUSE_SECONDS
+        try:
+            if session is None or not reused:
+                self.close()
+                session = self._session = await self._connect(url)
+            message = self._message(session, apps, nats_user)
+            async with asyncio.timeout(CONNECT_TIMEOUT if reused else RESPONSE_TIMEOUT):
+                body, nonce = await session.connection.check_in(parse_address(url), message)
+            response = CheckInResponse.parse(body)
+        except BaseException:
+            self.close()
+            raise
+        self._enrolled = True
+        self._session = session._replace(
+            greeting=replace(session.greeting, nonce=nonce), greeted_at=time.monotonic()
+        )
+        # A gateway with TLS must not be able to send this host to an unauthenticated address.
+        self._known.save(url for url in response.gateways if url.startswith("https:"))
+        if session.connection.key is not None and response.keys:
+            self._pins.replace(frozenset(response.keys))
+            if session.connection.key not in self._pins.keys:
+                self.close()  # the key that authenticated this connection has been retired
+        return response
+
+    async def _connect(self, url: str) -> _Session:
+        address = parse_address(url)
+        self._dial_count += 1
+        async with asyncio.timeout(CONNECT_TIMEOUT):
+            connection = await self._dialer.connect(address, self._dial_count)
+            try:
+                greeting = await connection.greet(address)
+                if greeting.cluster != self._token.cluster:
+                    raise OSError(f"it is in cluster {greeting.cluster}, not {self._token.cluster}")
+            except BaseException:
+                connection.transport.abort()
+                raise
+        return _Session(url, connection, greeting, time.monotonic())
+
+    def _message(self, session: _Session, apps: tuple[str, ...], nats_user: str | None) -> bytes:
+        message = Message(
+            kind=MessageKind.ANNOUNCE,
+            host_id=self._host_id,
+            boot=1,
+            sequence=1,
+            time_ms=max(0, time.time_ns() // 1_000_000),
+            description=Description(session.url, apps, self._identity.public_key, 100, "", ""),
+        )
+        return encode_handshake(
+            message,
+            session.greeting,
+            self._identity,
+            token=None if self._enrolled else self._token.secret,
+            pins=self._pins.stored,
+            nats_user=nats_user,
+        )
+
+
+def describe_failure(error: OSError | TunnelRefused) -> str:
+    """Return why a check-in failed, and how to fix that."""
+    if not isinstance(error, TunnelRefused):
+        return f"{error}; check that the gateways are running and that no firewall blocks them"
+    if error.reason == HandshakeReason.UPGRADE_REQUIRED:
+        return "the gateway is too old to issue credentials; upgrade it, or use a tunnel"
+    return f"the gateway rejected this host: {error}; {error.fix or 'try again'}"

@@ -1,0 +1,87 @@
+"""A gateway's response to a host's check-in (contract 13.29).
+
+A check-in is a tunnel handshake that is sent with PUT and opens no tunnel.
+"""
+
+import json
+from dataclasses import asdict, dataclass, field
+from typing import Any
+
+from smartgw_hosts.joining.token import parse_urls
+from smartgw_hosts.protocol.identity import PublicKey
+from smartgw_hosts.protocol.strict_json import parse_object
+from smartgw_hosts.tunnel.handshake import parse_keys
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NatsAccess:
+    """What a host needs to announce itself.
+
+    Attributes:
+        servers: The URLs of the NATS servers.
+        roots: The PEM certificates of the CAs that sign the servers' certificates.
+        jwt: The user JWT for the NKey that the host has sent.
+        lifetime: The seconds until the JWT expires.
+    """
+
+    servers: tuple[str, ...]
+    roots: str
+    jwt: str = field(repr=False)
+    lifetime: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CheckInResponse:
+    """What a gateway tells an enrolled host.
+
+    Attributes:
+        app_url: The URL of the host's first app, or "" if it has none.
+        gateways: The URLs of the cluster's gateways.
+        keys: The cluster's public keys.
+        clusters: The cluster list (contract 4.3), or "" if the gateway has none.
+        clusters_age: The seconds since the list's origin confirmed it.
+        nats: New credentials, if the host has requested them.
+    """
+
+    app_url: str
+    gateways: tuple[str, ...]
+    keys: tuple[PublicKey, ...]
+    clusters: str = ""
+    clusters_age: float = 0.0
+    nats: NatsAccess | None = None
+
+    def encode(self) -> bytes:
+        document = {
+            "app_url": self.app_url,
+            "gateways": self.gateways,
+            "keys": [key.text for key in self.keys],
+            "clusters": self.clusters,
+            "clusters_age": self.clusters_age,
+            "nats": None if self.nats is None else asdict(self.nats),
+        }
+        return json.dumps(document).encode()
+
+    @classmethod
+    def parse(cls, data: bytes) -> "CheckInResponse":
+        """The inverse of `encode`. Raises ValueError."""
+        document: dict[str, Any] = dict(parse_object(data))
+        try:
+            nats = document["nats"]
+            access = None
+            if nats is not None:
+                access = NatsAccess(
+                    servers=tuple(map(str, nats["servers"])),
+                    roots=str(nats["roots"]),
+                    jwt=str(nats["jwt"]),
+                    lifetime=float(nats["lifetime"]),
+                )
+            return cls(
+                app_url=ascii(document["app_url"])[1:-1],
+                gateways=parse_urls(document["gateways"]),
+                keys=parse_keys(document["keys"]),
+                clusters=str(document["clusters"]),
+                clusters_age=float(document["clusters_age"]),
+                nats=access,
+            )
+        except (LookupError, TypeError):
+            raise ValueError("the gateway's response lacks a required field") from None

@@ -1,0 +1,112 @@
+"""Keeps a joined host's NATS credentials and cluster list current (contract 13.29)."""
+
+import asyncio
+import logging
+import os
+import ssl
+import time
+from collections.abc import Callable
+from typing import Final
+
+from smartgw_hosts.joining.client import CheckInClient, describe_failure
+from smartgw_hosts.joining.messages import CheckInResponse
+from smartgw_hosts.nats_client.client import NatsClient
+from smartgw_hosts.nats_client.credentials import NatsCredentials, NKey
+from smartgw_hosts.ownership import clusters
+from smartgw_hosts.ownership.source import FetchedList, NoListReason
+from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tunnel.dial import TunnelRefused
+from smartgw_hosts.write_guard import WriteGuard
+
+_SWITCH_GATEWAY_SECONDS: Final = 8.0
+"""Time without NATS after which the host requests its credentials from another gateway."""
+
+_log = logging.getLogger(__name__)
+
+
+def new_user_key() -> NKey:
+    """Return a random key for a NATS user."""
+    return NKey("U", os.urandom(32))
+
+
+class Renewal:
+    """Checks in every few seconds, and passes the results to the NATS client and the write guard.
+
+    The NATS user's key exists only in this object, so no NATS secret is stored or transmitted.
+
+    Attributes:
+        app_url: The URL of the host's first app, or "" if it has none or is not known yet.
+    """
+
+    def __init__(
+        self,
+        client: CheckInClient,
+        nats: NatsClient,
+        guard: WriteGuard,
+        apps: Callable[[], tuple[str, ...]],
+    ) -> None:
+        self.app_url = ""
+        self._client = client
+        self._nats = nats
+        self._guard = guard
+        self._apps = apps
+        self._key = new_user_key()
+        self._connected_at = time.monotonic()
+        self._renew_at = float("-inf")
+        self._clusters: tuple[str, clusters.ClusterList] | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._log = RateLimitedLogger(30.0, _log)
+
+    def start(self) -> None:
+        self._task = asyncio.create_task(self._run(), name="smartgw-host-check-in")
+
+    async def stop(self) -> None:
+        task, self._task = self._task, None
+        await cancel_and_wait(task)
+        self._client.close()
+
+    async def check_in(self) -> None:
+        """Check in once. Raises OSError or TunnelRefused."""
+        # NATS disconnects a host whose issuer was removed or whose servers have changed.
+        connected, now = self._nats.connected, time.monotonic()
+        if connected:
+            self._connected_at = now
+        elif now >= self._connected_at + _SWITCH_GATEWAY_SECONDS:
+            # A gateway that was removed without noticing still issues credentials.
+            self._connected_at = now
+            self._client.prefer_another_gateway()
+        user = self._key.public_key if not connected or now >= self._renew_at else None
+        response = await self._client.check_in(self._apps(), user)
+        self.app_url = response.app_url
+        if (access := response.nats) is not None:
+            self._nats.reconfigure(
+                access.servers,
+                credentials=NatsCredentials(access.jwt, self._key),
+                tls=ssl.create_default_context(cadata=access.roots),
+            )
+            self._renew_at = time.monotonic() + access.lifetime / 2
+        self._guard.update(await self._cluster_list(response), "the gateways")
+
+    async def _cluster_list(self, response: CheckInResponse) -> FetchedList | NoListReason:
+        text = response.clusters
+        if not text:
+            return NoListReason.UNKNOWN
+        if self._clusters is None or self._clusters[0] != text:
+            # Parse in a thread, because a long list would block the app's event loop.
+            self._clusters = text, await asyncio.to_thread(clusters.parse, text.encode())
+        return FetchedList(self._clusters[1], response.clusters_age)
+
+    async def _run(self) -> None:
+        while True:
+            try:
+                await self.check_in()
+            except (OSError, TunnelRefused) as error:
+                self._guard.update(None)
+                text = describe_failure(error)
+                self._log(logging.WARNING, text, f"cannot check in: {text}")
+                await asyncio.sleep(error.wait if isinstance(error, TunnelRefused) else 0)
+            except Exception as error:  # keep trying, or the credentials would expire
+                self._guard.update(None)
+                self._log(logging.ERROR, "fault", "failed to check in; retrying", error=error)
+            await self._guard.wait_for_next_poll()

@@ -1,0 +1,299 @@
+"""`smartgw host --install` and `--uninstall`: runs a host as a systemd service (contract 13.30).
+
+Each host has its own unit and state directory, both named after the host ID.
+"""
+
+import argparse
+import asyncio
+import json
+import os
+import pwd
+import shutil
+import ssl
+import stat
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from smartgw.base.os.scratch import write_private
+from smartgw.cli import systemd
+from smartgw.cli.errors import CommandError
+from smartgw.commands.host import token
+from smartgw_hosts import keyfile
+from smartgw_hosts.joining.client import CheckInClient, describe_failure
+from smartgw_hosts.joining.identity import beside
+from smartgw_hosts.joining.renewal import new_user_key
+from smartgw_hosts.tunnel.dial import TunnelRefused
+
+SYSTEMD_RUNNING = Path("/run/systemd/system")
+UNITS = Path("/etc/systemd/system")
+STATE = Path("/var/lib/smartgw-host")
+USER: Final = "smartgw-host"
+
+_REPLACED_OPTIONS: Final = ("join", "join-file", "key", "id")
+_FILE_OPTIONS: Final = ("upstream-ca", "gateway-ca", "token-file", "header-file")
+_UNIT: Final = """\
+# Written by `smartgw host --install`. To remove it: smartgw host --uninstall {host_id}
+[Unit]
+Description=Smart Gateway host {host_id}
+Wants=network-online.target
+After=network-online.target
+StartLimitIntervalSec=0
+
+[Service]
+Type=exec
+ExecStart={command}
+Restart=on-failure
+RestartSec=2
+TimeoutStopSec={stop_timeout}
+User={user}
+StateDirectory=smartgw-host/{host_id}
+StateDirectoryMode=0700
+{environment}{mounts}LimitNOFILE=20000
+UMask=0077
+CapabilityBoundingSet={capabilities}
+AmbientCapabilities={capabilities}
+NoNewPrivileges=yes
+ProtectSystem=strict
+ProtectHome=tmpfs
+ProtectProc=invisible
+ProtectClock=yes
+ProtectHostname=yes
+ProtectControlGroups=yes
+ProtectKernelLogs=yes
+ProtectKernelModules=yes
+ProtectKernelTunables=yes
+PrivateTmp=yes
+PrivateDevices=yes
+RestrictAddressFamilies=AF_INET AF_INET6 AF_UNIX
+RestrictNamespaces=yes
+RestrictRealtime=yes
+RestrictSUIDSGID=yes
+LockPersonality=yes
+SystemCallArchitectures=native
+SystemCallFilter=@system-service
+SystemCallFilter=~@privileged
+SystemCallErrorNumber=EPERM
+
+[Install]
+WantedBy=multi-user.target
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Service:
+    """The files of an installed host."""
+
+    host_id: str
+
+    @property
+    def name(self) -> str:
+        return f"smartgw-host@{self.host_id}.service"
+
+    @property
+    def unit(self) -> Path:
+        return UNITS / self.name
+
+    @property
+    def directory(self) -> Path:
+        return STATE / self.host_id
+
+    @property
+    def key(self) -> Path:
+        return self.directory / "host.seed"
+
+    @property
+    def token(self) -> Path:
+        return self.directory / "join-token"
+
+    @property
+    def environment(self) -> Path:
+        """The proxy settings, which may contain a password. Only root can change this file."""
+        return UNITS / f"{self.name}.d" / "proxy.env"
+
+
+def require_systemd(args: argparse.Namespace) -> None:
+    """Fail before anything is created unless a service can be installed or removed."""
+    if args.install and not args.join:
+        args.usage_error("--install needs --join with a token from `smartgw invite host`")
+    if args.install and args.check:
+        args.usage_error("--install cannot be used with --check")
+    if not SYSTEMD_RUNNING.is_dir():
+        raise CommandError(
+            "this machine does not run systemd; run the host without --install under your own "
+            "process manager, and pass the token with --join-file"
+        )
+    if os.geteuid() != 0:
+        raise CommandError("changing a systemd service requires root; run this command with sudo")
+
+
+def install(args: argparse.Namespace) -> int:
+    """Enroll the host, then create or update its service. A rejected host changes nothing."""
+    service = Service(args.id)
+    systemd.check_code_readable(USER)
+    try:
+        if service.key.exists():
+            if service.key.read_bytes() != args.key.read_bytes():
+                raise CommandError(
+                    f"a host named {args.id} is already installed with another key; choose another "
+                    f"--id, or remove it first: smartgw host --uninstall {args.id}"
+                )
+            args.key = service.key  # the service knows the cluster's current keys and gateways
+        url = asyncio.run(_enroll(args))
+        changed = _write_files(service, args)
+    except OSError as error:
+        raise CommandError(f"{error.filename}: {error.strerror}") from None
+    except (ValueError, keyfile.KeyFileError) as error:
+        raise CommandError(str(error)) from None
+    systemd.run("systemctl", "daemon-reload")
+    systemd.run("systemctl", "enable", service.name)
+    systemd.run("systemctl", "restart" if changed else "start", service.name)
+    if args.json:
+        urls = [url] if url else []
+        result = {"app_id": args.app[0], "host_id": args.id, "urls": urls, "unit": service.name}
+        print(json.dumps(result))
+        return 0
+    print(f"Started {service.name}, which also starts at boot.", file=sys.stderr)
+    print(f"  Logs:    journalctl -u {service.name}", file=sys.stderr)
+    print(f"  Remove:  smartgw host --uninstall {args.id}", file=sys.stderr)
+    if url:
+        print(url)
+    return 0
+
+
+def uninstall(host_id: str) -> int:
+    """Stop a host's service and delete its files."""
+    service = Service(host_id)
+    if not service.unit.exists():
+        installed = sorted(
+            unit.stem.partition("@")[2] for unit in UNITS.glob("smartgw-host@?*.service")
+        )
+        print(f"Host {host_id} is not installed. Installed hosts: {', '.join(installed) or 'none'}")
+        return 0
+    systemd.run("systemctl", "disable", "--now", service.name)
+    for directory in (service.directory, service.environment.parent):
+        shutil.rmtree(directory, ignore_errors=True)
+    service.unit.unlink()  # last, so that an interrupted removal can be repeated
+    systemd.run("systemctl", "daemon-reload")
+    print(f"Removed {service.name}. The host stays enrolled until you delete its join token.")
+    return 0
+
+
+async def _enroll(args: argparse.Namespace) -> str:
+    """Check in as the service will, and return the app's URL."""
+    tls = ssl.create_default_context(cafile=args.gateway_ca) if args.gateway_ca else None
+    client = CheckInClient(args.join, host_id=args.id, key_file=args.key, tls=tls)
+    nats_user = new_user_key().public_key if token.listens(args) else None
+    try:
+        return (await client.check_in(tuple(args.app), nats_user)).app_url
+    except (OSError, TunnelRefused) as error:
+        raise CommandError(describe_failure(error)) from None
+    finally:
+        client.close()
+
+
+def _write_files(service: Service, args: argparse.Namespace) -> bool:
+    """Write the state directory and the unit. Return whether the service needs a restart."""
+    systemd.ensure_user(USER, home=STATE)
+    mounts = systemd.read_only_mounts((*systemd.code_directories(), *_readable_paths(args)))
+    STATE.mkdir(parents=True, exist_ok=True)
+    STATE.chmod(0o755)
+    service.directory.mkdir(mode=0o700, exist_ok=True)
+    if args.key != service.key:
+        for suffix in ("pins", "gateways", "boot"):
+            if beside(args.key, suffix).exists():
+                write_private(beside(service.key, suffix), beside(args.key, suffix).read_text())
+        write_private(service.key, args.key.read_text())
+    changed = _update(service.token, f"{args.join.encode()}\n")
+    # systemd changes the owner of the files only if the directory has the wrong owner.
+    owner = service.directory.stat()
+    for path in service.directory.iterdir():
+        os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
+    proxy = "".join(
+        f"{name}={json.dumps(value, ensure_ascii=False)}\n"
+        for name, value in sorted(os.environ.items())
+        if name.upper() in ("HTTPS_PROXY", "NO_PROXY")
+    )
+    if proxy:
+        service.environment.parent.mkdir(exist_ok=True)
+        changed |= _update(service.environment, proxy)
+    privileged_port = args.listen is not None and args.listen.port < 1024
+    command = [
+        sys.executable,
+        "-P",
+        "-m",
+        "smartgw",
+        "host",
+        f"--id={service.host_id}",
+        f"--key={service.key}",
+        f"--join-file={service.token}",
+        *(f"--{name}={text}" for name, text in _absolute(args.given)),
+        *(f"--{name}" for name in ("raw", "http2", "insecure") if getattr(args, name)),
+    ]
+    unit = _UNIT.format(
+        host_id=service.host_id,
+        command=systemd.command_line(command),
+        stop_timeout=int(args.shutdown_timeout) + 10,
+        user=USER,
+        mounts="".join(f"{line}\n" for line in mounts),
+        environment=f"EnvironmentFile={service.environment}\n"
+        if service.environment.exists()
+        else "",
+        capabilities="CAP_NET_BIND_SERVICE" if privileged_port else "",
+    )
+    changed |= _update(service.unit, unit)
+    service.unit.chmod(0o644)
+    return changed
+
+
+def _absolute(given: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
+    """Yield the options for the unit's command line, which runs in another directory."""
+    for name, text in given:
+        if name in _FILE_OPTIONS:
+            path = _path_of(name, text)
+            yield name, text.removesuffix(path) + os.path.abspath(path)
+        elif name not in _REPLACED_OPTIONS:
+            yield name, text
+
+
+def _path_of(name: str, text: str) -> str:
+    return text.partition("=")[2] if name == "header-file" else text
+
+
+def _readable_paths(args: argparse.Namespace) -> list[Path]:
+    """Return the paths that the options name. Raises CommandError for an unreadable file."""
+    options = _absolute(args.given)
+    files = [Path(_path_of(name, text)) for name, text in options if name in _FILE_OPTIONS]
+    for path in files:
+        if not _may_access(path, stat.S_IROTH):
+            raise CommandError(
+                f"the service cannot read {path}; run: chgrp {USER} {path} && chmod g+r {path}"
+            )
+        for parent in () if systemd.is_hidden(path) else path.parents:
+            if not _may_access(parent, stat.S_IXOTH):
+                raise CommandError(f"the user {USER} cannot enter {parent}; move {path} elsewhere")
+    # The socket's directory, because the app creates a new socket at each start.
+    return [*files, *([Path(args.to.socket).parent] if args.to.socket else [])]
+
+
+def _may_access(path: Path, permission: int) -> bool:
+    """Return whether the service's user has a permission, given as its bit for other users."""
+    status = path.stat()
+    with suppress(KeyError):
+        user = pwd.getpwnam(USER)
+        if status.st_uid == user.pw_uid:
+            permission <<= 6
+        elif status.st_gid in os.getgrouplist(USER, user.pw_gid):
+            permission <<= 3
+    return bool(status.st_mode & permission)
+
+
+def _update(path: Path, text: str) -> bool:
+    """Write a file unless it has this content. Return whether it was written."""
+    if path.exists() and path.read_text() == text:
+        return False
+    write_private(path, text)
+    return True

@@ -1,0 +1,88 @@
+"""`smartgw host --join`: derives a host's options from its join token (contract 13.5, 13.29)."""
+
+import argparse
+import json
+import logging
+import socket
+from contextlib import suppress
+from dataclasses import replace
+
+from smartgw.cli.errors import CommandError
+from smartgw_hosts import keyfile
+from smartgw_hosts.joining.identity import ensure_identity
+from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.protocol.addresses import Address, parse_address
+
+_log = logging.getLogger("smartgw.host")
+
+
+def listens(args: argparse.Namespace) -> bool:
+    """Return whether a host with a token announces itself on NATS instead of using a tunnel."""
+    return bool(args.listen or args.announce)
+
+
+def fill_options(args: argparse.Namespace) -> None:
+    """Fill in missing options from the token, and create the host's key. Usage errors exit."""
+    token: JoinToken = args.join
+    args.app = args.app or token.default_apps
+    _validate(args, token)
+    args.cluster = token.cluster
+    args.join = replace(
+        token, urls=tuple(args.tunnel or token.urls), pins=tuple(args.pin or token.pins)
+    )
+    try:
+        args.key, default_id = ensure_identity(token, str(args.to), args.key)
+    except keyfile.KeyFileError as error:
+        raise CommandError(str(error)) from None
+    except OSError as error:
+        raise CommandError(f"{error.filename}: {error.strerror}; use --key FILE") from None
+    args.id = args.id or default_id
+
+
+def _validate(args: argparse.Namespace, token: JoinToken) -> None:
+    if args.to is None:
+        args.usage_error("the app's address is missing, as in: smartgw host http://127.0.0.1:3000")
+    if not args.app:
+        args.usage_error(f"the token allows {', '.join(token.apps)}; name the app with --app")
+    if args.cluster not in (None, token.cluster):
+        args.usage_error(
+            f'the join token is for cluster "{token.cluster}", not "{args.cluster}"; create '
+            f"one for that cluster with: smartgw invite host --cluster {args.cluster} --app APP"
+        )
+    if args.id and not args.id.startswith(token.prefix):
+        args.usage_error(f'--id must start with "{token.prefix}", the prefix of the join token')
+    unused = ["nats", "nats_nkey", "nats_ca"]
+    if listens(args):
+        unused += ["tunnel", "gateway", "token_file", "insecure"]
+    for name in unused:
+        if getattr(args, name):
+            mode = "--join and --listen" if listens(args) else "--join"
+            args.usage_error(f"--{name.replace('_', '-')} cannot be used with {mode}")
+
+
+def route_to_gateways(token: JoinToken, listen: Address) -> str | None:
+    """Return the URL of a wildcard listener on the interface that leads to the gateways."""
+    family = socket.AF_INET6 if ":" in listen.host else socket.AF_INET
+    for gateway in map(parse_address, token.urls):
+        # Connecting a UDP socket only selects a route; nothing is sent.
+        with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect((gateway.host, gateway.port))
+            return str(Address("http", probe.getsockname()[0], listen.port))
+    return None
+
+
+def print_url(args: argparse.Namespace, url: str) -> None:
+    """Print the URL that a gateway has reported for the host's first app."""
+    if not url:
+        app = ascii(args.app[0])[1:-1]
+        fix = f"smartgw apps set {app} --label NAME"
+        _log.info(
+            "%s is ready and has no public URL, as expected for an internal app such as a "
+            "catalog's deployment. If it should be public but has no hostname, run: %s",
+            app,
+            fix,
+        )
+        return
+    result = {"app_id": args.app[0], "host_id": args.id, "urls": [url]}
+    with suppress(BrokenPipeError):  # the app is served even if nobody reads the output
+        print(json.dumps(result) if args.json else url, flush=True)

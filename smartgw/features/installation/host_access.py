@@ -1,0 +1,73 @@
+"""Tells hosts where an installation's gateways are, and signs their NATS credentials (13.29)."""
+
+import time
+from collections.abc import Sequence
+
+from smartgw.control.context import Context
+from smartgw.features.installation.machine.directory import MachineDirectory
+from smartgw.features.installation.machine.keys import load_keys
+from smartgw.features.installation.machine.nats_auth import (
+    HOST_CREDENTIALS_SECONDS,
+    issue_host_credentials,
+)
+from smartgw.features.installation.membership import Membership
+from smartgw.features.installation.service import membership_of
+from smartgw_hosts.joining.messages import NatsAccess
+from smartgw_hosts.protocol.addresses import format_authority
+from smartgw_hosts.tunnel.handshake import HandshakeReason, HandshakeRefused
+
+
+class InstallationAccess:
+    """The installation's `HostAccess`. `directory` is None if no supervisor runs the gateway."""
+
+    def __init__(self, context: Context, directory: MachineDirectory | None) -> None:
+        self._context = context
+        self._directory = directory
+
+    @property
+    def _membership(self) -> Membership | None:
+        state = self._context.state
+        return None if state is None else membership_of(state)
+
+    def gateway_urls(self, cluster_id: str) -> Sequence[str]:
+        membership = self._membership
+        return () if membership is None else gateway_urls(membership, cluster_id)
+
+    @property
+    def issues_credentials(self) -> bool:
+        return self._directory is not None
+
+    def issue_credentials(self, host_id: str, nats_user: str) -> NatsAccess:
+        membership, settings = self._membership, self._context.settings
+        if self._directory is None or membership is None:
+            raise HandshakeRefused(HandshakeReason.NOT_READY, "the machines are not known yet")
+        machines = [machine for machine in membership.active if machine.cluster == settings.cluster]
+        if all(machine.id != settings.gateway for machine in machines):
+            # Credentials stop working when their issuer leaves.
+            raise HandshakeRefused(HandshakeReason.NOT_READY, "this machine is joining or leaving")
+        machines.sort(key=lambda machine: machine.id != settings.gateway)
+        return NatsAccess(
+            servers=tuple(
+                f"tls://{format_authority(machine.address, machine.ports.nats)}"
+                for machine in machines
+            ),
+            roots=membership.tls_roots,
+            jwt=issue_host_credentials(
+                load_keys(self._directory),
+                membership.installation,
+                host_id=host_id,
+                user_key=nats_user,
+                now=time.time(),
+            ),
+            lifetime=HOST_CREDENTIALS_SECONDS,
+        )
+
+
+def gateway_urls(membership: Membership, cluster_id: str) -> list[str]:
+    """Return the URLs of a cluster's gateways, starting with those that most hosts can reach."""
+    machines = [machine for machine in membership.active if machine.cluster == cluster_id]
+    addresses = [(machine.public_address, machine.ports.peers) for machine in machines]
+    addresses += [(machine.address, machine.ports.peers) for machine in machines]
+    # DNS still leads to an installation that was restored at a new address.
+    addresses += [(membership.installation.api_hostname, port) for _, port in addresses[:1]]
+    return [f"https://{format_authority(*address)}" for address in dict.fromkeys(addresses)]

@@ -1,0 +1,126 @@
+"""13.30: `smartgw host --install` and `--uninstall`, with a recording `systemctl`."""
+
+import json
+import os
+import shlex
+import shutil
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from smartgw.commands.host import service
+from smartgw.commands.main import main
+from smartgw_hosts.joining.token import JoinToken
+from tests.e2e.cli.test_host_tunnel import TunnelSetup, join_string, smartgw, tunnel_setup
+from tests.support.gateway import BASE_DOMAIN, wait_until
+
+__all__ = ["tunnel_setup"]
+
+
+@pytest.fixture(autouse=True)
+def calls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Redirect the service's files, and return the file that lists the calls of systemd's tools."""
+    log = tmp_path / "calls"
+    for name in ("bin", "units"):
+        (tmp_path / name).mkdir()
+    for program in ("systemctl", "useradd"):
+        (tmp_path / "bin" / program).write_text(f'#!/bin/sh\necho "$*" >> {log}\n')
+        (tmp_path / "bin" / program).chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}:{os.environ['PATH']}")
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(service, "SYSTEMD_RUNNING", tmp_path)
+    monkeypatch.setattr(service, "UNITS", tmp_path / "units")
+    monkeypatch.setattr(service, "STATE", tmp_path / "state")
+    monkeypatch.chdir(tmp_path)
+    return log
+
+
+def install(capsys: pytest.CaptureFixture[str], *argv: str) -> service.Service:
+    assert main(["host", *argv, "--install", "--json"]) == 0
+    return service.Service(json.loads(capsys.readouterr().out)["host_id"])
+
+
+def command_of(installed: service.Service) -> list[str]:
+    text = installed.unit.read_text()
+    line = text.partition("ExecStart=")[2].partition("\n")[0]
+    return shlex.split(line.replace("%%", "%").replace("$$", "$"))
+
+
+def test_the_installed_command_serves_the_app(
+    tunnel_setup: TunnelSetup,
+    tmp_path: Path,
+    calls: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    token = join_string(tunnel_setup, capsys, "--app", "unit", "--uses", "2")
+    (tmp_path / "api.key").write_text("sesame\n")
+    (tmp_path / "api.key").chmod(0o600)
+    monkeypatch.setenv("SMARTGW_HOST_REGION", '100% "$HOME"')
+    argv = (tunnel_setup.app.address, "--join", token, "--header-file", "X-Key=api.key")
+    assert main(["host", *argv, "--install"]) == 1
+    assert "chgrp smartgw-host" in " ".join(capsys.readouterr().err.split())
+    (tmp_path / "api.key").chmod(0o644)
+    first = install(capsys, *argv)
+    monkeypatch.delenv("SMARTGW_HOST_REGION")
+    second = install(capsys, "http://127.0.0.1:1", "--join", token)
+    assert first.name != second.name
+    unit = first.unit.read_text()
+    assert "smartgw-join" not in unit
+    assert JoinToken.parse(token).secret not in unit
+    assert {path.stat().st_mode & 0o077 for path in (first.token, first.key, first.directory)} == {
+        0
+    }
+    assert f"enable {first.name}\nrestart {first.name}\n" in calls.read_text()
+    if shutil.which("systemd-analyze"):
+        verified = subprocess.run(["systemd-analyze", "verify", first.unit], capture_output=True)
+        assert (verified.returncode, verified.stderr) == (0, b"")
+
+    shutil.rmtree(tmp_path / "home")
+    command = command_of(first)
+    assert '--region=100% "$HOME"' in command
+    with subprocess.Popen(command, cwd="/", stdout=subprocess.DEVNULL) as process:
+        try:
+            wait_until(lambda: tunnel_setup.serves(f"unit.{BASE_DOMAIN}"))
+        finally:
+            process.kill()
+    assert tunnel_setup.app.requests[-1].header("x-key") == "sesame"
+
+    for _ in range(2):
+        assert main(["host", "--uninstall", first.host_id]) == 0
+    assert calls.read_text().count(f"disable --now {first.name}") == 1
+    assert list(service.UNITS.glob("*.service")) == [second.unit]
+    assert list(service.STATE.iterdir()) == [second.directory]
+
+
+def test_installing_again_restarts_only_after_a_change(
+    tunnel_setup: TunnelSetup, calls: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    argv = (tunnel_setup.app.address, "--join", join_string(tunnel_setup, capsys, "--app", "again"))
+    installed = install(capsys, *argv)
+    assert install(capsys, *argv) == installed
+    assert calls.read_text().endswith(f"\nstart {installed.name}\n")
+    assert install(capsys, *argv, "--weight", "7") == installed
+    assert calls.read_text().endswith(f"\nrestart {installed.name}\n")
+
+
+def test_a_rejected_host_is_not_installed(
+    tunnel_setup: TunnelSetup, calls: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """13.29: a hand-made installation issues no credentials, and the token stays unused."""
+    token = JoinToken.parse(join_string(tunnel_setup, capsys, "--app", "rejected"))
+    attempts = {
+        "if the join token is wrong": [replace(token, secret=f"{token.token_id}.wrong").encode()],
+        "no gateway is reachable": [replace(token, urls=("https://127.0.0.1:1",)).encode()],
+        "use a tunnel by omitting --listen": [token.encode(), "--listen", "127.0.0.9:19000"],
+    }
+    for expected, options in attempts.items():
+        assert main(["host", tunnel_setup.app.address, "--install", "--join", *options]) == 1
+        assert expected in " ".join(capsys.readouterr().err.split())
+    assert not calls.exists()
+    assert not service.STATE.exists()
+    tokens = json.loads(smartgw(tunnel_setup, capsys, "join-tokens", "--json"))["tokens"]
+    assert [entry["hosts"] for entry in tokens if entry["apps"] == ["rejected"]] == [[]]

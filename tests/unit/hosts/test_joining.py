@@ -1,0 +1,76 @@
+"""Tests join tokens and the default identity of a joining host (contract 13.5)."""
+
+import socket
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from smartgw_hosts import keyfile
+from smartgw_hosts.joining.identity import ensure_identity
+from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.protocol.identity import Identity
+from smartgw_hosts.protocol.ids import check_id
+
+TOKEN = JoinToken(
+    cluster="eu-1",
+    urls=("https://192.0.2.1:8443", "https://[2001:db8::1]:8443"),
+    pins=(Identity.from_seed(bytes(32)).public_key,),
+    secret="join-1.hunter2",
+    apps=("shop",),
+)
+APP = "http://127.0.0.1:3000"
+
+
+@pytest.fixture(autouse=True)
+def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setattr(socket, "gethostname", lambda: "Zoë's Laptop.example.com")
+
+
+def test_a_token_survives_encoding_and_hides_its_secret() -> None:
+    for token in (TOKEN, replace(TOKEN, prefix="edge-", single_use=False, pins=())):
+        assert JoinToken.parse(f" {token.encode()}\n") == token
+    assert "hunter2" not in repr(TOKEN)
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (TOKEN.encode()[:-4], "invalid join token"),
+        (replace(TOKEN, urls=()).encode(), "invalid join token"),
+        (replace(TOKEN, secret="/etc/x.hunter2").encode(), "invalid join token"),
+        ("smartgw-gateway:hunter2", "for adding a gateway with `smartgw join`"),
+    ],
+)
+def test_an_invalid_token_is_not_quoted(text: str, message: str) -> None:
+    with pytest.raises(ValueError, match=message) as refused:
+        JoinToken.parse(text)
+    assert refused.value.__context__ is None
+    assert text[-7:] not in str(refused.value)
+
+
+@pytest.mark.parametrize(
+    ("prefix", "start"),
+    [("", "zoe-s-laptop-"), ("edge-", "edge-zoe-s-laptop-"), ("p" * 52, "p" * 52 + "zoe-")],
+)
+def test_a_host_is_named_after_its_machine(
+    prefix: str, start: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    token = replace(TOKEN, prefix=prefix)
+    key, host_id = ensure_identity(token, APP, None)
+    assert check_id("host id", host_id) == start + keyfile.load(key).public_key.key_id[:8]
+    monkeypatch.setattr(socket, "gethostname", lambda: "renamed")
+    assert ensure_identity(token, APP, None) == (key, host_id)
+
+
+def test_a_host_with_its_own_key_is_named_after_its_app(tmp_path: Path) -> None:
+    key_id = keyfile.generate(tmp_path / "mounted.seed").public_key.key_id
+    assert ensure_identity(TOKEN, APP, tmp_path / "mounted.seed")[1] == f"shop-{key_id[:8]}"
+
+
+def test_only_a_shared_token_starts_a_second_host_on_one_machine() -> None:
+    other_port = "http://127.0.0.1:3001"
+    assert ensure_identity(TOKEN, APP, None) == ensure_identity(TOKEN, other_port, None)
+    shared = replace(TOKEN, single_use=False)
+    assert ensure_identity(shared, APP, None) != ensure_identity(shared, other_port, None)
