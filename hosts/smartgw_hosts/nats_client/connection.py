@@ -226,6 +226,10 @@ class NatsConnection(Client):
         # The library falls back to plaintext when the server does not request TLS.
         if self._wants_tls and self._writer().get_extra_info("ssl_object") is None:
             raise errors.Error("nats: TLS is configured but the server does not offer it")
+        if self._wants_tls:
+            # The library upgrades to TLS behind the stream's back, so asyncio would log a warning
+            # whenever the server closes the connection.
+            self._writer().transport.get_protocol()._over_ssl = True
         return super()._connect_command()
 
     def _writer(self) -> Any:

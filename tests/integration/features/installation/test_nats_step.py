@@ -1,11 +1,16 @@
 """NATS follows the membership on real servers, under writes, without losing any of them."""
 
+import asyncio
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from smartgw.features.installation import nats_plan
+from smartgw.features.installation.machine.nats import move, step
+from smartgw.features.installation.machine.nats.admin import NatsAdmin
 from smartgw.features.installation.nats_health import NatsHealth
 from smartgw.state.buckets import BucketKind
 from tests.support.nats_machines import NatsInstallation, NatsMachine
@@ -23,7 +28,14 @@ async def first(site: NatsInstallation) -> NatsMachine:
     return await site.join("a")
 
 
-async def test_grows_to_three_machines_and_shrinks_to_the_last(
+async def test_grows_to_three_machines(site: NatsInstallation, first: NatsMachine) -> None:
+    await site.check(first, replicas=1)
+    await site.join("b")
+    await site.check(await site.join("c"), replicas=3)
+
+
+@pytest.mark.slow
+async def test_every_bucket_survives_growing_and_shrinking_to_the_last_machine(
     site: NatsInstallation, first: NatsMachine
 ) -> None:
     await site.check(first, replicas=1)
@@ -54,3 +66,129 @@ async def test_grows_to_three_machines_and_shrinks_to_the_last(
         entry = await third.bucket(BucketKind.CERTS).get(key)
         assert entry is not None
         assert entry.value == value
+
+
+def pause_after(
+    monkeypatch: pytest.MonkeyPatch, method: str
+) -> tuple[asyncio.Event, asyncio.Event]:
+    """Pause the next call of a `NatsAdmin` method. Return the events `reached` and `resume`."""
+    reached = asyncio.Event()
+    resume = asyncio.Event()
+    original = getattr(NatsAdmin, method)
+
+    async def paused(*args: Any) -> Any:
+        result = await original(*args)
+        if not reached.is_set():
+            reached.set()
+            await resume.wait()
+        return result
+
+    monkeypatch.setattr(NatsAdmin, method, paused)
+    return reached, resume
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stage", ["snapshot", "restore"])
+async def test_moves_continue_after_the_moving_machine_is_killed(
+    site: NatsInstallation, first: NatsMachine, monkeypatch: pytest.MonkeyPatch, stage: str
+) -> None:
+    async def kill_during_the_move() -> None:
+        reached, _ = pause_after(monkeypatch, stage)
+        await site.wait_until(reached.is_set)
+        await first.kill()
+        await first.start()
+        await site.settle()
+
+    await first.bucket(BucketKind.CERTS).create(1)  # so that one bucket is missing at the kill
+    await first.bucket(BucketKind.CERTS).put("cert", b"value")
+    await site.add("b").start()
+    await kill_during_the_move()
+    await site.check(first, replicas=2)
+    site.change("b", state="leaving")
+    await kill_during_the_move()
+    await site.check(first, replicas=1)
+    assert await first.bucket(BucketKind.CERTS).keys() == ["cert"]
+
+
+@pytest.mark.slow
+async def test_a_joiner_that_fails_leaves_the_first_machine_standalone(
+    site: NatsInstallation, first: NatsMachine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(move, "STAGE_TIMEOUT", 15.0)
+    monkeypatch.setattr(nats_plan, "ABANDON_SECONDS", 5.0)
+    monkeypatch.setattr(step, "GROW_RETRY_SECONDS", 1.0)
+
+    # It never starts, which does not even interrupt the gateway's connection.
+    second = site.add("b")
+    await site.wait_until(lambda: first.membership.machine("b"))
+    for _ in range(5):
+        await site.check(first, replicas=1)
+    assert first.client.counters["generations"] == 1
+
+    # It dies before the move is complete.
+    reached, resume = pause_after(monkeypatch, "restore")
+    await second.start()
+    await site.wait_until(reached.is_set)
+    await second.kill()
+    resume.set()
+    await site.wait_until(lambda: "a cluster with b" in first.failure)
+    await site.check(first, replicas=1)
+
+    # It dies after the move, but before it has become active.
+    await second.start()
+    await site.wait_until(lambda: nats_plan.membership_settled(site.membership))
+    await second.kill()
+    await site.check(first, replicas=1)
+
+    await second.start()
+    await site.wait_until(lambda: first.health.servers == 2)
+    await site.check(second, replicas=2)
+
+
+@pytest.mark.slow
+async def test_dead_machines_are_removed_and_cannot_come_back(
+    site: NatsInstallation, first: NatsMachine
+) -> None:
+    second = await site.join("b")
+    third = await site.join("c")
+    await first.kill()
+    await site.check(second, replicas=3)
+    await site.wait_until(lambda: second.health == NatsHealth(servers=3, down=("a",)))
+    site.change("a", state="removed")
+    await site.settle()
+    await site.check(second, replicas=2)
+    await first.start()
+    await site.wait_until(lambda: first.health.excluded)
+    await first.kill()
+
+    await second.kill()
+    await third.kill()  # a restarted survivor has the hardest time
+    await third.start()
+    await site.wait_until(lambda: third.health == NatsHealth(servers=2, down=("b",)))
+    third.remove_locally("b")
+    await site.check(third, replicas=1)
+    site.change("b", state="removed")
+    await site.settle()
+    await second.start()
+    await site.wait_until(lambda: second.health.excluded)
+    await site.check(third, replicas=1)
+
+    await second.kill()
+    await site.check(await site.join("b"), replicas=2)  # with its old directory
+
+
+@pytest.mark.slow
+async def test_five_machines_survive_the_loss_of_two(
+    site: NatsInstallation, first: NatsMachine
+) -> None:
+    machines = [first, *[await site.join(name) for name in "bcd"]]
+    await site.check(machines[-1], replicas=3)
+    machines.append(await site.join("e"))
+    await site.check(machines[-1], replicas=5)
+    await machines[0].kill()
+    await machines[1].kill()
+    await site.check(machines[-1], replicas=5)
+    site.change("a", state="removed")
+    site.change("b", state="removed")
+    await site.settle()
+    await site.check(machines[-1], replicas=3)

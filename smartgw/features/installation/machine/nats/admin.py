@@ -53,10 +53,11 @@ class NatsAdmin:
             backoff=(0.1, 1.0),
             pinned=True,
         )
-        self._inbox = f"_INBOX.supervisor.{secrets.token_hex(8)}"
-        self._requests = NatsRequester(self._client, self._inbox)
+        self._requests = NatsRequester(self._client, "_INBOX.supervisor")
+        # NATS delays a snapshot by two seconds if its subject has only a wildcard subscription.
+        self._inbox = f"_INBOX.snapshot.{secrets.token_hex(8)}"
         self._chunks: asyncio.Queue[Delivery] = asyncio.Queue()  # bounded by NATS's flow control
-        self._client.subscribe_raw(f"{self._inbox}.*", self._chunks.put_nowait, _MAX_QUEUED_CHUNKS)
+        self._client.subscribe_raw(self._inbox, self._chunks.put_nowait, _MAX_QUEUED_CHUNKS)
 
     async def start(self) -> None:
         await self._client.start()
@@ -127,15 +128,16 @@ class NatsAdmin:
 
     async def snapshot(self, stream: str, path: Path) -> dict[str, Any]:
         """Write a stream's messages to a file, and return its `config` and `state`."""
-        inbox = f"{self._inbox}.{secrets.token_hex(8)}"
+        while not self._chunks.empty():
+            self._chunks.get_nowait()  # from an abandoned snapshot
         response = await self.call(
             f"STREAM.SNAPSHOT.{stream}",
-            deliver_subject=inbox,
+            deliver_subject=self._inbox,
             no_consumers=True,
             chunk_size=_CHUNK_BYTES,
         )
         with await asyncio.to_thread(path.open, "wb") as file:
-            while (chunk := await self._next_chunk(inbox)).payload:
+            while (chunk := await self._next_chunk()).payload:
                 file.write(chunk.payload)
                 if chunk.reply:
                     self._client.publish(chunk.reply, b"")
@@ -144,14 +146,12 @@ class NatsAdmin:
             raise JetStreamError(0, f"the snapshot of {stream} failed: {text}")
         return {"config": response["config"], "state": response["state"]}
 
-    async def _next_chunk(self, inbox: str) -> Delivery:
+    async def _next_chunk(self) -> Delivery:
         try:
             async with asyncio.timeout(_TRANSFER_TIMEOUT):
-                while (chunk := await self._chunks.get()).subject != inbox:
-                    pass  # from an abandoned snapshot
+                return await self._chunks.get()
         except TimeoutError:
             raise NatsUnavailable("the snapshot stalled") from None
-        return chunk
 
     async def restore(self, snapshot: Mapping[str, Any], path: Path, replicas: int) -> None:
         """Create a stream from the result of `snapshot`. It is visible while it is incomplete."""

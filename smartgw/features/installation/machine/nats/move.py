@@ -22,7 +22,7 @@ from smartgw.features.installation.machine.nats_config import render_nats_config
 from smartgw.features.installation.nats_plan import Layout, peer_of, server_name
 from smartgw.features.installation.records import Machine
 
-STAGE_TIMEOUT: Final = 20.0
+STAGE_TIMEOUT: Final = 30.0
 """Seconds after which a stage that makes no progress fails the move."""
 _MIN_BYTES_PER_SECOND: Final = 500_000
 _HELPER_SERVICE: Final = "nats-rescue"
@@ -65,7 +65,7 @@ class Move:
         isolated = replace(journal.layout, generation=generation, committed=False, partner="")
         async with self._helper(isolated) as helper:
             await self._server.run(isolated, copy, routes=[helper])
-            await _until("this server to take over", self._take_over)
+            await self._take_over()
             snapshots = await self._snapshot()
         await self._restore(snapshots, Layout(generation=generation))
 
@@ -92,35 +92,48 @@ class Move:
             fenced=True,
         )
         write_private(config, text)
+        await machine.services.stop(_HELPER_SERVICE)  # in case an upgrade interrupted a move
         try:
             await machine.services.ensure(_HELPER_SERVICE, command(config))
             yield helper
         finally:
             await machine.services.stop(_HELPER_SERVICE)
 
-    async def _take_over(self) -> bool:
-        """Make progress toward a cluster of one, and return whether it has been reached."""
+    async def _take_over(self) -> None:
+        """Make the local server the only member of its cluster."""
         system = await self._server.admin(system=True)
-        _, cluster = await system.cluster()
-        if cluster is None:
-            await system.call("META.RESCUE", quorum_needed=1)
-            return False
-        others = cluster.members - {peer_of(self._server.machine.record)}
-        for peer in others:
-            await system.call("SERVER.REMOVE", peer_id=peer)
-        return not others
+        own = peer_of(self._server.machine.record)
+
+        async def lower_quorum() -> bool:
+            # Once is enough, and each repetition would postpone the election.
+            return bool(await system.call("META.RESCUE", quorum_needed=1))
+
+        async def remove_others() -> bool:
+            _, cluster = await system.cluster()
+            if cluster is None:
+                return False
+            for peer in cluster.members - {own}:
+                await system.call("SERVER.REMOVE", peer_id=peer)
+            return cluster.members == {own}
+
+        await _until("NATS to lower its quorum", lower_quorum)
+        await _until("this server to lead the cluster", remove_others)
 
     async def _snapshot(self) -> _Snapshots:
         admin = await self._server.admin()
-        names: list[str] = []
+        snapshots = {}
 
-        async def all_have_leaders() -> bool:
+        async def snapshot_all() -> bool:
             streams = await admin.streams()
-            names[:] = [stream.name for stream in streams]
-            return all(stream.group.leader or stream.replicas == 1 for stream in streams)
+            if not all(stream.group.leader or stream.replicas == 1 for stream in streams):
+                return False
+            for name in (stream.name for stream in streams):
+                snapshots[name] = await admin.snapshot(name, self._journal.scratch / name)
+                _verify(snapshots[name], (await admin.call(f"STREAM.INFO.{name}"))["state"])
+            return True
 
-        await _until("the buckets to open", all_have_leaders)
-        return {name: await admin.snapshot(name, self._journal.scratch / name) for name in names}
+        await _until("the buckets to open", snapshot_all)
+        return snapshots
 
     async def _restore(self, snapshots: _Snapshots, layout: Layout) -> None:
         """Fill the store of `layout`, and switch to it if it is complete."""
@@ -152,14 +165,14 @@ class Move:
         await asyncio.to_thread(self._journal.switch, replace(layout, committed=True))
 
 
-def _verify(snapshot: Mapping[str, Any], restored: Mapping[str, Any]) -> None:
+def _verify(snapshot: Mapping[str, Any], state: Mapping[str, Any]) -> None:
+    """Raise MoveFailed unless a stream's state matches its snapshot."""
     config = snapshot["config"]
     # Messages may have expired in the meantime if the stream has a maximum age.
     for counter in ("last_seq",) if config["max_age"] else ("last_seq", "messages"):
-        if restored[counter] != (expected := snapshot["state"][counter]):
+        if state[counter] != (expected := snapshot["state"][counter]):
             raise MoveFailed(
-                f"the copy of {config['name']} has {counter} {restored[counter]} instead of "
-                f"{expected}"
+                f"{config['name']} has {counter} {state[counter]} instead of {expected}"
             )
 
 

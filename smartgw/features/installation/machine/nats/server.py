@@ -27,7 +27,6 @@ class NatsServer:
 
     def __init__(self, machine: LocalMachine) -> None:
         self.machine = machine
-        self._store: Path | None = None
         self._connections: dict[tuple[str, bool], NatsAdmin] = {}
 
     async def run(
@@ -35,7 +34,10 @@ class NatsServer:
     ) -> None:
         """Start, restart or reload the server as needed. `routes` defaults to all machines."""
         machine = self.machine
-        if store != self._store:
+        config = machine.directory.nats_config
+        # The file says which store is in use, because the server outlives a supervisor's upgrade.
+        header = f"# Store: {store}\n"
+        if not config.exists() or not config.read_text(encoding="utf-8").startswith(header):
             await self.stop()
         if routes is None:
             routes = machine.membership.trusted if layout.clustered else ()
@@ -48,14 +50,12 @@ class NatsServer:
             fenced=not layout.committed,
             metadata={"layout": json.dumps(asdict(layout))},
         )
-        if write_if_changed(machine.directory.nats_config, text):
+        if write_if_changed(config, header + text):
             machine.services.reload(SERVICE)
-        await machine.services.ensure(SERVICE, command(machine.directory.nats_config))
-        self._store = store
+        await machine.services.ensure(SERVICE, command(config))
 
     async def stop(self) -> None:
         await self.machine.services.stop(SERVICE)
-        self._store = None
 
     async def admin(self, target: Machine | None = None, *, system: bool = False) -> NatsAdmin:
         """Return the connection to a machine's server, by default the local one."""
