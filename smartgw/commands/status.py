@@ -94,6 +94,8 @@ def _lines(
         clusters = installation.cluster_rows(overview, active)
         yield from ("", *table([installation.CLUSTER_COLUMNS, *clusters]))
         yield from ("", *installation.gateways_table(overview))
+        if machines := reports[0]["status"].get("machines"):
+            yield from ("", *machines_lines(machines))
         if nats := list(nats_lines(reports[0]["status"])):
             yield from ("", *nats)
     for gateway in reports:
@@ -196,6 +198,14 @@ def gateway_details(status: Mapping[str, Any]) -> Iterable[str]:
         yield from _labeled_line("refused", [f"NATS messages: {refused[0]}", *refused[1:]])
     if dropped := status.get("access_log", {}).get("dropped"):
         yield from _labeled_line("log", [f"{plural(dropped, 'lines')} dropped"])
+
+
+def machines_lines(machines: Mapping[str, Any]) -> Iterable[str]:
+    """Yield the number of machines that are up, and the failures that they would survive."""
+    values = [f"{machines['up']} of {machines['total']} up"]
+    if machines["down"]:
+        values.append(f"down: {', '.join(machines['down'])}")
+    return _labeled_line("machines", [*values, machines["redundancy"]])
 
 
 def nats_lines(status: Mapping[str, Any]) -> Iterable[str]:

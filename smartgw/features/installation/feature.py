@@ -1,20 +1,30 @@
 """Connects the installation feature to the gateway."""
 
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from smartgw.base.telemetry.problem import Finding
 from smartgw.cli.local_gateway import DIRECTORY_VARIABLE
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, Tag
+from smartgw.features.installation import redundancy
 from smartgw.features.installation.api import MembershipApi
 from smartgw.features.installation.host_access import InstallationAccess
 from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.machine.status import read_status
-from smartgw.features.installation.problems import MACHINE_FAILING
+from smartgw.features.installation.membership import Membership
+from smartgw.features.installation.nats_health import NatsHealth
+from smartgw.features.installation.problems import (
+    MACHINE_DOWN,
+    MACHINE_EXCLUDED,
+    MACHINE_FAILING,
+    QUORUM_LOST,
+)
 from smartgw.features.installation.records import KINDS
+from smartgw.features.installation.service import membership_of
 from smartgw.features.tunnels.feature import TunnelsFeature
 
 
@@ -22,7 +32,7 @@ class InstallationFeature(Feature):
     """The records of an installation that `smartgw init` created."""
 
     kinds = KINDS
-    problems = (MACHINE_FAILING,)
+    problems = (MACHINE_DOWN, MACHINE_EXCLUDED, QUORUM_LOST, MACHINE_FAILING)
     api_tags = (Tag("installation", "The clusters and machines of an installation."),)
 
     def __init__(self, context: Context) -> None:
@@ -33,13 +43,36 @@ class InstallationFeature(Feature):
         context.feature(TunnelsFeature).service.access = InstallationAccess(
             context, self._directory
         )
+        self._nats_health = NatsHealth()
 
     def routes(self) -> Iterable[BoundOperation]:
         return (*MembershipApi(self.context).bounds,)
 
+    def findings(self) -> Iterable[Finding]:
+        membership = self._membership()
+        return () if membership is None else redundancy.findings(membership, self._nats_health)
+
+    async def status(self) -> Mapping[str, Any]:
+        if (membership := self._membership()) is None:
+            return {}
+        section = {
+            "total": len(membership.active),
+            "up": sum(machine.id not in self._nats_health.down for machine in membership.active),
+            "down": list(self._nats_health.down),
+            "redundancy": redundancy.summary(membership, self._nats_health),
+        }
+        return {"machines": section}
+
+    def _membership(self) -> Membership | None:
+        state = self.context.state
+        return None if state is None or self._directory is None else membership_of(state)
+
     async def check(self, now: float) -> Sequence[Finding]:
         """Report the supervisor's errors. They come from a file, because NATS may be the cause."""
-        status = None if self._directory is None else read_status(self._directory)
+        if self._directory is None:
+            return ()
+        self._nats_health = NatsHealth.load(self._directory)
+        status = read_status(self._directory)
         if status is None or not status.errors:
             return ()
         return (Finding(MACHINE_FAILING, {"errors": status.describe_errors()}),)

@@ -6,11 +6,16 @@ It is kept in a local file because it matters most when the shared state cannot 
 import json
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import Final
 
 from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.membership import Membership
 from smartgw.features.installation.nats_plan import Layout, Observation, peer_of
 from smartgw.features.installation.records import Machine
+
+_CONNECT_SECONDS: Final = 2.0
+"""How long the supervisor may need to connect to the other servers once it has lost its leader."""
+_ELECTION_SECONDS: Final = 15.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -20,11 +25,13 @@ class NatsHealth:
     Attributes:
         servers: The number of servers that vote on changes.
         down: The IDs of the machines whose servers do not respond.
+        quorum: Whether enough servers are connected to accept changes.
         excluded: Whether the other machines have continued without this one.
     """
 
     servers: int = 1
     down: tuple[str, ...] = ()
+    quorum: bool = True
     excluded: bool = False
 
     @classmethod
@@ -37,8 +44,12 @@ class NatsHealth:
         if not (layout.committed and layout.clustered):
             return cls()
         if seen.cluster is None:
+            servers = seen.cluster_size or len(others) + 1
+            if seen.leaderless_seconds < _CONNECT_SECONDS:
+                return cls(servers=servers)
             down = tuple(other.id for other in others if other.id not in seen.layouts)
-            return cls(servers=seen.cluster_size or len(others) + 1, down=down)
+            electing = 2 * len(down) < servers and seen.leaderless_seconds < _ELECTION_SECONDS
+            return cls(servers=servers, down=down, quorum=electing)
         offline = seen.cluster.members - seen.cluster.online
         down = tuple(other.id for other in others if peer_of(other) in offline)
         return cls(servers=len(seen.cluster.members), down=down)
@@ -52,12 +63,8 @@ class NatsHealth:
         """Return what the supervisor last saw, or the defaults if it has not looked yet."""
         try:
             document = json.loads(cls.path(directory).read_bytes())
-            return cls(
-                servers=document["servers"],
-                down=tuple(document["down"]),
-                excluded=document["excluded"],
-            )
-        except (OSError, ValueError, KeyError):
+            return cls(**{**document, "down": tuple(document["down"])})
+        except (OSError, ValueError, KeyError, TypeError):
             return cls()
 
     def to_json(self) -> str:

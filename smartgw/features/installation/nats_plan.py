@@ -165,7 +165,7 @@ def decide(
     """Return what the machine `local`, which runs on `layout`, must do next."""
     if local.state == "removed":
         return None if layout == IDLE else Adopt(IDLE)
-    if (newer := _layout_to_adopt(local, layout, seen)) != layout:
+    if (newer := _layout_to_adopt(membership, local, layout, seen)) != layout:
         return Adopt(newer)
     if not layout.committed:
         return None
@@ -179,10 +179,14 @@ def decide(
     return _lead(membership, seen.cluster, seen.streams)
 
 
-def _layout_to_adopt(local: Machine, layout: Layout, seen: Observation) -> Layout:
+def _layout_to_adopt(
+    membership: Membership, local: Machine, layout: Layout, seen: Observation
+) -> Layout:
     offers = [
         offer
-        for offer in seen.layouts.values()
+        for other in membership.machines
+        # Whatever a joining machine has stored, it is not the installation's state.
+        if other.state != "joining" and (offer := seen.layouts.get(other.id)) is not None
         if offer.committed or (offer.partner == server_name(local) and not layout.committed)
     ]
     newest = max(offers, key=lambda offer: (offer.generation, offer.committed), default=None)

@@ -114,7 +114,7 @@ async def test_moves_continue_after_the_moving_machine_is_killed(
 async def test_a_joiner_that_fails_leaves_the_first_machine_standalone(
     site: NatsInstallation, first: NatsMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(move, "STAGE_TIMEOUT", 15.0)
+    monkeypatch.setattr(move, "STAGE_TIMEOUT", 20.0)
     monkeypatch.setattr(nats_plan, "ABANDON_SECONDS", 5.0)
     monkeypatch.setattr(step, "GROW_RETRY_SECONDS", 1.0)
 
@@ -126,7 +126,7 @@ async def test_a_joiner_that_fails_leaves_the_first_machine_standalone(
     assert first.client.counters["generations"] == 1
 
     # It dies before the move is complete.
-    reached, resume = pause_after(monkeypatch, "restore")
+    reached, resume = pause_after(monkeypatch, "snapshot")
     await second.start()
     await site.wait_until(reached.is_set)
     await second.kill()
@@ -164,7 +164,7 @@ async def test_dead_machines_are_removed_and_cannot_come_back(
     await second.kill()
     await third.kill()  # a restarted survivor has the hardest time
     await third.start()
-    await site.wait_until(lambda: third.health == NatsHealth(servers=2, down=("b",)))
+    await site.wait_until(lambda: third.health == NatsHealth(servers=2, down=("b",), quorum=False))
     third.remove_locally("b")
     await site.check(third, replicas=1)
     site.change("b", state="removed")

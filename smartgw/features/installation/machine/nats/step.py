@@ -117,8 +117,10 @@ class _MembershipFollower:
         if in_cluster:
             with contextlib.suppress(*NATS_ERRORS):
                 size, cluster = await (await self.server.admin(system=True)).cluster()
-                seen = Observation(cluster=cluster, cluster_size=size)
-                if cluster is not None:
+                seen = Observation(cluster_size=size)
+                # A leader takes 20 s to notice that it has lost its majority.
+                if cluster is not None and 2 * len(cluster.online) > len(cluster.members):
+                    seen = replace(seen, cluster=cluster)
                     seen = replace(seen, streams=await (await self.server.admin()).streams())
         now = time.monotonic()
         if seen.cluster is not None or not in_cluster:
