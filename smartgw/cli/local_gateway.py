@@ -90,7 +90,7 @@ def find(default: str, *, exact: bool = False) -> str:
 
 def is_named_by_environment() -> bool:
     """Return whether an environment variable selects a particular local gateway."""
-    return bool(os.environ.get(LISTEN_VARIABLE) or os.environ.get(CONFIG_VARIABLE))
+    return any(map(os.environ.get, (LISTEN_VARIABLE, CONFIG_VARIABLE, DIRECTORY_VARIABLE)))
 
 
 def _running_gateways() -> dict[str, str]:

@@ -6,11 +6,13 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import Any
 
-from smartgw.cli import client, installation
+from smartgw.cli import client, installation, local_gateway
 from smartgw.cli.client import GATEWAY_SELECTION_HELP, ApiClient, ApiEndpoint, Unreachable
+from smartgw.cli.errors import CommandError
 from smartgw.cli.output import (
     duration,
     pack_lines,
@@ -39,6 +41,18 @@ def run(args: argparse.Namespace) -> int:
         return 0
 
 
+def _supervisor_error(endpoint: ApiEndpoint, args: argparse.Namespace) -> str | None:
+    """Return why the gateway is down, if it belongs to a machine that `init` or `join` set up."""
+    root = local_gateway.machine_directory(args.dir)
+    with suppress(CommandError, OSError, ModuleNotFoundError):
+        if local_gateway.machine_address(root, client.DEFAULT_ENDPOINT) == endpoint.address:
+            from smartgw.features.installation.machine.directory import MachineDirectory
+            from smartgw.features.installation.machine.status import explain_missing_gateway
+
+            return explain_missing_gateway(MachineDirectory(root))
+    return None
+
+
 def _show(endpoints: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
     def details(endpoint: ApiEndpoint) -> dict[str, Any]:
         status = fetch_status(endpoint)
@@ -52,6 +66,8 @@ def _show(endpoints: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
         endpoints,
         lambda target: {**details(target), "installation": installation.fetch_overview(target)},
     )
+    if "cannot reach" in results[0].get("error", ""):
+        results[0]["error"] = _supervisor_error(endpoints[0], args) or results[0]["error"]
     responses = [
         (endpoint, gateway.pop("installation"))
         for endpoint, gateway in zip(endpoints, results, strict=True)

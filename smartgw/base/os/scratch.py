@@ -92,12 +92,18 @@ def _is_abandoned(path: Path, mtime: float) -> bool:
     return True
 
 
-def write_private(path: Path, text: str) -> None:
-    """Atomically write a file that only its owner can read. Raises OSError."""
+def write_private(path: Path, text: str, *, flush: bool = False) -> None:
+    """Atomically write a file that only its owner can read. Raises OSError.
+
+    With `flush`, a power loss leaves either the old or the new content, but never an empty file.
+    """
     # Use a fixed temporary name, so that the next write cleans up after a killed process.
     temp_path = path.with_name(f"{path.name}.new")
     temp_path.unlink(missing_ok=True)
     descriptor = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     with os.fdopen(descriptor, "w", encoding="utf-8") as file:
         file.write(text)
+        if flush:
+            file.flush()
+            os.fsync(descriptor)
     os.replace(temp_path, path)

@@ -15,9 +15,8 @@ from smartgw.features.installation import service
 from smartgw.features.installation.membership import MEMBERSHIP_PATH, PROGRESS_PATH, Membership
 from smartgw.features.installation.records import Machine
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import ChangePlan, StateUnavailable
+from smartgw.state.interface import ChangePlan, StateStore, StateUnavailable
 from smartgw.state.kinds import key_of
-from smartgw.state.store import JetStreamStore
 
 
 class MembershipRecords(Model):
@@ -76,12 +75,13 @@ class MembershipApi(Endpoints, tag="installation"):
             # A partial list would look as if a machine had been removed.
             raise newer_version("a record of the installation")
         membership = service.membership_of(store.state)
-        if membership is None and not store.live:
-            raise unavailable(f"{store.fault}; try again")
+        live = store.age == 0
+        if membership is None and not live:
+            raise unavailable("the gateway cannot read the shared state; see `smartgw status`")
         if membership is None:
             message = "this installation was not created by `smartgw init`"
             raise ApiError(404, "no_installation", message)
-        freshness = {"live": store.live, "state_revision": store.state.revision}
+        freshness = {"live": live, "state_revision": store.state.revision}
         return Reply(membership.to_json() | freshness)
 
     @endpoint(
@@ -139,7 +139,7 @@ class MembershipApi(Endpoints, tag="installation"):
             raise not_stored(error) from None
         return Reply(status=204)
 
-    def _store(self) -> JetStreamStore:
+    def _store(self) -> StateStore:
         if self._context.store is None:
             raise no_state()
         return self._context.store

@@ -46,7 +46,7 @@ def first_records(state: ConfigState, membership: Membership) -> StateChange:
     """
     (machine,) = membership.machines
     stored = state.get(key_of(machine), Machine)
-    if stored is not None and stored.keys == machine.keys:
+    if stored is not None and stored.joined_at == machine.joined_at:
         return {}
     change: dict[str, Record | None] = dict.fromkeys(_keys(state))
     for record in (membership.installation, *membership.clusters, machine):

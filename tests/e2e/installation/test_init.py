@@ -1,9 +1,7 @@
 """`smartgw init`, `backup` and `init --restore` with real servers (contract 18)."""
 
-import contextlib
 import shutil
 import signal
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -11,9 +9,8 @@ import pytest
 from smartgw_hosts import keyfile
 from tests.support.gateway import wait_until
 from tests.support.installation import DOMAIN, InstalledMachine
-from tests.support.programs import SMARTGW, Program, run
-from tests.support.raw_http import Downstream
-from tests.support.upstreams import Upstream, serve
+from tests.support.installed_shop import serves_shop, tunnel_host
+from tests.support.programs import run
 
 
 def _succeeds(result: tuple[int, str, str]) -> str:
@@ -25,32 +22,6 @@ def _succeeds(result: tuple[int, str, str]) -> str:
 def _back_up(machine: InstalledMachine, path: Path) -> None:
     wait_until(lambda: "backup" in dict(machine.membership.machines[0].progress))
     assert "you need only the backup key" in _succeeds(machine.run("backup", str(path)))
-
-
-def _serves_shop(machine: InstalledMachine) -> bool:
-    with contextlib.suppress(OSError), Downstream((machine.address, machine.ports.http)) as client:
-        client.send(b"GET / HTTP/1.1\r\nHost: shop.%b\r\n\r\n" % DOMAIN.encode())
-        return client.read_response().status == 200
-    return False
-
-
-@contextlib.contextmanager
-def _tunnel_host(machine: InstalledMachine, key: Path) -> Iterator[None]:
-    """Run a host for the app `shop`, which pins the machine's cluster key."""
-    public_key = keyfile.generate(key).public_key.text
-    machine.api.put("/api/v3/apps/shop", {"label": "shop", "plain_http": True})
-    machine.api.put("/api/v3/enrollments/east/shop-1", {"key": public_key, "apps": ["shop"]})
-    app = Upstream(serve)
-    options = ["--app", "shop", "--id", "shop-1", "--key", str(key)]
-    options += ["--tunnel", f"https://{machine.address}:{machine.ports.peers}"]
-    options += ["--pin", machine.membership.clusters[0].keys[0]]
-    host = Program([*SMARTGW, "host", app.address, *options])
-    try:
-        yield
-    finally:
-        host.kill()
-        host.communicate()
-        app.close()
 
 
 def test_init_can_be_repeated_but_not_changed(tmp_path: Path) -> None:
@@ -82,8 +53,8 @@ def test_a_backup_and_its_key_rebuild_the_installation(tmp_path: Path) -> None:
     with InstalledMachine(tmp_path, "old") as old, InstalledMachine(tmp_path, "new") as new:
         old.init("--cluster", "east")
         old.directory.backup_key.rename(key)
-        with _tunnel_host(old, tmp_path / "host.seed"):
-            wait_until(lambda: _serves_shop(old))
+        with tunnel_host(old, tmp_path / "host.seed"):
+            wait_until(lambda: serves_shop(old))
             wait_until(lambda: _issued(old))
             _back_up(old, backup)
             encryption_key = old.directory.encryption_key.read_text()
@@ -98,7 +69,7 @@ def test_a_backup_and_its_key_rebuild_the_installation(tmp_path: Path) -> None:
             new.ports = old.ports
             new.api = old.api
             assert new.set_up(*restore, str(key))["cluster"] == "east"
-            wait_until(lambda: _serves_shop(new))
+            wait_until(lambda: serves_shop(new))
         assert new.directory.encryption_key.read_text() == encryption_key
         assert _machines(new) == ["new"]
 

@@ -1,7 +1,6 @@
 """`smartgw upgrade`: moves this machine to the installed version (contract 18.7)."""
 
 import argparse
-import os
 import secrets
 import sys
 import time
@@ -35,7 +34,7 @@ _TIMEOUT: Final = 600.0
 def run(args: argparse.Namespace) -> int:
     from smartgw.features.installation.machine import systemd
     from smartgw.features.installation.machine.start import wait_until_ready
-    from smartgw.features.installation.machine.status import read_status
+    from smartgw.features.installation.machine.status import explain_missing_gateway, read_status
     from smartgw.features.installation.machine.supervisor import load_machine
     from smartgw.features.installation.machine.upgrade import UpgradeRequest
 
@@ -43,12 +42,10 @@ def run(args: argparse.Namespace) -> int:
     _, membership = load_machine(directory)
     before = read_status(directory)
     if before is None:
-        raise CommandError(
-            "this machine is not running; start it with `systemctl start smartgw` or `smartgw run`"
-        )
+        raise CommandError(explain_missing_gateway(directory))
     has_unit = systemd.is_installed(directory)
-    if has_unit and os.geteuid() != 0:
-        raise CommandError(f"the upgrade must update {systemd.UNIT}; run this command with sudo")
+    if has_unit:
+        systemd.check_upgrade(directory)
     for machine in membership.machines:
         if machine.state in ("joining", "leaving"):
             raise CommandError(
@@ -60,7 +57,7 @@ def run(args: argparse.Namespace) -> int:
     with progress.waiting("upgrading ..."):
         after = _wait_for_result(directory, request.id)
         if after.upgrade_error:
-            raise CommandError(f"{after.upgrade_error}. {_advice(before, has_unit=has_unit)}")
+            raise CommandError(f"{after.upgrade_error}. {_advice(before)}")
         if has_unit:
             systemd.write_unit(directory)
         if before.ready:
@@ -82,12 +79,10 @@ def _wait_for_result(directory: "MachineDirectory", request_id: str) -> "Supervi
     raise CommandError(f"the supervisor {state} the upgrade; see its log, and try again")
 
 
-def _advice(running: "SupervisorStatus", *, has_unit: bool) -> str:
+def _advice(running: "SupervisorStatus") -> str:
     advice = f"The machine stays on version {running.version}"
     if running.python == sys.executable:
         return f"{advice} until it restarts, so fix the error or reinstall that version"
-    if has_unit:
-        return f"{advice}. The service cannot see new environments in /home, /root or /tmp"
     return advice
 
 

@@ -146,4 +146,4 @@ class MachineDirectory:
     def save(self, machine_id: str, membership: Membership) -> None:
         """Store the membership, so that the machine can start while the others are down."""
         document = {"machine": machine_id, **membership.to_json()}
-        write_private(self._membership, json.dumps(document, indent=2))
+        write_private(self._membership, json.dumps(document, indent=2), flush=True)

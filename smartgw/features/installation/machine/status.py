@@ -82,6 +82,20 @@ def read_status(directory: MachineDirectory) -> SupervisorStatus | None:
     return SupervisorStatus(**{name: document[name] for name in known & document.keys()})
 
 
+def explain_missing_gateway(directory: MachineDirectory) -> str:
+    """Explain why a machine's gateway does not respond. Raises OSError."""
+    status = read_status(directory)
+    if directory.left.exists():
+        return "this machine has left its installation"
+    if status is None:
+        return (
+            "this machine is not running; start it with `systemctl start smartgw` or `smartgw run`"
+        )
+    if status.errors:
+        return f"the supervisor keeps failing ({status.describe_errors()}); see {directory.logs}"
+    return "the supervisor is starting or stopping the gateway; try again in a few seconds"
+
+
 def write_status(directory: MachineDirectory, status: SupervisorStatus) -> None:
     """Publish the supervisor's status. Raises OSError."""
     write_private(directory.supervisor_status, json.dumps(asdict(status)))

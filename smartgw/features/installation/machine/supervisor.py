@@ -173,7 +173,9 @@ class Supervisor:
         async with self._attempt("progress"):
             await self._sync.report(gateway.endpoint(), self._progress, self._version)
         if self._inherited is not None:
-            # The first round has restarted the servers whose programs were upgraded.
+            # The first round has restarted the servers whose programs were upgraded, so only the
+            # next poll can tell whether the machine is ready.
+            self._sync.live = False
             self._upgraded = (self._inherited["upgrade"], "")
             self._inherited = None
         if self._sync.live and "compile" not in self._tasks:

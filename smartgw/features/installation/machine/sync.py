@@ -38,23 +38,25 @@ def evaluate(
     Raises:
         CommandError: The shared state does not belong to this machine's installation.
     """
-    current = None if seen is None else seen.machine(record.id)
-    # A machine that joined later may have been given the same name.
-    is_listed = current is not None and current.joined_at == record.joined_at
-    if seen is not None and is_listed:
-        return Verdict.ADOPT if live or seen.revision > saved.revision else Verdict.IGNORE
+    if seen is not None and seen.installation.id == saved.installation.id:
+        current = seen.machine(record.id)
+        # A machine that joined later may have been given the same name.
+        if current is not None and current.joined_at == record.joined_at:
+            if not live and seen.revision <= saved.revision:
+                return Verdict.IGNORE
+            return Verdict.LEAVE if current.state == "removed" else Verdict.ADOPT
+        if saved.revision > 0:
+            # An older copy may predate the record. A newer one counts even if it is not live,
+            # because the other machines disconnect this one as soon as they see the deletion.
+            return Verdict.LEAVE if state_revision > saved.revision else Verdict.IGNORE
     if not live:
         return Verdict.IGNORE
     # Only `init` saves revision 0. Any other copy may be outdated, and must never be stored.
     if saved.revision == 0 and len(saved.machines) == 1:
         return Verdict.SEED
-    if seen is None or seen.installation.id != saved.installation.id:
-        raise CommandError(
-            "NATS does not have the records of this installation; restore them with "
-            "`smartgw restore`"
-        )
-    # A replica that is catching up may not have received the record yet.
-    return Verdict.LEAVE if state_revision > saved.revision else Verdict.IGNORE
+    raise CommandError(
+        "NATS does not have the records of this installation; restore them with `smartgw restore`"
+    )
 
 
 class MembershipSync:

@@ -129,6 +129,21 @@ def check_installable(directory: MachineDirectory) -> None:
     check_code_readable(USER)
 
 
+def check_upgrade(directory: MachineDirectory) -> None:
+    """Raise CommandError unless the running unit can be moved to this Python environment."""
+    if os.geteuid() != 0:
+        raise CommandError(f"the upgrade must update {UNIT}; run this command with sudo")
+    check_installable(directory)
+    settings = UNIT_FILE.read_text().splitlines()
+    for mount in read_only_mounts(code_directories()):
+        if mount not in settings:
+            path = mount.partition("=")[2]
+            raise CommandError(
+                f"the running service cannot see {path}; install the new version under /opt, or "
+                "into the environment that is running"
+            )
+
+
 def install(directory: MachineDirectory) -> None:
     """Create the service user, give it the directory, and start the unit. Raises CommandError."""
     check_installable(directory)

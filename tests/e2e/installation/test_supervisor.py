@@ -1,0 +1,290 @@
+"""`smartgw run` and `smartgw upgrade` with real servers (contract 18.1 to 18.7)."""
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import sysconfig
+import threading
+import time
+import venv
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from smartgw.base.os.programs import find_nats_server
+from smartgw.features.installation.machine import systemd
+from smartgw.features.installation.machine.start import wait_until_ready
+from smartgw.features.installation.machine.status import SupervisorStatus, read_status
+from tests.support.gateway import wait_until
+from tests.support.installation import InstalledMachine
+from tests.support.installed_shop import serves_shop, tunnel_host
+from tests.support.programs import SMARTGW, Program
+from tests.support.servers import alive, command
+
+
+@pytest.fixture(scope="module")
+def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InstalledMachine]:
+    with InstalledMachine(tmp_path_factory.mktemp("run")) as machine:
+        machine.init()
+        yield machine
+
+
+def _status(machine: InstalledMachine) -> SupervisorStatus:
+    return read_status(machine.directory) or SupervisorStatus()
+
+
+def _children(machine: InstalledMachine, containing: str = "") -> list[int]:
+    pid = _status(machine).pid
+    children = map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())
+    return [child for child in children if containing in command(child) and alive(child)]
+
+
+def _gateway(machine: InstalledMachine) -> int:
+    """Return the pid of the gateway that is serving, or 0."""
+    with contextlib.suppress(FileNotFoundError):
+        return int(
+            json.loads((machine.directory.data / "gateway/operator.json").read_text())["pid"]
+        )
+    return 0
+
+
+def _failures(machine: InstalledMachine) -> str:
+    problems = machine.api.get("/api/v3/problems")["problems"]
+    current = (item for item in problems if item["resolved_at"] is None)
+    return " ".join(item["message"] for item in current if item["id"] == "machine_failing")
+
+
+def _environment(folder: Path, startup: str = "") -> str:
+    """Create an environment with this code and its own nats-server. Return its interpreter.
+
+    Args:
+        startup: Code that each of its interpreters runs first.
+    """
+    venv.create(folder, symlinks=True)
+    packages = Path(sysconfig.get_path("purelib", vars={"base": str(folder)}))
+    ours = sysconfig.get_path("purelib")
+    (packages / "ours.pth").write_text(f"import site; site.addsitedir({ours!r})\nimport startup\n")
+    (packages / "startup.py").write_text(f"import os, sys\n{startup}\n")
+    shutil.copy(str(find_nats_server()), folder / "bin")
+    for program in Path(sysconfig.get_path("scripts")).glob("valkey*"):
+        shutil.copy(program, folder / "bin")
+    return str(folder / "bin/python")
+
+
+def _upgrade(machine: InstalledMachine, python: str) -> subprocess.CompletedProcess[str]:
+    arguments = [python, "-m", "smartgw", "upgrade", "--dir", str(machine.directory.root)]
+    return subprocess.run(arguments, capture_output=True, text=True, check=False)
+
+
+@contextlib.contextmanager
+def _without_failed_requests(machine: InstalledMachine) -> Iterator[None]:
+    wait_until(lambda: serves_shop(machine))
+    outcomes: Counter[bool] = Counter()
+    done = threading.Event()
+
+    def send() -> None:
+        while not done.wait(0.02):
+            outcomes[serves_shop(machine)] += 1
+
+    thread = threading.Thread(target=send)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+    assert set(outcomes) == {True}, outcomes
+
+
+def test_a_second_supervisor_is_refused(machine: InstalledMachine) -> None:
+    code, _, errors = machine.run("run")
+    assert (code, "already running" in errors) == (1, True)
+    assert _status(machine).ready
+
+
+def test_commands_find_the_machine_without_a_shared_tmp(
+    machine: InstalledMachine, tmp_path: Path
+) -> None:
+    env = {**os.environ, "SMARTGW_DIR": str(machine.directory.root), "TMPDIR": str(tmp_path)}
+    program = Program([*SMARTGW, "gateways"], env=env)
+    output, errors = program.communicate()
+    assert machine.id in output, errors
+
+
+def test_sighup_reloads_the_gateway(machine: InstalledMachine) -> None:
+    os.kill(_status(machine).pid, signal.SIGHUP)
+    wait_until(lambda: "configuration reloaded" in machine.directory.log("gateway").read_text())
+
+
+def test_a_failing_task_is_reported_and_stops_nothing(machine: InstalledMachine) -> None:
+    """18.2: the membership cannot be saved, but NATS is still restarted and progress continues."""
+    gateway = _gateway(machine)
+    obstacle = machine.directory.managed / "membership.json.new"
+    wait_until(lambda: "backup" in dict(machine.membership.machines[0].progress))
+    obstacle.mkdir()
+    machine.api.put("/api/v3/membership/progress", {"version": "0", "progress": {}})
+    wait_until(lambda: "membership.json.new" in _failures(machine))
+    (nats,) = _children(machine, "nats-server")
+    os.kill(nats, signal.SIGKILL)
+    wait_until(lambda: _children(machine, "nats-server") not in ([], [nats]))
+    obstacle.rmdir()
+    wait_until(lambda: not _failures(machine))
+    wait_until(lambda: machine.api.get("/api/v3/membership")["machines"][0]["version"] != "0")
+    assert _gateway(machine) == gateway
+
+
+def test_a_killed_supervisor_leaves_nothing_behind(machine: InstalledMachine) -> None:
+    """18.1, 18.3: the next supervisor starts, and stops the gateway before NATS."""
+    children = _children(machine)
+    machine.stop(signal.SIGKILL)
+    wait_until(lambda: not any(map(alive, children)))
+    assert "this machine is not running" in machine.run("status")[2]
+    machine.start()
+    wait_until_ready(machine.directory)
+
+    supervisor = machine.process
+    assert supervisor is not None
+    gateway = _gateway(machine)
+    (nats,) = _children(machine, "nats-server")
+    os.kill(gateway, signal.SIGSTOP)  # stands for a long drain
+    supervisor.terminate()
+    wait_until(lambda: "shutting down" in supervisor.errors)
+    time.sleep(0.5)
+    assert alive(nats)
+    os.kill(gateway, signal.SIGCONT)
+    assert supervisor.wait() == 0
+    assert not alive(nats)
+    machine.stop()
+
+
+@pytest.mark.slow
+def test_a_machine_that_has_left_stays_stopped(tmp_path: Path) -> None:
+    with InstalledMachine(tmp_path) as machine:
+        machine.init()
+        children = _children(machine)
+        machine.directory.left.touch()
+        wait_until(lambda: read_status(machine.directory) is None)
+        assert not any(map(alive, children))
+        code, _, errors = machine.run("run")
+        assert (code, "has left" in errors) == (systemd.LEFT_EXIT_CODE, True)
+
+
+@pytest.mark.slow
+def test_a_machine_does_not_fill_an_empty_bucket(tmp_path: Path) -> None:
+    """18.5"""
+    with InstalledMachine(tmp_path) as machine:
+        machine.init()
+        machine.stop()
+        shutil.rmtree(machine.directory.data / "gateway")
+        for store in machine.directory.data.glob("nats/store-*/*"):
+            shutil.rmtree(store)
+        machine.start()
+        wait_until(lambda: "smartgw restore" in _status(machine).describe_errors())
+        assert machine.api.request("GET", "/api/v3/membership").status == 404
+
+
+@pytest.mark.slow
+def test_the_gateway_is_restarted_and_reclaimed(tmp_path: Path) -> None:
+    with InstalledMachine(tmp_path) as machine:
+        machine.init()
+        crashed = _gateway(machine)
+        os.kill(crashed, signal.SIGKILL)
+        wait_until(lambda: _gateway(machine) not in (0, crashed))
+        wait_until_ready(machine.directory)
+        manual = Program([*SMARTGW, "serve", "--config", str(machine.directory.config)])
+        _, errors = manual.communicate(120)
+        assert "took over" in errors
+        wait_until(lambda: _children(machine, " serve ") == [_gateway(machine)])
+
+
+@pytest.mark.slow
+def test_upgrades_fail_no_request(tmp_path: Path) -> None:
+    """18.7: three versions that fail in different ways, one that works, and the same one again."""
+    failing = {
+        "new supervisor exited": "if 'run' in sys.orig_argv: os._exit(9)",
+        "new gateway exited with code 9": "if 'serve' in sys.orig_argv: os._exit(9)",
+        "not ready to take over": (
+            "if 'serve' in sys.orig_argv:\n"
+            "    from smartgw.control.readiness import ReadinessTracker\n"
+            "    ReadinessTracker._pending = lambda self: ['a bug']"
+        ),
+    }
+    with InstalledMachine(tmp_path) as machine:
+        machine.init()
+        with tunnel_host(machine, tmp_path / "host.seed"), _without_failed_requests(machine):
+            before = _status(machine)
+            gateway = _gateway(machine)
+            nats = _children(machine, "nats-server")
+            for number, (reason, startup) in enumerate(failing.items()):
+                result = _upgrade(machine, _environment(tmp_path / f"bad{number}", startup))
+                assert result.returncode == 1
+                assert reason in " ".join(result.stderr.split())
+                assert (_gateway(machine), _status(machine).python) == (gateway, sys.executable)
+
+            python = _environment(tmp_path / "new")
+            result = _upgrade(machine, python)
+            assert result.returncode == 0, result.stderr
+            assert (_status(machine).pid, _status(machine).python) == (before.pid, python)
+            assert command(_gateway(machine)).startswith(python)
+            assert not any(map(alive, nats))
+            nats = _children(machine, str(tmp_path / "new/bin/nats-server"))
+            assert len(nats) == 1
+            machine.api.put("/api/v3/apps/wiki", {})
+
+            assert _upgrade(machine, python).returncode == 0
+            assert _children(machine, "nats-server") == nats, "an unchanged server keeps running"
+        children = _children(machine)
+        machine.stop()
+        assert not any(map(alive, children))
+
+
+@pytest.mark.slow
+def test_an_upgrade_goes_back_if_the_new_gateway_crashes(tmp_path: Path) -> None:
+    crash = (
+        "if 'serve' in sys.orig_argv:\n"
+        "    import asyncio\n"
+        "    from smartgw.control.handover import Handover\n"
+        "    Handover.offer = lambda *_, **k: asyncio.get_running_loop().call_later(1, os._exit, 9)"
+    )
+    with InstalledMachine(tmp_path) as machine:
+        machine.init()
+        result = _upgrade(machine, _environment(tmp_path / "bad", crash))
+        assert "after taking over" in " ".join(result.stderr.split())
+        wait_until(lambda: command(_gateway(machine)).startswith(sys.executable))
+        wait_until_ready(machine.directory)
+
+
+@pytest.mark.slow
+@pytest.mark.needs("systemd-analyze", "gcc")
+def test_the_build_is_handed_over_to_under_the_units_filter(tmp_path: Path) -> None:
+    """The build itself is replaced with an empty directory, because it takes minutes."""
+    python = _environment(
+        tmp_path / "env",
+        "from smartgw.base.build import compiler, native\n"
+        "native.is_checkout = native.install = lambda: False\n"
+        "compiler.build = lambda out, show: (out / f'priority-{os.nice(0)}').mkdir(parents=True)",
+    )
+    unit = tmp_path / systemd.UNIT
+    with InstalledMachine(tmp_path) as machine:
+        machine.init()
+        machine.stop()
+        unit.write_text(systemd.render_unit(machine.directory, python, []))
+        filtered = [sys.executable, "-m", "tests.e2e.drills.systemd_units", str(unit), python]
+        arguments = ["-m", "smartgw", "run", "--dir", str(machine.directory.root)]
+        supervisor = Program([*filtered, *arguments], env={**os.environ, "SMARTGW_NATIVE": ""})
+        machine.process = supervisor
+        wait_until_ready(machine.directory)
+        first = _gateway(machine)
+        wait_until(lambda: "now runs the compiled" in supervisor.errors, 120)
+        assert list(machine.directory.data.glob("smartgw_native/*/priority-19"))
+        assert _gateway(machine) != first
+        environment = Path(f"/proc/{_gateway(machine)}/environ").read_text().split("\0")
+        assert f"SMARTGW_NATIVE={machine.directory.data}" in environment
+        logs = "".join(log.read_text() for log in machine.directory.logs.iterdir())
+        assert "not permitted" not in logs + supervisor.errors
