@@ -28,7 +28,7 @@ def pinned_client_context() -> ssl.SSLContext:
     return context
 
 
-def peer_public_key(tls: ssl.SSLObject) -> PublicKey | None:
+def peer_public_key(tls: ssl.SSLObject | ssl.SSLSocket) -> PublicKey | None:
     """Return the peer's public key, or None if it is not an Ed25519 key."""
     certificate = tls.getpeercert(binary_form=True)
     if not certificate:

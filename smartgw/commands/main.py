@@ -64,6 +64,15 @@ COMMANDS = {
         "Run a complete local installation to try things out",
         extras="gateway,embedded",
     ),
+    "invite": Entry(
+        "smartgw.commands.invite", Group.START, "Create a token that lets a gateway or host join"
+    ),
+    "join": Entry(
+        "smartgw.features.installation.cli.join",
+        Group.START,
+        "Add this machine to an installation as a gateway",
+        extras="gateway,embedded",
+    ),
     "proxy": Entry(
         "smartgw.commands.proxy",
         Group.START,
@@ -163,7 +172,7 @@ COMMANDS = {
     "join-tokens": Entry(
         "smartgw.commands.host.enroll:JOIN_TOKENS",
         Group.OTHER,
-        "Manage the tokens that let new hosts join",
+        "Manage the tokens that let hosts and gateways join",
     ),
     "gateways": Entry(
         "smartgw.features.remote.cli", Group.OTHER, "Show whether each gateway is up to date"
@@ -241,6 +250,17 @@ COMMANDS = {
         "smartgw.commands.login:LOGIN", Group.OTHER, "Save an installation's URL and API token"
     ),
     "logout": Entry("smartgw.commands.login:LOGOUT", Group.OTHER, "Remove a saved context"),
+    "leave": Entry(
+        "smartgw.features.installation.cli.leave",
+        Group.OTHER,
+        "Take this machine out of its installation",
+        extras="gateway,embedded",
+    ),
+    "machines": Entry(
+        "smartgw.features.installation.cli.machines",
+        Group.OTHER,
+        "List the machines of an installation",
+    ),
     "owner": Entry("smartgw.features.clusters.cli", Group.OTHER, "Show which cluster owns an app"),
     "probe": Entry(
         "smartgw.features.probes.cli",
@@ -249,6 +269,12 @@ COMMANDS = {
     ),
     "remote-gateways": Entry(
         "smartgw.features.remote.cli:REMOTE_GATEWAYS", Group.OTHER, "Manage remote gateways"
+    ),
+    "remove": Entry(
+        "smartgw.features.installation.cli.remove",
+        Group.OTHER,
+        "Remove a machine that is down for good",
+        extras="gateway",
     ),
     "replay": Entry(
         "smartgw.features.hosts.cli.replay",

@@ -78,6 +78,12 @@ class InstalledMachine:
         """Create an installation for `DOMAIN`, with certificates from the built-in CA."""
         return self.set_up("init", "--domain", DOMAIN, *args)
 
+    def invite(self, *args: str) -> str:
+        """Return a new gateway token."""
+        code, output, errors = self.run("invite", "gateway", "--json", *args)
+        assert code == 0, errors
+        return str(json.loads(output)["join"])
+
     def start(self) -> None:
         """Start a machine that has been set up, without waiting for it."""
         self.spawn("run", "--dir", str(self.directory.root))

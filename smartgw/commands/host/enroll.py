@@ -29,6 +29,12 @@ from smartgw.cli.parser import (
 from smartgw.commands.host import join
 from smartgw.commands.host.placement import Placement
 from smartgw.features.hosts.tokens import MAX_USES, SECRET_BYTES, digest_of, token_text
+from smartgw.features.installation.cli.invite import (
+    fetch_gateway_tokens,
+    gateway_token_table,
+    revoke_gateway_token,
+)
+from smartgw.features.installation.invitation import TOKEN_ID_PREFIX
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.keyfile import KeyFileError, load
 from smartgw_hosts.protocol.identity import PublicKey
@@ -54,7 +60,8 @@ examples:
 TOKEN_EXAMPLES = f"""\
 A join token lets a new host enroll itself and connect to the gateways. `create` is the same as
 `smartgw invite host`, and prints the command to run on the host. Deleting a token also removes the
-hosts that joined with it.
+hosts that joined with it. `list` and `delete` also cover the tokens from
+`smartgw invite gateway`.
 
 With several clusters, the host joins the cluster that owns its app. If you choose another one with
 --cluster and the app has no hosts yet, the app is pinned to that cluster.
@@ -117,7 +124,7 @@ def _enrollment_cluster(placement: Placement, args: argparse.Namespace) -> str:
 
 def _token_cluster(placement: Placement, args: argparse.Namespace) -> str:
     """Return the cluster of the token to delete, or the owner of a new token's apps."""
-    if args.action == "create":
+    if args.action != "delete":
         cluster = placement.default_cluster(args.apps)
         if args.url and cluster not in (None, _gateway_cluster(placement.api)):
             raise CommandError(
@@ -145,12 +152,18 @@ def _list_tokens(args: argparse.Namespace) -> int:
     api = connect(args)
     tokens = _fetch_tokens(api, args.cluster)
     hint = "No join tokens. Create one with: smartgw invite host --app APP"
-    print_result(args, {"tokens": tokens}, _tables((), tokens) if tokens else [hint])
+    gateway_tokens = [] if args.cluster else fetch_gateway_tokens(api)
+    lines = [*_tables((), tokens)] if tokens else []
+    if gateway_tokens:
+        lines += [*([""] if lines else []), *gateway_token_table(gateway_tokens)]
+    print_result(args, {"tokens": tokens, "gateway_tokens": gateway_tokens}, lines or [hint])
     return api.report_unreachable("join-tokens")
 
 
 def _token(args: argparse.Namespace) -> int:
     """Create a join token and print the command that uses it, or revoke a token."""
+    if args.action == "delete" and args.token_id.startswith(TOKEN_ID_PREFIX):
+        return revoke_gateway_token(args)
     api = connect(args, exact=not args.cluster)
     placement = Placement.fetch(api)
     cluster = args.cluster or _token_cluster(placement, args)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from smartgw.base.hostnames import canonical_hostname
 from smartgw.cli.parser import JSON, Command, argument, argument_type, check_cluster
-from smartgw.features.installation.cli.options import ACME_OPTIONS, MACHINE_OPTIONS
+from smartgw.features.installation.cli.options import ACME_OPTIONS, FOREGROUND, MACHINE_OPTIONS
 
 EXAMPLES = """\
 Checks this machine, creates keys and a configuration, and starts a gateway with its own NATS and
@@ -75,11 +75,7 @@ COMMAND = Command(
             type=Path,
             help="with --restore: the key file that the first `smartgw init` created",
         ),
-        argument(
-            "--foreground",
-            action="store_true",
-            help="keep running instead of installing a systemd service",
-        ),
+        FOREGROUND,
         *MACHINE_OPTIONS,
         JSON,
     ),

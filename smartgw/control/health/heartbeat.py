@@ -401,6 +401,11 @@ class ReportTable:
                 before.expected_at = now
         return is_new and not report.leaving
 
+    def forget(self, report: GatewayReport) -> None:
+        """Remove every trace of a gateway, whether it is running, silent or stopped."""
+        self._reports.pop((report.cluster, report.gateway), None)
+        self._stopped.pop((report.cluster, report.gateway), None)
+
     def _has_room(self, report: GatewayReport) -> bool:
         remote = sum(bool(entry.report.tenants) for entry in self._reports.values())
         if report.tenants:

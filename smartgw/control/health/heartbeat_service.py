@@ -196,10 +196,9 @@ class Heartbeat:
         self._send(report)
 
     def forget(self, report: GatewayReport) -> None:
-        """Treat the gateway that sent this report as if it had shut down gracefully."""
-        last = report.model_copy(update={"leaving": True})
-        self.reports.record(last, time.monotonic())
-        self._notify(last)
+        """Forget the gateway that sent this report, so that nothing waits for it any longer."""
+        self.reports.forget(report)
+        self._notify(report.model_copy(update={"leaving": True}))
 
     def _report(self) -> GatewayReport:
         return GatewayReport(

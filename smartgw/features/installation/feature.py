@@ -9,14 +9,18 @@ from smartgw.base.telemetry.problem import Finding
 from smartgw.cli.local_gateway import DIRECTORY_VARIABLE
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
-from smartgw.control.feature import Feature, Tag
+from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.installation import redundancy
 from smartgw.features.installation.api import MembershipApi
 from smartgw.features.installation.host_access import InstallationAccess
+from smartgw.features.installation.join_api import JoinApi
+from smartgw.features.installation.lifecycle import MachineLifecycle
 from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.machine.status import read_status
+from smartgw.features.installation.machines_api import MachinesApi
 from smartgw.features.installation.membership import Membership
 from smartgw.features.installation.nats_health import NatsHealth
+from smartgw.features.installation.ownership import AppOwnership
 from smartgw.features.installation.problems import (
     MACHINE_DOWN,
     MACHINE_EXCLUDED,
@@ -25,6 +29,7 @@ from smartgw.features.installation.problems import (
 )
 from smartgw.features.installation.records import KINDS
 from smartgw.features.installation.service import membership_of
+from smartgw.features.installation.tokens_api import GatewayTokensApi
 from smartgw.features.tunnels.feature import TunnelsFeature
 
 
@@ -34,6 +39,7 @@ class InstallationFeature(Feature):
     kinds = KINDS
     problems = (MACHINE_DOWN, MACHINE_EXCLUDED, QUORUM_LOST, MACHINE_FAILING)
     api_tags = (Tag("installation", "The clusters and machines of an installation."),)
+    path_parameters = (PathParameter("machine_id", "The ID of a machine.", example="gw-2"),)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -44,9 +50,17 @@ class InstallationFeature(Feature):
             context, self._directory
         )
         self._nats_health = NatsHealth()
+        self._ownership = AppOwnership(context)
+        self._lifecycle = MachineLifecycle(context, self._ownership)
 
     def routes(self) -> Iterable[BoundOperation]:
-        return (*MembershipApi(self.context).bounds,)
+        yield from MembershipApi(self.context).bounds
+        yield from GatewayTokensApi(self.context).bounds
+        yield from JoinApi(self.context, self._ownership).bounds
+        yield from MachinesApi(self.context, self._ownership).bounds
+
+    async def stop(self) -> None:
+        await self._lifecycle.stop()
 
     def findings(self) -> Iterable[Finding]:
         membership = self._membership()
@@ -73,6 +87,7 @@ class InstallationFeature(Feature):
             return ()
         self._nats_health = NatsHealth.load(self._directory)
         status = read_status(self._directory)
+        self._lifecycle.tick()
         if status is None or not status.errors:
             return ()
         return (Finding(MACHINE_FAILING, {"errors": status.describe_errors()}),)

@@ -66,10 +66,12 @@ class Cluster:
 
     Attributes:
         keys: The cluster's public key, or two during a rotation.
+        rebalance: Whether the cluster took over apps when it was added, instead of pinning them.
     """
 
     id: Id
     keys: tuple[str, ...]
+    rebalance: Annotated[bool, OPTIONAL] = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,6 +126,7 @@ class Machine:
         public_address: The IP address at which clients reach it.
         joined_at: When it joined, in Unix seconds.
         version: The installed version of Smart Gateway.
+        ready: Whether its gateway has been ready since it began to join.
         progress: What each step of its supervisor last reported, by step name.
     """
 
@@ -136,6 +139,7 @@ class Machine:
     state: MachineState
     joined_at: UnixSeconds
     version: str
+    ready: Annotated[bool, OPTIONAL] = False
     progress: Annotated[tuple[tuple[str, str], ...], sorted_pairs(dict[str, str]), OPTIONAL] = ()
 
     @property
@@ -144,6 +148,28 @@ class Machine:
         return (self.keys,)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GatewayToken:
+    """A token that lets machines join. Its secret is not stored.
+
+    Attributes:
+        digest: The hex-encoded SHA-256 hash of the secret.
+        uses: How many machines can join with it.
+        machines: The ID and the key fingerprint of each machine that has used it.
+    """
+
+    id: Id
+    digest: str
+    uses: int
+    expires: UnixSeconds
+    machines: tuple[tuple[str, str], ...] = ()
+
+
+def gateway_token_key(token_id: str) -> str:
+    return f"gateway-tokens.{token_id}"
+
+
+_GATEWAY_TOKEN_CODEC: Final = Codec(GatewayToken)
 INSTALLATION_CODEC: Final = Codec(Installation)
 CLUSTER_CODEC: Final = Codec(Cluster)
 MACHINE_CODEC: Final = Codec(Machine)
@@ -180,4 +206,16 @@ MACHINES: Final = Kind(
     versioned=False,
     is_restored=False,
 )
-KINDS: Final = (INSTALLATIONS, CLUSTERS, MACHINES)
+GATEWAY_TOKENS: Final = Kind(
+    prefix="gateway-tokens",
+    model=GatewayToken,
+    key=lambda token: gateway_token_key(token.id),
+    read=_GATEWAY_TOKEN_CODEC.load,
+    write=_GATEWAY_TOKEN_CODEC.dump,
+    describe="gateway token {}".format,
+    is_restored=False,
+    listed=lambda _: True,
+    history="none",
+    versioned=False,
+)
+KINDS: Final = (INSTALLATIONS, CLUSTERS, MACHINES, GATEWAY_TOKENS)

@@ -90,6 +90,18 @@ MACHINE_OPTIONS: Final = (
     DIR,
 )
 """The options that describe a new machine. They are None unless given."""
+FOREGROUND: Final = argument(
+    "--foreground", action="store_true", help="keep running instead of installing a systemd service"
+)
+PLACEMENT_OPTIONS: Final = tuple(
+    argument(
+        f"--{name}", dest="placement", action="store_const", const=name, one_of="apps", help=text
+    )
+    for name, text in (
+        ("pin", "if the set of clusters changes, keep each app in its current cluster"),
+        ("rebalance", "if the set of clusters changes, let the formula move apps"),
+    )
+)
 ACME_OPTIONS: Final = (
     argument(
         "--email",

@@ -1,11 +1,12 @@
 """The layout of a machine's directory."""
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from smartgw.base.os.scratch import write_private
 from smartgw.features.installation.membership import Membership
+from smartgw.features.installation.records import Machine
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,3 +148,20 @@ class MachineDirectory:
         """Store the membership, so that the machine can start while the others are down."""
         document = {"machine": machine_id, **membership.to_json()}
         write_private(self._membership, json.dumps(document, indent=2), flush=True)
+        write_private(self._membership, json.dumps(document, indent=2))
+
+    def mark_removed(self, machine: Machine) -> None:
+        """Have the supervisor treat a machine as removed before NATS can store that."""
+        self._removal_marker(machine).touch()
+
+    def with_removals(self, membership: Membership) -> Membership:
+        """Return the membership with the removals that `mark_removed` has recorded."""
+        machines = tuple(
+            replace(machine, state="removed") if self._removal_marker(machine).exists() else machine
+            for machine in membership.machines
+        )
+        return replace(membership, machines=machines)
+
+    def _removal_marker(self, machine: Machine) -> Path:
+        # Only the name matters, because the supervisor's user cannot read a file that root created.
+        return self.managed / f"removed-{machine.id}-{int(machine.joined_at)}"

@@ -187,7 +187,7 @@ class Supervisor:
         record = self._sync.record
         return LocalMachine(
             directory=self._directory,
-            membership=self._sync.membership,
+            membership=self._directory.with_removals(self._sync.membership),
             record=record,
             services=self._services,
             api=self._services.gateway.endpoint()

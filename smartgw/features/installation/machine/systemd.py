@@ -165,5 +165,13 @@ def write_unit(directory: MachineDirectory) -> None:
     run("systemctl", "daemon-reload")
 
 
+def remove(directory: MachineDirectory) -> None:
+    """Stop and delete the unit if it runs the machine in `directory`. Raises CommandError."""
+    if is_installed(directory):
+        run("systemctl", "disable", "--now", UNIT)
+        UNIT_FILE.unlink()
+        run("systemctl", "daemon-reload")
+
+
 def _directory_option(directory: MachineDirectory) -> tuple[str, str]:
     return "--dir", str(directory.root)

@@ -1,0 +1,26 @@
+"""`smartgw invite`: prints the command with which a gateway or a host joins."""
+
+from smartgw.cli.client import GATEWAY_OPTIONS, GATEWAY_SELECTION_HELP
+from smartgw.cli.parser import Command
+from smartgw.commands.host.enroll import JOIN_TOKENS
+from smartgw.features.installation.cli import invite
+
+EXAMPLES = f"""\
+Creates a join token, and prints the command to run on the new machine. The token is shown only
+once. Use `smartgw join-tokens` to list and revoke tokens.
+
+{GATEWAY_SELECTION_HELP}
+examples:
+  smartgw invite host --app shop
+  smartgw invite gateway
+  smartgw invite gateway --uses 2 --ttl 30m
+"""
+
+_INVITE_HOST = JOIN_TOKENS.actions["create"]._replace(
+    help="create a token with which a host connects an app", run=JOIN_TOKENS.run
+)
+COMMAND = Command(
+    epilog=EXAMPLES,
+    arguments=GATEWAY_OPTIONS,
+    actions={"host": _INVITE_HOST, "gateway": invite.ACTION},
+)

@@ -1,0 +1,133 @@
+"""`smartgw leave`: takes this machine out of its installation and deletes its secrets and data."""
+
+import argparse
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+from smartgw.cli.client import ApiClient, ApiEndpoint
+from smartgw.cli.errors import CommandError
+from smartgw.cli.output import print_result
+from smartgw.cli.parser import JSON, Command, argument
+from smartgw.features.installation.cli.options import DIR, PLACEMENT_OPTIONS, directory_from
+from smartgw.features.installation.cli.pinned import PinnedGateway
+from smartgw.features.installation.cli.setup import dns_record
+from smartgw.features.installation.cli.waiting import wait_until
+from smartgw.features.installation.machine.directory import MachineDirectory
+from smartgw.features.installation.machine.status import read_status
+from smartgw.features.installation.machine.uninstall import uninstall
+from smartgw.features.installation.membership import Membership
+from smartgw.features.installation.nats_health import NatsHealth
+from smartgw.features.installation.records import Machine
+
+EXAMPLES: Final = """\
+Drains this machine's gateway, moves its copy of the shared state to the other machines, stops its
+service, and deletes its keys and data. Remove the machine's DNS record first, and wait for the
+record's TTL. If the command is interrupted, run it again.
+
+When the last machine of a cluster leaves, the owner of most apps changes, so the command lists
+those apps and asks for --pin or --rebalance.
+
+examples:
+  smartgw leave
+  smartgw leave --rebalance
+"""
+_DRAIN_TIMEOUT_SECONDS: Final = 3_600.0
+"""Longer than any drain, which the gateway ends by itself."""
+
+
+def run(args: argparse.Namespace) -> int:
+    directory = directory_from(args)
+    try:
+        saved = directory.load()
+        if saved is None:
+            text = f"This machine is not part of an installation (looked in {directory.root})."
+            return print_result(args, {"left": None}, [text])
+        machine_id, membership = saved
+        machine = membership.machine(machine_id)
+        if machine is not None and not args.force and not _is_gone(directory, membership, machine):
+            _leave(directory, membership, machine, args.placement)
+        uninstall(directory)
+    except OSError as error:
+        raise CommandError(
+            f"{error.filename or directory.root}: {error.strerror}; run this command as root, or "
+            "as the user that runs the gateway"
+        ) from None
+    return print_result(args, {"left": machine_id}, _summary(args, membership, machine_id))
+
+
+def _leave(
+    directory: MachineDirectory, membership: Membership, machine: Machine, placement: str | None
+) -> None:
+    if machine.state in ("joining", "active"):
+        status = read_status(directory)
+        if status is None or not status.api:
+            raise CommandError(
+                "this machine's gateway is not running. Start it with `systemctl start smartgw` or "
+                f"`smartgw run`. Otherwise, run `smartgw remove {machine.id}` on another gateway, "
+                "and then `smartgw leave --force` here."
+            )
+        api = ApiClient(ApiEndpoint(status.api, timeout=60.0))
+        path = f"/api/v3/machines/{machine.id}/leave"
+        api.post(path, {"placement": placement, "dry_run": True})
+        try:
+            wait_until(
+                "open requests to finish",
+                lambda: api.post("/api/v3/drain", {})["phase"] == "drained",
+                _DRAIN_TIMEOUT_SECONDS,
+            )
+            api.post(path, {"placement": placement})
+        except (CommandError, KeyboardInterrupt):
+            # If the request was stored after all, the gateway drains again by itself.
+            with suppress(CommandError):
+                api.post("/api/v3/drain", {"undo": True})
+            raise
+    wait_until(
+        "the other machines to take over the shared state",
+        lambda: _is_gone(directory, membership, machine),
+    )
+
+
+def _is_gone(directory: MachineDirectory, membership: Membership, machine: Machine) -> bool:
+    """Return whether the other machines have confirmed that they no longer need this one."""
+    if directory.left.exists():
+        return True
+    # The supervisor saves newer memberships, whose cluster keys may have been rotated.
+    _, latest = directory.load() or (None, membership)
+    for other in latest.active:
+        if other.id != machine.id:
+            with suppress(CommandError):
+                if state := PinnedGateway.of(latest, other).state_of(machine):
+                    return state in ("absent", "removed")
+    current = latest.machine(machine.id)
+    return (current is None or current.state != "active") and NatsHealth.load(directory).excluded
+
+
+def _summary(args: argparse.Namespace, membership: Membership, machine_id: str) -> Iterator[str]:
+    machine = membership.machine(machine_id)
+    if not args.force:
+        yield f'"{machine_id}" has left the installation, and its keys and data were deleted.'
+    else:
+        yield f'The keys and data of "{machine_id}" were deleted.'
+        if any(other.id != machine_id for other in membership.machines):
+            yield f"If `smartgw machines` still lists it, run there: smartgw remove {machine_id}"
+    if machine is not None:
+        record = " ".join(dns_record(membership.installation.domain, machine))
+        yield f"Delete this DNS record if it still exists: {record}"
+
+
+COMMAND: Final = Command(
+    epilog=EXAMPLES,
+    arguments=(
+        *PLACEMENT_OPTIONS,
+        argument(
+            "--force",
+            action="store_true",
+            help="delete this machine's keys and data without telling the other machines; on the "
+            "last machine, this deletes the installation",
+        ),
+        DIR,
+        JSON,
+    ),
+    run=run,
+)

@@ -1,0 +1,42 @@
+"""Stops a machine for good, and deletes everything that `init` or `join` created."""
+
+import shutil
+import time
+from contextlib import suppress
+from typing import Final
+
+from smartgw.cli.errors import CommandError
+from smartgw.features.installation.machine import systemd
+from smartgw.features.installation.machine.directory import MachineDirectory
+from smartgw.features.installation.machine.status import read_status
+
+_STOP_SECONDS: Final = 450.0
+"""Longer than the supervisor takes to drain a busy gateway."""
+
+
+def uninstall(directory: MachineDirectory) -> None:
+    """Stop the supervisor, and delete its unit and files. An interrupted call can be repeated.
+
+    The backup key is kept, because it may be the only copy.
+
+    Raises:
+        CommandError: The supervisor did not stop.
+        OSError: A file could not be deleted.
+    """
+    directory.left.touch()
+    systemd.remove(directory)
+    deadline = time.monotonic() + _STOP_SECONDS
+    while (status := read_status(directory)) is not None:
+        if time.monotonic() > deadline:
+            raise CommandError(
+                f"the supervisor (pid {status.pid}) did not stop; kill it, and run this again"
+            )
+        time.sleep(0.1)
+    directory.config.unlink(missing_ok=True)
+    # `managed` goes last, because the membership in it shows that there is something to delete.
+    for path in (directory.keys, directory.data, directory.run, directory.logs, directory.managed):
+        with suppress(FileNotFoundError):
+            shutil.rmtree(path)
+    directory.left.unlink()
+    with suppress(OSError):  # it is a mount point, or holds other files
+        directory.root.rmdir()

@@ -1,0 +1,236 @@
+"""The API behind `smartgw machines`, `smartgw leave` and `smartgw remove`."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from pydantic import Field
+
+from smartgw.base.rights import Right
+from smartgw.control.api.models import Error, Id, Model, Time
+from smartgw.control.api.operations import Call, Endpoints, Reply, ResponseSpec, endpoint
+from smartgw.control.api.resources import UNAVAILABLE, not_stored
+from smartgw.control.api.responses import rfc3339, unknown
+from smartgw.control.context import Context
+from smartgw.features.clusters.forecast import Move
+from smartgw.features.installation import changes
+from smartgw.features.installation.lifecycle import (
+    Placement,
+    current_membership,
+    removal,
+    store_of,
+)
+from smartgw.features.installation.membership import Membership
+from smartgw.features.installation.ownership import (
+    MAX_LISTED_APPS,
+    AppOwnership,
+    choice_required,
+    pinned_to,
+    still_owns_apps,
+)
+from smartgw.features.installation.records import MACHINES, Machine, MachineState
+from smartgw.state.config_state import ConfigState, StateChange
+from smartgw.state.interface import ChangePlan, ChangeRefused, StateUnavailable
+
+
+class MachineSummary(Model):
+    """A machine of the installation."""
+
+    id: Id = Field(examples=["gw-2"])
+    cluster: Id = Field(examples=["eu-1"])
+    address: str = Field(examples=["10.0.0.2"])
+    public_address: str = Field(examples=["192.0.2.2"])
+    state: MachineState = Field(examples=["active"])
+    running: bool = Field(examples=[True], description="Whether its gateway is reporting.")
+    version: str = Field(examples=["3.0.0"])
+    joined_at: Time
+
+
+class Machines(Model):
+    """The machines, in the order in which they joined."""
+
+    machines: list[MachineSummary]
+
+
+class DepartureWrite(Model):
+    """The options for taking a machine out of the installation."""
+
+    placement: Placement = None
+    dry_run: bool = Field(default=False, description="Run the checks, but change nothing.")
+
+
+class RemovalWrite(DepartureWrite):
+    """The options for removing a machine."""
+
+    force: bool = Field(default=False, description="Remove the machine even if it is running.")
+
+
+class Departure(Model):
+    """The effects of a machine's departure."""
+
+    machine: Id = Field(examples=["gw-2"])
+    stranded_apps: list[str] = Field(
+        examples=[[]],
+        description=f"Up to {MAX_LISTED_APPS} apps that are pinned to a cluster that is now gone.",
+    )
+
+
+_RESPONSES: Final = (
+    ResponseSpec(200, "The departure has begun.", Departure),
+    ResponseSpec(404, "The machine was not found.", Error),
+    ResponseSpec(409, "The machine cannot go yet. The message names the fix.", Error),
+    UNAVAILABLE,
+)
+
+
+class MachinesApi(Endpoints, tag="installation"):
+    """Lists machines and starts their departures, which `MachineLifecycle` completes."""
+
+    def __init__(self, context: Context, ownership: AppOwnership) -> None:
+        self._context = context
+        self._ownership = ownership
+
+    @endpoint(
+        "GET",
+        "/api/v3/machines",
+        ResponseSpec(200, "The machines.", Machines),
+        ResponseSpec(404, "The installation was not created with `smartgw init`.", Error),
+        UNAVAILABLE,
+    )
+    async def list_machines(self, call: Call) -> Reply:
+        """List machines.
+
+        Returns the machines that `smartgw init` and `smartgw join` have set up.
+        """
+        running = self._running()
+        machines = [
+            MachineSummary(
+                id=machine.id,
+                cluster=machine.cluster,
+                address=machine.address,
+                public_address=machine.public_address,
+                state=machine.state,
+                running=machine.id in running,
+                version=machine.version,
+                joined_at=rfc3339(machine.joined_at),
+            )
+            for machine in current_membership(store_of(self._context).state).machines
+        ]
+        return Reply(Machines(machines=machines))
+
+    @endpoint("POST", "/api/v3/machines/{machine_id}/leave", *_RESPONSES, right=Right.ADMIN)
+    async def leave_installation(self, call: Call, body: DepartureWrite) -> Reply:
+        """Take a running machine out of the installation.
+
+        The machine's gateway drains, and its record is deleted once its data has moved to the other
+        machines. This operation is idempotent.
+        """
+        state = store_of(self._context).state
+
+        def plan(state: ConfigState) -> StateChange:
+            membership, machine = _find(state, call)
+            if machine.state in ("leaving", "removed"):
+                return {}
+            changes.check_not_last(membership, machine)
+            changes.check_no_change(membership, besides=machine.id)
+            changes.check_others_running(membership, machine, self._running())
+            if _ends_cluster(membership, machine) and (apps := pinned_to(state, machine.cluster)):
+                raise still_owns_apps(machine.cluster, apps, pinned=True)
+            return {MACHINES.key(machine): replace(machine, state="leaving")}
+
+        moving = await self._forecast(state, call, body) if plan(state) else []
+        _, machine = _find(state, call)
+        owned = [move.app_id for move in moving if move.owner == machine.cluster]
+        if owned and body.placement == "pin":
+            raise still_owns_apps(machine.cluster, owned, pinned=False)
+        await self._commit(call, body, "machine.leave", plan, moving)
+        return Reply(Departure(machine=machine.id, stranded_apps=[]))
+
+    @endpoint("POST", "/api/v3/machines/{machine_id}/remove", *_RESPONSES, right=Right.ADMIN)
+    async def remove_machine(self, call: Call, body: RemovalWrite) -> Reply:
+        """Remove a machine that is down for good.
+
+        The other machines stop trusting its keys, and all gateway tokens are revoked. This
+        operation is idempotent.
+        """
+        state = store_of(self._context).state
+        membership, machine = _find(state, call)
+        if machine.id == self._context.settings.gateway:
+            message = (
+                f'"{machine.id}" is the machine that received this command. Run `smartgw leave` '
+                "on it, or run this command on another gateway."
+            )
+            raise ChangeRefused("machine_running", message)
+        changes.check_not_last(membership, machine)
+        if machine.state == "active" and machine.id in self._running() and not body.force:
+            message = (
+                f'"{machine.id}" was running a few seconds ago. Run `smartgw leave` on it, which '
+                "fails no requests. If it is compromised, add --force."
+            )
+            raise ChangeRefused("machine_running", message)
+        moving = await self._forecast(state, call, body, dead=(machine.cluster,))
+        # Apps cannot stay in a cluster that is gone.
+        kept = [move for move in moving if move.owner != machine.cluster]
+
+        def plan(state: ConfigState) -> StateChange:
+            membership, machine = _find(state, call)
+            changes.check_not_last(membership, machine)
+            return {} if machine.state == "removed" else removal(state, machine)
+
+        await self._commit(call, body, "machine.remove", plan, kept)
+        stranded = pinned_to(state, machine.cluster) if _ends_cluster(membership, machine) else []
+        return Reply(Departure(machine=machine.id, stranded_apps=stranded[:MAX_LISTED_APPS]))
+
+    def _running(self) -> set[str]:
+        """Return the IDs of the machines whose gateways are reporting."""
+        others = self._context.heartbeat.presence()
+        running = {
+            item.report.gateway for item in others if not (item.silent or item.report.leaving)
+        }
+        return running | {self._context.settings.gateway}
+
+    async def _forecast(
+        self, state: ConfigState, call: Call, body: DepartureWrite, *, dead: Sequence[str] = ()
+    ) -> list[Move]:
+        """Return the apps that would move, unless the caller has accepted that they do."""
+        if body.placement == "rebalance":
+            return []
+        membership, machine = _find(state, call)
+        before = changes.serving_clusters(membership)
+        after = changes.serving_clusters(membership, without=machine.id)
+        try:
+            moving = await self._ownership.forecast(state, before, after, dead=dead)
+        except StateUnavailable as error:
+            raise not_stored(error) from None
+        if moving and body.placement is None:
+            raise choice_required(moving)
+        return moving
+
+    async def _commit(
+        self, call: Call, body: DepartureWrite, action: str, plan: ChangePlan, pins: Sequence[Move]
+    ) -> None:
+        if body.dry_run:
+            return
+        store = store_of(self._context)
+        try:
+            await self._ownership.pin(store, pins)
+            committed = await store.commit(plan)
+        except StateUnavailable as error:
+            raise not_stored(error) from None
+        if committed.change:
+            after = {"placement": body.placement}
+            await self._context.audit.record(
+                call.service, call.request_id, action, call.path, before=None, after=after
+            )
+
+
+def _find(state: ConfigState, call: Call) -> tuple[Membership, Machine]:
+    membership = current_membership(state)
+    machine = membership.machine(call.path["machine_id"])
+    if machine is None:
+        raise unknown("machine", call.path["machine_id"][:64])
+    return membership, machine
+
+
+def _ends_cluster(membership: Membership, machine: Machine) -> bool:
+    return machine.cluster not in changes.serving_clusters(membership, without=machine.id)

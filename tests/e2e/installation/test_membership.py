@@ -1,0 +1,270 @@
+"""18: machines join, leave and are removed while the installation keeps serving."""
+
+import http.client
+import json
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from smartgw.cli.errors import CommandError
+from smartgw.features.installation.machine.start import wait_until_ready
+from smartgw_hosts.ownership.clusters import owner
+from tests.support.cli.host import host
+from tests.support.gateway import wait_until
+from tests.support.installation import DOMAIN, InstalledMachine
+from tests.support.programs import run
+from tests.support.upstreams import Upstream, serve
+
+pytestmark = pytest.mark.slow
+
+_KILL_AFTER = """
+import os, signal, sys
+from importlib import import_module
+from smartgw.__main__ import main
+
+module, *parents, name = sys.argv.pop(1).split(":")
+target = import_module("smartgw.features.installation." + module)
+for parent in parents:
+    target = getattr(target, parent)
+original = getattr(target, name)
+calls_left = int(sys.argv.pop(1))
+
+def call_and_die(*args, **kwargs):
+    global calls_left
+    result = original(*args, **kwargs)
+    calls_left -= 1
+    if not calls_left:
+        os.kill(os.getpid(), signal.SIGKILL)
+    return result
+
+setattr(target, name, call_and_die)
+main()
+"""
+"""Runs smartgw, and kills it when a function returns for the Nth time."""
+
+
+@pytest.fixture
+def machines() -> Iterator[list[InstalledMachine]]:
+    """Three machines, of which the first has been set up."""
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        found = [
+            stack.enter_context(InstalledMachine(folder, f"gw-{n}", address=f"127.0.0.{n}"))
+            for n in (1, 2, 3)
+        ]
+        found[0].init("--cluster", "east")
+        yield found
+
+
+def states(machine: InstalledMachine) -> dict[str, str]:
+    return {
+        entry["id"]: entry["state"] for entry in machine.api.get("/api/v3/machines")["machines"]
+    }
+
+
+def apps(machine: InstalledMachine) -> dict[str, str | None]:
+    return {
+        app["app_id"]: app["owner"] for app in machine.api.list_all("/api/v3/apps", "apps")["apps"]
+    }
+
+
+def listed_clusters(machine: InstalledMachine) -> list[str]:
+    return [entry["id"] for entry in machine.api.get("/api/v3/discovery/clusters")["clusters"]]
+
+
+def post(machine: InstalledMachine, app: str = "shop") -> int | str:
+    """Send a write to an app through a machine, and return the status or the error."""
+    try:
+        with closing(http.client.HTTPConnection(machine.address, machine.ports.http)) as client:
+            client.request("POST", "/", b"x", {"Host": f"{app}.{DOMAIN}"})
+            return client.getresponse().status
+    except OSError as error:
+        return repr(error)
+
+
+@contextmanager
+def serving(machine: InstalledMachine, app: str = "shop") -> Iterator[None]:
+    """Serve an app through tunnels to the machine's cluster."""
+    machine.api.put(f"/api/v3/apps/{app}", {"plain_http": True})
+    token = json.loads(machine.run("invite", "host", "--app", app, "--json")[1])["join"]
+    state = str(machine.directory.root.parent / f"host-{app}")
+    with (
+        closing(Upstream(serve)) as upstream,
+        host(upstream.address, "--join", token, XDG_STATE_HOME=state),
+    ):
+        wait_until(lambda: post(machine, app) == 200)
+        yield
+
+
+class Load:
+    """Sends requests to the machines in `targets`, and keeps changing the shared state."""
+
+    def __init__(self, *targets: InstalledMachine) -> None:
+        self.targets = targets
+        self.results = Counter[tuple[str, int | str]]()
+        self.stored: set[str] = set()
+        self._sending = threading.Lock()
+        self._done = threading.Event()
+        self._threads = [threading.Thread(target=work) for work in (self._send, self._write)]
+
+    def send_to(self, *targets: InstalledMachine) -> None:
+        with self._sending:
+            self.targets = targets
+
+    def __enter__(self) -> "Load":
+        for thread in self._threads:
+            thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._done.set()
+        for thread in self._threads:
+            thread.join()
+
+    def _send(self) -> None:
+        while not self._done.wait(0.05):
+            with self._sending:
+                self.results.update((machine.id, post(machine)) for machine in self.targets)
+
+    def _write(self) -> None:
+        for number in count():
+            if self._done.wait(0.3):
+                return
+            app = f"app-{number}"
+            if self.targets[0].api.request("PUT", f"/api/v3/apps/{app}", {}).status == 201:
+                self.stored.add(app)
+
+
+def leave(machine: InstalledMachine, *args: str) -> None:
+    code, _, errors = machine.run("leave", *args)
+    assert code == 0, errors
+    assert machine.process is not None
+    machine.process.wait(10)
+    assert {path.name for path in machine.directory.root.glob("*")} <= {"backup.key"}
+
+
+def test_growing_to_three_and_shrinking_back_loses_nothing(
+    machines: list[InstalledMachine],
+) -> None:
+    """The machine that remains is not the one that created the installation."""
+    first, second, third = machines
+    token = first.invite("--uses", "2")
+    with serving(first), Load(first) as load:
+        second.set_up("join", token)
+        load.send_to(second, first)
+        third.set_up("join", token, "--workers", "2")
+        load.send_to(second, first, third)
+        assert states(third) == {"gw-1": "active", "gw-2": "active", "gw-3": "active"}
+        wait_until(lambda: load.results["gw-3", 200] > 20)
+
+        load.send_to(second, third)
+        leave(first)
+        load.send_to(second)
+        leave(third)
+        written = len(load.stored)
+        wait_until(lambda: len(load.stored) > written + 3)
+    assert set(load.results) == {("gw-1", 200), ("gw-2", 200), ("gw-3", 200)}, load.results
+    assert states(second) == {"gw-2": "active"}
+
+    # Without the gateway's own copy, the apps can only come from NATS.
+    second.stop()
+    shutil.rmtree(second.directory.data / "gateway")
+    second.start()
+    wait_until_ready(second.directory)
+    assert load.stored <= apps(second).keys()
+    assert third.run("leave")[0] == 0
+
+
+def test_join_can_be_killed_at_every_step(machines: list[InstalledMachine]) -> None:
+    first, second, third = machines
+    token = first.invite()
+    command = ["join", token, "--cluster", "west", *second.options]
+    for function, calls, admitted in (
+        ("cli.join:_check", 1, False),
+        ("cli.setup:prepare_machine", 1, False),
+        ("cli.pinned:PinnedGateway:post", 2, True),
+        ("cli.join:write_private", 1, True),
+        ("cli.join:write_config", 1, True),
+        ("machine.directory:MachineDirectory:save", 1, True),
+    ):
+        killed = subprocess.run(
+            [sys.executable, "-c", _KILL_AFTER, function, str(calls), *command], check=False
+        )
+        assert killed.returncode == -signal.SIGKILL, function
+        assert states(first).get("gw-2") == ("joining" if admitted else None), function
+        assert listed_clusters(first) == ["east"]
+
+    code, _, errors = run("join", first.invite(), *third.options)
+    assert code == 1
+    assert '"gw-2" is still joining' in errors
+
+    def is_live(machine: InstalledMachine) -> bool:
+        with suppress(CommandError):
+            return bool(machine.api.get("/api/v3/membership")["live"])
+        return False
+
+    for stage in (
+        lambda: second.directory.log("nats").exists(),
+        lambda: not is_live(first),  # the buckets are being moved
+        lambda: is_live(second),
+        lambda: states(first)["gw-2"] == "active",
+    ):
+        second.spawn(*command)
+        wait_until(stage, timeout=120)
+        second.stop(signal.SIGKILL)
+
+    assert second.set_up("join", token, "--cluster", "west") == {
+        "machine": "gw-2",
+        "cluster": "west",
+    }
+    assert run(*command)[0] == 0
+    wait_until(lambda: listed_clusters(first) == listed_clusters(second) == ["east", "west"])
+    second.api.put("/api/v3/apps/shop", {})
+    wait_until(lambda: "shop" in apps(first))
+    code, _, errors = run("join", token, *third.options)
+    assert code == 1
+    assert "already used by gw-2" in errors
+
+
+def test_clusters_come_and_go_without_moving_apps(machines: list[InstalledMachine]) -> None:
+    first, second, third = machines
+    app = next(name for n in count() if owner(name := f"a{n}", ("east", "west")) == "west")
+    token = first.invite("--uses", "2")
+    with serving(first, app):
+        second.set_up("join", token, "--cluster", "west", "--pin")
+        assert apps(first) == {app: "east"}
+        wait_until(lambda: post(second, app) == 200)
+
+        # The token came from the other cluster, which does not have this cluster's key.
+        third.set_up("join", token, "--cluster", "west")
+        key = third.directory.cluster_key.read_text()
+        assert key == second.directory.cluster_key.read_text()
+        assert key != first.directory.cluster_key.read_text()
+        wait_until(lambda: post(third, app) == 200)
+
+        code, _, errors = first.run("leave", "--rebalance")
+        assert code == 1
+        assert f"owns 1 pinned app: {app}" in errors
+        assert "was running" in first.run("remove", "gw-3")[2]
+
+        for dead in (third, second):  # the second removal has no quorum
+            dead.stop(signal.SIGKILL)
+            code, _, errors = first.run("remove", dead.id, "--force")
+            assert code == 0, errors
+            assert dead.id not in states(first)
+            assert dead.id not in first.run("gateways")[1]
+            assert post(first, app) == 200
+        wait_until(lambda: listed_clusters(first) == ["east"])
+        assert first.api.get("/api/v3/gateway-tokens")["tokens"] == []
+        first.api.put("/api/v3/apps/later?wait=5", {})
+        assert first.run("remove", "gw-2")[0] == 0
