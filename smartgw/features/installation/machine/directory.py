@@ -148,7 +148,6 @@ class MachineDirectory:
         """Store the membership, so that the machine can start while the others are down."""
         document = {"machine": machine_id, **membership.to_json()}
         write_private(self._membership, json.dumps(document, indent=2), flush=True)
-        write_private(self._membership, json.dumps(document, indent=2))
 
     def mark_removed(self, machine: Machine) -> None:
         """Have the supervisor treat a machine as removed before NATS can store that."""
