@@ -121,7 +121,8 @@ class TunnelPlan:
         # Maps each gateway URL to the time it first went missing from a complete replica list.
         self._retired_at: dict[str, float | None] = {}
         self._remember(known_urls)
-        self._common_failed = False
+        # Dial stored URLs at once, because a configured gateway that is gone costs a whole timeout.
+        self._common_failed = bool(self._retired_at)
         self.expected = 0
 
     # ---- events ----

@@ -91,7 +91,7 @@ TOKEN_FIELDS: Final = {
         bool,
         Writable(
             description=(
-                "Whether a host's enrollment is removed five minutes after its last tunnel closes."
+                "Whether a host's enrollment is removed five minutes after it disconnects."
             )
         ),
     ],

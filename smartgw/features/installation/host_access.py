@@ -35,7 +35,7 @@ class InstallationAccess:
 
     @property
     def issues_credentials(self) -> bool:
-        return self._directory is not None
+        return self._directory is not None and self._directory.machine_key.exists()
 
     def issue_credentials(self, host_id: str, nats_user: str) -> NatsAccess:
         membership, settings = self._membership, self._context.settings
