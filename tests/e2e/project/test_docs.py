@@ -42,6 +42,7 @@ from smartgw.state import service
 from smartgw.state.disk import cache
 from smartgw.state.disk.bundle import FileRejectReason
 from smartgw_hosts import keyfile
+from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.ownership.clusters import parse as parse_clusters
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.challenge import Proof
@@ -173,11 +174,14 @@ def test_python_in_pages_compiles(path: Path) -> None:
 
 @pytest.mark.parametrize("text", blocks(REPO / "docs/hosts.md", "python"))
 def test_python_in_hosts_runs(tmp_path: Path, text: str) -> None:
-    """Docs: each app in docs/hosts.md can be imported as written, given a key file."""
+    """Docs: each app in docs/hosts.md can be imported as written, given a key or a token."""
     keyfile.generate(tmp_path / "host.seed")
+    token = JoinToken(cluster="a", urls=("https://gw.test",), pins=(), secret="a.b", apps=("a",))
+    (tmp_path / "join-token").write_text(token.encode())
     result = subprocess.run(
         [sys.executable, "-W", "error", "-c", f"__name__ = 'app'\n{text}\nassert app"],
         cwd=tmp_path,
+        env={**os.environ, "XDG_STATE_HOME": str(tmp_path)},
         capture_output=True,
         text=True,
     )

@@ -3,11 +3,14 @@
 import socket
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from smartgw_hosts import keyfile
+from smartgw_hosts.joining import renewal
 from smartgw_hosts.joining.identity import ensure_identity
+from smartgw_hosts.joining.messages import CheckInResponse, NatsAccess
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.ids import check_id
@@ -74,3 +77,33 @@ def test_only_a_shared_token_starts_a_second_host_on_one_machine() -> None:
     assert ensure_identity(TOKEN, APP, None) == ensure_identity(TOKEN, other_port, None)
     shared = replace(TOKEN, single_use=False)
     assert ensure_identity(shared, APP, None) != ensure_identity(shared, other_port, None)
+
+
+async def test_credentials_are_renewed_at_half_life_and_after_a_disconnect(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """13.29: a host that stays disconnected also tries another gateway."""
+    clock = Mock(monotonic=Mock(return_value=0.0))
+    monkeypatch.setattr(renewal, "time", clock)
+    monkeypatch.setattr(renewal, "ssl", Mock())
+    access = NatsAccess(servers=("tls://192.0.2.1:4222",), roots="", jwt="jwt", lifetime=100.0)
+
+    def respond(apps: tuple[str, ...], user: str | None) -> CheckInResponse:
+        return CheckInResponse(app_url="", gateways=(), keys=(), nats=access if user else None)
+
+    client = Mock(check_in=AsyncMock(side_effect=respond))
+    nats = Mock()
+    host = renewal.Renewal(client, nats, Mock(), lambda: ("shop",))
+    steps = [  # the time, whether NATS is connected, and the totals of renewals and switches
+        (0, False, 1, 0),
+        (49, True, 1, 0),
+        (50, True, 2, 0),
+        (55, False, 3, 0),
+        (60, False, 4, 1),
+    ]
+    for now, connected, renewals, switches in steps:
+        clock.monotonic.return_value = now
+        nats.connected = connected
+        await host.check_in()
+        assert nats.reconfigure.call_count == renewals
+        assert client.prefer_another_gateway.call_count == switches

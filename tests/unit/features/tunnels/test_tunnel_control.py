@@ -72,7 +72,7 @@ class Gateway:
         self.siblings: list[GatewayReport] = []
         self.heartbeat = Mock()
         pins = Mock(owner_for_joined_host=AsyncMock(return_value=None))
-        self.feature = Mock(return_value=Mock(pins=pins))
+        self.feature = Mock(return_value=Mock(pins=pins, directory=Mock(confirmed_ago=None)))
         self.broken = False
         self.state = DiscoveryState(self.settings, pool_settings(self.settings))
         hosts = TunneledHosts(RECONNECT_SECONDS, self.settings.discovery.unhealthy_ttl)
@@ -94,7 +94,8 @@ class Gateway:
         host_id: str = HOST,
         app_id: str = "shop",
         capacity: int = 1_000,
-    ) -> AdmittedTunnel | HandshakeReason:
+        check_in: bool = False,
+    ) -> AdmittedTunnel | bytes | HandshakeReason:
         """Evaluate a handshake from the host with the given key."""
         identity = identity_of(key)
         description = Description(
@@ -104,7 +105,7 @@ class Gateway:
         data = encode_handshake(announcement, GREETING, identity, token)
         handshake = read_handshake(data, len(data))
         nonce = HandshakeNonce(GREETING.nonce, time.monotonic())
-        answer = await self.tunnels.authorize(
+        answer = await (self.tunnels.check_in if check_in else self.tunnels.authorize)(
             HandshakeRequest(
                 REPLICA_ID, number, handshake, nonce, "127.0.0.1", local=True, capacity=capacity
             )
@@ -118,6 +119,44 @@ async def test_first_use_mode_trusts_the_first_key(tmp_path: Path) -> None:
     assert isinstance(await gateway.open(), AdmittedTunnel)
     assert await gateway.open("another") is HandshakeReason.NOT_ENROLLED
     assert [host.apps for host in gateway.tunnels.hosts.records()] == [("shop",)]
+    await gateway.tunnels.stop()
+
+
+async def test_first_use_does_not_apply_to_check_ins(tmp_path: Path) -> None:
+    """13.29: otherwise anybody who reaches the listener would get access to NATS."""
+    gateway = Gateway(tmp_path, "first-use")
+    assert isinstance(await gateway.open(), AdmittedTunnel)
+    assert await gateway.open(check_in=True) is HandshakeReason.NOT_ENROLLED
+    await gateway.tunnels.stop()
+
+
+async def test_failed_check_ins_are_rate_limited(tmp_path: Path) -> None:
+    """13.29, 13.12: check-ins and tunnels share one limit on guessing tokens."""
+    gateway = Gateway(tmp_path, "required")
+    for _ in range(10):
+        assert await gateway.open(token="a.guess", check_in=True) is HandshakeReason.NOT_ENROLLED
+    assert await gateway.open(token="a.guess") is HandshakeReason.TOO_MANY
+
+
+async def test_a_check_in_keeps_an_ephemeral_enrollment(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """13.29: a host on NATS has no tunnel, but is not idle."""
+    clock = Mock(monotonic=Mock(return_value=time.monotonic()), time=time.time)
+    monkeypatch.setattr(service, "time", clock)
+    gateway = Gateway(tmp_path, "required")
+    token = EnrollmentToken("join-1", digest_of("s"), ("shop",), 1, time.time() + 60, "", CLUSTER)
+    await gateway.store.write(replace(token, ephemeral=True))
+    gateway.tunnels.apply_state(gateway.store.state)
+    assert isinstance(await gateway.open(token="join-1.s", check_in=True), bytes)
+    enrollments = gateway.tunnels.apply_state(gateway.store.state)
+    gateway.state.pool.enroll(enrollments, time.monotonic(), time.time())
+    monkeypatch.setattr(service, "EPHEMERAL_SECONDS", 1.0)
+    assert gateway.tunnels.idle() == []
+    clock.monotonic.return_value += 2
+    assert gateway.tunnels.idle() == [HOST]
+    assert isinstance(await gateway.open(check_in=True), bytes)
+    assert gateway.tunnels.idle() == []
     await gateway.tunnels.stop()
 
 
