@@ -121,7 +121,7 @@ def admit(
     )
     if allowed is None:
         return Obstacle.CAA
-    return Obstacle.LIMITS if _limits_exhausted(usage) and not candidate.renews else allowed
+    return Obstacle.LIMITS if limits_exhausted(usage) and not candidate.renews else allowed
 
 
 def skip_reason(
@@ -154,7 +154,8 @@ def _covers(other: Certificate, domain: str, now: float) -> bool:
     return domain in other.names if domain.startswith(WILDCARD) else other.covers(domain)
 
 
-def _limits_exhausted(usage: RateLimitUsage) -> bool:
+def limits_exhausted(usage: RateLimitUsage) -> bool:
+    """Return whether the CA's rate limits leave no room for another new certificate."""
     # The tenant's own orders count twice, which reserves part of the limit for other tenants.
     if 5 * (usage.orders + usage.per_tenant) >= 4 * LIMITS.orders:
         return True

@@ -54,6 +54,11 @@ class ReadinessTracker:
         shared = self._context.shared
         return self.discovery_complete and (shared is None or shared.loaded)
 
+    @property
+    def declared(self) -> Collection[str]:
+        """The apps that exist even if no host announces them. A change replaces the object."""
+        return self._apps
+
     def declare(self, apps: Collection[str]) -> None:
         """Set the apps that exist even if no host announces them."""
         self._apps = apps

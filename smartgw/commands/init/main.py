@@ -29,6 +29,8 @@ def run(args: argparse.Namespace) -> int:
         args.usage_error("give --domain for a new installation, or --restore for a backup")
     if (args.restore is None) != (args.backup_key is None):
         args.usage_error("--restore and --backup-key must be used together")
+    if (args.dns_provider is None) != (args.dns_credentials is None):
+        args.usage_error("--dns-provider and --dns-credentials must be used together")
     from smartgw.commands.init.run import initialize
 
     return initialize(args)
@@ -56,6 +58,17 @@ COMMAND = Command(
             help="name of the first cluster (default: main)",
         ),
         *ACME_OPTIONS,
+        argument(
+            "--dns-provider",
+            metavar="NAME",
+            help="get a wildcard certificate through this provider's API, such as cloudflare",
+        ),
+        argument(
+            "--dns-credentials",
+            metavar="FILE",
+            type=Path,
+            help='TOML file with the provider\'s options, such as auth_token = "TOKEN"',
+        ),
         argument(
             "--host-network",
             metavar="CIDR",

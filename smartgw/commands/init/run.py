@@ -1,6 +1,7 @@
 """Sets up the first machine, starts it, and tells the operator what to do next."""
 
 import argparse
+import asyncio
 import os
 import shlex
 import sys
@@ -9,11 +10,12 @@ from dataclasses import replace
 from ipaddress import ip_address
 from typing import Final
 
-from smartgw.cli.client import ApiEndpoint
+from smartgw.cli.client import ApiClient, ApiEndpoint
 from smartgw.cli.errors import CommandError
 from smartgw.cli.local_gateway import machine_directory
 from smartgw.cli.output import print_error, print_result
 from smartgw.commands.init import recovery
+from smartgw.features.certificates.cli import read_dns_credentials, set_dns_provider
 from smartgw.features.installation.cli.create import (
     acme_arguments,
     create_first_machine,
@@ -36,6 +38,7 @@ from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.machine.start import start
 from smartgw.features.installation.membership import Membership
 from smartgw.features.installation.records import Installation, Machine
+from smartgw_certs.dns_provider import DnsProvider, ProviderFailed
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.addresses import check_public_ip
 
@@ -45,6 +48,7 @@ _DEFAULT_CLUSTER: Final = "main"
 def initialize(args: argparse.Namespace) -> int:
     directory = directory_from(args)
     source = None if args.restore is None else recovery.read(args.restore, args.backup_key)
+    provider = _read_dns_provider(args)
     with reporting_write_errors(directory):
         machine_id, membership = directory.load() or _set_up(args, directory, source)
     installation = membership.installation
@@ -66,10 +70,32 @@ def initialize(args: argparse.Namespace) -> int:
     def on_ready(api: ApiEndpoint) -> None:
         if source is not None:
             recovery.finish(directory, source)
+        if provider is not None:
+            _store_dns_provider(api, installation.domain, provider)
         _print_summary(args, directory, installation, machine)
 
     start(directory, on_ready, foreground=args.foreground)
     return 0
+
+
+def _read_dns_provider(args: argparse.Namespace) -> DnsProvider | None:
+    if args.dns_provider is None:
+        return None
+    provider = DnsProvider(args.dns_provider, read_dns_credentials(args.dns_credentials))
+    try:
+        asyncio.run(provider.validate())
+    except ProviderFailed as error:
+        raise CommandError(f"--dns-provider: {error}") from None
+    return provider
+
+
+def _store_dns_provider(api: ApiEndpoint, domain: str, provider: DnsProvider) -> None:
+    try:
+        set_dns_provider(ApiClient(api), domain, provider.name, provider.options)
+    except CommandError as error:
+        raise CommandError(
+            f"--dns-provider: {error}; check the credentials, and run this command again"
+        ) from None
 
 
 def _set_up(

@@ -2,12 +2,12 @@
 
 import base64
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 from pydantic import Field
 
 from smartgw.base.hostnames import canonical_hostname
-from smartgw.control.api.audit import Audit
+from smartgw.base.rights import Right
 from smartgw.control.api.models import Error, Model, Time
 from smartgw.control.api.operations import (
     Call,
@@ -18,8 +18,10 @@ from smartgw.control.api.operations import (
 )
 from smartgw.control.api.resources import not_stored
 from smartgw.control.api.responses import ApiError, parameter, rfc3339
+from smartgw.control.context import Context
 from smartgw.features.probes.findings import fingerprint
 from smartgw.state.interface import Conflict, StateUnavailable
+from smartgw_certs.dns_provider import DnsProvider, ProviderFailed
 
 if TYPE_CHECKING:
     from smartgw.features.certificates.data.records import CertificateRecord
@@ -78,6 +80,24 @@ class CertificateWrite(Model):
     )
 
 
+class DnsProviderWrite(Model):
+    """An account with a DNS provider. The credentials are encrypted before they are stored."""
+
+    provider: str = Field(
+        pattern="^[a-z0-9]{1,32}$",
+        examples=["cloudflare"],
+        description="The provider's name in dns-lexicon.",
+    )
+    credentials: dict[
+        Annotated[str, Field(max_length=64)], Annotated[str, Field(max_length=_MAX_KEY_CHARS)]
+    ] = Field(
+        max_length=8,
+        repr=False,
+        examples=[{"auth_token": "secret"}],
+        description="The provider's options in dns-lexicon.",
+    )
+
+
 class RootQuery(Model):
     """Selects which private root certificate to return."""
 
@@ -119,10 +139,10 @@ class CertificateControl(Endpoints, tag="certificates"):
     """
 
     def __init__(
-        self, certificates: "Callable[[], CertificateService | None]", audit: Audit
+        self, certificates: "Callable[[], CertificateService | None]", context: Context
     ) -> None:
         self._certificates = certificates
-        self._audit = audit
+        self._context = context
 
     def _orders(self) -> "CertificateService":
         orders = self._certificates()
@@ -232,11 +252,67 @@ class CertificateControl(Endpoints, tag="certificates"):
         )
         return Reply(None, 204)
 
+    @endpoint(
+        "PUT",
+        "/api/v3/certificates/{hostname}/dns-provider",
+        ResponseSpec(204, "The provider was stored."),
+        ResponseSpec(400, "The provider or its credentials are invalid.", Error),
+        ResponseSpec(404, "The hostname is not a base domain.", Error),
+        ResponseSpec(409, "Another provider was stored concurrently.", Error),
+        ResponseSpec(503, "The state store is unavailable.", Error),
+        stateless=True,
+        right=Right.ADMIN,
+    )
+    async def set_dns_provider(self, call: Call, body: DnsProviderWrite) -> Reply:
+        """Set the DNS provider of a base domain.
+
+        The gateway logs in to the provider first. The gateways then use the provider's API to
+        obtain the domain's wildcard certificate. The credentials cannot be read back.
+        """
+        return await self._store_provider(call, DnsProvider(body.provider, body.credentials))
+
+    @endpoint(
+        "DELETE",
+        "/api/v3/certificates/{hostname}/dns-provider",
+        ResponseSpec(204, "The domain has no provider."),
+        ResponseSpec(404, "The hostname is not a base domain.", Error),
+        ResponseSpec(409, "Another provider was stored concurrently.", Error),
+        ResponseSpec(503, "The state store is unavailable.", Error),
+        stateless=True,
+        right=Right.ADMIN,
+    )
+    async def delete_dns_provider(self, call: Call) -> Reply:
+        """Remove the DNS provider of a base domain.
+
+        The current wildcard certificate is served until it expires.
+        """
+        return await self._store_provider(call, None)
+
+    async def _store_provider(self, call: Call, provider: DnsProvider | None) -> Reply:
+        domain = call.path["hostname"].lower()
+        bases = self._context.settings.base_domains
+        if domain not in bases:
+            message = f"{domain} is not a base domain; choose from: {', '.join(bases)}"
+            raise ApiError(404, "unknown_certificate", message)
+        try:
+            await self._orders().set_dns_provider(domain, provider)
+        except ProviderFailed as error:
+            raise ApiError(400, "bad_dns_provider", str(error)) from None
+        except Conflict:
+            message = f"another provider for {domain} was stored concurrently; retry the request"
+            raise ApiError(409, "conflict", message) from None
+        except StateUnavailable as error:
+            raise not_stored(error) from None
+        after = None if provider is None else {"provider": provider.name}
+        await self._audit_change(call, "certificate.dns_provider", domain, after=after)
+        return Reply(None, 204)
+
     async def _audit_change(
         self, call: Call, action: str, name: str, before: object = None, after: object = None
     ) -> None:
         subject = {"certificate": name}
-        await self._audit.record(call.service, call.request_id, action, subject, before, after)
+        audit = self._context.audit
+        await audit.record(call.service, call.request_id, action, subject, before, after)
 
 
 def _audit_summary(record: "CertificateRecord | None") -> dict[str, object] | None:

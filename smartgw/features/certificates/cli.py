@@ -1,11 +1,20 @@
 """`smartgw certs`: lists, renews and replaces managed certificates."""
 
 import argparse
+import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from smartgw.cli.client import GATEWAY_OPTIONS, GATEWAY_SELECTION_HELP, action, connect, segment
+from smartgw.cli.client import (
+    GATEWAY_OPTIONS,
+    GATEWAY_SELECTION_HELP,
+    LONG_TIMEOUT,
+    ApiClient,
+    action,
+    connect,
+    segment,
+)
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import print_result, table
 from smartgw.cli.parser import Command, argument
@@ -20,6 +29,7 @@ examples:
   smartgw certs show shop.example.com    status, last error and next attempt
   smartgw certs renew smart-app.example    renew now, with a new key
   smartgw certs upload shop.example.com --certificate shop.pem --key shop.key
+  smartgw certs dns-provider smart-app.example --provider cloudflare --credentials dns.toml
   smartgw certs root > root.pem    root certificate of the built-in CA
   smartgw certs account    account URLs for CAA records
 """
@@ -53,6 +63,44 @@ def run(args: argparse.Namespace) -> int:
             f"no private root certificate exists for {args.name}; see: smartgw certs"
         )
     return print_result(args, response, _lines(args.action, response))
+
+
+def _run_dns_provider(args: argparse.Namespace) -> int:
+    if args.remove and not (args.provider or args.credentials):
+        connect(args).delete(_provider_path(args.name))
+        text = f"Removed the DNS provider of {args.name}."
+    elif args.provider and args.credentials and not args.remove:
+        credentials = read_dns_credentials(args.credentials)
+        set_dns_provider(connect(args), args.name, args.provider, credentials)
+        text = f"Stored the credentials. To follow the order, run: smartgw certs show {args.name}"
+    else:
+        raise CommandError("pass either --provider NAME and --credentials FILE, or --remove")
+    return print_result(args, {"name": args.name, "provider": args.provider}, [text])
+
+
+def read_dns_credentials(path: Path) -> dict[str, str]:
+    """Read a DNS provider's options from a TOML file. Raises CommandError."""
+    try:
+        fields = tomllib.loads(path.read_text(encoding="utf-8"))
+    except OSError as error:
+        raise CommandError(f"cannot read {path}: {error.strerror}") from None
+    except ValueError:
+        fields = {}  # the parser's message could quote a secret
+    if not fields or not all(isinstance(value, str) for value in fields.values()):
+        raise CommandError(f'{path} must be a TOML file with lines such as: auth_token = "TOKEN"')
+    return fields
+
+
+def set_dns_provider(
+    api: ApiClient, domain: str, provider: str, credentials: Mapping[str, str]
+) -> None:
+    """Store the DNS provider of a base domain."""
+    body = {"provider": provider, "credentials": dict(credentials)}
+    api.with_timeout(LONG_TIMEOUT).put(_provider_path(domain), body)
+
+
+def _provider_path(domain: str) -> str:
+    return f"{_PATH}/{segment(domain)}/dns-provider"
 
 
 def root_path(name: str) -> str:
@@ -145,6 +193,19 @@ COMMAND = Command(
                 required=True,
                 help="PEM file with the private key",
             ),
+        ),
+        "dns-provider": action(
+            "get a wildcard certificate through a DNS provider's API",
+            argument("name", metavar="DOMAIN", help="base domain"),
+            argument("--provider", metavar="NAME", help="provider's name, such as cloudflare"),
+            argument(
+                "--credentials",
+                metavar="FILE",
+                type=Path,
+                help='TOML file with the provider\'s options, such as auth_token = "TOKEN"',
+            ),
+            argument("--remove", action="store_true", help="delete the stored credentials"),
+            run=_run_dns_provider,
         ),
         "root": action(
             "print the root certificate of the built-in CA in PEM format",

@@ -1,6 +1,6 @@
 """Connects the certificates feature to the gateway."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -14,7 +14,11 @@ from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.certificates.api import CertificateControl
 from smartgw.features.certificates.data.extension import ORDERS, RECORDS_FILE
 from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING
-from smartgw.features.certificates.problems import CERTIFICATE_MISSING
+from smartgw.features.certificates.problems import (
+    CERTIFICATE_MISSING,
+    CERTIFICATE_RATE_LIMITED,
+    NO_WILDCARD_CERTIFICATE,
+)
 from smartgw.features.certificates.settings import AcmeConfig, CertsConfig
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.probes.feature import ProbesFeature
@@ -39,24 +43,31 @@ class CertificatesFeature(Feature):
         ),
     )
     data = "smartgw.features.certificates.data.extension"
-    problems = (CERTIFICATE_EXPIRING, CERTIFICATE_MISSING)
+    problems = (
+        CERTIFICATE_EXPIRING,
+        CERTIFICATE_MISSING,
+        CERTIFICATE_RATE_LIMITED,
+        NO_WILDCARD_CERTIFICATE,
+    )
 
     service: "CertificateService | None" = None
     """None unless both an ACME directory and an HTTPS listener are configured."""
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
+        self._enrolled: Collection[str] = ()
         if self._enabled:
             context.nats.buckets.append(f"{context.settings.state.bucket}-certs")
         probes = context.feature(ProbesFeature)
         probes.https_port = lambda: context.settings.section(CertsConfig).redirect_port
 
     def routes(self) -> Iterable[BoundOperation]:
-        return CertificateControl(lambda: self.service, self.context.audit).bounds
+        return CertificateControl(lambda: self.service, self.context).bounds
 
     async def load(self) -> None:
         if self._enabled:
             self.service = self._make_service()
+            self._enrolled = ()
 
     async def start(self) -> None:
         if self.service is not None:
@@ -93,6 +104,13 @@ class CertificatesFeature(Feature):
         return (
             () if service is None else bucket_findings(self.context.nats_client, service.faults())
         )
+
+    async def check(self, now: float) -> Sequence[Finding]:
+        enrolled = self.context.readiness.declared
+        if self.service is not None and enrolled is not self._enrolled:
+            self._enrolled = enrolled
+            self.service.scheduler.set_enrolled_apps(enrolled)
+        return ()
 
     async def status(self) -> Mapping[str, Any]:
         return {"certificates": None if self.service is None else self.service.status()}

@@ -23,6 +23,7 @@ from smartgw.base.telemetry.problem import Finding
 from smartgw.features.certificates.acme.accounts import CaAccounts
 from smartgw.features.certificates.acme.attempt import Orderer, PreflightChecks
 from smartgw.features.certificates.acme.dns_challenge import DnsChallengePublisher
+from smartgw.features.certificates.acme.dns_providers import DnsProviders
 from smartgw.features.certificates.acme.inventory import CertificateInventory
 from smartgw.features.certificates.acme.orders import OrderRunner
 from smartgw.features.certificates.acme.propagation import GatewayReport, PropagationTracker
@@ -40,6 +41,7 @@ from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.problems import DISK_FULL
 from smartgw.state.service import NatsFactory
+from smartgw_certs.dns_provider import DnsProvider
 from smartgw_certs.pending import PendingOrder
 from smartgw_certs.selection import Certificate
 from smartgw_dns.authority import NameServerClient
@@ -48,6 +50,7 @@ from smartgw_hosts.protocol import addresses
 from smartgw_hosts.tasks import cancel_and_wait
 
 _SCAN_SECONDS: Final = 5.0
+_LOAD_SECONDS: Final = 5.0
 _PAUSE_FACTOR: Final = 50.0
 """The pause between scans, as a multiple of the last scan's duration."""
 
@@ -166,7 +169,10 @@ class CertificateService:
             sync_barrier,
             preflight.check_http,
         )
-        proofs = DnsChallengePublisher(nameserver, resolver, lambda: _external_zones(settings()))
+        self._providers = DnsProviders(self._bucket, encryptor)
+        proofs = self._proofs = DnsChallengePublisher(
+            nameserver, resolver, lambda: _external_zones(settings()), self._providers
+        )
         accounts = CaAccounts(settings, self._bucket, encryptor, time.time)
         orderer = Orderer(
             settings, accounts, encryptor, proofs, preflight, self._propagation, time.time
@@ -206,6 +212,21 @@ class CertificateService:
         """Apply a change of the shared state."""
         self.scheduler.apply(diff)
 
+    async def set_dns_provider(self, domain: str, provider: DnsProvider | None) -> None:
+        """Verify and store the DNS provider of a base domain, or remove it.
+
+        Raises:
+            ProviderFailed: The provider rejected the credentials.
+            Conflict, StateUnavailable: The provider cannot be stored.
+        """
+        if provider is not None:
+            await provider.log_in(await self._proofs.zone_of(domain))
+        await self._wait_until_loaded()
+        await self._providers.put(domain, provider)
+        if provider is not None:
+            with contextlib.suppress(Conflict):  # an order is already in progress
+                await self.runner.retry(domain)
+
     async def hand_over(self) -> None:
         """Stop ordering and flush pending changes, so that the next generation can take over."""
         await self.scheduler.stop()
@@ -237,6 +258,12 @@ class CertificateService:
         yield from self.view.faults()
         if reason := self._persist_error or self._bucket.persist_error:
             yield Finding(DISK_FULL, {"why": f"the certificates {reason}"})
+
+    async def _wait_until_loaded(self) -> None:
+        """Give a gateway that has just started some time to create or read the bucket."""
+        deadline = time.monotonic() + _LOAD_SECONDS
+        while not self._bucket.loaded and time.monotonic() < deadline:  # noqa: ASYNC110 - no event
+            await asyncio.sleep(0.1)
 
     def _open(self, folder: Path | None) -> RecordCache:
         """Open the record file in `folder`, falling back to a temporary directory."""

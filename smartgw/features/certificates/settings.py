@@ -149,8 +149,9 @@ class AcmeConfig(FeatureSection):
         description=(
             "CAs to order certificates from: `letsencrypt`, an ACME directory URL, or `local` "
             "for a private CA. Certificates are ordered for each base domain and its wildcard, "
-            "the gateway's hostnames, and apps' custom domains. After three failures, the next "
-            "CA is used. By listing a CA, you accept its terms of service."
+            "the gateway's hostnames, and apps' custom domains. If the wildcard cannot be "
+            "validated through DNS, each app gets its own certificate. After three failures, the "
+            "next CA is used. By listing a CA, you accept its terms of service."
         ),
     )
     ca_file: FilePath | None = Field(

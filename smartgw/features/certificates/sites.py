@@ -3,11 +3,18 @@
 Certificates are never ordered because of a name that a client sends in a TLS handshake.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence, Set
 from dataclasses import dataclass
 
 from smartgw.base.hostnames import WILDCARD
-from smartgw.features.apps.queries import app_names, app_of_claim, get_app, is_internal_app
+from smartgw.base.reserved_names import Reserved, default_label
+from smartgw.features.apps.queries import (
+    app_names,
+    app_of_claim,
+    get_app,
+    is_internal_app,
+    name_holder,
+)
 from smartgw.features.apps.records import app_key
 from smartgw.features.domains.names import proof_domain
 from smartgw.features.domains.proofs import DomainProof, delegation_target
@@ -25,20 +32,28 @@ class Site:
         names: The hostnames. The first one identifies the certificate.
         app_id: The app that it is for, or None for the gateway's own hostnames.
         txt_name: The name of the DNS challenge record if a tenant delegated it, or None.
+        under_base: Whether it stands in for the missing wildcard certificate of a base domain.
     """
 
     names: tuple[str, ...]
     challenge_type: ChallengeType
     app_id: str | None = None
     txt_name: str | None = None
+    under_base: bool = False
 
 
-def own_sites(base_domains: Sequence[str], hostnames: Sequence[str]) -> Iterator[Site]:
-    """Yield the sites for the base domains with their wildcards, and the gateway's hostnames."""
+def own_sites(
+    base_domains: Sequence[str], hostnames: Sequence[str], *, without_wildcard: Set[str]
+) -> Iterator[Site]:
+    """Yield the sites for the base domains with their wildcards, and the gateway's hostnames.
+
+    `without_wildcard` contains the base domains whose wildcard certificate cannot be obtained.
+    """
     for base in base_domains:
         yield Site((base, f"{WILDCARD}{base}"), ChallengeType.DNS)
     for name in hostnames:
-        if name.partition(".")[2] not in base_domains:
+        parent = name.partition(".")[2]
+        if parent not in base_domains or parent in without_wildcard:
             yield Site((name,), ChallengeType.HTTP)
 
 
@@ -46,11 +61,20 @@ class TenantSites:
     """The certificates that apps need, keyed by their first hostname.
 
     Pass in each changed app and domain. Both methods return the affected hostnames.
+
+    Attributes:
+        without_wildcard: The base domains under which each app needs its own certificate.
+        enrolled: The apps that enrollments name, which exist even if they are not registered.
+        reserved: The names that no app can have.
     """
 
     def __init__(self) -> None:
         self.sites: dict[str, Site] = {}
+        self.without_wildcard: Set[str] = frozenset()
+        self.enrolled: Set[str] = frozenset()
+        self.reserved = Reserved()
         self._names_by_key: dict[str, tuple[str, ...]] = {}
+        self._keys: dict[str, str] = {}
         self._claims: dict[str, dict[str, str]] = {}
 
     def apply_domain(self, state: ConfigState, key: str, base: str) -> Collection[str]:
@@ -69,17 +93,37 @@ class TenantSites:
         is_public = app is not None and not is_internal_app(state, app_id)
         hostnames = app_names(state, app)[1] if app is not None and is_public else ()
         sites = [Site((name,), ChallengeType.HTTP, app_id) for name in hostnames]
+        if self.without_wildcard and (label := self._public_label(state, app_id)) is not None:
+            sites += [
+                Site((f"{label}.{base}",), ChallengeType.HTTP, app_id, under_base=True)
+                for base in self.without_wildcard
+            ]
         changed = self._put(app_key(app_id), sites)
         for key, base in [*self._claims.get(app_id, {}).items()]:
             changed.update(self.apply_domain(state, key, base))
         return changed
+
+    def _public_label(self, state: ConfigState, app_id: str) -> str | None:
+        """Return the label at which an app is served, or None."""
+        label = None
+        if (app := get_app(state, app_id)) is not None:
+            label = app_names(state, app)[0]
+        elif app_id in self.enrolled and name_holder(state, app_id) is None:
+            label = default_label(app_id)
+        if label is None or self.reserved.has_label(label) or is_internal_app(state, app_id):
+            return None
+        return label
 
     def _put(self, key: str, sites: Sequence[Site]) -> set[str]:
         previous = self._names_by_key.pop(key, ())
         names = {site.names[0]: site for site in sites}
         changed = {name for name in previous if name not in names}
         for name in changed:
-            self.sites.pop(name, None)
+            # The name may have moved to a record that was applied before this one.
+            if self._keys.get(name) == key:
+                del self._keys[name]
+                del self.sites[name]
+        self._keys.update(dict.fromkeys(names, key))
         for name, site in names.items():
             if self.sites.get(name) != site:
                 self.sites[name] = site
@@ -90,11 +134,11 @@ class TenantSites:
 
 
 def is_retired(site: Site, state: ConfigState) -> bool:
-    """Return whether the site's app is retired or does not exist."""
+    """Return whether the site's app is retired or no longer exists."""
     if site.app_id is None:
         return False
     app = get_app(state, site.app_id)
-    return app is None or app.state is AppState.RETIRED
+    return not site.under_base if app is None else app.state is AppState.RETIRED
 
 
 def _site_for_claim(claim: DomainClaim, base: str) -> Site:

@@ -17,7 +17,11 @@ from smartgw.features.certificates.acme.orders import OrderRunner
 from smartgw.features.certificates.data.cache import CertificateCache
 from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING, describe_expiry
 from smartgw.features.certificates.data.records import CertificateRecord
-from smartgw.features.certificates.problems import CERTIFICATE_MISSING
+from smartgw.features.certificates.problems import (
+    CERTIFICATE_MISSING,
+    CERTIFICATE_RATE_LIMITED,
+    NO_WILDCARD_CERTIFICATE,
+)
 from smartgw.features.domains.proofs import ProofFailure
 from smartgw_certs.admission import Obstacle
 
@@ -25,7 +29,12 @@ HINTS: Final = MappingProxyType(
     {
         Obstacle.OFF.value: "set acme.custom_domains = true",
         Obstacle.NO_CHALLENGE.value: (
-            "host a zone that contains this domain's _acme-challenge record"
+            "for a wildcard certificate, run `smartgw certs dns-provider`, or host a zone that "
+            "contains this domain's _acme-challenge record"
+        ),
+        Obstacle.LIMITS.value: (
+            "wait for the CA's rate limit; apps under a base domain can instead share a wildcard "
+            "certificate, see `smartgw certs dns-provider`"
         ),
         Obstacle.CAA.value: (
             "allow the CA in the domain's CAA records, and correct or remove any accounturi or "
@@ -48,6 +57,7 @@ HINTS: Final = MappingProxyType(
             "make sure that all of the zone's name servers are in sync with the primary"
         ),
         "dns_update": "allow the key in acme.dns_updates to change TXT records on this server",
+        "dns_provider": "check the credentials, and store them with `smartgw certs dns-provider`",
         "connection": "forward port 80 of the domain to a gateway",
         "unauthorized": "a different server answers for this domain; remove its address from DNS",
         "dns": "fix the domain's DNS records",
@@ -191,8 +201,17 @@ class CertificateStatus:
             global_reason = (
                 f"all orders are paused until {_format_time(pause.until)}: {pause.reason}"
             )
+        if limited := self._inventory.limited:
+            example = next(iter(limited))
+            hostnames = example if len(limited) == 1 else f"{example} and {len(limited) - 1} more"
+            facts = {"name": example.partition(".")[2], "hostnames": hostnames}
+            yield Finding(CERTIFICATE_RATE_LIMITED, facts)
         for name in self._inventory.own:
-            if self._inventory.obstacles.get(name) is Obstacle.COVERED:
+            obstacle = self._inventory.obstacles.get(name)
+            if obstacle is Obstacle.COVERED:
+                continue
+            if obstacle is Obstacle.NO_CHALLENGE:
+                yield Finding(NO_WILDCARD_CERTIFICATE, {"name": name}, Subject("certificate", name))
                 continue
             stored = self._inventory.get(name)
             remaining = stored.record.not_after - now

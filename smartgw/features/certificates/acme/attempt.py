@@ -192,7 +192,9 @@ class Orderer:
         # A tenant's orders run one at a time, because two of its names can share a DNS challenge
         # record. The tenant's servers control how long validation takes, so other tenants must not
         # wait in the same queue.
-        queue = "gateway" if site.app_id is None else f"tenant {previous.tenant}"
+        queue = f"tenant {previous.tenant}"
+        if site.app_id is None:
+            queue = f"gateway {site.challenge_type}"  # a DNS provider can take minutes
         async with self._order_locks.setdefault(queue, asyncio.Lock()):
             return await in_thread(lambda: account.order(request, prove))
 

@@ -1,17 +1,20 @@
 """Publishes TXT records for ACME DNS challenges (contract 9.1, 9.2).
 
-Records go into the gateway's own zones, or to external name servers through dynamic updates.
+Records go into the gateway's own zones, to external name servers through dynamic updates, or to a
+DNS provider's API.
 """
 
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
+from smartgw.features.certificates.acme.dns_providers import DnsProviders
 from smartgw.features.certificates.acme.order_lease import PreflightFailed
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.domains.proofs import ProofFailure
 from smartgw.features.domains.public_suffixes import registered_domain
 from smartgw.state.interface import Conflict, StateUnavailable
+from smartgw_certs.dns_provider import ProviderFailed
 from smartgw_dns.authority import NameServerClient
 from smartgw_dns.dns_answer import DnsAnswer
 from smartgw_dns.update import UpdatedZone, UpdateRefused, put_txt
@@ -25,6 +28,8 @@ PROPAGATION_SECONDS: Final = 2.0
 """Seconds within which a zone change reaches every gateway (7.5)."""
 _TTL: Final = 30
 _MAX_POLLS: Final = 60
+_MAX_PROVIDER_POLLS: Final = 600
+"""Some providers take 15 minutes to publish a change."""
 _ATTEMPTS: Final = 10
 _MAX_ALIASES: Final = 8
 
@@ -36,6 +41,7 @@ class DnsChallengePublisher:
         nameserver: Returns the gateway's DNS server.
         external_zones: Returns the zones on other servers that accept dynamic updates.
         resolver: Follows CNAME records that lead into these zones.
+        providers: The DNS providers, which take precedence over the zones.
     """
 
     def __init__(
@@ -43,7 +49,10 @@ class DnsChallengePublisher:
         nameserver: Callable[[], Nameserver],
         resolver: NameServerClient,
         external_zones: Callable[[], Sequence[UpdatedZone]] = tuple,
+        providers: DnsProviders | None = None,
     ) -> None:
+        self._providers = providers
+        self._published: dict[str, Sequence[str]] = {}
         self._nameserver = nameserver
         self._external_zones = external_zones
         self._resolver = resolver
@@ -51,6 +60,8 @@ class DnsChallengePublisher:
     async def record_name(self, domain: str) -> str | None:
         """Return the name of a domain's challenge record, or None if its zone is not writable."""
         name = f"{LABEL}.{domain}"
+        if self._has_provider(name):
+            return name
         for _ in range(_MAX_ALIASES):
             target = (await self._resolver.resolve(name, "CNAME")).target
             if target is None:
@@ -64,8 +75,14 @@ class DnsChallengePublisher:
 
         Raises:
             StateUnavailable: The change may not have been stored.
-            PreflightFailed: An external name server rejected the update.
+            PreflightFailed: An external name server or a DNS provider rejected the update.
         """
+        if self._has_provider(name):
+            try:
+                await self._put_at_provider(name, values)
+            except ProviderFailed as error:
+                raise PreflightFailed(f"dns_provider: {error}") from None
+            return
         if (zone := self._external_zone(name)) is not None:
             try:
                 await put_txt(zone, name, values, _TTL)
@@ -93,11 +110,12 @@ class DnsChallengePublisher:
 
     async def wait_until_visible(self, name: str, values: Collection[str]) -> None:
         """Wait until all name servers return these values. Raises PreflightFailed on timeout."""
-        is_managed = self._external_zone(name) is None
+        has_provider = self._has_provider(name)
+        is_managed = not has_provider and self._external_zone(name) is None
         if is_managed:
             await asyncio.sleep(PROPAGATION_SECONDS)
         expected = {value.encode() for value in values}
-        for _ in range(_MAX_POLLS):
+        for _ in range(_MAX_PROVIDER_POLLS if has_provider else _MAX_POLLS):
             servers: Mapping[str, DnsAnswer] = {}
             if not is_managed:
                 servers = (await self._resolver.query(name, "TXT", registered_domain(name))).servers
@@ -112,6 +130,21 @@ class DnsChallengePublisher:
         raise PreflightFailed(
             f"{ProofFailure.NOT_PROPAGATED}: {', '.join(lagging) or 'no name server'}"
         )
+
+    async def zone_of(self, domain: str) -> str:
+        """Return the zone that contains a domain, according to its name servers."""
+        return (await self._resolver.query(domain, "SOA", registered_domain(domain))).zone
+
+    def _has_provider(self, name: str) -> bool:
+        return self._providers is not None and name.removeprefix(f"{LABEL}.") in self._providers
+
+    async def _put_at_provider(self, name: str, values: Sequence[str]) -> None:
+        """Replace the values that this gateway has published. Raises ProviderFailed."""
+        domain = name.removeprefix(f"{LABEL}.")
+        if self._providers is not None and (provider := self._providers.get(domain)) is not None:
+            previous = self._published.get(name, ())
+            self._published[name] = values
+            await provider.change_txt(await self.zone_of(domain), name, add=values, remove=previous)
 
     def _external_zone(self, name: str) -> UpdatedZone | None:
         """Return the external zone that contains a name, unless a hosted zone contains it."""

@@ -33,6 +33,7 @@ from smartgw_certs.admission import (
     Obstacle,
     OrderCandidate,
     RateLimitUsage,
+    limits_exhausted,
     skip_reason,
 )
 from smartgw_certs.checks import load_certificate
@@ -55,10 +56,14 @@ class RecentOrders:
         if max((*record.issues, *record.lately), default=0) > now - _DOMAIN_WINDOW_SECONDS:
             self._times[record.names[0]] = record.issues, record.lately, record.tenant
 
-    def usage(self, name: str, now: float, tenant: str = "") -> RateLimitUsage:
+    def usage(
+        self, name: str, now: float, tenant: str = "", *, shared: bool = False
+    ) -> RateLimitUsage:
         """Return the rate limit usage for a name. An empty `tenant` means the platform.
 
-        The first call loads the public suffix list.
+        If the domain is `shared` between tenants, the tenant's own certificates count twice, so
+        that it can use at most half of what the others have left. The first call loads the public
+        suffix list.
         """
         domain = registered_domain(proof_domain(name))
         orders = per_domain = per_name = per_tenant = 0
@@ -73,7 +78,7 @@ class RecentOrders:
                 per_tenant += recent
             issues = sum(at > now - _DOMAIN_WINDOW_SECONDS for at in issued)
             if f".{proof_domain(other)}".endswith(f".{domain}"):
-                per_domain += issues
+                per_domain += 2 * issues if shared and tenant and ordered_for == tenant else issues
             if other == name:
                 per_name = issues
         return RateLimitUsage(orders, per_domain, per_name, per_tenant)
@@ -130,6 +135,7 @@ class OrderRunner:
         self._orderer = orderer
         self._cache = cache
         self._uploaded = uploaded
+        self._ordering_under_base: dict[str, str] = {}
         self._pauses: dict[str, Pause] = {}
         self._unavailable: dict[tuple[str, str], float] = {}
 
@@ -162,7 +168,8 @@ class OrderRunner:
             written=stored.written if stored.record.holder else None,
         )
         others = [*self._uploaded(), *self._wildcards(name)]
-        enabled = site.app_id is None or self._settings().section(AcmeConfig).custom_domains
+        is_custom = site.app_id is not None and not site.under_base
+        enabled = not is_custom or self._settings().section(AcmeConfig).custom_domains
         if (obstacle := skip_reason(candidate, now, enabled=enabled, others=others)) is not None:
             inventory.obstacles[name] = obstacle
             temporary = obstacle in (Obstacle.NOT_YET, Obstacle.BUSY)
@@ -182,8 +189,13 @@ class OrderRunner:
         inventory.obstacles.pop(name, None)
         usage = RateLimitUsage()
         if ca in PUBLIC_CAS:
-            # In a thread, because the first call loads the public suffix list.
-            usage = await asyncio.to_thread(self.recent.usage, name, now, tenant)
+            usage = await self._usage(site, tenant, now)
+        if site.under_base and not stored.record.chain:
+            # Any number of apps may be waiting, so they are turned down without a write.
+            if limits_exhausted(usage):
+                inventory.obstacles[name] = Obstacle.LIMITS
+                return RECHECK_SECONDS if self._ordering_under_base else COVERED_SECONDS
+            self._ordering_under_base[name] = tenant
         started = replace(
             stored.record,
             names=site.names,
@@ -199,6 +211,9 @@ class OrderRunner:
         except asyncio.CancelledError:
             await order.release()
             raise
+        finally:
+            self._ordering_under_base.pop(name, None)
+        self.recent.track(order.record, time.time())
         if not order.record.reason:
             self._resume(tenant)
         elif decision is not None and not decision.failed:
@@ -206,6 +221,20 @@ class OrderRunner:
             if self._available(candidates, tenant) is None:
                 self._pause(tenant, candidates, order.record.reason)
         return 0.0
+
+    async def _usage(self, site: Site, tenant: str, now: float) -> RateLimitUsage:
+        """Return the rate limit usage, including this gateway's orders in progress."""
+        name = site.names[0]
+        if not site.under_base:
+            # In a thread, because the first call loads the public suffix list.
+            return await asyncio.to_thread(self.recent.usage, name, now, tenant)
+        await asyncio.to_thread(registered_domain, name)
+        # No await from here on, so that concurrent attempts count each other.
+        usage = self.recent.usage(name, now, tenant, shared=True)
+        pending = sum(
+            2 if tenant and other == tenant else 1 for other in self._ordering_under_base.values()
+        )
+        return replace(usage, per_domain=usage.per_domain + pending)
 
     async def renew(self, name: str) -> bool:
         """Request a new certificate now. Return False if no certificate has this name.
@@ -235,6 +264,11 @@ class OrderRunner:
         await self._inventory.write(name, requested)
         self._resume(self._inventory.tenant(site))
         return True
+
+    async def retry(self, name: str) -> None:
+        """End the backoff of a failing certificate. Raises Conflict or StateUnavailable."""
+        if self._inventory.get(name).record.reason:
+            await self.renew(name)
 
     async def upload(
         self, name: str, chain: bytes, key: bytes

@@ -9,13 +9,16 @@ import asyncio
 import heapq
 import logging
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Set
 from dataclasses import replace
 from typing import Final
 
 from smartgw.base.encryption import DecryptionError
+from smartgw.base.hostnames import WILDCARD
+from smartgw.base.reserved_names import Reserved
 from smartgw.base.settings.core import Settings
 from smartgw.features.apps.queries import changed_apps
+from smartgw.features.apps.records import App
 from smartgw.features.certificates.acme.accounts import LOCAL, CaAccounts
 from smartgw.features.certificates.acme.dns_challenge import PROPAGATION_SECONDS
 from smartgw.features.certificates.acme.inventory import (
@@ -30,6 +33,7 @@ from smartgw.features.certificates.bucket import ANNOUNCE_DELAY_SECONDS, RecordB
 from smartgw.features.certificates.data.records import (
     ACCOUNT,
     CERTIFICATES,
+    PROVIDERS,
     CertificateRecord,
     NewerVersion,
     certificate_key,
@@ -199,6 +203,11 @@ _MAX_STALE: Final = 1_000
 _BATCH_SIZE: Final = 50
 
 
+def _is_rate_limited(obstacle: Obstacle | None, record: CertificateRecord) -> bool:
+    """Return whether the gateways' own count or the CA has turned down the last order."""
+    return obstacle is Obstacle.LIMITS or record.reason.startswith((Obstacle.LIMITS, "rateLimited"))
+
+
 class OrderScheduler:
     """Schedules orders from the settings, shared state and bucket. Create it on its event loop.
 
@@ -253,14 +262,48 @@ class OrderScheduler:
     def configure(self) -> None:
         """Apply the gateway's hostnames and contact address from changed settings."""
         settings = self._settings()
-        own = {site.names[0]: site for site in own_sites(settings.base_domains, settings.hostnames)}
-        removed = self._inventory.own.keys() - own.keys()
-        self._inventory.own = own
-        # Reschedule removed names too. Otherwise, their certificates would be deleted at the
-        # previously planned renewal time.
-        for name in (*own, *removed):
+        tenants = self._inventory.tenants
+        tenants.reserved = Reserved.of(settings.base_domains, settings.hostnames)
+        self._update_sites(without_wildcard=tenants.without_wildcard & {*settings.base_domains})
+        for name in [*self._inventory.own]:
             self._schedule(name)
         self._wake.set()
+
+    def set_enrolled_apps(self, app_ids: Collection[str]) -> None:
+        """Set the apps that enrollments name."""
+        tenants = self._inventory.tenants
+        previous = tenants.enrolled
+        tenants.enrolled = frozenset(app_ids)
+        if tenants.without_wildcard:
+            self._backlog.add(self._apply_app, previous ^ tenants.enrolled)
+
+    def _update_sites(self, *, without_wildcard: Set[str]) -> None:
+        """Recompute the sites that depend on the settings or on the wildcard certificates."""
+        inventory = self._inventory
+        settings = self._settings()
+        if without_wildcard != inventory.tenants.without_wildcard:
+            inventory.tenants.without_wildcard = without_wildcard
+            registered = (app.app_id for app in inventory.state().all_of(App))
+            self._backlog.add(self._apply_app, (*registered, *inventory.tenants.enrolled))
+        sites = own_sites(
+            settings.base_domains, settings.hostnames, without_wildcard=without_wildcard
+        )
+        previous = inventory.own
+        inventory.own = {site.names[0]: site for site in sites}
+        # Reschedule removed names too. Otherwise, their certificates would be deleted at the
+        # previously planned renewal time.
+        for name in previous.keys() ^ inventory.own.keys():
+            self._schedule(name)
+
+    def _check_wildcard(self, base: str, record: CertificateRecord, now: float) -> None:
+        """Order a certificate per hostname for as long as a base domain cannot get its wildcard."""
+        obstacle = self._inventory.obstacles.get(base)
+        is_unavailable = obstacle is Obstacle.NO_CHALLENGE or (
+            obstacle is not Obstacle.COVERED and record.is_stalled(now)
+        )
+        current = self._inventory.tenants.without_wildcard
+        if is_unavailable != (base in current):
+            self._update_sites(without_wildcard=current ^ {base})
 
     def apply(self, diff: StateDiff) -> None:
         """Apply a change of the shared state."""
@@ -295,6 +338,9 @@ class OrderScheduler:
             self._propagation.changed(key)
         if key == ACCOUNT and self._registering is not None and self._registering.done():
             self._registering = None  # a restore may have replaced the account
+        if key.startswith(f"{PROVIDERS}."):
+            self._runner.zone_changes += 1
+            self._schedule(hostname_from_key(key))
         if not key.startswith(f"{CERTIFICATES}."):
             return
         name = hostname_from_key(key)
@@ -306,6 +352,8 @@ class OrderScheduler:
             _log.error("certificates: ignoring the invalid record for %s: %s", name, error)
             if isinstance(error, NewerVersion):
                 self._inventory.newer.add(key)
+        if stored is not None and self._inventory.obstacles.get(name) is Obstacle.NO_CHALLENGE:
+            del self._inventory.obstacles[name]  # another gateway has found a way
         self._schedule(name, stored=stored)
         if stored is not None:
             self._runner.recent.track(stored.record, time.time())
@@ -336,7 +384,9 @@ class OrderScheduler:
         inventory = self._inventory
         stored = stored or inventory.get(name)
         now = time.time()
-        if inventory.site(name) is None or certificate_key(name) in inventory.newer:
+        site = inventory.site(name)
+        inventory.limited.discard(name)
+        if site is None or certificate_key(name) in inventory.newer:
             inventory.obstacles.pop(name, None)
             self.overview.update(name, None, now)
             if not stored.exists:
@@ -344,10 +394,18 @@ class OrderScheduler:
                 return
             due = (stored.record.not_after or stored.written) + RETENTION_SECONDS
         else:
-            covered = inventory.obstacles.get(name) is Obstacle.COVERED
-            self.overview.update(name, None if covered else stored.record, now)
-            # The DNS record of a new name may not have reached every gateway yet.
-            due = stored.record.next_at(int(now)) if stored.exists else now + PROPAGATION_SECONDS
+            obstacle = inventory.obstacles.get(name)
+            is_optional = obstacle is Obstacle.COVERED
+            if f"{WILDCARD}{name}" in site.names:
+                self._check_wildcard(name, stored.record, now)
+                is_optional = is_optional or obstacle is Obstacle.NO_CHALLENGE
+            self.overview.update(name, None if is_optional else stored.record, now)
+            if site.under_base and _is_rate_limited(obstacle, stored.record):
+                inventory.limited.add(name)
+            due = stored.record.next_at(int(now))
+            if not stored.exists and not site.under_base:
+                # The DNS record of a new name may not have reached every gateway yet.
+                due = now + PROPAGATION_SECONDS
             due = max(due, stored.held_until)
         inventory.planned[name] = max(now, earliest, due)
         heapq.heappush(self._queue, (inventory.planned[name], name))

@@ -28,6 +28,7 @@ from smartgw_hosts.protocol.strict_json import parse_object
 VERSION: Final = 1
 CERTIFICATES: Final = "certificates"
 ACCOUNT: Final = "account"
+PROVIDERS: Final = "providers"
 MAX_BYTES: Final = 60_000
 _MAX_VALUES: Final = 1_000
 _MAX_KEY_CHARS: Final = 5_000
@@ -52,6 +53,11 @@ def hostname_from_key(key: str) -> str:
 def root_key(domain: str) -> str:
     """Return the record key of a domain's private CA."""
     return f"roots.{domain.encode().hex()}"
+
+
+def provider_key(domain: str) -> str:
+    """Return the record key of a base domain's DNS provider."""
+    return f"{PROVIDERS}.{domain.encode().hex()}"
 
 
 class NewerVersion(ValueError):
@@ -123,6 +129,11 @@ class CertificateRecord:
     def renews(self, now: float) -> bool:
         """Return whether `now` is in the suggested renewal window, where no rate limit applies."""
         return self.issued is not None and self.window[0] <= now <= self.window[1]
+
+    def is_stalled(self, now: float) -> bool:
+        """Return whether orders fail, and less than 1/6 of the certificate's lifetime is left."""
+        is_failing = self.failures > 0 or self.preflight_failures > 0
+        return is_failing and 6 * (self.not_after - now) < self.not_after - self.not_before
 
     def next_at(self, now: int) -> int:
         """Return the time of the next attempt, which is never earlier than `now`."""

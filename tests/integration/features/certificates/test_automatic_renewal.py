@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import acme.client
 import dns.message
@@ -29,10 +30,11 @@ from smartgw.features.apps.records import register
 from smartgw.features.certificates import service
 from smartgw.features.certificates.acme import accounts as authorities
 from smartgw.features.certificates.acme import inventory, orders, propagation, scheduler
+from smartgw.features.certificates.acme.attempt import PreflightChecks
 from smartgw.features.certificates.acme.order_lease import OrderLease
 from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key, root_key
-from smartgw.features.certificates.problems import CERTIFICATE_MISSING
+from smartgw.features.certificates.problems import CERTIFICATE_MISSING, CERTIFICATE_RATE_LIMITED
 from smartgw.features.certificates.service import CertificateService
 from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.dns.service import Nameserver
@@ -43,6 +45,7 @@ from smartgw.state.interface import Conflict
 from smartgw.state.nats_connection import create_nats_client
 from smartgw.state.problems import BUCKET_LOST
 from smartgw_certs import account, admission, schedule
+from smartgw_certs.admission import RateLimitUsage
 from smartgw_certs.checks import CertificateRefused, load_certificate
 from smartgw_certs.local import LEAF_LIFETIME, new_local_ca
 from smartgw_certs.pending import PendingOrder
@@ -726,3 +729,35 @@ async def test_private_keys_are_encrypted_again_after_a_key_rotation(
     key = certificate_key(name)
     private_key = Encryptor([identity_of("old")]).open(key, before.key)
     assert Encryptor([identity_of("new")]).open(key, after.key) == private_key
+
+
+async def test_a_tenant_gets_half_of_the_certificates_under_a_base_domain(
+    fleet: Fleet, pebble: Pebble, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """9.2: the share holds for a burst of apps, and the apps that must wait cause no writes."""
+    base = "apps.example.com"
+    monkeypatch.setitem(authorities.PUBLIC_CAS, pebble.directory, pebble.directory)
+    monkeypatch.setattr(admission, "LIMITS", RateLimitUsage(300, 10, 5))
+    monkeypatch.setattr(PreflightChecks, "check_http", AsyncMock(return_value=""))
+    gateway = await fleet.start(pebble, hostnames=())
+    gateway.settings = gateway.settings.model_copy(update={"base_domains": (base,)})
+    gateway.scheduler.configure()
+    names = [f"greedy{number}.{base}" for number in range(12)]
+
+    async def add_apps(tenant: str, *hostnames: str) -> None:
+        app_ids = frozenset(name.partition(".")[0] for name in hostnames)
+        for app_id in app_ids:
+            await gateway.state.write(register(app_id=app_id, tenant=tenant))
+        gateway.service.apply(gateway.state.state, StateDiff({ROUTING: app_ids}))
+
+    def issued() -> int:
+        return sum(bool(gateway.record(name).chain) for name in names)
+
+    await add_apps("greedy", *names)
+    limited = gateway.scheduler._inventory.limited
+    await until(lambda: issued() + len(limited) == len(names))
+    assert issued() == 4
+    assert not any(gateway.bucket.records.get(certificate_key(name)) for name in limited)
+    assert "and 7 more" in gateway.problems(base)[CERTIFICATE_RATE_LIMITED].facts["hostnames"]
+    await add_apps("modest", f"shop.{base}")
+    await gateway.certificate(f"shop.{base}")

@@ -1,0 +1,154 @@
+"""HTTPS under a base domain that is hosted elsewhere, with Pebble and PowerDNS (contract 9.1)."""
+
+import contextlib
+import json
+import os
+import ssl
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from smartgw.commands.main import main
+from tests.support.certs.pebble import Pebble
+from tests.support.dns.provider import API_KEY, PdnsProvider
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, identity_of, seed_file, wait_until
+from tests.support.servers import Nats, free_port
+from tests.support.tls import TlsDownstream
+
+CAN_BIND_PORT_53 = os.geteuid() == 0
+
+
+class Site:
+    """Two clusters with one gateway each. Pebble validates over HTTP at the second only."""
+
+    def __init__(self, stack: contextlib.ExitStack, folder: Path) -> None:
+        nats = stack.enter_context(Nats(jetstream=True))
+        self.dns = PdnsProvider(BASE_DOMAIN, f"x.{BASE_DOMAIN}", standard_port=CAN_BIND_PORT_53)
+        stack.enter_context(self.dns)
+        http_port = free_port()
+        self.pebble = Pebble(dns_port=self.dns.port)
+        self.pebble.set_http01_port(http_port)
+        stack.enter_context(self.pebble)
+        self.base = f"x.{BASE_DOMAIN}"
+        self.ports = (free_port(), free_port())
+        self.clusters = [Cluster(name, nats, enrolled=1) for name in ("one", "two")]
+        self.gateways: list[Gateway] = []
+        for cluster, port in zip(self.clusters, self.ports, strict=True):
+            stack.callback(cluster.stop)
+            listen = {"https": [f"127.0.0.1:{port}"]}
+            if self.gateways:
+                listen["http"] = [f"127.0.0.1:{http_port}"]
+            changes: dict[str, object] = {
+                "base_domains": [self.base],
+                "hostnames": [f"api.{self.base}"],
+                "listen": listen,
+                "acme": {
+                    "directories": [self.pebble.directory],
+                    "ca_file": str(self.pebble.ca_file),
+                    "http_port": http_port,
+                },
+                "domains": {
+                    "private_networks": ["127.0.0.0/8"],
+                    "resolvers": [f"127.0.0.1:{self.dns.port}"],
+                },
+                "encryption": {"key_file": str(seed_file(folder / "encryption.seed", "shared"))},
+                "log": {"audit": str(folder / "audit.jsonl")},
+            }
+            gateway = Gateway(cluster, changes)
+            cluster.gateways.append(gateway)
+            self.gateways.append(gateway)
+        for gateway in reversed(self.gateways):
+            gateway.start()
+
+    def register(self, app_id: str, **fields: object) -> None:
+        status, body = self.gateways[0].internal(f"/api/v3/apps/{app_id}", "PUT", fields)
+        assert status == 201, body
+
+    def names_served(self, label: str, port: int) -> list[str]:
+        """Return the names in the certificate that a client accepts, if there is one."""
+        context = ssl.create_default_context(cadata=self.pebble.root().decode())
+        with (
+            contextlib.suppress(ssl.SSLError, ConnectionError),
+            TlsDownstream(("127.0.0.1", port), f"{label}.{self.base}", context=context) as client,
+        ):
+            certificate = client.socket.getpeercert() or {}
+            return sorted(str(entry[1]) for entry in certificate["subjectAltName"])
+        return []
+
+    def wait_for_names(self, label: str, names: list[str]) -> None:
+        wait_until(
+            lambda: all(self.names_served(label, port) == names for port in self.ports),
+            description=lambda: self.gateways[0].internal("/api/v3/certificates"),
+        )
+
+    def listed(self) -> set[str]:
+        _, body = self.gateways[0].internal("/api/v3/certificates")
+        return {entry["name"] for entry in json.loads(body)["certificates"]}
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("certificates")
+
+
+@pytest.fixture(scope="module")
+def site(folder: Path) -> Iterator[Site]:
+    with contextlib.ExitStack() as stack:
+        yield Site(stack, folder)
+
+
+def test_each_existing_app_gets_a_certificate_without_a_dns_method(site: Site) -> None:
+    site.register("private", exposure="internal")
+    site.register("registered", label="shop")
+    enrollment = {"key": identity_of("wiki-1").public_key.text, "apps": ["wiki"]}
+    status, body = site.gateways[0].internal("/api/v3/enrollments/one/wiki-1", "PUT", enrollment)
+    assert status == 201, body
+    assert site.names_served("stranger", site.ports[0]) == []
+    for label in ("api", "shop", "wiki"):
+        site.wait_for_names(label, [f"{label}.{site.base}"])
+    unwanted = {f"{label}.{site.base}" for label in ("private", "registered", "stranger")}
+    assert not unwanted & site.listed()
+    wait_until(lambda: "no_wildcard_certificate" in site.gateways[0].problems())
+    wait_until(lambda: "certificate_missing" not in site.gateways[0].problems())
+
+
+@pytest.mark.skipif(not CAN_BIND_PORT_53, reason="the zone's name server must listen on port 53")
+def test_a_dns_provider_replaces_them_with_a_wildcard(
+    site: Site, folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def set_provider(provider: str, **fields: str) -> int:
+        path = folder / "dns.toml"
+        path.write_text("".join(f'{name} = "{value}"\n' for name, value in fields.items()))
+        options = ["--provider", provider, "--credentials", str(path)]
+        gateway = site.gateways[0]
+        endpoint = ["--endpoint", f"127.0.0.1:{gateway.internal_port}"]
+        return main(["certs", "dns-provider", site.base, *options, *endpoint])
+
+    server = site.dns.api_url
+    assert set_provider("powerdsn", auth_token=API_KEY)
+    assert "choose from: aliyun" in capsys.readouterr().err
+    assert set_provider("powerdns", token=API_KEY)
+    assert "these fields: auth_token, pdns_server" in capsys.readouterr().err
+    # The URL appears in the library's exception, as the keys of some providers do.
+    assert set_provider("powerdns", auth_token="wrong", pdns_server=f"{server}/{API_KEY}")
+    error = capsys.readouterr().err
+    assert "HTTP 40" in error
+    assert API_KEY not in error
+
+    assert set_provider("powerdns", auth_token=API_KEY, pdns_server=server) == 0
+    wildcard = [f"*.{site.base}", site.base]
+    wait_until(lambda: "no_wildcard_certificate" not in site.gateways[0].problems())
+    site.register("later")
+    site.wait_for_names("later", wildcard)
+    assert f"later.{site.base}" not in site.listed()
+    assert site.dns.texts(f"_acme-challenge.{site.base}") == []
+
+    # The other gateway never saw the file, but can order by itself.
+    site.gateways[0].terminate()
+    issued = len(site.pebble.issued())
+    assert site.gateways[1].internal(f"/api/v3/certificates/{site.base}/renew", "POST")[0] == 204
+    wait_until(lambda: len(site.pebble.issued()) > issued)
+    audit = (folder / "audit.jsonl").read_text()
+    assert "certificate.dns_provider" in audit
+    assert API_KEY not in audit + "".join(gateway.log() for gateway in site.gateways)
