@@ -23,11 +23,13 @@ def tunnel_host(machine: InstalledMachine, key: Path) -> Iterator[None]:
     """Run a host for the app `shop`, which pins the machine's cluster key."""
     public_key = keyfile.generate(key).public_key.text
     machine.api.put("/api/v3/apps/shop", {"label": "shop", "plain_http": True})
-    machine.api.put("/api/v3/enrollments/east/shop-1", {"key": public_key, "apps": ["shop"]})
+    cluster = machine.membership.clusters[0]
+    enrollment = {"key": public_key, "apps": ["shop"]}
+    machine.api.put(f"/api/v3/enrollments/{cluster.id}/shop-1", enrollment)
     app = Upstream(serve)
     options = ["--app", "shop", "--id", "shop-1", "--key", str(key)]
     options += ["--tunnel", f"https://{machine.address}:{machine.ports.peers}"]
-    options += ["--pin", machine.membership.clusters[0].keys[0]]
+    options += ["--pin", cluster.keys[0]]
     host = Program([*SMARTGW, "host", app.address, *options])
     try:
         yield

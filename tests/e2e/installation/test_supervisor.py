@@ -13,6 +13,7 @@ import time
 import venv
 from collections import Counter
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -71,9 +72,8 @@ def _environment(folder: Path, startup: str = "") -> str:
     ours = sysconfig.get_path("purelib")
     (packages / "ours.pth").write_text(f"import site; site.addsitedir({ours!r})\nimport startup\n")
     (packages / "startup.py").write_text(f"import os, sys\n{startup}\n")
-    shutil.copy(str(find_nats_server()), folder / "bin")
-    for program in Path(sysconfig.get_path("scripts")).glob("valkey*"):
-        shutil.copy(program, folder / "bin")
+    with open(shutil.copy(str(find_nats_server()), folder / "bin/nats-server"), "ab") as server:
+        server.write(b"another version")
     return str(folder / "bin/python")
 
 
@@ -164,11 +164,13 @@ def test_a_killed_supervisor_leaves_nothing_behind(machine: InstalledMachine) ->
 
 
 @pytest.mark.slow
-def test_a_machine_that_has_left_stays_stopped(tmp_path: Path) -> None:
+def test_a_machine_whose_record_disappears_stays_stopped(tmp_path: Path) -> None:
     with InstalledMachine(tmp_path) as machine:
         machine.init()
         children = _children(machine)
-        machine.directory.left.touch()
+        membership = machine.membership
+        namesake = replace(membership.machines[0], joined_at=time.time())
+        machine.api.put("/api/v3/membership", replace(membership, machines=(namesake,)).to_json())
         wait_until(lambda: read_status(machine.directory) is None)
         assert not any(map(alive, children))
         code, _, errors = machine.run("run")
@@ -187,6 +189,26 @@ def test_a_machine_does_not_fill_an_empty_bucket(tmp_path: Path) -> None:
         machine.start()
         wait_until(lambda: "smartgw restore" in _status(machine).describe_errors())
         assert machine.api.request("GET", "/api/v3/membership").status == 404
+
+
+@pytest.mark.slow
+def test_a_machine_starts_while_the_others_are_down(tmp_path: Path) -> None:
+    """18.4"""
+    with (
+        InstalledMachine(tmp_path) as first,
+        InstalledMachine(tmp_path, "gw-2", address="127.0.0.2") as second,
+    ):
+        first.init()
+        second.set_up("join", first.invite())
+        with tunnel_host(first, tmp_path / "host.seed"):
+            wait_until(lambda: serves_shop(first))
+            second.stop(signal.SIGKILL)
+            first.stop()
+            first.start()
+            wait_until(lambda: serves_shop(first), 120)
+            assert not _status(first).ready
+            second.start()
+            wait_until_ready(first.directory)
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """`smartgw run`: supervises the gateway, NATS and Valkey of this machine (contract 18)."""
 
 import argparse
+import signal
 
 from smartgw.cli.output import print_error
 from smartgw.cli.parser import Command, argument
@@ -21,6 +22,8 @@ examples:
 
 
 def run(args: argparse.Namespace) -> int:
+    # A reload that arrives during startup must not kill the process, and has nothing to do yet.
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
     import asyncio
 
     from smartgw.cli.process import log_to_stderr
@@ -34,7 +37,7 @@ def run(args: argparse.Namespace) -> int:
             create_step()
         return 0
     if not directory.left.exists():
-        log_to_stderr("info", as_json=args.json)
+        log_to_stderr("info", as_json=False)
         asyncio.run(Supervisor(directory).run())
     if not directory.left.exists():
         return 0
@@ -55,7 +58,6 @@ COMMAND = Command(
             help="only check that this version can supervise the machine",
         ),
         DIR,
-        argument("--json", action="store_true", help="log JSON lines to stderr"),
     ),
     run=run,
 )

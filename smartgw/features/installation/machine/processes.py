@@ -1,6 +1,7 @@
 """Child processes that are restarted when they exit, and their log files."""
 
 import asyncio
+import hashlib
 import logging
 import os
 import shutil
@@ -163,7 +164,7 @@ class Service:
 
         After the supervisor has been upgraded, a process whose program has changed is restarted.
         """
-        if self._adopted and self._program != _identify(command[0]):
+        if self._adopted and self._program != _digest(command[0]):
             _log.info("restarting %s to run the newly installed program", self.name)
             await self.stop()
         self._adopted = False
@@ -209,7 +210,7 @@ class Service:
     def _start(self) -> None:
         self._cancel_restart()
         assert self._command is not None
-        self._program = _identify(self._command[0])
+        self._program = _digest(self._command[0])
         try:
             self._watch(self._spawn(self._command))
         except (OSError, subprocess.SubprocessError) as error:
@@ -235,13 +236,13 @@ class Service:
             self._restart = None
 
 
-def _identify(program: str) -> str:
-    """Return a text that changes when a program is replaced."""
+def _digest(program: str) -> str:
+    """Hash a program, so that an identical copy in a new environment needs no restart."""
     try:
-        status = os.stat(shutil.which(program) or program)
+        with open(shutil.which(program) or program, "rb") as file:
+            return hashlib.file_digest(file, "sha256").hexdigest()
     except OSError:
         return ""
-    return f"{status.st_dev}:{status.st_ino}:{status.st_mtime_ns}"
 
 
 def last_line(log: Path) -> str:

@@ -44,6 +44,8 @@ def start(
     def announce() -> None:
         on_ready(wait_until_ready(directory, timeout))
 
+    if directory.left.exists():
+        raise CommandError(f"this machine has left its installation; delete {directory.root} first")
     if read_status(directory) is not None:
         announce()
     elif systemd.is_available() and not foreground:
