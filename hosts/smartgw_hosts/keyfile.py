@@ -20,6 +20,11 @@ class KeyFileError(Exception):
     """A key file cannot be used. The message gives the path, the reason and the fix."""
 
 
+def content_of(seed: bytes) -> str:
+    """Return the content of the key file for a seed."""
+    return f"{_PREFIX}{encode64(seed)}\n"
+
+
 def generate(path: str | Path) -> Identity:
     """Create a key in a new file with mode 0600. Raises KeyFileError if the file exists."""
     seed = random(SEED_BYTES)
@@ -35,7 +40,7 @@ def generate(path: str | Path) -> Identity:
         raise KeyFileError(f"{path}: cannot be created ({error.strerror})") from None
     try:
         with os.fdopen(descriptor, "wb") as file:
-            file.write(f"{_PREFIX}{encode64(seed)}\n".encode("ascii"))
+            file.write(content_of(seed).encode("ascii"))
             file.flush()
             os.fsync(file.fileno())
     except OSError as error:

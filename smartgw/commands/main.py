@@ -282,6 +282,9 @@ COMMANDS = {
         "Replay a recording of host discovery",
         extras="gateway",
     ),
+    "rotate": Entry(
+        "smartgw.features.installation.cli.rotate", Group.OTHER, "Replace the installation's keys"
+    ),
     "run": Entry(
         "smartgw.features.installation.cli.run",
         Group.OTHER,

@@ -146,6 +146,9 @@ class Feature:
         """Return JSON fields for the next process, which finds them in `Takeover.state`."""
         return {}
 
+    def expect_takeover(self) -> None:
+        """In the new process: run before it waits until it is ready to take over."""
+
     async def take_over(self, takeover: "Takeover") -> None:
         """Prepare to replace the previous process. Raise HandoverFailed to leave it running."""
 

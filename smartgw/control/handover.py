@@ -308,6 +308,8 @@ class Handover:
             HandoverFailed: `require_ready` is true, and only the running gateway is ready.
         """
         context = self._context
+        for feature in context.features:
+            feature.expect_takeover()
         await context.readiness.wait_for(takeover.hosts)
         # The previous process must not stop while one of our workers is being replaced.
         await context.data_plane.wait_started()

@@ -95,7 +95,7 @@ def _is_abandoned(path: Path, mtime: float) -> bool:
 def write_private(path: Path, text: str, *, flush: bool = False) -> None:
     """Atomically write a file that only its owner can read. Raises OSError.
 
-    With `flush`, a power loss leaves either the old or the new content, but never an empty file.
+    With `flush`, a power loss leaves the old or the new content, and the new once this returns.
     """
     # Use a fixed temporary name, so that the next write cleans up after a killed process.
     temp_path = path.with_name(f"{path.name}.new")
@@ -107,3 +107,9 @@ def write_private(path: Path, text: str, *, flush: bool = False) -> None:
             file.flush()
             os.fsync(descriptor)
     os.replace(temp_path, path)
+    if flush:
+        folder = os.open(path.parent, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            os.fsync(folder)
+        finally:
+            os.close(folder)

@@ -97,6 +97,8 @@ def prepare(directory: MachineDirectory, source: Source, cluster: str) -> None:
     write_private(_pending(directory), "")
     write_private(directory.cluster_key, source.secrets[cluster].cluster_key)
     write_private(directory.encryption_key, source.secrets[cluster].encryption_key)
+    secondary_key = source.secrets[cluster].secondary_encryption_key
+    write_private(directory.secondary_encryption_key, secondary_key)
 
 
 def check_repeat(

@@ -28,6 +28,9 @@ class MembershipRecords(Model):
         examples=[[{"id": "gw-1", "cluster": "east", "state": "active"}]],
         description="The machines in the order in which they joined.",
     )
+    rotations: list[dict[str, Any]] = Field(
+        examples=[[]], description="The latest rotation of each key."
+    )
     revision: int = Field(examples=[42], description="The highest revision among the records.")
 
 
@@ -44,7 +47,7 @@ class ProgressReport(Model):
     """A supervisor's report about its machine."""
 
     version: str = Field(max_length=64, examples=["1.0.0"])
-    progress: dict[Annotated[str, Field(max_length=64)], Annotated[str, Field(max_length=2000)]] = (
+    progress: dict[Annotated[str, Field(max_length=64)], Annotated[str, Field(max_length=8000)]] = (
         Field(max_length=16, examples=[{"nats": "ready"}])
     )
 
@@ -98,7 +101,7 @@ class MembershipApi(Endpoints, tag="installation"):
         The supervisor calls this once after `smartgw init`, with the operator token. The only
         machine must be the one that runs this gateway.
         """
-        _require_operator(call)
+        require_operator(call)
         try:
             membership = Membership.from_json(body.model_dump())
         except ValueError as error:
@@ -121,7 +124,7 @@ class MembershipApi(Endpoints, tag="installation"):
 
         The supervisor calls this with the operator token.
         """
-        _require_operator(call)
+        require_operator(call)
         machine_id = self._context.settings.gateway
 
         def plan(state: ConfigState) -> StateChange:
@@ -145,6 +148,6 @@ class MembershipApi(Endpoints, tag="installation"):
         return self._context.store
 
 
-def _require_operator(call: Call) -> None:
+def require_operator(call: Call) -> None:
     if call.caller is not Operator.caller:
         raise ApiError(403, "not_allowed", "only the machine's own supervisor may call this")

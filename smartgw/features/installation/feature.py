@@ -1,6 +1,7 @@
 """Connects the installation feature to the gateway."""
 
 import os
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -26,18 +27,22 @@ from smartgw.features.installation.problems import (
     MACHINE_EXCLUDED,
     MACHINE_FAILING,
     QUORUM_LOST,
+    ROTATION_STALLED,
 )
 from smartgw.features.installation.records import KINDS
+from smartgw.features.installation.rotation.api import RotationApi
+from smartgw.features.installation.rotation.service import RotationService, stalled_rotations
 from smartgw.features.installation.service import membership_of
 from smartgw.features.installation.tokens_api import GatewayTokensApi
 from smartgw.features.tunnels.feature import TunnelsFeature
+from smartgw.state.config_state import ConfigState, StateDiff
 
 
 class InstallationFeature(Feature):
     """The records of an installation that `smartgw init` created."""
 
     kinds = KINDS
-    problems = (MACHINE_DOWN, MACHINE_EXCLUDED, QUORUM_LOST, MACHINE_FAILING)
+    problems = (MACHINE_DOWN, MACHINE_EXCLUDED, QUORUM_LOST, MACHINE_FAILING, ROTATION_STALLED)
     api_tags = (Tag("installation", "The clusters and machines of an installation."),)
     path_parameters = (PathParameter("machine_id", "The ID of a machine.", example="gw-2"),)
 
@@ -52,19 +57,29 @@ class InstallationFeature(Feature):
         self._nats_health = NatsHealth()
         self._ownership = AppOwnership(context)
         self._lifecycle = MachineLifecycle(context, self._ownership)
+        self._rotations = RotationService(context)
 
     def routes(self) -> Iterable[BoundOperation]:
         yield from MembershipApi(self.context).bounds
         yield from GatewayTokensApi(self.context).bounds
         yield from JoinApi(self.context, self._ownership).bounds
         yield from MachinesApi(self.context, self._ownership).bounds
+        yield from RotationApi(self.context, self._rotations).bounds
+
+    async def load(self) -> None:
+        self._rotations.load()
+
+    def apply(self, state: ConfigState, changed: StateDiff) -> None:
+        self._rotations.wake()
 
     async def stop(self) -> None:
         await self._lifecycle.stop()
+        await self._rotations.stop()
 
     def findings(self) -> Iterable[Finding]:
-        membership = self._membership()
-        return () if membership is None else redundancy.findings(membership, self._nats_health)
+        if (membership := self._membership()) is not None:
+            yield from redundancy.findings(membership, self._nats_health)
+            yield from stalled_rotations(membership, time.time())
 
     async def status(self) -> Mapping[str, Any]:
         if (membership := self._membership()) is None:

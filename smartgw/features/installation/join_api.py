@@ -24,7 +24,6 @@ from smartgw.control.context import Context
 from smartgw.features.hosts.tokens import digest_of
 from smartgw.features.installation import changes
 from smartgw.features.installation.lifecycle import Placement, current_membership, store_of
-from smartgw.features.installation.machine.keys import seal
 from smartgw.features.installation.membership import Membership
 from smartgw.features.installation.ownership import AppOwnership, choice_required
 from smartgw.features.installation.records import (
@@ -38,6 +37,8 @@ from smartgw.features.installation.records import (
     MachineState,
     gateway_token_key,
 )
+from smartgw.features.installation.rotation.plan import check_not_switching
+from smartgw.features.installation.sealing import seal
 from smartgw.features.tunnels.anonymous_limit import HandshakeLimiter
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, StateUnavailable
@@ -288,7 +289,9 @@ def _read_machine(body: JoinRequest, own_cluster: str, now: float) -> Machine:
         changes.check_record(machine)
     except ValueError as error:
         raise BadBody(("/machine", str(error))) from None
-    return replace(machine, state="joining", joined_at=now, progress=(), ready=False)
+    return replace(
+        machine, state="joining", joined_at=now, progress=(), ready=False, other_keys=None
+    )
 
 
 def _is_admitted(membership: Membership, machine: Machine) -> bool:
@@ -303,6 +306,7 @@ def _check(token: GatewayToken, membership: Membership, machine: Machine) -> boo
     if _is_admitted(membership, machine):
         return False
     changes.check_vacancy(membership, machine.id, machine.address, machine.ports)
+    check_not_switching(membership)
     return True
 
 

@@ -28,6 +28,7 @@ from smartgw.features.installation.records import (
     GatewayToken,
     Machine,
 )
+from smartgw.features.installation.rotation.plan import after_removal
 from smartgw.features.installation.service import membership_of
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, Conflict, StateUnavailable
@@ -166,9 +167,12 @@ def removal(state: ConfigState, machine: Machine) -> StateChange:
 
 
 def _deletion(state: ConfigState, machine: Machine) -> StateChange:
-    """Return the change that deletes a machine's record, and its cluster's if it was the last."""
+    """Return the change that deletes a machine's record, and its cluster's if it was the last.
+
+    The change also starts the rotation of the shared secrets that the machine held.
+    """
     membership = current_membership(state)
-    change: dict[str, object] = {MACHINES.key(machine): None}
+    change: dict[str, object] = {MACHINES.key(machine): None, **after_removal(membership, machine)}
     cluster = membership.cluster(machine.cluster)
     if cluster is not None and len(membership.machines_in(cluster.id)) == 1:
         change[CLUSTERS.key(cluster)] = None

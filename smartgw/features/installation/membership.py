@@ -8,9 +8,11 @@ from smartgw.features.installation.records import (
     CLUSTER_CODEC,
     INSTALLATION_CODEC,
     MACHINE_CODEC,
+    ROTATION_CODEC,
     Cluster,
     Installation,
     Machine,
+    Rotation,
 )
 
 MEMBERSHIP_PATH: Final = "/api/v3/membership"
@@ -29,6 +31,7 @@ class Membership:
     installation: Installation
     clusters: tuple[Cluster, ...]
     machines: tuple[Machine, ...]
+    rotations: tuple[Rotation, ...] = ()
     revision: int = 0
 
     @property
@@ -45,6 +48,11 @@ class Membership:
     def trusted(self) -> tuple[Machine, ...]:
         """The machines whose keys are accepted."""
         return tuple(machine for machine in self.machines if machine.state != "removed")
+
+    @property
+    def rotating(self) -> tuple[Rotation, ...]:
+        """The key rotations that have not finished."""
+        return tuple(rotation for rotation in self.rotations if rotation.phase != "done")
 
     def machine(self, machine_id: str) -> Machine | None:
         return next((machine for machine in self.machines if machine.id == machine_id), None)
@@ -65,6 +73,7 @@ class Membership:
             "installation": INSTALLATION_CODEC.dump(self.installation),
             "clusters": [CLUSTER_CODEC.dump(cluster) for cluster in self.clusters],
             "machines": [MACHINE_CODEC.dump(machine) for machine in self.machines],
+            "rotations": [ROTATION_CODEC.dump(rotation) for rotation in self.rotations],
             "revision": self.revision,
         }
 
@@ -75,5 +84,6 @@ class Membership:
             installation=INSTALLATION_CODEC.load(document["installation"]),
             clusters=tuple(map(CLUSTER_CODEC.load, document["clusters"])),
             machines=tuple(map(MACHINE_CODEC.load, document["machines"])),
+            rotations=tuple(map(ROTATION_CODEC.load, document["rotations"])),
             revision=int(document["revision"]),
         )

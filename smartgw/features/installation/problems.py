@@ -30,3 +30,10 @@ MACHINE_EXCLUDED = ProblemType(
     effect="This gateway serves an outdated configuration, and receives no changes.",
     next="Take it out of DNS and stop it. To use it again, delete its directory and join anew.",
 )
+ROTATION_STALLED = ProblemType(
+    id="rotation_stalled",
+    severity=Severity.WARNING,
+    message="The rotation of the {title} is waiting: {obstacles}.",
+    effect="Requests are not affected, but the old key is still accepted.",
+    next="See what it needs with: smartgw rotate --status",
+)

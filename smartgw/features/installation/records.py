@@ -12,6 +12,7 @@ from pydantic import Field
 from smartgw.base.codec import OPTIONAL, Codec, UnixSeconds, sorted_pairs
 from smartgw.control.api.models import Id
 from smartgw.state.kinds import Kind
+from smartgw_hosts.protocol.identity import PublicKey
 
 INSTALLATION_KEY: Final = "installation.settings"
 
@@ -113,7 +114,7 @@ class MachineKeys:
 
 
 _PORTS: Final = Codec(Ports)
-_MACHINE_KEYS: Final = Codec(MachineKeys)
+MACHINE_KEYS_CODEC: Final = Codec(MachineKeys)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,6 +125,7 @@ class Machine:
         id: The ID of the machine, its gateway and its NATS server.
         address: The IP address at which other machines reach it.
         public_address: The IP address at which clients reach it.
+        other_keys: While `keys` are rotated, first their successors and then their predecessors.
         joined_at: When it joined, in Unix seconds.
         version: The installed version of Smart Gateway.
         ready: Whether its gateway has been ready since it began to join.
@@ -135,7 +137,8 @@ class Machine:
     address: str
     public_address: str
     ports: Annotated[Ports, _PORTS]
-    keys: Annotated[MachineKeys, _MACHINE_KEYS]
+    keys: Annotated[MachineKeys, MACHINE_KEYS_CODEC]
+    other_keys: Annotated[Annotated[MachineKeys, MACHINE_KEYS_CODEC] | None, OPTIONAL] = None
     state: MachineState
     joined_at: UnixSeconds
     version: str
@@ -145,7 +148,56 @@ class Machine:
     @property
     def trusted_keys(self) -> tuple[MachineKeys, ...]:
         """The keys that other machines accept from this one."""
-        return (self.keys,)
+        return (self.keys,) if self.other_keys is None else (self.keys, self.other_keys)
+
+
+RotatedKey = Literal["machine-keys", "cluster-key", "encryption-key"]
+RotationPhase = Literal["requested", "add", "switch", "drop", "done"]
+"""In `add` the machines accept the new key, in `switch` they start to use it, and in `drop` they
+stop accepting the old key."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rotation:
+    """The latest rotation of a key.
+
+    Attributes:
+        cluster: The cluster whose key is rotated, if `key` is `cluster-key`.
+        number: Counts the attempts, so that a machine's earlier reports are not mistaken for new.
+        since: When the phase began in Unix seconds, or 0 before the rotation has started.
+        new_key: The public half of a new shared key.
+        sealed: The new shared key's file, encrypted to the `MachineKeys.box` of each holder.
+        forced: Whether to continue although some hosts have not stored the new cluster key.
+        repeat: Whether to start over afterward, because a removed machine has the new key.
+    """
+
+    key: RotatedKey
+    cluster: Id | None = None
+    number: int = 0
+    phase: RotationPhase = "requested"
+    since: UnixSeconds = 0.0
+    new_key: str = ""
+    sealed: Annotated[tuple[tuple[str, str], ...], sorted_pairs(dict[str, str])] = ()
+    forced: bool = False
+    repeat: bool = False
+
+    @property
+    def id(self) -> str:
+        return self.key if self.cluster is None else f"{self.key}-{self.cluster}"
+
+    @property
+    def title(self) -> str:
+        name = self.key.replace("-", " ")
+        return name if self.cluster is None else f"{name} of {self.cluster}"
+
+    @property
+    def new_key_id(self) -> str:
+        return PublicKey.parse(self.new_key).key_id
+
+    @property
+    def switching(self) -> bool:
+        """Whether machines may already use the new key, so that the rotation can only go on."""
+        return self.phase in ("switch", "drop")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -173,6 +225,7 @@ _GATEWAY_TOKEN_CODEC: Final = Codec(GatewayToken)
 INSTALLATION_CODEC: Final = Codec(Installation)
 CLUSTER_CODEC: Final = Codec(Cluster)
 MACHINE_CODEC: Final = Codec(Machine)
+ROTATION_CODEC: Final = Codec(Rotation)
 
 INSTALLATIONS: Final = Kind(
     prefix="installation",
@@ -218,4 +271,16 @@ GATEWAY_TOKENS: Final = Kind(
     history="none",
     versioned=False,
 )
-KINDS: Final = (INSTALLATIONS, CLUSTERS, MACHINES, GATEWAY_TOKENS)
+ROTATIONS: Final = Kind(
+    prefix="rotations",
+    model=Rotation,
+    key=lambda rotation: f"rotations.{rotation.id}",
+    read=ROTATION_CODEC.load,
+    write=ROTATION_CODEC.dump,
+    listed=lambda _: True,
+    is_restored=False,
+    is_exclusive=lambda *_: True,  # a phase must not begin while a machine is being admitted
+    history="none",
+    versioned=False,
+)
+KINDS: Final = (INSTALLATIONS, CLUSTERS, MACHINES, GATEWAY_TOKENS, ROTATIONS)

@@ -9,9 +9,11 @@ from smartgw.features.installation.records import (
     INSTALLATION_KEY,
     KINDS,
     MACHINES,
+    ROTATIONS,
     Cluster,
     Installation,
     Machine,
+    Rotation,
 )
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.kinds import Record, key_of, kind_of
@@ -24,11 +26,14 @@ def membership_of(state: ConfigState) -> Membership | None:
         return None
     clusters = state.listed_records(CLUSTERS.prefix, Cluster)
     machines = state.listed_records(MACHINES.prefix, Machine)
+    rotations = state.listed_records(ROTATIONS.prefix, Rotation)
+    keys = (*_keys(state), *state.listed(ROTATIONS.prefix))
     return Membership(
         installation=installation,
         clusters=tuple(sorted(clusters, key=lambda cluster: cluster.id)),
         machines=tuple(sorted(machines, key=lambda machine: (machine.joined_at, machine.id))),
-        revision=max(entry.revision for entry in map(state.stored, _keys(state)) if entry),
+        rotations=tuple(sorted(rotations, key=lambda rotation: rotation.id)),
+        revision=max(entry.revision for entry in map(state.stored, keys) if entry),
     )
 
 

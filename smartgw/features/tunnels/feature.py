@@ -77,6 +77,10 @@ class TunnelsFeature(Feature):
     async def release_sockets(self) -> None:
         self.service.hand_over(self._successors)
 
+    def expect_takeover(self) -> None:
+        # Hosts connect only after the takeover, so readiness must not wait for them.
+        self.service.is_successor = True
+
     async def take_over(self, takeover: Takeover) -> None:
         """Make every process hold requests for the tunneled hosts that are about to reconnect."""
         await takeover.sync(

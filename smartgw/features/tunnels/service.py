@@ -275,7 +275,7 @@ class HostTunnels:
         self._replicas: tuple[TunnelReplica, ...] = ()
         self._poll_task: asyncio.Task[None] | None = None
         self._started_at = self._complete_at = math.inf
-        self._is_successor = False
+        self.is_successor = False
         self._successors: Sequence[TunnelReplica] = ()
         self._successors_until = 0.0
         self._inherited: dict[str, Enrollment] = {}
@@ -327,7 +327,7 @@ class HostTunnels:
         expires_at = self._started_at + self._gateway.settings.discovery.unhealthy_ttl
         return (
             0
-            if self._is_successor or time.monotonic() >= expires_at
+            if self.is_successor or time.monotonic() >= expires_at
             else self._state.tunneled_before
         )
 
@@ -343,7 +343,7 @@ class HostTunnels:
     def wait_reasons(self) -> Sequence[str]:
         """Return the reasons why a newly started gateway is still waiting for hosts."""
         # After a handover, requests are held until hosts reconnect, so the gateway stays ready.
-        if self._is_successor or time.monotonic() >= self._started_at + START_SECONDS:
+        if self.is_successor or time.monotonic() >= self._started_at + START_SECONDS:
             return ()
         connected, expected = min(self._counts().values(), default=0), self._expected_count()
         if connected >= expected:
@@ -447,7 +447,7 @@ class HostTunnels:
 
     def expect(self, known: Sequence[object]) -> None:
         """Hold requests for the previous generation's hosts while they reconnect."""
-        now, self._is_successor = time.monotonic(), True
+        now = time.monotonic()
         for host_id, boot, fields in cast("Sequence[tuple[str, int, dict[str, object]]]", known):
             host = KnownHost(host_id, boot, read_description(fields))
             key = host.description.key

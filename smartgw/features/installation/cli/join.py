@@ -12,8 +12,8 @@ import socketserver
 import sys
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from importlib.metadata import version
 from pathlib import Path
 from socket import AF_INET, AF_INET6, create_connection
@@ -32,8 +32,8 @@ from smartgw.features.installation.cli.options import (
     PLACEMENT_OPTIONS,
     directory_from,
 )
-from smartgw.features.installation.cli.pinned import CONNECT_TIMEOUT, PinnedGateway
-from smartgw.features.installation.cli.waiting import wait_for_machine
+from smartgw.features.installation.cli.pinned import CONNECT_TIMEOUT, KeysSwitching, PinnedGateway
+from smartgw.features.installation.cli.waiting import TIMEOUT_SECONDS, wait_for_machine
 from smartgw.features.installation.invitation import Invitation
 from smartgw.features.installation.machine.config import write_config
 from smartgw.features.installation.machine.directory import MachineDirectory
@@ -73,7 +73,9 @@ def run(args: argparse.Namespace) -> int:
         hostname=invitation.hostname,
     )
     try:
-        machine = _resume(args, directory, gateway) or _join(args, directory, gateway, invitation)
+        machine = _resume(args, directory, gateway) or _after_rotation(
+            lambda: _join(args, directory, gateway, invitation)
+        )
     except OSError as error:
         raise CommandError(f"{error.filename or directory.root}: {error.strerror}") from None
     except keyfile.KeyFileError as error:
@@ -131,6 +133,19 @@ def _resume(
         return None
     _reject_changes(args, directory, machine)
     return machine
+
+
+def _after_rotation(attempt: Callable[[], Machine]) -> Machine:
+    """Repeat an attempt to join for as long as a key rotation prevents it."""
+    with suppress(KeysSwitching):
+        return attempt()
+    print_error("smartgw join", "waiting for the installation to finish rotating its keys")
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    while time.monotonic() < deadline:
+        time.sleep(2.0)
+        with suppress(KeysSwitching):
+            return attempt()
+    return attempt()
 
 
 def _join(

@@ -11,6 +11,7 @@ from smartgw.cli.output import print_result
 from smartgw.cli.parser import JSON, Command, argument
 from smartgw.features.installation.cli.options import DIR, PLACEMENT_OPTIONS, directory_from
 from smartgw.features.installation.cli.pinned import PinnedGateway
+from smartgw.features.installation.cli.rotate import REMOVAL_NOTICE
 from smartgw.features.installation.cli.setup import dns_record
 from smartgw.features.installation.cli.waiting import wait_until
 from smartgw.features.installation.machine.directory import MachineDirectory
@@ -107,6 +108,7 @@ def _summary(args: argparse.Namespace, membership: Membership, machine_id: str) 
     machine = membership.machine(machine_id)
     if not args.force:
         yield f'"{machine_id}" has left the installation, and its keys and data were deleted.'
+        yield REMOVAL_NOTICE
     else:
         yield f'The keys and data of "{machine_id}" were deleted.'
         if any(other.id != machine_id for other in membership.machines):

@@ -20,6 +20,10 @@ _RESPONSE_TIMEOUT: Final = 30.0
 _MAX_RESPONSE_BYTES: Final = 4 << 20
 
 
+class KeysSwitching(CommandError):
+    """The installation is switching keys, so the request may succeed if it is repeated later."""
+
+
 class WrongKey(CommandError):
     """The server did not prove that it holds a pinned key."""
 
@@ -92,4 +96,7 @@ class PinnedGateway:
             ) from None
         finally:
             connection.close()
-        return response_body(ApiResponse(response.status, document, etag=None))
+        answer = ApiResponse(response.status, document, etag=None)
+        if answer.detail("reason") == "rotation_in_progress":
+            raise KeysSwitching(answer.error)
+        return response_body(answer)

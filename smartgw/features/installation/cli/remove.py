@@ -10,6 +10,7 @@ from smartgw.cli.output import print_error, print_result
 from smartgw.cli.parser import Command, argument, argument_type
 from smartgw.cli.suggest import did_you_mean
 from smartgw.features.installation.cli.options import PLACEMENT_OPTIONS, directory_from
+from smartgw.features.installation.cli.rotate import REMOVAL_NOTICE
 from smartgw.features.installation.cli.setup import dns_record
 from smartgw.features.installation.cli.waiting import (
     fetch_membership,
@@ -90,6 +91,7 @@ def _continue_alone(
 
 def _summary(membership: Membership, machine: Machine, stranded: Sequence[str]) -> Iterator[str]:
     yield f'"{machine.id}" was removed, and its keys are no longer accepted.'
+    yield REMOVAL_NOTICE
     record = " ".join(dns_record(membership.installation.domain, machine))
     yield f"Delete this DNS record if it still exists: {record}"
     if stranded:

@@ -14,9 +14,9 @@ from typing import Final
 from nacl.exceptions import CryptoError
 from nacl.public import PrivateKey, SealedBox
 
-from smartgw.features.installation.machine.keys import seal
 from smartgw.features.installation.machine.steps import LocalMachine
 from smartgw.features.installation.records import Machine
+from smartgw.features.installation.sealing import seal
 from smartgw_hosts import keyfile
 
 STEP: Final = "backup"
@@ -28,6 +28,7 @@ class SharedSecrets:
 
     cluster_key: str
     encryption_key: str
+    secondary_encryption_key: str
 
 
 class BackupKey:
@@ -72,11 +73,14 @@ class BackupKeyStep:
         secrets = SharedSecrets(
             cluster_key=machine.directory.cluster_key.read_text(),
             encryption_key=machine.directory.encryption_key.read_text(),
+            secondary_encryption_key=machine.directory.secondary_encryption_key.read_text(),
         )
         # Encryption is randomized, and every new value is a write to the shared state.
         if (recipient, secrets) != self._inputs:
-            key_id = keyfile.load(machine.directory.encryption_key).public_key.key_id
-            self._published = f"{key_id} {seal(recipient, json.dumps(asdict(secrets)).encode())}"
+            paths = (machine.directory.encryption_key, machine.directory.secondary_encryption_key)
+            key_ids = dict.fromkeys(keyfile.load(path).public_key.key_id for path in paths)
+            sealed = seal(recipient, json.dumps(asdict(secrets)).encode())
+            self._published = " ".join((*key_ids, sealed))
             self._inputs = recipient, secrets
         return self._published
 

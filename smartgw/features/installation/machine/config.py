@@ -87,7 +87,10 @@ def settings(
         },
         "state": {"dir": directory.data / "gateway", "bucket": "smartgw"},
         "identity": {"seed_file": directory.cluster_key},
-        "encryption": {"key_file": directory.encryption_key},
+        "encryption": {
+            "key_file": directory.encryption_key,
+            "secondary_key_file": directory.secondary_encryption_key,
+        },
         "peers": {"file": directory.cluster_directory},
     }
 

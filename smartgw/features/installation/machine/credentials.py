@@ -24,6 +24,8 @@ def write_credentials(
     write_if_changed(directory.tls_key, keys.tls_key)
     write_if_changed(directory.tls_certificate, keys.certificate(addresses, now))
     write_if_changed(directory.nats_credentials, credentials.text)
+    if directory.encryption_key.exists() and not directory.secondary_encryption_key.exists():
+        write_if_changed(directory.secondary_encryption_key, directory.encryption_key.read_text())
 
 
 class CredentialsStep:

@@ -79,6 +79,20 @@ class MachineDirectory:
         return self.keys / "encryption.seed"
 
     @property
+    def secondary_encryption_key(self) -> Path:
+        """The file that `encryption.secondary_key_file` names. Outside a rotation it is a copy."""
+        return self.keys / "encryption-secondary.seed"
+
+    def retired_encryption_key(self, key_id: str) -> Path:
+        """A former encryption key, which `smartgw restore` needs for earlier backups."""
+        return self.keys / f"encryption-{key_id}.seed"
+
+    @property
+    def next_machine_key(self) -> Path:
+        """The successor of `machine_key`, while the other machines learn to trust it."""
+        return self.keys / "machine-next.seed"
+
+    @property
     def machine_key(self) -> Path:
         """The seed from which the private halves of `MachineKeys` are derived."""
         return self.keys / "machine.seed"

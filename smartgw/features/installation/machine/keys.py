@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from nacl.exceptions import CryptoError
-from nacl.public import PrivateKey, PublicKey, SealedBox
+from nacl.public import PrivateKey, SealedBox
 
 from smartgw.base.os.scratch import write_private
 from smartgw.features.installation.machine.directory import MachineDirectory
@@ -158,15 +158,10 @@ def new_accounts() -> tuple[str, str]:
     return NKey("A", os.urandom(32)).public_key, NKey("A", os.urandom(32)).public_key
 
 
-def seal(box: str, secret: bytes) -> str:
-    """Encrypt a secret so that only the machine with this `MachineKeys.box` can read it."""
-    return base64.b64encode(SealedBox(PublicKey(base64.b64decode(box))).encrypt(secret)).decode()
-
-
 def write_if_changed(path: Path, text: str) -> bool:
     """Write a private file unless it already has this content. Return whether it was written."""
     with contextlib.suppress(FileNotFoundError):
         if path.read_bytes() == text.encode():
             return False
-    write_private(path, text)
+    write_private(path, text, flush=True)
     return True

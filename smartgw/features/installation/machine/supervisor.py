@@ -22,6 +22,7 @@ from smartgw.features.installation.machine.credentials import CredentialsStep
 from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.machine.nats.step import NatsStep
 from smartgw.features.installation.machine.processes import REPORT_AFTER, Process, rotate_log
+from smartgw.features.installation.machine.rotation import RotationStep
 from smartgw.features.installation.machine.services import MachineServices, smartgw_command
 from smartgw.features.installation.machine.status import (
     SupervisorStatus,
@@ -39,6 +40,7 @@ STEPS: Final[Sequence[Callable[[], Step]]] = (
     CredentialsStep,
     ClusterListStep,
     NatsStep,
+    RotationStep,
     BackupKeyStep,
 )
 

@@ -1,0 +1,205 @@
+"""`smartgw rotate` with real servers (contract 18)."""
+
+import contextlib
+import json
+import signal
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from smartgw.app import load_kinds
+from smartgw.features.backup.archive import read_backup
+from smartgw.features.installation.machine.backup_key import BackupKey
+from smartgw_hosts import keyfile
+from tests.support.cli.host import host
+from tests.support.gateway import wait_until
+from tests.support.installation import DOMAIN, InstalledMachine
+from tests.support.programs import SMARTGW, Program
+from tests.support.raw_http import Downstream
+from tests.support.servers import free_port
+from tests.support.upstreams import Upstream, serve
+
+pytestmark = pytest.mark.slow
+
+
+def _succeeds(result: tuple[int, str, str]) -> str:
+    code, output, errors = result
+    assert code == 0, output + errors
+    return output
+
+
+def _rotate(machine: InstalledMachine) -> str:
+    """Rotate all keys, which can take longer than tests wait for a command."""
+    command = Program([*SMARTGW, "rotate", "--dir", str(machine.directory.root)])
+    output, errors = command.communicate(240)
+    return _succeeds((command.wait(), output, errors))
+
+
+def _request_shop(machine: InstalledMachine) -> object:
+    try:
+        with Downstream((machine.address, machine.ports.http)) as client:
+            client.send(b"GET / HTTP/1.1\r\nHost: shop.%b\r\n\r\n" % DOMAIN.encode())
+            return client.read_response().status
+    except Exception as error:
+        return repr(error)
+
+
+@contextlib.contextmanager
+def _no_request_fails(*machines: InstalledMachine) -> Iterator[None]:
+    wait_until(lambda: all(_request_shop(machine) == 200 for machine in machines))
+    results: Counter[object] = Counter()
+    done = threading.Event()
+
+    def send() -> None:
+        while not done.wait(0.05):
+            results.update(map(_request_shop, machines))
+
+    thread = threading.Thread(target=send)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+    assert results.keys() == {200}, results
+
+
+def _enroll(machine: InstalledMachine, key: Path) -> None:
+    public_key = keyfile.generate(key).public_key.text
+    machine.api.put(f"/api/v3/enrollments/east/{key.stem}", {"key": public_key, "apps": ["shop"]})
+
+
+@contextlib.contextmanager
+def _shop(machine: InstalledMachine, key: Path) -> Iterator[None]:
+    """Run a tunnel host for the app `shop`, which pins the current cluster key."""
+    machine.api.put("/api/v3/apps/shop", {"label": "shop", "plain_http": True, "owner": "east"})
+    _enroll(machine, key)
+    app = Upstream(serve)
+    options = ["--app", "shop", "--id", key.stem, "--key", str(key)]
+    options += ["--tunnel", f"https://{machine.address}:{machine.ports.peers}"]
+    options += ["--pin", machine.membership.clusters[0].keys[0]]
+    process = Program([*SMARTGW, "host", app.address, *options])
+    try:
+        yield
+    finally:
+        process.kill()
+        process.communicate()
+        app.close()
+
+
+def _key_files(machine: InstalledMachine) -> set[str]:
+    directory = machine.directory
+    paths = (
+        directory.cluster_key,
+        directory.encryption_key,
+        directory.secondary_encryption_key,
+        directory.machine_key,
+        directory.tls_key,
+        directory.nats_credentials,
+    )
+    return {path.read_text() for path in paths}
+
+
+def _keys_for_backup(machine: InstalledMachine, path: Path) -> Counter[str]:
+    """Take a backup, and return the number of secrets by the ID of their encryption key."""
+    _succeeds(machine.run("backup", str(path)))
+    load_kinds()
+    return read_backup(path).required_keys()
+
+
+def test_every_key_is_replaced_without_failing_a_request(tmp_path: Path) -> None:
+    backup = tmp_path / "backup"
+    with InstalledMachine(tmp_path) as machine:
+        machine.init("--cluster", "east")
+        machine.api.put("/api/v3/secrets/token", {"value": "hunter2"})
+        with _shop(machine, tmp_path / "shop-1.seed"), _no_request_fails(machine):
+            # The tenant's secret, the built-in CA's key and a certificate's key.
+            wait_until(lambda: _keys_for_backup(machine, backup).total() >= 3)
+            old_files = _key_files(machine)
+            output = _rotate(machine)
+
+        assert "Take a new one with: smartgw backup" in output
+        assert not old_files & _key_files(machine)
+        new_id = keyfile.load(machine.directory.encryption_key).public_key.key_id
+        assert _keys_for_backup(machine, backup).keys() == {new_id}
+        cluster_key = keyfile.load(machine.directory.cluster_key).public_key.text
+        assert machine.membership.clusters[0].keys == (cluster_key,)
+        assert len(machine.membership.machines[0].trusted_keys) == 1
+
+        key_file = tmp_path / "new-backup.key"
+        _succeeds(machine.run("rotate", "backup-key", "--key-file", str(key_file)))
+        wait_until(lambda: BackupKey(key_file).secrets_of(machine.membership.machines[0]))
+
+
+def test_offline_host_is_named_and_the_rotation_survives_a_power_loss(tmp_path: Path) -> None:
+    with InstalledMachine(tmp_path) as machine:
+        machine.init("--cluster", "east")
+        machine.api.put("/api/v3/apps/shop", {})
+        _enroll(machine, tmp_path / "laptop.seed")
+        old_key = machine.directory.cluster_key.read_text()
+
+        code, output, _ = machine.run("rotate", "cluster-key", "--timeout", "0")
+        assert code == 1
+        assert "continues by itself" in output
+        wait_until(lambda: "lack the new key: laptop" in machine.run("rotate", "--status")[1])
+        assert machine.directory.cluster_key.read_text() == old_key
+
+        machine.run("rotate", "--force", "--timeout", "0")
+        wait_until(lambda: machine.directory.cluster_key.read_text() != old_key)
+        machine.stop(signal.SIGKILL)
+        machine.start()
+
+        wait_until(lambda: not machine.membership.rotating)
+        rotations = json.loads(_succeeds(machine.run("rotate", "--status", "--json")))["rotations"]
+        assert [(entry["id"], entry["phase"]) for entry in rotations] == [
+            ("cluster-key-east", "done")
+        ]
+
+
+def _shared_keys(machine: InstalledMachine) -> tuple[str, str]:
+    return machine.directory.cluster_key.read_text(), machine.directory.encryption_key.read_text()
+
+
+@pytest.mark.timeout(600)
+def test_two_clusters_rotate_together_and_a_removed_machine_loses_its_secrets(
+    tmp_path: Path,
+) -> None:
+    with contextlib.ExitStack() as stack:
+        first, second, west = machines = [
+            stack.enter_context(InstalledMachine(tmp_path, f"gw-{n}", address=f"127.0.0.{n}"))
+            for n in (1, 2, 3)
+        ]
+        first.init("--cluster", "east")
+        first.api.put("/api/v3/secrets/token", {"value": "hunter2"})
+        first.api.put("/api/v3/apps/shop", {"plain_http": True, "owner": "east"})
+        token = json.loads(_succeeds(first.run("invite", "host", "--app", "shop", "--json")))[
+            "join"
+        ]
+        second.set_up("join", first.invite())
+        west.set_up("join", first.invite(), "--cluster", "west", "--pin")
+        app = stack.enter_context(contextlib.closing(Upstream(serve)))
+        options = ("--join", token, "--listen", f"127.0.0.1:{free_port()}")
+        stack.enter_context(host(app.address, *options, XDG_STATE_HOME=str(tmp_path / "host")))
+
+        with _no_request_fails(first, west):
+            old_files = [_key_files(machine) for machine in machines]
+            _rotate(first)
+            for machine, old in zip(machines, old_files, strict=True):
+                assert not old & _key_files(machine)
+            held = _shared_keys(second)
+            assert _shared_keys(first) == held
+            west_key, encryption_key = _shared_keys(west)
+            assert (west_key == held[0], encryption_key == held[1]) == (False, True)
+
+        second.stop(signal.SIGKILL)
+        _succeeds(first.run("remove", second.id, "--force"))
+        with _no_request_fails(first, west):
+            wait_until(lambda: first.membership.rotating)
+            wait_until(lambda: not first.membership.rotating, 240)
+        assert not {*held} & (_key_files(first) | _key_files(west))
+        assert _shared_keys(west) == (west_key, _shared_keys(first)[1])
+        new_id = keyfile.load(first.directory.encryption_key).public_key.key_id
+        assert _keys_for_backup(first, tmp_path / "backup").keys() == {new_id}
