@@ -60,6 +60,28 @@ def _find_in_wheel() -> str | None:
     return str(path) if os.access(path, os.X_OK) else None
 
 
+def valkey_command(
+    program: str, socket: Path, folder: Path, *, save_seconds: int | None = None
+) -> list[str]:
+    """Return the command for a server that listens only on a Unix socket.
+
+    With `save_seconds`, the server saves changed counters to `folder` at that interval.
+    """
+    options = {
+        "port": "0",
+        "unixsocket": str(socket),
+        "unixsocketperm": "700",
+        "dir": str(folder),
+        "loglevel": "warning",
+        "save": "" if save_seconds is None else f"{save_seconds} 1",
+        "stop-writes-on-bgsave-error": "no",  # a full disk must not stop the counting
+        "appendonly": "no",
+        "maxmemory": f"{MEMORY_MIB}mb",
+        "maxmemory-policy": "noeviction",
+    }
+    return [program, *(word for name, value in options.items() for word in (f"--{name}", value))]
+
+
 class EmbeddedValkey:
     """A supervised Valkey process.
 
@@ -95,36 +117,12 @@ class EmbeddedValkey:
         process = self._process
         return None if process is None or process.returncode is not None else process.pid
 
-    def _command(self) -> list[str]:
-        return [
-            self._program,
-            "--port",
-            "0",
-            "--unixsocket",
-            self._socket,
-            "--unixsocketperm",
-            "700",
-            "--dir",
-            str(self._folder.path),
-            "--loglevel",
-            "warning",
-            # Counters expire within a minute, so they are not worth persisting.
-            "--save",
-            "",
-            "--appendonly",
-            "no",
-            "--maxmemory",
-            f"{MEMORY_MIB}mb",
-            "--maxmemory-policy",
-            "noeviction",
-        ]
-
     async def _spawn(self) -> None:
         with contextlib.suppress(FileNotFoundError):
             os.unlink(self._socket)
         parent = os.getpid()
         self._process = await asyncio.create_subprocess_exec(
-            *self._command(),
+            *valkey_command(self._program, Path(self._socket), self._folder.path),
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.DEVNULL,
             stderr=asyncio.subprocess.DEVNULL,

@@ -30,6 +30,8 @@ TIMEOUT: Final = 1.0
 """Seconds that a call waits for Redis."""
 _MAX_RETIRED: Final = 8
 """Maximum timed-out connections that are kept open to receive a late reply."""
+_TRANSIENT: Final = (None, StoreFault.TIMEOUT, StoreFault.CLOSED)
+"""The faults after which a call waits. A closed connection may only mean a change of primary."""
 _PURGE_AFTER: Final = 256
 """Maximum number of expired charges left in the queue before they are purged."""
 
@@ -83,7 +85,7 @@ class BudgetCounters(SharedCounters):
             False if Redis is down rather than slow, or if the queue is full.
         """
         breaker = self._limits.breaker
-        is_down = not breaker.closed and breaker.fault not in (None, StoreFault.TIMEOUT)
+        is_down = not breaker.closed and breaker.fault not in _TRANSIENT
         if self._connection is None and is_down:
             return False
         charge = _Charge(checks, callback, context, tenant, self._loop.time() + self._timeout)

@@ -225,6 +225,8 @@ class Limits:
         """`handler` resumes requests that waited for Redis."""
         rates = settings.rate_limits
         self.store: SharedCounters | None = None
+        self._redis: SharedCounters | None = None
+        self._is_alone = False
         self._handler = handler
         self._span = Span.of(rates.window)
         self._seconds = math.ceil(rates.window)
@@ -249,23 +251,34 @@ class Limits:
 
     def start(self, store: SharedCounters | None) -> None:
         """Connect to Redis, if configured, and start evicting idle callers' windows."""
-        self.store = self.meter.store = store
+        self._redis = store
+        self.set_alone(self._is_alone)
         if store is not None:
             store.start()
             self.meter.app_store = BudgetCounters(store)
         self._clean_up()
 
+    def set_alone(self, is_alone: bool) -> None:
+        """Count rate limits in memory while no other process shares them.
+
+        App budgets stay in Redis, where they survive a restart of the gateway.
+        """
+        if self._is_alone and not is_alone and self._redis is not None:
+            self._redis.breaker.enforce_local_counts(asyncio.get_running_loop().time())
+        self._is_alone = is_alone
+        self.store = self.meter.store = None if is_alone else self._redis
+
     async def wait_for_first_connect(self) -> None:
         """Wait up to one second for the first Redis connection attempt to finish."""
-        if self.store is not None:
-            await self.store.tried.wait()
+        if self._redis is not None:
+            await self._redis.tried.wait()
 
     async def stop(self) -> None:
         """Disconnect from Redis."""
         if self._timer is not None:
             self._timer.cancel()
-        if self.store is not None:
-            await self.store.stop()
+        if self._redis is not None:
+            await self._redis.stop()
         if self.meter.app_store is not None:
             await self.meter.app_store.stop()
 
@@ -520,7 +533,7 @@ class Limits:
         wait: int,
         results: Sequence[int],
     ) -> None:
-        store = self.store
+        store = self._redis
         assert store is not None
         now = _ns() // 1000
         reason: Reason | None = None

@@ -85,6 +85,7 @@ def settings(
             "credentials_file": directory.nats_credentials,
             "tls_ca": directory.tls_roots,
         },
+        "redis": {"servers": [directory.redis_url]},
         "state": {"dir": directory.data / "gateway", "bucket": "smartgw"},
         "identity": {"seed_file": directory.cluster_key},
         "encryption": {

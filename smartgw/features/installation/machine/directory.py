@@ -142,6 +142,25 @@ class MachineDirectory:
         return self.root / "backup.key"
 
     @property
+    def redis_socket(self) -> Path:
+        """The socket that `redis.servers` names: a link to Valkey's or the relay's socket."""
+        return self.run / "redis.sock"
+
+    @property
+    def redis_url(self) -> str:
+        return f"unix://{self.redis_socket}"
+
+    @property
+    def valkey_socket(self) -> Path:
+        """The socket of this machine's Valkey."""
+        return self.run / "valkey.sock"
+
+    @property
+    def redis_relay_socket(self) -> Path:
+        """The socket on which the supervisor relays connections to another machine's Valkey."""
+        return self.run / "relay.sock"
+
+    @property
     def _membership(self) -> Path:
         return self.managed / "membership.json"
 

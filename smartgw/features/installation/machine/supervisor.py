@@ -31,6 +31,7 @@ from smartgw.features.installation.machine.status import (
 )
 from smartgw.features.installation.machine.steps import LocalMachine, Step
 from smartgw.features.installation.machine.sync import MembershipSync
+from smartgw.features.installation.machine.valkey.step import ValkeyStep
 from smartgw.features.installation.membership import Membership
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait
@@ -39,6 +40,7 @@ STEPS: Final[Sequence[Callable[[], Step]]] = (
     # The steps run in this order, and the gateway starts after the first round.
     CredentialsStep,
     ClusterListStep,
+    ValkeyStep,  # before NATS, which can take a long time
     NatsStep,
     RotationStep,
     BackupKeyStep,

@@ -1,0 +1,60 @@
+"""18.50, 18.53: the gateways of a cluster share their rate limits without any configuration."""
+
+import http.client
+import signal
+import tempfile
+from contextlib import closing
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from tests.support.gateway import wait_until
+from tests.support.installation import DOMAIN, InstalledMachine
+
+pytestmark = pytest.mark.slow
+
+
+def is_limited(machine: InstalledMachine, app_id: str) -> bool:
+    with closing(http.client.HTTPConnection(machine.address, machine.ports.http)) as connection:
+        connection.request("GET", "/", headers={"Host": f"{app_id}.{DOMAIN}"})
+        return connection.getresponse().status == 429
+
+
+def redis_status(machine: InstalledMachine) -> dict[str, int]:
+    return dict(machine.api.get("/api/v3/status")["redis"])
+
+
+def test_rate_limits_follow_the_machines() -> None:
+    app_ids = (f"app{number}" for number in count())
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        InstalledMachine(Path(folder), "gw-1") as first,
+        InstalledMachine(Path(folder), "gw-2") as second,
+    ):
+
+        def new_app() -> str:
+            app_id = next(app_ids)
+            first.api.put(f"/api/v3/apps/{app_id}?wait=10", {"limit": 1, "plain_http": True})
+            return app_id
+
+        def counts_in_memory() -> bool:
+            app_id = new_app()
+            before = redis_status(first)["checks"]
+            assert [is_limited(first, app_id) for _ in range(2)] == [False, True]
+            return redis_status(first)["checks"] == before
+
+        def is_shared() -> bool:
+            app_id = new_app()
+            return not is_limited(first, app_id) and is_limited(second, app_id)
+
+        first.init()
+        wait_until(counts_in_memory)
+        second.set_up("join", first.invite())
+        wait_until(is_shared)
+
+        # With one of two machines lost, NATS has no quorum.
+        first.stop(signal.SIGKILL)
+        link = second.directory.redis_socket
+        wait_until(lambda: link.resolve() == second.directory.valkey_socket.resolve())
+        wait_until(lambda: redis_status(second)["disconnected_processes"] == 0)
