@@ -29,6 +29,7 @@ from smartgw.commands.proxy_site import APP, HOST, Site, prepare_site
 from smartgw.features.apps.cli.options import WRITABLE_FIELDS
 from smartgw.features.certificates.cli import root_path
 from smartgw.features.installation.cli.options import ACME_OPTIONS, port_option
+from smartgw.features.installation.machine.status import read_status
 
 EXAMPLES = """\
 The domain's DNS records must point to this machine. The certificate comes from Let's Encrypt, and
@@ -57,7 +58,8 @@ def run(args: argparse.Namespace) -> int:
         children: list[Child] = []
 
         def start(name: str, command: Sequence[str]) -> None:
-            children.append(Child(name, command, folder / f"{name}.log", guard, os.environ))
+            log = folder / f"{name}.log"
+            children.append(Child(name, command, log, guard, os.environ, imported=True))
 
         try:
             site = prepare_site(folder, args)
@@ -66,7 +68,7 @@ def run(args: argparse.Namespace) -> int:
             progress.show("starting ...")
             gateway = ApiEndpoint(f"127.0.0.1:{site.machine.ports.internal}")
             wait_for(
-                lambda: _register_app(gateway, args.names, signals),
+                lambda: _is_ready(site, signals) and _register_app(gateway, args.names),
                 children,
                 _START_TIMEOUT,
                 "the gateway to respond",
@@ -96,9 +98,17 @@ def _folder(save_dir: Path | None) -> Iterator[Path]:
         yield save_dir.absolute()
 
 
-def _register_app(gateway: ApiEndpoint, names: Sequence[str], signals: Signals) -> bool:
-    """Register the app and its domains. Return False if the gateway is not ready yet."""
+def _is_ready(site: Site, signals: Signals) -> bool:
+    """Return whether the gateway has started. Raises CommandError if it keeps failing."""
     signals.check()
+    status = read_status(site.directory)
+    if status is not None and status.errors:
+        raise CommandError(status.describe_errors())
+    return status is not None and status.ready
+
+
+def _register_app(gateway: ApiEndpoint, names: Sequence[str]) -> bool:
+    """Register the app and its domains. Return False if the gateway is not ready yet."""
     path = f"/api/v3/apps/{APP}"
     body: dict[str, Any] = {"hostnames": sorted(set(names))}
     try:

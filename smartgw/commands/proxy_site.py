@@ -3,10 +3,11 @@
 import argparse
 import json
 import os
+import random
 import re
 import sys
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -35,6 +36,8 @@ HOST: Final = "site-1"
 _MACHINE: Final = "site-gateway"
 _LOOPBACK: Final = "127.0.0.1"
 _PUBLIC_PORTS: Final = ("http", "https")
+_PRIVATE_PORT_RANGE: Final = range(61_000, 65_536)
+"""Above Linux's ephemeral ports, so that a saved site finds its ports free at the next start."""
 _SMARTGW: Final = (sys.executable, "-Pm", "smartgw")
 _UNIT: Final = """\
 # Written by `smartgw proxy`. To have systemd run the site:
@@ -131,10 +134,13 @@ def prepare_site(folder: Path, args: argparse.Namespace) -> Site:
 
 def _create(directory: MachineDirectory, args: argparse.Namespace) -> Machine:
     installation = new_installation(args, BASE_DOMAIN)
-    wanted = Ports(**given_ports(args))
     allocator = PortAllocator()
-    chosen = {name: allocator.choose(port) for name, port in asdict(wanted).items()}
-    ports = replace(Ports(**chosen), http=wanted.http, https=wanted.https)
+    private_ports = {
+        name: allocator.choose(random.choice(_PRIVATE_PORT_RANGE))
+        for name in PORT_OPTIONS
+        if name not in _PUBLIC_PORTS
+    }
+    ports = Ports(**private_ports, **given_ports(args))
     plan = _check(directory, ports)
 
     directory.create()

@@ -95,6 +95,8 @@ def _records(backup: Backup, kind: Kind[R]) -> Iterator[R]:
 def prepare(directory: MachineDirectory, source: Source, cluster: str) -> None:
     """Write the restored keys, and note that the buckets are still empty. Raises OSError."""
     write_private(_pending(directory), "")
+    for other in source.secrets.keys() - {cluster}:
+        write_private(directory.restored_cluster_key(other), source.secrets[other].cluster_key)
     write_private(directory.cluster_key, source.secrets[cluster].cluster_key)
     write_private(directory.encryption_key, source.secrets[cluster].encryption_key)
     secondary_key = source.secrets[cluster].secondary_encryption_key
@@ -134,6 +136,14 @@ def finish(directory: MachineDirectory, source: Source) -> None:
     _pending(directory).unlink()
     count = sum(change["add"] for change in json.loads(result.stdout)["changes"].values())
     print(f"Restored {count:,} records from {source.path}.", file=sys.stderr)
+    for cluster in source.secrets:
+        if directory.restored_cluster_key(cluster).exists():
+            print(
+                f"Cluster {cluster} has no machines, so this cluster owns its unpinned apps for "
+                "now. To bring it back, invite a gateway here and run: "
+                f"smartgw join TOKEN --cluster {cluster} --rebalance",
+                file=sys.stderr,
+            )
 
 
 def _pending(directory: MachineDirectory) -> Path:

@@ -67,6 +67,9 @@ class BackupKeyStep:
         self._published: str | None = None
 
     async def reconcile(self, machine: LocalMachine) -> str | None:
+        # A restored key is handed out only once, because a later removal must retire it.
+        for member in machine.membership.active:
+            machine.directory.restored_cluster_key(member.cluster).unlink(missing_ok=True)
         recipient = machine.membership.installation.backup_key
         if recipient is None:
             return None

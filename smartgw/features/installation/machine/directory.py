@@ -141,6 +141,10 @@ class MachineDirectory:
         """Where `smartgw init` leaves the backup key for the operator to take away."""
         return self.root / "backup.key"
 
+    def restored_cluster_key(self, cluster_id: str) -> Path:
+        """The key from a backup, for a cluster whose first machine has yet to join again."""
+        return self.keys / f"restored-{cluster_id}.seed"
+
     @property
     def redis_socket(self) -> Path:
         """The socket that `redis.servers` names: a link to Valkey's or the relay's socket."""

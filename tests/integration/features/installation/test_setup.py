@@ -1,4 +1,4 @@
-"""The configuration of a new machine, and the checks that come before it (contract 18)."""
+"""The configuration of a new machine, and the checks that come before it (contract 18.10, 18.11)."""
 
 import json
 import shutil
