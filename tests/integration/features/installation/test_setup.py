@@ -1,4 +1,4 @@
-"""The configuration of a new machine, and the checks that come before it (contract 18.10, 18.11)."""
+"""A new machine's configuration and preflight checks (contract 18.10, 18.11)."""
 
 import json
 import shutil
