@@ -21,12 +21,13 @@ from smartgw.features.installation.cli.create import (
     new_installation,
     reporting_write_errors,
 )
-from smartgw.features.installation.cli.options import PORT_OPTIONS, given_ports
+from smartgw.features.installation.cli.options import given_ports
 from smartgw.features.installation.cli.setup import reject_changes
 from smartgw.features.installation.machine import preflight
 from smartgw.features.installation.machine.config import Tables, wildcard_addresses
 from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.machine.plan import MachinePlan
+from smartgw.features.installation.port_options import PORT_OPTIONS
 from smartgw.features.installation.records import Machine, Ports
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.enrollment import enrollment_entry

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any, Self
 
 from smartgw.cli.client import ApiClient, ApiEndpoint
-from smartgw.features.installation.cli.options import PORT_OPTIONS
 from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.membership import Membership
+from smartgw.features.installation.port_options import PORT_OPTIONS
 from smartgw.features.installation.records import Ports
 from tests.support.process_logs import ProcessLog
 from tests.support.programs import SMARTGW, Program, run

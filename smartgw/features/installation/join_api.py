@@ -9,7 +9,7 @@ import hmac
 import time
 from dataclasses import replace
 from math import ceil
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 from pydantic import Field
 
@@ -24,6 +24,7 @@ from smartgw.control.context import Context
 from smartgw.features.hosts.tokens import digest_of
 from smartgw.features.installation import changes
 from smartgw.features.installation.lifecycle import Placement, current_membership, store_of
+from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.membership import Membership
 from smartgw.features.installation.ownership import AppOwnership, choice_required
 from smartgw.features.installation.records import (
@@ -42,6 +43,7 @@ from smartgw.features.installation.sealing import seal
 from smartgw.features.tunnels.anonymous_limit import HandshakeLimiter
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, StateUnavailable
+from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.identity import PublicKey
 
 MAX_FAILURES: Final = 10
@@ -53,6 +55,11 @@ _REFUSED: Final = (
     ResponseSpec(429, "This address has sent too many invalid tokens.", Error),
     UNAVAILABLE,
 )
+
+
+class _RestoredKey(NamedTuple):
+    public_key: str
+    seed_file: bytes
 
 
 class JoinRequest(Model):
@@ -149,6 +156,8 @@ class JoinApi(Endpoints, tag="installation"):
         """
         machine = await self._validate(call, body)
         store = store_of(self._context)
+        restored = await asyncio.to_thread(self._restored_key, machine.cluster)
+        key = restored.public_key if restored else body.cluster_key
 
         def plan(state: ConfigState) -> StateChange:
             token = _find_token(state, body.token)
@@ -162,7 +171,7 @@ class JoinApi(Endpoints, tag="installation"):
                 MACHINES.key(machine): machine,
             }
             if membership.cluster(machine.cluster) is None:
-                cluster = _new_cluster(machine.cluster, body)
+                cluster = _new_cluster(machine.cluster, key, body)
                 change[CLUSTERS.key(cluster)] = cluster
             elif machine.cluster != self._context.settings.cluster:
                 message = f'Cluster "{machine.cluster}" was just created. Run the command again.'
@@ -185,6 +194,9 @@ class JoinApi(Endpoints, tag="installation"):
         }
         self._context.audit.event("machine.join", fields)
         secrets = await asyncio.to_thread(self._sealed_secrets, machine)
+        cluster = membership.cluster(machine.cluster)
+        if restored and cluster and restored.public_key in cluster.keys:
+            secrets["cluster"] = seal(machine.keys.box, restored.seed_file)
         return self._reply(membership, secrets)
 
     @endpoint(
@@ -254,6 +266,16 @@ class JoinApi(Endpoints, tag="installation"):
             )
             raise ChangeRefused("machine_unreachable", message)
 
+    def _restored_key(self, cluster_id: str) -> _RestoredKey | None:
+        """Return the former key of a cluster, if `init --restore` has left it on this machine."""
+        own_key = self._context.settings.identity.seed_file
+        if own_key is None:
+            return None
+        path = MachineDirectory(own_key.parent.parent).restored_cluster_key(cluster_id)
+        if not path.exists():
+            return None
+        return _RestoredKey(keyfile.load(path).public_key.text, path.read_bytes())
+
     def _sealed_secrets(self, machine: Machine) -> dict[str, str]:
         settings = self._context.settings
         files = {"encryption": key_files(settings)[0]}
@@ -310,9 +332,9 @@ def _check(token: GatewayToken, membership: Membership, machine: Machine) -> boo
     return True
 
 
-def _new_cluster(cluster_id: str, body: JoinCommitRequest) -> Cluster:
+def _new_cluster(cluster_id: str, key_text: str | None, body: JoinCommitRequest) -> Cluster:
     try:
-        key = PublicKey.parse(body.cluster_key or "")
+        key = PublicKey.parse(key_text or "")
     except ValueError:
         raise BadBody(("/cluster_key", "a new cluster needs a public key")) from None
     return Cluster(id=cluster_id, keys=(key.text,), rebalance=body.placement == "rebalance")

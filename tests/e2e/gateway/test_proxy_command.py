@@ -98,6 +98,12 @@ class Machine:
         self.resolver.close()
 
 
+@pytest.fixture
+def tmp_path(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory whose path is short enough for the Unix sockets of a machine."""
+    return tmp_path_factory.mktemp("m")
+
+
 @pytest.fixture(scope="module")
 def machine() -> Iterator[Machine]:
     instance = Machine()

@@ -1,5 +1,6 @@
 """`smartgw init`, `backup` and `init --restore` with real servers (contract 18.10 to 18.13)."""
 
+import contextlib
 import shutil
 import signal
 from pathlib import Path
@@ -20,7 +21,7 @@ def _succeeds(result: tuple[int, str, str]) -> str:
 
 
 def _back_up(machine: InstalledMachine, path: Path) -> None:
-    wait_until(lambda: "backup" in dict(machine.membership.machines[0].progress))
+    wait_until(lambda: all("backup" in dict(each.progress) for each in machine.membership.machines))
     assert "you need only the backup key" in _succeeds(machine.run("backup", str(path)))
 
 
@@ -92,6 +93,31 @@ def test_a_backup_and_its_key_rebuild_the_installation(tmp_path: Path) -> None:
         _succeeds(new.run("restore", str(backup)))
         wait_until(lambda: run("apps", "show", "shop", "--dir", str(new.directory.root))[0] == 0)
         assert _machines(new) == ["new"]
+
+
+@pytest.mark.slow
+def test_another_cluster_comes_back_with_its_key(tmp_path: Path) -> None:
+    backup = tmp_path / "monday.backup"
+    with contextlib.ExitStack() as stack:
+        east, west, new_east, new_west = (
+            stack.enter_context(InstalledMachine(tmp_path, f"gw-{number}")) for number in range(4)
+        )
+        east.init("--cluster", "east")
+        west.set_up("join", east.invite(), "--cluster", "west")
+        wait_until(lambda: len(east.membership.active) == 2)
+        _back_up(east, backup)
+        keys = {cluster.id: cluster.keys for cluster in east.membership.clusters}
+        east.stop(signal.SIGKILL)
+        west.stop(signal.SIGKILL)
+
+        key = str(east.directory.backup_key)
+        new_east.set_up("init", "--restore", str(backup), "--backup-key", key)
+        assert new_east.process is not None
+        assert "--cluster west --rebalance" in new_east.process.errors
+        new_west.set_up("join", new_east.invite(), "--cluster", "west", "--rebalance")
+        assert {cluster.id: cluster.keys for cluster in new_west.membership.clusters} == keys
+        assert new_west.directory.cluster_key.read_text() == west.directory.cluster_key.read_text()
+        wait_until(lambda: not new_east.directory.restored_cluster_key("west").exists())
 
 
 def _issued(machine: InstalledMachine) -> bool:

@@ -7,21 +7,11 @@ from typing import TYPE_CHECKING, Final
 
 from smartgw.cli.local_gateway import machine_directory
 from smartgw.cli.parser import Argument, argument, argument_type, int_in_range
+from smartgw.features.installation.port_options import PORT_OPTIONS
 from smartgw_hosts.protocol.ids import check_id
 
 if TYPE_CHECKING:
     from smartgw.features.installation.machine.directory import MachineDirectory
-
-PORT_OPTIONS: Final = {
-    "http": ("--http-port", "port for HTTP (default: 80)"),
-    "https": ("--https-port", "port for HTTPS (default: 443)"),
-    "peers": ("--peer-port", "port for tunnels and other gateways (default: 8443)"),
-    "nats": ("--nats-port", "port for NATS clients (default: 4222)"),
-    "nats_routes": ("--nats-route-port", "port for other NATS servers (default: 6222)"),
-    "redis": ("--redis-port", "port for shared rate limits (default: 6380)"),
-    "internal": ("--internal-port", "loopback port for the API and metrics (default: 9080)"),
-}
-"""The flag and the help text for each field of `Ports`."""
 
 
 def _ip_address(text: str) -> str:

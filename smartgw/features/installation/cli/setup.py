@@ -12,10 +12,11 @@ from smartgw.base.os.network import default_address
 from smartgw.base.settings.core import default_gateway_id
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import table
-from smartgw.features.installation.cli.options import PORT_OPTIONS, given_ports
+from smartgw.features.installation.cli.options import given_ports
 from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.machine.keys import generate_keys
 from smartgw.features.installation.machine.plan import MachinePlan
+from smartgw.features.installation.port_options import PORT_OPTIONS
 from smartgw.features.installation.records import Machine, MachineState, Ports
 
 Arguments = Mapping[str, tuple[object, object]]

@@ -19,18 +19,18 @@ from smartgw.base.os.programs import find_nats_server
 from smartgw.base.settings.values import split_host_port
 from smartgw.cli.errors import CommandError
 from smartgw.control.workers.embedded_valkey import find_valkey
-from smartgw.features.installation.cli.options import PORT_OPTIONS
 from smartgw.features.installation.machine import systemd
 from smartgw.features.installation.machine.config import listen_addresses, peer_listen_address
 from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.machine.plan import MachinePlan
+from smartgw.features.installation.port_options import PORT_OPTIONS
 from smartgw_hosts.protocol.addresses import format_authority
 
 _MIN_FREE_BYTES: Final = 256 << 20
 _RECOMMENDED_FREE_BYTES: Final = 2 << 30
 _RECOMMENDED_OPEN_FILES: Final = 16_384
-_MAX_DIRECTORY_BYTES: Final = 84
-"""Leaves room for the names of Unix sockets, whose paths are limited to 107 bytes."""
+_MAX_DIRECTORY_BYTES: Final = 82
+"""Leaves room for `/run/handover.sock`, because `processes.handover_socket` allows 100 bytes."""
 _EARLIEST_TIME: Final = 1_735_689_600
 """The start of 2025. An earlier time means that the clock was never set."""
 _TIME_ERROR: Final = 5

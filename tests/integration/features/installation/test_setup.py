@@ -30,6 +30,12 @@ from tests.support.installation import DOMAIN, InstalledMachine
 METADATA_SERVICES = ("169.254.169.254", "100.100.100.200", "168.63.129.16", "fd00:ec2::254")
 
 
+@pytest.fixture
+def tmp_path(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory whose path is short enough for the Unix sockets of a machine."""
+    return tmp_path_factory.mktemp("m")
+
+
 def _create(directory: MachineDirectory, plan: MachinePlan) -> Membership:
     account, system = new_accounts()
     installation = Installation(
