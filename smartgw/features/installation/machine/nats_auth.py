@@ -43,14 +43,18 @@ def operator_jwt(operator: NKey, installation: Installation) -> str:
     return _sign(operator, operator.public_key, installation.id, claims)
 
 
-def account_jwts(operator: NKey, membership: Membership, *, fenced: bool) -> dict[str, str]:
-    """Return the JWTs of both accounts by public key. If `fenced`, gateways cannot connect."""
+def account_jwts(
+    operator: NKey, membership: Membership, *, gateways: bool, hosts: bool
+) -> dict[str, str]:
+    """Return both accounts' JWTs by public key. The flags say who but supervisors may connect."""
     signers: list[object] = []
     system_signers = []
     for machine in membership.trusted:
         for keys in machine.trusted_keys:
-            signers += [keys.nats_admin, _host_scope(keys.nats_hosts, machine.cluster)]
-            if not fenced:
+            signers.append(keys.nats_admin)
+            if hosts:
+                signers.append(_host_scope(keys.nats_hosts, machine.cluster))
+            if gateways:
                 signers.append(keys.nats_gateway)
             system_signers.append(keys.nats_system)
     account = membership.installation.nats_account

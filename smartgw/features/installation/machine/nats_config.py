@@ -32,7 +32,8 @@ def render_nats_config(
             server.
         store_dir: Where JetStream stores the buckets, or None to disable JetStream.
         server_name: Defaults to the machine's ID.
-        fenced: Whether to lock out the gateways. Supervisors and hosts can still connect.
+        fenced: Whether to lock out the gateways. Supervisors can still connect, and so can hosts
+            unless the server has no store, in which case no gateway would ever hear them.
         metadata: What the server tells the supervisors of the other machines.
     """
     directory = machine.directory
@@ -48,7 +49,12 @@ def render_nats_config(
         "operator": operator_jwt(operator, installation),
         "system_account": installation.nats_system_account,
         "resolver": "MEMORY",
-        "resolver_preload": account_jwts(operator, machine.membership, fenced=fenced),
+        "resolver_preload": account_jwts(
+            operator,
+            machine.membership,
+            gateways=not fenced,
+            hosts=not fenced or store_dir is not None,
+        ),
     }
     if metadata:
         config["server_metadata"] = metadata
