@@ -283,7 +283,13 @@ class NatsMonitor:
                 for bucket_status in buckets
             )
             interval = SINGLE_POLL_SECONDS if settled else REPLICATED_POLL_SECONDS
-            await asyncio.sleep(max(ROUND_SECONDS, started + interval - time.monotonic()))
+            connection = client.counters["generations"]
+            await asyncio.sleep(ROUND_SECONDS)
+            # After a reconnection, the buckets may be on other servers.
+            while client.counters["generations"] == connection:
+                if (remaining := started + interval - time.monotonic()) <= 0:
+                    break
+                await asyncio.sleep(min(ROUND_SECONDS, remaining))
 
     async def _query_bucket(self, client: NatsClient, store: JetStreamStore, name: str) -> None:
         try:

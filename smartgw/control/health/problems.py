@@ -136,6 +136,7 @@ NATS_DEGRADED = ProblemType(
     effect="NATS has lost redundancy. Hosts that pass verification keep serving.",
     next="{next}",
     caused_by=(NATS_DOWN,),
+    symptom=True,
 )
 PLUGIN_FAILING = ProblemType(
     id="plugin_failing",

@@ -28,6 +28,7 @@ from smartgw.features.installation.problems import (
     MACHINE_FAILING,
     QUORUM_LOST,
     ROTATION_STALLED,
+    STATE_MOVING,
 )
 from smartgw.features.installation.records import KINDS
 from smartgw.features.installation.rotation.api import RotationApi
@@ -42,7 +43,14 @@ class InstallationFeature(Feature):
     """The records of an installation that `smartgw init` created."""
 
     kinds = KINDS
-    problems = (MACHINE_DOWN, MACHINE_EXCLUDED, QUORUM_LOST, MACHINE_FAILING, ROTATION_STALLED)
+    problems = (
+        MACHINE_DOWN,
+        MACHINE_EXCLUDED,
+        MACHINE_FAILING,
+        QUORUM_LOST,
+        ROTATION_STALLED,
+        STATE_MOVING,
+    )
     api_tags = (Tag("installation", "The clusters and machines of an installation."),)
     path_parameters = (PathParameter("machine_id", "The ID of a machine.", example="gw-2"),)
 

@@ -13,8 +13,8 @@ from smartgw.features.installation.membership import Membership
 from smartgw.features.installation.nats_plan import Layout, Observation, peer_of
 from smartgw.features.installation.records import Machine
 
-_CONNECT_SECONDS: Final = 2.0
-"""How long the supervisor may need to connect to the other servers once it has lost its leader."""
+_GRACE_SECONDS: Final = 2.0
+"""How long the cluster may have no leader before anything is reported, as during a restart."""
 _ELECTION_SECONDS: Final = 15.0
 
 
@@ -26,12 +26,14 @@ class NatsHealth:
         servers: The number of servers that vote on changes.
         down: The IDs of the machines whose servers do not respond.
         quorum: Whether enough servers are connected to accept changes.
+        moving: Whether the gateway is locked out because the buckets are being moved.
         excluded: Whether the other machines have continued without this one.
     """
 
     servers: int = 1
     down: tuple[str, ...] = ()
     quorum: bool = True
+    moving: bool = False
     excluded: bool = False
 
     @classmethod
@@ -45,7 +47,7 @@ class NatsHealth:
             return cls()
         if seen.cluster is None:
             servers = seen.cluster_size or len(others) + 1
-            if seen.leaderless_seconds < _CONNECT_SECONDS:
+            if seen.leaderless_seconds < _GRACE_SECONDS:
                 return cls(servers=servers)
             down = tuple(other.id for other in others if other.id not in seen.layouts)
             electing = 2 * len(down) < servers and seen.leaderless_seconds < _ELECTION_SECONDS

@@ -37,3 +37,10 @@ ROTATION_STALLED = ProblemType(
     effect="Requests are not affected, but the old key is still accepted.",
     next="See what it needs with: smartgw rotate --status",
 )
+STATE_MOVING = ProblemType(
+    id="state_moving",
+    severity=Severity.INFO,
+    message="The shared state is being moved, because the number of machines has changed.",
+    effect="Traffic is not affected. Changes and new hosts must wait until the move is complete.",
+    next="Wait a few seconds.",
+)

@@ -7,8 +7,14 @@ from smartgw.base.telemetry.problem import Finding, Subject, SubjectKind
 from smartgw.control.health.heartbeat import gateway_subject
 from smartgw.features.installation.membership import Membership
 from smartgw.features.installation.nats_health import NatsHealth
-from smartgw.features.installation.nats_plan import replica_count
-from smartgw.features.installation.problems import MACHINE_DOWN, MACHINE_EXCLUDED, QUORUM_LOST
+from smartgw.features.installation.nats_plan import replica_count, server_name
+from smartgw.features.installation.problems import (
+    MACHINE_DOWN,
+    MACHINE_EXCLUDED,
+    QUORUM_LOST,
+    STATE_MOVING,
+)
+from smartgw_hosts.protocol.addresses import format_authority
 
 _MACHINES = {1: "one machine", 2: "two machines"}
 
@@ -40,6 +46,10 @@ def summary(membership: Membership, health: NatsHealth) -> str:
 def findings(membership: Membership, health: NatsHealth) -> Iterator[Finding]:
     if health.excluded:
         yield Finding(MACHINE_EXCLUDED, {})
+    elif health.moving:
+        servers = (format_authority(each.address, each.ports.nats) for each in membership.machines)
+        unreachable = frozenset(Subject(SubjectKind.NATS, server) for server in servers)
+        yield Finding(STATE_MOVING, affects=unreachable)
     elif not health.quorum:
         cause = (
             f"no response from {', '.join(health.down)}"
@@ -54,5 +64,10 @@ def findings(membership: Membership, health: NatsHealth) -> Iterator[Finding]:
                     MACHINE_DOWN,
                     {"machine": machine.id, "redundancy": summary(membership, health)},
                     Subject("machine", machine.id),
-                    affects=frozenset({gateway_subject(machine.cluster, machine.id)}),
+                    affects=frozenset(
+                        (
+                            gateway_subject(machine.cluster, machine.id),
+                            Subject(SubjectKind.NATS, server_name(machine)),
+                        )
+                    ),
                 )

@@ -38,8 +38,11 @@ def wait_for_status(machine: InstalledMachine, *texts: str) -> None:
     def status() -> str:
         return " ".join(machine.run("status")[1].split())
 
-    wait_until(lambda: all(text in output for output in [status()] for text in texts), 90, status)
-    print(machine.run("status")[1])
+    wait_until(lambda: all(map(status().__contains__, texts)), 90, status)
+
+
+def recent_problems(machine: InstalledMachine) -> set[str]:
+    return {problem["id"] for problem in machine.api.get("/api/v3/problems")["problems"]}
 
 
 def wait_for_change(load: Load) -> None:
@@ -64,6 +67,7 @@ def test_machines_lose_power_one_after_another(machines: list[InstalledMachine])
         first.stop(signal.SIGKILL)
         wait_for_status(third, "Machine gw-1 is down", "2 of 3 up", "but changes do not")
         wait_for_change(load)
+        assert "quorum_lost" not in recent_problems(third)
         assert third.run("remove", "gw-1", "--force")[0] == 0
         wait_for_status(third, "2 of 2 up")
 
@@ -73,6 +77,7 @@ def test_machines_lose_power_one_after_another(machines: list[InstalledMachine])
         assert third.run("remove", "gw-2", "--force")[0] == 0
         wait_for_status(third, "1 of 1 up")
         wait_for_change(load)
+        assert "state_moving" in recent_problems(third)
 
         second.start()
         wait_for_status(second, "The other machines have continued without gw-2")

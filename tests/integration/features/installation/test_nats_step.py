@@ -61,7 +61,7 @@ async def test_every_bucket_survives_growing_and_shrinking_to_the_last_machine(
     await site.settle()
     await site.check(third, replicas=1)
     await site.wait_until(lambda: second.health.excluded)
-    assert third.health == NatsHealth()
+    await site.wait_until(lambda: third.health == NatsHealth())
     for key, value in certificates.items():
         entry = await third.bucket(BucketKind.CERTS).get(key)
         assert entry is not None

@@ -6,6 +6,8 @@ from typing import Any
 
 import pytest
 
+from smartgw.base.telemetry.problem import Finding, Subject, SubjectKind
+from smartgw.control.health.history import root_causes
 from smartgw.features.installation import redundancy
 from smartgw.features.installation.machine.nats.journal import Journal
 from smartgw.features.installation.membership import Membership
@@ -28,6 +30,7 @@ from smartgw.features.installation.nats_plan import (
     peer_id,
 )
 from smartgw.features.installation.records import Installation, Machine, MachineKeys, Ports
+from smartgw.state.problems import NATS_DOWN
 
 STANDALONE = Layout(generation=1, committed=True)
 FORMING = Layout(generation=2, partner="b-1")
@@ -217,3 +220,18 @@ def test_problems_without_a_leader(machines: str, seen: Observation, expected: l
     membership = members(machines)
     health = NatsHealth.observed(membership, membership.machines[0], CLUSTERED, seen)
     assert [finding.type.id for finding in redundancy.findings(membership, health)] == expected
+
+
+def test_a_move_explains_why_nats_refuses_the_gateway() -> None:
+    refused = Finding(
+        NATS_DOWN,
+        {"why": "Authorization Violation", "addresses": "10.0.0.1:4222", "hosts": 1},
+        Subject(SubjectKind.NATS, "10.0.0.1:4222"),
+    )
+    for health, expected in (
+        (NatsHealth(moving=True), "state_moving"),
+        (NatsHealth(), "nats_down"),
+    ):
+        findings = [refused, *redundancy.findings(members("a b+"), health)]
+        problems = root_causes(findings, Subject(SubjectKind.GATEWAY, "east/a"))
+        assert [problem.id for problem in problems] == [expected]

@@ -1,6 +1,7 @@
 """The requests with which a supervisor inspects and changes NATS servers."""
 
 import asyncio
+import contextlib
 import json
 import secrets
 import ssl
@@ -23,6 +24,7 @@ from smartgw_hosts.protocol.addresses import format_authority
 NATS_ERRORS: Final = (NatsUnavailable, JetStreamError)
 _CHUNK_BYTES: Final = 128 << 10
 _MAX_QUEUED_CHUNKS: Final = 1024
+_CONNECT_TIMEOUT: Final = 2.0
 _TRANSFER_TIMEOUT: Final = 30.0
 _OFFLINE_NANOSECONDS: Final = 10 * 10**9
 _END_OF_SNAPSHOT: Final = 204
@@ -91,6 +93,10 @@ class NatsAdmin:
 
     async def layout(self) -> Layout:
         """Return the layout that the server advertises."""
+        if not self._client.last_error:  # a new connection must not pass for a dead server
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_CONNECT_TIMEOUT):
+                    await self._client.wait_connected()
         report = await self._jetstream_report(server_name=self._server, exact_match=True)
         return Layout(**json.loads(report["server"]["metadata"]["layout"]))
 

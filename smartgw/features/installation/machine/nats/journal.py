@@ -6,6 +6,7 @@ import shutil
 from dataclasses import asdict
 from pathlib import Path
 
+from smartgw.base.os.scratch import write_private
 from smartgw.features.installation.nats_plan import IDLE, Layout
 
 
@@ -77,10 +78,7 @@ class Journal:
             "last_committed": last_committed,
         }
         self.root.mkdir(mode=0o700, exist_ok=True)
-        temp_path = self._path.with_suffix(".new")
-        temp_path.write_text(json.dumps(document))
-        _sync(temp_path)
-        temp_path.replace(self._path)
+        write_private(self._path, json.dumps(document), flush=True)
         self.layout = layout
         self._last_committed = last_committed
         _sync(self.root)

@@ -34,6 +34,8 @@ GROW_RETRY_SECONDS: Final = 30.0
 """The pause after a failed attempt to grow. It doubles, because each attempt blocks changes."""
 _MAX_RETRY_SECONDS: Final = 900.0
 _ROUND_WAIT_SECONDS: Final = 0.5
+_RECONNECT_SECONDS: Final = 6.0
+"""How long after a move the gateway may still be waiting to reconnect."""
 
 _log = logging.getLogger(__name__)
 
@@ -84,6 +86,7 @@ class _MembershipFollower:
             alone=len(machine.membership.machines) == 1,
         )
         self._leader_seen_at = time.monotonic()
+        self._moved_at = float("-inf")
         self._failed_partner = ""
         self._retry_at = 0.0
         self._retry_seconds = GROW_RETRY_SECONDS
@@ -96,7 +99,9 @@ class _MembershipFollower:
         await self._run_server()
         seen = await self._observe(machine, layout)
         health = NatsHealth.observed(membership, machine.record, layout, seen)
-        write_if_changed(NatsHealth.path(machine.directory), health.to_json())
+        self._publish(
+            replace(health, moving=time.monotonic() < self._moved_at + _RECONNECT_SECONDS)
+        )
         if nats_plan.is_settled(membership, layout, seen):
             self.progress = nats_plan.settled_progress(membership)
             self.failure = ""
@@ -106,6 +111,9 @@ class _MembershipFollower:
             except NATS_ERRORS as error:  # expected during elections
                 _log.info("nats: %s failed and will be retried: %s", action, error)
             await self._run_server()
+
+    def _publish(self, health: NatsHealth) -> None:
+        write_if_changed(NatsHealth.path(self.server.machine.directory), health.to_json())
 
     async def _run_server(self) -> None:
         layout = self._journal.layout
@@ -183,6 +191,7 @@ class _MembershipFollower:
         """Move the buckets, and return whether that succeeded."""
         target = "a standalone server" if partner is None else f"a cluster with {partner.id}"
         _log.info("nats: moving the shared state to %s", target)
+        self._publish(NatsHealth(moving=True))
         move = Move(self.server, self._journal)
         try:
             await (move.shrink() if partner is None else move.grow(partner))
@@ -191,6 +200,7 @@ class _MembershipFollower:
             return False
         finally:
             self._leader_seen_at = time.monotonic()
+            self._moved_at = time.monotonic()
         _log.info("nats: moved the shared state to %s", target)
         self.failure = ""
         return True
