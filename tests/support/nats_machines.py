@@ -21,10 +21,10 @@ from smartgw.features.installation.machine.keys import load_keys, new_accounts
 from smartgw.features.installation.machine.nats.move import MoveFailed
 from smartgw.features.installation.machine.nats.step import NatsStep
 from smartgw.features.installation.machine.nats_auth import gateway_credentials
+from smartgw.features.installation.machine.nats_health import NatsHealth
 from smartgw.features.installation.machine.plan import MachinePlan
 from smartgw.features.installation.machine.steps import LocalMachine
 from smartgw.features.installation.membership import Membership
-from smartgw.features.installation.nats_health import NatsHealth
 from smartgw.features.installation.nats_plan import membership_settled
 from smartgw.features.installation.records import Installation, Machine, Ports
 from smartgw.state.buckets import BucketKind
@@ -69,6 +69,10 @@ class Processes:
 
     async def replace_gateway(self) -> bool:
         raise AssertionError("the NATS step never replaces the gateway")
+
+    def freeze(self) -> None:
+        for process in self._processes.values():
+            process.send_signal(signal.SIGSTOP)
 
     def kill(self) -> None:
         for process in self._processes.values():
@@ -120,8 +124,12 @@ class NatsMachine:
         self._step = NatsStep()
         self._task = asyncio.create_task(self._supervise())
 
+    def freeze(self) -> None:
+        """Fall silent without closing any connection, as after a loss of power."""
+        self._processes.freeze()
+
     async def kill(self) -> None:
-        """Cut the power."""
+        """End the supervisor and its servers at once."""
         self._processes.kill()
         if self._task is not None:
             task, self._task = self._task, None

@@ -17,10 +17,10 @@ from smartgw.features.installation.host_access import InstallationAccess
 from smartgw.features.installation.join_api import JoinApi
 from smartgw.features.installation.lifecycle import MachineLifecycle
 from smartgw.features.installation.machine.directory import MachineDirectory
+from smartgw.features.installation.machine.nats_health import NatsHealth
 from smartgw.features.installation.machine.status import read_status
 from smartgw.features.installation.machines_api import MachinesApi
 from smartgw.features.installation.membership import Membership
-from smartgw.features.installation.nats_health import NatsHealth
 from smartgw.features.installation.ownership import AppOwnership
 from smartgw.features.installation.problems import (
     MACHINE_DOWN,

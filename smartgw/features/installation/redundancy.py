@@ -5,8 +5,8 @@ from collections.abc import Iterator
 
 from smartgw.base.telemetry.problem import Finding, Subject, SubjectKind
 from smartgw.control.health.heartbeat import gateway_subject
+from smartgw.features.installation.machine.nats_health import NatsHealth
 from smartgw.features.installation.membership import Membership
-from smartgw.features.installation.nats_health import NatsHealth
 from smartgw.features.installation.nats_plan import replica_count, server_name
 from smartgw.features.installation.problems import (
     MACHINE_DOWN,

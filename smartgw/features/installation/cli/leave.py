@@ -15,10 +15,10 @@ from smartgw.features.installation.cli.rotate import REMOVAL_NOTICE
 from smartgw.features.installation.cli.setup import dns_record
 from smartgw.features.installation.cli.waiting import wait_until
 from smartgw.features.installation.machine.directory import MachineDirectory
+from smartgw.features.installation.machine.nats_health import NatsHealth
 from smartgw.features.installation.machine.status import read_status
 from smartgw.features.installation.machine.uninstall import uninstall
 from smartgw.features.installation.membership import Membership
-from smartgw.features.installation.nats_health import NatsHealth
 from smartgw.features.installation.records import Machine
 
 EXAMPLES: Final = """\

@@ -11,7 +11,7 @@ import pytest
 from smartgw.features.installation import nats_plan
 from smartgw.features.installation.machine.nats import move, step
 from smartgw.features.installation.machine.nats.admin import NatsAdmin
-from smartgw.features.installation.nats_health import NatsHealth
+from smartgw.features.installation.machine.nats_health import NatsHealth
 from smartgw.state.buckets import BucketKind
 from tests.support.nats_machines import NatsInstallation, NatsMachine
 
@@ -151,24 +151,27 @@ async def test_dead_machines_are_removed_and_cannot_come_back(
 ) -> None:
     second = await site.join("b")
     third = await site.join("c")
-    await first.kill()
+    first.freeze()
     await site.check(second, replicas=3)
     await site.wait_until(lambda: second.health == NatsHealth(servers=3, down=("a",)))
     site.change("a", state="removed")
     await site.settle()
     await site.check(second, replicas=2)
+    await first.kill()
     await first.start()
     await site.wait_until(lambda: first.health.excluded)
     await first.kill()
 
-    await second.kill()
+    no_quorum = NatsHealth(servers=2, down=("b",), quorum=False)
+    second.freeze()
+    await site.wait_until(lambda: third.health == no_quorum)
     await third.kill()  # a restarted survivor has the hardest time
     await third.start()
-    await site.wait_until(lambda: third.health == NatsHealth(servers=2, down=("b",), quorum=False))
     third.remove_locally("b")
     await site.check(third, replicas=1)
     site.change("b", state="removed")
     await site.settle()
+    await second.kill()
     await second.start()
     await site.wait_until(lambda: second.health.excluded)
     await site.check(third, replicas=1)

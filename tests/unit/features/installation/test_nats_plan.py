@@ -10,8 +10,8 @@ from smartgw.base.telemetry.problem import Finding, Subject, SubjectKind
 from smartgw.control.health.history import root_causes
 from smartgw.features.installation import redundancy
 from smartgw.features.installation.machine.nats.journal import Journal
+from smartgw.features.installation.machine.nats_health import NatsHealth
 from smartgw.features.installation.membership import Membership
-from smartgw.features.installation.nats_health import NatsHealth
 from smartgw.features.installation.nats_plan import (
     IDLE,
     Action,

@@ -13,8 +13,8 @@ from smartgw.features.installation.machine.nats.admin import NATS_ERRORS
 from smartgw.features.installation.machine.nats.journal import Journal
 from smartgw.features.installation.machine.nats.move import Move, MoveFailed
 from smartgw.features.installation.machine.nats.server import NatsServer
+from smartgw.features.installation.machine.nats_health import NatsHealth
 from smartgw.features.installation.machine.steps import LocalMachine
-from smartgw.features.installation.nats_health import NatsHealth
 from smartgw.features.installation.nats_plan import (
     IDLE,
     Action,
