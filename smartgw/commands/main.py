@@ -58,12 +58,6 @@ COMMANDS = {
         "Create an installation, with this machine as its first gateway",
         extras="gateway,embedded",
     ),
-    "demo": Entry(
-        "smartgw.commands.demo.main",
-        Group.START,
-        "Run a complete local installation to try things out",
-        extras="gateway,embedded",
-    ),
     "invite": Entry(
         "smartgw.commands.invite", Group.START, "Create a token that lets a gateway or host join"
     ),
@@ -71,6 +65,15 @@ COMMANDS = {
         "smartgw.features.installation.cli.join",
         Group.START,
         "Add this machine to an installation as a gateway",
+        extras="gateway,embedded",
+    ),
+    "host": Entry(
+        "smartgw.commands.host.main", Group.START, "Connect an app on this machine to the gateways"
+    ),
+    "demo": Entry(
+        "smartgw.commands.demo.main",
+        Group.START,
+        "Run a complete local installation to try things out",
         extras="gateway,embedded",
     ),
     "proxy": Entry(
@@ -84,9 +87,6 @@ COMMANDS = {
         Group.OPERATE,
         "Run a gateway from a configuration file",
         extras="gateway",
-    ),
-    "host": Entry(
-        "smartgw.commands.host.main", Group.START, "Connect an app on this machine to the gateways"
     ),
     "status": Entry(
         "smartgw.commands.status",

@@ -44,9 +44,12 @@ DOES_IO = _patterns("""
     smartgw.features.dns: catalog failover keys secondaries shadows store survey
     smartgw.features.domains: prober
     smartgw.features.hosts: cache known_hosts recording status trust
+    smartgw.features.installation: host_access join_api lifecycle machine machines_api ownership
+        redundancy rotation tokens_api
     smartgw.features.probes: addresses client
     smartgw.features.remote: authentication client source
     smartgw.features.tenants: admission
+    smartgw.features.tokens: records
     smartgw.features.tunnels: joining
     smartgw.proxy: access_log app_rules explain filters hooks https local_reply proxy router tracer
         upstreams worker write_fence
@@ -57,17 +60,17 @@ DOES_IO = _patterns("""
     smartgw.state: keyvalue lease nats_connection predecessor service store tenant_queue view
         watcher
     smartgw.state.disk: cache folder
-    smartgw_certs: account
+    smartgw_certs: account dns_provider lexicon_process
     smartgw_dns: authority forwarder server
     smartgw_dns.transfers: notifier
-    smartgw_hosts: agent boot file_watch keyfile middleware nats_client pinned_tls resolver
-        tasks write_guard
+    smartgw_hosts: agent boot file_watch joining keyfile middleware nats_client pinned_tls
+        resolver tasks write_guard
     smartgw_hosts.http: http2_session relay writer
     smartgw_hosts.ownership: source
     smartgw_hosts.protocol: rate_limited_log
     smartgw_hosts.registry: discovery enrollment_file
     smartgw_hosts.sidecar: deployments http provider raw replies server upstream
-    smartgw_hosts.tunnel: agent connection dial http2_app pins
+    smartgw_hosts.tunnel: agent connection dial http2_app known_gateways pins
 """)
 # Modules that match DOES_IO but must stay pure.
 PURE = _patterns("""
@@ -84,6 +87,7 @@ PURE = _patterns("""
     smartgw.features.rollouts.data: traffic
     smartgw.transport: body_memory grpc_web headers http2_frames limit_headers websocket
     smartgw.transport.upstream: fair_queue url_health
+    smartgw_hosts.nats_client: credentials
 """)
 
 

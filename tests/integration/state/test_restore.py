@@ -61,7 +61,8 @@ def test_only_the_list_of_buckets_can_create_a_stream() -> None:
     """Code that created its own stream would escape backups."""
     for path in (REPO / "smartgw").rglob("*.py"):
         text = path.read_text()
-        assert "STREAM.CREATE" not in text or path.name == "jetstream.py", path
+        # nats_auth.py only grants the permission.
+        assert "STREAM.CREATE" not in text or path.name in ("jetstream.py", "nats_auth.py"), path
         if "create_bucket_request(" in text and path.name != "jetstream.py":
             calls = [
                 node

@@ -65,7 +65,8 @@ class NatsHealth:
         """Return what the supervisor last saw, or the defaults if it has not looked yet."""
         try:
             document = json.loads(cls.path(directory).read_bytes())
-            return cls(**{**document, "down": tuple(document["down"])})
+            document["down"] = tuple(document["down"])
+            return cls(**document)
         except (OSError, ValueError, KeyError, TypeError):
             return cls()
 

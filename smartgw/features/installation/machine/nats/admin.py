@@ -130,7 +130,8 @@ class NatsAdmin:
 
     async def scale(self, stream: str, replicas: int) -> None:
         info = await self.call(f"STREAM.INFO.{stream}")
-        await self.call(f"STREAM.UPDATE.{stream}", **{**info["config"], "num_replicas": replicas})
+        config = info["config"] | {"num_replicas": replicas}
+        await self.call(f"STREAM.UPDATE.{stream}", **config)
 
     async def snapshot(self, stream: str, path: Path) -> dict[str, Any]:
         """Write a stream's messages to a file, and return its `config` and `state`."""
