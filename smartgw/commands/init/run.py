@@ -167,8 +167,7 @@ def _print_summary(
     if has_backup_key:
         lines += [
             "",
-            "Move the backup key off this machine and keep it secret. You need it to restore a "
-            "backup on a new machine:",
+            "Move the backup key to a safe place. `smartgw init --restore` will need it:",
             f"  {directory.backup_key}",
         ]
     # Commands are printed unwrapped, so that they can be copied.
