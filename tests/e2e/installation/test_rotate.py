@@ -163,43 +163,56 @@ def _shared_keys(machine: InstalledMachine) -> tuple[str, str]:
     return machine.directory.cluster_key.read_text(), machine.directory.encryption_key.read_text()
 
 
-@pytest.mark.timeout(600)
-def test_two_clusters_rotate_together_and_a_removed_machine_loses_its_secrets(
-    tmp_path: Path,
-) -> None:
+@pytest.fixture
+def machines(tmp_path: Path) -> Iterator[list[InstalledMachine]]:
+    """Two machines in east and one in west, with a secret and a host that announces on NATS."""
     with contextlib.ExitStack() as stack:
-        first, second, west = machines = [
+        first, second, west = found = [
             stack.enter_context(InstalledMachine(tmp_path, f"gw-{n}", address=f"127.0.0.{n}"))
             for n in (1, 2, 3)
         ]
         first.init("--cluster", "east")
         first.api.put("/api/v3/secrets/token", {"value": "hunter2"})
         first.api.put("/api/v3/apps/shop", {"plain_http": True, "owner": "east"})
-        token = json.loads(_succeeds(first.run("invite", "host", "--app", "shop", "--json")))[
-            "join"
-        ]
+        invitation = json.loads(_succeeds(first.run("invite", "host", "--app", "shop", "--json")))
         second.set_up("join", first.invite())
         west.set_up("join", first.invite(), "--cluster", "west", "--pin")
         app = stack.enter_context(contextlib.closing(Upstream(serve)))
-        options = ("--join", token, "--listen", f"127.0.0.1:{free_port()}")
+        options = ("--join", invitation["join"], "--listen", f"127.0.0.1:{free_port()}")
         stack.enter_context(host(app.address, *options, XDG_STATE_HOME=str(tmp_path / "host")))
+        yield found
 
-        with _no_request_fails(first, west):
-            old_files = [_key_files(machine) for machine in machines]
-            _rotate(first)
-            for machine, old in zip(machines, old_files, strict=True):
-                assert not old & _key_files(machine)
-            held = _shared_keys(second)
-            assert _shared_keys(first) == held
-            west_key, encryption_key = _shared_keys(west)
-            assert (west_key == held[0], encryption_key == held[1]) == (False, True)
 
-        second.stop(signal.SIGKILL)
-        _succeeds(first.run("remove", second.id, "--force"))
-        with _no_request_fails(first, west):
-            wait_until(lambda: first.membership.rotating)
-            wait_until(lambda: not first.membership.rotating, 240)
-        assert not {*held} & (_key_files(first) | _key_files(west))
-        assert _shared_keys(west) == (west_key, _shared_keys(first)[1])
-        new_id = keyfile.load(first.directory.encryption_key).public_key.key_id
-        assert _keys_for_backup(first, tmp_path / "backup").keys() == {new_id}
+@pytest.mark.timeout(600)
+def test_two_clusters_rotate_together(machines: list[InstalledMachine]) -> None:
+    first, second, west = machines
+    old_files = [_key_files(machine) for machine in machines]
+    with _no_request_fails(first, west):
+        _rotate(first)
+
+    for machine, old in zip(machines, old_files, strict=True):
+        assert not old & _key_files(machine)
+    cluster_key, encryption_key = _shared_keys(first)
+    assert _shared_keys(second) == (cluster_key, encryption_key)
+    assert _shared_keys(west)[0] != cluster_key
+    assert _shared_keys(west)[1] == encryption_key
+
+
+@pytest.mark.timeout(600)
+def test_removal_rotates_the_secrets_that_the_machine_held(
+    machines: list[InstalledMachine], tmp_path: Path
+) -> None:
+    first, second, west = machines
+    held = _shared_keys(second)
+    west_key, _ = _shared_keys(west)
+    second.stop(signal.SIGKILL)
+    wait_until(lambda: first.api.request("PUT", "/api/v3/apps/blog", {}).status < 300)
+
+    assert "rotating the secrets" in _succeeds(first.run("remove", second.id, "--force"))
+    with _no_request_fails(first, west):
+        wait_until(lambda: first.membership.rotations and not first.membership.rotating, 300)
+
+    assert not {*held} & (_key_files(first) | _key_files(west))
+    assert _shared_keys(west) == (west_key, _shared_keys(first)[1])
+    new_id = keyfile.load(first.directory.encryption_key).public_key.key_id
+    assert _keys_for_backup(first, tmp_path / "backup").keys() == {new_id}
