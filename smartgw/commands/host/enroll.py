@@ -162,7 +162,7 @@ def _list_tokens(args: argparse.Namespace) -> int:
 
 def _token(args: argparse.Namespace) -> int:
     """Create a join token and print the command that uses it, or revoke a token."""
-    if args.action == "delete" and args.token_id.startswith(TOKEN_ID_PREFIX):
+    if args.action == "delete" and not args.cluster and args.token_id.startswith(TOKEN_ID_PREFIX):
         return revoke_gateway_token(args)
     api = connect(args, exact=not args.cluster)
     placement = Placement.fetch(api)

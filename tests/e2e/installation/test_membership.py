@@ -20,9 +20,9 @@ from smartgw.cli.errors import CommandError
 from smartgw.features.installation.machine.start import wait_until_ready
 from smartgw_hosts.ownership.clusters import owner
 from tests.support.cli.host import host
-from tests.support.gateway import wait_until
+from tests.support.gateway import identity_of, wait_until
 from tests.support.installation import DOMAIN, InstalledMachine
-from tests.support.programs import run
+from tests.support.programs import SMARTGW, Program, run
 from tests.support.upstreams import Upstream, serve
 
 pytestmark = pytest.mark.slow
@@ -64,6 +64,11 @@ def machines() -> Iterator[list[InstalledMachine]]:
         ]
         found[0].init("--cluster", "east")
         yield found
+
+
+def kill_after(function: str, calls: int, command: list[str]) -> None:
+    arguments = [sys.executable, "-c", _KILL_AFTER, function, str(calls), *command]
+    assert subprocess.run(arguments, check=False).returncode == -signal.SIGKILL, function
 
 
 def states(machine: InstalledMachine) -> dict[str, str]:
@@ -146,8 +151,9 @@ class Load:
 
 
 def leave(machine: InstalledMachine, *args: str) -> None:
-    code, _, errors = machine.run("leave", *args)
-    assert code == 0, errors
+    command = Program([*SMARTGW, "leave", *args, "--dir", str(machine.directory.root)])
+    _, errors = command.communicate(180)
+    assert command.wait() == 0, errors
     assert machine.process is not None
     machine.process.wait(10)
     assert {path.name for path in machine.directory.root.glob("*")} <= {"backup.key"}
@@ -197,10 +203,7 @@ def test_join_can_be_killed_at_every_step(machines: list[InstalledMachine]) -> N
         ("cli.join:write_config", 1, True),
         ("machine.directory:MachineDirectory:save", 1, True),
     ):
-        killed = subprocess.run(
-            [sys.executable, "-c", _KILL_AFTER, function, str(calls), *command], check=False
-        )
-        assert killed.returncode == -signal.SIGKILL, function
+        kill_after(function, calls, command)
         assert states(first).get("gw-2") == ("joining" if admitted else None), function
         assert listed_clusters(first) == ["east"]
 
@@ -268,3 +271,73 @@ def test_clusters_come_and_go_without_moving_apps(machines: list[InstalledMachin
         assert first.api.get("/api/v3/gateway-tokens")["tokens"] == []
         first.api.put("/api/v3/apps/later?wait=5", {})
         assert first.run("remove", "gw-2")[0] == 0
+
+
+def test_one_survivor_of_three_continues_alone(machines: list[InstalledMachine]) -> None:
+    first, second, third = machines
+    token = first.invite("--uses", "2")
+    second.set_up("join", token)
+    third.set_up("join", token)
+    first.api.put("/api/v3/apps/shop?wait=10", {})
+    first.stop(signal.SIGKILL)
+    second.stop(signal.SIGKILL)
+    wait_until(lambda: "down" in third.run("machines")[1].splitlines()[2])
+
+    remove = Program([*SMARTGW, "remove", "gw-1", "gw-2", "--dir", str(third.directory.root)])
+    _, errors = remove.communicate(180)
+    assert remove.wait() == 0, errors
+    assert states(third) == {"gw-3": "active"}
+    third.api.put("/api/v3/apps/later", {})
+    assert apps(third).keys() == {"shop", "later"}
+
+    assert "smartgw leave --force" in second.run("leave")[2]
+    assert second.run("leave", "--force")[0] == 0
+    assert not second.directory.root.exists()
+
+
+def test_abandoned_join_is_cleaned_up() -> None:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        InstalledMachine(Path(folder), env={"PYTHONPATH": folder}) as first,
+        InstalledMachine(Path(folder), "gw-2", address="127.0.0.2") as second,
+    ):
+        short_timeout = Path(folder, "sitecustomize.py")
+        short_timeout.write_text(
+            "from smartgw.features.installation import changes\nchanges.JOIN_TIMEOUT_SECONDS = 2\n"
+        )
+        first.init("--cluster", "east")
+        first.api.put("/api/v3/apps/shop", {})
+        key = first.directory.cluster_key.read_text()
+        encryption_key = first.directory.encryption_key.read_text()
+        command = ["join", first.invite(), "--cluster", "west", "--pin", *second.options]
+        kill_after("machine.directory:MachineDirectory:save", 1, command)
+        assert second.directory.encryption_key.read_text() == encryption_key
+        wait_until(lambda: states(first) == {"gw-1": "active"})
+        wait_until(lambda: first.directory.encryption_key.read_text() != encryption_key)
+        assert [cluster.id for cluster in first.membership.clusters] == ["east"]
+        assert apps(first) == {"shop": None}
+
+        short_timeout.unlink()
+        first.stop()
+        first.start()
+        wait_until_ready(first.directory)
+        second.set_up("join", first.invite())
+        assert states(second) == {"gw-1": "active", "gw-2": "active"}
+        assert second.directory.cluster_key.read_text() == key
+
+
+def test_last_machine_of_a_cluster_leaves(machines: list[InstalledMachine]) -> None:
+    """The app is not registered, and only an enrollment names it."""
+    first, second, _ = machines
+    app = next(name for n in count() if owner(name := f"a{n}", ("east", "west")) == "west")
+    second.set_up("join", first.invite(), "--cluster", "west")
+    key = identity_of("host").public_key.text
+    first.api.put("/api/v3/enrollments/east/host?wait=10", {"key": key, "apps": [app]})
+    assert apps(first) == {}
+
+    wait_until(lambda: f"{app}: west -> east" in second.run("leave")[2])
+    assert f"owns 1 app: {app}" in second.run("leave", "--pin")[2]
+    assert second.api.request("GET", "/readyz").status == 200
+    leave(second, "--rebalance")
+    wait_until(lambda: listed_clusters(first) == ["east"])
+    assert states(first) == {"gw-1": "active"}

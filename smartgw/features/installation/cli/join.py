@@ -116,7 +116,7 @@ def _resume(
     machine = membership.machine(machine_id)
     start_over = f"run `smartgw leave --dir {directory.root}` first"
     if machine is None or machine.state in ("leaving", "removed"):
-        raise CommandError(f"this machine is leaving an installation; {start_over}")
+        raise CommandError(f"this machine still has the files of an installation; {start_over}")
     is_same_installation = gateway.hostname == membership.installation.api_hostname and any(
         pin.text in cluster.keys for pin in gateway.pins for cluster in membership.clusters
     )

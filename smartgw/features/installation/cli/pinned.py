@@ -50,6 +50,14 @@ class PinnedGateway:
         hostname = membership.installation.api_hostname
         return cls(address=machine.address, port=machine.ports.peers, pins=pins, hostname=hostname)
 
+    def is_up(self) -> bool:
+        """Return whether the gateway responds, even if only with an error."""
+        try:
+            self.post("/api/v3/join/status", {})
+        except CommandError as error:
+            return not isinstance(error, Unreachable | WrongKey)
+        return True
+
     def state_of(self, machine: Machine) -> str | None:
         """Return a machine's state or "absent", or None if this gateway cannot say right now.
 

@@ -1,7 +1,7 @@
 """`smartgw remove`: removes a machine that is down for good."""
 
 import argparse
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from smartgw.cli.client import GATEWAY_OPTIONS, GATEWAY_SELECTION_HELP, ApiClient, connect
@@ -10,6 +10,7 @@ from smartgw.cli.output import print_error, print_result
 from smartgw.cli.parser import Command, argument, argument_type
 from smartgw.cli.suggest import did_you_mean
 from smartgw.features.installation.cli.options import PLACEMENT_OPTIONS, directory_from
+from smartgw.features.installation.cli.pinned import PinnedGateway
 from smartgw.features.installation.cli.rotate import REMOVAL_NOTICE
 from smartgw.features.installation.cli.setup import dns_record
 from smartgw.features.installation.cli.waiting import (
@@ -25,73 +26,105 @@ EXAMPLES: Final = f"""\
 The other machines stop trusting the machine's keys, stop waiting for it, and rotate the secrets
 that it held. All gateway tokens are revoked. For a machine that still runs, use `smartgw leave`.
 
-With two machines, run this command on the surviving one, and make sure that the other is really
-down. If both keep running, each continues with its own copy of the shared state.
+If half or more of the machines are gone, run this command on a survivor and name all other
+machines. Make sure that they are really down, or the installation splits in two.
 
 {GATEWAY_SELECTION_HELP}
 examples:
   smartgw remove gw-2
   smartgw remove west-1 --rebalance
 """
+_ELECTION_SECONDS: Final = 30.0
+"""How long to wait for NATS, in case the dead machine led it."""
 
 
 def run(args: argparse.Namespace) -> int:
     api = connect(args).with_timeout(60.0)
     membership = fetch_membership(api)
-    machine = membership.machine(args.machine)
-    if machine is None:
-        hint = did_you_mean(args.machine, (other.id for other in membership.machines))
-        text = f'"{args.machine}" is not a machine of this installation, so nothing changed{hint}'
-        return print_result(args, {"removed": None}, [text])
-    path = f"/api/v3/machines/{machine.id}/remove"
-    body = {"placement": args.placement, "force": args.force}
-    departure = api.post(path, {**body, "dry_run": True})
-    answer = api.request("POST", path, body)
-    if answer.status == 503:
-        _continue_alone(args, membership, machine, answer.error)
-        wait_until("NATS to accept changes", lambda: _remove(api, path, body))
-    else:
+    known = {machine.id: machine for machine in membership.machines}
+    dead = [machine for machine in membership.machines if machine.id in args.machines]
+    lines = [
+        f'"{name}" is not a machine of this installation{did_you_mean(name, known)}'
+        for name in args.machines
+        if name not in known
+    ]
+    options = {"placement": args.placement, "force": args.force}
+    stranded = {
+        machine.id: api.post(_path(machine), {**options, "dry_run": True})["stranded_apps"]
+        for machine in dead
+    }
+    if not all(_remove(api, machine, options) for machine in dead):
+        _remove_without_quorum(args, api, membership, dead, options)
+    for machine in dead:
+        wait_for_machine(api, machine.id, "absent")
+        lines += _summary(membership, machine, stranded[machine.id])
+    lines.append(REMOVAL_NOTICE if dead else "Nothing was changed.")
+    return print_result(args, {"removed": list(stranded), "stranded_apps": stranded}, lines)
+
+
+def _path(machine: Machine) -> str:
+    return f"/api/v3/machines/{machine.id}/remove"
+
+
+def _remove(api: ApiClient, machine: Machine, options: Mapping[str, object]) -> bool:
+    """Store a removal. Return False if the shared state cannot be changed."""
+    answer = api.request("POST", _path(machine), options)
+    if answer.status not in (404, 503):
         api.result(answer)
-    wait_for_machine(api, machine.id, "absent")
-    lines = _summary(membership, machine, departure["stranded_apps"])
-    return print_result(args, {"removed": machine.id, **departure}, lines)
+    return answer.status != 503
 
 
-def _remove(api: ApiClient, path: str, body: dict[str, object]) -> bool:
-    answer = api.request("POST", path, body)
-    return answer.status == 404 or bool(api.result(answer))
+def _remove_without_quorum(
+    args: argparse.Namespace,
+    api: ApiClient,
+    membership: Membership,
+    dead: Sequence[Machine],
+    options: Mapping[str, object],
+) -> None:
+    def removed() -> bool:
+        return all(_remove(api, machine, options) for machine in dead)
+
+    survivors = [machine for machine in membership.trusted if machine not in dead]
+    if len(survivors) == 1:
+        _continue_alone(args, membership, survivors[0], dead)
+        wait_until("NATS to accept changes", removed)
+        return
+    try:
+        wait_until("NATS to accept changes", removed, _ELECTION_SECONDS)
+    except CommandError:
+        raise CommandError(
+            "the removal cannot be stored, because it needs more than half of the machines. Start "
+            "the machines that can still run. If too many are gone for good, continue on one "
+            "machine by naming all the others in one `smartgw remove` command."
+        ) from None
 
 
 def _continue_alone(
-    args: argparse.Namespace, membership: Membership, dead: Machine, error: str
+    args: argparse.Namespace, membership: Membership, survivor: Machine, dead: Sequence[Machine]
 ) -> None:
-    """Have the local supervisor drop the other of two machines, which takes the quorum with it."""
-    survivors = [machine for machine in membership.trusted if machine.id != dead.id]
-    if len(survivors) != 1:
-        raise CommandError(
-            f"{error}. A removal needs more than half of the machines to be running. If that many "
-            "are gone for good, rebuild the installation with `smartgw init --restore`."
-        )
+    """Have the local supervisor drop all other machines, which NATS cannot decide without them."""
+    for machine in dead:
+        if not args.force and PinnedGateway.of(membership, machine).is_up():
+            raise CommandError(
+                f'"{machine.id}" still responds, so continuing without it would split the '
+                "installation in two. Shut it down first, or add --force."
+            )
     directory = directory_from(args)
     try:
-        saved = directory.load()
-        if saved is None or (saved[0], saved[1].installation) != (
-            survivors[0].id,
-            membership.installation,
-        ):
+        local_id, saved = directory.load() or (None, membership)
+        if (local_id, saved.installation.id) != (survivor.id, membership.installation.id):
             raise CommandError(
-                f'changes cannot be stored without "{dead.id}", so run this command as root on '
-                f'"{survivors[0].id}" itself'
+                f'NATS has no quorum, so run this command as root on "{survivor.id}" itself'
             )
-        directory.mark_removed(dead)
-    except OSError as failure:
-        raise CommandError(f"{directory.root}: {failure.strerror}; run this as root") from None
-    print_error("smartgw remove", f'continuing without "{dead.id}"; this takes a few seconds')
+        for machine in dead:
+            directory.mark_removed(machine)
+    except OSError as error:
+        raise CommandError(f"{directory.root}: {error.strerror}; run this as root") from None
+    print_error("smartgw remove", f'NATS has no quorum, so "{survivor.id}" now continues alone')
 
 
 def _summary(membership: Membership, machine: Machine, stranded: Sequence[str]) -> Iterator[str]:
     yield f'"{machine.id}" was removed, and its keys are no longer accepted.'
-    yield REMOVAL_NOTICE
     record = " ".join(dns_record(membership.installation.domain, machine))
     yield f"Delete this DNS record if it still exists: {record}"
     if stranded:
@@ -105,8 +138,9 @@ COMMAND: Final = Command(
     epilog=EXAMPLES,
     arguments=(
         argument(
-            "machine",
+            "machines",
             metavar="MACHINE",
+            nargs="+",
             type=argument_type(lambda text: check_id("machine id", text)),
             help="the machine's ID, as shown by `smartgw machines`",
         ),
