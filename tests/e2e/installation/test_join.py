@@ -2,12 +2,10 @@
 
 import json
 import socket
-import tempfile
 import time
 from collections.abc import Iterator
 from dataclasses import replace
 from importlib.metadata import version
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -27,8 +25,8 @@ from tests.support.servers import free_port
 
 
 @pytest.fixture(scope="module")
-def first() -> Iterator[InstalledMachine]:
-    with tempfile.TemporaryDirectory() as folder, InstalledMachine(Path(folder)) as machine:
+def first(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InstalledMachine]:
+    with InstalledMachine(tmp_path_factory.mktemp("m")) as machine:
         machine.init("--cluster", "east")
         yield machine
 

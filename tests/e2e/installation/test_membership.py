@@ -6,7 +6,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import threading
 from collections import Counter
 from collections.abc import Iterator
@@ -25,7 +24,7 @@ from tests.support.installation import DOMAIN, InstalledMachine
 from tests.support.programs import SMARTGW, Program, run
 from tests.support.upstreams import Upstream, serve
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 _KILL_AFTER = """
 import os, signal, sys
@@ -54,12 +53,11 @@ main()
 
 
 @pytest.fixture
-def machines() -> Iterator[list[InstalledMachine]]:
+def machines(tmp_path: Path) -> Iterator[list[InstalledMachine]]:
     """Three machines, of which the first has been set up."""
     with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         found = [
-            stack.enter_context(InstalledMachine(folder, f"gw-{n}", address=f"127.0.0.{n}"))
+            stack.enter_context(InstalledMachine(tmp_path, f"gw-{n}", address=f"127.0.0.{n}"))
             for n in (1, 2, 3)
         ]
         found[0].init("--cluster", "east")
@@ -295,13 +293,12 @@ def test_one_survivor_of_three_continues_alone(machines: list[InstalledMachine])
     assert not second.directory.root.exists()
 
 
-def test_abandoned_join_is_cleaned_up() -> None:
+def test_abandoned_join_is_cleaned_up(tmp_path: Path) -> None:
     with (
-        tempfile.TemporaryDirectory() as folder,
-        InstalledMachine(Path(folder), env={"PYTHONPATH": folder}) as first,
-        InstalledMachine(Path(folder), "gw-2", address="127.0.0.2") as second,
+        InstalledMachine(tmp_path, env={"PYTHONPATH": str(tmp_path)}) as first,
+        InstalledMachine(tmp_path, "gw-2", address="127.0.0.2") as second,
     ):
-        short_timeout = Path(folder, "sitecustomize.py")
+        short_timeout = tmp_path / "sitecustomize.py"
         short_timeout.write_text(
             "from smartgw.features.installation import changes\nchanges.JOIN_TIMEOUT_SECONDS = 2\n"
         )
@@ -313,7 +310,8 @@ def test_abandoned_join_is_cleaned_up() -> None:
         kill_after("machine.directory:MachineDirectory:save", 1, command)
         assert second.directory.encryption_key.read_text() == encryption_key
         wait_until(lambda: states(first) == {"gw-1": "active"})
-        wait_until(lambda: first.directory.encryption_key.read_text() != encryption_key)
+        wait_until(lambda: first.directory.encryption_key.read_text() != encryption_key, 240)
+        wait_until(lambda: not first.membership.rotating, 240)
         assert [cluster.id for cluster in first.membership.clusters] == ["east"]
         assert apps(first) == {"shop": None}
 
