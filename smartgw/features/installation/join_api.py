@@ -203,6 +203,7 @@ class JoinApi(Endpoints, tag="installation"):
         "POST",
         "/api/v3/join/status",
         ResponseSpec(200, "The state of the machine.", JoinStatus),
+        ResponseSpec(404, "The installation was not created with `smartgw init`.", Error),
         UNAVAILABLE,
         access=Access.OPEN,
     )
