@@ -226,8 +226,8 @@ def test_the_gateway_is_restarted_and_reclaimed(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_upgrades_fail_no_request(tmp_path: Path) -> None:
-    """18.7: three versions that fail in different ways, one that works, and the same one again."""
+def test_a_failed_upgrade_changes_nothing(tmp_path: Path) -> None:
+    """18.7"""
     failing = {
         "new supervisor exited": "if 'run' in sys.orig_argv: os._exit(9)",
         "new gateway exited with code 9": "if 'serve' in sys.orig_argv: os._exit(9)",
@@ -240,15 +240,22 @@ def test_upgrades_fail_no_request(tmp_path: Path) -> None:
     with InstalledMachine(tmp_path) as machine:
         machine.init()
         with tunnel_host(machine, tmp_path / "host.seed"), _without_failed_requests(machine):
-            before = _status(machine)
             gateway = _gateway(machine)
-            nats = _children(machine, "nats-server")
             for number, (reason, startup) in enumerate(failing.items()):
                 result = _upgrade(machine, _environment(tmp_path / f"bad{number}", startup))
                 assert result.returncode == 1
                 assert reason in " ".join(result.stderr.split())
                 assert (_gateway(machine), _status(machine).python) == (gateway, sys.executable)
 
+
+@pytest.mark.slow
+def test_an_upgrade_fails_no_request(tmp_path: Path) -> None:
+    """18.7: an upgrade to another environment, and then within the same one."""
+    with InstalledMachine(tmp_path) as machine:
+        machine.init()
+        with tunnel_host(machine, tmp_path / "host.seed"), _without_failed_requests(machine):
+            before = _status(machine)
+            nats = _children(machine, "nats-server")
             python = _environment(tmp_path / "new")
             result = _upgrade(machine, python)
             assert result.returncode == 0, result.stderr
