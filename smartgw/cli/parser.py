@@ -37,6 +37,8 @@ T = TypeVar("T")
 
 _LINE_PREFIX = re.compile(r" *(?:\d+\. )?")
 _SHORT_ADDRESS = re.compile(r"(?:(?P<host>[a-z0-9.-]{0,80}):)?(?P<port>[0-9]{2,5})")
+_DURATION = re.compile(r"([1-9][0-9]{0,8})([smhd])")
+_UNIT_SECONDS = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
 _COMMAND = re.compile(r"smartgw |[A-Z_]+=|--")
 
 
@@ -129,6 +131,14 @@ def key_id(text: str) -> str:
     Any other text is returned unchanged.
     """
     return text.split("_")[1] if text.startswith("sgw_") else text
+
+
+def parse_duration(text: str) -> int:
+    """Return the seconds in a duration such as `30m`. Raises ValueError."""
+    match = _DURATION.fullmatch(text)
+    if match is None:
+        raise ValueError(f"{text[:80]!r} is not a duration such as 30m, 12h or 90d")
+    return int(match[1]) * _UNIT_SECONDS[match[2]]
 
 
 def int_in_range(low: int, high: int) -> Callable[[str], int]:

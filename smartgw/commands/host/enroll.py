@@ -25,6 +25,7 @@ from smartgw.cli.parser import (
     check_cluster,
     check_host,
     int_in_range,
+    parse_duration,
 )
 from smartgw.commands.host import join
 from smartgw.commands.host.placement import Placement
@@ -38,9 +39,6 @@ from smartgw.features.installation.invitation import TOKEN_ID_PREFIX
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.keyfile import KeyFileError, load
 from smartgw_hosts.protocol.identity import PublicKey
-
-DEFAULT_TOKEN_TTL = 86_400
-
 
 EXAMPLES = f"""\
 An enrollment allows the host with a given public key to serve certain apps. The list also shows
@@ -176,12 +174,12 @@ def _token(args: argparse.Namespace) -> int:
         return print_result(args, {"removed": args.token_id, "cluster": cluster}, [text])
     token_id, secret = f"join-{secrets.token_hex(6)}", secrets.token_bytes(SECRET_BYTES)
     text = token_text(token_id, secret)
-    tomorrow = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + DEFAULT_TOKEN_TTL))
+    deadline = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + args.ttl))
     params = {
         "digest": digest_of(text.partition(".")[2]),
         "apps": args.apps,
         "uses": args.uses or 1,
-        "expires": args.expires or tomorrow,
+        "expires": args.expires or deadline,
         "prefix": args.prefix or "",
         "ephemeral": args.ephemeral,
     }
@@ -386,9 +384,18 @@ JOIN_TOKENS = Command(
                 help="number of hosts that can join with the token (default: 1)",
             ),
             argument(
+                "--ttl",
+                metavar="DURATION",
+                type=argument_type(parse_duration),
+                default="24h",
+                one_of="lifetime",
+                help="how long new hosts can join, such as 30m or 7d (default: 24h)",
+            ),
+            argument(
                 "--expires",
                 metavar="TIME",
-                help="expiration time, such as 2027-01-31T12:00:00Z (default: in 24 hours)",
+                one_of="lifetime",
+                help="expiration time instead of --ttl, such as 2027-01-31T12:00:00Z",
             ),
             argument("--prefix", metavar="TEXT", help="prefix for the IDs of the hosts that join"),
             argument(

@@ -1,7 +1,6 @@
 """`smartgw tokens`: creates, lists and revokes API tokens (contract 10.5)."""
 
 import argparse
-import re
 import sys
 from typing import Final
 
@@ -15,7 +14,7 @@ from smartgw.cli.client import (
     segment,
 )
 from smartgw.cli.output import listing, print_result, report
-from smartgw.cli.parser import Command, argument, argument_type
+from smartgw.cli.parser import Command, argument, argument_type, parse_duration
 
 EXAMPLES = f"""\
 An API token lets a person or a pipeline run commands from another machine. It is shown only once.
@@ -30,7 +29,6 @@ examples:
 """
 
 _PATH: Final = "/api/v3/tokens"
-_UNIT_SECONDS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 
 def _list(args: argparse.Namespace) -> int:
@@ -79,13 +77,6 @@ def _token_name(text: str) -> str:
     return text.split("_", 3)[-1] if text.startswith("sgw_") else text
 
 
-def _ttl(text: str) -> int:
-    match = re.fullmatch(r"([1-9][0-9]{0,8})([smhd])", text)
-    if match is None:
-        raise ValueError(f"{text!r} is not a duration such as 15m, 12h or 30d")
-    return int(match[1]) * _UNIT_SECONDS[match[2]]
-
-
 _NAME = argument("name", metavar="NAME", type=_token_name, help="name of the token")
 
 COMMAND = Command(
@@ -108,7 +99,7 @@ COMMAND = Command(
             argument(
                 "--ttl",
                 metavar="DURATION",
-                type=argument_type(_ttl),
+                type=argument_type(parse_duration),
                 help="lifetime, such as 12h or 30d (default: 90d)",
             ),
             run=_create,

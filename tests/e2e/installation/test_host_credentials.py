@@ -50,8 +50,8 @@ def state_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def invite(machine: InstalledMachine, capsys: pytest.CaptureFixture[str], app_id: str) -> str:
     argv = [
-        "join-tokens",
-        "create",
+        "invite",
+        "host",
         "--app",
         app_id,
         "--dir",

@@ -1,7 +1,6 @@
 """`smartgw invite gateway`: creates the token with which a machine joins as a gateway."""
 
 import argparse
-import re
 import secrets
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
@@ -9,7 +8,7 @@ from typing import Any, Final
 from smartgw.cli.client import ApiClient, action, connect
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import abbreviate, listing, plural, print_result
-from smartgw.cli.parser import argument, argument_type, int_in_range
+from smartgw.cli.parser import argument, argument_type, int_in_range, parse_duration
 from smartgw.features.hosts.tokens import SECRET_BYTES, digest_of, token_text
 from smartgw.features.installation.invitation import (
     MAX_TTL_SECONDS,
@@ -19,8 +18,6 @@ from smartgw.features.installation.invitation import (
 )
 from smartgw_hosts.protocol.addresses import format_authority, parse_address
 from smartgw_hosts.protocol.identity import PublicKey
-
-_UNIT_SECONDS: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
 
 
 def run(args: argparse.Namespace) -> int:
@@ -87,9 +84,8 @@ def revoke_gateway_token(args: argparse.Namespace) -> int:
 
 
 def _ttl(text: str) -> int:
-    match = re.fullmatch(r"([0-9]{1,6})([smhd])", text)
-    seconds = int(match[1]) * _UNIT_SECONDS[match[2]] if match else 0
-    if not 1 <= seconds <= MAX_TTL_SECONDS:
+    seconds = parse_duration(text)
+    if seconds > MAX_TTL_SECONDS:
         raise ValueError(f"{text!r} is not a duration from 1s to 7d, such as 30m or 2h")
     return seconds
 
