@@ -54,6 +54,7 @@ class Renewal:
         self._key = new_user_key()
         self._connected_at = time.monotonic()
         self._renew_at = float("-inf")
+        self._gateways: tuple[str, ...] = ()
         self._clusters: tuple[str, clusters.ClusterList] | None = None
         self._task: asyncio.Task[None] | None = None
         self._log = RateLimitedLogger(30.0, _log)
@@ -86,6 +87,9 @@ class Renewal:
                 tls=ssl.create_default_context(cadata=access.roots),
             )
             self._renew_at = time.monotonic() + access.lifetime / 2
+        elif response.gateways != self._gateways:
+            self._renew_at = now  # learn the new NATS servers before the current one fails
+        self._gateways = response.gateways
         self._guard.update(await self._cluster_list(response), "the gateways")
 
     async def _cluster_list(self, response: CheckInResponse) -> FetchedList | NoListReason:

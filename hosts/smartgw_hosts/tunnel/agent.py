@@ -256,17 +256,17 @@ class TunnelAgent:
             await wait_at_most(self._wake, self._plan.pause(time.monotonic()))
 
     async def _dial(self, target: str | None) -> None:
-        """Dial a replica's URL, or the next configured URL if `target` is None."""
+        """Dial a replica's URL, or a configured URL if `target` is None."""
         self._dial_count += 1
         if target is None:
             # Counted separately, so that dials to other URLs cannot cause a configured URL to be
             # skipped.
             attempt, number = divmod(self._configured_dial_count, len(self._gateways))
-            self._configured_dial_count += 1
             url = self._gateways[number]
         else:
             attempt = self._dial_count
             url = parse_address(target)
+        useful = False
         try:
             async with asyncio.timeout(DIAL_TIMEOUT):
                 useful = await self._open_tunnel(url, attempt, common=target is None)
@@ -282,6 +282,8 @@ class TunnelAgent:
         else:
             self._plan.dialed(target, time.monotonic(), random.random(), useful=useful)
             self._warn_if_search_failing()
+        if target is None and not useful:
+            self._configured_dial_count += 1  # keep using a URL for as long as it yields tunnels
         self._wake.set()
 
     async def _open_tunnel(self, url: Address, attempt: int, *, common: bool) -> bool:

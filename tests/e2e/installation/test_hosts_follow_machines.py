@@ -78,7 +78,7 @@ def test_hosts_outlive_their_first_gateway_and_its_keys(tmp_path: Path) -> None:
         wait_for_hosts(others, {"tunnel", "bus"}, "2")
 
         old_keys = others[0].api.get("/api/v3/cluster-keys")["listed"]
-        code, _, errors = others[0].run("remove", "gw-1")
+        code, _, errors = others[0].run("remove", "gw-1", "--force")
         assert code == 0, errors
         code, _, errors = others[0].run("rotate", "machine-keys")
         assert code == 0, errors

@@ -88,8 +88,12 @@ async def test_credentials_are_renewed_at_half_life_and_after_a_disconnect(
     monkeypatch.setattr(renewal, "ssl", Mock())
     access = NatsAccess(servers=("tls://192.0.2.1:4222",), roots="", jwt="jwt", lifetime=100.0)
 
+    gateways: tuple[str, ...] = ()
+
     def respond(apps: tuple[str, ...], user: str | None) -> CheckInResponse:
-        return CheckInResponse(app_url="", gateways=(), keys=(), nats=access if user else None)
+        return CheckInResponse(
+            app_url="", gateways=gateways, keys=(), nats=access if user else None
+        )
 
     client = Mock(check_in=AsyncMock(side_effect=respond))
     nats = Mock()
@@ -107,3 +111,8 @@ async def test_credentials_are_renewed_at_half_life_and_after_a_disconnect(
         await host.check_in()
         assert nats.reconfigure.call_count == renewals
         assert client.prefer_another_gateway.call_count == switches
+    nats.connected = True
+    gateways = ("https://192.0.2.2:8443",)
+    for _ in range(3):
+        await host.check_in()
+    assert nats.reconfigure.call_count == 5, "a new machine has a new NATS server"
