@@ -32,6 +32,7 @@ def wait_for_hosts(machines: list[InstalledMachine], apps: set[str], version: st
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 def test_hosts_outlive_their_first_gateway_and_its_keys(tmp_path: Path) -> None:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -77,12 +78,19 @@ def test_hosts_outlive_their_first_gateway_and_its_keys(tmp_path: Path) -> None:
         restart("2")
         wait_for_hosts(others, {"tunnel", "bus"}, "2")
 
-        old_keys = others[0].api.get("/api/v3/cluster-keys")["listed"]
+        old_keys = {machine.keys.ca for machine in others[0].membership.machines}
+        old_keys.update(others[0].membership.clusters[0].keys)
         code, _, errors = others[0].run("remove", "gw-1", "--force")
         assert code == 0, errors
-        code, _, errors = others[0].run("rotate", "machine-keys")
-        assert code == 0, errors
-        assert not set(old_keys) & set(others[0].api.get("/api/v3/cluster-keys")["listed"])
+        others[0].api.post("/api/v3/rotations", {"keys": ["machine-keys"], "force": False})
+
+        def rotated() -> bool:
+            membership = others[0].membership
+            cluster_keys = {key for cluster in membership.clusters for key in cluster.keys}
+            cas = {keys.ca for machine in membership.machines for keys in machine.trusted_keys}
+            return not (cluster_keys | cas) & old_keys
+
+        wait_until(rotated, timeout=180)
         restart("3")
         wait_for_hosts(others, {"tunnel", "bus"}, "3")
         wait_for_hosts(others, {"steady"}, "1")
