@@ -37,7 +37,7 @@ def run(args: argparse.Namespace) -> int:
             create_step()
         return 0
     if not directory.left.exists():
-        log_to_stderr("info", as_json=False)
+        log_to_stderr("info", as_json=args.json)
         asyncio.run(Supervisor(directory).run())
     if not directory.left.exists():
         return 0
@@ -58,6 +58,7 @@ COMMAND = Command(
             help="only check that this version can supervise the machine",
         ),
         DIR,
+        argument("--json", action="store_true", help="write the supervisor's log as JSON lines"),
     ),
     run=run,
 )
