@@ -321,7 +321,7 @@ async def with_token(folder: Path, *, uses: int, ephemeral: bool = False) -> Gat
 
 async def join(
     gateway: Gateway, name: str, app_id: str = "shop"
-) -> AdmittedTunnel | HandshakeReason:
+) -> AdmittedTunnel | bytes | HandshakeReason:
     return await gateway.open(name, "join-1.secret", hash(name), host_id=name, app_id=app_id)
 
 
