@@ -95,11 +95,14 @@ def _is_gone(directory: MachineDirectory, membership: Membership, machine: Machi
         return True
     # The supervisor saves newer memberships, whose cluster keys may have been rotated.
     _, latest = directory.load() or (None, membership)
-    for other in latest.active:
-        if other.id != machine.id:
-            with suppress(CommandError):
-                if state := PinnedGateway.of(latest, other).state_of(machine):
-                    return state in ("absent", "removed")
+    others = [PinnedGateway.of(latest, other) for other in latest.active if other.id != machine.id]
+    for gateway in others:
+        with suppress(CommandError):
+            if state := gateway.state_of(machine):
+                return state in ("absent", "removed")
+    if any(gateway.is_up() for gateway in others):
+        return False  # the shared state is being moved
+    # The others may have rotated their key since they deleted this machine's record.
     current = latest.machine(machine.id)
     return (current is None or current.state != "active") and NatsHealth.load(directory).excluded
 
