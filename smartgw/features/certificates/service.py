@@ -244,6 +244,10 @@ class CertificateService:
         if self._scratch is not None:
             self._scratch.remove()
 
+    def ignore_other_gateways(self, gateways: Collection[str]) -> None:
+        """Stop waiting for any gateway that is not among these, because it will not return."""
+        self._propagation.ignore_others(gateways)
+
     def status(self) -> dict[str, Any]:
         """Return the certificates section of the gateway status."""
         return self.scheduler.overview.status(time.time())

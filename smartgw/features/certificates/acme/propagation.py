@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from dataclasses import asdict, dataclass, field, replace
 from hashlib import blake2b
 from typing import Final
@@ -134,6 +134,12 @@ class PropagationTracker:
         """Return whether rendezvous hashing assigns the task with this key to this gateway."""
         peer_hashes = [_hash_fraction(peer.gateway, key) for _, peer in self._live_reports()]
         return self.hash_fraction(key) >= max(peer_hashes, default=0.0)
+
+    def ignore_others(self, gateways: Collection[str]) -> None:
+        """Ignore the last report of every gateway that is not among these."""
+        self._unresponsive.update(
+            key for key, (_, peer) in self._others.items() if peer.gateway not in gateways
+        )
 
     def keys_differ(self) -> bool:
         """Return whether any other gateway encrypts secrets with a different key."""

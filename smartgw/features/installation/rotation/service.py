@@ -100,6 +100,7 @@ class RotationService:
     async def _run(self) -> None:
         store = self._context.store
         while store is not None and self._has_work():
+            self._ignore_departed(store.state)
             try:
                 if store.live and self._plan(store.state):
                     await store.commit(self._plan)
@@ -108,6 +109,13 @@ class RotationService:
             except (ChangeRefused, Conflict, StateUnavailable) as error:
                 _log(logging.WARNING, "commit", f"cannot continue the key rotation yet: {error}")
             await asyncio.sleep(_POLL_SECONDS)
+
+    def _ignore_departed(self, state: ConfigState) -> None:
+        """Keep a removed gateway's report, which has the old key, from blocking re-encryption."""
+        membership = membership_of(state)
+        certificates = self._certificates.service
+        if membership is not None and certificates is not None:
+            certificates.ignore_other_gateways({machine.id for machine in membership.machines})
 
     def _plan(self, state: ConfigState) -> StateChange:
         membership = membership_of(state)
