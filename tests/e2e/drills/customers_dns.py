@@ -12,9 +12,9 @@ import dns.query
 import dns.rcode
 import dns.update
 
-from tests.e2e.drills.networks import Network
 from tests.support.dns.servers import Knot, find_daemon
 from tests.support.domains.mistakes import Records
+from tests.support.networks import Network
 from tests.support.servers import Server
 
 CUSTOMERS = "10.18.0.53"

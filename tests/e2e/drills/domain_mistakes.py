@@ -16,9 +16,9 @@ from smartgw.features.domains.proofs import PROVEN, ProofFailure
 from smartgw_dns.zones.catalog import Catalog
 from smartgw_hosts.protocol.addresses import check_public_ip
 from tests.e2e.drills.customers_dns import CUSTOMERS, OTHER_ZONE, ZONE, CustomersDns, RecursiveDns
-from tests.e2e.drills.networks import Network
 from tests.support.dns.zones import zone
 from tests.support.domains.mistakes import BASE, MISTAKES, Records, Tenant, txt
+from tests.support.networks import Network
 
 SECOND_SERVER = "10.18.0.54"
 BOGUS_CACHE_SECONDS = 31.0

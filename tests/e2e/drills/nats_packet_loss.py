@@ -11,7 +11,6 @@ import os
 import sys
 import time
 
-from tests.e2e.drills.networks import Network
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
 from tests.support.nats_faults import (
     SidecarWithServers,
@@ -20,6 +19,7 @@ from tests.support.nats_faults import (
     fully_redundant,
     status_output,
 )
+from tests.support.networks import Network
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET
 from tests.support.upstreams import Upstream, serve

@@ -27,9 +27,9 @@ from pathlib import Path
 
 from aiohttp import ClientSession, ClientTimeout
 
-from tests.e2e.drills.networks import Machine, Network
 from tests.e2e.drills.outages import FAKETIME
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file, wait_until
+from tests.support.networks import Machine, Network
 from tests.support.servers import Server
 from tests.support.tunnel_hosts import TunnelHostProcess, count_tunnels, tls_tunnel_settings
 from tests.support.upstreams import Connection, Upstream, serve

@@ -264,6 +264,9 @@ def test_example_cluster_lists_are_valid() -> None:
 
 def check_smartgw(argv: list[str]) -> None:
     """Check that the CLI accepts `argv`."""
+    if "--join" in argv:
+        token = JoinToken(cluster="c", urls=("https://gw",), pins=(), secret="a.b", apps=("shop",))
+        argv = [token.encode() if word == "TOKEN" else word for word in argv]
     _parser(argv[0]).parse_args(argv)
 
 

@@ -14,19 +14,26 @@ from tests.support.servers import Server, find_binary, free_port
 
 
 class Pebble(Server):
-    """A Pebble server. `dns_port` is the DNS server it queries, or 0 for the system resolver."""
+    """A Pebble server.
 
-    def __init__(self, *, dns_port: int = 0, **variables: str) -> None:
+    Args:
+        dns_port: The port of the DNS server that it queries, or 0 for the system resolver.
+        hostname: Its name. Any other than localhost makes it listen on all interfaces.
+    """
+
+    def __init__(self, *, dns_port: int = 0, hostname: str = "localhost", **variables: str) -> None:
         super().__init__()
+        self._hostname = hostname
         self._management = free_port()
         self._dns_port = dns_port
         self._variables = {"PEBBLE_VA_NOSLEEP": "1", "PEBBLE_WFE_NONCEREJECT": "15", **variables}
-        ca = new_local_ca("pebble's listener", "localhost", time.time())
-        chain, key = ca.sign(["localhost"], time.time())
+        ca = new_local_ca("pebble's listener", hostname, time.time())
+        chain, key = ca.sign([hostname], time.time())
         for name, content in (("ca.pem", ca.root), ("site.pem", chain), ("site.key", key)):
             (self.folder / name).write_bytes(content)
+        interface = "127.0.0.1" if hostname == "localhost" else "0.0.0.0"
         self._settings: dict[str, str | int] = {
-            "listenAddress": f"127.0.0.1:{self.port}",
+            "listenAddress": f"{interface}:{self.port}",
             "managementListenAddress": f"127.0.0.1:{self._management}",
             "certificate": str(self.folder / "site.pem"),
             "privateKey": str(self.folder / "site.key"),
@@ -41,7 +48,7 @@ class Pebble(Server):
     @property
     def directory(self) -> str:
         """The ACME directory URL."""
-        return f"https://localhost:{self.port}/dir"
+        return f"https://{self._hostname}:{self.port}/dir"
 
     @property
     def ca_file(self) -> Path:
@@ -76,12 +83,13 @@ class Pebble(Server):
 
     def ready(self) -> bool:
         try:
-            return bool(self._get(self.directory))
+            return bool(self._get(f"https://localhost:{self.port}/dir"))
         except OSError:
             return False
 
     def _get(self, url: str) -> bytes:
         context = ssl.create_default_context(cafile=self.ca_file)
+        context.check_hostname = False
         with urllib.request.urlopen(url, context=context, timeout=5) as response:
             certificate: bytes = response.read()
         return certificate
