@@ -82,7 +82,7 @@ SYSTEM_PROGRAMS = {
     "uvicorn",
 }
 SYSTEM_PROGRAMS |= {"gunicorn", "node", "sh", "ssh", "git", "mkdir", "sha256sum", "head", "cd", "."}
-SYSTEM_PROGRAMS |= {"jupyter", "vite", "openssl", "for", "done"}
+SYSTEM_PROGRAMS |= {"jupyter", "vite", "openssl", "for", "done", "echo"}
 
 
 def rows(text: str) -> list[list[str]]:
@@ -293,7 +293,7 @@ def check_pip(argv: list[str]) -> None:
     if argv[1:] == ["--no-deps", "-r", "requirements.txt"]:
         return
     local_source = r"(?:\.|--no-index --find-links \. smart-gateway)"
-    parsed = re.fullmatch(rf"{local_source}(?:\[([\w,]+)\])?", " ".join(argv[1:]))
+    parsed = re.fullmatch(rf"{local_source}(?:\[([\w,-]+)\])?", " ".join(argv[1:]))
     assert parsed is not None
     assert set((parsed[1] or "").split(",")) - {""} <= set(project["optional-dependencies"])
 
