@@ -49,7 +49,11 @@ class KnownGateways:
         self.urls = learned
         temporary = self._path.with_name(f"{self._path.name}.new")
         try:
-            temporary.write_text(json.dumps({"configured": self._configured, "learned": learned}))
+            # Never follow a link: `smartgw host --install` writes here as root, and the directory
+            # belongs to the service's user.
+            temporary.unlink(missing_ok=True)
+            with temporary.open("x") as file:
+                json.dump({"configured": self._configured, "learned": learned}, file)
             temporary.replace(self._path)
         except OSError as error:
             _log.warning(

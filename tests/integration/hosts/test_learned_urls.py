@@ -40,3 +40,13 @@ async def test_a_host_with_tls_does_not_dial_a_learned_url_without_tls(
                 await asyncio.sleep(0.02)
     assert not dialed
     assert "without TLS" in caplog.text
+
+
+def test_saving_does_not_write_through_a_planted_link(tmp_path: Path) -> None:
+    """`smartgw host --install` saves the list as root, in a directory that the service owns."""
+    victim = tmp_path / "shadow"
+    victim.write_text("secret")
+    (tmp_path / "gateways.new").symlink_to(victim)
+    KnownGateways(tmp_path / "gateways", []).save(["https://192.0.2.1:8443"])
+    assert victim.read_text() == "secret"
+    assert KnownGateways(tmp_path / "gateways", []).urls == ["https://192.0.2.1:8443"]
