@@ -29,7 +29,7 @@ FILE_VARIABLE = "SMARTGW_CONFIG"
 # endpoint and token, the programs that the demo and tests start, and the options of `smartgw host`
 # (except names that could be a misspelling of host_networks).
 OTHER_VARIABLES = re.compile(
-    r"SMARTGW_(CONFIG|DIR|ENDPOINT|TOKEN(_FILE)?|NATIVE|NATS_SERVER|VALKEY_SERVER|CHROMIUM|HOST_(?!NET)[A-Z0-9_]+)"
+    r"SMARTGW_(CONFIG|CONTEXT|DIR|ENDPOINT|TOKEN(_FILE)?|NATIVE|NATS_SERVER|VALKEY_SERVER|CHROMIUM|HOST_(?!NET)[A-Z0-9_]+)"
 )
 MAX_FILE_BYTES = 1 << 20
 DOCS_HINT = "docs/configuration.md lists the settings"

@@ -62,6 +62,7 @@ def test_omitted_settings_use_their_defaults(tmp_path: Path) -> None:
     file = tmp_path / "smartgw.toml"
     file.write_text(toml(VALID_SETTINGS))
     others = {"SMARTGW_ENDPOINT": "h:1", "SMARTGW_HOST_TO": "http://127.0.0.1:3000"}
+    others["SMARTGW_CONTEXT"] = "lab"
     found = load_config(file, {"HOME": "/", "SMARTGWX": "1", **others})
     assert found.cluster == "eu-1"
     assert [str(network) for network in found.host_networks] == ["10.0.0.0/8", "fd00::/8"]
