@@ -5,7 +5,7 @@ that was suspended cannot write after another gateway has taken over.
 """
 
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final
 
@@ -152,6 +152,11 @@ def _covers(other: Certificate, domain: str, now: float) -> bool:
     if not other.not_before <= now <= other.not_after - min_remaining:
         return False
     return domain in other.names if domain.startswith(WILDCARD) else other.covers(domain)
+
+
+def with_reserve(usage: RateLimitUsage) -> RateLimitUsage:
+    """Return the usage for an order that may take half of the registered domain's reserve."""
+    return replace(usage, per_domain=max(0, usage.per_domain - LIMITS.per_domain // 10))
 
 
 def limits_exhausted(usage: RateLimitUsage) -> bool:

@@ -35,6 +35,7 @@ from smartgw_certs.admission import (
     RateLimitUsage,
     limits_exhausted,
     skip_reason,
+    with_reserve,
 )
 from smartgw_certs.checks import load_certificate
 from smartgw_certs.identifier import identifier
@@ -227,7 +228,9 @@ class OrderRunner:
         name = site.names[0]
         if not site.under_base:
             # In a thread, because the first call loads the public suffix list.
-            return await asyncio.to_thread(self.recent.usage, name, now, tenant)
+            usage = await asyncio.to_thread(self.recent.usage, name, now, tenant)
+            # Apps must not use up the limit for the wildcard certificate that would replace theirs.
+            return with_reserve(usage) if site.app_id is None else usage
         await asyncio.to_thread(registered_domain, name)
         # No await from here on, so that concurrent attempts count each other.
         usage = self.recent.usage(name, now, tenant, shared=True)

@@ -761,3 +761,11 @@ async def test_a_tenant_gets_half_of_the_certificates_under_a_base_domain(
     assert "and 7 more" in gateway.problems(base)[CERTIFICATE_RATE_LIMITED].facts["hostnames"]
     await add_apps("modest", f"shop.{base}")
     await gateway.certificate(f"shop.{base}")
+
+    # The gateway's own certificates still fit after the apps have used up the limit.
+    names += [f"platform{number}.{base}" for number in range(4)]
+    await add_apps("default", *names[12:])
+    await until(lambda: issued() == 7 and len(limited) == 9)
+    gateway.settings = gateway.settings.model_copy(update={"hostnames": (f"api.{base}",)})
+    gateway.scheduler.configure()
+    await gateway.certificate(f"api.{base}")
