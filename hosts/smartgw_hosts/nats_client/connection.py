@@ -79,11 +79,19 @@ class NatsAddress:
 
 
 class _YieldingParser(Parser):
-    """A parser that yields to the event loop when many messages arrive at once."""
+    """A parser that yields to the event loop when many messages arrive at once.
+
+    It parses messages itself. The library fails on a subject or reply subject with whitespace that
+    the server allows, such as a form feed, so any publisher could disconnect every subscriber.
+    """
 
     def __init__(self, client: Client, before_batch: Callable[[], None] | None) -> None:
         super().__init__(client)
         self._before_batch = before_batch
+
+    def reset(self) -> None:
+        super().reset()
+        self._unparsed = bytearray()
 
     async def parse(self, data: bytes = b"") -> None:
         for start in range(0, len(data), PARSE_BATCH_BYTES):
@@ -91,7 +99,28 @@ class _YieldingParser(Parser):
                 await asyncio.sleep(0)
             if self._before_batch is not None:
                 self._before_batch()
-            await super().parse(data[start : start + PARSE_BATCH_BYTES])
+            self._unparsed += data[start : start + PARSE_BATCH_BYTES]
+            await self._parse_complete_operations()
+
+    async def _parse_complete_operations(self) -> None:
+        unparsed = self._unparsed
+        while (line_end := unparsed.find(b"\r\n")) >= 0:
+            body_start = line_end + 2
+            line = bytes(unparsed[:line_end])
+            has_headers = line.startswith(b"HMSG ")
+            if not has_headers and not line.startswith(b"MSG "):
+                del unparsed[:body_start]
+                await super().parse(line + b"\r\n")
+                continue
+            _, subject, sid, *rest = filter(None, line.split(b" "))
+            body_end = body_start + int(rest.pop())
+            if len(unparsed) < body_end + 2:
+                return
+            payload_start = body_start + (int(rest.pop()) if has_headers else 0)
+            headers = bytes(unparsed[body_start:payload_start])
+            payload = bytes(unparsed[payload_start:body_end])
+            del unparsed[: body_end + 2]
+            await self.nc._process_msg(int(sid), subject, b"".join(rest), payload, headers)
 
 
 class NatsConnection(Client):

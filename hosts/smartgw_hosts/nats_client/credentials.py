@@ -14,6 +14,10 @@ _USER_SEED = re.compile(r"^SU[A-Z2-7]{56}(?=\s*$)", re.MULTILINE)
 _USER_KEY = re.compile(r"U[A-Z2-7]{55}")
 
 
+def _prefix(kind: str) -> int:
+    return (ord(kind) - ord("A")) << 3
+
+
 def _encode(raw: bytes) -> str:
     checksum = binascii.crc_hqx(raw, 0).to_bytes(2, "little")
     return base64.b32encode(raw + checksum).decode().rstrip("=")
@@ -23,6 +27,11 @@ def _decode(text: str) -> bytes | None:
     """Return the bytes of an encoded key, or None if the checksum is wrong."""
     raw = base64.b32decode(text + "=" * (-len(text) % 8))[:-2]
     return raw if _encode(raw) == text else None
+
+
+def encode_public_key(kind: Literal["O", "A", "U"], key: bytes) -> str:
+    """Return the NKey form of an Ed25519 public key."""
+    return _encode(bytes([_prefix(kind)]) + key)
 
 
 def is_user_key(text: str) -> bool:
@@ -38,16 +47,13 @@ class NKey:
     seed: bytes = field(repr=False)
 
     @property
-    def _prefix(self) -> int:
-        return (ord(self.kind) - ord("A")) << 3
-
-    @property
     def public_key(self) -> str:
-        return _encode(bytes([self._prefix]) + bytes(SigningKey(self.seed).verify_key))
+        return encode_public_key(self.kind, bytes(SigningKey(self.seed).verify_key))
 
     @property
     def encoded_seed(self) -> str:
-        prefix = bytes([_SEED_PREFIX | self._prefix >> 5, (self._prefix & 31) << 3])
+        kind = _prefix(self.kind)
+        prefix = bytes([_SEED_PREFIX | kind >> 5, (kind & 31) << 3])
         return _encode(prefix + self.seed)
 
     def sign(self, message: bytes) -> bytes:

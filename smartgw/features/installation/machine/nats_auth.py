@@ -1,10 +1,12 @@
 """The JWTs that decide who may do what on an installation's NATS servers.
 
-All servers have the same two accounts, but each server has its own operator, which lists the
-signing keys of the current machines. Credentials work for as long as their signing key is listed.
+All servers have the same three accounts, for the state, the hosts and the system. Each server has
+its own operator, which lists the signing keys of the current machines. Credentials work for as long
+as their signing key is listed.
 """
 
 import base64
+import hashlib
 import json
 import os
 from collections.abc import Mapping
@@ -16,7 +18,12 @@ from smartgw.features.installation.membership import Membership
 from smartgw.features.installation.records import Installation, Machine
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
-from smartgw_hosts.nats_client.credentials import NatsCredentials, NKey, is_user_key
+from smartgw_hosts.nats_client.credentials import (
+    NatsCredentials,
+    NKey,
+    encode_public_key,
+    is_user_key,
+)
 from smartgw_hosts.protocol.ids import check_id
 
 HOST_CREDENTIALS_SECONDS: Final = 86_400
@@ -25,6 +32,11 @@ _HEADER: Final = b'{"typ":"JWT","alg":"ed25519-nkey"}'
 _UNLIMITED: Final = {"subs": -1, "data": -1, "payload": -1}
 _ACCOUNT_LIMITS: Final = {**_UNLIMITED, "conn": -1, "imports": -1, "exports": -1, "wildcards": True}
 _JETSTREAM_LIMITS: Final = {"mem_storage": -1, "disk_storage": -1, "streams": -1, "consumer": -1}
+# Hosts reach the gateways through a service import, because it replaces a message's reply subject.
+# A reply subject with a carriage return would otherwise close the route to every other server.
+_HOST_SERVICE: Final = {"type": "service", "subject": "smartgw.*.host.*.*"}
+_RESPONSE_NANOSECONDS: Final = 1_000_000
+"""How long the server remembers a reply subject. Gateways never respond to hosts."""
 _BUCKET_OPERATIONS: Final = (
     "STREAM.INFO.{}",
     "STREAM.CREATE.{}",
@@ -46,14 +58,15 @@ def operator_jwt(operator: NKey, installation: Installation) -> str:
 def account_jwts(
     operator: NKey, membership: Membership, *, gateways: bool, hosts: bool
 ) -> dict[str, str]:
-    """Return both accounts' JWTs by public key. The flags say who but supervisors may connect."""
-    signers: list[object] = []
+    """Return the accounts' JWTs by public key. The flags say who but supervisors may connect."""
+    signers = []
+    host_signers = []
     system_signers = []
     for machine in membership.trusted:
         for keys in machine.trusted_keys:
             signers.append(keys.nats_admin)
             if hosts:
-                signers.append(_host_scope(keys.nats_hosts, machine.cluster))
+                host_signers.append(_host_scope(keys.nats_hosts, machine.cluster))
             if gateways:
                 signers.append(keys.nats_gateway)
             system_signers.append(keys.nats_system)
@@ -63,10 +76,19 @@ def account_jwts(
         "type": "account",
         "limits": {**_ACCOUNT_LIMITS, **_JETSTREAM_LIMITS},
         "signing_keys": signers,
+        "exports": [{**_HOST_SERVICE, "response_threshold": _RESPONSE_NANOSECONDS}],
+    }
+    host_account = _host_account(membership.installation)
+    host_claims = {
+        "type": "account",
+        "limits": _ACCOUNT_LIMITS,
+        "signing_keys": host_signers,
+        "imports": [{**_HOST_SERVICE, "account": account}],
     }
     system_claims = {"type": "account", "limits": _ACCOUNT_LIMITS, "signing_keys": system_signers}
     return {
         account: _sign(operator, account, "smartgw", claims),
+        host_account: _sign(operator, host_account, "hosts", host_claims),
         system: _sign(operator, system, "SYS", system_claims),
     }
 
@@ -123,9 +145,15 @@ def issue_host_credentials(
         keys.nats_hosts,
         user_key,
         host_id,
-        _user_of(installation.nats_account),
+        _user_of(_host_account(installation)),
         exp=int(now) + HOST_CREDENTIALS_SECONDS,
     )
+
+
+def _host_account(installation: Installation) -> str:
+    """Return the public key of the hosts' account."""
+    # Nobody may know the private key, because it could sign users, so a hash takes the key's place.
+    return encode_public_key("A", hashlib.sha256(installation.nats_account.encode()).digest())
 
 
 def _host_scope(signing_key: str, cluster: str) -> dict[str, Any]:

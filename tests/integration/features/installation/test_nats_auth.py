@@ -189,6 +189,50 @@ async def test_host_can_only_announce_itself(server: Server) -> None:
         assert (await seen.next_msg(WAIT_TIMEOUT)).subject == f"smartgw.east.host.shop-1.{kind}"
 
 
+async def test_reply_subjects_cannot_close_a_route(pair: tuple[Server, Server]) -> None:
+    first, second = pair
+    both = (first.record, second.record)
+    for server in pair:
+        server.render(*both, routes=both, store_dir=None)
+        await server.start()
+    seen = await (await second.connect(second.gateway())).subscribe("smartgw.east.host.*.*")
+    host = await first.connect(first.host())
+
+    async def is_routed() -> bool:
+        await host.publish("smartgw.east.host.shop-1.heartbeat", b"")
+        return seen.pending_msgs > 0
+
+    await until(is_routed)
+    host._transport.write(b"PUB smartgw.east.host.shop-1.announce a\rb 2\r\nhi\r\n")  # type: ignore[union-attr]
+    while (message := await seen.next_msg(WAIT_TIMEOUT)).data != b"hi":
+        pass
+    assert message.subject == "smartgw.east.host.shop-1.announce"
+    assert "Protocol Violation" not in (second.directory.root / "log").read_text()
+
+
+async def test_whitespace_in_a_reply_subject_does_not_disconnect_subscribers(
+    server: Server,
+) -> None:
+    """The servers of other installations pass on whatever their hosts send."""
+    payloads: list[bytes] = []
+    client = NatsClient([server.url], name="test", credentials=server.gateway, tls=server.tls)
+    client.subscribe_raw(
+        "smartgw.east.host.*.*", lambda delivery: payloads.append(delivery.payload)
+    )
+    await client.start()
+    try:
+        await client.wait_connected()
+        publisher: Any = await server.connect(server.admin())
+        payload = b"PING\r\n" * 1_000
+        for reply in (b"a\vb", b"a\fb", b"a\rb"):
+            line = b"smartgw.east.host.shop-1.announce " + reply
+            publisher._transport.write(b"PUB %b 6000\r\n%b\r\n" % (line, payload))
+            publisher._transport.write(b"HPUB %b 4 6004\r\njunk%b\r\n" % (line, payload))
+        await until(lambda: payloads == [payload] * 6)
+    finally:
+        await client.stop()
+
+
 @pytest.mark.parametrize("host_id", ["*", ">", "a.b", "a b", "", "a\n", "{{subject()}}"])
 def test_invalid_host_id_is_not_signed(tmp_path: Path, host_id: str) -> None:
     with pytest.raises(ValueError, match="host id"):
