@@ -15,6 +15,8 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from smartgw.cli.credentials import current_user_ids
+from smartgw.cli.local_gateway import CONFIG_VARIABLE
 from smartgw.cli.output import WIDTH, pack_lines, report
 from smartgw.cli.parser import JSON, Command, argument
 
@@ -49,7 +51,7 @@ def run(args: argparse.Namespace) -> int:
     else:
         hosts, problems = _check_enrollments(settings)
         clusters, cluster_problems = _check_clusters(settings)
-        plugins, findings = _check_plugins(settings)
+        plugins, findings = _check_plugins(settings, args.config)
         problems += cluster_problems + findings
         summary = [*_summary(settings, hosts), *clusters, *plugins]
     if args.json:
@@ -126,7 +128,15 @@ def _check_clusters(settings: "Settings") -> "tuple[list[str], tuple[ConfigProbl
     return lines, ()
 
 
-def _check_plugins(settings: "Settings") -> "tuple[list[str], tuple[ConfigProblem, ...]]":
+def _is_controlled_by_another_user(config: Path) -> bool:
+    """Return whether this process is root, and someone else can change the configuration."""
+    owners = {config.stat().st_uid, config.parent.stat().st_uid}
+    return os.geteuid() == 0 and not owners <= current_user_ids()
+
+
+def _check_plugins(
+    settings: "Settings", config: Path | None
+) -> "tuple[list[str], tuple[ConfigProblem, ...]]":
     """Run each Python plugin on a sample request, and return summary lines and errors.
 
     The plugin runs without its settings, so failing the sample request is not an error.
@@ -136,6 +146,11 @@ def _check_plugins(settings: "Settings") -> "tuple[list[str], tuple[ConfigProble
     folder = settings.plugins.dir
     if folder is None:
         return [], ()
+    path = config or os.environ.get(CONFIG_VARIABLE)
+    if path and _is_controlled_by_another_user(Path(path)):
+        # A compromised gateway could name its own code in the file, and have root run it.
+        text = "plugins were not run, because another user owns this file; check it as that user"
+        return list(_labeled_lines("WARNING", [text])), ()
     from smartgw.proxy.plugins.python.process import command
 
     sample: dict[str, object] = {

@@ -189,3 +189,12 @@ def test_stored_urls_belong_to_one_configuration(tmp_path: Path) -> None:
     assert KnownGateways(path, ["https://other.example"]).urls == []
     path.write_text("[")
     assert KnownGateways(path, ["https://one.example"]).urls == []
+
+
+def test_saving_learned_urls_follows_no_link(tmp_path: Path) -> None:
+    victim = tmp_path / "victim"
+    victim.write_text("intact")
+    (tmp_path / "gateways.new").symlink_to(victim)
+    KnownGateways(tmp_path / "gateways", []).save([URL])
+    assert victim.read_text() == "intact"
+    assert KnownGateways(tmp_path / "gateways", []).urls == [URL]

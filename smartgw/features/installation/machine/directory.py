@@ -1,6 +1,9 @@
 """The layout of a machine's directory."""
 
 import json
+import os
+import secrets
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -186,9 +189,29 @@ class MachineDirectory:
         document = {"machine": machine_id, **membership.to_json()}
         write_private(self._membership, json.dumps(document, indent=2), flush=True)
 
+    def deliver(self, path: Path, text: str = "") -> None:
+        """Atomically write a file for the supervisor, in `root` or one of its subdirectories.
+
+        Commands run as root, but the service user controls the directory. This method therefore
+        follows no link in it, and gives the file to that user.
+
+        Raises:
+            OSError: The file cannot be written.
+        """
+        flags = os.O_RDONLY | os.O_DIRECTORY | (0 if path.parent == self.root else os.O_NOFOLLOW)
+        draft = f"{path.name}.{secrets.token_hex(8)}"
+        with ExitStack() as stack:
+            folder = os.open(path.parent, flags)
+            stack.callback(os.close, folder)
+            descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=folder)
+            with open(descriptor, "w", encoding="utf-8") as file:
+                os.fchown(descriptor, os.fstat(folder).st_uid, -1)
+                file.write(text)
+            os.replace(draft, path.name, src_dir_fd=folder, dst_dir_fd=folder)
+
     def mark_removed(self, machine: Machine) -> None:
         """Have the supervisor treat a machine as removed before NATS can store that."""
-        self._removal_marker(machine).touch()
+        self.deliver(self._removal_marker(machine))
 
     def with_removals(self, membership: Membership) -> Membership:
         """Return the membership with the removals that `mark_removed` has recorded."""
@@ -199,5 +222,4 @@ class MachineDirectory:
         return replace(membership, machines=machines)
 
     def _removal_marker(self, machine: Machine) -> Path:
-        # Only the name matters, because the supervisor's user cannot read a file that root created.
         return self.managed / f"removed-{machine.id}-{int(machine.joined_at)}"

@@ -8,6 +8,7 @@ import resource
 import secrets
 import shutil
 import socket
+import stat
 import threading
 import time
 from collections.abc import Iterator
@@ -76,6 +77,14 @@ def _check_directory(directory: MachineDirectory) -> Iterator[str]:
             f"{existing} is not a directory that you can write to; use sudo, or choose another "
             "directory"
         )
+    # Another user could plant keys, or links that redirect the files which are written next.
+    if existing == root and root.stat().st_uid != os.geteuid():
+        raise CommandError(
+            f"{root} belongs to another user; delete it, or choose a directory that does not exist "
+            "yet or is your own"
+        )
+    if existing == root and root.stat().st_mode & stat.S_IWOTH:
+        raise CommandError(f"every user can write to {root}; choose a new directory inside it")
     # An interrupted setup has created `managed` before any of these.
     for path in (directory.config, directory.keys, directory.data, directory.run):
         if path.exists() and not directory.managed.exists():

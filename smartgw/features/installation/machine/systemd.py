@@ -169,6 +169,8 @@ def remove(directory: MachineDirectory) -> None:
     """Stop and delete the unit if it runs the machine in `directory`. Raises CommandError."""
     if is_installed(directory):
         run("systemctl", "disable", "--now", UNIT)
+        # The directory may outlive the machine, and `join` accepts only the caller's own.
+        os.chown(directory.root, os.geteuid(), os.getegid())
         UNIT_FILE.unlink()
         run("systemctl", "daemon-reload")
 

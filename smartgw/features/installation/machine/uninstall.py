@@ -23,7 +23,7 @@ def uninstall(directory: MachineDirectory) -> None:
         CommandError: The supervisor did not stop.
         OSError: A file could not be deleted.
     """
-    directory.left.touch()
+    directory.deliver(directory.left)
     systemd.remove(directory)
     deadline = time.monotonic() + _STOP_SECONDS
     while (status := read_status(directory)) is not None:

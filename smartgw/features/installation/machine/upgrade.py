@@ -12,7 +12,6 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, Final, NoReturn
 
-from smartgw.base.os.scratch import write_private
 from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.machine.processes import Process
 from smartgw.features.installation.machine.services import (
@@ -43,10 +42,7 @@ class UpgradeRequest:
 
     def send(self, directory: MachineDirectory) -> None:
         """Leave the request for the supervisor, which may run as another user. Raises OSError."""
-        draft = directory.run / f"upgrade-{self.id}"
-        write_private(draft, json.dumps(asdict(self)))
-        os.chown(draft, directory.run.stat().st_uid, -1, follow_symlinks=False)
-        draft.replace(directory.upgrade_request)
+        directory.deliver(directory.upgrade_request, json.dumps(asdict(self)))
 
     @classmethod
     def receive(cls, directory: MachineDirectory) -> "UpgradeRequest | None":

@@ -1,6 +1,7 @@
 """A new machine's configuration and preflight checks (contract 18.10, 18.11)."""
 
 import json
+import os
 import shutil
 import socket
 import time
@@ -19,8 +20,10 @@ from smartgw.features.installation.machine.credentials import write_credentials
 from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.machine.keys import new_accounts
 from smartgw.features.installation.machine.plan import MachinePlan
+from smartgw.features.installation.machine.uninstall import uninstall
+from smartgw.features.installation.machine.upgrade import UpgradeRequest
 from smartgw.features.installation.membership import Membership
-from smartgw.features.installation.records import Cluster, Installation
+from smartgw.features.installation.records import Cluster, Installation, Ports
 from smartgw.features.tunnels.settings import TunnelsConfig
 from smartgw_hosts.ownership.clusters import parse
 from smartgw_hosts.protocol.addresses import format_authority
@@ -133,5 +136,53 @@ def test_a_failed_check_names_the_fix_and_changes_nothing(
         full = shutil.disk_usage(tmp_path)._replace(free=1 << 20)
         patch.setattr(shutil, "disk_usage", lambda _: full)
         assert "only 1 MiB are free" in error()
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "geteuid", lambda: tmp_path.stat().st_uid + 1)
+        assert "belongs to another user" in error("--dir", str(tmp_path))
+    tmp_path.chmod(0o1777)
+    assert "every user can write" in error("--dir", str(tmp_path))
+    tmp_path.chmod(0o700)
     (tmp_path / "smartgw.toml").write_text("# written by hand\n")
     assert "would be overwritten" in error("--dir", str(tmp_path))
+
+
+def test_commands_follow_no_link_that_the_service_user_planted(tmp_path: Path) -> None:
+    outside = tmp_path / "outside"
+    outside.mkdir()
+    directory = MachineDirectory(tmp_path / "machine")
+    plan = MachinePlan(id="gw-1", address="10.0.0.1", public_address="10.0.0.1", ports=Ports())
+    (machine,) = _create(directory, plan).machines
+    for folder in (directory.run, directory.managed):
+        shutil.rmtree(folder)
+        folder.symlink_to(outside)
+    with pytest.raises(NotADirectoryError):
+        UpgradeRequest(id="1", python="python").send(directory)
+    with pytest.raises(NotADirectoryError):
+        directory.mark_removed(machine)
+    directory.run.unlink()
+    directory.managed.unlink()
+    directory.left.symlink_to(outside / "nologin")
+    uninstall(directory)
+    assert not list(outside.iterdir())
+
+
+def test_root_does_not_run_plugins_that_another_user_configured(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    marker = tmp_path / "ran"
+    (tmp_path / "plugin.py").write_text(f"open({str(marker)!r}, 'w')\ndef response(_): pass\n")
+    config = tmp_path / "smartgw.toml"
+    config.write_text(
+        'cluster = "east"\nbase_domains = ["apps.test"]\nhost_networks = ["10.0.0.0/8"]\n'
+        '[plugins]\ndir = "."\n'
+    )
+    assert main(["check", "--config", str(config)]) == 0
+    marker.unlink()
+
+    if os.geteuid() == 0:
+        os.chown(tmp_path, 12_345, -1)
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.delenv("SUDO_UID", raising=False)
+    assert main(["check", "--config", str(config)]) == 0
+    assert "plugins were not run" in capsys.readouterr().out
+    assert not marker.exists()
