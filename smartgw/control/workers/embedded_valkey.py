@@ -34,6 +34,10 @@ MEMORY_MIB = 256
 """Enough for a million concurrent callers. When full, Valkey rejects writes instead of evicting an
 active window (6.7), and workers fall back to local counters.
 """
+_ACCESS_RULES = ("on", "nopass", "~*", "&*", "+@all", "-@admin", "-migrate", "+client|kill")
+"""Other machines reach the server through a relay. With CONFIG or REPLICAOF, a machine could open
+a port or a replication link that outlasts its removal.
+"""
 _FIRST_DELAY, _MAX_DELAY = 0.2, 5.0
 _SERVER_ENV_VAR = "SMARTGW_VALKEY_SERVER"
 
@@ -79,7 +83,8 @@ def valkey_command(
         "maxmemory": f"{MEMORY_MIB}mb",
         "maxmemory-policy": "noeviction",
     }
-    return [program, *(word for name, value in options.items() for word in (f"--{name}", value))]
+    words = [word for name, value in options.items() for word in (f"--{name}", value)]
+    return [program, *words, "--user", "default", *_ACCESS_RULES]
 
 
 class EmbeddedValkey:

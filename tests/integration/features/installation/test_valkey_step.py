@@ -225,3 +225,13 @@ async def test_only_current_machines_of_the_cluster_are_admitted(site: Site) -> 
     assert await reader.readline() == b"+PONG\r\n"
     for _, writer in streams:
         writer.transport.abort()
+
+
+async def test_a_machine_cannot_reconfigure_another_machines_server(site: Site) -> None:
+    first, second = [await site.join(name) for name in "ab"]
+    await until(lambda: second.primary == "a")
+    reader, writer = await site.dial(first, identity=second)
+    for command in ("CONFIG SET protected-mode no", "REPLICAOF NO ONE", "ACL SETUSER other on"):
+        writer.write(f"{command}\r\n".encode())
+        assert (await reader.readline()).startswith(b"-NOPERM"), command
+    writer.transport.abort()
