@@ -162,17 +162,26 @@ def removal(state: ConfigState, machine: Machine) -> StateChange:
 
     It also revokes all gateway tokens, because the machine may have used or created any of them.
     """
-    tokens = dict.fromkeys(state.listed(GATEWAY_TOKENS.prefix))
-    return {**tokens, **_put(replace(machine, state="removed"))}
+    return {**_token_revocation(state), **_put(replace(machine, state="removed"))}
+
+
+def _token_revocation(state: ConfigState) -> StateChange:
+    return dict.fromkeys(state.listed(GATEWAY_TOKENS.prefix))
 
 
 def _deletion(state: ConfigState, machine: Machine) -> StateChange:
     """Return the change that deletes a machine's record, and its cluster's if it was the last.
 
-    The change also starts the rotation of the shared secrets that the machine held.
+    The change also starts the rotation of the shared secrets that the machine held, and revokes all
+    gateway tokens. Otherwise the machine could join again and receive the new secrets, with the
+    token that admitted it or with one that it created before the NATS servers disconnected it.
     """
     membership = current_membership(state)
-    change: dict[str, object] = {MACHINES.key(machine): None, **after_removal(membership, machine)}
+    change: dict[str, object] = {
+        **_token_revocation(state),
+        MACHINES.key(machine): None,
+        **after_removal(membership, machine),
+    }
     cluster = membership.cluster(machine.cluster)
     if cluster is not None and len(membership.machines_in(cluster.id)) == 1:
         change[CLUSTERS.key(cluster)] = None

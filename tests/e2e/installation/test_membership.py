@@ -173,6 +173,8 @@ def test_growing_to_three_and_shrinking_back_loses_nothing(
 
         load.send_to(second, third)
         leave(first)
+        # Its former members could otherwise join again, and receive the rotated secrets.
+        wait_until(lambda: second.api.get("/api/v3/gateway-tokens")["tokens"] == [])
         load.send_to(second)
         leave(third)
         written = len(load.stored)
