@@ -12,6 +12,7 @@ _SEED_PREFIX = 18 << 3  # "S" in base32
 _JWT = re.compile(r"^eyJ[\w-]+\.[\w-]+\.[\w-]+(?=\s*$)", re.MULTILINE | re.ASCII)
 _USER_SEED = re.compile(r"^SU[A-Z2-7]{56}(?=\s*$)", re.MULTILINE)
 _USER_KEY = re.compile(r"U[A-Z2-7]{55}")
+_ACCOUNT_KEY = re.compile(r"A[A-D][A-Z2-7]{54}")
 
 
 def _prefix(kind: str) -> int:
@@ -37,6 +38,11 @@ def encode_public_key(kind: Literal["O", "A", "U"], key: bytes) -> str:
 def is_user_key(text: str) -> bool:
     """Return whether `text` is the public NKey of a user."""
     return _USER_KEY.fullmatch(text) is not None and _decode(text) is not None
+
+
+def is_account_key(text: str) -> bool:
+    """Return whether `text` is the public NKey of an account."""
+    return _ACCOUNT_KEY.fullmatch(text) is not None and _decode(text) is not None
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,14 +5,21 @@ The functions raise ChangeRefused with a message that names the fix. Times are U
 
 import hashlib
 import json
+import re
 from collections.abc import Container
 from dataclasses import astuple, replace
 from ipaddress import ip_address
 from typing import Final
 
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+from nacl.exceptions import CryptoError
+
 from smartgw.features.installation.membership import Membership
 from smartgw.features.installation.records import GatewayToken, Machine, Ports
+from smartgw.features.installation.sealing import seal
 from smartgw.state.interface import ChangeRefused
+from smartgw_hosts.nats_client.credentials import is_account_key
 from smartgw_hosts.protocol.ids import check_cluster_id
 
 MAX_CLOCK_SKEW_SECONDS: Final = 10.0
@@ -51,10 +58,30 @@ def check_compatible(*, version: str, own_version: str, clock: float, now: float
 
 
 def check_record(machine: Machine) -> None:
-    """Check the fields that every machine writes into its files. Raises ValueError."""
+    """Check the fields that every machine writes into its files. Raises ValueError.
+
+    One invalid value would keep every NATS server from loading its configuration, and so from
+    storing the removal of the record.
+    """
     check_cluster_id(machine.cluster)
-    ip_address(machine.address)
-    ip_address(machine.public_address)
+    for text in (machine.address, machine.public_address):
+        address = ip_address(text)
+        # An IPv6 zone can contain any text.
+        if "%" in text or address.is_unspecified or address.is_multicast or address.is_link_local:
+            raise ValueError("address: other machines cannot connect to it")
+    keys = machine.keys
+    try:
+        certificate = x509.load_pem_x509_certificate(keys.ca.encode())
+        seal(keys.box, b"")
+    except (ValueError, CryptoError):
+        raise ValueError("keys: ca or box is invalid") from None
+    if certificate.public_bytes(Encoding.PEM).decode() != keys.ca:
+        raise ValueError("keys: ca must be a single PEM certificate")
+    if not re.fullmatch("[0-9a-f]{64}", keys.tls_pin):
+        raise ValueError("keys: tls_pin must be 64 lowercase hex digits")
+    nats_keys = (keys.nats_gateway, keys.nats_hosts, keys.nats_admin, keys.nats_system)
+    if not all(map(is_account_key, nats_keys)):
+        raise ValueError("keys: the NATS keys must be public NKeys that begin with A")
 
 
 def check_vacancy(membership: Membership, machine_id: str, address: str, ports: Ports) -> None:

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from smartgw.features.installation import changes
+from smartgw.features.installation.machine.keys import PrivateKeys
 from smartgw.features.installation.membership import Membership
 from smartgw.features.installation.records import (
     GatewayToken,
@@ -15,6 +16,7 @@ from smartgw.features.installation.records import (
     Ports,
 )
 from smartgw.state.interface import ChangeRefused
+from smartgw_hosts.protocol.identity import Identity
 
 TOKEN = GatewayToken(id="t", digest="", uses=1, expires=100)
 
@@ -75,3 +77,17 @@ def test_leaving_needs_every_other_machine() -> None:
     changes.check_others_running(membership, machine("a"), running={"b", "c"})
     with pytest.raises(ChangeRefused, match="smartgw remove c"):
         changes.check_others_running(membership, machine("a"), running={"a", "b"})
+
+
+def test_record_that_would_break_the_other_machines_files_is_rejected() -> None:
+    keys = PrivateKeys(Identity.from_seed(bytes(32))).public
+    valid = replace(machine("a"), keys=keys)
+    changes.check_record(valid)
+    for address in ('fd00::1%"\n', "0.0.0.0", "169.254.169.254"):
+        with pytest.raises(ValueError, match="address"):
+            changes.check_record(replace(valid, address=address))
+    invalid = [(field, "other") for field in MachineKeys.__slots__]
+    invalid += [("ca", keys.ca.strip()), ("ca", keys.ca * 2), ("box", "A" * 43 + "=")]
+    for field, value in invalid:
+        with pytest.raises(ValueError, match="keys"):
+            changes.check_record(replace(valid, keys=replace(keys, **{field: value})))
