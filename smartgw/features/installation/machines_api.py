@@ -165,7 +165,8 @@ class MachinesApi(Endpoints, tag="installation"):
         if machine.state == "active" and machine.id in self._running() and not body.force:
             message = (
                 f'"{machine.id}" was running a few seconds ago. Run `smartgw leave` on it, which '
-                "fails no requests. If it is compromised, add --force."
+                "fails no requests. If it is compromised, cut it off from the network and add "
+                "--force."
             )
             raise ChangeRefused("machine_running", message)
         moving = await self._forecast(state, call, body, dead=(machine.cluster,))
