@@ -37,6 +37,8 @@ Type=exec
 ExecReload=/bin/kill -HUP $MAINPID
 Restart=on-failure
 RestartSec=1
+# A reload while Python is still starting kills it, which systemd counts as a clean exit.
+RestartForceExitStatus=SIGHUP
 # The machine has left its installation.
 RestartPreventExitStatus={left_code}
 SuccessExitStatus={left_code}
@@ -76,6 +78,8 @@ LockPersonality=yes
 SystemCallArchitectures=native
 SystemCallFilter=@system-service
 SystemCallFilter=~@privileged
+# uvloop 0.24 starts a worker with setuid(getuid()), which grants nothing without CAP_SETUID.
+SystemCallFilter=setuid setuid32
 SystemCallErrorNumber=EPERM
 UMask=0077
 

@@ -13,6 +13,7 @@ from smartgw.features.installation.machine import native, processes, systemd
 from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.machine.processes import Process, Service
 from smartgw.features.installation.machine.services import MachineServices
+from tests.e2e.drills.systemd_units import allowed_syscalls
 from tests.support.paths import REPO
 from tests.support.state_stores import until
 
@@ -95,6 +96,15 @@ def test_the_unit_is_valid(tmp_path: Path, root: str) -> None:
     assert (result.returncode, result.stdout + result.stderr) == (0, "")
     mounts = [line for line in unit.read_text().splitlines() if line.startswith("BindReadOnly")]
     assert mounts == ['BindReadOnlyPaths="/home/a b"', "BindReadOnlyPaths=/root/venv"]
+
+
+@pytest.mark.needs("systemd-analyze")
+def test_the_units_allow_the_system_call_that_starts_a_worker(tmp_path: Path) -> None:
+    """uvloop 0.24 calls setuid() in every child process that inherits a socket."""
+    unit = tmp_path / systemd.UNIT
+    unit.write_text(systemd.render_unit(MachineDirectory(tmp_path), "/bin/python", []))
+    for path in (unit, REPO / "infra/systemd/smartgw@.service"):
+        assert allowed_syscalls(path) & {"setuid", "chroot"} == {"setuid"}
 
 
 def test_the_unit_is_as_confined_as_the_hand_made_unit() -> None:
