@@ -518,6 +518,23 @@ async def test_tls(tmp_path: Path) -> None:
             assert not nats_client.connected
 
 
+async def test_a_lost_tls_connection_is_no_error_on_early_python_3_11(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Python 3.11.2 cannot abort a TLS transport that was closed after the connection ended."""
+    transport = "asyncio.sslproto._SSLProtocolTransport"
+    monkeypatch.setattr(f"{transport}.abort", lambda self: self._ssl_protocol._transport.abort())
+    certificate(tmp_path)
+    config = f'tls {{ cert_file: "{tmp_path}/cert.pem", key_file: "{tmp_path}/key.pem" }}'
+    trusted = ssl.create_default_context(cafile=str(tmp_path / "cert.pem"))
+    async with Nats(config) as server:
+        url = f"tls://127.0.0.1:{server.port}"
+        async with running_client(url, tls=trusted) as (client, _):
+            server.kill()
+            await until(lambda: client.counters["dial_failures"] >= 1)
+    assert "unexpected error" not in caplog.text
+
+
 async def test_tls_is_never_downgraded(caplog: pytest.LogCaptureFixture) -> None:
     """With tls:// no credentials are sent to a server that offers no TLS."""
     handled = b""
