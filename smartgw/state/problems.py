@@ -8,6 +8,7 @@ NATS_DOWN = ProblemType(
     message="NATS is down: no connection to {addresses} ({why}).",
     effect="{hosts} known hosts keep serving traffic. New hosts and changes must wait for NATS.",
     next="On the NATS machines: systemctl status nats-server",
+    next_supervised="On {gateway}, read logs/nats.log and run: systemctl status smartgw",
     symptom=True,
 )
 BUCKET_LOST = ProblemType(

@@ -95,7 +95,7 @@ class Subject:
 class ProblemType:
     """A kind of problem. List it in `Feature.problems`, and add a section to docs/runbooks.md.
 
-    The three texts are format strings that can use a finding's `facts` and `gateway`.
+    The texts are format strings that can use a finding's `facts` and `gateway`.
 
     Attributes:
         id: The stable name in the API, metrics and logs, and the anchor of the runbook section.
@@ -103,6 +103,8 @@ class ProblemType:
         message: Describes what is wrong.
         effect: Describes the impact on clients.
         next: The suggested action for the operator.
+        next_supervised: Replaces `next` on a machine that `smartgw init` or `smartgw join` has set
+            up, where one unit runs the gateway, NATS and Valkey.
         caused_by: The problem is hidden while any of these is present, whatever its subject.
         symptom: The problem is hidden while another finding `affects` its subject.
     """
@@ -112,6 +114,7 @@ class ProblemType:
     message: str
     effect: str
     next: str
+    next_supervised: str = ""
     caused_by: tuple["ProblemType", ...] = ()
     symptom: bool = False
 
@@ -160,8 +163,14 @@ class Problem:
         return self.id, self.subject
 
 
-def render_finding(finding: Finding, gateway: Subject) -> Problem:
-    """Render a finding as a problem. `gateway` is the default subject."""
+def render_finding(finding: Finding, gateway: Subject, *, supervised: bool = False) -> Problem:
+    """Render a finding as a problem.
+
+    Args:
+        gateway: The default subject.
+        supervised: Whether the gateway runs under `smartgw run`.
+    """
+    advice = (supervised and finding.type.next_supervised) or finding.type.next
     facts = {"gateway": gateway.name.rpartition("/")[2], **finding.facts}
     return Problem(
         finding.type.id,
@@ -169,7 +178,7 @@ def render_finding(finding: Finding, gateway: Subject) -> Problem:
         severity=finding.severity or finding.type.severity,
         message=_format_text(finding.type.message, facts),
         effect=_format_text(finding.type.effect, facts),
-        next=_format_text(finding.type.next, facts),
+        next=_format_text(advice, facts),
         requests=finding.requests,
     )
 

@@ -80,8 +80,10 @@ class ProblemHistory:
         return started, ended
 
 
-def root_causes(findings: Iterable[Finding], gateway: Subject) -> tuple[Problem, ...]:
-    """Return the most urgent problems in order. `gateway` is the default subject.
+def root_causes(
+    findings: Iterable[Finding], gateway: Subject, *, supervised: bool = False
+) -> tuple[Problem, ...]:
+    """Return the most urgent problems in order, rendered as by `render_finding`.
 
     Findings caused by another finding are omitted, because the root cause already reports the
     impact.
@@ -102,7 +104,9 @@ def root_causes(findings: Iterable[Finding], gateway: Subject) -> tuple[Problem,
     )
     # Select before rendering, because rendering thousands of findings would stall requests.
     most_urgent = heapq.nsmallest(MAX_PROBLEMS, causes, key=_urgency)
-    return tuple(render_finding(finding, gateway) for _, finding in most_urgent)
+    return tuple(
+        render_finding(finding, gateway, supervised=supervised) for _, finding in most_urgent
+    )
 
 
 def _urgency(cause: tuple[Subject, Finding]) -> tuple[int | bool | str, ...]:

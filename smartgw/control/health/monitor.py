@@ -36,6 +36,7 @@ class HealthMonitor:
     Attributes:
         history: The active and recently resolved problems.
         requests: The most recent failed requests.
+        supervised: Whether the gateway runs under `smartgw run`, which changes some advice.
         on_traffic: Callbacks that get each second's traffic counts, before `Feature.check`.
     """
 
@@ -44,6 +45,7 @@ class HealthMonitor:
         self.requests = FailedRequestLog()
         self.traffic = TrafficWatch(time.monotonic())
         self.on_traffic: list[Callable[[TrafficCounts], None]] = []
+        self.supervised = False
         self._context = context
         self._events = context.changes.events
         self._subject = gateway_subject(context.settings.cluster, context.settings.gateway)
@@ -121,7 +123,8 @@ class HealthMonitor:
 
     def _record(self, findings: list[Finding], wall_time: float) -> None:
         """Update the history, and log and report the problems that began or ended."""
-        started, ended = self.history.update(root_causes(findings, self._subject), wall_time)
+        problems = root_causes(findings, self._subject, supervised=self.supervised)
+        started, ended = self.history.update(problems, wall_time)
         for tracked in started:
             problem = tracked.problem
             self._events.record(EventKind.PROBLEM, problem.id, problem.message)

@@ -71,6 +71,9 @@ CONFIG_REJECTED = ProblemType(
     ),
     effect="The changes are not applied, and the gateway would fail to restart.",
     next="Fix the file, then run: smartgw check --config FILE && systemctl reload smartgw@a",
+    next_supervised=(
+        "Fix the file, then run: smartgw check --config FILE && systemctl reload smartgw"
+    ),
 )
 GATEWAY_OUTDATED = ProblemType(
     id="gateway_outdated",
@@ -84,6 +87,10 @@ GATEWAY_OUTDATED = ProblemType(
         "Check the gateway's log. If it shows no cause, run on its machine: systemctl "
         "try-restart 'smartgw@*'"
     ),
+    next_supervised=(
+        "Read logs/gateway.log on its machine. If it shows no cause, restart the gateway: "
+        "smartgw upgrade"
+    ),
 )
 GATEWAY_NOT_REPORTING = ProblemType(
     id="gateway_not_reporting",
@@ -91,6 +98,7 @@ GATEWAY_NOT_REPORTING = ProblemType(
     message="{gateway} in cluster {cluster} has not reported for {seconds} s.",
     effect="Its clients may get no response.{left}",
     next="On its machine: systemctl status 'smartgw@*'",
+    next_supervised="On its machine: systemctl status smartgw",
     caused_by=(NATS_DOWN,),
     symptom=True,
 )
@@ -114,6 +122,10 @@ REDIS_DOWN = ProblemType(
     message="Redis for rate limiting is unavailable: {why}.",
     effect="{processes} are using local counters, so clients may exceed their limits. {effect}",
     next="{next}",
+    next_supervised=(
+        "Unless you use your own Redis, read logs/valkey.log on {gateway} and run: "
+        "systemctl status smartgw"
+    ),
 )
 LIMIT_REACHED = ProblemType(
     id="limit_reached",
@@ -135,6 +147,10 @@ NATS_DEGRADED = ProblemType(
     message="NATS server {server} {why}.",
     effect="NATS has lost redundancy. Hosts that pass verification keep serving.",
     next="{next}",
+    next_supervised=(
+        "Check the firewall between the machines. On the server's machine, read logs/nats.log and "
+        "run: systemctl status smartgw"
+    ),
     caused_by=(NATS_DOWN,),
     symptom=True,
 )
@@ -172,6 +188,7 @@ RESTART_REQUIRED = ProblemType(
     message="{gateway} must be restarted to apply these settings: {settings}.",
     effect="The old values remain active.",
     next="Run on {gateway}: systemctl try-restart 'smartgw@*'",
+    next_supervised="To restart it without dropping connections, run on {gateway}: smartgw upgrade",
 )
 WORKER_CRASHING = ProblemType(
     id="worker_crashing",

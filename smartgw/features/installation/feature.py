@@ -75,6 +75,7 @@ class InstallationFeature(Feature):
         yield from RotationApi(self.context, self._rotations).bounds
 
     async def load(self) -> None:
+        self.context.monitor.supervised = self._directory is not None
         self._rotations.load()
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:

@@ -122,6 +122,25 @@ def test_sighup_reloads_the_gateway(machine: InstalledMachine) -> None:
     wait_until(lambda: "configuration reloaded" in machine.directory.log("gateway").read_text())
 
 
+def test_advice_names_the_unit_that_runs_the_machine(machine: InstalledMachine) -> None:
+    def advice() -> str:
+        problems = machine.api.get("/api/v3/problems")["problems"]
+        current = (item for item in problems if item["resolved_at"] is None)
+        return "".join(item["next_step"] for item in current if item["id"] == "config_rejected")
+
+    config = machine.directory.config
+    original = config.read_text()
+    config.write_text(f"unknown = 1\n{original}")
+    try:
+        os.kill(_status(machine).pid, signal.SIGHUP)
+        wait_until(advice)
+        assert advice().endswith("systemctl reload smartgw")
+    finally:
+        config.write_text(original)
+    os.kill(_status(machine).pid, signal.SIGHUP)
+    wait_until(lambda: not advice())
+
+
 def test_a_failing_task_is_reported_and_stops_nothing(machine: InstalledMachine) -> None:
     """18.2: the membership cannot be saved, but NATS is still restarted and progress continues."""
     gateway = _gateway(machine)

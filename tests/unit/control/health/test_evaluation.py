@@ -72,6 +72,13 @@ def test_a_problem_says_cause_effect_and_next_step() -> None:
     assert problem.next == "On the NATS machines: systemctl status nats-server"
 
 
+def test_a_supervised_gateway_names_its_own_unit() -> None:
+    """A machine from `smartgw init` has no nats-server unit, but other advice is the same."""
+    (problem,) = root_causes([NATS_FINDING], GATEWAY, supervised=True)
+    assert problem.next.endswith("read logs/nats.log and run: systemctl status smartgw")
+    assert root_causes([LIMITED], GATEWAY, supervised=True) == root_causes([LIMITED], GATEWAY)
+
+
 def test_thousands_of_findings_are_capped() -> None:
     """17.2: only the most urgent findings are reported, even if they quote invalid text."""
     hosts = [Subject(SubjectKind.HOST, f"h{number:05}") for number in range(10_000)]
