@@ -50,6 +50,7 @@ from smartgw.base.settings.values import (
     ValidatorUrl,
     Wait,
     is_keys_url,
+    readable_hint,
     refuse,
     shown,
     split_host_port,
@@ -372,7 +373,7 @@ def _check_key_set(path: str, table: Mapping[str, Any]) -> None:
     except InvalidKeySet as error:
         refuse(f"{name} {error}", "use the path of a JWK set with Ed25519 public keys")
     except OSError as error:
-        refuse(f"{name}: {error.strerror}", "make it readable for this user")
+        refuse(f"{name}: {error.strerror}", readable_hint())
 
 
 class IssuerConfig(Section):

@@ -21,7 +21,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails, PydanticCustomError
 
 from smartgw.base.settings.core import Settings
-from smartgw.base.settings.values import REFUSED, FileRule, refuse, shown
+from smartgw.base.settings.values import REFUSED, FileRule, readable_hint, refuse, shown
 
 PREFIX = "SMARTGW_"
 FILE_VARIABLE = "SMARTGW_CONFIG"
@@ -163,7 +163,7 @@ def _text(path: Path) -> str:
         raise refused("does not exist", "pass an existing file to --config") from None
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else "its name contains a NUL byte"
-        raise refused(f"cannot be read: {reason}", "make it readable for this user") from None
+        raise refused(f"cannot be read: {reason}", readable_hint()) from None
     if len(data) > MAX_FILE_BYTES:
         raise refused("is larger than 1 MiB", "check that this is the configuration file")
     try:

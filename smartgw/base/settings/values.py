@@ -1,5 +1,7 @@
 """Value types for settings, with their validation errors."""
 
+import os
+import pwd
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -82,6 +84,15 @@ def refuse(fault: str, fix: str, member: str | None = None) -> NoReturn:
     """
     context = {"fault": fault, "fix": fix, "member": member}
     raise PydanticCustomError(REFUSED, "{fault}", context)
+
+
+def readable_hint() -> str:
+    """Return the fix for an unreadable file. It names the user, who may not be the reader."""
+    try:
+        user = pwd.getpwuid(os.geteuid()).pw_name
+    except KeyError:
+        user = str(os.geteuid())
+    return f"make it readable for the user {user}"
 
 
 def shown(value: object) -> str:

@@ -15,6 +15,7 @@ from smartgw.cli.errors import CommandError
 from smartgw.cli.local_gateway import machine_directory
 from smartgw.cli.output import print_error, print_result
 from smartgw.commands.init import recovery
+from smartgw.features.certificates.acme.accounts import LOCAL, candidate_cas
 from smartgw.features.certificates.cli import read_dns_credentials, set_dns_provider
 from smartgw.features.installation.cli.create import (
     acme_arguments,
@@ -32,10 +33,10 @@ from smartgw.features.installation.cli.setup import (
     plan_machine,
     reject_changes,
 )
-from smartgw.features.installation.machine import preflight
+from smartgw.features.installation.machine import preflight, systemd
 from smartgw.features.installation.machine.backup_key import BackupKey
 from smartgw.features.installation.machine.directory import MachineDirectory
-from smartgw.features.installation.machine.start import start
+from smartgw.features.installation.machine.start import start, wait_for_discovery
 from smartgw.features.installation.membership import Membership
 from smartgw.features.installation.records import Installation, Machine
 from smartgw_certs.dns_provider import DnsProvider, ProviderFailed
@@ -72,6 +73,8 @@ def initialize(args: argparse.Namespace) -> int:
             recovery.finish(directory, source)
         if provider is not None:
             _store_dns_provider(api, installation.domain, provider)
+        if systemd.is_installed(directory):
+            wait_for_discovery(api)  # the command returns, and `smartgw status` is likely next
         _print_summary(args, directory, installation, machine)
 
     start(directory, on_ready, foreground=args.foreground)
@@ -96,6 +99,10 @@ def _store_dns_provider(api: ApiEndpoint, domain: str, provider: DnsProvider) ->
         raise CommandError(
             f"--dns-provider: {error}; check the credentials, and run this command again"
         ) from None
+
+
+def _uses_local_ca(installation: Installation) -> bool:
+    return candidate_cas((installation.acme_directory,), installation.domain) == (LOCAL,)
 
 
 def _set_up(
@@ -176,6 +183,9 @@ def _print_summary(
     option = "" if is_default else f" --dir {shlex.quote(str(directory.root))}"
     print_result(args, summary, lines)
     if not args.json:
+        if _uses_local_ca(installation):
+            print("\nCertificates come from the built-in CA. Clients must trust its root:")
+            print(f"  {sudo}smartgw certs root{option} > root.pem")
         print(f"\nNext, connect an app:\n  {sudo}smartgw invite host --app NAME{option}")
         print(f"Or add a gateway:\n  {sudo}smartgw invite gateway{option}")
     sys.stdout.flush()
@@ -186,7 +196,10 @@ def _dns_lines(installation: Installation, machine: Machine, resolved: set[str])
     if value in resolved:
         yield f"DNS is set up: {name} points to {value}."
         return
-    yield "Create this DNS record. Certificates are ordered once it exists:"
+    if _uses_local_ca(installation):
+        yield "Create this DNS record:"
+    else:
+        yield "Create this DNS record. Certificates are ordered once it exists:"
     yield f"  {name}.  {kind}  {value}"
     if resolved:
         yield f"The name currently points to {', '.join(sorted(resolved))}."

@@ -85,8 +85,8 @@ _FIXES = {
         "to roll back deliberately, first remove the file named {generation}"
     ),
     FileRejectReason.FOREIGN_KEY: (
-        "files signed by a previous identity cannot be verified; this is expected after changing "
-        "identity.seed_file or state.public_keys"
+        "files signed by a previous identity cannot be verified; this is expected after a "
+        "rotation of the cluster key, or after changing identity.seed_file or state.public_keys"
     ),
     FileRejectReason.FOREIGN_CLUSTER: "give each cluster its own state.dir",
     FileRejectReason.FOREIGN_SCOPE: "give each gateway its own state.dir",

@@ -38,6 +38,7 @@ def test_init_can_be_repeated_but_not_changed(tmp_path: Path) -> None:
         output = _succeeds(machine.run("init", "--domain", DOMAIN, "--id", machine.id))
         assert f"*.{DOMAIN}.  A  127.0.0.1" in output
         assert f"smartgw invite gateway --dir {machine.directory.root}\n" in output
+        assert f"smartgw certs root --dir {machine.directory.root} > root.pem\n" in output
         assert backup_key.strip() not in output
 
         code, _, errors = machine.run("init", "--domain", "other.test", "--workers", "2")

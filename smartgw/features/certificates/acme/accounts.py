@@ -34,6 +34,14 @@ _POLL_SECONDS: Final = 0.05
 _log = logging.getLogger(__name__)
 
 
+def candidate_cas(configured: tuple[str, ...], name: str) -> tuple[str, ...]:
+    """Return the configured CAs, or the built-in CA if none of them would issue for a hostname."""
+    tld = name.rpartition(".")[2]
+    public = all(ca in PUBLIC_CAS or ca == LOCAL for ca in configured)
+    # An internal ACME CA may issue for any name except localhost.
+    return (LOCAL,) if tld == "localhost" or (public and tld in _PRIVATE_TLDS) else configured
+
+
 class CaAccounts:
     """The configured CAs and this gateway's accounts with them."""
 
@@ -54,10 +62,7 @@ class CaAccounts:
 
     def candidates(self, name: str) -> tuple[str, ...]:
         """Return the CAs that may issue for a hostname, in order of preference."""
-        configured, tld = self._settings().section(AcmeConfig).directories, name.rpartition(".")[2]
-        public = all(ca in PUBLIC_CAS or ca == LOCAL for ca in configured)
-        # An internal ACME CA may issue for any name except localhost.
-        return (LOCAL,) if tld == "localhost" or (public and tld in _PRIVATE_TLDS) else configured
+        return candidate_cas(self._settings().section(AcmeConfig).directories, name)
 
     async def account(self, ca: str) -> Account:
         """Return the account with a CA. Raises StateUnavailable or Locked."""

@@ -288,7 +288,8 @@ def _summary(membership: Membership, machine: Machine) -> Iterator[str]:
         yield "While either machine is down, changes are rejected. A third machine fixes that."
     yield ""
     yield "To send clients to this machine, add this DNS record next to the existing ones:"
-    yield "  " + "  ".join(setup.dns_record(membership.installation.domain, machine))
+    name, kind, value = setup.dns_record(membership.installation.domain, machine)
+    yield f"  {name}.  {kind}  {value}"
     yield ""
     yield from setup.firewall_lines(machine)
 

@@ -111,7 +111,7 @@ def _summary(args: argparse.Namespace, membership: Membership, machine_id: str) 
     machine = membership.machine(machine_id)
     if not args.force:
         yield f'"{machine_id}" has left the installation, and its keys and data were deleted.'
-        yield REMOVAL_NOTICE
+        yield from REMOVAL_NOTICE
     else:
         yield f'The keys and data of "{machine_id}" were deleted.'
         if any(other.id != machine_id for other in membership.machines):

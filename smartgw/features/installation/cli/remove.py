@@ -35,8 +35,8 @@ examples:
   smartgw remove west-1 --rebalance
 """
 _COMPROMISE_NOTICE: Final = (
-    "If the machine was compromised, also replace all API tokens and the backup key. For the full\n"
-    'list, see "Recover from a compromised machine" in docs/threats.md.'
+    "If the machine was compromised, also replace all API tokens and the backup key.",
+    'For the full list, see "Recover from a compromised machine" in docs/threats.md.',
 )
 _ELECTION_SECONDS: Final = 30.0
 """How long to wait for NATS, in case the dead machine led it."""
@@ -62,7 +62,7 @@ def run(args: argparse.Namespace) -> int:
     for machine in dead:
         wait_for_machine(api, machine.id, "absent")
         lines += _summary(membership, machine, stranded[machine.id])
-    lines += [REMOVAL_NOTICE, _COMPROMISE_NOTICE] if dead else ["Nothing was changed."]
+    lines += [*REMOVAL_NOTICE, *_COMPROMISE_NOTICE] if dead else ["Nothing was changed."]
     return print_result(args, {"removed": list(stranded), "stranded_apps": stranded}, lines)
 
 

@@ -30,8 +30,9 @@ examples:
 """
 
 REMOVAL_NOTICE: Final = (
-    "The other machines are now rotating the secrets that it held. Once `smartgw rotate --status`\n"
-    "shows that they have finished, take a new backup and replace any unused join tokens."
+    "The other machines are now rotating the secrets that it held.",
+    "When `smartgw rotate --status` shows that they have finished, take a new backup",
+    "and replace any unused join tokens.",
 )
 
 _PATH: Final = "/api/v3/rotations"

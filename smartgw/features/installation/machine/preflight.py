@@ -101,6 +101,11 @@ def _check_directory(directory: MachineDirectory) -> Iterator[str]:
 
 def _check_service(directory: MachineDirectory) -> None:
     others = {path.name for path in directory.root.glob("*")} - {"lost+found"}
+    if others == {directory.backup_key.name}:  # left behind by `smartgw leave`
+        raise CommandError(
+            f"{directory.backup_key} is the backup key of an earlier installation; move it to a "
+            "safe place, and run this command again"
+        )
     if others and not directory.managed.exists():
         raise CommandError(
             f"{directory.root} is not empty, and the service would take ownership of its files; "

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from smartgw.cli.client import ApiEndpoint
+from smartgw.cli.client import ApiEndpoint, Unreachable, send_api_request
 from smartgw.cli.errors import CommandError
 from smartgw.cli.process import log_to_stderr
 from smartgw.features.installation.machine import systemd
@@ -71,6 +71,19 @@ def wait_until_ready(directory: MachineDirectory, timeout: float = START_SECONDS
             )
         time.sleep(0.05)
     return ApiEndpoint(status.api)
+
+
+def wait_for_discovery(api: ApiEndpoint, timeout: float = 10.0) -> None:
+    """Wait for `/readyz`, which fails until a new gateway has listened for hosts for a while.
+
+    Returns after `timeout` seconds in any case, because `smartgw status` explains longer delays.
+    """
+    deadline = time.monotonic() + timeout
+    while time.monotonic() < deadline:
+        with suppress(Unreachable):
+            if send_api_request(api, "GET", "/readyz").status == 200:
+                return
+        time.sleep(0.2)
 
 
 async def _supervise(supervisor: Supervisor, announce: Callable[[], None]) -> None:

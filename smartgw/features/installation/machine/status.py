@@ -89,7 +89,8 @@ def explain_missing_gateway(directory: MachineDirectory) -> str:
         return "this machine has left its installation"
     if status is None:
         return (
-            "this machine is not running; start it with `systemctl start smartgw` or `smartgw run`"
+            "this machine is not running; start it with `systemctl start smartgw` or "
+            "`smartgw run`, and allow it a few seconds"
         )
     if status.errors:
         return f"the supervisor keeps failing ({status.describe_errors()}); see {directory.logs}"
