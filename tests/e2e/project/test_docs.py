@@ -212,7 +212,9 @@ def test_toml_in_pages_is_accepted(path: Path) -> None:
 def test_commands_in_pages_exist(path: Path, words: list[str]) -> None:
     """12.4, 12.6: the real programs accept every documented command."""
     program, *argv = words
-    if program == "sudo":
+    if program == "sudo" and Path(argv[0]).name == "smartgw":
+        check_smartgw(argv[1:])
+    elif program == "sudo":
         program, *argv = argv
         assert program in ("cp", "ln", "systemctl", "useradd")
         if program == "cp":

@@ -173,7 +173,7 @@ async def test_overflow_windows_refuse_only_if_redis_cannot_decide(
     with Valkey() as server:
         async with counters_client(direct_endpoints(server)) as client, running() as gateway:
             client.shared._tenant_keys = tenant_keys
-            gateway.proxy.limits.store = client.shared
+            gateway.proxy.limits.store = gateway.proxy.limits._redis = client.shared
             gateway.put_app("shop", "acme", plugin(rate_limit={"requests": 1, "window": 300}))
             gateway.put_app("blog", "beta")
             outcomes = [
