@@ -44,8 +44,7 @@ def check_compatible(*, version: str, own_version: str, clock: float, now: float
     if version != own_version:
         message = (
             f"This machine has Smart Gateway {version}, but the installation runs {own_version}. "
-            f"Install the same version with: pip install 'smart-gateway[gateway,embedded]=="
-            f"{own_version}'"
+            f"Install version {own_version} on this machine, and run the command again."
         )
         raise ChangeRefused("version_mismatch", message)
     if abs(clock - now) > MAX_CLOCK_SKEW_SECONDS:

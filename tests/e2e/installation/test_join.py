@@ -137,7 +137,10 @@ def test_duplicate_id(second: InstalledMachine, token: str) -> None:
     ("changes", "message"),
     [
         ({}, "cannot connect back to this machine at 127.0.0.9"),
-        ({"version": "0.0.1", "machine": {"unknown": 1}}, "has Smart Gateway 0.0.1.*pip install"),
+        (
+            {"version": "0.0.1", "machine": {"unknown": 1}},
+            "has Smart Gateway 0.0.1.*Install version",
+        ),
         ({"time": 1.0}, "clock is [0-9]+ s behind.*timedatectl"),
     ],
     ids=["unreachable machine", "version", "clock"],
