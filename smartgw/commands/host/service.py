@@ -1,6 +1,6 @@
 """`smartgw host --install` and `--uninstall`: runs a host as a systemd service (contract 13.30).
 
-Each host has its own unit and state directory, both named after the host ID.
+Each host has its own unit, state directory and Unix user, all derived from the host ID.
 """
 
 import argparse
@@ -15,6 +15,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
@@ -31,7 +32,6 @@ from smartgw_hosts.tunnel.dial import TunnelRefused
 SYSTEMD_RUNNING = Path("/run/systemd/system")
 UNITS = Path("/etc/systemd/system")
 STATE = Path("/var/lib/smartgw-host")
-USER: Final = "smartgw-host"
 
 _REPLACED_OPTIONS: Final = ("join", "join-file", "key", "id")
 _FILE_OPTIONS: Final = ("upstream-ca", "gateway-ca", "token-file", "header-file")
@@ -94,6 +94,15 @@ class Service:
         return f"smartgw-host@{self.host_id}.service"
 
     @property
+    def user(self) -> str:
+        """The host's own user and group. The ID is hashed because names have at most 32 bytes.
+
+        Hiding directories would not separate hosts that share a user, because they could still
+        read each other's files through /proc/PID/root.
+        """
+        return f"smartgw-host-{sha256(self.host_id.encode()).hexdigest()[:12]}"
+
+    @property
     def unit(self) -> Path:
         return UNITS / self.name
 
@@ -133,7 +142,7 @@ def require_systemd(args: argparse.Namespace) -> None:
 def install(args: argparse.Namespace) -> int:
     """Enroll the host, then create or update its service. A rejected host changes nothing."""
     service = Service(args.id)
-    systemd.check_code_readable(USER)
+    systemd.check_code_readable(service.user)
     try:
         if service.key.exists():
             if service.key.read_bytes() != args.key.read_bytes():
@@ -157,6 +166,7 @@ def install(args: argparse.Namespace) -> int:
         print(json.dumps(result))
         return 0
     print(f"Started {service.name}, which also starts at boot.", file=sys.stderr)
+    print(f"  User:    {service.user}", file=sys.stderr)
     print(f"  Logs:    journalctl -u {service.name}", file=sys.stderr)
     print(f"  Remove:  smartgw host --uninstall {args.id}", file=sys.stderr)
     if url:
@@ -165,7 +175,10 @@ def install(args: argparse.Namespace) -> int:
 
 
 def uninstall(host_id: str) -> int:
-    """Stop a host's service and delete its files."""
+    """Stop a host's service and delete its files.
+
+    The user stays, because a later account with the same ID would inherit its file permissions.
+    """
     service = Service(host_id)
     if not service.unit.exists():
         installed = sorted(
@@ -197,8 +210,9 @@ async def _enroll(args: argparse.Namespace) -> str:
 
 def _write_files(service: Service, args: argparse.Namespace) -> bool:
     """Write the state directory and the unit. Return whether the service needs a restart."""
-    systemd.ensure_user(USER, home=STATE)
-    mounts = systemd.read_only_mounts((*systemd.code_directories(), *_readable_paths(args)))
+    systemd.ensure_user(service.user, home=service.directory)
+    readable = _readable_paths(args, service.user)
+    mounts = systemd.read_only_mounts((*systemd.code_directories(), *readable))
     STATE.mkdir(parents=True, exist_ok=True)
     STATE.chmod(0o755)
     service.directory.mkdir(mode=0o700, exist_ok=True)
@@ -237,7 +251,7 @@ def _write_files(service: Service, args: argparse.Namespace) -> bool:
         host_id=service.host_id,
         command=systemd.command_line(command),
         stop_timeout=int(args.shutdown_timeout) + 10,
-        user=USER,
+        user=service.user,
         mounts="".join(f"{line}\n" for line in mounts),
         environment=f"EnvironmentFile={service.environment}\n"
         if service.environment.exists()
@@ -263,30 +277,30 @@ def _path_of(name: str, text: str) -> str:
     return text.partition("=")[2] if name == "header-file" else text
 
 
-def _readable_paths(args: argparse.Namespace) -> list[Path]:
+def _readable_paths(args: argparse.Namespace, user: str) -> list[Path]:
     """Return the paths that the options name. Raises CommandError for an unreadable file."""
     options = _absolute(args.given)
     files = [Path(_path_of(name, text)) for name, text in options if name in _FILE_OPTIONS]
     for path in files:
-        if not _may_access(path, stat.S_IROTH):
+        if not _may_access(user, path, stat.S_IROTH):
             raise CommandError(
-                f"the service cannot read {path}; run: chgrp {USER} {path} && chmod g+r {path}"
+                f"the service cannot read {path}; run: chgrp {user} {path} && chmod g+r {path}"
             )
         for parent in () if systemd.is_hidden(path) else path.parents:
-            if not _may_access(parent, stat.S_IXOTH):
-                raise CommandError(f"the user {USER} cannot enter {parent}; move {path} elsewhere")
+            if not _may_access(user, parent, stat.S_IXOTH):
+                raise CommandError(f"the user {user} cannot enter {parent}; move {path} elsewhere")
     # The socket's directory, because the app creates a new socket at each start.
     return [*files, *([Path(args.to.socket).parent] if args.to.socket else [])]
 
 
-def _may_access(path: Path, permission: int) -> bool:
-    """Return whether the service's user has a permission, given as its bit for other users."""
+def _may_access(name: str, path: Path, permission: int) -> bool:
+    """Return whether the named user has a permission, given as its bit for other users."""
     status = path.stat()
     with suppress(KeyError):
-        user = pwd.getpwnam(USER)
+        user = pwd.getpwnam(name)
         if status.st_uid == user.pw_uid:
             permission <<= 6
-        elif status.st_gid in os.getgrouplist(USER, user.pw_gid):
+        elif status.st_gid in os.getgrouplist(name, user.pw_gid):
             permission <<= 3
     return bool(status.st_mode & permission)
 

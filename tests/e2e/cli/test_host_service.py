@@ -62,12 +62,17 @@ def test_the_installed_command_serves_the_app(
     monkeypatch.setenv("SMARTGW_HOST_REGION", '100% "$HOME"')
     argv = (tunnel_setup.app.address, "--join", token, "--header-file", "X-Key=api.key")
     assert main(["host", *argv, "--install"]) == 1
-    assert "chgrp smartgw-host" in " ".join(capsys.readouterr().err.split())
+    error = " ".join(capsys.readouterr().err.split())
     (tmp_path / "api.key").chmod(0o644)
     first = install(capsys, *argv)
     monkeypatch.delenv("SMARTGW_HOST_REGION")
     second = install(capsys, "http://127.0.0.1:1", "--join", token)
     assert first.name != second.name
+    assert first.user != second.user
+    assert f"chgrp {first.user} " in error
+    for installed in (first, second):
+        assert f"\nUser={installed.user}\n" in installed.unit.read_text()
+        assert f"--home-dir {installed.directory} {installed.user}\n" in calls.read_text()
     unit = first.unit.read_text()
     assert "smartgw-join" not in unit
     assert JoinToken.parse(token).secret not in unit
