@@ -121,8 +121,9 @@ def check_not_last(membership: Membership, machine: Machine) -> None:
     """Check that the installation outlives a machine."""
     if all(other.id == machine.id for other in membership.active):
         message = (
-            f'"{machine.id}" is the last machine of the installation. To delete the installation '
-            "and all its data, run: smartgw leave --force"
+            f'"{machine.id}" is the last machine of the installation. To permanently delete the '
+            "installation with all its apps, keys and certificates, run: smartgw leave "
+            f"--delete-installation {membership.installation.domain}"
         )
         raise ChangeRefused("last_machine", message)
 

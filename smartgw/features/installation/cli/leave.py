@@ -9,6 +9,7 @@ from smartgw.cli.client import ApiClient, ApiEndpoint
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import print_result
 from smartgw.cli.parser import JSON, Command, argument
+from smartgw.features.installation.changes import check_not_last
 from smartgw.features.installation.cli.options import DIR, PLACEMENT_OPTIONS, directory_from
 from smartgw.features.installation.cli.pinned import PinnedGateway
 from smartgw.features.installation.cli.rotate import REMOVAL_NOTICE
@@ -20,6 +21,7 @@ from smartgw.features.installation.machine.status import read_status
 from smartgw.features.installation.machine.uninstall import uninstall
 from smartgw.features.installation.membership import Membership
 from smartgw.features.installation.records import Machine
+from smartgw.state.interface import ChangeRefused
 
 EXAMPLES: Final = """\
 Drains this machine's gateway, moves its copy of the shared state to the other machines, stops its
@@ -32,6 +34,7 @@ those apps and asks for --pin or --rebalance.
 examples:
   smartgw leave
   smartgw leave --rebalance
+  smartgw leave --delete-installation apps.example.com
 """
 _DRAIN_TIMEOUT_SECONDS: Final = 3_600.0
 """Longer than any drain, which the gateway ends by itself."""
@@ -46,7 +49,10 @@ def run(args: argparse.Namespace) -> int:
             return print_result(args, {"left": None}, [text])
         machine_id, membership = saved
         machine = membership.machine(machine_id)
-        if machine is not None and not args.force and not _is_gone(directory, membership, machine):
+        if args.delete_installation is not None or not directory.left.exists():
+            _check_deletion(membership, machine, confirmed=args.delete_installation)
+        local_only = args.force or args.delete_installation is not None
+        if machine is not None and not local_only and not _is_gone(directory, membership, machine):
             _leave(directory, membership, machine, args.placement)
         uninstall(directory)
     except OSError as error:
@@ -55,6 +61,29 @@ def run(args: argparse.Namespace) -> int:
             "as the user that runs the gateway"
         ) from None
     return print_result(args, {"left": machine_id}, _summary(args, membership, machine_id))
+
+
+def _check_deletion(
+    membership: Membership, machine: Machine | None, *, confirmed: str | None
+) -> None:
+    """Require the installation's domain as confirmation exactly when this is the last machine."""
+    domain = membership.installation.domain
+    if confirmed is not None and confirmed != domain:
+        raise CommandError(
+            f"this machine belongs to the installation {domain}, not {confirmed}; nothing was "
+            "deleted"
+        )
+    others = [other.id for other in membership.active if machine is None or other.id != machine.id]
+    if confirmed is not None and others:
+        raise CommandError(
+            f"the installation has other machines ({', '.join(others)}), so nothing was deleted; "
+            "run `smartgw leave` on each of them first"
+        )
+    if confirmed is None and machine is not None:
+        try:
+            check_not_last(membership, machine)
+        except ChangeRefused as error:
+            raise CommandError(str(error)) from None
 
 
 def _leave(
@@ -109,7 +138,9 @@ def _is_gone(directory: MachineDirectory, membership: Membership, machine: Machi
 
 def _summary(args: argparse.Namespace, membership: Membership, machine_id: str) -> Iterator[str]:
     machine = membership.machine(machine_id)
-    if not args.force:
+    if args.delete_installation is not None:
+        yield f"The installation {membership.installation.domain} and all its data were deleted."
+    elif not args.force:
         yield f'"{machine_id}" has left the installation, and its keys and data were deleted.'
         yield from REMOVAL_NOTICE
     else:
@@ -128,8 +159,12 @@ COMMAND: Final = Command(
         argument(
             "--force",
             action="store_true",
-            help="delete this machine's keys and data without telling the other machines; on the "
-            "last machine, this deletes the installation",
+            help="delete this machine's keys and data without notifying the other machines",
+        ),
+        argument(
+            "--delete-installation",
+            metavar="DOMAIN",
+            help="on the last machine, permanently delete the installation with this domain",
         ),
         DIR,
         JSON,

@@ -146,6 +146,21 @@ def test_a_failed_check_names_the_fix_and_changes_nothing(
     assert "would be overwritten" in error("--dir", str(tmp_path))
 
 
+def test_deleting_the_installation_requires_its_domain(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    directory = MachineDirectory(tmp_path / "machine")
+    plan = MachinePlan(id="gw-1", address="10.0.0.1", public_address="10.0.0.1", ports=Ports())
+    _create(directory, plan)
+    leave = ["leave", "--dir", str(directory.root)]
+    for options in ([], ["--force"], ["--force", "--delete-installation", "other.test"]):
+        assert main([*leave, *options]) == 1
+        assert DOMAIN in capsys.readouterr().err
+        assert directory.cluster_key.exists()
+    assert main([*leave, "--delete-installation", DOMAIN]) == 0
+    assert not directory.keys.exists()
+
+
 def test_commands_follow_no_link_that_the_service_user_planted(tmp_path: Path) -> None:
     outside = tmp_path / "outside"
     outside.mkdir()
