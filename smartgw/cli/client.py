@@ -13,11 +13,13 @@ import re
 import secrets
 import socket
 import ssl
+import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import cache
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -28,7 +30,7 @@ from smartgw.cli.contexts import CONTEXT_VARIABLE, LOCAL, load_contexts
 from smartgw.cli.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, ConnectionAddresses
 from smartgw.cli.errors import CommandError
 from smartgw.cli.operator_proof import NONCE_HEADER
-from smartgw.cli.output import print_error, print_result
+from smartgw.cli.output import print_error, print_result, report
 from smartgw.cli.parser import JSON, Argument, Command, Handler, argument, inherited
 from smartgw.cli.suggest import did_you_mean
 
@@ -94,6 +96,7 @@ class ApiEndpoint:
         name: The `cluster/gateway` that handles the queries, if known.
         ca: The PEM certificates that replace the system's trusted CAs, if any.
         context: The name of the saved context that the address comes from, if any.
+        before_write: Called before each request that may change something.
     """
 
     address: str
@@ -103,6 +106,7 @@ class ApiEndpoint:
     name: str = ""
     ca: str | None = field(default=None, repr=False)
     context: str = ""
+    before_write: Callable[[], None] | None = field(default=None, repr=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,7 +231,15 @@ def _context_endpoint(name: str, token: str | None, *, exact: bool) -> ApiEndpoi
     saved = None if name == LOCAL else load_contexts().find(name)
     if saved is None:
         return ApiEndpoint(local_gateway.find(DEFAULT_ENDPOINT, exact=exact), token)
-    return ApiEndpoint(saved.endpoint, token or saved.token, ca=saved.ca, context=name)
+    notice = f"Using context {name} ({saved.endpoint})."
+
+    @cache  # once, however many requests the command sends
+    def announce() -> None:
+        report([notice], sys.stderr)
+
+    return ApiEndpoint(
+        saved.endpoint, token or saved.token, ca=saved.ca, context=name, before_write=announce
+    )
 
 
 # ---- single requests ----
@@ -245,6 +257,8 @@ def send_api_request(
     Raises:
         Unreachable: The gateway did not respond.
     """
+    if method != "GET" and endpoint.before_write is not None:
+        endpoint.before_write()
     if endpoint.relay_to and _RELAYED_PATHS.fullmatch(path):
         path += ("&" if "?" in path else "?") + urlencode({"gateway": endpoint.relay_to})
     answer, authenticated = _send_once(endpoint, method, path, body, headers or {})

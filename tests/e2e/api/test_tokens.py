@@ -81,7 +81,8 @@ def test_log_in_over_https_and_revoke(installation: tuple[Platform, str], run: R
     assert run(f"login {url} --ca ca.pem --name prod", token)[::2] == (0, "")
     assert stat.S_IMODE(contexts_file().stat().st_mode) == 0o600
 
-    assert run("apps set notes")[0] == 0
+    assert run("apps set notes")[::2] == (0, f"Using context prod ({url}).")
+    assert run("apps")[::2] == (0, "")
     assert "token:laptop" in run("history --json")[1]
     assert "--context local" in run("drain")[2]
     for line in ("contexts", "contexts --json", f"tokens {local}", f"tokens --json {local}"):
