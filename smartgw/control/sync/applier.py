@@ -27,6 +27,7 @@ from smartgw.control.health.problems import CHANGE_REJECTED, GATEWAY_OUTDATED
 from smartgw.control.sync.nacks import ChangeFilter, NackReason, TrackedChange
 from smartgw.state.config_state import ConfigState, Skipped, StateDiff
 from smartgw.state.disk.bundle import SignedFormat
+from smartgw.state.disk.folder import predates_rotation
 from smartgw.state.interface import without_authorship
 from smartgw.state.kinds import all_kinds, decode, describe_key, encode
 from smartgw.state.view import OnChange
@@ -49,7 +50,8 @@ class TrackedChangeFile:
         orphaned: No other process has the file open, which means that this is not a handover.
     """
 
-    def __init__(self, path: Path, identity: Identity) -> None:
+    def __init__(self, path: Path, identity: Identity, seed_file: Path | None = None) -> None:
+        self._seed_file = seed_file
         self._path = path
         self._identity = identity
         self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
@@ -75,7 +77,8 @@ class TrackedChangeFile:
                 )
                 self._written = tuple(map(_change_from_json, json.loads(body)))
         except (OSError, ValueError) as error:
-            _log.warning("ignoring %s: %s", self._path, error)
+            if not predates_rotation(error, self._seed_file):
+                _log.warning("ignoring %s: %s", self._path, error)
             self._stale = isinstance(error, ValueError)
         return [*self._written]
 
@@ -191,8 +194,9 @@ class ChangeApplier:
         # Ignore errors: the state snapshot is in the same directory and already reports them.
         with contextlib.suppress(OSError, KeyFileError):
             if (folder := settings.state.dir) and (identity := load_gateway_identity(settings)):
-                refused = TrackedChangeFile(folder / "changes.held", identity)
-                probation = TrackedChangeFile(folder / "changes.trial", identity)
+                seed_file = settings.identity.seed_file
+                refused = TrackedChangeFile(folder / "changes.held", identity, seed_file)
+                probation = TrackedChangeFile(folder / "changes.trial", identity, seed_file)
                 self._files = refused, probation
                 refusals.refused = refused.read()
                 refusals.probation = next(iter(probation.read()), None)

@@ -43,12 +43,16 @@ class FileRejectReason(StrEnum):
 
 
 class SnapshotRefused(ValueError):
-    """A file is invalid. `fault` is the reason, and `detail` is a one-line explanation."""
+    """A file is invalid. `fault` is the reason, and `detail` is a one-line explanation.
 
-    def __init__(self, fault: FileRejectReason, detail: str) -> None:
+    `signer` is the unverified ID of the key that the file names, if that key is not accepted.
+    """
+
+    def __init__(self, fault: FileRejectReason, detail: str, *, signer: str = "") -> None:
         super().__init__(f"{fault}: {detail}")
         self.fault = fault
         self.detail = detail
+        self.signer = signer
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +95,7 @@ class SignedFormat:
             raise SnapshotRefused(
                 FileRejectReason.FOREIGN_KEY,
                 f"signed by key {key_id}, but this cluster's key is {expected_ids}",
+                signer=key_id,
             )
         signed = b"\n".join((data[: head.start(4) - 1], body))
         if not key.verify(self.context, signed, decode64(head[4].decode())):

@@ -85,12 +85,30 @@ _FIXES = {
         "to roll back deliberately, first remove the file named {generation}"
     ),
     FileRejectReason.FOREIGN_KEY: (
-        "files signed by a previous identity cannot be verified; this is expected after a "
-        "rotation of the cluster key, or after changing identity.seed_file or state.public_keys"
+        "files signed by a previous identity cannot be verified; this is expected after "
+        "changing identity.seed_file or state.public_keys"
     ),
     FileRejectReason.FOREIGN_CLUSTER: "give each cluster its own state.dir",
     FileRejectReason.FOREIGN_SCOPE: "give each gateway its own state.dir",
 }
+
+
+def retired_key_file(seed_file: Path) -> Path:
+    """Return the file that holds the ID of the key which a planned rotation has replaced."""
+    return seed_file.with_suffix(".retired")
+
+
+def predates_rotation(error: Exception, seed_file: Path | None) -> bool:
+    """Return whether a file was rejected because it names the key that a rotation replaced.
+
+    Such a file is expected, but it is still not used, because the old key may be compromised.
+    """
+    if seed_file is None or not isinstance(error, SnapshotRefused) or not error.signer:
+        return False
+    try:
+        return retired_key_file(seed_file).read_bytes().strip() == error.signer.encode()
+    except OSError:
+        return False
 
 
 T = TypeVar("T")
@@ -141,7 +159,10 @@ class StateFolder:
         except FileNotFoundError:
             pass
         except SnapshotRefused as refused:
-            self._quarantine(refused.fault, str(refused))
+            if predates_rotation(refused, self._seed_file):
+                _log.info("%s: predates the key rotation, and will be replaced", self.name)
+            else:
+                self._quarantine(refused.fault, str(refused))
         except OSError as error:
             self._quarantine(FileRejectReason.UNREADABLE, f"cannot be read ({error.strerror})")
         return None

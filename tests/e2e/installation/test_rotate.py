@@ -123,6 +123,8 @@ def test_every_key_is_replaced_without_failing_a_request(tmp_path: Path) -> None
 
         assert "Take a new one with: smartgw backup" in output
         assert not old_files & _key_files(machine)
+        assert "foreign_key" not in machine.directory.log("gateway").read_text()
+        assert not list(machine.directory.data.rglob("*.refused-*"))
         new_id = keyfile.load(machine.directory.encryption_key).public_key.key_id
         assert _keys_for_backup(machine, backup).keys() == {new_id}
         cluster_key = keyfile.load(machine.directory.cluster_key).public_key.text

@@ -15,6 +15,7 @@ import pytest
 
 from smartgw.features.hosts.cache import HostsFolder, encode, encode_host
 from smartgw.state.disk.bundle import FileRejectReason
+from smartgw.state.disk.folder import retired_key_file
 from smartgw_hosts import keyfile
 from tests.support.gateway import identity_of, seed_file
 from tests.support.paths import REPO
@@ -45,6 +46,29 @@ def reopen(folder: HostsFolder) -> HostsFolder:
 
 def quarantined_files(folder: HostsFolder) -> list[str]:
     return sorted(path.name for path in folder.path.glob("*.refused-*"))
+
+
+@pytest.mark.parametrize("planned", [True, False])
+def test_only_a_planned_key_change_is_quiet(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, planned: bool
+) -> None:
+    seed = tmp_path / "cluster.seed"
+    old = keyfile.generate(seed)
+    folder = make_hosts_folder(tmp_path / "state", seed)
+    folder.write(HOSTS, 1000.0)
+    folder.close()
+    retired = old if planned else keyfile.generate(tmp_path / "other.seed")
+    retired_key_file(seed).write_text(f"{retired.public_key.key_id}\n")
+    seed.unlink()
+    keyfile.generate(seed)
+
+    folder = make_hosts_folder(folder.path, seed)
+    assert folder.load() is None
+    assert quarantined_files(folder) == ([] if planned else ["snapshot.refused-foreign_key-1"])
+    assert ("foreign_key" not in caplog.text) == planned
+    folder.write(HOSTS, 1001.0)
+    folder.close()
+    assert folder.load() is not None
 
 
 def test_a_snapshot_survives_a_restart(folder: HostsFolder) -> None:

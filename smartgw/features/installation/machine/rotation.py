@@ -14,6 +14,7 @@ from smartgw.features.installation.machine.nats_config import is_nats_config_cur
 from smartgw.features.installation.machine.steps import LocalMachine
 from smartgw.features.installation.records import MACHINE_KEYS_CODEC, Rotation
 from smartgw.features.installation.rotation.plan import STEP, progress_line
+from smartgw.state.disk.folder import retired_key_file
 from smartgw_hosts import keyfile
 
 _HANDOVER_RETRY_SECONDS: Final = 15.0
@@ -72,9 +73,17 @@ def _install_keys(machine: LocalMachine, rotation: Rotation) -> None:
             os.replace(pending, directory.machine_key)
     elif rotation.key == "cluster-key":
         if rotation.phase == "switch" and (content := _unseal(directory, rotation)):
-            write_if_changed(directory.cluster_key, content)
+            _install_cluster_key(directory, content)
     else:
         _install_encryption_key(directory, rotation)
+
+
+def _install_cluster_key(directory: MachineDirectory, content: str) -> None:
+    current = directory.cluster_key
+    if current.read_text() != content:
+        # The next gateway then knows why its files on disk are signed by another key.
+        write_if_changed(retired_key_file(current), f"{_key_id(current)}\n")
+        write_if_changed(current, content)
 
 
 def _install_encryption_key(directory: MachineDirectory, rotation: Rotation) -> None:
