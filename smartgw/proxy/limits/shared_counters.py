@@ -43,6 +43,10 @@ _MAX_BATCH_SIZE: Final = 256
 """Maximum checks per batch, which takes Redis about half a millisecond."""
 _MAX_QUEUED: Final = 8_192
 _CONNECT_TIMEOUT: Final = 0.5
+_STARTUP_TIMEOUTS: Final = 3
+"""Timeouts before the first connection that lead to a warning. A starting process is often too busy
+to read the reply to its probe in time.
+"""
 GRACE: Final = 0.002
 """Extra seconds to wait, because a stalled event loop may run a timer before reading a reply that
 has already arrived.
@@ -93,6 +97,7 @@ class SharedCounters:
         self._timeout = timeout
         self._counters = counters
         self._connect_timeout = _CONNECT_TIMEOUT
+        self._startup_timeouts_left = _STARTUP_TIMEOUTS
         self._record(None)
         self._loop = asyncio.get_running_loop()
         self._connection: RedisConnection | None = None
@@ -308,7 +313,11 @@ class SharedCounters:
             raise StoreError(StoreFault.BAD_REPLY, "unexpected reply to the probe")
 
     def _on_connect_failed(self, failure: StoreFault, text: str) -> float:
-        if self.breaker.fault is not failure:
+        should_warn = self.breaker.fault is not failure
+        if failure is StoreFault.TIMEOUT and self._startup_timeouts_left:
+            self._startup_timeouts_left -= 1
+            should_warn = not self._startup_timeouts_left
+        if should_warn:
             _log.warning("cannot connect to Redis for %s (%s): %s", self._purpose, failure, text)
         self.breaker.open(failure, self._loop.time())
         self._record(failure)
@@ -317,6 +326,7 @@ class SharedCounters:
 
     def _on_connected(self, connection: RedisConnection) -> None:
         _log.info("connected to Redis for %s", self._purpose)
+        self._startup_timeouts_left = 0
         self._lost.clear()
         self._offset = None
         self._connection = connection

@@ -8,11 +8,11 @@ from collections.abc import Sequence
 
 import pytest
 
-from smartgw.base.telemetry.counters import StoreFault
+from smartgw.base.telemetry.counters import Counters, StoreFault
 from smartgw.proxy.limits import shared_counters
 from smartgw.proxy.limits.redis_connection import RedisBreaker
 from smartgw.proxy.limits.redis_discovery import RedisAddress, RedisTarget
-from smartgw.proxy.limits.shared_counters import CHECK_FAILED
+from smartgw.proxy.limits.shared_counters import CHECK_FAILED, SharedCounters
 from tests.support.relays import Relay
 from tests.support.servers import Valkey, free_port
 from tests.support.shared_counters import (
@@ -265,3 +265,20 @@ async def test_checks_fall_back_locally_when_the_queue_is_full() -> None:
             assert accepted.count(False) == 10_000 - 8_192
             answers = await client.take_verdicts(8_192)
             assert all(wait in (0, CHECK_FAILED) for wait, _ in answers)
+
+
+async def test_only_repeated_timeouts_at_startup_are_logged(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    with Valkey() as server:
+        counters = Counters()
+        # No probe can meet a negative timeout.
+        redis = SharedCounters(direct_endpoints(server), "east", -1.0, 60.0, counters)
+        redis.start()
+        try:
+            await redis.tried.wait()
+            assert "cannot connect" not in caplog.text
+            await until(lambda: counters.redis_errors[StoreFault.TIMEOUT] >= 4)
+            assert caplog.text.count("cannot connect") == 1
+        finally:
+            await redis.stop()
