@@ -142,7 +142,7 @@ class PinnedKeys:
                 f"its key is {key.text}. Either it is another server, or the cluster's key was "
                 "rotated while this host was offline or after its join token was created. If "
                 "`smartgw cluster-keys` on a gateway shows that key, restart this host with that "
-                "key as --pin, or with a new join token"
+                "key as --pin, or with a new join token from `smartgw invite host`"
             )
         raise OSError(
             f"the server does not prove the pinned key {_format_keys(self.keys)}: {cause}"

@@ -225,6 +225,7 @@ def _token(args: argparse.Namespace) -> int:
         "Run this on the host, with the address of its app. It is shown only once.",
         "Add --install to run the host as a systemd service.",
         f"The token expires at {result['expires']}.",
+        "An unused token also stops working when the cluster key is rotated.",
     ]
     if placement.has_owners:
         lines.append(f"The host will join cluster {cluster}.")

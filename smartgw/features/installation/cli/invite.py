@@ -54,7 +54,8 @@ def run(args: argparse.Namespace) -> int:
         f"Run this on the new machine, which joins cluster {machine['cluster']}. To join or create "
         "another cluster, add --cluster NAME.",
         "Keep the token secret, because it is as powerful as root on every gateway. It admits "
-        f"{plural(args.uses, 'machines')} until {result['expires']}. To revoke it, run:",
+        f"{plural(args.uses, 'machines')} until {result['expires']}, or until the cluster key is "
+        "rotated. To revoke it, run:",
         f"  smartgw join-tokens delete {token_id}",
     ]
     return print_result(args, {**result, "join": invitation}, lines)

@@ -32,7 +32,7 @@ examples:
 REMOVAL_NOTICE: Final = (
     "The other machines are now rotating the secrets that it held.",
     "When `smartgw rotate --status` shows that they have finished, take a new backup",
-    "and replace any unused join tokens.",
+    "and replace unused join tokens, which the rotation invalidates, with `smartgw invite`.",
 )
 
 _PATH: Final = "/api/v3/rotations"
@@ -90,7 +90,7 @@ def _summary(rotations: Rotations) -> list[str]:
     if _unfinished(rotations):
         return [*lines, "The rotation continues by itself. To wait for it, run: smartgw rotate"]
     if any(rotation["key"] == "cluster-key" for rotation in rotations):
-        lines.append("Join tokens from before the rotation no longer work for new machines.")
+        lines.append("Unused join tokens no longer work. Create new ones with: smartgw invite")
     if any(rotation["key"] != "machine-keys" for rotation in rotations):
         lines.append("Earlier backups have the old keys. Take a new one with: smartgw backup FILE")
     return lines
