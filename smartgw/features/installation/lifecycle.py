@@ -46,7 +46,7 @@ Placement = Annotated[
     ),
 ]
 _EXPIRED_TOKEN_SECONDS: Final = 86_400.0
-"""How long an expired token is kept, so that its user is told that it has expired."""
+"""How long an expired token is kept, so that `join` can report it as expired."""
 _log = logging.getLogger(__name__)
 
 
