@@ -37,7 +37,11 @@ def ensure_identity(token: JoinToken, app_address: str, key_file: Path | None) -
         # Stored, because the enrolled ID must survive a change of the machine's name.
         name_file.write_text(f"{to_label(socket.gethostname().partition('.')[0])}\n")
         keyfile.generate(key_file)
-    suffix = keyfile.load(key_file).public_key.key_id[:8]
+    key_id = keyfile.load(key_file).public_key.key_id
+    if (id_file := beside(key_file, "id")).exists():
+        # An earlier version created this key, and the host must keep the ID that it enrolled.
+        return key_file, f"{token.prefix}{key_id}" if token.prefix else id_file.read_text().strip()
+    suffix = key_id[:8]
     # A key that was created elsewhere may be mounted into containers with random names.
     name = name_file.read_text() if name_file.exists() else "-".join(token.apps[:1])
     room = max(0, _MAX_ID_LENGTH - len(token.prefix) - len(suffix) - 1)

@@ -1,6 +1,7 @@
 """The token that `smartgw invite host` prints (contract 13.5)."""
 
 import json
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -48,15 +49,22 @@ class JoinToken:
         return [app for app in self.apps if "*" not in app]
 
     def encode(self) -> str:
-        """Return the text that `parse` reads."""
+        """Return the text that `parse` reads.
+
+        The first URL and pin have their own fields, which are the ones that older hosts require.
+        """
         fields: dict[str, object] = {
             "cluster": self.cluster,
-            "urls": self.urls,
-            "pins": [key.text for key in self.pins],
+            "url": self.urls[0] if self.urls else None,
+            "pin": self.pins[0].text if self.pins else None,
             "token": self.secret,
             "apps": self.apps,
             "prefix": self.prefix,
         }
+        if len(self.urls) > 1:
+            fields["other_urls"] = self.urls[1:]
+        if len(self.pins) > 1:
+            fields["other_pins"] = [key.text for key in self.pins[1:]]
         if not self.single_use:
             fields["shared"] = True
         return _PREFIX + encode64(json.dumps(fields, separators=(",", ":")).encode())
@@ -73,7 +81,7 @@ class JoinToken:
         try:
             fields = parse_object(decode64(text.removeprefix(_PREFIX)))
             secret, apps, prefix = fields["token"], fields["apps"], fields["prefix"]
-            urls = parse_urls(fields["urls"])
+            urls = parse_urls(_first_and_others(fields, "url"))
             if not (urls and isinstance(secret, str) and isinstance(apps, list)):
                 raise ValueError
             # The ID becomes part of a file name.
@@ -81,7 +89,7 @@ class JoinToken:
             return cls(
                 cluster=check_id("cluster id", fields["cluster"]),
                 urls=urls,
-                pins=parse_keys(fields["pins"]),
+                pins=parse_keys(_first_and_others(fields, "pin")),
                 secret=secret,
                 apps=tuple(map(check_app_id, apps)),
                 prefix=check_id("prefix", prefix) if prefix else "",
@@ -92,6 +100,14 @@ class JoinToken:
         raise ValueError(
             "invalid join token; copy the complete token printed by `smartgw invite host`"
         )
+
+
+def _first_and_others(fields: Mapping[str, object], name: str) -> list[object]:
+    """Join a field such as `url` with the optional `other_urls`. Raises KeyError or ValueError."""
+    first, others = fields[name], fields.get(f"other_{name}s", [])
+    if not isinstance(others, list):
+        raise ValueError(f"other_{name}s: expected a list")
+    return others if first is None else [first, *others]
 
 
 def parse_urls(value: object) -> tuple[str, ...]:

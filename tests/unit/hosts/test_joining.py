@@ -1,5 +1,6 @@
 """Tests join tokens and the default identity of a joining host (contract 13.5)."""
 
+import json
 import socket
 from dataclasses import replace
 from pathlib import Path
@@ -12,7 +13,7 @@ from smartgw_hosts.joining import renewal
 from smartgw_hosts.joining.identity import ensure_identity
 from smartgw_hosts.joining.messages import CheckInResponse, NatsAccess
 from smartgw_hosts.joining.token import JoinToken
-from smartgw_hosts.protocol.identity import Identity
+from smartgw_hosts.protocol.identity import Identity, decode64, encode64
 from smartgw_hosts.protocol.ids import check_id
 
 TOKEN = JoinToken(
@@ -116,3 +117,28 @@ async def test_credentials_are_renewed_at_half_life_and_after_a_disconnect(
     for _ in range(3):
         await host.check_in()
     assert nats.reconfigure.call_count == 5, "a new machine has a new NATS server"
+
+
+def test_tokens_keep_the_fields_of_the_previous_version() -> None:
+    pin, other_pin = TOKEN.pins[0], Identity.from_seed(b"2" * 32).public_key
+    fields = {
+        "url": TOKEN.urls[0],
+        "pin": pin.text,
+        "token": TOKEN.secret,
+        "apps": ["shop"],
+        "prefix": "",
+        "cluster": "eu-1",
+        "other_pins": [other_pin.text],
+    }
+    token = replace(TOKEN, pins=(pin, other_pin))
+    parsed = JoinToken.parse("smartgw-join:" + encode64(json.dumps(fields).encode()))
+    assert parsed == replace(token, urls=TOKEN.urls[:1])
+    assert fields.items() <= json.loads(decode64(token.encode().partition(":")[2])).items()
+
+
+def test_an_upgraded_host_keeps_its_enrolled_id(tmp_path: Path) -> None:
+    key = tmp_path / "old.seed"
+    key_id = keyfile.generate(key).public_key.key_id
+    (tmp_path / "old.seed.id").write_text("laptop-12345678\n")
+    assert ensure_identity(TOKEN, APP, key)[1] == "laptop-12345678"
+    assert ensure_identity(replace(TOKEN, prefix="edge-"), APP, key)[1] == f"edge-{key_id}"
