@@ -38,14 +38,14 @@ def failed_requests(gateway: ApiEndpoint, **filters: str) -> list[dict[str, Any]
     return list(response_body(answer)["requests"])
 
 
-def traffic_lines(results: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+def traffic_lines(results: Sequence[Mapping[str, Any]], name_width: int) -> Iterator[str]:
     """Yield the traffic report for all gateways that responded."""
     reports = [gateway for gateway in results if "error" not in gateway]
     errors: Counter[str] = Counter()
     for gateway in reports:
         errors.update(gateway["errors"])
     counts = ", ".join(f"{count} {reason}" for reason, count in errors.most_common())
-    yield from with_label(f"{'errors':<10} ", f"{counts or 'none'} in the last minute")
+    yield from with_label(f"{'errors':<{name_width}} ", f"{counts or 'none'} in the last minute")
     rows = [
         (
             gateway["gateway"],

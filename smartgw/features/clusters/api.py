@@ -79,6 +79,9 @@ class Owner(Model):
     pinned: bool = Field(
         examples=[False], description="Whether the app's record sets the owner, not the formula."
     )
+    moving: bool = Field(
+        examples=[False], description="Whether a move to another owner has paused the app's writes."
+    )
     epoch: str | None = Field(examples=["ac4a0bb3c8d2bca3"])
     mode: Literal["none", "fresh", "grace", "unknown"] = Field(examples=["fresh"])
 
@@ -140,6 +143,7 @@ class ClustersApi(Endpoints, tag="discovery"):
                 app_id=app_id,
                 owner=view.owner(app_id, pinned),
                 pinned=pinned is not None,
+                moving=placement is not None and placement.moving,
                 epoch=view.epoch,
                 mode=view.mode.value,
             )

@@ -1,7 +1,7 @@
 """`smartgw owner`: shows owner clusters, and forecasts ownership changes (12.4, 4.1)."""
 
 import argparse
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
@@ -59,13 +59,16 @@ def run(args: argparse.Namespace) -> int:
     _check_usage(args)
     apps = [*args.apps, *_from_file(args.apps_file)]
     if args.clusters:
-        return _print_owners(args, apps, OwnerCandidates(args.clusters, None), pins={})
+        return _print_owners(
+            args, apps, OwnerCandidates(args.clusters, None), pins={}, moving=set()
+        )
     api = connect(args)
     # Send all remaining requests to the gateway that responded.
     gateway, clusters = _fetch_clusters(api)
     if args.forecast:
         apps += _known_apps(gateway)
-    _print_owners(args, apps, clusters, _fetch_pins(gateway, apps, listing_all=args.forecast))
+    pins, moving = _fetch_placements(gateway, apps, listing_all=args.forecast)
+    _print_owners(args, apps, clusters, pins, moving)
     _warn_about_typos(args.apps, gateway)
     return api.report_unreachable("owner")
 
@@ -75,6 +78,7 @@ def _print_owners(
     apps: Sequence[str],
     clusters: OwnerCandidates,
     pins: Mapping[str, str],
+    moving: Set[str],
 ) -> int:
     if args.forecast:
         after = _clusters_after_change(args, clusters)
@@ -85,12 +89,15 @@ def _print_owners(
         "clusters": list(clusters.ids),
         "mode": clusters.mode,
         "owners": [
-            {"app_id": app, "owner": cluster} | ({"pinned": True} if app in pins else {})
+            {"app_id": app, "owner": cluster}
+            | ({"pinned": True} if app in pins else {})
+            | ({"moving": True} if app in moving else {})
             for app, cluster in owners.items()
         ],
     }
     mode = "" if clusters.mode in (None, "fresh") else f" ({clusters.mode})"
-    shown = ((app, f"{name} (pinned)" if app in pins else name) for app, name in owners.items())
+    notes = dict.fromkeys(pins, " (pinned)") | dict.fromkeys(moving, " (moving; writes are paused)")
+    shown = ((app, name + notes.get(app, "")) for app, name in owners.items())
     rows = table([("APP", "OWNER"), *shown])
     return print_result(
         args, result, chain([f"{_describe_clusters(clusters.ids)}{mode}", ""], rows)
@@ -115,23 +122,30 @@ def _fetch_clusters(api: ApiClient) -> tuple[ApiEndpoint, OwnerCandidates]:
     return gateway, OwnerCandidates(sorted_ids(ids), mode)
 
 
-def _fetch_pins(gateway: ApiEndpoint, apps: Sequence[str], *, listing_all: bool) -> dict[str, str]:
-    """Return the owners of the pinned apps among `apps`, or of all pinned apps."""
+def _fetch_placements(
+    gateway: ApiEndpoint, apps: Sequence[str], *, listing_all: bool
+) -> tuple[dict[str, str], set[str]]:
+    """Return the owners of pinned apps and the IDs of moving apps, among `apps` or all apps."""
     api = ApiClient(gateway)
+    pins: dict[str, str] = {}
+    moving: set[str] = set()
     if listing_all or len(apps) > MAX_LOOKUPS:
         try:
-            registered = (app for page in api.pages("/api/v3/apps") for app in page["apps"])
-            return {app["app_id"]: app["owner"] for app in registered if app.get("owner")}
+            for page in api.pages("/api/v3/apps"):
+                pins |= {app["app_id"]: app["owner"] for app in page["apps"] if app.get("owner")}
+                moving |= {app["app_id"] for app in page["apps"] if app.get("moving_to")}
+            return pins, moving
         except CommandError as error:
             if len(apps) > MAX_LOOKUPS:
                 print_error("smartgw owner", f"assuming that most apps are not pinned: {error}")
-    pins = {}
     for app in apps[:MAX_LOOKUPS]:
         path = f"/api/v3/discovery/owner?{urlencode({'app': app})}"
         response = send_api_request(gateway, "GET", path)
         if response.status == 200 and response.body.get("pinned"):
             pins[app] = response.body["owner"]
-    return pins
+        if response.status == 200 and response.body.get("moving"):
+            moving.add(app)
+    return pins, moving
 
 
 def _known_apps(gateway: ApiEndpoint) -> list[str]:

@@ -259,6 +259,7 @@ def test_a_move_survives_other_changes(federation: Federation, run: Run) -> None
     federation.host("north", app, host_id="moved")
     api(federation, "PUT", f"apps/{app}", {"owner": "east"})
     assert run("apps", "move", app, "--to=north", "--hold")[0] == 0
+    assert "east (moving; writes are paused)" in run("owner", app)[1]
     assert api(federation, "PUT", f"apps/{app}", {"limit": 3})[1]["moving_to"] == "north"
     assert api(federation, "DELETE", f"apps/{app}")[1]["error"]["reason"] == "needs_move"
     assert run("apps", "move", app, "--to=north")[0] == 0

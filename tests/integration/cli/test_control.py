@@ -167,7 +167,8 @@ async def test_an_app_is_registered_updated_and_deleted(run: Run) -> None:
     await run("apps", "set", "shop", "--timeout", "300", "--idle-timeout", "20")
     await run("apps", "set", "shop", "--idle-timeout", "default")
     code, out, _ = await run("apps", "show", "shop")
-    assert "timeouts   response_headers=300\n" in out
+    assert ["timeouts", "response_headers=300"] in map(str.split, out.splitlines())
+    assert len({len(line) - len(line.split(None, 1)[-1]) for line in out.splitlines()[:12]}) == 1
     for args, expected_text in (
         ("cookie", "cookie"),
         ("cookie:sid", "cookie=sid"),
@@ -178,7 +179,7 @@ async def test_an_app_is_registered_updated_and_deleted(run: Run) -> None:
         await run("apps", "set", "shop", "--sticky", args)
         await run("apps", "set", "shop", "--limit", "7")
         code, out, _ = await run("apps", "show", "shop")
-        assert f"sticky     {expected_text}\n" in out
+        assert ["sticky", expected_text] in map(str.split, out.splitlines())
     await run("apps", "set", "shop", "--limit", "default")
     code, out, _ = await run("apps", "list")
     assert out.splitlines()[1].split() == [

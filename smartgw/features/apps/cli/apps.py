@@ -59,12 +59,13 @@ def run(args: argparse.Namespace) -> int:
         app = api.get(path, name=args.app)
         app_traffic = traffic.fetch_traffic(api.gateways, args.app)
         routes_response = api.request("GET", f"{path}/routes?limit=1")
+        name_width = max(map(len, app))
         lines = (
             *_suspension_notes(api, app),
             *_move_notes(app),
-            *_app_field_lines(app),
-            *_rules(args.app, routes_response),
-            *traffic.traffic_lines(app_traffic),
+            *_app_field_lines(app, name_width),
+            *_rules(args.app, routes_response, name_width),
+            *traffic.traffic_lines(app_traffic, name_width),
         )
         print_result(args, {**app, "traffic": app_traffic}, lines)
         return report_failed_gateways("apps", app_traffic)
@@ -138,21 +139,21 @@ def _abbreviate(values: Sequence[str]) -> str:
     return (", ".join(values[:3]) + more) or "-"
 
 
-def _app_field_lines(app: Mapping[str, Any]) -> Iterator[str]:
+def _app_field_lines(app: Mapping[str, Any], name_width: int) -> Iterator[str]:
     fields = {
         name: [*map(_caller_text, value)] if isinstance(value, list) else value
         for name, value in app.items()
     }
     if app.get("catalog") is not None:
         fields["catalog"] = list(app["catalog"]["models"])
-    return field_lines(fields, 10)
+    return field_lines(fields, name_width)
 
 
-def _rules(app_id: str, response: ApiResponse) -> Iterator[str]:
+def _rules(app_id: str, response: ApiResponse, name_width: int) -> Iterator[str]:
     """Yield a line with the app's route count, if any. Older gateways don't report routes."""
     if response.status == 200 and (summary := response_body(response))["found"]:
         routes = plural(summary["found"], "routes")
-        yield from with_label(f"{'rules':<10} ", f"{routes}: smartgw rules show {app_id}")
+        yield from with_label(f"{'rules':<{name_width}} ", f"{routes}: smartgw rules show {app_id}")
 
 
 def _caller_text(value: str | Mapping[str, str]) -> str:

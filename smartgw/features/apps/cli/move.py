@@ -3,6 +3,7 @@
 import argparse
 import shlex
 import sys
+import threading
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
@@ -13,6 +14,8 @@ from smartgw.cli.parser import argument
 
 _STEP_SECONDS: Final = 15
 """The longest time that the gateway may wait for other gateways during one request."""
+_QUIET_SECONDS: Final = 2.0
+"""How long the command waits for a response before it prints a progress message."""
 _REASONS: Final = {
     "pending": "has not applied the change yet",
     "draining": "has writes in flight (a write whose client left counts until its timeout)",
@@ -46,10 +49,15 @@ def _move(api: ApiClient, path: str, args: argparse.Namespace) -> Any:
     )
     if args.force:
         report([f"Warning: --force does not wait for every gateway. {_FORCE_RISK}"], sys.stderr)
-    report([f"Moving {args.app} to {args.to} ..."], sys.stderr)
+    # The first response either rejects the move or comes after a long wait for other gateways.
+    waiting = threading.Timer(
+        _QUIET_SECONDS, report, (["Waiting for the gateways ..."], sys.stderr)
+    )
+    waiting.start()
     shown = None
     try:
         while (move := api.post(path, body, name=args.app))["phase"] == "pausing":
+            waiting.cancel()
             body["owner_epoch"] = move["owner_epoch"]
             if move["unconfirmed"] != shown:
                 shown = move["unconfirmed"]
@@ -61,6 +69,8 @@ def _move(api: ApiClient, path: str, args: argparse.Namespace) -> Any:
         if shown is not None or (isinstance(error, Unreachable) and error.changed):
             raise CommandError(f"{error}\n{unfinished}") from None
         raise
+    finally:
+        waiting.cancel()
     return move
 
 

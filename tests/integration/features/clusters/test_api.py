@@ -101,6 +101,7 @@ async def test_the_owner_of_an_app_is_returned(stub: Stub, client: Client) -> No
                 "app_id": app,
                 "owner": stub.view.clusters.owner(app),
                 "pinned": False,
+                "moving": False,
                 "epoch": stub.view.epoch,
                 "mode": "fresh",
             }
@@ -115,6 +116,7 @@ async def test_an_owner_that_is_unknown_is_null(stub: Stub, client: Client) -> N
             "app_id": "shop",
             "owner": None,
             "pinned": False,
+            "moving": False,
             "epoch": None,
             "mode": mode,
         }
