@@ -24,6 +24,8 @@ OWNER_UNKNOWN_HEADER: Final = (b"x-smartgw-owner-unknown", b"yes")
 """Response header for a write that was accepted while the owner was unknown."""
 LIST_GRACE_SECONDS: Final = 30.0
 """How long the last cluster list stays valid when no gateway responds (contract 4.4)."""
+CONFIRMATION_MARGIN_SECONDS: Final = 5.0
+"""Covers the time that a notice spends in transit, and the age of NATS's view of its quorum."""
 SAFE_METHODS: Final = frozenset(("GET", "HEAD", "OPTIONS"))
 """Methods that count as reads. All others are writes."""
 
@@ -89,13 +91,24 @@ class Guard:
         self._deadline = float("inf")
         self._confirmed_at = 0.0
         self._notice = Notice(generation=0, placements={})
+        self._notice_at = 0.0
 
     # ---- placements ----
 
-    def learn(self, notice: Notice) -> None:
-        """Replace the placements, unless a gateway with a newer state has sent a notice."""
-        if notice.generation >= self._notice.generation:
+    def learn(self, notice: Notice, now: float) -> None:
+        """Replace the placements, unless a gateway with a newer state has sent a notice.
+
+        Challenges are not authenticated, so the current notice may have a forged generation. A
+        gateway that confirmed its state after that notice arrived has every real generation up to
+        then, so its notice applies regardless. A gateway that is cut off cannot confirm its state.
+        """
+        age = notice.confirmed_age
+        confirmed_later = (
+            age is not None and now - age > self._notice_at + CONFIRMATION_MARGIN_SECONDS
+        )
+        if confirmed_later or notice.generation >= self._notice.generation:
             self._notice = notice
+            self._notice_at = now
 
     @property
     def has_placements(self) -> bool:

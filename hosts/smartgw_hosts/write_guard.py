@@ -52,6 +52,7 @@ class WriteGuard:
             cluster list is used. Without any, every write is processed and flagged, except for
             pinned and moved apps, whose owners the gateways send to the host.
         tls: the TLS context for `https` URLs. The default uses the system's CAs.
+        flag_unknown: whether to flag the writes of apps whose owner is unknown.
 
     Raises:
         ValueError: if a URL is invalid.
@@ -63,8 +64,11 @@ class WriteGuard:
         apps: Callable[[], Collection[str]],
         gateways: Sequence[str] = (),
         tls: ssl.SSLContext | None = None,
+        *,
+        flag_unknown: bool = True,
     ) -> None:
         self._guard = Guard(cluster)
+        self._flag_unknown = flag_unknown
         self._apps = apps
         self._sources = _sources(gateways, tls)
         self._wake = asyncio.Event()
@@ -114,7 +118,8 @@ class WriteGuard:
                 return Accept.SURE
             if lower == PLACEMENT_HEADER:
                 routed_by = parse_placement(value.decode("latin-1").strip())
-        return self._check_app(app_for_request(headers, self._apps()), routed_by)
+        verdict = self._check_app(app_for_request(headers, self._apps()), routed_by)
+        return Accept.SURE if verdict is Accept.UNSURE and not self._flag_unknown else verdict
 
     def _check_app(
         self, app_id: str | None, routed_by: Placement | None = None
@@ -138,7 +143,7 @@ class WriteGuard:
         if parsed is None:
             self._log(logging.WARNING, "notice", "ignoring a malformed notice of app placements")
         else:
-            self._guard.learn(parsed)
+            self._guard.learn(parsed, time.monotonic())
 
     @property
     def has_placements(self) -> bool:

@@ -111,6 +111,7 @@ class Router:
         own_vhost: the virtual host of the gateway's API, or None if it is disabled.
         base_domains: the base domains, in configuration order.
         refresh_clusters: called when a host reports a newer cluster list (4.8).
+        on_write_refused: called with the ID of a host whose write guard rejects a write (4.9).
         fence: pauses the writes of apps that are moving.
         calls, models: the hooks for exchanges with a `Call`, set by the feature that creates calls.
     """
@@ -138,6 +139,7 @@ class Router:
         self.own_vhost: VirtualHost | None = None
         self.base_domains: tuple[bytes, ...] = ()
         self.refresh_clusters = refresh_clusters
+        self.on_write_refused: Callable[[str], None] | None = None
         self.failover = Failover()
         self.callers = sticky.StickySessions()
         self.fence = WriteFence(handler, self._loop.time)
@@ -259,6 +261,21 @@ class Router:
         if refusal is not None:
             self._handler.fail(exchange, refusal[0], refusal[1])
         return refusal is not None
+
+    def dispatch_if_owner(self, exchange: Exchange) -> None:
+        """Send a call to its pinned local host, unless it writes to another cluster's app (4.9)."""
+        target, forward_token = exchange.target, exchange.forward_token
+        assert target is not None
+        is_write = exchange.request.method not in SAFE_METHODS
+        if is_write and target.placement_line is not None and upstreams.is_owned(exchange):
+            policy = target.policy
+            epoch = policy.owner_epoch if forward_token is None else forward_token.owner_epoch
+            detail = forwarded_write_refusal(self._cluster, policy, epoch)
+            if detail is not None:
+                self._counters.misdirected_writes += 1
+                self._handler.fail(exchange, Reason.OWNER_MISMATCH, detail)
+                return
+        self.dispatch(exchange, None)
 
     def _new_plan(self, exchange: Exchange, view: ClusterView) -> RetryPlan:
         """Create a cross-cluster retry plan, attach it to the exchange and return it."""
@@ -797,6 +814,8 @@ class Router:
     def _on_misdirected(self, exchange: Exchange) -> None:
         """Handle a local host rejecting a write because another cluster owns the app (4.8)."""
         self._counters.misdirected_writes += 1
+        if self.on_write_refused is not None and exchange.pool is not None:
+            self.on_write_refused(exchange.pool.host_id)
         allowed = self.may_retry(exchange, Failure.NOT_SERVED)
         _refund_attempt(exchange)
         self.cancel_attempt(exchange)

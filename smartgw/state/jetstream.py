@@ -195,6 +195,24 @@ def _write_time(headers: bytes, stored_at: float) -> float:
     return stored_at if match is None else float(match[1])
 
 
+def has_quorum(description: Mapping[str, Any]) -> bool:
+    """Return whether a stream's leader has heard from a majority of its replicas within 2 s.
+
+    A server also describes a stream that has no leader, and a leader that is cut off takes several
+    seconds to step down.
+    """
+    replicas = int(description.get("config", {}).get("num_replicas", 1))
+    if replicas <= 1:
+        return True
+    cluster = description.get("cluster") or {}
+    followers = sum(
+        1
+        for peer in cluster.get("replicas") or ()
+        if peer.get("current") and peer.get("active", 0) < 2e9  # nanoseconds
+    )
+    return bool(cluster.get("leader")) and 1 + followers > replicas // 2
+
+
 def parse_bucket_info(response: Mapping[str, Any]) -> Bucket:
     """Parse a stream info response. Raises JetStreamError if it is malformed."""
     try:

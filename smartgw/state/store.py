@@ -251,6 +251,16 @@ class JetStreamStore:
         except (TimeoutError, WatchInterrupted, NatsUnavailable, JetStreamError) as error:
             raise StateUnavailable(str(error) or f"timed out after {CHANGE_TIMEOUT:g} s") from None
 
+    async def sync_with_quorum(self) -> None:
+        """Like `sync`, but also raise StateUnavailable on the minority side of a NATS partition."""
+        try:
+            description = await self._follower.kv.describe()
+        except (NatsUnavailable, JetStreamError) as error:
+            raise StateUnavailable(str(error)) from None
+        if not jetstream.has_quorum(description):
+            raise StateUnavailable("the bucket has no leader with a quorum")
+        await self.sync()
+
     async def write(self, record: Record, expect: int | None = None) -> Stored:
         return await self._run_change(
             key_of(record), lambda progress: self._write(record, expect, progress)

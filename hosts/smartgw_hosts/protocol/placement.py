@@ -22,7 +22,7 @@ MAX_NOTICE_HEADER_BYTES: Final = 6_000
 MAX_TUNNEL_NOTICE_BYTES: Final = 500_000
 
 _PLACEMENT = re.compile(rf"epoch=([0-9]{{1,10}})(?:; owner=({ID_PATTERN}))?(; moving)?(?:; .*)?")
-_GENERATION = re.compile(r"generation=([0-9]{1,20})(?:; .*)?")
+_GENERATION = re.compile(r"generation=([0-9]{1,20})(?:; confirmed=([0-9]{1,10}))?(?:; .*)?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,14 +61,18 @@ class Notice:
     Attributes:
         generation: the generation of the sender's shared state. It orders notices, which epochs
             cannot do, because the epoch starts over when an app is deleted and created again.
+        confirmed_age: how many seconds ago the sender last confirmed with NATS that it had every
+            change, or None if it has not.
     """
 
     generation: int
     placements: Mapping[str, Placement]
+    confirmed_age: int | None = None
 
     def text(self, max_bytes: int) -> str:
         """Return the form that `parse_notice` reads, without the placements that do not fit."""
-        parts = [f"generation={self.generation}"]
+        confirmed = "" if self.confirmed_age is None else f"; confirmed={self.confirmed_age}"
+        parts = [f"generation={self.generation}{confirmed}"]
         size = len(parts[0])
         for app_id, placement in self.placements.items():
             part = f"{quote(app_id, safe='')}; {placement.text}"
@@ -92,4 +96,5 @@ def parse_notice(text: str) -> Notice | None:
         if placement is None:
             return None
         placements[unquote(app_id)] = placement
-    return Notice(int(generation[1]), placements)
+    confirmed_age = None if generation[2] is None else int(generation[2])
+    return Notice(int(generation[1]), placements, confirmed_age)

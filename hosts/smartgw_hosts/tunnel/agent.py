@@ -398,7 +398,9 @@ class TunnelAgent:
         """Pass a gateway's notice of placements to the write guard (contract 4.9)."""
         guard = self._notified_guard
         if guard is None:
-            guard = self._notified_guard = WriteGuard(cluster, lambda: self._description.apps)
+            # This host was not asked to check the formula, so its other apps stay unflagged.
+            guard = WriteGuard(cluster, lambda: self._description.apps, flag_unknown=False)
+            self._notified_guard = guard
         guard.learn(notice)
         if guard.has_placements:
             # Until now, checking requests would have cost time without rejecting any.

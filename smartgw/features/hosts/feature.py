@@ -1,6 +1,7 @@
 """Connects the hosts feature to the gateway."""
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
@@ -41,6 +42,7 @@ from smartgw.proxy.worker import topics
 from smartgw.routing.table import HostUpdate
 from smartgw.routing.tunnels import RECONNECT_SECONDS
 from smartgw.state.config_state import ConfigState, StateDiff
+from smartgw.state.interface import StateUnavailable
 from smartgw.state.nats_connection import outage_findings
 from smartgw.state.placements import PLACED
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
@@ -48,6 +50,7 @@ from smartgw_hosts.protocol.messages import RejectionReason
 from smartgw_hosts.protocol.placement import MAX_NOTICE_HEADER_BYTES
 from smartgw_hosts.registry.discovery import Discovery
 from smartgw_hosts.registry.records import HostRecord, HostState, KnownHost
+from smartgw_hosts.tasks import cancel_and_wait
 
 _FORGERY_REASONS = (str(RejectionReason.BAD_SIGNATURE), str(RejectionReason.UNKNOWN_KEY))
 _SLICE_SECONDS = 0.002
@@ -99,6 +102,9 @@ class HostsFeature(Feature):
         self.monitor = HostMonitor(settings.cluster, context.changes.events)
         self._forged = CounterWindow()
         self._awaiting_notice: set[str] = set()
+        self._refusing: set[str] = set()
+        self._confirmation: asyncio.Task[None] | None = None
+        self._confirmed_at: float | None = None
         context.readiness.hosts = self.state
 
     def routes(self) -> Iterable[BoundOperation]:
@@ -113,6 +119,7 @@ class HostsFeature(Feature):
         context = self.context
         settings = context.settings
         context.data_plane.handlers.subscribe(topics.HOST_UNREACHABLE, self.known.suspect)
+        context.data_plane.handlers.subscribe(topics.WRITE_REFUSED, self._on_write_refused)
         if settings.enrollment.mode == "required":
             self.trust = EnrollmentRegistry(
                 settings.enrollment.file, settings.cluster, context.readiness.declare
@@ -163,7 +170,27 @@ class HostsFeature(Feature):
 
     def _notice_for(self, host_id: str) -> str:
         self._awaiting_notice.discard(host_id)
-        return notice_for(self.context, self.state.pool.record(host_id), MAX_NOTICE_HEADER_BYTES)
+        host, confirmed_at = self.state.pool.record(host_id), self._confirmed_at
+        age = None if confirmed_at is None else math.ceil(time.monotonic() - confirmed_at)
+        return notice_for(self.context, host, MAX_NOTICE_HEADER_BYTES, confirmed_age=age)
+
+    def _on_write_refused(self, host_id: str) -> None:
+        if self.state.pool.record(host_id) is not None:
+            self._refusing.add(host_id)
+
+    async def _correct_guards(self) -> None:
+        """Send a confirmed notice to the hosts that refused writes, in case theirs is forged."""
+        hosts, self._refusing = self._refusing, set()
+        store, started = self.context.store, time.monotonic()
+        if store is None:
+            return
+        try:
+            await store.sync_with_quorum()
+        except StateUnavailable:
+            return  # this gateway may have missed a move, in which case the hosts are right
+        self._confirmed_at = started
+        self._awaiting_notice |= hosts
+        self._send_notices()
 
     def prepare_reload(self, settings: Settings) -> None:
         if self.trust is not None:
@@ -173,6 +200,7 @@ class HostsFeature(Feature):
         await self.state.stop()
 
     async def stop(self) -> None:
+        await cancel_and_wait(self._confirmation)
         if self.known.discovery is not None:
             await self.known.discovery.stop()
         await self.state.stop()
@@ -197,6 +225,8 @@ class HostsFeature(Feature):
         discovery = self.known.discovery
         assert discovery is not None, "not loaded"
         self._send_notices()
+        if self._refusing and (self._confirmation is None or self._confirmation.done()):
+            self._confirmation = asyncio.create_task(self._correct_guards(), name="write guards")
         # With peers, an app that any cluster may serve needs no host in this cluster.
         local_owners = (None, context.settings.cluster, None if view.peers else ANY_CLUSTER)
         steps = self.monitor.faults(

@@ -9,8 +9,13 @@ from smartgw_hosts.protocol.placement import Notice
 from smartgw_hosts.registry.records import HostRecord
 
 
-def notice_for(context: Context, host: HostRecord | None, max_bytes: int) -> str:
-    """Return the notice for a host, or "" if the host or the shared state is unknown."""
+def notice_for(
+    context: Context, host: HostRecord | None, max_bytes: int, *, confirmed_age: int | None = None
+) -> str:
+    """Return the notice for a host, or "" if the host or the shared state is unknown.
+
+    Pass `confirmed_age` only for a notice that is sent immediately and never repeated.
+    """
     state = context.state
     if host is None or state is None or context.shared is None or not context.shared.known:
         return ""
@@ -20,7 +25,7 @@ def notice_for(context: Context, host: HostRecord | None, max_bytes: int) -> str
     # If the notice is truncated, keep the apps whose writes this host must reject.
     writable = (context.settings.cluster, ANY_CLUSTER)
     placed.sort(key=lambda item: (item[1].owner in writable and not item[1].moving, -item[1].epoch))
-    return Notice(state.generation, dict(placed)).text(max_bytes)
+    return Notice(state.generation, dict(placed), confirmed_age).text(max_bytes)
 
 
 def hosts_of(app_ids: Set[str], hosts: Iterable[HostRecord]) -> Iterator[HostRecord]:

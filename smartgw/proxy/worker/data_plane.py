@@ -237,6 +237,7 @@ class LocalDataPlane:
             issuers=self,
             on_stale_clusters=partial(control.notify, topics.CLUSTERS_STALE, None),
         )
+        self.proxy.router.on_write_refused = partial(control.notify, topics.WRITE_REFUSED)
         self.proxy.router.own_vhost = _api_vhost(api)
         self.listeners = ClientListeners(
             settings, sockets, self.proxy, self._deadlines, self.bounds

@@ -205,6 +205,8 @@ HOST_COUNT: Final = Call[str, int]("host count")
 # ---- to the control plane ----
 
 HOST_UNREACHABLE: Final = Event[str]("host unreachable")
+WRITE_REFUSED: Final = Event[str]("write refused")
+"""Carries the ID of a host whose write guard has responded with 421 (contract 4.9)."""
 CLUSTERS_STALE: Final = Event[None]("clusters stale")
 """Sent when a host reports a newer cluster list (contract 4.8)."""
 WORKER_EXITED: Final = Event[str]("worker exited")

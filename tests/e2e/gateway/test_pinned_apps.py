@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -17,12 +18,15 @@ import pytest
 from smartgw.features.apps.records import App, app_key
 from smartgw.state.kinds import encode
 from smartgw_hosts.ownership.clusters import epoch, owner
+from smartgw_hosts.protocol import challenge
+from smartgw_hosts.protocol.placement import Notice, Placement
 from tests.support.gateway import (
     BASE_DOMAIN,
     Cluster,
     Config,
     Gateway,
     Sidecar,
+    identity_of,
     seed_file,
     wait_until,
 )
@@ -30,7 +34,7 @@ from tests.support.raw_http import Downstream, RawResponse
 from tests.support.raw_peer import entry, write_list
 from tests.support.relays import Relay
 from tests.support.servers import WAIT_TIMEOUT, Nats
-from tests.support.tunnel_hosts import tunneled_host
+from tests.support.tunnel_hosts import TunnelHostProcess, tunneled_host
 from tests.support.upstreams import Upstream, serve
 
 IDS = ("c1", "c2")
@@ -207,6 +211,49 @@ def test_a_sidecar_follows_pins_moves_and_deletions(two: TwoClusters) -> None:
         assert two.first.internal(f"/api/v3/apps/{app}?wait=30", "DELETE")[0] in (200, 204)
         two.register(app, owner="c1")
         wait_until(lambda: write(two.second, app).status == 200)
+
+
+def test_a_pinned_app_does_not_flag_the_other_apps_of_a_tunnel_host(two: TwoClusters) -> None:
+    """4.9: a host that learns only placements does not report an unknown owner for other apps."""
+    app, pinned = two.app_hashed_to("c2"), two.app_hashed_to("c1")
+    two.register(pinned, owner="c2")
+    upstream = Upstream(serve)
+    url = f"http://127.0.0.1:{two.second.port}"
+    host = TunnelHostProcess(two.c2, app, two.c2.new_host_id(), upstream.port, url, "--app", pinned)
+    with ExitStack() as stack:
+        stack.callback(upstream.close)
+        stack.callback(host.stop)
+        host.start()
+        for name in (pinned, app):
+            response = write(two.second, name)
+            assert (response.status, response.header_values("x-smartgw-owner-unknown")) == (200, [])
+
+
+@pytest.mark.slow
+def test_a_sidecar_recovers_from_a_forged_notice(two: TwoClusters) -> None:
+    """4.9: anyone who can reach a host can send it a challenge with a huge generation."""
+    app = two.app_hashed_to("c1")
+    upstream = Upstream(serve)
+    sidecar = Sidecar(two.c1, two.c1.new_host_id(), [app], upstream.port, raw=False)
+    with ExitStack() as stack:
+        stack.callback(upstream.close)
+        stack.callback(sidecar.stop)
+        sidecar.start()
+        forged = challenge.Challenge(
+            nonce=bytes(32),
+            gateway_id="forger",
+            cluster_id="c1",
+            host_id=sidecar.host_id,
+            address=f"http://127.0.0.1:{sidecar.port}",
+            key=identity_of(sidecar.host_id).public_key,
+            issued_ms=int(time.time() * 1000),
+        )
+        notice = Notice(1 << 60, {app: Placement("c2", 99)})
+        with Downstream(("127.0.0.1", sidecar.port)) as client:
+            client.send(challenge.request(forged, notice.text(1000)))
+            assert client.read_response("POST").status == 200
+        assert write_directly(sidecar) == 421
+        wait_until(lambda: write(two.first, app).status == 200)
 
 
 @pytest.mark.slow

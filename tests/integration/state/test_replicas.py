@@ -10,6 +10,7 @@ from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import app_key, register
 from smartgw.state import jetstream
 from smartgw.state.interface import Conflict, NameTaken, StateUnavailable
+from tests.support.servers import WAIT_TIMEOUT
 from tests.support.state_stores import BUCKET, GatewayStore, NatsCluster, StoreGroup, until
 
 
@@ -146,3 +147,31 @@ async def test_without_a_majority_nothing_is_written(gateways: StoreGroup) -> No
         with pytest.raises(Conflict) as exc_info:
             await gateways.all[1].store.write(register(app_id="shop", limit=6), first.revision)
         assert exc_info.value.revision == stored.revision
+
+
+async def test_a_gateway_on_the_minority_side_cannot_confirm_its_state(
+    gateways: StoreGroup,
+) -> None:
+    """4.9: the last server still describes the bucket, although it may have missed a move."""
+    info = await gateways.jetstream_request(jetstream.bucket_info_subject(BUCKET))
+    leader = int(info["cluster"]["leader"].removeprefix("n"))
+    store = gateways.all[leader].store
+
+    async def confirms() -> bool:
+        try:
+            await store.sync_with_quorum()
+        except StateUnavailable:
+            return False
+        return True
+
+    async with asyncio.timeout(WAIT_TIMEOUT):
+        while not await confirms():  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+        for number, server in enumerate(servers_of(gateways).all):
+            if number != leader:
+                server.stop()
+        while await confirms():  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+    assert not jetstream.has_quorum({**info, "cluster": {**info["cluster"], "leader": ""}})
+    silent = [{**peer, "active": 3e9} for peer in info["cluster"]["replicas"]]
+    assert not jetstream.has_quorum({**info, "cluster": {**info["cluster"], "replicas": silent}})

@@ -228,19 +228,34 @@ def test_placements_override_the_formula(
 ) -> None:
     """4.9: the newer placement applies, and a write with an older epoch is rejected."""
     guard = make_guard(cluster_list(*IDS))
-    guard.learn(Notice(1, {} if known is None else {REMOTE_APP: known}))
+    guard.learn(Notice(1, {} if known is None else {REMOTE_APP: known}), 100.0)
     assert (guard.check(REMOTE_APP, 100.0, routed_by) is Accept.SURE) == accepted
 
 
 def test_an_older_notice_does_not_lift_the_fence() -> None:
     """4.9: a gateway that was cut off cannot undo a move, but a deletion does."""
     guard = make_guard(cluster_list(*IDS))
-    guard.learn(Notice(9, {LOCAL_APP: Placement("c2", 2)}))
-    guard.learn(Notice(7, {}))
+    guard.learn(Notice(9, {LOCAL_APP: Placement("c2", 2)}), 100.0)
+    guard.learn(Notice(7, {}), 100.0)
     assert isinstance(guard.check(LOCAL_APP, 100.0), NotOwner)
     assert guard.owner_of(LOCAL_APP, 100.0) == "c2"
-    guard.learn(Notice(10, {}))
+    guard.learn(Notice(10, {}), 100.0)
     assert guard.check(LOCAL_APP, 100.0) is Accept.SURE
+
+
+@pytest.mark.parametrize(
+    ("confirmed_age", "replaced"), [(None, False), (901, False), (897, False), (890, True)]
+)
+def test_only_a_later_confirmation_overrides_a_generation(
+    confirmed_age: int | None, replaced: bool
+) -> None:
+    """4.9: a forged generation is corrected, but never by a gateway that has been cut off since."""
+    guard = make_guard(cluster_list(*IDS))
+    guard.learn(Notice(1 << 60, {LOCAL_APP: Placement("c2", 2)}), 100.0)
+    notice = parse_notice(Notice(7, {}, confirmed_age).text(100))
+    assert notice is not None
+    guard.learn(notice, 1000.0)
+    assert (guard.check(LOCAL_APP, 1000.0) is Accept.SURE) == replaced
 
 
 @given(

@@ -65,7 +65,7 @@ class ModelRouter(ModelRouting):
             # A traffic split may have chosen a version that does not have the stored response.
             exchange.target = router.table_of(exchange).app(vhost.app_id) or vhost
         if stored.peer is None:
-            router.dispatch(exchange, None)
+            router.dispatch_if_owner(exchange)
             return
         assert exchange.view is not None
         read = exchange.request.method in SAFE_METHODS
