@@ -117,11 +117,13 @@ class Load:
         self.results = Counter[tuple[str, int | str]]()
         self.stored: set[str] = set()
         self._sending = threading.Lock()
+        self._writing = threading.Lock()
         self._done = threading.Event()
         self._threads = [threading.Thread(target=work) for work in (self._send, self._write)]
 
     def send_to(self, *targets: InstalledMachine) -> None:
-        with self._sending:
+        """Change the targets. Once this returns, the previous ones can be stopped."""
+        with self._writing, self._sending:
             self.targets = targets
 
     def __enter__(self) -> "Load":
@@ -144,7 +146,9 @@ class Load:
             if self._done.wait(0.3):
                 return
             app = f"app-{number}"
-            if self.targets[0].api.request("PUT", f"/api/v3/apps/{app}", {}).status == 201:
+            with self._writing:
+                response = self.targets[0].api.request("PUT", f"/api/v3/apps/{app}", {})
+            if response.status == 201:
                 self.stored.add(app)
 
 
