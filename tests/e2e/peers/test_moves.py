@@ -5,7 +5,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 from typing import Any
 
@@ -184,16 +184,25 @@ def test_commands_show_a_held_move(
 
 def test_queued_writes_are_rejected_and_sent_ones_finish(federation: Federation) -> None:
     shop = Shop(federation, "c1", "c2")
-    with shop.start_write("c1", "/slow") as first:
+
+    def in_flight() -> float | None:
+        return federation.metric("c1", "smartgw_requests_in_flight")
+
+    with ExitStack() as stack:
+        first = stack.enter_context(shop.start_write("c1", "/slow"))
         wait_until(lambda: shop.received)
-        with shop.start_write("c1", "/slow") as second, shop.start_write("c2", "/queued") as queued:
-            wait_until(lambda: federation.metric("c1", "smartgw_requests_in_flight") == 3)
-            move = shop.move("c2")
-            assert move["phase"] == "pausing"
-            assert waiting_for(federation.gateways["c1"], "draining")[0] in move["unconfirmed"]
-            shop.release.set()
-            statuses = [client.read_response("POST").status for client in (first, second)]
-            assert_paused(queued.read_response("POST"))
+        second = stack.enter_context(shop.start_write("c1", "/slow"))
+        # A forward on an open peer connection could otherwise take the host's last connection.
+        wait_until(lambda: in_flight() == 2)
+        queued = stack.enter_context(shop.start_write("c2", "/queued"))
+        wait_until(lambda: in_flight() == 3)
+        move = shop.move("c2")
+        assert move["phase"] == "pausing"
+        assert waiting_for(federation.gateways["c1"], "draining")[0] in move["unconfirmed"]
+        assert ("c1", "/queued") not in shop.received
+        shop.release.set()
+        statuses = [client.read_response("POST").status for client in (first, second)]
+        assert_paused(queued.read_response("POST"))
     assert statuses.count(200) == len(shop.received) >= 1
     assert shop.move("c2", at="c2")["phase"] == "moved"
     assert ("c1", "/queued") not in shop.received
