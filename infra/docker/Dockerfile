@@ -40,7 +40,7 @@ FROM scratch
 ARG BASE
 LABEL org.opencontainers.image.title="Smart Gateway" \
       org.opencontainers.image.licenses="Apache-2.0" \
-      smartgw.builder="$BASE"
+      io.smartgw.builder="$BASE"
 COPY --from=build /image /
 COPY --from=build /opt/smartgw /opt/smartgw
 # A number, so that Kubernetes can tell that it is not root.

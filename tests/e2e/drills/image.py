@@ -176,7 +176,7 @@ def check_provenance(root: Path, image: dict[str, Any]) -> int:
     )
     components = json.loads((root / artifacts.COMPONENTS).read_bytes())["components"]
     licensed = sum(bool(component["licenses"]) for component in components)
-    builder = image["Labels"]["smartgw.builder"]
+    builder = image["Labels"]["io.smartgw.builder"]
     print(f"built by {builder}, from this source: {same}")
     print(f"{licensed} of {len(components)} components name their licenses")
     return int(not same or licensed < len(components) or "@sha256:" not in builder)

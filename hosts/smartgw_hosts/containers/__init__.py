@@ -1,0 +1,1 @@
+"""The container agent: labeled Docker containers and Kubernetes pods become hosts."""

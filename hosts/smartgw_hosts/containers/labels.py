@@ -1,0 +1,177 @@
+"""Parses the `smartgw.*` labels of a container or Service."""
+
+import difflib
+import re
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from smartgw_hosts.containers.model import Container
+from smartgw_hosts.protocol.ids import ID_PATTERN, is_dns_label, safe_repr
+from smartgw_hosts.protocol.messages import MAX_TEXT_BYTES, WEIGHT_RANGE
+from smartgw_hosts.sidecar.options import read_check_path, read_host_header
+
+PREFIX: Final = "smartgw."
+APP_LABEL: Final = "smartgw.app"
+NETWORK_LABEL: Final = "smartgw.network"
+MAX_HOSTNAMES: Final = 16
+
+_NUMBER: Final = re.compile(r"[0-9]{1,9}")
+_PORT_NAME: Final = re.compile(r"(?=.*[a-z])[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
+
+
+class LabelError(ValueError):
+    """A label is wrong. The text names the label and is safe to log."""
+
+
+@dataclass(frozen=True, slots=True)
+class Labels:
+    """The parsed labels. `Container` describes most of the attributes.
+
+    Attributes:
+        port: a number, a Kubernetes port name, or None if the source must choose.
+        network: the Docker network on which to reach the container, or None.
+        http2: None if the label is absent, so that the source can apply its own default.
+    """
+
+    app: str
+    port: int | str | None = None
+    network: str | None = None
+    version: str = ""
+    weight: int = 100
+    http2: bool | None = None
+    health_path: str | None = None
+    host_header: str | None = None
+    hostnames: tuple[str, ...] = ()
+    deployment: str = ""
+
+    def container(
+        self, *, name: str, address: tuple[str, int], source: str, region: str = ""
+    ) -> Container:
+        """Return the container that these labels describe at `address`."""
+        return Container(
+            name=name,
+            app=self.app,
+            address=address,
+            source=source,
+            version=self.version,
+            weight=self.weight,
+            region=region,
+            http2=bool(self.http2),
+            health_path=self.health_path,
+            host_header=self.host_header,
+            hostnames=self.hostnames,
+            deployment=self.deployment,
+        )
+
+
+def parse_labels(labels: Mapping[str, str], *, unsupported: Collection[str] = ()) -> Labels | None:
+    """Parse the `smartgw.*` labels, or return None if there are none.
+
+    Args:
+        labels: all labels of a container or Service.
+        unsupported: labels that mean nothing to this source, such as `NETWORK_LABEL`.
+
+    Raises:
+        LabelError: if a label is unknown or invalid, or if `smartgw.app` is missing.
+    """
+    known = [label for label in _PARSERS if label not in unsupported]
+    values: dict[str, Any] = {}
+    for label, text in sorted(labels.items()):
+        if not label.lower().startswith(PREFIX):
+            continue
+        if label not in known:
+            raise LabelError(f"unknown label {safe_repr(label)}; {_suggest(label, known)}")
+        try:
+            value = _PARSERS[label](text)
+        except ValueError as error:
+            raise LabelError(f"label {label} is {safe_repr(text)}, but {error}") from None
+        values[label.removeprefix(PREFIX).replace("-", "_")] = value
+    if not values:
+        return None
+    if "app" not in values:
+        raise LabelError(f"label {APP_LABEL} is missing; set it to the id of the app to serve")
+    return Labels(**values)
+
+
+def _suggest(label: str, known: list[str]) -> str:
+    # Compare without the prefix, which would make any two labels look similar.
+    names = [name.removeprefix(PREFIX) for name in known]
+    close = difflib.get_close_matches(label[len(PREFIX) : 80].lower(), names, n=1)
+    if close:
+        return f"did you mean {PREFIX}{close[0]}?"
+    return f"the labels are {', '.join(known)}"
+
+
+def _app(text: str) -> str:
+    # The app id becomes the first label of the app's hostname.
+    if not is_dns_label(text) or text != text.lower():
+        raise ValueError("must be 1 to 63 lowercase letters, digits and hyphens, such as shop")
+    return text
+
+
+def _port(text: str) -> int | str:
+    if _NUMBER.fullmatch(text) and 1 <= int(text) <= 65535:
+        return int(text)
+    if _PORT_NAME.fullmatch(text):
+        return text
+    raise ValueError("must be a port from 1 to 65535, or the name of a Service port")
+
+
+def _network(text: str) -> str:
+    if not text or not text.isprintable():
+        raise ValueError("must be the name of a network")
+    return text
+
+
+def _version(text: str) -> str:
+    if not text.isprintable() or len(text.encode()) > MAX_TEXT_BYTES:
+        raise ValueError(f"must be printable and at most {MAX_TEXT_BYTES} bytes")
+    return text
+
+
+def _weight(text: str) -> int:
+    if not _NUMBER.fullmatch(text) or int(text) not in WEIGHT_RANGE:
+        raise ValueError(f"must be a number from {WEIGHT_RANGE[0]} to {WEIGHT_RANGE[-1]}")
+    return int(text)
+
+
+def _boolean(text: str) -> bool:
+    if text.lower() not in ("true", "false"):
+        raise ValueError("must be true or false")
+    return text.lower() == "true"
+
+
+def _hostnames(text: str) -> tuple[str, ...]:
+    names = tuple(dict.fromkeys(text.replace(",", " ").split()))
+    if not 1 <= len(names) <= MAX_HOSTNAMES or not all(map(_is_hostname, names)):
+        raise ValueError(
+            f"must be 1 to {MAX_HOSTNAMES} hostnames separated by commas, "
+            "such as shop.example.com,www.example.com"
+        )
+    return tuple(dict.fromkeys(name.lower() for name in names))
+
+
+def _is_hostname(name: str) -> bool:
+    parts = name.split(".")
+    return len(name) <= 253 and all(map(is_dns_label, parts)) and not parts[-1].isdigit()
+
+
+def _deployment(text: str) -> str:
+    if not re.fullmatch(ID_PATTERN, text):
+        raise ValueError("must be a deployment id: 1 to 64 letters, digits, hyphens or underscores")
+    return text
+
+
+_PARSERS: Final[Mapping[str, Callable[[str], object]]] = {
+    APP_LABEL: _app,
+    "smartgw.port": _port,
+    NETWORK_LABEL: _network,
+    "smartgw.version": _version,
+    "smartgw.weight": _weight,
+    "smartgw.http2": _boolean,
+    "smartgw.health-path": read_check_path,
+    "smartgw.host-header": read_host_header,
+    "smartgw.hostnames": _hostnames,
+    "smartgw.deployment": _deployment,
+}

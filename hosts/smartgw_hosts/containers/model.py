@@ -1,0 +1,76 @@
+"""What a source, such as Docker or Kubernetes, tells the container agent."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+
+@dataclass(frozen=True, slots=True)
+class Container:
+    """A container or pod that is ready to serve an app.
+
+    Attributes:
+        name: any text that is stable and unique within one agent. The host id is derived from it.
+        address: the host and port at which the agent connects to the container.
+        source: what carries the labels, for messages: "container shop-1" or "Service prod/api".
+        http2: whether the container speaks HTTP/2 without TLS, which gRPC requires.
+        health_path: a path that the agent checks. Without it, the agent only tries to connect.
+        host_header: replaces the Host header of requests to the container.
+        hostnames: additional hostnames for the app.
+        deployment: the model deployment whose calls the container receives, or empty.
+    """
+
+    name: str
+    app: str
+    address: tuple[str, int]
+    source: str
+    version: str = ""
+    weight: int = 100
+    region: str = ""
+    http2: bool = False
+    health_path: str | None = None
+    host_header: str | None = None
+    hostnames: tuple[str, ...] = ()
+    deployment: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class LabelProblem:
+    """Why a labeled container or Service is not served, or not served as its labels ask.
+
+    Attributes:
+        source: what carries the labels, as in `Container.source`.
+        message: what is wrong and how to fix it.
+    """
+
+    source: str
+    message: str
+
+    def __str__(self) -> str:
+        return f"{self.source}: {self.message}"
+
+
+@dataclass(frozen=True, slots=True)
+class Inventory:
+    """Everything that a source currently sees."""
+
+    containers: Sequence[Container] = ()
+    problems: Sequence[LabelProblem] = ()
+
+
+class Source(Protocol):
+    """Finds labeled containers."""
+
+    async def run(self, publish: Callable[[Inventory], None]) -> None:
+        """List, watch and list again until canceled, publishing the whole set each time.
+
+        While the daemon or API server is down, the source logs the failure, retries and publishes
+        nothing, so the agent keeps serving what it knew. An exception stops the agent.
+        """
+
+    def rejected(self, problems: Sequence[LabelProblem]) -> None:
+        """Receive all problems that the agent and the gateways currently see, when they change.
+
+        An example is an app or hostname that the agent's token does not allow. The source's own
+        problems are not included.
+        """
