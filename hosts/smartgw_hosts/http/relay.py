@@ -8,6 +8,8 @@ import socket
 import struct
 from collections.abc import Callable
 
+from smartgw_hosts.http.writer import half_close
+
 
 class PipeEnd(asyncio.Protocol):
     """One end of a relay. It writes received data to its `peer`."""
@@ -36,7 +38,7 @@ class PipeEnd(asyncio.Protocol):
             self.transport.close()
             self.peer.transport.close()
         else:
-            self.peer.transport.write_eof()
+            half_close(self.peer.transport)
         return True
 
     def pause_writing(self) -> None:

@@ -73,6 +73,15 @@ class FlushQueue:
                     writer.abort()
 
 
+def half_close(transport: asyncio.WriteTransport) -> None:
+    """Close the sending side of a connection, unless the connection has closed.
+
+    A write that fails closes the transport at once, and uvloop then raises from `write_eof`.
+    """
+    if not transport.is_closing():
+        transport.write_eof()
+
+
 class BufferedWriter:
     """An asyncio.Transport wrapper that adds `post`, for writes that can wait for the next flush.
 
@@ -133,7 +142,7 @@ class BufferedWriter:
     def write_eof(self) -> None:
         if self._posted:
             self.flush()
-        self._transport.write_eof()
+        half_close(self._transport)
 
     def close(self) -> None:
         if self._posted:

@@ -31,6 +31,7 @@ from smartgw_hosts.http.heads import (
     parse_request,
 )
 from smartgw_hosts.http.relay import join, reset
+from smartgw_hosts.http.writer import half_close
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.sidecar.replies import (
@@ -566,7 +567,7 @@ class HttpConnection(SidecarConnection):
         self._consume(len(self._input))
         self._request = None
         self.deadline = time.monotonic() + FLUSH_TIMEOUT
-        self.transport.write_eof()
+        half_close(self.transport)
         self.transport.resume_reading()
 
 

@@ -10,6 +10,7 @@ from typing import Final, Literal, NamedTuple
 
 from smartgw_hosts.http.heads import HeadLimits, MessageRefused, RequestHead, parse_request
 from smartgw_hosts.http.relay import join, reset
+from smartgw_hosts.http.writer import half_close
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.sidecar.http import (
     HEAD_TIMEOUT,
@@ -146,7 +147,7 @@ class RawConnection(SidecarConnection):
         upstream.write(self._input)
         self._input = b""
         if self._ended:
-            upstream.write_eof()
+            half_close(upstream)
 
     def _refuse(self) -> None:
         """Report that the request did not reach the app.
@@ -166,5 +167,5 @@ class RawConnection(SidecarConnection):
         # Closing with unread bytes would send a reset that could overtake the response (RFC 9112
         # 9.6).
         self.deadline = time.monotonic() + LINGER
-        self.transport.write_eof()
+        half_close(self.transport)
         self.transport.resume_reading()

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.tunnel.agent import TunnelAgent
 from smartgw_hosts.tunnel.dial import TunnelRefused
 from tests.support.gateway import Cluster, Gateway, identity_of, wait_until
@@ -28,12 +29,18 @@ from tests.support.upstreams import (
     per_request,
 )
 
+SLOW_CHECK_STARTED = threading.Event()
+SLOW_CHECK_MAY_END = threading.Event()
+
 
 def confirm(connection: Connection, request: Request) -> None:
-    """Respond as a platform that accepts hosts with the token `good`."""
+    """Respond as a platform that accepts hosts with the token `good`, or `slow` after a wait."""
     payload = json.loads(connection.read_body(request).body)
     assert request.header("authorization") == "Bearer of the gateway"
-    if payload["token"] == "good":
+    if payload["token"] == "slow":
+        SLOW_CHECK_STARTED.set()
+        assert SLOW_CHECK_MAY_END.wait(WAIT_TIMEOUT)
+    if payload["token"] in ("good", "slow"):
         connection.reply(b'{"apps": ["pods"]}')
     else:
         connection.reply(b"", "404 Not Found")
@@ -94,6 +101,30 @@ def test_unreachable_host_serves_through_a_tunnel(cluster: Cluster, gateway: Gat
     # 13.11: the host shut down gracefully, and the status shows that.
     wait_until(lambda: gateway.reason(host.host_id) == "left")
     assert gateway.hosts()[host.host_id]["last_tunnel_end"] == "drained"
+
+
+def test_host_that_disconnects_during_its_handshake(gateway: Gateway) -> None:
+    """13.2: the tunnel that was admitted is forgotten, and no response is written."""
+
+    async def give_up() -> None:
+        agent = TunnelAgent(
+            gateways=[f"http://127.0.0.1:{gateway.port}"],
+            to=("127.0.0.1", 1),
+            apps=["pods"],
+            host_id="pod-gone",
+            identity=identity_of("pod-gone"),
+            token="slow",
+        )
+        attempt = asyncio.create_task(agent.attempt(0))
+        assert await asyncio.to_thread(SLOW_CHECK_STARTED.wait, WAIT_TIMEOUT)
+        await cancel_and_wait(attempt)
+
+    asyncio.run(give_up())
+    gateway.request("unknown.test")  # the gateway has now seen the disconnect too
+    SLOW_CHECK_MAY_END.set()
+    wait_until(lambda: "tunnel from pod-gone" in gateway.log())
+    assert not gateway.hosts()["pod-gone"]["tunnels"]
+    assert "Traceback" not in gateway.log()
 
 
 def test_host_at_stream_limit_gets_no_more_requests(cluster: Cluster, gateway: Gateway) -> None:

@@ -103,6 +103,14 @@ def test_small_write_includes_posted_data(size: int, writes: int) -> None:
     assert not writer.has_posted
 
 
+def test_a_closed_connection_is_not_half_closed() -> None:
+    """uvloop raises an error if `write_eof` follows a write that failed."""
+    _, (transport,), (writer,) = make_writers(1)
+    transport.closing = True
+    writer.write_eof()
+    assert transport.events == []
+
+
 def test_flush_can_run_before_other_callbacks() -> None:
     """1.8: flush can run before other callbacks."""
     loop, transports, (first, second) = make_writers(2)

@@ -281,7 +281,8 @@ class Tunnels(Extension):
         elif exchange.ended or downstream.pipelined:
             # The host has disconnected or violated the protocol.
             self._control.notify(ENDED, EndedTunnel(self._replica_id, number, TunnelEnd.LOST))
-            self._proxy.fail(exchange, Reason.BAD_REQUEST)
+            if not exchange.ended:
+                self._proxy.fail(exchange, Reason.BAD_REQUEST)
         else:
             self._admit(exchange, downstream, number, answer)
 
