@@ -1,4 +1,4 @@
-# One image for gateways and sidecars. From the repository's folder:
+# One image for gateways, sidecars and container agents. From the repository's folder:
 #   docker build -f infra/docker/Dockerfile -t smartgw .
 #
 # It runs as an ordinary user, and with a read-only root file system: only /tmp has to be writable,
@@ -31,7 +31,7 @@ COPY certs certs
 RUN SMARTGW_COMPILE=1 /tools/bin/python -m build --wheel --no-isolation -o /wheels \
  && python3.11 -m venv --without-pip /opt/smartgw \
  && SOURCE_DATE_EPOCH=1 /tools/bin/pip --python /opt/smartgw/bin/python install \
-      --no-index --find-links /wheels 'smart-gateway[gateway]' \
+      --no-index --find-links /wheels 'smart-gateway[gateway,embedded]' \
  && install -D -m 644 -t /image/usr/share/smartgw requirements.lock \
  && /opt/smartgw/bin/python -I infra/release/components.py /image \
       > /image/usr/share/smartgw/components.cdx.json

@@ -32,7 +32,7 @@ from tests.support.tls import TlsDownstream, https_settings
 
 BASE = "localhost/debian:bookworm-slim"
 PROGRAMS = ("buildah", "mmdebstrap")
-MAX_IMAGE_MIB = 150
+MAX_IMAGE_MIB = 200
 """The maximum total size of the image."""
 PACKAGES = "ca-certificates"
 INSIDE = """\
