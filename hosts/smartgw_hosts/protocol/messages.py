@@ -117,6 +117,7 @@ class Description:
         ready: the app accepts connections (contract 3.7).
         http2: the app speaks HTTP/2, which then follows the challenge.
         unready_reason: a key of `UNREADY_REASONS`. It has no meaning while `ready` is true.
+        agent: the tunnel host serves no app itself, but lists containers (contract 13.31).
     """
 
     address: str
@@ -128,6 +129,7 @@ class Description:
     ready: bool = True
     http2: bool = False
     unready_reason: str = APP_UNREACHABLE
+    agent: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -339,6 +341,8 @@ def description_to_json(description: Description) -> dict[str, object]:
             document["reason"] = description.unready_reason
     if description.http2:
         document["http2"] = True
+    if description.agent:
+        document["agent"] = True
     return document
 
 
@@ -353,6 +357,7 @@ def read_description(document: dict[str, object]) -> Description:
         raise ValueError(f"weight: must be {WEIGHT_RANGE.start} to {WEIGHT_RANGE.stop - 1}")
     ready = "ready" not in document or _get_typed(document, "ready", bool)
     http2 = "http2" in document and _get_typed(document, "http2", bool)
+    agent = "agent" in document and _get_typed(document, "agent", bool)
     reported_reason = document.get("reason")
     # A newer host may give a reason that this version does not know.
     reason = (
@@ -370,7 +375,7 @@ def read_description(document: dict[str, object]) -> Description:
         parse_address(address)
     except AddressRefused as error:
         raise HostMessageRefused(RejectionReason.BAD_ADDRESS, f"address: {error}") from None
-    return Description(address, apps, key, weight, region, version, ready, http2, reason)
+    return Description(address, apps, key, weight, region, version, ready, http2, reason, agent)
 
 
 def _read_apps(document: dict[str, object]) -> tuple[str, ...]:

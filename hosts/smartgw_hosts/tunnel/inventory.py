@@ -1,0 +1,285 @@
+"""The messages with which an agent tells gateways about its containers (contract 13.31).
+
+An agent is a tunnel host whose handshake says `"agent": true`. Each gateway keeps one long poll
+open on one of the agent's tunnels. The request is a `Poll`, and the agent responds with its whole
+`InventoryMessage` as soon as the version differs from the one in the poll.
+"""
+
+import hashlib
+import json
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from smartgw_hosts.protocol.ids import ID_PATTERN, check_app_id, check_id
+from smartgw_hosts.protocol.messages import (
+    APP_UNREACHABLE,
+    COUNTER_RANGE,
+    MAX_TEXT_BYTES,
+    UNREADY_REASONS,
+    WEIGHT_RANGE,
+)
+from smartgw_hosts.protocol.strict_json import parse_object
+
+PATH: Final = b"/.well-known/smartgw/containers"
+"""The path to which a gateway POSTs its polls."""
+CONTAINER_HEADER: Final = b"x-smartgw-container"
+"""Names the container that a request is for. Only a gateway's own requests lack this header."""
+
+MAX_CONTAINERS: Final = 4_096
+MAX_HOSTNAMES: Final = 16
+"""Maximum number of hostnames per container."""
+MAX_PROBLEMS: Final = 100
+"""Maximum number of problems in a message. Further problems are omitted."""
+MAX_INVENTORY_BYTES: Final = 2 << 20
+MAX_POLL_BYTES: Final = 256 << 10
+
+_MAX_SOURCE_LENGTH: Final = 200
+_MAX_MESSAGE_LENGTH: Final = 400
+_MAX_HOSTNAME_LENGTH: Final = 253
+_MAX_JSON_VALUES: Final = 32 * MAX_CONTAINERS
+_MAX_CONTAINER_BYTES: Final = MAX_INVENTORY_BYTES - MAX_POLL_BYTES
+_SEPARATOR: Final = "."
+_NAME: Final = re.compile(ID_PATTERN)
+
+
+@dataclass(frozen=True, slots=True)
+class ContainerEntry:
+    """What gateways learn about a container. Its address stays with the agent.
+
+    Attributes:
+        name: a valid id that is unique per agent; see `container_name`.
+        source: describes the container in messages, such as "Service prod/api".
+        deployment: the model deployment that the container serves, or "".
+        unready_reason: a key of `UNREADY_REASONS` while the container is down, otherwise "".
+    """
+
+    name: str
+    app: str
+    source: str = ""
+    version: str = ""
+    weight: int = 100
+    region: str = ""
+    http2: bool = False
+    hostnames: tuple[str, ...] = ()
+    deployment: str = ""
+    unready_reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ContainerProblem:
+    """A wrong label, or an entry that a gateway has rejected. `source` is as in the entry."""
+
+    source: str
+    message: str
+
+
+@dataclass(frozen=True, slots=True)
+class InventoryMessage:
+    """All containers of an agent. `version` starts at 1 in each process and rises with changes."""
+
+    version: int
+    containers: tuple[ContainerEntry, ...] = ()
+    problems: tuple[ContainerProblem, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Poll:
+    """A gateway's request for the next inventory.
+
+    Attributes:
+        version: the version that the gateway has from this process of the agent, or 0.
+        rejected: what the gateway has rejected in that version.
+    """
+
+    version: int = 0
+    rejected: tuple[ContainerProblem, ...] = ()
+
+
+def container_name(text: str) -> str:
+    """Return `text` if it is a valid container name, or else derive a stable name from it."""
+    if _NAME.fullmatch(text):
+        return text
+    digest = hashlib.sha256(text.encode(errors="replace")).hexdigest()[:12]
+    readable = re.sub(r"[^A-Za-z0-9_]+", "-", text).strip("-_")[:51]
+    return f"{readable}-{digest}" if readable else digest
+
+
+def container_host_id(agent_id: str, name: str) -> str:
+    """Return a container's host id. It contains a dot, so no enrolled host can have the same id."""
+    return f"{agent_id}{_SEPARATOR}{name}"
+
+
+def split_host_id(host_id: str) -> tuple[str, str]:
+    """Return the id of the enrolled host, and the container name or "" for an ordinary host."""
+    enrolled_id, _, name = host_id.partition(_SEPARATOR)
+    return enrolled_id, name
+
+
+def encode_inventory(inventory: InventoryMessage) -> bytes:
+    """Return an inventory as JSON. Containers beyond the limits are replaced by a problem."""
+    entries: list[bytes] = []
+    problems = inventory.problems
+    size = 0
+    for container in inventory.containers:
+        entry = _dump(_entry_to_json(container))
+        size += len(entry) + 1
+        if len(entries) == MAX_CONTAINERS or size > _MAX_CONTAINER_BYTES:
+            omitted = len(inventory.containers) - len(entries)
+            message = (
+                f"the agent has too many containers, so this one and {omitted - 1} more are not "
+                "served; spread the containers over several agents"
+            )
+            problems = (ContainerProblem(container.source, message), *problems)
+            break
+        entries.append(entry)
+    return b'{"version":%d,"containers":[%b],"problems":%b}' % (
+        inventory.version,
+        b",".join(entries),
+        _dump(_problems_to_json(problems)),
+    )
+
+
+def read_inventory(data: bytes) -> tuple[InventoryMessage, tuple[ContainerProblem, ...]]:
+    """Parse an untrusted inventory. Unknown fields are ignored, so that agents can add fields.
+
+    Returns:
+        The inventory with its valid entries, and a problem for each invalid entry.
+
+    Raises:
+        ValueError: The message as a whole is invalid.
+    """
+    document = _parse(data, MAX_INVENTORY_BYTES)
+    version = _read_version(document, minimum=1)
+    containers: dict[str, ContainerEntry] = {}
+    invalid: list[ContainerProblem] = []
+    for number, fields in enumerate(_read_objects(document, "containers", MAX_CONTAINERS), 1):
+        source = _printable(fields.get("source"), _MAX_SOURCE_LENGTH) or f"container {number}"
+        try:
+            entry = _read_entry(fields, source)
+            if containers.setdefault(entry.name, entry) is not entry:
+                raise ValueError(f"name {entry.name!a}: another container has the same name")
+        except ValueError as error:
+            invalid.append(ContainerProblem(source, str(error)))
+    problems = _read_problems(document, "problems")
+    return InventoryMessage(version, tuple(containers.values()), problems), tuple(invalid)
+
+
+def encode_poll(poll: Poll) -> bytes:
+    """Return a poll as JSON."""
+    return _dump({"version": poll.version, "rejected": _problems_to_json(poll.rejected)})
+
+
+def read_poll(data: bytes) -> Poll:
+    """Parse a poll. Raises ValueError."""
+    document = _parse(data, MAX_POLL_BYTES)
+    return Poll(_read_version(document, minimum=0), _read_problems(document, "rejected"))
+
+
+def _dump(value: object) -> bytes:
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode(errors="replace")
+
+
+def _entry_to_json(entry: ContainerEntry) -> dict[str, object]:
+    optional = {
+        "source": _printable(entry.source, _MAX_SOURCE_LENGTH),
+        "version": entry.version,
+        "region": entry.region,
+        "http2": entry.http2,
+        "hostnames": entry.hostnames,
+        "deployment": entry.deployment,
+        "unready": entry.unready_reason,
+    }
+    present = {name: value for name, value in optional.items() if value}
+    return {"name": entry.name, "app": entry.app, "weight": entry.weight, **present}
+
+
+def _problems_to_json(problems: Iterable[ContainerProblem]) -> list[dict[str, str]]:
+    return [
+        {
+            "source": _printable(problem.source, _MAX_SOURCE_LENGTH),
+            "message": _printable(problem.message, _MAX_MESSAGE_LENGTH),
+        }
+        for problem in list(problems)[:MAX_PROBLEMS]
+    ]
+
+
+def _parse(data: bytes, max_bytes: int) -> dict[str, object]:
+    if len(data) > max_bytes:
+        raise ValueError(f"is larger than {max_bytes} bytes")
+    return parse_object(data, _MAX_JSON_VALUES)
+
+
+def _read_version(document: Mapping[str, object], minimum: int) -> int:
+    version = document.get("version")
+    if type(version) is not int or version not in COUNTER_RANGE[minimum:]:
+        raise ValueError(f"version: must be an integer from {minimum} to 2**53 - 1")
+    return version
+
+
+def _read_objects(document: Mapping[str, object], name: str, limit: int) -> list[dict[str, object]]:
+    """Return a list of objects. Any other item becomes an empty object, which lacks all fields."""
+    items = document.get(name, [])
+    if not isinstance(items, list) or len(items) > limit:
+        raise ValueError(f"{name}: must be a list of at most {limit} objects")
+    return [item if isinstance(item, dict) else {} for item in items]
+
+
+def _read_problems(document: Mapping[str, object], name: str) -> tuple[ContainerProblem, ...]:
+    return tuple(
+        ContainerProblem(
+            source=_printable(fields.get("source"), _MAX_SOURCE_LENGTH),
+            message=_printable(fields.get("message"), _MAX_MESSAGE_LENGTH),
+        )
+        for fields in _read_objects(document, name, MAX_PROBLEMS)
+    )
+
+
+def _read_entry(fields: Mapping[str, object], source: str) -> ContainerEntry:
+    weight = fields.get("weight", 100)
+    if type(weight) is not int or weight not in WEIGHT_RANGE:
+        raise ValueError(f"weight: must be {WEIGHT_RANGE.start} to {WEIGHT_RANGE.stop - 1}")
+    http2 = fields.get("http2", False)
+    if not isinstance(http2, bool):
+        raise ValueError("http2: must be true or false")
+    deployment = _read_text(fields, "deployment")
+    unready_reason = _read_text(fields, "unready")
+    if unready_reason and unready_reason not in UNREADY_REASONS:
+        unready_reason = APP_UNREACHABLE  # a newer agent may know more reasons
+    return ContainerEntry(
+        name=check_id("name", fields.get("name")),
+        app=check_app_id(fields.get("app")),
+        source=source,
+        version=_read_text(fields, "version"),
+        weight=weight,
+        region=_read_text(fields, "region"),
+        http2=http2,
+        hostnames=_read_hostnames(fields.get("hostnames", [])),
+        deployment=deployment and check_id("deployment", deployment),
+        unready_reason=unready_reason,
+    )
+
+
+def _read_text(fields: Mapping[str, object], name: str) -> str:
+    text = fields.get(name, "")
+    if not isinstance(text, str) or len(text.encode()) > MAX_TEXT_BYTES or not text.isprintable():
+        raise ValueError(f"{name}: must be printable text of at most {MAX_TEXT_BYTES} bytes")
+    return text
+
+
+def _read_hostnames(names: object) -> tuple[str, ...]:
+    """Check only the size of hostnames, because their syntax is checked when they are claimed."""
+    if not isinstance(names, list) or len(names) > MAX_HOSTNAMES:
+        raise ValueError(f"hostnames: must be a list of at most {MAX_HOSTNAMES} hostnames")
+    for name in names:
+        if not (isinstance(name, str) and len(name) <= _MAX_HOSTNAME_LENGTH and name.isprintable()):
+            raise ValueError(
+                f"hostnames: each must be printable and at most {_MAX_HOSTNAME_LENGTH} characters"
+            )
+    return tuple(dict.fromkeys(names))
+
+
+def _printable(value: object, max_length: int) -> str:
+    """Return untrusted text as printable ASCII, which is safe for logs and terminals."""
+    return re.sub(r"[^ -~]", "?", value[:max_length]) if isinstance(value, str) else ""
