@@ -42,6 +42,7 @@ MAX_ROUTES: Final = 20
 
 MAX_HOSTS: Final = 50
 """Maximum number of hosts in an explanation."""
+_ONLY_DEDICATED: Final = "every healthy host of the app is dedicated to a model deployment"
 _TUNNELS_FULL: Final = "all tunnels are at their concurrent request limit"
 
 
@@ -281,7 +282,7 @@ class Explanation:
         if isinstance(target, Reason):
             self._recorder.refuse("upstream", target)
         elif self._passes_write_fence(exchange, target):
-            self._plan(exchange, target)
+            self._plan(exchange, self._proxy.router.for_call(exchange, target))
 
     def _passes_write_fence(self, exchange: Exchange, vhost: VirtualHost) -> bool:
         """Report a move in progress. Return False if the move pauses this request."""
@@ -403,7 +404,8 @@ class Explanation:
         )
         self._recorder.step("plan", ownership if view.peers else "single cluster")
         if not attempts:
-            self._recorder.refuse("attempt", Reason.NO_UPSTREAM)
+            detail = _ONLY_DEDICATED if vhost.dedicated else ""
+            self._recorder.refuse("attempt", Reason.NO_UPSTREAM, detail)
             return
         forwarded = attempts[0]["role"] != "local"
         self._result["outcome"] = "forwarded" if forwarded else "served"
@@ -420,7 +422,9 @@ class Explanation:
             vhost = router.snapshot.app(deployed.app_id)
             candidates = []
             if deployed.local and vhost is not None:
-                local = self._local_attempt(vhost, deployed.skipped)
+                local = self._local_attempt(
+                    vhost.for_deployment(deployed.deployment_id), deployed.skipped
+                )
                 candidates += [local] if local["hosts"] else []
             if deployed.remote:
                 peers = router.failover.isolated_copy().order(router.view, deployed.app_id)

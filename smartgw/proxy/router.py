@@ -174,7 +174,8 @@ class Router:
                 if vhost is None:
                     self._handler.fail(exchange, Reason.NO_UPSTREAM)
                     return
-            hosts = forward_token.hosts
+            # A model call's deployment selects its hosts.
+            hosts = forward_token.hosts if exchange.deployed is None else None
             target = vhost if hosts is None else vhost.for_upstream(hosts)
             if forward_token.owner_epoch is None:
                 self._route_to(exchange, target)
@@ -221,6 +222,8 @@ class Router:
 
     def _route_to(self, exchange: Exchange, target: VirtualHost) -> None:
         """Send a request to the cluster that owns this upstream's app, or to one of its hosts."""
+        if target.deployments is not None:
+            target = self.for_call(exchange, target)
         exchange.target = target
         if self.fence.cutoffs and self._is_fenced(exchange):
             return
@@ -245,6 +248,19 @@ class Router:
             owner, exchange.response_deadline, exchange.started, local=bool(target.hosts)
         )
         self.forward(exchange, first)
+
+    def for_call(self, exchange: Exchange, app: VirtualHost) -> VirtualHost:
+        """Narrow an app to the hosts that may serve the request's deployment, if any (13.18)."""
+        deployed, call = exchange.deployed, exchange.call
+        if app.deployments is None or deployed is None:
+            return app
+        if call is None or call.pinned_host is None:
+            return app.for_deployment(deployed.deployment_id)
+        # A response stays on its host even if new calls have since moved to or from the fallback.
+        dedicated = app.deployments.get(deployed.deployment_id)
+        if dedicated is None or self.callers.by_token(dedicated, call.pinned_host) is None:
+            return app
+        return dedicated
 
     def _refuses_write(self, exchange: Exchange, view: ClusterView, target: VirtualHost) -> bool:
         """Reject a write that a pinned or moved app's owner cannot get, and return True (4.9)."""
@@ -404,12 +420,13 @@ class Router:
         if previous is None or previous is self.own_vhost:
             return previous
         target = self.table_of(exchange).app(previous.app_id)
-        if target is not None:
-            exchange.target = (
-                target if previous.upstream is None else target.for_upstream(previous.upstream)
-            )
-            return exchange.target
-        return None
+        if target is None:
+            return None
+        if previous.upstream is None:
+            exchange.target = self.for_call(exchange, target)
+        else:
+            exchange.target = target.for_upstream(previous.upstream)
+        return exchange.target
 
     # ---- sending ----
 

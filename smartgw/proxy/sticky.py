@@ -45,7 +45,7 @@ class StickySessions:
     """Maps callers to hosts. Its only state is a cache, so each process has its own."""
 
     def __init__(self) -> None:
-        self._apps: dict[tuple[str, object], _HostCache] = {}
+        self._apps: dict[tuple[str, object, str], _HostCache] = {}
 
     def host(self, vhost: VirtualHost, request: RequestHead, client: str) -> HostEntry | None:
         """Return the caller's host, or None if any host will do."""
@@ -97,7 +97,7 @@ class StickySessions:
         return None if caller is None else pick_by_hash(hosts, caller)
 
     def _hosts(self, vhost: VirtualHost) -> _HostCache:
-        key = vhost.app_id, vhost.upstream
+        key = vhost.app_id, vhost.upstream, vhost.deployment
         cached = self._apps.get(key)
         if cached is None or cached.vhost is not vhost:
             if len(self._apps) >= _MAX_APPS:

@@ -15,18 +15,18 @@ ERROR_STATUSES: Final = (500, 502)
 
 
 class AppAvailability(Enum):
-    """Whether an app's hosts can currently accept requests."""
+    """Whether a deployment's hosts can currently accept requests."""
 
     SERVING = auto()
     FULL = auto()
     """All healthy hosts are at their concurrency limit."""
     AWAY = auto()
-    """The app has no healthy host."""
+    """The deployment has no healthy host."""
 
 
 @dataclass(frozen=True, slots=True)
 class Deployment:
-    """A deployment of a model, served by the hosts of one app.
+    """A deployment of a model, served by hosts of one app.
 
     Attributes:
         weight: the share of requests among deployments of the same priority; 0 disables it.
@@ -79,7 +79,8 @@ def candidates(
     because a host may have returned by then.
 
     Args:
-        availability: the state of the local hosts by app id. Apps that are not active are missing.
+        availability: the state of the local hosts by deployment id. Deployments whose app is not
+            active are missing.
         number: returns random numbers in [0, 1).
         peers: whether other clusters may serve the call.
 
@@ -89,7 +90,7 @@ def candidates(
     active = [
         deployment
         for deployment in deployments
-        if deployment.weight and deployment.app_id in availability
+        if deployment.weight and deployment.deployment_id in availability
     ]
     order: list[Candidate] = []
     unavailable: list[Candidate] = []
@@ -98,7 +99,7 @@ def candidates(
         serving = [
             deployment
             for deployment in tier
-            if availability[deployment.app_id] is AppAvailability.SERVING
+            if availability[deployment.deployment_id] is AppAvailability.SERVING
         ]
         order += [
             Candidate(deployment, remote=False) for deployment in weighted_shuffle(serving, number)
@@ -110,7 +111,7 @@ def candidates(
         unavailable += [
             Candidate(deployment, remote=False)
             for deployment in tier
-            if availability[deployment.app_id] is not AppAvailability.SERVING
+            if availability[deployment.deployment_id] is not AppAvailability.SERVING
         ]
     return order + unavailable if order else []
 

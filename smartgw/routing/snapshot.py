@@ -36,6 +36,7 @@ class HostEntry:
         drained: the host only gets requests from callers pinned to it by a cookie (contract 3.7).
         http2: the host's app speaks HTTP/2.
         version, region: the values that the host announces.
+        deployment: the only model deployment whose calls the host gets (13.18), or empty.
         url, urls: for a URL upstream, the URL and its upstream (15.9). `address` is then a unique
             key for the entry.
         networks: the networks that `url` may reach; see `AppPolicy`.
@@ -54,6 +55,7 @@ class HostEntry:
     urls: UrlUpstream | None = None
     networks: Networks | None = None
     tenant: str = ""
+    deployment: str = ""
 
 
 @dataclass(frozen=True, eq=False)
@@ -68,7 +70,10 @@ class VirtualHost:
         drained: hosts that get no new callers.
         name: the app's label under each base domain, else its first hostname, or empty.
         tenant: the app's tenant. Routes can only target apps in the same tenant.
+        dedicated: the hosts that serve only one model deployment, which `hosts` and `drained` omit.
         upstream: the host subset or URL upstream that `hosts` represents; None for all hosts.
+        deployment: the deployment whose dedicated hosts `hosts` represents, or empty.
+        deployments: the virtual hosts of the `dedicated` hosts by deployment id, or None.
         prefix: the hostname prefix from which a host can derive the app (see `guard.app_of`).
         external: whether `hosts` are external URLs that belong to no cluster.
         placement_line: the header that tells hosts the app's placement (4.9), or None if the app
@@ -82,7 +87,10 @@ class VirtualHost:
     drained: tuple[HostEntry, ...] = ()
     name: bytes = b""
     tenant: str = ""
+    dedicated: tuple[HostEntry, ...] = ()
     upstream: HostSubset | UrlUpstream | None = None
+    deployment: str = ""
+    deployments: "dict[str, VirtualHost] | None" = field(init=False, repr=False)
     prefix: bytes = field(init=False)
     external: bool = field(init=False)
     placement_line: bytes | None = field(init=False)
@@ -100,6 +108,36 @@ class VirtualHost:
         # The gateway's API has no app id and needs no prefix. No hostname begins with a dot.
         prefix = f"{app}." if app and is_dns_label(app) and app == app.lower() else app and "."
         object.__setattr__(self, "prefix", prefix.encode())
+        object.__setattr__(self, "deployments", self._by_deployment() if self.dedicated else None)
+
+    def _by_deployment(self) -> "dict[str, VirtualHost]":
+        groups: dict[str, list[HostEntry]] = {}
+        for host in self.dedicated:
+            groups.setdefault(host.deployment, []).append(host)
+        deployments = {}
+        for deployment, entries in groups.items():
+            hosts, shares, drained = _routed_and_drained(entries)
+            deployments[deployment] = VirtualHost(
+                self.app_id,
+                hosts,
+                shares,
+                self.policy,
+                drained,
+                self.name,
+                self.tenant,
+                deployment=deployment,
+            )
+        return deployments
+
+    def for_deployment(self, deployment_id: str) -> "VirtualHost":
+        """Return the virtual host that gets a model deployment's new calls; O(1).
+
+        These are the deployment's dedicated hosts or, if it has none, the app's other hosts.
+        """
+        dedicated = None if self.deployments is None else self.deployments.get(deployment_id)
+        if dedicated is None or (self.hosts and not dedicated.hosts):
+            return self
+        return dedicated
 
     def hostname(self, base: bytes) -> bytes:
         """Return the hostname of the app below a base domain, or empty if it has none."""
@@ -130,7 +168,7 @@ class VirtualHost:
                 drained,
                 self.name,
                 self.tenant,
-                upstream,
+                upstream=upstream,
             )
             if len(parts) >= _MAX_CACHED_UPSTREAMS:
                 parts.clear()
@@ -197,13 +235,24 @@ class Placement:
     apps: frozenset[str]
 
 
-def routed_and_drained(
-    entries: Iterable[HostEntry | None],
-) -> tuple[tuple[HostEntry, ...], tuple[int, ...], tuple[HostEntry, ...]]:
-    """Return `hosts`, `shares` and `drained` of a virtual host with these entries."""
+HostGroups = tuple[
+    tuple[HostEntry, ...], tuple[int, ...], tuple[HostEntry, ...], tuple[HostEntry, ...]
+]
+"""The `hosts`, `shares`, `drained` and `dedicated` attributes of a virtual host."""
+
+
+def group_hosts(entries: Iterable[HostEntry | None]) -> HostGroups:
+    """Return the host attributes of a virtual host with these entries."""
     known = [entry for entry in entries if entry is not None]
-    hosts = tuple([entry for entry in known if not entry.drained])
-    return hosts, shares_of(hosts), tuple([entry for entry in known if entry.drained])
+    hosts, shares, drained = _routed_and_drained([entry for entry in known if not entry.deployment])
+    return hosts, shares, drained, tuple([entry for entry in known if entry.deployment])
+
+
+def _routed_and_drained(
+    entries: list[HostEntry],
+) -> tuple[tuple[HostEntry, ...], tuple[int, ...], tuple[HostEntry, ...]]:
+    hosts = tuple([entry for entry in entries if not entry.drained])
+    return hosts, shares_of(hosts), tuple([entry for entry in entries if entry.drained])
 
 
 @dataclass(frozen=True, eq=False)
@@ -299,13 +348,13 @@ class Snapshot:
         """Return a virtual host with pending host changes applied."""
         if vhost is None or not self.changing:
             return vhost
-        before = [*vhost.hosts, *vhost.drained]
+        before = [*vhost.hosts, *vhost.drained, *vhost.dedicated]
         after = [self._entry(host, vhost.app_id) for host in before]
         if after == before:
             return vhost
-        hosts, shares, drained = routed_and_drained(after)
+        hosts, shares, drained, dedicated = group_hosts(after)
         return VirtualHost(
-            vhost.app_id, hosts, shares, vhost.policy, drained, vhost.name, vhost.tenant
+            vhost.app_id, hosts, shares, vhost.policy, drained, vhost.name, vhost.tenant, dedicated
         )
 
     def _entry(self, host: HostEntry, app_id: str) -> HostEntry | None:

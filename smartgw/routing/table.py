@@ -19,7 +19,14 @@ from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.secrets import Secret
 from smartgw.base.telemetry.sharded_dict import ShardedDict
 from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy, AppState
-from smartgw.routing.snapshot import HostEntry, Placement, Snapshot, VirtualHost, routed_and_drained
+from smartgw.routing.snapshot import (
+    HostEntry,
+    HostGroups,
+    Placement,
+    Snapshot,
+    VirtualHost,
+    group_hosts,
+)
 from smartgw_hosts.protocol.enrollment import allows
 from smartgw_hosts.protocol.identity import PublicKey
 
@@ -42,6 +49,7 @@ class HostUpdate:
         http2: the host's app speaks HTTP/2.
         version, region: the announced values, which host subset upstreams select by (15.9).
         unresponsive: the host reports that its app is frozen, so pending reads move elsewhere.
+        deployment: the only model deployment whose calls the host gets (13.18), or empty.
     """
 
     host_id: str
@@ -58,6 +66,7 @@ class HostUpdate:
     version: str = ""
     region: str = ""
     unresponsive: bool = False
+    deployment: str = ""
 
     def may_serve(self, app_id: str) -> bool:
         """Return whether the host may finish a request for this app."""
@@ -164,9 +173,7 @@ class RoutingTable:
         # Sorted host ids by app. Apps with the same hosts usually share the id tuple and the host
         # entries.
         self._hosts_of: ShardedDict[tuple[str, ...]] = ShardedDict()
-        self._serving: dict[
-            tuple[str, ...], tuple[tuple[HostEntry, ...], tuple[int, ...], tuple[HostEntry, ...]]
-        ] = {}
+        self._serving: dict[tuple[str, ...], HostGroups] = {}
         self._complete = False
         self._declared: frozenset[str] = frozenset()
         self._registered: dict[str, AppUpdate] = {}
@@ -210,6 +217,7 @@ class RoutingTable:
                     http2=host.http2,
                     version=host.version.encode(),
                     region=host.region.encode(),
+                    deployment=host.deployment,
                 )
                 old = self.entry(host.host_id)
                 if old is not None and _entries_equal(old, entry):
@@ -541,15 +549,15 @@ class RoutingTable:
         serving = self._serving.get(hosts)
         if serving is None:
             found = [self._placed[host_id].entry for host_id in hosts]
-            serving = self._serving[hosts] = routed_and_drained(found)
-        entries, shares, drained = serving
+            serving = self._serving[hosts] = group_hosts(found)
+        entries, shares, drained, dedicated = serving
         policy, name, tenant = DEFAULT_POLICY, b"", ""
         if registered is not None:
             policy, tenant = registered.policy, registered.tenant
             name = registered.label or next(iter(registered.hostnames), b"")
         if app_id in self._forced_suspended:
             policy = replace(policy, state=AppState.SUSPENDED)
-        vhost = VirtualHost(app_id, entries, shares, policy, drained, name, tenant)
+        vhost = VirtualHost(app_id, entries, shares, policy, drained, name, tenant, dedicated)
         internal = policy.access is not None and policy.access.internal
         (draft.internal if internal else draft.apps).put(app_id, vhost)
         (draft.apps if internal else draft.internal).drop(app_id)
@@ -581,4 +589,5 @@ def _entry_fields(host: HostEntry) -> tuple[object, ...]:
         host.http2,
         host.version,
         host.region,
+        host.deployment,
     )

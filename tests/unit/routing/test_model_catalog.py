@@ -68,9 +68,10 @@ def test_priority_comes_before_locality_and_weight() -> None:
         Deployment("off", "suspended"),
     )
     standings = {
-        "provider": AppAvailability.SERVING,
-        "gone": AppAvailability.AWAY,
-        "llama": AppAvailability.SERVING,
+        "spare": AppAvailability.SERVING,
+        "down": AppAvailability.AWAY,
+        "gpu": AppAvailability.SERVING,
+        "drained": AppAvailability.SERVING,
     }
 
     def order(*, peers: bool) -> list[str]:
@@ -81,7 +82,7 @@ def test_priority_comes_before_locality_and_weight() -> None:
 
     assert order(peers=False) == ["gpu", "spare", "down"]
     assert order(peers=True) == ["gpu", "gpu@peers", "down@peers", "spare", "spare@peers", "down"]
-    standings = {"llama": AppAvailability.FULL}
+    standings = {"gpu": AppAvailability.FULL}
     assert order(peers=False) == []
 
 

@@ -597,3 +597,40 @@ def test_a_host_publishes_no_part_of_a_change() -> None:
     assert during_change is not None
     assert during_change.policy is DEFAULT_POLICY
     assert routes(table.publish())[b"shop.apps.test"].policy is limited
+
+
+def dedicated(host_id: str, deployment: str, *, drained: bool = False) -> HostUpdate:
+    """Build an update for a host of `qwen` that serves one model deployment."""
+    host = update(host_id, "qwen", routed=not drained)
+    return replace(host, deployment=deployment, drained=drained)
+
+
+def hosts_by_deployment(snapshot: Snapshot) -> dict[str, list[str] | None]:
+    app = snapshot.app("qwen")
+    assert app is not None
+    return {name: hosts(app.for_deployment(name)) for name in ("a", "b")} | {"": hosts(app)}
+
+
+def test_dedicated_hosts_get_only_their_deployments_calls() -> None:
+    """13.18: hosts without a deployment get all other requests."""
+    routing = make_table()
+    routing.apply([dedicated("a1", "a"), dedicated("a2", "a")], [])
+    assert hosts_by_deployment(finish_steps(routing)) == {"a": ["a1", "a2"], "b": [], "": []}
+
+    routing.apply([update("any", "qwen"), dedicated("b1", "b", drained=True)], [])
+    expected = {"a": ["a1", "a2"], "b": ["any"], "": ["any"]}
+    assert hosts_by_deployment(finish_steps(routing)) == expected
+
+    routing.apply([dedicated("a1", "b")], ["a2"])
+    assert hosts_by_deployment(finish_steps(routing)) == {"a": ["any"], "b": ["a1"], "": ["any"]}
+
+
+def test_a_dedicated_host_leaves_its_deployment_before_the_table_is_rebuilt() -> None:
+    """1.4, 13.18: a backlog of other changes delays neither a removal nor a new label."""
+    routing = make_table()
+    routing.apply([dedicated("a1", "a"), dedicated("a2", "a"), dedicated("a3", "a")], [])
+    finish_steps(routing)
+    routing.apply([update("big", *(f"app-{n}" for n in range(3 * APPS_PER_STEP)))], [])
+    snapshot = routing.apply([dedicated("a2", "b")], ["a3"])
+    assert routing.behind
+    assert hosts_by_deployment(snapshot) == {"a": ["a1"], "b": ["a2"], "": []}

@@ -63,7 +63,8 @@ class ModelRouter(ModelRouting):
             routed.fallbacks = []
         if not vhost.external:
             # A traffic split may have chosen a version that does not have the stored response.
-            exchange.target = router.table_of(exchange).app(vhost.app_id) or vhost
+            app = router.table_of(exchange).app(vhost.app_id) or vhost
+            exchange.target = router.for_call(exchange, app)
         if stored.peer is None:
             router.dispatch_if_owner(exchange)
             return

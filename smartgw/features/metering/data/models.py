@@ -160,7 +160,10 @@ class Catalogs:
         if candidate.remote:
             return frozenset(self._router.view.peers)
         vhost = self._router.snapshot.app(candidate.deployment.app_id)
-        return frozenset(() if vhost is None else (host.host_id for host in vhost.hosts))
+        if vhost is None:
+            return frozenset()
+        hosts = vhost.for_deployment(candidate.deployment.deployment_id).hosts
+        return frozenset(host.host_id for host in hosts)
 
     def policy_for(self, exchange: Exchange, catalog: Catalog, terms: LlmPolicy) -> LlmPolicy:
         """Return the settings for a call's current deployment, including the upstream model name.
@@ -211,12 +214,13 @@ class Catalogs:
         return deployed
 
     def _standings(self, deployments: Sequence[Deployment]) -> dict[str, AppAvailability]:
-        """Return the availability of local hosts for each active app in these deployments."""
+        """Return the availability of local hosts for each deployment whose app is active."""
         standings = {}
         for entry in deployments:
             vhost = self._router.snapshot.app(entry.app_id) if entry.weight else None
             if vhost is not None and vhost.policy.state is AppState.ACTIVE:
-                standings[entry.app_id] = self._standing(vhost)
+                serving = vhost.for_deployment(entry.deployment_id)
+                standings[entry.deployment_id] = self._standing(serving)
         return standings
 
     def _standing(self, vhost: VirtualHost) -> AppAvailability:
