@@ -12,6 +12,8 @@ once. Use `smartgw join-tokens` to list and revoke tokens.
 {GATEWAY_SELECTION_HELP}
 examples:
   smartgw invite host --app shop
+  smartgw invite host --docker --app '*'
+  smartgw invite host --kubernetes --app '*--prod' --hostname '*.shop.example'
   smartgw invite gateway
   smartgw invite gateway --uses 2 --ttl 30m
 """

@@ -29,7 +29,13 @@ from smartgw.cli.parser import (
 )
 from smartgw.commands.host import join
 from smartgw.commands.host.placement import Placement
-from smartgw.features.hosts.tokens import MAX_USES, SECRET_BYTES, digest_of, token_text
+from smartgw.features.hosts.tokens import (
+    MAX_USES,
+    SECRET_BYTES,
+    canonical_hostname_pattern,
+    token_request,
+    token_text,
+)
 from smartgw.features.installation.cli.invite import (
     fetch_gateway_tokens,
     gateway_token_table,
@@ -68,9 +74,27 @@ With several clusters, the host joins the cluster that owns its app. If you choo
 examples:
   smartgw join-tokens create --app shop
   smartgw join-tokens create --app 'ci-*' --uses 20 --ephemeral
+  smartgw join-tokens create --docker --app 'shop-*' --hostname '*.shop.example'
   smartgw join-tokens list
   smartgw join-tokens delete join-4f1c9a0b2d3e
 """
+
+_INSTRUCTIONS = {
+    None: (
+        "Run this on the host, with the address of its app. It is shown only once.",
+        "Add --install to run the host as a systemd service.",
+    ),
+    "docker": (
+        "Run this on the Docker machine. It is shown only once.",
+        "Then add the label smartgw.app=NAME to each container that should be served.",
+        "Add --install to run the agent as a systemd service.",
+    ),
+    "kubernetes": (
+        "Run this on every node, in a DaemonSet (see docs/kubernetes.md). It is shown only once.",
+        "Then add the label smartgw.app=NAME to each Service that should be served.",
+        "New pods enroll with this token, so keep it in a Secret.",
+    ),
+}
 
 
 def run(args: argparse.Namespace) -> int:
@@ -162,6 +186,11 @@ def _token(args: argparse.Namespace) -> int:
     """Create a join token and print the command that uses it, or revoke a token."""
     if args.action == "delete" and not args.cluster and args.token_id.startswith(TOKEN_ID_PREFIX):
         return revoke_gateway_token(args)
+    if args.action != "delete" and args.hostnames and not args.agent:
+        raise CommandError(
+            "--hostname applies to container labels, so it needs --docker or --kubernetes; for "
+            "other hosts, run: smartgw apps set APP --hostname NAME"
+        )
     api = connect(args, exact=not args.cluster)
     placement = Placement.fetch(api)
     cluster = args.cluster or _token_cluster(placement, args)
@@ -174,15 +203,17 @@ def _token(args: argparse.Namespace) -> int:
         return print_result(args, {"removed": args.token_id, "cluster": cluster}, [text])
     token_id, secret = f"join-{secrets.token_hex(6)}", secrets.token_bytes(SECRET_BYTES)
     text = token_text(token_id, secret)
-    deadline = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + args.ttl))
-    params = {
-        "digest": digest_of(text.partition(".")[2]),
-        "apps": args.apps,
-        "uses": args.uses or 1,
-        "expires": args.expires or deadline,
-        "prefix": args.prefix or "",
-        "ephemeral": args.ephemeral,
-    }
+    params = token_request(
+        text,
+        apps=args.apps,
+        hostnames=args.hostnames or (),
+        fleet=args.agent == "kubernetes",
+        ttl=args.ttl,
+        now=time.time(),
+    )
+    for name in ("uses", "expires", "prefix", "ephemeral"):
+        if value := getattr(args, name):
+            params[name] = value
     result = api.put(path + token_id, params)
     gateway = api.responder
     urls = args.url or result["urls"]
@@ -206,7 +237,9 @@ def _token(args: argparse.Namespace) -> int:
     _print_notes(placement.warnings(cluster, args.apps))
     patterns = [app for app in args.apps if "*" in app]
     if patterns and placement.has_owners:
-        _print_notes([_pattern_note(cluster, patterns, ephemeral=args.ephemeral)])
+        _print_notes(
+            [_pattern_note(cluster, patterns, registers=bool(args.agent) or not args.ephemeral)]
+        )
     token = JoinToken(
         cluster=cluster,
         urls=tuple(urls),
@@ -219,13 +252,13 @@ def _token(args: argparse.Namespace) -> int:
     if not args.json:
         # Printed directly, because wrapping would split the command when it is pasted.
         app = "" if token.default_apps else " --app APP"
-        print(f"smartgw host http://127.0.0.1:3000{app} --join {token.encode()}")
+        target = f"--{args.agent}" if args.agent else f"http://127.0.0.1:3000{app}"
+        print(f"smartgw host {target} --join {token.encode()}")
     lines = [
         "",
-        "Run this on the host, with the address of its app. It is shown only once.",
-        "Add --install to run the host as a systemd service.",
+        *_INSTRUCTIONS[args.agent],
         f"The token expires at {result['expires']}.",
-        "An unused token also stops working when the cluster key is rotated.",
+        "New hosts also cannot use it after the cluster key has been rotated.",
     ]
     if placement.has_owners:
         lines.append(f"The host will join cluster {cluster}.")
@@ -238,10 +271,10 @@ def is_local_only(url: str) -> bool:
     return parts.scheme == "http" or parts.hostname in ("0.0.0.0", "::")
 
 
-def _pattern_note(cluster: str, patterns: Sequence[str], *, ephemeral: bool) -> str:
+def _pattern_note(cluster: str, patterns: Sequence[str], *, registers: bool) -> str:
     """Explain which cluster will own the apps that match a token's wildcards."""
     apps = f"apps that match {', '.join(patterns)}"
-    if ephemeral:
+    if not registers:
         return (
             f"Ephemeral hosts do not register {apps}. For their writes to reach {cluster}, first "
             f"run: smartgw apps set APP --owner {cluster}"
@@ -327,7 +360,7 @@ _APPS = argument(
     action="append",
     dest="apps",
     required=True,
-    help="ID or pattern of an app that the host may serve (repeatable)",
+    help="app that the host may serve: an ID, or a pattern like 'shop-*' or '*' (repeatable)",
 )
 _CLUSTER = argument(
     "--cluster",
@@ -379,6 +412,30 @@ JOIN_TOKENS = Command(
             "create a join token and print the command that uses it",
             _APPS,
             argument(
+                "--docker",
+                action="store_const",
+                const="docker",
+                dest="agent",
+                one_of="agent",
+                help="invite an agent that serves a machine's labeled containers",
+            ),
+            argument(
+                "--kubernetes",
+                action="store_const",
+                const="kubernetes",
+                dest="agent",
+                one_of="agent",
+                help=f"invite a DaemonSet of agents (--ephemeral --uses {MAX_USES} --ttl 3650d)",
+            ),
+            argument(
+                "--hostname",
+                metavar="PATTERN",
+                action="append",
+                dest="hostnames",
+                type=argument_type(canonical_hostname_pattern),
+                help="hostname that labels may request, such as '*.shop.example' (repeatable)",
+            ),
+            argument(
                 "--uses",
                 metavar="N",
                 type=int_in_range(1, MAX_USES),
@@ -388,7 +445,6 @@ JOIN_TOKENS = Command(
                 "--ttl",
                 metavar="DURATION",
                 type=argument_type(parse_duration),
-                default="24h",
                 one_of="lifetime",
                 help="how long new hosts can join, such as 30m or 7d (default: 24h)",
             ),

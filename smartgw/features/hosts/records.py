@@ -9,11 +9,18 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import Annotated, Any, Final, Literal
 
-from pydantic import Field
+from pydantic import AfterValidator, Field
 
 from smartgw.base.codec import OPTIONAL, Codec, UnixSeconds, as_tuple, stored_as
+from smartgw.base.hostnames import MAX_HOSTNAME
 from smartgw.control.api.models import AppId, Id, RequestTime, Writable, checked_by
-from smartgw.features.hosts.tokens import MAX_USES, EnrollmentToken, check_digest
+from smartgw.features.hosts.tokens import (
+    MAX_HOSTNAME_PATTERNS,
+    MAX_USES,
+    EnrollmentToken,
+    canonical_hostname_pattern,
+    check_digest,
+)
 from smartgw.state.kinds import Kind
 from smartgw_hosts.protocol.enrollment import Enrollment, check_patterns
 from smartgw_hosts.protocol.identity import PublicKey
@@ -31,6 +38,9 @@ OptionalExpiry = Annotated[
         json_schema_extra={"format": "date-time"},
         description="Expiration time with a UTC offset, or null for no expiration.",
     ),
+]
+_HostnamePatterns = list[
+    Annotated[str, Field(max_length=MAX_HOSTNAME), AfterValidator(canonical_hostname_pattern)]
 ]
 _PublicKey = Annotated[PublicKey, stored_as(str, load=PublicKey.parse, dump=str)]
 
@@ -96,6 +106,21 @@ TOKEN_FIELDS: Final = {
         ),
     ],
     "ended": Annotated[int, Field(ge=0), OPTIONAL],
+    "hostnames": Annotated[
+        tuple[str, ...],
+        as_tuple(_HostnamePatterns),
+        OPTIONAL,
+        Writable(
+            _HostnamePatterns,
+            default=[],
+            max_length=MAX_HOSTNAME_PATTERNS,
+            examples=[["*.example.com"]],
+            description=(
+                "Hostnames that an agent's containers may request with the `smartgw.hostnames` "
+                "label. `*.example.com` allows all names below that domain, and `*` any name."
+            ),
+        ),
+    ],
 }
 _TOKEN: Final = Codec(
     EnrollmentToken, types=TOKEN_FIELDS, first=("token_id", "cluster"), exclude=("ephemeral",)
@@ -111,6 +136,8 @@ def _write_token(token: EnrollmentToken) -> dict[str, Any]:
     stored = _TOKEN.dump(token, include_defaults=True)
     if not token.ephemeral:
         del stored["ended"]
+    if not token.hostnames:
+        del stored["hostnames"]
     return stored
 
 

@@ -3,16 +3,22 @@
 import hashlib
 import hmac
 import re
-from collections.abc import Container, Iterator
+import time
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from smartgw_hosts.protocol.enrollment import Enrollment
+from smartgw.base.hostnames import WILDCARD, canonical_hostname, canonical_label
+from smartgw_hosts.protocol.enrollment import Enrollment, allows
 from smartgw_hosts.protocol.identity import PublicKey, encode64
 
 SECRET_BYTES: Final = 32
 MAX_USES: Final = 400
 """The maximum number of hosts that fit in a token's record."""
+MAX_HOSTNAME_PATTERNS: Final = 20
+DEFAULT_TTL: Final = 86_400
+FLEET_TTL: Final = 3_650 * DEFAULT_TTL
+"""The lifetime of a token for a DaemonSet, whose pods enroll again whenever they are replaced."""
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 
@@ -30,6 +36,7 @@ class EnrollmentToken:
         hosts: IDs and keys of the enrolled hosts, which stay enrolled after the token expires.
         ephemeral: whether an enrollment is removed some time after the host's last tunnel closes.
         ended: the number of ephemeral enrollments that have been removed.
+        hostnames: patterns for the hostnames that an agent's containers may request by label.
     """
 
     token_id: str
@@ -42,6 +49,7 @@ class EnrollmentToken:
     hosts: tuple[tuple[str, PublicKey], ...] = ()
     ephemeral: bool = False
     ended: int = 0
+    hostnames: tuple[str, ...] = ()
 
     @property
     def enrollments(self) -> Iterator[Enrollment]:
@@ -62,9 +70,57 @@ class EnrollmentToken:
         """Return whether this is the token's secret."""
         return hmac.compare_digest(digest_of(secret), self.digest)
 
+    def allows_hostname(self, hostname: str) -> bool:
+        """Return whether an agent that joined with this token may use a canonical hostname."""
+        return allows(self.hostnames, hostname)
+
     def is_exhausted(self, wall: float) -> bool:
         """Return whether the token is used up or has expired at `wall` (Unix seconds)."""
         return len(self.hosts) >= self.uses or self.expires <= wall
+
+
+def token_request(
+    text: str,
+    *,
+    apps: Sequence[str],
+    hostnames: Sequence[str] = (),
+    fleet: bool = False,
+    ttl: float | None = None,
+    now: float,
+) -> dict[str, object]:
+    """Return the body of the API request that creates a token.
+
+    Args:
+        text: The token, as returned by `token_text`.
+        fleet: Whether the token is for agents that keep no key, such as the pods of a DaemonSet.
+            Otherwise it enrolls one host.
+        ttl: Seconds for which hosts can join, or None for the default.
+        now: Unix seconds.
+    """
+    if ttl is None:
+        ttl = FLEET_TTL if fleet else DEFAULT_TTL
+    body: dict[str, object] = {
+        "digest": digest_of(text.partition(".")[2]),
+        "apps": list(apps),
+        "uses": MAX_USES if fleet else 1,
+        "expires": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(now + ttl)),
+        "ephemeral": fleet,
+    }
+    if hostnames:
+        body["hostnames"] = list(hostnames)
+    return body
+
+
+def canonical_hostname_pattern(text: str) -> str:
+    """Normalize a hostname, `*.DOMAIN` for all names below a domain, or `*`. Raises ValueError."""
+    if text == "*":
+        return text
+    domain = text.removeprefix(WILDCARD)
+    if "*" in domain:
+        raise ValueError("a hostname pattern must be like shop.example.com, *.example.com or *")
+    if domain == text:
+        return canonical_hostname(text)
+    return WILDCARD + (canonical_hostname(domain) if "." in domain else canonical_label(domain))
 
 
 def digest_of(secret: str) -> str:

@@ -317,3 +317,21 @@ def test_invalid_arguments_are_reported(
     assert exit_info.value.code == 2
     assert expected in " ".join(error.split())
     assert "bm90aGluZw" not in error
+
+
+def test_invite_creates_tokens_for_agents(
+    tunnel_setup: TunnelSetup, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """13.5: a Docker agent keeps its key, but the pods of a DaemonSet enroll again and again."""
+    endpoint = f"127.0.0.1:{tunnel_setup.gateway.internal_port}"
+    invite = ["invite", "host", "--endpoint", endpoint, "--app", "*", "--hostname", "*.Shop.test"]
+    assert main(invite) != 0
+    assert "--docker" in capsys.readouterr().err
+    assert main([*invite, "--docker"]) == 0
+    command, _, text = capsys.readouterr().out.splitlines()[0].rpartition(" ")
+    assert command == "smartgw host --docker --join"
+    assert JoinToken.parse(text).single_use
+    assert main([*invite, "--kubernetes", "--json"]) == 0
+    token = json.loads(capsys.readouterr().out)
+    assert (token["uses"], token["ephemeral"], token["hostnames"]) == (400, True, ["*.shop.test"])
+    assert int(token["expires"][:4]) >= time.gmtime().tm_year + 9

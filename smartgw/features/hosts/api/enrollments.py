@@ -154,6 +154,7 @@ class TokensApi(Endpoints, tag="enrollments"):
             prefix=body.prefix,
             cluster=cluster,
             ephemeral=body.ephemeral,
+            hostnames=tuple(body.hostnames),
         )
         durable = self._context.store
         found = durable and durable.state.records.get(token_key(cluster, token_id))
@@ -195,6 +196,7 @@ class TokensApi(Endpoints, tag="enrollments"):
             "expires": rfc3339(token.expires),
             "prefix": token.prefix,
             "ephemeral": token.ephemeral,
+            "hostnames": list(token.hostnames),
             "hosts": [host_id for host_id, _ in token.hosts],
             "urls": list(urls),
             "pins": list(pins),

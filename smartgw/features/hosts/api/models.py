@@ -132,6 +132,7 @@ class TokenResource(StoredObject):
     expires: Time
     prefix: str
     ephemeral: bool
+    hostnames: list[str] = Field(examples=[["*.example.com"]])
     hosts: list[str] = Field(description="The hosts enrolled with this token.")
     urls: list[str] = Field(
         examples=[["https://gw.example:8443"]],
