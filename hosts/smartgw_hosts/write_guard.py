@@ -102,11 +102,12 @@ class WriteGuard:
         return verdict is Accept.SURE
 
     def check_request(
-        self, method: str, headers: Iterable[tuple[bytes, bytes]]
+        self, method: str, headers: Iterable[tuple[bytes, bytes]], app_id: str | None = None
     ) -> Accept | NotOwner:
         """Check an HTTP request based on its method and headers.
 
-        Reads are always allowed, and so are model calls, whose apps have no owner.
+        Reads are always allowed, and so are model calls, whose apps have no owner. Without
+        `app_id`, the app is determined from the headers.
         """
         if not is_write(method):
             return Accept.SURE
@@ -118,7 +119,7 @@ class WriteGuard:
                 return Accept.SURE
             if lower == PLACEMENT_HEADER:
                 routed_by = parse_placement(value.decode("latin-1").strip())
-        verdict = self._check_app(app_for_request(headers, self._apps()), routed_by)
+        verdict = self._check_app(app_id or app_for_request(headers, self._apps()), routed_by)
         return Accept.SURE if verdict is Accept.UNSURE and not self._flag_unknown else verdict
 
     def _check_app(

@@ -67,6 +67,7 @@ class CheckInClient:
         """Check in with the first gateway that responds.
 
         Args:
+            apps: Empty for a container agent.
             nats_user: The public NKey to request NATS credentials for, or None.
 
         Raises:
@@ -152,13 +153,14 @@ class CheckInClient:
         return _Session(url, connection, greeting, time.monotonic())
 
     def _message(self, session: _Session, apps: tuple[str, ...], nats_user: str | None) -> bytes:
+        key = self._identity.public_key
         message = Message(
             kind=MessageKind.ANNOUNCE,
             host_id=self._host_id,
             boot=1,
             sequence=1,
             time_ms=max(0, time.time_ns() // 1_000_000),
-            description=Description(session.url, apps, self._identity.public_key, 100, "", ""),
+            description=Description(session.url, apps, key, 100, "", "", agent=not apps),
         )
         return encode_handshake(
             message,

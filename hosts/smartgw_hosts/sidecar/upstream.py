@@ -712,7 +712,7 @@ class AppPool:
             if not self.first_result.is_set():
                 streak = 0
                 if failure is not None:
-                    _log.warning("app at %s %s", self._address, failure.text)
+                    self._log_state(failure)
                     if self._changes_state(failure):
                         self.reason = failure.reason
                         self.on_change(self.ready)
@@ -770,13 +770,17 @@ class AppPool:
         if not self._changes_state(failure):
             return
         self.up = failure is None
+        if failure is not None:
+            self.reason = failure.reason
+            self._wake.set()
+        self._log_state(failure)
+        self.on_change(self.ready)
+
+    def _log_state(self, failure: AppFailure | None) -> None:
         if failure is None:
             _log.info("app at %s is back", self._address)
         else:
-            self.reason = failure.reason
-            self._wake.set()
             _log.warning("app at %s %s", self._address, failure.text)
-        self.on_change(self.ready)
 
     def keep(self, connection: AppConnection) -> None:
         if self._closed or len(self._idle) >= MAX_IDLE_CONNECTIONS:

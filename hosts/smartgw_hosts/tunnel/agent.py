@@ -6,11 +6,12 @@ import logging
 import random
 import ssl
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
-from typing import Final, Self
+from typing import Final, Required, Self, TypedDict, Unpack
 
 from smartgw_hosts.boot import last_boot, next_boot
 from smartgw_hosts.http.writer import FlushQueue
@@ -29,7 +30,7 @@ from smartgw_hosts.tasks import (
     check_shutdown_timeout,
     wait_at_most,
 )
-from smartgw_hosts.tunnel.connection import TunnelConnection
+from smartgw_hosts.tunnel.connection import Containers, TunnelConnection
 from smartgw_hosts.tunnel.dial import GatewayDialer, TunnelRefused
 from smartgw_hosts.tunnel.handshake import Greeting, HandshakeReason, encode_handshake
 from smartgw_hosts.tunnel.http2_app import Http2AppPool
@@ -53,13 +54,11 @@ class Superseded(Exception):
     """A newer process of this host has taken over."""
 
 
-class TunnelAgent:
-    """Serves an app over tunnels for the duration of an `async with` block.
+class TunnelOptions(TypedDict, total=False):
+    """How a host reaches its gateways. The first three options are required.
 
-    Args:
+    Attributes:
         gateways: URLs at which gateways accept tunnels, such as `https://gw.example:8443`.
-        to: the app's host and port.
-        apps: the ids of the apps that the host serves.
         pin: the cluster's key, or several keys during a rotation. Without a pin, gateways must
             present a valid certificate.
         pin_file: where the host stores the keys that it learns in a key rotation. They take
@@ -76,71 +75,69 @@ class TunnelAgent:
         gateways_file: stores learned gateway URLs, which are needed to restart while NATS is down.
         guard: rejects writes for apps owned by other clusters (contract 4.8). Without it,
             only the writes of pinned and moved apps are checked (4.9).
-        http2: whether the app speaks HTTP/2, which gRPC requires.
-        deployments: the model deployment servers; see `DeploymentPool`.
-        provider: the upstream options, such as TLS, the Host header and the health check.
         shutdown_timeout: seconds that requests in progress have to finish when the host stops.
-
-    Raises:
-        ValueError: if an argument has a value that gateways would reject.
     """
 
-    def __init__(
-        self,
-        *,
-        gateways: Sequence[str],
-        to: tuple[str, int],
-        apps: Iterable[str],
-        host_id: str,
-        identity: Identity,
-        pin: PublicKey | Iterable[PublicKey] | None = None,
-        pin_file: Path | None = None,
-        tls: ssl.SSLContext | None = None,
-        token: str | Path | None = None,
-        cluster: str | None = None,
-        on_serving: Callable[[str], None] | None = None,
-        insecure: bool = False,
-        weight: int = 100,
-        region: str = "",
-        version: str = "",
-        tunnels: int = 2,
-        boot_file: Path | None = None,
-        gateways_file: Path | None = None,
-        guard: WriteGuard | None = None,
-        http2: bool = False,
-        deployments: Mapping[str, str] | None = None,
-        provider: Provider | None = None,
-        shutdown_timeout: float = SHUTDOWN_TIMEOUT,
-    ) -> None:
-        self._shutdown_timeout = check_shutdown_timeout(shutdown_timeout)
-        self._app = pool_for(to, deployments, provider, http2=http2)
-        self.pool: AppPool | Http2AppPool = self._app
-        self.guard = guard
-        self._notified_guard = guard
+    gateways: Required[Sequence[str]]
+    host_id: Required[str]
+    identity: Required[Identity]
+    pin: PublicKey | Iterable[PublicKey] | None
+    pin_file: Path | None
+    tls: ssl.SSLContext | None
+    token: str | Path | None
+    cluster: str | None
+    on_serving: Callable[[str], None] | None
+    insecure: bool
+    tunnels: int
+    boot_file: Path | None
+    gateways_file: Path | None
+    guard: WriteGuard | None
+    shutdown_timeout: float
+
+
+class TunnelClient(ABC):
+    """Keeps tunnels open for the duration of an `async with` block.
+
+    Subclasses decide where requests go, by setting either `pool` or `containers`.
+
+    Args:
+        description: what the handshake says about the host. Its address is ignored.
+    """
+
+    def __init__(self, description: Description, options: TunnelOptions) -> None:
+        self._shutdown_timeout = check_shutdown_timeout(
+            options.get("shutdown_timeout", SHUTDOWN_TIMEOUT)
+        )
+        self.pool: AppPool | Http2AppPool | None = None
+        self.containers: Containers | None = None
+        self.guard = options.get("guard")
+        self._notified_guard = self.guard
         self.windows = WindowBudget()
-        self._gateways = [parse_address(url) for url in gateways]
-        self._host_id = check_id("host id", host_id)
-        self._identity = identity
-        self._token = token
-        self._cluster = cluster
-        self._on_serving = on_serving
-        self._boot_file = boot_file
+        self._gateways = [parse_address(url) for url in options["gateways"]]
+        self._host_id = check_id("host id", options["host_id"])
+        self._identity = options["identity"]
+        self._token = options.get("token")
+        self._cluster = options.get("cluster")
+        self._on_serving = options.get("on_serving")
+        self._boot_file = options.get("boot_file")
         self._boot = self._sequence = self._version = self._dial_count = 0
-        served = check_app_ids(apps)
-        address, key = str(self._gateways[0]), identity.public_key
-        self._description = Description(address, served, key, weight, region, version, http2=http2)
+        self._description = description
+        pin = options.get("pin")
         self._pins = PinnedKeys(
             configured=(pin,) if isinstance(pin, PublicKey) else pin or (),
-            path=pin_file or state_directory() / f"{key.key_id}.pins",
+            path=options.get("pin_file") or state_directory() / f"{description.key.key_id}.pins",
         )
         self._proven_keys: dict[TunnelConnection, PublicKey] = {}
         self._listed_keys: dict[TunnelConnection, tuple[PublicKey, ...]] = {}
         # Fail early if gateways would reject the message.
         self._handshake_message(self._gateways[0], Greeting("any", "any", ""))
-        self._dialer = GatewayDialer(self._pins, tls, insecure=insecure)
+        insecure = options.get("insecure", False)
+        self._dialer = GatewayDialer(self._pins, options.get("tls"), insecure=insecure)
         self._allows_plaintext = insecure or any(url.scheme == "http" for url in self._gateways)
-        self._known = KnownGateways(gateways_file, [str(url) for url in self._gateways])
-        self._plan = TunnelPlan(tunnels, self._known.urls)
+        self._known = KnownGateways(
+            options.get("gateways_file"), [str(url) for url in self._gateways]
+        )
+        self._plan = TunnelPlan(options.get("tunnels", 2), self._known.urls)
         self._configured_dial_count = 0
         self._open: set[TunnelConnection] = set()
         self._listed_tunnels: set[TunnelConnection] = set()
@@ -161,13 +158,6 @@ class TunnelAgent:
         """Block until a newer process of this host takes over, then raise Superseded."""
         await self._superseded.wait()
         raise Superseded(f"a newer process of host {self._host_id} has taken over its tunnels")
-
-    def update(self, *, ready: bool, reason: str = APP_UNREACHABLE) -> None:
-        """Report to gateways whether the app is ready and, if not, the reason (contract 3.7)."""
-        before = self._description
-        if ready != before.ready or (not ready and reason != before.unready_reason):
-            self._description = replace(before, ready=ready, unready_reason=reason)
-            self._replace_tunnels()
 
     def _replace_tunnels(self) -> None:
         """Reopen all tunnels, because the host description is sent only in the handshake."""
@@ -193,14 +183,13 @@ class TunnelAgent:
     async def __aenter__(self) -> Self:
         self._boot = next_boot(self._boot_file)
         self._flush_queue = FlushQueue(asyncio.get_running_loop())
-        if self._description.http2:
-            self.pool = Http2AppPool(self._app, self._flush_queue)
-        self._app.on_change = lambda up: self.update(ready=up, reason=self._app.reason)
-        self._tasks.append(asyncio.create_task(self._app.watch(), name="smartgw-host-app"))
         if self.guard is not None:
             self.guard.start()
-        # Wait so that the first handshake reports the app's actual state.
-        await wait_at_most(self._app.first_result, FIRST_CHECK_TIMEOUT)
+        try:
+            await self._start()
+        except BaseException:
+            await self.__aexit__(None, None, None)
+            raise
         self._tasks.append(
             asyncio.create_task(self._maintain_tunnels(), name="smartgw-host-tunnels")
         )
@@ -217,9 +206,16 @@ class TunnelAgent:
         await self._leave()
         if self.guard is not None:
             await self.guard.stop()
-        self.pool.close()
-        self._app.close()
+        await self._close()
         await asyncio.sleep(0)  # the transports' last callbacks
+
+    @abstractmethod
+    async def _start(self) -> None:
+        """Prepare to serve requests. No tunnel is opened before this returns."""
+
+    @abstractmethod
+    async def _close(self) -> None:
+        """Release everything, after the last tunnel has closed."""
 
     async def _leave(self) -> None:
         """Drain all tunnels and wait for requests in progress to finish."""
@@ -443,3 +439,60 @@ class TunnelAgent:
         if not self._open and not self._stopping and not self._superseded.is_set():
             self._warn(logging.WARNING, "lost", "lost all tunnels to the gateways; reconnecting")
         self._wake.set()
+
+
+class TunnelAgent(TunnelClient):
+    """Serves an app over tunnels for the duration of an `async with` block.
+
+    Args:
+        to: the app's host and port.
+        apps: the ids of the apps that the host serves.
+        http2: whether the app speaks HTTP/2, which gRPC requires.
+        deployments: the model deployment servers; see `DeploymentPool`.
+        provider: the upstream options, such as TLS, the Host header and the health check.
+        options: see `TunnelOptions`.
+
+    Raises:
+        ValueError: if an argument has a value that gateways would reject.
+    """
+
+    def __init__(
+        self,
+        *,
+        to: tuple[str, int],
+        apps: Iterable[str],
+        weight: int = 100,
+        region: str = "",
+        version: str = "",
+        http2: bool = False,
+        deployments: Mapping[str, str] | None = None,
+        provider: Provider | None = None,
+        **options: Unpack[TunnelOptions],
+    ) -> None:
+        key = options["identity"].public_key
+        description = Description(
+            "", check_app_ids(apps), key, weight, region, version, http2=http2
+        )
+        super().__init__(description, options)
+        self._app = pool_for(to, deployments, provider, http2=http2)
+        self.pool = self._app
+
+    def update(self, *, ready: bool, reason: str = APP_UNREACHABLE) -> None:
+        """Report to gateways whether the app is ready and, if not, the reason (contract 3.7)."""
+        before = self._description
+        if ready != before.ready or (not ready and reason != before.unready_reason):
+            self._description = replace(before, ready=ready, unready_reason=reason)
+            self._replace_tunnels()
+
+    async def _start(self) -> None:
+        if self._description.http2:
+            self.pool = Http2AppPool(self._app, self._flush_queue)
+        self._app.on_change = lambda up: self.update(ready=up, reason=self._app.reason)
+        self._tasks.append(asyncio.create_task(self._app.watch(), name="smartgw-host-app"))
+        # Wait so that the first handshake reports the app's actual state.
+        await wait_at_most(self._app.first_result, FIRST_CHECK_TIMEOUT)
+
+    async def _close(self) -> None:
+        if isinstance(self.pool, Http2AppPool):
+            self.pool.close()
+        self._app.close()

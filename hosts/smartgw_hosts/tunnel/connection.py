@@ -39,6 +39,8 @@ from smartgw_hosts.tunnel.headers import (
     request_head,
 )
 from smartgw_hosts.tunnel.http2_app import AppStream, Http2AppPool
+from smartgw_hosts.tunnel.inventory import CONTAINER_HEADER, Poll, read_poll
+from smartgw_hosts.tunnel.inventory import PATH as INVENTORY_PATH
 from smartgw_hosts.tunnel.replicas import (
     MAX_REPLICA_LIST_BYTES,
     PATH,
@@ -73,10 +75,28 @@ def _stream_limit() -> int:
     return max(_MIN_STREAMS, min(MAX_STREAMS, (files - _RESERVE_FILES) // 2))
 
 
-class TunnelOwner(Protocol):
-    """The object that owns a host's tunnels."""
+class ContainerTarget(Protocol):
+    """Where the requests for one container go."""
 
+    app: str
     pool: AppPool | Http2AppPool
+
+
+class Containers(Protocol):
+    """The containers of an agent (contract 13.31)."""
+
+    def find(self, name: bytes) -> ContainerTarget | None:
+        """Return the container with this name, or None if the agent does not have it."""
+
+    def on_poll(self, tunnel: "TunnelConnection", poll: Poll) -> None:
+        """Handle a gateway's poll, which waits until `tunnel.answer_poll` is called."""
+
+
+class TunnelOwner(Protocol):
+    """The object that owns a host's tunnels. An agent has `containers` instead of a `pool`."""
+
+    pool: AppPool | Http2AppPool | None
+    containers: Containers | None
     guard: WriteGuard | None
     windows: WindowBudget
 
@@ -104,9 +124,10 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
     Attributes:
         replica: the gateway process at the other end.
         version: the version of the host description sent in the handshake.
+        poll: the gateway's poll for an agent's inventory, while it waits for an answer.
     """
 
-    __slots__ = ("_missed", "_owner", "_timer", "replica", "version")
+    __slots__ = ("_missed", "_owner", "_poll_stream", "_timer", "poll", "replica", "version")
 
     def __init__(
         self,
@@ -120,6 +141,8 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         super().__init__(flush_queue, loop, BOUNDS, _stream_limit(), windows, any_resets=True)
         self.replica = replica
         self.version = version
+        self.poll: Poll | None = None
+        self._poll_stream: TunneledRequest | None = None
         self._missed = 0
         self._owner = owner
         self._timer: asyncio.TimerHandle | None = None
@@ -156,6 +179,10 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
 
     # ---- closing ----
 
+    def leave(self) -> None:
+        super().leave()
+        self.answer_poll(b"")
+
     def abort(self) -> None:
         """End the tunnel and all requests on it."""
         self.transport.abort()
@@ -186,6 +213,30 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
     ) -> None:
         """Pass the gateway's replica list to the owner."""
         self._owner.on_replicas_listed(self, replicas, search)
+
+    # ---- inventory polls ----
+
+    def on_poll(self, stream: "TunneledRequest", poll: Poll, containers: Containers) -> None:
+        """Hold a poll in place of the previous one. A draining tunnel holds none."""
+        self.answer_poll(b"")
+        self.poll = poll
+        self._poll_stream = stream
+        containers.on_poll(self, poll)
+        if self._draining:
+            self.answer_poll(b"")
+
+    def answer_poll(self, inventory: bytes) -> None:
+        """Answer the waiting poll, if any, with an inventory or else with 204."""
+        stream = self._poll_stream
+        if stream is not None:
+            self.forget_poll(stream)
+            stream.send_control_reply(inventory)
+
+    def forget_poll(self, stream: "TunneledRequest") -> None:
+        """Forget the waiting poll if it belongs to this stream."""
+        if stream is self._poll_stream:
+            self.poll = None
+            self._poll_stream = None
 
 
 class TunneledRequest:
@@ -252,6 +303,11 @@ class TunneledRequest:
         """Process the head of a request. `done`: there is no body."""
         self._done = done
         self._key = os.urandom(16) if headers[0][1] == b"CONNECT" else b""
+        containers = self._owner.containers
+        container_name = b""
+        if containers is not None and headers[-1][0] == CONTAINER_HEADER:
+            container_name = headers[-1][1]
+            headers = headers[:-1]
         head = request_head(headers, done, self._key)
         try:
             request = parse_request(head, SIDECAR_HEADERS, BOUNDS)
@@ -261,18 +317,37 @@ class TunneledRequest:
             )
             return
         self._request = request
-        if request.method == b"PUT" and request.target == PATH:
+        pool = self._owner.pool
+        app_id: str | None = None
+        if containers is not None and container_name:
+            container = containers.find(container_name)
+            if container is None:
+                self.on_error("app_unreachable", "the container is gone", sent=False)
+                return
+            pool = container.pool
+            app_id = container.app
+        elif (request.method == b"PUT" and request.target == PATH) or (
+            containers is not None
+            and request.method == b"POST"
+            and request.target == INVENTORY_PATH
+        ):
             self._control_body = bytearray()
+            if done:
+                self.take_end([])
+            return
+        if pool is None:
+            self.on_error("app_unreachable", "the request names no container", sent=False)
             return
         guard = self._owner.guard
         verdict: Accept | NotOwner = Accept.SURE
         if guard is not None:
-            verdict = guard.check_request(request.method.decode(), header_pairs(request.lines))
+            verdict = guard.check_request(
+                request.method.decode(), header_pairs(request.lines), app_id
+            )
         if isinstance(verdict, NotOwner):
             self._send_local_reply(421, verdict.body, b": ".join(verdict.header))
             return
         self._owner_unknown = verdict is Accept.UNSURE
-        pool = self._owner.pool
         if isinstance(pool, Http2AppPool):
             self._app_head = headers
         else:
@@ -312,7 +387,11 @@ class TunneledRequest:
         if self._relay is not None:
             self._relay.eof_received()
         elif self._control_body is not None:
-            self._handle_replica_list(bytes(self._control_body))
+            assert self._request is not None
+            if self._request.target == PATH:
+                self._handle_replica_list(bytes(self._control_body))
+            else:
+                self._handle_poll(bytes(self._control_body))
         else:
             self._trailers = trailers
             if self._app is not None:
@@ -329,13 +408,32 @@ class TunneledRequest:
             return
         if notice is not None:
             self._owner.placements_listed(*notice)
-        self._h2.send_response(self.number, [(b":status", b"204")], end_stream=True)
-        self._tunnel.flush_soon()
+        self.send_control_reply(b"")
         self._tunnel.on_replicas_listed(replicas, search)
         self._owner.keys_listed(self._tunnel, keys)
 
+    def _handle_poll(self, body: bytes) -> None:
+        containers = self._owner.containers
+        assert containers is not None
+        try:
+            poll = read_poll(body)
+        except ValueError as error:
+            self._send_local_reply(400, error_body(400, "malformed", str(error)))
+            return
+        self._tunnel.on_poll(self, poll, containers)
+
+    def send_control_reply(self, body: bytes) -> None:
+        """Answer a request to the host itself with JSON, or with 204 if `body` is empty."""
+        if body:
+            self._send_local_reply(200, body)
+        else:
+            self._h2.send_response(self.number, [(b":status", b"204")], end_stream=True)
+            self._tunnel.flush_soon()
+
     def lost(self) -> None:
         """Handle the end of the stream, aborting the request to the app if it is still running."""
+        if self._control_body is not None:
+            self._tunnel.forget_poll(self)
         relay, self._relay = self._relay, None
         if relay is not None:
             relay.connection_lost(None)

@@ -35,6 +35,11 @@ class Http2AppPool:
         self._open: list[AppSession] = []
         self._dialing: asyncio.Task[None] | None = None
 
+    @property
+    def in_use(self) -> bool:
+        """Whether a connection is open or being opened."""
+        return bool(self._open) or self._dialing is not None
+
     def take(self) -> "AppStream | None":
         """Return a stream for a request, or None if another connection is needed."""
         return next((AppStream(session) for session in self._open if session.has_room), None)
@@ -65,6 +70,12 @@ class Http2AppPool:
         """Forget a connection that has closed."""
         if session in self._open:
             self._open.remove(session)
+
+    def close_idle(self) -> None:
+        """Close the connections that carry no request."""
+        for session in [session for session in self._open if not session.streams]:
+            self._open.remove(session)
+            session.transport.abort()
 
     def close(self) -> None:
         """Abort all connections."""

@@ -9,7 +9,7 @@ import ipaddress
 import json
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -241,8 +241,44 @@ def join(
     Raises:
         CommandError: The demo is unreachable or rejects the app or host.
     """
-    try:
+    with _explain_unreachable(demo):
         return _join(demo, apps, cluster_id, host_id, key)
+
+
+def join_agent(
+    demo: Demo, *, source: str, cluster_id: str | None, host_id: str | None, key: Path | None
+) -> tuple[DemoCluster, str, Path]:
+    """Enroll a container agent for all apps. Return its cluster, host ID and key file.
+
+    Raises:
+        CommandError: The demo is unreachable or rejects the agent.
+    """
+    cluster = demo.cluster(cluster_id) or demo.clusters[0]
+    host_id = host_id or f"{source}-{cluster.cluster_id}"[:64]
+    path, public_key = _load_key(demo, host_id, key)
+    with _explain_unreachable(demo):
+        ApiClient(*(entry.gateway for entry in demo.clusters)).put(
+            f"/api/v3/enrollments/{cluster.cluster_id}/{host_id}",
+            {"key": public_key, "apps": ["*"]},
+        )
+    return cluster, host_id, path
+
+
+def _load_key(demo: Demo, host_id: str, key: Path | None) -> tuple[Path, str]:
+    """Return the key file and its public key. The default file is created if it is missing."""
+    path = key or demo.folder / "hosts" / f"{host_id}.seed"
+    if key is None:
+        _ensure_key(path)
+    try:
+        return path, keyfile.load(path).public_key.text
+    except keyfile.KeyFileError as error:
+        raise CommandError(str(error)) from None
+
+
+@contextmanager
+def _explain_unreachable(demo: Demo) -> Iterator[None]:
+    try:
+        yield
     except Unreachable:
         raise CommandError(
             f"no gateway of the demo in {demo.folder} is responding; restart the demo"
@@ -272,13 +308,7 @@ def _join(
         raise CommandError(f"{MAX_NAME_CANDIDATES - 1} hosts are already running for {apps[0]}")
     placement = Placement.fetch(ApiClient(gateway))
     cluster = demo.cluster(cluster_id or placement.default_cluster(apps)) or demo.clusters[0]
-    path = key or locks.folder / f"{chosen_id}.seed"
-    if key is None:
-        _ensure_key(path)
-    try:
-        public_key = keyfile.load(path).public_key.text
-    except keyfile.KeyFileError as error:
-        raise CommandError(str(error)) from None
+    path, public_key = _load_key(demo, chosen_id, key)
     notes = placement.pin(cluster_id, apps) if cluster_id else []
     enrollment_path = f"/api/v3/enrollments/{cluster.cluster_id}/{chosen_id}"
     ApiClient(gateway).put(enrollment_path, {"key": public_key, "apps": list(apps)})

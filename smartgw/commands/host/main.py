@@ -20,7 +20,7 @@ from smartgw.cli.errors import CommandError
 from smartgw.cli.output import print_error
 from smartgw.cli.parser import Command, address, argument, argument_type
 from smartgw.cli.process import cancel_on_signal, log_to_stderr, raise_open_file_limit
-from smartgw.commands.host import join, service, token, tunnel
+from smartgw.commands.host import containers, join, service, token, tunnel
 from smartgw.commands.host.check import check, find_demo_with_cluster
 from smartgw_hosts import keyfile
 from smartgw_hosts.agent import HostAgent
@@ -58,6 +58,12 @@ runs it as a systemd service:
   smartgw host http://127.0.0.1:3000 --join TOKEN
   smartgw host http://127.0.0.1:3000 --join TOKEN --listen 0.0.0.0:9000
   smartgw host http://127.0.0.1:3000 --join TOKEN --install
+
+For containers, run one agent per machine. Each container or Service with the label smartgw.app
+becomes a host of that app. Next to a demo, the agent needs no token:
+
+  smartgw host --docker --join TOKEN
+  smartgw host --kubernetes --join TOKEN
 
 Without a token, an operator must enroll the host first:
 
@@ -122,6 +128,7 @@ def run(args: argparse.Namespace) -> int:
     if args.join and args.join_file:
         args.usage_error("pass either --join or --join-file")
     args.join = args.join or args.join_file
+    args.source = containers.source_name(args)
     if args.install or args.uninstall:
         service.require_systemd(args)
     if args.uninstall:
@@ -134,12 +141,18 @@ def run(args: argparse.Namespace) -> int:
     args.provider = _provider(args)
     if args.join:
         token.fill_options(args)
+    elif args.source and not args.tunnel:
+        containers.join_demo(args, _find_demo(args))
     uses_tunnel = bool(args.tunnel or (args.join and not token.listens(args)))
     demo_host = None if uses_tunnel else _fill_missing_options(args)
     if uses_tunnel:
         tunnel.fill_missing_options(args)
-    log_to_stderr("error" if args.check else "info", as_json=args.json)
+    # A source explains in a warning why it cannot list containers.
+    check_level = "warning" if args.source else "error"
+    log_to_stderr(check_level if args.check else "info", as_json=args.json)
     raise_open_file_limit()
+    if args.source:
+        return containers.run(args)
     if uses_tunnel:
         return tunnel.run(args)
     with args.socket or nullcontext():
@@ -587,6 +600,8 @@ class _Option(argparse.Action):
 
 
 _SWITCHES = (
+    ("docker", "serve this machine's Docker or Podman containers that have a smartgw.app label"),
+    ("kubernetes", "serve this node's pods of the Services that have a smartgw.app label"),
     ("raw", "after the identity challenge, relay bytes to the app without parsing HTTP"),
     ("insecure", "allow tunnels to other machines without TLS (for development only)"),
     ("http2", "use HTTP/2 to reach the app, as gRPC servers require"),

@@ -139,8 +139,12 @@ def require_systemd(args: argparse.Namespace) -> None:
         raise CommandError("changing a systemd service requires root; run this command with sudo")
 
 
-def install(args: argparse.Namespace) -> int:
-    """Enroll the host, then create or update its service. A rejected host changes nothing."""
+def install(args: argparse.Namespace, docker_host: str | None = None) -> int:
+    """Enroll the host, then create or update its service. A rejected host changes nothing.
+
+    Args:
+        docker_host: For a Docker agent, the URL of the engine.
+    """
     service = Service(args.id)
     systemd.check_code_readable(service.user)
     try:
@@ -151,8 +155,9 @@ def install(args: argparse.Namespace) -> int:
                     f"--id, or remove it first: smartgw host --uninstall {args.id}"
                 )
             args.key = service.key  # the service knows the cluster's current keys and gateways
+        engine_access = [] if docker_host is None else _engine_access(docker_host)
         url = asyncio.run(_enroll(args))
-        changed = _write_files(service, args)
+        changed = _write_files(service, args, engine_access)
     except OSError as error:
         raise CommandError(f"{error.filename}: {error.strerror}") from None
     except (ValueError, keyfile.KeyFileError) as error:
@@ -162,7 +167,8 @@ def install(args: argparse.Namespace) -> int:
     systemd.run("systemctl", "restart" if changed else "start", service.name)
     if args.json:
         urls = [url] if url else []
-        result = {"app_id": args.app[0], "host_id": args.id, "urls": urls, "unit": service.name}
+        app_id = args.app[0] if args.app else None
+        result = {"app_id": app_id, "host_id": args.id, "urls": urls, "unit": service.name}
         print(json.dumps(result))
         return 0
     print(f"Started {service.name}, which also starts at boot.", file=sys.stderr)
@@ -208,7 +214,28 @@ async def _enroll(args: argparse.Namespace) -> str:
         client.close()
 
 
-def _write_files(service: Service, args: argparse.Namespace) -> bool:
+def _engine_access(url: str) -> list[str]:
+    """Return the unit's lines that let the service's user reach a Docker or Podman engine.
+
+    Raises:
+        OSError: The engine's socket does not exist.
+        CommandError: Only the socket's owner may use it.
+    """
+    lines = [f"Environment={systemd.quote(f'DOCKER_HOST={url}')}"]
+    if not url.startswith("unix://"):
+        return lines
+    path = Path(url.removeprefix("unix://"))
+    status = path.stat()
+    # Membership in root's group would open far more than this socket.
+    if systemd.is_hidden(path.resolve()) or not (status.st_gid and status.st_mode & stat.S_IWGRP):
+        raise CommandError(
+            f"the service's own user could not use {path}; use a system-wide socket that belongs "
+            "to a group such as docker, or run the agent as a container (see docs/docker.md)"
+        )
+    return [*lines, f"SupplementaryGroups={status.st_gid}"]
+
+
+def _write_files(service: Service, args: argparse.Namespace, engine_access: list[str]) -> bool:
     """Write the state directory and the unit. Return whether the service needs a restart."""
     systemd.ensure_user(service.user, home=service.directory)
     readable = _readable_paths(args, service.user)
@@ -245,14 +272,14 @@ def _write_files(service: Service, args: argparse.Namespace) -> bool:
         f"--key={service.key}",
         f"--join-file={service.token}",
         *(f"--{name}={text}" for name, text in _absolute(args.given)),
-        *(f"--{name}" for name in ("raw", "http2", "insecure") if getattr(args, name)),
+        *(f"--{name}" for name in ("docker", "raw", "http2", "insecure") if getattr(args, name)),
     ]
     unit = _UNIT.format(
         host_id=service.host_id,
         command=systemd.command_line(command),
         stop_timeout=int(args.shutdown_timeout) + 10,
         user=service.user,
-        mounts="".join(f"{line}\n" for line in mounts),
+        mounts="".join(f"{line}\n" for line in (*engine_access, *mounts)),
         environment=f"EnvironmentFile={service.environment}\n"
         if service.environment.exists()
         else "",
@@ -290,7 +317,7 @@ def _readable_paths(args: argparse.Namespace, user: str) -> list[Path]:
             if not _may_access(user, parent, stat.S_IXOTH):
                 raise CommandError(f"the user {user} cannot enter {parent}; move {path} elsewhere")
     # The socket's directory, because the app creates a new socket at each start.
-    return [*files, *([Path(args.to.socket).parent] if args.to.socket else [])]
+    return [*files, *([Path(args.to.socket).parent] if args.to and args.to.socket else [])]
 
 
 def _may_access(name: str, path: Path, permission: int) -> bool:

@@ -24,14 +24,14 @@ def listens(args: argparse.Namespace) -> bool:
 def fill_options(args: argparse.Namespace) -> None:
     """Fill in missing options from the token, and create the host's key. Usage errors exit."""
     token: JoinToken = args.join
-    args.app = args.app or token.default_apps
+    args.app = [] if args.source else args.app or token.default_apps
     _validate(args, token)
     args.cluster = token.cluster
     args.join = replace(
         token, urls=tuple(args.tunnel or token.urls), pins=tuple(args.pin or token.pins)
     )
     try:
-        args.key, default_id = ensure_identity(token, str(args.to), args.key)
+        args.key, default_id = ensure_identity(token, args.source or str(args.to), args.key)
     except keyfile.KeyFileError as error:
         raise CommandError(str(error)) from None
     except OSError as error:
@@ -40,9 +40,9 @@ def fill_options(args: argparse.Namespace) -> None:
 
 
 def _validate(args: argparse.Namespace, token: JoinToken) -> None:
-    if args.to is None:
+    if args.to is None and not args.source:
         args.usage_error("the app's address is missing, as in: smartgw host http://127.0.0.1:3000")
-    if not args.app:
+    if not args.app and not args.source:
         args.usage_error(f"the token allows {', '.join(token.apps)}; name the app with --app")
     if args.cluster not in (None, token.cluster):
         args.usage_error(

@@ -4,8 +4,8 @@ import argparse
 import asyncio
 import logging
 import ssl
-from collections.abc import AsyncGenerator
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -27,9 +27,7 @@ from smartgw_hosts.tunnel.handshake import HandshakeReason
 from smartgw_hosts.write_guard import WriteGuard
 
 if TYPE_CHECKING:
-    from smartgw_hosts.tunnel.agent import TunnelAgent
-
-_REQUIRED_OPTIONS = ("app", "to", "id", "key")
+    from smartgw_hosts.tunnel.agent import TunnelAgent, TunnelClient, TunnelOptions
 
 _log = logging.getLogger("smartgw.host")
 
@@ -41,7 +39,8 @@ def fill_missing_options(args: argparse.Namespace) -> None:
         args.tunnel = args.join.urls
         args.pin = args.join.pins
         args.token = args.join.secret
-    missing = [f"--{name}" for name in _REQUIRED_OPTIONS if not getattr(args, name)]
+    required = ("id", "key") if args.source else ("app", "to", "id", "key")
+    missing = [f"--{name}" for name in required if not getattr(args, name)]
     if missing:
         args.usage_error(f"--tunnel also requires: {', '.join(missing)}")
     if args.raw:
@@ -55,18 +54,50 @@ def fill_missing_options(args: argparse.Namespace) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Serve until a signal arrives or a newer process of this host takes over."""
-    try:
+    with command_errors():
         if args.check:
             return asyncio.run(print_steps(_steps(args), as_json=args.json))
+        agent = _create_agent(args)  # also validates the options that a service will use
         if args.install:
-            _create_agent(args)  # validates the options that the service will use
             return service.install(args)
-        asyncio.run(_serve(args))
+        app_names = ", ".join(ascii(app)[1:-1] for app in args.app)
+        asyncio.run(serve(args, agent, f"host {args.id} of {app_names}"))
+    return 0
+
+
+@contextmanager
+def command_errors() -> Iterator[None]:
+    """Convert the errors of unreadable files and invalid options to a CommandError."""
+    try:
+        yield
     except OSError as error:
         raise CommandError(f"{error.filename}: cannot read the file ({error.strerror})") from None
     except (ValueError, keyfile.KeyFileError) as error:
         raise CommandError(str(error)) from None
-    return 0
+
+
+def tunnel_options(args: argparse.Namespace) -> "TunnelOptions":
+    """Return how to reach the gateways. Raises OSError, ValueError or keyfile.KeyFileError."""
+    tls = ssl.create_default_context(cafile=args.gateway_ca) if args.gateway_ca else None
+    apps: list[str] = args.app or []
+    return {
+        "gateways": args.tunnel,
+        "host_id": args.id,
+        "identity": keyfile.load(args.key),
+        "pin": args.pin,
+        "pin_file": pin_file_for(args.key),
+        "tls": tls,
+        "token": args.token_file or args.token,
+        "cluster": args.cluster,
+        "on_serving": None if args.check or args.source else partial(print_url, args),
+        "insecure": args.insecure,
+        "boot_file": beside(args.key, "boot"),
+        "gateways_file": beside(args.key, "gateways"),
+        "guard": WriteGuard(args.cluster, lambda: apps, args.gateway, tls)
+        if args.gateway
+        else None,
+        "shutdown_timeout": args.shutdown_timeout,
+    }
 
 
 def _create_agent(args: argparse.Namespace) -> "TunnelAgent":
@@ -76,36 +107,21 @@ def _create_agent(args: argparse.Namespace) -> "TunnelAgent":
         from smartgw_hosts.tunnel.agent import TunnelAgent
     except ModuleNotFoundError as error:
         raise CommandError(f"{error.name} is missing: {install_command('tunnel')}") from None
-    tls = ssl.create_default_context(cafile=args.gateway_ca) if args.gateway_ca else None
-    apps: list[str] = args.app
     return TunnelAgent(
-        gateways=args.tunnel,
         to=(args.to.host, args.to.port),
-        apps=apps,
-        host_id=args.id,
-        identity=keyfile.load(args.key),
-        pin=args.pin,
-        pin_file=pin_file_for(args.key),
-        tls=tls,
-        token=args.token_file or args.token,
-        cluster=args.cluster,
-        on_serving=None if args.check else partial(print_url, args),
-        insecure=args.insecure,
+        apps=args.app,
         weight=args.weight,
         region=args.region,
         version=args.app_version,
-        boot_file=beside(args.key, "boot"),
-        gateways_file=beside(args.key, "gateways"),
-        guard=WriteGuard(args.cluster, lambda: apps, args.gateway, tls) if args.gateway else None,
         http2=args.http2,
         deployments=dict(args.deployment or ()),
         provider=args.provider,
-        shutdown_timeout=args.shutdown_timeout,
+        **tunnel_options(args),
     )
 
 
-async def _serve(args: argparse.Namespace) -> None:
-    agent = _create_agent(args)
+async def serve(args: argparse.Namespace, agent: "TunnelClient", name: str) -> None:
+    """Run the agent until it is stopped or superseded. `name` describes it in the log."""
     from smartgw_hosts.tunnel.agent import Superseded
 
     if args.insecure:
@@ -113,8 +129,7 @@ async def _serve(args: argparse.Namespace) -> None:
     cancel_on_signal()
     with suppress(asyncio.CancelledError):
         async with agent:
-            app_names = ", ".join(ascii(app)[1:-1] for app in args.app)
-            _log.info("host %s of %s: dialing %s", args.id, app_names, ", ".join(args.tunnel))
+            _log.info("%s: dialing %s", name, ", ".join(args.tunnel))
             try:
                 await agent.wait()
             except Superseded as superseded:
@@ -130,7 +145,14 @@ async def _steps(args: argparse.Namespace) -> AsyncGenerator[CheckResult, None]:
     for server in upstream_servers(args):
         yield await check_app(server, http2=args.http2)
     yield check_key(args)
-    agent = _create_agent(args)
+    async for result in check_tunnels(args, _create_agent(args)):
+        yield result
+
+
+async def check_tunnels(
+    args: argparse.Namespace, agent: "TunnelClient"
+) -> AsyncGenerator[CheckResult, None]:
+    """Yield whether the gateways accept this host's tunnels."""
     failure = None
     for number, url in enumerate(args.tunnel):
         result = await _check_tunnel(agent, number, url)
@@ -145,7 +167,7 @@ async def _steps(args: argparse.Namespace) -> AsyncGenerator[CheckResult, None]:
         yield failure
 
 
-async def _check_tunnel(agent: "TunnelAgent", number: int, url: str) -> CheckResult:
+async def _check_tunnel(agent: "TunnelClient", number: int, url: str) -> CheckResult:
     """Check whether a gateway accepts this host's tunnels."""
     from smartgw_hosts.tunnel.dial import TunnelRefused
 

@@ -1,0 +1,305 @@
+"""Serves the containers of a source over one set of tunnels (contract 13.31)."""
+
+import asyncio
+import logging
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final, Unpack
+
+from smartgw_hosts.containers.model import Container, Inventory, LabelProblem, Source
+from smartgw_hosts.containers.pool import ContainerPool
+from smartgw_hosts.http.writer import FlushQueue
+from smartgw_hosts.protocol.messages import Description
+from smartgw_hosts.sidecar.upstream import AppPool
+from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
+from smartgw_hosts.tunnel.agent import TunnelClient, TunnelOptions
+from smartgw_hosts.tunnel.connection import TunnelConnection
+from smartgw_hosts.tunnel.http2_app import Http2AppPool
+from smartgw_hosts.tunnel.inventory import (
+    MAX_CONTAINERS,
+    ContainerEntry,
+    ContainerProblem,
+    InventoryMessage,
+    Poll,
+    container_name,
+    encode_inventory,
+)
+
+FIRST_CHECKS_TIMEOUT: Final = 3.0
+"""How long the first tunnel waits for the first checks of the containers."""
+MAINTENANCE_INTERVAL: Final = 1.0
+"""Seconds between passes that close idle connections and look for containers that stay down."""
+MIN_PUBLISH_INTERVAL: Final = 0.02
+PUBLISH_SECONDS_PER_CONTAINER: Final = 0.0002
+"""Every gateway parses each inventory in full, so larger inventories are published less often."""
+
+_log = logging.getLogger(__name__)
+
+
+def conflict(container: Container) -> str | None:
+    """Return why the agent cannot honor a container's combination of labels, or None."""
+    if container.http2 and container.health_path is not None:
+        return "smartgw.health-path cannot be used with HTTP/2; remove the label"
+    if container.http2 and container.host_header is not None:
+        return "smartgw.host-header cannot be used with HTTP/2; remove the label"
+    return None
+
+
+class _Backend:
+    """A container with its connections. It is a `ContainerTarget`."""
+
+    def __init__(self, container: Container, flush_queue: FlushQueue) -> None:
+        self.relabel(container)
+        self.connections = ContainerPool(container)
+        self.pool: AppPool | Http2AppPool = self.connections
+        if container.http2:
+            self.pool = Http2AppPool(self.connections, flush_queue)
+        self.watch = asyncio.create_task(self.connections.watch(), name="smartgw-container")
+
+    def relabel(self, container: Container) -> None:
+        self.container = container
+        self.app = container.app
+
+    def can_serve(self, container: Container) -> bool:
+        """Return whether the connections and the health state also apply to the new labels."""
+        old = self.container
+        return (
+            old.address == container.address
+            and old.http2 == container.http2
+            and old.health_path == container.health_path
+            and old.host_header == container.host_header
+        )
+
+    def entry(self, name: str, default_region: str) -> ContainerEntry:
+        container = self.container
+        return ContainerEntry(
+            name=name,
+            app=container.app,
+            source=container.source,
+            version=container.version,
+            weight=container.weight,
+            region=container.region or default_region,
+            http2=container.http2,
+            hostnames=container.hostnames,
+            deployment=container.deployment,
+            unready_reason="" if self.connections.up else self.connections.reason,
+        )
+
+    def close(self) -> None:
+        self.pool.close()
+        self.connections.close()
+
+
+class ContainerAgent(TunnelClient):
+    """Makes each container of a source a host, for the duration of an `async with` block.
+
+    Entering the block waits until the source has listed its containers once, because the first
+    tunnel takes all requests away from an earlier process of the same agent.
+
+    Args:
+        region: the region of containers that have none of their own.
+        options: see `TunnelOptions`.
+
+    Raises:
+        ValueError: if an argument has a value that gateways would reject.
+    """
+
+    def __init__(
+        self, source: Source, *, region: str = "", **options: Unpack[TunnelOptions]
+    ) -> None:
+        key = options["identity"].public_key
+        description = Description("", (), key, weight=100, region=region, version="", agent=True)
+        super().__init__(description, options)
+        self.containers = self
+        self._source = source
+        self._listed = asyncio.Event()
+        self._changed = asyncio.Event()
+        self._backends: dict[bytes, _Backend] = {}
+        self._retired: list[_Backend] = []
+        self._inventory = InventoryMessage(version=0)
+        self._encoded_inventory = b""
+        self._source_problems: tuple[LabelProblem, ...] = ()
+        self._conflicts: tuple[LabelProblem, ...] = ()
+        self._down: tuple[LabelProblem, ...] = ()
+        self._rejected: tuple[LabelProblem, ...] = ()
+        self._told_source: tuple[LabelProblem, ...] = ()
+        self._logged: frozenset[LabelProblem] = frozenset()
+
+    async def wait(self) -> None:
+        """Block until a newer process takes over or the source fails, then raise the reason."""
+        superseded = asyncio.create_task(super().wait())
+        try:
+            tasks = (superseded, *self._tasks)
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            await (superseded if self._superseded.is_set() else done.pop())
+        finally:
+            await cancel_and_wait(superseded)
+
+    async def _start(self) -> None:
+        listing = asyncio.create_task(
+            self._source.run(self._apply), name="smartgw-container-source"
+        )
+        listing.add_done_callback(lambda _: self._listed.set())
+        self._tasks.append(listing)
+        await self._listed.wait()
+        if listing.done():
+            listing.result()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FIRST_CHECKS_TIMEOUT):
+                for backend in list(self._backends.values()):
+                    await backend.connections.first_result.wait()
+        self._publish()
+        self._tasks.append(asyncio.create_task(self._maintain(), name="smartgw-containers"))
+
+    async def _close(self) -> None:
+        backends = [*self._backends.values(), *self._retired]
+        await cancel_and_wait(*(backend.watch for backend in backends))
+        for backend in backends:
+            backend.close()
+
+    # ---- the source ----
+
+    def _apply(self, inventory: Inventory) -> None:
+        """Replace the set of containers. Requests for a removed container are refused at once."""
+        wanted: dict[bytes, Container] = {}
+        conflicts = []
+        for container in inventory.containers:
+            name = container_name(container.name).encode()
+            message = conflict(container)
+            if name in wanted:
+                message = f"has the same name as {wanted[name].source}"
+            elif len(wanted) == MAX_CONTAINERS:
+                message = f"an agent serves at most {MAX_CONTAINERS:,} containers"
+            if message is None:
+                wanted[name] = container
+            else:
+                conflicts.append(LabelProblem(container.source, message))
+        for name, backend in list(self._backends.items()):
+            if name not in wanted or not backend.can_serve(wanted[name]):
+                self._retire(self._backends.pop(name))
+        for name, container in wanted.items():
+            if name in self._backends:
+                self._backends[name].relabel(container)
+            else:
+                self._backends[name] = self._new_backend(container)
+        self._source_problems = tuple(inventory.problems)
+        self._conflicts = tuple(conflicts)
+        if not self._listed.is_set() and not wanted:
+            _log.info("nothing to serve yet: waiting for the label smartgw.app")
+        self._listed.set()
+        self._changed.set()
+
+    def _new_backend(self, container: Container) -> _Backend:
+        _log.info("added %s to app %s", _describe(container), container.app)
+        backend = _Backend(container, self._flush_queue)
+
+        def on_change(_ready: bool) -> None:
+            backend.connections.track_downtime()
+            self._changed.set()
+
+        backend.connections.on_change = on_change
+        return backend
+
+    def _retire(self, backend: _Backend) -> None:
+        _log.info("removed %s from app %s", _describe(backend.container), backend.app)
+        backend.watch.cancel()
+        backend.connections.retire()
+        self._retired.append(backend)
+
+    # ---- publishing ----
+
+    async def _maintain(self) -> None:
+        """Publish changes in batches, and clean up periodically."""
+        due = 0.0
+        while True:
+            if (now := time.monotonic()) >= due:
+                due = now + MAINTENANCE_INTERVAL
+                self._close_idle_connections()
+                self._find_down_containers(now)
+                self._collect_rejections()
+            if self._changed.is_set():
+                self._publish()
+                pause = PUBLISH_SECONDS_PER_CONTAINER * len(self._backends)
+                await asyncio.sleep(max(MIN_PUBLISH_INTERVAL, pause))
+            await wait_at_most(self._changed, due - time.monotonic())
+
+    def _close_idle_connections(self) -> None:
+        for backend in self._backends.values():
+            backend.connections.prune()
+        for backend in self._retired:
+            if isinstance(backend.pool, Http2AppPool):
+                backend.pool.close_idle()
+        self._retired = [backend for backend in self._retired if backend.pool.in_use]
+
+    def _find_down_containers(self, now: float) -> None:
+        down = tuple(
+            LabelProblem(backend.container.source, message)
+            for backend in self._backends.values()
+            if (message := backend.connections.problem(now))
+        )
+        if down != self._down:
+            self._down = down
+            self._changed.set()
+
+    def _publish(self) -> None:
+        """Build the next inventory and answer the waiting polls, unless nothing has changed."""
+        self._changed.clear()
+        self._report_problems()
+        entries = tuple(
+            backend.entry(name.decode(), self._description.region)
+            for name, backend in self._backends.items()
+        )
+        problems = tuple(
+            ContainerProblem(problem.source, problem.message)
+            for problem in _unique(self._source_problems, self._conflicts, self._down)
+        )
+        before = self._inventory
+        if before.version and entries == before.containers and problems == before.problems:
+            return
+        self._inventory = InventoryMessage(before.version + 1, entries, problems)
+        self._encoded_inventory = encode_inventory(self._inventory)
+        for tunnel in self._open:
+            tunnel.answer_poll(self._encoded_inventory)
+
+    # ---- the tunnels' `Containers` ----
+
+    def find(self, name: bytes) -> _Backend | None:
+        return self._backends.get(name)
+
+    def on_poll(self, tunnel: TunnelConnection, poll: Poll) -> None:
+        self._collect_rejections()
+        if self._inventory.version not in (0, poll.version):
+            tunnel.answer_poll(self._encoded_inventory)
+
+    # ---- problems ----
+
+    def _collect_rejections(self) -> None:
+        """Combine the rejections in the waiting polls. Without any poll, keep the last result."""
+        polls = [tunnel.poll for tunnel in self._open if tunnel.poll and tunnel.poll.version]
+        if polls:
+            rejected = {(item.source, item.message) for poll in polls for item in poll.rejected}
+            self._rejected = tuple(LabelProblem(*item) for item in sorted(rejected))
+            self._report_problems()
+
+    def _report_problems(self) -> None:
+        """Log each problem once for as long as it lasts, and tell the source about changes."""
+        unknown_to_source = _unique(self._conflicts, self._down, self._rejected)
+        problems = _unique(self._source_problems, unknown_to_source)
+        for problem in problems:
+            if problem not in self._logged:
+                _log.warning("%s", problem)
+        self._logged = frozenset(problems)
+        if unknown_to_source != self._told_source:
+            self._told_source = unknown_to_source
+            self._source.rejected(unknown_to_source)
+
+
+def _unique(*groups: Iterable[LabelProblem]) -> tuple[LabelProblem, ...]:
+    """Merge problems. All pods of a Service usually have the same one."""
+    return tuple(dict.fromkeys(problem for group in groups for problem in group))
+
+
+def _describe(container: Container) -> str:
+    host, port = container.address
+    return f"{container.source} ({host} port {port})"

@@ -1,0 +1,153 @@
+"""`smartgw host --docker` and `--kubernetes`: runs the container agent (contract 13.32)."""
+
+import argparse
+import asyncio
+import os
+from collections.abc import AsyncGenerator
+from typing import TYPE_CHECKING, Final
+
+from smartgw.base.build.extras import install_command
+from smartgw.cli.errors import CommandError
+from smartgw.commands.host import join, service, tunnel
+from smartgw.commands.host.check import CheckResult, check_key, print_steps
+from smartgw_hosts.containers.model import Inventory, Source
+from smartgw_hosts.tasks import cancel_and_wait
+
+if TYPE_CHECKING:
+    from smartgw_hosts.containers.agent import ContainerAgent
+
+LIST_TIMEOUT: Final = 10.0
+"""Seconds that --check waits for the source's first listing."""
+
+_LABEL_FOR_OPTION: Final = {
+    "app": "smartgw.app",
+    "to": "smartgw.port",
+    "weight": "smartgw.weight",
+    "app-version": "smartgw.version",
+    "upstream-check": "smartgw.health-path",
+    "host-header": "smartgw.host-header",
+    "http2": "smartgw.http2",
+    "deployment": "smartgw.deployment",
+}
+_UNSUPPORTED_OPTIONS: Final = (
+    "upstream-key",
+    "upstream-ca",
+    "cache-salt",
+    "header-file",
+    "raw",
+    "listen",
+    "announce",
+    "nats",
+    "nats-nkey",
+    "nats-ca",
+)
+
+
+# The sources are imported lazily, because they need the libraries of the `containers` extra.
+def _docker_source(args: argparse.Namespace) -> Source:
+    from smartgw_hosts.containers.docker import DockerSource, find_engine
+
+    return DockerSource(find_engine(os.environ))
+
+
+def _kubernetes_source(args: argparse.Namespace) -> Source:
+    from smartgw_hosts.containers.kubernetes.source import KubernetesSource
+
+    return KubernetesSource(args)
+
+
+_SOURCES: Final = {"docker": _docker_source, "kubernetes": _kubernetes_source}
+
+
+def source_name(args: argparse.Namespace) -> str | None:
+    """Return "docker" or "kubernetes", or None for a host of one app. Usage errors exit."""
+    names = [name for name in _SOURCES if getattr(args, name)]
+    if not names:
+        return None
+    if len(names) > 1:
+        args.usage_error("pass either --docker or --kubernetes")
+    given = {name for name, _ in args.given} | {
+        name for name in ("raw", "http2") if vars(args)[name]
+    }
+    for option, label in _LABEL_FOR_OPTION.items():
+        if option in given:
+            what = "an app's address" if option == "to" else f"--{option}"
+            args.usage_error(f"{what} cannot be used with --{names[0]}; set the label {label}")
+    for option in _UNSUPPORTED_OPTIONS:
+        if option in given:
+            args.usage_error(f"--{option} cannot be used with --{names[0]}")
+    if args.install and args.kubernetes:
+        args.usage_error("--install cannot be used with --kubernetes; use the Helm chart's agent")
+    return names[0]
+
+
+def join_demo(args: argparse.Namespace, demo: join.Demo | None) -> None:
+    """Enroll the agent with a running demo, and fill in the options that a token would give."""
+    if demo is None:
+        raise CommandError(
+            "no demo is running here (--dir names its folder). To join a real gateway, add --join "
+            f"with the token from `smartgw invite host --{args.source} --app APP`"
+        )
+    cluster, args.id, args.key = join.join_agent(
+        demo, source=args.source, cluster_id=args.cluster, host_id=args.id, key=args.key
+    )
+    args.cluster = cluster.cluster_id
+    args.tunnel = [f"http://{cluster.http}"]
+    args.gateway = args.gateway or [f"http://{cluster.gateway.address}"]
+
+
+def run(args: argparse.Namespace) -> int:
+    """Serve until a signal arrives or a newer process of this agent takes over."""
+    with tunnel.command_errors():
+        source, agent = _create_agent(args)
+        if args.check:
+            return asyncio.run(print_steps(_steps(args, source, agent), as_json=args.json))
+        if args.install:
+            from smartgw_hosts.containers.docker import find_engine
+
+            return service.install(args, docker_host=find_engine(os.environ))
+        asyncio.run(tunnel.serve(args, agent, f"{args.source} agent {args.id}"))
+    return 0
+
+
+def _create_agent(args: argparse.Namespace) -> tuple[Source, "ContainerAgent"]:
+    """Create the source and its agent. Raises OSError, ValueError or keyfile.KeyFileError."""
+    try:
+        from smartgw_hosts.containers.agent import ContainerAgent
+
+        source = _SOURCES[args.source](args)
+    except ModuleNotFoundError as error:
+        raise CommandError(f"{error.name} is missing: {install_command('containers')}") from None
+    return source, ContainerAgent(source, region=args.region, **tunnel.tunnel_options(args))
+
+
+async def _steps(
+    args: argparse.Namespace, source: Source, agent: "ContainerAgent"
+) -> AsyncGenerator[CheckResult, None]:
+    """Yield the result of each check. The caller stops after the first failure."""
+    inventory = await _list_once(source)
+    if inventory is None:
+        fix = f"follow the advice in the log above, or see docs/{args.source}.md"
+        yield CheckResult(args.source, f"no list of containers within {LIST_TIMEOUT:g} s", fix)
+        return
+    apps = ", ".join(sorted({container.app for container in inventory.containers})) or "none"
+    yield CheckResult(args.source, f"containers ready: {len(inventory.containers)}; apps: {apps}")
+    yield check_key(args)
+    async for result in tunnel.check_tunnels(args, agent):
+        yield result
+    if problems := inventory.problems:
+        yield CheckResult("labels", f"problems: {len(problems)}", "\n".join(map(str, problems)))
+
+
+async def _list_once(source: Source) -> Inventory | None:
+    """Return the source's first listing, or None if there is none in time."""
+    listings: asyncio.Queue[Inventory] = asyncio.Queue()
+    running = asyncio.create_task(source.run(listings.put_nowait))
+    first = asyncio.create_task(listings.get())
+    try:
+        done, _ = await asyncio.wait(
+            (running, first), timeout=LIST_TIMEOUT, return_when=asyncio.FIRST_COMPLETED
+        )
+        return done.pop().result() if done else None
+    finally:
+        await cancel_and_wait(running, first)
