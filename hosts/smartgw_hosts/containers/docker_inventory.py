@@ -1,0 +1,224 @@
+"""Decides which Docker containers are ready, and at which address the agent reaches each one."""
+
+import re
+import signal
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from ipaddress import ip_address
+from typing import Any, Final, Self
+
+from smartgw_hosts.containers.labels import NETWORK_LABEL, PREFIX, LabelError, Labels, parse_labels
+from smartgw_hosts.containers.model import Container, Inventory, LabelProblem
+from smartgw_hosts.protocol.ids import safe_repr
+
+STOP_TIMEOUT: Final = 600.0
+"""Seconds after which a container that has survived its stop signal is served again."""
+_LOOPBACK: Final = "127.0.0.1"
+_HOSTNAME_MOUNT: Final = re.compile(r"/([0-9a-f]{64})/(?:userdata/)?hostname /etc/hostname ")
+
+
+@dataclass(frozen=True, slots=True)
+class Endpoint:
+    """A container's place in one network.
+
+    Attributes:
+        gateway: the machine's address in the network, or empty.
+    """
+
+    address: str
+    gateway: str
+
+
+@dataclass(frozen=True, slots=True)
+class Details:
+    """What the agent keeps of a running container. It omits the environment, which has secrets.
+
+    Attributes:
+        labels: only the `smartgw.*` labels.
+        ready: whether the container is not paused and passes its health check, if it has one.
+        stop_signals: the signals that begin a shutdown. Others, such as SIGHUP, usually reload.
+        exposed: the TCP ports that the image or the container declares.
+        published: by container port, the machine's addresses and ports that lead to it.
+    """
+
+    name: str
+    labels: Mapping[str, str]
+    ready: bool
+    started_at: float
+    stop_signals: frozenset[int]
+    host_network: bool
+    networks: Mapping[str, Endpoint]
+    exposed: tuple[int, ...]
+    published: Mapping[int, list[tuple[str, int]]]
+
+    @classmethod
+    def parse(cls, document: Mapping[str, Any], network_owner: Mapping[str, Any]) -> Self:
+        """Read the response to `GET /containers/ID/json`.
+
+        Args:
+            network_owner: the document of the container whose network namespace this one uses,
+                which is usually `document` itself.
+        """
+        config = document["Config"]
+        state = document["State"]
+        labels = config.get("Labels") or {}
+        settings = network_owner["NetworkSettings"]
+        ports = _tcp_ports(settings.get("Ports"))
+        health = (state.get("Health") or state.get("Healthcheck") or {}).get("Status")
+        # `docker compose run` copies the service's labels to a container that runs something else.
+        one_off = labels.get("com.docker.compose.oneoff") == "True"
+        return cls(
+            name=document["Name"].removeprefix("/"),
+            labels={key: text for key, text in labels.items() if _is_ours(key) and not one_off},
+            ready=state["Status"] == "running" and health not in ("starting", "unhealthy"),
+            started_at=datetime.fromisoformat(state["StartedAt"]).timestamp(),
+            stop_signals=frozenset({signal.SIGKILL, _signal_number(config.get("StopSignal"))}),
+            host_network=network_owner["HostConfig"]["NetworkMode"] == "host",
+            networks={
+                name: Endpoint(address=address, gateway=network.get("Gateway") or "")
+                for name, network in sorted((settings.get("Networks") or {}).items())
+                if (address := network.get("IPAddress") or network.get("GlobalIPv6Address"))
+            },
+            exposed=tuple(sorted(_tcp_ports(config.get("ExposedPorts")) or ports)),
+            published={
+                port: [(item["HostIp"] or "0.0.0.0", int(item["HostPort"])) for item in bindings]
+                for port, bindings in ports.items()
+                if bindings
+            },
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class AgentLocation:
+    """Where the agent runs, which determines the addresses that it can reach.
+
+    Attributes:
+        networks: the networks of the agent's container, or None if it uses the machine's network.
+        isolated: whether the machine has no route to containers, as with a rootless engine.
+    """
+
+    networks: Mapping[str, Endpoint] | None = None
+    isolated: bool = False
+
+
+def has_labels(labels: Mapping[str, str]) -> bool:
+    """Return whether any label is meant for the agent."""
+    return any(map(_is_ours, labels))
+
+
+def own_container_id(mountinfo: str) -> str | None:
+    """Return the id of the container that has these mounts, from the source of /etc/hostname."""
+    match = _HOSTNAME_MOUNT.search(mountinfo)
+    return match[1] if match else None
+
+
+def build_inventory(
+    running: Mapping[str, Details],
+    *,
+    signals: Mapping[str, Mapping[int, float]],
+    location: AgentLocation,
+    now: float,
+) -> Inventory:
+    """Return the containers to serve and the problems with the others.
+
+    Args:
+        running: the running containers by id.
+        signals: by container id, when each signal was last sent, in seconds since the epoch.
+    """
+    containers: dict[str, Container] = {}
+    problems = []
+    # A replacement can have its predecessor's name before that is known to be gone, and it wins.
+    for container_id, details in sorted(running.items(), key=lambda item: item[1].started_at):
+        if _is_stopping(details, signals.get(container_id, {}), now):
+            continue
+        source = f"container {details.name}"
+        try:
+            labels = parse_labels(details.labels)
+            if labels is not None and details.ready:
+                containers[details.name] = labels.container(
+                    name=details.name, address=_address(details, labels, location), source=source
+                )
+        except LabelError as error:
+            problems.append(LabelProblem(source=source, message=str(error)))
+    return Inventory(containers=tuple(containers.values()), problems=tuple(problems))
+
+
+def _is_stopping(details: Details, signals: Mapping[int, float], now: float) -> bool:
+    since = max(details.started_at, now - STOP_TIMEOUT)
+    return any(signals.get(number, 0.0) > since for number in details.stop_signals)
+
+
+def _address(details: Details, labels: Labels, location: AgentLocation) -> tuple[str, int]:
+    """Choose how to reach a container. Raises LabelError.
+
+    The container's own address comes first. The engine's proxy for a published port accepts
+    connections even when the app is down, so a failed write could not be sent elsewhere.
+    """
+    port = _port(details, labels)
+    networks = details.networks
+    if labels.network is not None:
+        networks = _named_network(networks, labels.network)
+    machine: str | None = _LOOPBACK
+    if location.networks is not None:
+        machine = next((own.gateway for own in location.networks.values() if own.gateway), None)
+    if details.host_network and machine:
+        return machine, port
+    for name, endpoint in networks.items():
+        if not location.isolated and (location.networks is None or name in location.networks):
+            return endpoint.address, port
+    for host, host_port in details.published.get(port, ()):
+        address = ip_address(host)
+        if address.is_unspecified:
+            if machine:
+                return machine, host_port
+        elif location.networks is None or not address.is_loopback:
+            return host, host_port
+    if location.networks is not None and networks:
+        raise LabelError(
+            "the agent is not on this container's network; connect the agent to "
+            f"{safe_repr(next(iter(networks)))}, or run it with --network host"
+        )
+    raise LabelError(
+        f"the agent cannot reach port {port}; publish it, such as with -p 127.0.0.1::{port}"
+        if location.isolated
+        else "the container has no address that the agent can reach; connect it to a network"
+    )
+
+
+def _port(details: Details, labels: Labels) -> int:
+    if isinstance(labels.port, int):
+        return labels.port
+    if labels.port is not None:
+        raise LabelError(f"label smartgw.port is {safe_repr(labels.port)}, but must be a number")
+    if len(details.exposed) == 1:
+        return details.exposed[0]
+    ports = ", ".join(map(str, details.exposed[:8]))
+    exposed = f"several ports ({ports})" if ports else "no TCP port"
+    raise LabelError(f"the container exposes {exposed}; set the label smartgw.port")
+
+
+def _named_network(networks: Mapping[str, Endpoint], wanted: str) -> Mapping[str, Endpoint]:
+    # Compose prefixes the name in its file with the project's name.
+    names = [wanted] if wanted in networks else [n for n in networks if n.endswith(f"_{wanted}")]
+    if len(names) != 1:
+        raise LabelError(
+            f"label {NETWORK_LABEL} is {safe_repr(wanted)}, but must be one of the container's "
+            f"networks: {', '.join(list(networks)[:8]) or 'it has none'}"
+        )
+    return {names[0]: networks[names[0]]}
+
+
+def _is_ours(label: str) -> bool:
+    return label.lower().startswith(PREFIX)
+
+
+def _tcp_ports(ports: Mapping[str, Any] | None) -> dict[int, Any]:
+    """Convert keys such as "80/tcp" to numbers, and drop the other protocols."""
+    numbers = ((key.removesuffix("/tcp"), value) for key, value in (ports or {}).items())
+    return {int(number): value for number, value in numbers if number.isdecimal()}
+
+
+def _signal_number(value: str | int | None) -> int:
+    name = str(value or "TERM").upper().removeprefix("SIG")
+    return int(name) if name.isdecimal() else getattr(signal, f"SIG{name}", signal.SIGTERM)

@@ -1,0 +1,174 @@
+"""Which Docker containers the agent serves, and at which address."""
+
+import signal
+from collections.abc import Mapping
+from typing import Any
+
+import pytest
+
+from smartgw_hosts.containers.docker import find_engine
+from smartgw_hosts.containers.docker_inventory import (
+    STOP_TIMEOUT,
+    AgentLocation,
+    Details,
+    Endpoint,
+    build_inventory,
+    own_container_id,
+)
+from smartgw_hosts.containers.model import Inventory
+
+STARTED_AT = 1000.0
+MACHINE = AgentLocation()
+ROOTLESS = AgentLocation(isolated=True)
+ON_FRONT = AgentLocation(networks={"site_front": Endpoint("10.2.0.9", "10.2.0.1")})
+ELSEWHERE = AgentLocation(networks={"other": Endpoint("10.9.0.9", "10.9.0.1")})
+
+
+def details(
+    *,
+    labels: Mapping[str, str] | None = None,
+    config: Mapping[str, Any] | None = None,
+    state: Mapping[str, Any] | None = None,
+    mode: str = "site_back",
+    published_on: str | None = None,
+) -> Details:
+    networks = {"site_front": {"IPAddress": "10.2.0.2"}, "site_back": {"IPAddress": "10.1.0.2"}}
+    bindings = None if published_on is None else [{"HostIp": published_on, "HostPort": "32768"}]
+    document = {
+        "Name": "/shop-1",
+        "Config": {
+            "Labels": {"smartgw.app": "shop", **(labels or {})},
+            "ExposedPorts": {"80/tcp": {}, "53/udp": {}},
+            "Env": ["PASSWORD=hunter2"],
+            **(config or {}),
+        },
+        "State": {
+            "Status": "running",
+            "StartedAt": "1970-01-01T00:16:40.000000001Z",
+            **(state or {}),
+        },
+        "HostConfig": {"NetworkMode": mode},
+        "NetworkSettings": {
+            "Networks": {mode: {"IPAddress": ""}} if mode in ("host", "none") else networks,
+            "Ports": {"80/tcp": bindings} if mode not in ("host", "none") else {},
+        },
+    }
+    return Details.parse(document, document)
+
+
+def inventory(
+    container: Details,
+    location: AgentLocation = MACHINE,
+    signals: Mapping[int, float] | None = None,
+) -> Inventory:
+    return build_inventory(
+        {"id": container}, signals={"id": signals or {}}, location=location, now=STARTED_AT + 10
+    )
+
+
+@pytest.mark.parametrize(
+    ("container", "location", "address"),
+    [
+        (details(), MACHINE, ("10.1.0.2", 80)),
+        (details(published_on="0.0.0.0"), MACHINE, ("10.1.0.2", 80)),
+        (details(labels={"smartgw.port": "81"}), MACHINE, ("10.1.0.2", 81)),
+        (details(labels={"smartgw.network": "site_front"}), MACHINE, ("10.2.0.2", 80)),
+        (details(labels={"smartgw.network": "front"}), MACHINE, ("10.2.0.2", 80)),
+        (details(), ON_FRONT, ("10.2.0.2", 80)),
+        (details(published_on="0.0.0.0"), ELSEWHERE, ("10.9.0.1", 32768)),
+        (details(published_on="192.0.2.1"), ELSEWHERE, ("192.0.2.1", 32768)),
+        (details(published_on=""), ROOTLESS, ("127.0.0.1", 32768)),
+        (details(published_on="127.0.0.2"), ROOTLESS, ("127.0.0.2", 32768)),
+        (details(mode="host"), MACHINE, ("127.0.0.1", 80)),
+        (details(mode="host"), ON_FRONT, ("10.2.0.1", 80)),
+    ],
+)
+def test_address(container: Details, location: AgentLocation, address: tuple[str, int]) -> None:
+    assert [item.address for item in inventory(container, location).containers] == [address]
+
+
+@pytest.mark.parametrize(
+    ("container", "location", "message"),
+    [
+        (details(), ELSEWHERE, "connect the agent to 'site_back'"),
+        (details(published_on="127.0.0.1"), ELSEWHERE, "connect the agent to"),
+        (details(labels={"smartgw.network": "back"}), ON_FRONT, "connect the agent to"),
+        (details(), ROOTLESS, "publish it"),
+        (details(mode="none"), MACHINE, "connect it to a network"),
+        (details(labels={"smartgw.network": "frnt"}), MACHINE, "site_back, site_front"),
+        (details(labels={"smartgw.port": "http"}), MACHINE, "must be a number"),
+        (details(mode="host", config={"ExposedPorts": None}), MACHINE, "exposes no TCP port"),
+    ],
+)
+def test_problem(container: Details, location: AgentLocation, message: str) -> None:
+    result = inventory(container, location)
+    assert not result.containers
+    [problem] = result.problems
+    assert problem.source == "container shop-1"
+    assert message in problem.message
+
+
+@pytest.mark.parametrize(
+    "container",
+    [
+        details(state={"Status": "paused"}),
+        details(state={"Status": "restarting"}),
+        details(state={"Health": {"Status": "starting"}}),
+        details(state={"Health": {"Status": "unhealthy"}}),
+        details(labels={"com.docker.compose.oneoff": "True"}),
+    ],
+)
+def test_a_container_that_is_not_ready_is_left_out(container: Details) -> None:
+    assert inventory(container) == Inventory()
+
+
+@pytest.mark.parametrize(
+    ("stop_signal", "sent", "served"),
+    [
+        (None, signal.SIGTERM, False),
+        (None, signal.SIGKILL, False),
+        (None, signal.SIGHUP, True),
+        ("SIGQUIT", signal.SIGQUIT, False),
+        ("winch", signal.SIGWINCH, False),
+        (2, signal.SIGINT, False),
+    ],
+)
+def test_only_a_stop_signal_removes_a_container(
+    stop_signal: str | int | None, sent: int, served: bool
+) -> None:
+    container = details(config={"StopSignal": stop_signal})
+    assert bool(inventory(container, signals={sent: STARTED_AT + 1}).containers) is served
+
+
+def test_a_stop_signal_is_forgotten_after_a_restart_or_a_timeout() -> None:
+    assert inventory(details(), signals={signal.SIGTERM: STARTED_AT - 1}).containers
+    assert build_inventory(
+        {"id": details()},
+        signals={"id": {signal.SIGTERM: STARTED_AT + 1}},
+        location=MACHINE,
+        now=STARTED_AT + 2 + STOP_TIMEOUT,
+    ).containers
+
+
+def test_the_environment_is_not_kept() -> None:
+    assert "hunter2" not in repr(details())
+
+
+def test_own_container_id() -> None:
+    own = "a" * 64
+    line = "1 2 8:1 /var/lib/{}/hostname {} rw - ext4 /dev/sda1 rw\n"
+    assert own_container_id(line.format(f"docker/containers/{own}", "/etc/hostname")) == own
+    assert own_container_id(line.format(f"containers/{own}/userdata", "/etc/hostname")) == own
+    assert own_container_id(line.format(f"docker/containers/{own}", "/mnt/etc/hostname")) is None
+
+
+def test_find_engine() -> None:
+    assert find_engine({"DOCKER_HOST": "unix:///run/my.sock"}) == "unix:///run/my.sock"
+    assert find_engine({"DOCKER_HOST": "tcp://socket-proxy"}) == "http://socket-proxy:2375"
+    for environment in (
+        {"DOCKER_HOST": "ssh://root@server"},
+        {"DOCKER_HOST": "tcp://user:secret@server:2375"},
+        {"DOCKER_HOST": "tcp://server:2376", "DOCKER_TLS_VERIFY": "1"},
+    ):
+        with pytest.raises(ValueError, match="DOCKER_HOST must be"):
+            find_engine(environment)
