@@ -99,13 +99,13 @@ _startup_lock = threading.Lock()
 
 
 def nursery() -> ForkServer:
-    """Return this process's fork server, starting it on first use."""
+    """Return the fork server of this thread's network namespace, starting it on first use."""
     with _startup_lock:
-        return _nursery()
+        return _nursery(os.readlink("/proc/thread-self/ns/net"))
 
 
 @functools.cache
-def _nursery() -> ForkServer:
+def _nursery(network: str) -> ForkServer:
     return ForkServer()
 
 
@@ -116,6 +116,7 @@ class ForkedProcess:
         self.pid = pid
         self.returncode: int | None = None
         self._pidfd = os.pidfd_open(pid)
+        self._server = nursery()
 
     def poll(self) -> int | None:
         """Return the exit code, or None if the program is still running."""
@@ -140,7 +141,7 @@ class ForkedProcess:
 
     def _wait(self, timeout: float | None) -> int | None:
         if self.returncode is None and select.select([self._pidfd], [], [], timeout)[0]:
-            self.returncode = nursery().query({"ended": self.pid})
+            self.returncode = self._server.query({"ended": self.pid})
             os.close(self._pidfd)
         return self.returncode
 

@@ -51,9 +51,18 @@ def _docker_source(args: argparse.Namespace) -> Source:
 
 
 def _kubernetes_source(args: argparse.Namespace) -> Source:
+    from smartgw_hosts.containers.kubernetes.credentials import load_credentials
+    from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
     from smartgw_hosts.containers.kubernetes.source import KubernetesSource
 
-    return KubernetesSource(args)
+    node = args.node or os.environ.get("NODE_NAME")
+    if not node:
+        args.usage_error("--kubernetes needs --node or $NODE_NAME; see `kubectl get nodes`")
+    try:
+        namespaces = Namespaces(args.namespace or ())
+    except ValueError as error:
+        args.usage_error(f"--namespace: {error}")
+    return KubernetesSource(load_credentials(args.kubeconfig), node=node, namespaces=namespaces)
 
 
 _SOURCES: Final = {"docker": _docker_source, "kubernetes": _kubernetes_source}
@@ -61,6 +70,9 @@ _SOURCES: Final = {"docker": _docker_source, "kubernetes": _kubernetes_source}
 
 def source_name(args: argparse.Namespace) -> str | None:
     """Return "docker" or "kubernetes", or None for a host of one app. Usage errors exit."""
+    for option in ("node", "namespace", "kubeconfig"):
+        if getattr(args, option) and not args.kubernetes:
+            args.usage_error(f"--{option} can only be used with --kubernetes")
     names = [name for name in _SOURCES if getattr(args, name)]
     if not names:
         return None

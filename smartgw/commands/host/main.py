@@ -115,6 +115,7 @@ _REPEATABLE_OPTIONS = (
     "deployment",
     "header-file",
     "upstream-key",
+    "namespace",
 )
 _REQUIRED_OPTIONS = ("app", "to", "cluster", "id", "key")
 _DEFAULT_NATS_URL = "nats://127.0.0.1:4222"
@@ -449,10 +450,11 @@ def _fill_from_environment(args: argparse.Namespace) -> None:
             continue
         try:
             repeatable = name in _REPEATABLE_OPTIONS
-            value = [parse(part.strip()) for part in text.split(",")] if repeatable else parse(text)
+            separator = None if name == "namespace" else ","  # A grant itself contains commas.
+            parts = text.split(separator) if repeatable else [text]
+            value = [parse(part.strip()) for part in parts] if repeatable else parse(text)
             setattr(args, attribute, value)
             if text != default:
-                parts = text.split(",") if repeatable else [text]
                 args.given = (*args.given, *((name, part.strip()) for part in parts))
         except argparse.ArgumentTypeError as error:
             args.usage_error(f"{_env_name(name)}: {error}")
@@ -773,6 +775,24 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
             "add a request header whose value is read from a file, such as a provider's API key; "
             "changes to the file apply within a second"
         ),
+    ),
+    ("node", "NAME", str, None, "with --kubernetes, this node's name (default: $NODE_NAME)"),
+    (
+        "namespace",
+        "NAME=APPS",
+        str,
+        None,
+        (
+            "with --kubernetes, app ids and hostnames to reserve for a namespace, such as "
+            "prod=shop,blog-*,*.example.com; other apps are named APP--NAMESPACE"
+        ),
+    ),
+    (
+        "kubeconfig",
+        "FILE",
+        Path,
+        None,
+        "with --kubernetes, credentials for the API server (default: the pod's service account)",
     ),
     (
         "weight",

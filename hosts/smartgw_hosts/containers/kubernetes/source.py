@@ -1,0 +1,108 @@
+"""The source behind `smartgw host --kubernetes`."""
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from smartgw_hosts.containers.kubernetes.client import ENDPOINT_SLICES, SERVICES, ApiError, Client
+from smartgw_hosts.containers.kubernetes.credentials import Credentials
+from smartgw_hosts.containers.kubernetes.mirror import Mirror
+from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
+from smartgw_hosts.containers.kubernetes.services import PodSelector, parse_service, parse_slice
+from smartgw_hosts.containers.model import Inventory, LabelProblem
+from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.tasks import wait_at_most
+
+logger = logging.getLogger(__name__)
+
+_COALESCE_SECONDS: Final = 0.05
+_HANDOFF_POLL_SECONDS: Final = 0.25
+_EVENT_PAUSE_SECONDS: Final = 0.1
+_EVENT_RETRY_SECONDS: Final = 15.0
+_EVENT_REPEAT_SECONDS: Final = 900.0
+"""Kubernetes deletes an Event after an hour, so a lasting problem is reported again."""
+
+
+class KubernetesSource:
+    """Finds the ready pods of labeled Services on one node, and reports problems as Events."""
+
+    def __init__(self, credentials: Credentials, *, node: str, namespaces: Namespaces) -> None:
+        self._credentials = credentials
+        self._node = node
+        self._objects_changed = asyncio.Event()
+        self._problems_changed = asyncio.Event()
+        self._services = Mirror(
+            SERVICES,
+            parse=lambda item: parse_service(item, namespaces),
+            on_change=self._objects_changed.set,
+        )
+        self._slices = Mirror(
+            ENDPOINT_SLICES, parse=parse_slice, on_change=self._objects_changed.set
+        )
+        self._inventory: Inventory | None = None
+        self._rejected: Sequence[LabelProblem] = ()
+        self._log = RateLimitedLogger(_EVENT_REPEAT_SECONDS, logger)
+
+    async def run(self, publish: Callable[[Inventory], None]) -> None:
+        """Publish this node's inventory whenever it changes, until canceled."""
+        logger.info("watching %s for pods on node %s", self._credentials.server, self._node)
+        async with Client(self._credentials) as client, asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._services.run(client))
+            tasks.create_task(self._slices.run(client))
+            tasks.create_task(self._publish_changes(publish))
+            tasks.create_task(self._record_events(client))
+
+    def rejected(self, problems: Sequence[LabelProblem]) -> None:
+        """Report what the agent or the gateways rejected as Events on the Services."""
+        self._rejected = problems
+        self._problems_changed.set()
+
+    async def _publish_changes(self, publish: Callable[[Inventory], None]) -> None:
+        selector = PodSelector(self._node)
+        while True:
+            timeout = _HANDOFF_POLL_SECONDS if selector.handing_off else None
+            await wait_at_most(self._objects_changed, timeout)
+            self._objects_changed.clear()
+            if not (self._services.listed and self._slices.listed):
+                continue
+            started = time.monotonic()
+            inventory = selector.select(
+                self._services.objects.values(), self._slices.objects.values(), now=started
+            )
+            if inventory != self._inventory:
+                self._inventory = inventory
+                publish(inventory)
+            if inventory.problems:
+                self._problems_changed.set()
+            # This loop also carries requests, so a large, busy cluster gets a tenth of it at most.
+            await asyncio.sleep(max(_COALESCE_SECONDS, 9 * (time.monotonic() - started)))
+
+    async def _record_events(self, client: Client) -> None:
+        due: dict[tuple[str, str], float] = {}
+        while True:
+            await wait_at_most(self._problems_changed, _EVENT_RETRY_SECONDS)
+            self._problems_changed.clear()
+            services = {service.source: service for service in self._services.objects.values()}
+            own_problems = self._inventory.problems if self._inventory else ()
+            warnings = {
+                (service.uid, problem.message): service
+                for problem in (*own_problems, *self._rejected)
+                if (service := services.get(problem.source))
+            }
+            due = {key: due.get(key, 0.0) for key in warnings}
+            for (uid, message), service in warnings.items():
+                if time.monotonic() < due[uid, message]:
+                    continue
+                metadata = {"namespace": service.namespace, "name": service.name, "uid": uid}
+                delay = _EVENT_REPEAT_SECONDS
+                try:
+                    await client.warn(SERVICES, metadata, reason="LabelRejected", message=message)
+                except ApiError as error:
+                    delay = _EVENT_RETRY_SECONDS
+                    text = f"cannot record an Event for {service.source}: {error}"
+                    self._log(logging.WARNING, str(error.status), text)
+                due[uid, message] = time.monotonic() + delay
+                await asyncio.sleep(_EVENT_PAUSE_SECONDS)
+            await asyncio.sleep(1)
