@@ -75,6 +75,7 @@ class AdmittedTunnel:
         holder: the account charged for the tunnel's connection and flow control window.
         app_url: the URL of the host's first app, or "" if that app has no hostname.
         notice: the placements of the host's apps (contract 4.9), or "".
+        agent: the tunnel carries the requests of the host's containers (contract 13.31).
     """
 
     host_id: str
@@ -86,6 +87,7 @@ class AdmittedTunnel:
     holder: str = ""
     app_url: str = ""
     notice: str = ""
+    agent: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,3 +106,28 @@ class EndedTunnel:
     replica_id: str
     number: int
     end: TunnelEnd
+
+
+@dataclass(frozen=True, slots=True)
+class PollCommand:
+    """Tells a process to send a poll on an agent's tunnel, replacing any poll that is open."""
+
+    replica_id: str
+    number: int
+    body: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class PollResult:
+    """The end of a poll on an agent's tunnel. A new tunnel reports itself with an empty result.
+
+    Attributes:
+        body: the agent's inventory, or None if the agent has not responded with one.
+        usable: the tunnel can carry another poll.
+    """
+
+    host_id: str
+    replica_id: str
+    number: int
+    body: bytes | None
+    usable: bool

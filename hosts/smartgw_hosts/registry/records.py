@@ -56,6 +56,8 @@ class HostRecord:
         pending_reason: why it is not verified.
         granted: the apps that its enrollment allows, possibly as patterns.
         http2: its app speaks HTTP/2.
+        agent: it serves no app itself, but has containers that are hosts of their own (13.31).
+        deployment: the only model deployment whose calls it gets (13.18), or empty.
     """
 
     host_id: str
@@ -76,6 +78,8 @@ class HostRecord:
     detail: str = ""
     granted: tuple[str, ...] = ()
     http2: bool = False
+    agent: bool = False
+    deployment: str = ""
 
 
 @dataclass(frozen=True, slots=True)

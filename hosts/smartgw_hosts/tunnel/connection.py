@@ -39,7 +39,13 @@ from smartgw_hosts.tunnel.headers import (
     request_head,
 )
 from smartgw_hosts.tunnel.http2_app import AppStream, Http2AppPool
-from smartgw_hosts.tunnel.inventory import CONTAINER_HEADER, Poll, read_poll
+from smartgw_hosts.tunnel.inventory import (
+    APP_HEADER,
+    CONTAINER_HEADER,
+    Poll,
+    app_header_value,
+    read_poll,
+)
 from smartgw_hosts.tunnel.inventory import PATH as INVENTORY_PATH
 from smartgw_hosts.tunnel.replicas import (
     MAX_REPLICA_LIST_BYTES,
@@ -305,9 +311,15 @@ class TunneledRequest:
         self._key = os.urandom(16) if headers[0][1] == b"CONNECT" else b""
         containers = self._owner.containers
         container_name = b""
-        if containers is not None and headers[-1][0] == CONTAINER_HEADER:
+        container_app = b""
+        if (
+            containers is not None
+            and headers[-1][0] == CONTAINER_HEADER
+            and headers[-2][0] == APP_HEADER
+        ):
             container_name = headers[-1][1]
-            headers = headers[:-1]
+            container_app = headers[-2][1]
+            headers = headers[:-2]
         head = request_head(headers, done, self._key)
         try:
             request = parse_request(head, SIDECAR_HEADERS, BOUNDS)
@@ -321,7 +333,7 @@ class TunneledRequest:
         app_id: str | None = None
         if containers is not None and container_name:
             container = containers.find(container_name)
-            if container is None:
+            if container is None or app_header_value(container.app) != container_app:
                 self.on_error("app_unreachable", "the container is gone", sent=False)
                 return
             pool = container.pool

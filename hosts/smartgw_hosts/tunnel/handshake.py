@@ -250,6 +250,9 @@ def read_handshake(data: bytes, length: int) -> TunnelHandshake:
         if not (nats_user is None or (type(nats_user) is str and is_user_key(nats_user))):
             raise ValueError("nats_user: must be the public NKey of a user")
         claims = messages.read_message(document, MessageKind.ANNOUNCE)
+        described = claims.description
+        if described is not None and described.agent and (described.apps or described.http2):
+            raise ValueError("agent: apps and http2 belong in the agent's list of containers")
     except HostMessageRefused as refused:
         too_many = refused.reason is RejectionReason.TOO_MANY
         reason = HandshakeReason.MALFORMED if too_many else HandshakeReason(refused.reason)

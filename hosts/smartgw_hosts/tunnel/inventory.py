@@ -10,7 +10,9 @@ import json
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Final
+from urllib.parse import quote
 
 from smartgw_hosts.protocol.ids import ID_PATTERN, check_app_id, check_id
 from smartgw_hosts.protocol.messages import (
@@ -26,6 +28,13 @@ PATH: Final = b"/.well-known/smartgw/containers"
 """The path to which a gateway POSTs its polls."""
 CONTAINER_HEADER: Final = b"x-smartgw-container"
 """Names the container that a request is for. Only a gateway's own requests lack this header."""
+APP_HEADER: Final = b"x-smartgw-container-app"
+"""Names the app that a request is for, because a container's name may pass to another app before
+every gateway has the new inventory.
+"""
+
+HOST_ID_PATTERN: Final = rf"{ID_PATTERN}(?:\.{ID_PATTERN})?"
+"""Matches the id of an enrolled host or of a container."""
 
 MAX_CONTAINERS: Final = 4_096
 MAX_HOSTNAMES: Final = 16
@@ -104,6 +113,12 @@ def container_name(text: str) -> str:
     digest = hashlib.sha256(text.encode(errors="replace")).hexdigest()[:12]
     readable = re.sub(r"[^A-Za-z0-9_]+", "-", text).strip("-_")[:51]
     return f"{readable}-{digest}" if readable else digest
+
+
+@lru_cache(maxsize=MAX_CONTAINERS)
+def app_header_value(app_id: str) -> bytes:
+    """Return the value of `APP_HEADER` for an app."""
+    return quote(app_id, safe="").encode()
 
 
 def container_host_id(agent_id: str, name: str) -> str:

@@ -1,18 +1,21 @@
 """Tracks the hosts connected to this gateway by tunnels, and their state (contract 13.7).
 
-Enrollments apply to tunneled hosts as they do to any other host. Times are monotonic seconds.
+Enrollments apply to tunneled hosts as they do to any other host. The containers of an agent are
+listed as tunneled hosts too (13.31). Times are monotonic seconds.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from smartgw.features.hosts.containers import AgentContainers
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import UNREADY_REASONS, Message, MessageKind, RejectionReason
 from smartgw_hosts.registry.grants import Grant, partition_apps
-from smartgw_hosts.registry.records import HostRecord, HostState, KnownHost
+from smartgw_hosts.registry.records import HostRecord, HostState, KnownHost, PoolSettings
 from smartgw_hosts.tunnel.handshake import TunnelHandshake
+from smartgw_hosts.tunnel.inventory import ContainerEntry, ContainerProblem, split_host_id
 
 TunnelId = tuple[str, int]
 """A replica ID and the tunnel's number within that replica."""
@@ -28,6 +31,7 @@ class Tunnel:
     host_id: str
     since: float
     round_trip: float = 0.0
+    boot: int = 0
 
 
 @dataclass(slots=True)
@@ -47,9 +51,19 @@ class TunneledHosts:
     Args:
         reconnect_timeout: seconds without a tunnel after which a host becomes unhealthy.
         retention: seconds for which an unhealthy host remains listed.
+        max_containers: the limit on the containers of all agents.
     """
 
-    def __init__(self, reconnect_timeout: float, retention: float) -> None:
+    def __init__(
+        self,
+        reconnect_timeout: float,
+        retention: float,
+        max_containers: int = PoolSettings().max_hosts,
+    ) -> None:
+        self._max_containers = max_containers
+        self._container_count = 0
+        self.agents: dict[str, AgentContainers] = {}
+        """The containers of each agent. Call `update_containers` after changing an inventory."""
         self._reconnect_timeout = reconnect_timeout
         self._retention = retention
         self._hosts: dict[str, _Host] = {}
@@ -71,16 +85,22 @@ class TunneledHosts:
 
     def records(self) -> list[HostRecord]:
         """Return all hosts."""
-        return [host.record for host in self._hosts.values()]
+        records = [host.record for host in self._hosts.values()]
+        for agent in self.agents.values():
+            records += agent.records.values()
+        return records
 
     def record(self, host_id: str) -> HostRecord | None:
         """Return a host's record, or None if the host is not tunneled."""
         host = self._hosts.get(host_id)
-        return None if host is None else host.record
+        if host is not None:
+            return host.record
+        agent = self.agents.get(split_host_id(host_id)[0])
+        return None if agent is None else agent.records.get(host_id)
 
     def tunnels(self, host_id: str) -> Mapping[TunnelId, Tunnel]:
-        """Return the tunnels of a host."""
-        host = self._hosts.get(host_id)
+        """Return the tunnels of a host, or those of a container's agent."""
+        host = self._hosts.get(split_host_id(host_id)[0])
         return {} if host is None else host.tunnels
 
     def pins(self, host_id: str) -> tuple[PublicKey, ...] | None:
@@ -89,7 +109,7 @@ class TunneledHosts:
 
     def last_end(self, host_id: str) -> str:
         """Return the reason why a host's last tunnel closed, or an empty string."""
-        host = self._hosts.get(host_id)
+        host = self._hosts.get(split_host_id(host_id)[0])
         return "" if host is None else host.last_end
 
     def known(self) -> list[KnownHost]:
@@ -169,7 +189,7 @@ class TunneledHosts:
         if restarted or (claims.boot, claims.sequence) >= (before.boot, before.sequence):
             host.handshake = handshake
         host.expected_until = 0.0
-        host.tunnels[tunnel] = Tunnel(claims.host_id, now)
+        host.tunnels[tunnel] = Tunnel(claims.host_id, now, boot=claims.boot)
         self._tunnels[tunnel] = claims.host_id
         self.boots[claims.host_id] = host.handshake.claims.boot
         self._evaluate(host, grant, now)
@@ -204,6 +224,7 @@ class TunneledHosts:
             del self._tunnels[tunnel]
         self.boots.pop(announced.host_id, None)
         del self._hosts[announced.host_id]
+        self._remove_containers(announced.host_id)
         return True
 
     def record_round_trips(self, replica: str, round_trips: Mapping[int, float]) -> None:
@@ -239,12 +260,50 @@ class TunneledHosts:
             if not (host.tunnels or host.expected_until) and now >= host.lost_at + self._retention:
                 del self._hosts[host_id]
                 self._changed[host_id] = None
+                self._remove_containers(host_id)
+        for agent_id in self.agents:
+            self.update_containers(agent_id, now)
 
     def changes(self) -> tuple[list[HostRecord], list[str]]:
         """Return the changed records since the last call, and the ids of removed hosts."""
         changed, self._changed = self._changed, {}
-        hosts = [self._hosts[host_id].record for host_id in changed if host_id in self._hosts]
-        return hosts, [host_id for host_id in changed if host_id not in self._hosts]
+        found = {host_id: self.record(host_id) for host_id in changed}
+        records = [record for record in found.values() if record is not None]
+        return records, [host_id for host_id, record in found.items() if record is None]
+
+    # ---- containers (13.31) ----
+
+    def containers(self, agent_id: str) -> Mapping[str, ContainerEntry]:
+        """Return the containers that an agent lists and may serve, by host ID."""
+        agent = self.agents.get(agent_id)
+        return {} if agent is None else agent.entries
+
+    def problems(self) -> Iterator[tuple[str, ContainerProblem]]:
+        """Yield the wrong labels and rejected containers of connected agents, with the agent ID."""
+        for agent_id, agent in self.agents.items():
+            if agent_id in self.boots:
+                yield from ((agent_id, problem) for problem in agent.problems)
+
+    def reject(self, agent_id: str, problems: Iterable[ContainerProblem]) -> None:
+        """Set what other features have rejected in an agent's inventory. The agent is told."""
+        if (agent := self.agents.get(agent_id)) is not None:
+            agent.rejected_elsewhere = tuple(problems)
+
+    def update_containers(self, agent_id: str, now: float) -> None:
+        """Bring the records of an agent's containers up to date. This is O(1) without changes."""
+        agent, record = self.agents[agent_id], self._hosts[agent_id].record
+        others = self._container_count - len(agent.records)
+        # No agent may have more containers than remain available to the others.
+        limit = (self._max_containers - others) // 2
+        self._changed |= dict.fromkeys(agent.update(record, limit, now))
+        self._container_count = others + len(agent.records)
+
+    def _remove_containers(self, agent_id: str) -> None:
+        if (agent := self.agents.pop(agent_id, None)) is not None:
+            self._changed |= dict.fromkeys(agent.records)
+            self._container_count -= len(agent.records)
+
+    # ---- the state of a host ----
 
     def _evaluate(self, host: _Host, grant: Grant, now: float) -> None:
         """Recompute the state of a host."""
@@ -280,6 +339,7 @@ class TunneledHosts:
             region=description.region,
             version=description.version,
             http2=description.http2,
+            agent=description.agent,
             apps=apps,
             refused_apps=refused,
             granted=grant.apps if isinstance(grant, Enrollment) else (),
@@ -289,6 +349,12 @@ class TunneledHosts:
             since=host.record.since if state is host.record.state else now,
             verified_at=verified,
         )
+        if description.agent:
+            if claims.host_id not in self.agents:
+                self.agents[claims.host_id] = AgentContainers(self._retention)
+            self.update_containers(claims.host_id, now)
+        else:
+            self._remove_containers(claims.host_id)
 
     def _change(self, host: _Host, **changes: object) -> None:
         after = replace(host.record, **changes)  # type: ignore[arg-type]  # by name, as replace does

@@ -51,6 +51,7 @@ from smartgw_hosts.protocol.placement import MAX_NOTICE_HEADER_BYTES
 from smartgw_hosts.registry.discovery import Discovery
 from smartgw_hosts.registry.records import HostRecord, HostState, KnownHost
 from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tunnel.inventory import HOST_ID_PATTERN
 
 _FORGERY_REASONS = (str(RejectionReason.BAD_SIGNATURE), str(RejectionReason.UNKNOWN_KEY))
 _SLICE_SECONDS = 0.002
@@ -65,7 +66,12 @@ class HostsFeature(Feature):
         Tag("hosts", "The hosts of this cluster."),
     )
     path_parameters = (
-        PathParameter("host_id", "The host's id.", example="shop-1"),
+        PathParameter(
+            "host_id",
+            "The host's id. A container's id is `AGENT.NAME`, and only its agent is enrolled.",
+            example="shop-1",
+            pattern=f"^{HOST_ID_PATTERN}$",
+        ),
         PathParameter("cluster", "The cluster's id.", example="eu-1"),
         PathParameter("token_id", "The id of an enrollment token.", example="join-4f1c9a"),
     )
@@ -94,7 +100,11 @@ class HostsFeature(Feature):
         super().__init__(context)
         settings = context.settings
         self.state = DiscoveryState(settings, pool_settings(settings))
-        self.dialed = TunneledHosts(RECONNECT_SECONDS, settings.discovery.unhealthy_ttl)
+        self.dialed = TunneledHosts(
+            reconnect_timeout=RECONNECT_SECONDS,
+            retention=settings.discovery.unhealthy_ttl,
+            max_containers=settings.discovery.max_hosts,
+        )
         self.known = KnownHosts(self.state, self.dialed, self._update, self._route)
         self.trust: EnrollmentRegistry | None = None
         """The enrollments, or None if hosts are trusted on first use."""

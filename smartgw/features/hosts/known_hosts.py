@@ -14,6 +14,7 @@ from smartgw_hosts.protocol.messages import APP_UNRESPONSIVE, RejectionReason
 from smartgw_hosts.registry.discovery import Discovery
 from smartgw_hosts.registry.records import HostRecord, HostState, PoolSettings
 from smartgw_hosts.resolver import CachingResolver
+from smartgw_hosts.tunnel.inventory import split_host_id
 
 
 class KnownHosts:
@@ -81,7 +82,8 @@ class KnownHosts:
 
     def _reroute(self, host_id: str) -> None:
         if (record := self._dialed.record(host_id)) is not None:
-            self.apply_tunneled([record], [])
+            agent = self._dialed.agents.get(host_id)
+            self.apply_tunneled([record, *(agent.records.values() if agent else ())], [])
         elif (record := self._pool.record(host_id)) is not None:
             self.apply_announced([record], [])
 
@@ -138,30 +140,41 @@ def host_update(
 ) -> HostUpdate:
     """Build the routing table update for a host. Hosts in `drained` get no new callers."""
     healthy = record.state is HostState.HEALTHY
+    is_drained = _drained_id(record.host_id, drained) is not None
     return HostUpdate(
         host_id=record.host_id,
         address=record.address,
         key=record.key,
         apps=record.apps,
         weight=record.weight,
-        routed=healthy and record.host_id not in drained,
+        routed=healthy and not is_drained,
         cut=record.reason in _UNTRUSTED,
         resolved=resolver.cached_addresses(parse_address(record.address).host, record.host_id),
         granted=record.granted,
-        drained=healthy and record.host_id in drained,
+        drained=healthy and is_drained,
         http2=record.http2,
         version=record.version,
         region=record.region,
+        deployment=record.deployment,
         unresponsive=record.reason == APP_UNRESPONSIVE,
     )
 
 
 def with_drain_state(record: HostRecord, drained: Collection[str]) -> HostRecord:
     """Return a host's record for display, with a healthy drained host shown as `drained`."""
-    if record.host_id not in drained or record.state is not HostState.HEALTHY:
+    drained_id = _drained_id(record.host_id, drained)
+    if drained_id is None or record.state is not HostState.HEALTHY:
         return record
-    undo = f"smartgw undrain --host {record.host_id}"
+    undo = f"smartgw undrain --host {drained_id}"
     return replace(record, state=HostState.DRAINED, reason=f"by an operator; {undo}", detail="")
+
+
+def _drained_id(host_id: str, drained: Collection[str]) -> str | None:
+    """Return the ID under which a host is drained, which may be that of its agent, or None."""
+    if host_id in drained:
+        return host_id
+    agent_id = split_host_id(host_id)[0]
+    return agent_id if agent_id in drained else None
 
 
 def pool_settings(settings: Settings) -> PoolSettings:

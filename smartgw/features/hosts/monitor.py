@@ -31,6 +31,7 @@ from smartgw_hosts.protocol.messages import (
     RejectionReason,
 )
 from smartgw_hosts.registry.records import HostRecord, HostState
+from smartgw_hosts.tunnel.inventory import split_host_id
 
 RESTART_SECONDS: Final = 10.0
 """Grace period before an app whose hosts all shut down cleanly is reported as down."""
@@ -296,7 +297,9 @@ class HostMonitor:
             yield Finding(HOSTS_UNREACHABLE, facts, self._subject, severity, apps=apps)
 
     def _describe_no_impact(self, apps: set[str]) -> str:
-        first = next(iter(apps), "")
+        if not apps:
+            return "No requests are failing because of it."  # an agent serves no app itself
+        first = next(iter(apps))
         if len(apps) > 1:
             return f"No requests are failing yet: all {len(apps)} apps have other hosts."
         served, known = self.host_counts(first)
@@ -322,6 +325,11 @@ class HostMonitor:
             "next": f"On {machine}: start smartgw host again. With systemd: "
             f"systemctl start smartgw-host@{last.host_id}",
         }
+        agent_id, container = split_host_id(last.host_id)
+        if container:
+            facts["next"] = (
+                f"Start a container of the app, and check that its agent {agent_id} runs."
+            )
         severity = Severity.CRITICAL if severe else Severity.WARNING
         kind, name = (SubjectKind.HOST, last.host_id) if apps[1:] else (SubjectKind.APP, apps[0])
         return Finding(APP_DOWN, facts, Subject(kind, name), severity)

@@ -24,10 +24,12 @@ from smartgw.features.hosts.tokens import (
 from smartgw.state.kinds import Kind
 from smartgw_hosts.protocol.enrollment import Enrollment, check_patterns
 from smartgw_hosts.protocol.identity import PublicKey
+from smartgw_hosts.tunnel.inventory import HOST_ID_PATTERN
 
 TOKENS: Final = "tokens"
 """The key prefix of stored enrollment tokens."""
 
+HostId = Annotated[str, Field(pattern=f"^{HOST_ID_PATTERN}$")]
 AppPatterns = Annotated[list[AppId], checked_by(lambda apps: check_patterns(tuple(apps)))]
 Digest = Annotated[str, checked_by(check_digest)]
 OptionalExpiry = Annotated[
@@ -150,7 +152,7 @@ class HostDrain:
     """Marks a host as drained, so that the gateways of its cluster send it no new callers."""
 
     cluster: Id
-    host_id: Id
+    host_id: HostId
 
     @property
     def key(self) -> str:

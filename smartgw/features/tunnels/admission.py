@@ -7,6 +7,7 @@ from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.routing.tunnels import HandshakeNonce
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.enrollment import Enrollment
+from smartgw_hosts.protocol.messages import Description
 from smartgw_hosts.tunnel.handshake import HandshakeReason, HandshakeRefused, TunnelHandshake
 
 
@@ -113,7 +114,7 @@ def authorize_handshake(
         raise HandshakeRefused(
             HandshakeReason.EXPIRED_ENROLLMENT, "the host's enrollment has expired"
         )
-    apps = allowed_apps(enrollment, description.apps)
+    apps = allowed_apps(enrollment, description)
     if not unconfirmed:
         check_boot(handshake, trust.boots)
     return Admission(handshake, apps, token, unconfirmed)
@@ -130,10 +131,13 @@ def check_boot(handshake: TunnelHandshake, boots: Mapping[str, int]) -> None:
         raise HandshakeRefused(HandshakeReason.SUPERSEDED_BOOT, detail)
 
 
-def allowed_apps(enrollment: Enrollment, apps: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the apps that a host may serve. Raises HandshakeRefused if there are none."""
-    found = enrollment.allowed(apps)
-    if not found:
+def allowed_apps(enrollment: Enrollment, description: Description) -> tuple[str, ...]:
+    """Return the apps that a host may serve. Raises HandshakeRefused if there are none.
+
+    An agent announces no apps. Its containers are checked when it lists them.
+    """
+    found = enrollment.allowed(description.apps)
+    if not (found or description.agent):
         raise HandshakeRefused(
             HandshakeReason.APP_REFUSED, "the host is not allowed to serve any of its apps"
         )

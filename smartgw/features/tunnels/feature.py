@@ -67,12 +67,15 @@ class TunnelsFeature(Feature):
 
     def handover_state(self) -> Mapping[str, Any]:
         self._successors = ()
-        return {"dialled": self.service.known()}
+        return self._known_hosts()
 
     def _sync(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         """Remember the processes of the next generation, and return the current tunnel hosts."""
         self._successors = [TunnelReplica(str(name), str(url)) for name, url in request["places"]]
-        return {"dialled": self.service.known()}
+        return self._known_hosts()
+
+    def _known_hosts(self) -> Mapping[str, Any]:
+        return {"dialled": self.service.known(), "agents": self.service.known_agents()}
 
     async def release_sockets(self) -> None:
         self.service.hand_over(self._successors)
@@ -87,8 +90,9 @@ class TunnelsFeature(Feature):
             {"places": [[replica.replica_id, replica.url] for replica in self.service.own_replicas]}
         )
         expected = takeover.state.get("dialled", ())
-        self.service.expect(expected)
-        if not expected:
+        agents = takeover.state.get("agents", ())
+        self.service.expect(expected, agents)
+        if not (expected or agents):
             return
         plane = self.context.data_plane
         with contextlib.suppress(TimeoutError):

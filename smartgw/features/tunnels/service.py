@@ -51,9 +51,12 @@ from smartgw.features.tunnels.data.extension import (
     CHECK_IN,
     ENDED,
     NOTICE,
+    POLL,
+    POLLED,
     REPLICAS,
     ROUND_TRIPS,
 )
+from smartgw.features.tunnels.inventories import InventoryPoller
 from smartgw.features.tunnels.joining import (
     HostClaim,
     HostVerifier,
@@ -69,6 +72,7 @@ from smartgw.routing.tunnels import (
     AdmittedTunnel,
     EndedTunnel,
     HandshakeRequest,
+    PollResult,
     RefusedTunnel,
     TunnelReplica,
 )
@@ -90,6 +94,12 @@ from smartgw_hosts.registry.grants import Grant
 from smartgw_hosts.registry.records import HostRecord, KnownHost
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.tunnel.handshake import HandshakeReason, HandshakeRefused, TunnelHandshake
+from smartgw_hosts.tunnel.inventory import (
+    InventoryMessage,
+    encode_inventory,
+    read_inventory,
+    split_host_id,
+)
 
 
 class HostAccess(Protocol):
@@ -179,6 +189,8 @@ EPHEMERAL_SECONDS: Final = 300.0
 """Time without a tunnel after which an ephemeral enrollment is removed."""
 _MAX_HANDOVER_APPS: Final = 30_000
 """Maximum total apps in the host list sent to the next generation, to bound its size."""
+_MAX_HANDOVER_INVENTORY_BYTES: Final = 4 << 20
+"""Maximum total size of the agents' inventories that are sent to the next generation."""
 _MAX_TUNNELS_PER_HOST: Final = 64
 """Maximum tunnels from one host to one process. A host needs two, plus any that are draining."""
 _MAX_OPENS_PER_MINUTE: Final = 120
@@ -268,6 +280,9 @@ class HostTunnels:
                 app_id, token
             ),
         )
+        self._inventories = InventoryPoller(
+            hosts, send=lambda command: gateway.data_plane.broadcast(POLL, command)
+        )
         self._idle: dict[str, float] = {}
         identity = load_cluster_identity(settings)
         self.own_key = None if identity is None else identity.public_key
@@ -285,6 +300,7 @@ class HostTunnels:
         """Handle the data planes' requests and events about tunnels."""
         handlers.handle(ADMIT, self._admit_with_notice)
         handlers.handle(CHECK_IN, self.check_in)
+        handlers.handle(POLLED, self._on_polled)
         handlers.subscribe(ENDED, self.on_tunnel_closed)
         handlers.subscribe(ROUND_TRIPS, lambda measured: self.hosts.record_round_trips(*measured))
         handlers.subscribe(WORKER_EXITED, self.on_worker_exited)
@@ -293,14 +309,32 @@ class HostTunnels:
         answer = await self.authorize(request)
         if isinstance(answer, RefusedTunnel):
             return answer
-        host = self.hosts.record(answer.host_id)
-        return replace(answer, notice=notice_for(self._gateway, host, MAX_TUNNEL_NOTICE_BYTES))
+        return replace(answer, notice=self._notice(answer.host_id))
 
     def send_notices(self, app_ids: Set[str]) -> None:
         """Tell the hosts of these apps that their placement has changed (contract 4.9)."""
-        for host in hosts_of(app_ids, self.hosts.records()):
-            notice = notice_for(self._gateway, host, MAX_TUNNEL_NOTICE_BYTES)
-            self._gateway.data_plane.broadcast(NOTICE, (host.host_id, notice))
+        affected = hosts_of(app_ids, self.hosts.records())
+        for host_id in {split_host_id(host.host_id)[0] for host in affected}:
+            self._send_notice(host_id)
+
+    def _send_notice(self, host_id: str) -> None:
+        self._gateway.data_plane.broadcast(NOTICE, (host_id, self._notice(host_id)))
+
+    def _notice(self, host_id: str) -> str:
+        """Return the notice for a host. An agent's notice covers the apps of all its containers."""
+        host, agent = self.hosts.record(host_id), self.hosts.agents.get(host_id)
+        if host is not None and agent is not None:
+            if agent.boot != host.boot:
+                return ""  # a notice without the apps would erase what other gateways have sent
+            host = replace(host, apps=tuple(sorted(agent.apps)))
+        return notice_for(self._gateway, host, MAX_TUNNEL_NOTICE_BYTES)
+
+    async def _on_polled(self, result: PollResult) -> None:
+        try:
+            with self._inventories.processing(result):
+                self._publish()
+        except Exception:  # the worker must get a response, or it would report no more inventories
+            _log.exception("failed to process the containers of agent %s", result.host_id)
 
     def start(self) -> None:
         """Start the period in which the gateway waits for hosts to connect."""
@@ -308,6 +342,7 @@ class HostTunnels:
 
     async def stop(self) -> None:
         """Stop polling enrollments and cancel pending verifier requests."""
+        self._inventories.stop()
         await cancel_and_wait(self._poll_task)
         await self._verifier.stop()
 
@@ -346,9 +381,13 @@ class HostTunnels:
         if self.is_successor or time.monotonic() >= self._started_at + START_SECONDS:
             return ()
         connected, expected = min(self._counts().values(), default=0), self._expected_count()
-        if connected >= expected:
-            return ()
-        return (f"tunnels: {connected} of {expected} hosts have connected",)
+        if connected < expected:
+            return (f"tunnels: {connected} of {expected} hosts have connected",)
+        # An expected agent counts only once it has listed its containers.
+        unlisted = [agent_id for agent_id, agent in self.hosts.agents.items() if not agent.boot]
+        if unlisted and connected - len(unlisted) < expected:
+            return (f"tunnels: waiting for the containers of {summarize_names(unlisted)}",)
+        return ()
 
     def faults(self) -> Iterator[Finding]:
         """Yield findings for missing tunnels and for hosts that lack a cluster key."""
@@ -445,22 +484,46 @@ class HostTunnels:
             entries.append([entry.host_id, entry.boot, description_to_json(description)])
         return entries
 
-    def expect(self, known: Sequence[object]) -> None:
-        """Hold requests for the previous generation's hosts while they reconnect."""
-        now = time.monotonic()
+    def known_agents(self) -> list[object]:
+        """Return the agents like `known`, each followed by its accepted containers."""
+        entries: list[object] = []
+        remaining = _MAX_HANDOVER_INVENTORY_BYTES
+        for entry in self.hosts.known():
+            containers = tuple(self.hosts.containers(entry.host_id).values())
+            listed = encode_inventory(InventoryMessage(1, containers)) if containers else b""
+            if 0 < len(listed) <= remaining:
+                remaining -= len(listed)
+                description = description_to_json(entry.description)
+                entries.append([entry.host_id, entry.boot, description, listed.decode()])
+        return entries
+
+    def expect(self, known: Sequence[object], agents: Sequence[object] = ()) -> None:
+        """Hold requests for the previous generation's hosts and containers while they reconnect."""
         for host_id, boot, fields in cast("Sequence[tuple[str, int, dict[str, object]]]", known):
-            host = KnownHost(host_id, boot, read_description(fields))
-            key = host.description.key
-            grant = self._grant_of(host_id, key)
-            if grant in _UNLISTED and self._verifier.is_configured:
-                # The verifier is queried when the host connects. Until then, its requests are only
-                # queued.
-                cluster = self._gateway.settings.cluster
-                grant = Enrollment(host_id, key, cluster, host.description.apps)
-                self._inherited[host_id] = grant
-            self.hosts.expect(host, grant, now, HANDOVER_SECONDS)
-        if known:
+            description = read_description(fields)
+            self._expect(KnownHost(host_id, boot, description), description.apps)
+        for host_id, boot, fields, listed in cast(
+            "Sequence[tuple[str, int, dict[str, object], str]]", agents
+        ):
+            inventory, _ = read_inventory(listed.encode())
+            apps = tuple({container.app for container in inventory.containers})
+            self._expect(KnownHost(host_id, boot, read_description(fields)), apps)
+            if (agent := self.hosts.agents.get(host_id)) is not None and not agent.boot:
+                # Version 0 makes the agent send its full inventory when it reconnects.
+                agent.set_inventory(boot, replace(inventory, version=0), invalid=())
+                self.hosts.update_containers(host_id, time.monotonic())
+        if known or agents:
             self._publish_and_poll()
+
+    def _expect(self, host: KnownHost, apps: tuple[str, ...]) -> None:
+        key = host.description.key
+        grant = self._grant_of(host.host_id, key)
+        if grant in _UNLISTED and self._verifier.is_configured:
+            # The verifier is queried when the host connects. Until then, its requests are only
+            # queued.
+            grant = Enrollment(host.host_id, key, self._gateway.settings.cluster, apps)
+            self._inherited[host.host_id] = grant
+        self.hosts.expect(host, grant, time.monotonic(), HANDOVER_SECONDS)
 
     def hand_over(self, successors: Sequence[TunnelReplica]) -> None:
         """Tell the hosts to dial the next generation's processes.
@@ -527,7 +590,7 @@ class HostTunnels:
                 await self._joins.join(durable, request)
             elif admission.unconfirmed:
                 claim = HostClaim(claims.host_id, description.key, handshake.token)
-                allowed_apps(await self._verifier.verify(claim), description.apps)
+                allowed_apps(await self._verifier.verify(claim), description)
             check_boot(handshake, trust.boots)
         except HandshakeRefused as rejection:
             if not (has_valid_token and rejection.reason is HandshakeReason.STATE_UNAVAILABLE):
@@ -584,6 +647,7 @@ class HostTunnels:
             handshake.resets,
             description.http2,
             holder=holder,
+            agent=description.agent,
             app_url=self._app_url(
                 grant.allowed(description.apps) if isinstance(grant, Enrollment) else ()
             ),
@@ -805,6 +869,7 @@ class HostTunnels:
             self._rate_limited_log(
                 logging.INFO, reason, f"{text} closed after {now - tunnel.since:.0f} s: {reason}"
             )
+            self._inventories.poll(tunnel.host_id)
         self._publish()
 
     def on_worker_exited(self, replica_id: str) -> None:
@@ -829,6 +894,11 @@ class HostTunnels:
                 max(self.hosts.connected_count, self._count_before_restart())
             )
         updates, removed = self.hosts.changes()
+        for agent_id in {split_host_id(host.host_id)[0] for host in updates}:
+            agent = self.hosts.agents.get(agent_id)
+            if agent is not None and agent.needs_notice:
+                agent.needs_notice = False
+                self._send_notice(agent_id)
         if updates or removed:
             self._on_hosts(updates, removed)
 
@@ -841,6 +911,7 @@ class HostTunnels:
                 self._verifier.renew(self.hosts.boots)
                 self.hosts.tick(self._grant_of, now)
                 self._publish()
+                self._inventories.poll_all()
                 if now >= due:
                     due = now + REPORT_SECONDS
                     await self._end_enrollments()

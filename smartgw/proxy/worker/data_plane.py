@@ -374,9 +374,9 @@ class LocalDataPlane:
 def _create_pool(pools: Pools, host: HostEntry) -> HostPool:
     """Return the connection pool for a host."""
     if host.address == TUNNEL:
-        from smartgw.transport.upstream.tunnel_pool import TunnelPool
+        from smartgw.transport.upstream.tunnel_pool import create_tunnel_pool
 
-        return TunnelPool(pools, host)
+        return create_tunnel_pool(pools, host)
     if not host.http2:
         return HostPool(pools, host)
     # Imported lazily, because most gateways have no HTTP/2 hosts.

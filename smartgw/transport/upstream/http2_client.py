@@ -100,6 +100,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         flushes: how many times frames have been passed to the transport.
         last_received: monotonic time of the last received data.
         long_lived: the ids of the streams that carry a WebSocket or a streaming response.
+        own_streams: the number of streams that the gateway keeps open for its own requests.
         ready: the host has sent its SETTINGS. It receives no requests before that.
         reports: the host may mark a response as coming from its sidecar, not the app (3.7).
         speaks_grpc: the app may be a gRPC server, so gRPC-Web calls are translated.
@@ -122,6 +123,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         "long_lived",
         "names",
         "opened",
+        "own_streams",
         "ready",
         "reports",
         "scheme",
@@ -167,6 +169,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         self.ready = self.reports = False
         self.speaks_grpc = True
         self.flushes = 0
+        self.own_streams = 0
         self.long_lived: set[int] = set()
         self._owner = owner
         self._idle_timeout = connection.idle_timeout
@@ -186,19 +189,24 @@ class Http2Client(Http2ClientSession["ClientStream"]):
 
     def open_stream(self) -> "ClientStream | None":
         """Return a stream for the next request, or None if all are in use."""
+        return self.new_stream() if self.can_open_stream() else None
+
+    def can_open_stream(self) -> bool:
+        """Return whether a stream is free. A connection that turns out to be unusable is closed."""
         if (
             self._draining
             or self._closing
             or not self.ready
             or len(self.streams) >= self._max_streams
         ):
-            return None
-        if not self._h2.can_send_request or (not self.streams and self._poll.poll(0)):
+            return False
+        idle = len(self.streams) <= self.own_streams
+        if not self._h2.can_send_request or (idle and self._poll.poll(0)):
             # Stream ids are exhausted, or the host has closed the socket and the loop has not
             # noticed yet.
             self.leave()
-            return None
-        return self.new_stream()
+            return False
+        return True
 
     def new_stream(self) -> "ClientStream":
         """Return a stream for a request, regardless of the stream limit."""
@@ -339,6 +347,7 @@ class ClientStream(UpstreamStream):
     Attributes:
         sent_at: monotonic time at which the request was sent.
         flushes: the connection's flush count before this request.
+        speaks_grpc: see `Http2Client`.
     """
 
     __slots__ = (
@@ -359,6 +368,7 @@ class ClientStream(UpstreamStream):
         "number",
         "paused",
         "sent_at",
+        "speaks_grpc",
     )
 
     def __init__(self, client: Http2Client, h2: ngh2.Connection) -> None:
@@ -368,6 +378,7 @@ class ClientStream(UpstreamStream):
         self.held = 0
         self.number = 0
         self.paused = False
+        self.speaks_grpc = client.speaks_grpc
         self._client = client
         self._h2 = h2
         self._answered = False
@@ -405,25 +416,29 @@ class ClientStream(UpstreamStream):
             request, exchange.identity_lines(request), exchange.request_id, client.scheme
         )
         # Otherwise this is a tunnel to an HTTP/1 app, whose agent closes the app's connection.
-        if client.speaks_grpc and (headers.CREDENTIAL in request.captured or exchange.routed):
+        if self.speaks_grpc and (headers.CREDENTIAL in request.captured or exchange.routed):
             fields = without_connection_auth(fields)
         upgrade = exchange.upgrade
         # WebSocket is the only upgrade that an HTTP/2 app supports.
         if (
             upgrade is not None
             and client.supports_websockets
-            and (upgrade == b"websocket" or not client.speaks_grpc)
+            and (upgrade == b"websocket" or not self.speaks_grpc)
         ):
             self._upgrading = True
-            self.number = client.begin(self, connect_fields(fields, upgrade), False)
+            self.send_head(connect_fields(fields, upgrade), False)
             return
-        self._grpc_web = GrpcWebCall.from_headers(fields) if client.speaks_grpc else None
+        self._grpc_web = GrpcWebCall.from_headers(fields) if self.speaks_grpc else None
         done = exchange.request_done and not pending and not exchange.trailers
-        self.number = client.begin(self, fields, done)
+        self.send_head(fields, done)
         for payload in pending or ():
             self.send_body(payload)
         if exchange.request_done and not done:
             self.send_end(exchange.trailers)
+
+    def send_head(self, fields: OutgoingFields, done: bool) -> None:
+        """Open the stream with these headers. `done` means that there is no body."""
+        self.number = self._client.begin(self, fields, done)
 
     def send_body(self, payload: bytes) -> None:
         exchange, web = self.exchange, self._grpc_web
@@ -647,7 +662,7 @@ class ClientStream(UpstreamStream):
 
     def take_over(self, protocol: asyncio.Protocol) -> tuple[asyncio.Transport, bytes]:
         self._upgraded = self.app_id
-        self._client.relay(1)
+        self.count_relay(1)
         self._client.became_long_lived(self)
         self.exchange = None
         self._relay = protocol
@@ -655,7 +670,11 @@ class ClientStream(UpstreamStream):
         return cast("asyncio.Transport", transport), b""
 
     def transport_closed(self) -> None:
-        self._client.relay(-1)
+        self.count_relay(-1)
+
+    def count_relay(self, change: int) -> None:
+        """Add `change` to the number of the host's open relays."""
+        self._client.relay(change)
 
 
 _LOG_SECONDS = 60.0

@@ -640,6 +640,9 @@ class HostPool(ExchangePool):
                 connection.abort_all()
         self.pools.forget_if_unused(self)
 
+    def forgotten(self) -> None:
+        """Release what the pool shares with other pools, because it has been removed."""
+
     def restrict(self, may_serve: Callable[[str], bool]) -> None:
         """Abort the requests of apps that the host may no longer serve."""
         for app_id in [app_id for app_id in self.failures if not may_serve(app_id)]:
@@ -731,14 +734,18 @@ class Pools:
             if host.url is not None:
                 assert self._url_pool is not None, "rules with URLs require a URL pool factory"
                 return self._url_pool(host)
-            host_pools = self._by_host.setdefault(host.host_id, [])
-            pool_for = next((candidate for candidate in host_pools if candidate.serves(host)), None)
-            if pool_for is None:
-                pool_for = self._make_pool(self, host)
-                host_pools.append(pool_for)
-            self._by_entry[host] = pool_for
+            pool_for = self._by_entry[host] = self.matching_pool(host)
             pool_for.entries.append(host)
         return pool_for
+
+    def matching_pool(self, host: HostEntry) -> HostPool:
+        """Like `pool_for`, for an entry that is not in the routing table and is not cached."""
+        host_pools = self._by_host.setdefault(host.host_id, [])
+        pool = next((candidate for candidate in host_pools if candidate.serves(host)), None)
+        if pool is None:
+            pool = self._make_pool(self, host)
+            host_pools.append(pool)
+        return pool
 
     def make_room(self) -> bool:
         """Return whether another connection may be opened, closing an idle one if necessary."""
@@ -819,6 +826,7 @@ class Pools:
             host_pools = self._by_host.get(pool.host_id, [])
             if pool in host_pools:
                 host_pools.remove(pool)
+                pool.forgotten()
             if not host_pools:
                 self._by_host.pop(pool.host_id, None)
 

@@ -1,16 +1,22 @@
-"""The tunnels that a host has opened to this process, and their pool (contract 13, 13.7)."""
+"""The tunnels that a host has opened to this process, and their pool (contract 13, 13.7).
+
+An agent's containers have pools of their own, which borrow streams from the agent's pool (13.31).
+"""
 
 import contextlib
+from collections.abc import Callable
 from typing import Final, Protocol
 
 import ngh2
 
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
+from smartgw.base.fair_share import FairShare
 from smartgw.base.telemetry.labels import TunnelEnd
 from smartgw.routing.snapshot import HostEntry
-from smartgw.routing.tunnels import PING_SECONDS, RECONNECT_SECONDS, AdmittedTunnel
+from smartgw.routing.tunnels import PING_SECONDS, RECONNECT_SECONDS, TUNNEL, AdmittedTunnel
 from smartgw.transport.exchange import Exchange, UpstreamStream
+from smartgw.transport.http2_fields import OutgoingFields
 from smartgw.transport.upstream.fair_queue import Shares
 from smartgw.transport.upstream.http1_client import UpstreamConnection
 from smartgw.transport.upstream.http2_client import (
@@ -21,6 +27,7 @@ from smartgw.transport.upstream.http2_client import (
 )
 from smartgw.transport.upstream.pool import HostPool, PoolEndpoint, Pools
 from smartgw_hosts.http.http2_session import CANCEL, NO_ERROR, SessionStream
+from smartgw_hosts.tunnel import inventory
 from smartgw_hosts.tunnel.windows import (
     INITIAL_WINDOW_BYTES,
     MAX_STREAMS,
@@ -53,8 +60,12 @@ class TunnelClient(Http2Client):
     """A tunnel. The host receives the list of replicas first, and requests only after it responds.
 
     Attributes:
+        agent: the tunnel carries the requests of the host's containers.
         boot: the boot number of the host's process.
         end: why the tunnel has ended or is ending.
+        max_requests: maximum number of requests of the host, or of each of its containers.
+            Long-lived streams do not count.
+        on_polled: receives the result of each poll, and None when the tunnel becomes ready.
         round_trip: seconds between the last PING and its reply, 0 before the first.
     """
 
@@ -63,7 +74,7 @@ class TunnelClient(Http2Client):
         "_check_started",
         "_deferred_resets",
         "_holder",
-        "_max_requests",
+        "_inventory",
         "_missed",
         "_next_ping",
         "_pinged",
@@ -71,8 +82,11 @@ class TunnelClient(Http2Client):
         "_replicas_pending",
         "_sending_replicas",
         "_tunnel_owner",
+        "agent",
         "boot",
         "end",
+        "max_requests",
+        "on_polled",
         "round_trip",
     )
 
@@ -89,8 +103,10 @@ class TunnelClient(Http2Client):
 
         Args:
             replicas: the body of the request that sends the list of replicas.
-            max_requests: maximum number of requests, not counting long-lived streams.
         """
+        self.agent = admitted.agent
+        self.max_requests = max_requests
+        self.on_polled: Callable[[bytes | None], None] | None = None
         self.boot = admitted.boot
         self.end = TunnelEnd.LOST
         self.round_trip = 0.0
@@ -99,7 +115,7 @@ class TunnelClient(Http2Client):
         self._next_ping = 0.0
         self._holder = admitted.holder
         self._deferred_resets: dict[SessionStream, int] = {}
-        self._max_requests = max_requests
+        self._inventory: InventoryStream | None = None
         self._missed = 0
         self._pinged = 0.0
         self._replicas = replicas
@@ -135,7 +151,56 @@ class TunnelClient(Http2Client):
     @property
     def is_busy(self) -> bool:
         """Whether the tunnel has reached its request limit. Long-lived streams do not count."""
-        return len(self.streams) - len(self.long_lived) >= self._max_requests
+        return len(self.streams) - len(self.long_lived) >= self.max_requests
+
+    # ---- an agent's containers (13.31) ----
+
+    @property
+    def free_streams(self) -> int:
+        """The number of streams that the host still allows."""
+        return self._max_streams - len(self.streams)
+
+    def container_stream(self, pool: "ContainerPool") -> "ContainerStream":
+        """Return a stream for a request to a container. Call `can_open_stream` first."""
+        return ContainerStream(self, self._h2, pool)
+
+    def became_long_lived(self, stream: ClientStream) -> None:
+        if isinstance(stream, ContainerStream):
+            stream.mark_long_lived()
+        super().became_long_lived(stream)
+
+    def poll(self, body: bytes) -> None:
+        """Ask the agent for its next inventory. A poll that is still open ends without a result."""
+        self._cancel_poll()
+        if self.accepts_requests and self._h2.can_send_request:
+            self._inventory = InventoryStream(self, self._h2)
+            self.own_streams = 1
+            self._inventory.send(b"POST", inventory.PATH, body)
+        else:
+            self.leave()
+            self._report_poll(None)
+
+    def poll_ended(self, stream: "InventoryStream", body: bytes | None) -> None:
+        """Report the result of a poll, unless another poll has replaced it."""
+        if stream is self._inventory:
+            self._cancel_poll()
+            self._report_poll(body)
+
+    def _report_poll(self, body: bytes | None) -> None:
+        if self.on_polled is not None:
+            self.on_polled(body)
+
+    def _cancel_poll(self) -> None:
+        stream = self._inventory
+        if stream is not None:
+            self._inventory = None
+            self.own_streams = 0
+            self.cancel(stream)
+
+    def leave(self) -> None:
+        super().leave()
+        if self._inventory is not None:
+            self.poll_ended(self._inventory, None)  # an open poll would keep the tunnel open
 
     # ---- replicas ----
 
@@ -154,7 +219,7 @@ class TunnelClient(Http2Client):
         if self._replicas_pending and not self._sending_replicas and self._h2.can_send_request:
             self._replicas_pending = False
             self._sending_replicas = True
-            ReplicasStream(self, self._h2).send_replicas(self._replicas)
+            ReplicasStream(self, self._h2).send(b"PUT", _REPLICAS_PATH, self._replicas)
             if not self.ready:
                 self.deadline = self.loop.time() + _HANDSHAKE_TIMEOUT
 
@@ -164,6 +229,7 @@ class TunnelClient(Http2Client):
         if not self.ready:
             super().mark_ready()
             self._tunnel_owner.joined(self)
+            self._report_poll(None)
         self._send_pending_replicas()
 
     # ---- liveness (13.7) ----
@@ -171,6 +237,8 @@ class TunnelClient(Http2Client):
     def data_received(self, data: bytes) -> None:
         self._missed = 0
         super().data_received(data)
+        if self._draining and self._inventory is not None:
+            self.leave()
 
     def expire(self, now: float) -> None:
         if self._closing or not self.ready or self._missed >= _MAX_MISSED_PINGS:
@@ -229,6 +297,8 @@ class TunnelClient(Http2Client):
         if self.end is TunnelEnd.LOST and self._draining:
             self.end = TunnelEnd.DRAINED
         self._deferred_resets.clear()
+        self._inventory = None
+        self.on_polled = None
         super().connection_lost(exc)
 
     # ---- requests that clients cancel (13.10) ----
@@ -253,8 +323,8 @@ class TunnelClient(Http2Client):
             self.cancel(stream, error)
 
 
-class ReplicasStream(ClientStream):
-    """The request that sends a host the list of all gateway replicas (contract 13.6)."""
+class ControlStream(ClientStream):
+    """A request with a JSON body that the gateway itself sends to a host."""
 
     __slots__ = ("_tunnel",)
 
@@ -270,23 +340,93 @@ class ReplicasStream(ClientStream):
     def unanswered(self) -> Exchange | None:
         return None
 
-    def send_replicas(self, replicas: bytes) -> None:
+    def send(self, method: bytes, path: bytes, body: bytes) -> None:
+        """Send the whole request."""
         fields = [
-            (b":method", b"PUT"),
+            (b":method", method),
             (b":scheme", b"http"),
             (b":authority", b"smartgw"),
-            (b":path", _REPLICAS_PATH),
+            (b":path", path),
             (b"content-type", b"application/json"),
-            (b"content-length", b"%d" % len(replicas)),
+            (b"content-length", b"%d" % len(body)),
         ]
         self.number = self._client.begin(self, fields, False)
-        self._h2.send_data(self.number, replicas, end_stream=True)
+        self._h2.send_data(self.number, body, end_stream=True)
+
+
+class ReplicasStream(ControlStream):
+    """The request that sends a host the list of all gateway replicas (contract 13.6)."""
+
+    __slots__ = ()
 
     def take_head(self, fields: tuple[tuple[bytes, bytes], ...], done: bool) -> None:
         """Ignore the response head, because any response is accepted."""
 
     def closed(self, error: int) -> None:
         self._tunnel.replicas_acknowledged()
+
+
+class InventoryStream(ControlStream):
+    """The long poll for an agent's next list of containers (contract 13.31)."""
+
+    __slots__ = ("_body",)
+
+    def __init__(self, tunnel: TunnelClient, h2: ngh2.Connection) -> None:
+        super().__init__(tunnel, h2)
+        self._body = bytearray()
+
+    def take_head(self, fields: tuple[tuple[bytes, bytes], ...], done: bool) -> None:
+        if done or fields[0][1] != b"200":
+            self._tunnel.poll_ended(self, None)
+
+    def take_body(self, payload: bytes, done: bool) -> None:
+        self._tunnel.consume(self, len(payload))
+        # One excess byte is enough for the parser to report the size.
+        self._body += payload[: inventory.MAX_INVENTORY_BYTES + 1 - len(self._body)]
+        if done or len(self._body) > inventory.MAX_INVENTORY_BYTES:
+            self.take_end([])
+
+    def take_end(self, trailers: list[bytes]) -> None:
+        body, self._body = bytes(self._body), bytearray()
+        self._tunnel.poll_ended(self, body)
+
+    def closed(self, error: int) -> None:
+        self._tunnel.poll_ended(self, None)
+
+
+class ContainerStream(ClientStream):
+    """A request to a container. It counts against the container's share while it is open.
+
+    Attributes:
+        holder: the tenant and the app that the stream is charged to.
+    """
+
+    __slots__ = ("_pool", "holder")
+
+    def __init__(self, tunnel: TunnelClient, h2: ngh2.Connection, pool: "ContainerPool") -> None:
+        super().__init__(tunnel, h2)
+        self.speaks_grpc = pool.http2
+        self.holder = pool.holder
+        self._pool = pool
+
+    def send_head(self, fields: OutgoingFields, done: bool) -> None:
+        super().send_head([*fields, *self._pool.headers], done)
+        self._pool.add_stream(self)
+
+    def mark_long_lived(self) -> None:
+        """Stop counting the stream as a request of its container."""
+        self._pool.requests.discard(self)
+
+    def count_relay(self, change: int) -> None:
+        self._pool.count_relay(change)
+
+    def closed(self, error: int) -> None:
+        self._pool.remove_stream(self)
+        super().closed(error)
+
+    def lost(self, reason: Reason, detail: str) -> None:
+        self._pool.remove_stream(self)
+        super().lost(reason, detail)
 
 
 _NO_TUNNEL = "the host has no tunnel to this worker"
@@ -299,13 +439,21 @@ class TunnelPool(HostPool):
 
     A host without a tunnel is marked as suspect. Requests wait for it to reconnect only if no other
     host can serve them.
+
+    Attributes:
+        containers: the pools of an agent's containers.
+        waiting_containers: those of them that may have requests waiting for a tunnel.
+        share: the streams that an agent's containers hold, by tenant and app.
     """
 
-    __slots__ = ("_reconnect_deadline", "_tunnels")
+    __slots__ = ("_reconnect_deadline", "_tunnels", "containers", "share", "waiting_containers")
 
     def __init__(self, pools: Pools, host: HostEntry) -> None:
         super().__init__(pools, host)
         self.tunneled = True
+        self.containers: dict[ContainerPool, None] = {}
+        self.waiting_containers: dict[ContainerPool, None] = {}
+        self.share = FairShare()
         self._tunnels: dict[TunnelClient, None] = {}
         self._reconnect_deadline = 0.0
         self._await_reconnect(pools.tunnels_due)
@@ -316,15 +464,33 @@ class TunnelPool(HostPool):
         stream = self._stream()
         if stream is not None:
             return stream
-        self._check_tunnels()
-        if self.last_error and self.pools.loop.time() < self._reconnect_deadline:
-            self.waiting.add(exchange)
-        elif self.last_error:
+        self.queue_or_fail(exchange, self)
+        return None
+
+    def queue_or_fail(self, exchange: Exchange, pool: HostPool) -> None:
+        """Handle a request that got no stream from `pool`, which is this pool or a container's."""
+        if not self.is_disconnected():
+            exchange.exceeded_limit = pool.reached_limit()
+            self.pools.handler.attempt_failed(exchange, Reason.SATURATED)
+        elif self.has_given_up():
             self.pools.handler.attempt_failed(exchange, Reason.NO_UPSTREAM)
         else:
-            exchange.exceeded_limit = self.reached_limit()
-            self.pools.handler.attempt_failed(exchange, Reason.SATURATED)
-        return None
+            pool.waiting.add(exchange)
+            if isinstance(pool, ContainerPool):
+                self.waiting_containers[pool] = None
+
+    def is_disconnected(self) -> bool:
+        """Return whether no tunnel accepts requests."""
+        self._check_tunnels()
+        return bool(self.last_error)
+
+    def has_given_up(self) -> bool:
+        """Return whether requests no longer wait for a disconnected host to reconnect."""
+        return self.pools.loop.time() >= self._reconnect_deadline
+
+    def agent_tunnels(self) -> list[TunnelClient]:
+        """Return the tunnels that accept requests for containers."""
+        return [tunnel for tunnel in self._tunnels if tunnel.agent and tunnel.accepts_requests]
 
     def reached_limit(self) -> CapacityLimit | None:
         if self.last_error:
@@ -348,13 +514,15 @@ class TunnelPool(HostPool):
 
     def is_ejected(self) -> bool:
         """Return whether a request would be refused now."""
-        self._check_tunnels()
-        if self.last_error:
-            return self.pools.loop.time() >= self._reconnect_deadline
+        if self.is_disconnected():
+            return self.has_given_up()
         return not any(tunnel.has_stream for tunnel in self._tunnels)
 
     def stream_available(self) -> None:
         """Assign free streams to the requests that have been waiting for a tunnel."""
+        if self.waiting_containers:
+            for container in list(self.waiting_containers):
+                container.serve_waiting()
         while (exchange := self.waiting.first(_NO_SHARES, 1)) is not None:
             stream = self._stream()
             if stream is None:
@@ -373,8 +541,7 @@ class TunnelPool(HostPool):
 
     def joined(self, tunnel: TunnelClient) -> None:
         """Start using a new tunnel, and drain the tunnels from the host's earlier processes."""
-        self.suspect = False
-        self.last_error = ""
+        self._set_state(suspect=False, error="")
         for other in list(self._tunnels):
             if other.boot < tunnel.boot:
                 other.finish(TunnelEnd.REPLACED)
@@ -394,19 +561,33 @@ class TunnelPool(HostPool):
             self._await_reconnect()
 
     def _await_reconnect(self, at_least_until: float = 0.0) -> None:
-        self.suspect = True
-        self.last_error = _NO_TUNNEL
+        self._set_state(suspect=True, error=_NO_TUNNEL)
         loop = self.pools.loop
         self._reconnect_deadline = max(loop.time() + RECONNECT_SECONDS, at_least_until)
         loop.call_at(self._reconnect_deadline, self._give_up)
 
     def _give_up(self) -> None:
-        if self.last_error and self.pools.loop.time() >= self._reconnect_deadline:
+        if self.last_error and self.has_given_up():
             self.fail_waiting(Reason.NO_UPSTREAM)
+            containers, self.waiting_containers = self.waiting_containers, {}
+            for container in containers:
+                container.fail_waiting(Reason.NO_UPSTREAM)
+
+    def _set_state(self, *, suspect: bool, error: str) -> None:
+        """Set the health of the tunnels, which applies to all containers too."""
+        if (suspect, error) != (self.suspect, self.last_error):
+            self.suspect = suspect
+            self.last_error = error
+            self._update_containers()
+
+    def _update_containers(self) -> None:
+        for container in self.containers:
+            container.suspect = self.suspect
+            container.last_error = self.last_error
 
     @property
     def in_use(self) -> bool:
-        return bool(self.outstanding or self._tunnels)
+        return bool(self.outstanding or self._tunnels or self.containers)
 
     def retire(self, abort: bool) -> None:
         """Send the host no more requests. Its tunnels stay open, unless it lost its enrollment."""
@@ -441,12 +622,163 @@ class TunnelPool(HostPool):
 
     def on_unresponsive(self, tunnel: TunnelClient) -> None:
         """Retry the requests of an unresponsive tunnel elsewhere, where that is safe."""
-        self.deprioritize()
+        if self.deprioritize():
+            self._update_containers()
         self.pools.retry_elsewhere(list(tunnel.streams.values()))
 
     def _clear_suspect(self) -> None:
-        self.suspect = bool(self.last_error)
+        self._set_state(suspect=bool(self.last_error), error=self.last_error)
 
     def count_relay(self, change: int) -> None:
         """Add `change` to the number of open relays: 1 when a relay starts, -1 when it ends."""
         self.outstanding += change
+
+
+class ContainerPool(HostPool):
+    """The requests to one container, which travel on its agent's tunnels.
+
+    Load, failures and the request limit are the container's own. The streams that the agent allows
+    are shared fairly, so that a slow container, app or tenant always leaves some for the others.
+
+    Attributes:
+        holder: the tenant and the app of the latest request.
+        headers: the headers that tell the agent where a request goes.
+        requests: the open streams that are not long-lived.
+    """
+
+    __slots__ = ("_agent", "_name", "_streams", "headers", "holder", "requests")
+
+    def __init__(self, pools: Pools, host: HostEntry, agent: TunnelPool, name: str) -> None:
+        super().__init__(pools, host)
+        self.tunneled = True
+        self.suspect = agent.suspect
+        self.last_error = agent.last_error
+        self.holder = "", ""
+        self.headers: list[tuple[bytes, bytes]] = []
+        self.requests: set[ContainerStream] = set()
+        self._agent = agent
+        self._name = name.encode()
+        self._streams: dict[ContainerStream, None] = {}
+        agent.containers[self] = None
+
+    # ---- requests ----
+
+    def acquire(self, exchange: Exchange) -> UpstreamStream | None:
+        stream = self._stream(exchange)
+        if stream is None:
+            self._agent.queue_or_fail(exchange, self)
+        return stream
+
+    def _stream(self, exchange: Exchange) -> UpstreamStream | None:
+        """Return a stream on the least loaded tunnel, or None if the container may not have one."""
+        app_id = exchange.app_id
+        if app_id != self.holder[1]:
+            self.headers = [
+                (inventory.APP_HEADER, inventory.app_header_value(app_id)),
+                (inventory.CONTAINER_HEADER, self._name),
+            ]
+        self.holder = exchange.tenant, app_id
+        while (tunnel := self._next_tunnel()) is not None:
+            # A tunnel that turns out to be closed is skipped in the next round.
+            if tunnel.can_open_stream():
+                return tunnel.container_stream(self)
+        return None
+
+    def _next_tunnel(self) -> TunnelClient | None:
+        best: TunnelClient | None = None
+        free = 0
+        max_requests = 0
+        for tunnel in self._agent.agent_tunnels():
+            free += max(0, tunnel.free_streams)
+            max_requests += tunnel.max_requests
+            if best is None or tunnel.free_streams > best.free_streams:
+                best = tunnel
+        held = self._agent.share.usage(self.holder[0], self.holder[1]) + len(self._streams)
+        return best if len(self.requests) < max_requests and held < free else None
+
+    def reached_limit(self) -> CapacityLimit | None:
+        if self.last_error:
+            return None
+        max_requests = sum([tunnel.max_requests for tunnel in self._agent.agent_tunnels()])
+        busy = len(self.requests) >= max_requests
+        return CapacityLimit.TUNNEL_STREAMS if busy else CapacityLimit.HOST_STREAMS
+
+    def is_ejected(self) -> bool:
+        """Return whether a request would be refused now."""
+        if self.retired:
+            return True
+        if self._agent.is_disconnected():
+            return self._agent.has_given_up()
+        return self._next_tunnel() is None
+
+    def serve_waiting(self) -> None:
+        """Assign free streams to the requests that have been waiting for a tunnel."""
+        while (exchange := self.waiting.first(_NO_SHARES, 1)) is not None:
+            stream = self._stream(exchange)
+            if stream is None:
+                return
+            self.waiting.take(exchange)
+            self.pools.handler.stream_ready(exchange, stream)
+        self._agent.waiting_containers.pop(self, None)
+
+    def dial(self) -> None:
+        """Do nothing, because the agent opens the connections."""
+
+    # ---- streams ----
+
+    def add_stream(self, stream: ContainerStream) -> None:
+        """Count a stream that has been opened."""
+        self._streams[stream] = None
+        self.requests.add(stream)
+        self._agent.share.add(stream.holder[0], stream.holder[1])
+
+    def remove_stream(self, stream: ContainerStream) -> None:
+        """Stop counting a stream. Unknown streams are ignored."""
+        if stream in self._streams:
+            del self._streams[stream]
+            self.requests.discard(stream)
+            self._agent.share.remove(stream.holder[0], stream.holder[1])
+            self.pools.forget_if_unused(self)
+
+    def count_relay(self, change: int) -> None:
+        """Add `change` to the number of open relays: 1 when a relay starts, -1 when it ends."""
+        self.outstanding += change
+        self.pools.forget_if_unused(self)
+
+    def streams(self, endpoint: PoolEndpoint) -> list[UpstreamStream]:
+        return list(self._streams)
+
+    # ---- lifecycle ----
+
+    @property
+    def last_response(self) -> float:
+        return self._agent.last_response
+
+    def check_liveness(self, now: float) -> float:
+        return self._agent.check_liveness(now)
+
+    @property
+    def in_use(self) -> bool:
+        return bool(self.outstanding or self._streams)
+
+    def retire(self, abort: bool) -> None:
+        """Send the container no more requests. With `abort`, end those that it has."""
+        super().retire(abort=False)
+        if abort:
+            for stream in list(self._streams):
+                stream.abort_all()
+
+    def forgotten(self) -> None:
+        self._agent.containers.pop(self, None)
+        self._agent.waiting_containers.pop(self, None)
+        self.pools.forget_if_unused(self._agent)
+
+
+def create_tunnel_pool(pools: Pools, host: HostEntry) -> HostPool:
+    """Return a new pool for a tunnel host or for one of an agent's containers."""
+    agent_id, name = inventory.split_host_id(host.host_id)
+    if not name:
+        return TunnelPool(pools, host)
+    agent = pools.matching_pool(HostEntry(agent_id, TUNNEL, host.key, weight=1))
+    assert isinstance(agent, TunnelPool)
+    return ContainerPool(pools, host, agent, name)

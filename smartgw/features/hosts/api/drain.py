@@ -17,7 +17,7 @@ from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
 from smartgw.features.hosts.api.hosts import HostsApi, unknown_host
 from smartgw.features.hosts.known_hosts import KnownHosts
-from smartgw.features.hosts.records import DRAINS, MAX_DRAINS, HostDrain
+from smartgw.features.hosts.records import DRAINS, MAX_DRAINS, HostDrain, HostId
 from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
 
 CONFIRM_SECONDS: Final = 5.0
@@ -27,10 +27,13 @@ CONFIRM_SECONDS: Final = 5.0
 class DrainWrite(models.Model):
     """The gateway or host to drain or undrain."""
 
-    host: models.Id | None = Field(
+    host: HostId | None = Field(
         default=None,
         examples=["shop-1"],
-        description="The host to drain. Omit it to drain the gateway.",
+        description=(
+            "The host to drain. Draining an agent drains all of its containers. Omit the host to "
+            "drain the gateway."
+        ),
     )
     cluster: models.Id | None = Field(
         default=None,

@@ -5,6 +5,7 @@ import json
 import os
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from smartgw.base.client_ip import client_ip_key, parse_client_ip
@@ -26,6 +27,8 @@ from smartgw.routing.tunnels import (
     EndedTunnel,
     HandshakeNonce,
     HandshakeRequest,
+    PollCommand,
+    PollResult,
     RefusedTunnel,
     TunnelReplica,
 )
@@ -61,6 +64,9 @@ CHECK_IN: Final = Call[HandshakeRequest, bytes | RefusedTunnel]("check in")
 """Returns the body of the response to a host's check-in (contract 13.29)."""
 NOTICE: Final = Event[tuple[str, str]]("placement notice")
 """A host ID and the new notice of placements for that host (contract 4.9)."""
+POLL: Final = Event[PollCommand]("poll agent")
+POLLED: Final = Call[PollResult, None]("agent polled")
+"""A call instead of an event, so that large inventories reach the control plane one at a time."""
 ENDED: Final = Event[EndedTunnel]("tunnel ended")
 ROUND_TRIPS: Final = Event[tuple[str, Mapping[int, float]]]("tunnel round trips")
 """Reports a replica ID and the round-trip time in seconds of each of its tunnels, keyed by tunnel
@@ -135,6 +141,8 @@ class Tunnels(Extension):
         self._next_pause_at = 0.0
         self._windows = WindowBudget()
         self._handshakes: set[asyncio.Task[None]] = set()
+        self._poll_results: dict[int, PollResult] = {}
+        self._reporting: asyncio.Task[None] | None = None
         self._tunnels: dict[int, TunnelClient] = {}
         self._notices: dict[int, tuple[str, str]] = {}
         self._count = 0
@@ -146,6 +154,7 @@ class Tunnels(Extension):
         plane.handlers.subscribe(REPLICAS, self._set_replicas)
         plane.handlers.subscribe(CLUSTERS, self._set_keys)
         plane.handlers.subscribe(NOTICE, self._set_notice)
+        plane.handlers.subscribe(POLL, self._poll)
         plane.handlers.subscribe(HANDOVER_BEGAN, self._expect_hosts)
 
     def configure(self, settings: Settings) -> None:
@@ -200,7 +209,32 @@ class Tunnels(Extension):
             self._rtt_timer.cancel()
         await cancel_and_wait(*self._handshakes)
         for tunnel in list(self._tunnels.values()):
+            tunnel.on_polled = None
             tunnel.finish(TunnelEnd.DRAINED)
+        await cancel_and_wait(self._reporting)
+
+    # ---- agents' inventories (13.31) ----
+
+    def _poll(self, command: PollCommand) -> None:
+        tunnel = self._tunnels.get(command.number)
+        if tunnel is not None and command.replica_id == self._replica_id:
+            tunnel.poll(command.body)
+
+    def _on_polled(self, host_id: str, number: int, body: bytes | None) -> None:
+        self._poll_results[number] = PollResult(
+            host_id=host_id,
+            replica_id=self._replica_id,
+            number=number,
+            body=body,
+            usable=self._tunnels[number].accepts_requests,
+        )
+        if self._reporting is None or self._reporting.done():
+            self._reporting = self.pools.loop.create_task(self._report_polls(), name="inventories")
+
+    async def _report_polls(self) -> None:
+        while self._poll_results:
+            oldest = next(iter(self._poll_results))
+            await self._control.call(POLLED, self._poll_results.pop(oldest))
 
     # ---- handshakes ----
 
@@ -319,6 +353,8 @@ class Tunnels(Extension):
             max_requests=self._max_streams,
         )
         accepted.tunnel = self._tunnels[number] = tunnel
+        if admitted.agent:
+            tunnel.on_polled = partial(self._on_polled, admitted.host_id, number)
         pool.add(tunnel)
         if self._rtt_timer is None:
             self._report_round_trips()
@@ -337,6 +373,7 @@ class Tunnels(Extension):
         """Forget a tunnel that has closed."""
         self._tunnels.pop(number, None)
         self._notices.pop(number, None)
+        self._poll_results.pop(number, None)
         self._control.notify(ENDED, EndedTunnel(self._replica_id, number, reason))
         self.pools.assign_free_slots()
 
