@@ -1,0 +1,92 @@
+"""13.32: the labels that Docker containers and Kubernetes Services share."""
+
+import pytest
+
+from smartgw_hosts.containers.labels import NETWORK_LABEL, LabelError, Labels, parse_labels
+from smartgw_hosts.containers.model import Container
+
+
+def test_all_labels_reach_the_container() -> None:
+    labels = parse_labels(
+        {
+            "smartgw.app": "shop",
+            "smartgw.port": "3000",
+            "smartgw.network": "backend",
+            "smartgw.version": "2.0",
+            "smartgw.weight": "5",
+            "smartgw.http2": "True",
+            "smartgw.health-path": "/healthz",
+            "smartgw.host-header": "localhost:3000",
+            "smartgw.hostnames": "Shop.example.com, www.example.com,shop.example.com",
+            "smartgw.deployment": "canary",
+            "other": "",
+        }
+    )
+    assert labels is not None
+    assert (labels.port, labels.network) == (3000, "backend")
+    assert labels.container(name="a", address=("10.0.0.1", 1), source="s") == Container(
+        name="a",
+        app="shop",
+        address=("10.0.0.1", 1),
+        source="s",
+        version="2.0",
+        weight=5,
+        http2=True,
+        health_path="/healthz",
+        host_header="localhost:3000",
+        hostnames=("shop.example.com", "www.example.com"),
+        deployment="canary",
+    )
+
+
+def test_only_the_app_is_required() -> None:
+    assert parse_labels({"io.smartgw.builder": "x"}) is None
+    assert parse_labels({"smartgw.app": "a", "smartgw.port": "http"}) == Labels("a", port="http")
+    with pytest.raises(LabelError, match=r"smartgw\.app is missing"):
+        parse_labels({"smartgw.port": "80"})
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("app", ""),
+        ("app", "Shop"),
+        ("app", "shop.example.com"),
+        ("app", "shop\n"),
+        ("port", "0"),
+        ("port", "65536"),
+        ("port", "80/tcp"),
+        ("port", "٨٠"),
+        ("weight", "0"),
+        ("weight", "9" * 5000),
+        ("version", "\ud800"),
+        ("http2", "yes"),
+        ("health-path", "healthz"),
+        ("health-path", "/ HTTP/1.1\r\nX: y"),
+        ("host-header", "a\r\nX: y"),
+        ("hostnames", ""),
+        ("hostnames", "https://example.com"),
+        ("hostnames", "10.0.0.1"),
+        ("hostnames", ",".join(f"n{number}.example" for number in range(17))),
+        ("deployment", "a/b"),
+    ],
+    ids=lambda text: ascii(text[:12]),
+)
+def test_an_invalid_value_is_reported_safely(name: str, value: str) -> None:
+    with pytest.raises(LabelError, match=rf"^label smartgw\.{name} is [ -~]{{1,250}}\Z"):
+        parse_labels({"smartgw.app": "shop", f"smartgw.{name}": value})
+
+
+@pytest.mark.parametrize(
+    ("label", "advice"),
+    [
+        ("smartgw.health_path", "did you mean smartgw.health-path?"),
+        ("SmartGW.App", "did you mean smartgw.app?"),
+        ("smartgw.tls", "the labels are smartgw.app, smartgw.port, smartgw.version"),
+        (NETWORK_LABEL, "the labels are"),
+    ],
+)
+def test_an_unknown_label_is_never_ignored(label: str, advice: str) -> None:
+    with pytest.raises(LabelError) as raised:
+        parse_labels({label: "x"}, unsupported=[NETWORK_LABEL])
+    assert advice in str(raised.value)
