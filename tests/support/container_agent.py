@@ -2,8 +2,9 @@
 
 import asyncio
 import contextlib
+import json
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -13,12 +14,39 @@ from smartgw_hosts.tunnel.agent import Superseded
 from smartgw_hosts.tunnel.inventory import container_host_id, container_name
 from tests.support.gateway import Gateway, identity_of, wait_until
 from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import Upstream
+from tests.support.upstreams import Connection, Request, Script, Upstream, per_request
 
 
 def container(name: str, app: str, upstream: Upstream, **labels: Any) -> Container:
     """Return a container that is served by `upstream`."""
     return Container(name, app, ("127.0.0.1", upstream.port), f"container {name}", **labels)
+
+
+def listing_engine(**labels: Mapping[str, str]) -> Script:
+    """Return a Docker API that lists fixed containers on the host network, given by name."""
+    documents: dict[str, object] = {
+        "/info": {},
+        "/containers/json": [{"Id": name, "Labels": own} for name, own in labels.items()],
+    }
+    for name, own in labels.items():
+        documents[f"/containers/{name}/json"] = {
+            "Name": f"/{name}",
+            "Config": {"Labels": own},
+            "State": {"Running": True, "Status": "running", "StartedAt": "2026-01-01T00:00:00Z"},
+            "HostConfig": {"NetworkMode": "host"},
+            "NetworkSettings": {},
+        }
+
+    def respond(connection: Connection, request: Request) -> None:
+        path = request.raw_target.decode().partition("?")[0]
+        if path == "/events":
+            connection.send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
+        elif path in documents:
+            connection.reply(json.dumps(documents[path]).encode())
+        else:
+            connection.reply(b"", "404 Not Found")
+
+    return per_request(respond)
 
 
 class ScriptedAgent:

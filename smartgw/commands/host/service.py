@@ -221,7 +221,8 @@ def _engine_access(url: str) -> list[str]:
         OSError: The engine's socket does not exist.
         CommandError: Only the socket's owner may use it.
     """
-    lines = [f"Environment={systemd.quote(f'DOCKER_HOST={url}')}"]
+    setting = f"DOCKER_HOST={url.replace('http://', 'tcp://', 1)}"
+    lines = [f"Environment={systemd.quote(setting)}"]
     if not url.startswith("unix://"):
         return lines
     path = Path(url.removeprefix("unix://"))

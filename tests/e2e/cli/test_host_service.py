@@ -5,16 +5,20 @@ import os
 import shlex
 import shutil
 import subprocess
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from smartgw.cli import systemd
 from smartgw.commands.host import service
 from smartgw.commands.main import main
 from smartgw_hosts.joining.token import JoinToken
 from tests.e2e.cli.test_host_tunnel import TunnelSetup, join_string, smartgw, tunnel_setup
+from tests.support.container_agent import listing_engine
 from tests.support.gateway import BASE_DOMAIN, wait_until
+from tests.support.upstreams import Upstream
 
 __all__ = ["tunnel_setup"]
 
@@ -99,6 +103,70 @@ def test_the_installed_command_serves_the_app(
     assert calls.read_text().count(f"disable --now {first.name}") == 1
     assert list(service.UNITS.glob("*.service")) == [second.unit]
     assert list(service.STATE.iterdir()) == [second.directory]
+
+
+def test_the_docker_agent_is_checked_and_installed(
+    tunnel_setup: TunnelSetup, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """13.32: the check names a wrong label, and the unit's command serves the other container."""
+    token = join_string(tunnel_setup, capsys, "--docker", "--app", "boxed-*")
+    labels = {"smartgw.app": "boxed-shop", "smartgw.port": str(tunnel_setup.app.port)}
+    with closing(Upstream(listing_engine(shop=labels, typo={"smartgw.ap": "x"}))) as engine:
+        monkeypatch.setenv("DOCKER_HOST", f"tcp://127.0.0.1:{engine.port}")
+        installed = install(capsys, "--docker", "--join", token)
+        assert main(["host", "--docker", "--join", token, "--check"]) == 1
+        output = capsys.readouterr().out
+        assert "containers ready: 1; apps: boxed-shop" in output
+        assert "accepts this host" in output
+        assert "container typo: unknown label 'smartgw.ap'; did you mean smartgw.app?" in output
+
+        unit = installed.unit.read_text()
+        (setting,) = shlex.split(unit.partition("\nEnvironment=")[2].partition("\n")[0])
+        monkeypatch.delenv("DOCKER_HOST")
+        with subprocess.Popen(["env", setting, *command_of(installed)], cwd="/") as process:
+            try:
+                wait_until(lambda: tunnel_setup.serves(f"boxed-shop.{BASE_DOMAIN}"))
+            finally:
+                process.terminate()
+        assert process.returncode == 0
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="changing a file's group requires root")
+def test_the_docker_agent_joins_the_sockets_group_but_never_roots(
+    tunnel_setup: TunnelSetup,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    argv = ("--docker", "--join", join_string(tunnel_setup, capsys, "--docker", "--app", "group"))
+    socket = tmp_path / "docker.sock"
+    socket.touch()
+    socket.chmod(0o660)
+    monkeypatch.setenv("DOCKER_HOST", f"unix://{socket}")
+    monkeypatch.setattr(systemd, "is_hidden", lambda _: False)
+    assert main(["host", *argv, "--install"]) == 1
+    assert "could not use" in " ".join(capsys.readouterr().err.split())
+    os.chown(socket, 0, 997)
+    assert "\nSupplementaryGroups=997\n" in install(capsys, *argv).unit.read_text()
+
+
+@pytest.mark.parametrize(
+    ("argv", "message"),
+    [
+        (["--docker", "--kubernetes"], "either --docker or --kubernetes"),
+        (["--docker", "http://127.0.0.1:3000"], "set the label smartgw.port"),
+        (["--docker", "--http2"], "set the label smartgw.http2"),
+        (["--kubernetes", "--weight", "5"], "set the label smartgw.weight"),
+        (["--docker", "--listen", "127.0.0.1:9000"], "--listen cannot be used with --docker"),
+        (["--kubernetes", "--install"], "Helm chart"),
+    ],
+)
+def test_an_agent_rejects_the_options_that_it_cannot_honor(
+    argv: list[str], message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        main(["host", *argv])
+    assert message in " ".join(capsys.readouterr().err.split())
 
 
 def test_installing_again_restarts_only_after_a_change(

@@ -7,7 +7,7 @@ import signal
 import socket
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from http.client import HTTPConnection
 from pathlib import Path
@@ -23,11 +23,13 @@ from smartgw.features.apps.cli.options import WRITABLE_FIELDS
 from smartgw_hosts.ownership.clusters import owner
 from smartgw_hosts.protocol import enrollment
 from smartgw_hosts.protocol.ids import to_label
+from tests.support.container_agent import listing_engine
 from tests.support.demo import Demo, demo_request
 from tests.support.gateway import wait_until
 from tests.support.plain_app import EXPECTED_APP_RESULTS, PlainApp, exercise_app
 from tests.support.programs import SMARTGW, Program
 from tests.support.servers import WAIT_TIMEOUT, free_port
+from tests.support.upstreams import Upstream
 
 CLUSTERS = ("east", "north", "west")
 # Values from the shell environment must never be sent to a demo (10.1).
@@ -125,6 +127,26 @@ def test_one_command_serves_a_users_app(demo: Demo, tmp_path: Path, cluster: str
         port = demo.manifest()["clusters"][0]["http"].rpartition(":")[2]
         assert url == f"http://{name}.smart-app.localhost:{port}/", running.log
         assert used(demo, f"{name}.smart-app.localhost", name) == [EXPECTED_APP_RESULTS] * 3
+
+
+@pytest.mark.slow
+def test_the_docker_agent_needs_no_token(
+    demo: Demo, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """13.32: a labeled app takes writes through all gateways, even if it hashes elsewhere."""
+    name = name_owned_by("west", "labeled")
+    hostname = f"{name}.smart-app.localhost"
+    with PlainApp(name) as app:
+        labels = {"smartgw.app": name, "smartgw.port": app.url.rpartition(":")[2]}
+        with closing(Upstream(listing_engine(web=labels))) as engine:
+            monkeypatch.setenv("DOCKER_HOST", f"tcp://127.0.0.1:{engine.port}")
+            with host(tmp_path, "--docker", *demo_args(demo)) as running:
+                wait_until(
+                    lambda: all(status(demo, hostname, cluster) == 200 for cluster in CLUSTERS),
+                    description=lambda: running.log,
+                )
+                assert used(demo, hostname, name) == [EXPECTED_APP_RESULTS] * 3
+                assert running.stop() == 0
 
 
 def test_existing_app_settings_are_preserved(
