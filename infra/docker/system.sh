@@ -30,4 +30,4 @@ python3.11 -m compileall -q --invalidation-mode checked-hash -x sitecustomize us
 
 printf 'root:x:0:0::/root:\nsmartgw:x:10001:10001::/var/lib/smartgw:\n' > etc/passwd
 printf 'root:x:0:\nsmartgw:x:10001:\n' > etc/group
-install -d -o 10001 -g 10001 var/lib/smartgw
+install -d -o 10001 -g 10001 var/lib/smartgw tokens

@@ -124,12 +124,19 @@ _POLL_INTERVAL = 0.2
 
 
 def run(args: argparse.Namespace) -> int:
+    while True:
+        with suppress(token.Replaced):
+            return _start(argparse.Namespace(**vars(args)))
+
+
+def _start(args: argparse.Namespace) -> int:
     args.socket = None
     _fill_from_environment(args)
     if args.join and args.join_file:
         args.usage_error("pass either --join or --join-file")
-    args.join = args.join or args.join_file
     args.source = containers.source_name(args)
+    if args.join_file:
+        args.join = token.read_file(args)
     if args.install or args.uninstall:
         service.require_systemd(args)
     if args.uninstall:
@@ -537,13 +544,6 @@ def _listener(text: str) -> Address:
     return address(f"http://{text}")
 
 
-def _join_file(text: str) -> JoinToken:
-    try:
-        return JoinToken.parse(Path(text).read_text(errors="replace"))
-    except OSError as error:
-        raise ValueError(f"cannot read {text[:80]!a} ({error.strerror})") from None
-
-
 def _weight(text: str) -> int:
     if not text.isdigit() or int(text) not in WEIGHT_RANGE:
         raise ValueError(
@@ -742,7 +742,7 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
     (
         "join-file",
         "FILE",
-        argument_type(_join_file),
+        Path,
         None,
         "file with the token for --join, which keeps it out of the process list",
     ),

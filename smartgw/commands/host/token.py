@@ -1,19 +1,61 @@
 """`smartgw host --join`: derives a host's options from its join token (contract 13.5, 13.29)."""
 
 import argparse
+import asyncio
 import json
 import logging
+import signal
 import socket
+import sys
+import time
 from contextlib import suppress
 from dataclasses import replace
+from typing import Final
 
 from smartgw.cli.errors import CommandError
+from smartgw.cli.output import print_error
 from smartgw_hosts import keyfile
 from smartgw_hosts.joining.identity import ensure_identity
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.addresses import Address, parse_address
 
+_FILE_POLL_SECONDS: Final = 1.0
+
 _log = logging.getLogger("smartgw.host")
+
+
+class Replaced(Exception):
+    """The file that `--join-file` names contains a new token."""
+
+
+def read_file(args: argparse.Namespace) -> JoinToken:
+    """Read `--join-file`. Raises CommandError.
+
+    An agent waits for the file, because a gateway that starts at the same time may write it.
+    """
+    path = args.join_file
+    try:
+        if args.source and not (args.check or args.install or path.exists()):
+            print_error("smartgw host", f"waiting for a join token in {path}")
+            # The first process of a container ignores signals for which it has no handler.
+            signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+            while not path.exists():
+                time.sleep(_FILE_POLL_SECONDS)
+        return JoinToken.parse(path.read_text(errors="replace"))
+    except OSError as error:
+        raise CommandError(f"--join-file: cannot read {path} ({error.strerror})") from None
+    except ValueError as error:
+        raise CommandError(f"--join-file: {error}") from None
+
+
+async def watch_file(args: argparse.Namespace) -> None:
+    """Raise Replaced as soon as `--join-file` contains a token with another secret."""
+    while True:
+        await asyncio.sleep(_FILE_POLL_SECONDS)
+        with suppress(OSError, ValueError):
+            if JoinToken.parse(args.join_file.read_text()).secret != args.join.secret:
+                _log.info("%s contains a new token; joining again", args.join_file)
+                raise Replaced
 
 
 def listens(args: argparse.Namespace) -> bool:

@@ -20,9 +20,10 @@ from smartgw.commands.host.check import (
     print_steps,
     upstream_servers,
 )
-from smartgw.commands.host.token import print_url
+from smartgw.commands.host.token import print_url, watch_file
 from smartgw_hosts import keyfile
 from smartgw_hosts.joining.identity import beside, pin_file_for
+from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.tunnel.handshake import HandshakeReason
 from smartgw_hosts.write_guard import WriteGuard
 
@@ -131,13 +132,25 @@ async def serve(args: argparse.Namespace, agent: "TunnelClient", name: str) -> N
         async with agent:
             _log.info("%s: dialing %s", name, ", ".join(args.tunnel))
             try:
-                await agent.wait()
+                await _wait(args, agent)
             except Superseded as superseded:
                 # Exit with status 0. Otherwise a supervisor would restart this process, which would
                 # take the tunnels back from its replacement.
                 _log.warning("%s; exiting", superseded)
             finally:
                 _log.info("shutting down: waiting for in-flight requests to finish")
+
+
+async def _wait(args: argparse.Namespace, agent: "TunnelClient") -> None:
+    """Wait for the agent to end. Raises Superseded, or Replaced for a container agent."""
+    tasks = [asyncio.create_task(agent.wait())]
+    if args.source and args.join_file:
+        tasks.append(asyncio.create_task(watch_file(args)))
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        done.pop().result()
+    finally:
+        await cancel_and_wait(*tasks)
 
 
 async def _steps(args: argparse.Namespace) -> AsyncGenerator[CheckResult, None]:

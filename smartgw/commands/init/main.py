@@ -6,7 +6,9 @@ from pathlib import Path
 
 from smartgw.base.hostnames import canonical_hostname
 from smartgw.cli.parser import JSON, Command, argument, argument_type, check_cluster
+from smartgw.features.hosts.tokens import canonical_hostname_pattern
 from smartgw.features.installation.cli.options import ACME_OPTIONS, FOREGROUND, MACHINE_OPTIONS
+from smartgw_hosts.protocol.ids import check_app_id
 
 EXAMPLES = """\
 Checks this machine, creates keys and a configuration, and starts a gateway with its own NATS and
@@ -21,6 +23,7 @@ examples:
   smartgw init --domain apps.example.com --cluster east \\
     --public-address 203.0.113.7
   smartgw init --restore monday.backup --backup-key backup.key
+  smartgw init --domain apps.example.com --address gateway --token-store /tokens
 """
 
 
@@ -31,6 +34,11 @@ def run(args: argparse.Namespace) -> int:
         args.usage_error("--restore and --backup-key must be used together")
     if (args.dns_provider is None) != (args.dns_credentials is None):
         args.usage_error("--dns-provider and --dns-credentials must be used together")
+    if args.token_store is None and (args.agent_app or args.agent_hostname or args.auto_join):
+        args.usage_error("--agent-app, --agent-hostname and --auto-join need --token-store")
+    if args.auto_join and args.restore is not None:
+        args.usage_error("--auto-join cannot be used with --restore")
+    args.foreground = args.foreground or args.token_store is not None
     from smartgw.commands.init.run import initialize
 
     return initialize(args)
@@ -40,6 +48,12 @@ def _domain(text: str) -> str:
     domain = canonical_hostname(text.removeprefix("*."))
     canonical_hostname(f"api.{domain}")
     return domain
+
+
+def _token_store(text: str) -> str:
+    from smartgw.features.installation.machine.token_store import check_location
+
+    return check_location(text)
 
 
 COMMAND = Command(
@@ -87,6 +101,33 @@ COMMAND = Command(
             metavar="FILE",
             type=Path,
             help="with --restore: the key file that the first `smartgw init` created",
+        ),
+        argument(
+            "--token-store",
+            metavar="DIR",
+            type=argument_type(_token_store),
+            help="in a container: keep a join token for agents in DIR/agent, or with secret:NAME "
+            "in the Kubernetes Secret NAME-agent",
+        ),
+        argument(
+            "--agent-app",
+            metavar="PATTERN",
+            action="append",
+            type=argument_type(check_app_id),
+            help="apps that those agents may serve (repeatable; default: '*')",
+        ),
+        argument(
+            "--agent-hostname",
+            metavar="PATTERN",
+            action="append",
+            type=argument_type(canonical_hostname_pattern),
+            help="hostnames that their containers' labels may request (repeatable)",
+        ),
+        argument(
+            "--auto-join",
+            action="store_true",
+            help="form one installation with the machines that share the token store; the "
+            "machine whose ID ends in -0 creates it",
         ),
         FOREGROUND,
         *MACHINE_OPTIONS,

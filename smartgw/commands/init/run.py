@@ -2,6 +2,7 @@
 
 import argparse
 import asyncio
+import math
 import os
 import shlex
 import sys
@@ -14,9 +15,10 @@ from smartgw.cli.client import ApiClient, ApiEndpoint
 from smartgw.cli.errors import CommandError
 from smartgw.cli.local_gateway import machine_directory
 from smartgw.cli.output import print_error, print_result
-from smartgw.commands.init import recovery
+from smartgw.commands.init import container, recovery
 from smartgw.features.certificates.acme.accounts import LOCAL, candidate_cas
 from smartgw.features.certificates.cli import read_dns_credentials, set_dns_provider
+from smartgw.features.installation.addresses import is_name
 from smartgw.features.installation.cli.create import (
     acme_arguments,
     create_first_machine,
@@ -36,7 +38,7 @@ from smartgw.features.installation.cli.setup import (
 from smartgw.features.installation.machine import preflight, systemd
 from smartgw.features.installation.machine.backup_key import BackupKey
 from smartgw.features.installation.machine.directory import MachineDirectory
-from smartgw.features.installation.machine.start import start, wait_for_discovery
+from smartgw.features.installation.machine.start import START_SECONDS, start, wait_for_discovery
 from smartgw.features.installation.membership import Membership
 from smartgw.features.installation.records import Installation, Machine
 from smartgw_certs.dns_provider import DnsProvider, ProviderFailed
@@ -50,7 +52,10 @@ def initialize(args: argparse.Namespace) -> int:
     directory = directory_from(args)
     source = None if args.restore is None else recovery.read(args.restore, args.backup_key)
     provider = _read_dns_provider(args)
+    sharing = container.sharing_from(args)
     with reporting_write_errors(directory):
+        if sharing is not None and sharing.auto_join and directory.load() is None:
+            container.join_unless_first(args, directory, sharing.store)
         machine_id, membership = directory.load() or _set_up(args, directory, source)
     installation = membership.installation
     machine = membership.machine(machine_id)
@@ -67,6 +72,11 @@ def initialize(args: argparse.Namespace) -> int:
             **machine_arguments(args, directory, machine),
         },
     )
+    with reporting_write_errors(directory):
+        if sharing is None:
+            directory.token_sharing.unlink(missing_ok=True)
+        else:
+            sharing.save(directory)
 
     def on_ready(api: ApiEndpoint) -> None:
         if source is not None:
@@ -77,7 +87,9 @@ def initialize(args: argparse.Namespace) -> int:
             wait_for_discovery(api)  # the command returns, and `smartgw status` is likely next
         _print_summary(args, directory, installation, machine)
 
-    start(directory, on_ready, foreground=args.foreground)
+    # A container that exits is only started again, and may have to wait for the others anyway.
+    timeout = START_SECONDS if sharing is None else math.inf
+    start(directory, on_ready, foreground=args.foreground, timeout=timeout)
     return 0
 
 
@@ -171,6 +183,9 @@ def _print_summary(
         "",
         *firewall_lines(machine),
     ]
+    if args.token_store is not None:
+        # A container's own address and ports mean nothing outside its network.
+        lines[2:] = [f"Point {name} to the address that leads to its HTTP and HTTPS ports."]
     if has_backup_key:
         lines += [
             "",
@@ -186,8 +201,9 @@ def _print_summary(
         if _uses_local_ca(installation):
             print("\nCertificates come from the built-in CA. Clients must trust its root:")
             print(f"  {sudo}smartgw certs root{option} > root.pem")
-        print(f"\nNext, connect an app:\n  {sudo}smartgw invite host --app NAME{option}")
-        print(f"Or add a gateway:\n  {sudo}smartgw invite gateway{option}")
+        if args.token_store is None:
+            print(f"\nNext, connect an app:\n  {sudo}smartgw invite host --app NAME{option}")
+            print(f"Or add a gateway:\n  {sudo}smartgw invite gateway{option}")
     sys.stdout.flush()
 
 
@@ -203,6 +219,8 @@ def _dns_lines(installation: Installation, machine: Machine, resolved: set[str])
     yield f"  {name}.  {kind}  {value}"
     if resolved:
         yield f"The name currently points to {', '.join(sorted(resolved))}."
+    if is_name(machine.public_address):
+        return
     if check_public_ip(value) is not None and not ip_address(value).is_loopback:
         yield (
             f"{value} is a private address. If this machine is behind NAT, use the public address "

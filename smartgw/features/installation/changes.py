@@ -8,13 +8,13 @@ import json
 import re
 from collections.abc import Container
 from dataclasses import astuple, replace
-from ipaddress import ip_address
 from typing import Final
 
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from nacl.exceptions import CryptoError
 
+from smartgw.features.installation.addresses import check_address
 from smartgw.features.installation.membership import Membership
 from smartgw.features.installation.records import GatewayToken, Machine, Ports
 from smartgw.features.installation.sealing import seal
@@ -64,10 +64,10 @@ def check_record(machine: Machine) -> None:
     """
     check_cluster_id(machine.cluster)
     for text in (machine.address, machine.public_address):
-        address = ip_address(text)
-        # An IPv6 zone can contain any text.
-        if "%" in text or address.is_unspecified or address.is_multicast or address.is_link_local:
-            raise ValueError("address: other machines cannot connect to it")
+        try:
+            check_address(text)
+        except ValueError:
+            raise ValueError("address: other machines cannot connect to it") from None
     keys = machine.keys
     try:
         certificate = x509.load_pem_x509_certificate(keys.ca.encode())

@@ -4,6 +4,7 @@ import time
 from collections.abc import Sequence
 
 from smartgw.control.context import Context
+from smartgw.features.installation.addresses import is_name
 from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.machine.keys import load_keys
 from smartgw.features.installation.machine.nats_auth import (
@@ -70,4 +71,7 @@ def gateway_urls(membership: Membership, cluster_id: str) -> list[str]:
     addresses += [(machine.address, machine.ports.peers) for machine in machines]
     # DNS still leads to an installation that was restored at a new address.
     addresses += [(membership.installation.api_hostname, port) for _, port in addresses[:1]]
+    # The name of a container resolves only in its own network.
+    private_names = {machine.address for machine in machines if is_name(machine.address)}
+    addresses.sort(key=lambda address: address[0] in private_names)
     return [f"https://{format_authority(*address)}" for address in dict.fromkeys(addresses)]

@@ -123,8 +123,8 @@ class Machine:
 
     Attributes:
         id: The ID of the machine, its gateway and its NATS server.
-        address: The IP address at which other machines reach it.
-        public_address: The IP address at which clients reach it.
+        address: The IP address or DNS name at which other machines reach it.
+        public_address: The IP address at which clients reach it, or else the same as `address`.
         other_keys: While `keys` are rotated, first their successors and then their predecessors.
         joined_at: When it joined, in Unix seconds.
         version: The installed version of Smart Gateway.

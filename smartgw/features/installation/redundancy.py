@@ -5,6 +5,7 @@ from collections.abc import Iterator
 
 from smartgw.base.telemetry.problem import Finding, Subject, SubjectKind
 from smartgw.control.health.heartbeat import gateway_subject
+from smartgw.features.installation.addresses import local_address
 from smartgw.features.installation.machine.nats_health import NatsHealth
 from smartgw.features.installation.membership import Membership
 from smartgw.features.installation.nats_plan import replica_count, server_name
@@ -47,7 +48,10 @@ def findings(membership: Membership, health: NatsHealth) -> Iterator[Finding]:
     if health.excluded:
         yield Finding(MACHINE_EXCLUDED, {})
     elif health.moving:
-        servers = (format_authority(each.address, each.ports.nats) for each in membership.machines)
+        servers = (
+            format_authority(local_address(each.address), each.ports.nats)
+            for each in membership.machines
+        )
         unreachable = frozenset(Subject(SubjectKind.NATS, server) for server in servers)
         yield Finding(STATE_MOVING, affects=unreachable)
     elif not health.quorum:

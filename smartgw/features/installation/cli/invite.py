@@ -20,8 +20,12 @@ from smartgw_hosts.protocol.addresses import format_authority, parse_address
 from smartgw_hosts.protocol.identity import PublicKey
 
 
-def run(args: argparse.Namespace) -> int:
-    api = connect(args)
+def create_invitation(api: ApiClient, *, uses: int, ttl: int) -> tuple[str, str, Any]:
+    """Create a gateway token. Raises CommandError.
+
+    Returns:
+        The token's text, the cluster that it joins by default, and its resource in the API.
+    """
     membership = api.get("/api/v3/membership")
     machines = [machine for machine in membership["machines"] if machine["state"] == "active"]
     if not machines:
@@ -35,8 +39,8 @@ def run(args: argparse.Namespace) -> int:
     token = token_text(token_id, secrets.token_bytes(SECRET_BYTES))
     body = {
         "digest": digest_of(token.partition(".")[2]),
-        "uses": args.uses,
-        "ttl_seconds": args.ttl,
+        "uses": uses,
+        "ttl_seconds": ttl,
     }
     result = api.put(f"/api/v3/gateway-tokens/{token_id}", body)
     authority = format_authority(machine["address"], machine["ports"]["peers"])
@@ -46,17 +50,22 @@ def run(args: argparse.Namespace) -> int:
         hostname=f"api.{membership['installation']['domain']}",
         token=token,
     ).encode()
+    return invitation, machine["cluster"], result
+
+
+def run(args: argparse.Namespace) -> int:
+    invitation, cluster, result = create_invitation(connect(args), uses=args.uses, ttl=args.ttl)
     lines = [
         # Break the line explicitly. Automatic wrapping would split the command when it is pasted.
         "smartgw join \\",
         invitation,
         "",
-        f"Run this on the new machine, which joins cluster {machine['cluster']}. To join or create "
+        f"Run this on the new machine, which joins cluster {cluster}. To join or create "
         "another cluster, add --cluster NAME.",
         "Keep the token secret, because it is as powerful as root on every gateway. It admits "
         f"{plural(args.uses, 'machines')} until {result['expires']}, or until the cluster key is "
         "rotated. To revoke it, run:",
-        f"  smartgw join-tokens delete {token_id}",
+        f"  smartgw join-tokens delete {result['token_id']}",
     ]
     return print_result(args, {**result, "join": invitation}, lines)
 

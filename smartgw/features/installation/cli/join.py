@@ -24,6 +24,7 @@ from smartgw.cli.client import ApiClient, ApiEndpoint, Unreachable
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import print_error, print_result
 from smartgw.cli.parser import JSON, Command, argument, argument_type, check_cluster
+from smartgw.features.installation.addresses import bind_address
 from smartgw.features.installation.changes import machine_ports
 from smartgw.features.installation.cli import setup
 from smartgw.features.installation.cli.options import (
@@ -66,20 +67,7 @@ _MAX_TOKEN_BYTES: Final = 16_384
 def run(args: argparse.Namespace) -> int:
     invitation = _read_invitation(args)
     directory = directory_from(args)
-    gateway = PinnedGateway(
-        address=invitation.url.host,
-        port=invitation.url.port,
-        pins=invitation.pins,
-        hostname=invitation.hostname,
-    )
-    try:
-        machine = _resume(args, directory, gateway) or _after_rotation(
-            lambda: _join(args, directory, gateway, invitation)
-        )
-    except OSError as error:
-        raise CommandError(f"{error.filename or directory.root}: {error.strerror}") from None
-    except keyfile.KeyFileError as error:
-        raise CommandError(str(error)) from None
+    machine = join_installation(args, directory, invitation)
 
     def report(api: ApiEndpoint) -> None:
         membership = wait_for_machine(ApiClient(api), machine.id, "active")
@@ -89,6 +77,26 @@ def run(args: argparse.Namespace) -> int:
 
     start(directory, report, foreground=args.foreground)
     return 0
+
+
+def join_installation(
+    args: argparse.Namespace, directory: MachineDirectory, invitation: Invitation
+) -> Machine:
+    """Get this machine admitted and save its files, without starting it. Raises CommandError."""
+    gateway = PinnedGateway(
+        address=invitation.url.host,
+        port=invitation.url.port,
+        pins=invitation.pins,
+        hostname=invitation.hostname,
+    )
+    try:
+        return _resume(args, directory, gateway) or _after_rotation(
+            lambda: _join(args, directory, gateway, invitation)
+        )
+    except OSError as error:
+        raise CommandError(f"{error.filename or directory.root}: {error.strerror}") from None
+    except keyfile.KeyFileError as error:
+        raise CommandError(str(error)) from None
 
 
 def _read_invitation(args: argparse.Namespace) -> Invitation:
@@ -255,7 +263,7 @@ def _answering_probes(machine: Machine) -> Iterator[str]:
 
     with ExitStack() as stack:
         for port in machine_ports(machine):
-            server = stack.enter_context(Server((machine.address, port), Handler))
+            server = stack.enter_context(Server((bind_address(machine.address), port), Handler))
             threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
             stack.callback(server.shutdown)
         yield probe

@@ -1,24 +1,17 @@
 """The options that several installation commands share."""
 
 import argparse
-from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from smartgw.cli.local_gateway import machine_directory
 from smartgw.cli.parser import Argument, argument, argument_type, int_in_range
+from smartgw.features.installation.addresses import check_address, check_ip
 from smartgw.features.installation.port_options import PORT_OPTIONS
 from smartgw_hosts.protocol.ids import check_id
 
 if TYPE_CHECKING:
     from smartgw.features.installation.machine.directory import MachineDirectory
-
-
-def _ip_address(text: str) -> str:
-    address = ip_address(text)
-    if address.is_unspecified or address.is_multicast or address.is_link_local or "%" in text:
-        raise ValueError(f"{text} is not an address that other machines can connect to")
-    return str(address)
 
 
 def _email(text: str) -> str:
@@ -59,15 +52,15 @@ MACHINE_OPTIONS: Final = (
     ),
     argument(
         "--address",
-        metavar="IP",
-        type=argument_type(_ip_address),
-        help="address at which other gateways reach this machine (default: that of the "
-        "default route)",
+        metavar="ADDRESS",
+        type=argument_type(check_address),
+        help="IP address or DNS name at which other gateways reach this machine (default: the "
+        "address of the default route)",
     ),
     argument(
         "--public-address",
         metavar="IP",
-        type=argument_type(_ip_address),
+        type=argument_type(check_ip),
         help="address at which clients and hosts reach this machine (default: --address)",
     ),
     argument(

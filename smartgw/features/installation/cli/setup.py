@@ -12,6 +12,7 @@ from smartgw.base.os.network import default_address
 from smartgw.base.settings.core import default_gateway_id
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import table
+from smartgw.features.installation.addresses import is_name
 from smartgw.features.installation.cli.options import given_ports
 from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.machine.keys import generate_keys
@@ -97,6 +98,8 @@ def reject_changes(directory: MachineDirectory, arguments: Arguments) -> None:
 
 def dns_record(domain: str, machine: Machine) -> tuple[str, str, str]:
     """Return the name, type and value of the DNS record that sends clients to a machine."""
+    if is_name(machine.public_address):
+        return f"*.{domain}", "CNAME", f"{machine.public_address}."
     kind = "A" if ip_address(machine.public_address).version == 4 else "AAAA"
     return f"*.{domain}", kind, machine.public_address
 

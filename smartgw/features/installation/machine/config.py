@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from smartgw.base.os.network import has_ipv6
 from smartgw.base.os.scratch import write_private
+from smartgw.features.installation.addresses import bind_address, is_name, local_address
 from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.records import Installation, Machine
 from smartgw_hosts.protocol.addresses import check_public_ip, format_authority
@@ -44,6 +45,8 @@ def settings(
     )
     # Certificate orders check a name's address first, so an intranet must allow its own addresses.
     intranet = _networks_around(machine.public_address)
+    public_ips = None if is_name(machine.public_address) else [machine.public_address]
+    own_url = f"https://{format_authority(machine.public_address, ports.peers)}"
     uses_private_ca = installation.acme_directory != "letsencrypt"
     return {
         "": {
@@ -64,11 +67,12 @@ def settings(
             "email": installation.email,
             "ca_file": installation.acme_ca and directory.acme_ca,
         },
-        "dns": {"public_addresses": [machine.public_address]},
+        "dns": {"public_addresses": public_ips},
         "domains": {"private_networks": intranet if uses_private_ca and intranet else None},
         "tunnels": {
-            # Hosts dial every gateway at its own URL, so they need no load balancer.
-            "url": f"https://{format_authority(machine.public_address, ports.peers)}",
+            # Hosts dial every gateway at its own URL, so they need no load balancer. A name
+            # may resolve only among the gateways, so hosts then keep dialing their token's URLs.
+            "url": None if is_name(machine.address) else own_url,
             "server_names": _unique(machine.public_address, machine.address),
         },
         # A single page can load hundreds of files, and many users may share an address.
@@ -81,7 +85,7 @@ def settings(
             "shutdown_delay": 0,
         },
         "nats": {
-            "servers": [f"tls://{format_authority(machine.address, ports.nats)}"],
+            "servers": [f"tls://{format_authority(local_address(machine.address), ports.nats)}"],
             "credentials_file": directory.nats_credentials,
             "tls_ca": directory.tls_roots,
         },
@@ -123,7 +127,7 @@ def listen_addresses(address: str, port: int) -> list[str]:
     A loopback address is bound by itself, which keeps a trial installation private. Any other
     address may belong to a NAT, so all interfaces are bound.
     """
-    if ip_address(address).is_loopback:
+    if ip_address(bind_address(address)).is_loopback:
         return [format_authority(address, port)]
     return wildcard_addresses(port)
 
@@ -135,7 +139,7 @@ def wildcard_addresses(port: int) -> list[str]:
 
 def peer_listen_address(address: str, port: int) -> str:
     """Return the value of `listen.peers`, which takes a single address."""
-    return listen_addresses(address, port)[0 if ip_address(address).version == 4 else -1]
+    return listen_addresses(address, port)[-1 if ":" in address else 0]
 
 
 def _networks_around(text: str) -> list[str]:
@@ -143,6 +147,8 @@ def _networks_around(text: str) -> list[str]:
 
     The result is empty for a public address, and never includes a cloud's metadata service.
     """
+    if is_name(text):
+        return list(_PRIVATE_NETWORKS)
     address = ip_address(text)
     if check_public_ip(text) is None:
         return []

@@ -135,6 +135,11 @@ class MachineDirectory:
         return self.managed / "clusters.json"
 
     @property
+    def token_sharing(self) -> Path:
+        """The options of `smartgw init --token-store`, if it was given."""
+        return self.managed / "token-sharing.json"
+
+    @property
     def acme_ca(self) -> Path:
         """The file that `acme.ca_file` names, if the ACME server needs one."""
         return self.managed / "acme-ca.pem"

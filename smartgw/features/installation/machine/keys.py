@@ -23,6 +23,7 @@ from nacl.exceptions import CryptoError
 from nacl.public import PrivateKey, SealedBox
 
 from smartgw.base.os.scratch import write_private
+from smartgw.features.installation.addresses import is_name
 from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.records import MachineKeys
 from smartgw_hosts import keyfile
@@ -74,10 +75,13 @@ class PrivateKeys:
         ).decode()
 
     def certificate(self, addresses: Iterable[str], now: float) -> str:
-        """Return the current server and client certificate for these IP addresses in PEM format."""
+        """Return the current server and client certificate for these addresses in PEM format."""
         periods = timedelta(seconds=now) // RENEWAL_PERIOD
         start = _EPOCH + periods * RENEWAL_PERIOD
-        names = [x509.IPAddress(ipaddress.ip_address(text)) for text in dict.fromkeys(addresses)]
+        names = [
+            x509.DNSName(text) if is_name(text) else x509.IPAddress(ipaddress.ip_address(text))
+            for text in dict.fromkeys(addresses)
+        ]
         purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         return self._sign(
             self._builder(self._name, self._tls)

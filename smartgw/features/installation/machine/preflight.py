@@ -20,6 +20,7 @@ from smartgw.base.os.programs import find_nats_server
 from smartgw.base.settings.values import split_host_port
 from smartgw.cli.errors import CommandError
 from smartgw.control.workers.embedded_valkey import find_valkey
+from smartgw.features.installation.addresses import bind_address
 from smartgw.features.installation.machine import systemd
 from smartgw.features.installation.machine.config import listen_addresses, peer_listen_address
 from smartgw.features.installation.machine.directory import MachineDirectory
@@ -139,10 +140,11 @@ def _check_ports(plan: MachinePlan) -> None:
         flag = PORT_OPTIONS[name][0]
         if (other := users.setdefault(port, flag)) != flag:
             raise CommandError(f"{other} and {flag} are both {port}; choose different ports")
+    bound = bind_address(plan.address)
     addresses = {
-        "nats": [format_authority(plan.address, ports.nats)],
-        "nats_routes": [format_authority(plan.address, ports.nats_routes)],
-        "redis": [format_authority(plan.address, ports.redis)],
+        "nats": [format_authority(bound, ports.nats)],
+        "nats_routes": [format_authority(bound, ports.nats_routes)],
+        "redis": [format_authority(bound, ports.redis)],
         "peers": [peer_listen_address(plan.address, ports.peers)],
         "http": listen_addresses(plan.public_address, ports.http),
         "https": listen_addresses(plan.public_address, ports.https),

@@ -18,6 +18,7 @@ from smartgw.cli.process import on_shutdown_signal
 from smartgw.features.installation.machine import native, upgrade
 from smartgw.features.installation.machine.backup_key import BackupKeyStep
 from smartgw.features.installation.machine.cluster_list import ClusterListStep
+from smartgw.features.installation.machine.container import LogEchoStep, TokenStoreStep
 from smartgw.features.installation.machine.credentials import CredentialsStep
 from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.machine.nats.step import NatsStep
@@ -44,6 +45,8 @@ STEPS: Final[Sequence[Callable[[], Step]]] = (
     NatsStep,
     RotationStep,
     BackupKeyStep,
+    TokenStoreStep,
+    LogEchoStep,
 )
 
 ROUND_SECONDS: Final = 1.0

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from smartgw.features.installation.addresses import local_address
 from smartgw.features.installation.machine.keys import load_keys
 from smartgw.features.installation.machine.nats_auth import admin_credentials
 from smartgw.features.installation.machine.steps import LocalMachine
@@ -44,8 +45,10 @@ class NatsAdmin:
         directory = machine.directory
         installation = machine.membership.installation
         self._server = server_name(target)
+        is_local = target.id == machine.record.id
+        address = local_address(target.address) if is_local else target.address
         self._client = NatsClient(
-            [f"tls://{format_authority(target.address, target.ports.nats)}"],
+            [f"tls://{format_authority(address, target.ports.nats)}"],
             name=f"smartgw {machine.record.id} supervisor",
             credentials=lambda: admin_credentials(
                 load_keys(directory), installation, system=system

@@ -14,6 +14,7 @@ from typing import Final
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from smartgw.features.installation.addresses import bind_address
 from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.records import Machine
 from smartgw.proxy.limits.redis_connection import RedisConnection, StoreError
@@ -69,7 +70,7 @@ class Links:
         self._listening_with = None
         self._peer_listener = await asyncio.start_server(
             self._accept_peer,
-            own.address,
+            bind_address(own.address),
             own.ports.redis,
             ssl=server_context,
             ssl_handshake_timeout=CONNECT_SECONDS,

@@ -1,0 +1,44 @@
+"""A machine's address, which is an IP address or a DNS name.
+
+A name suits a machine whose IP address changes, such as a container. Only other machines resolve
+the name, so the machine starts even while DNS is down or still has its previous address.
+"""
+
+import re
+from ipaddress import ip_address
+from typing import Final
+
+# The last label starts with a letter, so that a mistyped IP address is not taken for a name.
+_NAME: Final = re.compile(r"(?=.{1,253}\Z)([a-z0-9][a-z0-9-]{0,62}\.)*[a-z][a-z0-9-]{0,62}")
+
+
+def is_name(address: str) -> bool:
+    return _NAME.fullmatch(address) is not None
+
+
+def check_ip(text: str) -> str:
+    """Normalize an IP address that other machines can connect to. Raises ValueError."""
+    address = ip_address(text)
+    # An IPv6 zone can contain any text.
+    if address.is_unspecified or address.is_multicast or address.is_link_local or "%" in text:
+        raise ValueError(f"{text[:80]!a} is not an address that other machines can connect to")
+    return str(address)
+
+
+def check_address(text: str) -> str:
+    """Normalize an IP address, or validate a lowercase DNS name. Raises ValueError."""
+    if not is_name(text):
+        return check_ip(text)
+    if text.rpartition(".")[2] == "localhost":
+        raise ValueError("use 127.0.0.1 instead of localhost")
+    return text
+
+
+def bind_address(address: str) -> str:
+    """Return the IP address on which a machine listens for other machines."""
+    return "0.0.0.0" if is_name(address) else address
+
+
+def local_address(address: str) -> str:
+    """Return the IP address at which a machine reaches its own servers."""
+    return "127.0.0.1" if is_name(address) else address

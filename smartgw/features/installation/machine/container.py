@@ -1,0 +1,162 @@
+"""The steps for a machine that runs in a container, as `smartgw init --token-store` starts it."""
+
+import asyncio
+import secrets
+import sys
+import time
+from contextlib import suppress
+from typing import Any, Final
+
+from smartgw.cli.client import ApiClient, ApiEndpoint, Unreachable
+from smartgw.features.hosts.tokens import SECRET_BYTES, token_request, token_text
+from smartgw.features.installation.cli.invite import create_invitation
+from smartgw.features.installation.machine.directory import MachineDirectory
+from smartgw.features.installation.machine.services import GATEWAY
+from smartgw.features.installation.machine.steps import LocalMachine
+from smartgw.features.installation.machine.token_store import REQUESTED, TokenSharing
+from smartgw.features.installation.membership import MEMBERSHIP_PATH
+from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.protocol.addresses import format_authority
+from smartgw_hosts.protocol.identity import PublicKey
+
+AGENT_TOKEN_PREFIX: Final = "managed-"
+SYNC_SECONDS: Final = 5.0
+GATEWAY_TOKEN_SECONDS: Final = 300
+_MAX_ECHO_BYTES: Final = 1 << 20
+
+
+class TokenStoreStep:
+    """Keeps the agents' token in the token store valid, and answers requests to join.
+
+    Only the oldest machine does this. The work runs in the background, so that a slow store does
+    not delay the other steps.
+    """
+
+    name = "token store"
+
+    def __init__(self) -> None:
+        self._task: asyncio.Task[None] | None = None
+        self._error: BaseException | None = None
+        self._due = 0.0
+
+    async def reconcile(self, machine: LocalMachine) -> None:
+        if self._task is not None and self._task.done():
+            self._error = self._task.exception()
+            self._task = None
+        if self._task is None and time.monotonic() >= self._due:
+            sharing = TokenSharing.load(machine.directory)
+            if sharing is not None and machine.membership.active[:1] == (machine.record,):
+                self._task = asyncio.create_task(self._sync(machine, sharing))
+            else:
+                self._error = None
+        if self._error is not None:
+            raise self._error.with_traceback(None)
+
+    async def close(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+
+    async def _sync(self, machine: LocalMachine, sharing: TokenSharing) -> None:
+        # An outdated copy of the state could lack the token, which would look like a revocation.
+        if not await asyncio.to_thread(_is_live, machine.api):
+            return
+        self._due = time.monotonic() + SYNC_SECONDS
+        store = sharing.store
+        stored = await store.read("agent")
+        current = await asyncio.to_thread(_ensure_agent_token, machine, sharing, stored)
+        if current != stored:
+            await store.write("agent", current)
+        if sharing.auto_join and await store.read("gateway") == REQUESTED:
+            invitation, _, _ = await asyncio.to_thread(
+                create_invitation, ApiClient(machine.api), uses=1, ttl=GATEWAY_TOKEN_SECONDS
+            )
+            await store.write("gateway", invitation)
+
+
+def _is_live(api: ApiEndpoint) -> bool:
+    """Return whether the gateway is running and follows NATS."""
+    with suppress(Unreachable):
+        if api.token:
+            response = ApiClient(api).request("GET", MEMBERSHIP_PATH)
+            return response.status == 200 and bool(response.body["live"])
+    return False
+
+
+def _ensure_agent_token(machine: LocalMachine, sharing: TokenSharing, stored: str) -> str:
+    """Return the agents' token with the current addresses and keys. Raises CommandError.
+
+    The secret in `stored` is kept unless it was revoked, so that running agents are not affected.
+    """
+    api = ApiClient(machine.api)
+    cluster = machine.record.cluster
+    path = f"/api/v3/enrollment-tokens/{cluster}/"
+    managed: dict[str, Any] = {
+        token["token_id"]: token
+        for token in api.list_all("/api/v3/enrollment-tokens", "tokens")["tokens"]
+        if token["cluster"] == cluster and token["token_id"].startswith(AGENT_TOKEN_PREFIX)
+    }
+    secret = ""
+    with suppress(ValueError):
+        secret = JoinToken.parse(stored).secret
+    token_id = secret.partition(".")[0]
+    record = managed.pop(token_id, None)
+    for other_id in managed:
+        api.delete(path + other_id)
+    if record is None:
+        token_id = AGENT_TOKEN_PREFIX + secrets.token_hex(6)
+        secret = token_text(token_id, secrets.token_bytes(SECRET_BYTES))
+    elif ({*record["apps"]}, {*record["hostnames"]}) != ({*sharing.apps}, {*sharing.hostnames}):
+        api.delete(path + token_id)  # a token cannot be modified, but its agents enroll again
+        record = None
+    if record is None:
+        body = token_request(
+            secret, apps=sharing.apps, hostnames=sharing.hostnames, fleet=True, now=time.time()
+        )
+        record = api.put(path + token_id, body)
+    return JoinToken(
+        cluster=cluster,
+        # Agents run next to the gateways, so they need no public address.
+        urls=tuple(
+            f"https://{format_authority(member.address, member.ports.peers)}"
+            for member in machine.membership.active
+            if member.cluster == cluster
+        ),
+        pins=tuple(map(PublicKey.parse, record["pins"])),
+        secret=secret,
+        apps=tuple(sharing.apps),
+        single_use=False,
+    ).encode()
+
+
+class LogEchoStep:
+    """Copies the gateway's log to stderr, where `docker logs` and `kubectl logs` find it."""
+
+    name = "log echo"
+
+    def __init__(self) -> None:
+        self._directory: MachineDirectory | None = None
+        self._offset: int | None = None
+
+    async def reconcile(self, machine: LocalMachine) -> None:
+        if machine.directory.token_sharing.exists():
+            self._directory = machine.directory
+            self._echo()
+
+    async def close(self) -> None:
+        self._echo()
+
+    def _echo(self) -> None:
+        if self._directory is None:
+            return
+        log = self._directory.log(GATEWAY)
+        size = log.stat().st_size if log.exists() else 0
+        if self._offset is None:  # the first round runs before the gateway starts
+            self._offset = size
+        if size == self._offset:
+            return
+        with log.open("rb") as file:
+            file.seek(0 if size < self._offset else self._offset)  # the log may have been rotated
+            sys.stderr.buffer.write(file.read(_MAX_ECHO_BYTES))
+            sys.stderr.buffer.flush()
+            self._offset = file.tell()

@@ -1,0 +1,72 @@
+"""`smartgw init --token-store`, the command for a gateway in a container (contract 18.45)."""
+
+import stat
+from pathlib import Path
+
+import pytest
+
+from smartgw_hosts.joining.token import JoinToken
+from tests.support.gateway import wait_until
+from tests.support.installation import InstalledMachine
+
+pytestmark = pytest.mark.slow
+
+
+def read_token(store: Path) -> JoinToken:
+    wait_until((store / "agent").exists)
+    return JoinToken.parse((store / "agent").read_text())
+
+
+def test_the_agent_token_stays_valid(tmp_path: Path) -> None:
+    """18.45, 18.46: it survives a restart, and follows new patterns, new keys and a revocation."""
+    store = tmp_path / "tokens"
+    store.mkdir()
+    # The name does not resolve, which must not matter to the machine itself.
+    with InstalledMachine(tmp_path, address="gateway.invalid") as machine:
+
+        def listed() -> list[tuple[str, list[str], list[str]]]:
+            tokens = machine.api.get("/api/v3/enrollment-tokens")["tokens"]
+            return [(token["token_id"], token["apps"], token["hostnames"]) for token in tokens]
+
+        machine.init("--token-store", str(store))
+        first = read_token(store)
+        assert first.urls == (f"https://gateway.invalid:{machine.ports.peers}",)
+        assert stat.S_IMODE((store / "agent").stat().st_mode) == 0o640
+        assert listed() == [(first.token_id, ["*"], [])]
+
+        machine.stop()
+        (store / "gateway").write_text("requested")
+        patterns = ("--agent-app", "shop-*", "--agent-hostname", "*.shop.example")
+        machine.init("--token-store", str(store), *patterns)
+        wait_until(lambda: read_token(store).apps == ("shop-*",))
+        assert read_token(store).secret == first.secret
+        assert listed() == [(first.token_id, ["shop-*"], ["*.shop.example"])]
+
+        code, _, errors = machine.run("rotate", "cluster-key")
+        assert code == 0, errors
+        wait_until(lambda: first.pins[0] not in read_token(store).pins)
+        assert read_token(store).secret == first.secret
+
+        machine.api.delete(f"/api/v3/enrollment-tokens/main/{first.token_id}")
+        wait_until(lambda: read_token(store).secret != first.secret)
+        assert [entry[0] for entry in listed()] == [read_token(store).token_id]
+        assert (store / "gateway").read_text() == "requested", "only --auto-join issues tokens"
+
+
+def test_a_first_machine_that_lost_its_disk_joins_again(tmp_path: Path) -> None:
+    """18.47: machines that share a store form one installation, and never a second."""
+    store = tmp_path / "tokens"
+    store.mkdir()
+    options = ("--token-store", str(store), "--auto-join")
+    with (
+        InstalledMachine(tmp_path, "old-0") as first,
+        InstalledMachine(tmp_path, "new-0") as replacement,
+    ):
+        first.init(*options)
+        token = read_token(store)
+        replacement.init(*options)
+        wait_until(lambda: len(first.membership.active) == 2, timeout=120)
+        assert replacement.membership.installation.id == first.membership.installation.id
+        assert not (store / "gateway").read_text().strip()
+        wait_until(lambda: len(read_token(store).urls) == 2)
+        assert read_token(store).secret == token.secret
