@@ -1,5 +1,5 @@
 apiVersion: v2
 name: smartgw
-description: The gateways of one cluster
+description: Smart Gateway, with an agent that serves labeled Services
 version: 0.1.0
 appVersion: 0.1.0

@@ -1,43 +1,61 @@
-# The gateways of one cluster. You provide NATS, Redis and the keys; the chart only references them.
+# Gateways with their own NATS and Valkey, and an agent that serves labeled Services:
 #
-#   helm install eu-1 infra/helm --values eu-1.yaml
+#   helm install smartgw infra/helm --set domain=apps.example.com --set image=IMAGE
 #
-# A value that is not listed here is refused, and so is a misspelt setting.
+# Unknown values and misspelled settings are rejected. See docs/kubernetes.md.
 
-# The image of the release. Push it to a registry of yours, and name it here.
+# Each app is served at APP.DOMAIN. The domain cannot be changed later.
+domain: ""
+
+# The image of the release. Push it to your registry, and name it here.
 image: localhost/smartgw:0.1.0
 # Secrets for that registry, such as [{ name: registry }].
 imagePullSecrets: []
-replicas: 2
+# The number of gateways. With 3, traffic and changes survive the loss of one.
+replicas: 1
 
-# As in docs/configuration.md. The chart sets `gateway`, `state.dir` and the ports.
-# cluster, base_domains and host_networks are required:
+agent:
+  enabled: true
+  # The apps that labeled Services may serve, and the hostnames that their labels may request.
+  apps: ["*"]
+  hostnames: []
+  # What each namespace may claim besides its APP--NAMESPACE apps, such as:
+  #   prod: [shop, "blog-*", "*.shop.example"]
+  namespaces: {}
+  # A Secret whose key `token` replaces the agents' automatic join token.
+  tokenSecret: ""
+  # A pod is served only if an agent runs on its node.
+  tolerations: [{ operator: Exists }]
+  resources:
+    requests: { cpu: 100m, memory: 96Mi }
+    limits: { memory: 512Mi }
+
+# The gateway's settings, as in docs/configuration.md, such as:
 #   settings:
-#     cluster: eu-1
-#     base_domains: [smart-app.example]
-#     host_networks: [10.0.0.0/8]
-#     nats: { servers: ["nats://nats:4222"], nkey_seed_file: /keys/bus.seed }
-#     redis: { servers: ["valkey://valkey:6379"] }
-#     enrollment: { file: /files/enrollment.toml }
+#     acme: { email: ops@example.com }
+#     processes: { workers: 2 }
+# If you set nats.servers, the gateways use your own NATS, Redis and keys. See docs/operations.md.
 settings: {}
 
-# Name of a Secret. Its keys are files in /keys, read at the start.
+# The name of a Secret whose keys become files in /keys. They are read when a gateway starts.
 keys: ""
-# Name of a ConfigMap. Its keys are files in /files, and a change applies within minutes.
+# The name of a ConfigMap whose keys become files in /files. Changes apply within minutes.
 files: ""
 
-# Serve port 443 too, see docs/tls.md.
-https: false
-# Take TLS connections of other clusters at port 8443, see docs/links.md. It needs `identity.seed_file`.
-peers: false
-# Answer DNS at port 53, see docs/dns.md. Your load balancer must carry UDP and TCP together.
-dns: false
-# Annotations of the Service that clients reach, for your load balancer.
+# The Service that clients reach. It always has port 80.
+serviceType: LoadBalancer
 annotations: {}
+# Port 443.
+https: true
+# Port 8443, for tunnel hosts outside Kubernetes and for other clusters.
+peers: true
+# Port 53, see docs/dns.md. Your load balancer must support UDP and TCP together.
+dns: false
 
-# Size of a disk for each gateway, such as 1Gi. With one, a gateway can start while NATS is down.
-# Kubernetes does not change it later. First run: kubectl delete statefulset NAME --cascade=orphan
-disk: ""
+# The volume of each gateway. With your own NATS, "" uses no volume.
+# To change these later, first run: kubectl delete statefulset NAME --cascade=orphan
+disk: 5Gi
+storageClass: ""
 resources:
-  requests: { cpu: 500m, memory: 256Mi }
-  limits: { memory: 1Gi }
+  requests: { cpu: 500m, memory: 512Mi }
+  limits: { memory: 2Gi }

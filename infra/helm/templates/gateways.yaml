@@ -1,5 +1,7 @@
-{{- $processes := .Values.settings.processes | default dict }}
-{{- $unready := get $processes "shutdown_delay" | default 10 | ceil }}
+{{- $embedded := include "smartgw.embedded" . }}
+{{- $settings := include "smartgw.settings" . | fromJson }}
+{{- $processes := $settings.processes }}
+{{- $unready := $processes.shutdown_delay | ceil }}
 {{- $drain := get $processes "drain_timeout" | default 20 | ceil }}
 {{- $streams := dig "stream_drain_timeout" 300 $processes | ceil }}
 apiVersion: apps/v1
@@ -12,7 +14,7 @@ metadata:
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ .Release.Name }}-gateways
-  # Each knows its hosts from NATS, and needs no other gateway.
+  # After an outage, a gateway may need the others to start before it becomes ready.
   podManagementPolicy: Parallel
   selector:
     matchLabels: *labels
@@ -20,7 +22,11 @@ spec:
     metadata:
       labels: *labels
     spec:
+      {{- if $embedded }}
+      serviceAccountName: {{ .Release.Name }}
+      {{- else }}
       automountServiceAccountToken: false
+      {{- end }}
       # A Service named smartgw would add SMARTGW_PORT, and the gateway refuses unknown variables.
       enableServiceLinks: false
       # More than processes.shutdown_delay and the longer of drain_timeout and stream_drain_timeout together.
@@ -59,10 +65,7 @@ spec:
               for key in glob.glob("/secret/*"):
                   shutil.copyfile(key, "/keys/" + os.path.basename(key))
           resources: {{- toYaml .Values.resources | nindent 12 }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
+          securityContext: {{- include "smartgw.containerSecurity" . | nindent 12 }}
           volumeMounts:
             - { name: secret, mountPath: /secret, readOnly: true }
             - { name: keys, mountPath: /keys }
@@ -70,15 +73,34 @@ spec:
       containers:
         - name: gateway
           image: {{ .Values.image }}
+          {{- if $embedded }}
+          # The first start creates or joins the installation, and later starts only run it.
+          args:
+            - init
+            - --domain={{ .Values.domain }}
+            - --cluster={{ $settings.cluster }}
+            - --id=$(SMARTGW_GATEWAY)
+            # The pod keeps its name, but not its IP address.
+            - --address=$(SMARTGW_GATEWAY).{{ include "smartgw.gateways" . }}
+            - --token-store=secret:{{ .Release.Name }}
+            - --auto-join
+            {{- range .Values.agent.apps }}
+            - {{ printf "--agent-app=%s" . | quote }}
+            {{- end }}
+            {{- range .Values.agent.hostnames }}
+            - {{ printf "--agent-hostname=%s" . | quote }}
+            {{- end }}
+          {{- else }}
           args: [serve, --json]
+          {{- end }}
           env:
             - name: SMARTGW_GATEWAY
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
             - { name: SMARTGW_LISTEN__HTTP, value: "0.0.0.0:80" }
-            {{- if .Values.https }}
+            {{- if or $embedded .Values.https }}
             - { name: SMARTGW_LISTEN__HTTPS, value: "0.0.0.0:443" }
             {{- end }}
-            {{- if .Values.peers }}
+            {{- if or $embedded .Values.peers }}
             - { name: SMARTGW_LISTEN__PEERS, value: "0.0.0.0:8443" }
             {{- end }}
             {{- if .Values.dns }}
@@ -87,8 +109,13 @@ spec:
             {{- end }}
             # For probes and scrapes. All but those need a token.
             - { name: SMARTGW_LISTEN__INTERNAL, value: "0.0.0.0:9080" }
+            {{- if $embedded }}
+            # A subdirectory, because the root of a volume belongs to another user.
+            - { name: SMARTGW_DIR, value: /var/lib/smartgw/machine }
+            {{- else }}
             - { name: SMARTGW_STATE__DIR, value: /var/lib/smartgw/state }
-            {{- range $name, $value := .Values.settings }}
+            {{- end }}
+            {{- range $name, $value := $settings }}
             {{- if kindIs "map" $value }}
             {{- range $key, $inner := $value }}
             {{- if not (kindIs "invalid" $inner) }}
@@ -117,16 +144,18 @@ spec:
           readinessProbe:
             httpGet: { path: /readyz, port: internal }
             periodSeconds: 3
+          # A new gateway waits for its turn to join.
+          startupProbe:
+            httpGet: { path: /healthz, port: internal }
+            periodSeconds: 2
+            failureThreshold: 450
           livenessProbe:
             httpGet: { path: /healthz, port: internal }
-            initialDelaySeconds: 30
+            failureThreshold: 6
             periodSeconds: 10
             timeoutSeconds: 5
           resources: {{- toYaml .Values.resources | nindent 12 }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
+          securityContext: {{- include "smartgw.containerSecurity" . | nindent 12 }}
           volumeMounts:
             - { name: state, mountPath: /var/lib/smartgw }
             - { name: scratch, mountPath: /tmp }
@@ -159,5 +188,8 @@ spec:
         name: state
       spec:
         accessModes: [ReadWriteOnce]
+        {{- with .Values.storageClass }}
+        storageClassName: {{ . | quote }}
+        {{- end }}
         resources: { requests: { storage: {{ .Values.disk }} } }
   {{- end }}

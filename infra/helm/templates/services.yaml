@@ -10,9 +10,11 @@ metadata:
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
-  type: LoadBalancer
+  type: {{ .Values.serviceType }}
+  {{- if ne .Values.serviceType "ClusterIP" }}
   # The gateway sees the clients' own addresses, by which it limits them.
   externalTrafficPolicy: Local
+  {{- end }}
   selector: *labels
   ports:
     - { name: http, port: 80, targetPort: http }
@@ -27,7 +29,7 @@ spec:
     - { name: dns-tcp, port: 53, targetPort: dns-tcp }
     {{- end }}
 ---
-# The gateways one by one, for Prometheus and `smartgw --endpoint`.
+# The individual gateways, for each other, the agents, Prometheus and `smartgw --endpoint`.
 apiVersion: v1
 kind: Service
 metadata:

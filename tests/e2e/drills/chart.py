@@ -54,11 +54,13 @@ SETTINGS: Final[dict[str, Any]] = {
 CERTIFICATE: Final = {"certificate": "/keys/site.pem", "key": "/keys/site.key"}
 ALL: Final[dict[str, Any]] = {
     **{"keys": "keys", "files": "files", "https": True, "disk": "1Gi"},
+    "agent": {"tokenSecret": "agent-token"},
     **{"peers": True, "dns": True, "imagePullSecrets": [{"name": "registry"}]},
     "settings": SETTINGS
     | {"certs": {"files": [CERTIFICATE]}, "identity": {"seed_file": "/keys/cluster.seed"}},
 }
 COMMON_VALUES: Final = {
+    **{"https": False, "peers": False},
     "resources": {"requests": {"cpu": 1}},
     "global": {"of": "a chart around this one"},
 }
@@ -68,7 +70,7 @@ MISSPELLED_VALUES: Final[tuple[dict[str, Any], ...]] = (
     {"settings": SETTINGS | {"rate_limits": {"request": 600}}},
     {"settings": SETTINGS | {"listen": {"http": ["0.0.0.0:80"]}}},
     {"settings": SETTINGS | {"processes": {"workers": 0}}},
-    {"settings": {}},
+    {"domain": "apps.example.com", "agent": {"namespace": {"prod": ["shop"]}}},
 )
 IMMUTABLE_FIELDS: Final = ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates")
 """Immutable StatefulSet fields. Changing any of them makes upgrades and rollbacks fail."""
@@ -92,7 +94,25 @@ def schema() -> str:
         section = sections[settings["properties"][name]["$ref"].rpartition("/")[2]]
         for field_name in field_names:
             del section["properties"][field_name]
+    del settings["required"]  # the chart derives these settings from `domain`
+    strings = {"type": "array", "items": {"type": "string", "minLength": 1}}
+    resources = _closed(
+        {kind: _closed({"cpu": _QUANTITY, "memory": _QUANTITY}) for kind in ("requests", "limits")}
+    )
+    agent = {
+        "enabled": {"type": "boolean"},
+        "apps": {**strings, "minItems": 1},
+        "hostnames": strings,
+        "namespaces": {"type": "object", "additionalProperties": {**strings, "minItems": 1}},
+        "tokenSecret": {"type": "string"},
+        "tolerations": {"type": "array", "items": {"type": "object"}},
+        "resources": resources,
+    }
     values = {
+        "domain": {"type": "string", "pattern": "^[a-z0-9.-]*$"},
+        "agent": _closed(agent),
+        "serviceType": {"enum": ["LoadBalancer", "NodePort", "ClusterIP"]},
+        "storageClass": {"type": "string"},
         "image": {"type": "string", "minLength": 1},
         "imagePullSecrets": {"type": "array", "items": _closed({"name": {"type": "string"}})},
         "replicas": {"type": "integer", "minimum": 1},
@@ -103,12 +123,7 @@ def schema() -> str:
         "annotations": {"type": "object", "additionalProperties": {"type": "string"}},
         "global": {"type": "object"},  # Helm adds this key when the chart is used as a subchart
         "disk": _QUANTITY,
-        "resources": _closed(
-            {
-                kind: _closed({"cpu": _QUANTITY, "memory": _QUANTITY})
-                for kind in ("requests", "limits")
-            }
-        ),
+        "resources": resources,
     }
     document = {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
@@ -202,7 +217,7 @@ def immutable_fields(chart: Path) -> set[str]:
     return {
         json.dumps([entry["spec"].get(part) for part in IMMUTABLE_FIELDS])
         for replicas in (1, 3)
-        for extra_values in ({}, {**usable, "disk": ""})
+        for extra_values in ({"disk": ""}, {**usable, "disk": ""})
         for entry in rendered(chart, replicas, extra_values)
         if entry["kind"] == "StatefulSet"
     }
@@ -253,6 +268,9 @@ def main(argv: Sequence[str]) -> int:
             assert pod["terminationGracePeriodSeconds"] > shutdown_seconds
             assert pod["enableServiceLinks"] is False
             assert pod["securityContext"]["fsGroupChangePolicy"] == "OnRootMismatch"
+    for entry in rendered(FOLDER, 3, {"domain": "apps.example.com", "settings": {}}):
+        kubernetes_validate.validate(entry, kubernetes_validate.latest_version(), strict=True)
+        count += 1
     refused = sum("schema" in template(FOLDER, values).stderr for values in MISSPELLED_VALUES)
     print(
         f"{count} objects are valid, {refused} of {len(MISSPELLED_VALUES)} misspelt values "

@@ -1,0 +1,91 @@
+{{- $secret := include "smartgw.agentSecret" . }}
+{{- if $secret }}
+{{- $name := printf "%s-agent" .Release.Name }}
+{{- $role := printf "%s:%s" .Release.Namespace $name }}
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: {{ $name }}
+  labels: &labels
+    app.kubernetes.io/name: smartgw-agent
+    app.kubernetes.io/instance: {{ .Release.Name }}
+spec:
+  selector:
+    matchLabels: *labels
+  # The new agent connects before the old agent stops, so that the node's pods stay reachable.
+  updateStrategy:
+    rollingUpdate: { maxSurge: 1, maxUnavailable: 0 }
+  minReadySeconds: 15
+  template:
+    metadata:
+      labels: *labels
+    spec:
+      serviceAccountName: {{ $name }}
+      enableServiceLinks: false
+      # Longer than the 300 s for which an agent finishes its requests.
+      terminationGracePeriodSeconds: 315
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        seccompProfile: { type: RuntimeDefault }
+      nodeSelector: { kubernetes.io/os: linux }
+      tolerations: {{- toYaml .Values.agent.tolerations | nindent 8 }}
+      {{- with .Values.imagePullSecrets }}
+      imagePullSecrets: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      containers:
+        - name: agent
+          image: {{ .Values.image }}
+          args:
+            - host
+            - --kubernetes
+            - --node=$(NODE_NAME)
+            - --join-file=/token/token
+            {{- if or (include "smartgw.embedded" .) .Values.peers }}
+            - --tunnel=https://{{ include "smartgw.gateways" . }}:8443
+            {{- end }}
+            {{- range $namespace, $grants := .Values.agent.namespaces }}
+            - {{ printf "--namespace=%s=%s" $namespace (join "," $grants) | quote }}
+            {{- end }}
+            - --json
+          env:
+            - name: NODE_NAME
+              valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+            - { name: XDG_STATE_HOME, value: /state }
+          resources: {{- toYaml .Values.agent.resources | nindent 12 }}
+          securityContext: {{- include "smartgw.containerSecurity" . | nindent 12 }}
+          volumeMounts:
+            - { name: token, mountPath: /token, readOnly: true }
+            - { name: state, mountPath: /state }
+      volumes:
+        # Naming the key makes the kubelet hold the pod back until the token exists.
+        - name: token
+          secret:
+            secretName: {{ $secret }}
+            items: [{ key: token, path: token }]
+        - name: state
+          emptyDir: { medium: Memory, sizeLimit: 1Mi }
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $name }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $role }}
+rules:
+  - { apiGroups: [""], resources: [services], verbs: [list, watch] }
+  - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
+  - { apiGroups: [""], resources: [events], verbs: [create] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $role }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $role | quote }} }
+subjects:
+  - { kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace }} }
+{{- end }}
