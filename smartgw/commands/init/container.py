@@ -13,7 +13,7 @@ from smartgw.features.installation.cli.join import join_installation
 from smartgw.features.installation.cli.setup import plan_machine
 from smartgw.features.installation.invitation import Invitation
 from smartgw.features.installation.machine.directory import MachineDirectory
-from smartgw.features.installation.machine.token_store import REQUESTED, TokenSharing, TokenStore
+from smartgw.features.installation.machine.token_store import REQUESTED, TokenSharing, TokenStore, check_location
 
 _POLL_SECONDS: Final = 2.0
 _ATTEMPTS_PER_TOKEN: Final = 5
@@ -21,11 +21,11 @@ _ATTEMPTS_PER_TOKEN: Final = 5
 
 
 def sharing_from(args: argparse.Namespace) -> TokenSharing | None:
-    """Return the token options, or None without `--token-store`."""
+    """Return the token options, or None without `--token-store`. Raises CommandError."""
     if args.token_store is None:
         return None
     return TokenSharing(
-        location=args.token_store,
+        location=check_location(args.token_store),
         apps=args.agent_app or ["*"],
         hostnames=args.agent_hostname or [],
         auto_join=args.auto_join,

@@ -50,12 +50,6 @@ def _domain(text: str) -> str:
     return domain
 
 
-def _token_store(text: str) -> str:
-    from smartgw.features.installation.machine.token_store import check_location
-
-    return check_location(text)
-
-
 COMMAND = Command(
     epilog=EXAMPLES,
     arguments=(
@@ -105,7 +99,6 @@ COMMAND = Command(
         argument(
             "--token-store",
             metavar="DIR",
-            type=argument_type(_token_store),
             help="in a container: keep a join token for agents in DIR/agent, or with secret:NAME "
             "in the Kubernetes Secret NAME-agent",
         ),

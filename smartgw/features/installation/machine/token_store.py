@@ -116,9 +116,9 @@ class TokenSharing:
 
 
 def check_location(text: str) -> str:
-    """Validate and normalize the value of `--token-store`. Raises ValueError."""
+    """Validate and normalize the value of `--token-store`. Raises CommandError."""
     if text.startswith(_SECRET_PREFIX):
         return text
     if not (os.path.isdir(text) and os.access(text, os.W_OK)):
-        raise ValueError(f"{text!r} is neither a writable directory nor secret:NAME")
+        raise CommandError(f"--token-store: {text} is neither a writable directory nor secret:NAME")
     return os.path.abspath(text)

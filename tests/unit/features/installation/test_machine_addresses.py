@@ -31,5 +31,5 @@ def test_an_ip_address_is_used_as_given(address: str) -> None:
     ],
 )
 def test_unusable_addresses_are_rejected(text: str) -> None:
-    with pytest.raises(ValueError, match="address|localhost"):
+    with pytest.raises(ValueError, match=r"address|localhost"):
         check_address(text)
