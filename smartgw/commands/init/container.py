@@ -13,7 +13,12 @@ from smartgw.features.installation.cli.join import join_installation
 from smartgw.features.installation.cli.setup import plan_machine
 from smartgw.features.installation.invitation import Invitation
 from smartgw.features.installation.machine.directory import MachineDirectory
-from smartgw.features.installation.machine.token_store import REQUESTED, TokenSharing, TokenStore, check_location
+from smartgw.features.installation.machine.token_store import (
+    REQUESTED,
+    TokenSharing,
+    TokenStore,
+    check_location,
+)
 
 _POLL_SECONDS: Final = 2.0
 _ATTEMPTS_PER_TOKEN: Final = 5
