@@ -54,18 +54,21 @@ class ScriptedAgent:
 
     Attributes:
         rejections: the problems that the agent has last reported to the source.
+        urls: each app and URL that the agent has reported.
         superseded: set when a newer process of this agent has taken over.
     """
 
     def __init__(self, agent_id: str, gateways: Sequence[Gateway], **options: Any) -> None:
         self.agent_id = agent_id
         self.rejections: Sequence[LabelProblem] = ()
+        self.urls: list[tuple[str, str]] = []
         self.superseded = threading.Event()
         self.loop_errors: list[object] = []
         self._gateways = gateways
         self.agent = ContainerAgent(
             self,
             gateways=[f"http://127.0.0.1:{gateway.port}" for gateway in gateways],
+            on_url=lambda app, url: self.urls.append((app, url)),
             host_id=agent_id,
             identity=identity_of(agent_id),
             **options,

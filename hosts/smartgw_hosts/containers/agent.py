@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final, Unpack
 
@@ -99,6 +99,7 @@ class ContainerAgent(TunnelClient):
 
     Args:
         region: the region of containers that have none of their own.
+        on_url: called with an app id and its URL when a gateway has accepted a new app.
         options: see `TunnelOptions`.
 
     Raises:
@@ -106,13 +107,21 @@ class ContainerAgent(TunnelClient):
     """
 
     def __init__(
-        self, source: Source, *, region: str = "", **options: Unpack[TunnelOptions]
+        self,
+        source: Source,
+        *,
+        region: str = "",
+        on_url: Callable[[str, str], None] | None = None,
+        **options: Unpack[TunnelOptions],
     ) -> None:
         key = options["identity"].public_key
         description = Description("", (), key, weight=100, region=region, version="", agent=True)
         super().__init__(description, options)
         self.containers = self
         self._source = source
+        self._on_url = on_url
+        self._apps: set[str] = set()
+        self._apps_with_url: set[str] = set()
         self._listed = asyncio.Event()
         self._changed = asyncio.Event()
         self._backends: dict[bytes, _Backend] = {}
@@ -183,6 +192,8 @@ class ContainerAgent(TunnelClient):
                 self._backends[name].relabel(container)
             else:
                 self._backends[name] = self._new_backend(container)
+        self._apps = {container.app for container in wanted.values()}
+        self._apps_with_url &= self._apps
         self._source_problems = tuple(inventory.problems)
         self._conflicts = tuple(conflicts)
         if not self._listed.is_set() and not wanted:
@@ -269,6 +280,11 @@ class ContainerAgent(TunnelClient):
 
     def on_poll(self, tunnel: TunnelConnection, poll: Poll) -> None:
         self._collect_rejections()
+        for app, url in poll.urls.items():
+            # Every gateway sends the URL.
+            if self._on_url is not None and app in self._apps and app not in self._apps_with_url:
+                self._apps_with_url.add(app)
+                self._on_url(app, url)
         if self._inventory.version not in (0, poll.version):
             tunnel.answer_poll(self._encoded_inventory)
 

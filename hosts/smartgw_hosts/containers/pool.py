@@ -13,8 +13,11 @@ from smartgw_hosts.protocol.messages import APP_UNHEALTHY
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import DOWN_PROBE_INTERVAL, AppFailure, AppPool
 
-MAX_PROBE_INTERVAL: Final = 1.0
-"""Probes of a container that stays down slow to this interval, because there may be thousands."""
+MAX_PROBE_INTERVAL: Final = 5.0
+PROBE_BACKOFF: Final = 1.05
+"""Probes slow down while a container stays down, because there may be thousands of them. A start is
+noticed within about 5% of the time that it took.
+"""
 DOWN_GRACE_SECONDS: Final = 30.0
 """How long a container may be down, for example while it starts, before that is a problem."""
 
@@ -57,7 +60,7 @@ class ContainerPool(AppPool):
                 await (self._probe_http2() if self._http2 else self._probe())
             self.first_result.set()
             await asyncio.sleep(interval)
-            interval = min(1.2 * interval, MAX_PROBE_INTERVAL)
+            interval = min(PROBE_BACKOFF * interval, MAX_PROBE_INTERVAL)
 
     def retire(self) -> None:
         """Stop connecting and reusing connections, but let requests in progress finish.

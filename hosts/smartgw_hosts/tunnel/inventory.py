@@ -9,7 +9,7 @@ import hashlib
 import json
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
 from urllib.parse import quote
@@ -41,6 +41,8 @@ MAX_HOSTNAMES: Final = 16
 """Maximum number of hostnames per container."""
 MAX_PROBLEMS: Final = 100
 """Maximum number of problems in a message. Further problems are omitted."""
+MAX_URLS: Final = 100
+"""Maximum number of app URLs in a poll."""
 MAX_INVENTORY_BYTES: Final = 2 << 20
 MAX_POLL_BYTES: Final = 256 << 10
 
@@ -100,10 +102,12 @@ class Poll:
     Attributes:
         version: the version that the gateway has from this process of the agent, or 0.
         rejected: what the gateway has rejected in that version.
+        urls: the URLs of the apps that are new in that version, by app id, for the agent to print.
     """
 
     version: int = 0
     rejected: tuple[ContainerProblem, ...] = ()
+    urls: Mapping[str, str] = field(default_factory=dict)
 
 
 def container_name(text: str) -> str:
@@ -183,13 +187,21 @@ def read_inventory(data: bytes) -> tuple[InventoryMessage, tuple[ContainerProble
 
 def encode_poll(poll: Poll) -> bytes:
     """Return a poll as JSON."""
-    return _dump({"version": poll.version, "rejected": _problems_to_json(poll.rejected)})
+    document = {"version": poll.version, "rejected": _problems_to_json(poll.rejected)}
+    return _dump({**document, "urls": poll.urls} if poll.urls else document)
 
 
 def read_poll(data: bytes) -> Poll:
     """Parse a poll. Raises ValueError."""
     document = _parse(data, MAX_POLL_BYTES)
-    return Poll(_read_version(document, minimum=0), _read_problems(document, "rejected"))
+    urls = document.get("urls", {})
+    if not isinstance(urls, dict) or len(urls) > MAX_URLS:
+        raise ValueError(f"urls: must be an object with at most {MAX_URLS} fields")
+    return Poll(
+        version=_read_version(document, minimum=0),
+        rejected=_read_problems(document, "rejected"),
+        urls={app: _printable(url, _MAX_MESSAGE_LENGTH) for app, url in urls.items()},
+    )
 
 
 def _dump(value: object) -> bytes:

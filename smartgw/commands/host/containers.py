@@ -4,11 +4,12 @@ import argparse
 import asyncio
 import os
 from collections.abc import AsyncGenerator
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from smartgw.base.build.extras import install_command
 from smartgw.cli.errors import CommandError
-from smartgw.commands.host import join, service, tunnel
+from smartgw.commands.host import join, service, token, tunnel
 from smartgw.commands.host.check import CheckResult, check_key, print_steps
 from smartgw_hosts.containers.model import Inventory, Source
 from smartgw_hosts.tasks import cancel_and_wait
@@ -130,7 +131,9 @@ def _create_agent(args: argparse.Namespace) -> tuple[Source, "ContainerAgent"]:
         source = _SOURCES[args.source](args)
     except ModuleNotFoundError as error:
         raise CommandError(f"{error.name} is missing: {install_command('containers')}") from None
-    return source, ContainerAgent(source, region=args.region, **tunnel.tunnel_options(args))
+    on_url = partial(token.print_app_url, args)
+    options = tunnel.tunnel_options(args)
+    return source, ContainerAgent(source, region=args.region, on_url=on_url, **options)
 
 
 async def _steps(

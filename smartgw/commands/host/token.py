@@ -125,6 +125,11 @@ def print_url(args: argparse.Namespace, url: str) -> None:
             fix,
         )
         return
-    result = {"app_id": args.app[0], "host_id": args.id, "urls": [url]}
+    print_app_url(args, args.app[0], url)
+
+
+def print_app_url(args: argparse.Namespace, app_id: str, url: str) -> None:
+    """Print an app's URL on a line of its own."""
+    result = {"app_id": app_id, "host_id": args.id, "urls": [url]}
     with suppress(BrokenPipeError):  # the app is served even if nobody reads the output
         print(json.dumps(result) if args.json else url, flush=True)

@@ -16,6 +16,7 @@ from smartgw.features.hosts.dialed import TunneledHosts, TunnelId
 from smartgw.routing.tunnels import PollCommand, PollResult
 from smartgw_hosts.tunnel.inventory import (
     MAX_PROBLEMS,
+    MAX_URLS,
     ContainerProblem,
     Poll,
     encode_poll,
@@ -41,18 +42,31 @@ class _Polling:
         ready: the tunnels that can carry a poll, in order of preference.
         tunnel, sent: the open poll, if there is one.
         pause: the timer that ends the pause before the next poll.
+        urls: the URLs of the apps that the last inventory has added.
     """
 
     ready: list[TunnelId] = field(default_factory=list)
     tunnel: TunnelId | None = None
     sent: Poll | None = None
     pause: asyncio.TimerHandle | None = None
+    urls: dict[str, str] = field(default_factory=dict)
 
 
 class InventoryPoller:
-    """Fetches the agents' inventories into `hosts`. `send` passes a poll to the data planes."""
+    """Fetches the agents' inventories into `hosts`.
 
-    def __init__(self, hosts: TunneledHosts, send: Callable[[PollCommand], None]) -> None:
+    Args:
+        send: passes a poll to the data planes.
+        app_url: returns an app's URL, or "" if it has no public URL.
+    """
+
+    def __init__(
+        self,
+        hosts: TunneledHosts,
+        send: Callable[[PollCommand], None],
+        app_url: Callable[[str], str],
+    ) -> None:
+        self._app_url = app_url
         self._hosts = hosts
         self._send = send
         self._agents: dict[str, _Polling] = {}
@@ -108,6 +122,7 @@ class InventoryPoller:
         poll = Poll(
             version=agent.inventory.version if is_known else 0,
             rejected=agent.rejected[:MAX_PROBLEMS] if is_known or agent.error else (),
+            urls=polling.urls,
         )
         tunnel = polling.tunnel
         if tunnel is None or tunnel not in polling.ready:
@@ -133,8 +148,12 @@ class InventoryPoller:
             message = f"its list of containers is invalid, so the last valid list applies: {error}"
             agent.error = ContainerProblem(f"agent {agent_id}", message)
             return False
-        agent.set_inventory(self._hosts.boots[agent_id], inventory, invalid)
+        boot = self._hosts.boots[agent_id]
+        known_apps = agent.apps if agent.boot == boot else frozenset()
+        agent.set_inventory(boot, inventory, invalid)
         self._hosts.update_containers(agent_id, time.monotonic())
+        new_apps = sorted(agent.apps - known_apps)[:MAX_URLS]
+        self._agents[agent_id].urls = {app: url for app in new_apps if (url := self._app_url(app))}
         return True
 
     def _pause(self, agent_id: str, seconds: float) -> None:

@@ -281,7 +281,9 @@ class HostTunnels:
             ),
         )
         self._inventories = InventoryPoller(
-            hosts, send=lambda command: gateway.data_plane.broadcast(POLL, command)
+            hosts,
+            send=lambda command: gateway.data_plane.broadcast(POLL, command),
+            app_url=lambda app_id: self._app_url([app_id]),
         )
         self._idle: dict[str, float] = {}
         identity = load_cluster_identity(settings)

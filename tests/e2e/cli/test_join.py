@@ -141,6 +141,7 @@ def test_the_docker_agent_needs_no_token(
         with closing(Upstream(listing_engine(web=labels))) as engine:
             monkeypatch.setenv("DOCKER_HOST", f"tcp://127.0.0.1:{engine.port}")
             with host(tmp_path, "--docker", *demo_args(demo)) as running:
+                assert running.url().startswith(f"http://{hostname}:"), running.log
                 wait_until(
                     lambda: all(status(demo, hostname, cluster) == 200 for cluster in CLUSTERS),
                     description=lambda: running.log,

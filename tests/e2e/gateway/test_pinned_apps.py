@@ -20,6 +20,7 @@ from smartgw.state.kinds import encode
 from smartgw_hosts.ownership.clusters import epoch, owner
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.placement import Notice, Placement
+from tests.support.container_agent import container, scripted_agent
 from tests.support.gateway import (
     BASE_DOMAIN,
     Cluster,
@@ -254,6 +255,30 @@ def test_a_sidecar_recovers_from_a_forged_notice(two: TwoClusters) -> None:
             assert client.read_response("POST").status == 200
         assert write_directly(sidecar) == 421
         wait_until(lambda: write(two.first, app).status == 200)
+
+
+@pytest.mark.slow
+def test_an_agent_guards_each_container_by_its_own_app(two: TwoClusters) -> None:
+    """4.9: a gateway that was cut off can still write to the app that has not moved."""
+    moved, staying = two.app_hashed_to("c1"), two.app_hashed_to("c1")
+    for app in (moved, staying):
+        two.register(app, owner="c2")
+    with ExitStack() as stack:
+        relay = stack.enter_context(Relay(two.c1.nats.port))
+        stale = two.start_gateway(two.c2, {"nats": {"servers": [f"nats://127.0.0.1:{relay.port}"]}})
+        stack.callback(stale.stop)
+        upstream = Upstream(serve)
+        stack.callback(upstream.close)
+        agent = stack.enter_context(scripted_agent(two.c2.new_host_id(), two.second, stale))
+        agent.serve(container("a", moved, upstream), container("b", staying, upstream))
+        assert [write(stale, app).status for app in (moved, staying)] == [200, 200]
+        relay.close()
+        two.store(App(moved, owner="c1", owner_epoch=2))
+        wait_until(lambda: write(stale, moved).status != 200)
+        upstream.requests.clear()
+        assert reason_of(write(stale, moved)) == "owner_mismatch"
+        assert upstream.requests == []
+        assert write(stale, staying).status == 200
 
 
 @pytest.mark.slow

@@ -117,6 +117,9 @@ def test_each_container_gets_only_its_own_requests(
     assert {request.header("host") for request in shop.requests} == {f"{app}.{BASE_DOMAIN}"}
     assert {request.header("x-smartgw-container") for request in shop.requests} == {""}
     assert gateway.host_record(agent.host_id("shop/1"))["version"] == "2.0"
+    assert agent.urls == [
+        (name, f"http://{name}.{BASE_DOMAIN}:{gateway.port}/") for name in sorted((app, other_app))
+    ]
 
 
 def test_replacing_containers_loses_no_write(
@@ -136,6 +139,7 @@ def test_replacing_containers_loses_no_write(
         wait_until(lambda: gateway.state(agent.host_id("c2")) != "healthy")
     assert set(statuses) == {200}
     assert sum(len(server.requests) for server in servers) == len(statuses) + 1
+    assert len(agent.urls) == 1
 
 
 def test_a_removed_container_finishes_its_requests_and_websockets(
