@@ -127,7 +127,7 @@ kube-apiserver --etcd-servers http://127.0.0.1:2379 --secure-port 443 --cert-dir
 --advertise-address {NODE_ADDRESS} --service-cluster-ip-range 10.96.0.0/16
 --token-auth-file tokens.csv --authorization-mode RBAC --kubelet-preferred-address-types InternalIP
 --service-account-issuer https://kubernetes.test --service-account-key-file accounts.key
---service-account-signing-key-file accounts.key
+--service-account-signing-key-file accounts.key --client-ca-file admin.crt
 """
 
 
@@ -185,7 +185,8 @@ class Node:
     """A node and its control plane. Create it with `run_node`.
 
     Attributes:
-        folder: The configuration of every component, and its log as `NAME.log`.
+        folder: The configuration of every component, its log as `NAME.log`, and an
+            administrator's client certificate as `admin.crt` and `admin.key`.
         kubeconfig: The credentials of a cluster administrator.
         network: The node's network. Use `network.inside()` to reach pods and the API server.
     """
@@ -294,7 +295,7 @@ class Node:
         options = "--kubeconfig kubeconfig --leader-elect=false --secure-port 0"
         self.start_daemon(
             f"kube-controller-manager {options} --service-account-private-key-file accounts.key "
-            "--root-ca-file certs/apiserver.crt"
+            "--root-ca-file certs/apiserver.crt --node-monitor-grace-period 1h"
         )
         self.start_daemon(f"kube-scheduler {options}")
         self.start_daemon(
@@ -331,6 +332,8 @@ class Node:
         (self.folder / "busybox.tar").write_bytes(_busybox_archive())
         self.write_kubeconfig(self.kubeconfig, {"token": _ADMIN_TOKEN})
         self.run("openssl", "genrsa", "-out", "accounts.key", "2048")
+        admin = "-subj /CN=admin/O=system:masters -keyout admin.key -out admin.crt"
+        self.run(*f"openssl req -x509 -newkey ed25519 -noenc {admin}".split())
 
     def _try(self, *arguments: str | Path, stdin: str = "") -> subprocess.CompletedProcess[str]:
         return subprocess.run(

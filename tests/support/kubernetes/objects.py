@@ -11,22 +11,22 @@ Object = dict[str, Any]
 
 POD_PORT = 8080
 
-# Answers `GET /` and model calls with JSON that names the pod. Like a well-behaved server, it keeps
-# serving for a few seconds after SIGTERM.
+# Answers every request, including a model call, with JSON that names the pod. BusyBox's httpd
+# cannot do that for a POST. Like a well-behaved server, it keeps serving briefly after SIGTERM.
 _SERVER = rf"""
-mkdir -p /www/cgi-bin && cd /www
-usage='"usage": {{"prompt_tokens": 1, "completion_tokens": 1}}'
-echo "{{\"pod\": \"$HOSTNAME\", $usage}}" > index.html
-cat > cgi-bin/model <<'END'
-#!/bin/sh
-head -c $CONTENT_LENGTH > /dev/null
-printf 'Content-Type: application/json\r\n\r\n'
-cat /www/index.html
+cat > /respond <<'END'
+read -r request || exit
+length=0
+while read -r name value && [ -n "$value" ]; do
+    case $name in [Cc]ontent-[Ll]ength:) length=${{value%?}};; esac
+done
+[ $length = 0 ] || read -r -n $length request
+body='{{"pod": "'$HOSTNAME'", "usage": {{"prompt_tokens": 1, "completion_tokens": 1}}}}'
+printf 'HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Type: application/json\r\n'
+printf 'Content-Length: %s\r\n\r\n%s' ${{#body}} "$body"
 END
-chmod +x cgi-bin/model
-echo P:/v1/:127.0.0.1:{POD_PORT}/cgi-bin/model/ > /httpd.conf
 trap 'sleep 4; exit' TERM
-httpd -f -p {POD_PORT} -c /httpd.conf &
+nc -ll -p {POD_PORT} -e /bin/sh /respond &
 wait
 """
 

@@ -98,7 +98,7 @@ class KubernetesSource:
                 metadata = {"namespace": service.namespace, "name": service.name, "uid": uid}
                 delay = _EVENT_REPEAT_SECONDS
                 try:
-                    await client.warn(SERVICES, metadata, reason="LabelRejected", message=message)
+                    await client.warn(SERVICES, metadata, reason="NotServed", message=message)
                 except ApiError as error:
                     delay = _EVENT_RETRY_SECONDS
                     text = f"cannot record an Event for {service.source}: {error}"
