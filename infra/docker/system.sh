@@ -8,7 +8,7 @@ chown _apt .
 apt-get download \
     base-files ca-certificates media-types netbase tzdata \
     gcc-12-base libc6 libgcc-s1 libstdc++6 \
-    libbz2-1.0 libexpat1 libffi8 liblzma5 libssl3 libuuid1 zlib1g \
+    libbz2-1.0 libexpat1 libffi8 liblzma5 libsqlite3-0 libssl3 libuuid1 zlib1g \
     libpython3.11-minimal libpython3.11-stdlib python3.11-minimal
 mkdir -p "$root/var/lib/dpkg/status.d"
 for package in *.deb; do
