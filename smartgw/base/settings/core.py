@@ -274,7 +274,9 @@ class DiscoveryConfig(Section):
     )
     max_hosts: Count = Field(
         default=50_000,
-        description="Maximum number of hosts. Each takes about 2 KiB.",
+        description=(
+            "Maximum number of hosts on NATS, and of agents' containers. Each takes about 2 KiB."
+        ),
     )
     record_file: Annotated[FilePath | None, FileRule(may_be_missing="file")] = Field(
         default=None,

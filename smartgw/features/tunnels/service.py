@@ -12,7 +12,7 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from ipaddress import ip_address
@@ -322,6 +322,14 @@ class HostTunnels:
     def _send_notice(self, host_id: str) -> None:
         self._gateway.data_plane.broadcast(NOTICE, (host_id, self._notice(host_id)))
 
+    def _send_agent_notices(self, agent_ids: Iterable[str]) -> None:
+        """Send a notice to those of these agents that have restarted or have new apps."""
+        for agent_id in agent_ids:
+            agent = self.hosts.agents.get(agent_id)
+            if agent is not None and agent.needs_notice:
+                agent.needs_notice = False
+                self._send_notice(agent_id)
+
     def _notice(self, host_id: str) -> str:
         """Return the notice for a host. An agent's notice covers the apps of all its containers."""
         host, agent = self.hosts.record(host_id), self.hosts.agents.get(host_id)
@@ -334,6 +342,7 @@ class HostTunnels:
     async def _on_polled(self, result: PollResult) -> None:
         try:
             with self._inventories.processing(result):
+                self._send_agent_notices([result.host_id])
                 self._publish()
         except Exception:  # the worker must get a response, or it would report no more inventories
             _log.exception("failed to process the containers of agent %s", result.host_id)
@@ -896,11 +905,6 @@ class HostTunnels:
                 max(self.hosts.connected_count, self._count_before_restart())
             )
         updates, removed = self.hosts.changes()
-        for agent_id in {split_host_id(host.host_id)[0] for host in updates}:
-            agent = self.hosts.agents.get(agent_id)
-            if agent is not None and agent.needs_notice:
-                agent.needs_notice = False
-                self._send_notice(agent_id)
         if updates or removed:
             self._on_hosts(updates, removed)
 
@@ -912,6 +916,7 @@ class HostTunnels:
                 now = time.monotonic()
                 self._verifier.renew(self.hosts.boots)
                 self.hosts.tick(self._grant_of, now)
+                self._send_agent_notices(self.hosts.agents)
                 self._publish()
                 self._inventories.poll_all()
                 if now >= due:

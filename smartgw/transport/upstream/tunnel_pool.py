@@ -136,7 +136,7 @@ class TunnelClient(Http2Client):
         self.speaks_grpc = admitted.http2
 
     def new_window(self, tenant: str) -> GrowingWindow:
-        return super().new_window(self._holder)
+        return super().new_window(tenant if self.agent else self._holder)
 
     @property
     def accepts_requests(self) -> bool:
@@ -410,6 +410,8 @@ class ContainerStream(ClientStream):
         self._pool = pool
 
     def send_head(self, fields: OutgoingFields, done: bool) -> None:
+        # Window growth is charged to the tenant or the app, so that neither can use up the agent's.
+        self._tenant = self._pool.window_holder
         super().send_head([*fields, *self._pool.headers], done)
         self._pool.add_stream(self)
 
@@ -644,9 +646,10 @@ class ContainerPool(HostPool):
         holder: the tenant and the app of the latest request.
         headers: the headers that tell the agent where a request goes.
         requests: the open streams that are not long-lived.
+        window_holder: the account charged for the growth of flow control windows.
     """
 
-    __slots__ = ("_agent", "_name", "_streams", "headers", "holder", "requests")
+    __slots__ = ("_agent", "_name", "_streams", "headers", "holder", "requests", "window_holder")
 
     def __init__(self, pools: Pools, host: HostEntry, agent: TunnelPool, name: str) -> None:
         super().__init__(pools, host)
@@ -656,6 +659,7 @@ class ContainerPool(HostPool):
         self.holder = "", ""
         self.headers: list[tuple[bytes, bytes]] = []
         self.requests: set[ContainerStream] = set()
+        self.window_holder = ""
         self._agent = agent
         self._name = name.encode()
         self._streams: dict[ContainerStream, None] = {}
@@ -671,13 +675,14 @@ class ContainerPool(HostPool):
 
     def _stream(self, exchange: Exchange) -> UpstreamStream | None:
         """Return a stream on the least loaded tunnel, or None if the container may not have one."""
-        app_id = exchange.app_id
-        if app_id != self.holder[1]:
+        tenant, app_id = exchange.tenant, exchange.app_id
+        if (tenant, app_id) != self.holder:
+            self.holder = tenant, app_id
+            self.window_holder = f"tenant {tenant}" if tenant else f"apps {app_id}"
             self.headers = [
                 (inventory.APP_HEADER, inventory.app_header_value(app_id)),
                 (inventory.CONTAINER_HEADER, self._name),
             ]
-        self.holder = exchange.tenant, app_id
         while (tunnel := self._next_tunnel()) is not None:
             # A tunnel that turns out to be closed is skipped in the next round.
             if tunnel.can_open_stream():

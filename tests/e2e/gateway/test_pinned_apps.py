@@ -270,7 +270,8 @@ def test_an_agent_guards_each_container_by_its_own_app(two: TwoClusters) -> None
         upstream = Upstream(serve)
         stack.callback(upstream.close)
         agent = stack.enter_context(scripted_agent(two.c2.new_host_id(), two.second, stale))
-        agent.serve(container("a", moved, upstream), container("b", staying, upstream))
+        containers = container("a", moved, upstream), container("b", staying, upstream)
+        agent.serve(*containers)
         assert [write(stale, app).status for app in (moved, staying)] == [200, 200]
         relay.close()
         two.store(App(moved, owner="c1", owner_epoch=2))
@@ -279,6 +280,12 @@ def test_an_agent_guards_each_container_by_its_own_app(two: TwoClusters) -> None
         assert reason_of(write(stale, moved)) == "owner_mismatch"
         assert upstream.requests == []
         assert write(stale, staying).status == 200
+        # A new process of the agent learns the placements although its containers are the same.
+        agent.stop()
+        stack.enter_context(scripted_agent(agent.agent_id, two.second, stale)).serve(*containers)
+        wait_until(lambda: write(stale, staying).status == 200)
+        wait_until(lambda: write(stale, moved).status != 200)
+        assert reason_of(write(stale, moved)) == "owner_mismatch"
 
 
 @pytest.mark.slow
