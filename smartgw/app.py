@@ -26,6 +26,7 @@ FEATURES = (
     "smartgw.features.apps.feature.AppsFeature",
     "smartgw.features.hosts.feature.HostsFeature",
     "smartgw.features.tunnels.feature.TunnelsFeature",
+    "smartgw.features.labels.feature.LabelsFeature",
     "smartgw.features.dns.feature.DnsFeature",
     "smartgw.features.domains.feature.DomainsFeature",
     "smartgw.features.tenants.feature.TenantsFeature",

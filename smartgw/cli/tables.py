@@ -77,12 +77,12 @@ def hosts_table(hosts: Sequence[Mapping[str, Any]], total: int) -> Iterable[str]
     if not hosts:
         yield "no hosts have announced themselves"
         return
-    # List the hosts that need attention first.
-    ordered = sorted(hosts, key=lambda host: (host["state"] == "healthy", host["host_id"]))
+    ordered = sorted(hosts, key=_attention_order)
     rows = [("HOST", "STATE", "FOR", "ADDRESS", "APPS", "REASON")]
     for host in ordered[:MAX_ROWS]:
         # A tunnel host is never dialed, and its address is really a gateway's address.
-        address = "-" if host.get("tunnels") else host["address"].removeprefix("http://")
+        is_tunneled = host.get("tunnels") or _is_container(host)
+        address = "-" if is_tunneled else host["address"].removeprefix("http://")
         if host.get("pending_address"):
             address += f" -> {host['pending_address']}"
         rows.append(
@@ -100,6 +100,16 @@ def hosts_table(hosts: Sequence[Mapping[str, Any]], total: int) -> Iterable[str]
         yield f"... and {total - len(rows) + 1} more (--json shows all)"
 
 
+def _is_container(host: Mapping[str, Any]) -> bool:
+    return "." in host["host_id"]  # AGENT.NAME; the ID of an enrolled host has no dot
+
+
+def _attention_order(host: Mapping[str, Any]) -> tuple[bool, bool, str]:
+    """Sort unhealthy hosts first, and stopped containers, which are routine, last."""
+    is_stopped = _is_container(host) and host["reason"] == "left"
+    return is_stopped, host["state"] == "healthy", host["host_id"]
+
+
 def _reason(host: Mapping[str, Any]) -> str:
     refused = [
         f"{app['app_id']}: {app['reason']}"
@@ -111,4 +121,6 @@ def _reason(host: Mapping[str, Any]) -> str:
     if detail and detail not in reason:
         reason += f" ({detail})"
     pending = [f"new address: {host['pending_reason']}"] if host.get("pending_reason") else []
-    return "; ".join([reason, *pending, *refused[:2]]) + suffix
+    wrong = len(host.get("label_problems", ()))
+    labels = [f"label problems: {wrong}"] if wrong else []
+    return "; ".join([reason, *pending, *labels, *refused[:2]]) + suffix

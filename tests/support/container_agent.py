@@ -3,11 +3,14 @@
 import asyncio
 import contextlib
 import json
+import secrets
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from smartgw.features.hosts.tokens import SECRET_BYTES, token_request, token_text
 from smartgw_hosts.containers.agent import ContainerAgent
 from smartgw_hosts.containers.model import Container, Inventory, LabelProblem
 from smartgw_hosts.tunnel.agent import Superseded
@@ -20,6 +23,17 @@ from tests.support.upstreams import Connection, Request, Script, Upstream, per_r
 def container(name: str, app: str, upstream: Upstream, **labels: Any) -> Container:
     """Return a container that is served by `upstream`."""
     return Container(name, app, ("127.0.0.1", upstream.port), f"container {name}", **labels)
+
+
+def join_token(gateway: Gateway, *, apps: Sequence[str], hostnames: Sequence[str] = ()) -> str:
+    """Create a token like `invite host --kubernetes`, and return what an agent presents."""
+    token_id = f"join-{secrets.token_hex(6)}"
+    text = token_text(token_id, secrets.token_bytes(SECRET_BYTES))
+    body = token_request(text, apps=apps, hostnames=hostnames, fleet=True, now=time.time())
+    path = f"/api/v3/enrollment-tokens/{gateway.cluster.cluster_id}/{token_id}?wait=30"
+    status, response = gateway.internal(path, "PUT", body)
+    assert status == 201, response
+    return text
 
 
 def listing_engine(**labels: Mapping[str, str]) -> Script:

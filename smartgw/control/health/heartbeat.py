@@ -50,6 +50,7 @@ MAX_DRAINING: Final = 500
 MAX_PUBLIC_ADDRESSES: Final = 8
 MAX_IDLE: Final = 100
 """The maximum number of idle hosts with ephemeral enrollments that a report lists."""
+MAX_UNUSED_HOSTNAMES: Final = 50
 
 Line = Annotated[str, Field(max_length=1000)]
 Name = Annotated[str, Field(max_length=256)]
@@ -190,6 +191,7 @@ class GatewayReport(ReportModel):
         places: The id and URL of each replica that needs tunnels (13.6).
         tunneled: The number of hosts with tunnels to the gateway.
         idle: Hosts with ephemeral tokens that have had no tunnel for a long time (13.5).
+        unused_hostnames: Labeled hostnames that no container requests any more (13.35).
         bucket, reads: The name of the shared state, and the highest schema version that the
             gateway can read for each record kind. None for older versions.
         state: None until a state is applied, and for older versions.
@@ -214,6 +216,7 @@ class GatewayReport(ReportModel):
     places: Annotated[tuple[tuple[Name, Name], ...], Field(max_length=1000)] = ()
     tunneled: int = 0
     idle: Annotated[tuple[Name, ...], Field(max_length=MAX_IDLE)] = ()
+    unused_hostnames: Annotated[tuple[Name, ...], Field(max_length=MAX_UNUSED_HOSTNAMES)] = ()
     bucket: Name | None = None
     reads: Mapping[Name, Count] | None = None
     state: StateReport | None = None

@@ -21,6 +21,7 @@ from smartgw.features.certificates.problems import (
 )
 from smartgw.features.certificates.settings import AcmeConfig, CertsConfig
 from smartgw.features.dns.feature import DnsFeature
+from smartgw.features.labels.feature import LabelsFeature
 from smartgw.features.probes.feature import ProbesFeature
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.nats_connection import bucket_findings
@@ -56,6 +57,7 @@ class CertificatesFeature(Feature):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._enrolled: Collection[str] = ()
+        self._labeled: Collection[str] = ()
         if self._enabled:
             context.nats.buckets.append(f"{context.settings.state.bucket}-certs")
         probes = context.feature(ProbesFeature)
@@ -68,6 +70,7 @@ class CertificatesFeature(Feature):
         if self._enabled:
             self.service = self._make_service()
             self._enrolled = ()
+            self._labeled = ()
 
     async def start(self) -> None:
         if self.service is not None:
@@ -107,9 +110,12 @@ class CertificatesFeature(Feature):
 
     async def check(self, now: float) -> Sequence[Finding]:
         enrolled = self.context.readiness.declared
-        if self.service is not None and enrolled is not self._enrolled:
+        labeled = self.context.feature(LabelsFeature).service.apps
+        changed = enrolled is not self._enrolled or labeled is not self._labeled
+        if self.service is not None and changed:
             self._enrolled = enrolled
-            self.service.scheduler.set_enrolled_apps(enrolled)
+            self._labeled = labeled
+            self.service.scheduler.set_enrolled_apps({*enrolled, *labeled})
         return ()
 
     async def status(self) -> Mapping[str, Any]:

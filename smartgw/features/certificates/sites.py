@@ -19,6 +19,7 @@ from smartgw.features.apps.records import app_key
 from smartgw.features.domains.names import proof_domain
 from smartgw.features.domains.proofs import DomainProof, delegation_target
 from smartgw.features.domains.records import DomainClaim
+from smartgw.features.labels.records import LabeledHostname
 from smartgw.routing.policy import AppState
 from smartgw.state.config_state import ConfigState
 from smartgw_certs.admission import ChallengeType
@@ -64,7 +65,7 @@ class TenantSites:
 
     Attributes:
         without_wildcard: The base domains under which each app needs its own certificate.
-        enrolled: The apps that enrollments name, which exist even if they are not registered.
+        enrolled: The apps that enrollments or container labels name, even if unregistered.
         reserved: The names that no app can have.
     """
 
@@ -78,14 +79,18 @@ class TenantSites:
         self._claims: dict[str, dict[str, str]] = {}
 
     def apply_domain(self, state: ConfigState, key: str, base: str) -> Collection[str]:
-        """Apply a change to the domain claim with this record key."""
-        claim = state.get(key, DomainClaim)
-        if claim is None or not claim.served:
-            self._claims.get(app_of_claim(key), {}).pop(key, None)
+        """Apply a change to the domain claim or labeled hostname with this record key."""
+        app_id = app_of_claim(key)
+        record = state.record(key)
+        if isinstance(record, LabeledHostname):
+            site = Site((record.hostname,), ChallengeType.HTTP, app_id)
+        elif isinstance(record, DomainClaim) and record.served:
+            site = _site_for_claim(record, base)
+        else:
+            self._claims.get(app_id, {}).pop(key, None)
             return self._put(key, [])
-        self._claims.setdefault(claim.app_id, {})[key] = base
-        internal = is_internal_app(state, claim.app_id)
-        return self._put(key, [] if internal else [_site_for_claim(claim, base)])
+        self._claims.setdefault(app_id, {})[key] = base
+        return self._put(key, [] if is_internal_app(state, app_id) else [site])
 
     def apply_app(self, state: ConfigState, app_id: str) -> Collection[str]:
         """Apply a change to an app. Internal apps never appear in a certificate (14.3)."""

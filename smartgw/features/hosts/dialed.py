@@ -206,7 +206,7 @@ class TunneledHosts:
             host.lost_at = now
             del self.boots[host_id]
         elif host.record.state is HostState.HEALTHY:
-            self._change(host, detail=_describe_tunnel_count(host))
+            self._change(host, detail=self._describe(host))
         return removed
 
     def yield_to(self, announced: HostRecord) -> bool:
@@ -291,12 +291,16 @@ class TunneledHosts:
 
     def update_containers(self, agent_id: str, now: float) -> None:
         """Bring the records of an agent's containers up to date. This is O(1) without changes."""
-        agent, record = self.agents[agent_id], self._hosts[agent_id].record
+        agent = self.agents[agent_id]
+        host = self._hosts[agent_id]
         others = self._container_count - len(agent.records)
         # No agent may have more containers than remain available to the others.
         limit = (self._max_containers - others) // 2
-        self._changed |= dict.fromkeys(agent.update(record, limit, now))
+        changed = agent.update(host.record, limit, now)
+        self._changed |= dict.fromkeys(changed)
         self._container_count = others + len(agent.records)
+        if changed and host.record.state is HostState.HEALTHY:
+            self._change(host, detail=self._describe(host))
 
     def _remove_containers(self, agent_id: str) -> None:
         if (agent := self.agents.pop(agent_id, None)) is not None:
@@ -326,7 +330,7 @@ class TunneledHosts:
             reason = description.unready_reason
             detail = UNREADY_REASONS[reason]
         else:
-            state, reason, detail = HostState.HEALTHY, _READY, _describe_tunnel_count(host)
+            state, reason, detail = HostState.HEALTHY, _READY, self._describe(host)
         verified = host.record.verified_at
         if host.tunnels and description.ready:
             verified = max(tunnel.since for tunnel in host.tunnels.values())
@@ -362,7 +366,14 @@ class TunneledHosts:
             host.record = after
             self._changed[after.host_id] = None
 
+    def _describe(self, host: _Host) -> str:
+        """Return the `detail` of a healthy host."""
+        tunnels = _count(len(host.tunnels), "tunnel")
+        if not host.handshake.description.agent:
+            return tunnels
+        containers = _count(len(self.containers(host.record.host_id)), "container")
+        return f"agent of {containers}, {tunnels}"
 
-def _describe_tunnel_count(host: _Host) -> str:
-    count = len(host.tunnels)
-    return "1 tunnel" if count == 1 else f"{count} tunnels"
+
+def _count(number: int, noun: str) -> str:
+    return f"1 {noun}" if number == 1 else f"{number} {noun}s"

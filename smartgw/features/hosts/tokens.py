@@ -3,9 +3,9 @@
 import hashlib
 import hmac
 import re
-import time
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from typing import Final
 
 from smartgw.base.hostnames import WILDCARD, canonical_hostname, canonical_label
@@ -103,7 +103,7 @@ def token_request(
         "digest": digest_of(text.partition(".")[2]),
         "apps": list(apps),
         "uses": MAX_USES if fleet else 1,
-        "expires": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(now + ttl)),
+        "expires": datetime.fromtimestamp(now + ttl, UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
         "ephemeral": fleet,
     }
     if hostnames:

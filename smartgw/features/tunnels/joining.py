@@ -294,10 +294,15 @@ def _with_host(
     return token.enroll(request.host_id, request.key)
 
 
+def may_register_apps(settings: Settings) -> bool:
+    """Return whether hosts may register apps, which the operator can restrict."""
+    return settings.apps != "registered" and not settings.section(RolloutsConfig).require_rollout
+
+
 def apps_to_register(request: JoinRequest, settings: Settings) -> list[str]:
     """Return the apps that a joining host may register if they do not exist yet."""
-    if settings.apps == "registered" or settings.section(RolloutsConfig).require_rollout:
-        return []  # the operator has restricted who may register apps
+    if not may_register_apps(settings):
+        return []
     token = request.token
     # An ephemeral token can be used any number of times, so registering apps that match its
     # patterns could create an unlimited number of records.

@@ -273,11 +273,12 @@ class HostTunnels:
         self._shares: dict[str, _TunnelShares] = {}
         self._verifier = HostVerifier(lambda: gateway.settings)
         self._tokens: Mapping[str, EnrollmentToken] = {}
+        self._token_of: Mapping[str, EnrollmentToken] = {}
         self._joins = JoinWriter(
             settings=lambda: gateway.settings,
             enrollments=lambda: self._pool.enrollments,
             owner_for=lambda app_id, token: gateway.feature(AppsFeature).pins.owner_for_joined_host(
-                app_id, token
+                app_id, token.cluster, dict(token.hosts)
             ),
         )
         self._inventories = InventoryPoller(
@@ -738,12 +739,23 @@ class HostTunnels:
         """Load the current tokens and return all enrollments, token-based enrollments first."""
         local, tokens = self._gateway.settings.cluster, desired.all_of(EnrollmentToken)
         self._tokens = {token.token_id: token for token in tokens if token.cluster == local}
+        self._token_of = {
+            host_id: token for token in self._tokens.values() for host_id, _ in token.hosts
+        }
         if any(token.ephemeral for token in self._tokens.values()):
             self._start()
         by_token = (
             enrollment for token in self._tokens.values() for enrollment in token.enrollments
         )
         return [*by_token, *desired.all_of(Enrollment)]
+
+    def token_of(self, host_id: str) -> EnrollmentToken | None:
+        """Return the token that enrolled a host, unless another enrollment has replaced its key."""
+        token = self._token_of.get(host_id)
+        enrollment = self._pool.enrollments.get(host_id)
+        if token is None or enrollment is None or (host_id, enrollment.key) not in token.hosts:
+            return None
+        return token
 
     def address_of(self, cluster_id: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Return the URLs at which hosts reach a cluster, and the keys to pin there.

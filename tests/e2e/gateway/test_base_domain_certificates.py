@@ -11,10 +11,12 @@ import pytest
 
 from smartgw.commands.main import main
 from tests.support.certs.pebble import Pebble
+from tests.support.container_agent import container, join_token, scripted_agent
 from tests.support.dns.provider import API_KEY, PdnsProvider
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, identity_of, seed_file, wait_until
 from tests.support.servers import Nats, free_port
 from tests.support.tls import TlsDownstream
+from tests.support.upstreams import Upstream, serve
 
 CAN_BIND_PORT_53 = os.geteuid() == 0
 
@@ -65,12 +67,13 @@ class Site:
         status, body = self.gateways[0].internal(f"/api/v3/apps/{app_id}", "PUT", fields)
         assert status == 201, body
 
-    def names_served(self, label: str, port: int) -> list[str]:
-        """Return the names in the certificate that a client accepts, if there is one."""
+    def names_served(self, name: str, port: int) -> list[str]:
+        """Return the names in the valid certificate for a label or hostname, if there is one."""
+        hostname = name if "." in name else f"{name}.{self.base}"
         context = ssl.create_default_context(cadata=self.pebble.root().decode())
         with (
             contextlib.suppress(ssl.SSLError, ConnectionError),
-            TlsDownstream(("127.0.0.1", port), f"{label}.{self.base}", context=context) as client,
+            TlsDownstream(("127.0.0.1", port), hostname, context=context) as client,
         ):
             certificate = client.socket.getpeercert() or {}
             return sorted(str(entry[1]) for entry in certificate["subjectAltName"])
@@ -111,6 +114,23 @@ def test_each_existing_app_gets_a_certificate_without_a_dns_method(site: Site) -
     assert not unwanted & site.listed()
     wait_until(lambda: "no_wildcard_certificate" in site.gateways[0].problems())
     wait_until(lambda: "certificate_missing" not in site.gateways[0].problems())
+
+
+def test_a_labeled_app_and_its_hostname_get_certificates(site: Site) -> None:
+    """13.34, 13.35: only the app with a hostname needs a record."""
+    gateway = site.gateways[0]
+    hostname = f"www.{BASE_DOMAIN}"
+    token = join_token(gateway, apps=["*"], hostnames=[hostname])
+    with (
+        contextlib.closing(Upstream(serve)) as app,
+        scripted_agent("node", gateway, token=token) as agent,
+    ):
+        agent.publish(
+            container("a", "blog", app), container("b", "home", app, hostnames=(hostname,))
+        )
+        site.wait_for_names("blog", [f"blog.{site.base}"])
+        site.wait_for_names(hostname, [hostname])
+    assert b'"blog"' not in gateway.internal("/api/v3/apps")[1]
 
 
 @pytest.mark.skipif(not CAN_BIND_PORT_53, reason="the zone's name server must listen on port 53")

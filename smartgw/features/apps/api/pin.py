@@ -39,6 +39,7 @@ from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, Conflict, NameTaken, StateUnavailable
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.ids import check_app_id
+from smartgw_hosts.tunnel.inventory import split_host_id
 
 
 class HostPresence(Model):
@@ -50,7 +51,10 @@ class HostPresence(Model):
     )
     allows_hosts: bool = Field(
         examples=[True],
-        description="Whether an enrollment in this cluster allows the app, even by a wildcard.",
+        description=(
+            "Whether an enrollment in this cluster allows the app, even by a wildcard. Agents do "
+            "not count, because they register every app that they have served."
+        ),
     )
 
 
@@ -90,7 +94,11 @@ class PinApi(Endpoints, tag="apps"):
         trust = self._hosts.trust
         cluster = self._context.settings.cluster
         enrollments = () if trust is None else trust.current
-        allowed = any(item.cluster == cluster and item.allows(app_id) for item in enrollments)
+        agents = self._enrolled_agents()
+        allowed = any(
+            item.cluster == cluster and item.host_id not in agents and item.allows(app_id)
+            for item in enrollments
+        )
         return Reply({"has_hosts": self._has_local_hosts(app_id), "allows_hosts": allowed})
 
     @endpoint(
@@ -158,26 +166,39 @@ class PinApi(Endpoints, tag="apps"):
         owner = body.cluster if pinned else context.apps.owner(app_id)
         return Reply(PinResult(owner=owner, pinned=pinned))
 
-    async def owner_for_joined_host(self, app_id: str, token: EnrollmentToken) -> str | None:
-        """Return the `owner` with which a host that used a join token registers a new app.
+    async def owner_for_joined_host(
+        self, app_id: str, cluster: str, joined: Container[str]
+    ) -> str | None:
+        """Return the `owner` with which a joining host or an agent registers a new app.
 
         A host is trusted less than an operator, so even a wildcard enrollment in another cluster
         prevents the pin: that cluster may have had hosts of the app.
 
         Args:
-            token: The token, including the hosts that have just joined.
+            joined: The IDs of the hosts or agents that introduce the app.
 
         Raises:
             StateUnavailable: A cluster did not answer.
         """
         if (
-            not self._needs_pin(app_id, token.cluster)
-            or self._has_local_hosts(app_id, ignored=dict(token.hosts))
+            not self._needs_pin(app_id, cluster)
+            or self._has_local_hosts(app_id, ignored=joined)
             or await self._has_remote_hosts(app_id, or_wildcards=True)
         ):
             return None
         state = self._context.state
-        return token.cluster if state is not None and _is_unplaced(state, app_id) else None
+        return cluster if state is not None and _is_unplaced(state, app_id) else None
+
+    def _enrolled_agents(self) -> set[str]:
+        """Return the known agents, and the hosts that share their tokens, such as former pods."""
+        known = self._hosts.dialed.agents.keys()
+        agents = set(known)
+        state = self._context.state
+        for token in state.listed_records(TOKENS, EnrollmentToken) if state and known else ():
+            joined = dict(token.hosts)
+            if token.cluster == self._context.settings.cluster and not known.isdisjoint(joined):
+                agents.update(joined)
+        return agents
 
     def _needs_pin(self, app_id: str, cluster: str) -> bool:
         view = self._context.view
@@ -189,7 +210,9 @@ class PinApi(Endpoints, tag="apps"):
             return True
         # Anyone on NATS can announce an unverified host.
         return any(
-            app_id in host.apps and host.verified_at is not None and host.host_id not in ignored
+            app_id in host.apps
+            and host.verified_at is not None
+            and split_host_id(host.host_id)[0] not in ignored
             for host in self._hosts.known.all()
         )
 

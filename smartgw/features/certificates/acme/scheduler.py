@@ -45,6 +45,7 @@ from smartgw.features.certificates.status import CertificateOverview
 from smartgw.features.dns.records import changed_zones
 from smartgw.features.domains.records import DOMAINS
 from smartgw.features.domains.scheduler import FairSlots
+from smartgw.features.labels.records import LABELED_HOSTNAMES
 from smartgw.state.config_state import StateDiff
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_certs.account import OrderFailed
@@ -270,7 +271,7 @@ class OrderScheduler:
         self._wake.set()
 
     def set_enrolled_apps(self, app_ids: Collection[str]) -> None:
-        """Set the apps that enrollments name."""
+        """Set the apps that enrollments or container labels name."""
         tenants = self._inventory.tenants
         previous = tenants.enrolled
         tenants.enrolled = frozenset(app_ids)
@@ -307,7 +308,7 @@ class OrderScheduler:
 
     def apply(self, diff: StateDiff) -> None:
         """Apply a change of the shared state."""
-        self._backlog.add(self._apply_domain, diff.of(DOMAINS))
+        self._backlog.add(self._apply_domain, diff.of(DOMAINS) | diff.of(LABELED_HOSTNAMES))
         self._backlog.add(self._apply_app, changed_apps(diff))
         if changed_zones(diff):
             # A new zone may be able to answer a DNS challenge.

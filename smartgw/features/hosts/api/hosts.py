@@ -28,6 +28,7 @@ from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import KnownHosts
 from smartgw.features.hosts.status import HOST_BATCH_SIZE
 from smartgw_hosts.registry.records import HostRecord
+from smartgw_hosts.tunnel.inventory import MAX_PROBLEMS
 
 HOST_LIST_CACHE_SECONDS = 1.0
 """Maximum age of a cached list of hosts."""
@@ -166,6 +167,8 @@ def host_json(
         is_closed: returns whether an app is internal or requires a credential.
     """
     tunnels = {} if dialed is None else dialed.tunnels(host.host_id)
+    agent = None if dialed is None else dialed.agents.get(host.host_id)
+    problems = () if agent is None else agent.problems[:MAX_PROBLEMS]
     verified = None if host.verified_at is None else rfc3339(host.verified_at + offset)
     return {
         "host_id": host.host_id,
@@ -199,4 +202,5 @@ def host_json(
             for (replica, _), tunnel in tunnels.items()
         ],
         "last_tunnel_end": (dialed and dialed.last_end(host.host_id)) or None,
+        "label_problems": [f"{problem.source}: {problem.message}" for problem in problems],
     }

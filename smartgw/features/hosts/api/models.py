@@ -80,6 +80,9 @@ class HostDetail(HostSummary):
     boot: int = Field(examples=[1])
     tunnels: list[HostTunnel]
     last_tunnel_end: Literal["drained", "replaced", "lost", "revoked"] | None
+    label_problems: list[str] = Field(
+        examples=[[]], description="For an agent, the container labels that cannot be applied."
+    )
 
 
 class HostDetailList(Model):

@@ -93,6 +93,10 @@ def _lines(hosts: Sequence[Mapping[str, Any]], args: argparse.Namespace) -> Iter
             if name == "wrong":
                 yield from failed_requests_table(value)
                 continue
+            if name == "label_problems":
+                for problem in value:
+                    yield from with_label(f"{'label problem':<16} ", problem)
+                continue
             if name == "tunnels":
                 value = "; ".join(_format_tunnel(tunnel) for tunnel in value)
             if name == "refused_apps":

@@ -139,6 +139,7 @@ async def test_a_host_is_shown_in_full(api: Api) -> None:
                 "boot": 1,
                 "tunnels": [],
                 "last_tunnel_end": None,
+                "label_problems": [],
             }
         ],
         "next_cursor": None,

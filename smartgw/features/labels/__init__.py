@@ -1,0 +1,1 @@
+"""Applies container labels: registers apps, claims hostnames and reports wrong labels."""

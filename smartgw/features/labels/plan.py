@@ -1,0 +1,283 @@
+"""Decides what container labels require of the shared state (contract 13.34, 13.35).
+
+Containers are not part of the shared state, so a write is needed only for a new app or hostname.
+"""
+
+from collections.abc import Collection, Iterable, Sequence, Set
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from smartgw.base.hostnames import canonical_hostname, wildcard_of
+from smartgw.base.reserved_names import Reserved, default_label
+from smartgw.features.apps.queries import app_names, get_app, is_internal_app, name_holder
+from smartgw.features.apps.records import App, app_key
+from smartgw.features.hosts.tokens import EnrollmentToken
+from smartgw.features.labels.records import LABELED_HOSTNAMES, LabeledHostname, hostname_key
+from smartgw.state.config_state import ConfigState, StateChange
+from smartgw.state.interface import ChangeRefused
+from smartgw_hosts.tunnel.inventory import ContainerEntry, ContainerProblem
+
+MAX_HOSTNAMES_PER_TOKEN: Final = 1_000
+MAX_APPS_PER_TOKEN: Final = 2_000
+REGISTERED_BY: Final = "smartgw/registered-by"
+"""The app label that names the join token, or else the agent, that registered the app."""
+LABEL_REMOVED_SECONDS: Final = 10.0
+"""How long a hostname is kept when the app's containers no longer request it."""
+APP_STOPPED_SECONDS: Final = 300.0
+"""How long a hostname is kept when its app has no containers, as during a restart."""
+
+
+@dataclass(frozen=True, slots=True)
+class Agent:
+    """An agent and its allowed containers. `token` is None if it was enrolled by its key."""
+
+    agent_id: str
+    token: EnrollmentToken | None
+    containers: Sequence[ContainerEntry]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Policy:
+    """The gateway's settings that affect labels.
+
+    Attributes:
+        peers: The other clusters, or None if there is no cluster directory.
+        serves_unregistered: Whether an app gets a URL without being registered.
+        may_register: Whether hosts may register apps.
+    """
+
+    cluster: str
+    reserved: Reserved
+    peers: Set[str] | None = None
+    serves_unregistered: bool = True
+    may_register: bool = True
+
+
+class Request(NamedTuple):
+    """A container that needs a write. `grantor` is its agent's token ID, or else the agent's ID."""
+
+    agent_id: str
+    grantor: str
+    source: str
+
+
+@dataclass(slots=True)
+class Plan:
+    """What the current labels require.
+
+    Attributes:
+        apps: The apps that have containers.
+        hostnames: The (hostname, app ID) pairs that containers request and may have.
+        to_register: The apps to register, each with the first container that needs it.
+        to_claim: The members of `hostnames` that this cluster does not hold yet.
+        problems: The labels that cannot be applied, by agent ID.
+    """
+
+    apps: set[str] = field(default_factory=set)
+    hostnames: set[tuple[str, str]] = field(default_factory=set)
+    to_register: dict[str, Request] = field(default_factory=dict)
+    to_claim: dict[tuple[str, str], Request] = field(default_factory=dict)
+    problems: dict[str, list[ContainerProblem]] = field(default_factory=dict)
+
+
+def plan_labels(agents: Iterable[Agent], state: ConfigState, policy: Policy) -> Plan:
+    """Compare the labels of all agents with the shared state."""
+    plan = Plan()
+    for agent in agents:
+        problems = _plan_agent(plan, agent, state, policy)
+        if problems:
+            plan.problems[agent.agent_id] = problems
+    return plan
+
+
+def _plan_agent(
+    plan: Plan, agent: Agent, state: ConfigState, policy: Policy
+) -> list[ContainerProblem]:
+    """Add an agent's needs to the plan. Replicas are checked, and reported, only once."""
+    apps: dict[str, str] = {}
+    hostnames: dict[tuple[str, str], str] = {}
+    for container in agent.containers:
+        apps.setdefault(container.app, container.source)
+        for name in container.hostnames:
+            hostnames.setdefault((name, container.app), container.source)
+    grantor = agent.agent_id if agent.token is None else agent.token.token_id
+    problems: list[ContainerProblem] = []
+    blocked: set[str] = set()
+    plan.apps.update(apps)
+    for app_id, source in apps.items():
+        if app_key(app_id) in state.records:
+            continue
+        if error := _name_error(app_id, state, policy):
+            blocked.add(app_id)
+            if not is_internal_app(state, app_id):
+                problems.append(ContainerProblem(source, f"smartgw.app: {error}"))
+        elif policy.peers or not policy.serves_unregistered:
+            # Other clusters do not see containers, so they know only registered apps.
+            plan.to_register.setdefault(app_id, Request(agent.agent_id, grantor, source))
+    for number, ((name, app_id), source) in enumerate(hostnames.items()):
+        if number == MAX_HOSTNAMES_PER_TOKEN:
+            problems.append(ContainerProblem(source, f"smartgw.hostnames: {_TOO_MANY_HOSTNAMES}"))
+            break
+        hostname, error = _parse_hostname(name)
+        if not error and _has_by_other_means(app_id, hostname, state, policy):
+            continue
+        if error := error or _hostname_error(hostname, app_id, agent.token, state, policy):
+            problems.append(ContainerProblem(source, f"smartgw.hostnames: {error}"))
+        elif app_id not in blocked:
+            request = Request(agent.agent_id, grantor, source)
+            plan.hostnames.add((hostname, app_id))
+            held = state.get(hostname_key(hostname, app_id), LabeledHostname)
+            if held is None or policy.cluster not in held.clusters:
+                plan.to_claim.setdefault((hostname, app_id), request)
+            if app_key(app_id) not in state.records:
+                # Otherwise a tenant could register the app while it is down, and get its hostname.
+                plan.to_register.setdefault(app_id, request)
+    return problems
+
+
+_TOO_MANY_HOSTNAMES: Final = (
+    f"a join token allows at most {MAX_HOSTNAMES_PER_TOKEN:,} hostnames; remove some, or add them "
+    "with: smartgw apps set APP --hostname NAME"
+)
+
+
+def _name_error(app_id: str, state: ConfigState, policy: Policy) -> str:
+    """Return why an unregistered app cannot have its default URL, or ""."""
+    label = default_label(app_id)
+    if label is None or not (policy.reserved.has_label(label) or name_holder(state, label)):
+        return ""
+    return (
+        f"{app_id} has no URL, because its subdomain belongs to the gateway or to another app; "
+        f"change the label, or run: smartgw apps set {app_id} --label NAME"
+    )
+
+
+@lru_cache(maxsize=16_384)
+def _parse_hostname(name: str) -> tuple[str, str]:
+    """Return a canonical hostname and "", or "" and an error. Cached, because IDNA is slow."""
+    try:
+        return canonical_hostname(name), ""
+    except ValueError as error:
+        return "", str(error)
+
+
+def _has_by_other_means(app_id: str, hostname: str, state: ConfigState, policy: Policy) -> bool:
+    """Return whether a hostname is the app's subdomain, or registered for it by an operator."""
+    label, dot, parent = hostname.partition(".")
+    if dot + parent in policy.reserved.zones:
+        app = get_app(state, app_id)
+        return label == (default_label(app_id) if app is None else app_names(state, app)[0])
+    is_labeled = hostname_key(hostname, app_id) in state.records
+    return not is_labeled and name_holder(state, hostname) == app_id
+
+
+def _hostname_error(
+    hostname: str, app_id: str, token: EnrollmentToken | None, state: ConfigState, policy: Policy
+) -> str:
+    """Return why an agent's container cannot have a hostname, or ""."""
+    if policy.reserved.has_hostname(hostname):
+        return (
+            f"{hostname} is a name of the gateway or below a base domain; to choose the app's "
+            "subdomain, change smartgw.app"
+        )
+    # Checked first, so that an agent learns nothing about the names outside its token.
+    if token is None or not token.allows_hostname(hostname):
+        return (
+            f"the agent's join token does not allow {hostname}; invite the agent again with "
+            f"--hostname {hostname}"
+        )
+    return _holder_error(hostname, app_id, state)
+
+
+def _holder_error(hostname: str, app_id: str, state: ConfigState) -> str:
+    for name in (hostname, wildcard_of(hostname)):
+        if name_holder(state, name) not in (None, app_id):
+            return f"{name} belongs to another app; remove it there, or choose another hostname"
+    return ""
+
+
+def registration(
+    app_id: str, request: Request, owner: str | None, registered: int, policy: Policy
+) -> App:
+    """Return the record of a new app. Raises ChangeRefused.
+
+    Args:
+        registered: The number of existing apps that the same grantor has registered.
+    """
+    if not policy.may_register:
+        message = f"{app_id} must be registered first; run: smartgw apps set {app_id}"
+        raise ChangeRefused("not_registered", message)
+    if registered >= MAX_APPS_PER_TOKEN:
+        message = (
+            f"{request.grantor} has already registered {MAX_APPS_PER_TOKEN:,} apps; delete unused "
+            f"apps with the label {REGISTERED_BY}={request.grantor}"
+        )
+        raise ChangeRefused("too_many_apps", message)
+    return App(app_id, owner=owner, labels=((REGISTERED_BY, request.grantor),))
+
+
+def claim(
+    state: ConfigState, *, hostname: str, app_id: str, token_id: str, cluster: str
+) -> StateChange:
+    """Return the change with which a cluster holds a hostname. Raises ChangeRefused."""
+    if error := _holder_error(hostname, app_id, state):
+        raise ChangeRefused("name_taken", error)
+    if get_app(state, app_id) is None:
+        return {}
+    held = state.get(hostname_key(hostname, app_id), LabeledHostname)
+    if held is None:
+        records = state.listed_records(LABELED_HOSTNAMES, LabeledHostname)
+        if sum(record.token_id == token_id for record in records) >= MAX_HOSTNAMES_PER_TOKEN:
+            raise ChangeRefused("too_many_hostnames", _TOO_MANY_HOSTNAMES)
+        held = LabeledHostname(hostname, app_id, token_id, clusters=())
+    return {held.key: replace(held, clusters=tuple(sorted({*held.clusters, cluster})))}
+
+
+def release(state: ConfigState, *, key: str, policy: Policy) -> StateChange:
+    """Return the change with which this cluster gives up a hostname."""
+    held = state.get(key, LabeledHostname)
+    if held is None:
+        return {}
+    others = _other_clusters(held, policy)
+    return {key: replace(held, clusters=others) if others else None}
+
+
+def _other_clusters(held: LabeledHostname, policy: Policy) -> tuple[str, ...]:
+    """Return the other clusters that hold a hostname, omitting those that have been removed."""
+    peers = policy.peers
+    return tuple(
+        cluster
+        for cluster in held.clusters
+        if cluster != policy.cluster and (peers is None or cluster in peers)
+    )
+
+
+class UnusedHostnames:
+    """Tracks for how long this cluster's hostnames have not been requested by any container."""
+
+    def __init__(self) -> None:
+        self._since: dict[str, tuple[float, float]] = {}
+
+    def due(
+        self, plan: Plan, state: ConfigState, policy: Policy, now: float
+    ) -> Collection[LabeledHostname]:
+        """Return the hostnames to release. Call this regularly, with monotonic seconds."""
+        previous = self._since
+        self._since = {}
+        due = []
+        for held in state.listed_records(LABELED_HOSTNAMES, LabeledHostname):
+            if (held.hostname, held.app_id) in plan.hostnames:
+                continue
+            if policy.cluster not in held.clusters and _other_clusters(held, policy):
+                continue
+            unused_at, running_at = previous.get(held.key, (now, now))
+            if held.app_id not in plan.apps:
+                running_at = now
+            self._since[held.key] = unused_at, running_at
+            if (
+                now >= min(unused_at + APP_STOPPED_SECONDS, running_at + LABEL_REMOVED_SECONDS)
+                or app_key(held.app_id) not in state.records
+            ):
+                due.append(held)
+        return due

@@ -1,0 +1,239 @@
+"""Makes the writes that container labels require, and reports the labels that cannot be applied.
+
+Every gateway does this for the agents that are connected to it. The writes are idempotent, and a
+hostname is released only when all gateways of the cluster report it as unused.
+"""
+
+import asyncio
+import logging
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence, Set
+from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from smartgw.base.reserved_names import Reserved
+from smartgw.control.context import Context
+from smartgw.control.health.heartbeat import MAX_UNUSED_HOSTNAMES
+from smartgw.features.apps.feature import AppsFeature
+from smartgw.features.apps.records import App, app_key
+from smartgw.features.hosts.feature import HostsFeature
+from smartgw.features.labels.plan import (
+    MAX_APPS_PER_TOKEN,
+    REGISTERED_BY,
+    Agent,
+    Plan,
+    Policy,
+    Request,
+    UnusedHostnames,
+    claim,
+    plan_labels,
+    registration,
+    release,
+)
+from smartgw.features.labels.records import LABELED_HOSTNAMES, LabeledHostname
+from smartgw.features.tunnels.feature import TunnelsFeature
+from smartgw.features.tunnels.joining import may_register_apps
+from smartgw.state.config_state import ConfigState
+from smartgw.state.interface import (
+    ChangeRefused,
+    Conflict,
+    NameTaken,
+    StateStore,
+    StateUnavailable,
+)
+from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tunnel.inventory import ContainerProblem
+
+_RETRY_SECONDS: Final = 15.0
+_WRITES_PER_ROUND: Final = 50
+"""Limits registrations and claims per second, so that agents cannot crowd out other writers."""
+
+_NO_STATE: Final = ConfigState()
+
+_log = logging.getLogger(__name__)
+
+_Write = tuple[str, str]
+"""A hostname and its app, or "" and an app to register."""
+
+
+class LabelService:
+    """Applies the labels of the connected agents.
+
+    Attributes:
+        apps: The apps that labels give a URL. The set is replaced only when it changes.
+        unused: The hostnames that this gateway is ready to release.
+    """
+
+    def __init__(self, context: Context) -> None:
+        self.apps: Set[str] = frozenset()
+        self.unused: Sequence[LabeledHostname] = ()
+        self._context = context
+        self._hosts = context.feature(HostsFeature).dialed
+        self._tunnels = context.feature(TunnelsFeature).service
+        self._inputs: tuple[Sequence[Agent], Policy] | None = None
+        self._state: ConfigState | None = None
+        self._plan = Plan()
+        self._timers = UnusedHostnames()
+        self._failures: dict[_Write, tuple[str, float]] = {}
+        self._writer: asyncio.Task[None] | None = None
+
+    async def stop(self) -> None:
+        """Cancel the writes in progress."""
+        await cancel_and_wait(self._writer)
+
+    def update(self, now: float) -> None:
+        """Compare the labels with the shared state, and start the writes that are needed."""
+        state = self._context.state or _NO_STATE
+        agents = self._agents()
+        if not (agents or self._plan.apps or self.unused or state.listed(LABELED_HOSTNAMES)):
+            return
+        policy = self._policy()
+        if state is not self._state or (agents, policy) != self._inputs:
+            self._state = state
+            self._inputs = agents, policy
+            self._plan = plan_labels(agents, state, policy)
+            served = self._plan.apps if policy.serves_unregistered else frozenset()
+            if served != self.apps:
+                self.apps = served
+        due = self._timers.due(self._plan, state, policy, now)
+        self.unused = sorted(due, key=lambda held: held.hostname)[:MAX_UNUSED_HOSTNAMES]
+        writes = {
+            **{("", app_id): request for app_id, request in self._plan.to_register.items()},
+            **self._plan.to_claim,
+        }
+        store = self._context.store
+        if store is None:
+            message = "cannot be registered, because the gateway has no state.bucket"
+            self._failures = dict.fromkeys(writes, (message, now))
+        self._failures = {
+            write: entry for write, entry in self._failures.items() if write in writes
+        }
+        self._report(agents, writes)
+        is_idle = self._writer is None or self._writer.done()
+        if store is not None and is_idle and (writes or self.unused):
+            self._writer = asyncio.create_task(self._write(store, writes, policy), name="labels")
+
+    def _agents(self) -> list[Agent]:
+        return [
+            Agent(
+                agent_id=agent_id,
+                token=self._tunnels.token_of(agent_id),
+                containers=tuple(self._hosts.containers(agent_id).values()),
+            )
+            for agent_id in sorted(self._hosts.agents)
+            if agent_id in self._hosts.boots
+        ]
+
+    def _policy(self) -> Policy:
+        settings = self._context.settings
+        view = self._context.view
+        return Policy(
+            cluster=settings.cluster,
+            reserved=Reserved.of(settings.base_domains, settings.hostnames),
+            peers=None if view.clusters is None else frozenset(view.peers),
+            serves_unregistered=settings.apps != "registered",
+            may_register=may_register_apps(settings),
+        )
+
+    def _report(self, agents: Sequence[Agent], writes: Mapping[_Write, Request]) -> None:
+        """Tell each agent which of its labels are not applied."""
+        problems = {
+            agent.agent_id: [*self._plan.problems.get(agent.agent_id, ())] for agent in agents
+        }
+        for (hostname, app_id), (message, _) in self._failures.items():
+            request = writes[hostname, app_id]
+            label = "smartgw.hostnames" if hostname else "smartgw.app"
+            problems[request.agent_id].append(
+                ContainerProblem(request.source, f"{label}: {message}")
+            )
+        for agent_id, rejected in problems.items():
+            self._hosts.reject(agent_id, rejected)
+
+    async def _write(
+        self, store: StateStore, writes: Mapping[_Write, Request], policy: Policy
+    ) -> None:
+        try:
+            await self._release(store, policy)
+            now = time.monotonic()
+            ready = (
+                write
+                for write in writes
+                if (write not in self._failures or now >= self._failures[write][1])
+                and (not write[0] or app_key(write[1]) in store.state.records)
+            )
+            registered: Counter[str] | None = None
+            for hostname, app_id in islice(ready, _WRITES_PER_ROUND):
+                request = writes[hostname, app_id]
+                with self._recording_failure((hostname, app_id)):
+                    if hostname:
+                        await self._claim(store, hostname, app_id, request)
+                    else:
+                        if registered is None:
+                            registered = _count_registered(store.state)
+                        await self._register(store, app_id, request, registered, policy)
+        except Exception:  # the next round must still run
+            _log.exception("failed to apply container labels; retrying shortly")
+
+    @contextmanager
+    def _recording_failure(self, write: _Write) -> Iterator[None]:
+        try:
+            yield
+        except (ChangeRefused, NameTaken, Conflict) as error:
+            self._failures[write] = str(error), time.monotonic() + _RETRY_SECONDS
+        except StateUnavailable as error:
+            message = f"{write[0] or write[1]} cannot be registered yet: {error}"
+            self._failures[write] = message, time.monotonic() + _RETRY_SECONDS
+        else:
+            self._failures.pop(write, None)
+
+    async def _register(
+        self,
+        store: StateStore,
+        app_id: str,
+        request: Request,
+        registered: Counter[str],
+        policy: Policy,
+    ) -> None:
+        owner = None
+        count = registered[request.grantor]
+        if policy.may_register and count < MAX_APPS_PER_TOKEN:
+            pins = self._context.feature(AppsFeature).pins
+            owner = await pins.owner_for_joined_host(app_id, policy.cluster, self._hosts.agents)
+        with suppress(Conflict):  # another gateway has registered the app
+            await store.write(registration(app_id, request, owner, count, policy), 0)
+            pin = "" if owner is None else f" and pinned to {owner}"
+            _log.info("app %a was registered by agent %s%s", app_id, request.agent_id, pin)
+        registered[request.grantor] += 1
+
+    async def _claim(self, store: StateStore, hostname: str, app_id: str, request: Request) -> None:
+        plan = partial(
+            claim,
+            hostname=hostname,
+            app_id=app_id,
+            token_id=request.grantor,
+            cluster=self._context.settings.cluster,
+        )
+        if (await store.commit(plan)).change:
+            _log.info("agent %s added %s to app %a", request.agent_id, hostname, app_id)
+
+    async def _release(self, store: StateStore, policy: Policy) -> None:
+        siblings = self._tunnels.siblings
+        if not siblings.all_reporting:
+            return  # the agent may be connected to a gateway that is not reporting
+        for held in self.unused:
+            if all(held.hostname in report.unused_hostnames for report in siblings.reports()):
+                try:
+                    released = await store.commit(partial(release, key=held.key, policy=policy))
+                except (ChangeRefused, Conflict, NameTaken, StateUnavailable):
+                    return  # retried in the next round
+                if released.change:
+                    _log.info("no label of app %a requests %s now", held.app_id, held.hostname)
+
+
+def _count_registered(state: ConfigState) -> Counter[str]:
+    """Return how many apps each grantor has registered."""
+    labels = (label for app in state.all_of(App) for label in app.labels)
+    return Counter(value for name, value in labels if name == REGISTERED_BY)

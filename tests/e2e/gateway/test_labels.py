@@ -1,0 +1,134 @@
+"""13.34, 13.35: labeled apps and hostnames in two clusters."""
+
+import json
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+from smartgw.commands.main import main
+from smartgw.features.labels.plan import REGISTERED_BY
+from smartgw_hosts.containers.model import LabelProblem
+from smartgw_hosts.ownership.clusters import owner
+from tests.support.container_agent import ScriptedAgent, container, join_token, scripted_agent
+from tests.support.federation import Federation
+from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.upstreams import Upstream, serve
+
+CLUSTERS = ("east", "west")
+
+
+@pytest.fixture(scope="module")
+def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
+    folder = tmp_path_factory.mktemp("labels")
+    with Federation(folder, CLUSTERS, jetstream=True, enrolled=0) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def app() -> Iterator[Upstream]:
+    with closing(Upstream(serve)) as upstream:
+        yield upstream
+
+
+def get(gateway: Gateway, path: str) -> Any:
+    return json.loads(gateway.internal(f"/api/v3/{path}")[1])
+
+
+def generation(gateway: Gateway) -> int:
+    return int(get(gateway, "changes")["changes"][0]["generation"])
+
+
+def write(gateway: Gateway, hostname: str) -> int:
+    return gateway.request(hostname, "/", "POST", body=b"x").status
+
+
+def messages(agent: ScriptedAgent) -> str:
+    return "\n".join(problem.message for problem in agent.rejections)
+
+
+def test_a_new_app_is_served_by_both_clusters_and_pinned_to_its_containers(
+    federation: Federation, app: Upstream
+) -> None:
+    east, west = federation.gateways.values()
+    name = next(name for n in range(99) if owner(name := f"shop-{n}", CLUSTERS) == "west")
+    token = join_token(east, apps=["shop-*"], hostnames=["*.shop.example"])
+    labeled = container("a", name, app, hostnames=("www.shop.example",))
+    with (
+        scripted_agent("west-1", west, token=join_token(west, apps=["*"])) as other,
+        scripted_agent("east-1", east, token=token) as agent,
+    ):
+        other.publish()
+        wait_until(lambda: west.state("west-1") == "healthy")
+        agent.publish(labeled)
+        for hostname in (f"{name}.{BASE_DOMAIN}", "www.shop.example"):
+            wait_until(lambda at=hostname: write(east, at) == write(west, at) == 200)  # type: ignore[misc]
+        record = get(west, f"apps/{name}")
+        assert record["owner"] == "east"
+        assert record["labels"] == {REGISTERED_BY: token.partition(".")[0]}
+
+        before = generation(east)
+        agent.serve(
+            *(container(f"c{n}", name, app, hostnames=labeled.hostnames) for n in range(20))
+        )
+        assert "agent of 20 containers" in east.host_record("east-1")["detail"]
+        taken = east.internal("/api/v3/apps/thief", "PUT", {"hostnames": ["www.shop.example"]})
+        assert taken[0] == 409
+        assert generation(east) == before
+
+
+def test_wrong_labels_are_reported_until_they_are_fixed(
+    federation: Federation, app: Upstream, capsys: pytest.CaptureFixture[str]
+) -> None:
+    east = federation.gateways["east"]
+    bank = {"tenant": "acme", "hostnames": ["bank.example"]}
+    assert east.internal("/api/v3/apps/bank", "PUT", bank)[0] == 201
+    token = join_token(east, apps=["blog"], hostnames=["*.example"])
+    with scripted_agent("east-2", east, token=token) as agent:
+        agent.publish(
+            container("a", "blog", app, hostnames=("bank.example", "blog.test", "blog.example")),
+            container("b", "bank", app),
+            problems=[LabelProblem("container c", "unknown label smartgw.prot")],
+        )
+        wait_until(lambda: "bank.example belongs to another app" in messages(agent))
+        assert "--hostname blog.test" in messages(agent)
+        wait_until(lambda: east.request("blog.example").status == 200)
+        assert east.request("bank.example").status == 503
+        assert east.request("blog.test").status == 404
+        summary = "container c at agent east-2: unknown label smartgw.prot (and 3 more)"
+        wait_until(lambda: east.problems().get("container_label", {}).get("message") == summary)
+
+        endpoint = ["--endpoint", f"127.0.0.1:{east.internal_port}"]
+        assert main(["hosts", *endpoint]) == main(["hosts", "show", "east-2", *endpoint]) == 0
+        output = " ".join(capsys.readouterr().out.split())
+        assert "label problems: 4" in output
+        assert "container a: smartgw.hostnames: bank.example belongs" in output
+
+        agent.publish(container("a", "blog", app, hostnames=("blog.example",)))
+        wait_until(lambda: not agent.rejections)
+        wait_until(lambda: not east.host_record("east-2")["label_problems"])
+
+
+@pytest.mark.slow
+def test_a_hostname_moves_when_no_gateway_sees_its_old_label(
+    federation: Federation, app: Upstream
+) -> None:
+    east, west = federation.gateways.values()
+    second = federation.start("east")
+    token = join_token(east, apps=["old", "new"], hostnames=["moving.example"])
+    wanted = ("moving.example",)
+
+    def serving_app() -> object:
+        return get(west, "explain?host=moving.example&method=GET").get("app_id")
+
+    with scripted_agent("east-3", east, second, token=token) as agent:
+        agent.publish(container("a", "old", app, hostnames=wanted))
+        wait_until(lambda: serving_app() == "old")
+        agent.publish(container("a", "old", app), container("b", "new", app, hostnames=wanted))
+        wait_until(lambda: "belongs to another app" in messages(agent))
+        wait_until(lambda: serving_app() == "new", timeout=60)
+        wait_until(lambda: not agent.rejections)
+        agent.publish(container("b", "new", app))
+        wait_until(lambda: west.request("moving.example").status == 404, timeout=60)
+    second.terminate()

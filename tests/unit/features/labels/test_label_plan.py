@@ -1,0 +1,168 @@
+"""What container labels may write to the shared state (contract 13.34, 13.35)."""
+
+from dataclasses import replace
+
+import pytest
+
+from smartgw.base.reserved_names import Reserved
+from smartgw.features.apps.queries import changed_apps, routing_update
+from smartgw.features.apps.records import App, app_key
+from smartgw.features.certificates.sites import TenantSites
+from smartgw.features.domains.lifecycle import ClaimState
+from smartgw.features.domains.records import DomainClaim
+from smartgw.features.hosts.tokens import EnrollmentToken
+from smartgw.features.labels.feature import label_findings
+from smartgw.features.labels.plan import (
+    MAX_APPS_PER_TOKEN,
+    MAX_HOSTNAMES_PER_TOKEN,
+    Agent,
+    Plan,
+    Policy,
+    Request,
+    UnusedHostnames,
+    claim,
+    plan_labels,
+    registration,
+    release,
+)
+from smartgw.features.labels.records import LabeledHostname
+from smartgw.routing.table import DomainUpdate
+from smartgw.state.config_state import ConfigState
+from smartgw.state.interface import ChangeRefused
+from smartgw.state.kinds import decode, encode, key_of
+from smartgw_hosts.tunnel.inventory import ContainerEntry, ContainerProblem
+
+POLICY = Policy(cluster="east", reserved=Reserved.of(["apps.test"], ["api.apps.test", "gw.test"]))
+TOKEN = EnrollmentToken("join-1", "", ("*",), uses=1, expires=0, hostnames=("*.test",))
+HELD = LabeledHostname("www.shop.test", "shop", "join-1", ("east",))
+
+
+def state_of(*records: object) -> ConfigState:
+    return ConfigState().with_change({key_of(record): record for record in records})[0]
+
+
+def plan_for(
+    state: ConfigState,
+    *hostnames: str,
+    app: str = "shop",
+    token: EnrollmentToken | None = TOKEN,
+    policy: Policy = POLICY,
+) -> Plan:
+    replicas = [ContainerEntry(name, app, source=name, hostnames=hostnames) for name in ("a", "b")]
+    return plan_labels([Agent("node", token, replicas)], state, policy)
+
+
+def only_problem(plan: Plan) -> str:
+    ((problem,),) = plan.problems.values()
+    return problem.message
+
+
+def test_an_app_is_registered_only_if_a_record_is_needed() -> None:
+    assert plan_for(state_of()) == Plan(apps={"shop"})
+    with_peers = replace(POLICY, peers={"west"})
+    assert plan_for(state_of(), policy=with_peers).to_register.keys() == {"shop"}
+    assert plan_for(state_of(), "www.shop.test").to_register.keys() == {"shop"}
+    assert not plan_for(state_of(App("shop")), "www.shop.test", policy=with_peers).to_register
+
+
+@pytest.mark.parametrize("app", ["api", "verify", "taken"])
+def test_an_app_whose_subdomain_is_taken_is_reported(app: str) -> None:
+    plan = plan_for(state_of(App("other", label="taken")), "www.shop.test", app=app)
+    assert f"smartgw apps set {app} --label" in only_problem(plan)
+    assert not plan.to_register
+    assert not plan.to_claim
+
+
+@pytest.mark.parametrize(
+    ("hostname", "message"),
+    [
+        ("bank.example", "--hostname bank.example"),
+        ("gw.test", "name of the gateway"),
+        ("other.apps.test", "below a base domain"),
+        ("OTHER.test.", "belongs to another app"),
+        ("labeled.test", "belongs to another app"),
+        ("login.tenant.test", "*.tenant.test belongs to another app"),
+        ("*.shop.test", "wildcards are not allowed"),
+        ("a b.test", "must be"),
+    ],
+)
+def test_a_rejected_hostname_affects_no_other(hostname: str, message: str) -> None:
+    state = state_of(
+        App("other", hostnames=("other.test",)),
+        LabeledHostname("labeled.test", "other", "join-2", ("west",)),
+        DomainClaim("*.tenant.test", "other", "", ClaimState.ACTIVE, True, 1.0, 1.0),
+    )
+    plan = plan_for(state, hostname, "WWW.shop.test")
+    assert message in only_problem(plan)
+    assert plan.to_claim.keys() == plan.hostnames == {("www.shop.test", "shop")}
+
+
+def test_an_agent_without_a_token_can_name_only_what_its_app_already_has() -> None:
+    state = state_of(App("shop", hostnames=("shop.test",)), HELD)
+    assert plan_for(state, "shop.test", "shop.apps.test", token=None) == Plan(apps={"shop"})
+    assert "does not allow" in only_problem(plan_for(state, HELD.hostname, token=None))
+
+
+def test_a_claim_is_routed_and_certified_until_the_last_cluster_releases_it() -> None:
+    state = state_of(App("shop"))
+    for cluster in ("west", "east"):
+        change = claim(
+            state, hostname=HELD.hostname, app_id="shop", token_id="join-1", cluster=cluster
+        )
+        state, diff = state.with_change(change)
+    (routed,) = changed_apps(diff)
+    assert routing_update(state, routed) == DomainUpdate(HELD.hostname, "shop")
+    assert not plan_for(state, HELD.hostname).to_claim
+    sites = TenantSites()
+    assert sites.apply_domain(state, HELD.key, "apps.test") == {HELD.hostname}
+    assert decode(HELD.key, encode(HELD)) == HELD
+
+    assert release(state, key=HELD.key, policy=replace(POLICY, peers=set())) == {HELD.key: None}
+    state, _ = state.with_change(release(state, key=HELD.key, policy=POLICY))
+    assert routing_update(state, routed) is not None
+    west = replace(POLICY, cluster="west")
+    state, diff = state.with_change(release(state, key=HELD.key, policy=west))
+    assert changed_apps(diff) == {routed}
+    assert routing_update(state, routed) is None
+    sites.apply_domain(state, HELD.key, "apps.test")
+    assert not sites.sites
+
+
+@pytest.mark.parametrize(("running", "kept"), [({"shop"}, 10), (set(), 300)])
+def test_a_hostname_outlasts_a_restart_but_not_its_label(running: set[str], kept: int) -> None:
+    state = state_of(App("shop"), HELD, replace(HELD, hostname="west.test", clusters=("west",)))
+    unused = UnusedHostnames()
+    assert not unused.due(Plan(apps=running), state, POLICY, now=0)
+    assert not unused.due(plan_for(state, HELD.hostname), state, POLICY, now=999)
+    for now in (1000, 1000 + kept - 1):
+        assert not unused.due(Plan(apps=running), state, POLICY, now)
+    assert unused.due(Plan(apps=running), state, POLICY, 1000 + kept) == [HELD]
+
+
+def test_a_deleted_app_loses_its_hostname_at_once() -> None:
+    state, _ = state_of(App("shop"), HELD).with_change({app_key("shop"): None})
+    assert UnusedHostnames().due(Plan(), state, POLICY, now=0) == [HELD]
+
+
+def test_a_token_can_create_only_a_limited_number_of_records() -> None:
+    names = [f"h{number}.test" for number in range(MAX_HOSTNAMES_PER_TOKEN + 1)]
+    state = state_of(App("shop"), *(replace(HELD, hostname=name) for name in names[1:]))
+    assert "at most 1,000" in only_problem(plan_for(state, *names))
+    with pytest.raises(ChangeRefused, match="at most 1,000"):
+        claim(state, hostname=names[0], app_id="shop", token_id="join-1", cluster="east")
+    assert claim(state, hostname=names[0], app_id="shop", token_id="join-2", cluster="east")
+    request = Request("node", "join-1", "a")
+    with pytest.raises(ChangeRefused, match="already registered"):
+        registration("new", request, None, MAX_APPS_PER_TOKEN, POLICY)
+    with pytest.raises(ChangeRefused, match="smartgw apps set new"):
+        registration("new", request, None, 0, replace(POLICY, may_register=False))
+
+
+def test_a_problem_that_every_node_sees_is_reported_once() -> None:
+    shared = ContainerProblem("Service prod/api", "unknown label")
+    own = ContainerProblem("Service prod/web", "no port")
+    problems = [("node-2", shared), ("node-1", shared), ("node-1", own)]
+    (finding,) = label_findings(problems)
+    assert finding.type.message.format_map(finding.facts) == (
+        "Service prod/api at agent node-1: unknown label (and 1 more)"
+    )
