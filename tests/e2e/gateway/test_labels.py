@@ -116,19 +116,26 @@ def test_a_hostname_moves_when_no_gateway_sees_its_old_label(
 ) -> None:
     east, west = federation.gateways.values()
     second = federation.start("east")
-    token = join_token(east, apps=["old", "new"], hostnames=["moving.example"])
+    token = join_token(east, apps=["old", "new"], hostnames=["*.example"])
     wanted = ("moving.example",)
 
-    def serving_app() -> object:
-        return get(west, "explain?host=moving.example&method=GET").get("app_id")
+    def serving_app(hostname: str = "moving.example") -> object:
+        return get(west, f"explain?host={hostname}&method=GET").get("app_id")
 
-    with scripted_agent("east-3", east, second, token=token) as agent:
+    with (
+        scripted_agent("east-3", east, second, token=token) as agent,
+        scripted_agent("east-4", second, token=token) as remote,
+    ):
+        # The first gateway sees containers of this app, but never this label.
+        remote.publish(container("a", "old", app, hostnames=("kept.example",)))
         agent.publish(container("a", "old", app, hostnames=wanted))
-        wait_until(lambda: serving_app() == "old")
+        wait_until(lambda: serving_app() == serving_app("kept.example") == "old")
         agent.publish(container("a", "old", app), container("b", "new", app, hostnames=wanted))
         wait_until(lambda: "belongs to another app" in messages(agent))
         wait_until(lambda: serving_app() == "new", timeout=60)
         wait_until(lambda: not agent.rejections)
         agent.publish(container("b", "new", app))
         wait_until(lambda: west.request("moving.example").status == 404, timeout=60)
+        assert "requests moving.example" in east.log() + second.log()
+        assert "requests kept.example" not in east.log() + second.log()
     second.terminate()
