@@ -1,29 +1,18 @@
-# One cluster on one machine: NATS, Redis for counters, a gateway, and an app with its sidecar.
+# A gateway, the container agent and two apps. docs/docker.md explains this file.
 #
 #   cd infra/docker
-#   mkdir -p secrets && echo "HOST_UID=$(id -u)" > .env
-#   echo "GATEWAY_NKEY=$(../../run python "$PWD/../nats/nkey.py" "$PWD/secrets/gw-1.nkey")" >> .env
-#   echo "SHOP_NKEY=$(../../run python "$PWD/../nats/nkey.py" "$PWD/secrets/shop-1.nkey")" >> .env
-#   sudo chown 10001 secrets/gw-1.nkey      # the gateway's user in the image
-#   docker compose build
-#   docker compose run --rm --no-deps shop \
-#     keypairs create /secrets/shop-1.seed --host shop-1 --app shop --cluster eu-1
-#   (paste the [[host]] entry that it prints into secrets/enrollment.toml)
 #   docker compose up -d
-#   curl -H 'Host: shop.smart-app.example' http://127.0.0.1:8080/
+#   docker compose exec gateway smartgw certs root > root.pem
+#   curl --cacert root.pem https://shop.apps.localhost/
 #
-# Not run where this was written: there was no Docker engine. Checked there (tests/e2e/project/test_infra.py):
-# that `smartgw` accepts the commands and the gateway's settings, and that the files exist which
-# are named; and once, by hand, that a YAML parser reads it.
-name: smartgw-eu-1
+# For a public domain with certificates from Let's Encrypt, point *.DOMAIN at this machine and put
+# DOMAIN=apps.example.com in a file named .env before the first start.
+name: smartgw
 
 x-smartgw: &smartgw
   image: smartgw
-  build:
-    context: ../..
-    dockerfile: infra/docker/Dockerfile
-  restart: on-failure
-  # More than processes.shutdown_delay and processes.stream_drain_timeout together.
+  restart: unless-stopped
+  # Long enough for requests and streams in flight to finish.
   stop_grace_period: 325s
   read_only: true
   tmpfs: [/tmp]
@@ -31,81 +20,56 @@ x-smartgw: &smartgw
   security_opt: ["no-new-privileges:true"]
 
 services:
-  nats:
-    image: nats:2
-    command: ["--config", "/etc/nats/smartgw.conf"]
-    environment:
-      GATEWAY_NKEY: ${GATEWAY_NKEY:?}
-      SHOP_NKEY: ${SHOP_NKEY:?}
-    restart: on-failure
-    volumes: ["bus:/data", "./nats.conf:/etc/nats/smartgw.conf:ro"]
-    networks: [cluster]
-
-  counters:
-    image: valkey/valkey:8
-    # infra/valkey/valkey.conf says why, and how it is closed where others are on its network.
-    command: >-
-      valkey-server --save "" --appendonly no --maxmemory 256mb --maxmemory-policy noeviction
-    restart: on-failure
-    networks: [cluster]
-
+  # Runs the gateway, NATS and Valkey, and writes the agent's join token to /tokens/agent.
   gateway:
     <<: *smartgw
-    command: ["serve", "--json"]
-    environment:
-      SMARTGW_CLUSTER: eu-1
-      SMARTGW_GATEWAY: gw-1
-      SMARTGW_BASE_DOMAINS: smart-app.example
-      SMARTGW_HOST_NETWORKS: 172.30.0.0/24
-      SMARTGW_NATS__SERVERS: nats://nats:4222
-      SMARTGW_NATS__NKEY_SEED_FILE: /secrets/gw-1.nkey
-      SMARTGW_REDIS__SERVERS: valkey://counters:6379
-      SMARTGW_ENROLLMENT__FILE: /secrets/enrollment.toml
-      SMARTGW_STATE__DIR: /var/lib/smartgw/state
-      SMARTGW_STATE__BUCKET: smartgw
-      SMARTGW_LISTEN__HTTP: 0.0.0.0:8080
-      SMARTGW_LISTEN__INTERNAL: 127.0.0.1:9080
-    volumes:
-      # The folder and not the file, so that an editor may replace the file.
-      - ./secrets:/secrets:ro
-      - state:/var/lib/smartgw
-    ports: ["8080:8080"]
-    networks: [cluster]
-    depends_on: [nats, counters]
+    build:
+      context: ../..
+      dockerfile: infra/docker/Dockerfile
+    command: init --domain ${DOMAIN:-apps.localhost} --address gateway --token-store /tokens
+    hostname: gateway
+    ports: ["80:80", "443:443"]
+    volumes: ["gateway:/var/lib/smartgw", "tokens:/tokens"]
+    networks: [gateway]
 
-  app:
-    image: python:3.11-slim
-    command: ["python", "-m", "http.server", "3000"]
-    working_dir: /srv
-    network_mode: service:shop
+  agent:
+    <<: *smartgw
+    pull_policy: never # the gateway service builds the image
+    command: host --docker --join-file /tokens/agent
+    hostname: agent
+    # Root owns the Docker socket, and group 10001 can read the token.
+    user: "0:10001"
+    environment:
+      XDG_STATE_HOME: /state
+    # Replaces the image's check, which is for gateways.
+    healthcheck:
+      test: [CMD, python, -c, "from socket import *; socket(AF_UNIX).connect('/var/run/docker.sock')"]
+    volumes: ["/var/run/docker.sock:/var/run/docker.sock", "agent:/state", "tokens:/tokens:ro"]
+    networks: [gateway, default]
+    depends_on:
+      gateway: { condition: service_healthy }
 
   shop:
-    <<: *smartgw
-    # The owner of the seed, so that it can stay 0600.
-    user: "${HOST_UID:-1000}"
-    command:
-      - host
-      - --app=shop
-      - --to=http://127.0.0.1:3000
-      - --listen=0.0.0.0:9000
-      - --announce=http://172.30.0.10:9000
-      - --cluster=eu-1
-      - --id=shop-1
-      - --key=/secrets/shop-1.seed
-      - --nats=nats://nats:4222
-      - --nats-nkey=/secrets/shop-1.nkey
-      - --json
-    healthcheck: { disable: true }
-    volumes: ["./secrets:/secrets"]
-    networks:
-      cluster: { ipv4_address: 172.30.0.10 }
-    depends_on: [nats]
+    image: nginx:alpine
+    restart: unless-stopped
+    labels:
+      smartgw.app: shop
+
+  blog:
+    image: httpd:alpine
+    restart: unless-stopped
+    labels:
+      smartgw.app: blog
+      smartgw.health-path: /
 
 networks:
-  cluster:
-    ipam:
-      config: [{ subnet: 172.30.0.0/24 }]
+  # Apps are not on this network, so they cannot reach the gateway's internal ports.
+  gateway:
+  # Other Compose projects can join this network by its name.
+  default:
+    name: smartgw
 
 volumes:
-  bus:
-  state:
+  gateway:
+  agent:
+  tokens:

@@ -72,6 +72,10 @@ trap : HUP
 httpd -f -p "${PORT:-80}" -h /www &
 while :; do wait; done
 """
+_WRITE_HANDLER = r"""#!/bin/sh
+printf 'Content-Type: text/plain\r\n\r\n'
+hostname
+"""
 
 
 def _install_docker() -> Path:
@@ -129,8 +133,9 @@ class Engine:
             "containers.conf": _PODMAN_CONFIG,
             "crun": f'#!/bin/sh\nexec {find_binary("crun")} --cgroup-manager=disabled "$@"\n',
             "image/app": _APP,
+            "image/www/cgi-bin/write": _WRITE_HANDLER,
         }
-        for folder in ("image/bin", "image/www"):
+        for folder in ("image/bin", "image/www/cgi-bin"):
             (machine.disk / folder).mkdir(parents=True)
         for name, text in files.items():
             (machine.disk / name).write_text(text)

@@ -35,6 +35,8 @@ _REQUEST_TIMEOUT: Final = 10.0
 _CONCURRENT_REQUESTS: Final = 8
 _MAX_EVENT_BYTES: Final = 1 << 20
 _DEFAULT_SOCKET: Final = "/var/run/docker.sock"
+_MALFORMED: Final = (ValueError, LookupError, TypeError, AttributeError)
+"""What reading an unexpected JSON document raises."""
 # Podman says "died" and "remove" where Docker says "die" and "destroy".
 _CONTAINER_EVENTS: Final = frozenset(
     {"start", "restart", "kill", "stop", "die", "died", "destroy", "remove"}
@@ -98,10 +100,9 @@ class DockerSource:
             try:
                 async with self._session() as session:
                     await self._follow(session, publish)
-            except (aiohttp.ClientError, OSError, EngineError) as error:
+            except (aiohttp.ClientError, OSError, EngineError, *_MALFORMED) as error:
+                _log.debug("the connection to the container engine failed", exc_info=True)
                 self._report(self._explain(error))
-            except (ValueError, LookupError, TypeError, AttributeError):
-                self._report("its response is not that of a Docker or Podman engine")
             await asyncio.sleep(_RETRY_DELAY)
 
     def rejected(self, problems: Sequence[LabelProblem]) -> None:
@@ -181,7 +182,7 @@ class DockerSource:
                 container_id = pending.pop()
                 try:
                     await self._inspect(session, container_id)
-                except (TimeoutError, EngineError) as error:
+                except (TimeoutError, EngineError, *_MALFORMED) as error:
                     # One stuck container must not hide the others. The next listing retries it.
                     _log.warning(
                         "cannot inspect container %.12s: %s", container_id, self._explain(error)
@@ -258,6 +259,8 @@ class DockerSource:
             return "it is not running; start it, mount its socket, or set DOCKER_HOST"
         if isinstance(cause, TimeoutError):
             return f"no response within {_REQUEST_TIMEOUT:g} s"
+        if isinstance(cause, _MALFORMED):
+            return "its response is not in the format of the Docker API"
         return str(error) if isinstance(error, EngineError) else "the connection failed"
 
     def _report(self, reason: str) -> None:

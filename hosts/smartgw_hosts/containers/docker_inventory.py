@@ -1,7 +1,6 @@
 """Decides which Docker containers are ready, and at which address the agent reaches each one."""
 
 import re
-import signal
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
@@ -15,6 +14,19 @@ from smartgw_hosts.protocol.ids import safe_repr
 STOP_TIMEOUT: Final = 600.0
 """Seconds after which a container that has survived its stop signal is served again."""
 _LOOPBACK: Final = "127.0.0.1"
+# The stop signals that images use, with the numbers of the engine's Linux, not of this machine.
+_SIGNALS: Final = {
+    "HUP": 1,
+    "INT": 2,
+    "QUIT": 3,
+    "KILL": 9,
+    "USR1": 10,
+    "USR2": 12,
+    "TERM": 15,
+    "WINCH": 28,
+    "PWR": 30,
+    "RTMIN+3": 37,
+}
 _HOSTNAME_MOUNT: Final = re.compile(r"/([0-9a-f]{64})/(?:userdata/)?hostname /etc/hostname ")
 
 
@@ -73,7 +85,7 @@ class Details:
             labels={key: text for key, text in labels.items() if _is_ours(key) and not one_off},
             ready=state["Status"] == "running" and health not in ("starting", "unhealthy"),
             started_at=datetime.fromisoformat(state["StartedAt"]).timestamp(),
-            stop_signals=frozenset({signal.SIGKILL, _signal_number(config.get("StopSignal"))}),
+            stop_signals=frozenset({_SIGNALS["KILL"], _signal_number(config.get("StopSignal"))}),
             host_network=network_owner["HostConfig"]["NetworkMode"] == "host",
             networks={
                 name: Endpoint(address=address, gateway=network.get("Gateway") or "")
@@ -221,4 +233,4 @@ def _tcp_ports(ports: Mapping[str, Any] | None) -> dict[int, Any]:
 
 def _signal_number(value: str | int | None) -> int:
     name = str(value or "TERM").upper().removeprefix("SIG")
-    return int(name) if name.isdecimal() else getattr(signal, f"SIG{name}", signal.SIGTERM)
+    return int(name) if name.isdecimal() else _SIGNALS.get(name, _SIGNALS["TERM"])

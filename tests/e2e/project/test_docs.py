@@ -72,6 +72,7 @@ FILE_NAMES = {"identity.seed", "nats.conf"}
 # System programs that the docs may use.
 SYSTEM_PROGRAMS = {
     "curl",
+    "docker",
     "sed",
     "sleep",
     "sudo",

@@ -1,6 +1,6 @@
 """Checks that the examples in infra/ use commands, settings, files and metrics that exist.
 
-Behavior that requires a Docker engine is not tested here, as the files themselves note.
+Behavior that requires a Docker engine is tested in tests/e2e/hosts/test_docker.py.
 """
 
 import os
@@ -12,13 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.base.settings.core import Settings
+from smartgw.base.settings.core import ProcessesConfig
 from smartgw.base.telemetry.problem import Severity
-from smartgw.commands.config import load_config
 from smartgw.commands.main import _parser
 from tests.e2e.drills import chart
 from tests.support.generate_docs import exposition
-from tests.support.nats_keys import make_key
 from tests.support.paths import REPO
 from tests.support.servers import find_binary
 
@@ -72,46 +70,23 @@ def test_chart_schema_matches_the_settings() -> None:
     assert chart.SCHEMA.read_text() == chart.schema()
 
 
-def compose_settings(folder: Path) -> Settings:
-    """Return the settings from compose.yaml's variables, with its volumes in `folder`."""
-    for name in ("secrets", "var/lib/smartgw"):
-        (folder / name).mkdir(parents=True)
-    (folder / "secrets/enrollment.toml").touch()
-    make_key(folder / "secrets/gw-1.nkey")
-    return load_config(None, {k: re.sub("^/", f"{folder}/", v) for k, v in ENVIRONMENT.items()})
+COMPOSE = (INFRA / "docker/compose.yaml").read_text()
 
 
-def test_stop_timeouts_cover_graceful_shutdown(tmp_path: Path) -> None:
+def test_stop_timeouts_cover_graceful_shutdown() -> None:
     """11.1: systemd and Docker wait longer than the shutdown delay plus the stream drain."""
-    processes = compose_settings(tmp_path).processes
+    processes = ProcessesConfig()
     text = (INFRA / "systemd/smartgw@.service").read_text()
     timeouts = re.findall(r"(?:TimeoutStopSec=|stop_grace_period: )(\d+)", text + COMPOSE)
     assert len(timeouts) == 2
     assert min(map(int, timeouts)) > processes.shutdown_delay + processes.stream_drain_timeout
 
 
-COMPOSE = (INFRA / "docker/compose.yaml").read_text()
-ENVIRONMENT = dict(re.findall(r"^ +(SMARTGW_\w+): (\S+)$", COMPOSE, re.MULTILINE))
-
-
-def test_compose_settings_are_accepted(tmp_path: Path) -> None:
-    """11.5: the variables in compose.yaml form a valid configuration."""
-    settings = compose_settings(tmp_path)
-    assert settings.cluster == "eu-1"
-    assert len(ENVIRONMENT) == 12
-
-
 def test_compose_commands_are_accepted() -> None:
     """12.4: `smartgw` accepts the commands in compose.yaml and the Dockerfile."""
-    check_arguments(["serve", "--json"])
-    assert 'command: ["serve", "--json"]' in COMPOSE
-    _, _, shop = COMPOSE.partition("      - host\n")
-    check_arguments(
-        ["host", *re.findall(r"^      - (--\S+)$", shop.partition("    healthcheck")[0], re.M)]
-    )
-    timeouts = re.search(r"^#     (keypairs create .+)$", COMPOSE, re.MULTILINE)
-    assert timeouts is not None
-    check_arguments(shlex.split(timeouts[1]))
+    gateway, agent = re.findall(r"(?m)^ +command: (.+)$", COMPOSE)
+    check_arguments(shlex.split(re.sub(r"\$\{\w+:-(.+?)\}", r"\1", gateway)))
+    check_arguments(shlex.split(agent))
     dockerfile = (INFRA / "docker/Dockerfile").read_text()
     assert 'CMD ["serve", "--config", "/etc/smartgw/smartgw.toml"]' in dockerfile
 

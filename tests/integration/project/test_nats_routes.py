@@ -145,30 +145,3 @@ def test_an_unauthorized_server_is_rejected(example: Example, kind: str, lacks: 
             lambda: expected_error in target.log()[before:],
             description=lambda: target.log()[before:][-2000:],
         )
-
-
-async def test_only_the_gateway_can_write_the_state_in_the_compose_example(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for name in ("GATEWAY", "SHOP"):
-        monkeypatch.setenv(f"{name}_NKEY", make_key(tmp_path / name))
-    gateway_seed = (tmp_path / "GATEWAY").read_text()
-    host_seed = (tmp_path / "SHOP").read_text()
-    text = (REPO / "infra/docker/nats.conf").read_text().replace("/data", str(tmp_path))
-    errors: asyncio.Queue[Exception] = asyncio.Queue()
-    async with Nats(re.sub(r"(?m)^listen:.*$", "", text)) as server, asyncio.timeout(WAIT_TIMEOUT):
-        async with (
-            await nats.connect(server.url, nkeys_seed_str=gateway_seed) as gateway,
-            await nats.connect(server.url, nkeys_seed_str=host_seed, error_cb=errors.put) as host,
-        ):
-            bucket = await gateway.jetstream().create_key_value(bucket="smartgw")
-            subscription = await gateway.subscribe("smartgw.eu-1.host.*.*")
-            await bucket.put("enrolments.eu-1.shop-1", b"{}")
-            await host.publish("smartgw.eu-1.host.shop-1.announce", b"")
-            await subscription.next_msg(WAIT_TIMEOUT)
-            await host.publish("$KV.smartgw.enrolments.eu-1.unlisted", b"{}")
-            assert "permissions violation" in str(await errors.get()).lower()
-        reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
-        writer.write(b"CONNECT {}\r\nPING\r\n")
-        assert b"Authorization Violation" in await reader.read()
-        writer.close()
