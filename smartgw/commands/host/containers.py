@@ -56,7 +56,7 @@ def _kubernetes_source(args: argparse.Namespace) -> Source:
     from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
     from smartgw_hosts.containers.kubernetes.source import KubernetesSource
 
-    node = args.node or os.environ.get("NODE_NAME")
+    node = args.node or os.environ.get("NODE_NAME", "")
     if not node:
         args.usage_error("--kubernetes needs --node or $NODE_NAME; see `kubectl get nodes`")
     try:
