@@ -73,6 +73,8 @@ FILE_NAMES = {"identity.seed", "nats.conf"}
 SYSTEM_PROGRAMS = {
     "curl",
     "docker",
+    "helm",
+    "kubectl",
     "sed",
     "sleep",
     "sudo",
