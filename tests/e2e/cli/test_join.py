@@ -146,7 +146,8 @@ def test_the_docker_agent_needs_no_token(
                     lambda: all(status(demo, hostname, cluster) == 200 for cluster in CLUSTERS),
                     description=lambda: running.log,
                 )
-                assert used(demo, hostname, name) == [EXPECTED_APP_RESULTS] * 3
+                expected = {**EXPECTED_APP_RESULTS, "limit": "600"}  # the gateway's default
+                assert used(demo, hostname, name) == [expected] * 3
                 assert running.stop() == 0
 
 
