@@ -292,9 +292,9 @@ def test_an_agent_guards_each_container_by_its_own_app(two: TwoClusters) -> None
 def test_a_gateway_that_was_cut_off_cannot_write_to_the_old_owner(two: TwoClusters) -> None:
     """4.9: tunnel hosts and peers reject its writes, and it rejects writes with a newer epoch."""
     outgoing, incoming, elsewhere = (two.app_hashed_to("c1") for _ in range(3))
-    two.register(outgoing, owner="c2")
-    two.register(incoming, owner="c1")
-    two.register(elsewhere, owner="c1")
+    # `register` would wait for the gateway that the previous test has cut off.
+    for app, owner in ((outgoing, "c2"), (incoming, "c1"), (elsewhere, "c1")):
+        two.store(App(app, owner=owner, owner_epoch=1))
     with ExitStack() as stack:
         relay = stack.enter_context(Relay(two.c1.nats.port))
         nats = {"servers": [f"nats://127.0.0.1:{relay.port}"]}
