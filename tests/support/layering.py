@@ -50,7 +50,7 @@ DOES_IO = _patterns("""
     smartgw.features.remote: authentication client source
     smartgw.features.tenants: admission
     smartgw.features.tokens: records
-    smartgw.features.tunnels: joining
+    smartgw.features.tunnels: inventories joining
     smartgw.proxy: access_log app_rules explain filters hooks https local_reply proxy router tracer
         upstreams worker write_fence
     smartgw.proxy.auth: filter token_cache

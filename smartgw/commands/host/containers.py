@@ -101,9 +101,11 @@ def join_demo(args: argparse.Namespace, demo: join.Demo | None) -> None:
             "no demo is running here (--dir names its folder). To join a real gateway, add --join "
             f"with the token from `smartgw invite host --{args.source} --app APP`"
         )
-    cluster, args.id, args.key = join.join_agent(
+    cluster, host_id, key = join.join_agent(
         demo, source=args.source, cluster_id=args.cluster, host_id=args.id, key=args.key
     )
+    args.id = host_id
+    args.key = key
     args.cluster = cluster.cluster_id
     args.tunnel = [f"http://{cluster.http}"]
     args.gateway = args.gateway or [f"http://{cluster.gateway.address}"]
