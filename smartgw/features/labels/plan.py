@@ -3,9 +3,11 @@
 Containers are not part of the shared state, so a write is needed only for a new app or hostname.
 """
 
-from collections.abc import Collection, Iterable, Sequence, Set
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
+from itertools import count
 from typing import Final, NamedTuple
 
 from smartgw.base.hostnames import canonical_hostname, wildcard_of
@@ -26,6 +28,9 @@ LABEL_REMOVED_SECONDS: Final = 10.0
 """How long a hostname is kept when the app's containers no longer request it."""
 APP_STOPPED_SECONDS: Final = 300.0
 """How long a hostname is kept when its app has no containers, as during a restart."""
+
+Write = tuple[str, str]
+"""A hostname and its app, or "" and an app to register."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +120,10 @@ def _plan_agent(
         elif policy.peers or not policy.serves_unregistered:
             # Other clusters do not see containers, so they know only registered apps.
             plan.to_register.setdefault(app_id, Request(agent.agent_id, grantor, source))
-    for number, ((name, app_id), source) in enumerate(hostnames.items()):
+    # Held hostnames come first, so that another app's labels cannot push them past the limit.
+    held_first = sorted(hostnames, key=lambda pair: hostname_key(*pair) not in state.records)
+    for number, (name, app_id) in enumerate(held_first):
+        source = hostnames[name, app_id]
         if number == MAX_HOSTNAMES_PER_TOKEN:
             problems.append(ContainerProblem(source, f"smartgw.hostnames: {_TOO_MANY_HOSTNAMES}"))
             break
@@ -195,6 +203,19 @@ def _holder_error(hostname: str, app_id: str, state: ConfigState) -> str:
         if name_holder(state, name) not in (None, app_id):
             return f"{name} belongs to another app; remove it there, or choose another hostname"
     return ""
+
+
+def fair_order(
+    writes: Mapping[Write, Request], retry_at: Mapping[Write, float], now: float
+) -> list[Write]:
+    """Return the writes that are due, in an order in which failing writes cannot starve others.
+
+    Grantors take turns. Each one's new writes come first, followed by its longest-waiting retries.
+    """
+    due = [write for write in writes if retry_at.get(write, 0.0) <= now]
+    due.sort(key=lambda write: retry_at.get(write, 0.0))
+    turns = defaultdict[str, Iterator[int]](count)
+    return sorted(due, key=lambda write: next(turns[writes[write].grantor]))
 
 
 def registration(

@@ -28,7 +28,9 @@ from smartgw.features.labels.plan import (
     Policy,
     Request,
     UnusedHostnames,
+    Write,
     claim,
+    fair_order,
     plan_labels,
     registration,
     release,
@@ -55,9 +57,6 @@ _NO_STATE: Final = ConfigState()
 
 _log = logging.getLogger(__name__)
 
-_Write = tuple[str, str]
-"""A hostname and its app, or "" and an app to register."""
-
 
 class LabelService:
     """Applies the labels of the connected agents.
@@ -77,7 +76,7 @@ class LabelService:
         self._state: ConfigState | None = None
         self._plan = Plan()
         self._timers = UnusedHostnames()
-        self._failures: dict[_Write, tuple[str, float]] = {}
+        self._failures: dict[Write, tuple[str, float]] = {}
         self._writer: asyncio.Task[None] | None = None
 
     async def stop(self) -> None:
@@ -138,7 +137,7 @@ class LabelService:
             may_register=may_register_apps(settings),
         )
 
-    def _report(self, agents: Sequence[Agent], writes: Mapping[_Write, Request]) -> None:
+    def _report(self, agents: Sequence[Agent], writes: Mapping[Write, Request]) -> None:
         """Tell each agent which of its labels are not applied."""
         problems = {
             agent.agent_id: [*self._plan.problems.get(agent.agent_id, ())] for agent in agents
@@ -153,16 +152,15 @@ class LabelService:
             self._hosts.reject(agent_id, rejected)
 
     async def _write(
-        self, store: StateStore, writes: Mapping[_Write, Request], policy: Policy
+        self, store: StateStore, writes: Mapping[Write, Request], policy: Policy
     ) -> None:
         try:
             await self._release(store, policy)
-            now = time.monotonic()
+            retry_at = {write: due for write, (_, due) in self._failures.items()}
             ready = (
-                write
-                for write in writes
-                if (write not in self._failures or now >= self._failures[write][1])
-                and (not write[0] or app_key(write[1]) in store.state.records)
+                (hostname, app_id)
+                for hostname, app_id in fair_order(writes, retry_at, time.monotonic())
+                if not hostname or app_key(app_id) in store.state.records
             )
             registered: Counter[str] | None = None
             for hostname, app_id in islice(ready, _WRITES_PER_ROUND):
@@ -178,7 +176,7 @@ class LabelService:
             _log.exception("failed to apply container labels; retrying shortly")
 
     @contextmanager
-    def _recording_failure(self, write: _Write) -> Iterator[None]:
+    def _recording_failure(self, write: Write) -> Iterator[None]:
         try:
             yield
         except (ChangeRefused, NameTaken, Conflict) as error:

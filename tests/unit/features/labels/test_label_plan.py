@@ -21,6 +21,7 @@ from smartgw.features.labels.plan import (
     Request,
     UnusedHostnames,
     claim,
+    fair_order,
     plan_labels,
     registration,
     release,
@@ -166,3 +167,22 @@ def test_a_problem_that_every_node_sees_is_reported_once() -> None:
     assert finding.type.message.format_map(finding.facts) == (
         "Service prod/api at agent node-1: unknown label (and 1 more)"
     )
+
+
+def test_too_many_hostnames_of_one_app_do_not_release_those_of_another() -> None:
+    flood = [
+        ContainerEntry(f"c{number}", "noisy", hostnames=(f"h{number}.example",))
+        for number in range(MAX_HOSTNAMES_PER_TOKEN)
+    ]
+    shop = ContainerEntry("shop", "shop", hostnames=(HELD.hostname,))
+    plan = plan_labels([Agent("node", TOKEN, [*flood, shop])], state_of(App("shop"), HELD), POLICY)
+    assert plan.hostnames == {(HELD.hostname, "shop")}
+
+
+def test_failing_writes_do_not_starve_other_writes() -> None:
+    noisy = Request("node-1", "join-1", "a")
+    writes = {("", f"app-{number}"): noisy for number in range(4)}
+    writes["shop.test", "shop"] = Request("node-2", "join-2", "b")
+    retry_at = {("", "app-0"): 9.0, ("", "app-1"): 11.0, ("", "app-2"): 8.0}
+    order = fair_order(writes, retry_at, now=10.0)
+    assert [app_id for _, app_id in order] == ["app-3", "shop", "app-2", "app-0"]
