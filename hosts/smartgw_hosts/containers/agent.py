@@ -192,6 +192,8 @@ class ContainerAgent(TunnelClient):
                 self._backends[name].relabel(container)
             else:
                 self._backends[name] = self._new_backend(container)
+        # An inventory that is too large loses its end, so it must have the source's order.
+        self._backends = {name: self._backends[name] for name in wanted}
         self._apps = {container.app for container in wanted.values()}
         self._apps_with_url &= self._apps
         self._source_problems = tuple(inventory.problems)

@@ -45,7 +45,7 @@ _CONTAINER_EVENTS: Final = frozenset(
 
 
 class EngineError(Exception):
-    """The engine cannot be used at the moment. The text is safe to _log."""
+    """The engine cannot be used at the moment. The text is safe to log."""
 
 
 def find_engine(environment: Mapping[str, str]) -> str:

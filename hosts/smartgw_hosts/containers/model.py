@@ -52,7 +52,7 @@ class LabelProblem:
 
 @dataclass(frozen=True, slots=True)
 class Inventory:
-    """Everything that a source currently sees."""
+    """Everything that a source currently sees. Limits drop the last containers first."""
 
     containers: Sequence[Container] = ()
     problems: Sequence[LabelProblem] = ()

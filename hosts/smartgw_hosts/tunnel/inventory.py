@@ -49,7 +49,8 @@ MAX_POLL_BYTES: Final = 256 << 10
 _MAX_SOURCE_LENGTH: Final = 200
 _MAX_MESSAGE_LENGTH: Final = 400
 _MAX_HOSTNAME_LENGTH: Final = 253
-_MAX_JSON_VALUES: Final = 32 * MAX_CONTAINERS
+_MAX_JSON_VALUES: Final = 40 * MAX_CONTAINERS
+"""An entry has up to 33 strings, including the field names. Problems need room too."""
 _MAX_CONTAINER_BYTES: Final = MAX_INVENTORY_BYTES - MAX_POLL_BYTES
 _SEPARATOR: Final = "."
 _NAME: Final = re.compile(ID_PATTERN)

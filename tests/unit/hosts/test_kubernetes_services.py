@@ -109,6 +109,17 @@ def test_a_terminating_pod_serves_until_its_replacement_is_established() -> None
     assert served(200, old) == [], "a pod that was removed does not return"
 
 
+def test_a_large_namespace_cannot_push_another_past_the_agents_limit() -> None:
+    services = [service(namespace="aaa"), service()]
+    slices = [
+        endpoint_slice(*(pod(f"flood-{number}") for number in range(50)), namespace="aaa"),
+        endpoint_slice(pod("a"), pod("b")),
+    ]
+    names = pod_names(PodSelector("n1").select(services, slices, now=0))
+    assert names[:4] == ["flood-0", "a", "flood-1", "b"]
+    assert len(names) == 52
+
+
 def test_an_endpoint_on_no_node_is_a_problem() -> None:
     inventory = PodSelector("n1").select([service()], [endpoint_slice(pod("a", node=""))], 0)
     assert "no nodeName" in inventory.problems[0].message

@@ -114,3 +114,22 @@ def test_a_container_cannot_have_the_id_of_an_enrolled_host() -> None:
     assert split_host_id(host_id) == ("node", "shop-1")
     with pytest.raises(ValueError, match="must match"):
         check_id("host id", host_id)
+
+
+def test_the_fullest_inventory_that_an_agent_can_send_is_valid() -> None:
+    entries = tuple(
+        ContainerEntry(
+            name=f"c{number}",
+            app="a",
+            source="s",
+            version="," * 20,
+            region="r",
+            http2=True,
+            hostnames=tuple("abcdefghijklmnop"),
+            deployment="d",
+            unready_reason="app_unhealthy",
+        )
+        for number in range(MAX_CONTAINERS)
+    )
+    inventory = InventoryMessage(1, entries)
+    assert read_inventory(encode_inventory(inventory)) == (inventory, ())

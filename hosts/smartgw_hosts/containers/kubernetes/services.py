@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain, zip_longest
 from typing import Any, Final
 
 from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
@@ -188,11 +189,14 @@ class PodSelector:
     def select(
         self, services: Iterable[Service], slices: Iterable[EndpointSlice], now: float
     ) -> Inventory:
-        """Return this node's containers, and the problems of all Services."""
+        """Return this node's containers, and the problems of all Services.
+
+        Namespaces take turns in the list, so that the agent's limits cut off only the largest ones.
+        """
         by_service = defaultdict(list)
         for part in slices:
             by_service[part.namespace, part.service].append(part)
-        containers: list[Container] = []
+        by_namespace = defaultdict[str, list[Container]](list)
         problems: list[LabelProblem] = []
         ready_since: dict[str, float] = {}
         self.handing_off = False
@@ -217,7 +221,7 @@ class PodSelector:
                 if endpoint.terminating and (replaced or name not in self._served):
                     continue
                 self.handing_off |= endpoint.terminating
-                containers.append(
+                by_namespace[service.namespace].append(
                     service.labels.container(
                         name=name,
                         address=(endpoint.address, port),
@@ -225,9 +229,10 @@ class PodSelector:
                         region=endpoint.zone,
                     )
                 )
+        containers = tuple(filter(None, chain.from_iterable(zip_longest(*by_namespace.values()))))
         self._ready_since = ready_since
         self._served = {container.name for container in containers}
-        return Inventory(containers=tuple(containers), problems=tuple(problems))
+        return Inventory(containers=containers, problems=tuple(problems))
 
 
 def _pods(service: Service, slices: Sequence[EndpointSlice]) -> dict[str, tuple[Endpoint, int]]:
