@@ -31,7 +31,7 @@ COPY certs certs
 RUN SMARTGW_COMPILE=1 /tools/bin/python -m build --wheel --no-isolation -o /wheels \
  && python3.11 -m venv --without-pip /opt/smartgw \
  && SOURCE_DATE_EPOCH=1 /tools/bin/pip --python /opt/smartgw/bin/python install \
-      --no-index --find-links /wheels 'smart-gateway[gateway,embedded]' \
+      --no-index --find-links /wheels 'smart-gateway[gateway,embedded,kubernetes]' \
  && install -D -m 644 -t /image/usr/share/smartgw requirements.lock \
  && /opt/smartgw/bin/python -I infra/release/components.py /image \
       > /image/usr/share/smartgw/components.cdx.json

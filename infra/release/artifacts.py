@@ -20,7 +20,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 LOCK = "requirements-dev.lock"
-EXTRAS = ("gateway", "embedded", "terminal", "tunnel")
+EXTRAS = ("gateway", "embedded", "kubernetes", "terminal", "tunnel")
 """Every extra that users run, all of which the gate must scan."""
 COMPONENTS = "usr/share/smartgw/components.cdx.json"
 """The path of the component list inside the image."""

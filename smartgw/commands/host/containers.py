@@ -132,7 +132,8 @@ def _create_agent(args: argparse.Namespace) -> tuple[Source, "ContainerAgent"]:
 
         source = _SOURCES[args.source](args)
     except ModuleNotFoundError as error:
-        raise CommandError(f"{error.name} is missing: {install_command('containers')}") from None
+        extra = "kubernetes" if args.kubernetes else "containers"
+        raise CommandError(f"{error.name} is missing: {install_command(extra)}") from None
     on_url = partial(token.print_app_url, args)
     options = tunnel.tunnel_options(args)
     return source, ContainerAgent(source, region=args.region, on_url=on_url, **options)

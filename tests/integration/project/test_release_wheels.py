@@ -89,7 +89,7 @@ def test_all_parts_have_one_version() -> None:
     )
     for key in ("version", "dependencies", "requires-python"):
         assert sdk[key] == main_project[key], "hosts/pyproject.toml"
-    assert sdk["optional-dependencies"]["tunnel"] == main_project["optional-dependencies"]["tunnel"]
+    assert sdk["optional-dependencies"].items() <= main_project["optional-dependencies"].items()
     for name in ("infra/helm/Chart.yaml", "infra/helm/values.yaml"):
         versions = re.findall(
             r"(?m)^(?:version: |appVersion: |image: .+:)(.+)", (REPO / name).read_text()

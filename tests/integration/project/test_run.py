@@ -44,10 +44,11 @@ def test_the_locks_hold_what_the_project_needs() -> None:
         return set(normalized) - {"smart-gateway"}
 
     runtime, development = (pins(lock) for lock in LOCKS)
-    assert names("gateway", "embedded") <= runtime.keys()
+    in_image = names("gateway", "embedded", "kubernetes")
+    assert in_image <= runtime.keys()
     assert names("gateway", "embedded", "native", "dev") <= development.keys()
     assert runtime.items() <= development.items()
-    assert not (names("native", "dev") - names("gateway", "embedded")) & runtime.keys()
+    assert not (names("native", "dev") - in_image) & runtime.keys()
 
 
 def test_the_lock_includes_all_transitive_dependencies() -> None:

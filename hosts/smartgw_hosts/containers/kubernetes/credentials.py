@@ -97,7 +97,7 @@ def _decode(text: str) -> Any:
         import yaml  # Only needed outside a pod.
     except ImportError:
         raise CredentialsError(
-            "reading YAML requires PyYAML; install it, or convert the file with "
+            "reading YAML requires the `kubernetes` extra; install it, or convert the file with "
             "`kubectl config view --flatten --minify --output json`"
         ) from None
     try:
