@@ -4,16 +4,16 @@ Containers are not part of the shared state, so a write is needed only for a new
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from functools import cache, lru_cache, partial
 from itertools import count
 from typing import Final, NamedTuple
 
 from smartgw.base.hostnames import canonical_hostname, wildcard_of
 from smartgw.base.reserved_names import Reserved, default_label
 from smartgw.features.apps.queries import app_names, get_app, is_internal_app, name_holder
-from smartgw.features.apps.records import App, app_key
+from smartgw.features.apps.records import APPS, App, app_key
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.labels.records import LABELED_HOSTNAMES, LabeledHostname, hostname_key
 from smartgw.state.config_state import ConfigState, StateChange
@@ -89,11 +89,43 @@ class Plan:
 def plan_labels(agents: Iterable[Agent], state: ConfigState, policy: Policy) -> Plan:
     """Compare the labels of all agents with the shared state."""
     plan = Plan()
+    deployments = cache(partial(_deployments, state))  # needed only if a container has the label
     for agent in agents:
         problems = _plan_agent(plan, agent, state, policy)
+        problems += _unused_deployments(agent, deployments)
         if problems:
             plan.problems[agent.agent_id] = problems
     return plan
+
+
+def _deployments(state: ConfigState) -> set[tuple[str, str]]:
+    """Return the ID and the app of every deployment in any catalog."""
+    return {
+        (deployment.deployment_id, deployment.app_id)
+        for app in state.listed_records(APPS, App)
+        if app.access is not None and app.access.catalog is not None
+        for deployments in app.access.catalog.models.values()
+        for deployment in deployments
+    }
+
+
+def _unused_deployments(
+    agent: Agent, deployments: Callable[[], Set[tuple[str, str]]]
+) -> list[ContainerProblem]:
+    """Report the containers that get no calls because no model has their deployment."""
+    unused = {
+        f"{container.deployment}={container.app}": container.source
+        for container in agent.containers
+        if container.deployment and (container.deployment, container.app) not in deployments()
+    }
+    return [
+        ContainerProblem(
+            source,
+            f"smartgw.deployment: no model has the deployment {deployment}, so the container gets "
+            f"no calls; change the label, or include {deployment} in: smartgw models set",
+        )
+        for deployment, source in unused.items()
+    ]
 
 
 def _plan_agent(

@@ -66,6 +66,7 @@ class FakeHost:
     weight: int = 100
     region: str = ""
     version: str = "1"
+    deployment: str = ""
     http2: bool = False
 
 

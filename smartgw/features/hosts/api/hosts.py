@@ -190,6 +190,7 @@ def host_json(
         "weight": host.weight,
         "region": host.region,
         "version": host.version,
+        "deployment": host.deployment,
         "http2": host.http2,
         "boot": host.boot,
         "tunnels": [

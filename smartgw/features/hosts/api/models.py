@@ -76,6 +76,9 @@ class HostDetail(HostSummary):
     key: str = Field(examples=["ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"])
     weight: int = Field(examples=[100])
     version: str = Field(examples=["1.4.2"])
+    deployment: str = Field(
+        examples=[""], description="The only model deployment that a container serves, or empty."
+    )
     http2: bool
     boot: int = Field(examples=[1])
     tunnels: list[HostTunnel]

@@ -135,6 +135,7 @@ async def test_a_host_is_shown_in_full(api: Api) -> None:
                 "weight": 100,
                 "region": "",
                 "version": "1",
+                "deployment": "",
                 "http2": False,
                 "boot": 1,
                 "tunnels": [],
