@@ -1,4 +1,4 @@
-"""13.32, 13.37: `smartgw host --docker` and the Compose example, with a real engine and real gateways.
+"""13.32, 13.37: `smartgw host --docker` and the Compose example, with a real engine.
 
 Run with `-s` to see the measurements.
 """
@@ -201,6 +201,16 @@ class TestAgent:
         site.engine.start_container("meanwhile", SHOP)
         site.agent = site.start_agent()
         site.client.wait_for("shop", "before", "meanwhile")
+
+    def test_the_documented_agent_container_reaches_every_network(self, site: Site) -> None:
+        engine = site.engine
+        page = (REPO / "docs/docker.md").read_text()
+        (command,) = re.findall(r"(?s)docker run -d --name smartgw-agent .+?TOKEN", page)
+        engine.run(f"docker load --input {image_archive()} && docker tag {IMAGE} smartgw")
+        engine.run("docker network create private")
+        engine.start_container("wiki", {"app": "wiki"}, "--network private")
+        engine.run(command.replace("TOKEN", site.invite("wiki")))
+        site.client.wait_for("wiki", "wiki")
 
     def test_200_containers_share_the_tunnels(self, site: Site) -> None:
         engine = site.engine
