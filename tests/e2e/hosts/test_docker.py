@@ -83,7 +83,7 @@ class Client:
         seen: Counter[str] = Counter()
 
         def all_seen() -> bool:
-            seen.update(self.request(app) for name in names if name not in seen)
+            seen.update(self.request(app) for _ in names)
             return seen.keys() >= set(names)
 
         wait_until(all_seen, timeout=TIMEOUT, description=lambda: seen)
@@ -135,7 +135,7 @@ class Site:
         self.agent.process.wait()
 
     def status(self) -> str:
-        return self.engine.run("smartgw status; true")
+        return " ".join(self.engine.run("smartgw status; true").split())
 
 
 @pytest.fixture(scope="class")
@@ -178,7 +178,7 @@ class TestAgent:
         site.client.wait_for("shop", "good")
         for text in ("did you mean smartgw.port?", "container intruder"):
             site.agent.wait_for(text)
-        wait_until(lambda: "container intruder" in site.status(), description=site.status)
+        wait_until(lambda: "smartgw.port? (and 1 more)" in site.status(), description=site.status)
         assert site.client.request("bank").startswith("error")
 
     def test_traffic_continues_while_the_daemon_is_down(self, site: Site) -> None:
