@@ -15,7 +15,7 @@ spec:
   # The new agent connects before the old agent stops, so that the node's pods stay reachable.
   updateStrategy:
     rollingUpdate: { maxSurge: 1, maxUnavailable: 0 }
-  minReadySeconds: 15
+  minReadySeconds: 5
   template:
     metadata:
       labels: *labels
@@ -48,11 +48,18 @@ spec:
             {{- range $namespace, $grants := .Values.agent.namespaces }}
             - {{ printf "--namespace=%s=%s" $namespace (join "," $grants) | quote }}
             {{- end }}
+            - --ready-file=/state/ready
             - --json
           env:
             - name: NODE_NAME
               valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
             - { name: XDG_STATE_HOME, value: /state }
+          # Stops a rollout whose agents cannot connect, while the old agents are still serving.
+          startupProbe:
+            exec: { command: [python, -IS, -c, "open('/state/ready')"] }
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 450
           resources: {{- toYaml .Values.agent.resources | nindent 12 }}
           securityContext: {{- include "smartgw.containerSecurity" . | nindent 12 }}
           volumeMounts:

@@ -44,14 +44,12 @@ spec:
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets: {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- if gt (int .Values.replicas) 1 }}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: *labels
-      {{- end }}
       {{- if .Values.keys }}
       initContainers:
         # Files of a Secret can be read by a group, and the gateway refuses such keys.

@@ -76,6 +76,8 @@ def source_name(args: argparse.Namespace) -> str | None:
             args.usage_error(f"--{option} can only be used with --kubernetes")
     names = [name for name in _SOURCES if getattr(args, name)]
     if not names:
+        if args.ready_file:
+            args.usage_error("--ready-file needs --docker or --kubernetes")
         return None
     if len(names) > 1:
         args.usage_error("pass either --docker or --kubernetes")
@@ -136,6 +138,10 @@ def _create_agent(args: argparse.Namespace) -> tuple[Source, "ContainerAgent"]:
         raise CommandError(f"{error.name} is missing: {install_command(extra)}") from None
     on_url = partial(token.print_app_url, args)
     options = tunnel.tunnel_options(args)
+    if args.ready_file and not args.check:
+        args.ready_file.touch()  # fail now if the file cannot be created
+        args.ready_file.unlink()
+        options["on_serving"] = lambda _: args.ready_file.touch()
     return source, ContainerAgent(source, region=args.region, on_url=on_url, **options)
 
 

@@ -795,6 +795,13 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
         "with --kubernetes, credentials for the API server (default: the pod's service account)",
     ),
     (
+        "ready-file",
+        "FILE",
+        Path,
+        None,
+        "with --docker or --kubernetes, file to create once a gateway has accepted the agent",
+    ),
+    (
         "weight",
         "N",
         argument_type(_weight),

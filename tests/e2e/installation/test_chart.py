@@ -3,16 +3,21 @@
 The tests share one release and run in order.
 """
 
+import base64
 import http.client
 import json
 import socket
 import ssl
+from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing, suppress
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
+from smartgw_hosts.joining.token import JoinToken
 from tests.support.gateway import wait_until
 from tests.support.image import IMAGE, image_archive
 from tests.support.kubernetes.node import DNS_ADDRESS, NODE_NAME, TIMEOUT, Node, run_node
@@ -25,6 +30,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 DOMAIN = "apps.test"
 GATEWAYS = "--selector app.kubernetes.io/name=smartgw"
 
+AGENTS = "--selector app.kubernetes.io/name=smartgw-agent"
+CHART = str(REPO / "infra/helm")
 COREFILE = f""". {{
     bind {DNS_ADDRESS}
     kubernetes cluster.local {{
@@ -52,12 +59,20 @@ class Release:
         """Install or upgrade the release, and wait until all its pods are current and ready."""
         values = (f"domain={DOMAIN}", f"image={IMAGE}", "resources.requests.cpu=10m", *values)
         options = [f"--set={value}" for value in values]
-        self.helm("upgrade", "--install", "gw", str(REPO / "infra/helm"), *options)
+        self.helm("upgrade", "--install", "--reuse-values", "gw", CHART, *options)
         for workload in ("statefulset/gw", "daemonset/gw-agent"):
             self.node.kubectl(f"rollout status {workload} --timeout {TIMEOUT}s")
 
     def smartgw(self, line: str) -> str:
         return self.node.kubectl(f"exec gw-0 -- smartgw {line}")
+
+    def status(self) -> str:
+        """Return the output of `smartgw status`, which fails while it reports a problem."""
+        return self.node.run("sh", "-c", "kubectl exec gw-0 -- smartgw status 2>&1 || true")
+
+    def logs(self) -> str:
+        selector = "--selector app.kubernetes.io/instance=gw"
+        return self.node.run("sh", "-c", f"kubectl logs {selector} --prefix --tail 30 2>&1 || true")
 
     def trust_built_in_ca(self) -> None:
         self._tls = ssl.create_default_context(cadata=self.smartgw("certs root"))
@@ -85,9 +100,7 @@ class Release:
         wait_until(
             lambda: all(self.fetch(app, address).startswith("shop-") for address in addresses),
             timeout=TIMEOUT,
-            description=lambda: self.node.kubectl(
-                "logs --selector app.kubernetes.io/instance=gw --prefix --tail 30"
-            ),
+            description=self.logs,
         )
 
     def wait_for_machines(self, count: int) -> None:
@@ -96,10 +109,10 @@ class Release:
         def is_healthy() -> bool:
             with suppress(AssertionError):
                 self.smartgw("apps set probe")
-                return f"{count} of {count} up" in self.smartgw("status")
+                return f"{count} of {count} up" in self.status()
             return False
 
-        wait_until(is_healthy, timeout=TIMEOUT, description=lambda: self.smartgw("status"))
+        wait_until(is_healthy, timeout=TIMEOUT, description=self.status)
 
 
 def volume(number: int) -> dict[str, Any]:
@@ -158,6 +171,21 @@ def test_an_upgrade_adds_gateways_and_grants(release: Release) -> None:
     assert not release.node.get("secret gw-gateway")["data"]["token"]
 
 
+def test_replacing_gateways_and_agents_fails_no_request(release: Release) -> None:
+    address = release.node.get("service gw")["spec"]["clusterIP"]
+    before = {pod["metadata"]["uid"] for pod in release.pods("")}
+    values = ("settings.processes.shutdown_delay=3", "agent.resources.requests.cpu=10m")
+    served: Counter[bool] = Counter()
+    with ThreadPoolExecutor() as pool:
+        upgrade = pool.submit(release.deploy, *values)
+        while not wait([upgrade], timeout=0.1).done:
+            served[bool(release.fetch("shop", address))] += 1
+        upgrade.result()
+    print(f"{served[True]} requests were served during the upgrade")
+    assert list(served) == [True], served
+    wait_until(lambda: before.isdisjoint(pod["metadata"]["uid"] for pod in release.pods("")))
+
+
 def test_the_installation_survives_new_addresses_for_all_gateways(release: Release) -> None:
     before = {pod["status"]["podIP"] for pod in release.pods(GATEWAYS)}
     release.node.kubectl(f"delete pods {GATEWAYS}")
@@ -166,11 +194,42 @@ def test_the_installation_survives_new_addresses_for_all_gateways(release: Relea
     release.wait_until_served("shop")
 
 
+def test_agents_that_cannot_connect_do_not_replace_working_agents(release: Release) -> None:
+    stored = release.node.get("secret gw-agent")["data"]["token"]
+    token = JoinToken.parse(base64.b64decode(stored).decode())
+    wrong = replace(token, secret="join-unknown.c2VjcmV0").encode()
+    release.node.kubectl(f"create secret generic wrong --from-literal token={wrong}")
+    release.helm("upgrade", "gw", CHART, "--reuse-values", "--set=agent.tokenSecret=wrong")
+    wait_until(lambda: "not_enrolled" in release.logs(), timeout=TIMEOUT, description=release.logs)
+    ready = [pod["status"]["containerStatuses"][0]["ready"] for pod in release.pods(AGENTS)]
+    assert sorted(ready) == [False, True]
+    release.helm("rollback", "gw")
+    release.node.kubectl("delete secret wrong")
+    release.wait_until_served("shop")
+
+
+def test_agents_follow_a_replaced_token(release: Release) -> None:
+    """The kubelet updates the token's file, and the running agent joins again."""
+    (token,) = json.loads(release.smartgw("join-tokens list --json"))["tokens"]
+    release.smartgw(f"join-tokens delete {token['token_id']}")
+    wait_until(lambda: "contains a new token" in release.logs(), timeout=TIMEOUT)
+    release.wait_until_served("shop")
+
+
+def test_a_gateway_can_be_removed(release: Release) -> None:
+    release.deploy("replicas=2")
+    wait_until(lambda: len(release.pods(GATEWAYS)) == 2, timeout=TIMEOUT)
+    wait_until(lambda: "down: gw-2" in release.status(), timeout=TIMEOUT)
+    release.smartgw("remove gw-2")
+    release.wait_for_machines(2)
+    release.wait_until_served("shop")
+
+
 def test_a_new_release_continues_with_the_volumes(release: Release) -> None:
     """The Secrets are deleted with the release, but the apps and the built-in CA remain."""
     release.helm("uninstall", "gw")
     wait_until(lambda: not release.pods(""), timeout=TIMEOUT)
     assert not release.node.get("secrets")["items"]
-    release.deploy("replicas=3")
+    release.deploy("replicas=2")
     release.wait_until_served("shop--prod")
     assert "probe" in release.smartgw("apps")
