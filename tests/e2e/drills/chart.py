@@ -190,7 +190,8 @@ def public_ports(
 
     Probes (16.18), redirects and the tunnel URL all refer to these ports.
     """
-    (service,) = (entry["spec"] for entry in objects if entry["spec"].get("type") == "LoadBalancer")
+    specs = (entry["spec"] for entry in objects if entry["kind"] == "Service")
+    (service,) = (spec for spec in specs if spec.get("type") == "LoadBalancer")
     offered = {entry["name"]: entry for entry in pod["containers"][0]["ports"]}
     found = set()
     for entry in service["ports"]:
