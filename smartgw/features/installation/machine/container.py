@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from smartgw.cli.client import ApiClient, ApiEndpoint, Unreachable
 from smartgw.features.hosts.tokens import SECRET_BYTES, token_request, token_text
-from smartgw.features.installation.cli.invite import create_invitation
 from smartgw.features.installation.machine.directory import MachineDirectory
+from smartgw.features.installation.machine.invite import create_invitation
 from smartgw.features.installation.machine.services import GATEWAY
 from smartgw.features.installation.machine.steps import LocalMachine
 from smartgw.features.installation.machine.token_store import REQUESTED, TokenSharing
