@@ -293,8 +293,8 @@ def test_a_gateway_that_was_cut_off_cannot_write_to_the_old_owner(two: TwoCluste
     """4.9: tunnel hosts and peers reject its writes, and it rejects writes with a newer epoch."""
     outgoing, incoming, elsewhere = (two.app_hashed_to("c1") for _ in range(3))
     # `register` would wait for the gateway that the previous test has cut off.
-    for app, owner in ((outgoing, "c2"), (incoming, "c1"), (elsewhere, "c1")):
-        two.store(App(app, owner=owner, owner_epoch=1))
+    for app, cluster in ((outgoing, "c2"), (incoming, "c1"), (elsewhere, "c1")):
+        two.store(App(app, owner=cluster, owner_epoch=1))
     with ExitStack() as stack:
         relay = stack.enter_context(Relay(two.c1.nats.port))
         nats = {"servers": [f"nats://127.0.0.1:{relay.port}"]}
