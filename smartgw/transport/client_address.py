@@ -299,6 +299,7 @@ class ClientAddress:
         server_name: the SNI name from the TLS handshake, in lower case, or empty.
         edge: the networks that may connect to `listen.edge`; None on any other listener.
         private: the client connected to `listen.private`, and needs no credential.
+        listener: the named listener that the client connected to; empty on any other listener.
         hsts: seconds for Strict-Transport-Security, or None.
     """
 
@@ -316,6 +317,7 @@ class ClientAddress:
         "covered",
         "edge",
         "hsts",
+        "listener",
         "peer",
         "peer_connection",
         "private",
@@ -351,6 +353,7 @@ class ClientAddress:
         self.server_name = b""
         self.edge: Sequence[IPv4Network | IPv6Network] | None = None
         self.private = False
+        self.listener = b""
         self.hsts: int | None = None
         self.peer_connection: PeerConnectionState | None = None
         self._client = ""
