@@ -4,6 +4,17 @@
 {{- $unready := $processes.shutdown_delay | ceil }}
 {{- $drain := get $processes "drain_timeout" | default 20 | ceil }}
 {{- $streams := dig "stream_drain_timeout" 300 $processes | ceil }}
+{{- /* The gateways would not start with another domain or cluster, so stop before replacing them. */}}
+{{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+{{- if and $embedded $installed (dig "status" "readyReplicas" 0 $installed) }}
+  {{- $fixed := dict "--domain" .Values.domain "--cluster" $settings.cluster }}
+  {{- range (first $installed.spec.template.spec.containers).args }}
+    {{- $option := splitn "=" 2 . }}
+    {{- if and (hasKey $fixed $option._0) (ne (get $fixed $option._0 | toString) $option._1) }}
+      {{- fail (printf "The %s of an installation cannot be changed. Keep the value %s." (trimPrefix "--" $option._0) $option._1) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

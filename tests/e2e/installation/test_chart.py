@@ -164,6 +164,12 @@ def test_service_accounts_cannot_read_other_secrets(release: Release) -> None:
             )
 
 
+@pytest.mark.parametrize("value", ["domain=other.test", "settings.cluster=other"])
+def test_an_upgrade_that_would_stop_the_gateways_is_rejected(release: Release, value: str) -> None:
+    with pytest.raises(AssertionError, match="of an installation cannot be changed"):
+        release.helm("upgrade", "gw", CHART, "--reuse-values", f"--set={value}")
+
+
 def test_an_upgrade_adds_gateways_and_grants(release: Release) -> None:
     release.deploy("replicas=3", "agent.namespaces.prod={shop}")
     release.wait_for_machines(3)
