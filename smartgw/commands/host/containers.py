@@ -11,7 +11,8 @@ from smartgw.base.build.extras import install_command
 from smartgw.cli.errors import CommandError
 from smartgw.commands.host import join, service, token, tunnel
 from smartgw.commands.host.check import CheckResult, check_key, print_steps
-from smartgw_hosts.containers.model import Inventory, Source
+from smartgw_hosts.containers.model import Inventory, LabelProblem, Source
+from smartgw_hosts.protocol.enrollment import allows
 from smartgw_hosts.tasks import cancel_and_wait
 
 if TYPE_CHECKING:
@@ -154,6 +155,8 @@ async def _steps(
         fix = f"follow the advice in the log above, or see docs/{args.source}.md"
         yield CheckResult(args.source, f"no list of containers within {LIST_TIMEOUT:g} s", fix)
         return
+    if args.join is not None:
+        inventory = _restrict(inventory, args.join.apps)
     apps = ", ".join(sorted({container.app for container in inventory.containers})) or "none"
     yield CheckResult(args.source, f"containers ready: {len(inventory.containers)}; apps: {apps}")
     yield check_key(args)
@@ -161,6 +164,23 @@ async def _steps(
         yield result
     if problems := inventory.problems:
         yield CheckResult("labels", f"problems: {len(problems)}", "\n".join(map(str, problems)))
+
+
+def _restrict(inventory: Inventory, patterns: tuple[str, ...]) -> Inventory:
+    """Turn the containers of apps that a token does not allow into problems, as a gateway would."""
+    allowed = []
+    problems = list(inventory.problems)
+    for container in inventory.containers:
+        if allows(patterns, container.app):
+            allowed.append(container)
+        else:
+            message = (
+                f"the join token allows {', '.join(patterns)}, but not the app {container.app!a}; "
+                "correct the smartgw.app label, or use a token that allows this app"
+            )
+            problems.append(LabelProblem(container.source, message))
+    # All pods of a Service have the same problem.
+    return Inventory(containers=tuple(allowed), problems=tuple(dict.fromkeys(problems)))
 
 
 async def _list_once(source: Source) -> Inventory | None:

@@ -111,13 +111,16 @@ def test_the_docker_agent_is_checked_and_installed(
     """13.32: the check names a wrong label, and the unit's command serves the other container."""
     token = join_string(tunnel_setup, capsys, "--docker", "--app", "boxed-*")
     labels = {"smartgw.app": "boxed-shop", "smartgw.port": str(tunnel_setup.app.port)}
-    with closing(Upstream(listing_engine(shop=labels, typo={"smartgw.ap": "x"}))) as engine:
+    bank = {**labels, "smartgw.app": "bank"}
+    listing = listing_engine(shop=labels, bank=bank, typo={"smartgw.ap": "x"})
+    with closing(Upstream(listing)) as engine:
         monkeypatch.setenv("DOCKER_HOST", f"tcp://127.0.0.1:{engine.port}")
         installed = install(capsys, "--docker", "--join", token)
         assert main(["host", "--docker", "--join", token, "--check"]) == 1
         output = capsys.readouterr().out
         assert "containers ready: 1; apps: boxed-shop" in output
         assert "accepts this host" in output
+        assert "container bank: the join token allows boxed-*, but not the app 'bank'" in output
         assert "container typo: unknown label 'smartgw.ap'; did you mean smartgw.app?" in output
 
         unit = installed.unit.read_text()
