@@ -203,6 +203,8 @@ def _print_summary(
             print(f"  {sudo}smartgw certs root{option} > root.pem")
         if args.token_store is None:
             print(f"\nNext, connect an app:\n  {sudo}smartgw invite host --app NAME{option}")
+            print("Or serve labeled Docker containers:")
+            print(f"  {sudo}smartgw invite host --docker --app NAME{option}")
             print(f"Or add a gateway:\n  {sudo}smartgw invite gateway{option}")
     sys.stdout.flush()
 

@@ -225,7 +225,8 @@ def _hostname_error(
     if token is None or not token.allows_hostname(hostname):
         return (
             f"the agent's join token does not allow {hostname}; invite the agent again with "
-            f"--hostname {hostname}"
+            f"--hostname {hostname}, or add the name to agent.hostnames (Helm) or to "
+            "--agent-hostname (Compose)"
         )
     return _holder_error(hostname, app_id, state)
 

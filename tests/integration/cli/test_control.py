@@ -389,7 +389,7 @@ async def test_a_refusal_is_explained(run: Run, gateway: Gateway) -> None:
     lines = out.splitlines()
     assert (code, lines[0]) == (0, "g1 of cluster east: 503 no_upstream")
     assert "  skipped    h1 is unhealthy: lease_expired" in lines
-    assert "  app        shop (not registered, but announced)" in lines
+    assert "  app        shop (not registered)" in lines
     code, out, _ = await run("explain", "shop.smart-app.test", "--json")
     (report,) = json.loads(out)["gateways"]
     assert (report["registered"], report["status"]) == (False, 503)

@@ -381,7 +381,7 @@ def _check_apps(desired: ConfigState, app_id: str, rules: Rules) -> None:
     """Reject rules for an unregistered app, or with another tenant's app as an upstream."""
     app = get_app(desired, app_id)
     if app is None:
-        message = f"app {app_id} is not registered; register it first"
+        message = f"app {app_id} is not registered; run `smartgw apps set {app_id}`"
         raise ApiError(404, "unknown_app", message)
     faults = []
     for name, upstream in rules.upstreams:

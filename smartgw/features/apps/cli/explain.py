@@ -274,7 +274,7 @@ def _outcome_text(explanation: Mapping[str, Any]) -> str:
 def _app_details(explanation: Mapping[str, Any]) -> str:
     facts = []
     if explanation["registered"] is not None:
-        facts.append("registered" if explanation["registered"] else "not registered, but announced")
+        facts.append("registered" if explanation["registered"] else "not registered")
     if explanation["owner"] is not None:
         facts.append(f"owned by {explanation['owner']}")
     return f" ({', '.join(facts)})" if facts else ""
