@@ -1,0 +1,1 @@
+"""The Kubernetes controller, which serves Ingress and Gateway API objects."""
