@@ -1,0 +1,73 @@
+"""The controller's client for the gateways' API."""
+
+import asyncio
+from collections.abc import Callable, Mapping
+from http import HTTPStatus
+from typing import Any, Final
+from urllib.parse import urlencode
+
+from smartgw.cli.client import LIST_PAGE_SIZE, ApiClient, ApiResponse, Body
+from smartgw.cli.errors import CommandError
+
+_TIMEOUT: Final = 45.0
+_RETRY_STATUSES: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.TOO_MANY_REQUESTS)
+
+
+class Unavailable(Exception):
+    """The API cannot be used at the moment. A write may or may not have been applied."""
+
+
+class AdminClient:
+    """Runs the command line's API client in a thread.
+
+    Args:
+        connect: Creates the client. It is called again after a failure, which rereads the token.
+    """
+
+    def __init__(self, connect: Callable[[], ApiClient]) -> None:
+        self._connect = connect
+        self._client: ApiClient | None = None
+
+    async def request(
+        self, method: str, path: str, body: Body = None, headers: Mapping[str, str] | None = None
+    ) -> ApiResponse:
+        """Send a request and return the response.
+
+        Raises:
+            Unavailable: There was no response, or its status is 401, 429 or at least 500.
+        """
+        try:
+            client = self._client or self._connect().with_timeout(_TIMEOUT)
+            self._client = None
+            response = await asyncio.to_thread(client.request, method, path, body, headers)
+        except CommandError as error:
+            raise Unavailable(str(error)) from None
+        if response.status in _RETRY_STATUSES or response.status >= 500:
+            raise _unavailable(method, path, response)
+        self._client = client
+        return response
+
+    async def get(self, path: str) -> Any:
+        """Return the body of a resource that must exist. Raises Unavailable."""
+        response = await self.request("GET", path)
+        if response.status != HTTPStatus.OK:
+            raise _unavailable("GET", path, response)
+        return response.body
+
+    async def list_all(
+        self, path: str, key: str, filters: Mapping[str, str] | None = None
+    ) -> list[Any]:
+        """Return the items under `key` from all pages of a list. Raises Unavailable."""
+        items = []
+        cursor: str | None = ""
+        while cursor is not None:
+            query = urlencode({"limit": LIST_PAGE_SIZE, **(filters or {}), "cursor": cursor})
+            page = await self.get(f"{path}?{query}")
+            items += page[key]
+            cursor = page["next_cursor"]
+        return items
+
+
+def _unavailable(method: str, path: str, response: ApiResponse) -> Unavailable:
+    resource = path.partition("?")[0]
+    return Unavailable(f"{method} {resource} returned {response.status}: {response.error}")
