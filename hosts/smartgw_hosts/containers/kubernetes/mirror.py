@@ -31,10 +31,12 @@ class Mirror(Generic[T]):
         parse: reduces an object to what the caller needs, or returns None to leave it out.
         on_change: called after the first list, and whenever `objects` has changed.
         query: a `labelSelector` or `fieldSelector`.
+        optional: whether a resource that the server does not know counts as having no objects.
 
     Attributes:
         objects: the results of `parse`.
         listed: whether `objects` has been filled at least once.
+        failing: whether `objects` may be outdated because of an error.
     """
 
     def __init__(
@@ -44,33 +46,38 @@ class Mirror(Generic[T]):
         parse: Callable[[Object], T | None],
         on_change: Callable[[], None],
         query: Mapping[str, str] | None = None,
+        optional: bool = False,
     ) -> None:
         self.objects: dict[Key, T] = {}
         self.listed = False
+        self.failing = False
         self._resource = resource
         self._parse = parse
         self._on_change = on_change
         self._query = query or {}
+        self._optional = optional
         self._version = ""
         self._log = RateLimitedLogger(60, logger)
 
     async def run(self, client: Client) -> None:
         """Keep `objects` current until canceled."""
         delay = _MIN_DELAY
-        failing = False
         while True:
             try:
                 await self._list(client)
-                if failing:
+                if self.failing:
                     logger.info("listed Kubernetes %s again", self._resource.plural)
-                    failing = False
+                    self.failing = False
                 while True:
                     await self._watch(client)
                     delay = _MIN_DELAY
                     await asyncio.sleep(0.05)  # A proxy might end every watch immediately.
             except ApiError as error:
-                if error.status != HTTPStatus.GONE:  # An expired version is routine.
-                    failing = True
+                if self._optional and error.status == HTTPStatus.NOT_FOUND:
+                    self.failing = False
+                    self._replace({})
+                elif error.status != HTTPStatus.GONE:  # An expired version is routine.
+                    self.failing = True
                     self._log(logging.WARNING, str(error.status), self._describe(error))
             # The jitter keeps the agents of all nodes from listing at the same moment.
             await asyncio.sleep(delay * random.uniform(0.5, 1))
@@ -83,6 +90,9 @@ class Mirror(Generic[T]):
             for item in page["items"] or ():
                 if (value := self._parse(item)) is not None:
                     objects[_key(item)] = value
+        self._replace(objects)
+
+    def _replace(self, objects: dict[Key, T]) -> None:
         if not self.listed or objects != self.objects:
             self.objects = objects
             self.listed = True
