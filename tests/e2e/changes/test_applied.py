@@ -57,6 +57,31 @@ def roll_back(gateway: Gateway, change: Any, status: int = 200, **options: objec
     return call(gateway, "POST", ROLLBACKS, {"generation": change["generation"], **options}, status)
 
 
+def test_if_match_makes_a_change_conditional(gateway_pair: list[Gateway]) -> None:
+    """16.2: a writer with an outdated ETag stores nothing, whichever gateway it uses."""
+    first, second = gateway_pair
+    app = {"labels": {"conditional": "1"}}
+    created = apply(first, apps={"cas": app}, if_match={"apps/cas": None})
+    (listed,) = call(second, "GET", "/api/v3/apps?label=conditional")["apps"]
+    assert created["etags"] == {"apps/cas": listed["etag"]}
+
+    updated = apply(second, apps={"cas": {"limit": 5}}, if_match=created["etags"])
+    for outdated in (created["etags"], {"apps/cas": None}):
+        error = apply(first, 412, apps={"cas": app, "bystander": {}}, if_match=outdated)
+        assert (error["reason"], error["records"]) == ("precondition_failed", ["apps/cas"])
+    call(first, "GET", "/api/v3/apps/bystander", status=404)
+    assert call(first, "GET", "/api/v3/apps?label=conditional")["apps"] == []
+
+    assert apply(first, 400, if_match=updated["etags"])["pointer"] == "/if_match/apps~1cas"
+    assert apply(first, delete=["apps/cas"], if_match=updated["etags"])["etags"] == {}
+
+
+def test_closed_app_without_a_default_url_can_be_deleted(gateway_pair: list[Gateway]) -> None:
+    """14.3: an id that is not a DNS label is not served without a record."""
+    apply(gateway_pair[0], apps={"not.a.label": {"exposure": "internal"}})
+    apply(gateway_pair[0], delete=["apps/not.a.label"])
+
+
 def test_documented_commands_work(gateway_pair: list[Gateway], run: Run) -> None:
     """16.2, 16.17: the commands in docs/changes.md work as documented."""
     page = (REPO / "docs/changes.md").read_text()

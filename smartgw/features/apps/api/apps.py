@@ -110,6 +110,18 @@ class AppsQuery(Page):
     state: AppStateName | None = Field(
         default=None, description="Return only apps in this state.", examples=["active"]
     )
+    label: str | None = Field(
+        default=None,
+        max_length=63,
+        description="Return only apps that have this key in `labels`.",
+        examples=["tier"],
+    )
+
+    def matches(self, app: App) -> bool:
+        """Return whether an app passes all filters."""
+        if self.state is not None and app.state != self.state:
+            return False
+        return self.label is None or any(key == self.label for key, _ in app.labels)
 
 
 _CONFLICT_RESPONSE = ResponseSpec(
@@ -143,7 +155,7 @@ class AppsApi(Endpoints, tag="apps"):
 
         Apps are sorted by ID. Apps that hosts announce but that are not registered are omitted.
         """
-        return await self._apps.page(call, "apps")
+        return await self._apps.page(call, "apps", call.query.matches)
 
     @endpoint(
         "GET",

@@ -23,7 +23,7 @@ from smartgw.control.api.operations import (
     endpoint,
     validated,
 )
-from smartgw.control.api.resources import name_taken, newer_version, no_state, not_stored
+from smartgw.control.api.resources import etag_of, name_taken, newer_version, no_state, not_stored
 from smartgw.control.api.responses import ApiError, BadBody, require_right, resolve_tenant, unknown
 from smartgw.control.context import Context
 from smartgw.control.health.events import summarize_names
@@ -311,6 +311,7 @@ class ApplyApi(Endpoints, tag="changes"):
         "/api/v3/changes",
         _STORED_RESPONSE,
         _CONFLICT_RESPONSE,
+        ResponseSpec(412, "A record does not match `if_match`. Nothing was stored.", models.Error),
         _UNAVAILABLE_RESPONSE,
         takes=("application/json", "application/toml"),
         most=MAX_BYTES,
@@ -322,10 +323,10 @@ class ApplyApi(Endpoints, tag="changes"):
 
         Accepts JSON or TOML with these optional fields: `apps` and `rules` (keyed by app ID),
         `enrollments` (keyed by `cluster/host`), `domains`, `zones` and `tenants` (keyed by name),
-        `plugins` (for all apps), `delete` (names such as `apps/shop`), `manager`, `prune`, `force`,
-        `note`, `dry_run` and `rollout`. A change can contain up to 1,000 records, and either all or
-        none of them are stored. Zones are the exception: they are stored first, one at a time,
-        after the whole change has been validated.
+        `plugins` (for all apps), `delete` (names such as `apps/shop`), `if_match`, `manager`,
+        `prune`, `force`, `note`, `dry_run` and `rollout`. A change can contain up to 1,000 records,
+        and either all or none of them are stored. Zones are the exception: they are stored first,
+        one at a time, after the whole change has been validated.
         """
         _, body = await self._executor.run(call.tenants, read_body, call, _change_write)
         durable = self._durable()
@@ -366,6 +367,7 @@ class ApplyApi(Endpoints, tag="changes"):
     ) -> _ChangePlan:
         """Authorize a document, then add the records to prune and the manager assignments."""
         authorize(call, document, desired, dry_run=body.dry_run)
+        _check_preconditions(document, desired)
         is_rollout = body.rollout is not None
         if body.manager is None or document.errors:
             return _ChangePlan(
@@ -553,6 +555,7 @@ class ApplyApi(Endpoints, tag="changes"):
                     "before it completes; add a wave with fewer gateways or callers"
                 )
         changed += zones.changed
+        etags = _etags(document, committed, self._durable().state)
         return Reply(
             {
                 "generation": committed.generation,
@@ -562,6 +565,7 @@ class ApplyApi(Endpoints, tag="changes"):
                 ),
                 "orphaned": [*map(path_of, outcome.planned.orphans)],
                 "advice": advice,
+                **({"etags": etags} if document.expected and not dry_run else {}),
                 "dry_run": dry_run,
                 **({} if rollout is None else {"rollout": rollout}),
             }
@@ -608,6 +612,35 @@ def _change_write(value: object) -> ChangeWrite:
     if body.prune and body.manager is None:
         raise BadBody(("/prune", "requires a manager, which determines the records to prune"))
     return body
+
+
+def _check_preconditions(document: ChangeDocument, desired: ConfigState) -> None:
+    """Raise ApiError unless every record named in `if_match` is at the expected version."""
+
+    def matches(key: str, etag: str | None) -> bool:
+        if key not in document.contents:
+            # The record is invalid, which is reported later, or belongs to another tenant.
+            return etag is None or key in document.invalid
+        if etag is None:
+            return key not in desired.records
+        stored = desired.stored(key)
+        return stored is not None and etag_of(stored) == etag
+
+    modified = [path_of(key) for key, etag in document.expected.items() if not matches(key, etag)]
+    if modified:
+        message = f"precondition failed for {summarize_names(modified)}; read the records again"
+        raise ApiError(412, "precondition_failed", message, extra_fields={"records": modified})
+
+
+def _etags(document: ChangeDocument, committed: Committed, current: ConfigState) -> dict[str, str]:
+    """Return the ETags of the records in `if_match` that are still as the change left them."""
+    return {
+        path_of(key): etag_of(stored)
+        for key in document.expected
+        if document.contents.get(key) is not None
+        and (stored := current.stored(key)) is not None
+        and stored.record == committed.change.get(key, committed.before.record(key))
+    }
 
 
 def _sources_for_rollback(past: Sequence[PastRecord]) -> dict[str, str]:

@@ -6,6 +6,7 @@ from itertools import islice
 from typing import Final
 
 from smartgw.base.os.executor import BackgroundExecutor
+from smartgw.base.reserved_names import default_label
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
 from smartgw.control.health.events import summarize_names
@@ -214,7 +215,9 @@ class Deletions:
         # An app with an unreadable record is also treated as protected.
         guarded = app is None and app_key(app_id) in desired.records and self._is_announced(app_id)
         closed = guarded or (app is not None and (app.access or OPEN_ACCESS).closed)
-        if closed and self._gateway.settings.apps == "announced":
+        # Without a record, an app is reachable only under its default label.
+        has_url = default_label(app_id) is not None
+        if closed and has_url and self._gateway.settings.apps == "announced":
             message = (
                 f"deleting app {app_id} would open it to everyone; retire it instead, or first "
                 'set "callers": ["anyone"]'

@@ -118,6 +118,14 @@ class ChangeWrite(Model):
         description="Prune even if that deletes all or most of the manager's records.",
     )
     delete: list[str] = Field(default=[], examples=[["rules/blog", "apps/blog"]])
+    if_match: dict[str, str | None] = Field(
+        default={},
+        examples=[{"apps/shop": "5-18f0a1b2c3d"}],
+        description=(
+            "The `etag` that each named record must have, or null if it must not exist. "
+            "Otherwise the change fails with 412."
+        ),
+    )
     note: Note = ""
     dry_run: DryRun = False
     rollout: RolloutWrite = None
@@ -161,6 +169,14 @@ class AppliedChange(Model):
     )
     advice: list[str] = Field(
         examples=[[]], description="Warnings about valid settings that may be unintended."
+    )
+    etags: dict[str, str] | None = Field(
+        default=None,
+        examples=[{"apps/shop": "6-18f0a1b2c4e"}],
+        description=(
+            "Only with `if_match`: the new `etag` of each record named there. A record is omitted "
+            "if it was deleted or has already been modified again."
+        ),
     )
     dry_run: DryRun
     rollout: RolloutView | None = Field(
@@ -212,6 +228,7 @@ class ChangeDocument:
         stateless: The keys of apps and tenants whose state is omitted and is therefore preserved.
         with_owner: The keys of the apps that specify `owner`. All others keep their current owner.
         sources: Maps the key of each new domain claim to the app that the domain is moving from.
+        expected: The ETag that each record must have, by key, or None if it must not exist.
         zones: The zones by origin. They are stored separately from `contents`.
         undone: For a rollback, the content that the original change wrote. It is used to preserve
             later changes to state and access.
@@ -225,6 +242,7 @@ class ChangeDocument:
     with_owner: set[str] = field(default_factory=set)
     undone: dict[str, Content] = field(default_factory=dict)
     sources: dict[str, str] = field(default_factory=dict)
+    expected: dict[str, str | None] = field(default_factory=dict)
     zones: dict[bytes, ZoneFile] = field(default_factory=dict)
 
     def keys(self) -> set[str]:
@@ -388,6 +406,17 @@ def read_document(body: ChangeWrite, reserved: Reserved) -> ChangeDocument:
                 is_written = document.zones.setdefault(deleted, ZoneFile(None)).text is not None
             if is_written:
                 raise ValueError(f"{name} is both written and deleted by this change; choose one")
+    if len(body.if_match) > MAX_CHANGE:
+        raise BadBody(("/if_match", f"has more than {MAX_CHANGE:,} entries"))
+    for name, etag in body.if_match.items():
+        with _collect_errors(json_pointer(("if_match", name)), document):
+            key = key_for_name(name)
+            # The store compares revisions only for the records that it writes.
+            if key not in document.contents and key not in document.invalid:
+                raise ValueError(
+                    "must name a record, other than a zone, that this change writes or deletes"
+                )
+            document.expected[key] = etag
     return document
 
 
