@@ -79,6 +79,7 @@ class ScriptedAgent:
         self.superseded = threading.Event()
         self.loop_errors: list[object] = []
         self._gateways = gateways
+        self._leaving = False
         self.agent = ContainerAgent(
             self,
             gateways=[f"http://127.0.0.1:{gateway.port}" for gateway in gateways],
@@ -102,6 +103,8 @@ class ScriptedAgent:
                     await self.agent.wait()
                 except Superseded:
                     self.superseded.set()
+                finally:
+                    self._leaving = True
 
     async def run(self, publish: Callable[[Inventory], None]) -> None:
         self._publish = publish
@@ -137,9 +140,14 @@ class ScriptedAgent:
 
     def stop(self) -> None:
         """Shut down gracefully, as on SIGTERM."""
-        assert self._task is not None
+
+        def cancel() -> None:
+            # Canceling a shutdown in progress would leave its connections open.
+            if self._task is not None and not self._leaving:
+                self._task.cancel()
+
         with contextlib.suppress(RuntimeError):  # The loop is already closed.
-            self._loop.call_soon_threadsafe(self._task.cancel)
+            self._loop.call_soon_threadsafe(cancel)
         self._thread.join(2 * WAIT_TIMEOUT)
         assert not self._thread.is_alive()
 

@@ -754,8 +754,8 @@ class AppPool:
     async def _probe_http2(self) -> None:
         reader = asyncio.StreamReader()
         transport, _ = await self.dial(lambda: asyncio.StreamReaderProtocol(reader))
-        speaks = await speaks_http2(reader, transport)
-        transport.close()
+        with contextlib.closing(transport):
+            speaks = await speaks_http2(reader, transport)
         fix = "remove --http2, or configure the app for HTTP/2 without TLS"
         failure = AppFailure(APP_UNREACHABLE, f"does not respond to HTTP/2: {fix}")
         self._set_state(None if speaks else failure)
