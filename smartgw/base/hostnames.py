@@ -6,7 +6,7 @@ Unicode names become A-labels (IDNA 2008, RFC 5891), origins are serialized as i
 import ipaddress
 import re
 import unicodedata
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from typing import Final
 
@@ -205,3 +205,65 @@ WILDCARD: Final = "*."
 def wildcard_of(name: str) -> str:
     """Return the wildcard domain that matches a hostname."""
     return WILDCARD + name.partition(".")[2]
+
+
+ANY_HOSTNAME: Final = "*"
+"""The hostname of a listener's default app, which gets the requests that no other app matches."""
+
+
+def is_wildcard(pattern: str) -> bool:
+    """Return whether a hostname pattern matches more than one hostname."""
+    return pattern.startswith("*")
+
+
+def canonical_pattern(text: str) -> str:
+    """Return a canonical hostname, a wildcard such as `*.example.com`, or `*`.
+
+    Raises:
+        ValueError: The pattern is invalid. The message explains how to fix it.
+    """
+    if text == ANY_HOSTNAME:
+        return text
+    if "*" in text.removeprefix(WILDCARD):
+        raise ValueError(
+            f"{safe_repr(text)}: a wildcard must be the entire first label, as in *.example.com"
+        )
+    if not text.startswith(WILDCARD):
+        return canonical_hostname(text)
+    _check_length(text, MAX_HOSTNAME)
+    try:
+        # Validate the shortest hostname that the wildcard matches.
+        return "*" + canonical_hostname("a" + text[1:])[1:]
+    except ValueError:
+        raise ValueError(
+            f"{safe_repr(text)}: must be *. followed by a valid domain, as in *.example.com"
+        ) from None
+
+
+def are_patterns(texts: Sequence[str]) -> bool:
+    """Return whether all strings are canonical hostnames or wildcards."""
+    return are_hostnames(texts) or all(_is_canonical(canonical_pattern, text) for text in texts)
+
+
+def hostname_key(pattern: str, listener: str | None) -> str:
+    """Return the key under which an app claims a hostname pattern and the proxy looks it up.
+
+    An app's `*.example.com` matches any depth and has the key `.example.com`, which keeps it apart
+    from a custom domain's one-label wildcard. A named listener is appended as `@LISTENER`.
+    """
+    key = pattern[1:] if pattern.startswith(WILDCARD) else pattern
+    return key if listener is None else f"{key}@{listener}"
+
+
+def split_hostname_key(key: str) -> tuple[str, str | None]:
+    """Return the pattern and the listener of a key from `hostname_key`."""
+    name, _, listener = key.partition("@")
+    return f"*{name}" if name.startswith(".") else name, listener or None
+
+
+def wildcards_above(pattern: str) -> Iterator[str]:
+    """Yield the other wildcards that match everything a pattern does, longest first."""
+    domain = pattern.removeprefix(WILDCARD).partition(".")[2]
+    while domain:
+        yield WILDCARD + domain
+        domain = domain.partition(".")[2]

@@ -222,11 +222,14 @@ class Filters:
         if self.select_variant is not None:
             exchange.variant = self.select_variant(exchange)
             snapshot = self._router.table_of(exchange)
-        if exchange.downstream.client_address.edge is not None:
+        client_address = exchange.downstream.client_address
+        if client_address.listener:
+            return self._match_on_listener(exchange, snapshot, client_address.listener)
+        if client_address.edge is not None:
             return self._match_edge_request(exchange, snapshot)
         # A TLS filter may have normalized the hostname already.
         hostname = exchange.hostname or exchange.request.authority
-        vhost = snapshot.lookup(hostname) if forward_token is None else None
+        vhost = snapshot.lookup_exact(hostname) if forward_token is None else None
         if vhost is not None:
             # The table contains only normalized hostnames, so a match means that the hostname is
             # already normalized.
@@ -258,14 +261,27 @@ class Filters:
                 exchange, None if gateway_vhost is not None else Reason.UNKNOWN_HOST
             )
         elif vhost is None:
-            vhost = snapshot.lookup(exchange.hostname)
-            if vhost is None and exchange.downstream.client_address.private:
+            vhost = snapshot.lookup_exact(exchange.hostname)
+            if vhost is None and client_address.private:
                 vhost = snapshot.lookup_internal(exchange.hostname)
             if vhost is None and self._default_catalog is not None:
                 vhost = _default_catalog(exchange, snapshot, self._default_catalog)
+            if vhost is None and exchange.request.target != TUNNEL_PATH:
+                vhost = snapshot.lookup_wildcard(exchange.hostname, client_address.private)
             if vhost is None:
                 reason = Reason.UNKNOWN_HOST if snapshot.complete else Reason.NOT_READY
                 return _tunnel_or_default(exchange, reason)
+        return self._accept_vhost(exchange, vhost)
+
+    def _match_on_listener(
+        self, exchange: Exchange, snapshot: Snapshot, listener: bytes
+    ) -> Reason | None:
+        """Find the virtual host on a named listener, which serves nothing but its own apps."""
+        if not exchange.hostname and not self.normalize_hostname(exchange):
+            return Reason.BAD_HOSTNAME
+        vhost = snapshot.lookup(exchange.hostname, listener)
+        if vhost is None:
+            return Reason.UNKNOWN_HOST if snapshot.complete else Reason.NOT_READY
         return self._accept_vhost(exchange, vhost)
 
     def _match_edge_request(self, exchange: Exchange, snapshot: Snapshot) -> Reason | None:
@@ -296,15 +312,17 @@ class Filters:
             return None
         if self.https.is_misdirected(exchange):
             return Reason.MISDIRECTED
+        if exchange.downstream.client_address.listener:
+            return None
         return self.https.answer_challenge(exchange)
 
     def redirect_to_https(self, exchange: Exchange) -> Reason | None:
-        """Redirect HTTP to HTTPS, except for gateway hostnames, edge and private traffic."""
+        """Redirect HTTP to HTTPS on the shared listeners, except for the gateway's hostnames."""
         assert self.https is not None
         client = exchange.downstream.client_address
         is_gateway_api = exchange.vhost is self._router.own_vhost
         exempt = is_gateway_api or client.private or client.edge is not None
-        return None if exempt else self.https.check_redirect(exchange)
+        return None if exempt or client.listener else self.https.check_redirect(exchange)
 
     def preflight(self, exchange: Exchange) -> None:
         """Prepare the response to a CORS preflight, unless the app handles CORS itself (3.9).

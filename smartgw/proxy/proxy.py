@@ -141,8 +141,7 @@ class Proxy(ExchangeHandler):
             elif result is FilterAction.WAIT:
                 exchange.next_filter = index
             elif result is FilterAction.REPLY:
-                status, lines, body = self._plugins.answer(exchange)
-                self.answer(exchange, status, lines, body, False)
+                self.send_answer(exchange)
             elif result is FilterAction.TUNNEL:
                 self.open_tunnel(exchange)
             elif result is FilterAction.ACME_CHALLENGE:
@@ -166,6 +165,10 @@ class Proxy(ExchangeHandler):
             self._run_filters(exchange, exchange.next_filter)
         else:
             self._stop(exchange, reason)
+
+    def send_answer(self, exchange: Exchange) -> None:
+        status, lines, body = self._plugins.answer(exchange)
+        self.answer(exchange, status, lines, body, False)
 
     def _refuse_tunnel(self, exchange: Exchange) -> None:
         self.refuse(exchange, Reason.RESERVED_PATH)

@@ -188,10 +188,12 @@ class Router:
             exchange.set_timeout(timeout)
         if routed is None:
             self._route_to(exchange, vhost)
-        elif (reason := upstreams.prepare(exchange, routed)) is None:
+        elif (reason := upstreams.prepare(exchange, routed)) is not None:
+            self._handler.fail(exchange, reason)
+        elif routed.answer is None:
             self.route_to_next(exchange)
         else:
-            self._handler.fail(exchange, reason)
+            self._handler.send_answer(exchange)
 
     def _await_epoch(self, exchange: Exchange, polls_left: int) -> None:
         """Route a forwarded write once this gateway has the sender's ownership epoch (4.9).

@@ -1,7 +1,9 @@
 """Selects a route's upstream and rewrites the request for it (contract 15.9 to 15.12)."""
 
+import random
 import secrets
 from collections.abc import Sequence
+from http import HTTPStatus
 from typing import Final, cast
 
 from smartgw.base.errors import Reason
@@ -10,10 +12,10 @@ from smartgw.proxy.plugins.header_syntax import escape_path
 from smartgw.proxy.plugins.headers import HeaderChanges, change_request
 from smartgw.proxy.plugins.rewrite import placeholder_value
 from smartgw.routing.policy import AppState, StickyBy
-from smartgw.routing.rules.document import HOSTS, AppUpstream
+from smartgw.routing.rules.document import HOSTS, AppUpstream, StatusUpstream
 from smartgw.routing.rules.paths import path_after
-from smartgw.routing.rules.routed import Routed
-from smartgw.routing.rules.weights import upstreams_of
+from smartgw.routing.rules.routed import PluginAnswer, Routed
+from smartgw.routing.rules.weights import POINT_BITS, upstreams_at, upstreams_of
 from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.routing.wellknown import is_reserved
 from smartgw.transport.exchange import Exchange
@@ -29,10 +31,14 @@ INACTIVE_REASONS: Final = {
 """The error reason for each inactive app state."""
 _PREFIX: Final = b"x-forwarded-prefix"
 _MAX_PREFIX_BYTES: Final = 2_048
+_PHRASES: Final = {status.value: status.phrase for status in HTTPStatus}
+_STATUS_LINES: Final = (b"Content-Type: text/plain; charset=utf-8", b"Cache-Control: no-store")
 
 
 def prepare(exchange: Exchange, routed: Routed) -> Reason | None:
     """Strip the matched path prefix and list the upstreams in the order to try them.
+
+    If the route selects a status upstream, its response is stored in `routed.answer` instead.
 
     Returns:
         The reason why the request cannot be sent to any upstream, or None.
@@ -52,15 +58,33 @@ def prepare(exchange: Exchange, routed: Routed) -> Reason | None:
         routed.target = target_of(exchange, routed)
         if len(route.to) == 1:
             routed.fallbacks = [route.to[0][0]]
+        elif route.splits_requests:
+            routed.fallbacks = [*upstreams_at(route.to, random.getrandbits(POINT_BITS))]
         else:
             caller, routed.caller = split_identity(exchange, vhost)
             routed.fallbacks = [*upstreams_of(route.to, vhost.app_id, route.name, caller)]
-            if len(routed.fallbacks) > 1:
-                # Fail over to other clusters only after trying every upstream in its own cluster.
-                routed.fallbacks.append(routed.fallbacks[0])
+        rules = vhost.policy.rules
+        if rules is not None and rules.statuses is not None:
+            _apply_statuses(routed, rules.statuses)
+        if len(routed.fallbacks) > 1:
+            # Fail over to other clusters only after trying every upstream in its own cluster.
+            routed.fallbacks.append(routed.fallbacks[0])
     # Reserved paths must never reach a host (3.1), even as the result of a rewrite.
     reserved = routed.target is not None and is_reserved(routed.target)
     return Reason.RESERVED_PATH if reserved else None
+
+
+def _apply_statuses(routed: Routed, statuses: dict[str, int]) -> None:
+    """Answer for a selected status upstream. It never falls back, and is never a fallback."""
+    selected = routed.fallbacks[0]
+    status = statuses.get(selected)
+    if status is not None:
+        body = f"{status} {_PHRASES.get(status, 'Error')}\n".encode()
+        routed.answer = PluginAnswer(status, _STATUS_LINES, body)
+        routed.upstream = selected
+        routed.fallbacks = []
+    elif len(routed.fallbacks) > 1:
+        routed.fallbacks = [name for name in routed.fallbacks if name not in statuses]
 
 
 def _set_forwarded_prefix(exchange: Exchange, routed: Routed) -> bool:
@@ -124,7 +148,7 @@ def _resolve_upstream(
             return vhost
         return vhost.for_upstream(rules.others[match.route.name])
     upstream = None if rules is None else rules.upstreams.get(name)
-    if upstream is None:
+    if upstream is None or isinstance(upstream, StatusUpstream):
         return Reason.UNRESOLVED_UPSTREAM
     if not isinstance(upstream, AppUpstream):
         return vhost.for_upstream(upstream)

@@ -16,7 +16,7 @@ class ParentDomains:
         self._by_tenant: dict[str, dict[bytes, int]] = {}
 
     def add(self, tenant: str, hostnames: Iterable[bytes]) -> None:
-        """Count hostnames of a tenant. They may be wildcards."""
+        """Count hostnames of a tenant, given as keys of `Snapshot.hostnames`."""
         self._count(tenant or DEFAULT_TENANT, hostnames, 1)
 
     def remove(self, tenant: str, hostnames: Iterable[bytes]) -> None:
@@ -32,8 +32,11 @@ class ParentDomains:
 
     def _count(self, tenant: str, hostnames: Iterable[bytes], step: int) -> None:
         tenant_counts = self._by_tenant.setdefault(tenant, {})
-        for hostname in hostnames:
-            domain = hostname.partition(b".")[2]
+        for key in hostnames:
+            # Cookies ignore ports, so they cross listeners. A hostname on a named listener also
+            # counts for itself, because another tenant may have the same name elsewhere.
+            hostname, _, listener = key.partition(b"@")
+            domain = hostname.removeprefix(b".") if listener else hostname.partition(b".")[2]
             # Browsers reject cookies for top-level domains.
             while b"." in domain:
                 for counts in (self._total, tenant_counts):

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Final
 
+from smartgw.base.hostname import hostname_of
 from smartgw.base.persistent_map import PersistentMap
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.routing.cookie_domains import ParentDomains
@@ -255,13 +256,21 @@ def _routed_and_drained(
     return hosts, shares_of(hosts), tuple([entry for entry in entries if entry.drained])
 
 
+def _remember(cache: dict[bytes, VirtualHost], key: bytes, found: VirtualHost | None) -> None:
+    if found is not None:
+        if len(cache) >= _MAX_CACHED_LOOKUPS:
+            cache.clear()
+        cache[key] = found
+
+
 @dataclass(frozen=True, eq=False)
 class Snapshot:
     """An immutable snapshot of the routing table.
 
     Attributes:
         labels: app ids by their label under every base domain.
-        hostnames: app ids by exact hostname. A leading `*.` matches one label.
+        hostnames: app ids by the keys from `hostname_key`, and by custom domain. A custom domain's
+            leading `*.` matches one label.
         apps: virtual hosts by app id, excluding internal apps.
         internal: virtual hosts of internal apps, which only callers inside the platform can reach
             by hostname (contract 14.3).
@@ -288,32 +297,89 @@ class Snapshot:
     multi_tenant: bool = False
     parents: ParentDomains = field(default_factory=ParentDomains)
     _lookup_cache: dict[bytes, VirtualHost] = field(default_factory=dict, init=False, repr=False)
+    _listener_cache: dict[bytes, VirtualHost] = field(default_factory=dict, init=False, repr=False)
+    _wildcard_cache: dict[bytes, VirtualHost] = field(default_factory=dict, init=False, repr=False)
 
-    def lookup(self, hostname: bytes) -> VirtualHost | None:
-        """Return the virtual host of a normalized hostname, or None; O(1)."""
+    def lookup(self, hostname: bytes, listener: bytes = b"") -> VirtualHost | None:
+        """Return the virtual host of a normalized hostname, or None (contract 3.3).
+
+        `listener` is the name of a listener, or empty for the shared listeners.
+        """
+        if not listener:
+            return self.lookup_exact(hostname) or self.lookup_wildcard(hostname)
+        key = b"%b@%b" % (hostname, listener)
+        found = self._listener_cache.get(key)
+        if found is None:
+            found = self._app_at(key, False) or self._by_wildcard(hostname, b"@" + listener, False)
+            _remember(self._listener_cache, key, found)
+        return found
+
+    def lookup_exact(self, hostname: bytes) -> VirtualHost | None:
+        """Return the virtual host of a label, exact hostname or custom domain, or None; O(1).
+
+        A hostname that is not normalized never matches, so it may be a raw Host header.
+        """
         found = self._lookup_cache.get(hostname)
         if found is None:
             app_id = self._app_id_for(hostname)
             found = None if app_id is None else self.public_app(app_id)
-            if found is not None:
-                if len(self._lookup_cache) >= _MAX_CACHED_LOOKUPS:
-                    self._lookup_cache.clear()
-                self._lookup_cache[hostname] = found
+            _remember(self._lookup_cache, hostname, found)
+        return found
+
+    def lookup_wildcard(self, hostname: bytes, private: bool = False) -> VirtualHost | None:
+        """Return the wildcard or default app of a normalized hostname on the shared listeners.
+
+        They never get the gateway's own hostnames, or a name at or below a base domain. Internal
+        apps match only if `private` is true.
+        """
+        found = None if private else self._wildcard_cache.get(hostname)
+        if found is None:
+            found = self._by_wildcard(hostname, b"", private)
+            if found is None or self._is_reserved(hostname):
+                return None
+            if not private:
+                _remember(self._wildcard_cache, hostname, found)
         return found
 
     def lookup_internal(self, hostname: bytes) -> VirtualHost | None:
-        """Return the virtual host of a normalized hostname, including internal apps."""
+        """Like `lookup_exact`, but including internal apps."""
         app_id = self._app_id_for(hostname)
         return None if app_id is None else self.app(app_id)
+
+    def _by_wildcard(self, hostname: bytes, suffix: bytes, private: bool) -> VirtualHost | None:
+        """Return the app with the longest matching wildcard, or else the default app."""
+        if not self.complete:
+            return None  # an app that is still unknown may have this hostname
+        position = hostname.find(b".")
+        while position >= 0:
+            found = self._app_at(hostname[position:] + suffix, private)
+            if found is not None:
+                return found
+            position = hostname.find(b".", position + 1)
+        return self._app_at(b"*" + suffix, private)
+
+    def _app_at(self, key: bytes, private: bool) -> VirtualHost | None:
+        app_id = self.hostnames.get(key)
+        if app_id is None:
+            return None
+        return self.app(app_id) if private else self.public_app(app_id)
+
+    def _is_reserved(self, hostname: bytes) -> bool:
+        if hostname in self.own or hostname in self.bases:
+            return True
+        return any([hostname.endswith(b"." + base) for base in self.bases])
 
     def _app_id_for(self, hostname: bytes) -> str | None:
         label, _, base = hostname.partition(b".")
         if base in self.bases:
-            app_id = self.labels.get(label)
-        else:
-            app_id = self.hostnames.get(hostname)
-            if app_id is None and hostname not in self.bases:
-                app_id = self.hostnames.get(b"*." + base)
+            return self.labels.get(label)
+        if not label or label == b"*" or hostname.find(b"@") >= 0:
+            return None  # a Host header must not select the key of a wildcard or a named listener
+        app_id = self.hostnames.get(hostname)
+        if app_id is None and hostname not in self.bases:
+            app_id = self.hostnames.get(b"*." + base)
+            if app_id is not None and hostname_of(hostname) != hostname:
+                return None
         return app_id
 
     def covers_other_tenants(self, tenant: str, domain: bytes) -> bool:

@@ -79,7 +79,7 @@ class AppUpdate:
 
     Attributes:
         label: the app's label under each base domain, or None.
-        hostnames: additional hostnames, which are unique across apps.
+        hostnames: additional hostnames as keys from `hostname_key`, which are unique across apps.
         policy: the routing policy.
         tenant: the app's tenant, or empty if it has none.
         rules: the rules as JSON (contract 15.1); None if absent, empty if unreadable.
@@ -554,13 +554,18 @@ class RoutingTable:
         policy, name, tenant = DEFAULT_POLICY, b"", ""
         if registered is not None:
             policy, tenant = registered.policy, registered.tenant
-            name = registered.label or next(iter(registered.hostnames), b"")
+            name = registered.label or _first_exact(registered.hostnames)
         if app_id in self._forced_suspended:
             policy = replace(policy, state=AppState.SUSPENDED)
         vhost = VirtualHost(app_id, entries, shares, policy, drained, name, tenant, dedicated)
         internal = policy.access is not None and policy.access.internal
         (draft.internal if internal else draft.apps).put(app_id, vhost)
         (draft.apps if internal else draft.internal).drop(app_id)
+
+
+def _first_exact(keys: Iterable[bytes]) -> bytes:
+    """Return the first hostname that is not a wildcard, or empty if there is none."""
+    return next((key.partition(b"@")[0] for key in keys if key[:1] not in b".*"), b"")
 
 
 def _affected_apps(before: Placement, after: Placement) -> frozenset[str]:

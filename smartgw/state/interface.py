@@ -9,6 +9,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
+from smartgw.base.hostnames import split_hostname_key
 from smartgw.base.rights import UNRESTRICTED_RIGHTS, ServiceRights
 from smartgw.state.config_state import ConfigState, StateChange, Stored
 from smartgw.state.kinds import Record, kind_at
@@ -166,7 +167,9 @@ class NameTaken(Exception):
             reason = f"below the base domain {base}: set its first part as the app's label instead"
         else:
             reason = "reserved for the gateway" if holder is None else "already used by another app"
-        super().__init__(f"{name} is {reason}")
+        pattern, listener = split_hostname_key(name)
+        where = "" if listener is None else f" on listener {listener}"
+        super().__init__(f"{pattern}{where} is {reason}")
         self.name = name
         self.holder = holder
         self.key = key

@@ -346,6 +346,10 @@ class ExchangeHandler(ABC):
         """Continue with the next filter, or reject with `reason`, after a filter has waited."""
 
     @abstractmethod
+    def send_answer(self, exchange: "Exchange") -> None:
+        """Send the response that a plugin or a status upstream stored in `Routed.answer`."""
+
+    @abstractmethod
     def release(self, exchange: "Exchange", response: PluginResponse) -> None:
         """Send a response that was waiting for a plugin."""
 

@@ -17,6 +17,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from pydantic import BaseModel, create_model
 
+from smartgw.base.hostnames import split_hostname_key
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.models import Error, Page, StoredPage
 from smartgw.control.api.operations import (
@@ -637,7 +638,7 @@ def name_taken(call: Call, state: ConfigState, error: NameTaken, pointer: str) -
     owner = state.record(kind_at(error.key).parent(error.key) or error.key)
     visible = error.holder is not None and can_access_record(call, state, owner)
     holder = {"holder": error.holder} if visible else {}
-    extra_fields = {"name": error.name, **holder}
+    extra_fields = {"name": split_hostname_key(error.name)[0], **holder}
     return ApiError(
         409, "name_taken", f"{pointer}: {error}", pointer=pointer, extra_fields=extra_fields
     )

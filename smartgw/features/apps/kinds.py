@@ -29,7 +29,7 @@ from smartgw.features.apps.queries import (
 )
 from smartgw.features.apps.records import (
     APPS,
-    PLACEMENT_VERSION,
+    LISTENER_VERSION,
     PLATFORM,
     PLATFORM_KEY,
     RULE_PARTS,
@@ -137,6 +137,8 @@ def _app_references(_: ConfigState, app: App) -> Iterator[str]:
 
 
 def _check_reserved(app: App, reserved: Reserved) -> None:
+    if app.listener is not None:
+        return  # a named listener serves neither the gateway's hostnames nor the base domains
     label = app.served_label
     if label is not None and reserved.has_label(label):
         raise NameTaken(label, None)
@@ -181,7 +183,7 @@ KINDS: Final = (
         key=lambda app: app_key(app.app_id),
         read=read_app,
         write=write_app,
-        version=PLACEMENT_VERSION,
+        version=LISTENER_VERSION,
         version_of=attrgetter("format_version"),
         describe=lambda name: f"app {check_app_id(bytes.fromhex(name).decode())}",
         tenants=lambda app: (app.effective_tenant,),

@@ -6,7 +6,7 @@ from dataclasses import replace
 from ipaddress import ip_network
 from typing import Final, NamedTuple
 
-from smartgw.base.hostnames import wildcard_of
+from smartgw.base.hostnames import hostname_key, is_wildcard, wildcard_of, wildcards_above
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.secrets import SECRETS, Secret, find_secret_references, secret_key
 from smartgw.features.apps.records import (
@@ -135,6 +135,22 @@ def serving_app(desired: ConfigState, hostname: str) -> str | None:
     return app_of_claim(keys[0])
 
 
+def wildcard_holder(desired: ConfigState, pattern: str, listener: str | None) -> App | None:
+    """Return the app whose wildcard reserves a hostname pattern for its tenant, or None.
+
+    This is a custom domain's wildcard or the nearest app wildcard. The default tenant's app
+    wildcards reserve nothing, because the platform uses them as a catch-all.
+    """
+    is_shared_name = listener is None and not is_wildcard(pattern)
+    if is_shared_name and (holder := name_holder(desired, wildcard_of(pattern))) is not None:
+        return get_app(desired, holder)
+    for wildcard in wildcards_above(pattern):
+        if (holder := name_holder(desired, hostname_key(wildcard, listener))) is not None:
+            app = get_app(desired, holder)
+            return None if app is None or app.effective_tenant == DEFAULT_TENANT else app
+    return None
+
+
 def app_names(desired: ConfigState, app: App) -> tuple[str | None, tuple[str, ...]]:
     """Return the label and hostnames that an app actually owns.
 
@@ -143,7 +159,8 @@ def app_names(desired: ConfigState, app: App) -> tuple[str | None, tuple[str, ..
     label, holder = app.served_label, (app_key(app.app_id),)
     if label is not None and desired.claimants(label)[:1] != holder:
         label = None
-    owned = (name for name in app.hostnames if desired.claimants(name)[:1] == holder)
+    keys = zip(app.hostnames, app.hostname_keys, strict=True)
+    owned = (name for name, key in keys if desired.claimants(key)[:1] == holder)
     return label, tuple(name for name in owned if not _is_overridden(desired, app, name))
 
 
@@ -156,7 +173,7 @@ def apps_under_wildcards(desired: ConfigState, is_changed: Callable[[str], bool]
 
 def _is_overridden(desired: ConfigState, app: App, hostname: str) -> bool:
     """Return whether another tenant's verified wildcard overrides an unverified hostname."""
-    if app.effective_tenant == DEFAULT_TENANT:
+    if app.effective_tenant == DEFAULT_TENANT or app.listener is not None or is_wildcard(hostname):
         return False
     holder = name_holder(desired, wildcard_of(hostname))
     return holder is not None and app_tenant(desired, holder) != app.effective_tenant
@@ -286,7 +303,7 @@ def routing_update(
     return AppUpdate(
         app_id,
         label=None if label is None else label.encode(),
-        hostnames=tuple(name.encode() for name in hostnames),
+        hostnames=tuple(hostname_key(name, app.listener).encode() for name in hostnames),
         policy=policy,
         rules=rules,
         tenant=app.tenant or "",

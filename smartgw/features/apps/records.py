@@ -21,13 +21,14 @@ from smartgw.base.hostnames import (
     MAX_HOSTNAME,
     MAX_LABEL,
     MAX_ORIGIN,
-    are_hostnames,
-    canonical_hostname,
+    are_patterns,
     canonical_label,
     canonical_origin,
-    is_hostname,
+    canonical_pattern,
+    hostname_key,
     is_label,
     is_origin,
+    is_wildcard,
 )
 from smartgw.base.reserved_names import default_label
 from smartgw.base.rights import DEFAULT_TENANT
@@ -61,6 +62,8 @@ ACCESS_POLICY_VERSION: Final = 2
 """Record version of an app with an access policy. Version 1 gateways must not serve such an app."""
 PLACEMENT_VERSION: Final = 3
 """Record version of an app with an owner. Older gateways would send its writes elsewhere."""
+LISTENER_VERSION: Final = 4
+"""Record version of an app with a wildcard hostname, a listener or `acme` turned off."""
 MAX_OWNER_EPOCH: Final = (1 << 32) - 1
 MAX_HOSTNAMES: Final = 1_000
 MAX_ORIGINS: Final = 100
@@ -72,6 +75,10 @@ LABEL_DESCRIPTION: Final = (
 OWNER_DESCRIPTION: Final = (
     "The cluster that receives the app's writes, or `any` if every cluster may. If null, a hash of "
     "the app ID selects the cluster. Only a move changes the owner of an existing app."
+)
+LISTENER_DESCRIPTION: Final = (
+    "The named listener that serves the app's hostnames. If null, the shared listeners serve them. "
+    "An app on a named listener has no label. Only the platform can set this field."
 )
 STICKY_DESCRIPTION: Final = (
     "How callers stick to a healthy host: by a gateway cookie, an app cookie, a header or the "
@@ -182,17 +189,19 @@ class App:
         tuple[str, ...],
         Field(max_length=MAX_HOSTNAMES),
         _require(
-            lambda names: are_hostnames(names) and _is_ascending(names),
+            lambda names: are_patterns(names) and _is_ascending(names),
             "must be a sorted list of lowercase ASCII hostnames",
         ),
         Writable(
-            list[
-                Annotated[str, Field(max_length=MAX_HOSTNAME), AfterValidator(canonical_hostname)]
-            ],
+            list[Annotated[str, Field(max_length=MAX_HOSTNAME), AfterValidator(canonical_pattern)]],
             default=[],
             max_length=MAX_HOSTNAMES,
             examples=[["www.shop.example"]],
-            description="Additional exact hostnames, in Unicode or Punycode.",
+            description=(
+                "Additional hostnames, in Unicode or Punycode. `*.example.com` matches subdomains "
+                "at any depth, and `*` matches every hostname that no other app has. Only the "
+                "platform can add these two forms."
+            ),
         ),
     ] = ()
     state: Annotated[
@@ -285,6 +294,16 @@ class App:
     ] = None
     owner_epoch: Annotated[int, Field(ge=0, le=MAX_OWNER_EPOCH), OPTIONAL] = 0
     moving_to: Annotated[Id | None, OPTIONAL] = None
+    listener: Annotated[
+        Id | None,
+        OPTIONAL,
+        Writable(examples=[None], description=LISTENER_DESCRIPTION),
+    ] = None
+    acme: Annotated[
+        bool,
+        OPTIONAL,
+        Writable(description="Whether the gateways order certificates for the app's hostnames."),
+    ] = True
 
     @property
     def has_placement(self) -> bool:
@@ -300,6 +319,8 @@ class App:
     @property
     def format_version(self) -> int:
         """The oldest record version that can hold the app."""
+        if self.listener is not None or not self.acme or self.has_wildcards:
+            return LISTENER_VERSION
         if self.has_placement:
             return PLACEMENT_VERSION
         return 1 if self.access is None else ACCESS_POLICY_VERSION
@@ -323,13 +344,27 @@ class App:
     @property
     def served_label(self) -> str | None:
         """The app's explicit or default label, or None if it has neither."""
+        if self.listener is not None:
+            return None
         return self.label if self.label is not None else default_label(self.app_id)
 
     @property
+    def has_wildcards(self) -> bool:
+        """Whether a hostname is a wildcard or `*`, which sort before all exact hostnames."""
+        return bool(self.hostnames) and is_wildcard(self.hostnames[0])
+
+    @property
+    def hostname_keys(self) -> tuple[str, ...]:
+        """The keys under which the app claims its hostnames, in the order of `hostnames`."""
+        if self.listener is None and not self.has_wildcards:
+            return self.hostnames
+        return tuple(hostname_key(name, self.listener) for name in self.hostnames)
+
+    @property
     def claims(self) -> tuple[str, ...]:
-        """The names that the app reserves: its label (which has no dot) and its hostnames."""
+        """The names that the app reserves: its label and its `hostname_keys`."""
         label = self.served_label
-        return self.hostnames if label is None else (label, *self.hostnames)
+        return self.hostname_keys if label is None else (label, *self.hostname_keys)
 
     @property
     def policy(self) -> AppPolicy:
@@ -384,7 +419,7 @@ def register(
     return App(
         app_id,
         label=None if label is None else canonical_label(label),
-        hostnames=tuple(sorted(set(map(canonical_hostname, hostnames)))),
+        hostnames=tuple(sorted(set(map(canonical_pattern, hostnames)))),
         state=AppState(state),
         origins=tuple(sorted(set(map(canonical_origin, origins)))),
         labels=tuple(sorted((labels or {}).items())),
@@ -412,16 +447,19 @@ def app_of_key(key: str) -> str | None:
 
 
 def salvage_names(app_id: str, value: bytes) -> tuple[str | None, tuple[str, ...]]:
-    """Extract the label and hostnames, where possible, from a record that `decode` rejects."""
+    """Extract the label and hostname keys, where possible, from a record that `decode` rejects."""
     try:
         fields = parse_object(value[:MAX_BYTES], MAX_VALUES)
     except ValueError:
         fields = {}
     label, hostnames = fields.get("label"), fields.get("hostnames")
     raw_hostnames = hostnames if isinstance(hostnames, list) else []
+    patterns = [name for name in raw_hostnames if isinstance(name, str) and are_patterns([name])]
+    if isinstance(listener := fields.get("listener"), str) and listener.isascii():
+        return None, tuple(hostname_key(name, listener) for name in patterns)
     return (
         label if isinstance(label, str) and is_label(label) else default_label(app_id),
-        tuple(name for name in raw_hostnames if isinstance(name, str) and is_hostname(name)),
+        tuple(hostname_key(name, None) for name in patterns),
     )
 
 

@@ -5,8 +5,9 @@ Certificates are never ordered because of a name that a client sends in a TLS ha
 
 from collections.abc import Collection, Iterator, Sequence, Set
 from dataclasses import dataclass
+from itertools import filterfalse
 
-from smartgw.base.hostnames import WILDCARD
+from smartgw.base.hostnames import WILDCARD, is_wildcard
 from smartgw.base.reserved_names import Reserved, default_label
 from smartgw.features.apps.queries import (
     app_names,
@@ -95,9 +96,11 @@ class TenantSites:
     def apply_app(self, state: ConfigState, app_id: str) -> Collection[str]:
         """Apply a change to an app. Internal apps never appear in a certificate (14.3)."""
         app = get_app(state, app_id)
-        is_public = app is not None and not is_internal_app(state, app_id)
-        hostnames = app_names(state, app)[1] if app is not None and is_public else ()
-        sites = [Site((name,), ChallengeType.HTTP, app_id) for name in hostnames]
+        sites = []
+        # A CA can reach neither a named listener nor all the names of a wildcard over HTTP.
+        if app and app.acme and app.listener is None and not is_internal_app(state, app_id):
+            hostnames = filterfalse(is_wildcard, app_names(state, app)[1])
+            sites = [Site((name,), ChallengeType.HTTP, app_id) for name in hostnames]
         if self.without_wildcard and (label := self._public_label(state, app_id)) is not None:
             sites += [
                 Site((f"{label}.{base}",), ChallengeType.HTTP, app_id, under_base=True)

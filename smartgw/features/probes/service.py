@@ -10,8 +10,10 @@ import ssl
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import filterfalse
 from typing import Any, Final
 
+from smartgw.base.hostnames import is_wildcard
 from smartgw.base.identity import load_cluster_identity
 from smartgw.base.settings.values import split_host_port
 from smartgw.control.context import Context
@@ -276,12 +278,13 @@ class Probes:
 def _hostnames(state: ConfigState, changed: Iterable[str]) -> set[str]:
     """Return the custom hostnames of these apps and domains.
 
-    Labels under a base domain are omitted because they need no DNS record of their own.
+    Labels under a base domain are omitted because they need no DNS record of their own. An
+    app's wildcards and named listeners have no known address to probe.
     """
     names: set[str] = set()
     for app_id in changed:
         if (domain := domain_of(app_id)) is not None and name_holder(state, domain) is not None:
             names.add(domain)
-        elif (app := get_app(state, app_id)) is not None:
-            names.update(app.hostnames)
+        elif (app := get_app(state, app_id)) is not None and app.listener is None:
+            names.update(filterfalse(is_wildcard, app.hostnames))
     return names

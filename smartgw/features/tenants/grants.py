@@ -8,9 +8,15 @@ result does not depend on which records are written or in what order.
 import math
 from collections.abc import Iterator, Mapping
 
-from smartgw.base.hostnames import wildcard_of
+from smartgw.base.hostnames import hostname_key, is_wildcard
 from smartgw.base.rights import DEFAULT_TENANT, UNRESTRICTED_RIGHTS, ServiceRights
-from smartgw.features.apps.queries import app_tenant, get_app, get_rules, name_holder
+from smartgw.features.apps.queries import (
+    app_tenant,
+    get_app,
+    get_rules,
+    name_holder,
+    wildcard_holder,
+)
 from smartgw.features.apps.records import APPS, App, app_key, app_of_key, app_of_rules_key
 from smartgw.features.domains.lifecycle import ENDED_STATES
 from smartgw.features.domains.records import DomainClaim, suspended_holder
@@ -53,6 +59,8 @@ def check_grants(desired: ConfigState, change: StateChange) -> None:
         before = desired.record(key)
         if not rights.can_access(None):
             _check_owner(rights, before, record)
+            if isinstance(record, App):
+                _check_platform_names(before if isinstance(before, App) else None, record)
         if isinstance(record, DomainClaim):
             _check_claim(desired, record, rights, in_background=author is None)
         elif isinstance(record, App):
@@ -129,21 +137,38 @@ def _check_claim(
         raise NameTaken.claimed_by(claim.domain, app_key(holder))
 
 
+def _check_platform_names(old: App | None, app: App) -> None:
+    """Prevent a tenant from adding a wildcard, or from claiming anything on a named listener."""
+    if app.listener != (None if old is None else old.listener):
+        raise NotAllowed("not_allowed", "listener: only the platform can set or change it")
+    for name in sorted({*app.hostnames}.difference(() if old is None else old.hostnames)):
+        if app.listener is not None:
+            message = f"only the platform can add {name} to listener {app.listener}"
+            raise NotAllowed("not_allowed", f"hostnames: {message}")
+        if is_wildcard(name):
+            message = f"only the platform can add {name}; verify a custom domain instead"
+            raise NotAllowed("not_allowed", f"hostnames: {message}")
+
+
 def _check_hostnames(
     before: ConfigState, after: ConfigState, app: App, rights: ServiceRights
 ) -> None:
     """Reject new hostnames that match a wildcard owned by another tenant or a suspended app."""
     old = get_app(before, app.app_id)
-    for name in sorted({*app.hostnames}.difference(() if old is None else old.hostnames)):
-        holder = get_app(after, name_holder(after, wildcard_of(name)) or "")
+    claimed = set(() if old is None else old.hostname_keys)
+    for name in app.hostnames:
+        claim = hostname_key(name, app.listener)
+        if claim in claimed:
+            continue
+        holder = wildcard_holder(after, name, app.listener)
         if holder is None or holder.app_id == app.app_id:
             continue
         is_platform_override = app.effective_tenant == DEFAULT_TENANT and rights.can_access(
             holder.effective_tenant
         )
         if holder.effective_tenant != app.effective_tenant and not is_platform_override:
-            raise NameTaken.claimed_by(name, app_key(holder.app_id))
-        takes_over = name_holder(before, name) is None
+            raise NameTaken.claimed_by(claim, app_key(holder.app_id))
+        takes_over = name_holder(before, claim) is None
         if takes_over and holder.state is AppState.SUSPENDED and not rights.can_access(None):
             raise _suspended_error(holder.app_id, name)
 

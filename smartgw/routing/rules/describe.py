@@ -2,7 +2,14 @@
 
 from collections.abc import Iterator
 
-from smartgw.routing.rules.document import AppUpstream, Glob, Route, Upstream, UrlUpstream
+from smartgw.routing.rules.document import (
+    AppUpstream,
+    Glob,
+    Route,
+    StatusUpstream,
+    Upstream,
+    UrlUpstream,
+)
 from smartgw.routing.rules.form import pattern_text
 from smartgw.routing.rules.index import Row
 
@@ -34,7 +41,8 @@ def _criteria(row: Row) -> Iterator[str]:
 
 def target_text(route: Route) -> str:
     """Return the upstreams of a route with their weights, such as `hosts 95, v2 5`."""
-    return ", ".join(f"{name} {weight}" if weight != 1 else name for name, weight in route.to)
+    text = ", ".join(f"{name} {weight}" if weight != 1 else name for name, weight in route.to)
+    return f"{text} (per request)" if route.splits_requests and len(route.to) > 1 else text
 
 
 def upstream_text(upstream: Upstream) -> str:
@@ -43,10 +51,13 @@ def upstream_text(upstream: Upstream) -> str:
         return f"the hosts of {upstream.app_id}"
     if isinstance(upstream, UrlUpstream):
         return ", ".join(map(str, upstream.urls))
+    if isinstance(upstream, StatusUpstream):
+        return f"a {upstream.status} response from the gateway"
     selectors = (("version", upstream.version), ("region", upstream.region))
     texts = [f"{name} {_text(glob)}" for name, glob in selectors if glob is not None]
     return f"its hosts of {' and '.join(texts)}" if texts else "all of its hosts"
 
 
 def _text(glob: Glob) -> str:
-    return b"*".join(glob).decode()
+    text = b"*".join(glob).decode()
+    return f"exactly({text})" if len(glob) == 1 and "*" in text else text

@@ -67,7 +67,7 @@ class RouteMatch:
 
     Attributes:
         path: the path pattern.
-        methods: empty for any. GET implies HEAD.
+        methods: empty for any. Includes HEAD if GET implies it.
         hosts, sni: lowercase names, empty for any. `.name` matches any subdomain.
         clients: networks that contain the client's address, empty for any.
     """
@@ -91,6 +91,7 @@ class Route:
         to: upstream names and weights, in document order (15.12).
         strip_path: whether the matched segments are removed from the path (15.11).
         preserve_host: None uses the default for the upstream type (15.11).
+        splits_requests: whether the weights apply to each request instead of each caller.
     """
 
     name: str
@@ -100,6 +101,7 @@ class Route:
     strip_path: bool = False
     preserve_host: bool | None = None
     plugins: tuple[PluginEntry, ...] = ()
+    splits_requests: bool = False
 
 
 @dataclass(frozen=True)
@@ -166,7 +168,14 @@ class UrlUpstream:
     ca: str | None = None
 
 
-Upstream = HostSubset | AppUpstream | UrlUpstream
+@dataclass(frozen=True)
+class StatusUpstream:
+    """An upstream whose requests the gateway answers with an error status, 400 to 599."""
+
+    status: int
+
+
+Upstream = HostSubset | AppUpstream | UrlUpstream | StatusUpstream
 
 
 @dataclass(frozen=True)

@@ -19,6 +19,7 @@ from smartgw.routing.rules.document import (
     Rules,
     RulesRefused,
     RulesViolation,
+    StatusUpstream,
     Upstream,
     UpstreamUrl,
     UrlUpstream,
@@ -39,7 +40,8 @@ _MAX_CA = 8_192
 _MAX_PATTERN = 64
 """Maximum length of a version or region pattern, which forward tokens have to carry."""
 
-_KINDS = ("hosts", "app", "urls")
+_KINDS = ("hosts", "app", "urls", "status")
+_SPLITS = ("callers", "requests")
 _URL = re.compile(
     r"(https?)://(\[[0-9A-Fa-f:.]+\]|[^/?#@:\[\]\\\s]+)(?::([0-9]{1,5}))?((?:/[^/?#\\\s]+)*)/?\Z"
 )
@@ -69,6 +71,8 @@ def read_upstream(form: FieldReader, label: Callable[[str], str]) -> Upstream | 
             found = AppUpstream(check_app_id(form.text("app", MAX_APP_ID_BYTES)))
         except ValueError as error:
             form.refuse("app", f"{error}; expected an app id")
+    elif "status" in form:
+        found = StatusUpstream(form.number("status", 400, 599))
     else:
         found = _urls(form, label)
     form.end()
@@ -164,6 +168,7 @@ _MATCH_FIELDS = (
     "path",
     "prefix",
     "methods",
+    "implicit_head",
     "hostnames",
     "sni",
     "headers",
@@ -267,6 +272,7 @@ class _RouteReader:
             strip_path=form.flag("strip_path"),
             preserve_host=preserve if "preserve_host" in form else None,
             plugins=read_plugins(form, self._readers.plugin, frozenset.intersection(*variables), 1),
+            splits_requests=_split(form) == "requests",
         )
         form.end()
         return route
@@ -343,6 +349,14 @@ class _RouteReader:
         return found
 
 
+def _split(form: FieldReader) -> object:
+    """Return what a route's weights divide among its upstreams."""
+    value = form.value("split")
+    if "split" in form and value not in _SPLITS:
+        form.refuse("split", f"{format_value(value)} is invalid; expected {' or '.join(_SPLITS)}")
+    return value
+
+
 def _criteria(form: FieldReader, field_name: str, strict: bool) -> tuple[Criterion, ...]:
     """Return the names and values of `headers`, `cookies` or `query`."""
     criteria = form.form(field_name)
@@ -359,6 +373,10 @@ def _criteria(form: FieldReader, field_name: str, strict: bool) -> tuple[Criteri
             found.append(Criterion(name.encode(), None))
         elif isinstance(value, str) and is_text(value, MAX_BYTES):
             found.append(Criterion(name.encode(), parse_glob(value)))
+        elif isinstance(value, dict):
+            literal = criteria.form(name)
+            found.append(Criterion(name.encode(), (literal.text("exact", MAX_BYTES).encode(),)))
+            literal.end()
         else:
             criteria.refuse(
                 name,
@@ -374,6 +392,9 @@ def _criterion_error(field_name: str, name: str, value: object) -> str:
     """Return an error message if a criterion is probably a mistake, or an empty string."""
     if "*" in name or name.startswith("^"):
         return "name patterns are not supported in a match; write the full name"
+    is_pattern = isinstance(value, str)
+    if isinstance(value, dict):
+        value = value.get("exact")
     if not isinstance(value, str):
         return ""
     if field_name == "headers" and _NEVER_IN_HEADER.search(value):
@@ -386,8 +407,11 @@ def _criterion_error(field_name: str, name: str, value: object) -> str:
             "can never match: a cookie value has no semicolons, line breaks, control characters "
             "or trailing spaces; remove them"
         )
-    if _UNSUPPORTED_SYNTAX.match(value):
-        return "regular expressions and placeholders are not supported here; use * for any text"
+    if is_pattern and _UNSUPPORTED_SYNTAX.match(value):
+        return (
+            "regular expressions and placeholders are not supported here; use * for any text, or "
+            '{"exact": ...} for a literal value'
+        )
     return ""
 
 
@@ -419,7 +443,9 @@ def _methods(form: FieldReader) -> frozenset[bytes]:
                 pointer, f"{format_value(name)} is not an uppercase method name, such as GET"
             )
         found.add(name.encode())
-    return frozenset(found | {b"HEAD"}) if b"GET" in found else frozenset(found)
+    if form.flag("implicit_head", default=True) and b"GET" in found:
+        found.add(b"HEAD")
+    return frozenset(found)
 
 
 def _check_name(form: FieldReader, pointer: str, name: object) -> None:

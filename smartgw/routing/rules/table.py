@@ -16,6 +16,7 @@ from smartgw.routing.rules.document import (
     Route,
     RouteMatch,
     Rules,
+    StatusUpstream,
 )
 from smartgw.routing.rules.index import (
     MatchBudgetExceededError,
@@ -145,6 +146,7 @@ class RouteTable:
         readable: if False, all requests must be rejected, because the guards are unknown.
         rows: one row per match, hostname and SNI name, in precedence order.
         upstreams: the named upstreams, excluding `HOSTS`.
+        statuses: the status of each upstream that the gateway answers itself, or None if none is.
         others: per route, the hosts that `HOSTS` selects after excluding the route's host subsets.
             This keeps a new version from getting more than its share of callers (15.12).
         index: the rows indexed by path.
@@ -156,6 +158,11 @@ class RouteTable:
         self.readable = rules is not None
         self.rules = rules = rules or Rules()
         self.upstreams = dict(rules.upstreams)
+        self.statuses: dict[str, int] | None = {
+            name: upstream.status
+            for name, upstream in rules.upstreams
+            if isinstance(upstream, StatusUpstream)
+        } or None
         self.others: dict[str, HostSubset] = {}
         for route in rules.routes:
             named = [self.upstreams.get(name) for name, _ in route.to]

@@ -1,7 +1,11 @@
-"""Splits callers among a route's upstreams, keeping each on the same upstream (15.12)."""
+"""Splits callers or requests among a route's upstreams (contract 15.12)."""
 
 from collections.abc import Sequence
 from hashlib import sha256
+from typing import Final
+
+POINT_BITS: Final = 32
+"""The size of the number that selects an upstream."""
 
 
 def upstreams_of(
@@ -9,16 +13,24 @@ def upstreams_of(
 ) -> tuple[str, ...]:
     """Return the caller's assigned upstream, followed by the fallback upstreams.
 
-    Upstreams with weight 0 get no traffic. The result is deterministic, so all gateways agree.
+    The result is deterministic, so all gateways agree.
+    """
+    text = f"{app_id}\0{route}\0{caller}".encode(errors="surrogateescape")
+    return upstreams_at(to, int.from_bytes(sha256(text).digest()[: POINT_BITS // 8], "big"))
+
+
+def upstreams_at(to: Sequence[tuple[str, int]], point: int) -> tuple[str, ...]:
+    """Return the upstream whose share contains a point, followed by the fallback upstreams.
+
+    `point` is a number of `POINT_BITS` bits. Upstreams with weight 0 get no traffic.
     """
     serving = [(name, weight) for name, weight in to if weight]
     if len(serving) > 1:
-        text = f"{app_id}\0{route}\0{caller}".encode(errors="surrogateescape")
         total = sum(weight for _, weight in serving)
-        point = int.from_bytes(sha256(text).digest()[:4], "big") * total >> 32
+        offset = point * total >> POINT_BITS
         index = 0
-        while point >= serving[index][1]:
-            point -= serving[index][1]
+        while offset >= serving[index][1]:
+            offset -= serving[index][1]
             index += 1
         serving = serving[index:] + serving[:index]
     return tuple([name for name, _ in serving])

@@ -7,6 +7,7 @@ from typing import Any, Literal
 
 from pydantic import Field
 
+from smartgw.base.hostnames import split_hostname_key
 from smartgw.control.api import models
 from smartgw.control.api.models import Model, Page, StoredObject, StoredPage, request_model
 from smartgw.control.api.operations import (
@@ -36,6 +37,7 @@ from smartgw.features.apps.records import (
     APP_CODEC,
     APPS,
     LABEL_DESCRIPTION,
+    LISTENER_DESCRIPTION,
     OWNER_DESCRIPTION,
     RULE_PARTS,
     STICKY_DESCRIPTION,
@@ -76,6 +78,8 @@ class AppResource(StoredObject, PolicyResource, AppWrite):
     app_id: str = Field(examples=["shop"])
     label: str | None = Field(examples=["shop"], description=LABEL_DESCRIPTION)
     hostnames: list[str] = Field(examples=[["www.shop.example"]])
+    listener: str | None = Field(examples=[None], description=LISTENER_DESCRIPTION)
+    acme: bool = Field(examples=[True])
     labels: dict[str, str] = Field(examples=[{"tier": "gold"}])
     tenant: str | None = Field(examples=["acme"])
     owner: str | None = Field(examples=["eu-1"], description=OWNER_DESCRIPTION)
@@ -192,7 +196,8 @@ class AppsApi(Endpoints, tag="apps"):
         app_id = _app_id(call)
         app = app_of(app_id, body)
 
-        def pointer_for(name: str) -> str:
+        def pointer_for(claim: str) -> str:
+            name, _ = split_hostname_key(claim)
             names = body.hostnames
             return f"/hostnames/{names.index(name)}" if name in names else "/label"
 
@@ -243,6 +248,8 @@ class AppsApi(Endpoints, tag="apps"):
 
 def app_of(app_id: str, body: AppWrite) -> App:
     """Build an app record from a request body. Raises BadBody."""
+    if body.listener is not None and body.label is not None:
+        raise BadBody(("/label", "cannot be used with listener; use hostnames instead"))
     try:
         access = parse_access_policy(body)
     except ValueError as error:

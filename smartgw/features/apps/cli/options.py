@@ -220,7 +220,15 @@ METERING_OPTIONS: Final = (
 )
 OPTIONS: Final = (
     Option("label", help='subdomain under the base domains, or "" for the default'),
-    Option("hostnames", list, nargs="*", metavar="NAME", help="additional exact hostnames"),
+    Option(
+        "hostnames",
+        list,
+        nargs="*",
+        metavar="NAME",
+        help="additional hostnames; '*.example.com' matches subdomains, and '*' all other names",
+    ),
+    Option("listener", metavar="NAME", help='named listener for the hostnames, or "" for none'),
+    _switch("acme", "whether to order certificates for the hostnames"),
     Option(
         "origins",
         list,

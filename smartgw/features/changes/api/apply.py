@@ -690,7 +690,7 @@ def _conflict_pointer(document: ChangeDocument, error: NameTaken) -> str:
     """Return the JSON pointer to the app name that caused a conflict."""
     for key, app in document.contents.items():
         if isinstance(app, App) and app.app_id != error.holder and error.name in app.claims:
-            return pointer_to(key) + ("/hostnames" if error.name in app.hostnames else "/label")
+            return pointer_to(key) + ("/label" if error.name == app.served_label else "/hostnames")
     return ""
 
 

@@ -175,7 +175,10 @@ def _access_settings(policy: AppPolicy) -> tuple[object, ...]:
 def _requested_app(exchange: Exchange, snapshot: Snapshot) -> VirtualHost | None:
     """Return the app that a request resolves to in a snapshot, or None."""
     client, hostname = exchange.downstream.client_address, exchange.hostname
-    vhost = snapshot.lookup_internal(hostname) if client.private else snapshot.lookup(hostname)
+    if client.private:
+        vhost = snapshot.lookup_internal(hostname) or snapshot.lookup_wildcard(hostname, True)
+    else:
+        vhost = snapshot.lookup(hostname, client.listener)
     if client.edge is None:
         return vhost
     scoped = edge.resolve_edge_request(exchange.request, vhost, snapshot)

@@ -219,7 +219,7 @@ async def test_malformed_percent_encoding_is_rejected(
         ({"origins": ["https://a.example", "a.example"]}, "/origins/1", "scheme://host"),
         ({"origins": ["https://a.example/x"]}, "/origins/0", "without a path"),
         ({"origins": ["*"]}, "/origins/0", "scheme://host"),
-        ({"hostnames": ["a.example", "*.b.example"]}, "/hostnames/1", "wildcards are not allowed"),
+        ({"hostnames": ["a.example", "a*.b.example"]}, "/hostnames/1", "entire first label"),
         ({"hostnames": ["shop"]}, "/hostnames/0", "two labels"),
         ({"hostnames": [f"{n:03}{'x' * 59}.example" for n in range(850)]}, "", "shorten"),
         ({"hostnames": ["10.0.0.1"]}, "/hostnames/0", "ends in a number"),
@@ -259,7 +259,7 @@ async def test_all_validation_errors_are_reported_together(call: Caller) -> None
         *("/label", "/hostnames/1", "/hostnames/2", "/state", "/origins/0"),
         *("/labels/a b~1~0", "/labels/[key]", "/labels/c"),
     ]
-    assert "wildcards are not allowed" in messages["/hostnames/2"]
+    assert "entire first label" in messages["/hostnames/2"]
     assert response.error["pointer"] == "/label"
     assert response.error["message"] == f"/label: {messages['/label']}"
     invalid_body = {"key": "x", "apps": ["a\u0007", "b", ""], "expires": "soon", "y": 1}
