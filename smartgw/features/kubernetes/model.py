@@ -5,10 +5,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Self
 
+from smartgw.base.rights import DEFAULT_TENANT as DEFAULT_TENANT
 from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
 
 CONTROLLER_NAME: Final = "smartgw.io/controller"
-DEFAULT_TENANT: Final = "default"
 ANY_HOSTNAME: Final = "*"
 
 
@@ -91,7 +91,7 @@ class Rule:
 
     def closed(self) -> "Rule":
         """Return a rule that refuses this rule's requests, so that no broader rule gets them."""
-        status = 503 if self.source.kind == "Ingress" else 500
+        status = 500 if self.source.kind == "HTTPRoute" else 503
         refusal = plugin({"respond": {"status": status}})
         return Rule(source=self.source, index=self.index, match=self.match, plugins=(refusal,))
 
@@ -172,7 +172,7 @@ class ListenerSummary:
     name: str
     port: int
     kinds: tuple[str, ...]
-    attached_routes: int
+    routes: frozenset[Source]
 
 
 @dataclass(frozen=True, slots=True)

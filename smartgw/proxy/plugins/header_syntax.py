@@ -204,6 +204,11 @@ class HeaderTemplate:
         return _escape(placeholder_value(name, exchange, routed), unsafe)
 
 
+def escape_placeholders(text: str) -> str:
+    """Return the header value to write in rules so that `text` is sent literally."""
+    return _SYNTAX.sub(r"\\\g<0>", text)
+
+
 def escape_path(path: bytes) -> bytes:
     """Percent-encode the bytes of a raw path that are unsafe in a header value."""
     return _escape(path, _UNSAFE_IN_LIST)

@@ -127,12 +127,17 @@ def _choose_port(spec: Mapping[str, Any], wanted: int | str | None) -> Mapping[s
         problem = "several ports" if wanted is None else f"no TCP port {wanted}"
         raise LabelError(f"the Service has {problem}; set smartgw.port to one of: {choices}")
     (port,) = matches
-    if _protocol(port) in _TLS_PROTOCOLS:
+    if expects_tls(port):
         raise LabelError(
             f"port {port['port']} has appProtocol {_protocol(port)}, but the agent connects to "
             "pods without TLS; set smartgw.port to a plain HTTP port"
         )
     return port
+
+
+def expects_tls(port: Mapping[str, Any]) -> bool:
+    """Return whether the `appProtocol` of a Service's port requires TLS."""
+    return _protocol(port) in _TLS_PROTOCOLS
 
 
 def _protocol(port: Mapping[str, Any]) -> str:
