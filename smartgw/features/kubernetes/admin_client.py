@@ -54,6 +54,15 @@ class AdminClient:
             raise _unavailable("GET", path, response)
         return response.body
 
+    async def find(self, path: str) -> Any:
+        """Return the body of a resource, or None if it does not exist. Raises Unavailable."""
+        response = await self.request("GET", path)
+        if response.status == HTTPStatus.NOT_FOUND:
+            return None
+        if response.status != HTTPStatus.OK:
+            raise _unavailable("GET", path, response)
+        return response.body
+
     async def list_all(
         self, path: str, key: str, filters: Mapping[str, str] | None = None
     ) -> list[Any]:

@@ -316,7 +316,7 @@ def _segments(match: Match) -> list[str]:
 def _error(document: Json) -> str:
     """Return why the gateway would refuse a rules document, or ""."""
     if find_secret_references(_encode(document)):
-        # The gateway would substitute one of the tenant's secrets, which the object could then read.
+        # The gateway would substitute one of the tenant's secrets, and thus disclose it.
         return "a value must not end in secret:NAME, which refers to a gateway secret; change it"
     try:
         app_rules.read(document)

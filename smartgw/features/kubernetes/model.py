@@ -202,10 +202,15 @@ class Outcome:
     Attributes:
         failures: why an object is not served as translated.
         ports: the pool port of each named listener. A listener is missing if the pool is exhausted.
+        backends: the registered backends, whose pods the agents should publish.
+        pending: whether unused ports or backends remain. They are removed by the next `apply`,
+            which should follow as soon as the Services and the list of backends are written.
     """
 
     failures: Mapping[Source, Verdict] = field(default_factory=dict)
     ports: Mapping[str, int] = field(default_factory=dict)
+    backends: frozenset[Backend] = frozenset()
+    pending: bool = False
 
 
 @dataclass(frozen=True, slots=True)
