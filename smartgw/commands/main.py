@@ -222,6 +222,12 @@ COMMANDS = {
     "contexts": Entry(
         "smartgw.commands.login:CONTEXTS", Group.OTHER, "List and switch saved installations"
     ),
+    "controller": Entry(
+        "smartgw.features.kubernetes.cli.controller",
+        Group.OTHER,
+        "Serve Kubernetes Ingress and Gateway API objects",
+        extras="gateway,kubernetes",
+    ),
     "dev-tokens": Entry(
         "smartgw.features.keys.cli.token",
         Group.OTHER,

@@ -46,6 +46,8 @@ DOES_IO = _patterns("""
     smartgw.features.hosts: cache known_hosts recording status trust
     smartgw.features.installation: host_access join_api lifecycle machine machines_api ownership
         redundancy rotation tokens_api
+    smartgw.features.kubernetes: admin_client applier controller lease listener_records release
+        reporter watch
     smartgw.features.probes: addresses client
     smartgw.features.remote: authentication client source
     smartgw.features.tenants: admission

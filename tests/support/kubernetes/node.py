@@ -45,7 +45,7 @@ TIMEOUT = 180.0
 _CACHE = Path.home() / ".cache" / "smartgw-tests"
 _CONDA_PACKAGES = ("kubernetes-server=1.34", "kubernetes-client=1.34", "etcd")
 _CNI_PLUGINS = Path("/usr/lib/cni")
-_ADMIN_TOKEN = "admin"
+ADMIN_TOKEN = "admin"
 
 # This shell is the node's init process. When it exits, the kernel kills every process on the node.
 _BOOT = f"""\
@@ -273,7 +273,7 @@ class Node:
     def start_api_server(self) -> None:
         """Start the API server and wait until it is ready."""
         self.start_daemon(_API_SERVER)
-        curl = ["curl", "-skf", "--noproxy", "*", "--oauth2-bearer", _ADMIN_TOKEN]
+        curl = ["curl", "-skf", "--noproxy", "*", "--oauth2-bearer", ADMIN_TOKEN]
         self._wait_for("kube-apiserver", *curl, f"https://{API_ADDRESS}/readyz")
 
     def kill_api_server(self) -> None:
@@ -317,7 +317,7 @@ class Node:
 
     def _configure(self) -> None:
         files = {
-            "tokens.csv": f"{_ADMIN_TOKEN},admin,admin,system:masters\n",
+            "tokens.csv": f"{ADMIN_TOKEN},admin,admin,system:masters\n",
             "cni/10-pods.conflist": json.dumps(_CNI_CONFIG),
             "kubelet.json": json.dumps(_KUBELET_CONFIG),
             "crun": f'#!/bin/sh\nexec {find_binary("crun")} --cgroup-manager=disabled "$@"\n',
@@ -330,7 +330,7 @@ class Node:
             (self.folder / name).write_text(text)
         (self.folder / "crun").chmod(0o755)
         (self.folder / "busybox.tar").write_bytes(_busybox_archive())
-        self.write_kubeconfig(self.kubeconfig, {"token": _ADMIN_TOKEN})
+        self.write_kubeconfig(self.kubeconfig, {"token": ADMIN_TOKEN})
         self.run("openssl", "genrsa", "-out", "accounts.key", "2048")
         admin = "-subj /CN=admin/O=system:masters -keyout admin.key -out admin.crt"
         self.run(*f"openssl req -x509 -newkey ed25519 -noenc {admin}".split())

@@ -1,0 +1,323 @@
+"""19.1 to 19.6: `smartgw controller` with a real API server, pods, agent and gateway."""
+
+import asyncio
+import json
+import signal
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+import pytest
+
+from smartgw.features.kubernetes.lease import Lease
+from smartgw.features.kubernetes.load_balancers import service_name
+from smartgw_hosts.containers.kubernetes.client import ApiError, Client
+from smartgw_hosts.containers.kubernetes.credentials import load_credentials
+from smartgw_hosts.tasks import cancel_and_wait
+from tests.support.gateway import wait_until
+from tests.support.kubernetes.api import Object
+from tests.support.kubernetes.objects import deployment, namespace, service
+from tests.support.kubernetes.stack import (
+    RELEASE,
+    Controller,
+    Stack,
+    crd_folder,
+    install_gateway_api,
+    run_stack,
+)
+from tests.support.programs import run
+from tests.support.raw_http import Downstream
+from tests.support.servers import WAIT_TIMEOUT
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+@pytest.fixture(scope="module")
+def stack() -> Iterator[Stack]:
+    """A cluster in which the Gateway API is installed after an Ingress has been served."""
+    crd_folder()
+    with run_stack("--tenant=rival=rival", gateway_api=False) as stack:
+        assert stack.gateway.internal("/api/v3/tenants/rival?wait=30", "PUT", {})[0] == 201
+        stack.api.apply(namespace("shop"), deployment("shop", "web"), service("shop", "web", {}))
+        stack.api.apply(ingress("stable"))
+        wait_served(stack, "stable")
+        install_gateway_api(stack.api)
+        yield stack
+
+
+def ingress(name: str, *, backend: str = "web", host: str = "", **metadata: Any) -> Object:
+    path = {
+        "path": "/",
+        "pathType": "Prefix",
+        "backend": {"service": {"name": backend, "port": {"number": 80}}},
+    }
+    rule = {"host": f"{host or name}.example.test", "http": {"paths": [path]}}
+    return {
+        "kind": "Ingress",
+        "metadata": {"namespace": "shop", "name": name, **metadata},
+        "spec": {"ingressClassName": RELEASE, "rules": [rule]},
+    }
+
+
+def gateway_with_route(name: str, *ports: int) -> list[Object]:
+    metadata = {"namespace": "shop", "name": name}
+    listeners = [{"name": f"http-{port}", "port": port, "protocol": "HTTP"} for port in ports]
+    gateway = {"gatewayClassName": RELEASE, "listeners": listeners}
+    route = {
+        "parentRefs": [{"name": name}],
+        "rules": [{"backendRefs": [{"name": "web", "port": 80}]}],
+    }
+    return [
+        {"kind": "Gateway", "metadata": metadata, "spec": gateway},
+        {"kind": "HTTPRoute", "metadata": metadata, "spec": route},
+    ]
+
+
+def status_at(port: int | None, name: str = "any") -> int:
+    """Return the status of a request to a loopback port, or 0 if nothing serves that port."""
+    if port is None:
+        return 0
+    try:
+        with Downstream(("127.0.0.1", port)) as client:
+            client.send(f"GET / HTTP/1.1\r\nHost: {name}.example.test\r\n\r\n".encode())
+            response = client.read_response()
+    except (OSError, EOFError, AssertionError):
+        return 0
+    assert response.status != 200 or json.loads(response.body)["pod"].startswith("web-")
+    return response.status
+
+
+def wait_served(stack: Stack, name: str, status: int = 200) -> None:
+    wait_until(
+        lambda: status_at(stack.gateway.port, name) == status,
+        description=lambda: f"{status_at(stack.gateway.port, name)} {stack.controller.log()}",
+    )
+
+
+def wait_gateway_served(stack: Stack, name: str, port: int = 80) -> None:
+    wait_until(
+        lambda: status_at(stack.port_of("shop", name, port)) == 200,
+        description=stack.controller.log,
+    )
+
+
+def records(stack: Stack) -> dict[str, object]:
+    """Return the ETags of all apps and listeners, the backends, and the release's Services."""
+    apps = json.loads(stack.gateway.internal("/api/v3/apps")[1])["apps"]
+    listeners = json.loads(stack.gateway.internal("/api/v3/listeners")[1])["listeners"]
+    services = stack.api.items("Service", RELEASE)
+    return {
+        **{app["app_id"]: app["etag"] for app in apps},
+        **{f"port {item['port']}": item["etag"] for item in listeners},
+        **{item["metadata"]["name"]: item["metadata"]["resourceVersion"] for item in services},
+        "backends": stack.api.get("ConfigMap", RELEASE, f"{RELEASE}-backends")["data"],
+    }
+
+
+def status_of(stack: Stack, kind: str, name: str) -> Any:
+    return stack.api.get(kind, "shop", name).get("status", {})
+
+
+def wait_event(stack: Stack, namespace: str, name: str, text: str) -> None:
+    def messages() -> list[str]:
+        events = stack.api.items("Event", namespace)
+        return [event["message"] for event in events if event["involvedObject"]["name"] == name]
+
+    wait_until(lambda: text in str(messages()), description=messages)
+
+
+def test_each_gateway_has_its_own_service_and_address(stack: Stack) -> None:
+    def addresses(name: str) -> list[str]:
+        return [item["value"] for item in status_of(stack, "Gateway", name).get("addresses", ())]
+
+    stack.api.apply(*gateway_with_route("one", 80), *gateway_with_route("two", 80, 8080))
+    for name, port in (("one", 80), ("two", 80), ("two", 8080)):
+        wait_gateway_served(stack, name, port)
+        own = stack.api.get("Service", RELEASE, service_name(RELEASE, "shop", name))
+        wait_until(lambda: addresses(name) == own["spec"]["clusterIPs"])  # noqa: B023
+    assert stack.port_of("shop", "one") != stack.port_of("shop", "two")
+    wait_until(lambda: status_of(stack, "HTTPRoute", "one"))
+    conditions = status_of(stack, "HTTPRoute", "one")["parents"][0]["conditions"]
+    assert {(item["status"], item["observedGeneration"]) for item in conditions} == {("True", 1)}
+
+    stack.api.patch("Service", RELEASE, RELEASE, {"spec": {"type": "LoadBalancer"}})
+    wait_until(lambda: not addresses("one"), description=stack.controller.log)
+    for name, ip in ((RELEASE, "192.0.2.1"), (service_name(RELEASE, "shop", "one"), "192.0.2.2")):
+        status = {"loadBalancer": {"ingress": [{"ip": ip}]}}
+        stack.api.patch("Service", RELEASE, f"{name}/status", {"status": status})
+    wait_until(lambda: addresses("one") == ["192.0.2.2"])
+    wait_until(lambda: "192.0.2.1" in str(status_of(stack, "Ingress", "stable")))
+    stack.api.patch("Service", RELEASE, RELEASE, {"spec": {"type": "ClusterIP"}})
+    wait_until(lambda: addresses("two"), description=stack.controller.log)
+
+    stack.api.apply(*gateway_with_route("two", 8080))
+    wait_until(lambda: stack.port_of("shop", "two", 80) is None)
+    wait_gateway_served(stack, "two", 8080)
+
+
+def test_deletions_during_downtime_remove_what_was_created_and_nothing_else(stack: Stack) -> None:
+    manual = {"hostnames": ["manual.example.test"]}
+    assert stack.gateway.internal("/api/v3/apps/manual?wait=30", "PUT", manual)[0] == 201
+    stack.api.apply(service(RELEASE, "bystander", {"app.kubernetes.io/instance": RELEASE}))
+    before = records(stack)
+    stack.api.apply(
+        service("shop", "doomed", {}, pods="web"),
+        ingress("doomed", backend="doomed"),
+        *gateway_with_route("doomed", 80),
+    )
+    wait_served(stack, "doomed")
+    wait_gateway_served(stack, "doomed")
+    port = stack.port_of("shop", "doomed")
+
+    stack.controller.terminate()
+    for kind in ("Ingress", "HTTPRoute", "Gateway"):
+        stack.api.delete(kind, "shop", "doomed")
+    assert status_at(stack.gateway.port, "doomed") == status_at(port) == 200
+    stack.controller.start()
+    wait_until(lambda: records(stack) == before, description=lambda: (before, records(stack)))
+    wait_served(stack, "doomed", 404)
+    assert status_at(port) == 0
+
+
+def test_a_controller_that_cannot_list_a_kind_deletes_nothing(stack: Stack) -> None:
+    before = records(stack)
+    rules = stack.api.get("ClusterRole", "", "controller")["rules"]
+    stack.controller.terminate()
+    reduced = [rule for rule in rules if "httproutes" not in rule["resources"]]
+    stack.api.patch("ClusterRole", "", "controller", {"rules": reduced})
+    stack.controller.spawn()
+    wait_until(lambda: "grant this account list and watch on httproutes" in stack.controller.log())
+    assert not stack.controller.ready()
+    stack.api.patch("ClusterRole", "", "controller", {"rules": rules})
+    stack.api.apply(ingress("later"))
+    wait_served(stack, "later")
+    assert before.items() <= records(stack).items()
+
+
+def test_bad_objects_are_reported_and_block_nothing(stack: Stack) -> None:
+    snippet = {"nginx.ingress.kubernetes.io/configuration-snippet": "deny all;"}
+    quota = {
+        "kind": "ResourceQuota",
+        "metadata": {"namespace": RELEASE, "name": "full"},
+        "spec": {"hard": {"services": "1"}},
+    }
+    stack.api.apply(quota, namespace("rival"), service("rival", "web", {}))
+    wait_until(lambda: stack.api.get("ResourceQuota", RELEASE, "full").get("status"))
+    stack.api.apply(
+        *gateway_with_route("unlucky", 80),
+        ingress("snippet", annotations=snippet),
+        ingress("thief", host="stable", namespace="rival"),
+        ingress("fine"),
+    )
+    wait_served(stack, "fine")
+    wait_served(stack, "snippet", 503)
+    wait_event(stack, "shop", "snippet", "configuration-snippet")
+    wait_event(stack, "shop", "unlucky", "exceeded quota")
+    wait_event(stack, "rival", "thief", "stable.example.test")
+    wait_until(lambda: "smartgw.io/" in str(status_of(stack, "Ingress", "snippet")))
+    assert status_at(stack.gateway.port, "stable") == 200
+    stack.api.delete("ResourceQuota", RELEASE, "full")
+    wait_gateway_served(stack, "unlucky")
+
+
+def test_a_resync_restores_records_and_rewrites_no_status(stack: Stack) -> None:
+    def versions() -> list[str]:
+        kinds = ("Ingress", "GatewayClass", "Gateway", "HTTPRoute")
+        items = [item for kind in kinds for item in stack.api.items(kind)]
+        return [item["metadata"]["resourceVersion"] for item in items]
+
+    def damage_and_wait() -> None:
+        stack.api.delete("ConfigMap", RELEASE, f"{RELEASE}-backends")
+        wait_until(lambda: stack.api.get("ConfigMap", RELEASE, f"{RELEASE}-backends"))
+
+    damage_and_wait()
+    before = versions(), records(stack)
+    damage_and_wait()
+    assert (versions(), records(stack)) == before
+    wait_served(stack, "stable")
+
+
+def test_a_replaced_token_is_used_without_a_restart(stack: Stack) -> None:
+    endpoint = f"--endpoint=127.0.0.1:{stack.gateway.internal_port}"
+    assert run("tokens", "delete", stack.controller.token_name, endpoint)[0] == 0
+    wait_until(lambda: "returned 401" in stack.controller.log(), description=stack.controller.log)
+    stack.api.apply(ingress("rotated"))
+    stack.controller.create_token("replacement")
+    wait_served(stack, "rotated")
+
+
+def test_a_standby_takes_over_from_a_frozen_or_stopped_leader(stack: Stack) -> None:
+    first = stack.controller
+    with Controller(stack.node, stack.api, stack.gateway, *first.arguments) as second:
+        wait_until(lambda: "standing by" in second.log())
+        first.freeze()
+        stack.api.apply(ingress("failover"))
+        wait_served(stack, "failover")
+        assert "is now the leader" in second.log()
+        first.thaw()
+        wait_until(lambda: "standing by" in first.log().partition("no longer the leader")[2])
+
+        first.freeze()
+        second.signal(signal.SIGTERM)
+        wait_until(lambda: not second.running)
+        lease = stack.api.get("Lease", RELEASE, f"{RELEASE}-controller")
+        assert "holderIdentity" not in lease["spec"]
+        first.thaw()
+    stack.api.delete("Ingress", "shop", "failover")
+    wait_served(stack, "failover", 404)
+
+
+def test_a_leader_that_is_cut_off_stops_before_another_starts(stack: Stack) -> None:
+    history: list[tuple[str, str]] = []
+    credentials = load_credentials(stack.node.kubeconfig)
+
+    class PartitionedClient(Client):
+        cut_off = False
+
+        async def request(self, *arguments: Any, **options: Any) -> Object:
+            if self.cut_off:
+                raise ApiError(0, "cut off")
+            return await super().request(*arguments, **options)
+
+    async def main() -> None:
+        started: asyncio.Queue[str] = asyncio.Queue()
+
+        async def work(name: str) -> None:
+            history.append(("start", name))
+            started.put_nowait(name)
+            try:
+                await asyncio.Event().wait()
+            finally:
+                history.append(("stop", name))
+
+        async with (
+            PartitionedClient(credentials) as a,
+            PartitionedClient(credentials) as b,
+            asyncio.timeout(WAIT_TIMEOUT),
+        ):
+            clients = {"a": a, "b": b}
+            tasks = []
+            for name, client in clients.items():
+                lease = Lease(client, namespace="shop", name="race", identity=name, duration=3)
+                tasks.append(asyncio.create_task(lease.run(partial(work, name))))
+            for _ in range(3):
+                leader = await started.get()
+                for name, client in clients.items():
+                    client.cut_off = name == leader
+            await cancel_and_wait(*tasks)
+
+    asyncio.run(main())
+    assert [event for event, _ in history] == ["start", "stop"] * 3
+    assert history[0][1] != history[2][1] != history[4][1]
+
+
+def test_an_api_server_restart_changes_nothing(stack: Stack) -> None:
+    before = records(stack)
+    stack.node.kill_api_server()
+    stack.api.close()
+    wait_until(lambda: "cannot claim the Lease" in stack.controller.log())
+    assert status_at(stack.gateway.port, "stable") == 200
+    stack.node.start_api_server()
+    stack.api.apply(ingress("resumed"))
+    wait_served(stack, "resumed")
+    assert before.items() <= records(stack).items()
