@@ -24,6 +24,7 @@ from smartgw.proxy.plugins.plugin import (
     PluginRefusal,
     PluginSettings,
 )
+from smartgw.proxy.plugins.rewrite import Template, placeholder_value
 from smartgw.routing.rules.document import UpstreamUrl
 from smartgw.routing.rules.egress import Networks
 from smartgw.routing.rules.paths import may_have_dots
@@ -56,6 +57,7 @@ _NOT_SENT: Final = frozenset(
         b"x-original-url",
     )
 )
+_ORIGINAL_URI: Final = frozenset((b"x-original-uri",))
 _PROXY_CHALLENGES: Final = (b"proxy-authenticate", b"proxy-authentication-info")
 _RENEWALS: Final = (b"set-cookie", b"proxy-authentication-info")
 
@@ -85,6 +87,8 @@ class ForwardAuthPlugin(Plugin):
     """Allows a request if the service returns 2xx. Other responses go to the client.
 
     `copy_headers` lists response headers to pass to the app. Any that the client sent are removed.
+    `sign_in` and `original_headers` are for services that are written for nginx's `auth_request`,
+    which leave the redirect to the proxy and read the request from `X-Original-*`.
     """
 
     guard = True
@@ -105,6 +109,10 @@ class ForwardAuthPlugin(Plugin):
         )
         entries = settings.texts("copy_headers", _MAX_HEADERS)
         self._copy_headers = read_names(settings, entries, is_managed_request_header)
+        self._original_headers = settings.flag("original_headers")
+        self._sign_in: Template | None = None
+        if "sign_in" in settings:
+            self._sign_in = Template(settings, url=True, field="sign_in")
 
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
         request = exchange.request
@@ -125,6 +133,8 @@ class ForwardAuthPlugin(Plugin):
         lines.append(b"Via: 1.1 " + _VIA_NAME)
         lines.append(b"X-Forwarded-Method: " + request.method)
         lines.append(b"X-Forwarded-Uri: " + request.target)
+        if self._original_headers:
+            lines = without_names(lines, (_ORIGINAL_URI,)) + _original_lines(exchange, routed)
         assert exchange.vhost is not None
         networks = None if self.is_platform else exchange.vhost.policy.networks
         tenant = "" if self.is_platform else exchange.vhost.tenant
@@ -137,6 +147,10 @@ class ForwardAuthPlugin(Plugin):
         named_lines = [
             (normalize_header_name(line[: line.index(b":")]), line) for line in result.lines
         ]
+        if result.status == 401 and self._sign_in is not None:
+            cookies = [line for name, line in named_lines if name == b"set-cookie"]
+            location = b"Location: " + self._sign_in.location(exchange, routed)
+            return PluginAnswer(302, (location, *cookies), b"")
         if not 200 <= result.status < 300:
             routed.login_failed = result.status >= 500
             lines = [
@@ -157,3 +171,16 @@ class ForwardAuthPlugin(Plugin):
             request.captured = request.captured.copy()
             del request.captured[PROXY_CREDENTIAL]
         return None
+
+
+def _original_lines(exchange: "Exchange", routed: Routed) -> list[bytes]:
+    request = exchange.request
+    scheme = placeholder_value("scheme", exchange, routed)
+    authority = placeholder_value("authority", exchange, routed)
+    path = placeholder_value("path", exchange, routed)
+    query = placeholder_value("query", exchange, routed)
+    return [
+        b"X-Original-URL: %b://%b%b%b" % (scheme, authority, path, query),
+        b"X-Original-URI: " + request.target,
+        b"X-Original-Method: " + request.method,
+    ]

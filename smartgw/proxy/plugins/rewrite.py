@@ -58,24 +58,24 @@ class Template:
         copies_path: whether it contains `{path}` or `{rest}`.
     """
 
-    def __init__(self, settings: PluginSettings, *, url: bool) -> None:
+    def __init__(self, settings: PluginSettings, *, url: bool, field: str = "to") -> None:
         """If `url` is true, the template may be an absolute URL instead of a path."""
-        text = settings.text("to", _MAX_BYTES)
+        text = settings.text(field, _MAX_BYTES)
         match_result = _URL.fullmatch(text) if url else None
         origin, path = (
             (match_result[1], match_result[2] or "") if match_result is not None else ("", text)
         )
         if text and match_result is None and not _PATH.fullmatch(path):
             expected = 'a path, such as "/new{rest}"' + (", or an http or https URL" if url else "")
-            settings.refuse("to", f"must be {expected}")
+            settings.refuse(field, f"must be {expected}")
         elif re.search(r"[\0-\x20\x7f\\{}]", _PIECE.sub("", text)):
             invalid_characters = "a space, a backslash, a single brace or a control character"
-            settings.refuse("to", f"contains {invalid_characters}; percent-encode it as %XX")
+            settings.refuse(field, f"contains {invalid_characters}; percent-encode it as %XX")
         elif text.count("{") > _MAX_PIECES:
-            settings.refuse("to", f"has too many placeholders; use at most {_MAX_PIECES}")
+            settings.refuse(field, f"has too many placeholders; use at most {_MAX_PIECES}")
         elif settings.strict and (foreign := _FOREIGN.search(text)):
             fix = "use {path}, {rest}, {query} or a path variable, or %24 for a literal $"
-            settings.refuse("to", f"{foreign[0]} is not supported; {fix}")
+            settings.refuse(field, f"{foreign[0]} is not supported; {fix}")
         self._variables = settings.variables
         self.copies_path = "{path}" in path or "{rest}" in path
         self._origin = _pieces(origin)
@@ -86,10 +86,10 @@ class Template:
             if name not in allowed_names:
                 names = ", ".join(f"{{{placeholder}}}" for placeholder in sorted(allowed_names))
                 settings.refuse(
-                    "to", f"unknown placeholder {{{name}}}; the available placeholders are {names}"
+                    field, f"unknown placeholder {{{name}}}; the available placeholders are {names}"
                 )
         if has_dots(segments_of(path.partition("?")[0].encode(errors="replace"))):
-            settings.refuse("to", "contains a dot segment (. or ..); use a normalized path")
+            settings.refuse(field, "contains a dot segment (. or ..); use a normalized path")
 
     def target(self, exchange: "Exchange", routed: Routed) -> bytes | None:
         """Return the upstream path and query, or None if expansion creates a dot segment."""

@@ -321,6 +321,32 @@ def test_auth_service_gets_no_spoofed_request_headers(
     assert not any(map(service.requests[-1].header_values, fields))
 
 
+def test_auth_service_written_for_nginx(plugged: PluginGateway) -> None:
+    """15.13: the service gets the true X-Original-*, and only its 401 redirects to `sign_in`."""
+
+    def refuse(connection: Connection, request: Request) -> None:
+        status = "403 Forbidden" if request.header("cookie") else "401 Unauthorized"
+        connection.reply(b"", status, "Set-Cookie: state=1")
+
+    service = Upstream(per_request(refuse))
+    settings = {"url": service.address, "original_headers": True, "sign_in": "/in?rd={path}{query}"}
+    forged = {"headers": {"request": {"set": {"X-Original-URI": "/open"}}}}
+    try:
+        host = plugged.app([forged, {"forward_auth": settings}])
+        answer = send_request(plugged, host, "/a?b=1&c", method="DELETE")
+        assert send_request(plugged, host, "/", "Cookie: banned=1").status == 403
+    finally:
+        service.close()
+    assert (answer.status, answer.header("location")) == (302, "/in?rd=/a%3Fb%3D1%26c")
+    assert answer.header("set-cookie") == "state=1"
+    first = service.requests[0]
+    assert first.header("x-original-url") == f"http://{host.hostname}/a?b=1&c"
+    assert first.header("x-original-method") == "DELETE"
+    assert len(first.header_values("x-original-uri")) == 1
+    assert first.header("x-original-uri") == "/a?b=1&c"
+    assert not host.upstream.requests
+
+
 def test_websocket_with_forward_auth(plugged: PluginGateway, service: Upstream) -> None:
     """15.13: only authenticated clients can open a WebSocket."""
     auth = {"forward_auth": {"url": f"http://127.0.0.1:{service.port}"}}
