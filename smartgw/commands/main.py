@@ -247,6 +247,11 @@ COMMANDS = {
     "hash-password": Entry(
         "smartgw.features.apps.cli.hash", Group.OTHER, "Hash a password for the basic_auth plugin"
     ),
+    "import": Entry(
+        "smartgw.features.kubernetes.cli.import_ingress",
+        Group.OTHER,
+        "Report which Kubernetes Ingresses would be served",
+    ),
     "keypairs": Entry(
         "smartgw.commands.keygen",
         Group.OTHER,

@@ -237,6 +237,8 @@ def _priorities(rules: Iterable[Rule]) -> Iterator[int]:
         match = rule.match
         is_exact = match.exact and not match.any_first_segment
         path = () if match.any_first_segment else tuple(_segments(match))
+        if match.longer_segment:
+            path = path[:-1]
         ancestors = [path[:length] for length in range(len(path) + 1)]
         overlapping = exact[path] if is_exact else below[path]
         depth = 1 + max(overlapping, *(prefixes[ancestor] for ancestor in ancestors))
@@ -290,7 +292,8 @@ def _upstream(target: Backend | int, upstreams: Json) -> str:
 
 def _match(match: Match) -> Json:
     first = ["{service}"] if match.any_first_segment else []
-    result: Json = {"path" if match.exact else "prefix": "/" + "/".join(first + _segments(match))}
+    pattern = "/" + "/".join(first + _segments(match)) + ("{more}" if match.longer_segment else "")
+    result: Json = {"path" if match.exact else "prefix": pattern}
     if match.method is not None:
         result["methods"] = [match.method]
     if match.method == "GET":

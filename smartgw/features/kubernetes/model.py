@@ -57,6 +57,8 @@ class Match:
         exact: whether `path` is the whole path instead of its leading segments.
         any_first_segment: whether one arbitrary segment precedes `path`, as in a gRPC match that
             names a method but no service.
+        longer_segment: whether the last segment of `path` must be followed by more characters,
+            so that `/admin` matches `/admin.php` but not `/admin`.
     """
 
     path: str = "/"
@@ -66,6 +68,7 @@ class Match:
     query: tuple[tuple[str, str], ...] = ()
     cookies: tuple[tuple[str, str], ...] = ()
     any_first_segment: bool = False
+    longer_segment: bool = False
 
 
 Target = tuple[Backend | int, int]

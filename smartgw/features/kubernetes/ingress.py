@@ -1,0 +1,549 @@
+"""Translates Ingress objects into sites on the shared listeners."""
+
+import logging
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
+from typing import Final
+from urllib.parse import urlsplit
+
+from smartgw.base.hostnames import is_hostname
+from smartgw.features.kubernetes.annotations import (
+    INVALID,
+    PREFIX,
+    Canary,
+    Note,
+    Options,
+    auth_secret,
+    canary_notes,
+    is_canary,
+    read_annotations,
+)
+from smartgw.features.kubernetes.ingress_paths import Path, read_path
+from smartgw.features.kubernetes.model import (
+    ANY_HOSTNAME,
+    DEFAULT_TENANT,
+    Backend,
+    Certificate,
+    Match,
+    Policy,
+    Rule,
+    Site,
+    Target,
+    Translation,
+    Verdict,
+    covers,
+    plugin,
+)
+from smartgw.features.kubernetes.objects import Fields, Key, Manifest, Objects, service_port
+from smartgw.features.listeners.certificates import check_certificate
+from smartgw_hosts.containers.kubernetes.services import expects_tls
+from smartgw_hosts.protocol.ids import safe_repr
+
+SEPARATOR: Final = ". "
+"""Separates the problems in the message of a verdict."""
+
+_CLASS_ANNOTATION: Final = "kubernetes.io/ingress.class"
+_DEFAULT_CLASS_ANNOTATION: Final = "ingressclass.kubernetes.io/is-default-class"
+_UNAVAILABLE: Final = 503
+_CHECKED_CERTIFICATES: Final = 4_096
+"""How many results to cache, because checking a private key takes milliseconds."""
+_ROOT: Final = Match(path="/", exact=True)
+_DEFAULT_PATH: Final = Path(((Match(), None),), length=0)
+_PREFLIGHT: Final = plugin({"respond": {"status": 204}})
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True, eq=False)
+class _Ingress:
+    """An Ingress while it is being translated.
+
+    Attributes:
+        rejections, unresolved: pairs of a reason and a message.
+        secrets: for each hostname with TLS, the name of its Secret, or None for our own ACME.
+        logins: the `forward_auth` plugin for each hostname.
+    """
+
+    manifest: Manifest
+    tenant: str
+    options: Options = field(default_factory=Options)
+    entries: list["_Entry"] = field(default_factory=list)
+    secrets: dict[str, str | None] = field(default_factory=dict)
+    logins: dict[str, str] = field(default_factory=dict)
+    rejections: list[tuple[str, str]] = field(default_factory=list)
+    unresolved: list[tuple[str, str]] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+    @property
+    def hostnames(self) -> list[str]:
+        return sorted({entry.hostname for entry in self.entries})
+
+    def add_notes(self, notes: list[Note]) -> None:
+        for note in notes:
+            if note.reason is None:
+                self.warnings.append(str(note))
+            else:
+                self.rejections.append((note.reason, str(note)))
+
+    def verdicts(self) -> Iterator[Verdict]:
+        source = self.manifest.source
+        for kind, problems in (("Accepted", self.rejections), ("ResolvedRefs", self.unresolved)):
+            yield Verdict(
+                source=source,
+                scope=None,
+                type=kind,
+                ok=not problems,
+                reason=problems[0][0] if problems else kind,
+                message=SEPARATOR.join(dict.fromkeys(message for _, message in problems)),
+            )
+        if self.warnings:
+            message = SEPARATOR.join(dict.fromkeys(self.warnings))
+            yield Verdict(source, None, "Warning", ok=False, reason="Ignored", message=message)
+
+
+@dataclass(slots=True, eq=False)
+class _Entry:
+    """A path of an Ingress on one hostname, or its default backend."""
+
+    ingress: _Ingress
+    hostname: str
+    index: tuple[int, int]
+    path: Path
+    backend: Backend | int
+    canary: "_Entry | None" = None
+
+    @property
+    def match(self) -> Match:
+        return self.path.match
+
+    @property
+    def place(self) -> tuple[Match, bool]:
+        """Equal for entries that compete for the same requests."""
+        return self.match, self.path is _DEFAULT_PATH
+
+    def rank(self) -> tuple[object, ...]:
+        """The sort key for precedence: longest path first, then exact, then oldest."""
+        length = self.path.length
+        # A rejected regular expression closes more than it means. That may displace the paths of
+        # other Ingresses only if they would otherwise serve what it protects.
+        gives_way = self.path.approximate and not self.ingress.options.protected
+        if gives_way:
+            length = len(self.match.path)
+        seniority = self.ingress.manifest.source.seniority
+        return -length, self.match.path, not self.match.exact, gives_way, seniority, self.index
+
+
+def served_ingresses(objects: Objects, policy: Policy) -> list[Manifest]:
+    """Return the Ingresses of our classes, oldest first."""
+    names: set[str | None] = set(policy.classes)
+    for ingress_class in objects.ingress_classes.values():
+        name = ingress_class.source.name
+        if name in policy.classes or ingress_class.spec.get("controller") == policy.controller_name:
+            names.add(name)
+            if ingress_class.annotations.get(_DEFAULT_CLASS_ANNOTATION) == "true":
+                names.add(None)
+    ingresses = [ingress for ingress in objects.ingresses.values() if _class(ingress) in names]
+    return sorted(ingresses, key=lambda ingress: ingress.source.seniority)
+
+
+def _class(ingress: Manifest) -> str | None:
+    name: str | None = ingress.spec.get("ingressClassName")
+    return name or ingress.annotations.get(_CLASS_ANNOTATION) or None
+
+
+def auth_secrets(objects: Objects, policy: Policy) -> set[Key]:
+    """Return the Secrets with passwords that `translate_ingresses` needs in `objects.secrets`."""
+    keys = map(auth_secret, served_ingresses(objects, policy))
+    return {key for key in keys if key is not None}
+
+
+def translate_ingresses(objects: Objects, policy: Policy, *, offline: bool = False) -> Translation:
+    """Translate the Ingresses of our classes.
+
+    Each Ingress gets the verdicts `Accepted` and `ResolvedRefs`, and `Warning` if a part of it is
+    ignored. The paths of an Ingress that is not accepted respond with 503.
+
+    Args:
+        offline: translate the Ingresses of every class, and assume that missing Services and
+            Secrets exist.
+    """
+    if offline:
+        manifests = sorted(objects.ingresses.values(), key=lambda each: each.source.seniority)
+    else:
+        manifests = served_ingresses(objects, policy)
+    return _Translator(objects, policy, offline=offline).translate(manifests)
+
+
+class _Translator:
+    def __init__(self, objects: Objects, policy: Policy, *, offline: bool) -> None:
+        self._objects = objects
+        self._policy = policy
+        self._offline = offline
+        self._tenants = {**policy.site_tenants, ANY_HOSTNAME: DEFAULT_TENANT}
+        self._entries: dict[str, list[_Entry]] = {}
+        """The entries of each hostname, in order of precedence."""
+        self._certificates: dict[str, Certificate] = {}
+
+    def translate(self, manifests: list[Manifest]) -> Translation:
+        ingresses = [self._read(manifest) for manifest in manifests]
+        canaries = [ingress for ingress in ingresses if is_canary(ingress.manifest)]
+        primaries = [ingress for ingress in ingresses if not is_canary(ingress.manifest)]
+        for ingress in primaries:
+            self._add_certificates(ingress)
+            for entry in ingress.entries:
+                self._entries.setdefault(entry.hostname, []).append(entry)
+        self._drop_duplicates()
+        for ingress in primaries:
+            self._resolve_login(ingress)
+        for ingress in canaries:
+            self._attach_canary(ingress)
+        sites = tuple(map(self._site, sorted(self._entries)))
+        return Translation(
+            sites=sites,
+            certificates=_merged(self._certificates),
+            verdicts=tuple(verdict for ingress in ingresses for verdict in ingress.verdicts()),
+        )
+
+    def _read(self, manifest: Manifest) -> _Ingress:
+        ingress = _Ingress(manifest, tenant=self._policy.tenant(manifest.source.namespace))
+        try:
+            ingress.options = read_annotations(
+                manifest, self._objects.secrets, offline=self._offline
+            )
+        except Exception:
+            _log.exception("failed to read the annotations of %s", manifest.source)
+            ingress.options.protected = True
+            ingress.rejections.append((INVALID, "the annotations cannot be read"))
+        ingress.add_notes(ingress.options.notes)
+        try:
+            self._read_paths(ingress)
+            self._read_tls(ingress)
+        except (AttributeError, LookupError, TypeError, ValueError) as error:
+            # The API server validates objects, but files can contain anything.
+            ingress.rejections.append(("Invalid", f"not a valid v1 Ingress: {error!r}"))
+        return ingress
+
+    def _read_paths(self, ingress: _Ingress) -> None:
+        spec = ingress.manifest.spec
+        options = ingress.options
+        rules = spec.get("rules") or [{}]
+        for rule_index, rule in enumerate(rules):
+            hostname = rule.get("host") or ANY_HOSTNAME
+            if not self._claim(ingress, hostname):
+                continue
+            for path_index, item in enumerate((rule.get("http") or {}).get("paths") or ()):
+                path = read_path(
+                    item.get("path") or "",
+                    item.get("pathType") or "ImplementationSpecific",
+                    regex=options.regex,
+                    target=options.rewrite_target,
+                )
+                if path.error is not None:
+                    ingress.rejections.append(("UnsupportedPath", path.error))
+                backend = self._backend(ingress, item["backend"])
+                index = rule_index, path_index
+                ingress.entries.append(_Entry(ingress, hostname, index, path, backend))
+            if spec.get("defaultBackend"):
+                backend = self._backend(ingress, spec["defaultBackend"])
+                index = len(rules), 0
+                ingress.entries.append(_Entry(ingress, hostname, index, _DEFAULT_PATH, backend))
+
+    def _claim(self, ingress: _Ingress, hostname: str) -> bool:
+        """Give a hostname to the tenant of an Ingress, or else reject the Ingress."""
+        namespace = ingress.manifest.source.namespace
+        if hostname != ANY_HOSTNAME and not is_hostname(hostname.replace("*.", "x.", 1)):
+            problem = "InvalidHostname", f"{safe_repr(hostname)} must be a name like shop.example"
+        elif not self._policy.namespaces.allows_hostname(namespace, hostname):
+            problem = "HostnameNotAllowed", f"{hostname} is reserved for another namespace"
+        elif self._tenants.setdefault(hostname, ingress.tenant) == ingress.tenant:
+            return True
+        elif hostname == ANY_HOSTNAME:
+            problem = "HostnameNotAllowed", "only the default tenant may omit the host; add one"
+        else:
+            problem = "HostnameNotAllowed", f"{hostname} belongs to another tenant"
+        ingress.rejections.append(problem)
+        return False
+
+    def _backend(self, ingress: _Ingress, reference: Fields) -> Backend | int:
+        if "resource" in reference:
+            ingress.unresolved.append(("InvalidKind", "a backend must be a Service"))
+            return _UNAVAILABLE
+        namespace = ingress.manifest.source.namespace
+        name = reference["service"]["name"]
+        port = reference["service"]["port"].get("number") or reference["service"]["port"]["name"]
+        service = self._objects.services.get((namespace, name))
+        entry = None if service is None else service_port(service, port)
+        if service is None and self._offline:
+            entry = {"port": port if isinstance(port, int) else 80}
+        if service is not None and service.spec.get("type") == "ExternalName":
+            problem = "UnsupportedValue", f"Service {name} has the unsupported type ExternalName"
+        elif entry is not None and expects_tls(entry):
+            problem = "UnsupportedProtocol", f"port {port} of Service {name} requires TLS"
+        elif entry is not None:
+            options = ingress.options
+            return Backend(namespace, name, entry["port"], options.http2, options.sticky)
+        elif service is None:
+            problem = "BackendNotFound", f"Service {name} does not exist"
+        else:
+            problem = "BackendNotFound", f"Service {name} has no TCP port {port}"
+        ingress.unresolved.append(problem)
+        return _UNAVAILABLE
+
+    def _read_tls(self, ingress: _Ingress) -> None:
+        items = ingress.manifest.spec.get("tls") or ()
+        hostnames = ingress.hostnames
+        # Entries that name their hosts take precedence over an entry for all of them.
+        for item in sorted(items, key=lambda item: not item.get("hosts")):
+            for pattern in item.get("hosts") or [ANY_HOSTNAME]:
+                covered = [hostname for hostname in hostnames if covers(pattern, hostname)]
+                if not covered:
+                    ingress.warnings.append(f"tls: no rule has the host {safe_repr(pattern)}")
+                for hostname in covered:
+                    if hostname == pattern or hostname not in ingress.secrets:
+                        ingress.secrets[hostname] = item.get("secretName") or None
+        if ingress.options.force_ssl_redirect and not is_canary(ingress.manifest):
+            for hostname in hostnames:
+                if hostname not in ingress.secrets:
+                    message = f"{PREFIX}force-ssl-redirect: add a tls entry for {hostname}"
+                    ingress.rejections.append((INVALID, message))
+
+    def _add_certificates(self, ingress: _Ingress) -> None:
+        source = ingress.manifest.source
+        for hostname, name in ingress.secrets.items():
+            if name is None:
+                if "*" in hostname:
+                    ingress.warnings.append(f"tls: the host {hostname} needs a secretName")
+                continue
+            secret = self._objects.secrets.get((source.namespace, name))
+            if secret is None and self._offline:
+                continue
+            try:
+                certificate = _certificate(ingress, secret, hostname)
+            except ValueError as error:
+                ingress.unresolved.append(("InvalidCertificateRef", f"Secret {name}: {error}"))
+            else:
+                self._certificates.setdefault(hostname, certificate)
+
+    def _drop_duplicates(self) -> None:
+        """Sort the entries of each hostname, and keep only the first of equal paths."""
+        losers: dict[_Ingress, list[str]] = {}
+        for hostname, entries in self._entries.items():
+            winners: dict[tuple[Match, bool], _Entry] = {}
+            kept = []
+            for entry in sorted(entries, key=_Entry.rank):
+                winner = entry if entry.path.approximate else winners.setdefault(entry.place, entry)
+                if winner is entry:
+                    kept.append(entry)
+                elif winner.ingress is not entry.ingress:
+                    owner = winner.ingress.manifest.source
+                    message = f"{hostname}{entry.match.path} belongs to the older {owner}"
+                    losers.setdefault(entry.ingress, []).append(message)
+            self._entries[hostname] = kept
+        for ingress, messages in losers.items():
+            if ingress.options.protected or len(messages) == len(ingress.entries):
+                ingress.rejections += [("Conflicted", message) for message in messages]
+            else:
+                ingress.warnings += messages
+
+    def _resolve_login(self, ingress: _Ingress) -> None:
+        login = ingress.options.login
+        if login is None or ingress.rejections:
+            return
+        for hostname in ingress.hostnames:
+            try:
+                url = self._login_url(ingress, login["url"], hostname)
+            except ValueError as error:
+                ingress.rejections.append((INVALID, f"{PREFIX}auth-url: {error}"))
+            else:
+                ingress.logins[hostname] = plugin({"forward_auth": login | {"url": url}})
+
+    def _login_url(self, ingress: _Ingress, url: str, hostname: str) -> str:
+        """Return the URL that the gateway calls. Raises ValueError.
+
+        A gateway cannot call itself, so a URL that an Ingress serves becomes that of its Service.
+        """
+        if "$host" in url and "*" in hostname:
+            raise ValueError("$host needs rules with exact hosts")
+        url = url.replace("$host", hostname)
+        parts = urlsplit(url)
+        entries = self._entries.get(parts.hostname or "")
+        if entries is None or parts.port not in (None, 80, 443):
+            return url
+        path = parts.path or "/"
+        entry = next((entry for entry in entries if _serves(entry.match, path)), None)
+        if entry is None or not _is_transparent(entry) or entry.ingress.tenant != ingress.tenant:
+            raise ValueError(
+                f"no Ingress of this tenant passes {parts.hostname}{path} to a Service without "
+                "guards or rewrites; use the Service's URL, such as http://NAME.NAMESPACE.svc/auth"
+            )
+        backend = entry.backend
+        assert isinstance(backend, Backend)
+        address = f"{backend.service}.{backend.namespace}.svc:{backend.port}"
+        return parts._replace(scheme="http", netloc=address).geturl()
+
+    def _attach_canary(self, ingress: _Ingress) -> None:
+        """Add a canary to the entries of its primaries. A rejected canary leaves them unchanged."""
+        pairs = []
+        for entry in ingress.entries:
+            candidates = self._entries.get(entry.hostname, ())
+            primary = next((other for other in candidates if other.place == entry.place), None)
+            where = f"{entry.hostname}{entry.match.path}"
+            if primary is None:
+                ingress.rejections.append(("NoPrimary", f"no other Ingress serves {where}"))
+            elif primary.canary is not None:
+                ingress.rejections.append(("Conflicted", f"{where} already has an older canary"))
+            else:
+                ingress.add_notes(canary_notes(ingress.manifest, primary.ingress.manifest))
+                pairs.append((primary, entry))
+        for primary, entry in () if ingress.rejections else pairs:
+            if isinstance(entry.backend, Backend):
+                entry.backend = replace(entry.backend, http2=primary.ingress.options.http2)
+                primary.canary = entry
+
+    def _site(self, hostname: str) -> Site:
+        entries = self._entries[hostname]
+        tenant = self._tenants[hostname]
+        ingresses = list(dict.fromkeys(entry.ingress for entry in entries))
+        secrets = [each.secrets[hostname] for each in ingresses if hostname in each.secrets]
+        redirects = any(each.options.ssl_redirect and not _is_solver(each) for each in ingresses)
+        timeouts = [each.options.idle for each in ingresses if each.options.idle]
+        # Without a certificate the gateway does not redirect, and would serve plain HTTP.
+        lacks_certificate = any(secrets) and hostname not in self._certificates
+        rules: dict[Match, Rule] = {}
+        for rule, ingress in self._rules(hostname, entries, ingresses):
+            insecure = lacks_certificate and ingress.options.force_ssl_redirect
+            is_closed = ingress.rejections or (insecure and not _is_challenge(rule.match))
+            rules.setdefault(rule.match, rule.closed() if is_closed else rule)
+        return Site(
+            listener=None,
+            hostname=hostname,
+            tenant=tenant,
+            rules=tuple(rules.values()),
+            plain_http=not (secrets and redirects),
+            acme=bool(secrets) and not any(secrets),
+            origins=_common_origins(hostname, ingresses),
+            idle=max(timeouts, default=None),
+        )
+
+    def _rules(
+        self, hostname: str, entries: list[_Entry], ingresses: list[_Ingress]
+    ) -> Iterator[tuple[Rule, _Ingress]]:
+        for ingress in sorted(ingresses, key=lambda each: each.manifest.source.seniority):
+            if ingress.options.app_root is not None and not ingress.rejections:
+                plugins = (ingress.options.app_root,)
+                yield Rule(ingress.manifest.source, (0, 0), _ROOT, plugins=plugins), ingress
+        inherited = []
+        if self._tenants[hostname] == DEFAULT_TENANT:
+            hostless = self._entries.get(ANY_HOSTNAME, ())
+            inherited = [entry for entry in hostless if entry.path is _DEFAULT_PATH]
+        for entry in entries + inherited:
+            for rule in _entry_rules(entry):
+                yield rule, entry.ingress
+
+
+def _entry_rules(entry: _Entry) -> Iterator[Rule]:
+    ingress = entry.ingress
+    options = ingress.options
+    cors = () if options.public_cors is None else (options.public_cors,)
+    for match, rewrite in entry.path.matches:
+        rule = Rule(ingress.manifest.source, entry.index, match)
+        if ingress.rejections:
+            yield rule
+            continue
+        if cors:
+            preflight = replace(match, method="OPTIONS")
+            yield replace(rule, match=preflight, plugins=(*cors, _PREFLIGHT))
+        login = None if options.login is None else ingress.logins[entry.hostname]
+        plugins = (*cors, *options.guards, login, *options.plugins, options.redirect or rewrite)
+        rule = replace(rule, plugins=tuple(each for each in plugins if each is not None))
+        if options.redirect is not None:
+            yield rule
+        elif entry.canary is None or entry.canary.ingress.options.canary is None:
+            yield replace(rule, targets=((entry.backend, 1),))
+        else:
+            canary = entry.canary.ingress.options.canary
+            yield from _canary_rules(rule, entry.backend, entry.canary.backend, canary)
+
+
+def _canary_rules(
+    rule: Rule, primary: Backend | int, alternative: Backend | int, canary: Canary
+) -> Iterator[Rule]:
+    """Split a rule by header, then by cookie, then by weight. Every part keeps the plugins."""
+    choices = {"always": alternative, "never": primary}
+    if canary.header is not None:
+        values = choices if canary.header_value is None else {canary.header_value: alternative}
+        for value, backend in values.items():
+            match = replace(rule.match, headers=((canary.header, value),))
+            yield replace(rule, match=match, targets=((backend, 1),))
+    if canary.cookie is not None:
+        for value, backend in choices.items():
+            match = replace(rule.match, cookies=((canary.cookie, value),))
+            yield replace(rule, match=match, targets=((backend, 1),))
+    weights = {primary: canary.total - canary.weight}
+    weights[alternative] = weights.get(alternative, 0) + canary.weight
+    targets: list[Target] = [(backend, weight) for backend, weight in weights.items() if weight]
+    yield replace(rule, targets=tuple(targets))
+
+
+def _serves(match: Match, path: str) -> bool:
+    return path == match.path or (not match.exact and path.startswith(f"{match.path.rstrip('/')}/"))
+
+
+def _is_transparent(entry: _Entry) -> bool:
+    """Return whether every request for an entry reaches its Service unchanged."""
+    options = entry.ingress.options
+    rewrites = options.redirect or any(rewrite for _, rewrite in entry.path.matches)
+    is_served = isinstance(entry.backend, Backend) and not entry.ingress.rejections
+    return is_served and not options.protected and not rewrites
+
+
+def _is_challenge(match: Match) -> bool:
+    return match.path.startswith("/.well-known/acme-challenge/")
+
+
+def _is_solver(ingress: _Ingress) -> bool:
+    """Return whether an Ingress only answers ACME challenges, so it must not change its site."""
+    return all(_is_challenge(entry.match) for entry in ingress.entries)
+
+
+def _common_origins(hostname: str, ingresses: list[_Ingress]) -> tuple[str, ...]:
+    """Return the origins that every Ingress allows, because they apply to the whole hostname."""
+    served = [each for each in ingresses if not each.rejections and not _is_solver(each)]
+    lists = [set(each.options.origins) for each in served]
+    common = set.intersection(*lists) if lists else set()
+    for ingress in served:
+        if dropped := sorted(set(ingress.options.origins) - common):
+            ingress.warnings.append(
+                f"{PREFIX}cors-allow-origin: {', '.join(dropped)} is ignored until every Ingress "
+                f"for {hostname} allows it"
+            )
+    return tuple(sorted(common))
+
+
+def _certificate(ingress: _Ingress, secret: Manifest | None, hostname: str) -> Certificate:
+    """Return the certificate in a Secret. Raises ValueError if it cannot serve the hostname."""
+    if secret is None or secret.spec.get("type") != "kubernetes.io/tls":
+        raise ValueError("it does not exist, or its type is not kubernetes.io/tls")
+    chain = secret.data.get("tls.crt", b"").decode(errors="replace")
+    key = secret.data.get("tls.key", b"").decode(errors="replace")
+    if error := _certificate_error(chain, key, hostname):
+        raise ValueError(error)
+    return Certificate(ingress.manifest.source, None, (hostname,), chain=chain, key=key)
+
+
+@lru_cache(_CHECKED_CERTIFICATES)
+def _certificate_error(chain: str, key: str, hostname: str) -> str:
+    try:
+        check_certificate(chain, key, (hostname,), None)
+    except ValueError as error:
+        return str(error)
+    return ""
+
+
+def _merged(certificates: Mapping[str, Certificate]) -> tuple[Certificate, ...]:
+    """Combine the hostnames for which one Ingress uses one certificate."""
+    groups: dict[Certificate, list[str]] = {}
+    for hostname, certificate in sorted(certificates.items()):
+        groups.setdefault(replace(certificate, hostnames=()), []).append(hostname)
+    return tuple(replace(each, hostnames=tuple(names)) for each, names in groups.items())

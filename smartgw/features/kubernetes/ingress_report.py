@@ -1,0 +1,54 @@
+"""Reports what the controller would do with Ingresses from files."""
+
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Any
+
+from smartgw.features.kubernetes.annotations import PREFIX
+from smartgw.features.kubernetes.compiler import compile_site
+from smartgw.features.kubernetes.ingress import SEPARATOR, translate_ingresses
+from smartgw.features.kubernetes.model import Policy, Source, Verdict
+from smartgw.features.kubernetes.objects import Manifest, Objects
+
+
+def report(objects: Objects) -> list[dict[str, Any]]:
+    """Return the result for each Ingress, whatever its class.
+
+    Services and Secrets that are not in `objects` are assumed to exist.
+    """
+    policy = Policy()
+    translation = translate_ingresses(objects, policy, offline=True)
+    problems = defaultdict[Source, list[Verdict]](list)
+    for verdict in translation.verdicts:
+        if not verdict.ok:
+            problems[verdict.source].append(verdict)
+    for site in translation.sites:
+        for source, verdict in compile_site(site, policy).failures.items():
+            problems[source].append(verdict)
+    ingresses = [objects.ingresses[key] for key in sorted(objects.ingresses)]
+    return [_result(ingress, problems[ingress.source]) for ingress in ingresses]
+
+
+def _result(ingress: Manifest, verdicts: list[Verdict]) -> dict[str, Any]:
+    annotations = {key: "served" for key in sorted(ingress.annotations) if key.startswith(PREFIX)}
+    problems = sorted(_problems(verdicts), key=lambda problem: problem["result"] != "rejected")
+    for problem in reversed(problems):
+        key = problem["message"].partition(": ")[0]
+        if key in ingress.annotations or key.startswith(PREFIX):
+            annotations[key] = problem["result"]
+    reason = next((verdict.reason for verdict in verdicts if verdict.type == "Accepted"), None)
+    return {
+        "namespace": ingress.source.namespace,
+        "name": ingress.source.name,
+        "result": problems[0]["result"] if problems else "served",
+        "reason": reason,
+        "annotations": annotations,
+        "problems": problems,
+    }
+
+
+def _problems(verdicts: list[Verdict]) -> Iterator[dict[str, str]]:
+    for verdict in verdicts:
+        result = "rejected" if verdict.type == "Accepted" else "warning"
+        for message in verdict.message.split(SEPARATOR):
+            yield {"result": result, "message": message}
