@@ -36,6 +36,8 @@ every gateway has the new inventory.
 HOST_ID_PATTERN: Final = rf"{ID_PATTERN}(?:\.{ID_PATTERN})?"
 """Matches the id of an enrolled host or of a container."""
 
+BACKEND_PREFIX: Final = "svc."
+"""Begins the id of an app that only the Kubernetes controller registers. No label can name one."""
 MAX_CONTAINERS: Final = 4_096
 MAX_HOSTNAMES: Final = 16
 """Maximum number of hostnames per container."""

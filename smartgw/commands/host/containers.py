@@ -3,6 +3,7 @@
 import argparse
 import asyncio
 import os
+import re
 from collections.abc import AsyncGenerator
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -64,7 +65,15 @@ def _kubernetes_source(args: argparse.Namespace) -> Source:
         namespaces = Namespaces(args.namespace or ())
     except ValueError as error:
         args.usage_error(f"--namespace: {error}")
-    return KubernetesSource(load_credentials(args.kubeconfig), node=node, namespaces=namespaces)
+    backends = None
+    if args.backends is not None:
+        found = re.fullmatch(r"([a-z0-9-]+)/([a-z0-9.-]+)", args.backends)
+        if found is None:
+            args.usage_error("--backends must be NAMESPACE/NAME, such as smartgw/smartgw-backends")
+        else:
+            backends = found[1], found[2]
+    credentials = load_credentials(args.kubeconfig)
+    return KubernetesSource(credentials, node=node, namespaces=namespaces, backends=backends)
 
 
 _SOURCES: Final = {"docker": _docker_source, "kubernetes": _kubernetes_source}
@@ -72,7 +81,7 @@ _SOURCES: Final = {"docker": _docker_source, "kubernetes": _kubernetes_source}
 
 def source_name(args: argparse.Namespace) -> str | None:
     """Return "docker" or "kubernetes", or None for a host of one app. Usage errors exit."""
-    for option in ("node", "namespace", "kubeconfig"):
+    for option in ("node", "namespace", "kubeconfig", "backends"):
         if getattr(args, option) and not args.kubernetes:
             args.usage_error(f"--{option} can only be used with --kubernetes")
     names = [name for name in _SOURCES if getattr(args, name)]

@@ -788,6 +788,13 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
         ),
     ),
     (
+        "backends",
+        "NAMESPACE/NAME",
+        str,
+        None,
+        "with --kubernetes, the ConfigMap in which `smartgw controller` lists more Services",
+    ),
+    (
         "kubeconfig",
         "FILE",
         Path,

@@ -39,11 +39,11 @@ from smartgw.routing.rules.reader import (
     MAX_WEIGHT,
 )
 from smartgw_hosts.protocol.ids import MAX_APP_ID_BYTES
+from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX
 
 Json = dict[str, Any]
 
 SITE_PREFIX: Final = "site."
-BACKEND_PREFIX: Final = "svc."
 _HTTP2_SUFFIX: Final = "_h2"
 _READABLE_LENGTH: Final = 32
 """How much of an object's name appears in the name of a route or upstream."""

@@ -12,13 +12,20 @@ from typing import Final, NamedTuple
 
 from smartgw.base.hostnames import canonical_hostname, wildcard_of
 from smartgw.base.reserved_names import Reserved, default_label
-from smartgw.features.apps.queries import app_names, get_app, is_internal_app, name_holder
+from smartgw.features.apps.queries import (
+    app_names,
+    app_tenant,
+    get_app,
+    is_internal_app,
+    name_holder,
+    wildcard_holder,
+)
 from smartgw.features.apps.records import APPS, App, app_key
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.labels.records import LABELED_HOSTNAMES, LabeledHostname, hostname_key
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused
-from smartgw_hosts.tunnel.inventory import ContainerEntry, ContainerProblem
+from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX, ContainerEntry, ContainerProblem
 
 MAX_HOSTNAMES_PER_TOKEN: Final = 1_000
 MAX_APPS_PER_TOKEN: Final = 2_000
@@ -135,6 +142,8 @@ def _plan_agent(
     apps: dict[str, str] = {}
     hostnames: dict[tuple[str, str], str] = {}
     for container in agent.containers:
+        if container.app.startswith(BACKEND_PREFIX):
+            continue  # registering a backend here would make it public and pin it to this cluster
         apps.setdefault(container.app, container.source)
         for name in container.hostnames:
             hostnames.setdefault((name, container.app), container.source)
@@ -235,6 +244,9 @@ def _holder_error(hostname: str, app_id: str, state: ConfigState) -> str:
     for name in (hostname, wildcard_of(hostname)):
         if name_holder(state, name) not in (None, app_id):
             return f"{name} belongs to another app; remove it there, or choose another hostname"
+    holder = wildcard_holder(state, hostname, listener=None)
+    if holder is not None and holder.effective_tenant != app_tenant(state, app_id):
+        return f"{hostname} is below another tenant's wildcard; choose another hostname"
     return ""
 
 

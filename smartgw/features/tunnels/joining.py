@@ -316,6 +316,8 @@ def app_url(app_id: str, desired: ConfigState | None, settings: Settings) -> str
         return ""
     app = None if desired is None else get_app(desired, app_id)
     hostnames: Sequence[str] = ()
+    if app is not None and app.listener is not None:
+        return ""
     if desired is not None and app is not None:
         label, hostnames = app_names(desired, app)
     else:

@@ -6,6 +6,11 @@ from typing import Any
 import pytest
 
 from smartgw.base.hostnames import is_hostname
+from smartgw_hosts.containers.kubernetes.backends import (
+    backend_services,
+    parse_backends,
+    parse_ports,
+)
 from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
 from smartgw_hosts.containers.kubernetes.services import (
     HANDOFF_SECONDS,
@@ -198,3 +203,38 @@ def test_a_reserved_hostname_is_dropped_in_other_namespaces() -> None:
 def test_invalid_or_overlapping_grants_are_rejected(grants: list[str]) -> None:
     with pytest.raises(ValueError, match=r"overlaps|must be a namespace"):
         Namespaces(grants)
+
+
+def backend_containers(lines: str, **spec: Any) -> list[tuple[str, int, bool]]:
+    """Return the app, port and protocol of each container, for a Service that is also labeled."""
+    backends = parse_backends({"metadata": {"name": "list"}, "data": {"backends": lines}})
+    ports = parse_ports({"metadata": {"uid": "1"}, "spec": {"ports": [HTTP, METRICS], **spec}})
+    listed = backend_services(backends, {("prod", "api"): ports} if ports else {})
+    inventory = PodSelector("n1").select([service(), *listed], [endpoint_slice(pod("a"))], now=0)
+    labeled, *containers = inventory.containers
+    assert labeled.app == "api--prod"
+    assert len({container.name for container in inventory.containers}) == len(containers) + 1
+    return [(container.app, container.address[1], container.http2) for container in containers]
+
+
+def test_each_listed_port_is_an_app_and_other_lines_are_skipped() -> None:
+    lines = "other/api:80\nprod/api:80\nprod/api:81\n../x\n\nprod/api:9090 http2\nprod/api:9090\n"
+    assert backend_containers(lines) == [
+        ("svc.prod.api.80", 8080, False),
+        ("svc.prod.api.9090", 9091, True),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("spec", "expected"),
+    [
+        ({"ports": [HTTP | {"appProtocol": "kubernetes.io/h2c"}]}, [True]),
+        ({"ports": [HTTP | {"appProtocol": "https"}]}, []),
+        ({"ports": [HTTP | {"protocol": "UDP"}]}, []),
+        ({"type": "ExternalName"}, []),
+    ],
+)
+def test_a_listed_port_is_served_only_with_a_protocol_that_the_agent_speaks(
+    spec: dict[str, Any], expected: list[bool]
+) -> None:
+    assert [http2 for _, _, http2 in backend_containers("prod/api:80", **spec)] == expected

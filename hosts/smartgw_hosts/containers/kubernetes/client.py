@@ -50,6 +50,7 @@ class Resource:
 
 SERVICES: Final = Resource("v1", "Service", "services")
 ENDPOINT_SLICES: Final = Resource("discovery.k8s.io/v1", "EndpointSlice", "endpointslices")
+CONFIG_MAPS: Final = Resource("v1", "ConfigMap", "configmaps")
 EVENTS: Final = Resource("v1", "Event", "events")
 
 

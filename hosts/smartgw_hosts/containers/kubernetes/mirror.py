@@ -22,7 +22,7 @@ _MAX_DELAY: Final = 8.0
 
 
 class Mirror(Generic[T]):
-    """Lists and watches a resource in all namespaces, and lists it again after any failure.
+    """Lists and watches a resource, and lists it again after any failure.
 
     Each list replaces the whole set, because a watch does not report what was deleted while it was
     disconnected. While the API server is unavailable, the last known objects remain.
@@ -31,6 +31,7 @@ class Mirror(Generic[T]):
         parse: reduces an object to what the caller needs, or returns None to leave it out.
         on_change: called after the first list, and whenever `objects` has changed.
         query: a `labelSelector` or `fieldSelector`.
+        namespace: the only namespace to watch, or empty for all.
         optional: whether a resource that the server does not know counts as having no objects.
 
     Attributes:
@@ -46,6 +47,7 @@ class Mirror(Generic[T]):
         parse: Callable[[Object], T | None],
         on_change: Callable[[], None],
         query: Mapping[str, str] | None = None,
+        namespace: str = "",
         optional: bool = False,
     ) -> None:
         self.objects: dict[Key, T] = {}
@@ -55,6 +57,7 @@ class Mirror(Generic[T]):
         self._parse = parse
         self._on_change = on_change
         self._query = query or {}
+        self._namespace = namespace
         self._optional = optional
         self._version = ""
         self._log = RateLimitedLogger(60, logger)
@@ -85,7 +88,7 @@ class Mirror(Generic[T]):
 
     async def _list(self, client: Client) -> None:
         objects = {}
-        async for page in client.pages(self._resource.path(), self._query):
+        async for page in client.pages(self._resource.path(self._namespace), self._query):
             self._version = page["metadata"]["resourceVersion"]
             for item in page["items"] or ():
                 if (value := self._parse(item)) is not None:
@@ -99,7 +102,9 @@ class Mirror(Generic[T]):
             self._on_change()
 
     async def _watch(self, client: Client) -> None:
-        changes = client.watch(self._resource.path(), self._query, version=self._version)
+        changes = client.watch(
+            self._resource.path(self._namespace), self._query, version=self._version
+        )
         async with contextlib.aclosing(changes):
             async for change, item in changes:
                 self._version = item["metadata"]["resourceVersion"]
@@ -118,7 +123,8 @@ class Mirror(Generic[T]):
     def _describe(self, error: ApiError) -> str:
         plural = self._resource.plural
         if error.status == HTTPStatus.FORBIDDEN:
-            advice = f"grant this account list and watch on {plural} with a ClusterRole"
+            role = f"a Role in namespace {self._namespace}" if self._namespace else "a ClusterRole"
+            advice = f"grant this account list and watch on {plural} with {role}"
         elif error.status == HTTPStatus.UNAUTHORIZED:
             advice = "check that the token or client certificate is still valid"
         else:

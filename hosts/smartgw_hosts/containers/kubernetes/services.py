@@ -1,4 +1,4 @@
-"""Decides which pods of labeled Services this node serves."""
+"""Decides which pods of which Services this node serves."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -16,18 +16,19 @@ HANDOFF_SECONDS: Final = 2.0
 another node, whose agent needs a moment to check it and report it to the gateways.
 """
 
-_HTTP2_PROTOCOLS: Final = ("kubernetes.io/h2c", "h2c", "http2", "grpc")
+HTTP2_PROTOCOLS: Final = ("kubernetes.io/h2c", "h2c", "http2", "grpc")
 _TLS_PROTOCOLS: Final = ("kubernetes.io/wss", "wss", "https", "grpcs", "tls")
 
 
 @dataclass(frozen=True, slots=True)
 class Service:
-    """A Service with `smartgw.*` labels.
+    """A Service with `smartgw.*` labels, or one port of a Service that the controller listed.
 
     Attributes:
         labels: the labels with the final app id, or None if the Service cannot be served.
         port_name: the name of the chosen port, which identifies it in EndpointSlices.
         family: the preferred address type, because a dual-stack pod is listed once for each.
+        backend_port: the number of the listed port, or None for a labeled Service.
     """
 
     namespace: str
@@ -37,6 +38,7 @@ class Service:
     port_name: str = ""
     family: str = "IPv4"
     problems: tuple[str, ...] = ()
+    backend_port: int | None = None
 
     @property
     def source(self) -> str:
@@ -81,12 +83,12 @@ def parse_service(item: Mapping[str, Any], namespaces: Namespaces) -> Service | 
     hostnames = tuple(
         name for name in labels.hostnames if namespaces.allows_hostname(service.namespace, name)
     )
-    http2 = _protocol(port) in _HTTP2_PROTOCOLS if labels.http2 is None else labels.http2
+    http2 = app_protocol(port) in HTTP2_PROTOCOLS if labels.http2 is None else labels.http2
     return replace(
         service,
         labels=replace(labels, app=app, hostnames=hostnames, http2=http2),
         port_name=port.get("name", ""),
-        family=(spec.get("ipFamilies") or ["IPv4"])[0],
+        family=address_family(spec),
         problems=tuple(
             f"hostname {name} is reserved for another namespace; remove it from smartgw.hostnames"
             for name in labels.hostnames
@@ -113,9 +115,7 @@ def _choose_port(spec: Mapping[str, Any], wanted: int | str | None) -> Mapping[s
         raise LabelError(
             "an ExternalName Service has no pods; put the external address in an app's `urls`"
         )
-    ports: list[Mapping[str, Any]] = [
-        port for port in spec.get("ports") or () if port.get("protocol", "TCP") == "TCP"
-    ]
+    ports = tcp_ports(spec)
     if not ports:
         raise LabelError("the Service has no TCP port; add one to spec.ports")
     matches = ports
@@ -129,7 +129,7 @@ def _choose_port(spec: Mapping[str, Any], wanted: int | str | None) -> Mapping[s
     (port,) = matches
     if expects_tls(port):
         raise LabelError(
-            f"port {port['port']} has appProtocol {_protocol(port)}, but the agent connects to "
+            f"port {port['port']} has appProtocol {app_protocol(port)}, but the agent connects to "
             "pods without TLS; set smartgw.port to a plain HTTP port"
         )
     return port
@@ -137,10 +137,21 @@ def _choose_port(spec: Mapping[str, Any], wanted: int | str | None) -> Mapping[s
 
 def expects_tls(port: Mapping[str, Any]) -> bool:
     """Return whether the `appProtocol` of a Service's port requires TLS."""
-    return _protocol(port) in _TLS_PROTOCOLS
+    return app_protocol(port) in _TLS_PROTOCOLS
 
 
-def _protocol(port: Mapping[str, Any]) -> str:
+def tcp_ports(spec: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """Return the TCP ports in a Service's `spec`."""
+    return [port for port in spec.get("ports") or () if port.get("protocol", "TCP") == "TCP"]
+
+
+def address_family(spec: Mapping[str, Any]) -> str:
+    """Return the preferred address type in a Service's `spec`."""
+    return str((spec.get("ipFamilies") or ["IPv4"])[0])
+
+
+def app_protocol(port: Mapping[str, Any]) -> str:
+    """Return a Service port's `appProtocol` in lowercase, or "" if it has none."""
     return str(port.get("appProtocol", "")).lower()
 
 
@@ -237,14 +248,17 @@ class PodSelector:
         containers = tuple(filter(None, chain.from_iterable(zip_longest(*by_namespace.values()))))
         self._ready_since = ready_since
         self._served = {container.name for container in containers}
-        return Inventory(containers=containers, problems=tuple(problems))
+        return Inventory(containers=containers, problems=tuple(dict.fromkeys(problems)))
 
 
 def _pods(service: Service, slices: Sequence[EndpointSlice]) -> dict[str, tuple[Endpoint, int]]:
     """Return each pod once with its port, by container name. A pod can be in several slices."""
     pods = {}
+    suffix = f"/{service.namespace}/{service.name}"
+    if service.backend_port is not None:
+        suffix += f":{service.backend_port}"
     for part in sorted(slices, key=lambda part: part.family == service.family):
         if port := part.ports.get(service.port_name):
             for endpoint in part.endpoints:
-                pods[f"{endpoint.pod}/{service.namespace}/{service.name}"] = endpoint, port
+                pods[endpoint.pod + suffix] = endpoint, port
     return pods

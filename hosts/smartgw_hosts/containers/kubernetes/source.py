@@ -6,11 +6,30 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from smartgw_hosts.containers.kubernetes.client import ENDPOINT_SLICES, SERVICES, ApiError, Client
+from smartgw_hosts.containers.kubernetes.backends import (
+    Backends,
+    ServicePorts,
+    backend_services,
+    parse_backends,
+    parse_ports,
+)
+from smartgw_hosts.containers.kubernetes.client import (
+    CONFIG_MAPS,
+    ENDPOINT_SLICES,
+    SERVICES,
+    ApiError,
+    Client,
+    Object,
+)
 from smartgw_hosts.containers.kubernetes.credentials import Credentials
-from smartgw_hosts.containers.kubernetes.mirror import Mirror
+from smartgw_hosts.containers.kubernetes.mirror import Key, Mirror
 from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
-from smartgw_hosts.containers.kubernetes.services import PodSelector, parse_service, parse_slice
+from smartgw_hosts.containers.kubernetes.services import (
+    PodSelector,
+    Service,
+    parse_service,
+    parse_slice,
+)
 from smartgw_hosts.containers.model import Inventory, LabelProblem
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import wait_at_most
@@ -26,17 +45,35 @@ _EVENT_REPEAT_SECONDS: Final = 900.0
 
 
 class KubernetesSource:
-    """Finds the ready pods of labeled Services on one node, and reports problems as Events."""
+    """Finds the ready pods of labeled Services on one node, and reports problems as Events.
 
-    def __init__(self, credentials: Credentials, *, node: str, namespaces: Namespaces) -> None:
+    `backends` is the namespace and name of the controller's ConfigMap, which lists more Services.
+    """
+
+    def __init__(
+        self,
+        credentials: Credentials,
+        *,
+        node: str,
+        namespaces: Namespaces,
+        backends: Key | None = None,
+    ) -> None:
+        self._namespaces = namespaces
         self._credentials = credentials
         self._node = node
         self._objects_changed = asyncio.Event()
         self._problems_changed = asyncio.Event()
+        self._backends: Mirror[Backends] | None = None
+        if backends is not None:
+            self._backends = Mirror(
+                CONFIG_MAPS,
+                parse=parse_backends,
+                on_change=self._objects_changed.set,
+                query={"fieldSelector": f"metadata.name={backends[1]}"},
+                namespace=backends[0],
+            )
         self._services = Mirror(
-            SERVICES,
-            parse=lambda item: parse_service(item, namespaces),
-            on_change=self._objects_changed.set,
+            SERVICES, parse=self._parse_service, on_change=self._objects_changed.set
         )
         self._slices = Mirror(
             ENDPOINT_SLICES, parse=parse_slice, on_change=self._objects_changed.set
@@ -51,6 +88,8 @@ class KubernetesSource:
         async with Client(self._credentials) as client, asyncio.TaskGroup() as tasks:
             tasks.create_task(self._services.run(client))
             tasks.create_task(self._slices.run(client))
+            if self._backends is not None:
+                tasks.create_task(self._backends.run(client))
             tasks.create_task(self._publish_changes(publish))
             tasks.create_task(self._record_events(client))
 
@@ -59,17 +98,33 @@ class KubernetesSource:
         self._rejected = problems
         self._problems_changed.set()
 
+    def _parse_service(self, item: Object) -> tuple[Service | None, ServicePorts | None] | None:
+        labeled = parse_service(item, self._namespaces)
+        ports = None if self._backends is None else parse_ports(item)
+        return (labeled, ports) if labeled or ports else None
+
+    def _wanted_services(self) -> list[Service]:
+        """Return the labeled Services and the ports that the controller lists."""
+        objects = self._services.objects
+        services = [labeled for labeled, _ in objects.values() if labeled]
+        for backends in self._backends.objects.values() if self._backends else ():
+            ports = {key: ports for key, (_, ports) in objects.items() if ports}
+            services += backend_services(backends, ports)
+        return services
+
     async def _publish_changes(self, publish: Callable[[Inventory], None]) -> None:
         selector = PodSelector(self._node)
         while True:
             timeout = _HANDOFF_POLL_SECONDS if selector.handing_off else None
             await wait_at_most(self._objects_changed, timeout)
             self._objects_changed.clear()
-            if not (self._services.listed and self._slices.listed):
+            # A partial inventory would remove the pods that the previous agent still serves.
+            mirrors = (self._services, self._slices, self._backends)
+            if not all(mirror.listed for mirror in mirrors if mirror):
                 continue
             started = time.monotonic()
             inventory = selector.select(
-                self._services.objects.values(), self._slices.objects.values(), now=started
+                self._wanted_services(), self._slices.objects.values(), now=started
             )
             if inventory != self._inventory:
                 self._inventory = inventory
@@ -84,7 +139,7 @@ class KubernetesSource:
         while True:
             await wait_at_most(self._problems_changed, _EVENT_RETRY_SECONDS)
             self._problems_changed.clear()
-            services = {service.source: service for service in self._services.objects.values()}
+            services = {service.source: service for service in self._wanted_services()}
             own_problems = self._inventory.problems if self._inventory else ()
             warnings = {
                 (service.uid, problem.message): service

@@ -66,6 +66,18 @@ def test_an_app_is_registered_only_if_a_record_is_needed() -> None:
     assert not plan_for(state_of(App("shop")), "www.shop.test", policy=with_peers).to_register
 
 
+def test_a_backend_of_the_kubernetes_controller_is_never_registered() -> None:
+    with_peers = replace(POLICY, peers={"west"})
+    assert plan_for(state_of(), app="svc.prod.api.80", policy=with_peers) == Plan()
+
+
+def test_a_hostname_below_another_tenants_wildcard_is_reported() -> None:
+    site = App("site", hostnames=("*.shop.test",), tenant="acme")
+    assert "another tenant's wildcard" in only_problem(plan_for(state_of(site), "a.b.shop.test"))
+    assert plan_for(state_of(site, App("shop", tenant="acme")), "a.b.shop.test").to_claim
+    assert plan_for(state_of(replace(site, tenant=None)), "a.b.shop.test").to_claim
+
+
 @pytest.mark.parametrize("app", ["api", "verify", "taken"])
 def test_an_app_whose_subdomain_is_taken_is_reported(app: str) -> None:
     plan = plan_for(state_of(App("other", label="taken")), "www.shop.test", app=app)
