@@ -34,6 +34,7 @@ FEATURES = (
     "smartgw.features.remote.feature.RemoteFeature",
     "smartgw.features.moves.feature.MovesFeature",
     "smartgw.features.certificates.feature.CertificatesFeature",
+    "smartgw.features.listeners.feature.ListenersFeature",
     "smartgw.features.rollouts.feature.RolloutsFeature",
     "smartgw.features.changes.feature.ChangesFeature",
     "smartgw.features.probes.feature.ProbesFeature",

@@ -202,6 +202,7 @@ def _summary(settings: "Settings", hosts: int) -> Iterator[str]:
         *(f"https {address}" for address in listen.https),
         *(f"edge {address}" for address in listen.edge),
         *(f"private {address}" for address in listen.private),
+        *([f"pool {listen.pool}"] if listen.pool else []),
         *([f"peers {listen.peers}"] if listen.peers else []),
         *(f"dns {address}" for address in settings.section(DnsConfig).listen),
         f"internal {listen.internal}",

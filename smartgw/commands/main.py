@@ -174,6 +174,14 @@ COMMANDS = {
         Group.OTHER,
         "Manage the tokens that let hosts and gateways join",
     ),
+    "listeners": Entry(
+        "smartgw.features.listeners.cli:LISTENERS", Group.OTHER, "Assign ports to named listeners"
+    ),
+    "supplied-certs": Entry(
+        "smartgw.features.listeners.cli:SUPPLIED_CERTS",
+        Group.OTHER,
+        "Manage certificates that you renew yourself",
+    ),
     "gateways": Entry(
         "smartgw.features.remote.cli", Group.OTHER, "Show whether each gateway is up to date"
     ),

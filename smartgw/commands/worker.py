@@ -14,6 +14,7 @@ LISTENERS = {
     "links": "listener for peer connections",
     "edge": "listener for an edge proxy",
     "trusted": "private listener",
+    "pool": "spare port for named listeners",
 }
 
 

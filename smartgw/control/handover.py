@@ -32,7 +32,8 @@ if TYPE_CHECKING:
 
 _LENGTH_PREFIX = struct.Struct("!I")
 _MAX_BYTES = 16 << 20
-_MAX_SOCKETS = 64
+_MAX_SOCKETS = 253
+"""The most descriptors that Linux passes in one message (SCM_MAX_FD)."""
 _TIMEOUT = 5.0
 _SYNC = b"sync"
 _TAKE = b"take"

@@ -48,6 +48,7 @@ DOES_IO = _patterns("""
         redundancy rotation tokens_api
     smartgw.features.kubernetes: admin_client applier controller lease listener_records release
         reporter watch
+    smartgw.features.listeners: certificates
     smartgw.features.probes: addresses client
     smartgw.features.remote: authentication client source
     smartgw.features.tenants: admission

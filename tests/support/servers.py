@@ -69,6 +69,17 @@ def free_port() -> int:
     raise AssertionError("unreachable: the port sequence is infinite")
 
 
+def free_port_range(count: int) -> range:
+    """Return consecutive ports from `free_port`."""
+    first = last = free_port()
+    while last - first + 1 < count:
+        port = free_port()
+        if port != last + 1:
+            first = port
+        last = port
+    return range(first, last + 1)
+
+
 def poll_interval(started_at: float) -> float:
     """Return the delay before the next poll. It grows over time to limit load on the server."""
     return min(max(0.01, (time.monotonic() - started_at) / 10), 0.1)

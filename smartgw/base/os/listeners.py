@@ -12,6 +12,7 @@ from smartgw_hosts.protocol.addresses import format_authority
 _FIRST_FD = 3  # SD_LISTEN_FDS_START
 HTTP, HTTPS, LINKS, EDGE = "http", "https", "links", "edge"
 TRUSTED, INTERNAL = "trusted", "internal"
+POOL = "pool"
 DNS_UDP, DNS_TCP = "dns-udp", "dns-tcp"
 
 UNSENT_BYTES = 131_072
@@ -34,6 +35,11 @@ class ListeningSocket:
     address: str
     socket: socket.socket
 
+    @property
+    def port(self) -> int:
+        """The port of `address`."""
+        return int(self.address.rpartition(":")[2])
+
     def close(self) -> None:
         """Close the socket in this process. Other processes can still use it."""
         self.socket.close()
@@ -50,6 +56,7 @@ class Listeners:
     dns: tuple[ListeningSocket, ...] = ()
     edge: tuple[ListeningSocket, ...] = ()
     trusted: tuple[ListeningSocket, ...] = ()
+    pool: tuple[ListeningSocket, ...] = ()
 
     @property
     def all(self) -> tuple[ListeningSocket, ...]:
@@ -58,7 +65,12 @@ class Listeners:
     @property
     def public(self) -> tuple[ListeningSocket, ...]:
         """The sockets for clients and for peers."""
-        return (*self.http, *self.https, *self.links, *self.edge, *self.trusted)
+        return (*self.http, *self.https, *self.links, *self.edge, *self.trusted, *self.pool)
+
+    @property
+    def pool_ports(self) -> list[int]:
+        """The sorted ports that can be assigned to named listeners."""
+        return sorted({listener.port for listener in self.pool})
 
     def close(self) -> None:
         """Close the sockets in this process. Other processes can still use them."""
@@ -69,7 +81,7 @@ class Listeners:
 def activated_sockets(env: MutableMapping[str, str], pid: int) -> list[ListeningSocket]:
     """Return the sockets from systemd (sd_listen_fds(3)), and remove their environment variables.
 
-    Sockets are named `internal`, `links`, `edge`, `trusted`, `https` or `http`
+    Sockets are named `internal`, `links`, `edge`, `trusted`, `pool`, `https` or `http`
     (FileDescriptorName=). Any other name means http.
 
     Raises:
@@ -90,7 +102,7 @@ def activated_sockets(env: MutableMapping[str, str], pid: int) -> list[Listening
             )
         sock.setblocking(False)
         name = names[index] if index < len(names) else HTTP
-        name = name if name in (INTERNAL, LINKS, EDGE, TRUSTED, HTTPS) else HTTP
+        name = name if name in (INTERNAL, LINKS, EDGE, TRUSTED, POOL, HTTPS) else HTTP
         sockets.append(ListeningSocket(name, address_of(sock), sock))
     return sockets
 
@@ -117,6 +129,7 @@ def acquire(
         LINKS: () if settings.listen.peers is None else (settings.listen.peers,),
         EDGE: settings.listen.edge,
         TRUSTED: settings.listen.private,
+        POOL: settings.listen.pool_addresses,
         INTERNAL: (settings.listen.internal,),
     }
     unused = {(listener.name, listener.address): listener for listener in inherited}
@@ -150,6 +163,7 @@ def acquire(
         dns=tuple(dns),
         edge=edge,
         trusted=trusted,
+        pool=tuple(by_name[POOL]),
     )
     for listener in acquired.public:
         # Accepted connections inherit this option. Without it, the kernel buffers megabytes for a

@@ -43,12 +43,14 @@ from smartgw.base.settings.values import (
     NatsServer,
     NeedsRestart,
     Networks,
+    PortRange,
     Seconds,
     Section,
     SocketPath,
     Text,
     ValidatorUrl,
     Wait,
+    expand_port_range,
     is_keys_url,
     readable_hint,
     refuse,
@@ -126,7 +128,14 @@ class ListenConfig(Section):
             "expose it only to a private network."
         ),
     )
-
+    pool: PortRange | None = Field(
+        default=None,
+        examples=["0.0.0.0:10000-10031"],
+        description=(
+            "A range of up to 200 spare ports, which `smartgw listeners` assigns to named "
+            "listeners without a restart. Use the same range on all gateways of a cluster."
+        ),
+    )
     proxy_protocol: bool = Field(
         default=False,
         description=(
@@ -135,14 +144,23 @@ class ListenConfig(Section):
         ),
     )
 
-    @field_validator("https", "peers", "edge", "private", "internal")
+    @property
+    def pool_addresses(self) -> tuple[str, ...]:
+        """The `host:port` of each port in `pool`."""
+        return () if self.pool is None else expand_port_range(self.pool)
+
+    @field_validator("https", "peers", "edge", "private", "internal", "pool")
     @classmethod
     def _check_address_conflicts(cls, value: Addresses, info: ValidationInfo) -> Addresses:
         suggested_ports = {"https": "443", "peers": "8443", "edge": "8081", "private": "8082"}
         suggested_port = suggested_ports.get(info.field_name or "", "9080")
-        for address in _as_tuple(value):
+        addresses = _as_tuple(value)
+        if info.field_name == "pool" and addresses:
+            addresses = expand_port_range(addresses[0])
+            suggested_port = "10000-10031"
+        for address in addresses:
             host, port = split_host_port(address)
-            for name in ("http", "https", "peers", "edge", "private"):
+            for name in ("http", "https", "peers", "edge", "private", "internal"):
                 for other in _as_tuple(info.data.get(name)):
                     other_host, other_port = split_host_port(other)
                     if port == other_port != 0 and (
@@ -1456,6 +1474,18 @@ class Settings(Section):
             refuse(
                 'is "registered", which requires state.bucket',
                 'write bucket = "smartgw" under [state], or apps = "announced"',
+            )
+        return value
+
+    @field_validator("state")
+    @classmethod
+    def _check_pool_has_state(cls, value: StateConfig, info: ValidationInfo) -> StateConfig:
+        listen = info.data.get("listen")
+        if listen and listen.pool is not None and value.sources:
+            refuse(
+                "cannot be combined with listen.pool: a remote gateway has no named listeners",
+                "remove listen.pool",
+                "sources",
             )
         return value
 

@@ -147,6 +147,10 @@ def _dns_name(value: str) -> str:
     return value
 
 
+MAX_POOL_PORTS = 200
+"""A handover passes all sockets in one message, which holds 253."""
+
+
 def split_host_port(text: str) -> tuple[str, int]:
     """Split `host:port` or `[v6]:port`. The host has no brackets. Raises ValueError."""
     match = re.fullmatch(r"(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9.-]+)):([0-9]{1,5})", text)
@@ -165,6 +169,25 @@ def _host_port(value: str) -> str:
             f"{shown(value)} is not host:port",
             'write "0.0.0.0:8080", or "[::]:8080" for IPv6, with a port up to 65535',
         )
+    return value
+
+
+def expand_port_range(text: str) -> tuple[str, ...]:
+    """Return one `host:port` for each port of `host:first-last`. Raises ValueError."""
+    match = re.fullmatch(r"(.+):([0-9]{1,5})-([0-9]{1,5})", text)
+    if match is None or not 0 < int(match[2]) <= int(match[3]):
+        raise ValueError(f"{text!r} is not host:first-last")
+    split_host_port(f"{match[1]}:{match[3]}")
+    return tuple(f"{match[1]}:{port}" for port in range(int(match[2]), int(match[3]) + 1))
+
+
+def _port_range(value: str) -> str:
+    try:
+        count = len(expand_port_range(value))
+    except ValueError:
+        refuse(f"{shown(value)} is not a range of ports", 'write "0.0.0.0:10000-10031"')
+    if count > MAX_POOL_PORTS:
+        refuse(f"{shown(value)} has {count} ports", f"use at most {MAX_POOL_PORTS}")
     return value
 
 
@@ -344,6 +367,7 @@ Id = Annotated[str, AfterValidator(_id)]
 ClusterId = Annotated[Id, AfterValidator(check_cluster_id)]
 DnsName = Annotated[str, AfterValidator(_dns_name)]
 HostPort = Annotated[str, AfterValidator(_host_port)]
+PortRange = Annotated[str, AfterValidator(_port_range)]
 AddressPort = Annotated[HostPort, AfterValidator(_address)]
 Network = Annotated[IPv4Network | IPv6Network, BeforeValidator(_network)]
 Networks = Annotated[tuple[Network, ...], AfterValidator(unique)]

@@ -24,6 +24,7 @@ from smartgw.base.secrets import SECRETS, Secret
 from smartgw.cli.errors import CommandError
 from smartgw.features.certificates.data import records as certificate_records
 from smartgw.features.dns.records import HEADS, ZoneHead
+from smartgw.features.listeners.records import SUPPLIED_CERTIFICATES, SuppliedCertificate
 from smartgw.state import jetstream
 from smartgw.state import kinds as records
 from smartgw.state.buckets import DURABLE_BUCKETS, BucketKind
@@ -36,7 +37,7 @@ _KEY: Final = re.compile(r"[^\x00-\x20\x7f.*>]+(\.[^\x00-\x20\x7f.*>]+)*")
 """Matches valid keys. Keys become part of NATS subjects, so spaces and wildcards are rejected."""
 _MAX_TIMESTAMP: Final = 1e10
 _KINDS: Final = {kind.label: kind for kind in DURABLE_BUCKETS}
-_ENCRYPTED_KINDS: Final = (SECRETS, HEADS)
+_ENCRYPTED_KINDS: Final = (SECRETS, HEADS, SUPPLIED_CERTIFICATES.prefix)
 
 Records = Mapping[str, KeyValueEntry]
 
@@ -79,7 +80,7 @@ def _encrypted_values(kind: BucketKind, entry: KeyValueEntry) -> Iterator[str]:
             yield str(certificate_records.decode(entry.value or b"").get("key", ""))
         elif kind is BucketKind.STATE and records.kind_of(entry.key) in _ENCRYPTED_KINDS:
             record = records.decode(entry.key, entry.value or b"")
-            if isinstance(record, Secret):
+            if isinstance(record, Secret | SuppliedCertificate):
                 yield record.sealed
             elif isinstance(record, ZoneHead) and record.signing is not None:
                 yield from (key.sealed for key in record.signing.keys)

@@ -47,7 +47,7 @@ def run(args: argparse.Namespace) -> int:
             api.post(f"{path}/renew")
             text = f"Renewal requested. To check its progress, run: smartgw certs show {args.name}"
         else:
-            files = {"certificate": _read_pem(args.certificate), "key": _read_pem(args.key)}
+            files = {"certificate": read_pem(args.certificate), "key": read_pem(args.key)}
             api.put(path, files)
             text = (
                 f"Uploaded the certificate for {args.name}. All gateways will serve it within "
@@ -108,7 +108,7 @@ def root_path(name: str) -> str:
     return f"{_PATH}?root_of={segment(name)}"
 
 
-def _read_pem(path: Path) -> str:
+def read_pem(path: Path) -> str:
     try:
         return path.read_text(encoding="ascii")
     except (OSError, ValueError) as error:

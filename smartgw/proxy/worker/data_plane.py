@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from smartgw.base.identity import load_cluster_identity
 from smartgw.base.os import memory
-from smartgw.base.os.listeners import EDGE, HTTP, HTTPS, LINKS, TRUSTED, ListeningSocket
+from smartgw.base.os.listeners import EDGE, HTTP, HTTPS, LINKS, POOL, TRUSTED, ListeningSocket
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.counters import Counters
 from smartgw.base.telemetry.problem import Finding
@@ -71,6 +71,22 @@ class ClientListeners:
         self._sockets = sockets
         self._limits = proxy.limits
         self._protocols: dict[str, ProtocolFactory] = {HTTP: Http1Downstream}
+        self._pool_protocol: Callable[[int], asyncio.Protocol] | None = None
+
+    @property
+    def has_pool(self) -> bool:
+        """Whether this process has sockets for named listeners."""
+        return bool(self._sockets_named(POOL))
+
+    def serve_pool(self, protocol: Callable[[int], asyncio.Protocol]) -> None:
+        """Set the function that creates a protocol, given a pool port. Call it before `accept`."""
+        self._pool_protocol = protocol
+
+    def new_protocol(self, scheme: bytes, protocol: ProtocolFactory) -> asyncio.Protocol:
+        """Return the protocol for a new client, behind a PROXY header if one is required."""
+        if self._settings.listen.proxy_protocol:
+            return ProxyPreface(self.server, scheme, protocol)
+        return protocol(self.server, scheme, None, False)
 
     def serve_https(self, protocol: ProtocolFactory, certificates: "ServerCertificates") -> None:
         """Accept connections on the HTTPS sockets with a protocol. Call it before `accept`."""
@@ -90,7 +106,11 @@ class ClientListeners:
         # Otherwise the first requests would be counted locally while Redis is being connected.
         await self._limits.wait_for_first_connect()
         for name, protocol in self._protocols.items():
-            await server.listen(self._sockets_named(name), self._factory(name.encode(), protocol))
+            factory = partial(self.new_protocol, name.encode(), protocol)
+            await server.listen(self._sockets_named(name), factory)
+        for pooled in self._sockets:
+            if pooled.name == POOL and self._pool_protocol is not None:
+                await server.listen([pooled.socket], partial(self._pool_protocol, pooled.port))
         await server.listen(self._sockets_named(EDGE), self._edge_protocol)
         await server.listen(self._sockets_named(TRUSTED), self._private_protocol)
         peer_sockets = self._sockets_named(LINKS)
@@ -120,12 +140,6 @@ class ClientListeners:
 
     def _sockets_named(self, name: str) -> list[socket.socket]:
         return [listener.socket for listener in self._sockets if listener.name == name]
-
-    def _factory(self, scheme: bytes, protocol: ProtocolFactory) -> Callable[[], asyncio.Protocol]:
-        server = self.server
-        if self._settings.listen.proxy_protocol:
-            return lambda: ProxyPreface(server, scheme, protocol)
-        return lambda: protocol(server, scheme, None, False)
 
     def _edge_protocol(self) -> asyncio.Protocol:
         """Return the protocol for a connection from the operator's edge proxy."""

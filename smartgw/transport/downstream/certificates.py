@@ -12,6 +12,7 @@ import contextlib
 import ctypes
 import os
 import ssl
+import sys
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
@@ -141,14 +142,18 @@ class ServerCertificates:
     """
 
     def __init__(
-        self, base_domain: str, is_served: Callable[[str], bool], protocols: Sequence[str]
+        self,
+        base_domain: str,
+        is_served: Callable[[str], bool],
+        protocols: Sequence[str],
+        index: CertificateIndex | None = None,
     ) -> None:
         self.base_domain = base_domain
         self.from_files: Sequence[Certificate] = ()
         """The certificates from the operator's files. The sequence is replaced, never mutated."""
         self._is_served = is_served
         self._protocols = list(protocols)
-        self._index = CertificateIndex()
+        self._index = index or CertificateIndex()
         self._contexts: OrderedDict[tuple[Certificate, int], ssl.SSLContext] = OrderedDict()
         self._initial_contexts = {group: self._initial_context(group) for group in GROUPS}
 
@@ -245,6 +250,19 @@ class ServerCertificates:
         context.num_tickets = 0
         restrict_key_exchange(context, group)
         return context
+
+
+def silence_invalid_names() -> None:
+    """Suppress the traceback that `ssl` prints for each SNI name with non-ASCII characters.
+
+    The client still receives a TLS alert.
+    """
+
+    def hook(unraisable: "sys.UnraisableHookArgs") -> None:
+        if not isinstance(unraisable.exc_value, UnicodeDecodeError):
+            sys.__unraisablehook__(unraisable)
+
+    sys.unraisablehook = hook
 
 
 def load_pem(context: ssl.SSLContext, pem: bytes) -> None:

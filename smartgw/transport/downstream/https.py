@@ -1,6 +1,7 @@
-"""Accepts `listen.https` clients: TLS, then HTTP/1.1 or HTTP/2 as negotiated by ALPN."""
+"""Accepts HTTPS clients: TLS, then HTTP/1.1 or HTTP/2 as negotiated by ALPN."""
 
 import asyncio
+from typing import Final
 
 from smartgw.transport.downstream.certificates import ServerCertificates, ServerTls
 from smartgw.transport.downstream.http1_server import Http1Downstream
@@ -8,18 +9,26 @@ from smartgw.transport.downstream.http2_server import Http2Connection
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.downstream.tls_server import Handshakes, TlsTransport
 
+ALPN_PROTOCOLS: Final = ("h2", "http/1.1")
+
 
 class HttpsServer:
     """The protocol factory for HTTPS connections.
+
+    Args:
+        name: the named listener that the connections belong to, or empty for `listen.https`.
 
     Attributes:
         hsts: the Strict-Transport-Security max-age in seconds, or None.
     """
 
-    def __init__(self, listener: Listener, certificates: ServerCertificates) -> None:
+    def __init__(
+        self, handshakes: Handshakes, certificates: ServerCertificates, name: bytes = b""
+    ) -> None:
         self.hsts: int | None = None
         self._accept = certificates.accept
-        self._handshakes = Handshakes(listener)
+        self._handshakes = handshakes
+        self._name = name
 
     def protocol(
         self, listener: Listener, scheme: bytes, client: str | None = None, untrusted: bool = False
@@ -35,6 +44,7 @@ class HttpsServer:
             connection.client_address.certificate = tls.certificate
             connection.client_address.server_name = tls.server_name
             connection.client_address.hsts = self.hsts
+            connection.client_address.listener = self._name
             return connection
 
         return TlsTransport(self._handshakes, self._accept, select_protocol, client)

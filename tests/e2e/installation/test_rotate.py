@@ -4,6 +4,7 @@ import contextlib
 import json
 import signal
 import threading
+import time
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,6 +21,7 @@ from tests.support.installation import DOMAIN, InstalledMachine
 from tests.support.programs import SMARTGW, Program
 from tests.support.raw_http import Downstream
 from tests.support.servers import free_port
+from tests.support.tls import shared_ca
 from tests.support.upstreams import Upstream, serve
 
 pytestmark = pytest.mark.slow
@@ -115,9 +117,12 @@ def test_every_key_is_replaced_without_failing_a_request(tmp_path: Path) -> None
     with InstalledMachine(tmp_path) as machine:
         machine.init("--cluster", "east")
         machine.api.put("/api/v3/secrets/token", {"value": "hunter2"})
+        chain, key = shared_ca().sign(["a.test"], time.time())
+        supplied = {"hostnames": ["a.test"], "chain": chain.decode(), "key": key.decode()}
+        machine.api.put("/api/v3/supplied-certificates/a", supplied)
         with _shop(machine, tmp_path / "shop-1.seed"), _no_request_fails(machine):
-            # The tenant's secret, the built-in CA's key and a certificate's key.
-            wait_until(lambda: _keys_for_backup(machine, backup).total() >= 3)
+            # Those two, the built-in CA's key and a certificate's key.
+            wait_until(lambda: _keys_for_backup(machine, backup).total() >= 4)
             old_files = _key_files(machine)
             output = _rotate(machine)
 

@@ -5,7 +5,6 @@ This module is imported only when `listen.https` is set, because its libraries u
 
 import asyncio
 import logging
-import sys
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
@@ -19,8 +18,9 @@ from smartgw.features.certificates.settings import CertificateFiles, CertsConfig
 from smartgw.proxy.https import HttpsRules
 from smartgw.proxy.worker.data_plane import Extension, LocalDataPlane
 from smartgw.proxy.worker.topics import merge_into
-from smartgw.transport.downstream.certificates import ServerCertificates
-from smartgw.transport.downstream.https import HttpsServer
+from smartgw.transport.downstream.certificates import ServerCertificates, silence_invalid_names
+from smartgw.transport.downstream.https import ALPN_PROTOCOLS, HttpsServer
+from smartgw.transport.downstream.tls_server import Handshakes
 from smartgw_certs.pending import PendingOrder
 from smartgw_hosts.tasks import cancel_and_wait
 
@@ -40,14 +40,14 @@ class Https(Extension):
         self._certificates = ServerCertificates(
             settings.base_domains[0],
             lambda name: proxy.router.snapshot.serves(name.encode()),
-            _PROTOCOLS,
+            ALPN_PROTOCOLS,
         )
         self._managed: CertificateCache | None = None
         self._pending_orders: dict[str, PendingOrder] = {}
         self._make_encryptor = partial(load_encryptor, settings)
         self._apply_file_certificates()
         self._task: asyncio.Task[None] | None = None
-        self._server = HttpsServer(plane.listeners.server, self._certificates)
+        self._server = HttpsServer(Handshakes(plane.listeners.server), self._certificates)
         self._rules = HttpsRules(self._certificates.has_valid)
         self.configure(settings)
         proxy.filters.serve_https(self._rules)
@@ -55,7 +55,7 @@ class Https(Extension):
 
     def start(self) -> None:
         """Start watching the certificate files."""
-        sys.unraisablehook = _unraisable_hook
+        silence_invalid_names()
         self._task = asyncio.create_task(self._watch_files(), name="certificates")
 
     async def stop(self) -> None:
@@ -116,17 +116,5 @@ class Https(Extension):
                 _log.exception("failed to reload the certificate files")
 
 
-def _unraisable_hook(unraisable: "sys.UnraisableHookArgs") -> None:
-    """Suppress the traceback that `ssl` prints for each SNI name with non-ASCII characters.
-
-    The client still receives a TLS alert.
-    """
-    if not isinstance(unraisable.exc_value, UnicodeDecodeError):
-        sys.__unraisablehook__(unraisable)
-
-
 def _load_files(files: Iterable[CertificateFiles]) -> WatchedCertificates:
     return WatchedCertificates((pair.certificate, pair.key) for pair in files)
-
-
-_PROTOCOLS = ("h2", "http/1.1")

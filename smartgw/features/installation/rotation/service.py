@@ -6,7 +6,7 @@ import logging
 import time
 from collections.abc import Iterator
 from dataclasses import replace
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final
 
 from smartgw.base.encryption import DecryptionError, Encryptor, load_encryptor, sealed_by
@@ -20,6 +20,7 @@ from smartgw.features.installation.problems import ROTATION_STALLED
 from smartgw.features.installation.records import INSTALLATION_KEY, ROTATIONS, Rotation
 from smartgw.features.installation.rotation import plan
 from smartgw.features.installation.service import membership_of
+from smartgw.features.listeners.records import SUPPLIED_CERTIFICATES, SuppliedCertificate
 from smartgw.features.tunnels.feature import TunnelsFeature
 from smartgw.features.tunnels.service import PinState
 from smartgw.state.config_state import ConfigState, StateChange
@@ -135,12 +136,16 @@ class RotationService:
             bool(rotation.new_key) and rotation.new_key_id == encryptor.key_id
         )
 
-    def _reencrypted_secrets(self, state: ConfigState) -> Iterator[Secret]:
-        """Yield the tenants' secrets that use the old key, encrypted with the new key."""
+    def _reencrypted_secrets(self, state: ConfigState) -> Iterator[Secret | SuppliedCertificate]:
+        """Yield the secrets and supplied certificates that use the old key, with the new key."""
         encryptor = self._encryptor
         if encryptor is None or not self._has_switched(state):
             return
-        for secret in state.listed_records(SECRETS, Secret):
+        secrets: Iterator[Secret | SuppliedCertificate] = chain(
+            state.listed_records(SECRETS, Secret),
+            state.listed_records(SUPPLIED_CERTIFICATES.prefix, SuppliedCertificate),
+        )
+        for secret in secrets:
             if sealed_by(secret.sealed) == encryptor.second:
                 # A corrupt secret is already unusable, and must not block the rotation.
                 with contextlib.suppress(DecryptionError):
