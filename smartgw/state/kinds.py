@@ -16,7 +16,7 @@ from smartgw_hosts.protocol.strict_json import parse_object
 if TYPE_CHECKING:
     from smartgw.state.config_state import ConfigState, Draft, Entry, StateChange
 
-VERSION: Final = 3
+VERSION: Final = 4
 """The highest format version that this gateway reads."""
 MAX_BYTES: Final = 60_000
 """The size limit of a record. With its headers, it stays below the 64 KiB that NATS accepts."""
