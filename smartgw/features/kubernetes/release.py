@@ -8,12 +8,10 @@ from smartgw.features.kubernetes import load_balancers
 from smartgw.features.kubernetes.model import Backend, Port, Source
 from smartgw.features.kubernetes.objects import Fields, Observed
 from smartgw.features.kubernetes.watch import Watch
-from smartgw_hosts.containers.kubernetes.client import SERVICES, ApiError, Client, Resource
+from smartgw_hosts.containers.kubernetes.client import CONFIG_MAPS, SERVICES, ApiError, Client
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 logger = logging.getLogger(__name__)
-
-CONFIG_MAPS = Resource("v1", "ConfigMap", "configmaps")
 
 
 class Release:
