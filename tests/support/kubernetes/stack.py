@@ -1,7 +1,7 @@
 """Runs a node, a gateway, an agent and the controller, all in the node's network.
 
 The three programs are ordinary processes instead of pods, but they use service accounts with only
-the documented permissions. The Gateway API's CRDs come from the folder $SMARTGW_GATEWAY_API_CRDS.
+the documented permissions. The Gateway API's CRDs come from the folder $GATEWAY_API_CRDS.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from tests.support.programs import run
 from tests.support.servers import Nats, Server, free_port
 from tests.support.tls import write_certificate
 
-CRDS_VARIABLE = "SMARTGW_GATEWAY_API_CRDS"
+CRDS_VARIABLE = "GATEWAY_API_CRDS"
 RELEASE = "smartgw"
 """The name of the gateways' Service, of its namespace, and of our IngressClass and GatewayClass."""
 POOL = "127.0.0.1:10000-10031"
