@@ -129,9 +129,12 @@ def read_gateway(manifest: Manifest, gateway_class: Manifest, references: Refere
 
 
 def _rejection(spec: Fields) -> Invalid | None:
-    if (spec.get("infrastructure") or {}).get("parametersRef"):
-        message = "infrastructure.parametersRef is not supported; remove it."
-        return Invalid("InvalidParameters", message)
+    # The Service is in the operator's namespace, so a Gateway's author must not label or annotate
+    # it. Ignoring an annotation could make an internal load balancer public.
+    for name, value in (spec.get("infrastructure") or {}).items():
+        if value:
+            reason = "InvalidParameters" if name == "parametersRef" else "Invalid"
+            return Invalid(reason, f"spec.infrastructure.{name} is not supported; remove it.")
     for address in spec.get("addresses") or ():
         if address.get("value") or address.get("type", "IPAddress") != "IPAddress":
             message = "A Gateway gets the address of its Service; remove spec.addresses."
