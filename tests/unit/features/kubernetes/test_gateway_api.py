@@ -47,7 +47,10 @@ class Cluster:
     def __init__(self, *objects: Object, policy: Policy = Policy()) -> None:  # noqa: B008
         items = [expanded(short) for short in objects]
         for age, item in enumerate(items):
-            item["metadata"] |= {"creationTimestamp": f"2027-01-01T00:00:{age:02}Z", "generation": 1}
+            item["metadata"] |= {
+                "creationTimestamp": f"2027-01-01T00:00:{age:02}Z",
+                "generation": 1,
+            }
         self.observed = {item["metadata"]["name"]: parse(item["kind"], item) for item in items}
         self.policy = policy
         self.translation = translate(Objects.from_items(BASE + items), policy)
@@ -193,7 +196,9 @@ def test_an_unsupported_rule_is_named_and_closed(rule: Object, named: str) -> No
         ("(?i)/admin/x", "/"),
     ],
 )
-def test_a_regular_expression_closes_every_path_that_it_matches(expression: str, prefix: str) -> None:
+def test_a_regular_expression_closes_every_path_that_it_matches(
+    expression: str, prefix: str
+) -> None:
     match = {"path": {"type": "RegularExpression", "value": expression}}
     cluster = Cluster(gateway(), route("r", {"match": match, "to": "a"}))
     assert cluster.rules()[0].match == Match(prefix)
