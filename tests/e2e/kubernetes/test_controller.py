@@ -26,7 +26,7 @@ from tests.support.kubernetes.stack import (
     run_stack,
 )
 from tests.support.programs import run
-from tests.support.raw_http import Downstream
+from tests.support.raw_http import Downstream, InvalidResponse
 from tests.support.servers import WAIT_TIMEOUT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -81,7 +81,7 @@ def status_at(port: int | None, name: str = "any") -> int:
         with Downstream(("127.0.0.1", port)) as client:
             client.send(f"GET / HTTP/1.1\r\nHost: {name}.example.test\r\n\r\n".encode())
             response = client.read_response()
-    except (OSError, EOFError, AssertionError):
+    except (OSError, InvalidResponse):
         return 0
     assert response.status != 200 or json.loads(response.body)["pod"].startswith("web-")
     return response.status
