@@ -81,7 +81,8 @@ class _Translator:
         self._hostname_tenants = dict(policy.site_tenants)
         # For each listener and hostname, the attached routes from oldest to newest.
         self._attached: dict[Listener, dict[str, list[_Attachment]]] = defaultdict(dict)
-        self._hostnames_of_kind: dict[tuple[Listener, str], set[str]] = defaultdict(set)
+        # The hostnames in use by listener, tenant and kind. Tenants never share a site.
+        self._hostnames_of_kind: dict[tuple[Listener, str, str], set[str]] = defaultdict(set)
         self._accepted: dict[Listener, set[Source]] = defaultdict(set)
 
     def translate(self) -> Translation:
@@ -134,6 +135,7 @@ class _Translator:
     def _attach(self, route: Manifest, position: int, parent: Fields, gateway: Gateway) -> None:
         """Attach a route to the listeners that one parentRef selects, and record its conditions."""
         source = route.source
+        tenant = self._policy.tenant(source.namespace)
         error = None
         refusals: list[Invalid] = []
         try:
@@ -147,11 +149,11 @@ class _Translator:
         rules = by_port[ports[0]]
         for listener, names in hostnames.items():
             attachment = _Attachment(source, by_port[listener.port])
-            self._hostnames_of_kind[listener, source.kind].update(names)
+            self._hostnames_of_kind[listener, tenant, source.kind].update(names)
             for name in names:
                 self._attached[listener].setdefault(name, []).append(attachment)
                 if listener.served and name != ANY_HOSTNAME:
-                    self._hostname_tenants.setdefault(name, self._policy.tenant(source.namespace))
+                    self._hostname_tenants.setdefault(name, tenant)
             if rules.has_valid_rule:
                 self._accepted[listener].add(source)
         self._verdicts += _route_verdicts(source, position, rules, error, refusals)
@@ -201,12 +203,13 @@ class _Translator:
             Invalid: if no hostname remains, or if a route of the other kind has one of them.
         """
         other_kind = "GRPCRoute" if source.kind == "HTTPRoute" else "HTTPRoute"
+        tenant = self._policy.tenant(source.namespace)
         permitted: dict[Listener, list[str]] = {}
         for listener, hostname in selected:
             if message := self._refusal(source, listener, hostname):
                 refusals.append(Invalid("HostnameNotPermitted", message))
                 continue
-            taken = self._hostnames_of_kind.get((listener, other_kind), ())
+            taken = self._hostnames_of_kind.get((listener, tenant, other_kind), ())
             if any(_intersection(hostname, name) for name in taken):
                 raise Invalid(
                     "HostnameConflict",

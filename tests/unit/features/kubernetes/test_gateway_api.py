@@ -292,7 +292,7 @@ def test_a_gateway_with_an_unsupported_field_serves_nothing(fields: Object, reas
     cluster = Cluster(gateway({"name": "tls", "secret": "tls"}, **fields), route("r"))
     assert reasons(cluster.status("main"))["Accepted"] == f"False/{reason}"
     translation = cluster.translation
-    assert translation.sites == translation.ports == translation.certificates == ()
+    assert (translation.sites, translation.ports, translation.certificates) == ((), (), ())
 
 
 def test_a_listener_without_its_secret_keeps_its_hostname_from_a_broader_one() -> None:
@@ -385,6 +385,12 @@ def test_a_wildcard_needs_the_tenant_of_the_gateway_or_a_reservation() -> None:
     }
     assert cluster.condition("hostless") == "False/HostnameNotPermitted"
     assert "www.acme.test is reserved" in cluster.verdict("intruder", "Accepted").message
+
+
+def test_a_grpc_route_does_not_displace_the_http_route_of_another_tenant() -> None:
+    calls = route("calls", kind="GRPCRoute", namespace="site", hostnames=["api.test"])
+    cluster = Cluster(gateway(), calls, route("platform"), policy=TENANTS)
+    assert (cluster.routes("api.test"), cluster.routes("*")) == (["calls"], ["platform"])
 
 
 def test_a_grant_does_not_cross_tenants() -> None:
