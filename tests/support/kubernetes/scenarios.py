@@ -4,7 +4,6 @@ A scenario is a TOML file with these fields:
 
     restates         the name of the Gateway API conformance test that it restates, if any
     level            "core", "extended" or "ingress"
-    unsupported      why our controller cannot pass it
     traefik_differs  why Traefik does not pass it
     [[steps]]        each with any of the following lists, which run in this order
 
@@ -82,7 +81,7 @@ _API_VERSIONS = {
     **dict.fromkeys(("Namespace", "Service", "Secret"), "v1"),
     **dict.fromkeys(("GatewayClass", "Gateway", "HTTPRoute", "GRPCRoute"), f"{GROUP}/v1"),
     **dict.fromkeys(("Ingress", "IngressClass"), "networking.k8s.io/v1"),
-    "ReferenceGrant": f"{GROUP}/v1beta1",
+    "ReferenceGrant": f"{GROUP}/v1",
     "EndpointSlice": "discovery.k8s.io/v1",
 }
 _CLUSTER_SCOPED = ("Namespace", "GatewayClass", "IngressClass")
@@ -200,7 +199,6 @@ class Scenario:
     level: str
     steps: Sequence[Step]
     restates: str = ""
-    unsupported: str = ""
     traefik_differs: str = ""
 
 
