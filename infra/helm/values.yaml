@@ -21,6 +21,7 @@ agent:
   hostnames: []
   # What each namespace may claim besides its APP--NAMESPACE apps, such as:
   #   prod: [shop, "blog-*", "*.shop.example"]
+  # The controller honors these hostname reservations too.
   namespaces: {}
   # A Secret whose key `token` replaces the agents' automatic join token.
   tokenSecret: ""
@@ -29,6 +30,25 @@ agent:
   resources:
     requests: { cpu: 100m, memory: 96Mi }
     limits: { memory: 512Mi }
+
+# Serves Ingress and Gateway API objects of the class `smartgw`. See docs/ingress.md.
+controller:
+  enabled: false
+  # One replica leads, and the others take over if it stops.
+  replicas: 2
+  # Also serve Ingresses that name no class.
+  defaultClass: false
+  # Existing IngressClasses to serve as well, such as [nginx].
+  otherClasses: []
+  # The tenant of each namespace that is not in the tenant `default`, such as { shop: acme }.
+  tenants: {}
+  # The number of ports for Gateways. Each Gateway needs one for each of its ports.
+  poolSize: 32
+  # A Secret whose key `token` replaces the controller's automatic API token.
+  tokenSecret: ""
+  resources:
+    requests: { cpu: 50m, memory: 128Mi }
+    limits: { memory: 1Gi }
 
 # The gateway's settings, as in docs/configuration.md, such as:
 #   settings:

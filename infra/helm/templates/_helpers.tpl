@@ -8,6 +8,16 @@
 {{ .Release.Name }}-gateways.{{ .Release.Namespace }}.svc
 {{- end }}
 
+{{/* The address at which the controller reaches the API. */}}
+{{- define "smartgw.api" -}}
+{{ .Release.Name }}-api.{{ .Release.Namespace }}.svc:9080
+{{- end }}
+
+{{/* Not empty if the gateways create and renew the controller's API token. */}}
+{{- define "smartgw.managedControllerToken" -}}
+{{- if and .Values.controller.enabled (not .Values.controller.tokenSecret) }}true{{ end -}}
+{{- end }}
+
 {{/* The gateway's settings with the chart's defaults, as JSON. */}}
 {{- define "smartgw.settings" -}}
 {{- $settings := deepCopy .Values.settings }}
@@ -28,6 +38,11 @@
   {{- if not $settings.host_networks }}
     {{- fail "settings.host_networks is required with settings.nats.servers." }}
   {{- end }}
+{{- end }}
+{{- if .Values.controller.enabled }}
+  {{- /* The internal listener rejects every hostname except those of these origins. */}}
+  {{- $origins := append (dig "dashboard" "origins" list $settings) (printf "http://%s" (include "smartgw.api" .)) }}
+  {{- $settings = mergeOverwrite $settings (dict "dashboard" (dict "origins" (uniq $origins))) }}
 {{- end }}
 {{- $names := append (dig "tunnels" "server_names" list $settings) (include "smartgw.gateways" .) }}
 {{- mergeOverwrite $defaults $settings (dict "tunnels" (dict "server_names" (uniq $names))) | toJson }}

@@ -48,6 +48,9 @@ spec:
             {{- range $namespace, $grants := .Values.agent.namespaces }}
             - {{ printf "--namespace=%s=%s" $namespace (join "," $grants) | quote }}
             {{- end }}
+            {{- if .Values.controller.enabled }}
+            - --backends={{ .Release.Namespace }}/{{ .Release.Name }}-backends
+            {{- end }}
             - --ready-file=/state/ready
             - --json
           env:
@@ -95,4 +98,24 @@ metadata:
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $role | quote }} }
 subjects:
   - { kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace }} }
+{{- if .Values.controller.enabled }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: {{ $name }}
+rules:
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [{{ .Release.Name }}-backends]
+    verbs: [list, watch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: {{ $name }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }} }
+subjects:
+  - { kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace }} }
+{{- end }}
 {{- end }}

@@ -96,6 +96,12 @@ spec:
             {{- range .Values.agent.apps }}
             - {{ printf "--agent-app=%s" . | quote }}
             {{- end }}
+            {{- if and .Values.controller.enabled (not (has "*" .Values.agent.apps)) }}
+            - --agent-app=svc.*
+            {{- end }}
+            {{- if include "smartgw.managedControllerToken" . }}
+            - --controller-token
+            {{- end }}
             {{- range .Values.agent.hostnames }}
             - {{ printf "--agent-hostname=%s" . | quote }}
             {{- end }}
@@ -111,6 +117,10 @@ spec:
             {{- end }}
             {{- if or $embedded .Values.peers }}
             - { name: SMARTGW_LISTEN__PEERS, value: "0.0.0.0:8443" }
+            {{- end }}
+            {{- if .Values.controller.enabled }}
+            # The Service of each Gateway forwards to some of these ports.
+            - { name: SMARTGW_LISTEN__POOL, value: "0.0.0.0:10000-{{ add 9999 .Values.controller.poolSize }}" }
             {{- end }}
             {{- if .Values.dns }}
             # A pod has one such address, so answers leave from the one that was asked.

@@ -1,6 +1,10 @@
 {{- if include "smartgw.embedded" . }}
 # The gateways fill in these Secrets, so no token appears in the release or its values.
-{{- range list "agent" "gateway" }}
+{{- $slots := list "agent" "gateway" }}
+{{- if include "smartgw.managedControllerToken" . }}
+  {{- $slots = append $slots "controller" }}
+{{- end }}
+{{- range $slots }}
 apiVersion: v1
 kind: Secret
 metadata:
@@ -22,7 +26,10 @@ metadata:
 rules:
   - apiGroups: [""]
     resources: [secrets]
-    resourceNames: [{{ .Release.Name }}-agent, {{ .Release.Name }}-gateway]
+    resourceNames:
+      {{- range $slots }}
+      - {{ $.Release.Name }}-{{ . }}
+      {{- end }}
     verbs: [get, patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1

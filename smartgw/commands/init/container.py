@@ -34,6 +34,7 @@ def sharing_from(args: argparse.Namespace) -> TokenSharing | None:
         apps=args.agent_app or ["*"],
         hostnames=args.agent_hostname or [],
         auto_join=args.auto_join,
+        controller=args.controller_token,
     )
 
 

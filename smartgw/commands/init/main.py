@@ -36,6 +36,8 @@ def run(args: argparse.Namespace) -> int:
         args.usage_error("--dns-provider and --dns-credentials must be used together")
     if args.token_store is None and (args.agent_app or args.agent_hostname or args.auto_join):
         args.usage_error("--agent-app, --agent-hostname and --auto-join need --token-store")
+    if args.token_store is None and args.controller_token:
+        args.usage_error("--controller-token needs --token-store")
     if args.auto_join and args.restore is not None:
         args.usage_error("--auto-join cannot be used with --restore")
     args.foreground = args.foreground or args.token_store is not None
@@ -115,6 +117,11 @@ COMMAND = Command(
             action="append",
             type=argument_type(canonical_hostname_pattern),
             help="hostnames that their containers' labels may request (repeatable)",
+        ),
+        argument(
+            "--controller-token",
+            action="store_true",
+            help="also keep an API token for `smartgw controller` in the token store",
         ),
         argument(
             "--auto-join",

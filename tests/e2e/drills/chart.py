@@ -23,7 +23,7 @@ from typing import Any, Final
 import yaml
 
 from smartgw.base.settings.core import Settings
-from smartgw.base.settings.values import split_host_port
+from smartgw.base.settings.values import MAX_POOL_PORTS, split_host_port
 from smartgw.commands.config import load_config, settings_model
 from smartgw.features.dns.settings import DnsConfig
 from tests.support.gateway import seed_file
@@ -34,7 +34,7 @@ FOLDER: Final = REPO / "infra/helm"
 SCHEMA: Final = FOLDER / "values.schema.json"
 CHART_MANAGED_SETTINGS: Final = {
     "gateway": (),
-    "listen": ("http", "https", "peers", "internal"),
+    "listen": ("http", "https", "peers", "internal", "pool"),
     "dns": ("listen",),
     "state": ("dir",),
 }
@@ -55,6 +55,7 @@ CERTIFICATE: Final = {"certificate": "/keys/site.pem", "key": "/keys/site.key"}
 ALL: Final[dict[str, Any]] = {
     **{"keys": "keys", "files": "files", "https": True, "disk": "1Gi"},
     "agent": {"tokenSecret": "agent-token"},
+    "controller": {"enabled": True, "tokenSecret": "api-token", "tenants": {"shop": "acme"}},
     **{"peers": True, "dns": True, "imagePullSecrets": [{"name": "registry"}]},
     "settings": SETTINGS
     | {"certs": {"files": [CERTIFICATE]}, "identity": {"seed_file": "/keys/cluster.seed"}},
@@ -71,6 +72,7 @@ MISSPELLED_VALUES: Final[tuple[dict[str, Any], ...]] = (
     {"settings": SETTINGS | {"listen": {"http": ["0.0.0.0:80"]}}},
     {"settings": SETTINGS | {"processes": {"workers": 0}}},
     {"domain": "apps.example.com", "agent": {"namespace": {"prod": ["shop"]}}},
+    {"domain": "apps.example.com", "controller": {"enable": True}},
 )
 IMMUTABLE_FIELDS: Final = ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates")
 """Immutable StatefulSet fields. Changing any of them makes upgrades and rollbacks fail."""
@@ -108,9 +110,20 @@ def schema() -> str:
         "tolerations": {"type": "array", "items": {"type": "object"}},
         "resources": resources,
     }
+    controller = {
+        "enabled": {"type": "boolean"},
+        "replicas": {"type": "integer", "minimum": 0},
+        "defaultClass": {"type": "boolean"},
+        "otherClasses": strings,
+        "tenants": {"type": "object", "additionalProperties": {"type": "string", "minLength": 1}},
+        "poolSize": {"type": "integer", "minimum": 1, "maximum": MAX_POOL_PORTS},
+        "tokenSecret": {"type": "string"},
+        "resources": resources,
+    }
     values = {
         "domain": {"type": "string", "pattern": "^[a-z0-9.-]*$"},
         "agent": _closed(agent),
+        "controller": _closed(controller),
         "serviceType": {"enum": ["LoadBalancer", "NodePort", "ClusterIP"]},
         "storageClass": {"type": "string"},
         "image": {"type": "string", "minLength": 1},
@@ -259,6 +272,7 @@ def main(argv: Sequence[str]) -> int:
             assert ("PodDisruptionBudget" in kinds) == (replicas > 1)
             settings = configuration(kinds["StatefulSet"])
             assert settings.rate_limits.requests == SETTINGS["rate_limits"]["requests"]
+            assert len(settings.listen.pool_addresses) == (32 if extra_values is ALL else 0)
             pod = kinds["StatefulSet"]["spec"]["template"]["spec"]
             assert len(public_ports(objects, pod, settings)) == (5 if extra_values is ALL else 1)
             assert pod.get("imagePullSecrets") == extra_values.get("imagePullSecrets")
@@ -269,7 +283,8 @@ def main(argv: Sequence[str]) -> int:
             assert pod["terminationGracePeriodSeconds"] > shutdown_seconds
             assert pod["enableServiceLinks"] is False
             assert pod["securityContext"]["fsGroupChangePolicy"] == "OnRootMismatch"
-    for entry in rendered(FOLDER, 3, {"domain": "apps.example.com", "settings": {}}):
+    embedded = {"domain": "apps.example.com", "settings": {}, "controller": {"enabled": True}}
+    for entry in rendered(FOLDER, 3, embedded):
         kubernetes_validate.validate(entry, kubernetes_validate.latest_version(), strict=True)
         count += 1
     refused = sum("schema" in template(FOLDER, values).stderr for values in MISSPELLED_VALUES)

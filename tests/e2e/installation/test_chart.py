@@ -4,146 +4,28 @@ The tests share one release and run in order.
 """
 
 import base64
-import http.client
 import json
-import socket
-import ssl
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import closing, suppress
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
 from smartgw_hosts.joining.token import JoinToken
 from tests.support.gateway import wait_until
-from tests.support.image import IMAGE, image_archive
-from tests.support.kubernetes.node import DNS_ADDRESS, NODE_NAME, TIMEOUT, Node, run_node
+from tests.support.kubernetes.chart import AGENTS, CHART, GATEWAYS, Release, prepare_release
+from tests.support.kubernetes.node import TIMEOUT
 from tests.support.kubernetes.objects import deployment, namespace, service
-from tests.support.paths import REPO
-from tests.support.servers import find_binary
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
-
-DOMAIN = "apps.test"
-GATEWAYS = "--selector app.kubernetes.io/name=smartgw"
-
-AGENTS = "--selector app.kubernetes.io/name=smartgw-agent"
-CHART = str(REPO / "infra/helm")
-COREFILE = f""". {{
-    bind {DNS_ADDRESS}
-    kubernetes cluster.local {{
-        kubeconfig kubeconfig test
-    }}
-}}
-"""
-# These options keep kube-proxy from changing sysctls, some of which apply to the whole machine.
-KUBE_PROXY = f"""kube-proxy --kubeconfig kubeconfig --hostname-override {NODE_NAME}
---iptables-localhost-nodeports=false --conntrack-max-per-core=0 --oom-score-adj=0
---conntrack-tcp-timeout-established=0 --conntrack-tcp-timeout-close-wait=0"""
-
-
-class Release:
-    """The release `gw` in the namespace `default`."""
-
-    def __init__(self, node: Node) -> None:
-        self.node = node
-        self._tls = ssl.create_default_context()
-
-    def helm(self, *arguments: str) -> str:
-        return self.node.run(find_binary("helm"), *arguments)
-
-    def deploy(self, *values: str) -> None:
-        """Install or upgrade the release, and wait until all its pods are current and ready."""
-        values = (f"domain={DOMAIN}", f"image={IMAGE}", "resources.requests.cpu=10m", *values)
-        options = [f"--set={value}" for value in values]
-        self.helm("upgrade", "--install", "--reuse-values", "gw", CHART, *options)
-        for workload in ("statefulset/gw", "daemonset/gw-agent"):
-            self.node.kubectl(f"rollout status {workload} --timeout {TIMEOUT}s")
-
-    def smartgw(self, line: str) -> str:
-        return self.node.kubectl(f"exec gw-0 -- smartgw {line}")
-
-    def status(self) -> str:
-        """Return the output of `smartgw status`, which fails while it reports a problem."""
-        return self.node.run("sh", "-c", "kubectl exec gw-0 -- smartgw status 2>&1 || true")
-
-    def logs(self) -> str:
-        selector = "--selector app.kubernetes.io/instance=gw"
-        return self.node.run("sh", "-c", f"kubectl logs {selector} --prefix --tail 30 2>&1 || true")
-
-    def trust_built_in_ca(self) -> None:
-        self._tls = ssl.create_default_context(cadata=self.smartgw("certs root"))
-
-    def pods(self, selector: str) -> list[Any]:
-        return list(self.node.get(f"pods {selector}")["items"])
-
-    def fetch(self, app: str, address: str) -> str:
-        """Return the pod that answers an HTTPS request, or an empty string if none does."""
-        hostname = f"{app}.{DOMAIN}"
-        with suppress(OSError), closing(http.client.HTTPConnection(hostname)) as connection:
-            with self.node.network.inside():
-                connection.sock = socket.create_connection((address, 443), timeout=10)
-            connection.sock = self._tls.wrap_socket(connection.sock, server_hostname=hostname)
-            connection.request("GET", "/")
-            response = connection.getresponse()
-            if response.status == 200:
-                return str(json.load(response)["pod"])
-        return ""
-
-    def wait_until_served(self, app: str) -> None:
-        """Wait until the chart's Service and each individual gateway serve an app."""
-        addresses = [self.node.get("service gw")["spec"]["clusterIP"]]
-        addresses += [pod["status"]["podIP"] for pod in self.pods(GATEWAYS)]
-        wait_until(
-            lambda: all(self.fetch(app, address).startswith("shop-") for address in addresses),
-            timeout=TIMEOUT,
-            description=self.logs,
-        )
-
-    def wait_for_machines(self, count: int) -> None:
-        """Wait until the installation has this many machines, and accepts a change."""
-
-        def is_healthy() -> bool:
-            with suppress(AssertionError):
-                self.smartgw("apps set probe")
-                return f"{count} of {count} up" in self.status()
-            return False
-
-        wait_until(is_healthy, timeout=TIMEOUT, description=self.status)
-
-
-def volume(number: int) -> dict[str, Any]:
-    """Return a volume like those of a local provisioner, whose root anybody can write to."""
-    spec = {
-        "capacity": {"storage": "5Gi"},
-        "accessModes": ["ReadWriteOnce"],
-        "hostPath": {"path": f"/var/lib/volumes/{number}"},
-    }
-    metadata = {"name": f"volume-{number}"}
-    return {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": metadata, "spec": spec}
 
 
 @pytest.fixture(scope="module")
 def release() -> Iterator[Release]:
-    for program in ("helm", "coredns", "iptables"):
-        find_binary(program)
-    with run_node() as node:
-        node.import_image(image_archive())
-        (node.folder / "Corefile").write_text(COREFILE)
-        node.run("ip", "address", "add", f"{DNS_ADDRESS}/32", "dev", "lo")
-        node.run("ip", "route", "add", "10.96.0.0/16", "dev", "cni0")
-        node.start_daemon(find_binary("coredns"))
-        node.start_daemon(KUBE_PROXY)
-        for number in range(3):
-            node.run("install", "-d", "-m", "777", f"/var/lib/volumes/{number}")
-        node.apply(*map(volume, range(3)))
+    with prepare_release() as release:
         labeled = service("prod", "shop", {"smartgw.app": "shop"})
-        node.apply(namespace("prod"), deployment("prod", "shop"), labeled)
-        node.kubectl("label namespace default pod-security.kubernetes.io/enforce=restricted")
-        release = Release(node)
+        release.node.apply(namespace("prod"), deployment("prod", "shop"), labeled)
         release.deploy()
         release.trust_built_in_ca()
         yield release

@@ -169,14 +169,19 @@ def crd_folder() -> Path:
     return Path(os.environ[CRDS_VARIABLE])
 
 
-def install_gateway_api(api: Api) -> None:
-    """Install the CRDs and our GatewayClass."""
+def install_crds(api: Api) -> None:
+    """Install the Gateway API's CRDs."""
     for path in sorted(crd_folder().glob("*.yaml")):
         for item in yaml.load_all(path.read_text(), yaml.CSafeLoader):
             if item and item["kind"] == "CustomResourceDefinition":
                 api.apply({key: item[key] for key in ("kind", "metadata", "spec")})
     kinds = ("GatewayClass", "Gateway", "HTTPRoute", "GRPCRoute", "ReferenceGrant")
     wait_until(lambda: all(api.request("GET", path_of(kind))[0] == 200 for kind in kinds))
+
+
+def install_gateway_api(api: Api) -> None:
+    """Install the CRDs and our GatewayClass."""
+    install_crds(api)
     spec = {"controllerName": CONTROLLER_NAME}
     api.apply({"kind": "GatewayClass", "metadata": {"name": RELEASE}, "spec": spec})
 

@@ -8,7 +8,9 @@ from contextlib import suppress
 from typing import Any, Final
 
 from smartgw.cli.client import ApiClient, ApiEndpoint, Unreachable
+from smartgw.control.api.models import parse_unix_time
 from smartgw.features.hosts.tokens import SECRET_BYTES, token_request, token_text
+from smartgw.features.installation.machine import controller_token
 from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.machine.invite import create_invitation
 from smartgw.features.installation.machine.services import GATEWAY
@@ -26,7 +28,7 @@ _MAX_ECHO_BYTES: Final = 1 << 20
 
 
 class TokenStoreStep:
-    """Keeps the agents' token in the token store valid, and answers requests to join.
+    """Keeps the tokens in the token store valid, and answers requests to join.
 
     Only the oldest machine does this. The work runs in the background, so that a slow store does
     not delay the other steps.
@@ -72,6 +74,10 @@ class TokenStoreStep:
                 create_invitation, ApiClient(machine.api), uses=1, ttl=GATEWAY_TOKEN_SECONDS
             )
             await store.write("gateway", invitation)
+        stored = await store.read("controller") if sharing.controller else None
+        renewed = await asyncio.to_thread(_renew_controller_token, machine, stored)
+        if renewed is not None:
+            await store.write("controller", renewed)
 
 
 def _is_live(api: ApiEndpoint) -> bool:
@@ -127,6 +133,25 @@ def _ensure_agent_token(machine: LocalMachine, sharing: TokenSharing, stored: st
         apps=tuple(sharing.apps),
         single_use=False,
     ).encode()
+
+
+def _renew_controller_token(machine: LocalMachine, stored: str | None) -> str | None:
+    """Return a new API token for the controller if it needs one. Raises CommandError."""
+    api = ApiClient(machine.api)
+    prefix = controller_token.name_prefix(machine.record.cluster)
+    tokens = api.list_all("/api/v3/tokens", "tokens")["tokens"]
+    expiries = {token["name"]: parse_unix_time(token["expires"]) for token in tokens}
+    plan = controller_token.plan(expiries, prefix=prefix, stored=stored, now=time.time())
+    for name in plan.revoke:
+        api.delete(f"/api/v3/tokens/{name}")
+    if not plan.create:
+        return None
+    body = {
+        "name": prefix + secrets.token_hex(4),
+        "permissions": ["read", "write"],
+        "ttl": controller_token.LIFETIME_SECONDS,
+    }
+    return str(api.post("/api/v3/tokens", body)["token"])
 
 
 class LogEchoStep:

@@ -12,8 +12,11 @@ from smartgw.cli.errors import CommandError
 from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.machine.keys import write_if_changed
 
-Slot = Literal["agent", "gateway"]
-"""The agents' token, or a token for one more gateway. Agents must be able to read only theirs."""
+Slot = Literal["agent", "gateway", "controller"]
+"""The agents' token, a token for one more gateway, or the Kubernetes controller's API token.
+
+Agents must be able to read only theirs.
+"""
 
 REQUESTED: Final = "requested"
 """What a machine that wants to join writes into the `gateway` slot."""
@@ -91,12 +94,14 @@ class TokenSharing:
         apps: The patterns of the apps that agents may serve.
         hostnames: The patterns of the hostnames that labels may request.
         auto_join: Whether a machine that requests a gateway token gets one.
+        controller: Whether the store has an API token for `smartgw controller`.
     """
 
     location: str
     apps: list[str]
     hostnames: list[str]
     auto_join: bool
+    controller: bool = False
 
     @property
     def store(self) -> TokenStore:

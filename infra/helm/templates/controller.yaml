@@ -1,0 +1,170 @@
+{{- if .Values.controller.enabled }}
+{{- $values := .Values.controller }}
+{{- $name := printf "%s-controller" .Release.Name }}
+{{- $role := printf "%s:%s" .Release.Namespace $name }}
+{{- if not (or $values.tokenSecret (include "smartgw.embedded" .)) }}
+  {{- fail "controller.tokenSecret is required with settings.nats.servers. See docs/ingress.md." }}
+{{- end }}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $name }}
+  labels: &labels
+    app.kubernetes.io/name: smartgw-controller
+    app.kubernetes.io/instance: {{ .Release.Name }}
+spec:
+  replicas: {{ $values.replicas }}
+  selector:
+    matchLabels: *labels
+  template:
+    metadata:
+      labels: *labels
+    spec:
+      serviceAccountName: {{ $name }}
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        seccompProfile: { type: RuntimeDefault }
+      nodeSelector: { kubernetes.io/os: linux }
+      {{- with .Values.imagePullSecrets }}
+      imagePullSecrets: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: *labels
+      containers:
+        - name: controller
+          image: {{ .Values.image }}
+          args:
+            - controller
+            - --service={{ .Release.Namespace }}/{{ .Release.Name }}
+            - --endpoint={{ include "smartgw.api" . }}
+            - --token-file=/token/token
+            {{- range $values.otherClasses }}
+            - {{ printf "--ingress-class=%s" . | quote }}
+            {{- end }}
+            {{- range $namespace, $tenant := $values.tenants }}
+            - {{ printf "--tenant=%s=%s" $namespace $tenant | quote }}
+            {{- end }}
+            {{- range $namespace, $grants := .Values.agent.namespaces }}
+            - {{ printf "--namespace=%s=%s" $namespace (join "," $grants) | quote }}
+            {{- end }}
+            - --ready-file=/state/ready
+            - --json
+          # Stops a rollout whose controllers cannot list their objects.
+          startupProbe:
+            exec: { command: [python, -IS, -c, "open('/state/ready')"] }
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 450
+          resources: {{- toYaml $values.resources | nindent 12 }}
+          securityContext: {{- include "smartgw.containerSecurity" . | nindent 12 }}
+          volumeMounts:
+            - { name: token, mountPath: /token, readOnly: true }
+            - { name: state, mountPath: /state }
+      volumes:
+        # Naming the key makes the kubelet hold the pod back until the token exists.
+        - name: token
+          secret:
+            secretName: {{ $values.tokenSecret | default $name }}
+            items: [{ key: token, path: token }]
+        - name: state
+          emptyDir: { medium: Memory, sizeLimit: 1Mi }
+---
+# The gateways that are ready, so that the controller never reads from one that is still starting.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-api
+  labels:
+    app.kubernetes.io/name: smartgw-controller
+    app.kubernetes.io/instance: {{ .Release.Name }}
+spec:
+  clusterIP: None
+  selector:
+    app.kubernetes.io/name: smartgw
+    app.kubernetes.io/instance: {{ .Release.Name }}
+  ports:
+    - { name: api, port: 9080, targetPort: internal }
+---
+apiVersion: networking.k8s.io/v1
+kind: IngressClass
+metadata:
+  name: smartgw
+  {{- if $values.defaultClass }}
+  annotations: { ingressclass.kubernetes.io/is-default-class: "true" }
+  {{- end }}
+spec:
+  controller: smartgw.io/controller
+{{- if .Capabilities.APIVersions.Has "gateway.networking.k8s.io/v1/GatewayClass" }}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: GatewayClass
+metadata:
+  name: smartgw
+spec:
+  controllerName: smartgw.io/controller
+{{- end }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $name }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $role }}
+rules:
+  - { apiGroups: [""], resources: [namespaces, services], verbs: [list, watch] }
+  # RBAC cannot restrict this to the TLS and basic authentication Secrets that objects name.
+  - { apiGroups: [""], resources: [secrets], verbs: [get, list, watch] }
+  - { apiGroups: [""], resources: [events], verbs: [create] }
+  - { apiGroups: [networking.k8s.io], resources: [ingresses, ingressclasses], verbs: [list, watch] }
+  - { apiGroups: [networking.k8s.io], resources: [ingresses/status], verbs: [patch] }
+  - apiGroups: [gateway.networking.k8s.io]
+    resources: [gatewayclasses, gateways, httproutes, grpcroutes, referencegrants]
+    verbs: [list, watch]
+  - apiGroups: [gateway.networking.k8s.io]
+    resources: [gatewayclasses/status, gateways/status, httproutes/status, grpcroutes/status]
+    verbs: [patch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $role }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $role | quote }} }
+subjects:
+  - { kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace }} }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: {{ $name }}
+rules:
+  - { apiGroups: [""], resources: [services], verbs: [create, patch, delete] }
+  # RBAC cannot restrict `create` to a name.
+  - { apiGroups: [""], resources: [configmaps], verbs: [create] }
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [{{ .Release.Name }}-backends]
+    verbs: [get, patch]
+  - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create] }
+  - apiGroups: [coordination.k8s.io]
+    resources: [leases]
+    resourceNames: [{{ $name }}]
+    verbs: [get, patch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: {{ $name }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }} }
+subjects:
+  - { kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace }} }
+{{- end }}

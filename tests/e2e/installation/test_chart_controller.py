@@ -1,0 +1,178 @@
+"""The Helm chart with the controller on a real node (contract 18.48, 19).
+
+Requests go to the addresses in the objects' statuses. The tests share one release and run in order.
+"""
+
+import base64
+import json
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from functools import partial
+from time import time
+
+import pytest
+
+from tests.support.gateway import wait_until
+from tests.support.kubernetes.api import Api, Object
+from tests.support.kubernetes.chart import Release, prepare_release
+from tests.support.kubernetes.node import TIMEOUT
+from tests.support.kubernetes.objects import deployment, namespace, service
+from tests.support.kubernetes.stack import crd_folder, install_crds
+from tests.support.raw_http import Downstream, InvalidResponse
+from tests.support.tls import TlsDownstream, shared_ca
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+HOSTNAME = "shop.example.test"
+
+
+def in_prod(kind: str, name: str, **fields: object) -> Object:
+    return {"kind": kind, "metadata": {"namespace": "prod", "name": name}, **fields}
+
+
+def tls_secret() -> Object:
+    chain, key = shared_ca().sign([HOSTNAME], time())
+    data = {"tls.crt": chain.decode(), "tls.key": key.decode()}
+    return in_prod("Secret", "shop-tls", type="kubernetes.io/tls", stringData=data)
+
+
+def gateway_with_route(name: str) -> list[Object]:
+    """Return a Gateway on the ports 80 and 443, which sends everything to the Service `name`."""
+    tls = {"certificateRefs": [{"name": "shop-tls"}]}
+    listeners = [
+        {"name": "http", "port": 80, "protocol": "HTTP"},
+        {"name": "https", "port": 443, "protocol": "HTTPS", "tls": tls},
+    ]
+    route = {
+        "parentRefs": [{"name": name}],
+        "rules": [{"backendRefs": [{"name": name, "port": 80}]}],
+    }
+    return [
+        in_prod("Gateway", name, spec={"gatewayClassName": "smartgw", "listeners": listeners}),
+        in_prod("HTTPRoute", name, spec=route),
+    ]
+
+
+def ingress(backend: str) -> Object:
+    target = {"service": {"name": backend, "port": {"name": "http"}}}
+    paths = [{"path": "/", "pathType": "Prefix", "backend": target}]
+    spec = {
+        "ingressClassName": "smartgw",
+        "tls": [{"hosts": [HOSTNAME], "secretName": "shop-tls"}],
+        "rules": [{"host": HOSTNAME, "http": {"paths": paths}}],
+    }
+    return in_prod("Ingress", "shop", spec=spec)
+
+
+@pytest.fixture(scope="module")
+def release() -> Iterator[Release]:
+    crd_folder()
+    with prepare_release() as release:
+        node = release.node
+        with node.network.inside(), closing(Api(node)) as api:
+            install_crds(api)
+        node.apply(namespace("prod"))
+        for name in ("red", "blue"):
+            node.apply(deployment("prod", name), service("prod", name, {}))
+        release.deploy("controller.enabled=true", "serviceType=ClusterIP", "agent.apps={shop}")
+        node.kubectl(f"rollout status deployment/gw-controller --timeout {TIMEOUT}s")
+        yield release
+
+
+@pytest.fixture
+def api(release: Release) -> Iterator[Api]:
+    with release.node.network.inside(), closing(Api(release.node)) as client:
+        yield client
+
+
+def address_of(api: Api, kind: str, name: str) -> str:
+    """Wait for the address in the status of a Gateway or an Ingress."""
+
+    def addresses() -> list[str]:
+        status = api.get(kind, "prod", name).get("status", {})
+        if kind == "Gateway":
+            return [entry["value"] for entry in status.get("addresses", ())]
+        entries = status.get("loadBalancer", {}).get("ingress", ())
+        return [entry["ip"] for entry in entries if "ip" in entry]
+
+    wait_until(addresses, timeout=TIMEOUT, description=partial(api.get, kind, "prod", name))
+    return addresses()[0]
+
+
+def answer(address: str, port: int) -> str:
+    """Return the Deployment that answers a request, or else the status, or "" on failure."""
+    with suppress(OSError, InvalidResponse):
+        connect = partial(TlsDownstream, name=HOSTNAME) if port == 443 else Downstream
+        with connect((address, port)) as client:
+            client.send(f"GET / HTTP/1.1\r\nHost: {HOSTNAME}\r\n\r\n".encode())
+            response = client.read_response()
+        if response.status != 200:
+            return str(response.status)
+        return str(json.loads(response.body)["pod"]).partition("-")[0]
+    return ""
+
+
+def wait_for_answer(release: Release, address: str, port: int, expected: str) -> None:
+    wait_until(
+        lambda: answer(address, port) == expected,
+        timeout=TIMEOUT,
+        description=lambda: f"{answer(address, port)!r} instead of {expected}\n{release.logs()}",
+    )
+
+
+def test_gateways_and_an_ingress_share_a_hostname_at_their_own_addresses(
+    release: Release, api: Api
+) -> None:
+    api.apply(tls_secret(), *gateway_with_route("red"), *gateway_with_route("blue"), ingress("red"))
+    for name in ("red", "blue"):
+        address = address_of(api, "Gateway", name)
+        for port in (80, 443):
+            wait_for_answer(release, address, port, name)
+
+    address = address_of(api, "Ingress", "shop")
+    assert address == api.get("Service", "default", "gw")["spec"]["clusterIP"]
+    wait_for_answer(release, address, 443, "red")
+    assert answer(address, 80) == "308"
+
+    for pod in release.pods("--selector app.kubernetes.io/instance=gw"):
+        assert pod["status"]["containerStatuses"][0]["restartCount"] == 0
+    assert "sgw_" not in release.helm("get", "all", "gw")
+
+
+@pytest.mark.parametrize(
+    ("account", "action"),
+    [
+        ("gw-controller", "create services --namespace prod"),
+        ("gw-controller", "patch secrets/gw-gateway"),
+        ("gw-controller", "patch configmaps/kube-root-ca.crt"),
+        ("gw-controller", "patch ingresses --namespace prod"),
+        ("gw-agent", "get secrets/gw-controller"),
+        ("gw-agent", "list configmaps"),
+    ],
+)
+def test_service_accounts_are_restricted(release: Release, account: str, action: str) -> None:
+    line = f"kubectl auth can-i {action} --as system:serviceaccount:default:{account} || true"
+    assert release.node.run("sh", "-c", line).strip() == "no"
+
+
+def test_the_controller_follows_a_replaced_token(release: Release, api: Api) -> None:
+    def stored_name() -> str:
+        encoded = api.get("Secret", "default", "gw-controller")["data"]["token"]
+        return base64.b64decode(encoded).decode().rpartition("_")[2]
+
+    revoked = stored_name()
+    release.smartgw(f"tokens delete {revoked}")
+    wait_until(lambda: stored_name() != revoked, timeout=TIMEOUT)
+    # Changing a pod makes the kubelet update its volumes now, instead of within a minute or two.
+    release.node.kubectl("annotate pods --selector app.kubernetes.io/name=smartgw-controller a=b")
+    api.apply(ingress("blue"))
+    wait_for_answer(release, address_of(api, "Ingress", "shop"), 443, "blue")
+
+
+def test_uninstalling_deletes_the_services_of_gateways(release: Release) -> None:
+    def services() -> set[str]:
+        return {item["metadata"]["name"] for item in release.node.get("services")["items"]}
+
+    assert any(name.startswith("gw-red-") for name in services())
+    release.helm("uninstall", "gw")
+    wait_until(lambda: services() == {"kubernetes"}, timeout=TIMEOUT, description=services)
