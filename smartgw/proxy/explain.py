@@ -28,7 +28,7 @@ from smartgw.routing.clusters.failover import (
 )
 from smartgw.routing.clusters.placement import unlisted_owner_refusal
 from smartgw.routing.policy import write_sticky
-from smartgw.routing.rules.describe import match_text
+from smartgw.routing.rules.describe import match_text, target_text
 from smartgw.routing.rules.routed import DeployedCall, Routed
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.transport import headers
@@ -52,7 +52,7 @@ class ExplainRequest:
 
     `origin` is empty for non-browser requests, and an OPTIONS request with an origin is a
     preflight. `header` is an optional extra header line. `key` is the optional ID of the caller's
-    API key.
+    API key. `listener` is the named listener that it arrives on, or empty for the shared ones.
     """
 
     host: str
@@ -62,6 +62,7 @@ class ExplainRequest:
     origin: str
     header: str = ""
     key: str = ""
+    listener: str = ""
 
 
 class Explanation:
@@ -94,6 +95,7 @@ class Explanation:
             return self._result
         # Drop the forward token, because verifying it would update the counters.
         request.captured = {k: v for k, v in request.captured.items() if k != headers.FORWARD}
+        client.client_address.listener = self._query.listener.encode()
         exchange = Exchange(client, request, self._now, timeout)
         if self._passes_filters(exchange):
             self._route(exchange)
@@ -218,8 +220,11 @@ class Explanation:
         """Record an early refusal. The rate limit takes precedence, as in `Proxy._stop`."""
         if self._within_limit(exchange, enforced=reason not in RATE_LIMIT_EXEMPT_REASONS):
             private_vhost = self._proxy.router.snapshot.lookup_internal(exchange.hostname)
-            internal = reason is Reason.UNKNOWN_HOST and private_vhost is not None
-            detail = "the app is internal and is only served on listen.private" if internal else ""
+            detail = ""
+            if reason is Reason.UNKNOWN_HOST and self._query.listener:
+                detail = f"no app has this hostname on listener {self._query.listener}"
+            elif reason is Reason.UNKNOWN_HOST and private_vhost is not None:
+                detail = "the app is internal and is only served on listen.private"
             self._recorder.refuse("match", reason, detail)
 
     def _within_limit(self, exchange: Exchange, *, enforced: bool = True) -> bool:
@@ -279,6 +284,9 @@ class Explanation:
         if exchange.routed is not None:
             self._describe_route(exchange.routed)
             target = self._upstream(exchange, exchange.routed, exchange.vhost)
+            if exchange.routed.answer is not None and not isinstance(target, Reason):
+                self._result.update(status=exchange.routed.answer.status, outcome="answered")
+                return
         if isinstance(target, Reason):
             self._recorder.refuse("upstream", target)
         elif self._passes_write_fence(exchange, target):
@@ -311,6 +319,8 @@ class Explanation:
                 "plugins": plugins,
             }
             self._recorder.step("route", f"{route.name}, by match {number} of {len(route.matches)}")
+            if route.splits_requests and len(route.to) > 1:
+                self._recorder.step("split", f"{target_text(route)}; one random choice follows")
         if plugins:
             self._recorder.step("plugins", ", ".join(plugins))
 
@@ -321,6 +331,10 @@ class Explanation:
         reason = upstreams.prepare(exchange, routed)
         if reason is not None:
             return reason
+        if routed.answer is not None:
+            self._result["route"]["upstream"] = routed.upstream
+            self._recorder.step("upstream", f"{routed.upstream}, which the gateway answers itself")
+            return vhost
         router = self._proxy.router
         target = upstreams.next_upstream(routed, vhost, router.table_of(exchange))
         while routed.fallbacks and isinstance(target, VirtualHost) and not self._has_hosts(target):

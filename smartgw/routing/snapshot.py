@@ -393,14 +393,16 @@ class Snapshot:
     def serves(self, hostname: bytes) -> bool:
         """Return whether a hostname belongs to the gateway, an app or a base domain.
 
-        The hostnames of internal apps are ignored.
+        Internal apps and named listeners are ignored.
         """
         if hostname.partition(b".")[2] in self.bases or hostname in self.bases:
             return True
         if hostname in self.own:
             return True
-        app_id = self.hostnames.get(hostname)
-        return app_id is not None and self.internal.get(app_id) is None
+        if self.lookup_exact(hostname) is not None:
+            return True
+        # The name comes from a TLS handshake, so it may be malformed or very long.
+        return hostname_of(hostname) == hostname and self.lookup_wildcard(hostname) is not None
 
     def app(self, app_id: str) -> VirtualHost | None:
         """Return the virtual host of an app, or None; O(1)."""

@@ -9,7 +9,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from smartgw.base.hostnames import split_hostname_key
+from smartgw.base.hostnames import is_wildcard, split_hostname_key
 from smartgw.base.rights import UNRESTRICTED_RIGHTS, ServiceRights
 from smartgw.state.config_state import ConfigState, StateChange, Stored
 from smartgw.state.kinds import Record, kind_at
@@ -163,11 +163,13 @@ class NameTaken(Exception):
     def __init__(
         self, name: str, holder: str | None, *, base: str | None = None, key: str = ""
     ) -> None:
-        if base is not None:
+        pattern, listener = split_hostname_key(name)
+        if base is not None and is_wildcard(pattern):
+            reason = f"below the base domain {base}, which wildcards cannot match"
+        elif base is not None:
             reason = f"below the base domain {base}: set its first part as the app's label instead"
         else:
             reason = "reserved for the gateway" if holder is None else "already used by another app"
-        pattern, listener = split_hostname_key(name)
         where = "" if listener is None else f" on listener {listener}"
         super().__init__(f"{pattern}{where} is {reason}")
         self.name = name

@@ -314,6 +314,7 @@ def _join(
     ApiClient(gateway).put(enrollment_path, {"key": public_key, "apps": list(apps)})
     notes += placement.warnings(cluster.cluster_id, apps)
     state, served = registered[0]["state"], registered[0]["served"]
+    served = [name for name in served if "*" not in name and not registered[0].get("listener")]
     if state != "active":
         notes.append(f"{apps[0]} is {state} and gets no requests: smartgw apps resume {apps[0]}")
     return DemoHost(

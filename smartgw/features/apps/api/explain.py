@@ -30,6 +30,7 @@ from smartgw.features.apps.queries import get_app
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.status import HOST_BATCH_SIZE
 from smartgw.proxy.explain import ExplainRequest
+from smartgw_hosts.protocol.ids import ID_PATTERN
 
 
 class ExplainQuery(Model):
@@ -76,6 +77,12 @@ class ExplainQuery(Model):
         default="",
         pattern="^([0-9a-z]{12})?$",
         description="The ID of the caller's API key.",
+        examples=[""],
+    )
+    listener: str = Field(
+        default="",
+        pattern=f"^({ID_PATTERN})?$",
+        description="The named listener that receives the request. Defaults to the shared ones.",
         examples=[""],
     )
 
@@ -202,11 +209,12 @@ class RouteExplanation(Model):
 
     gateway: str = Field(examples=["gw-1"])
     cluster: str = Field(examples=["eu-1"])
-    outcome: Literal["served", "forwarded", "preflight", "api", "refused"] = Field(
+    outcome: Literal["served", "forwarded", "preflight", "api", "answered", "refused"] = Field(
         examples=["served"],
         description=(
             "How the request is handled: served by a local host, forwarded to another cluster, "
-            "answered as a CORS preflight, handled by the gateway API, or refused."
+            "answered as a CORS preflight, handled by the gateway API, answered by a `status` "
+            "upstream, or refused."
         ),
     )
     status: int | None = Field(
@@ -278,12 +286,14 @@ class ExplainApi(Endpoints, tag="gateway"):
             origin=query.origin,
             header=query.header,
             key=query.key,
+            listener=query.listener,
         )
         explanation = await self._gateway.data_plane.explain(request)
         if explanation is None:
             message = "no worker responded; try again"
             raise ApiError(503, "not_ready", message, headers={"Retry-After": "1"})
-        if explanation["reason"] == "unknown_host" and (name := hostname_of(query.host.encode())):
+        is_unknown = explanation["reason"] == "unknown_host" and not query.listener
+        if is_unknown and (name := hostname_of(query.host.encode())):
             explanation = {
                 **explanation,
                 "steps": [*explanation["steps"], *self._claimed(name.decode())],

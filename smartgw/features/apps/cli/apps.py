@@ -39,6 +39,7 @@ examples:
   smartgw apps
   smartgw apps set shop --origins https://www.example.com --limit 1200
   smartgw apps set shop --hostnames shop.example.com www.shop.example.com
+  smartgw apps set previews --hostnames '*.preview.example.com'
   smartgw apps set reports --timeout 300
   smartgw apps set chat --sticky cookie
   smartgw apps set chat --callers keys role:invoker@https://id.example
@@ -113,7 +114,10 @@ def _table(apps: Sequence[Mapping[str, Any]], suspended: set[str]) -> Iterator[s
         origins = "its own CORS" if app["cors_passthrough"] else _abbreviate(app["origins"])
         limit = "-" if app["limit"] is None else str(app["limit"])
         state = "tenant suspended" if app.get("tenant") in suspended else app["state"]
-        row = [app["app_id"], state, _abbreviate(app["served"]), limit, origins]
+        names = _abbreviate(app["served"])
+        if app.get("listener"):
+            names += f" (on {app['listener']})"
+        row = [app["app_id"], state, names, limit, origins]
         if show_owners:
             row.insert(2, _owner_text(app))
         if show_tenants:
@@ -204,6 +208,8 @@ def _change(api: ApiClient, query: str, args: argparse.Namespace) -> int:
     verb = "is registered and" if response.status == 201 else "is"
     preposition = "served as" if app["state"] == "active" else "and reserves"
     summary = f"{args.app} {verb} {app['state']}, {preposition} {names}"
+    if app.get("listener"):
+        summary += f" on listener {app['listener']}"
     if app.get("internal"):
         summary += " (internal: not reachable from outside)"
     if response.status == 201 and app.get("owner"):

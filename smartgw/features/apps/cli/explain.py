@@ -43,7 +43,7 @@ examples:
 _MAX_ID_LENGTH = 64
 _LOOKUP_FIELDS = ("host", "requests", "listed", "itself", "problems")
 _SUBJECTS = ("cluster", "gateway", "host")
-_OPTIONAL_PARAMS = ("client", "origin", "header", "key")
+_OPTIONAL_PARAMS = ("client", "origin", "header", "key", "listener")
 _UNKNOWN_HOST_REASONS = ("unknown_host", "bad_hostname")
 _ID = re.compile(r"[\w:-]+")
 """Matches IDs. Hostnames other than local ones contain a dot, so they don't match."""
@@ -63,16 +63,20 @@ def run(args: argparse.Namespace) -> int:
     results = _query_gateways(gateways, params)
     responses = [gateway for gateway in results if "error" not in gateway]
     suggested_host = None
-    if responses and all(response["reason"] in _UNKNOWN_HOST_REASONS for response in responses):
+    is_unknown = all(response["reason"] in _UNKNOWN_HOST_REASONS for response in responses)
+    # A default app accepts every hostname, including one that is meant as an ID.
+    may_be_id = _ID.fullmatch(host) and any(response["app_id"] for response in responses)
+    if responses and not args.listener and (is_unknown or may_be_id):
         first_gateway = gateways[results.index(responses[0])]
-        apps = dict(ApiClient(first_gateway).app_hostnames())
+        api = ApiClient(first_gateway)
+        apps = dict(api.app_hostnames())
         if served := apps.get(host):
-            results = _query_gateways(gateways, params | {"host": served[0]})
+            results = _query_gateways(gateways, params | _sample_request(api, host, served))
         else:
-            suggested_host = nearest_hostname(
-                host, [name for names in apps.values() for name in names]
-            )
-            code = _explain_id(direct, args, suggested_host)
+            if is_unknown:
+                known = [name for names in apps.values() for name in names if "*" not in name]
+                suggested_host = nearest_hostname(host, known)
+            code = _explain_id(direct, args, suggested_host, required=is_unknown)
             if code is not None:
                 return code
     responses = [gateway for gateway in results if "error" not in gateway]
@@ -87,6 +91,15 @@ def run(args: argparse.Namespace) -> int:
         sections.append(chain([""], problem_lines([problems])))
     print_result(args, {"gateways": results, "problems": problems}, chain(*sections))
     return report_failed_gateways("explain", results)
+
+
+def _sample_request(api: ApiClient, app_id: str, hostnames: Sequence[str]) -> dict[str, str]:
+    """Return the host and listener of a request that reaches an app with these hostnames."""
+    pattern = min(hostnames, key=lambda name: "*" in name)
+    app = api.request("GET", f"/api/v3/apps/{segment(app_id)}")
+    listener = app.body.get("listener") if app.status == 200 else None
+    host = "any.invalid" if pattern == "*" else pattern.replace("*", "any")
+    return {"host": host, "listener": listener} if listener else {"host": host}
 
 
 def _problems(
@@ -113,12 +126,16 @@ def _problems(
 
 
 def _explain_id(
-    gateways: Sequence[ApiEndpoint], args: argparse.Namespace, suggested_host: str | None
+    gateways: Sequence[ApiEndpoint],
+    args: argparse.Namespace,
+    suggested_host: str | None,
+    *,
+    required: bool,
 ) -> int | None:
     """Describe the object with this ID. Return the exit code, or None for a hostname.
 
     Raises:
-        CommandError: The ID is unknown. The message suggests a similar hostname, if any.
+        CommandError: The ID is unknown and `required`. The message suggests a similar hostname.
     """
     text = args.host.strip()
     results = []
@@ -129,7 +146,7 @@ def _explain_id(
     if any(gateway.get(kind) for gateway in results for kind in _LOOKUP_FIELDS):
         print_result(args, {"gateways": results}, _describe_id(results, text))
         return report_failed_gateways("explain", results)
-    if not _ID.fullmatch(text):
+    if not required or not _ID.fullmatch(text):
         return None
     has_unreachable = any("error" in gateway for gateway in results)
     raise CommandError(
@@ -268,6 +285,8 @@ def _outcome_text(explanation: Mapping[str, Any]) -> str:
             return "204 response to a CORS preflight"
         case "api":
             return "answered by the gateway's own API"
+        case "answered":
+            return f"{explanation['status']} response from a status upstream"
     return f"{explanation['status']} {explanation['reason']}"
 
 
@@ -366,6 +385,7 @@ COMMAND = Command(
             help="additional request header, such as Cookie",
         ),
         argument("--key", metavar="ID", type=key_id, help="ID of the caller's API key"),
+        argument("--listener", metavar="NAME", help="named listener that receives the request"),
         *GATEWAY_OPTIONS,
     ),
     run=run,

@@ -338,7 +338,7 @@ class ChangeDocument:
                         pointer_to(key),
                         f"app {content.app_id} is not registered; add it under apps",
                     )
-                elif content.domain in owner.hostnames and not (claim and claim.served):
+                elif content.domain in owner.hostname_keys and not (claim and claim.served):
                     yield (
                         pointer_to(key),
                         "is already one of the app's hostnames, which need no verification",

@@ -109,7 +109,7 @@ function app(registered, { owner }, minute, requests, serving, domains, events, 
     ${details([
       ["State", known.state ?? "not registered"],
       ["Owner", owner],
-      ["Hostnames", known.served?.join(", ")],
+      ["Hostnames", known.served?.join(", ")?.concat(known.listener ? ` on listener ${known.listener}` : "")],
       ["Limit", known.limit && `${known.limit} requests per caller per minute`],
       ["Origins", known.origins?.join(", ")],
       ["Tenant", known.tenant],
@@ -344,6 +344,7 @@ function verdict({ outcome, status, reason, detail, attempts }) {
   if (outcome === "forwarded") return `The request is forwarded to ${attempts[0].cluster}.`;
   if (outcome === "preflight") return "The gateway responds with 204 because this is a CORS preflight.";
   if (outcome === "api") return "The gateway's API serves the request.";
+  if (outcome === "answered") return `The route's upstream responds with ${status}.`;
   return html`${badge("critical", `${status} ${reason}`)}: ${detail}`;
 }
 

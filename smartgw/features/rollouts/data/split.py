@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from smartgw.base.encryption import Encryptor
 from smartgw.base.errors import Reason
+from smartgw.base.hostnames import is_wildcard, split_hostname_key
 from smartgw.base.telemetry.traffic_counts import VariantKey
 from smartgw.features.rollouts.data.traffic import MISROUTED, has_new_rules
 from smartgw.proxy import edge, upstreams
@@ -99,6 +100,11 @@ class VariantChooser:
             for app in entry.apps.values()
             for name in (app.label, *app.hostnames)
         }
+        self._with_patterns = [
+            entry
+            for entry in canaries
+            if any(_is_pattern(key) for app in entry.apps.values() for key in app.hostnames)
+        ]
         self._platform_canary = next(
             (entry for entry in canaries if entry.canary.platform is not None), None
         )
@@ -111,7 +117,7 @@ class VariantChooser:
         vhost = _requested_app(exchange, self._base_snapshot())
         # The new rules may give a suspended app's name to another app.
         suspended = vhost is not None and vhost.policy.state is AppState.SUSPENDED
-        app_canary = self._table_for_hostname(exchange.hostname)
+        app_canary = self._table_for_hostname(exchange)
         if vhost is not None:
             app_canary = app_canary or self._by_app.get(vhost.app_id)
         elif app_canary is not None and app_canary.canary.share:
@@ -143,9 +149,18 @@ class VariantChooser:
             table=app_canary.snapshot, platform=(), cookie=None, keys=(), count=self._count_response
         )
 
-    def _table_for_hostname(self, hostname: bytes) -> CanaryTable | None:
-        label, _, base = hostname.partition(b".")
-        return self._by_name.get(label if base in self._base_snapshot().bases else hostname)
+    def _table_for_hostname(self, exchange: Exchange) -> CanaryTable | None:
+        """Return the rollout whose new version of an app has the request's hostname, or None."""
+        if not exchange.downstream.client_address.listener:
+            label, _, base = exchange.hostname.partition(b".")
+            name = label if base in self._base_snapshot().bases else exchange.hostname
+            if name in self._by_name:
+                return self._by_name[name]
+        for entry in self._with_patterns:
+            vhost = _requested_app(exchange, entry.snapshot())
+            if vhost is not None and vhost.app_id in entry.apps:
+                return entry
+        return None
 
     def _base_snapshot(self) -> Snapshot:
         return self._table.snapshot
@@ -170,6 +185,12 @@ def _access_settings(policy: AppPolicy) -> tuple[object, ...]:
         access.issuers,
         access.internal,
     )
+
+
+def _is_pattern(key: bytes) -> bool:
+    """Return whether a hostname key is a wildcard or belongs to a named listener."""
+    pattern, listener = split_hostname_key(key.decode())
+    return listener is not None or is_wildcard(pattern)
 
 
 def _requested_app(exchange: Exchange, snapshot: Snapshot) -> VirtualHost | None:

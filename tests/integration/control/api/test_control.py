@@ -116,6 +116,8 @@ async def test_an_app_is_registered_read_replaced_and_deleted(call: Caller) -> N
         "owner": None,
         "owner_epoch": 0,
         "moving_to": None,
+        "listener": None,
+        "acme": True,
         **write_access_policy(None),
         "internal": False,
         "served": ["shop.smart-app.test", "www.shop.example", "xn--fa-hia.example"],
@@ -248,7 +250,7 @@ async def test_all_validation_errors_are_reported_together(call: Caller) -> None
     assert pointers == ["/state", "/limit", "/x"]
     body = {
         "label": "a.b",
-        "hostnames": ["www.a.example", "shop", "*.a.example"],
+        "hostnames": ["www.a.example", "shop", "a.*.example"],
         "state": "gone",
         "origins": ["*", "https://a.example"],
         "labels": {"a b/~": "x", "[key]": "x", "c": "\u0007", "d": "x"},

@@ -201,6 +201,16 @@ SELF_SERVICE: dict[str, tuple[Change, Change, str]] = {
         claim("shop.example.com", "new", ClaimState.RELEASED),
         OK,
     ),
+    "wildcard": ({}, app(hostnames=["*.shop.test"]), "not_allowed"),
+    "default app": ({}, app(hostnames=["*"]), "not_allowed"),
+    "existing wildcard": (app(hostnames=["*"]), app(hostnames=["*"], limit=1), OK),
+    "listener": (app(), app(listener="red"), "not_allowed"),
+    "leaving a listener": (app(listener="red"), app(), "not_allowed"),
+    "name on a listener": (
+        app(listener="red"),
+        app(listener="red", hostnames=["shop.test"]),
+        "not_allowed",
+    ),
     "claim by another tenant": (SUSPENDED | RIVAL_APP, claim("shop.example.com", "theirs"), OK),
 }
 
@@ -210,6 +220,19 @@ def test_platform_only_changes(name: str) -> None:
     before, change, expected = SELF_SERVICE[name]
     assert self_service(before, change) == expected
     assert self_service(before, change, UNRESTRICTED_RIGHTS) == OK
+
+
+@pytest.mark.parametrize(
+    ("owner", "listener", "expected"),
+    [("rival", None, "name_taken"), ("rival", "red", OK), ("acme", None, OK), (None, None, OK)],
+)
+def test_a_wildcard_reserves_the_names_below_it_on_its_listener(
+    owner: str | None, listener: str | None, expected: str
+) -> None:
+    site = app("site", owner, hostnames=["*.shop.test"], listener=listener)
+    before = tenant(hostnames=1) | site
+    assert self_service(before, app(hostnames=["a.b.shop.test"])) == expected
+    assert self_service(before, app(hostnames=["*.b.shop.test"]), UNRESTRICTED_RIGHTS) == expected
 
 
 def test_the_default_tenant_may_register_its_hosted_apps() -> None:
