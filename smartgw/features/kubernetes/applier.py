@@ -6,7 +6,7 @@ and is no longer wanted gets removed. Deletions during downtime thus need no spe
 
 import logging
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from http import HTTPStatus
 from typing import Final
@@ -112,8 +112,18 @@ class Applier:
                 tenants |= dict.fromkeys(names, stored.tenant)
         return tenants
 
-    async def apply(self, translation: Translation, policy: Policy) -> Outcome:
-        """Write what differs from the translation, and remove what is no longer wanted."""
+    async def apply(
+        self,
+        translation: Translation,
+        policy: Policy,
+        *,
+        prepare: Callable[[Collection[Backend]], Awaitable[None]] | None = None,
+    ) -> Outcome:
+        """Write what differs from the translation, and remove what is no longer wanted.
+
+        Args:
+            prepare: Called with the backends of the live sites that are about to change.
+        """
         failures = _Failures()
         compiled = self._compile(translation.sites, policy, failures)
         backends = self._wanted_backends(compiled.values(), policy)
@@ -127,6 +137,8 @@ class Applier:
             site: self._without_failed_backends(site, app, policy, backends, usable, failures)
             for site, app in compiled.items()
         }
+        if prepare is not None and (upcoming := self._upcoming_backends(sites.values(), policy)):
+            await prepare(upcoming)
         await self._converge({app.app_id: app for app in sites.values()})
         in_use = await self._review(sites, failures)
         published = frozenset(backend for backend in in_use if self._can_publish(backend, policy))
@@ -231,6 +243,17 @@ class Applier:
                     targets.append((target, weight))
             rules.append(replace(rule, targets=tuple(targets)))
         return compile_site(replace(site, rules=tuple(rules)), policy)
+
+    def _upcoming_backends(self, sites: Iterable[DesiredApp], policy: Policy) -> set[Backend]:
+        return {
+            backend
+            for site in sites
+            if (stored := self._stored.get(site.app_id)) is not None
+            and stored.served != site.digest
+            and holds(site, stored, self._holder)
+            for backend in site.backends
+            if self._can_publish(backend, policy)
+        }
 
     def _can_publish(self, backend: Backend, policy: Policy) -> bool:
         """Return whether pods may join a backend's app, which must be in their own tenant."""

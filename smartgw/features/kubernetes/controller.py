@@ -5,15 +5,18 @@ import logging
 import secrets
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
+from smartgw.cli.client import segment
 from smartgw.features.kubernetes.admin_client import AdminClient, Unavailable
 from smartgw.features.kubernetes.applier import Applier
+from smartgw.features.kubernetes.compiler import backend_id
 from smartgw.features.kubernetes.ingress import auth_secrets
 from smartgw.features.kubernetes.lease import Lease
-from smartgw.features.kubernetes.model import Outcome, Policy, Translation
+from smartgw.features.kubernetes.model import Backend, Outcome, Policy, Translation
 from smartgw.features.kubernetes.objects import Objects
 from smartgw.features.kubernetes.release import Release
 from smartgw.features.kubernetes.reporter import Report, Reporter
@@ -28,6 +31,10 @@ logger = logging.getLogger(__name__)
 _COALESCE_SECONDS: Final = 0.05
 _RESYNC_SECONDS: Final = 10.0
 _RETRY_SECONDS: Final = 1.0
+_PODS_TIMEOUT: Final = 2.0
+_PODS_POLL_SECONDS: Final = 0.05
+_PODS_SETTLE_SECONDS: Final = 0.2
+"""Time for the other nodes' agents and the other gateways to catch up with the first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +154,8 @@ class Leader:
         translation = self._translation
         outcome = self._outcome
         if resync or outcome is None or outcome.pending or translation != previous:
-            outcome = self._outcome = await self._applier.apply(translation, policy)
+            outcome = await self._applier.apply(translation, policy, prepare=self._await_pods)
+            self._outcome = outcome
 
         service_errors = await self._release.write_services(
             translation.ports, outcome.ports, retry=resync
@@ -163,6 +171,19 @@ class Leader:
             service_errors=service_errors,
         )
         self._reporter.publish(report)
+
+    async def _await_pods(self, backends: Collection[Backend]) -> None:
+        """Let the agents publish new backends before live routes are pointed at them."""
+        # A change that adds a guard must go through even if this fails or a Service has no pods.
+        with suppress(ApiError, Unavailable, TimeoutError):
+            async with asyncio.timeout(_PODS_TIMEOUT):
+                added = await self._release.add_backends(backends)
+                for backend in added:
+                    path = f"/api/v3/apps/{segment(backend_id(backend))}/host-presence"
+                    while not (await self._api.get(path))["healthy_hosts"]:  # noqa: ASYNC110
+                        await asyncio.sleep(_PODS_POLL_SECONDS)
+                if added:
+                    await asyncio.sleep(_PODS_SETTLE_SECONDS)
 
     async def _refresh(self) -> Applier:
         gateway = (await self._api.get("/api/v3/status"))["gateway"]

@@ -97,7 +97,8 @@ def changes(current: Manifest, desired: Fields) -> dict[str, Any] | None:
     """
     spec = desired["spec"]
     annotations = desired["metadata"]["annotations"]
-    ports = [{key: port.get(key) for key in spec["ports"][0]} for port in current.spec["ports"]]
+    keys = spec["ports"][0].keys()
+    ports = [{key: port.get(key) for key in keys} for port in current.spec.get("ports") or ()]
     if (
         ports == spec["ports"]
         and all(current.spec.get(name) == spec[name] for name in _COPIED_FIELDS)

@@ -27,7 +27,8 @@ class Release:
         self._watch = watch
         self._namespace = namespace
         self._name = name
-        self._backends: str | None = None
+        self._config_map = f"{name}-backends"
+        self._lines: frozenset[str] | None = None
         self._errors: dict[str, str] = {}
         self._log = RateLimitedLogger(60, logger)
 
@@ -40,32 +41,46 @@ class Release:
             return ()
         return load_balancers.addresses_of(service)
 
+    async def add_backends(self, backends: Iterable[Backend]) -> list[Backend]:
+        """Add backends to the ConfigMap, and return those that were missing. Raises ApiError."""
+        lines = await self._read_lines() if self._lines is None else self._lines
+        missing = [backend for backend in backends if _line(backend) not in lines]
+        if missing:
+            await self._write_lines(lines.union(map(_line, missing)))
+        return missing
+
     async def write_backends(self, backends: Iterable[Backend], *, reread: bool) -> None:
         """Update the ConfigMap. With `reread`, also undo what others did to it. Raises ApiError."""
-        lines = {
-            f"{item.namespace}/{item.service}:{item.port}{' http2' if item.http2 else ''}\n"
-            for item in backends
-        }
-        text = "".join(sorted(lines))
-        if text == self._backends and not reread:
-            return
-        self._backends = None
-        name = f"{self._name}-backends"
-        path = CONFIG_MAPS.path(self._namespace, name)
+        lines = await self._read_lines() if reread or self._lines is None else self._lines
+        wanted = frozenset(map(_line, backends))
+        if wanted != lines:
+            await self._write_lines(wanted)
+
+    async def _read_lines(self) -> frozenset[str]:
+        path = CONFIG_MAPS.path(self._namespace, self._config_map)
+        try:
+            data = (await self._client.request("GET", path)).get("data") or {}
+        except ApiError as error:
+            if error.status != HTTPStatus.NOT_FOUND:
+                raise
+            data = {}
+        self._lines = frozenset(data.get("backends", "").splitlines())
+        return self._lines
+
+    async def _write_lines(self, lines: frozenset[str]) -> None:
+        self._lines = None
+        labels = load_balancers.owner_labels(self._name)
         body = {
-            "metadata": {"name": name, "labels": load_balancers.owner_labels(self._name)},
-            "data": {"backends": text},
+            "metadata": {"name": self._config_map, "labels": labels},
+            "data": {"backends": "".join(f"{line}\n" for line in sorted(lines))},
         }
         try:
-            current = await self._client.request("GET", path)
+            await self._client.patch(CONFIG_MAPS.path(self._namespace, self._config_map), body)
         except ApiError as error:
             if error.status != HTTPStatus.NOT_FOUND:
                 raise
             await self._client.request("POST", CONFIG_MAPS.path(self._namespace), body)
-        else:
-            if (current.get("data") or {}).get("backends") != text:
-                await self._client.patch(path, body)
-        self._backends = text
+        self._lines = lines
 
     async def write_services(
         self, ports: Iterable[Port], pool_ports: Mapping[str, int], *, retry: bool
@@ -133,3 +148,8 @@ class Release:
 
     def _service_name(self, gateway: Source) -> str:
         return load_balancers.service_name(self._name, gateway.namespace, gateway.name)
+
+
+def _line(backend: Backend) -> str:
+    address = f"{backend.namespace}/{backend.service}:{backend.port}"
+    return f"{address} http2" if backend.http2 else address

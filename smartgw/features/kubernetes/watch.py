@@ -24,6 +24,7 @@ RESOURCES: Final = {
 }
 
 _QUERIES: Final = {"Secret": {"fieldSelector": "type=kubernetes.io/tls"}}
+_CONCURRENT_READS: Final = 8
 _OBJECT_NAME: Final = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")
 
 
@@ -73,12 +74,12 @@ class Watch:
         Only TLS Secrets are mirrored, so that the cluster's other Secrets never enter this process
         unless an object names them.
         """
-        self._secrets = {
-            key: await self._read_secret(key)
-            if reread or key not in self._secrets
-            else self._secrets[key]
-            for key in keys
-        }
+        self._secrets = {key: self._secrets[key] for key in keys if key in self._secrets}
+        due = [key for key in keys if reread or key not in self._secrets]
+        for start in range(0, len(due), _CONCURRENT_READS):
+            batch = due[start : start + _CONCURRENT_READS]
+            secrets = await asyncio.gather(*map(self._read_secret, batch))
+            self._secrets.update(zip(batch, secrets, strict=True))
         return {key: secret for key, secret in self._secrets.items() if secret is not None}
 
     async def _read_secret(self, key: Key) -> Manifest | None:
@@ -90,5 +91,8 @@ class Watch:
         except ApiError as error:
             if error.status in (HTTPStatus.NOT_FOUND, HTTPStatus.FORBIDDEN):
                 return None
+            if error.status == HTTPStatus.INTERNAL_SERVER_ERROR:
+                # One Secret that cannot be decrypted must not block all other objects.
+                return self._secrets.get(key)
             raise
         return parse("Secret", item).manifest

@@ -1,14 +1,22 @@
-"""19.1 to 19.6: `smartgw controller` with a real API server, pods, agent and gateway."""
+"""19.1 to 19.6: `smartgw controller` with a real API server, pods, agent and gateway.
+
+Run with `-s` to see the measurements.
+"""
 
 import asyncio
 import json
 import signal
+import threading
+import time
+from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
 import pytest
 
+from smartgw.cli.client import ApiClient, ApiEndpoint
 from smartgw.features.kubernetes.lease import Lease
 from smartgw.features.kubernetes.load_balancers import service_name
 from smartgw_hosts.containers.kubernetes.client import ApiError, Client
@@ -16,6 +24,7 @@ from smartgw_hosts.containers.kubernetes.credentials import load_credentials
 from smartgw_hosts.tasks import cancel_and_wait
 from tests.support.gateway import wait_until
 from tests.support.kubernetes.api import Object
+from tests.support.kubernetes.node import TIMEOUT
 from tests.support.kubernetes.objects import deployment, namespace, service
 from tests.support.kubernetes.stack import (
     RELEASE,
@@ -101,10 +110,19 @@ def wait_gateway_served(stack: Stack, name: str, port: int = 80) -> None:
     )
 
 
+def get(stack: Stack, path: str) -> Any:
+    status, body = stack.gateway.internal(path)
+    assert status == 200, body
+    return json.loads(body)
+
+
 def records(stack: Stack) -> dict[str, object]:
     """Return the ETags of all apps and listeners, the backends, and the release's Services."""
-    apps = json.loads(stack.gateway.internal("/api/v3/apps")[1])["apps"]
-    listeners = json.loads(stack.gateway.internal("/api/v3/listeners")[1])["listeners"]
+    client = ApiClient(
+        ApiEndpoint(f"127.0.0.1:{stack.gateway.internal_port}", stack.gateway.operator_token())
+    )
+    apps = client.list_all("/api/v3/apps", "apps")["apps"]
+    listeners = get(stack, "/api/v3/listeners")["listeners"]
     services = stack.api.items("Service", RELEASE)
     return {
         **{app["app_id"]: app["etag"] for app in apps},
@@ -153,6 +171,38 @@ def test_each_gateway_has_its_own_service_and_address(stack: Stack) -> None:
     stack.api.apply(*gateway_with_route("two", 8080))
     wait_until(lambda: stack.port_of("shop", "two", 80) is None)
     wait_gateway_served(stack, "two", 8080)
+
+
+def test_switching_to_another_service_fails_no_request(stack: Stack) -> None:
+    def backends() -> str:
+        return str(stack.api.get("ConfigMap", RELEASE, f"{RELEASE}-backends")["data"]["backends"])
+
+    statuses = Counter[int]()
+    done = threading.Event()
+
+    def send() -> None:
+        while not done.wait(0.01):
+            statuses[status_at(stack.gateway.port, "switch")] += 1
+
+    stack.api.apply(*(service("shop", name, {}, pods="web") for name in ("blue", "green")))
+    stack.api.apply(ingress("switch", backend="blue"))
+    wait_served(stack, "switch")
+    with ThreadPoolExecutor() as executor:
+        client = executor.submit(send)
+        try:
+            for old, new in (("blue", "green"), ("green", "blue")) * 2:
+                stack.api.apply(ingress("switch", backend=new))
+                wait_until(lambda: f"shop/{old}:80" not in backends())  # noqa: B023
+                path = f"/api/v3/apps/svc.shop.{old}.80/host-presence"
+                wait_until(lambda: not get(stack, path)["healthy_hosts"])  # noqa: B023
+        finally:
+            done.set()
+        client.result()
+    assert statuses.keys() == {200}, statuses
+
+    stack.api.apply(service("shop", "empty", {}), ingress("switch", backend="empty"))
+    wait_served(stack, "switch", 503)
+    wait_until(lambda: "svc.shop.blue.80" not in records(stack))
 
 
 def test_deletions_during_downtime_remove_what_was_created_and_nothing_else(stack: Stack) -> None:
@@ -321,3 +371,45 @@ def test_an_api_server_restart_changes_nothing(stack: Stack) -> None:
     stack.api.apply(ingress("resumed"))
     wait_served(stack, "resumed")
     assert before.items() <= records(stack).items()
+
+
+def test_changing_one_of_a_thousand_routes_rewrites_only_its_app(stack: Stack) -> None:
+    def route(number: int, path: str = "/") -> Object:
+        rule = {
+            "matches": [{"path": {"value": path}}],
+            "backendRefs": [{"name": "web", "port": 80}],
+        }
+        spec = {
+            "parentRefs": [{"name": "many"}],
+            "hostnames": [f"r{number}.example.test"],
+            "rules": [rule],
+        }
+        metadata = {"namespace": "shop", "name": f"r{number}"}
+        return {"kind": "HTTPRoute", "metadata": metadata, "spec": spec}
+
+    def all_have_a_status() -> bool:
+        time.sleep(1)  # The list is too large to fetch more often.
+        return all("status" in item for item in stack.api.items("HTTPRoute", "shop"))
+
+    stack.controller.terminate()
+    stack.api.apply(gateway_with_route("many", 80)[0], *map(route, range(1000)))
+    started = time.monotonic()
+    stack.controller.start()
+    wait_until(lambda: status_at(stack.port_of("shop", "many"), "r999") == 200, timeout=TIMEOUT)
+    print(f"\n1,000 routes were served {time.monotonic() - started:.1f} s after the start")
+    wait_until(all_have_a_status, timeout=TIMEOUT)
+    print(f"and had a status after {time.monotonic() - started:.1f} s")
+
+    port = stack.port_of("shop", "many")
+    before = records(stack)
+    delays = []
+    for number in range(10):
+        started = time.monotonic()
+        stack.api.apply(route(number, "/elsewhere"))
+        wait_until(lambda: status_at(port, f"r{number}") == 404)  # noqa: B023
+        delays.append(round(time.monotonic() - started, 2))
+    print(f"seconds until a change was served: {sorted(delays)}")
+    changed = {name for name, etag in records(stack).items() if etag != before.get(name)}
+    assert {name.partition("@")[0] for name in changed} == {
+        f"site.r{number}.example.test" for number in range(10)
+    }

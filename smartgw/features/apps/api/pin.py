@@ -39,6 +39,7 @@ from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, Conflict, NameTaken, StateUnavailable
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.ids import check_app_id
+from smartgw_hosts.registry.records import HostState
 from smartgw_hosts.tunnel.inventory import split_host_id
 
 
@@ -48,6 +49,9 @@ class HostPresence(Model):
     has_hosts: bool = Field(
         examples=[True],
         description="Whether a verified host announces the app, or an enrollment names it.",
+    )
+    healthy_hosts: int = Field(
+        examples=[2], description="The number of the app's hosts in this cluster that are healthy."
     )
     allows_hosts: bool = Field(
         examples=[True],
@@ -99,7 +103,17 @@ class PinApi(Endpoints, tag="apps"):
             item.cluster == cluster and item.host_id not in agents and item.allows(app_id)
             for item in enrollments
         )
-        return Reply({"has_hosts": self._has_local_hosts(app_id), "allows_hosts": allowed})
+        healthy = sum(
+            app_id in host.apps and host.state is HostState.HEALTHY
+            for host in self._hosts.known.all()
+        )
+        return Reply(
+            {
+                "has_hosts": self._has_local_hosts(app_id),
+                "healthy_hosts": healthy,
+                "allows_hosts": allowed,
+            }
+        )
 
     @endpoint(
         "POST",
