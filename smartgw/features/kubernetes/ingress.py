@@ -1,6 +1,5 @@
 """Translates Ingress objects into sites on the shared listeners."""
 
-import logging
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
@@ -32,7 +31,6 @@ from smartgw.features.kubernetes.model import (
     Target,
     Translation,
     Verdict,
-    covers,
     plugin,
 )
 from smartgw.features.kubernetes.objects import Fields, Key, Manifest, Objects, service_port
@@ -52,7 +50,7 @@ _ROOT: Final = Match(path="/", exact=True)
 _DEFAULT_PATH: Final = Path(((Match(), None),), length=0)
 _PREFLIGHT: Final = plugin({"respond": {"status": 204}})
 
-_log = logging.getLogger(__name__)
+_Place = tuple[str, Match, bool]
 
 
 @dataclass(slots=True, eq=False)
@@ -118,9 +116,9 @@ class _Entry:
         return self.path.match
 
     @property
-    def place(self) -> tuple[Match, bool]:
+    def place(self) -> _Place:
         """Equal for entries that compete for the same requests."""
-        return self.match, self.path is _DEFAULT_PATH
+        return self.hostname, self.match, self.path is _DEFAULT_PATH
 
     def rank(self) -> tuple[object, ...]:
         """The sort key for precedence: longest path first, then exact, then oldest."""
@@ -183,6 +181,7 @@ class _Translator:
         self._tenants = {**policy.site_tenants, ANY_HOSTNAME: DEFAULT_TENANT}
         self._entries: dict[str, list[_Entry]] = {}
         """The entries of each hostname, in order of precedence."""
+        self._winners: dict[_Place, _Entry] = {}
         self._certificates: dict[str, Certificate] = {}
 
     def translate(self, manifests: list[Manifest]) -> Translation:
@@ -211,10 +210,11 @@ class _Translator:
             ingress.options = read_annotations(
                 manifest, self._objects.secrets, offline=self._offline
             )
-        except Exception:
-            _log.exception("failed to read the annotations of %s", manifest.source)
+        except Exception as error:
+            # One object must not stop the others. The error's text may quote a Secret.
+            message = f"the annotations cannot be read ({type(error).__name__})"
             ingress.options.protected = True
-            ingress.rejections.append((INVALID, "the annotations cannot be read"))
+            ingress.rejections.append((INVALID, message))
         ingress.add_notes(ingress.options.notes)
         try:
             self._read_paths(ingress)
@@ -227,6 +227,9 @@ class _Translator:
     def _read_paths(self, ingress: _Ingress) -> None:
         spec = ingress.manifest.spec
         options = ingress.options
+        if not spec.get("rules") and not spec.get("defaultBackend"):
+            ingress.rejections.append(("Invalid", "needs spec.rules or spec.defaultBackend"))
+            return
         rules = spec.get("rules") or [{}]
         for rule_index, rule in enumerate(rules):
             hostname = rule.get("host") or ANY_HOSTNAME
@@ -293,15 +296,18 @@ class _Translator:
     def _read_tls(self, ingress: _Ingress) -> None:
         items = ingress.manifest.spec.get("tls") or ()
         hostnames = ingress.hostnames
-        # Entries that name their hosts take precedence over an entry for all of them.
-        for item in sorted(items, key=lambda item: not item.get("hosts")):
+        secrets: dict[str, str | None] = {}
+        for item in items:
             for pattern in item.get("hosts") or [ANY_HOSTNAME]:
-                covered = [hostname for hostname in hostnames if covers(pattern, hostname)]
-                if not covered:
-                    ingress.warnings.append(f"tls: no rule has the host {safe_repr(pattern)}")
-                for hostname in covered:
-                    if hostname == pattern or hostname not in ingress.secrets:
-                        ingress.secrets[hostname] = item.get("secretName") or None
+                secrets.setdefault(pattern, item.get("secretName") or None)
+        used = set()
+        for hostname in hostnames:
+            wildcard = "*." + hostname.partition(".")[2]
+            if patterns := [name for name in (hostname, wildcard, ANY_HOSTNAME) if name in secrets]:
+                ingress.secrets[hostname] = secrets[patterns[0]]
+                used.update(patterns)
+        for pattern in sorted(secrets.keys() - used):
+            ingress.warnings.append(f"tls: no rule has the host {safe_repr(pattern)}")
         if ingress.options.force_ssl_redirect and not is_canary(ingress.manifest):
             for hostname in hostnames:
                 if hostname not in ingress.secrets:
@@ -329,10 +335,11 @@ class _Translator:
         """Sort the entries of each hostname, and keep only the first of equal paths."""
         losers: dict[_Ingress, list[str]] = {}
         for hostname, entries in self._entries.items():
-            winners: dict[tuple[Match, bool], _Entry] = {}
             kept = []
             for entry in sorted(entries, key=_Entry.rank):
-                winner = entry if entry.path.approximate else winners.setdefault(entry.place, entry)
+                winner = entry
+                if not entry.path.approximate:
+                    winner = self._winners.setdefault(entry.place, entry)
                 if winner is entry:
                     kept.append(entry)
                 elif winner.ingress is not entry.ingress:
@@ -386,8 +393,7 @@ class _Translator:
         """Add a canary to the entries of its primaries. A rejected canary leaves them unchanged."""
         pairs = []
         for entry in ingress.entries:
-            candidates = self._entries.get(entry.hostname, ())
-            primary = next((other for other in candidates if other.place == entry.place), None)
+            primary = self._winners.get(entry.place)
             where = f"{entry.hostname}{entry.match.path}"
             if primary is None:
                 ingress.rejections.append(("NoPrimary", f"no other Ingress serves {where}"))
@@ -396,7 +402,9 @@ class _Translator:
             else:
                 ingress.add_notes(canary_notes(ingress.manifest, primary.ingress.manifest))
                 pairs.append((primary, entry))
-        for primary, entry in () if ingress.rejections else pairs:
+        if ingress.rejections:
+            return
+        for primary, entry in pairs:
             if isinstance(entry.backend, Backend):
                 entry.backend = replace(entry.backend, http2=primary.ingress.options.http2)
                 primary.canary = entry

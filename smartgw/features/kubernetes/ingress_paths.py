@@ -9,6 +9,8 @@ from smartgw.features.kubernetes.annotations import PREFIX, checked_plugin
 from smartgw.features.kubernetes.model import Match
 from smartgw_hosts.protocol.ids import safe_repr
 
+_MAX_EXPRESSION: Final = 512
+"""The longest regular expression to analyze, which takes quadratic time."""
 _REGEX_SYNTAX: Final = re.compile(r"[*+?()\[\]{}|^$\\]")
 _SURELY_REGEX: Final = re.compile(r"[*(\[|]")
 _IDIOMS: Final = {"(/|$)(.*)": "$2", "/()(.*)": "$2", "/(.*)": "$1", "/.*": None}
@@ -88,6 +90,8 @@ def _is_normalized(path: str) -> bool:
 
 def _literal_segments(text: str) -> str:
     """Return the leading segments that every match of a regular expression starts with."""
+    if len(text) > _MAX_EXPRESSION:
+        return "/"
     outermost = re.sub(r"\\.|\[.*?\]", "", text)
     while (reduced := re.sub(r"\([^()]*\)", "", outermost)) != outermost:
         outermost = reduced

@@ -5,8 +5,6 @@ The gateway runs in its own mount namespace, where the system resolver is a test
 
 from __future__ import annotations
 
-import os
-import subprocess
 import threading
 from collections import Counter
 from collections.abc import Iterator
@@ -19,22 +17,18 @@ import dns.rrset
 import pytest
 
 from tests.support.dns.resolvers import Resolver, respond_nxdomain
+from tests.support.dns.system_resolver import (
+    NEEDS_ROOT,
+    GatewayWithResolver,
+    can_replace_resolver,
+    name_server_address,
+)
 from tests.support.gateway import Cluster, Gateway, Host, wait_until
-from tests.support.servers import Valkey, find_binary
-
-_IN_NAMESPACE = ("unshare", "--mount", "sh", "-c")
-_MOUNT = 'mount --bind "$0" /etc/resolv.conf'
+from tests.support.servers import Valkey
 
 
-class NamedGateway(Gateway):
-    """A gateway whose /etc/resolv.conf is replaced by `resolver`."""
-
-    resolver: Path
+class NamedGateway(GatewayWithResolver):
     store: Valkey
-
-    def command(self) -> list[str]:
-        script = f'{_MOUNT} && exec "$@"'
-        return [*_IN_NAMESPACE, script, str(self.resolver), *super().command()]
 
 
 WRONG_ADDRESSES = {"elsewhere": "127.0.0.99", "foreign": "192.0.2.1"}
@@ -50,9 +44,7 @@ class Dns:
 
     def __init__(self) -> None:
         self.outage = threading.Event()
-        # The system resolver only uses port 53, so each test process needs its own address.
-        pid = os.getpid()
-        self._server = Resolver(self._answer, (f"127.53.{pid >> 8 & 255}.{pid & 255}", 53))
+        self._server = Resolver(self._answer, name_server_address())
         self.address = self._server.address[0]
         self.close = self._server.close
 
@@ -79,10 +71,8 @@ def resolv_conf(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The file that the gateway sees as /etc/resolv.conf."""
     path = tmp_path_factory.mktemp("dns") / "resolv.conf"
     path.touch()
-    find_binary("unshare")
-    probe = subprocess.run([*_IN_NAMESPACE, _MOUNT, str(path)], capture_output=True)
-    if os.getuid() != 0 or probe.returncode:
-        pytest.skip("needs root and a mount namespace: the system asks port 53 only")
+    if not can_replace_resolver(path):
+        pytest.skip(NEEDS_ROOT)
     return path
 
 
