@@ -1,9 +1,10 @@
 """Connects the apps feature to the gateway."""
 
+import shlex
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 
-from smartgw.base.telemetry.problem import Finding
+from smartgw.base.telemetry.problem import Finding, Severity
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
@@ -15,8 +16,14 @@ from smartgw.features.apps.api.rules import RulesApi
 from smartgw.features.apps.kinds import KINDS
 from smartgw.features.apps.monitor import AppMonitor, RegisteredApps
 from smartgw.features.apps.placement import check_placement
-from smartgw.features.apps.problems import CATALOG_BYPASSED, CHANGE_FAILING
-from smartgw.features.apps.queries import changed_apps, is_closed_app, linked_apps, routing_update
+from smartgw.features.apps.problems import CATALOG_BYPASSED, CHANGE_FAILING, ROUTES_DIFFER
+from smartgw.features.apps.queries import (
+    DISAGREEMENTS,
+    changed_apps,
+    is_closed_app,
+    linked_apps,
+    routing_update,
+)
 from smartgw.features.dns.records import changed_zones
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.proxy.worker import topics
@@ -37,7 +44,7 @@ class AppsFeature(Feature):
     )
     kinds = KINDS
 
-    problems = (CATALOG_BYPASSED, CHANGE_FAILING)
+    problems = (CATALOG_BYPASSED, CHANGE_FAILING, ROUTES_DIFFER)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -88,6 +95,22 @@ class AppsFeature(Feature):
         stale = age is not None and age > context.settings.access.max_staleness
         context.data_plane.publish(topics.ACCESS_STALE, stale)
         return await self._monitor.check(now)
+
+    def findings(self) -> Iterable[Finding]:
+        state = self.context.state
+        sites = [] if state is None else list(state.index(DISAGREEMENTS).items())
+        if sites:
+            app_id, change = min(sites, key=lambda site: (not site[1].guards, site[0]))
+            facts = {
+                "app": app_id,
+                "waiting": change.waiting,
+                "other": change.others[0],
+                "quoted": shlex.quote(change.others[0]),
+                "more": f" (and {len(sites) - 1:,} more)" if len(sites) > 1 else "",
+                "without": change.guards and f", WITHOUT {change.guards}",
+            }
+            severity = Severity.CRITICAL if change.guards else None
+            yield Finding(ROUTES_DIFFER, facts, severity=severity)
 
     def _is_closed(self, app_id: str) -> bool:
         durable = self.context.store

@@ -12,8 +12,10 @@ from typing import Final
 from smartgw.base.reserved_names import Reserved
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.secrets import find_secret_references
+from smartgw.features.apps.holders import disagreement_of
 from smartgw.features.apps.queries import (
     DEPLOYED,
+    DISAGREEMENTS,
     MOVING,
     ROUTING,
     app_of_claim,
@@ -97,6 +99,10 @@ def _index_app(draft: Draft, key: str, old: Entry | None, new: Entry | None) -> 
         draft.index(MOVING).put(after.app_id, after.owner_epoch)
     elif isinstance(before, App) and before.moving_to is not None:
         draft.index(MOVING).drop(before.app_id)
+    if isinstance(after, App) and (waiting := disagreement_of(after.app_id, after.labels)):
+        draft.index(DISAGREEMENTS).put(after.app_id, waiting)
+    elif isinstance(before, App) and disagreement_of(before.app_id, before.labels):
+        draft.index(DISAGREEMENTS).drop(before.app_id)
     deployments = stored_deployments(key, new)
     for deployed in stored_deployments(key, old) ^ deployments:
         counts = draft.index(DEPLOYED)

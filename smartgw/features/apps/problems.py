@@ -19,3 +19,13 @@ CHANGE_FAILING = ProblemType(
     effect="Clients get {status} {reason} from the gateway.",
     next="{later}To undo the change: smartgw rollback {generation}",
 )
+ROUTES_DIFFER = ProblemType(
+    id="routes_differ",
+    severity=Severity.WARNING,
+    message='Kubernetes clusters {waiting} and {other} have different routes for "{app}"{more}.',
+    effect="The previous routes keep serving{without}.",
+    next=(
+        "Apply the same objects in both clusters. If {other} is gone: smartgw controller "
+        "--release {quoted}"
+    ),
+)

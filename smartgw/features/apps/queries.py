@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from smartgw.base.hostnames import hostname_key, is_wildcard, wildcard_of, wildcards_above
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.secrets import SECRETS, Secret, find_secret_references, secret_key
+from smartgw.features.apps.holders import Disagreement
 from smartgw.features.apps.records import (
     APPS,
     PLATFORM,
@@ -44,6 +45,8 @@ DEPLOYED: Final = Index[int]()
 """For each app that serves a deployment, the number of catalogs that reference it."""
 MOVING: Final = Index[int]()
 """The ownership epoch of each app that is moving."""
+DISAGREEMENTS: Final = Index[Disagreement]()
+"""The sites whose Kubernetes controllers want different content, by app ID."""
 TENANT_POLICIES: Final = Index[TenantPolicy]()
 """Non-default tenant policies by tenant, maintained by the tenants feature."""
 _DEFAULT_POLICY: Final = TenantPolicy()

@@ -9,14 +9,14 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from http import HTTPStatus
+from itertools import chain
 from typing import Final
 
 from smartgw.cli.client import segment
-from smartgw.features.apps.holders import SERVED_LABEL
+from smartgw.features.apps.holders import SERVED_LABEL, SITE_PREFIX
 from smartgw.features.kubernetes.admin_client import AdminClient
 from smartgw.features.kubernetes.compiler import (
     BACKEND_PREFIX,
-    SITE_PREFIX,
     DesiredApp,
     Json,
     backend_id,
@@ -46,6 +46,7 @@ from smartgw.features.kubernetes.ownership import (
     decide,
     holder_name,
     holds,
+    missing_guards,
     outdated_verdicts,
     stored_app,
 )
@@ -398,7 +399,7 @@ class Applier:
             actions = self._due(wanted)
             if not actions:
                 return
-            change = self._change(actions, wanted)
+            change = await self._change(actions, wanted)
             response = await self._api.request("POST", "/api/v3/changes", change)
             if response.status == HTTPStatus.OK:
                 await self._remember(actions, change["apps"], response.body["etags"])
@@ -414,7 +415,7 @@ class Applier:
                     await self._send({app_id: wanted[app_id] for app_id in half})
                 return
 
-    def _change(self, actions: Mapping[str, Action], wanted: _Wanted) -> Json:
+    async def _change(self, actions: Mapping[str, Action], wanted: _Wanted) -> Json:
         """Return a change that stores each app together with its rules."""
         change: Json = {"apps": {}, "rules": {}, "delete": [], "if_match": {}}
         for app_id, action in actions.items():
@@ -424,7 +425,11 @@ class Applier:
             if action is Action.DELETE:
                 change["delete"] += (f"rules/{app_id}", f"apps/{app_id}")
                 continue
-            change["apps"][app_id] = app_body(action, app, stored, self._holder)
+            guards: list[str] = []
+            if action is Action.RELABEL and app is not None and app.sources:
+                missing = missing_guards(app, await self._read_rules(app_id))
+                guards += chain.from_iterable(missing.values())
+            change["apps"][app_id] = app_body(action, app, stored, self._holder, guards=guards)
             if action is Action.WRITE and app is not None and app.rules is not None:
                 change["rules"][app_id] = app.rules
         return change | {"note": f"Kubernetes controller {self._holder}"}

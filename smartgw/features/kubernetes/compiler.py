@@ -17,6 +17,7 @@ from urllib.parse import quote_from_bytes, unquote_to_bytes
 
 from smartgw.base.hostnames import canonical_origin, is_label
 from smartgw.base.secrets import find_secret_references
+from smartgw.features.apps.holders import SITE_PREFIX
 from smartgw.features.apps.records import MAX_ORIGINS
 from smartgw.features.kubernetes.model import (
     DEFAULT_TENANT,
@@ -43,7 +44,6 @@ from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX
 
 Json = dict[str, Any]
 
-SITE_PREFIX: Final = "site."
 _HTTP2_SUFFIX: Final = "_h2"
 _READABLE_LENGTH: Final = 32
 """How much of an object's name appears in the name of a route or upstream."""

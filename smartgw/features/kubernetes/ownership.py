@@ -6,13 +6,13 @@ all holders want the same digest, so clusters never overwrite each other in turn
 
 import json
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from hashlib import sha256
 from typing import Final
 
-from smartgw.features.apps.holders import HOLDER_PREFIX, SERVED_LABEL, holders_of
+from smartgw.features.apps.holders import GUARDS_PREFIX, HOLDER_PREFIX, SERVED_LABEL, holders_of
 from smartgw.features.kubernetes.compiler import DesiredApp, Json, is_guard, rejection
 from smartgw.features.kubernetes.model import DEFAULT_TENANT, Source, Verdict
 
@@ -28,6 +28,7 @@ _NOT_WRITTEN: Final = frozenset(
 )
 """The read-only fields of an app, and `state`, which a change keeps unless it is given."""
 _MAX_GUARDS_IN_MESSAGE: Final = 5
+_MAX_LABEL_LENGTH: Final = 256
 
 
 class Action(Enum):
@@ -123,21 +124,35 @@ def changed_fields(wanted: DesiredApp, stored: StoredApp) -> list[str]:
 
 
 def app_body(
-    action: Action, wanted: DesiredApp | None, stored: StoredApp | None, holder: str
+    action: Action,
+    wanted: DesiredApp | None,
+    stored: StoredApp | None,
+    holder: str,
+    *,
+    guards: Sequence[str] = (),
 ) -> Json:
-    """Return the app to store. Fields and labels that the controller does not manage are kept."""
+    """Return the app to store. Fields and labels that the controller does not manage are kept.
+
+    `guards` are the wanted guards that remain missing, which the gateways report as a problem.
+    """
     body = {} if stored is None else dict(stored.fields)
     labels = dict(body.get("labels", {}))
+    labels.pop(GUARDS_PREFIX + holder, None)
     if wanted is None or action is Action.RELEASE:
         del labels[HOLDER_PREFIX + holder]
-    else:
-        labels[HOLDER_PREFIX + holder] = wanted.digest
-        if action is Action.WRITE:
-            labels[SERVED_LABEL] = wanted.digest
-            labels.pop(_EMPTY_LABEL, None)
-            if wanted.rules is not None and not wanted.sources:
-                labels[_EMPTY_LABEL] = "true"
-            body |= wanted.app
+        return body | {"labels": labels}
+    labels[HOLDER_PREFIX + holder] = wanted.digest
+    if guards:
+        labels[GUARDS_PREFIX + holder] = _summarize(guards)[:_MAX_LABEL_LENGTH]
+    if action is Action.WRITE:
+        body |= wanted.app
+        labels[SERVED_LABEL] = wanted.digest
+        for name, digest in holders_of(labels.items()).items():
+            if digest == wanted.digest:
+                labels.pop(GUARDS_PREFIX + name, None)
+        labels.pop(_EMPTY_LABEL, None)
+        if wanted.rules is not None and not wanted.sources:
+            labels[_EMPTY_LABEL] = "true"
     return body | {"labels": labels}
 
 
@@ -188,24 +203,31 @@ def outdated_verdicts(
         cause: why the wanted content is not stored, and the fix.
         is_holder: if False, this cluster's pods do not serve the site, which affects all objects.
     """
-    assert wanted.rules is not None
-    routes = [route for route in wanted.rules["routes"] if route["name"] in wanted.sources]
-    served = rules.get("routes", [])
     if not is_holder or changed_fields(wanted, stored):
         affected = set(wanted.sources.values())
     else:
-        affected = {wanted.sources[name] for name in _changed_routes(routes, served)}
-    missing = _missing_guards(routes, served, wanted.sources)
+        changed = _changed_routes(_own_routes(wanted), rules.get("routes", []))
+        affected = {wanted.sources[name] for name in changed}
+    missing = missing_guards(wanted, rules)
     for source in affected | missing.keys():
         if guards := missing.get(source):
-            listed = ", ".join(guards[:_MAX_GUARDS_IN_MESSAGE])
-            if len(guards) > _MAX_GUARDS_IN_MESSAGE:
-                listed += f" and {len(guards) - _MAX_GUARDS_IN_MESSAGE} more"
-            message = f"{hostname} is served WITHOUT {listed}, because {cause}"
+            message = f"{hostname} is served WITHOUT {_summarize(guards)}, because {cause}"
             yield rejection(source, GUARD_NOT_ENFORCED, message)
         else:
             message = f"{hostname} keeps serving its stored configuration, because {cause}"
             yield rejection(source, CONFLICTED, message)
+
+
+def _summarize(guards: Sequence[str]) -> str:
+    omitted = len(guards) - _MAX_GUARDS_IN_MESSAGE
+    listed = ", ".join(guards[:_MAX_GUARDS_IN_MESSAGE])
+    return f"{listed} and {omitted} more" if omitted > 0 else listed
+
+
+def _own_routes(wanted: DesiredApp) -> list[Json]:
+    """Return the routes that come from objects, in order of precedence."""
+    routes = [] if wanted.rules is None else wanted.rules["routes"]
+    return [route for route in routes if route["name"] in wanted.sources]
 
 
 def _changed_routes(routes: Collection[Json], served: Collection[Json]) -> list[str]:
@@ -220,16 +242,14 @@ def _changed_routes(routes: Collection[Json], served: Collection[Json]) -> list[
     ]
 
 
-def _missing_guards(
-    routes: Collection[Json], served: Collection[Json], sources: Mapping[str, Source]
-) -> dict[Source, list[str]]:
-    """Describe each object's guards that the served route with the same match lacks."""
+def missing_guards(wanted: DesiredApp, rules: Json) -> dict[Source, list[str]]:
+    """Describe each object's guards that the stored route with the same match lacks."""
     served_plugins: dict[str, list[Json]] = {}
-    for route in served:
+    for route in rules.get("routes", ()):
         served_plugins.setdefault(json.dumps(route.get("match")), route.get("plugins", []))
     seen: set[str] = set()
     missing: dict[Source, list[str]] = {}
-    for route in routes:
+    for route in _own_routes(wanted):
         key = json.dumps(route["match"])
         if key in seen:
             continue  # shadowed by an earlier route
@@ -239,5 +259,5 @@ def _missing_guards(
             if is_guard(entry) and entry not in served_plugins.get(key, ()):
                 (name,) = entry
                 text = f"the block on {path}" if name == "respond" else f"{name} on {path}"
-                missing.setdefault(sources[route["name"]], []).append(text)
+                missing.setdefault(wanted.sources[route["name"]], []).append(text)
     return missing
