@@ -28,6 +28,7 @@ from smartgw.features.kubernetes.compiler import (
 )
 from smartgw.features.kubernetes.listener_records import ListenerRecords
 from smartgw.features.kubernetes.model import (
+    GUARD_NOT_ENFORCED,
     Backend,
     Outcome,
     Policy,
@@ -38,7 +39,6 @@ from smartgw.features.kubernetes.model import (
     Verdict,
 )
 from smartgw.features.kubernetes.ownership import (
-    GUARD_NOT_ENFORCED,
     Action,
     StoredApp,
     app_body,

@@ -10,6 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from hashlib import sha256
 from posixpath import normpath
 from typing import Any, Final
@@ -29,7 +30,7 @@ from smartgw.features.kubernetes.model import (
     Source,
     Verdict,
 )
-from smartgw.proxy import app_rules
+from smartgw.proxy.app_rules import read as read_rules
 from smartgw.proxy.plugins.registry import PLUGINS
 from smartgw.routing.rules.document import RulesRefused
 from smartgw.routing.rules.reader import (
@@ -48,6 +49,8 @@ _HTTP2_SUFFIX: Final = "_h2"
 _READABLE_LENGTH: Final = 32
 """How much of an object's name appears in the name of a route or upstream."""
 _PATH_CHARACTERS: Final = "!&'+,;=:@~"
+_CACHED_RULES: Final = 4_096
+"""Results per rule are cached, because a change to one rule recompiles its whole site."""
 _MAX_IDLE_SECONDS: Final = 3_600
 _TOO_LARGE: Final = (
     f"a hostname can have at most {MAX_ROUTES - 1} matches and {MAX_BYTES // 1024} KiB of rules, "
@@ -109,16 +112,13 @@ def compile_site(site: Site, policy: Policy) -> DesiredApp:
     `failures`.
     """
     failures: dict[Source, Verdict] = {}
-    rules = site.rules
-    document, sources = _document(rules)
-    if not _fits(document) or _error(document):
-        for rule in rules:
-            if rule.source not in failures and (error := _rule_error(rule)):
-                failures[rule.source] = rejection(rule.source, "UnsupportedValue", error)
-        rules = tuple(_close_invalid(rules, failures))
-        (document, sources), excess = _within_limits(rules)
-        for source in excess:
-            failures.setdefault(source, rejection(source, "TooManyRules", _TOO_LARGE))
+    for rule in site.rules:
+        if rule.source not in failures and (error := _rule_error(rule)):
+            failures[rule.source] = rejection(rule.source, "UnsupportedValue", error)
+    rules = tuple(_close_invalid(site.rules, failures))
+    (document, sources), excess = _within_limits(rules)
+    for source in excess:
+        failures.setdefault(source, rejection(source, "TooManyRules", _TOO_LARGE))
     app = _site_fields(site, policy)
     return DesiredApp(
         app_id=site_id(site),
@@ -235,7 +235,7 @@ def _priorities(rules: Iterable[Rule]) -> Iterator[int]:
     below = Counter[tuple[str, ...]]()
     for rule in rules:
         match = rule.match
-        is_exact = match.exact and not match.any_first_segment
+        is_exact = match.exact and not (match.any_first_segment or match.longer_segment)
         path = () if match.any_first_segment else tuple(_segments(match))
         if match.longer_segment:
             path = path[:-1]
@@ -248,6 +248,7 @@ def _priorities(rules: Iterable[Rule]) -> Iterator[int]:
         yield MAX_PRIORITY + 1 - depth
 
 
+@lru_cache(maxsize=_CACHED_RULES)
 def _route_name(rule: Rule) -> str:
     source = rule.source
     readable = source.name[:_READABLE_LENGTH].replace(".", "-")
@@ -322,7 +323,7 @@ def _error(document: Json) -> str:
         # The gateway would substitute one of the tenant's secrets, and thus disclose it.
         return "a value must not end in secret:NAME, which refers to a gateway secret; change it"
     try:
-        app_rules.read(document)
+        read_rules(document)
     except RulesRefused as error:
         fault = error.faults[0]
         location = fault.pointer.removeprefix("/routes/0/").replace("match/0/", "match/")
@@ -330,11 +331,13 @@ def _error(document: Json) -> str:
     return ""
 
 
+@lru_cache(maxsize=_CACHED_RULES)
 def _rule_error(rule: Rule) -> str:
     error = _error(_document([rule])[0])
     return error and f"rule {rule.index[0] + 1} ({rule.match.path}): {error}"
 
 
+@lru_cache(maxsize=_CACHED_RULES)
 def _has_guard(rule: Rule) -> bool:
     return any(is_guard(json.loads(entry)) for entry in rule.plugins)
 

@@ -4,7 +4,13 @@ from collections.abc import Sequence
 from ipaddress import ip_address
 from typing import Any, Final
 
-from smartgw.features.kubernetes.model import Outcome, Translation, Verdict
+from smartgw.features.kubernetes.model import (
+    CONFLICTED,
+    GUARD_NOT_ENFORCED,
+    Outcome,
+    Translation,
+    Verdict,
+)
 from smartgw.features.kubernetes.objects import Observed
 
 ERROR_PREFIX: Final = "smartgw.io/"
@@ -14,7 +20,8 @@ class IngressStatuses:
     """The statuses that follow from one reconciliation.
 
     An Ingress has no conditions. A served one gets the gateways' addresses, which external-dns
-    publishes, and a rejected one gets no address and a port with an error.
+    publishes, and a rejected one gets no address and a port with an error. While clusters
+    disagree it gets both, because its hostname is still served and must stay in DNS.
     """
 
     def __init__(
@@ -34,10 +41,15 @@ class IngressStatuses:
         verdict = self._accepted.get(source)
         if verdict is None:
             return None
-        if verdict.ok:
-            verdict = self._failures.get(source, verdict)
-        is_rejected = verdict.type == "Accepted" and not verdict.ok
-        entries = [_error_entry(verdict)] if is_rejected else self._entries
+        failure = self._failures.get(source)
+        if failure is not None and (verdict.ok or failure.reason == GUARD_NOT_ENFORCED):
+            verdict = failure
+        if verdict.ok or verdict.type != "Accepted":
+            entries = self._entries
+        elif verdict is failure and verdict.reason in (CONFLICTED, GUARD_NOT_ENFORCED):
+            entries = [entry | _error_entry(verdict) for entry in self._entries or [{}]]
+        else:
+            entries = [_error_entry(verdict)]
         current = (ingress.status.get("loadBalancer") or {}).get("ingress") or []
         return None if current == entries else {"loadBalancer": {"ingress": entries}}
 

@@ -10,6 +10,10 @@ from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
 
 CONTROLLER_NAME: Final = "smartgw.io/controller"
 ANY_HOSTNAME: Final = "*"
+CONFLICTED: Final = "Conflicted"
+"""The reason for an object whose hostname keeps serving a different configuration."""
+GUARD_NOT_ENFORCED: Final = "GuardNotEnforced"
+"""Like `CONFLICTED`, but that configuration lacks a guard that the object asks for."""
 
 
 @dataclass(frozen=True, slots=True)

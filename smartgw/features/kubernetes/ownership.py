@@ -14,11 +14,13 @@ from typing import Final
 
 from smartgw.features.apps.holders import GUARDS_PREFIX, HOLDER_PREFIX, SERVED_LABEL, holders_of
 from smartgw.features.kubernetes.compiler import DesiredApp, Json, is_guard, rejection
-from smartgw.features.kubernetes.model import DEFAULT_TENANT, Source, Verdict
-
-CONFLICTED: Final = "Conflicted"
-GUARD_NOT_ENFORCED: Final = "GuardNotEnforced"
-"""The reason for an object whose requests are served without a guard that it asks for."""
+from smartgw.features.kubernetes.model import (
+    CONFLICTED,
+    DEFAULT_TENANT,
+    GUARD_NOT_ENFORCED,
+    Source,
+    Verdict,
+)
 
 _EMPTY_LABEL: Final = "k8s/empty"
 """Marks a site without routes, which does not reserve its hostname for its tenant."""

@@ -8,7 +8,14 @@ from ipaddress import ip_address
 from typing import Any, Final
 
 from smartgw.features.kubernetes.gateway_api import SUPPORTED_FEATURES
-from smartgw.features.kubernetes.model import CONTROLLER_NAME, Outcome, Source, Translation, Verdict
+from smartgw.features.kubernetes.model import (
+    CONTROLLER_NAME,
+    GUARD_NOT_ENFORCED,
+    Outcome,
+    Source,
+    Translation,
+    Verdict,
+)
 from smartgw.features.kubernetes.objects import GATEWAY_GROUP, Fields, Manifest, Observed
 
 _OUR_TYPES: Final = frozenset(
@@ -126,6 +133,12 @@ class Statuses:
         for position, verdicts in self._verdicts.get(manifest.source, {}).items():
             if failure is not None:
                 verdicts = [entry for entry in verdicts if entry.type != "PartiallyInvalid"]
+                if failure.reason == GUARD_NOT_ENFORCED:
+                    # A rejection would suggest that the route is closed, but it is still served.
+                    verdicts = [
+                        replace(entry, ok=True) if entry.reason == "UnsupportedValue" else entry
+                        for entry in verdicts
+                    ]
                 verdicts = _failed(verdicts, "Accepted", failure.reason, failure.message)
             pending.append((manifest.spec["parentRefs"][position], verdicts))
         # Entries keep their positions, or two controllers would reorder the list forever.

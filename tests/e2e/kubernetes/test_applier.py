@@ -1,4 +1,4 @@
-"""19.20 to 19.24: the objects of two Kubernetes clusters, applied to two real gateway clusters."""
+"""19.7 to 19.9: the objects of two Kubernetes clusters, applied to two real gateway clusters."""
 
 import asyncio
 from collections.abc import Iterator
@@ -210,7 +210,8 @@ def test_a_guard_that_waits_for_another_cluster_is_reported(sides: tuple[Side, S
     assert "WITHOUT ip_filter on /admin" in verdict.message
     assert "--release west" in verdict.message
     assert east.status("shop", "/admin") == 503
-    problem = wait_until(lambda: west.gateway.problems().get("routes_differ"))
+    wait_until(lambda: "routes_differ" in west.gateway.problems())
+    problem = west.gateway.problems()["routes_differ"]
     assert problem["severity"] == "critical"
     assert "WITHOUT ip_filter on /admin" in problem["effect"]
 

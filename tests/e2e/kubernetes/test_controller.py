@@ -1,4 +1,4 @@
-"""19.1 to 19.6: `smartgw controller` with a real API server, pods, agent and gateway.
+"""19.1 to 19.9: `smartgw controller` with a real API server, pods, agent and gateway.
 
 Run with `-s` to see the measurements.
 """
@@ -22,6 +22,7 @@ from smartgw.features.kubernetes.load_balancers import service_name
 from smartgw_hosts.containers.kubernetes.client import ApiError, Client
 from smartgw_hosts.containers.kubernetes.credentials import load_credentials
 from smartgw_hosts.tasks import cancel_and_wait
+from tests.support.config_changes import apply, call
 from tests.support.gateway import wait_until
 from tests.support.kubernetes.api import Object
 from tests.support.kubernetes.node import TIMEOUT
@@ -371,6 +372,35 @@ def test_an_api_server_restart_changes_nothing(stack: Stack) -> None:
     stack.api.apply(ingress("resumed"))
     wait_served(stack, "resumed")
     assert before.items() <= records(stack).items()
+
+
+def test_a_guard_that_waits_for_another_cluster_shows_in_the_status(stack: Stack) -> None:
+    """19.9: the other cluster is represented by the label that its controller would have set."""
+    site = "site.shared.example.test"
+    stack.api.apply(ingress("shared"))
+    wait_served(stack, "shared")
+    app = call(stack.gateway, "GET", f"/api/v3/apps/{site}")
+    labels = app["labels"] | {"k8s/holder.west": app["labels"]["k8s/served"]}
+    fields = {name: app[name] for name in ("hostnames", "acme", "plain_http")}
+    apply(stack.gateway, apps={site: {**fields, "labels": labels}})
+
+    allowlist = {"nginx.ingress.kubernetes.io/whitelist-source-range": "192.0.2.0/24"}
+    stack.api.apply(ingress("shared", annotations=allowlist))
+    wait_event(stack, "shop", "shared", "WITHOUT ip_filter on /")
+
+    def entry() -> Any:
+        return status_of(stack, "Ingress", "shared")["loadBalancer"]["ingress"][0]
+
+    wait_until(lambda: "ports" in entry())
+    assert entry()["ports"][0]["error"] == "smartgw.io/GuardNotEnforced"
+    assert entry()["ip"]
+    assert status_at(stack.gateway.port, "shared") == 200
+
+    endpoint = f"--endpoint=127.0.0.1:{stack.gateway.internal_port}"
+    code, output, _ = run("controller", "--release=west", "--json", endpoint)
+    assert (code, json.loads(output)["apps"]) == (0, 1)
+    wait_served(stack, "shared", 403)
+    wait_until(lambda: "ports" not in entry())
 
 
 def test_changing_one_of_a_thousand_routes_rewrites_only_its_app(stack: Stack) -> None:

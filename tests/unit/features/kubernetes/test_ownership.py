@@ -1,4 +1,4 @@
-"""19.20 to 19.22: how controllers share an app."""
+"""19.7, 19.8: how controllers share an app."""
 
 from dataclasses import replace
 
