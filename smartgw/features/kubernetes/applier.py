@@ -16,7 +16,6 @@ from smartgw.cli.client import segment
 from smartgw.features.apps.holders import SERVED_LABEL, SITE_PREFIX
 from smartgw.features.kubernetes.admin_client import AdminClient
 from smartgw.features.kubernetes.compiler import (
-    BACKEND_PREFIX,
     DesiredApp,
     Json,
     backend_id,
@@ -50,6 +49,7 @@ from smartgw.features.kubernetes.ownership import (
     outdated_verdicts,
     stored_app,
 )
+from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX
 
 _log = logging.getLogger(__name__)
 
