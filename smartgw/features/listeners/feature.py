@@ -12,7 +12,7 @@ from smartgw.control.api.responses import rfc3339
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.listeners.api import ListenersApi, listener_routes
-from smartgw.features.listeners.data.extension import (
+from smartgw.features.listeners.data.topics import (
     CERTIFICATES,
     PORTS,
     PortUpdate,

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 
 from smartgw.base.hostnames import ANY_HOSTNAME
-from smartgw.features.listeners.data.extension import PortUpdate, ServedCertificate, patterns_for
+from smartgw.features.listeners.data.topics import PortUpdate, ServedCertificate, patterns_for
 from smartgw.proxy.https import HttpsRules
 from smartgw.proxy.worker.data_plane import LocalDataPlane
 from smartgw.proxy.worker.topics import merge_into
