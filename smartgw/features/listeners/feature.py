@@ -86,7 +86,8 @@ class ListenersFeature(Feature):
             key = binding_key(self.context.settings.cluster, port)
             if key in keys:
                 binding = self._state.get(key, ListenerBinding)
-                updates[str(port)] = binding and PortUpdate(binding.listener, binding.tls)
+                update = None if binding is None else PortUpdate(binding.listener, binding.tls)
+                updates[str(port)] = update
         self.context.data_plane.publish(PORTS, updates)
         self._check_due = 0.0
 

@@ -74,8 +74,8 @@ class TokenStoreStep:
                 create_invitation, ApiClient(machine.api), uses=1, ttl=GATEWAY_TOKEN_SECONDS
             )
             await store.write("gateway", invitation)
-        stored = await store.read("controller") if sharing.controller else None
-        renewed = await asyncio.to_thread(_renew_controller_token, machine, stored)
+        api_token = await store.read("controller") if sharing.controller else None
+        renewed = await asyncio.to_thread(_renew_controller_token, machine, api_token)
         if renewed is not None:
             await store.write("controller", renewed)
 

@@ -63,8 +63,9 @@ class PortPool:
         merge_into(self._certificates, changes)
 
     def _drop_servers(self, changed: Iterable[PortUpdate | ServedCertificate | None]) -> None:
-        for item in filter(None, changed):
-            self._https_servers.pop(item.listener, None)
+        for item in changed:
+            if item is not None:
+                self._https_servers.pop(item.listener, None)
 
     def _protocol(self, port: int) -> asyncio.Protocol:
         assigned = self._ports.get(str(port))
