@@ -69,7 +69,7 @@ DOES_IO = _patterns("""
     smartgw_hosts: agent boot file_watch joining keyfile middleware nats_client pinned_tls
         resolver tasks write_guard
     smartgw_hosts.containers: agent docker pool
-    smartgw_hosts.containers.kubernetes: client credentials mirror source
+    smartgw_hosts.containers.kubernetes: backends client credentials mirror source
     smartgw_hosts.http: http2_session relay writer
     smartgw_hosts.ownership: source
     smartgw_hosts.protocol: rate_limited_log
