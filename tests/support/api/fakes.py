@@ -208,7 +208,7 @@ class FakeGateway:
         self.local = SimpleNamespace(proxy=SimpleNamespace(limits=self))
         self.readiness = SimpleNamespace(check=lambda: self.current_readiness)
         self.handover = SimpleNamespace()
-        self.listeners = SimpleNamespace(dns=())
+        self.listeners = SimpleNamespace(dns=(), pool_ports=[])
         self.nats = SimpleNamespace(buckets=[])
         self.acks = SimpleNamespace(wait=AsyncMock(return_value=AckResults(["east/g1"])))
         self.applier = SimpleNamespace(active_state=ConfigState())
