@@ -335,8 +335,7 @@ COMMANDS = {
 
 DESCRIPTION = "Smart Gateway is a multi-cluster reverse proxy."
 FOOTER = """\
-Run "smartgw COMMAND --help" for a command's options and examples.
-Exit codes: 0 success, 1 failure, 2 usage error.
+See "smartgw COMMAND --help". Exit codes: 0 success, 1 failure, 2 usage error.
 """
 
 
