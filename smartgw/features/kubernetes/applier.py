@@ -103,7 +103,7 @@ class Applier:
 
     def site_tenants(self) -> dict[str, str]:
         """Return the tenant of each hostname that has a stored site with routes."""
-        tenants = {}
+        tenants: dict[str, str] = {}
         for app_id, stored in self._stored.items():
             if app_id.startswith(SITE_PREFIX) and stored.has_routes:
                 fields = stored.fields
@@ -283,10 +283,8 @@ class Applier:
                 backends |= wanted.backends
             if stored is None:
                 message = f"{site.hostname} is not served, because {self._cause(wanted)}"
-                sources = {*wanted.sources.values()} or {site.gateway}
-                failures.add(
-                    *(rejection(source, "Refused", message) for source in sources if source)
-                )
+                sources = [*wanted.sources.values()] or [*filter(None, [site.gateway])]
+                failures.add(*(rejection(source, "Refused", message) for source in sources))
             elif not is_holder or stored.served != wanted.digest:
                 etag, rules = cached.get(wanted.app_id, ("", {}))
                 if etag != stored.etag:
@@ -384,7 +382,7 @@ class Applier:
             )
 
     def _due(self, wanted: _Wanted) -> dict[str, Action]:
-        actions = {}
+        actions: dict[str, Action] = {}
         for app_id, app in wanted.items():
             action = decide(app, self._stored.get(app_id), self._holder)
             refusal = self._refusals.get(app_id)
