@@ -131,23 +131,36 @@ kube-apiserver --etcd-servers http://127.0.0.1:2379 --secure-port 443 --cert-dir
 """
 
 
-def _install() -> list[Path]:
-    """Download the Kubernetes programs unless they are cached, and return their folders."""
-    conda = _CACHE / "kubernetes"
-    containerd = _CACHE / "kubernetes-containerd"
+@contextlib.contextmanager
+def _locked_cache() -> Iterator[None]:
     _CACHE.mkdir(parents=True, exist_ok=True)
     with (_CACHE / "kubernetes.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not (conda / "bin" / "kubelet").exists():
+        yield
+
+
+def conda_program(environment: str, program: str, *packages: str) -> Path:
+    """Return the path of a program from conda-forge, downloading it unless it is cached."""
+    path = _CACHE / environment / "bin" / program
+    with _locked_cache():
+        if not path.exists():
             create = [find_binary("micromamba"), "create", "-q", "-y", "-c", "conda-forge"]
-            subprocess.run([*create, "-p", conda, *_CONDA_PACKAGES], check=True)
+            subprocess.run([*create, "-p", _CACHE / environment, *packages], check=True)
+    return path
+
+
+def _install() -> list[Path]:
+    """Download the Kubernetes programs unless they are cached, and return their folders."""
+    kubelet = conda_program("kubernetes", "kubelet", *_CONDA_PACKAGES)
+    containerd = _CACHE / "kubernetes-containerd"
+    with _locked_cache():
         if not containerd.exists():
             # Unpacked rather than installed, because installing it would start a system service.
             with tempfile.TemporaryDirectory(dir=_CACHE) as download:
                 script = "apt-get download -q containerd && dpkg -x containerd*.deb root"
                 subprocess.run(script, shell=True, cwd=download, check=True)
                 Path(download, "root").rename(containerd)
-    return [conda / "bin", containerd / "usr" / "bin"]
+    return [kubelet.parent, containerd / "usr" / "bin"]
 
 
 def _tar(files: Mapping[str, bytes]) -> bytes:
