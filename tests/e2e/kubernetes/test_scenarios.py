@@ -61,10 +61,16 @@ def test_the_core_scenarios_restate_exactly_the_37_core_tests() -> None:
     restated = [scenario.restates for scenario in all_scenarios() if scenario.level == "core"]
     assert sorted(restated) == sorted(CORE_TESTS)
     assert len(set(restated)) == 37
-    assert {scenario.level for scenario in all_scenarios()} <= {"core", "extended", "ingress"}
+    assert {scenario.level for scenario in all_scenarios()} == {"core", "extended", "ingress"}
 
 
-@pytest.mark.parametrize("scenario", all_scenarios(), ids=lambda scenario: scenario.name)
+def _case(scenario: Scenario) -> Any:
+    """Mark the scenarios that send hundreds of requests as slow."""
+    many = any(expected.shares for step in scenario.steps for _, expected in step.requests)
+    return pytest.param(scenario, id=scenario.name, marks=[pytest.mark.slow] if many else [])
+
+
+@pytest.mark.parametrize("scenario", [_case(scenario) for scenario in all_scenarios()])
 def test_scenario(target: LocalTarget, scenario: Scenario) -> None:
     run_scenario(scenario, target)
 

@@ -141,7 +141,7 @@ class TraefikTarget(_NodeTarget):
         api.apply(binding)
         command = [
             str(binary),
-            *(f"--entrypoints.port{port}.address=:{port}" for port in (80, 443, 8080)),
+            *(f"--entrypoints.port{port}.address=:{port}" for port in (80, 443, 8080, 8090)),
             f"--providers.kubernetesgateway.statusaddress.ip={NODE_ADDRESS}",
             "--providers.providersthrottleduration=50ms",
             "--global.checknewversion=false",

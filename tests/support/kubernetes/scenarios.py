@@ -265,7 +265,7 @@ def expand(short: Object, *, controller: str, endpoint_of: Callable[[str], Objec
     metadata = {key: rest.pop(key) for key in ("name", "labels", "annotations") if key in rest}
     if kind not in _CLUSTER_SCOPED:
         metadata["namespace"] = rest.pop("namespace", HOME)
-    item = {"apiVersion": _API_VERSIONS[kind], "kind": kind, "metadata": metadata}
+    item: Object = {"apiVersion": _API_VERSIONS[kind], "kind": kind, "metadata": metadata}
     raw_spec = rest.pop("spec", {})
     spec: Object = {}
     match kind:
