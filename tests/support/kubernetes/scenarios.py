@@ -262,10 +262,11 @@ def expand(short: Object, *, controller: str, endpoint_of: Callable[[str], Objec
     """
     rest = dict(short)
     kind = rest.pop("kind")
-    metadata = {key: rest.pop(key) for key in ("name", "labels", "annotations") if key in rest}
+    keys = ("name", "labels", "annotations")
+    metadata: Object = {key: rest.pop(key) for key in keys if key in rest}
     if kind not in _CLUSTER_SCOPED:
         metadata["namespace"] = rest.pop("namespace", HOME)
-    item: Object = {"apiVersion": _API_VERSIONS[kind], "kind": kind, "metadata": metadata}
+    item = {"apiVersion": _API_VERSIONS[kind], "kind": kind, "metadata": metadata}
     raw_spec = rest.pop("spec", {})
     spec: Object = {}
     match kind:
