@@ -10,8 +10,6 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from typing import Final
 
-import idna
-
 from smartgw_hosts.protocol.ids import safe_repr
 
 HOSTNAME_BYTES: Final = 253
@@ -172,6 +170,8 @@ def _canonical_origin_host(host: str, text: str) -> str:
 
 
 def _a_label(text: str) -> str:
+    import idna  # A bare installation lacks it, and its commands must still load.
+
     # IDNA 2008 does not map case (RFC 5891 4.2.1). Any other input that would need mapping is
     # rejected, so that the registered name is exactly what the user entered.
     label = unicodedata.normalize("NFC", text.lower())
@@ -191,6 +191,8 @@ def _check_a_label(label: str) -> None:
 
     Results are cached, because a check takes 50 us and all gateways repeatedly read all records.
     """
+    import idna
+
     try:
         round_trip = idna.alabel(idna.ulabel(label)).decode("ascii")
     except (idna.IDNAError, UnicodeError) as error:
