@@ -6,7 +6,7 @@ and is no longer wanted gets removed. Deletions during downtime thus need no spe
 
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from http import HTTPStatus
 from itertools import chain
@@ -29,6 +29,7 @@ from smartgw.features.kubernetes.listener_records import ListenerRecords
 from smartgw.features.kubernetes.model import (
     GUARD_NOT_ENFORCED,
     Backend,
+    Certificate,
     Outcome,
     Policy,
     Site,
@@ -107,10 +108,11 @@ class Applier:
         for app_id, stored in self._stored.items():
             if app_id.startswith(SITE_PREFIX) and stored.has_routes:
                 fields = stored.fields
-                names = (
-                    [app_id.removeprefix(SITE_PREFIX)] if fields["label"] else fields["hostnames"]
-                )
-                tenants |= dict.fromkeys(names, stored.tenant)
+                # A tenant can edit its site's hostnames, so only the one in the app ID counts.
+                for name in (app_id.removeprefix(SITE_PREFIX), *fields["hostnames"]):
+                    site = Site(fields["listener"], name, stored.tenant, rules=())
+                    if site_id(site) == app_id and (fields["label"] or name in fields["hostnames"]):
+                        tenants[name] = stored.tenant
         return tenants
 
     async def apply(
@@ -143,7 +145,8 @@ class Applier:
         await self._converge({app.app_id: app for app in sites.values()})
         in_use = await self._review(sites, failures)
         published = frozenset(backend for backend in in_use if self._can_publish(backend, policy))
-        failures.add(*await self._listeners.write_certificates(translation.certificates))
+        certificates = self._own_certificates(translation)
+        failures.add(*await self._listeners.write_certificates(certificates))
         ports, has_unused_ports = await self._listeners.assign_ports(translation.ports)
 
         # A site whose compilation failed keeps its stored content.
@@ -262,6 +265,26 @@ class Applier:
         if stored is None or self._holder not in stored.holders:
             return False
         return stored.tenant == policy.tenant(backend.namespace)
+
+    def _own_certificates(self, translation: Translation) -> Iterator[Certificate]:
+        """Yield the certificates without the shared hostnames that other apps serve.
+
+        A supplied certificate takes precedence, so it would replace that app's certificate.
+        """
+        own = {
+            site.hostname
+            for site in translation.sites
+            if site.listener is None
+            and (stored := self._stored.get(site_id(site))) is not None
+            and stored.owns_hostname
+            and stored.tenant == site.tenant
+            and self._holder in stored.holders
+        }
+        for certificate in translation.certificates:
+            if certificate.listener is not None:
+                yield certificate
+            elif hostnames := tuple(name for name in certificate.hostnames if name in own):
+                yield replace(certificate, hostnames=hostnames)
 
     # ---- what is served ----
 

@@ -230,13 +230,12 @@ class _Translator:
         if hostname != ANY_HOSTNAME and self._hostname_tenants.get(hostname, tenant) != tenant:
             return f"The hostname {hostname} belongs to another tenant."
         # Otherwise, one tenant could take every unused name on a shared Gateway.
-        if hostname.startswith("*") and tenant != policy.tenant(listener.port.gateway.namespace):
-            is_reserved = not policy.namespaces.allows_hostname("", hostname)
-            if not is_reserved:
-                return (
-                    f"Only the Gateway's tenant can use the wildcard {hostname}; list exact "
-                    "hostnames, or have the wildcard reserved for this namespace."
-                )
+        is_guest = tenant != policy.tenant(listener.port.gateway.namespace)
+        if is_guest and hostname.startswith("*") and not policy.is_reserved(hostname):
+            return (
+                f"Only the Gateway's tenant can use the wildcard {hostname}; list exact "
+                "hostnames, or have the wildcard reserved for this namespace."
+            )
         return ""
 
     def _sites(self, gateway: Gateway, port: Port) -> Iterator[Site]:

@@ -34,7 +34,7 @@ from smartgw.features.kubernetes.model import (
     plugin,
 )
 from smartgw.features.kubernetes.objects import Fields, Key, Manifest, Objects, service_port
-from smartgw.features.listeners.certificates import check_certificate
+from smartgw.features.listeners.certificates import check_certificate, check_size
 from smartgw_hosts.containers.kubernetes.services import expects_tls
 from smartgw_hosts.protocol.ids import safe_repr
 
@@ -46,6 +46,8 @@ _DEFAULT_CLASS_ANNOTATION: Final = "ingressclass.kubernetes.io/is-default-class"
 _UNAVAILABLE: Final = 503
 _CHECKED_CERTIFICATES: Final = 4_096
 """How many results to cache, because checking a private key takes milliseconds."""
+_MAX_EXPANDED_BYTES: Final = 2 << 20
+"""The limit on the size of an Ingress's annotations multiplied by the number of its paths."""
 _ROOT: Final = Match(path="/", exact=True)
 _DEFAULT_PATH: Final = Path(((Match(), None),), length=0)
 _PREFLIGHT: Final = plugin({"respond": {"status": 204}})
@@ -217,6 +219,7 @@ class _Translator:
             ingress.rejections.append((INVALID, message))
         ingress.add_notes(ingress.options.notes)
         try:
+            _limit_size(ingress)
             self._read_paths(ingress)
             self._read_tls(ingress)
         except (AttributeError, LookupError, TypeError, ValueError) as error:
@@ -259,6 +262,14 @@ class _Translator:
             problem = "InvalidHostname", f"{safe_repr(hostname)} must be a name like shop.example"
         elif not self._policy.namespaces.allows_hostname(namespace, hostname):
             problem = "HostnameNotAllowed", f"{hostname} is reserved for another namespace"
+        elif (
+            # Otherwise, `*.com` would keep all other tenants from adding hostnames below it.
+            hostname.startswith("*.")
+            and ingress.tenant != DEFAULT_TENANT
+            and not self._policy.is_reserved(hostname)
+        ):
+            fix = "list exact hosts, or have it reserved for this namespace"
+            problem = "HostnameNotAllowed", f"the wildcard {hostname} is not reserved; {fix}"
         elif self._tenants.setdefault(hostname, ingress.tenant) == ingress.tenant:
             return True
         elif hostname == ANY_HOSTNAME:
@@ -441,13 +452,35 @@ class _Translator:
             if ingress.options.app_root is not None and not ingress.rejections:
                 plugins = (ingress.options.app_root,)
                 yield Rule(ingress.manifest.source, (0, 0), _ROOT, plugins=plugins), ingress
-        inherited = []
-        if self._tenants[hostname] == DEFAULT_TENANT:
-            hostless = self._entries.get(ANY_HOSTNAME, ())
-            inherited = [entry for entry in hostless if entry.path is _DEFAULT_PATH]
-        for entry in entries + inherited:
+        for entry in entries + self._inherited(hostname):
             for rule in _entry_rules(entry):
                 yield rule, entry.ingress
+
+    def _inherited(self, hostname: str) -> list[_Entry]:
+        """Return the default backend without a host, if it may serve a hostname."""
+
+        def may_serve(entry: _Entry) -> bool:
+            namespace = entry.ingress.manifest.source.namespace
+            return self._policy.namespaces.allows_hostname(namespace, hostname)
+
+        entry = self._winners.get((ANY_HOSTNAME, _DEFAULT_PATH.match, True))
+        if entry is None or self._tenants[hostname] != DEFAULT_TENANT or not may_serve(entry):
+            return []
+        if entry.canary is not None and not may_serve(entry.canary):
+            return [replace(entry, canary=None)]
+        return [entry]
+
+
+def _limit_size(ingress: _Ingress) -> None:
+    """Reject an Ingress that would stall the controller, because each path repeats its plugins."""
+    manifest = ingress.manifest
+    rules = manifest.spec.get("rules") or ()
+    paths = sum(len((rule.get("http") or {}).get("paths") or ()) or 1 for rule in rules)
+    size = sum(len(value) for key, value in manifest.annotations.items() if key.startswith(PREFIX))
+    if paths * size > _MAX_EXPANDED_BYTES:
+        message = f"{paths} paths with {size} bytes of annotations are too much; split the Ingress"
+        ingress.rejections.append(("TooManyRules", message))
+        ingress.options.rewrite_target = None
 
 
 def _entry_rules(entry: _Entry) -> Iterator[Rule]:
@@ -535,6 +568,7 @@ def _certificate(ingress: _Ingress, secret: Manifest | None, hostname: str) -> C
         raise ValueError("it does not exist, or its type is not kubernetes.io/tls")
     chain = secret.data.get("tls.crt", b"").decode(errors="replace")
     key = secret.data.get("tls.key", b"").decode(errors="replace")
+    check_size(chain, key)  # before the cache, which keeps its arguments
     if error := _certificate_error(chain, key, hostname):
         raise ValueError(error)
     return Certificate(ingress.manifest.source, None, (hostname,), chain=chain, key=key)

@@ -9,6 +9,8 @@ from smartgw.features.kubernetes.annotations import PREFIX, checked_plugin
 from smartgw.features.kubernetes.model import Match
 from smartgw_hosts.protocol.ids import safe_repr
 
+_MAX_PATH: Final = 1_024
+"""The Gateway API's limit. Ingresses have none, and ordering paths takes quadratic memory."""
 _MAX_EXPRESSION: Final = 512
 """The longest regular expression to analyze, which takes quadratic time."""
 _REGEX_SYNTAX: Final = re.compile(r"[*+?()\[\]{}|^$\\]")
@@ -53,8 +55,10 @@ def read_path(text: str, path_type: str, *, regex: bool, target: str | None) -> 
     syntax = _REGEX_SYNTAX if regex or path_type == "ImplementationSpecific" else _SURELY_REGEX
     is_regex = (regex or not exact) and syntax.search(text) is not None
     literal, group = _split_idiom(text) if is_regex else (text, None)
-    if literal is None or not _is_normalized(literal):
+    if literal is None or not _is_normalized(literal) or len(text) > _MAX_PATH:
         fix = "use a literal path, or PREFIX(/|$)(.*) with the rewrite-target /$2"
+        if len(text) > _MAX_PATH:
+            fix = f"use at most {_MAX_PATH} characters"
         error = f"the path {safe_repr(text)} is not supported; {fix}"
         closure = Match(path=_literal_segments(text))
         return Path(((closure, None),), length=len(text), error=error, approximate=True)

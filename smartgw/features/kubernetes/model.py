@@ -241,6 +241,10 @@ class Policy:
     def tenant(self, namespace: str) -> str:
         return self.tenants.get(namespace, DEFAULT_TENANT)
 
+    def is_reserved(self, hostname: str) -> bool:
+        """Return whether the operator has reserved a hostname or wildcard for any namespace."""
+        return not self.namespaces.allows_hostname("", hostname)
+
 
 def covers(pattern: str, hostname: str) -> bool:
     """Return whether `pattern` matches every name that `hostname` does. Both may be wildcards."""

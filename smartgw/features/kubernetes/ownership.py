@@ -52,6 +52,7 @@ class StoredApp:
 
     Attributes:
         fields: the writable fields, including those that an operator has set by hand.
+        owns_hostname: False if another app has taken it over, such as by verifying a domain.
         rules_edited: whether the rules are known to differ from what `served` stands for.
     """
 
@@ -59,6 +60,7 @@ class StoredApp:
     fields: Json
     served: str | None
     holders: Mapping[str, str]
+    owns_hostname: bool = True
     rules_edited: bool = False
 
     @property
@@ -79,6 +81,7 @@ def stored_app(resource: Json, etag: str) -> StoredApp:
         fields={name: value for name, value in resource.items() if name not in _NOT_WRITTEN},
         served=labels.get(SERVED_LABEL),
         holders=holders_of(labels.items()),
+        owns_hostname=resource.get("served") != [],
     )
 
 

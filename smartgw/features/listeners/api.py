@@ -36,7 +36,9 @@ from smartgw.features.apps.records import Labels
 from smartgw.features.listeners.records import (
     BINDINGS,
     MAX_CERTIFICATES,
+    MAX_CHAIN_LENGTH,
     MAX_HOSTNAMES,
+    MAX_KEY_LENGTH,
     SUPPLIED_CERTIFICATES,
     ListenerBinding,
     Port,
@@ -169,12 +171,12 @@ class SuppliedCertificateWrite(SuppliedCertificateFields):
     """A certificate and its private key. The key is encrypted before it is stored."""
 
     chain: str = Field(
-        max_length=32_768,
+        max_length=MAX_CHAIN_LENGTH,
         examples=["-----BEGIN CERTIFICATE-----\n..."],
         description="The certificate and its intermediates in PEM format.",
     )
     key: str = Field(
-        max_length=16_384,
+        max_length=MAX_KEY_LENGTH,
         repr=False,
         examples=["-----BEGIN PRIVATE KEY-----\n..."],
         description="The private key in PEM format, without a passphrase.",

@@ -4,8 +4,18 @@ import ssl
 from collections.abc import Collection
 
 from smartgw.base.hostnames import ANY_HOSTNAME
+from smartgw.features.listeners.records import MAX_CHAIN_LENGTH, MAX_KEY_LENGTH
 from smartgw.transport.downstream.certificates import load_pem
 from smartgw_certs.selection import Certificate
+
+
+def check_size(chain: str, key: str) -> None:
+    """Raise ValueError if a PEM chain or key is too large to be stored."""
+    if len(chain) > MAX_CHAIN_LENGTH or len(key) > MAX_KEY_LENGTH:
+        raise ValueError(
+            f"the chain can have at most {MAX_CHAIN_LENGTH} characters and the key "
+            f"{MAX_KEY_LENGTH}; remove unrelated certificates"
+        )
 
 
 def check_certificate(
@@ -22,6 +32,7 @@ def check_certificate(
     # Imported lazily, because the library uses 7 MiB of memory.
     from smartgw_certs.checks import REJECTION_HINTS, CertificateRefused, load_certificate
 
+    check_size(chain, key)
     if listener is None and ANY_HOSTNAME in hostnames:
         raise ValueError("only a named listener can have a default certificate; list the hostnames")
     try:

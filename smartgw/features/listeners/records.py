@@ -18,6 +18,8 @@ from smartgw.state.kinds import Kind
 
 MAX_CERTIFICATES: Final = 2_000
 MAX_HOSTNAMES: Final = 100
+MAX_CHAIN_LENGTH: Final = 32_768
+MAX_KEY_LENGTH: Final = 16_384
 
 Port = Annotated[int, Field(ge=1, le=65_535)]
 _Labels = Annotated[tuple[tuple[str, str], ...], sorted_pairs(Labels)]

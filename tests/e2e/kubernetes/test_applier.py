@@ -27,6 +27,7 @@ from tests.support.config_changes import apply, call
 from tests.support.container_agent import container, join_token, scripted_agent
 from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Gateway, seed_file, wait_until
+from tests.support.kubernetes.ingresses import tls_secret
 from tests.support.kubernetes.objects import Object, service
 from tests.support.raw_http import Downstream
 from tests.support.servers import free_port
@@ -279,6 +280,31 @@ def test_refused_apps_block_no_others_and_foreign_apps_are_kept(sides: tuple[Sid
     east.sync()
     assert east.etags() == before
     apply(east.gateway, delete=[f"apps/{app_id}" for app_id in foreign])
+
+
+def test_no_certificate_is_stored_for_another_apps_hostname(sides: tuple[Side, Side]) -> None:
+    east, _ = sides
+    apply(east.gateway, apps={"manual": {"tenant": "acme", "hostnames": ["taken.example"]}})
+    objects = []
+    for name in ("taken", "free"):
+        secured = ingress(name)
+        secured["spec"]["tls"] = [{"secretName": name}]
+        objects += (secured, tls_secret(name, f"{name}.example"))
+    outcome = east.sync(*objects)
+    stored = call(east.gateway, "GET", "/api/v3/supplied-certificates")["supplied_certificates"]
+    apply(east.gateway, delete=["apps/manual"])
+    assert reasons(outcome) == {"taken": "Refused"}
+    assert [record["hostnames"] for record in stored] == [["free.example"]]
+
+
+def test_editing_a_site_claims_no_other_hostname(sides: tuple[Side, Side]) -> None:
+    east, _ = sides
+    east.sync(ingress("shop"))
+    stored = call(east.gateway, "GET", "/api/v3/apps/site.shop.example")
+    edited = {"labels": stored["labels"], "hostnames": ["shop.example", "victim.example"]}
+    apply(east.gateway, apps={"site.shop.example": edited})
+    asyncio.run(east.applier.refresh())
+    assert east.applier.site_tenants() == {"shop.example": "default"}
 
 
 def test_edits_are_undone_but_other_settings_are_kept(sides: tuple[Side, Side]) -> None:

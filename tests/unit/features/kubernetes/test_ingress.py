@@ -131,6 +131,48 @@ def test_oldest_wins_a_duplicate_path() -> None:
     assert "older Ingress shop/old" in result.problem("partly", "Warning")
 
 
+@pytest.mark.parametrize(
+    ("namespace", "host", "allowed"),
+    [
+        ("rival", "*.example", False),
+        ("rival", "*.eu.rival.example", True),
+        ("shop", "*.example", True),
+    ],
+)
+def test_a_tenants_wildcard_must_be_reserved(namespace: str, host: str, allowed: bool) -> None:
+    policy = replace(POLICY, namespaces=Namespaces(["rival=*.rival.example"]))
+    result = Result(ingress("wide", {"/": "a"}, host=host, namespace=namespace), policy=policy)
+    assert (host in result.sites) is allowed
+    assert result.problem("wide").startswith("HostnameNotAllowed") is not allowed
+
+
+@pytest.mark.parametrize("as_canary", [False, True])
+def test_a_reserved_hostname_inherits_no_foreign_default_backend(as_canary: bool) -> None:
+    policy = replace(POLICY, tenants={}, namespaces=Namespaces([f"shop={HOST}"]))
+    canary = {"canary": "true", "canary-weight": "100"} if as_canary else {}
+    items = [
+        ingress("app", {"/app": "a"}),
+        ingress("foreign", {}, canary, namespace="rival", defaultBackend=backend("b")),
+        ingress("own", {}, defaultBackend=backend("c")),
+    ]
+    assert Result(*items, policy=policy).serves("/other") == ("c" if as_canary else 404)
+
+
+def test_oversized_objects_are_rejected_before_they_are_compiled() -> None:
+    deep = ingress("deep", {"/a" * 5_000: "b"})
+    networks = ",".join(f"10.0.{number}.0/24" for number in range(250))
+    paths = {f"/{number}": "b" for number in range(1_500)}
+    wide = ingress("wide", paths, {"allowlist-source-range": networks}, host="wide.example")
+    padded = tls_secret("tls", HOST)
+    padded["stringData"] = {"tls.crt": "\n" * 100_000}
+    result = Result(ingress("app", {"/": "a"}, tls=TLS), deep, wide, padded)
+    assert result.problem("deep").startswith("UnsupportedPath")
+    assert result.serves("/") == "a"
+    assert result.problem("wide").startswith("TooManyRules")
+    assert all(rule == rule.closed() for rule in result.sites["wide.example"].rules)
+    assert "at most 32768" in result.problem("app", "ResolvedRefs")
+
+
 def test_hostname_of_another_tenant_or_namespace() -> None:
     policy = replace(
         POLICY,
