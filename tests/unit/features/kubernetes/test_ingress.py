@@ -366,7 +366,7 @@ def test_status() -> None:
     refused = ingress("refused", {"/a": "a"})
     rejected = ingress("rejected", {"/b": "a"}, {"server-snippet": "x"})
     source = parse("Ingress", refused).manifest.source
-    outcome = Outcome(failures={source: rejection(source, "Conflicted", "")})
+    outcome = Outcome(failures={source: rejection(source, "Refused", "")})
     translation = Result(served, refused, rejected).translation
     statuses = IngressStatuses(translation, outcome, ["192.0.2.1", "lb.example"])
     status = statuses.of(parse("Ingress", served))
@@ -375,7 +375,7 @@ def test_status() -> None:
     }
     assert statuses.of(parse("Ingress", served | {"status": status})) is None
     assert statuses.of(parse("Ingress", ingress("foreign", {}))) is None
-    for item, reason in ((refused, "Conflicted"), (rejected, "UnsupportedAnnotation")):
+    for item, reason in ((refused, "Refused"), (rejected, "UnsupportedAnnotation")):
         ports = [{"port": 80, "protocol": "TCP", "error": f"smartgw.io/{reason}"}]
         assert statuses.of(parse("Ingress", item)) == {
             "loadBalancer": {"ingress": [{"ports": ports}]}
