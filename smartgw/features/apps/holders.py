@@ -9,6 +9,8 @@ from typing import Final
 
 SITE_PREFIX: Final = "site."
 """Starts the ID of each app that serves a hostname for a controller."""
+LABEL_PREFIX: Final = "k8s/"
+"""Starts every label of a controller. Tenants cannot write these labels."""
 SERVED_LABEL: Final = "k8s/served"
 """The digest of the stored app and rules."""
 HOLDER_PREFIX: Final = "k8s/holder."

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 
 from smartgw.base.hostnames import hostname_key, is_wildcard
 from smartgw.base.rights import DEFAULT_TENANT, UNRESTRICTED_RIGHTS, ServiceRights
+from smartgw.features.apps.holders import LABEL_PREFIX
 from smartgw.features.apps.queries import (
     app_tenant,
     get_app,
@@ -60,7 +61,9 @@ def check_grants(desired: ConfigState, change: StateChange) -> None:
         if not rights.can_access(None):
             _check_owner(rights, before, record)
             if isinstance(record, App):
-                _check_platform_names(before if isinstance(before, App) else None, record)
+                old = before if isinstance(before, App) else None
+                _check_platform_names(old, record)
+                _check_controller_labels(old, record)
         if isinstance(record, DomainClaim):
             _check_claim(desired, record, rights, in_background=author is None)
         elif isinstance(record, App):
@@ -148,6 +151,15 @@ def _check_platform_names(old: App | None, app: App) -> None:
         if is_wildcard(name):
             message = f"only the platform can add {name}; verify a custom domain instead"
             raise NotAllowed("not_allowed", f"hostnames: {message}")
+
+
+def _check_controller_labels(old: App | None, app: App) -> None:
+    """Prevent a tenant from posing as a Kubernetes controller, which trusts its own labels."""
+    changed = set(app.labels).symmetric_difference(() if old is None else old.labels)
+    for name, _ in sorted(changed):
+        if name.startswith(LABEL_PREFIX):
+            message = f"only the platform can add, change or remove {name}"
+            raise NotAllowed("not_allowed", f"labels: {message}")
 
 
 def _check_hostnames(

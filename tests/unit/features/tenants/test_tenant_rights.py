@@ -211,6 +211,13 @@ SELF_SERVICE: dict[str, tuple[Change, Change, str]] = {
         app(listener="red", hostnames=["shop.test"]),
         "not_allowed",
     ),
+    "controller's label": ({}, app(labels={"k8s/served": "x"}), "not_allowed"),
+    "removing a controller's label": (app(labels={"k8s/holder.a": "x"}), app(), "not_allowed"),
+    "keeping a controller's label": (
+        app(labels={"k8s/served": "x"}),
+        app(labels={"k8s/served": "x", "team": "a"}),
+        OK,
+    ),
     "claim by another tenant": (SUSPENDED | RIVAL_APP, claim("shop.example.com", "theirs"), OK),
 }
 
