@@ -82,7 +82,8 @@ class Gateway:
 def listener_name(gateway: Source, port: int) -> str:
     """Return the name of our listener for a Gateway's port, which is equal in all clusters."""
     digest = hashlib.sha256(f"{gateway.namespace}/{gateway.name}".encode()).hexdigest()
-    return f"{gateway.name.replace('.', '-')[:48]}-{port}-{digest[:8]}"
+    # Whoever found a collision would share another Gateway's listener and certificates.
+    return f"{gateway.name.replace('.', '-')[:32]}-{port}-{digest[:24]}"
 
 
 def covering_hostnames(hostname: str) -> Iterator[str]:
