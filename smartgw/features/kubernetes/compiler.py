@@ -51,6 +51,8 @@ _READABLE_LENGTH: Final = 32
 _PATH_CHARACTERS: Final = "!&'+,;=:@~"
 _CACHED_RULES: Final = 4_096
 """Results per rule are cached, because a change to one rule recompiles its whole site."""
+_COMPARED_SEGMENTS: Final = 16
+"""Paths that share this many segments count as overlapping, because comparing is quadratic."""
 _MAX_IDLE_SECONDS: Final = 3_600
 _TOO_LARGE: Final = (
     f"a hostname can have at most {MAX_ROUTES - 1} matches and {MAX_BYTES // 1024} KiB of rules, "
@@ -239,6 +241,9 @@ def _priorities(rules: Iterable[Rule]) -> Iterator[int]:
         path = () if match.any_first_segment else tuple(_segments(match))
         if match.longer_segment:
             path = path[:-1]
+        if len(path) > _COMPARED_SEGMENTS:
+            path = path[:_COMPARED_SEGMENTS]
+            is_exact = False
         ancestors = [path[:length] for length in range(len(path) + 1)]
         overlapping = exact[path] if is_exact else below[path]
         depth = 1 + max(overlapping, *(prefixes[ancestor] for ancestor in ancestors))

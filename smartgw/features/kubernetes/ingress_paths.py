@@ -10,7 +10,7 @@ from smartgw.features.kubernetes.model import Match
 from smartgw_hosts.protocol.ids import safe_repr
 
 _MAX_PATH: Final = 1_024
-"""The Gateway API's limit. Ingresses have none, and ordering paths takes quadratic memory."""
+"""The Gateway API's limit. Kubernetes does not limit the paths of Ingresses."""
 _MAX_EXPRESSION: Final = 512
 """The longest regular expression to analyze, which takes quadratic time."""
 _REGEX_SYNTAX: Final = re.compile(r"[*+?()\[\]{}|^$\\]")

@@ -285,7 +285,7 @@ def test_refused_apps_block_no_others_and_foreign_apps_are_kept(sides: tuple[Sid
 def test_no_certificate_is_stored_for_another_apps_hostname(sides: tuple[Side, Side]) -> None:
     east, _ = sides
     apply(east.gateway, apps={"manual": {"tenant": "acme", "hostnames": ["taken.example"]}})
-    objects = []
+    objects: list[Object] = []
     for name in ("taken", "free"):
         secured = ingress(name)
         secured["spec"]["tls"] = [{"secretName": name}]

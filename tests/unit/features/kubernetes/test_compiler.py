@@ -61,6 +61,12 @@ def test_the_first_matching_rule_wins(matches: list[tuple[str, bool]]) -> None:
     assert outcomes(app, *requests) == [first(path) for path in requests]
 
 
+def test_very_deep_paths_keep_their_order() -> None:
+    deep = "/a" * 20
+    app = compiled(rule("first", f"{deep}/b"), rule("second", f"{deep}/b/c"), rule("last", deep))
+    assert outcomes(app, f"{deep}/b/c", f"{deep}/c") == ["first", "last"]
+
+
 def test_the_age_of_unrelated_objects_does_not_change_the_digest() -> None:
     root = rule("root", "/")
     east = compiled(rule("a", "/a", created="1"), rule("b", "/b", created="2"), root)
