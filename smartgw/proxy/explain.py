@@ -15,6 +15,8 @@ from smartgw.proxy import upstreams
 from smartgw.proxy.hooks import Recorder
 from smartgw.proxy.limits.filter import RATE_LIMIT_EXEMPT_REASONS
 from smartgw.proxy.load_balancer import is_failing
+from smartgw.proxy.plugins.respond import RespondPlugin
+from smartgw.proxy.plugins.rewrite import RedirectPlugin
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.sticky import explain_affinity
 from smartgw.proxy.write_fence import is_write
@@ -29,7 +31,7 @@ from smartgw.routing.clusters.failover import (
 from smartgw.routing.clusters.placement import unlisted_owner_refusal
 from smartgw.routing.policy import write_sticky
 from smartgw.routing.rules.describe import match_text, target_text
-from smartgw.routing.rules.routed import DeployedCall, Routed
+from smartgw.routing.rules.routed import DeployedCall, PluginAnswer, Routed
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.transport import headers
 from smartgw.transport.exchange import SAFE_METHODS, Downstream, Exchange, FilterAction
@@ -283,6 +285,8 @@ class Explanation:
         target: VirtualHost | Reason = exchange.vhost
         if exchange.routed is not None:
             self._describe_route(exchange.routed)
+            if self._is_answered_by_plugin(exchange, exchange.routed):
+                return
             target = self._upstream(exchange, exchange.routed, exchange.vhost)
             if exchange.routed.answer is not None and not isinstance(target, Reason):
                 self._result.update(status=exchange.routed.answer.status, outcome="answered")
@@ -323,6 +327,19 @@ class Explanation:
                 self._recorder.step("split", f"{target_text(route)}; one random choice follows")
         if plugins:
             self._recorder.step("plugins", ", ".join(plugins))
+
+    def _is_answered_by_plugin(self, exchange: Exchange, routed: Routed) -> bool:
+        """Report a fixed response or a redirect. Other plugins are assumed to pass the request."""
+        for plugin in routed.plugins:
+            if not isinstance(plugin, (RespondPlugin, RedirectPlugin)):
+                continue
+            answer = plugin.request(exchange, routed)
+            if isinstance(answer, PluginAnswer):
+                text = f"the {plugin.name} plugin responds with {answer.status}"
+                self._recorder.step("response", text)
+                self._result.update(status=answer.status, outcome="answered")
+                return True
+        return False
 
     def _upstream(
         self, exchange: Exchange, routed: Routed, vhost: VirtualHost

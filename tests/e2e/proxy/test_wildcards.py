@@ -24,6 +24,10 @@ hostnames = ["*"]
 listener = "red"
 hostnames = ["*.example.test"]
 
+[apps.blue]
+listener = "blue"
+hostnames = ["*.blue.test"]
+
 [rules.fallback]
 upstreams = { gone = { status = 410 } }
 routes = [{ name = "all", to = "gone" }]
@@ -43,6 +47,16 @@ name = "down"
 match = [{ path = "/down" }]
 to = { empty = 1, broken = 1 }
 split = "requests"
+
+[[rules.previews.routes]]
+name = "closed"
+match = [{ path = "/closed" }]
+plugins = [{ respond = { status = 403, except = ["192.0.2.0/24"] } }]
+
+[[rules.previews.routes]]
+name = "moved"
+match = [{ path = "/moved" }]
+plugins = [{ redirect = { to = "https://{host}/new{query}", status = 301 } }]
 
 [[rules.previews.routes]]
 name = "rest"
@@ -123,10 +137,15 @@ def test_conflicts_name_the_pattern_and_its_listener(platform: Platform) -> None
         ("apps set red --acme no", "served as *.example.test on listener red"),
         ("explain a.example.test --listener red", "app red, active"),
         ("explain example.test --listener red", "404 unknown_host"),
+        ("explain a.example.test --listener blue", "named listener that serves it: red"),
+        ("explain A.blue.test:8443 --listener red", "named listener that serves it: blue"),
+        ("explain a.example.test/closed", "the respond plugin responds with 403"),
+        ("explain a.example.test/closed --client 192.0.2.1", "served by a local host"),
+        ("explain a.example.test/moved", "301 response from the app's rules"),
         ("explain red", "app red, active"),
         ("explain previews", "app previews, active"),
-        ("explain other.test", "410 response from a status upstream"),
-        ("explain intranet", "410 response from a status upstream"),
+        ("explain other.test", "410 response from the app's rules"),
+        ("explain intranet", "410 response from the app's rules"),
         ("rules show previews", "hosts, broken (per request)"),
     ],
 )

@@ -214,7 +214,7 @@ class RouteExplanation(Model):
         description=(
             "How the request is handled: served by a local host, forwarded to another cluster, "
             "answered as a CORS preflight, handled by the gateway API, answered by a `status` "
-            "upstream, or refused."
+            "upstream or a `respond` or `redirect` plugin, or refused."
         ),
     )
     status: int | None = Field(

@@ -3,6 +3,8 @@
 import argparse
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from fnmatch import fnmatchcase
 from itertools import chain
 from typing import Any
 from urllib.parse import quote, urlencode
@@ -85,12 +87,32 @@ def run(args: argparse.Namespace) -> int:
         chain([""] if number else [], _text(item))
         for number, item in enumerate(sort_by_serving_cluster(responses))
     ]
-    if suggested_host is not None:
+    listeners = []
+    if responses and all(response["reason"] == "unknown_host" for response in responses):
+        listeners = _listeners_serving(ApiClient(gateways[results.index(responses[0])]), host)
+    if listeners:
+        hint = f"add --listener with a named listener that serves it: {', '.join(listeners)}"
+        sections.append(with_label("  hint       ", hint))
+    elif suggested_host is not None:
         sections.append([f"did you mean {suggested_host}?"])
     if problems:
         sections.append(chain([""], problem_lines([problems])))
     print_result(args, {"gateways": results, "problems": problems}, chain(*sections))
     return report_failed_gateways("explain", results)
+
+
+def _listeners_serving(api: ApiClient, host: str) -> list[str]:
+    """Return the named listeners that have an app for this host, if the token may list apps."""
+    hostname = host.partition(":")[0].lower().removesuffix(".")
+    listeners = set()
+    with suppress(CommandError):
+        for page in api.pages("/api/v3/apps"):
+            for app in page["apps"]:
+                if app.get("listener") and any(
+                    fnmatchcase(hostname, pattern) for pattern in app["served"]
+                ):
+                    listeners.add(app["listener"])
+    return sorted(listeners)
 
 
 def _sample_request(api: ApiClient, app_id: str, hostnames: Sequence[str]) -> dict[str, str]:
@@ -286,7 +308,7 @@ def _outcome_text(explanation: Mapping[str, Any]) -> str:
         case "api":
             return "answered by the gateway's own API"
         case "answered":
-            return f"{explanation['status']} response from a status upstream"
+            return f"{explanation['status']} response from the app's rules"
     return f"{explanation['status']} {explanation['reason']}"
 
 

@@ -344,7 +344,7 @@ function verdict({ outcome, status, reason, detail, attempts }) {
   if (outcome === "forwarded") return `The request is forwarded to ${attempts[0].cluster}.`;
   if (outcome === "preflight") return "The gateway responds with 204 because this is a CORS preflight.";
   if (outcome === "api") return "The gateway's API serves the request.";
-  if (outcome === "answered") return `The route's upstream responds with ${status}.`;
+  if (outcome === "answered") return `The app's rules respond with ${status}.`;
   return html`${badge("critical", `${status} ${reason}`)}: ${detail}`;
 }
 
