@@ -4,6 +4,7 @@ An annotation is served, ignored with a warning, or rejected. Only annotations t
 protect anything may be ignored, so an unknown one is rejected.
 """
 
+import difflib
 import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -54,6 +55,34 @@ _FIXES: Final = {
     "canary-by-header-pattern": "use canary-by-header-value",
     "upstream-hash-by": "use affinity: cookie",
 }
+_COMMON: Final = (
+    "affinity",
+    "allowlist-source-range",
+    "app-root",
+    "auth-secret",
+    "auth-signin",
+    "auth-type",
+    "auth-url",
+    "backend-protocol",
+    "canary",
+    "denylist-source-range",
+    "enable-cors",
+    "force-ssl-redirect",
+    "limit-rpm",
+    "limit-rps",
+    "permanent-redirect",
+    "proxy-body-size",
+    "proxy-read-timeout",
+    "rewrite-target",
+    "ssl-redirect",
+    "temporal-redirect",
+    "use-regex",
+    "whitelist-source-range",
+    "x-forwarded-prefix",
+)
+"""The names to suggest for a misspelled annotation."""
+_TYPO_SIMILARITY: Final = 0.87
+"""High enough that real annotations, such as auth-tls-secret, are not taken for typos."""
 _NGINX_VARIABLES: Final = {
     "scheme": "{scheme}",
     "pass_access_scheme": "{scheme}",
@@ -402,6 +431,8 @@ class _Reader:
 
     def _unsupported(self, name: str) -> None:
         fix = _FIXES.get(name, "remove it if the Ingress works and is safe without it")
+        if similar := difflib.get_close_matches(name, _COMMON, n=1, cutoff=_TYPO_SIMILARITY):
+            fix = f"did you mean {similar[0]}?"
         self._reject(name, f"not supported; {fix}", UNSUPPORTED)
         self._options.protected = True
 

@@ -175,6 +175,10 @@ class Applier:
         await self._listeners.release()
         return count - len(self._held(""))
 
+    def holders(self) -> set[str]:
+        """Return the names of all controllers that hold an app."""
+        return {name for stored in self._stored.values() for name in stored.holders}
+
     # ---- what is wanted ----
 
     def _compile(

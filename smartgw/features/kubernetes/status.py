@@ -102,7 +102,7 @@ class Statuses:
         elif unbound:
             verdicts = _failed(verdicts, "Programmed", "NoResources", exhausted)
         elif not addresses:
-            message = "The Gateway's Service has no address yet."
+            message = "The Gateway's Service, in the controller's namespace, has no address yet."
             verdicts = _failed(verdicts, "Programmed", "AddressNotAssigned", message)
         previous = {entry["name"]: entry for entry in status.get("listeners") or ()}
         listeners = []

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from smartgw.cli.client import ApiClient, ApiEndpoint
+from smartgw.commands.main import main
 from smartgw.features.kubernetes.admin_client import AdminClient
 from smartgw.features.kubernetes.applier import Applier
 from smartgw.features.kubernetes.model import (
@@ -228,7 +229,9 @@ def test_a_guard_that_waits_for_another_cluster_is_reported(sides: tuple[Side, S
     wait_until(lambda: "routes_differ" not in west.gateway.problems())
 
 
-def test_old_backends_serve_until_a_dead_cluster_is_released(sides: tuple[Side, Side]) -> None:
+def test_old_backends_serve_until_a_dead_cluster_is_released(
+    sides: tuple[Side, Side], capsys: pytest.CaptureFixture[str]
+) -> None:
     east, west = sides
     east.sync(ingress("shop"))
     west.sync(ingress("shop"), ingress("west-only"))
@@ -241,8 +244,11 @@ def test_old_backends_serve_until_a_dead_cluster_is_released(sides: tuple[Side, 
         lambda: east.gateway.problems().get("routes_differ", {}).get("severity") == "warning"
     )
 
-    client = ApiClient(ApiEndpoint(f"127.0.0.1:{east.gateway.internal_port}"))
-    assert asyncio.run(Applier(AdminClient(lambda: client), holder="west").release()) == 3
+    release = ["controller", "--endpoint", f"127.0.0.1:{east.gateway.internal_port}", "--release"]
+    assert main([*release, "wset"]) == 0
+    assert "holds no apps. These controllers do: east, west." in capsys.readouterr().out
+    assert main([*release, "west"]) == 0
+    assert "3 apps of controller west" in capsys.readouterr().out
     assert not east.sync(moved).failures
     assert east.etags().keys() == {"site.shop.example", "svc.shop.other.80"}
 

@@ -106,12 +106,19 @@ async def _serve(args: argparse.Namespace, api: AdminClient, options: "Options")
 def _release(args: argparse.Namespace, api: AdminClient) -> int:
     from smartgw.features.kubernetes.applier import Applier
 
+    applier = Applier(api, holder=args.release)
     try:
-        count = asyncio.run(Applier(api, holder=args.release).release())
+        count = asyncio.run(applier.release())
     except Unavailable as error:
         raise CommandError(str(error)) from None
     line = f"Released the listeners, certificates and {count} apps of controller {args.release}."
-    return print_result(args, {"controller": args.release, "apps": count}, [line])
+    holders = sorted(applier.holders())
+    if not count:
+        line = f"Controller {args.release} holds no apps."
+        if holders:
+            line += f" These controllers do: {', '.join(holders)}."
+    result = {"controller": args.release, "apps": count, "remaining_controllers": holders}
+    return print_result(args, result, [line])
 
 
 EPILOG = """\
@@ -140,7 +147,7 @@ COMMAND = Command(
             metavar="NAME",
             type=argument_type(check_cluster),
             one_of="mode",
-            help="give up everything that a stopped controller holds, and exit",
+            help="give up everything that the stopped controller with this --name holds, and exit",
         ),
         argument(
             "--name",

@@ -18,6 +18,7 @@ assumed to exist. The exit code is 1 if an Ingress would be rejected.
 
 examples:
   kubectl get ingress -A -o yaml | smartgw import ingress -
+  kubectl get ingress,service,secret -A -o json | smartgw import ingress -
   smartgw import ingress shop.yaml secrets.yaml --json
 """
 

@@ -382,6 +382,21 @@ def test_status() -> None:
         }
 
 
+@pytest.mark.parametrize(
+    ("name", "fix"),
+    [
+        ("rewrite-taget", "did you mean rewrite-target?"),
+        ("whitelist-source-ranges", "did you mean whitelist-source-range?"),
+        ("auth-tls-secret", "remove it"),
+        ("limit-rate", "remove it"),
+    ],
+)
+def test_only_a_misspelled_annotation_gets_a_suggestion(name: str, fix: str) -> None:
+    result = Result(ingress("typo", {"/": "a"}, {name: "x"}))
+    assert fix in result.problem("typo")
+    assert result.serves("/") == 503
+
+
 def test_import_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     unquoted: Any = {"ssl-redirect": False, "proxy-body-size": 0}
     plain = ingress("plain", {"/": "a"}, unquoted, ingressClassName="nginx", tls=TLS)
