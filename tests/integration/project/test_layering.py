@@ -67,6 +67,7 @@ PURE_PARTS = {
     "smartgw.base.settings.core.Settings",
     "smartgw.base.settings.values.RESTART",
     "smartgw.features.listeners.certificates.check_certificate",
+    "smartgw.features.listeners.certificates.check_size",
     "smartgw.proxy.app_rules.read",
     "smartgw.proxy.plugins.basic_auth.BasicAuthPlugin",
     "smartgw.proxy.plugins.rate_limit.RateLimitPlugin",
