@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 
 from smartgw.base.hostnames import hostname_key, is_wildcard
 from smartgw.base.rights import DEFAULT_TENANT, UNRESTRICTED_RIGHTS, ServiceRights
-from smartgw.features.apps.holders import LABEL_PREFIX
+from smartgw.features.apps.holders import LABEL_PREFIX, SITE_PREFIX
 from smartgw.features.apps.queries import (
     app_tenant,
     get_app,
@@ -27,6 +27,7 @@ from smartgw.routing.model_catalog import Catalog
 from smartgw.routing.policy import AppState
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, NameTaken, authorship
+from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX
 
 _REWRITING_PLUGINS = frozenset(("rewrite", "python"))
 
@@ -63,6 +64,7 @@ def check_grants(desired: ConfigState, change: StateChange) -> None:
             if isinstance(record, App):
                 old = before if isinstance(before, App) else None
                 _check_platform_names(old, record)
+                _check_controller_id(old, record)
                 _check_controller_labels(old, record)
         if isinstance(record, DomainClaim):
             _check_claim(desired, record, rights, in_background=author is None)
@@ -151,6 +153,16 @@ def _check_platform_names(old: App | None, app: App) -> None:
         if is_wildcard(name):
             message = f"only the platform can add {name}; verify a custom domain instead"
             raise NotAllowed("not_allowed", f"hostnames: {message}")
+
+
+def _check_controller_id(old: App | None, app: App) -> None:
+    """Prevent a tenant from taking the ID that another tenant's hostname or Service would need."""
+    if old is None and app.app_id.startswith((SITE_PREFIX, BACKEND_PREFIX)):
+        message = (
+            f'IDs that start with "{SITE_PREFIX}" or "{BACKEND_PREFIX}" are reserved for the '
+            "Kubernetes controller; choose another ID"
+        )
+        raise NotAllowed("not_allowed", f"app {app.app_id}: {message}")
 
 
 def _check_controller_labels(old: App | None, app: App) -> None:

@@ -211,6 +211,10 @@ SELF_SERVICE: dict[str, tuple[Change, Change, str]] = {
         app(listener="red", hostnames=["shop.test"]),
         "not_allowed",
     ),
+    "id of a site": ({}, app("site.shop.example"), "not_allowed"),
+    "id of a backend": ({}, app("svc.prod.api.80"), "not_allowed"),
+    "id that resembles a site": ({}, app("site-shop"), OK),
+    "own site": (app("site.shop.example"), app("site.shop.example", limit=5), OK),
     "controller's label": ({}, app(labels={"k8s/served": "x"}), "not_allowed"),
     "removing a controller's label": (app(labels={"k8s/holder.a": "x"}), app(), "not_allowed"),
     "keeping a controller's label": (
