@@ -14,6 +14,11 @@ imagePullSecrets: []
 # The number of gateways. With 3, traffic and changes survive the loss of one.
 replicas: 1
 
+gateways:
+  # If false, the release has only the agents and the controller, which connect to gateways that run
+  # elsewhere. See "Several clusters" in docs/ingress.md.
+  enabled: true
+
 agent:
   enabled: true
   # The apps that labeled Services may serve, and the hostnames that their labels may request.
@@ -46,6 +51,14 @@ controller:
   poolSize: 32
   # A Secret whose key `token` replaces the controller's automatic API token.
   tokenSecret: ""
+  # A name that no other Kubernetes cluster uses. The default is the ID of the gateways' cluster.
+  name: ""
+  # The IP addresses or DNS names in the status of Ingresses. The default is the Service's address.
+  addresses: []
+  # With gateways.enabled=false, the URL of the gateways' API, such as https://api.apps.example.com.
+  endpoint: ""
+  # A ConfigMap whose key `ca.crt` verifies that URL, if its certificate is from a private CA.
+  caConfigMap: ""
   resources:
     requests: { cpu: 50m, memory: 128Mi }
     limits: { memory: 1Gi }

@@ -1,6 +1,6 @@
 {{/* Not empty if the gateways run their own NATS and Valkey. */}}
 {{- define "smartgw.embedded" -}}
-{{- if not (dig "nats" "servers" list .Values.settings) }}true{{ end -}}
+{{- if and .Values.gateways.enabled (not (dig "nats" "servers" list .Values.settings)) }}true{{ end -}}
 {{- end }}
 
 {{/* The name that resolves to every gateway, whether or not it is ready. */}}

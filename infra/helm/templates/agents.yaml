@@ -42,7 +42,7 @@ spec:
             - --kubernetes
             - --node=$(NODE_NAME)
             - --join-file=/token/token
-            {{- if or (include "smartgw.embedded" .) .Values.peers }}
+            {{- if or (include "smartgw.embedded" .) (and .Values.gateways.enabled .Values.peers) }}
             - --tunnel=https://{{ include "smartgw.gateways" . }}:8443
             {{- end }}
             {{- range $namespace, $grants := .Values.agent.namespaces }}

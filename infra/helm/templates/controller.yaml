@@ -2,7 +2,7 @@
 {{- $values := .Values.controller }}
 {{- $name := printf "%s-controller" .Release.Name }}
 {{- $role := printf "%s:%s" .Release.Namespace $name }}
-{{- if not (or $values.tokenSecret (include "smartgw.embedded" .)) }}
+{{- if and .Values.gateways.enabled (not (or $values.tokenSecret (include "smartgw.embedded" .))) }}
   {{- fail "controller.tokenSecret is required with settings.nats.servers. See docs/ingress.md." }}
 {{- end }}
 apiVersion: apps/v1
@@ -43,8 +43,14 @@ spec:
           args:
             - controller
             - --service={{ .Release.Namespace }}/{{ .Release.Name }}
-            - --endpoint={{ include "smartgw.api" . }}
+            - --endpoint={{ $values.endpoint | default (include "smartgw.api" .) }}
             - --token-file=/token/token
+            {{- with $values.name }}
+            - {{ printf "--name=%s" . | quote }}
+            {{- end }}
+            {{- range $values.addresses }}
+            - {{ printf "--address=%s" . | quote }}
+            {{- end }}
             {{- range $values.otherClasses }}
             - {{ printf "--ingress-class=%s" . | quote }}
             {{- end }}
@@ -56,6 +62,10 @@ spec:
             {{- end }}
             - --ready-file=/state/ready
             - --json
+          {{- if $values.caConfigMap }}
+          env:
+            - { name: SSL_CERT_FILE, value: /ca/ca.crt }
+          {{- end }}
           # Stops a rollout whose controllers cannot list their objects.
           startupProbe:
             exec: { command: [python, -IS, -c, "open('/state/ready')"] }
@@ -67,6 +77,9 @@ spec:
           volumeMounts:
             - { name: token, mountPath: /token, readOnly: true }
             - { name: state, mountPath: /state }
+            {{- if $values.caConfigMap }}
+            - { name: ca, mountPath: /ca, readOnly: true }
+            {{- end }}
       volumes:
         # Naming the key makes the kubelet hold the pod back until the token exists.
         - name: token
@@ -75,6 +88,13 @@ spec:
             items: [{ key: token, path: token }]
         - name: state
           emptyDir: { medium: Memory, sizeLimit: 1Mi }
+        {{- with $values.caConfigMap }}
+        - name: ca
+          configMap:
+            name: {{ . }}
+            items: [{ key: ca.crt, path: ca.crt }]
+        {{- end }}
+{{- if .Values.gateways.enabled }}
 ---
 # The gateways that are ready, so that the controller never reads from one that is still starting.
 apiVersion: v1
@@ -91,6 +111,7 @@ spec:
     app.kubernetes.io/instance: {{ .Release.Name }}
   ports:
     - { name: api, port: 9080, targetPort: internal }
+{{- end }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: IngressClass

@@ -1,4 +1,4 @@
-{{- if gt (int .Values.replicas) 1 }}
+{{- if and .Values.gateways.enabled (gt (int .Values.replicas) 1) }}
 # Not for a single gateway: no machine could ever be emptied of it.
 apiVersion: policy/v1
 kind: PodDisruptionBudget

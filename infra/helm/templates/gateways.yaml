@@ -1,3 +1,4 @@
+{{- if .Values.gateways.enabled }}
 {{- $embedded := include "smartgw.embedded" . }}
 {{- $settings := include "smartgw.settings" . | fromJson }}
 {{- $processes := $settings.processes }}
@@ -212,3 +213,4 @@ spec:
         {{- end }}
         resources: { requests: { storage: {{ .Values.disk }} } }
   {{- end }}
+{{- end }}

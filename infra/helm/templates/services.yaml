@@ -1,3 +1,4 @@
+{{- if .Values.gateways.enabled }}
 # What clients reach.
 apiVersion: v1
 kind: Service
@@ -43,3 +44,4 @@ spec:
   selector: *labels
   ports:
     - { name: internal, port: 9080, targetPort: internal }
+{{- end }}

@@ -118,10 +118,15 @@ def schema() -> str:
         "tenants": {"type": "object", "additionalProperties": {"type": "string", "minLength": 1}},
         "poolSize": {"type": "integer", "minimum": 1, "maximum": MAX_POOL_PORTS},
         "tokenSecret": {"type": "string"},
+        "name": {"type": "string"},
+        "addresses": strings,
+        "endpoint": {"type": "string"},
+        "caConfigMap": {"type": "string"},
         "resources": resources,
     }
     values = {
         "domain": {"type": "string", "pattern": "^[a-z0-9.-]*$"},
+        "gateways": _closed({"enabled": {"type": "boolean"}}),
         "agent": _closed(agent),
         "controller": _closed(controller),
         "serviceType": {"enum": ["LoadBalancer", "NodePort", "ClusterIP"]},

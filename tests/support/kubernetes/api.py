@@ -7,6 +7,7 @@ import json
 import ssl
 from typing import Any
 
+from tests.support.kubernetes.control_plane import ApiServer
 from tests.support.kubernetes.node import ADMIN_TOKEN, API_ADDRESS, TIMEOUT, Node
 
 Object = dict[str, Any]
@@ -16,6 +17,7 @@ API_VERSIONS = {
     "ClusterRole": "rbac.authorization.k8s.io/v1",
     "ClusterRoleBinding": "rbac.authorization.k8s.io/v1",
     "CustomResourceDefinition": "apiextensions.k8s.io/v1",
+    "DaemonSet": "apps/v1",
     "Deployment": "apps/v1",
     "EndpointSlice": "discovery.k8s.io/v1",
     "GRPCRoute": _GATEWAY_API,
@@ -43,9 +45,9 @@ def path_of(kind: str, namespace: str = "", name: str = "") -> str:
 class Api:
     """A cluster administrator's client. Use it inside the node's network, from one thread."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node | ApiServer, address: str = API_ADDRESS) -> None:
         tls = ssl.create_default_context(cafile=node.folder / "certs" / "apiserver.crt")
-        self._connection = http.client.HTTPSConnection(API_ADDRESS, context=tls, timeout=TIMEOUT)
+        self._connection = http.client.HTTPSConnection(address, context=tls, timeout=TIMEOUT)
 
     def close(self) -> None:
         """Disconnect. The next request connects again."""

@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import shutil
 import socket
 import ssl
 from collections.abc import Iterator
@@ -10,7 +11,14 @@ from typing import Any
 
 from tests.support.gateway import wait_until
 from tests.support.image import IMAGE, image_archive
-from tests.support.kubernetes.node import DNS_ADDRESS, NODE_NAME, TIMEOUT, Node, run_node
+from tests.support.kubernetes.node import (
+    DNS_ADDRESS,
+    NODE_NAME,
+    TIMEOUT,
+    Node,
+    conda_program,
+    run_node,
+)
 from tests.support.paths import REPO
 from tests.support.servers import find_binary
 
@@ -32,6 +40,11 @@ KUBE_PROXY = f"""kube-proxy --kubeconfig kubeconfig --hostname-override {NODE_NA
 --conntrack-tcp-timeout-established=0 --conntrack-tcp-timeout-close-wait=0"""
 
 
+def helm_program() -> str:
+    """Return the path of Helm, which is downloaded unless it is installed."""
+    return shutil.which("helm") or str(conda_program("helm", "helm", "kubernetes-helm"))
+
+
 class Release:
     """The release `gw` in the namespace `default`."""
 
@@ -40,7 +53,7 @@ class Release:
         self._tls = ssl.create_default_context()
 
     def helm(self, *arguments: str) -> str:
-        return self.node.run(find_binary("helm"), *arguments)
+        return self.node.run(helm_program(), *arguments)
 
     def deploy(self, *values: str) -> None:
         """Install or upgrade the release, and wait until all its pods are current and ready."""
@@ -116,14 +129,14 @@ def volume(number: int) -> dict[str, Any]:
 @contextmanager
 def prepare_release() -> Iterator[Release]:
     """Run a node with DNS, Services and volumes, and yield the release without installing it."""
-    for program in ("helm", "coredns", "iptables"):
-        find_binary(program)
+    find_binary("iptables")
+    coredns = shutil.which("coredns") or str(conda_program("coredns", "coredns", "coredns"))
     with run_node() as node:
         node.import_image(image_archive())
         (node.folder / "Corefile").write_text(COREFILE)
         node.run("ip", "address", "add", f"{DNS_ADDRESS}/32", "dev", "lo")
         node.run("ip", "route", "add", "10.96.0.0/16", "dev", "cni0")
-        node.start_daemon(find_binary("coredns"))
+        node.start_daemon(coredns)
         node.start_daemon(KUBE_PROXY)
         for number in range(3):
             node.run("install", "-d", "-m", "777", f"/var/lib/volumes/{number}")

@@ -149,9 +149,13 @@ def conda_program(environment: str, program: str, *packages: str) -> Path:
     return path
 
 
+def kubernetes_folder() -> Path:
+    """Return the folder with etcd and the Kubernetes programs, which are downloaded once."""
+    return conda_program("kubernetes", "kubelet", *_CONDA_PACKAGES).parent
+
+
 def _install() -> list[Path]:
     """Download the Kubernetes programs unless they are cached, and return their folders."""
-    kubelet = conda_program("kubernetes", "kubelet", *_CONDA_PACKAGES)
     containerd = _CACHE / "kubernetes-containerd"
     with _locked_cache():
         if not containerd.exists():
@@ -160,7 +164,7 @@ def _install() -> list[Path]:
                 script = "apt-get download -q containerd && dpkg -x containerd*.deb root"
                 subprocess.run(script, shell=True, cwd=download, check=True)
                 Path(download, "root").rename(containerd)
-    return [kubelet.parent, containerd / "usr" / "bin"]
+    return [kubernetes_folder(), containerd / "usr" / "bin"]
 
 
 def _tar(files: Mapping[str, bytes]) -> bytes:

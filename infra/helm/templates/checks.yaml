@@ -1,0 +1,27 @@
+{{- /* Rejects values that are missing, or that would have no effect. Renders no object. */}}
+{{- $controller := .Values.controller }}
+{{- $guide := "See docs/ingress.md#several-clusters." }}
+{{- if .Values.gateways.enabled }}
+  {{- range list "endpoint" "caConfigMap" }}
+    {{- if get $controller . }}
+      {{- fail (printf "controller.%s needs gateways.enabled=false. %s" . $guide) }}
+    {{- end }}
+  {{- end }}
+  {{- if and $controller.addresses (not $controller.name) }}
+    {{- fail "controller.name is required with controller.addresses." }}
+  {{- end }}
+{{- else }}
+  {{- range list "domain" "settings" "keys" "files" }}
+    {{- if get $.Values . }}
+      {{- fail (printf "%s has no effect with gateways.enabled=false. Configure the gateways where they run." .) }}
+    {{- end }}
+  {{- end }}
+  {{- if and .Values.agent.enabled (not .Values.agent.tokenSecret) }}
+    {{- fail (printf "agent.tokenSecret is required with gateways.enabled=false. %s" $guide) }}
+  {{- end }}
+  {{- range list "name" "endpoint" "addresses" "tokenSecret" }}
+    {{- if and $controller.enabled (not (get $controller .)) }}
+      {{- fail (printf "controller.%s is required with gateways.enabled=false. %s" . $guide) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
