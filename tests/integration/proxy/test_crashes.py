@@ -44,10 +44,12 @@ class Client:
         self.client_address = self
         self.peer = "127.0.0.1"
         self.edge = None
+        self.listener = b""
         self.scheme = b"http"
         self.cluster = ""
         self.deadline = 0.0
         self.edge = None
+        self.listener = b""
         self.status = 0
         self.received = b""
         self.finished = asyncio.Event()
