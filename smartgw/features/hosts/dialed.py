@@ -285,7 +285,7 @@ class TunneledHosts:
                 yield from ((agent_id, problem) for problem in agent.problems)
 
     def reject(self, agent_id: str, problems: Iterable[ContainerProblem]) -> None:
-        """Set what other features have rejected in an agent's inventory. The agent is told."""
+        """Set what other features have rejected in an agent's inventory, to report it back."""
         if (agent := self.agents.get(agent_id)) is not None:
             agent.rejected_elsewhere = tuple(problems)
 
