@@ -69,6 +69,7 @@ class Client:
         try:
             with self._machine.network.inside():
                 plain = socket.create_connection((self._machine.address, 443), timeout=30)
+            plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             with plain, closing(http.client.HTTPConnection(hostname)) as connection:
                 connection.sock = self._context.wrap_socket(plain, server_hostname=hostname)
                 connection.request(method, "/" if method == "GET" else "/cgi-bin/write")
@@ -221,6 +222,10 @@ class TestAgent:
             for app, names in apps.items():
                 site.client.wait_for(app, *names)
             print(f"\nAll had served a request {time.monotonic() - started_at:.1f} s after {since}")
+            started_at = time.monotonic()
+            for app, names in apps.items():
+                site.client.wait_for(app, *names)
+            print(f"The same check then took {time.monotonic() - started_at:.1f} s")
 
         def connections(condition: str) -> int:
             output = engine.run(f"ss -Htnp state established '{condition}'")
