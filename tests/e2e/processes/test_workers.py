@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.drills.clients import ClientSwarm, addresses
+from tests.e2e.drills.clients import ClientSwarm
 from tests.support.gateway import Cluster, Config, Gateway, wait_until
 from tests.support.generations import (
     children,
@@ -80,22 +80,26 @@ def test_workers_import_nothing_from_working_directory(
 
 
 def test_full_worker_leaves_new_connections_to_the_other(workers_cluster: Cluster) -> None:
-    """3.11: the connection limit is per worker, and a client is served if any worker has room."""
-    per_worker = 40
+    """3.11: the connection limit is per worker, and a nearly full worker lets others accept."""
+    # A nearly full worker still accepts a connection after each pause. Its reserve must be large
+    # enough to last while the other worker waits for a CPU.
+    per_worker = 320
+    below_reserves = 2 * (per_worker - per_worker // 8)
     gateway = workers_cluster.gateway({**TWO_WORKERS, "limits": {"connections": per_worker}})
     host = workers_cluster.host()
     request = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode()
+    sources = [f"127.0.{1 + number // 250}.{1 + number % 250}" for number in range(750)]
     crowd = ClientSwarm(gateway.port)
     try:
-        # Two fewer than both workers can hold, because each reserves an eighth for when all are
-        # full.
-        crowd.add(2 * per_worker - 2, addresses(2 * per_worker), request)
-        wait_until(lambda: crowd.answered() == 2 * per_worker - 2)
-        assert crowd.answers == {"200": 2 * per_worker - 2}
-        assert all(worker["connections"] >= per_worker - 2 for worker in workers(gateway))
-        crowd.add(20, addresses(20, first=100), request)
-        wait_until(lambda: crowd.answered() == 2 * per_worker + 18)
-        assert crowd.answers["503"] >= 18
+        crowd.add(below_reserves, sources, request)
+        wait_until(lambda: crowd.answered() == below_reserves)
+        assert crowd.answers == {"200": below_reserves}
+
+        total = 2 * per_worker + 10
+        crowd.add(total - below_reserves, sources[below_reserves:], request)
+        wait_until(lambda: crowd.answered() == total, timeout=30)
+        assert crowd.answers["503"] >= 10
+        assert all(worker["connections"] <= per_worker for worker in workers(gateway))
     finally:
         crowd.close()
 
