@@ -14,10 +14,10 @@ import json
 import os
 import signal
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import Any
 
-from aiohttp import ClientSession, ClientWebSocketResponse
+from aiohttp import ClientError, ClientSession, ClientWebSocketResponse
 
 from tests.support.servers import WAIT_TIMEOUT, Server, find_binary
 
@@ -78,7 +78,12 @@ class Chromium(Browser):
             async with session.put(f"{tabs}/new?{url}") as response:
                 tab = await response.json()
             async with session.ws_connect(tab["webSocketDebuggerUrl"], max_msg_size=0) as websocket:
-                yield Page(websocket)
+                try:
+                    yield Page(websocket)
+                finally:
+                    # An open tab would keep polling during later tests.
+                    with contextlib.suppress(ClientError):
+                        await session.get(f"{tabs}/close/{tab['id']}")
 
 
 KEYS = {"Enter": (13, "\r"), "Tab": (9, ""), "Escape": (27, "")}
@@ -86,12 +91,17 @@ KEYS = {"Enter": (13, "\r"), "Tab": (9, ""), "Escape": (27, "")}
 
 
 class Page:
-    """A browser tab. Expressions are evaluated in the page."""
+    """A browser tab. Expressions are evaluated in the page.
+
+    Attributes:
+        on_event: Receives the name and parameters of each event that arrives during a command.
+    """
 
     def __init__(self, websocket: ClientWebSocketResponse) -> None:
         self._websocket = websocket
         self._command_ids = itertools.count(1)
         self._entries: list[dict[str, Any]] = []
+        self.on_event: Callable[[str, dict[str, Any]], None] = lambda name, parameters: None
 
     async def errors(self) -> list[str]:
         """Return the errors logged so far, such as policy violations and failed requests."""
@@ -107,6 +117,8 @@ class Page:
             message = await self._websocket.receive_json(timeout=WAIT_TIMEOUT)
             if message.get("method") == "Log.entryAdded":
                 self._entries.append(message["params"]["entry"])
+            elif "method" in message:
+                self.on_event(message["method"], message["params"])
             if message.get("id") != command_id:
                 continue  # an event
             if "error" in message:
