@@ -549,6 +549,11 @@ class ApiClient:
                 if app["app_id"] not in registered:
                     yield app["app_id"], [f"{app['app_id']}.{domain}" for domain in domains]
 
+    def is_tenant(self) -> bool:
+        """Return whether the token is scoped to tenants."""
+        response = self.request("GET", "/api/v3/whoami")
+        return response.status == 200 and response.body["tenants"] is not None
+
     def owner_of(self, app_id: str) -> str | None:
         """Return the cluster that owns an app, or None if that is unknown."""
         owner = self.get(f"/api/v3/discovery/owner?{urlencode({'app': app_id})}")["owner"]

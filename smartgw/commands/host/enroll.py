@@ -1,11 +1,11 @@
 """`smartgw enrollments` and `smartgw join-tokens`: authorize hosts (contract 12.4, 1.4)."""
 
 import argparse
+import math
 import secrets
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
-from urllib.parse import urlsplit
 
 from smartgw.cli.client import (
     GATEWAY_OPTIONS,
@@ -13,6 +13,7 @@ from smartgw.cli.client import (
     ApiClient,
     action,
     connect,
+    segment,
     send_api_request,
 )
 from smartgw.cli.errors import CommandError
@@ -33,6 +34,7 @@ from smartgw.features.hosts.tokens import (
     MAX_USES,
     SECRET_BYTES,
     canonical_hostname_pattern,
+    is_local_only,
     token_request,
     token_text,
 )
@@ -172,9 +174,10 @@ def _fetch_tokens(api: ApiClient, cluster: str | None) -> list[Any]:
 
 def _list_tokens(args: argparse.Namespace) -> int:
     api = connect(args)
-    tokens = _fetch_tokens(api, args.cluster)
+    is_tenant = api.is_tenant()
+    tokens = _fetch_app_tokens(api, args.cluster) if is_tenant else _fetch_tokens(api, args.cluster)
     hint = "No join tokens. Create one with: smartgw invite host --app APP"
-    gateway_tokens = [] if args.cluster else fetch_gateway_tokens(api)
+    gateway_tokens = [] if args.cluster or is_tenant else fetch_gateway_tokens(api)
     lines = [*_tables((), tokens)] if tokens else []
     if gateway_tokens:
         lines += [*([""] if lines else []), *gateway_token_table(gateway_tokens)]
@@ -192,6 +195,8 @@ def _token(args: argparse.Namespace) -> int:
             "other hosts, run: smartgw apps set APP --hostname NAME"
         )
     api = connect(args, exact=not args.cluster)
+    if api.is_tenant():
+        return (_delete_app_token if args.action == "delete" else _create_app_token)(api, args)
     placement = Placement.fetch(api)
     cluster = args.cluster or _token_cluster(placement, args)
     path = f"/api/v3/enrollment-tokens/{cluster}/"
@@ -265,10 +270,47 @@ def _token(args: argparse.Namespace) -> int:
     return print_result(args, {**result, "join": token.encode()}, lines)
 
 
-def is_local_only(url: str) -> bool:
-    """Return whether a gateway's tunnel URL lacks TLS or is only a wildcard bind address."""
-    parts = urlsplit(url)
-    return parts.scheme == "http" or parts.hostname in ("0.0.0.0", "::")
+def _create_app_token(api: ApiClient, args: argparse.Namespace) -> int:
+    """Create the only kind of token that a tenant may have, which covers a single app."""
+    for name in ("hostnames", "expires", "prefix", "ephemeral", "url"):
+        if getattr(args, name):
+            raise CommandError(f"--{name.replace('names', 'name')} requires a platform token")
+    if args.agent == "kubernetes":
+        raise CommandError("--kubernetes requires a platform token")
+    if len(args.apps) > 1 or "*" in args.apps[0]:
+        raise CommandError("a tenant's join token covers a single app; pass one --app, without *")
+    options = {
+        "uses": args.uses,
+        "ttl_seconds": args.ttl and math.ceil(args.ttl),
+        "cluster": args.cluster,
+    }
+    body = {name: value for name, value in options.items() if value}
+    result = api.post(f"/api/v3/apps/{segment(args.apps[0])}/join-tokens", body, name=args.apps[0])
+    if result["local_only"]:
+        _print_notes(["this token works only on the gateway's own machine"])
+    if not args.json:
+        print(f"smartgw host --docker --join {result['join']}" if args.agent else result["command"])
+    lines = ["", *_INSTRUCTIONS[args.agent], f"The token expires at {result['expires']}."]
+    return print_result(args, result, lines)
+
+
+def _delete_app_token(api: ApiClient, args: argparse.Namespace) -> int:
+    for token in _fetch_app_tokens(api, args.cluster):
+        if token["token_id"] == args.token_id:
+            api.delete(f"/api/v3/apps/{segment(token['app_id'])}/join-tokens/{args.token_id}")
+            text = f"token {args.token_id} is revoked, along with the hosts that it enrolled"
+            result = {"removed": args.token_id, "cluster": token["cluster"]}
+            return print_result(args, result, [text])
+    raise CommandError(f"join token {args.token_id} not found; see: smartgw join-tokens list")
+
+
+def _fetch_app_tokens(api: ApiClient, cluster: str | None) -> list[Any]:
+    tokens = api.get("/api/v3/join-tokens")["tokens"]
+    return [
+        token | {"apps": [token["app_id"]]}
+        for token in tokens
+        if cluster in (None, token["cluster"])
+    ]
 
 
 def _pattern_note(cluster: str, patterns: Sequence[str], *, registers: bool) -> str:

@@ -13,6 +13,7 @@ from smartgw.base.reserved_names import Reserved
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.secrets import find_secret_references
 from smartgw.features.apps.holders import disagreement_of
+from smartgw.features.apps.join_tokens import revoke_orphaned_tokens
 from smartgw.features.apps.queries import (
     DEPLOYED,
     DISAGREEMENTS,
@@ -86,6 +87,10 @@ def keep_internal(desired: ConfigState, change: StateChange) -> dict[str, App]:
         if app.internal_when_deployed and not (app.access and app.access.internal):
             records[key] = app.as_internal()
     return records
+
+
+def _implied_by_apps(desired: ConfigState, change: StateChange) -> StateChange:
+    return {**keep_internal(desired, change), **revoke_orphaned_tokens(desired, change)}
 
 
 def _index_app(draft: Draft, key: str, old: Entry | None, new: Entry | None) -> None:
@@ -199,7 +204,7 @@ KINDS: Final = (
         claims=attrgetter("claims"),
         claimant=app_of_claim,
         check_names=_check_reserved,
-        implied=keep_internal,
+        implied=_implied_by_apps,
         # Otherwise, rules written concurrently with a deletion would be inherited by the next app
         # with this ID.
         frees_quota=lambda _: False,

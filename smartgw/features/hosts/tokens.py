@@ -3,10 +3,12 @@
 import hashlib
 import hmac
 import re
+import secrets
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Final
+from urllib.parse import urlsplit
 
 from smartgw.base.hostnames import WILDCARD, canonical_hostname, canonical_label
 from smartgw_hosts.protocol.enrollment import Enrollment, allows
@@ -20,6 +22,7 @@ DEFAULT_TTL: Final = 86_400
 FLEET_TTL: Final = 3_650 * DEFAULT_TTL
 """The lifetime of a token for a DaemonSet, whose pods enroll again whenever they are replaced."""
 
+_APP_TOKEN_ID = re.compile(r"app-[0-9a-f]{12}")
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 
 
@@ -52,6 +55,12 @@ class EnrollmentToken:
     hostnames: tuple[str, ...] = ()
 
     @property
+    def app_id(self) -> str | None:
+        """The app that the token belongs to, if its ID comes from `new_app_token_id`."""
+        is_generated = _APP_TOKEN_ID.fullmatch(self.token_id) and len(self.apps) == 1
+        return self.apps[0] if is_generated else None
+
+    @property
     def enrollments(self) -> Iterator[Enrollment]:
         """The enrollments created with this token."""
         for host_id, key in self.hosts:
@@ -77,6 +86,21 @@ class EnrollmentToken:
     def is_exhausted(self, wall: float) -> bool:
         """Return whether the token is used up or has expired at `wall` (Unix seconds)."""
         return len(self.hosts) >= self.uses or self.expires <= wall
+
+
+def new_app_token_id() -> tuple[str, str]:
+    """Return the ID for a new join token of a single app, and the prefix of its hosts' IDs.
+
+    The prefix is random, so that a tenant cannot take the ID that another host is going to use.
+    """
+    digits = secrets.token_hex(6)
+    return f"app-{digits}", f"{digits[:8]}-"
+
+
+def is_local_only(url: str) -> bool:
+    """Return whether a gateway's tunnel URL lacks TLS or is only a wildcard bind address."""
+    parts = urlsplit(url)
+    return parts.scheme == "http" or parts.hostname in ("0.0.0.0", "::")
 
 
 def token_request(

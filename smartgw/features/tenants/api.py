@@ -2,6 +2,7 @@
 
 import contextlib
 import hmac
+import time
 from collections.abc import Callable
 from dataclasses import asdict, replace
 from functools import partial
@@ -41,6 +42,7 @@ from smartgw.control.api.resources import (
 )
 from smartgw.control.api.responses import ApiError, BadBody, parameter, unknown
 from smartgw.control.context import Context
+from smartgw.features.apps.join_tokens import reserved_hosts
 from smartgw.features.tenants.admission import TenantAdmission
 from smartgw.features.tenants.entitlements import Ledger, PendingChanges, tenant_in
 from smartgw.features.tenants.quotas import QUOTAS, Quota
@@ -359,6 +361,7 @@ class TenantsApi(Endpoints, tag="tenants"):
         tenant = tenant_in(desired, name)
         usage = self._ledger.usage(desired, name, self._pending_changes(desired, name))
         usage.update(self._admission.usage(name))
+        usage[Quota.HOSTS] = reserved_hosts(desired, name, time.time())
         usage[Quota.ROLLOUTS] = self._count_rollouts(desired, name)
         quotas = [
             QuotaUsage(

@@ -388,7 +388,7 @@ class Entitlements:
             _check_expansion(after, app_id)
 
     def _check_quotas(self, desired: ConfigState, change: StateChange, tenant: Tenant) -> None:
-        if not (enforced := _enforced(tenant)):
+        if not (enforced := enforced_quotas(tenant)):
             return
         pending = self._pending(desired, tenant.tenant)
         for quota, before, after in self._ledger.growth(desired, tenant.tenant, change, pending):
@@ -425,7 +425,7 @@ def _tenant_after(desired: ConfigState, change: StateChange, name: str) -> Tenan
     return record if isinstance(record, Tenant) else Tenant(name)
 
 
-def _enforced(tenant: Tenant) -> set[Quota]:
+def enforced_quotas(tenant: Tenant) -> set[Quota]:
     """Return the quotas of a tenant that apply to the current writer."""
     author = authorship()
     if author is not None and not author.rights.can_access(None):

@@ -5,8 +5,10 @@ from collections.abc import Callable, Iterable, Iterator
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
+from smartgw.features.apps.join_tokens import token_tenant
 from smartgw.features.dns.records import is_inventory
 from smartgw.features.hosts.feature import HostsFeature
+from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.features.tenants.admission import TenantAdmission
 from smartgw.features.tenants.api import SecretsApi, TenantsApi
@@ -96,5 +98,7 @@ def record_affected_tenants(desired: ConfigState, change: StateChange) -> None:
             # A new app's rules and domains belong to the app's tenant.
             new_app = change.get(kind_at(key).parent(key) or "")
             for version in (desired.record(key), new_app or record):
-                if version is not None:
+                if isinstance(version, EnrollmentToken):
+                    author.tenants.add(token_tenant(desired, version))
+                elif version is not None:
                     author.tenants.update(desired.tenants_of(version) or (None,))

@@ -14,6 +14,7 @@ class Quota(StrEnum):
     API_KEYS = "api_keys"
     DOMAINS = "domains"
     SECRETS = "secrets"
+    HOSTS = "hosts"
     REMOTE_GATEWAYS = "remote_gateways"
     ROLLOUTS = "rollouts"
     STORED_BYTES = "stored_bytes"
@@ -58,6 +59,11 @@ QUOTAS: Final[Mapping[Quota, QuotaSpec]] = {
         "Delete an unused app together with its domains",
     ),
     Quota.SECRETS: QuotaSpec(1_000, "secrets", "Delete a secret"),
+    Quota.HOSTS: QuotaSpec(
+        200,
+        "hosts that have joined or can still join with an app's join token",
+        "Revoke a join token",
+    ),
     Quota.REMOTE_GATEWAYS: QuotaSpec(10, "remote gateways", "Remove a remote gateway"),
     Quota.ROLLOUTS: QuotaSpec(3, "rollouts in progress", "Complete or abort a rollout"),
     Quota.STORED_BYTES: QuotaSpec(16 << 20, "bytes of stored records", "Delete or shorten records"),

@@ -14,6 +14,7 @@ from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.records import ENROLLMENTS, TOKENS
 from smartgw.features.tunnels.api import ClusterKeysApi
 from smartgw.features.tunnels.data.extension import HANDOVER_BEGAN
+from smartgw.features.tunnels.join_tokens import JoinTokensApi
 from smartgw.features.tunnels.problems import CLUSTER_KEY_PENDING, TUNNELS_MISSING
 from smartgw.features.tunnels.service import HostTunnels
 from smartgw.routing.tunnels import HANDOVER_SECONDS, TunnelReplica
@@ -45,7 +46,8 @@ class TunnelsFeature(Feature):
         context.handover.on_sync = self._sync
 
     def routes(self) -> Iterable[BoundOperation]:
-        return ClusterKeysApi(self.context, self.service).bounds
+        yield from ClusterKeysApi(self.context, self.service).bounds
+        yield from JoinTokensApi(self.context, self.service).bounds
 
     async def load(self) -> None:
         self.service.subscribe(self.context.data_plane.handlers)

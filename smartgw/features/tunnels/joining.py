@@ -301,9 +301,10 @@ def may_register_apps(settings: Settings) -> bool:
 
 def apps_to_register(request: JoinRequest, settings: Settings) -> list[str]:
     """Return the apps that a joining host may register if they do not exist yet."""
-    if not may_register_apps(settings):
-        return []
     token = request.token
+    # The token of a single app must not bring that app back after its deletion.
+    if not may_register_apps(settings) or token.app_id is not None:
+        return []
     # An ephemeral token can be used any number of times, so registering apps that match its
     # patterns could create an unlimited number of records.
     apps = [app for app in request.apps if not token.ephemeral or app in token.apps]

@@ -682,6 +682,10 @@ class HostTunnels:
         if nats_user is not None and not (access and access.issues_credentials):
             detail = "this gateway was not set up by smartgw init, so it has no NATS signing key"
             return RefusedTunnel(HandshakeReason.NO_CREDENTIALS, detail)
+        if nats_user is not None and self._has_app_token(handshake):
+            # On NATS, a tenant's host could make the gateways connect to any address.
+            detail = "an app's join token allows only tunnels; run the host without --listen"
+            return RefusedTunnel(HandshakeReason.NO_CREDENTIALS, detail)
         trust = self._trust(pending)
         # Neither first use nor the verifier's approval may give a host access to NATS.
         enrollments = None if trust.enrollments is None else self._pool.enrollments
@@ -709,6 +713,12 @@ class HostTunnels:
             nats=access.issue_credentials(host_id, nats_user) if access and nats_user else None,
         )
         return response.encode()
+
+    def _has_app_token(self, handshake: TunnelHandshake) -> bool:
+        """Return whether a host presents, or has joined with, the join token of a single app."""
+        presented = self._tokens.get((handshake.token or "").partition(".")[0])
+        tokens = (presented, self.token_of(handshake.claims.host_id))
+        return any(token is not None and token.app_id is not None for token in tokens)
 
     def _app_url(self, apps: Sequence[str]) -> str:
         """Return the URL of the first app that a host may serve, or "" if there is none."""

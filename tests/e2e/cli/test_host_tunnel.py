@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.commands.host.enroll import is_local_only
 from smartgw.commands.main import main
+from smartgw.features.hosts.tokens import is_local_only
 from smartgw_certs.local import new_local_ca
 from smartgw_hosts import keyfile
 from smartgw_hosts.joining.token import JoinToken

@@ -43,6 +43,7 @@ def create_resources(platform: Platform, name: str) -> dict[str, Any]:
     held = {"apps": {f"{name}-2": {"tenant": name}}, "rollout": "canary"}
     rollout = platform.call_ok("POST", "changes", held)["rollout"]
     return resource_params(name) | {
+        "token_id": platform.call_ok("POST", f"apps/{name}/join-tokens", {})["token_id"],
         "rollout_id": rollout["id"],
         "key_id": key["id"],
         "generation": generation,

@@ -1,0 +1,104 @@
+"""Tenants add hosts to their own apps, and to no others (contract 16.16)."""
+
+import json
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from smartgw.commands.main import main
+from smartgw_hosts.joining.token import JoinToken
+from tests.support.api.issuer import token
+from tests.support.cli.host import host
+from tests.support.gateway import BASE_DOMAIN, wait_until
+from tests.support.tenant_gateways import Platform, run_platform
+from tests.support.upstreams import Upstream, serve
+
+pytestmark = pytest.mark.slow
+
+ACME, BETA = (token(tenants=[name], exp=1 << 34) for name in ("acme", "beta"))
+
+
+@pytest.fixture(scope="module")
+def platform() -> Iterator[Platform]:
+    with run_platform() as instance:
+        yield instance
+
+
+@pytest.fixture
+def server() -> Iterator[Upstream]:
+    instance = Upstream(serve)
+    yield instance
+    instance.close()
+
+
+def status_of(platform: Platform, app: str) -> int:
+    return platform.gateway.request(f"{app}.{BASE_DOMAIN}").status
+
+
+def test_a_host_serves_only_its_app_until_the_app_changes_hands(
+    platform: Platform, server: Upstream, tmp_path: Path
+) -> None:
+    platform.call_ok("PUT", "apps/shop", {}, ACME)
+    platform.call_ok("PUT", "apps/bank", {}, BETA)
+    created = platform.call_ok("POST", "apps/shop/join-tokens", {}, ACME)
+    assert shlex.split(created["command"])[-2:] == ["--join", created["join"]]
+    apps = ("--app", "shop", "--app", "bank", "--app", "fresh")
+    with host(server.address, "--join", created["join"], *apps, "--key", str(tmp_path / "key")):
+        wait_until(lambda: status_of(platform, "shop") == 200)
+        assert status_of(platform, "bank") == 503
+        assert platform.call("GET", "apps/fresh").status == 404
+        (listed,) = platform.call_ok("GET", "apps/shop/join-tokens", token=ACME)["tokens"]
+        assert listed["hosts"][0].startswith(JoinToken.parse(created["join"]).prefix)
+        platform.call_ok("PUT", "apps/shop?wait=30", {"tenant": "beta"})
+        wait_until(lambda: status_of(platform, "shop") == 503)
+    assert platform.call_ok("GET", "apps/shop/join-tokens", token=BETA)["tokens"] == []
+
+
+@pytest.mark.parametrize("atomic", [False, True])
+def test_deleting_an_app_revokes_its_tokens(platform: Platform, atomic: bool) -> None:
+    platform.call_ok("PUT", "apps/brief", {}, ACME)
+    created = platform.call_ok("POST", "apps/brief/join-tokens", {}, ACME)
+    if atomic:
+        platform.call_ok("POST", "changes", {"delete": ["apps/brief"]}, ACME)
+    else:
+        platform.call_ok("DELETE", "apps/brief", token=ACME)
+    assert created["token_id"] not in str(platform.call_ok("GET", "enrollment-tokens"))
+
+
+def test_an_app_id_is_never_a_pattern(platform: Platform) -> None:
+    platform.call_ok("PUT", "apps/b*", {}, ACME)
+    assert platform.call("POST", "apps/b*/join-tokens", {}, ACME).outcome == (400, "bad_parameter")
+
+
+def test_tokens_and_hosts_are_limited(platform: Platform) -> None:
+    bearer = token(tenants=["greedy"])
+    platform.call_ok("PUT", "apps/many", {}, bearer)
+    path = "apps/many/join-tokens"
+    platform.call_ok("POST", path, {"uses": 100}, bearer)
+    platform.call_ok("POST", path, {}, bearer)
+    error = platform.call("POST", path, {"uses": 100}, bearer).body["error"]
+    assert (error["quota"], error["limit"], error["usage"]) == ("hosts", 200, 101)
+    for _ in range(18):
+        platform.call_ok("POST", path, {}, bearer)
+    assert platform.call("POST", path, {}, bearer).outcome == (409, "conflict")
+
+
+def test_the_commands_work_with_a_tenant_token(
+    platform: Platform, capsys: pytest.CaptureFixture[str]
+) -> None:
+    bearer = token(tenants=["cli"])
+
+    def smartgw(line: str) -> int:
+        return main([*line.split(), "--endpoint", platform.url, "--token", bearer])
+
+    platform.call_ok("PUT", "apps/cli", {}, bearer)
+    assert smartgw("invite host --app cli --uses 2 --ttl 1h --json") == 0
+    token_id = json.loads(capsys.readouterr().out)["token_id"]
+    assert smartgw("join-tokens list") == 0
+    assert [line.split()[0] for line in capsys.readouterr().out.splitlines()] == ["TOKEN", token_id]
+    assert smartgw("invite host --app cli --prefix x") == 1
+    assert "--prefix requires a platform token" in capsys.readouterr().err
+    assert smartgw(f"join-tokens delete {token_id}") == 0
+    assert platform.call_ok("GET", "join-tokens", token=bearer)["tokens"] == []
