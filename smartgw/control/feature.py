@@ -79,7 +79,10 @@ class Feature:
         return ()
 
     def mount(self, application: "web.Application", guard: "AccessGuard") -> None:
-        """Add routes that are not API operations, such as web pages, to the internal listener."""
+        """Add routes that are not API operations, such as web pages.
+
+        Called for both listeners. Check `guard.internal` before adding a private route.
+        """
 
     # ---- lifecycle ----
 

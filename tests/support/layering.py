@@ -42,6 +42,7 @@ DOES_IO = _patterns("""
     smartgw.features.changes: history
     smartgw.features.clusters: directory monitor
     smartgw.features.dns: catalog failover keys secondaries shadows store survey
+    smartgw.features.dashboard: pages
     smartgw.features.domains: prober
     smartgw.features.hosts: cache known_hosts recording status trust
     smartgw.features.installation: host_access join_api lifecycle machine machines_api ownership

@@ -539,8 +539,15 @@ def _origin(value: str) -> str:
 
 
 class DashboardConfig(Section):
-    """The operator dashboard (contract 17.21)."""
+    """The web dashboard (contract 17.21, 10.6)."""
 
+    public: bool = Field(
+        default=False,
+        description=(
+            "Also serve the dashboard at the gateway's `hostnames`, over HTTPS only. Operators and "
+            "tenants sign in there with an API token, or through the provider in `[oidc]`."
+        ),
+    )
     origins: Annotated[
         tuple[Annotated[str, AfterValidator(_origin)], ...], AfterValidator(unique)
     ] = Field(
@@ -1425,9 +1432,6 @@ class Settings(Section):
     peers: PeersConfig = Field(default=PeersConfig(), description="The directory of clusters.")
     upstream: UpstreamConfig = Field(default=UpstreamConfig(), description="Connections to hosts.")
     auth: AuthConfig = Field(default=AuthConfig(), description="API authentication.")
-    dashboard: DashboardConfig = Field(
-        default=DashboardConfig(), description="The operator dashboard."
-    )
     timeouts: TimeoutsConfig = Field(
         default=TimeoutsConfig(), description="Client and upstream timeouts."
     )
@@ -1441,6 +1445,7 @@ class Settings(Section):
     proxy: ProxyConfig = Field(
         default=ProxyConfig(), description="Trusted proxies and header handling."
     )
+    dashboard: DashboardConfig = Field(default=DashboardConfig(), description="The web dashboard.")
     plugins: PluginsConfig = Field(
         default=PluginsConfig(), description="The operator's own plugins."
     )
@@ -1515,6 +1520,34 @@ class Settings(Section):
                 "run `smartgw keypairs create cluster.seed`, name the file under [identity], and "
                 "list its "
                 "public key in the directory",
+            )
+        return value
+
+    @field_validator("dashboard")
+    @classmethod
+    def _check_public_dashboard(
+        cls, value: DashboardConfig, info: ValidationInfo
+    ) -> DashboardConfig:
+        valid = info.data
+        if not value.public or {"hostnames", "auth", "listen", "proxy"} - valid.keys():
+            return value
+        if not valid["hostnames"]:
+            refuse(
+                "needs a hostname at which to serve the dashboard",
+                'write hostnames = ["api.smart-app.example"] at the top of the file',
+                "public",
+            )
+        if not valid["auth"].control_on_hostnames:
+            refuse(
+                "needs the control API on the gateway's hostnames",
+                "remove auth.control_on_hostnames",
+                "public",
+            )
+        if not valid["listen"].https and not valid["proxy"].trusted_proxies:
+            refuse(
+                "needs HTTPS, because people enter their tokens in the dashboard",
+                "set listen.https, or list the proxy that terminates TLS in proxy.trusted_proxies",
+                "public",
             )
         return value
 

@@ -29,7 +29,7 @@ from smartgw.control.api.operations import (
 )
 from smartgw.control.api.quotas import Metering, ServiceRates
 from smartgw.control.api.relay import Relay
-from smartgw.control.api.responses import ApiError, Handler, handle_errors, json_body
+from smartgw.control.api.responses import IS_INTERNAL, ApiError, Handler, handle_errors, json_body
 from smartgw.control.api.wait import WriteWaiter
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
@@ -122,7 +122,10 @@ class Api:
     def public(self, *, control: bool) -> web.Application:
         """Return the application of the gateway's own hostnames. See `operations`."""
         guard = self._guard(internal=False)
-        return application(self.operations(internal=False, control=control), guard, self.metering)
+        app = application(self.operations(internal=False, control=control), guard, self.metering)
+        for feature in self._context.features:
+            feature.mount(app, guard)
+        return app
 
     def _guard(self, *, internal: bool) -> AccessGuard:
         return AccessGuard(
@@ -150,6 +153,7 @@ def application(
         middlewares=[handle_errors, *origin, meter, refuse_methods(routes, guard)],
         client_max_size=MAX_BODY,
     )
+    app[IS_INTERNAL] = guard.internal
     mount(app, routes, guard)
     return app
 

@@ -323,6 +323,9 @@ async def _fetch_document(url: str, resolver: CachingResolver) -> bytes | KeyLoa
 
 
 API_TOKEN_ISSUER: Final = "api-token"
+SESSION_ISSUER: Final = "oidc-session"
+STORED_ISSUERS: Final = frozenset((API_TOKEN_ISSUER, SESSION_ISSUER))
+"""The issuer names of the credentials that are in the shared state, and can be revoked."""
 API_TOKEN_PREFIX: Final = "sgw_servicetoken_"
 """Shaped like the start of an API key, so that the proxy also hides tokens from apps and logs."""
 _API_TOKEN: Final = re.compile(rf"(?i:bearer) ({API_TOKEN_PREFIX}[\w-]{{1,200}})", re.ASCII)

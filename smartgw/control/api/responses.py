@@ -27,6 +27,8 @@ T = TypeVar("T")
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 REQUEST_ID = web.RequestKey("request_id", str)
 """The request id, for logs."""
+IS_INTERNAL = web.AppKey("is_internal", bool)
+"""Whether an application serves the internal listener instead of the gateway's own hostnames."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,6 +166,17 @@ def unauthorized(challenge: str, *, sessions: bool = False) -> ApiError:
     """
     message = f"this operation requires a valid {'session or ' if sessions else ''}service token"
     return ApiError(401, "unauthorized", message, headers={"WWW-Authenticate": challenge})
+
+
+def require_https(request: web.Request) -> None:
+    """Raise ApiError unless the client reached one of the gateway's own hostnames over HTTPS."""
+    # The data path sets this header, and believes only trusted proxies.
+    if request.headers.getall("X-Forwarded-Proto", []) != ["https"]:
+        message = (
+            "the dashboard is available only over HTTPS; if this hostname has no certificate yet, "
+            "see: smartgw certs"
+        )
+        raise ApiError(403, "https_required", message)
 
 
 @web.middleware

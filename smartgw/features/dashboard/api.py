@@ -1,4 +1,4 @@
-"""Serves the dashboard's files, sign-in, tables and live updates (contract 17.13 to 17.21).
+"""Serves the dashboard's tables and live updates (contract 17.13 to 17.21).
 
 The dashboard uses the same API as the CLI, on the internal listener. The live stream sends only the
 responses that have changed.
@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import cached_property
-from pathlib import Path
 from typing import Any, Final, Literal, TypeVar
 
 from aiohttp import web
@@ -22,15 +21,10 @@ from smartgw.base.rights import Right
 from smartgw.base.telemetry.problem import Severity, SubjectKind
 from smartgw.control.api import models
 from smartgw.control.api.authentication import (
-    API_TOKEN_ISSUER,
-    CODE_SECONDS,
     READ_ONLY_ISSUER,
     Credentials,
-    DashboardSignIn,
 )
 from smartgw.control.api.operations import (
-    Access,
-    AccessGuard,
     BoundOperation,
     Call,
     Endpoints,
@@ -46,9 +40,7 @@ from smartgw.control.api.resources import top_rows
 from smartgw.control.api.responses import (
     ApiError,
     add_standard_headers,
-    allow,
     catch_errors,
-    json_response,
     rfc3339,
 )
 from smartgw.control.context import Context
@@ -59,80 +51,7 @@ from smartgw.features.hosts.api.models import HostDetail
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw_hosts.registry.records import HostRecord
 
-_CONTENT_TYPES: Final = {
-    ".html": "text/html",
-    ".css": "text/css",
-    ".js": "text/javascript",
-    ".svg": "image/svg+xml",
-}
-_FOLDER: Final = Path(__file__).parent / "files"
-_FILES: Final = {
-    path.relative_to(_FOLDER).as_posix(): path
-    for path in _FOLDER.rglob("*")
-    if path.suffix in _CONTENT_TYPES
-}
-"""Static files by their path under `/dashboard/`. No other files are served."""
 _BASE: Final = "/api/v3/"
-_RESPONSE_HEADERS: Final = {
-    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
-    "connect-src 'self'; img-src 'self'; base-uri 'none'; form-action 'none'; "
-    "frame-ancestors 'none'",
-    "X-Frame-Options": "DENY",
-    "Referrer-Policy": "no-referrer",
-    "Cross-Origin-Resource-Policy": "same-origin",
-    "Cache-Control": "no-cache",
-}
-
-
-async def serve_dashboard(
-    request: web.Request, guard: AccessGuard, sign_in: DashboardSignIn
-) -> web.Response:
-    """Handle a request for a dashboard file, a sign-in code or a session token."""
-    if request.method != "POST":
-        return await _serve_file(request.match_info.get("name", "index.html"))
-    if (action := request.match_info["what"]) != "token":
-        caller = await guard.admit(request, Access.SERVICE)
-        assert caller is not None
-        allow(caller.rights, Right.READ, tenant=None)
-        if sign_in.caller(request.headers["Authorization"], time.time()) is not None:
-            # Otherwise, a session token could be used to renew itself forever.
-            raise ApiError(
-                403,
-                "read_only",
-                "a dashboard session cannot create another session; run: smartgw dashboard",
-            )
-        if caller.issuer == API_TOKEN_ISSUER:
-            # Sessions are not stored, so one would outlive the token's revocation.
-            message = (
-                "an API token cannot open the dashboard; run `smartgw dashboard --context local` "
-                "on the gateway's machine"
-            )
-            raise ApiError(403, "not_allowed", message)
-        code = sign_in.code(time.time(), caller if action == "write" else None)
-        return json_response({"code": code, "seconds": CODE_SECONDS})
-    # The code is sent in a header, which a cross-origin page cannot do without a preflight.
-    code = request.headers.get("Authorization", "").removeprefix("Bearer ")
-    token = sign_in.token(code, time.time())
-    if token is None:
-        message = (
-            "this link has already been used or is more than 2 minutes old; run: smartgw dashboard"
-        )
-        raise ApiError(403, "invalid_login_code", message)
-    return json_response({"token": token})
-
-
-async def _serve_file(name: str) -> web.Response:
-    path = _FILES.get(name)
-    if path is None:
-        raise web.HTTPNotFound
-    body = await asyncio.to_thread(path.read_bytes)
-    kind = _CONTENT_TYPES[path.suffix]
-    response = web.Response(
-        body=body, content_type=kind, charset="utf-8", headers=_RESPONSE_HEADERS
-    )
-    response.enable_compression()
-    return response
-
 
 # ---- tables ----
 

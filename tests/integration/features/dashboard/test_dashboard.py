@@ -26,6 +26,7 @@ from smartgw.control.api.authentication import (
 from smartgw.control.api.operations import Call
 from smartgw.control.health.events import EventKind
 from smartgw.features.dashboard import api as page
+from smartgw.features.dashboard import pages
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw_hosts.registry.records import HostRecord
@@ -391,7 +392,7 @@ async def test_a_change_is_shown_with_the_previous_value(visitor: DashboardClien
 
 async def test_the_dashboard_is_small(visitor: DashboardClient) -> None:
     """17.13: a browser that accepts compression downloads at most 100 KiB."""
-    names = [f"/dashboard/{name}" for name in page._FILES if not name.endswith(".html")]
+    names = [f"/dashboard/{name}" for name in pages.FILES if not name.endswith(".html")]
     fields = [(await visitor.get_headers(path))[1] for path in ("/", *names)]
     assert sum(int(response_headers["Content-Length"]) for response_headers in fields) < 100 << 10
 

@@ -1,0 +1,159 @@
+"""Serves the dashboard's files and its sign-in links (contract 10.6, 17.13, 17.18)."""
+
+import asyncio
+import gzip
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import lru_cache, partial
+from hashlib import sha256
+from pathlib import Path
+from typing import Final
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from smartgw.base.rights import Right
+from smartgw.control.api.authentication import CODE_SECONDS, STORED_ISSUERS, DashboardSignIn
+from smartgw.control.api.operations import Access, AccessGuard
+from smartgw.control.api.responses import ApiError, allow, json_response, require_https
+
+_CONTENT_TYPES: Final = {
+    ".html": "text/html",
+    ".css": "text/css",
+    ".js": "text/javascript",
+    ".json": "application/json",
+    ".svg": "image/svg+xml",
+}
+_FOLDER: Final = Path(__file__).parent / "files"
+FILES: Final = {
+    path.relative_to(_FOLDER).as_posix(): path
+    for path in _FOLDER.rglob("*")
+    if path.suffix in _CONTENT_TYPES
+}
+"""Static files by their path under `/dashboard/`. No other files are served."""
+_FILE_ROUTES: Final = ("/", "/dashboard/{name:.+}")
+_RESPONSE_HEADERS: Final = {
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
+    "connect-src 'self'; img-src 'self'; base-uri 'none'; form-action 'none'; "
+    "frame-ancestors 'none'",
+    "X-Frame-Options": "DENY",
+    "Referrer-Policy": "no-referrer",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Cache-Control": "no-cache",
+    "Vary": "Accept-Encoding",
+}
+
+
+def mount_internal(
+    application: web.Application, guard: AccessGuard, sign_in: DashboardSignIn
+) -> None:
+    """Add the files and the sign-in links to the internal listener."""
+    for route in _FILE_ROUTES:
+        application.router.add_get(route, _serve_file)
+    application.router.add_post(
+        "/dashboard/{what:code|write}", partial(_create_code, guard=guard, sign_in=sign_in)
+    )
+    application.router.add_post("/dashboard/token", partial(_redeem_code, sign_in=sign_in))
+    application.middlewares.append(_redirect_browsers)
+
+
+def mount_public(application: web.Application, is_enabled: Callable[[], bool]) -> None:
+    """Add the files to the gateway's own hostnames. `is_enabled` follows reloads."""
+
+    async def serve(request: web.Request) -> web.Response:
+        if not is_enabled():
+            raise web.HTTPNotFound
+        if request.method not in ("GET", "HEAD"):
+            raise web.HTTPMethodNotAllowed(request.method, ("GET", "HEAD"))
+        require_https(request)
+        response = await _serve_file(request)
+        # An app that opens the dashboard must not keep a handle with which to navigate its window.
+        response.headers["Cross-Origin-Opener-Policy"] = "same-origin"
+        return response
+
+    for route in _FILE_ROUTES:
+        application.router.add_route("*", route, serve)
+
+
+@web.middleware
+async def _redirect_browsers(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Redirect browsers from unknown paths to the dashboard."""
+    try:
+        return await handler(request)
+    except web.HTTPNotFound:
+        browser = "text/html" in request.headers.get("Accept", "")
+        if not browser or request.method != "GET" or request.path.startswith("/api/"):
+            raise
+        return web.Response(status=302, headers={"Location": "/"})
+
+
+async def _create_code(
+    request: web.Request, guard: AccessGuard, sign_in: DashboardSignIn
+) -> web.Response:
+    caller = await guard.admit(request, Access.SERVICE)
+    assert caller is not None
+    allow(caller.rights, Right.READ, tenant=None)
+    if sign_in.caller(request.headers["Authorization"], time.time()) is not None:
+        # Otherwise, a session token could be used to renew itself forever.
+        message = "a dashboard session cannot create another session; run: smartgw dashboard"
+        raise ApiError(403, "read_only", message)
+    if caller.issuer in STORED_ISSUERS:
+        # A link's session is not stored, so it would outlive the token's revocation.
+        message = (
+            "this token cannot create a sign-in link; enter it on the dashboard's sign-in page, or "
+            "run `smartgw dashboard --context local` on the gateway's machine"
+        )
+        raise ApiError(403, "not_allowed", message)
+    code = sign_in.code(time.time(), caller if request.match_info["what"] == "write" else None)
+    return json_response({"code": code, "seconds": CODE_SECONDS})
+
+
+async def _redeem_code(request: web.Request, sign_in: DashboardSignIn) -> web.Response:
+    # The code is sent in a header, which a cross-origin page cannot do without a preflight.
+    code = request.headers.get("Authorization", "").removeprefix("Bearer ")
+    token = sign_in.token(code, time.time())
+    if token is None:
+        message = (
+            "this link has already been used or is more than 2 minutes old; run: smartgw dashboard"
+        )
+        raise ApiError(403, "invalid_login_code", message)
+    return json_response({"token": token})
+
+
+@dataclass(frozen=True, slots=True)
+class _Content:
+    plain: bytes
+    compressed: bytes
+    digest: str
+
+
+@lru_cache(maxsize=len(FILES))
+def _compress(path: Path, modified: int) -> _Content:
+    """Compress each version of a file only once, because anyone may request it."""
+    plain = path.read_bytes()
+    return _Content(plain, gzip.compress(plain, 6, mtime=0), sha256(plain).hexdigest()[:20])
+
+
+def _read(path: Path) -> _Content:
+    return _compress(path, path.stat().st_mtime_ns)
+
+
+async def _serve_file(request: web.Request) -> web.Response:
+    path = FILES.get(request.match_info.get("name", "index.html"))
+    if path is None:
+        raise web.HTTPNotFound
+    content = await asyncio.to_thread(_read, path)
+    accepts_gzip = "gzip" in request.headers.get("Accept-Encoding", "")
+    etag = f"{content.digest}-gzip" if accepts_gzip else content.digest
+    headers = {**_RESPONSE_HEADERS, "ETag": f'"{etag}"'}
+    if any(tag.value == etag for tag in request.if_none_match or ()):
+        return web.Response(status=304, headers=headers)
+    if accepts_gzip:
+        headers["Content-Encoding"] = "gzip"
+    return web.Response(
+        body=content.compressed if accepts_gzip else content.plain,
+        content_type=_CONTENT_TYPES[path.suffix],
+        charset="utf-8",
+        headers=headers,
+    )
