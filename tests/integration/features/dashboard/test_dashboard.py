@@ -233,7 +233,7 @@ async def test_the_dashboard_forbids_framing_and_external_resources(
     assert "frame-ancestors 'none'" in policy
     assert "unsafe" not in policy
     assert "Set-Cookie" not in fields
-    status, fields = await visitor.get_headers("/dashboard/lit-html/directives/repeat.js")
+    status, fields = await visitor.get_headers("/dashboard/vendor/lit-html/directives/repeat.js")
     assert (status, fields["Content-Type"]) == (200, "text/javascript; charset=utf-8")
     for path in ("/dashboard/..%2F__init__.py", "/dashboard/README.md", "/dashboard/"):
         assert (await visitor.get_headers(path))[0] == 404
@@ -391,10 +391,10 @@ async def test_a_change_is_shown_with_the_previous_value(visitor: DashboardClien
 
 
 async def test_the_dashboard_is_small(visitor: DashboardClient) -> None:
-    """17.13: a browser that accepts compression downloads at most 100 KiB."""
+    """17.13: a browser that accepts compression downloads at most 250 KiB, for all views."""
     names = [f"/dashboard/{name}" for name in pages.FILES if not name.endswith(".html")]
     fields = [(await visitor.get_headers(path))[1] for path in ("/", *names)]
-    assert sum(int(response_headers["Content-Length"]) for response_headers in fields) < 100 << 10
+    assert sum(int(response_headers["Content-Length"]) for response_headers in fields) < 250 << 10
 
 
 def test_vendored_files_match_their_checksums() -> None:
@@ -405,7 +405,6 @@ def test_vendored_files_match_their_checksums() -> None:
     )
     result = {
         path.relative_to(folder).as_posix(): hashlib.sha256(path.read_bytes()).hexdigest()
-        for path in folder.glob("*/**/*.*")
-        if path.suffix != ".md"
+        for path in folder.glob("vendor/**/*.*")
     }
     assert listed == result

@@ -1,0 +1,87 @@
+// Copies the libraries in package.json into the dashboard, and records their checksums.
+// After changing a version or the list of icons, run: ./run lint-js && node infra/dashboard/vendor.js
+import { createHash } from "node:crypto";
+import { mkdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+
+const MODULES = new URL("node_modules/", import.meta.url);
+const FILES = new URL("../../smartgw/features/dashboard/files/", import.meta.url);
+
+const LIBRARIES = {
+  bootstrap: ["dist/css/bootstrap.min.css"],
+  "bootstrap-icons": [],
+  "lit-html": [
+    "async-directive.js",
+    "directive-helpers.js",
+    "directive.js",
+    "directives/keyed.js",
+    "directives/live.js",
+    "directives/ref.js",
+    "directives/repeat.js",
+    "lit-html.js",
+  ],
+  uplot: ["dist/uPlot.iife.min.js", "dist/uPlot.min.css"],
+};
+
+const ICONS = `
+  activity arrow-clockwise arrow-counterclockwise arrow-down arrow-left arrow-left-right
+  arrow-right arrow-up bar-chart book box box-arrow-right box-arrow-up-right check-circle-fill
+  check-lg chevron-left chevron-right circle circle-half clock-history copy dash-circle diagram-3
+  exclamation-triangle-fill exclamation-octagon gear globe2 hdd-stack hourglass-split inbox
+  info-circle-fill key keyboard list lock moon pause-circle pencil person-circle play-circle plus-lg
+  rocket-takeoff search shield-check signpost-split speedometer2 sun terminal trash upload x-lg
+  x-octagon-fill
+`;
+
+const read = (path) => readFileSync(new URL(path, MODULES), "utf8");
+
+/** Returns a module with each icon's shapes, because the CSP blocks SVG sprites in Firefox. */
+function iconModule() {
+  const entries = ICONS.trim()
+    .split(/\s+/)
+    .map((name) => {
+      const shapes = read(`bootstrap-icons/icons/${name}.svg`).replace(/<\/?svg[^>]*>|\n */g, "");
+      return `  "${name}": svg\`${shapes}\`,\n`;
+    });
+  const head = '// Generated from bootstrap-icons.\nimport { svg } from "../../core/lit.js";\n';
+  return `${head}\nexport const ICONS = {\n${entries.join("")}};\n`;
+}
+
+const packageRows = [];
+const checksumRows = [];
+
+function write(path, text) {
+  const target = new URL(path, FILES);
+  mkdirSync(new URL(".", target), { recursive: true });
+  writeFileSync(target, text);
+  if (!path.endsWith("LICENSE")) {
+    checksumRows.push(`| \`${path}\` | \`${createHash("sha256").update(text).digest("hex")}\` |`);
+  }
+}
+
+rmSync(new URL("vendor/", FILES), { recursive: true, force: true });
+for (const [name, paths] of Object.entries(LIBRARIES)) {
+  const { version, license } = JSON.parse(read(`${name}/package.json`));
+  packageRows.push(`| ${name} | ${version} | ${license}, in \`vendor/${name}/LICENSE\` |`);
+  write(`vendor/${name}/LICENSE`, read(`${name}/LICENSE`));
+  for (const path of paths) {
+    write(`vendor/${name}/${path.replace(/^dist\/(css\/)?/, "")}`, read(`${name}/${path}`));
+  }
+}
+write("vendor/bootstrap-icons/icons.js", iconModule());
+
+writeFileSync(
+  new URL("README.md", FILES),
+  `# Third-party files
+
+\`infra/dashboard/vendor.js\` generates \`vendor/\` and this page. The files are as published on npm,
+except that the selected icons are combined into one module.
+
+| package | version | license |
+|---|---|---|
+${packageRows.join("\n")}
+
+| file | SHA-256 |
+|---|---|
+${checksumRows.join("\n")}
+`,
+);

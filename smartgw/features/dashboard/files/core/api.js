@@ -1,0 +1,180 @@
+// Client for the API of the gateway that serves the dashboard.
+import { syncClock } from "./format.js";
+
+const BASE = "api/v3/";
+const TOKEN_KEY = "smartgw-token";
+const READ_TIMEOUT_MS = 15_000;
+const WRITE_TIMEOUT_MS = 60_000;
+
+/** @typedef {Record<string, string | number | boolean | null | undefined>} Query */
+
+/** An error response. `status` is 0 if the gateway did not respond. */
+export class ApiError extends Error {
+  /**
+   * @param {number} status
+   * @param {Record<string, any>} details The `error` object of the response.
+   * @param {number} [retryAfter] Seconds from the Retry-After header.
+   */
+  constructor(status, details, retryAfter = 0) {
+    super(details.message);
+    this.status = status;
+    /** @type {string} */
+    this.reason = details.reason;
+    /** @type {string | undefined} */
+    this.pointer = details.pointer;
+    this.details = details;
+    this.retryAfter = retryAfter;
+  }
+}
+
+/** The bearer token, which is stored for this tab only. */
+export const storedToken = {
+  get: () => sessionStorage.getItem(TOKEN_KEY),
+  /** @param {string} token */
+  set: (token) => sessionStorage.setItem(TOKEN_KEY, token),
+  clear: () => sessionStorage.removeItem(TOKEN_KEY),
+};
+
+/** Emits `unauthorized` when the gateway rejects the stored token. */
+export const apiEvents = new EventTarget();
+
+/** @type {Map<string, Promise<any>>} Reads in progress, which the shell and the view share. */
+const pendingReads = new Map();
+
+/**
+ * A template tag that escapes each value as one path segment.
+ * @param {TemplateStringsArray} strings
+ * @param {...(string | number)} values
+ */
+export function path(strings, ...values) {
+  return String.raw({ raw: strings }, ...values.map(encodeURIComponent));
+}
+
+/**
+ * Returns "?name=value", leaving out empty values.
+ * @param {Query} query
+ */
+export function queryString(query) {
+  const params = new URLSearchParams();
+  for (const [name, value] of Object.entries(query)) {
+    if (value !== undefined && value !== null && value !== "") params.set(name, String(value));
+  }
+  const text = params.toString().replaceAll("+", "%20");
+  return text && `?${text}`;
+}
+
+/**
+ * Sends a request and returns the parsed body, or null if there is none. Throws ApiError.
+ * @param {string} url Relative to the page.
+ * @param {{method?: string, headers?: Record<string, string>, body?: string, token?: string}} [options]
+ *   `token` replaces the stored token.
+ * @returns {Promise<any>}
+ */
+export async function request(url, { method = "GET", headers = {}, body, token } = {}) {
+  // Without a token, an authenticating proxy may add one.
+  const bearer = token ?? storedToken.get();
+  let response;
+  let text;
+  try {
+    response = await fetch(url, {
+      method,
+      headers: bearer ? { ...headers, Authorization: `Bearer ${bearer}` } : headers,
+      body,
+      cache: "no-store",
+      signal: AbortSignal.timeout(method === "GET" ? READ_TIMEOUT_MS : WRITE_TIMEOUT_MS),
+    });
+    text = await response.text();
+  } catch {
+    throw new ApiError(0, { reason: "no_response", message: "The gateway is not responding." });
+  }
+  syncClock(response.headers.get("Date"));
+  if (response.ok) return text ? JSON.parse(text) : null;
+  if (response.status === 401 && token === undefined && bearer === storedToken.get()) {
+    apiEvents.dispatchEvent(new Event("unauthorized"));
+  }
+  const retryAfter = Number(response.headers.get("Retry-After")) || 0;
+  throw new ApiError(response.status, errorDetails(response.status, text), retryAfter);
+}
+
+/**
+ * @param {number} status
+ * @param {string} text The body, which is not JSON if it comes from a proxy in between.
+ */
+function errorDetails(status, text) {
+  const fallback = { reason: "bad_response", message: `The request failed with status ${status}.` };
+  try {
+    return { ...fallback, ...JSON.parse(text).error };
+  } catch {
+    return fallback;
+  }
+}
+
+/**
+ * Reads a resource. Throws ApiError.
+ * @param {string} resource Relative to /api/v3/.
+ * @param {Query} [query]
+ * @returns {Promise<any>}
+ */
+export function get(resource, query = {}) {
+  const url = BASE + resource + queryString(query);
+  const pending = pendingReads.get(url);
+  if (pending) return pending;
+  const read = request(url).finally(() => {
+    if (pendingReads.get(url) === read) pendingReads.delete(url);
+  });
+  pendingReads.set(url, read);
+  return read;
+}
+
+/**
+ * Like `get`, but returns null if the resource does not exist.
+ * @param {string} resource
+ * @param {Query} [query]
+ * @returns {Promise<any>}
+ */
+export async function getOrNull(resource, query) {
+  try {
+    return await get(resource, query);
+  } catch (error) {
+    if (error instanceof ApiError && error.status === 404) return null;
+    throw error;
+  }
+}
+
+/** Prevents later reads from reusing a response that predates a write or a sign-in. */
+export function forgetPendingReads() {
+  pendingReads.clear();
+}
+
+/**
+ * Changes a resource. Throws ApiError, with status 412 if `etag` is outdated, or if `create` is
+ * set and the resource exists.
+ * @param {string} method
+ * @param {string} resource Relative to /api/v3/.
+ * @param {{body?: unknown, etag?: string | null, create?: boolean, query?: Query}} [options]
+ * @returns {Promise<any>}
+ */
+export async function send(method, resource, { body, etag, create, query = {} } = {}) {
+  /** @type {Record<string, string>} */
+  const headers = { "Content-Type": "application/json" };
+  if (etag) headers["If-Match"] = `"${etag}"`;
+  if (create) headers["If-None-Match"] = "*";
+  const url = BASE + resource + queryString(query);
+  try {
+    return await request(url, { method, headers, body: JSON.stringify(body) });
+  } finally {
+    forgetPendingReads();
+  }
+}
+
+/**
+ * Returns the message of anything that was thrown, as a sentence.
+ * @param {unknown} error
+ */
+export function errorMessage(error) {
+  const text = error instanceof Error ? error.message : String(error);
+  // A message that starts with a name, such as "shop.example: ...", must keep its spelling.
+  return /^(a|an|the|this|that|there|no|only|you|your) /.test(text)
+    ? text[0].toUpperCase() + text.slice(1)
+    : text;
+}

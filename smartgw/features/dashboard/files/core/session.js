@@ -1,0 +1,100 @@
+// Who is signed in, and what they may do. The gateway enforces permissions; this only hides controls.
+import {
+  ApiError,
+  apiEvents,
+  errorMessage,
+  forgetPendingReads,
+  request,
+  storedToken,
+} from "./api.js";
+
+const WHOAMI = "api/v3/whoami";
+const NOTICE_KEY = "smartgw-notice";
+
+export const session = {
+  signedIn: false,
+  subject: "",
+  /** @type {string[]} */
+  permissions: [],
+  /** @type {string[] | null} Null for operators, who see all tenants. */
+  tenants: null,
+  /** @type {string | null} */
+  expires: null,
+  /** Why the user has to sign in, if there is a particular reason. */
+  notice: "",
+};
+
+/** Emits `change` after signing in. */
+export const sessionEvents = new EventTarget();
+
+/** @param {string} permission Such as "write". */
+export function can(permission) {
+  return session.permissions.includes(permission);
+}
+
+export function isOperator() {
+  return session.signedIn && session.tenants === null;
+}
+
+/** @param {any} caller The response of `whoami`. */
+function begin({ subject, permissions, tenants, expires }) {
+  Object.assign(session, { signedIn: true, subject, permissions, tenants, expires, notice: "" });
+  forgetPendingReads();
+}
+
+/**
+ * Reloads the page, so that no data or draft of this user remains in memory for the next user.
+ * @param {string} notice
+ */
+function end(notice) {
+  storedToken.clear();
+  sessionStorage.setItem(NOTICE_KEY, notice);
+  location.reload();
+}
+
+/**
+ * Verifies a token and signs in with it. Throws ApiError if the gateway rejects the token.
+ * @param {string} token
+ */
+export async function setToken(token) {
+  const caller = await request(WHOAMI, { token });
+  storedToken.set(token);
+  begin(caller);
+  sessionEvents.dispatchEvent(new Event("change"));
+}
+
+export async function signOut() {
+  history.replaceState(null, "", "#/");
+  end("");
+}
+
+/** Resumes this tab's session, if it has one. Throws ApiError if the gateway cannot tell. */
+export async function restoreSession() {
+  session.notice ||= sessionStorage.getItem(NOTICE_KEY) ?? "";
+  sessionStorage.removeItem(NOTICE_KEY);
+  try {
+    begin(await request(WHOAMI));
+  } catch (error) {
+    if (!(error instanceof ApiError) || ![401, 403].includes(error.status)) throw error;
+    if (storedToken.get()) session.notice ||= "Your session has ended. Sign in again.";
+    storedToken.clear();
+  }
+}
+
+/**
+ * Exchanges the code in a link from `smartgw dashboard` for a token. A link that was already used
+ * does not end an existing session.
+ * @param {string} code
+ */
+export async function redeemLinkCode(code) {
+  try {
+    const { token } = await request("dashboard/token", { method: "POST", token: code });
+    storedToken.set(token);
+  } catch (error) {
+    session.notice = errorMessage(error);
+  }
+}
+
+apiEvents.addEventListener("unauthorized", () => {
+  if (session.signedIn) end("Your session has ended. Sign in again.");
+});

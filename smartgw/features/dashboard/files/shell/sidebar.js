@@ -1,0 +1,116 @@
+// The main navigation, the theme switch and the signed-in user.
+import { href, readLocation } from "../core/router.js";
+import { can, isOperator, session, signOut } from "../core/session.js";
+import { chooseTheme, chosenTheme } from "../core/theme.js";
+import { html, icon, iconButton, nothing } from "../ui/index.js";
+import { activeProblems } from "./problems.js";
+
+/** @typedef {import("../ui/icon.js").IconName} IconName */
+/** @typedef {{label: string, section: string, icon: IconName}} NavigationItem */
+
+/** @type {{heading: string, items: NavigationItem[]}[]} */
+const GROUPS = [
+  {
+    heading: "",
+    items: [
+      { label: "Overview", section: "", icon: "speedometer2" },
+      { label: "Apps", section: "apps", icon: "box" },
+      { label: "Hosts", section: "hosts", icon: "hdd-stack" },
+      { label: "Requests", section: "requests", icon: "activity" },
+    ],
+  },
+  {
+    heading: "Access",
+    items: [
+      { label: "Domains", section: "domains", icon: "globe2" },
+      { label: "Certificates", section: "certificates", icon: "shield-check" },
+      { label: "API keys", section: "keys", icon: "key" },
+    ],
+  },
+  {
+    heading: "Activity",
+    items: [
+      { label: "Usage", section: "usage", icon: "bar-chart" },
+      { label: "Rollouts", section: "rollouts", icon: "rocket-takeoff" },
+      { label: "Changes", section: "changes", icon: "clock-history" },
+    ],
+  },
+];
+
+export const NAVIGATION = GROUPS.flatMap((group) => group.items);
+
+/** @type {{theme: string, label: string, icon: IconName}[]} */
+const THEMES = [
+  { theme: "system", label: "System theme", icon: "circle-half" },
+  { theme: "light", label: "Light theme", icon: "sun" },
+  { theme: "dark", label: "Dark theme", icon: "moon" },
+];
+
+export function brand() {
+  return html`<a class="brand" href=${href()}>
+    <img src="dashboard/icon.svg" alt="" width="26" height="26"> Smart Gateway
+  </a>`;
+}
+
+function problemCount() {
+  const problems = activeProblems();
+  if (!problems.length) return nothing;
+  const severities = problems.map((problem) => problem.severity);
+  const worst = ["critical", "warning"].find((name) => severities.includes(name)) ?? "info";
+  return html`<span class="nav-count tone-${worst}">
+    ${problems.length}<span class="visually-hidden"> current problems</span>
+  </span>`;
+}
+
+/** @param {NavigationItem} item */
+function navigationLink(item) {
+  const [currentSection = ""] = readLocation().segments;
+  return html`<a
+    href=${href(item.section)}
+    aria-current=${item.section === currentSection ? "page" : nothing}
+  >${icon(item.icon)} ${item.label} ${item.section ? nothing : problemCount()}</a>`;
+}
+
+function themeSwitch() {
+  const buttons = THEMES.map(
+    (option) => html`<button
+      type="button"
+      title=${option.label}
+      aria-label=${option.label}
+      aria-pressed=${option.theme === chosenTheme()}
+      @click=${() => chooseTheme(option.theme)}
+    >${icon(option.icon)}</button>`,
+  );
+  return html`<div class="segmented" role="group" aria-label="Theme">${buttons}</div>`;
+}
+
+function account() {
+  const scope = isOperator() ? "Operator" : `Tenant ${session.tenants?.join(", ")}`;
+  const isReadOnly = session.permissions.length === 1 && can("read");
+  return html`<div class="account">
+    ${icon("person-circle")}
+    <div class="account-name">
+      <div class="text-truncate" title=${session.subject}>${session.subject}</div>
+      <small>${scope}${isReadOnly ? ", read-only" : ""}</small>
+    </div>
+    ${iconButton({ label: "Sign out", icon: "box-arrow-right", onClick: signOut })}
+  </div>`;
+}
+
+/** @param {() => void} showShortcuts */
+export function sidebar(showShortcuts) {
+  const groups = GROUPS.map(
+    ({ heading, items }) => html`
+      ${heading ? html`<div class="nav-heading">${heading}</div>` : nothing}
+      ${items.map(navigationLink)}
+    `,
+  );
+  return html`
+    <nav class="main-nav" aria-label="Main">${groups}</nav>
+    <div class="sidebar-tools">
+      ${themeSwitch()}
+      ${iconButton({ label: "Keyboard shortcuts", icon: "keyboard", onClick: showShortcuts })}
+    </div>
+    ${account()}
+  `;
+}

@@ -1,0 +1,193 @@
+// A modal form or confirmation, with the equivalent CLI command. One dialog is open at a time.
+import { ApiError, errorMessage } from "../core/api.js";
+import { html, nothing, render } from "../core/lit.js";
+import { refresh, routerEvents } from "../core/router.js";
+import { button, iconButton } from "./button.js";
+import { cli } from "./copy.js";
+import { formValues, showFieldError } from "./field.js";
+import { notice } from "./status.js";
+import { toast } from "./toast.js";
+
+/** @typedef {Record<string, any>} Values The form's values by field name. */
+
+/**
+ * @typedef {object} DialogOptions
+ * @property {string} title
+ * @property {object | string | ((values: Values) => unknown)} [body]
+ *   A function is called again after each input and each load.
+ * @property {string} [submitLabel]
+ * @property {boolean} [danger]
+ * @property {boolean} [wide]
+ * @property {string | ((values: Values) => string)} [command]
+ * @property {(values: Values) => unknown} [onSubmit] Throws to show an error, returns a template
+ *   to show it as the result, or returns false to stay open. Otherwise the dialog closes.
+ * @property {string} [success] A toast to show after submitting.
+ * @property {() => unknown} [onReload] Fetches the latest version after a concurrent edit, so that
+ *   the user can submit again. By default, reloading closes the dialog.
+ * @property {() => void} [onClose]
+ */
+
+/** @type {Dialog | null} */
+let current = null;
+
+class Dialog {
+  #options;
+  #element = document.createElement("dialog");
+  /** @type {Values} */
+  #values = {};
+  /** @type {unknown} */
+  #error = null;
+  /** @type {unknown} */
+  #result = null;
+  #isSubmitting = false;
+
+  /** @param {DialogOptions} options */
+  constructor(options) {
+    this.#options = options;
+    this.#element.className = options.wide ? "dialog dialog-wide" : "dialog";
+    this.#element.setAttribute("aria-labelledby", "dialog-title");
+    this.#element.addEventListener("close", () => this.close());
+    document.body.append(this.#element);
+    // The command depends on the values, which can be read only after the fields exist.
+    render(this.#template(undefined), this.#element);
+    this.#readValues();
+    this.#element.showModal();
+    this.#focusFirstControl();
+  }
+
+  get #form() {
+    return /** @type {HTMLFormElement} */ (this.#element.querySelector("form"));
+  }
+
+  close() {
+    if (!this.#element.isConnected) return;
+    this.#element.close();
+    this.#element.remove();
+    if (current === this) current = null;
+    this.#options.onClose?.();
+  }
+
+  draw() {
+    const { command } = this.#options;
+    const text = typeof command === "function" ? command(this.#values) : command;
+    render(this.#template(text), this.#element);
+  }
+
+  /** Focuses the first field, or else Cancel, so that Enter never confirms by accident. */
+  #focusFirstControl() {
+    const control = this.#element.querySelector("input, select, textarea, .dialog-footer button");
+    if (control instanceof HTMLElement) control.focus({ preventScroll: true });
+  }
+
+  #readValues() {
+    this.#values = formValues(this.#form);
+    this.draw();
+  }
+
+  /** @param {Event} event */
+  async #submit(event) {
+    event.preventDefault();
+    if (this.#isSubmitting || !this.#options.onSubmit) return;
+    this.#isSubmitting = true;
+    this.#error = null;
+    this.#readValues();
+    try {
+      this.#finish(await this.#options.onSubmit(this.#values));
+    } catch (error) {
+      if (!this.#element.isConnected) toast(errorMessage(error), "critical");
+      else if (!showFieldError(this.#form, error)) this.#error = error;
+    }
+    this.#isSubmitting = false;
+    this.draw();
+  }
+
+  /** @param {unknown} outcome What `onSubmit` returned. */
+  #finish(outcome) {
+    if (outcome === false) return;
+    refresh();
+    if (this.#options.success) toast(this.#options.success);
+    if (typeof outcome === "object" && outcome !== null && "_$litType$" in outcome) {
+      this.#result = outcome;
+      this.draw();
+      this.#focusFirstControl();
+    } else {
+      this.close();
+    }
+  }
+
+  async #reload() {
+    if (this.#options.onReload) await this.#options.onReload();
+    else this.close();
+    this.#error = null;
+    this.draw();
+    refresh();
+  }
+
+  #errorNotice() {
+    const error = this.#error;
+    if (!error) return nothing;
+    if (!(error instanceof ApiError) || error.status !== 412) {
+      return notice("critical", errorMessage(error));
+    }
+    return notice(
+      "critical",
+      html`<p>Someone else changed this in the meantime, so nothing was saved.</p>
+        ${button({ label: "Reload", small: true, onClick: () => this.#reload() })}`,
+    );
+  }
+
+  /** @param {string | undefined} commandText */
+  #body(commandText) {
+    const { body } = this.#options;
+    const content = typeof body === "function" ? body(this.#values) : body;
+    return html`
+      ${typeof content === "string" ? html`<p>${content}</p>` : content}
+      ${this.#errorNotice()}
+      ${commandText ? html`<div><div class="cli-label">CLI equivalent</div>${cli(commandText)}</div>` : nothing}
+    `;
+  }
+
+  #buttons() {
+    const { onSubmit, submitLabel = "Save", danger } = this.#options;
+    const onClick = () => this.close();
+    if (this.#result) return button({ label: "Done", kind: "primary", onClick });
+    if (!onSubmit) return button({ label: "Close", onClick });
+    return html`
+      ${button({ label: "Cancel", onClick })}
+      <button type="submit" class="btn ${danger ? "btn-danger" : "btn-primary"}"
+        aria-busy=${this.#isSubmitting ? "true" : nothing}>${submitLabel}</button>
+    `;
+  }
+
+  /** @param {string | undefined} commandText */
+  #template(commandText) {
+    return html`<form
+      @submit=${(/** @type {Event} */ event) => this.#submit(event)}
+      @input=${() => this.#readValues()}
+    >
+      <div class="dialog-heading">
+        <h2 id="dialog-title">${this.#options.title}</h2>
+        ${iconButton({ label: "Dismiss", icon: "x-lg", onClick: () => this.close() })}
+      </div>
+      <div class="dialog-body stack">${this.#result ?? this.#body(commandText)}</div>
+      <div class="dialog-footer">${this.#buttons()}</div>
+    </form>`;
+  }
+}
+
+export function closeDialog() {
+  current?.close();
+}
+
+/**
+ * Opens a dialog in place of any that is open.
+ * @param {DialogOptions} options
+ * @returns {{close(): void, draw(): void}}
+ */
+export function dialog(options) {
+  closeDialog();
+  current = new Dialog(options);
+  return current;
+}
+
+routerEvents.addEventListener("redraw", () => current?.draw());

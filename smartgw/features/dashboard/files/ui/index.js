@@ -1,0 +1,13 @@
+// The components that views are built from.
+export { html, keyed, live, nothing, ref, repeat, svg } from "../core/lit.js";
+export { loadStyles } from "../core/styles.js";
+export { button, iconButton } from "./button.js";
+export { cli, command, copyable } from "./copy.js";
+export { dialog } from "./dialog.js";
+export { field, formValues, showFieldError } from "./field.js";
+export { icon } from "./icon.js";
+export { card, details, emptyState, page, stat, stats, time } from "./page.js";
+export { rangePicker, segmented } from "./segmented.js";
+export { badge, coverageNote, notice, steps } from "./status.js";
+export { listQuery, paginate, table } from "./table.js";
+export { toast } from "./toast.js";

@@ -1,0 +1,38 @@
+// Maps URLs to views, which are imported when they are first opened. The first match wins.
+
+/**
+ * @typedef {object} RouteEntry
+ * @property {string} pattern
+ * @property {() => Promise<{default: import("../core/router.js").View}>} module
+ */
+
+/** @type {RouteEntry} */
+export const SIGN_IN = { pattern: "", module: () => import("./sign-in.js") };
+
+/** @type {RouteEntry} */
+export const NOT_FOUND = { pattern: "", module: () => import("./not-found.js") };
+
+/** @type {RouteEntry[]} */
+export const ROUTES = [
+  { pattern: "", module: () => import("./overview.js") },
+  { pattern: "apps", module: () => import("./apps.js") },
+  { pattern: "apps/new", module: () => import("./apps/new.js") },
+  { pattern: "apps/:app", module: () => import("./app.js") },
+  { pattern: "apps/:app/rules", module: () => import("./rules.js") },
+  { pattern: "apps/:app/domains", module: () => import("./domains.js") },
+  { pattern: "apps/:app/domains/:domain", module: () => import("./domain.js") },
+  { pattern: "apps/:app/keys", module: () => import("./keys.js") },
+  { pattern: "apps/:app/requests", module: () => import("./requests.js") },
+  { pattern: "apps/:app/usage", module: () => import("./usage.js") },
+  { pattern: "apps/:app/changes", module: () => import("./changes.js") },
+  { pattern: "apps/:app/settings", module: () => import("./app/settings.js") },
+  { pattern: "hosts/:id?", module: () => import("./hosts.js") },
+  { pattern: "requests", module: () => import("./requests.js") },
+  { pattern: "domains", module: () => import("./domains.js") },
+  { pattern: "certificates", module: () => import("./certificates.js") },
+  { pattern: "keys", module: () => import("./keys.js") },
+  { pattern: "usage", module: () => import("./usage.js") },
+  { pattern: "rollouts/:id?", module: () => import("./rollouts.js") },
+  { pattern: "changes/:id?", module: () => import("./changes.js") },
+  { pattern: "search", module: () => import("./search.js") },
+];
