@@ -28,3 +28,9 @@ repos:
         language: system
         files: (\.pyi?|^pyproject\.toml)$
         pass_filenames: false
+      - id: lint-js
+        name: Biome and TypeScript
+        entry: ./run lint-js
+        language: system
+        files: ^(smartgw/features/dashboard/files|infra/dashboard)/
+        pass_filenames: false

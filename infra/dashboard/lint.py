@@ -31,6 +31,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="./run lint-js", description=__doc__)
     parser.add_argument("--fix", action="store_true", help="format files and apply safe fixes")
     parser.add_argument("--if-available", action="store_true", help="succeed if npm is missing")
+    parser.add_argument("--install", action="store_true", help="only install the tools")
     args = parser.parse_args()
     if shutil.which("npm") is None:
         print("lint-js: JavaScript was not checked; install nodejs and npm", file=sys.stderr)
@@ -40,6 +41,8 @@ def main() -> int:
     except subprocess.CalledProcessError:
         print(f"lint-js: npm could not install {TOOLS / 'package.json'}", file=sys.stderr)
         return 1
+    if args.install:
+        return 0
     biome = [str(MODULES / ".bin/biome"), "check", "--error-on-warnings", f"--config-path={TOOLS}"]
     if args.fix:
         biome.append("--write")

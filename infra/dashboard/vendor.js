@@ -7,6 +7,7 @@ const MODULES = new URL("node_modules/", import.meta.url);
 const FILES = new URL("../../smartgw/features/dashboard/files/", import.meta.url);
 
 const LIBRARIES = {
+  "@fontsource-variable/inter": ["files/inter-latin-wght-normal.woff2"],
   bootstrap: ["dist/css/bootstrap.min.css"],
   "bootstrap-icons": [],
   "lit-html": [
@@ -32,14 +33,15 @@ const ICONS = `
   x-octagon-fill
 `;
 
-const read = (path) => readFileSync(new URL(path, MODULES), "utf8");
+const read = (path) => readFileSync(new URL(path, MODULES));
 
 /** Returns a module with each icon's shapes, because the CSP blocks SVG sprites in Firefox. */
 function iconModule() {
   const entries = ICONS.trim()
     .split(/\s+/)
     .map((name) => {
-      const shapes = read(`bootstrap-icons/icons/${name}.svg`).replace(/<\/?svg[^>]*>|\n */g, "");
+      const image = read(`bootstrap-icons/icons/${name}.svg`).toString();
+      const shapes = image.replace(/<\/?svg[^>]*>|\n */g, "");
       return `  "${name}": svg\`${shapes}\`,\n`;
     });
   const head = '// Generated from bootstrap-icons.\nimport { svg } from "../../core/lit.js";\n';
@@ -49,22 +51,25 @@ function iconModule() {
 const packageRows = [];
 const checksumRows = [];
 
-function write(path, text) {
+function write(path, content) {
   const target = new URL(path, FILES);
   mkdirSync(new URL(".", target), { recursive: true });
-  writeFileSync(target, text);
+  writeFileSync(target, content);
   if (!path.endsWith("LICENSE")) {
-    checksumRows.push(`| \`${path}\` | \`${createHash("sha256").update(text).digest("hex")}\` |`);
+    checksumRows.push(
+      `| \`${path}\` | \`${createHash("sha256").update(content).digest("hex")}\` |`,
+    );
   }
 }
 
 rmSync(new URL("vendor/", FILES), { recursive: true, force: true });
 for (const [name, paths] of Object.entries(LIBRARIES)) {
   const { version, license } = JSON.parse(read(`${name}/package.json`));
-  packageRows.push(`| ${name} | ${version} | ${license}, in \`vendor/${name}/LICENSE\` |`);
-  write(`vendor/${name}/LICENSE`, read(`${name}/LICENSE`));
+  const folder = `vendor/${name.split("/").at(-1)}`;
+  packageRows.push(`| ${name} | ${version} | ${license}, in \`${folder}/LICENSE\` |`);
+  write(`${folder}/LICENSE`, read(`${name}/LICENSE`));
   for (const path of paths) {
-    write(`vendor/${name}/${path.replace(/^dist\/(css\/)?/, "")}`, read(`${name}/${path}`));
+    write(`${folder}/${path.replace(/^(dist\/css|dist|files)\//, "")}`, read(`${name}/${path}`));
   }
 }
 write("vendor/bootstrap-icons/icons.js", iconModule());

@@ -24,6 +24,7 @@ _CONTENT_TYPES: Final = {
     ".js": "text/javascript",
     ".json": "application/json",
     ".svg": "image/svg+xml",
+    ".woff2": "font/woff2",
 }
 _FOLDER: Final = Path(__file__).parent / "files"
 FILES: Final = {
@@ -35,7 +36,7 @@ FILES: Final = {
 _FILE_ROUTES: Final = ("/", "/dashboard/{name:.+}")
 _RESPONSE_HEADERS: Final = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
-    "connect-src 'self'; img-src 'self'; base-uri 'none'; form-action 'none'; "
+    "connect-src 'self'; img-src 'self'; font-src 'self'; base-uri 'none'; form-action 'none'; "
     "frame-ancestors 'none'",
     "X-Frame-Options": "DENY",
     "Referrer-Policy": "no-referrer",
@@ -154,6 +155,6 @@ async def _serve_file(request: web.Request) -> web.Response:
     return web.Response(
         body=content.compressed if accepts_gzip else content.plain,
         content_type=_CONTENT_TYPES[path.suffix],
-        charset="utf-8",
+        charset=None if path.suffix == ".woff2" else "utf-8",
         headers=headers,
     )

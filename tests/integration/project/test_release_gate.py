@@ -72,7 +72,7 @@ def test_a_known_vulnerability_blocks_a_release(tmp_path: Path, database: Path) 
     reports = {path.parent.name: path.read_text() for path in tmp_path.glob(f"dist/*/{REPORT}")}
     assert "STOPS  pyyaml 5.3: CVE-2020-14343, score 9.8" in reports["1.2.3-refused-1"]
     assert "STOPS  glibc 2.36-9+deb12u1: CVE-2023-4911, score 7.8" in reports["1.2.3-refused-2"]
-    assert "4 components, 0 of 0 findings" in reports["1.2.3"]
+    assert "7 components, 0 of 0 findings" in reports["1.2.3"]
 
 
 @pytest.mark.parametrize(

@@ -103,3 +103,13 @@ export function dateTime(time) {
 export function humanize(identifier) {
   return identifier.charAt(0).toUpperCase() + identifier.slice(1).replaceAll("_", " ");
 }
+
+/**
+ * Capitalizes a message from the API and ends it with a period. A name at its start, such as
+ * "shop.example.com", keeps its spelling.
+ * @param {string} text
+ */
+export function sentence(text) {
+  const capitalized = text.replace(/^[a-z]+ /, (word) => humanize(word));
+  return /[.?!]$/.test(text) ? capitalized : `${capitalized}.`;
+}

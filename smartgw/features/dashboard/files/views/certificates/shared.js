@@ -1,0 +1,172 @@
+// Certificate status, table columns and actions, which the domain views show too.
+import { ApiError, get, path, send } from "../../core/api.js";
+import { sentence } from "../../core/format.js";
+import { href } from "../../core/router.js";
+import { isOperator } from "../../core/session.js";
+import { badge, button, command, dialog, field, html, nothing, time } from "../../ui/index.js";
+
+/** @type {Record<string, string>} Why no order is placed. Other reasons are failed attempts. */
+const OBSTACLES = {
+  off: "Automatic certificates are turned off for custom domains.",
+  not_served: "The hostname is not served.",
+  retired: "The app is suspended.",
+  covered: "Another certificate covers this hostname.",
+  busy: "Waiting for other orders to finish.",
+  no_way: "The gateways cannot prove control of this hostname to the CA.",
+  caa: "The domain's CAA records do not allow this CA.",
+  limits: "The CA's rate limit has been reached.",
+};
+
+/**
+ * Returns null if the installation does not manage certificates.
+ * @param {import("../../core/api.js").Query} query
+ */
+export async function listCertificates(query) {
+  try {
+    return await get("certificates", query);
+  } catch (error) {
+    if (error instanceof ApiError && error.reason === "acme_not_configured") return null;
+    throw error;
+  }
+}
+
+/**
+ * Whether HTTPS works. It also does during a renewal, and after a failed renewal.
+ * @param {any} certificate
+ */
+export function isUsable({ state, not_after, reason }) {
+  return reason === "covered" || (state !== "missing" && not_after !== null);
+}
+
+/** @param {any} certificate */
+export function hasFailed({ state, reason }) {
+  return state !== "ordering" && reason !== null && !["covered", "busy"].includes(reason);
+}
+
+/** @param {any} certificate */
+export function certificateStatus(certificate) {
+  const { state, reason, not_after } = certificate;
+  if (state === "ordering") return badge("info", not_after ? "Renewing" : "Ordering");
+  if (state === "valid") return badge("ok", "Valid");
+  if (state === "failing") return badge("warning", "Renewal failed");
+  if (reason === "covered") return badge("ok", "Covered");
+  if (not_after) return badge("critical", "Expired");
+  return hasFailed(certificate) ? badge("critical", "Not issued") : badge("info", "Queued");
+}
+
+/**
+ * Explains a failure and how to fix it.
+ * @param {any} certificate
+ */
+export function failureText({ reason, hint }) {
+  const cause = OBSTACLES[reason] ?? `The last attempt failed (${reason}).`;
+  return hint ? `${cause} ${sentence(hint)}` : cause;
+}
+
+/** @param {any} certificate */
+export function renewButton(certificate) {
+  const { name } = certificate;
+  const label = isUsable(certificate) ? "Renew" : "Retry";
+  const openDialog = () =>
+    dialog({
+      title: `Order a certificate for ${name}?`,
+      body: `The gateways order a certificate with a new key now. Any current certificate stays in
+        use until the new one has been issued.`,
+      submitLabel: "Order certificate",
+      command: command("certs", "renew", name),
+      success: `Ordering a certificate for ${name}.`,
+      onSubmit: () => send("POST", path`certificates/${name}/renew`),
+    });
+  return button({
+    label,
+    ariaLabel: `${label} ${name}`,
+    right: "write",
+    small: true,
+    disabled: certificate.state === "ordering",
+    onClick: openDialog,
+  });
+}
+
+/** @param {string} hostname */
+function openUploadDialog(hostname) {
+  dialog({
+    title: "Upload a certificate",
+    body: html`
+      ${field({
+        name: "hostname",
+        label: "Hostname",
+        value: hostname,
+        placeholder: "shop.example.com",
+        required: true,
+        help: isOperator() ? "" : "A verified domain of one of your apps.",
+      })}
+      ${field({
+        name: "certificate",
+        label: "Certificate",
+        type: "textarea",
+        rows: 4,
+        placeholder: "-----BEGIN CERTIFICATE-----",
+        required: true,
+        help: "In PEM format, with its intermediates. It replaces the current certificate.",
+      })}
+      ${field({
+        name: "key",
+        label: "Private key",
+        type: "textarea",
+        rows: 4,
+        required: true,
+        help: "In PEM format, without a passphrase. The key is stored encrypted.",
+      })}
+    `,
+    submitLabel: "Upload",
+    success: "The certificate was uploaded.",
+    command(values) {
+      const files = ["--certificate", "cert.pem", "--key", "key.pem"];
+      return command("certs", "upload", values.hostname.trim() || "HOSTNAME", ...files);
+    },
+    onSubmit: ({ hostname: name, certificate, key }) =>
+      send("PUT", path`certificates/${name.trim()}`, { body: { certificate, key } }),
+  });
+}
+
+/** @param {{hostname?: string, small?: boolean}} [options] */
+export function uploadButton({ hostname = "", small } = {}) {
+  return button({
+    label: "Upload certificate",
+    icon: "upload",
+    right: "write",
+    small,
+    onClick: () => openUploadDialog(hostname),
+  });
+}
+
+/** @param {any} certificate */
+function nameCell(certificate) {
+  const { name, names } = certificate;
+  const otherNames = names.filter((/** @type {string} */ other) => other !== name).join(", ");
+  return html`<span class="fw-medium text-break">${name}</span>
+    ${otherNames ? html`<div class="cell-note">Also ${otherNames}</div>` : nothing}
+    ${hasFailed(certificate) ? html`<div class="cell-note">${failureText(certificate)}</div>` : nothing}`;
+}
+
+/** @param {any} certificate */
+function appCell({ app_id }) {
+  if (!app_id) return html`<span class="text-muted">Gateway</span>`;
+  return html`<a href=${href("apps", app_id, "domains")}>${app_id}</a>`;
+}
+
+/**
+ * @param {{withApp: boolean}} options
+ * @returns {import("../../ui/table.js").Column[]}
+ */
+export function certificateColumns({ withApp }) {
+  return [
+    { title: "Hostname", cell: nameCell },
+    ...(withApp ? [{ title: "App", cell: appCell }] : []),
+    { title: "Status", cell: certificateStatus },
+    { title: "Source", cell: ({ uploaded }) => (uploaded ? "Uploaded" : "Automatic") },
+    { title: "Expires", cell: ({ not_after }) => time(not_after) },
+    { title: "Next order", cell: ({ next_order_at }) => time(next_order_at) },
+    { title: "Actions", actions: true, cell: renewButton },
+  ];
+}

@@ -1,0 +1,131 @@
+// The custom domains of all apps, or the domains and certificates of one app.
+import { get } from "../core/api.js";
+import { href } from "../core/router.js";
+import { isOperator } from "../core/session.js";
+import {
+  button,
+  card,
+  emptyState,
+  html,
+  listQuery,
+  nothing,
+  page,
+  table,
+  time,
+} from "../ui/index.js";
+import { certificateColumns, listCertificates, uploadButton } from "./certificates/shared.js";
+import {
+  addAgainButton,
+  addDomainButton,
+  domainHref,
+  domainStatus,
+  hasEnded,
+  removeDomainButton,
+} from "./domains/actions.js";
+
+const PREVIEW_ROWS = 20;
+
+/** @typedef {import("../ui/table.js").Column} Column */
+
+/** @param {any} claim */
+function rowAction(claim) {
+  const actionButton = hasEnded(claim) ? addAgainButton : removeDomainButton;
+  return actionButton(claim, { small: true });
+}
+
+/** @type {Column} */
+const APP_COLUMN = {
+  title: "App",
+  cell: ({ app_id }) => html`<a href=${href("apps", app_id)}>${app_id}</a>`,
+};
+
+/**
+ * @param {any} list
+ * @param {string | undefined} appId
+ */
+function domainTable(list, appId) {
+  return table({
+    label: "Domains",
+    columns: [
+      { title: "Domain", cell: (claim) => html`<a href=${domainHref(claim)}>${claim.domain}</a>` },
+      ...(appId ? [] : [APP_COLUMN]),
+      { title: "Status", cell: domainStatus },
+      { title: "Changed", cell: (claim) => time(claim.since) },
+      { title: "Actions", actions: true, cell: rowAction },
+    ],
+    rows: list.domains,
+    key: (claim) => `${claim.domain} ${claim.app_id}`,
+    nextCursor: list.next_cursor,
+    search: true,
+    empty: emptyState({
+      icon: "globe2",
+      title: "No custom domains yet",
+      text: "Add a domain such as shop.example.com, create one DNS record, and the gateways serve it.",
+      action: addDomainButton(appId),
+    }),
+  });
+}
+
+/**
+ * @param {any} list
+ * @param {string} appId
+ */
+function certificateCard(list, appId) {
+  if (!list?.certificates.length) return nothing;
+  const showAll = button({
+    label: "Show all",
+    small: true,
+    href: href("certificates", { match: appId }),
+  });
+  const actions = [list.next_cursor ? showAll : nothing, uploadButton({ small: true })];
+  return card(
+    { title: "Certificates", actions },
+    table({
+      label: "Certificates",
+      columns: certificateColumns({ withApp: false }),
+      rows: list.certificates,
+      key: (certificate) => certificate.name,
+    }),
+  );
+}
+
+/** @param {any} list */
+function zoneCard(list) {
+  if (!list?.zones.length) return nothing;
+  const subtitle = html`${list.next_cursor ? `The first ${PREVIEW_ROWS} zones. ` : ""}Manage them with <code>smartgw dns</code>.`;
+  return card(
+    { title: "DNS zones that the gateways host", subtitle },
+    table({
+      label: "DNS zones",
+      columns: [
+        { title: "Zone", cell: ({ zone }) => zone },
+        { title: "Records", numeric: true, cell: ({ records }) => records },
+        { title: "Serial", numeric: true, cell: ({ serial }) => serial },
+      ],
+      rows: list.zones,
+    }),
+  );
+}
+
+/** @type {import("../core/router.js").View} */
+export default {
+  title: "Domains",
+  async load(route) {
+    const { app } = route.params;
+    const [domains, certificates, zones] = await Promise.all([
+      get("domains", { ...listQuery(route), app_id: app }),
+      app ? listCertificates({ app, limit: PREVIEW_ROWS }) : null,
+      !app && isOperator() ? get("dns/zones", { limit: PREVIEW_ROWS }) : null,
+    ]);
+    return { domains, certificates, zones };
+  },
+  render: ({ domains, certificates, zones }, { params: { app } }) =>
+    page(
+      {
+        title: "Domains",
+        subtitle: `Serve ${app ? "this app" : "apps"} at your own domain names.`,
+        actions: addDomainButton(app),
+      },
+      [domainTable(domains, app), certificateCard(certificates, app), zoneCard(zones)],
+    ),
+};

@@ -1,0 +1,151 @@
+// A custom domain's status badge, and the dialogs that add and remove a domain.
+import { get, path, send } from "../../core/api.js";
+import { href, navigate, refresh } from "../../core/router.js";
+import { badge, button, command, dialog, field, html, nothing } from "../../ui/index.js";
+
+const MAX_APP_CHOICES = 200;
+
+/** @type {Record<string, {tone: string, label: string}>} */
+const STATES = {
+  pending: { tone: "info", label: "Waiting for DNS" },
+  proven: { tone: "warning", label: "Verified, not served" },
+  active: { tone: "ok", label: "Verified" },
+  failing: { tone: "warning", label: "DNS record missing" },
+  moved: { tone: "critical", label: "No longer verified" },
+  expired: { tone: "neutral", label: "Expired" },
+  released: { tone: "neutral", label: "Removed" },
+};
+
+/** @param {any} claim */
+export function domainStatus({ state }) {
+  const { tone, label } = STATES[state] ?? { tone: "neutral", label: state };
+  return badge(tone, label);
+}
+
+/** @param {any} claim */
+export function hasEnded({ state }) {
+  return state === "expired" || state === "released";
+}
+
+/** @param {any} claim */
+export function domainHref(claim) {
+  return href("apps", claim.app_id, "domains", claim.domain);
+}
+
+/** @param {{app_id: string, domain: string}} claim */
+export function domainPath(claim) {
+  return path`apps/${claim.app_id}/domains/${claim.domain}`;
+}
+
+/**
+ * Returns the hostname in what was typed, which is often a pasted URL.
+ * @param {string} text
+ */
+export function hostnameIn(text) {
+  const [hostname] = text
+    .trim()
+    .replace(/^https?:\/\//i, "")
+    .split("/");
+  return hostname.replace(/\.+$/, "").toLowerCase();
+}
+
+/** Returns a field for choosing an app, which is a text field if there are too many to list. */
+async function appField() {
+  const { apps, next_cursor } = await get("apps", { limit: MAX_APP_CHOICES });
+  return field({
+    name: "app_id",
+    label: "App",
+    required: true,
+    options: next_cursor ? undefined : apps.map((/** @type {any} */ app) => app.app_id),
+    help: apps.length
+      ? ""
+      : html`There are no apps yet. <a href=${href("apps", "new")}>Add an app</a> first.`,
+  });
+}
+
+/** @param {string | undefined} appId Undefined lets the user choose the app. */
+async function openAddDialog(appId) {
+  /** @param {Record<string, string>} values */
+  const claimOf = (values) => ({
+    app_id: appId ?? values.app_id,
+    domain: hostnameIn(values.domain),
+  });
+  dialog({
+    title: "Add a custom domain",
+    body: html`
+      ${field({
+        name: "domain",
+        label: "Domain",
+        placeholder: "shop.example.com",
+        required: true,
+        help: "Next, you get a DNS record that proves that the domain is yours.",
+      })}
+      ${appId ? nothing : await appField()}
+    `,
+    submitLabel: "Add domain",
+    command(values) {
+      const { domain, app_id } = claimOf(values);
+      return command("domains", "create", domain || "DOMAIN", "--app", app_id || "APP");
+    },
+    async onSubmit(values) {
+      navigate(domainHref(await send("PUT", domainPath(claimOf(values)), { body: {} })));
+    },
+  });
+}
+
+/** @param {string | undefined} appId */
+export function addDomainButton(appId) {
+  return button({
+    label: "Add domain",
+    kind: "primary",
+    icon: "plus-lg",
+    right: "write",
+    onClick: () => openAddDialog(appId),
+  });
+}
+
+/**
+ * Claims a domain again that has expired, was removed, or is held by another app.
+ * @param {any} claim
+ * @param {{small?: boolean}} [options]
+ */
+export function addAgainButton(claim, { small } = {}) {
+  return button({
+    label: "Add again",
+    ariaLabel: `Add again: ${claim.domain}`,
+    right: "write",
+    small,
+    async onClick() {
+      await send("PUT", domainPath(claim), { body: {} });
+      navigate(domainHref(claim));
+      refresh();
+    },
+  });
+}
+
+/**
+ * @param {any} claim
+ * @param {{small?: boolean}} [options]
+ */
+export function removeDomainButton(claim, { small } = {}) {
+  const { domain, app_id } = claim;
+  const openDialog = () =>
+    dialog({
+      title: `Remove ${domain}?`,
+      body: `Requests for ${domain} will no longer reach ${app_id}. If you add the domain again
+        within 30 days, the same DNS records apply.`,
+      submitLabel: "Remove domain",
+      danger: true,
+      command: command("domains", "delete", domain, "--app", app_id),
+      success: `Removed ${domain}.`,
+      onSubmit: () => send("DELETE", domainPath(claim)),
+    });
+  return button({
+    label: "Remove",
+    ariaLabel: `Remove ${domain}`,
+    kind: "danger",
+    right: "write",
+    small,
+    onClick: openDialog,
+  });
+}

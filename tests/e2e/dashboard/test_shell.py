@@ -1,0 +1,214 @@
+"""What all views of the dashboard share: signing in by link, navigation, updates and layout."""
+
+import json
+import signal
+from collections.abc import Iterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.support.browser import Chromium
+from tests.support.dashboard import DESKTOP_WIDTH, PHONE_WIDTH, open_dashboard, open_url
+from tests.support.gateway import Cluster, Gateway, wait_until
+from tests.support.programs import run
+from tests.support.servers import Nats
+from tests.support.state_stores import BUCKET
+from tests.support.tunnel_hosts import tunneled_host
+
+VIEWS = (
+    *("", "apps", "apps/new", "hosts", "requests", "domains", "certificates", "keys", "usage"),
+    *("rollouts", "changes", "search?q=shop", "no-such-page"),
+)
+APP_TABS = ("", "/rules", "/domains", "/keys", "/requests", "/usage", "/changes", "/settings")
+UNKNOWN_SETTING = "nonsense: is not a known setting"
+ROW_COUNT = "document.querySelectorAll('main tbody tr').length"
+REFRESH = "import('/dashboard/core/router.js').then((router) => router.refresh())"
+SET_HIDDEN = """
+Object.defineProperty(document, "hidden", { value: %s, configurable: true });
+document.dispatchEvent(new Event("visibilitychange"));
+"""
+POLLS_IN_TIMER_ORDER = """
+import("/dashboard/core/poller.js").then(({ Poller }) => new Promise((resolve) => {
+  let polls = 0;
+  const poller = new Poller(async () => { polls += 1; return 60000; });
+  poller.schedule(0);
+  setTimeout(() => { poller.stop(); resolve(polls); }, 10);
+}))
+"""
+"""Script that schedules a poll, and counts the polls that have run once its timer has fired."""
+
+
+@pytest.fixture(scope="module")
+def shared() -> Iterator[Cluster]:
+    """A gateway with shared state, the app `shop` with a host, and 60 apps without hosts."""
+    cluster = Cluster(nats=Nats(jetstream=True).start())
+    try:
+        gateway = cluster.gateway({"state": {"bucket": BUCKET}})
+        apps: dict[str, object] = {f"idle-{number:02}": {} for number in range(60)}
+        status, body = gateway.internal("/api/v3/changes", "POST", {"apps": apps | {"shop": {}}})
+        assert status == 200, body
+        host = cluster.host(app="shop")
+        wait_until(lambda: gateway.state(host.host_id) == "healthy")
+        yield cluster
+    finally:
+        cluster.stop()
+        cluster.nats.stop()
+
+
+def reject_configuration(gateway: Gateway) -> None:
+    """Cause a problem by reloading an invalid configuration."""
+    gateway.config.write_text(f"{gateway.config.read_text()}\n[nonsense]\n")
+    gateway.signal(signal.SIGHUP)
+
+
+async def test_dashboard_shows_problems(
+    cluster: Cluster, chromium: Chromium, tmp_path: Path
+) -> None:
+    """17.13, 17.16, 17.18, 17.19: the link signs in once, and problems come first.
+
+    The dashboard shows the age of its data while the gateway is down, and survives a restart.
+    """
+    with Gateway(cluster, {"state": {"dir": str(tmp_path / "state")}}) as gateway:
+        valid_config = gateway.config.read_text()
+        reject_configuration(gateway)
+        wait_until(lambda: "config_rejected" in gateway.problems())
+        link = run("dashboard", "--endpoint", f"127.0.0.1:{gateway.internal_port}")[1].strip()
+        async with open_url(chromium, link) as dashboard:
+            await dashboard.wait_text(UNKNOWN_SETTING, "main")
+            await dashboard.wait_text("Fix the file", "main")
+            assert "code=" not in await dashboard.page.evaluate("location.href")
+            assert (await dashboard.page.evaluate("document.title")).startswith("(1) ")
+            gateway.config.write_text(valid_config)
+            gateway.kill()
+            await dashboard.page.evaluate(REFRESH)
+            await dashboard.wait_text("The gateway is not responding. Last updated", ".stale")
+            assert UNKNOWN_SETTING in await dashboard.text("main")
+            gateway.start()
+            await dashboard.wait_no_text("not responding")
+            await dashboard.page.wait_for("document.title == 'Overview · Smart Gateway'")
+        async with open_url(chromium, link) as second_tab:
+            await second_tab.wait_text("link has already been used")
+
+
+@pytest.mark.slow
+async def test_every_view_is_accessible(shared: Cluster, chromium: Chromium) -> None:
+    """17.13, 17.15: every view passes axe-core and fits its window, in both themes."""
+    routes = (*VIEWS, *(f"apps/shop{tab}" for tab in APP_TABS))
+    async with open_dashboard(chromium, shared.gateways[0]) as dashboard:
+        for route in routes:
+            await dashboard.go(route)
+            assert "could not be loaded" not in await dashboard.text("main"), route
+            for width, theme in ((DESKTOP_WIDTH, "light"), (PHONE_WIDTH, "dark")):
+                await dashboard.emulate(width, theme)
+                await dashboard.assert_accessible()
+
+
+@pytest.mark.slow
+async def test_keyboard_search_and_paging(shared: Cluster, chromium: Chromium) -> None:
+    """17.15: tables page, search and sort through the URL, and shortcuts can be turned off."""
+    async with open_dashboard(chromium, shared.gateways[0]) as dashboard:
+        page = dashboard.page
+        await page.press("2")
+        await dashboard.wait_text("1–50 of 61")
+        await dashboard.click("Next")
+        await dashboard.wait_text("51–61 of 61")
+        await page.press("f", *"idle-5")
+        await page.wait_for(f"location.hash == '#/apps?match=idle-5' && {ROW_COUNT} == 10")
+        await dashboard.click("App")
+        await dashboard.click("App")
+        await dashboard.wait_text("idle-59", "main tbody tr")
+        await page.command("Page.reload")
+        await dashboard.wait_text("idle-59", "main tbody tr")
+
+        await page.press("/", *"shop", "Enter")
+        await dashboard.wait_text("The best matches for “shop”")
+        await dashboard.click("shop", within="App")
+        await dashboard.wait_text("Healthy", ".app-header")
+
+        await page.press("?")
+        await dashboard.fill("Enable keyboard shortcuts", value=False)
+        await page.press("Escape")
+        await dashboard.wait_dialog_closed()
+        await page.press("3")
+        assert await page.evaluate("location.hash") == "#/apps/shop"
+        await page.evaluate("localStorage.clear()")
+
+
+@pytest.mark.slow
+async def test_updates_preserve_focus_scroll_and_input(shared: Cluster, chromium: Chromium) -> None:
+    """17.13: an update that adds a row takes neither the focus, the position nor typed text."""
+    gateway = shared.gateways[0]
+    link = "document.querySelector('main a[href=\"#/apps/idle-20\"]')"
+    async with open_dashboard(chromium, gateway, route="apps?sort=app_id") as dashboard:
+        page = dashboard.page
+        await page.press("/", *"typed")
+        await page.evaluate(f"{link}.focus()")
+        position = await page.evaluate(f"{link}.getBoundingClientRect().top")
+        assert gateway.internal("/api/v3/apps/added", "PUT", {})[0] == 201
+        await dashboard.wait_text("added", "main tbody tr")
+        assert gateway.internal("/api/v3/apps/added", "DELETE")[0] == 204
+        await dashboard.wait_no_text("added", "main tbody tr")
+        assert await page.evaluate(f"document.activeElement == {link}")
+        assert await page.evaluate(f"{link}.getBoundingClientRect().top") == pytest.approx(
+            position, abs=2
+        )
+        assert await page.evaluate("document.getElementById('search').value") == "typed"
+
+
+@pytest.mark.slow
+async def test_a_hidden_tab_does_not_poll(shared: Cluster, chromium: Chromium) -> None:
+    """17.16: a hidden tab sends no requests (linkerd2 3773)."""
+    async with open_dashboard(chromium, shared.gateways[0]) as dashboard:
+        for hidden, polls in ((True, 0), (False, 1)):
+            await dashboard.page.evaluate(SET_HIDDEN % json.dumps(hidden))
+            assert await dashboard.page.evaluate(POLLS_IN_TIMER_ORDER) == polls
+
+
+@pytest.mark.slow
+async def test_theme_and_phone_menu(shared: Cluster, chromium: Chromium) -> None:
+    """17.13: the theme follows the system until one is chosen, and phones get a menu."""
+    theme = "document.documentElement.dataset.bsTheme"
+    async with open_dashboard(chromium, shared.gateways[0]) as dashboard:
+        await dashboard.emulate(PHONE_WIDTH, "dark")
+        await dashboard.page.wait_for(f"{theme} == 'dark'")
+        assert not await dashboard.can_click("Certificates")
+        await dashboard.click("Menu")
+        await dashboard.assert_accessible()
+        await dashboard.click("Light theme")
+        await dashboard.click("Certificates")
+        await dashboard.wait_text("Automatic certificates are not set up")
+        await dashboard.page.command("Page.reload")
+        await dashboard.page.wait_for(f"{theme} == 'light'")
+        await dashboard.page.evaluate("localStorage.clear()")
+
+
+@pytest.mark.slow
+async def test_dashboard_shows_routes_and_tunnels(shared: Cluster, chromium: Chromium) -> None:
+    """17.15: the dashboard shows an app's routes and how its hosts connect."""
+    gateway = shared.gateways[0]
+    with tunneled_host(shared, gateway) as host:
+        path = f"/api/v3/apps/{host.app}"
+        rules = {"routes": [{"name": "beta", "match": [{"cookies": {"beta": "1"}}]}]}
+        assert gateway.internal(path, "PUT", {})[0] == 201
+        assert gateway.internal(f"{path}/rules", "PUT", rules)[0] == 201
+        async with open_dashboard(chromium, gateway, route=f"apps/{host.app}") as dashboard:
+            await dashboard.wait_text("cookie:beta=1")
+            await dashboard.go(f"hosts/{host.host_id}")
+            await dashboard.wait_text("Tunnel", "main")
+
+
+@pytest.mark.slow
+async def test_more_windows_than_the_browser_has_connections(
+    cluster: Cluster, chromium: Chromium
+) -> None:
+    """17.16: eight visible windows all load and show a new problem (freenet-core 5213)."""
+    with Gateway(cluster) as gateway:
+        async with AsyncExitStack() as stack:
+            dashboards = [
+                await stack.enter_async_context(open_dashboard(chromium, gateway)) for _ in range(8)
+            ]
+            reject_configuration(gateway)
+            for dashboard in dashboards:
+                await dashboard.wait_text(UNKNOWN_SETTING, "main")
+                await dashboard.wait_text("New problem", "#announcements")
