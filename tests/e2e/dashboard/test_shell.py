@@ -110,9 +110,9 @@ async def test_keyboard_search_and_paging(shared: Cluster, chromium: Chromium) -
     async with open_dashboard(chromium, shared.gateways[0]) as dashboard:
         page = dashboard.page
         await page.press("2")
-        await dashboard.wait_text("1–50 of 61")
+        await dashboard.wait_text("1\N{EN DASH}50 of 61")
         await dashboard.click("Next")
-        await dashboard.wait_text("51–61 of 61")
+        await dashboard.wait_text("51\N{EN DASH}61 of 61")
         await page.press("f", *"idle-5")
         await page.wait_for(f"location.hash == '#/apps?match=idle-5' && {ROW_COUNT} == 10")
         await dashboard.click("App")

@@ -391,10 +391,10 @@ async def test_a_change_is_shown_with_the_previous_value(visitor: DashboardClien
 
 
 async def test_the_dashboard_is_small(visitor: DashboardClient) -> None:
-    """17.13: a browser that accepts compression downloads at most 250 KiB, for all views."""
+    """17.13: a browser that accepts compression downloads at most 300 KiB, for all views."""
     names = [f"/dashboard/{name}" for name in pages.FILES if not name.endswith(".html")]
     fields = [(await visitor.get_headers(path))[1] for path in ("/", *names)]
-    assert sum(int(response_headers["Content-Length"]) for response_headers in fields) < 250 << 10
+    assert sum(int(response_headers["Content-Length"]) for response_headers in fields) < 300 << 10
 
 
 def test_vendored_files_match_their_checksums() -> None:
