@@ -40,6 +40,7 @@ FEATURES = (
     "smartgw.features.probes.feature.ProbesFeature",
     "smartgw.features.metering.feature.MeteringFeature",
     "smartgw.features.installation.feature.InstallationFeature",
+    "smartgw.features.insights.feature.InsightsFeature",
     "smartgw.features.dashboard.feature.DashboardFeature",
 )
 """The features, in the order in which their hooks are called."""

@@ -52,6 +52,9 @@ class AppLookup(Protocol):
     def owner(self, app_id: str) -> str | None:
         """Return an app's effective owner: a cluster id, "any", or None if it is unknown."""
 
+    def tenant_of(self, app_id: str) -> str:
+        """Return the tenant of an app, or "" if the app is not registered."""
+
     def holder(self, name: str) -> str | None:
         """Return the id of the app that owns a label or hostname, or None."""
 

@@ -60,6 +60,7 @@ _HOST: Final = 12
 _REASON: Final = 13
 _CLUSTER: Final = 15
 _FORWARD: Final = 16
+_SENDER: Final = 17
 _ROUTE: Final = 19
 _UPSTREAM: Final = 20
 _COST: Final = 21
@@ -206,7 +207,14 @@ def count(
             counts.tenants[app_id] = tenant
         # A gateway error does not count as a response from the host.
         answered = reason is None
-        counts.count(app_id, (answered and entry[_HOST]) or "", status, duration, answered=answered)
+        counts.count(
+            app_id,
+            (answered and entry[_HOST]) or "",
+            status,
+            duration,
+            answered=answered,
+            from_peer=entry[_SENDER] is not None,
+        )
         if reason is not None:
             counts.count_error(app_id, reason)
         elif samples and 0 < status < 400:
@@ -281,9 +289,10 @@ def summarize_failure(kind: str, entry: Entry) -> FailedRequest:
         app_id=entry[_APP] or "",
         host_id=entry[_HOST] or "",
         cluster=entry[_CLUSTER] or "",
-        sender=entry[17] or "",
+        sender=entry[_SENDER] or "",
         attempts=entry[18],
         cause=entry[_CAUSE],
+        tenant=entry[_TENANT],
     )
 
 

@@ -92,7 +92,7 @@ def _is_abandoned(path: Path, mtime: float) -> bool:
     return True
 
 
-def write_private(path: Path, text: str, *, flush: bool = False) -> None:
+def write_private(path: Path, content: str | bytes, *, flush: bool = False) -> None:
     """Atomically write a file that only its owner can read. Raises OSError.
 
     With `flush`, a power loss leaves the old or the new content, and the new once this returns.
@@ -101,8 +101,8 @@ def write_private(path: Path, text: str, *, flush: bool = False) -> None:
     temp_path = path.with_name(f"{path.name}.new")
     temp_path.unlink(missing_ok=True)
     descriptor = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    with os.fdopen(descriptor, "w", encoding="utf-8") as file:
-        file.write(text)
+    with os.fdopen(descriptor, "wb") as file:
+        file.write(content.encode() if isinstance(content, str) else content)
         if flush:
             file.flush()
             os.fsync(descriptor)

@@ -2,7 +2,7 @@
 
 import heapq
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -24,6 +24,7 @@ class FailedRequest(NamedTuple):
         sender: The cluster that forwarded the request, or empty.
         attempts: The number of hosts and clusters that were tried.
         cause: Why the authentication service failed, or empty.
+        tenant: The tenant that owned the app at the time, or empty.
     """
 
     kind: str
@@ -41,6 +42,7 @@ class FailedRequest(NamedTuple):
     sender: str
     attempts: int
     cause: str = ""
+    tenant: str = ""
 
 
 class FailedRequestLog:
@@ -57,9 +59,18 @@ class FailedRequestLog:
             )
 
     def find(
-        self, limit: int, *, request_id: str = "", app_id: str = "", host_id: str = ""
+        self,
+        limit: int,
+        *,
+        request_id: str = "",
+        app_id: str = "",
+        host_id: str = "",
+        tenants: Collection[str] | None = None,
     ) -> list[FailedRequest]:
-        """Return up to `limit` requests, newest first. Empty filters match every request."""
+        """Return up to `limit` requests, newest first.
+
+        Empty ids match every request, and so does None for `tenants`.
+        """
 
         def matching(requests: Iterable[FailedRequest]) -> Iterator[FailedRequest]:
             for request in requests:
@@ -67,6 +78,7 @@ class FailedRequestLog:
                     request_id in ("", request.request_id)
                     and app_id in ("", request.app_id)
                     and host_id in ("", request.host_id)
+                    and (tenants is None or request.tenant in tenants)
                 ):
                     yield request
 

@@ -47,6 +47,19 @@ class HostCounts:
     seconds: float = 0.0
     times: dict[int, int] = field(default_factory=dict)
 
+    def count(self, status: int, duration: float, answered: bool) -> None:
+        """Count a request. See `TrafficCounts.count`."""
+        self.requests += 1
+        self.statuses[status // 100] += 1
+        # The duration of a WebSocket or of an abandoned request says nothing about latency.
+        if answered and status >= 200:
+            if status >= 500:
+                self.failed += 1
+            self.seconds += duration
+            ms = int(duration * 1000)
+            bucket = (ms * ms).bit_length()
+            self.times[bucket] = self.times.get(bucket, 0) + 1
+
     def add(self, other: "HostCounts", sign: int = 1) -> None:
         """Add other counts to these, or subtract them with a `sign` of -1."""
         self.requests += sign * other.requests
@@ -85,6 +98,7 @@ class TrafficCounts:
         variants: Total and failed requests for apps in rollouts, by `VariantKey`.
         tenants: The tenant of each counted app. It stays empty if there is only one tenant.
         quotas: The rows that each tenant holds, by table name.
+        received: The part of each row of `hosts` that other clusters forwarded to this gateway.
     """
 
     hosts: dict[tuple[str, str], HostCounts] = field(default_factory=dict)
@@ -102,24 +116,32 @@ class TrafficCounts:
     variants: dict[VariantKey, list[int]] = field(default_factory=dict)
     tenants: dict[str, str] = field(default_factory=dict)
     quotas: dict[str, TableQuota] = field(default_factory=dict)
+    received: dict[tuple[str, str], HostCounts] = field(default_factory=dict)
 
     def count(
-        self, app_id: str, host_id: str, status: int, duration: float, *, answered: bool = True
+        self,
+        app_id: str,
+        host_id: str,
+        status: int,
+        duration: float,
+        *,
+        answered: bool = True,
+        from_peer: bool = False,
     ) -> None:
-        """Count a request. `duration` is in seconds; `answered` means that the app responded."""
-        host = self._host((app_id, host_id))
+        """Count a request.
+
+        Args:
+            duration: In seconds.
+            answered: The app responded.
+            from_peer: Another cluster forwarded the request.
+        """
+        key = (app_id, host_id)
+        host = self._host(key)
         if host is None:
             return
-        host.requests += 1
-        host.statuses[status // 100] += 1
-        # The duration of a WebSocket or of an abandoned request says nothing about latency.
-        if answered and status >= 200:
-            if status >= 500:
-                host.failed += 1
-            host.seconds += duration
-            ms = int(duration * 1000)
-            bucket = (ms * ms).bit_length()
-            host.times[bucket] = host.times.get(bucket, 0) + 1
+        host.count(status, duration, answered)
+        if from_peer:
+            self._received(key).count(status, duration, answered)
 
     def count_sections(self, app_id: str, sections: int) -> None:
         """Record the `section_bit` of requests that an app has served."""
@@ -195,6 +217,8 @@ class TrafficCounts:
             if (host := self._host(key)) is not None:
                 host.add(counts)
                 added.hosts[key] = counts
+                if (received := other.received.get(key)) is not None:
+                    self._received(key).add(received)
         for table, target, source, new in (
             ("refused", self.refused, other.refused, added.refused),
             ("errors", self.errors, other.errors, added.errors),
@@ -213,6 +237,13 @@ class TrafficCounts:
         if host is None and self._take_row("hosts", key[0]):
             host = self.hosts[key] = HostCounts()
         return host
+
+    def _received(self, key: tuple[str, str]) -> HostCounts:
+        counts = self.received.get(key)
+        if counts is None:
+            counts = HostCounts()
+            self.received[key] = counts
+        return counts
 
     def _count(self, table: str, counts: dict[Any, int], key: tuple[str, ...], count: int) -> bool:
         """Increment a count whose key starts with an app id. Return False if the table is full."""

@@ -1,6 +1,6 @@
 """Relays read-only API operations to the gateway named in `?gateway=` (17.37)."""
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -88,23 +88,34 @@ class Relay:
             if not name or name == self.own_name:
                 return await read(ReadCall(call.path, call.query))
             values = call.query.model_dump(exclude={"gateway"})
-            return await self._forward(name, operation, call.path, values)
+            return await self.forward(name, operation, call.path, values)
 
         return replace(operation, query=query, outcomes=outcomes), run
 
     async def query_all(
-        self, operation: Operation, path: Mapping[str, str]
+        self,
+        operation: Operation,
+        path: Mapping[str, str],
+        values: Mapping[str, Any] | None = None,
+        *,
+        among: Collection[str] | None = None,
     ) -> dict[str, Mapping[str, Any] | None]:
         """Run an operation on all other running gateways.
+
+        Args:
+            values: The query parameters.
+            among: If given, wait only for these gateways.
 
         Returns:
             The body from each gateway that answered in time, or None for an error response.
         """
         heartbeat = self._gateway.heartbeat
         expected = [item.report.name for item in heartbeat.presence() if _can_answer(item)]
+        if among is not None:
+            expected = [name for name in expected if name in among]
         if not expected:
             return {}
-        query = GatewayQuery(operation=operation.name, path=path)
+        query = GatewayQuery(operation=operation.name, path=path, query=values or {})
         answers = await heartbeat.queries.send(query, expected, QUERY_ALL_SECONDS)
         return {name: item.body if item.status == 200 else None for name, item in answers.items()}
 
@@ -131,9 +142,14 @@ class Relay:
             raise unsupported from None
         return await read(ReadCall(query.path, values))
 
-    async def _forward(
+    async def forward(
         self, name: str, operation: Operation, path: Mapping[str, str], values: dict[str, Any]
     ) -> Reply:
+        """Run an operation on one other gateway, lowering `limit` until the response fits.
+
+        Raises:
+            ApiError: The gateway is unknown, did not respond, or returned an error.
+        """
         heartbeat = self._gateway.heartbeat
         target = next((item for item in heartbeat.presence() if item.report.name == name), None)
         if target is None:

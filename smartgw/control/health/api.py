@@ -472,7 +472,7 @@ def _row(
     return InstalledGateway(
         cluster=presence.report.cluster,
         gateway=presence.report.gateway,
-        state=_state(presence, connected=connected) if summary is None else summary.state,
+        state=reported_state(presence, connected=connected) if summary is None else summary.state,
         last_seen=rfc3339(now - seconds),
         last_seen_seconds=round(seconds, 1),
         release=presence.report.version,
@@ -481,7 +481,7 @@ def _row(
     )
 
 
-def _state(presence: Presence, *, connected: bool) -> GatewayState:
+def reported_state(presence: Presence, *, connected: bool) -> GatewayState:
     """Derive the state of an unresponsive gateway from its last report."""
     report = presence.report
     if report.leaving:
@@ -759,10 +759,10 @@ class ProblemsApi(Endpoints, tag="gateway"):
             query.limit, request_id=query.id, app_id=query.app, host_id=query.host
         )
         offset = time.time() - time.monotonic()
-        return Reply({"requests": [_request_json(item, offset) for item in found]})
+        return Reply({"requests": [request_json(item, offset) for item in found]})
 
 
-def _request_json(request: FailedRequest, offset: float) -> dict[str, Any]:
+def request_json(request: FailedRequest, offset: float) -> dict[str, Any]:
     """Return a request as JSON. `offset` converts monotonic times to Unix seconds."""
     match request.kind:
         case "app_error":

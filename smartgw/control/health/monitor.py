@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import Any, Final
 
-from smartgw.base.telemetry.failed_requests import FailedRequestLog
+from smartgw.base.telemetry.failed_requests import FailedRequest, FailedRequestLog
 from smartgw.base.telemetry.problem import Finding, Severity
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
 from smartgw.control.context import Context
@@ -106,10 +106,16 @@ class HealthMonitor:
         plane = self._context.data_plane
         traffic = plane.take_traffic()
         classes = plane.counters().requests
-        self.requests.add(traffic.failed_requests)
+        self.requests.add(map(self._with_tenant, traffic.failed_requests))
         self.traffic.add(traffic, time.monotonic(), (sum(classes), classes[5]))
         for listener in self.on_traffic:
             listener(traffic)
+
+    def _with_tenant(self, request: FailedRequest) -> FailedRequest:
+        """Add the tenant, which workers report only when there are several tenants."""
+        if request.tenant or not request.app_id:
+            return request
+        return request._replace(tenant=self._context.apps.tenant_of(request.app_id))
 
     def _findings(self, now: float) -> Iterator[Finding]:
         plane = self._context.data_plane

@@ -78,9 +78,13 @@ class HostMonitor:
     """Tracks unhealthy hosts and the number of hosts per app.
 
     `cluster` is the local cluster. Tunneled hosts are recorded without an address.
+
+    Attributes:
+        changes: The number of host changes so far.
     """
 
     def __init__(self, cluster: str, events: EventLog) -> None:
+        self.changes = 0
         self._cluster = cluster
         self._events = events
         self._hosts: dict[str, HostRecord] = {}
@@ -127,6 +131,7 @@ class HostMonitor:
     def _replace(
         self, host_id: str, before: HostRecord | None, after: HostRecord | None, now: float
     ) -> None:
+        self.changes += 1
         touched: dict[str, HostRecord] = {}
         for record, step in ((before, -1), (after, 1)):
             # A host that has never been verified does not count toward the apps it announces.

@@ -1,0 +1,1 @@
+"""The insights API, and the answers that a gateway gives to its peers."""
