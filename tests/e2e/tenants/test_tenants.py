@@ -70,9 +70,9 @@ class ApiOperation:
             parameter["name"]: parameter.get("example") for parameter in parameters
         } | resources
         query_names = (parameter["name"] for parameter in parameters if parameter["in"] == "query")
-        query = "&".join(
-            f"{name}={tenant}" for name in query_names if name in ("tenant", "gateway")
-        )
+        # In insights, `gateway` is a filter that only the platform may use.
+        filled = ("tenant",) if "/insights/" in self.path else ("tenant", "gateway")
+        query = "&".join(f"{name}={tenant}" for name in query_names if name in filled)
         body = {
             "put_app": {"tenant": tenant},
             "move_app": {"to": "any"},
@@ -137,7 +137,7 @@ def test_each_operation_with_each_kind_of_token(platform: Platform) -> None:
             response = operation.call(platform, rival_resources, bearer)
             if operation.about == "platform":
                 assert response.outcome == (403, "not_allowed"), operation.name
-            elif str(operation.name).startswith("list_") or operation.name == "usage":
+            elif str(operation.name).startswith(("list_", "summarize_", "usage")):
                 assert response.status == 200, operation.name
                 assert "rival" not in str(response.body), operation.name
             else:
