@@ -1,8 +1,4 @@
-"""Serves the dashboard's tables and live updates (contract 17.13 to 17.21).
-
-The dashboard uses the same API as the CLI, on the internal listener. The live stream sends only the
-responses that have changed.
-"""
+"""Streams the responses of API operations whenever they change (contract 17.16)."""
 
 import asyncio
 import contextlib
@@ -12,13 +8,12 @@ import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, Final, Literal, TypeVar
+from typing import Final
 
 from aiohttp import web
 from pydantic import Field
 
 from smartgw.base.rights import Right
-from smartgw.base.telemetry.problem import Severity, SubjectKind
 from smartgw.control.api import models
 from smartgw.control.api.authentication import (
     READ_ONLY_ISSUER,
@@ -30,285 +25,19 @@ from smartgw.control.api.operations import (
     Endpoints,
     Operation,
     OperationHandler,
-    Reply,
     ResponseSpec,
     arguments,
     endpoint,
     to_response,
 )
-from smartgw.control.api.resources import top_rows
 from smartgw.control.api.responses import (
     ApiError,
     add_standard_headers,
     catch_errors,
     rfc3339,
 )
-from smartgw.control.context import Context
-from smartgw.features.apps.records import AppStateName
-from smartgw.features.dashboard.tables import AppTable, Column, HostTable, SortableTable
-from smartgw.features.hosts.api.hosts import host_json
-from smartgw.features.hosts.api.models import HostDetail
-from smartgw.features.hosts.feature import HostsFeature
-from smartgw_hosts.registry.records import HostRecord
 
 _BASE: Final = "/api/v3/"
-
-# ---- tables ----
-
-T = TypeVar("T")
-
-
-class TableQuery(models.Model):
-    """Filtering and sorting options for a table."""
-
-    sort: str = Field(
-        default="",
-        max_length=20,
-        description=(
-            "The field to sort by. Prefix it with `-` for descending order. By default, rows "
-            "with problems come first."
-        ),
-        examples=["-requests"],
-    )
-    match: str = Field(default="", max_length=300, description="Only rows that contain this text.")
-    limit: models.PageSize = models.DEFAULT_PAGE
-
-
-class HostTableQuery(TableQuery):
-    """Filtering and sorting options for the host table."""
-
-    app: str = Field(default="", max_length=256, description="Only hosts of this app.")
-
-
-class AppRow(models.Model):
-    """An app as seen by this gateway. Counts cover the last minute."""
-
-    app_id: str = Field(examples=["shop"])
-    state: AppStateName | None = Field(description="Null if the app is not registered.")
-    problem: Literal["critical", "warning", "info"] | None = Field(
-        description="The severity of the app's worst problem."
-    )
-    owner: str | None = Field(examples=["eu-1"])
-    healthy: int = Field(examples=[2])
-    hosts: int = Field(examples=[2])
-    requests: int = Field(examples=[1204])
-    failed: int = Field(
-        examples=[3],
-        description="5xx responses from the app plus gateway errors, excluding rejected requests.",
-    )
-    median_ms: float | None = Field(examples=[12.0])
-    limit: int | None = Field(examples=[600], description="Null if the gateway's default applies.")
-
-
-class AppRows(models.Model):
-    """The first rows of the app table. `found` is the total number of matching rows."""
-
-    apps: list[AppRow]
-    found: int = Field(examples=[1])
-    total: int = Field(examples=[1])
-
-
-class HostRow(HostDetail):
-    """A host and its request counts for the last minute."""
-
-    requests: int = Field(examples=[602])
-    failed: int = Field(examples=[1], description="5xx responses from the host's apps.")
-    median_ms: float | None = Field(examples=[12.0])
-
-
-class HostRows(models.Model):
-    """The first rows of the host table. `found` is the total number of matching rows."""
-
-    hosts: list[HostRow]
-    found: int = Field(examples=[1])
-    total: int = Field(examples=[1])
-
-
-class GatewayRow(models.Model):
-    """A gateway, as of its latest report."""
-
-    gateway: str = Field(examples=["gw-1"])
-    cluster: str = Field(examples=["eu-1"])
-    version: str = Field(examples=["1.4.2"])
-    mode: str = Field(
-        examples=["live"],
-        description=(
-            "`live`, `starting`, or `last_good` while the gateway uses the state cached on disk."
-        ),
-    )
-    current: bool = Field(
-        examples=[True], description="Whether the gateway has reported within the last minute."
-    )
-    forwards: dict[str, int] = Field(
-        examples=[{"us-1": 12}],
-        description="Requests forwarded in the last minute, by target cluster.",
-    )
-
-
-class ClusterRow(models.Model):
-    """A cluster in the directory."""
-
-    cluster: str = Field(examples=["eu-1"])
-    state: str = Field(examples=["active"])
-    addresses: list[str] = Field(examples=[["https://gw-1.eu.example:8443"]])
-    unreachable: dict[str, str] = Field(
-        examples=[{}],
-        description="The error for each gateway address, if the cluster is unreachable.",
-    )
-
-
-class ClusterOverview(models.Model):
-    """The clusters, gateways and host counts as seen by this gateway."""
-
-    gateway: str = Field(examples=["gw-1"])
-    cluster: str = Field(examples=["eu-1"])
-    ready: bool
-    missing: list[str] = Field(examples=[[]], description="Reasons why the gateway is not ready.")
-    clusters: list[ClusterRow]
-    gateways: list[GatewayRow]
-    healthy: int = Field(examples=[41], description="Healthy hosts.")
-    hosts: int = Field(examples=[43])
-
-
-class OverviewApi(Endpoints, tag="gateway"):
-    """API operations for the dashboard's tables."""
-
-    def __init__(self, gateway: Context) -> None:
-        self._gateway = gateway
-
-    @endpoint(
-        "GET",
-        f"{_BASE}overview/apps",
-        ResponseSpec(200, "The first rows.", AppRows),
-    )
-    async def overview_apps(self, call: Call, query: TableQuery) -> Reply:
-        """List apps for the dashboard.
-
-        Returns registered and announced apps with their host counts and traffic for the last
-        minute. By default, apps with problems come first.
-        """
-        gateway, severities = self._gateway, dict[str, Severity]()
-        for entry in gateway.heartbeat.problems():
-            problem = entry.problem
-            if problem.kind == SubjectKind.APP and problem.ended is None:
-                # Problems are sorted by severity, so the first is the worst.
-                severities.setdefault(problem.name, problem.severity)
-        table = AppTable(
-            desired=None if gateway.store is None else gateway.store.state,
-            owner=gateway.apps.owner,
-            hosts=gateway.feature(HostsFeature).monitor,
-            traffic=gateway.monitor.traffic,
-            severities=severities,
-        )
-        return Reply(
-            await _query_table(
-                name="apps", rows=table.all(), table=table, query=query, build_row=table.row
-            )
-        )
-
-    @endpoint(
-        "GET",
-        f"{_BASE}overview/hosts",
-        ResponseSpec(200, "The first rows.", HostRows),
-    )
-    async def overview_hosts(self, call: Call, query: HostTableQuery) -> Reply:
-        """List hosts for the dashboard.
-
-        Returns the hosts of this cluster with their traffic for the last minute. By default,
-        unhealthy hosts come first.
-        """
-        table = HostTable(self._gateway.monitor.traffic)
-        feature = self._gateway.feature(HostsFeature)
-        hosts = (entry for entry in feature.known.all() if query.app in ("", *entry.apps))
-        now, dialed = time.monotonic(), feature.dialed
-        offset = time.time() - now
-        is_closed = self._gateway.feature(HostsFeature).is_app_closed
-
-        def row(host: HostRecord) -> dict[str, Any]:
-            return host_json(host, now, offset, dialed, is_closed) | table.counts(host)
-
-        return Reply(
-            await _query_table(name="hosts", rows=hosts, table=table, query=query, build_row=row)
-        )
-
-    @endpoint(
-        "GET", f"{_BASE}overview/clusters", ResponseSpec(200, "The clusters.", ClusterOverview)
-    )
-    async def overview_clusters(self, call: Call) -> Reply:
-        """List clusters and gateways.
-
-        Returns their states and versions, and the number of requests forwarded between them.
-        """
-        gateway = self._gateway
-        heartbeat = gateway.heartbeat
-        hosts = gateway.feature(HostsFeature).monitor
-        readiness = gateway.readiness.check()
-        reports = heartbeat.gateways()
-        local_report = reports[0][0]
-        listed = () if gateway.view.clusters is None else gateway.view.clusters.clusters
-        gateways = [
-            {
-                "gateway": report.gateway,
-                "cluster": report.cluster,
-                "version": report.version,
-                "mode": report.mode,
-                "current": current,
-                "forwards": dict(report.forwards),
-            }
-            for report, current in reports
-        ]
-        clusters = [
-            {
-                "cluster": cluster.id,
-                "state": cluster.state.value,
-                "addresses": [address.url for address in cluster.gateways],
-                "unreachable": dict(heartbeat.unreachable.get(cluster.id, {})),
-            }
-            for cluster in listed
-        ]
-        return Reply(
-            {
-                "gateway": local_report.gateway,
-                "cluster": local_report.cluster,
-                "ready": readiness.ready,
-                "missing": list(readiness.missing),
-                "clusters": clusters,
-                "gateways": gateways,
-                "healthy": hosts.healthy,
-                "hosts": hosts.total,
-            }
-        )
-
-
-async def _query_table(
-    name: str,
-    rows: Iterable[T],
-    table: SortableTable[T],
-    query: TableQuery,
-    build_row: Callable[[T], dict[str, Any]],
-) -> dict[str, Any]:
-    """Return the first matching rows under the key `name`, with the matching and total counts."""
-    columns: dict[str, Column[T]] = {"": table.urgency, **table.columns}
-    column, text = query.sort.removeprefix("-"), query.match.lower()
-    if column not in columns:
-        message = f"sort: must be one of {', '.join(table.columns)}"
-        raise ApiError(400, "bad_parameter", message, parameter="sort")
-    first, found, total = await top_rows(
-        rows,
-        columns[column],
-        query.limit,
-        lambda row: not text or table.matches(row, text),
-        largest=query.sort.startswith("-"),
-        name=next(iter(table.columns.values())),
-    )
-    built_rows = []
-    for row in first:
-        built_rows.append(build_row(row))
-        await asyncio.sleep(0)
-    return {name: built_rows, "found": found, "total": total}
-
-
-# ---- live stream ----
 
 MAX_STREAMS: Final = 50
 MAX_PATHS_PER_STREAM: Final = 10

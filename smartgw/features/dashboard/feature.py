@@ -7,7 +7,7 @@ from aiohttp import web
 
 from smartgw.control.api.operations import AccessGuard, BoundOperation
 from smartgw.control.feature import Feature
-from smartgw.features.dashboard.api import LiveStreams, OverviewApi
+from smartgw.features.dashboard.api import LiveStreams
 from smartgw.features.dashboard.pages import mount_internal, mount_public
 
 
@@ -19,7 +19,7 @@ class DashboardFeature(Feature):
         return LiveStreams(lambda: self.context.api.routes, self.context.credentials)
 
     def routes(self) -> Iterable[BoundOperation]:
-        return (*OverviewApi(self.context).bounds, *self._streams.bounds)
+        return self._streams.bounds
 
     def mount(self, application: web.Application, guard: AccessGuard) -> None:
         if guard.internal:

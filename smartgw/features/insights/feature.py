@@ -19,21 +19,21 @@ class InsightsFeature(Feature):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._recording = TrafficRecording(context)
+        self.recording = TrafficRecording(context)
         self._results = SharedResults()
 
     def routes(self) -> Iterable[BoundOperation]:
         context = self.context
         peers = Peers(context.api.relay, self._results)
-        LocalAnswers(context, self._recording).serve(peers)
+        LocalAnswers(context, self.recording).serve(peers)
         return InsightsApi(context, peers, Collector(context, peers, self._results)).bounds
 
     async def start(self) -> None:
-        self._recording.start()
+        self.recording.start()
 
     async def release_files(self) -> None:
-        await self._recording.stop()
+        await self.recording.stop()
 
     async def stop(self) -> None:
         await self._results.stop()
-        await self._recording.stop()
+        await self.recording.stop()

@@ -145,6 +145,8 @@ class FakeHeartbeat:
     reporters: list[object] = field(default_factory=list)
     reports: ReportTable = field(default_factory=ReportTable)
     nats: None = None
+    name: str = "east/g1"
+    version: str = "1"
 
     def problems(self) -> list[SharedProblem]:
         return [
@@ -213,6 +215,7 @@ class FakeGateway:
         self.acks = SimpleNamespace(wait=AsyncMock(return_value=AckResults(["east/g1"])))
         self.applier = SimpleNamespace(active_state=ConfigState())
         self.state = None
+        self.started_at = 0.0
         self.api = Api(context)
         self.features = [self.feature(cls) for cls in feature_classes()]
         self.feature(HostsFeature).known = cast(Any, FakeKnownHosts(self))

@@ -84,7 +84,7 @@ class LocalAnswers:
         is_tunneled = split_host_id(host.host_id)[0] in self._hosts.dialed
         return HostRow(
             host_id=host.host_id,
-            state=host.state.value,
+            state=str(host.state),
             reason=host.reason,
             since=round(host.since + offset, 1),
             address=None if is_tunneled else host.address,

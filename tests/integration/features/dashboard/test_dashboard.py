@@ -28,6 +28,8 @@ from smartgw.control.health.events import EventKind
 from smartgw.features.dashboard import api as page
 from smartgw.features.dashboard import pages
 from smartgw.features.hosts.feature import HostsFeature
+from smartgw.features.insights import slices
+from smartgw.features.insights.feature import InsightsFeature
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw_hosts.registry.records import HostRecord
 from tests.support.api.fakes import FakeGateway, FakeHost, make_fake_api
@@ -309,7 +311,7 @@ async def test_the_number_of_streams_is_limited(visitor: DashboardClient) -> Non
 
 
 async def test_tables_list_problems_first(visitor: DashboardClient) -> None:
-    """17.15: the gateway sorts by any column, filters and truncates, since it has all rows."""
+    """17.40: the gateway sorts, filters and pages the lists, since it has all rows."""
     gateway = visitor.gateway
     gateway.all_hosts = hosts = [
         *(FakeHost("shop-1"), FakeHost("shop-2"), FakeHost("shop-3", state="drained")),
@@ -318,10 +320,11 @@ async def test_tables_list_problems_first(visitor: DashboardClient) -> None:
     gateway.feature(HostsFeature).monitor.apply_changes(cast(list[HostRecord], hosts), [], 0.0)
     counts = TrafficCounts()
     counts.count("shop", "shop-2", 500, 0.1)
-    gateway.monitor.traffic.add(counts, 0.0)
+    recorder = gateway.feature(InsightsFeature).recording.recorder
+    await slices.run(recorder.add(counts, time.time(), lambda app_id: "default"))
 
     async def query_table(kind: str, query: str = "") -> tuple[list[str], int, int]:
-        path = f"/api/v3/overview/{kind}?{query}"
+        path = f"/api/v3/insights/{kind}?{query}"
         status, result = await visitor.request("GET", path, visitor.operator)
         assert status == 200
         return [row[f"{kind[:-1]}_id"] for row in result[kind]], result["found"], result["total"]
@@ -331,16 +334,15 @@ async def test_tables_list_problems_first(visitor: DashboardClient) -> None:
     assert await query_table("hosts", "match=Bank") == (["bank-1"], 1, 4)
     assert await query_table("hosts", "app=bank") == (["bank-1"], 1, 1)
     # Rows without a latency come last in either sort direction.
-    for order in ("median_ms", "-median_ms"):
+    for order in ("p95_ms", "-p95_ms"):
         assert (await query_table("hosts", f"sort={order}"))[0][0] == "shop-2"
     assert await query_table("apps") == (["bank", "shop"], 2, 2)
-    assert await query_table("apps", "sort=-healthy") == (["shop", "bank"], 2, 2)
-    assert (await visitor.request("GET", "/api/v3/overview/apps?sort=x", visitor.operator))[
+    assert await query_table("apps", "sort=-rate") == (["shop", "bank"], 2, 2)
+    assert (await visitor.request("GET", "/api/v3/insights/apps?sort=x", visitor.operator))[
         0
     ] == 400
     # Ties are ordered by ID in either sort direction.
-    for order in ("limit", "-limit"):
-        assert (await query_table("apps", f"sort={order}"))[0] == ["bank", "shop"]
+    assert (await query_table("hosts", "sort=failed&offset=1"))[0] == ["shop-1", "shop-3", "shop-2"]
     assert (await query_table("hosts", "limit=3&sort=-failed"))[0] == ["shop-2", "bank-1", "shop-1"]
 
 
@@ -359,10 +361,11 @@ async def test_unhealthy_hosts_and_apps_are_prominent(visitor: DashboardClient) 
         gateway.monitor.history.update(problems(host_monitor), now)
     _, result = await visitor.request("GET", "/api/v3/problems", visitor.operator)
     assert "1 of 2 hosts in east are unreachable: bank-1" in result["problems"][0]["message"]
-    _, result = await visitor.request("GET", "/api/v3/overview/apps", visitor.operator)
-    assert [(app["app_id"], app["healthy"]) for app in result["apps"]] == [("bank", 0), ("shop", 1)]
+    _, result = await visitor.request("GET", "/api/v3/insights/apps", visitor.operator)
+    healthy = [(app["app_id"], app["hosts"]["healthy"]) for app in result["apps"]]
+    assert healthy == [("bank", 0), ("shop", 1)]
     _, result = await visitor.request(
-        "GET", "/api/v3/overview/hosts?match=unhealthy", visitor.operator
+        "GET", "/api/v3/insights/hosts?match=unhealthy", visitor.operator
     )
     assert [row["host_id"] for row in result["hosts"]] == ["bank-1"]
 
