@@ -34,7 +34,9 @@ def failed_requests(gateway: ApiEndpoint, **filters: str) -> list[dict[str, Any]
     query = urlencode({**filters, "limit": MAX_REQUESTS})
     answer = send_api_request(gateway, "GET", f"/api/v3/requests?{query}")
     if answer.status == 403:
-        return []  # A tenant can read its app's traffic, but not the gateway's request list.
+        # A tenant cannot read a gateway's own list, only the failed requests of its apps.
+        answer = send_api_request(gateway, "GET", f"/api/v3/insights/requests?{query}")
+        return list(answer.body["requests"]) if answer.status == 200 else []
     return list(response_body(answer)["requests"])
 
 
@@ -48,7 +50,7 @@ def traffic_lines(results: Sequence[Mapping[str, Any]], name_width: int) -> Iter
     yield from with_label(f"{'errors':<{name_width}} ", f"{counts or 'none'} in the last minute")
     rows = [
         (
-            gateway["gateway"],
+            gateway["gateway"] or "-",
             host["host_id"] or "(elsewhere)",
             f"{host['requests']:,}",
             f"{host['failed']:,}",

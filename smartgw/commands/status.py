@@ -18,6 +18,7 @@ from smartgw.cli.output import (
     pack_lines,
     plural,
     print_lines,
+    print_result,
     redraw,
     sanitize,
     table,
@@ -53,6 +54,12 @@ def _supervisor_error(endpoint: ApiEndpoint, args: argparse.Namespace) -> str | 
     return None
 
 
+def _show_for_tenant(endpoint: ApiEndpoint, args: argparse.Namespace) -> int:
+    """Show the problems of a tenant's apps, which is all that its token may know."""
+    listed = ApiClient(endpoint).get("/api/v3/problems")
+    return print_result(args, listed, problem_lines([listed["problems"]]))
+
+
 def _show(endpoints: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
     def details(endpoint: ApiEndpoint) -> dict[str, Any]:
         status = fetch_status(endpoint)
@@ -66,6 +73,8 @@ def _show(endpoints: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
         endpoints,
         lambda target: {**details(target), "installation": installation.fetch_overview(target)},
     )
+    if "tenant-scoped" in results[0].get("error", ""):
+        return _show_for_tenant(endpoints[0], args)
     if "cannot reach" in results[0].get("error", ""):
         results[0]["error"] = _supervisor_error(endpoints[0], args) or results[0]["error"]
     responses = [

@@ -40,6 +40,12 @@ class AppLookup(Protocol):
     def ids(self) -> Iterable[str]:
         """Return the ids of all registered apps."""
 
+    def tenant(self, app_id: str) -> str | None:
+        """Return the tenant of an app, or None if it is not registered."""
+
+    def uses_foreign_hosts(self, app_id: str) -> bool:
+        """Return whether an app's catalog sends requests to another tenant's app."""
+
     def is_active(self, app_id: str) -> bool:
         """Return whether an app is registered, and neither suspended nor retired."""
 

@@ -55,6 +55,7 @@ class ExplainRequest:
     `origin` is empty for non-browser requests, and an OPTIONS request with an origin is a
     preflight. `header` is an optional extra header line. `key` is the optional ID of the caller's
     API key. `listener` is the named listener that it arrives on, or empty for the shared ones.
+    `for_tenant` omits the platform's plugins, and the addresses and load of hosts.
     """
 
     host: str
@@ -65,6 +66,7 @@ class ExplainRequest:
     header: str = ""
     key: str = ""
     listener: str = ""
+    for_tenant: bool = False
 
 
 class Explanation:
@@ -284,7 +286,7 @@ class Explanation:
         assert exchange.vhost is not None
         target: VirtualHost | Reason = exchange.vhost
         if exchange.routed is not None:
-            self._describe_route(exchange.routed)
+            self._describe_route(exchange, exchange.routed)
             if self._is_answered_by_plugin(exchange, exchange.routed):
                 return
             target = self._upstream(exchange, exchange.routed, exchange.vhost)
@@ -308,9 +310,12 @@ class Explanation:
         self._recorder.step("move", f"{detail}, but this request is not affected")
         return True
 
-    def _describe_route(self, routed: Routed) -> None:
+    def _describe_route(self, exchange: Exchange, routed: Routed) -> None:
         """Report the route and its plugins in execution order."""
-        route_match, plugins = routed.found, [plugin.name for plugin in routed.plugins]
+        platform = self._filters.platform if exchange.variant is None else exchange.variant.platform
+        hidden = {id(plugin) for plugin in platform or ()} if self._query.for_tenant else set()
+        plugins = [plugin.name for plugin in routed.plugins if id(plugin) not in hidden]
+        route_match = routed.found
         if route_match is not None:
             route = route_match.route
             number = route.matches.index(route_match.match) + 1
@@ -503,6 +508,10 @@ class Explanation:
             }
             for host, pool in pools
         ]
+        if self._query.for_tenant:
+            for host, described in zip(candidates, hosts, strict=False):
+                if host.url is None:
+                    described.update(address="", outstanding=0, error="")
         attempt = self._describe_attempt(AttemptTarget.LOCAL, self._proxy.cluster, {"hosts": hosts})
         return {**attempt, "hosts_total": len(candidates)}
 

@@ -27,6 +27,24 @@ the change.
 
 
 @dataclass(slots=True)
+class ChangeOwners:
+    """Whose resources a change concerns, before and after it. This decides who may see it.
+
+    Attributes:
+        tenants: None stands for the platform.
+        apps: The apps that the resources belong to.
+    """
+
+    tenants: set[str | None] = field(default_factory=set)
+    apps: set[str] = field(default_factory=set)
+
+    @property
+    def only_tenants(self) -> tuple[str, ...]:
+        """The sorted tenants, or none if any resource belongs to the platform."""
+        return () if None in self.tenants else tuple(sorted(filter(None, self.tenants)))
+
+
+@dataclass(slots=True)
 class Authorship:
     """The API call that is making changes. The bucket stores the author with each change.
 
@@ -35,6 +53,7 @@ class Authorship:
         generation: The generation of the call's latest change, or 0 if it has made none.
         unchanged_generations: The generations of records that already had the requested value.
         tenants: The tenants whose records the call wrote. None stands for the platform.
+        owners: Like `tenants`, but without bookkeeping records such as those of a rollout.
         ended: Whether the call has finished. Later writes by its tasks have no author.
         rights: The permissions of the call's token, which are not stored in the bucket.
         assigns_managers: Whether the call sets the manager of the records that it creates.
@@ -51,6 +70,7 @@ class Authorship:
     tenants: set[str | None] = field(default_factory=set)
     rights: ServiceRights = UNRESTRICTED_RIGHTS
     assigns_managers: bool = False
+    owners: ChangeOwners = field(default_factory=ChangeOwners)
 
 
 AUTHORSHIP: Final[ContextVar[Authorship | None]] = ContextVar("authorship", default=None)

@@ -7,10 +7,12 @@ import base64
 import json
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
 
+from smartgw.base.rights import ServiceRights
 from smartgw.state.buckets import BucketKind
 from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.interface import Authorship, PastWrite
@@ -46,6 +48,8 @@ PENDING_MESSAGES = re.compile(rb"\r\nNats-Pending-Messages: *([0-9]{1,10})\r\n",
 _BATCH_SEQUENCE = re.compile(rb"\r\nNats-Batch-Sequence: *([0-9]{1,10})\r\n")
 _COMMIT = b"\r\nNats-Batch-Commit:"
 _REPLACES = re.compile(rb"\r\nSmartgw-Replaces: *([0-9]{1,18})\r\n")
+_TENANTS = re.compile(rb"\r\nSmartgw-Tenants: *([^\r]*)\r\n")
+_MAX_TENANTS_BYTES = 600
 _AUTHOR = re.compile(rb"\r\nSmartgw-Author: *([^\r]*)\r\n")
 _WRITTEN = re.compile(rb"\r\nSmartgw-Written: *([0-9]{1,10}\.[0-9]{1,20})\r\n")
 _SEQUENCE = re.compile(rb"\r\nNats-Sequence: *([0-9]{1,18})\r\n")
@@ -369,7 +373,13 @@ def _parse_author(headers: bytes) -> Authorship | None:
         author, request_id, gateway, note = text.split("\0", 3)
     except ValueError:
         return None
-    return Authorship(author, request_id, gateway, note)
+    parsed = Authorship(author, request_id, gateway, note)
+    if (tenants := _TENANTS.search(headers)) is not None:
+        with suppress(TypeError, ValueError):
+            owners, scope = json.loads(base64.b64decode(tenants[1]))
+            parsed.rights = ServiceRights(None if scope is None else frozenset(map(str, scope)))
+            parsed.owners.tenants.update(map(str, owners))
+    return parsed
 
 
 # ---- writing ----
@@ -408,7 +418,17 @@ def history_headers(replaces: int, author: Authorship | None) -> dict[str, str]:
         text = "\0".join(part[:256].replace("\0", " ") for part in parts)
         # Base64 prevents caller-supplied text from injecting headers.
         headers["Smartgw-Author"] = base64.b64encode(text.encode(errors="replace")).decode()
+        headers |= _tenants_header(author)
     return headers
+
+
+def _tenants_header(author: Authorship) -> dict[str, str]:
+    """Return the header with the tenants of a change and of its author's token, if it has any."""
+    owners, scope = author.owners.only_tenants, author.rights.tenants
+    value = json.dumps([owners, None if scope is None else sorted(scope)]).encode()
+    if not owners or len(value) > _MAX_TENANTS_BYTES:
+        return {}
+    return {"Smartgw-Tenants": base64.b64encode(value).decode()}
 
 
 def write_time_header(time: float) -> dict[str, str]:

@@ -434,7 +434,8 @@ class JetStreamStore:
             # Add implied records after the checks, because the author may not have permission to
             # write them.
             if implied := _implied(state, change):
-                change = {**change, **implied}
+                # They go first, because the history names a change after its last record.
+                change = {**dict.fromkeys(implied), **change, **implied}
                 exclusive = True
             if dry_run or not change:
                 return Committed(state.generation, state, change)

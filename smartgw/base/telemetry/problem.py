@@ -1,6 +1,6 @@
 """Problem types, the findings that components report, and the problems shown to operators."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -91,6 +91,23 @@ class Subject:
         return f"{self.kind} {self.name}"
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TenantText:
+    """How a problem is shown to the tenant of an affected app.
+
+    The texts are format strings that can use `app` and its shell-quoted form `quoted`. None keeps
+    the operator's text, which must then reveal nothing about other tenants or the platform.
+
+    Attributes:
+        id: Replaces the problem's ID, unless empty.
+    """
+
+    id: str = ""
+    message: str | None = None
+    effect: str | None = None
+    next: str | None = None
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class ProblemType:
     """A kind of problem. List it in `Feature.problems`, and add a section to docs/runbooks.md.
@@ -107,6 +124,7 @@ class ProblemType:
             up, where one unit runs the gateway, NATS and Valkey.
         caused_by: The problem is hidden while any of these is present, whatever its subject.
         symptom: The problem is hidden while another finding `affects` its subject.
+        tenant_text: What tenants see of the problem. By default, they do not see it.
     """
 
     id: str
@@ -117,6 +135,7 @@ class ProblemType:
     next_supervised: str = ""
     caused_by: tuple["ProblemType", ...] = ()
     symptom: bool = False
+    tenant_text: TenantText | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,6 +150,7 @@ class Finding:
         affects: Other subjects whose problems this finding explains.
         apps: Like `affects`, but a potentially very large set of app ids.
         independent: The finding cannot be caused by a gateway-wide problem.
+        tenant_apps: The apps whose tenants see the problem, unless the subject is itself an app.
     """
 
     type: ProblemType
@@ -141,6 +161,7 @@ class Finding:
     affects: frozenset[Subject] = frozenset()
     apps: AbstractSet[str] = frozenset()
     independent: bool = False
+    tenant_apps: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,6 +177,7 @@ class Problem:
     effect: str
     next: str
     requests: int = 0
+    tenant_apps: Sequence[str] = ()
 
     @property
     def key(self) -> tuple[str, Subject]:
@@ -180,6 +202,7 @@ def render_finding(finding: Finding, gateway: Subject, *, supervised: bool = Fal
         effect=_format_text(finding.type.effect, facts),
         next=_format_text(advice, facts),
         requests=finding.requests,
+        tenant_apps=finding.tenant_apps,
     )
 
 

@@ -20,7 +20,7 @@ from smartgw.control.api.responses import rfc3339
 from smartgw.control.health.changes import ReportedChange
 from smartgw.control.health.events import summarize_names
 from smartgw.proxy.auth.jwt import Caller
-from smartgw.state.interface import authorship
+from smartgw.state.interface import ChangeOwners, authorship
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 MAX_LINE: Final = 64 << 10
@@ -75,13 +75,16 @@ class Audit:
         subject: Mapping[str, str],
         before: Any,
         after: Any,
+        *,
+        owners: ChangeOwners | None = None,
     ) -> None:
         """Write an audit line for an action, such as "app.replace", on `subject`.
 
-        `before` and `after` are JSON values. I/O errors are logged instead of raised.
+        `before` and `after` are JSON values. I/O errors are logged instead of raised. `owners`
+        defaults to the owners of the records that the call has written.
         """
         changed = " ".join(dict.fromkeys(subject.values())) or self._names["gateway"]
-        line = self._report_change(caller, request_id, action, changed, before, after)
+        line = self._report_change(caller, request_id, action, changed, before, after, owners)
         await self._wait({**line, **subject, "before": before, "after": after})
 
     async def record_all(
@@ -102,7 +105,14 @@ class Audit:
         self._queue({"time": rfc3339(time.time()), **self._names, "action": action, **fields})
 
     def _report_change(
-        self, caller: Caller, request_id: str, action: str, changed: str, before: Any, after: Any
+        self,
+        caller: Caller,
+        request_id: str,
+        action: str,
+        changed: str,
+        before: Any,
+        after: Any,
+        owners: ChangeOwners | None = None,
     ) -> dict[str, Any]:
         """Report a change to `on_change`, and return the fields that all its audit lines share."""
         now, author = time.time(), authorship()
@@ -123,7 +133,9 @@ class Audit:
                 after=after,
                 **author_fields,
             )
-            self._on_change(change)
+            if owners is None:
+                owners = ChangeOwners() if author is None else author.owners
+            self._on_change(change.with_owners(owners, caller.rights))
         return {
             "time": rfc3339(now),
             **self._names,

@@ -20,6 +20,7 @@ from smartgw.control.api.operations import (
     Access,
     Call,
     Endpoints,
+    OperationScope,
     Reply,
     ResponseSpec,
     endpoint,
@@ -37,6 +38,7 @@ from smartgw.control.health.heartbeat import (
     ReportModel,
     SharedProblem,
 )
+from smartgw.control.health.tenant_problems import tenant_problems
 from smartgw.control.health.traffic import STEP_SECONDS
 
 
@@ -197,7 +199,7 @@ class TrafficAt(Model):
 class AppTraffic(Model):
     """An app's traffic through this gateway in the last minute."""
 
-    gateway: str = Field(examples=["gw-1"])
+    gateway: str | None = Field(examples=["gw-1"], description="Null for tenants.")
     app_id: str = Field(examples=["shop"])
     requests: int = Field(examples=[120])
     errors: dict[str, int] = Field(
@@ -652,17 +654,25 @@ class ProblemsApi(Endpoints, tag="gateway"):
         "GET",
         "/api/v3/problems",
         ResponseSpec(200, "The problems, the most urgent first.", ProblemList),
+        about=OperationScope.TENANTS,
     )
     async def list_problems(self, call: Call) -> Reply:
         """List current problems.
 
         Returns the problems of all gateways that share the state, each with its cause, impact and
-        suggested fix. Problems caused by another listed problem are omitted.
+        suggested fix. Problems caused by another listed problem are omitted. A tenant sees only the
+        problems of its own apps and domains, without gateways.
         """
+        call.require_right()
+        gateway = self._gateway
+        problems = gateway.heartbeat.problems()
+        if not call.can_access(None):
+            types = {item.id: item for item in problem_types(gateway.features)}
+            problems = tenant_problems(
+                problems, types, lambda app_id: call.can_access(gateway.apps.tenant(app_id))
+            )
         now = time.time()
-        return Reply(
-            {"problems": [problem_json(item, now) for item in self._gateway.heartbeat.problems()]}
-        )
+        return Reply({"problems": [problem_json(item, now) for item in problems]})
 
     @endpoint(
         "GET",
@@ -705,27 +715,30 @@ class ProblemsApi(Endpoints, tag="gateway"):
         """Get an app's traffic.
 
         Returns the last minute's requests by host and gateway errors by reason, and a time series
-        of the last 15 minutes.
+        of the last 15 minutes. A tenant gets no breakdown by host if the app uses shared hosts.
         """
         app_id = call.path["app_id"]
         traffic = self._gateway.monitor.traffic
         minute = traffic.minute(app_id)
+        hosts, host_id = minute.hosts, call.query.host
+        if not call.can_access(None) and self._gateway.apps.uses_foreign_hosts(app_id):
+            hosts, host_id = {"": minute.total()} if hosts else {}, None
         return Reply(
             {
-                "gateway": self._gateway.settings.gateway,
+                "gateway": self._gateway.settings.gateway if call.can_access(None) else None,
                 "app_id": app_id,
                 "requests": minute.total().requests,
                 "errors": minute.errors,
                 "hosts": [
                     {
-                        "host_id": host_id or None,
+                        "host_id": name or None,
                         "requests": host.requests,
                         "failed": host.failed,
                         "median_ms": round(median_ms(host.times), 1) if host.times else None,
                     }
-                    for host_id, host in sorted(minute.hosts.items())
+                    for name, host in sorted(hosts.items())
                 ],
-                "history": self._steps(traffic.history.for_app(app_id, call.query.host)),
+                "history": self._steps(traffic.history.for_app(app_id, host_id)),
             }
         )
 

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from pydantic import ValidationError
 
+from smartgw.base.rights import UNRESTRICTED_RIGHTS, ServiceRights
 from smartgw.control.health.events import EventKind, EventLog
 from smartgw.control.health.heartbeat import (
     MAX_BYTES,
@@ -20,12 +21,16 @@ from smartgw.control.health.heartbeat import (
     subject_of,
     verify_message,
 )
+from smartgw.state.interface import ChangeOwners
 from smartgw_hosts.protocol.identity import PublicKey
 
 CONTEXT: Final = b"smartgw/change/v1"
 MAX_CHANGES: Final = 1000
 MAX_RETAINED_BYTES: Final = 8 << 20
 """The maximum total size of the retained changes. The oldest are evicted first."""
+PLATFORM_AUTHOR: Final = "operator"
+"""What a tenant sees instead of the name of an author who does not belong to it."""
+_MAX_OWNERS: Final = 50
 
 
 class ReportedChange(ReportModel):
@@ -38,6 +43,9 @@ class ReportedChange(ReportModel):
         before, after: JSON values without secrets, as in the audit log.
         cut: `before` and `after` were omitted because they were too large.
         generation: None if the change did not write the shared state.
+        tenants: The owners of all changed resources. Empty if only the platform may see the change.
+        author_tenants: The tenants of the author's token, or None for the platform.
+        apps: The first apps that the change concerns.
     """
 
     gateway: Name
@@ -52,6 +60,31 @@ class ReportedChange(ReportModel):
     cut: bool = False
     generation: int | None = None
     note: Name = ""
+    tenants: tuple[str, ...] = ()
+    author_tenants: tuple[str, ...] | None = None
+    apps: tuple[str, ...] = ()
+
+    def with_owners(self, owners: ChangeOwners, author: ServiceRights) -> "ReportedChange":
+        """Return the change with the fields that decide who may see it."""
+        tenants, scope = owners.only_tenants, author.tenants
+        is_small_scope = scope is not None and len(scope) <= _MAX_OWNERS
+        return self.model_copy(
+            update={
+                "tenants": tenants if len(tenants) <= _MAX_OWNERS else (),
+                "author_tenants": tuple(sorted(scope or ())) if is_small_scope else None,
+                "apps": tuple(sorted(owners.apps)[:_MAX_OWNERS]),
+            }
+        )
+
+    def seen_by(self, rights: ServiceRights) -> "ReportedChange | None":
+        """Return the change as a caller may see it, or None if it concerns anyone else."""
+        if rights.can_access(None):
+            return self
+        if not self.tenants or not all(map(rights.can_access, self.tenants)):
+            return None
+        if self.author_tenants and all(map(rights.can_access, self.author_tenants)):
+            return self
+        return self.model_copy(update={"author": PLATFORM_AUTHOR, "note": ""})
 
     def encode(self) -> bytes:
         """Encode the change as JSON, omitting `before` and `after` if it is too large to send."""
@@ -117,13 +150,27 @@ class ChangeLog:
         while len(self._changes) > MAX_CHANGES or self._size > MAX_RETAINED_BYTES:
             self._size -= self._changes.popleft()[0]
 
-    def find(self, text: str, limit: int) -> tuple[list[ReportedChange], int]:
-        """Return the newest changes that contain `text`, and the total number of matches."""
+    def _seen_by(self, rights: ServiceRights) -> list[ReportedChange]:
+        return [seen for _, change in self._changes if (seen := change.seen_by(rights))]
+
+    def find(
+        self,
+        text: str,
+        limit: int,
+        *,
+        rights: ServiceRights = UNRESTRICTED_RIGHTS,
+        app_id: str | None = None,
+    ) -> tuple[list[ReportedChange], int]:
+        """Return the newest changes that contain `text`, and the total number of matches.
+
+        The search covers only what a caller with these `rights` may see.
+        """
         needle = text.casefold()
         matches = [
             change
-            for _, change in reversed(self._changes)
-            if needle
+            for change in reversed(self._seen_by(rights))
+            if (app_id is None or app_id in change.apps)
+            and needle
             in f"{change.subject} {change.action} {change.author} {change.note}".casefold()
         ]
         return [*islice(matches, limit)], len(matches)
@@ -134,6 +181,8 @@ class ChangeLog:
             change.generation: change.author for _, change in self._changes if change.generation
         }
 
-    def for_request(self, request_id: str) -> list[ReportedChange]:
+    def for_request(
+        self, request_id: str, *, rights: ServiceRights = UNRESTRICTED_RIGHTS
+    ) -> list[ReportedChange]:
         """Return the changes that a request made, the oldest first."""
-        return [change for _, change in self._changes if change.request_id == request_id]
+        return [change for change in self._seen_by(rights) if change.request_id == request_id]

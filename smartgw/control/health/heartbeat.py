@@ -40,6 +40,7 @@ OUTDATED_SECONDS: Final = 9.0
 """Seconds allowed for a change to reach a gateway before it is considered outdated."""
 FORGET_SECONDS: Final = 3600.0
 """A gateway that has not reported for this many seconds is assumed to have been removed."""
+_MAX_TENANT_APPS_BYTES: Final = 2_000
 MAX_BYTES: Final = 60_000
 """Keeps a signed report below the `max_payload` in infra/nats/nats.conf."""
 MAX_GATEWAYS: Final = 1000
@@ -82,6 +83,7 @@ class ReportedProblem(ReportModel):
     effect: Line
     next: Line
     requests: int
+    tenant_apps: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, tracked: TrackedProblem) -> "ReportedProblem":
@@ -99,7 +101,20 @@ class ReportedProblem(ReportModel):
             effect=problem.effect[:1000],
             next=problem.next[:1000],
             requests=problem.requests,
+            tenant_apps=_first_names(problem.tenant_apps),
         )
+
+
+def _first_names(names: Iterable[str]) -> tuple[str, ...]:
+    """Return as many names as fit in a problem's share of a report."""
+    kept: list[str] = []
+    size = 0
+    for name in names:
+        size += len(name.encode()) + len('"",')
+        if size > _MAX_TENANT_APPS_BYTES:
+            break
+        kept.append(name)
+    return tuple(kept)
 
 
 class ReportedRefusal(ReportModel):

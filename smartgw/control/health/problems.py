@@ -1,6 +1,6 @@
 """The problem types of the core, which belong to no feature (contract 17.1, 17.6)."""
 
-from smartgw.base.telemetry.problem import ProblemType, Severity
+from smartgw.base.telemetry.problem import ProblemType, Severity, TenantText
 from smartgw.state.problems import (
     BUCKET_LOST,
     DISK_FULL,
@@ -28,6 +28,7 @@ APP_FAILING = ProblemType(
     effect="Clients receive these errors.",
     next="Check the app's logs. For a breakdown of its responses: smartgw apps show {app}",
     symptom=True,
+    tenant_text=TenantText(message="{app} is failing: it returns 5xx for many requests."),
 )
 APP_SLOW = ProblemType(
     id="app_slow",
@@ -37,6 +38,10 @@ APP_SLOW = ProblemType(
     next="{next}",
     caused_by=(GATEWAY_OVERLOADED,),
     symptom=True,
+    tenant_text=TenantText(
+        message="{app} responds much more slowly than usual.",
+        next="Check the app's hosts and dependencies, such as its database.",
+    ),
 )
 APP_SUSPENDED = ProblemType(
     id="app_suspended",
@@ -44,6 +49,7 @@ APP_SUSPENDED = ProblemType(
     message="{app} is suspended; {refused:,} requests were rejected in the last minute.",
     effect="Its clients get 503.",
     next="Run smartgw events to see who suspended the app. To resume it: smartgw apps resume {app}",
+    tenant_text=TenantText(next="Ask the operator to resume the app."),
 )
 CHANGE_REJECTED = ProblemType(
     id="change_rejected",
@@ -61,6 +67,7 @@ CLIENTS_RATE_LIMITED = ProblemType(
     ),
     effect="This client gets 429. Other clients are not affected.",
     next="If the traffic is legitimate, raise the limit: smartgw apps set {app} --limit N",
+    tenant_text=TenantText(),
 )
 CONFIG_REJECTED = ProblemType(
     id="config_rejected",
@@ -160,6 +167,10 @@ PLUGIN_FAILING = ProblemType(
     message="{what} for {app} failed on {failed:,} of {requests:,} requests in the last minute.",
     effect="The affected clients get a 5xx error.",
     next="{next}",
+    tenant_text=TenantText(
+        message="A plugin is failing for {app}.",
+        next="Check the plugins in the app's rules. If they work, ask the operator.",
+    ),
 )
 PORTS_EXHAUSTED = ProblemType(
     id="ports_exhausted",

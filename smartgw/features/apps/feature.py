@@ -9,7 +9,7 @@ from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.apps.api.apps import AppsApi
-from smartgw.features.apps.api.explain import ExplainApi
+from smartgw.features.apps.api.explain import ClaimSteps, ExplainApi
 from smartgw.features.apps.api.metrics import AppMetricsApi
 from smartgw.features.apps.api.pin import PinApi
 from smartgw.features.apps.api.rules import RulesApi
@@ -54,7 +54,7 @@ class AppsFeature(Feature):
         """Callbacks that receive an app ID and raise ApiError if the app must not be deleted."""
         self.deletion_hooks: list[Callable[[str], Awaitable[None]]] = []
         """Callbacks that clean up an app's resources after all deletion checks have passed."""
-        self.explain_hostname: Callable[[str], list[dict[str, str]]] = lambda hostname: []
+        self.explain_hostname: ClaimSteps = lambda hostname, is_selected: []
         """Returns additional `explain` steps for a hostname that no app serves."""
         context.feature(HostsFeature).is_app_closed = self._is_closed
         self.pins = PinApi(context)

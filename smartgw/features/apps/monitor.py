@@ -24,8 +24,9 @@ from smartgw.features.apps.queries import (
     get_rules,
     is_catalog_only,
     name_holder,
+    referenced_apps,
 )
-from smartgw.features.apps.records import APPS, App, RulesHead, upstream_apps
+from smartgw.features.apps.records import APPS, App, RulesHead, app_key, upstream_apps
 from smartgw.features.apps.regressions import WATCH_SECONDS, RegressionWatch, app_change
 from smartgw.routing.access_policy import OPEN_ACCESS
 from smartgw.routing.policy import AppState
@@ -130,6 +131,17 @@ class RegisteredApps:
     def ids(self) -> Iterable[str]:
         state = self._context.state
         return () if state is None else (app.app_id for app in state.all_of(App))
+
+    def tenant(self, app_id: str) -> str | None:
+        app = self.get(app_id)
+        return None if app is None else app.effective_tenant
+
+    def uses_foreign_hosts(self, app_id: str) -> bool:
+        state = self._context.state
+        if state is None:
+            return False
+        used = referenced_apps(state, app_key(app_id))
+        return any(self.tenant(other) != self.tenant(app_id) for other in used)
 
     def is_active(self, app_id: str) -> bool:
         return (app := self.get(app_id)) is not None and app.state is AppState.ACTIVE

@@ -1,6 +1,6 @@
 """Problem types for app configuration."""
 
-from smartgw.base.telemetry.problem import ProblemType, Severity
+from smartgw.base.telemetry.problem import ProblemType, Severity, TenantText
 
 CATALOG_BYPASSED = ProblemType(
     id="catalog_bypassed",
@@ -18,6 +18,7 @@ CHANGE_FAILING = ProblemType(
     ),
     effect="Clients get {status} {reason} from the gateway.",
     next="{later}To undo the change: smartgw rollback {generation}",
+    tenant_text=TenantText(message="Requests to {app} started failing after a change."),
 )
 ROUTES_DIFFER = ProblemType(
     id="routes_differ",

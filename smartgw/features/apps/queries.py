@@ -1,7 +1,7 @@
 """Looks up apps, their names and their rules in the shared state."""
 
 import json
-from collections.abc import Callable, Iterator, Set
+from collections.abc import Callable, Iterable, Iterator, Set
 from dataclasses import replace
 from ipaddress import ip_network
 from typing import Final, NamedTuple
@@ -29,7 +29,7 @@ from smartgw.features.apps.rules_upgrade import upgrade_rules
 from smartgw.routing.policy import UNREADABLE_POLICY, AppPolicy, AppState
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, domain_of
 from smartgw.state.config_state import ConfigState, Entry, Index, Skipped, StateDiff, record_of
-from smartgw.state.kinds import HasFile, Record
+from smartgw.state.kinds import HasFile, Record, kind_at
 
 
 class TenantPolicy(NamedTuple):
@@ -65,6 +65,11 @@ def app_tenant(desired: ConfigState, app_id: str) -> str | None:
     """Return the tenant of an app, or None if it is not registered."""
     app = get_app(desired, app_id)
     return None if app is None else app.effective_tenant
+
+
+def apps_of_keys(keys: Iterable[str]) -> set[str]:
+    """Return the apps that these record keys belong to, such as those of rules and domains."""
+    return {app_id for key in keys if (app_id := app_of_key(kind_at(key).parent(key) or key))}
 
 
 def is_catalog_only(desired: ConfigState, app_id: str) -> bool:

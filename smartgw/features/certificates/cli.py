@@ -58,6 +58,8 @@ def run(args: argparse.Namespace) -> int:
     response = api.get(path)
     if args.action == "show":
         response = _find_certificate(response["certificates"], args.name)
+    elif args.action in ("root", "account") and api.is_tenant():
+        raise CommandError(f"certs {args.action} requires a platform token")
     elif args.action == "root" and args.name and not response["roots"]:
         raise CommandError(
             f"no private root certificate exists for {args.name}; see: smartgw certs"

@@ -39,5 +39,6 @@ def with_certificate_of(entry: KeyValueEntry, source: KeyValueEntry) -> KeyValue
         authority=source_record.authority,
         window=source_record.window,
         by_operator=source_record.by_operator,
+        uploader=source_record.uploader,
     )
     return replace(entry, value=merged.encode())

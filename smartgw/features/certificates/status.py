@@ -10,6 +10,7 @@ from enum import StrEnum
 from types import MappingProxyType
 from typing import Any, Final
 
+from smartgw.base.hostnames import WILDCARD
 from smartgw.base.telemetry.metrics import Family, gauge
 from smartgw.base.telemetry.problem import Finding, Severity, Subject
 from smartgw.features.certificates.acme.inventory import PLATFORM, CertificateInventory
@@ -182,12 +183,31 @@ class CertificateStatus:
         self._runner = runner
         self._cache = cache
 
-    async def list_all(self) -> list[dict[str, Any]]:
-        """Return all existing and planned certificates, sorted by name."""
-        names = {*self._inventory.own, *self._inventory.tenants.sites, *self._inventory.planned}
+    def names(self) -> set[str]:
+        """Return the names of all existing and planned certificates."""
+        return {*self._inventory.own, *self._inventory.tenants.sites, *self._inventory.planned}
+
+    def find(self, hostname: str) -> str | None:
+        """Return the name of the certificate that lists a hostname, or None."""
+        if self._inventory.site(hostname) is not None or hostname in self._inventory.planned:
+            return hostname
+        base = self._inventory.own.get(hostname.removeprefix(WILDCARD))
+        return base.names[0] if base is not None and hostname in base.names else None
+
+    def app_of(self, name: str) -> str | None:
+        """Return the app that needs a certificate, or None."""
+        site = self._inventory.site(name)
+        return None if site is None else site.app_id
+
+    def issues_since(self, name: str, since: float) -> int:
+        """Return how often a certificate was issued after a Unix time within the last week."""
+        return sum(issued > since for issued in self._inventory.get(name).record.issues)
+
+    async def list_all(self, names: Iterable[str] | None = None) -> list[dict[str, Any]]:
+        """Return the certificates with these names, or all of them, sorted by name."""
         entries = []
-        for number, name in enumerate(sorted(names)):
-            entries.append(self._describe(name))
+        for number, name in enumerate(sorted(self.names() if names is None else names)):
+            entries.append(self.describe(name))
             if number % _BATCH_SIZE == 0:
                 await asyncio.sleep(0)
         return entries
@@ -232,7 +252,8 @@ class CertificateStatus:
                 severity = Severity.CRITICAL if remaining <= 0 else None
                 yield Finding(CERTIFICATE_EXPIRING, facts, subject, severity)
 
-    def _describe(self, name: str) -> dict[str, Any]:
+    def describe(self, name: str) -> dict[str, Any]:
+        """Return the status of a certificate, with times in Unix seconds."""
         site = self._inventory.site(name)
         record = self._inventory.get(name).record
         reason = self._reason(name, record)

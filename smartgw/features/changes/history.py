@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from smartgw.control.health.changes import MAX_CHANGES, ReportedChange
-from smartgw.features.apps.queries import get_app
+from smartgw.features.apps.queries import apps_of_keys, get_app
 from smartgw.features.apps.records import (
     APPS,
     RULES,
@@ -24,7 +24,7 @@ from smartgw.features.dns.records import is_inventory
 from smartgw.features.domains.records import DOMAINS, PROBERS
 from smartgw.features.hosts.records import ENROLLMENTS
 from smartgw.features.tenants.records import TENANTS
-from smartgw.state.interface import MAX_CHANGE, ChangeRefused, PastWrite, StateStore
+from smartgw.state.interface import MAX_CHANGE, ChangeOwners, ChangeRefused, PastWrite, StateStore
 from smartgw.state.kinds import Record, UnreadableRecord, decode, describe_key, kind_of
 
 _REVERSIBLE: Final = frozenset(
@@ -180,6 +180,7 @@ def _to_reported_change(write: PastWrite, lift: int) -> ReportedChange | None:
         return None
     cluster, _, gateway = write.by.gateway.partition("/")
     suffix = f" and {write.position - 1} more" if write.position > 1 else ""
+    owners = ChangeOwners(write.by.owners.tenants, apps_of_keys((write.key,)))
     return ReportedChange(
         gateway=gateway[:256],
         cluster=cluster[:256],
@@ -191,4 +192,4 @@ def _to_reported_change(write: PastWrite, lift: int) -> ReportedChange | None:
         generation=write.revision + lift,
         note=write.by.note[:256],
         cut=True,
-    )
+    ).with_owners(owners, write.by.rights)

@@ -39,7 +39,7 @@ from smartgw.control.api.resources import (
 )
 from smartgw.control.api.responses import ApiError, rfc3339
 from smartgw.control.context import Context
-from smartgw.features.apps.queries import get_app, name_holder
+from smartgw.features.apps.queries import app_of_claim, get_app, name_holder
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.domains import hints, lifecycle
 from smartgw.features.domains.lifecycle import ClaimState
@@ -83,6 +83,9 @@ class DomainListQuery(Page):
     ] = ""
     app_id: str | None = Field(default=None, description="Return only this app's domains.")
     state: ClaimState | None = Field(default=None, description="Return only domains in this state.")
+    match: str = Field(
+        default="", max_length=300, description="Text that the domain or the app ID must contain."
+    )
 
 
 class DomainWrite(Model):
@@ -232,6 +235,7 @@ class Domains(Endpoints, tag="domains"):
                 isinstance(record, DomainClaim)
                 and query.app_id in (None, record.app_id)
                 and query.state in (None, record.state)
+                and query.match.casefold() in f"{record.domain} {record.app_id}".casefold()
             )
 
         return await self._records.page(call, "domains", matches)
@@ -426,14 +430,15 @@ class Domains(Endpoints, tag="domains"):
             except StateUnavailable as error:
                 raise not_stored(error) from None
 
-    def explain(self, hostname: str) -> list[dict[str, str]]:
-        """Describe the claims for an unknown hostname and why each one is not served."""
+    def explain(self, hostname: str, is_selected: Callable[[str], bool]) -> list[dict[str, str]]:
+        """Describe the selected apps' claims on an unknown hostname, and why none is served."""
         watcher, store = self._watcher(), self._gateway.store
         if watcher is None or store is None:
             return []
         steps: list[dict[str, str]] = []
         for domain in (hostname, f"{WILDCARD}{hostname.partition('.')[2]}"):
-            for key in watcher.claims(domain)[:_MAX_EXPLAINED_CLAIMS]:
+            keys = [key for key in watcher.claims(domain) if is_selected(app_of_claim(key))]
+            for key in keys[:_MAX_EXPLAINED_CLAIMS]:
                 stored = store.state.stored(key)
                 if stored is not None:
                     claim = self._records.json(store.state, stored)

@@ -1,6 +1,6 @@
 """Problem types for custom domains."""
 
-from smartgw.base.telemetry.problem import ProblemType, Severity
+from smartgw.base.telemetry.problem import ProblemType, Severity, TenantText
 
 DOMAIN_UNVERIFIED = ProblemType(
     id="domain_unverified",
@@ -8,4 +8,5 @@ DOMAIN_UNVERIFIED = ProblemType(
     message="{domain} is not served because ownership is not proven: {why}.",
     effect="Clients cannot reach {app} through this domain.",
     next="{next}",
+    tenant_text=TenantText(),
 )

@@ -167,7 +167,8 @@ class DomainWatcher:
             )
             facts = {"domain": claim.domain, "app": claim.app_id, "why": reason}
             facts["next"] = fix[:1].upper() + fix[1:]
-            yield Finding(DOMAIN_UNVERIFIED, facts, Subject(SubjectKind.DOMAIN, claim.domain))
+            subject = Subject(SubjectKind.DOMAIN, claim.domain)
+            yield Finding(DOMAIN_UNVERIFIED, facts, subject, tenant_apps=(claim.app_id,))
 
     @property
     def quorum(self) -> int:

@@ -282,7 +282,9 @@ class HostMonitor:
                     "why": f"it responded with {host.detail}" if host.detail else description,
                 }
                 subject = Subject(SubjectKind.HOST, host.host_id)
-                yield Finding(HOST_UNVERIFIED, facts, subject, severity, apps=apps)
+                yield Finding(
+                    HOST_UNVERIFIED, facts, subject, severity, apps=apps, tenant_apps=down
+                )
                 continue
             reasons = sorted({entry.reason.removeprefix(_VERIFICATION) for entry in group})
             addresses = sorted(
@@ -299,7 +301,9 @@ class HostMonitor:
                 "why": ", ".join(reasons),
                 "next": _APP_FIXES.get(reason, _HOST_FIX),
             }
-            yield Finding(HOSTS_UNREACHABLE, facts, self._subject, severity, apps=apps)
+            yield Finding(
+                HOSTS_UNREACHABLE, facts, self._subject, severity, apps=apps, tenant_apps=down
+            )
 
     def _describe_no_impact(self, apps: set[str]) -> str:
         if not apps:
@@ -337,7 +341,7 @@ class HostMonitor:
             )
         severity = Severity.CRITICAL if severe else Severity.WARNING
         kind, name = (SubjectKind.HOST, last.host_id) if apps[1:] else (SubjectKind.APP, apps[0])
-        return Finding(APP_DOWN, facts, Subject(kind, name), severity)
+        return Finding(APP_DOWN, facts, Subject(kind, name), severity, tenant_apps=apps)
 
     def _never_served_finding(
         self, apps: Sequence[str], without_host: _Effect, *, peers: bool
@@ -367,7 +371,7 @@ class HostMonitor:
                 facts["why"] = f"{hosts} joined, but the app fails its health check"
                 facts["next"] = f"Fix the app. The log of {hosts} has the result of the check."
         subject = self._subject if apps[1:] else Subject(SubjectKind.APP, apps[0])
-        return Finding(APP_DOWN, facts, subject)
+        return Finding(APP_DOWN, facts, subject, tenant_apps=apps)
 
 
 def _in_batches(apps: Iterable[str]) -> Iterator[list[str]]:

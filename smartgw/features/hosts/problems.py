@@ -1,8 +1,14 @@
 """Problem types for hosts and host discovery."""
 
-from smartgw.base.telemetry.problem import ProblemType, Severity
+from smartgw.base.telemetry.problem import ProblemType, Severity, TenantText
 from smartgw.state.problems import NATS_DOWN
 
+_APP_DOWN_FOR_TENANTS = TenantText(
+    id="app_down",
+    message="{app} has no healthy host in at least one cluster.",
+    effect="Requests get 503 unless another cluster can serve them.",
+    next="Start the app and its host. To add a host: smartgw invite host --app {quoted}",
+)
 APP_DOWN = ProblemType(
     id="app_down",
     severity=Severity.CRITICAL,
@@ -10,6 +16,7 @@ APP_DOWN = ProblemType(
     effect="{effect}",
     next="{next}",
     symptom=True,
+    tenant_text=_APP_DOWN_FOR_TENANTS,
 )
 HOST_CLOCK_SKEW = ProblemType(
     id="host_clock_skew",
@@ -59,6 +66,7 @@ HOST_UNVERIFIED = ProblemType(
     message="{host} failed verification: another program is listening at {address} ({why}).",
     effect="{effect}",
     next="On the host's machine, find the program that uses this port: ss -ltnp 'sport = :{port}'",
+    tenant_text=_APP_DOWN_FOR_TENANTS,
 )
 HOSTS_UNREACHABLE = ProblemType(
     id="hosts_unreachable",
@@ -66,6 +74,7 @@ HOSTS_UNREACHABLE = ProblemType(
     message="{lost} of {all} hosts in {cluster} are unreachable: {hosts} ({why}).",
     effect="{effect}",
     next="On their machines{at}: {next}",
+    tenant_text=_APP_DOWN_FOR_TENANTS,
 )
 HOSTS_FROM_CACHE = ProblemType(
     id="hosts_from_cache",

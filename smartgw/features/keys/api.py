@@ -57,6 +57,7 @@ from smartgw.proxy.auth.api_keys import (
 from smartgw.state.config_state import ConfigState, Stored
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.kinds import Record
+from smartgw_hosts.protocol.enrollment import allows
 
 OVERLAP_SECONDS: Final = 86_400
 MAX_OVERLAP: Final = 30 * 86_400
@@ -100,6 +101,26 @@ class CreatedKey(KeyResource):
     )
 
 
+class KeysQuery(Page):
+    """Selects a page of API keys."""
+
+    app: str | None = Field(
+        default=None,
+        max_length=256,
+        description="Return only keys whose `apps` name this app or contain a matching pattern.",
+    )
+    match: str = Field(
+        default="", max_length=300, description="Text that the ID, an app or a label must contain."
+    )
+
+    def matches(self, key: ApiKey) -> bool:
+        """Return whether a key passes all filters."""
+        if self.app is not None and not allows(key.apps, self.app):
+            return False
+        texts = (key.key_id, *key.apps, *map("=".join, key.labels))
+        return any(self.match.casefold() in text.casefold() for text in texts)
+
+
 class KeyList(StoredPage):
     """A page of API keys."""
 
@@ -133,16 +154,17 @@ class KeysApi(Endpoints, tag="keys"):
         "/api/v3/keys",
         ResponseSpec(200, "A page of keys.", KeyList),
         UNAVAILABLE,
-        query=Page,
         about=OperationScope.TENANTS,
     )
-    async def list_keys(self, call: Call) -> Reply:
+    async def list_keys(self, call: Call, query: KeysQuery) -> Reply:
         """List API keys.
 
         Secrets are not included. Revoked keys stay listed for 30 days.
         """
         cutoff = time.time() - REVOKED_RETENTION_SECONDS
-        return await self._keys.page(call, "keys", lambda record: not _is_purgeable(record, cutoff))
+        return await self._keys.page(
+            call, "keys", lambda key: not _is_purgeable(key, cutoff) and query.matches(key)
+        )
 
     @endpoint(
         "GET",

@@ -1,6 +1,6 @@
 """Problem types for moves."""
 
-from smartgw.base.telemetry.problem import ProblemType, Severity
+from smartgw.base.telemetry.problem import ProblemType, Severity, TenantText
 
 MOVE_UNFINISHED = ProblemType(
     id="move_unfinished",
@@ -11,4 +11,5 @@ MOVE_UNFINISHED = ProblemType(
         "To finish the move, run: smartgw apps move {quoted} --to {target}; to keep the current "
         "owner, run: smartgw apps move {quoted} --abort"
     ),
+    tenant_text=TenantText(),
 )

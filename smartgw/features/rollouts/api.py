@@ -25,8 +25,9 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.resources import no_state, not_stored
 from smartgw.control.api.responses import ApiError, BadBody, require_right, rfc3339, unknown
 from smartgw.control.context import Context
+from smartgw.control.health.changes import PLATFORM_AUTHOR
 from smartgw.control.health.events import summarize_names
-from smartgw.features.apps.queries import get_app
+from smartgw.features.apps.queries import apps_of_keys, get_app
 from smartgw.features.apps.records import RULE_PARTS, app_key
 from smartgw.features.dns.records import is_inventory
 from smartgw.features.domains.records import DomainClaim
@@ -54,7 +55,13 @@ from smartgw.features.rollouts.writes import (
     written_by,
 )
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import ChangePlan, Committed, StateStore, StateUnavailable
+from smartgw.state.interface import (
+    ChangeOwners,
+    ChangePlan,
+    Committed,
+    StateStore,
+    StateUnavailable,
+)
 from smartgw.state.kinds import kind_of, path_of
 
 RolloutWrite = Annotated[
@@ -419,8 +426,16 @@ class RolloutsApi(Endpoints, tag="changes"):
                 item.progress.model_dump(mode="json", include=fields) for item in (before, after)
             )
             subject = {"rollout": after.id, **details}
+            # The details name a gateway, which tenants may not see.
+            tenants = () if details else after.tenants or ()
+            owners = ChangeOwners({*tenants}, apps_of_keys(after.keys))
             await self._audit.record(
-                call.service, call.request_id, f"rollout.{action}", subject, *snapshots
+                call.service,
+                call.request_id,
+                f"rollout.{action}",
+                subject,
+                *snapshots,
+                owners=owners,
             )
         return Reply(self._view(call, after))
 
@@ -489,6 +504,7 @@ def _summary(
     if state is RolloutState.COMPLETE and generation_of(desired, rollout.id, FIRST_PINNED_PIECE):
         state = RolloutState.RUNNING  # until its records are stored
     reason = progress.why if call.can_access(None) else _GATEWAY.sub("a gateway", progress.why)
+    knows_author = all(map(call.can_access, rollout.author_tenants or (None,)))
     return {
         "id": rollout.id,
         "state": state,
@@ -498,8 +514,8 @@ def _summary(
         "reason": reason or tracker.why_not_promoted(rollout, time.time()),
         "records": [*map(path_of, rollout.keys)],
         "record_count": rollout.records,
-        "author": rollout.author,
-        "note": rollout.note,
+        "author": rollout.author if knows_author else PLATFORM_AUTHOR,
+        "note": rollout.note if knows_author else "",
         "created_at": rfc3339(rollout.created),
         "changed_at": rfc3339(progress.since),
         "actions": actions,

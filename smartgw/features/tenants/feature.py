@@ -1,11 +1,12 @@
 """Connects the tenants feature to the gateway."""
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.apps.join_tokens import token_tenant
+from smartgw.features.apps.queries import apps_of_keys
 from smartgw.features.dns.records import is_inventory
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.tokens import EnrollmentToken
@@ -15,9 +16,10 @@ from smartgw.features.tenants.api import SecretsApi, TenantsApi
 from smartgw.features.tenants.checks import SelfService, check_tenant_suspension
 from smartgw.features.tenants.entitlements import Entitlements, PendingChanges
 from smartgw.features.tenants.records import KINDS
+from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeCheck, authorship
-from smartgw.state.kinds import HasFile, kind_at
+from smartgw.state.kinds import HasFile, Record, kind_at
 from smartgw_hosts.registry.records import HostRecord
 
 
@@ -90,15 +92,35 @@ def tenant_checks(
 
 
 def record_affected_tenants(desired: ConfigState, change: StateChange) -> None:
-    """Record the tenants affected by a write, so the API waits only for their gateways."""
-    if (author := authorship()) is not None:
-        for key, record in change.items():
-            if is_inventory(key):
+    """Record the tenants and apps that a write affects.
+
+    The API waits only for these tenants' gateways, and shows the change only to these tenants.
+    """
+    if (author := authorship()) is None:
+        return
+    for key, record in change.items():
+        if is_inventory(key):
+            continue
+        kind = kind_at(key)
+        # A new app's rules and domains belong to the app's tenant.
+        new_app = change.get(kind.parent(key) or "")
+        for version in (desired.record(key), new_app or record):
+            if version is None:
                 continue
-            # A new app's rules and domains belong to the app's tenant.
-            new_app = change.get(kind_at(key).parent(key) or "")
-            for version in (desired.record(key), new_app or record):
-                if isinstance(version, EnrollmentToken):
-                    author.tenants.add(token_tenant(desired, version))
-                elif version is not None:
-                    author.tenants.update(desired.tenants_of(version) or (None,))
+            tenants = _owners(desired, version)
+            author.tenants.update(tenants)
+            if kind.versioned:
+                author.owners.tenants.update(tenants)
+                author.owners.apps.update(_apps(key, version))
+
+
+def _owners(desired: ConfigState, record: Record) -> Sequence[str | None]:
+    if isinstance(record, EnrollmentToken):
+        return (token_tenant(desired, record),)
+    return desired.tenants_of(record) or (None,)
+
+
+def _apps(key: str, record: Record) -> Iterable[str]:
+    if isinstance(record, ApiKey | EnrollmentToken):
+        return record.apps
+    return apps_of_keys((key,))

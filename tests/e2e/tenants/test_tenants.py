@@ -35,7 +35,7 @@ def create_resources(platform: Platform, name: str) -> dict[str, Any]:
     """Create one resource of each kind for a tenant, and return their request parameters."""
     platform.call_ok("PUT", f"tenants/{name}", {})
     change = {"apps": {name: {"tenant": name}}, "rules": {name: {}}}
-    generation = platform.call_ok("POST", "changes", change)["generation"]
+    applied = platform.call("POST", "changes", change, headers={"X-Request-Id": name})
     platform.call_ok("PUT", f"apps/{name}/domains/shop.example.com", {})
     platform.call_ok("PUT", f"secrets/{name}?tenant={name}", {"value": "v"})
     platform.call_ok("PUT", f"remote-gateways/{name}", {"tenants": [name]})
@@ -46,12 +46,12 @@ def create_resources(platform: Platform, name: str) -> dict[str, Any]:
         "token_id": platform.call_ok("POST", f"apps/{name}/join-tokens", {})["token_id"],
         "rollout_id": rollout["id"],
         "key_id": key["id"],
-        "generation": generation,
+        "generation": applied.body["generation"],
     }
 
 
 def resource_params(name: str) -> dict[str, Any]:
-    values = dict.fromkeys(("app_id", "tenant", "gateway", "secret"), name)
+    values = dict.fromkeys(("app_id", "tenant", "gateway", "secret", "request_id"), name)
     return values | {"rollout_id": "r999", "key_id": "0" * 12, "generation": 999_999}
 
 
@@ -94,6 +94,13 @@ def test_each_operation_with_each_kind_of_token(platform: Platform) -> None:
     operations = [
         operation for operation in operations if operation.spec["security"] == [{"service": []}]
     ]
+    # These need a CA, or respond to a foreign name with 200. See test_tenant_views.py.
+    tested_elsewhere = [
+        operation
+        for operation in operations
+        if operation.about == "tenants" and re.search("/certificates|/explain", operation.path)
+    ]
+    operations = [operation for operation in operations if operation not in tested_elsewhere]
     assert len(operations) > 60
     own_resources, rival_resources, missing = (
         create_resources(platform, "mine"),

@@ -13,11 +13,13 @@ from typing import Any, Final, Literal
 from aiohttp import web
 from pydantic import Field
 
+from smartgw.base.errors import Reason
 from smartgw.base.hostname import hostname_of
 from smartgw.control.api.models import Error, Model
 from smartgw.control.api.operations import (
     Call,
     Endpoints,
+    OperationScope,
     Reply,
     ResponseSpec,
     endpoint,
@@ -26,10 +28,11 @@ from smartgw.control.api.relay import ReadCall, Relay
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
 from smartgw.features.apps.api.apps import PolicyResource
-from smartgw.features.apps.queries import get_app
+from smartgw.features.apps.queries import get_app, name_holder, serving_app
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.status import HOST_BATCH_SIZE
 from smartgw.proxy.explain import ExplainRequest
+from smartgw.proxy.hooks import Recorder
 from smartgw_hosts.protocol.ids import ID_PATTERN
 
 
@@ -167,7 +170,9 @@ class ExplainedHost(Model):
     """A candidate host for the request."""
 
     host_id: str = Field(examples=["shop-1"])
-    address: str = Field(examples=["http://10.0.0.5:9000"])
+    address: str = Field(
+        examples=["http://10.0.0.5:9000"], description="Tenants see only the URLs in their rules."
+    )
     weight: int = Field(examples=[100])
     outstanding: int = Field(examples=[0])
     suspect: bool = Field(
@@ -207,7 +212,7 @@ class UnroutedHost(Model):
 class RouteExplanation(Model):
     """What this gateway would do with a request, and why."""
 
-    gateway: str = Field(examples=["gw-1"])
+    gateway: str | None = Field(examples=["gw-1"], description="Null for tenants.")
     cluster: str = Field(examples=["eu-1"])
     outcome: Literal["served", "forwarded", "preflight", "api", "answered", "refused"] = Field(
         examples=["served"],
@@ -247,20 +252,25 @@ class RouteExplanation(Model):
 
 
 MAX_UNROUTED: Final = 20
+AppFilter = Callable[[str], bool]
+ClaimSteps = Callable[[str, AppFilter], list[dict[str, str]]]
+"""Returns the `explain` steps for the claims that the selected apps have on a hostname."""
 
 
 class ExplainApi(Endpoints, tag="gateway"):
     """The `explain` endpoint. `claimed` returns the domain claims for an unknown hostname."""
 
-    def __init__(
-        self, gateway: Context, relay: Relay, claimed: Callable[[str], list[dict[str, str]]]
-    ) -> None:
+    def __init__(self, gateway: Context, relay: Relay, claimed: ClaimSteps) -> None:
         self._gateway = gateway
         self._claimed = claimed
         operation, self._relayed = relay.extend(self.bounds)[0]
-        self.bounds = ((operation, self._with_client),)
+        # Only `_authorized` is open to tenants, and it never relays their calls.
+        self.bounds = ((replace(operation, about=OperationScope.TENANTS), self._authorized),)
 
-    async def _with_client(self, call: Call) -> Reply | web.StreamResponse:
+    async def _authorized(self, call: Call) -> Reply | web.StreamResponse:
+        call.require_right()
+        if not call.can_access(None):
+            return Reply(await self._explain_for_tenant(call))
         # Only this gateway knows the caller's address, even if another gateway answers.
         query = call.query.model_copy(update={"client": _client(call.query.client, call)})
         return await self._relayed(replace(call, query=query))
@@ -276,8 +286,47 @@ class ExplainApi(Endpoints, tag="gateway"):
         """Explain how a request would be handled.
 
         Makes the same routing decisions as for a real request, but does not send, count or charge
-        anything.
+        anything. For a tenant, the hostnames of all other apps are unknown, and `gateway` and
+        `client` are not allowed.
         """
+        return Reply(await self._explain(query))
+
+    async def _explain_for_tenant(self, call: Call) -> dict[str, Any]:
+        for name in ("gateway", "client"):
+            if getattr(call.query, name):
+                message = f"the parameter {name} requires a platform token"
+                raise ApiError(403, "not_allowed", message, parameter=name)
+
+        def is_own(app_id: str | None) -> bool:
+            return app_id is not None and call.can_access(self._gateway.apps.tenant(app_id))
+
+        def is_own_host(host_id: str) -> bool:
+            host = self._gateway.feature(HostsFeature).known.find(host_id)
+            return host is not None and any(map(is_own, host.apps))
+
+        query = call.query.model_copy(update={"client": _client("", call)})
+        hostname = (hostname_of(query.host.encode()) or b"").decode()
+        result = await self._explain(query, for_tenant=True)
+        # A request may be refused before it is matched, for example because the app is suspended.
+        if not is_own(result["app_id"] or self._app_named(hostname)):
+            recorder = Recorder()
+            recorder.refuse("match", Reason.UNKNOWN_HOST, "none of your apps has this hostname")
+            recorder.result["steps"] += self._claimed(hostname, is_own) if hostname else []
+            unknown = {"hostname": hostname or None, "registered": None, "owner": None}
+            result = {**recorder.result, **unknown, "cluster": result["cluster"], "unrouted": []}
+        return {**_without_hosts(result, is_own_host), "gateway": None}
+
+    def _app_named(self, hostname: str) -> str | None:
+        """Return the registered app that has a hostname, whether or not it is served."""
+        state = self._gateway.state
+        if state is None:
+            return None
+        label, _, parent = hostname.partition(".")
+        if parent in self._gateway.settings.base_domains:
+            return name_holder(state, label)
+        return serving_app(state, hostname) if parent else None
+
+    async def _explain(self, query: ExplainQuery, *, for_tenant: bool = False) -> dict[str, Any]:
         request = ExplainRequest(
             host=query.host,
             method=query.method,
@@ -287,16 +336,17 @@ class ExplainApi(Endpoints, tag="gateway"):
             header=query.header,
             key=query.key,
             listener=query.listener,
+            for_tenant=for_tenant,
         )
         explanation = await self._gateway.data_plane.explain(request)
         if explanation is None:
             message = "no worker responded; try again"
             raise ApiError(503, "not_ready", message, headers={"Retry-After": "1"})
         is_unknown = explanation["reason"] == "unknown_host" and not query.listener
-        if is_unknown and (name := hostname_of(query.host.encode())):
+        if is_unknown and not for_tenant and (name := hostname_of(query.host.encode())):
             explanation = {
                 **explanation,
-                "steps": [*explanation["steps"], *self._claimed(name.decode())],
+                "steps": [*explanation["steps"], *self._claimed(name.decode(), lambda _: True)],
             }
         app_id = explanation["app_id"]
         local = any(attempt["role"] == "local" for attempt in explanation["attempts"])
@@ -307,16 +357,14 @@ class ExplainApi(Endpoints, tag="gateway"):
             owner = self._gateway.apps.owner(app_id)
             if durable is not None and durable.age is not None:
                 registered = get_app(durable.state, app_id) is not None
-        return Reply(
-            {
-                "gateway": self._gateway.settings.gateway,
-                "cluster": self._gateway.settings.cluster,
-                **explanation,
-                "registered": registered,
-                "owner": owner,
-                "unrouted": unrouted,
-            }
-        )
+        return {
+            "gateway": self._gateway.settings.gateway,
+            "cluster": self._gateway.settings.cluster,
+            **explanation,
+            "registered": registered,
+            "owner": owner,
+            "unrouted": unrouted,
+        }
 
     async def _unrouted(self, app_id: str) -> list[dict[str, Any]]:
         """Return the hosts that announce the app but get no requests, with the reasons."""
@@ -334,6 +382,24 @@ class ExplainApi(Endpoints, tag="gateway"):
             if number % HOST_BATCH_SIZE == HOST_BATCH_SIZE - 1:
                 await asyncio.sleep(0)
         return unrouted
+
+
+def _without_hosts(result: dict[str, Any], is_own: Callable[[str], bool]) -> dict[str, Any]:
+    """Remove the hosts of other tenants' apps, such as those of a shared model."""
+    attempts = []
+    for attempt in result["attempts"]:
+        # At this point, only the URLs in the app's rules still have an address.
+        hosts = [host for host in attempt["hosts"] if host["address"] or is_own(host["host_id"])]
+        is_complete = len(hosts) == len(attempt["hosts"])
+        total = attempt["hosts_total"] if is_complete else len(hosts)
+        attempts.append({**attempt, "hosts": hosts, "hosts_total": total})
+    result = {**result, "attempts": attempts}
+    result["unrouted"] = [host for host in result["unrouted"] if is_own(host["host_id"])]
+    listed = {None, *(host["host_id"] for attempt in attempts for host in attempt["hosts"])}
+    if result["sticky"] is not None and result["sticky"]["host_id"] not in listed:
+        result["sticky"] = None
+        result["steps"] = [step for step in result["steps"] if step["step"] != "keep"]
+    return result
 
 
 def _client(text: str, call: Call) -> str:

@@ -255,11 +255,14 @@ def _has_no_host(explanation: Mapping[str, Any]) -> bool:
     )
 
 
+def _gateway_name(result: Mapping[str, Any]) -> str:
+    """Name the gateway that sent a result, as far as the token may know it."""
+    name = result["gateway"] or "a gateway"
+    return f"{name} of cluster {result['cluster']}" if result["cluster"] else name
+
+
 def _text(explanation: Mapping[str, Any]) -> Iterator[str]:
-    yield (
-        f"{explanation['gateway']} of cluster {explanation['cluster']}: "
-        f"{_outcome_text(explanation)}"
-    )
+    yield f"{_gateway_name(explanation)}: {_outcome_text(explanation)}"
     for step in explanation["steps"]:
         yield from with_label(f"  {step['step']:<10} ", step["result"])
     if explanation["app_id"] is not None:
@@ -274,7 +277,7 @@ def _text(explanation: Mapping[str, Any]) -> Iterator[str]:
             rows += [
                 (
                     host["host_id"],
-                    host["address"],
+                    host["address"] or "-",
                     str(host["weight"]),
                     str(host["outstanding"]),
                     _host_warning(host),
@@ -324,6 +327,10 @@ def _app_details(explanation: Mapping[str, Any]) -> str:
 def _look_up(gateway: ApiEndpoint, text: str) -> dict[str, Any]:
     """Return what a gateway knows about an ID."""
     api = ApiClient(gateway)
+    if api.is_tenant():
+        found = api.get(f"/api/v3/insights/requests?{urlencode({'id': text})}")["requests"]
+        unknown = dict.fromkeys(("gateway", "cluster", "host", "listed", "itself"))
+        return {**unknown, "requests": found, "problems": []}
     status = api.get("/api/v3/status")
     identity = status["gateway"]
     host = api.request("GET", f"/api/v3/hosts/{segment(text)}")
@@ -357,7 +364,7 @@ def _describe_id(results: Sequence[Mapping[str, Any]], text: str) -> Iterator[st
     requests = [(gateway, request) for gateway in responses for request in gateway["requests"]]
     requests.sort(key=lambda item: item[1]["from_cluster"] is not None)
     for gateway, request in requests:
-        yield from _request(f"{gateway['gateway']} of cluster {gateway['cluster']}", request)
+        yield from _request(_gateway_name(gateway), request)
     for _, request in requests[:1]:
         url = f"{request['hostname']}{request['path']}"
         yield f"See what happens now: smartgw explain {url} --method {request['method']}"
@@ -366,7 +373,7 @@ def _describe_id(results: Sequence[Mapping[str, Any]], text: str) -> Iterator[st
         yield f"cluster {text} is {listed['state']}"
         yield from with_label("  gateways   ", ", ".join(listed["gateways"]))
     for gateway in responses:
-        name = f"{gateway['gateway']} of cluster {gateway['cluster']}"
+        name = _gateway_name(gateway)
         if ready := gateway["itself"]:
             missing = "; ".join(ready["missing"])
             yield f"{name} is {'ready' if ready['ready'] else f'not ready: {missing}'}"

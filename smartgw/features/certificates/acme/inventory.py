@@ -2,11 +2,11 @@
 
 import contextlib
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from smartgw.base.rights import DEFAULT_TENANT
-from smartgw.features.apps.queries import get_app
+from smartgw.features.apps.queries import app_tenant, get_app
 from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.features.certificates.sites import Site, TenantSites
@@ -60,6 +60,13 @@ class CertificateInventory:
         """Return the required certificate with this name, or None if it is not needed."""
         return self.own.get(name) or self.tenants.sites.get(name)
 
+    def owner(self, name: str) -> str | None:
+        """Return the tenant of the app that needs a certificate, or None if there is no app."""
+        site = self.site(name)
+        if site is None or site.app_id is None:
+            return None
+        return app_tenant(self.state(), site.app_id)
+
     def tenant(self, site: Site | None) -> str:
         """Return the tenant that an order is charged to, or `PLATFORM`."""
         app = None if site is None or site.app_id is None else get_app(self.state(), site.app_id)
@@ -75,6 +82,9 @@ class CertificateInventory:
         if entry is None or entry.value is None:
             return None
         record = CertificateRecord.decode(key, entry.value)
+        if record.uploader and self.owner(record.names[0]) not in (None, record.uploader):
+            # The hostname has a new owner, but the former one has the private key.
+            record = replace(record, wanted=True)
         return StoredCertificate(record, written=entry.time, revision=entry.revision)
 
     def get(self, name: str) -> StoredCertificate:

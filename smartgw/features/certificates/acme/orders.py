@@ -239,11 +239,14 @@ class OrderRunner:
         )
         return replace(usage, per_domain=usage.per_domain + pending)
 
-    async def renew(self, name: str) -> bool:
+    async def renew(self, name: str, *, ends_pause: bool = True) -> bool:
         """Request a new certificate now. Return False if no certificate has this name.
 
         If the preflight checks blocked the last order, they are skipped, because some routers block
         connections from inside the network to its public address.
+
+        Args:
+            ends_pause: Whether to end a pause in ordering, which affects other names too.
 
         Raises:
             Conflict: An order is in progress.
@@ -265,7 +268,8 @@ class OrderRunner:
             unseen=stored.record.unseen or stored.record.preflight_failures > 0,
         )
         await self._inventory.write(name, requested)
-        self._resume(self._inventory.tenant(site))
+        if ends_pause:
+            self._resume(self._inventory.tenant(site))
         return True
 
     async def retry(self, name: str) -> None:
@@ -274,9 +278,12 @@ class OrderRunner:
             await self.renew(name)
 
     async def upload(
-        self, name: str, chain: bytes, key: bytes
+        self, name: str, chain: bytes, key: bytes, *, uploader: str = ""
     ) -> tuple[CertificateRecord | None, CertificateRecord]:
-        """Store an operator's certificate for a hostname, which replaces the ordered one.
+        """Store an uploaded certificate for a hostname, which replaces the ordered one.
+
+        Args:
+            uploader: The tenant that uploads it, or empty for the operator.
 
         Returns:
             The previous record, if there was one, and the new record.
@@ -298,6 +305,12 @@ class OrderRunner:
             lately=stored.record.lately,
             by_operator=True,
         )
+        if uploader:
+            # An upload must not reset the tenant's share of the CA's rate limits.
+            previous = stored.record
+            record = replace(
+                record, uploader=uploader, issues=previous.issues, tenant=previous.tenant
+            )
         await self._inventory.write(name, record)
         return stored.record if stored.exists else None, record
 

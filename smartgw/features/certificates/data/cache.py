@@ -9,6 +9,7 @@ import sqlite3
 import time
 from collections import OrderedDict
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -92,7 +93,7 @@ class CertificateCache:
             record = CertificateRecord.decode(key, value)
             if not record.chain:
                 return None
-            return load_certificate(
+            certificate = load_certificate(
                 record.chain.encode(),
                 self._encryptor.open(key, record.key),
                 time.time(),
@@ -100,6 +101,10 @@ class CertificateCache:
                 by_operator=record.by_operator,
                 ignore_validity=True,
             )
+            if record.uploader:
+                # Anyone can create a certificate that also lists other tenants' hostnames.
+                certificate = replace(certificate, names=frozenset(record.names))
+            return certificate
         except DecryptionError as error:
             self.decrypt_error = (
                 f"the private key of {record.names[0]} cannot be decrypted: {error}"

@@ -88,6 +88,8 @@ class CertificateRecord:
         unseen: Whether to order even if the HTTP preflight check fails.
         tenant: The tenant charged for the last order, or empty for the platform. It is stored so
             that deleting a domain does not reset the tenant's usage.
+        uploader: The tenant that uploaded the certificate, or empty. Such a certificate is served
+            only for `names`, whatever else it lists.
     """
 
     names: Annotated[tuple[str, ...], Field(min_length=1)]
@@ -114,6 +116,7 @@ class CertificateRecord:
     wanted: bool = False
     unseen: bool = False
     tenant: Annotated[str, OPTIONAL] = ""
+    uploader: Annotated[str, OPTIONAL] = ""
 
     @property
     def issued(self) -> IssuedCertificate | None:

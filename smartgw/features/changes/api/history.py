@@ -10,6 +10,7 @@ from smartgw.control.api import models
 from smartgw.control.api.operations import (
     Call,
     Endpoints,
+    OperationScope,
     Reply,
     ResponseSpec,
     endpoint,
@@ -30,6 +31,11 @@ class ChangesQuery(models.Model):
     match: str = Field(
         default="", max_length=300, description="Return only changes that contain this text."
     )
+    app: str | None = Field(
+        default=None,
+        max_length=256,
+        description="Return only changes to this app or its rules, domains, keys and certificates.",
+    )
     limit: models.PageSize = models.DEFAULT_PAGE
 
 
@@ -41,8 +47,9 @@ class ChangeSummary(models.Model):
     action: str = Field(examples=["app.replace"])
     subject: str = Field(examples=["shop"], description="The IDs of the changed resources.")
     author: str = Field(examples=["deploy"])
-    gateway: str = Field(
-        examples=["eu-1/gw-1"], description="The gateway that handled the request."
+    gateway: str | None = Field(
+        examples=["eu-1/gw-1"],
+        description="The gateway that handled the request. Null for tenants.",
     )
     generation: int | None = Field(
         examples=[42], description="The resulting generation, or null if no record was written."
@@ -85,13 +92,16 @@ class ChangesApi(Endpoints, tag="gateway"):
         "GET",
         "/api/v3/changes",
         ResponseSpec(200, "The changes, newest first.", ChangeList),
+        about=OperationScope.TENANTS,
     )
     async def list_changes(self, call: Call, query: ChangesQuery) -> Reply:
         """List recent changes.
 
         Covers the last 1,000 changes across all gateways. Changes made before this gateway started
-        are read from the NATS bucket's history.
+        are read from the NATS bucket's history. A tenant sees the changes that concern only its own
+        resources, with `operator` as the author of those that the platform made.
         """
+        call.require_right()
         durable = self._gateway.store
         if self._history_task is None and durable is not None and durable.age == 0:
             self._history_task = asyncio.create_task(
@@ -99,15 +109,21 @@ class ChangesApi(Endpoints, tag="gateway"):
             )
         if self._history_task is not None and not self._history_task.done():
             await asyncio.wait((self._history_task,), timeout=_HISTORY_LOAD_TIMEOUT)
-        changes, total = self._gateway.changes.find(query.match, query.limit)
-        return Reply({"changes": [*map(_change_summary, changes)], "found": total})
+        changes, total = self._gateway.changes.find(
+            query.match, query.limit, rights=call.service.rights, app_id=query.app
+        )
+        summaries = [_change_summary(call, change) for change in changes]
+        return Reply({"changes": summaries, "found": total})
 
     async def _load_history(self, durable: StateStore) -> None:
         with contextlib.suppress(StateUnavailable):
             self._gateway.changes.backfill(await last_changes(durable))
 
     @endpoint(
-        "GET", "/api/v3/changes/{request_id}", ResponseSpec(200, "The changes.", ChangeDetailList)
+        "GET",
+        "/api/v3/changes/{request_id}",
+        ResponseSpec(200, "The changes.", ChangeDetailList),
+        about=OperationScope.TENANTS,
     )
     async def read_change(self, call: Call) -> Reply:
         """Get the changes made by a request.
@@ -115,14 +131,15 @@ class ChangesApi(Endpoints, tag="gateway"):
         Returns the values before and after each change. Only recent changes are held in memory; the
         audit log is the permanent record.
         """
+        call.require_right()
         request_id = call.path["request_id"]
-        changes = self._gateway.changes.for_request(request_id)
+        changes = self._gateway.changes.for_request(request_id, rights=call.service.rights)
         if not changes:
             message = f"no recent change has the request ID {request_id}; see the audit log"
             raise ApiError(404, "unknown_change", message, parameter="request_id")
         full = [
             {
-                **_change_summary(change),
+                **_change_summary(call, change),
                 "before": change.before,
                 "after": change.after,
                 "truncated": change.cut,
@@ -132,14 +149,14 @@ class ChangesApi(Endpoints, tag="gateway"):
         return Reply({"changes": full})
 
 
-def _change_summary(change: ReportedChange) -> dict[str, Any]:
+def _change_summary(call: Call, change: ReportedChange) -> dict[str, Any]:
     return {
         "request_id": change.request_id,
         "time": rfc3339(change.time),
         "action": change.action,
         "subject": change.subject,
         "author": change.author,
-        "gateway": f"{change.cluster}/{change.gateway}",
+        "gateway": f"{change.cluster}/{change.gateway}" if call.can_access(None) else None,
         "generation": change.generation,
         "note": change.note,
     }

@@ -352,7 +352,7 @@ async def test_a_name_gets_a_certificate_when_its_file_no_longer_covers_it(
     gateway = await fleet.start(hostnames=[])
     gateway.files = [load_certificate(*issue(name, age=0.5), time.time())]
     gateway.serve_hostnames(name)
-    await until(lambda: gateway.service.view._describe(name)["reason"] == "covered")
+    await until(lambda: gateway.service.view.describe(name)["reason"] == "covered")
     assert not gateway.record(name).chain
     assert not gateway.problems(name)
 

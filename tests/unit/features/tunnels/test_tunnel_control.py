@@ -95,6 +95,7 @@ class Gateway:
         app_id: str = "shop",
         capacity: int = 1_000,
         check_in: bool = False,
+        nats_user: str | None = None,
     ) -> AdmittedTunnel | bytes | HandshakeReason:
         """Evaluate a handshake from the host with the given key."""
         identity = identity_of(key)
@@ -103,7 +104,7 @@ class Gateway:
         )
         announcement = Message(MessageKind.ANNOUNCE, host_id, 1, 1, 0, description)
         data = encode_handshake(announcement, GREETING, identity, token)
-        handshake = read_handshake(data, len(data))
+        handshake = replace(read_handshake(data, len(data)), nats_user=nats_user)
         nonce = HandshakeNonce(GREETING.nonce, time.monotonic())
         answer = await (self.tunnels.check_in if check_in else self.tunnels.authorize)(
             HandshakeRequest(
@@ -127,6 +128,25 @@ async def test_first_use_does_not_apply_to_check_ins(tmp_path: Path) -> None:
     gateway = Gateway(tmp_path, "first-use")
     assert isinstance(await gateway.open(), AdmittedTunnel)
     assert await gateway.open(check_in=True) is HandshakeReason.NOT_ENROLLED
+    await gateway.tunnels.stop()
+
+
+@pytest.mark.parametrize(("token_id", "allowed"), [("join-1", True), ("app-4f1c9a0b2d3e", False)])
+async def test_an_apps_join_token_gives_no_access_to_nats(
+    tmp_path: Path, token_id: str, allowed: bool
+) -> None:
+    """16.16: on NATS, a tenant's host could announce any address for the gateways to dial."""
+    gateway = Gateway(tmp_path, "required")
+    access = gateway.tunnels.access = Mock(gateway_urls=lambda _: ())
+    access.issue_credentials.return_value = None
+    token = EnrollmentToken(token_id, digest_of("s"), ("shop",), 1, 1 << 34, cluster=CLUSTER)
+    await gateway.store.write(token.enroll(HOST, identity_of(HOST).public_key))
+    enrollments = gateway.tunnels.apply_state(gateway.store.state)
+    gateway.state.pool.enroll(enrollments, time.monotonic(), time.time())
+    for presented in (None, f"{token_id}.s"):
+        answer = await gateway.open(token=presented, check_in=True, nats_user="user")
+        assert (answer is not HandshakeReason.NO_CREDENTIALS) == allowed
+    assert access.issue_credentials.called == allowed
     await gateway.tunnels.stop()
 
 

@@ -1,0 +1,50 @@
+"""Selects and rewords the problems that a tenant may see (contract 16.16)."""
+
+import shlex
+from collections.abc import Callable, Iterable, Mapping
+
+from smartgw.base.telemetry.problem import ProblemType, SubjectKind, TenantText
+from smartgw.control.health.heartbeat import ReportedProblem, SharedProblem
+
+
+def tenant_problems(
+    problems: Iterable[SharedProblem],
+    types: Mapping[str, ProblemType],
+    is_own_app: Callable[[str], bool],
+) -> list[SharedProblem]:
+    """Return one problem for each affected app of a tenant, in the order of `problems`.
+
+    Problem types without a `tenant_text` are omitted, including those of newer gateways.
+    """
+    found: dict[tuple[str, str, str], SharedProblem] = {}
+    for shared in problems:
+        problem = shared.problem
+        text = types[problem.id].tenant_text if problem.id in types else None
+        if text is None:
+            continue
+        apps = (problem.name,) if problem.kind == SubjectKind.APP else problem.tenant_apps
+        for app_id in filter(is_own_app, apps):
+            own = _reword(problem, text, app_id)
+            found.setdefault((own.id, own.kind, own.name), SharedProblem(own, gateways=()))
+    return list(found.values())
+
+
+def _reword(problem: ReportedProblem, text: TenantText, app_id: str) -> ReportedProblem:
+    is_own_subject = problem.kind in (SubjectKind.APP, SubjectKind.DOMAIN)
+    facts = {"app": app_id, "quoted": shlex.quote(app_id)}
+
+    def choose(replacement: str | None, original: str) -> str:
+        return original if replacement is None else replacement.format_map(facts)
+
+    return problem.model_copy(
+        update={
+            "id": text.id or problem.id,
+            "kind": problem.kind if is_own_subject else SubjectKind.APP.value,
+            "name": problem.name if is_own_subject else app_id,
+            "message": choose(text.message, problem.message),
+            "effect": choose(text.effect, problem.effect),
+            "next": choose(text.next, problem.next),
+            "requests": problem.requests if is_own_subject else 0,
+            "tenant_apps": (),
+        }
+    )
