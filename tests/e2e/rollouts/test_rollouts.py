@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from smartgw.features.rollouts.data.traffic import has_new_rules
-from tests.support.browser import Chromium
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
 from tests.support.programs import run
 from tests.support.rollout_gateways import (
@@ -355,39 +354,6 @@ def test_an_untried_wave_is_not_promoted(pair: Pair, app: str, tmp_path: Path) -
         assert run("rollouts", "promote", newest()["id"], *endpoint)[0] == 0
     assert apply_future.result()[0] == 0
     assert served_markers(pair, app) == [{"404"}, {"404"}]
-
-
-async def test_dashboard_promotes_and_aborts(pair: Pair, app: str, chromium: Chromium) -> None:
-    """16.1: the dashboard shows rollout progress and offers the same actions as the CLI."""
-    rollout = RolloutDriver(
-        pair[0],
-        {"waves": [{"gateways": 1}, *HALF_OF_CALLERS["waves"]]},
-        rules={app: UNMATCHED_RULES},
-    )
-    link = run("dashboard", "--write", "--endpoint", f"127.0.0.1:{pair[0].internal_port}")[
-        1
-    ].strip()
-    async with chromium.page("about:blank") as page:
-
-        async def click(text: str) -> None:
-            controls_script = "[...document.querySelectorAll('main a, main button')]"
-            target_script = f"{controls_script}.find(one => one.innerText == {text!r})"
-            await page.wait_for(f"!!{target_script}")
-            await page.evaluate(f"{target_script}.click()")
-
-        await page.command("Page.navigate", url=link)
-        await click(rollout.id)
-        for action, expected_text in (
-            ("Start", "paused"),
-            ("Promote", "50 %"),
-            ("Abort", "rolled back"),
-        ):
-            await click(f"{action} {rollout.id}")
-            await page.evaluate("document.getElementById('do').click()")
-            await page.wait_for(
-                f"document.querySelector('main').innerText.includes({expected_text!r})"
-            )
-    assert served_markers(pair, app) == [{"old"}, {"old"}]
 
 
 def test_rollout_of_a_thousand_records(pair: Pair) -> None:

@@ -70,7 +70,16 @@ export function queryString(query) {
  *   `token` replaces the stored token.
  * @returns {Promise<any>}
  */
-export async function request(url, { method = "GET", headers = {}, body, token } = {}) {
+export async function request(url, options) {
+  return (await exchange(url, options)).body;
+}
+
+/**
+ * @param {string} url
+ * @param {Parameters<typeof request>[1]} [options]
+ * @returns {Promise<{body: any, headers: Headers}>}
+ */
+async function exchange(url, { method = "GET", headers = {}, body, token } = {}) {
   // Without a token, an authenticating proxy may add one.
   const bearer = token ?? storedToken.get();
   let response;
@@ -88,7 +97,7 @@ export async function request(url, { method = "GET", headers = {}, body, token }
     throw new ApiError(0, { reason: "no_response", message: "The gateway is not responding." });
   }
   syncClock(response.headers.get("Date"));
-  if (response.ok) return text ? JSON.parse(text) : null;
+  if (response.ok) return { body: text ? JSON.parse(text) : null, headers: response.headers };
   if (response.status === 401 && token === undefined && bearer === storedToken.get()) {
     apiEvents.dispatchEvent(new Event("unauthorized"));
   }
@@ -135,6 +144,21 @@ export function get(resource, query = {}) {
 export async function getOrNull(resource, query) {
   try {
     return await get(resource, query);
+  } catch (error) {
+    if (error instanceof ApiError && error.status === 404) return null;
+    throw error;
+  }
+}
+
+/**
+ * Reads a document whose ETag is only in the header. Returns null if it does not exist.
+ * @param {string} resource
+ */
+export async function getVersioned(resource) {
+  try {
+    const { body, headers } = await exchange(BASE + resource);
+    // A proxy that compresses the response may mark the ETag as weak.
+    return { body, etag: headers.get("ETag")?.replace(/^W\/|"/g, "") };
   } catch (error) {
     if (error instanceof ApiError && error.status === 404) return null;
     throw error;

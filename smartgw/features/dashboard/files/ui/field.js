@@ -14,6 +14,7 @@ import { html, nothing } from "../core/lit.js";
  * @property {boolean} [required]
  * @property {number} [min]
  * @property {number} [max]
+ * @property {number} [step]
  * @property {number} [rows]
  * @property {(value: any) => void} [onInput]
  */
@@ -86,7 +87,8 @@ function control(id, { name, type = "text", value, options, placeholder, require
   }
   return html`<input class="form-control" id=${id} name=${name} type=${type}
     aria-describedby=${notes} autocomplete="off" autocapitalize="off" spellcheck="false"
-    min=${rest.min ?? nothing} max=${rest.max ?? nothing} placeholder=${placeholder ?? nothing}
+    min=${rest.min ?? nothing} max=${rest.max ?? nothing} step=${rest.step ?? nothing}
+    placeholder=${placeholder ?? nothing}
     ?required=${required} .value=${value ?? ""}>`;
 }
 

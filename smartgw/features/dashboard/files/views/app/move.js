@@ -1,0 +1,170 @@
+// The card that moves an app to another owner cluster.
+import { path, send } from "../../core/api.js";
+import {
+  badge,
+  button,
+  card,
+  command,
+  details,
+  dialog,
+  field,
+  html,
+  nothing,
+  notice,
+  toast,
+} from "../../ui/index.js";
+
+/** Each request waits up to three seconds for the gateways. */
+const MAX_REQUESTS = 5;
+const ANY_CLUSTER = "any";
+
+/** @type {Record<string, string>} */
+const OBSTACLES = {
+  pending: "has not applied the change yet",
+  draining: "still has writes in flight",
+  silent: "is not reporting",
+  rejected: "rejected the change",
+  starting: "has just started and is still discovering the other gateways",
+};
+
+/** @param {string | null} cluster */
+function clusterName(cluster) {
+  return cluster === ANY_CLUSTER ? "any cluster" : (cluster ?? "this cluster");
+}
+
+/**
+ * @param {any} app
+ * @param {string | null} owner The effective owner.
+ * @param {string[]} clusters The clusters that can own apps.
+ */
+export function ownerCard(app, owner, clusters) {
+  const targets = [...clusters, ANY_CLUSTER].filter((cluster) => cluster !== owner);
+  const canMove = clusters.length > 1 && !app.moving_to;
+  const actions = canMove
+    ? button({ label: "Move app", right: "write", onClick: () => startMove(app, targets) })
+    : nothing;
+  const help =
+    clusters.length > 1
+      ? "The owner serves the app, and the other clusters forward its requests there. The new owner needs a healthy host before you move the app."
+      : "With a second cluster, you can move the app between clusters here.";
+  return card(
+    { title: "Owner cluster", actions },
+    html`<div class="stack">
+      <p class="text-body-secondary mb-0">${help}</p>
+      ${details([["Owner", html`${clusterName(owner)} ${badge("neutral", app.owner ? "Pinned" : "Automatic")}`]])}
+      ${app.moving_to ? unfinishedMove(app) : nothing}
+    </div>`,
+  );
+}
+
+/** @param {any} app */
+function unfinishedMove(app) {
+  const text = `Moving to ${clusterName(app.moving_to)}. Writes are paused until you finish or abort the move.`;
+  return html`${notice("warning", text)}
+    <div class="d-flex flex-wrap gap-2">
+      ${button({ label: "Finish move", kind: "primary", right: "write", onClick: () => finishMove(app) })}
+      ${button({ label: "Abort move", right: "write", onClick: () => abortMove(app) })}
+    </div>`;
+}
+
+/**
+ * @param {any} app
+ * @param {string[]} targets
+ */
+function startMove(app, targets) {
+  const options = targets.map((value) => ({ value, label: clusterName(value) }));
+  const mover = new Mover(app);
+  dialog({
+    title: `Move ${app.app_id}`,
+    submitLabel: "Move app",
+    body: html`
+      <p>Writes get 503 until every gateway has finished its writes in flight, usually for under a second. Reads continue.</p>
+      ${field({ name: "to", label: "New owner", options })}
+      ${field({
+        name: "hold",
+        label: "Hold before changing the owner",
+        type: "checkbox",
+        help: "Keeps writes paused, so that you can promote a database before you finish the move.",
+      })}
+    `,
+    command: ({ to, hold }) =>
+      command("apps", "move", app.app_id, "--to", to, ...(hold ? ["--hold"] : [])),
+    onSubmit: ({ to, hold }) => mover.run({ to, hold }),
+  });
+}
+
+/** @param {any} app */
+function finishMove(app) {
+  const to = app.moving_to;
+  const mover = new Mover(app);
+  dialog({
+    title: `Finish moving ${app.app_id}`,
+    submitLabel: "Finish move",
+    body: html`
+      <p>The owner changes to ${clusterName(to)}, and writes resume there.</p>
+      ${field({
+        name: "force",
+        label: "Continue without gateways that do not confirm",
+        type: "checkbox",
+        help: "Such a gateway may still send writes to the old owner, where they can be lost. Select this only if you are sure that it is stopped.",
+      })}
+    `,
+    command: ({ force }) =>
+      command("apps", "move", app.app_id, "--to", to, ...(force ? ["--force"] : [])),
+    onSubmit: ({ force }) => mover.run({ to, force }),
+  });
+}
+
+/** @param {any} app */
+function abortMove({ app_id: id }) {
+  dialog({
+    title: `Abort moving ${id}`,
+    body: html`<p>Writes resume at the current owner. If you have already promoted a database in the new cluster, finish the move instead.</p>`,
+    submitLabel: "Abort move",
+    danger: true,
+    success: "Aborted the move. Writes have resumed.",
+    command: () => command("apps", "move", id, "--abort"),
+    async onSubmit() {
+      await send("DELETE", path`apps/${id}/move`);
+    },
+  });
+}
+
+/** Sends the requests of a move. The ownership epoch makes them fail if someone else interferes. */
+class Mover {
+  /** @param {any} app */
+  constructor(app) {
+    this.appId = app.app_id;
+    this.epoch = app.owner_epoch;
+  }
+
+  /**
+   * Repeats the request until the move is held or complete, and throws if gateways keep it waiting.
+   * @param {{to: string, hold?: boolean, force?: boolean}} options
+   */
+  async run(options) {
+    let move = await this.step(options);
+    for (let sent = 1; move.phase === "pausing" && sent < MAX_REQUESTS; sent += 1) {
+      move = await this.step(options);
+    }
+    if (move.phase === "pausing") throw new Error(waitingMessage(move.unconfirmed));
+    if (move.phase === "held") toast(`Writes to ${this.appId} are paused.`);
+    else toast(`${this.appId} is now owned by ${clusterName(move.owner)}.`);
+  }
+
+  /** @param {object} options */
+  async step(options) {
+    const body = { ...options, owner_epoch: this.epoch };
+    const move = await send("POST", path`apps/${this.appId}/move`, { body });
+    this.epoch = move.owner_epoch;
+    return move;
+  }
+}
+
+/** @param {{gateway: string, reason: string}[]} gateways */
+function waitingMessage(gateways) {
+  const reasons = gateways.map(
+    ({ gateway, reason }) => `${gateway} ${OBSTACLES[reason] ?? reason}`,
+  );
+  return `Writes are paused, but the move is not finished: ${reasons.join("; ")}. Try again, or close this dialog to abort the move.`;
+}

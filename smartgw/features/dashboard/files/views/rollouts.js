@@ -1,0 +1,273 @@
+// The list of staged rollouts, and the page of one rollout.
+import { get, path, send } from "../core/api.js";
+import { count, percent } from "../core/format.js";
+import { href } from "../core/router.js";
+import {
+  badge,
+  button,
+  card,
+  command,
+  details,
+  dialog,
+  emptyState,
+  html,
+  nothing,
+  notice,
+  page,
+  paginate,
+  stat,
+  stats,
+  steps,
+  table,
+  time,
+} from "../ui/index.js";
+import { confirmRollback } from "./shared/rollback.js";
+
+/** @typedef {"ok" | "warning" | "critical" | "info" | "neutral"} Tone */
+
+/** @type {Record<string, [Tone, string]>} */
+const STATES = {
+  waiting: ["neutral", "Not started"],
+  running: ["info", "Running"],
+  paused: ["info", "Paused"],
+  stopped: ["critical", "Stopped"],
+  complete: ["ok", "Complete"],
+  rolling_back: ["warning", "Rolling back"],
+  rolled_back: ["warning", "Rolled back"],
+};
+
+/** @type {Record<string, [Tone, string]>} */
+const GATEWAY_STATES = {
+  not_started: ["neutral", "Not started"],
+  pending: ["info", "Pending"],
+  acked: ["ok", "Confirmed"],
+  refused: ["critical", "Rejected"],
+  silent: ["critical", "Not reporting"],
+};
+
+/** @type {Record<string, {label: string, effect: string}>} */
+const ACTIONS = {
+  approve: { label: "Approve", effect: "Your approval is recorded with the change." },
+  start: { label: "Start", effect: "The gateways and callers of the first wave get the change." },
+  promote: {
+    label: "Promote",
+    effect: "The gateways and callers of the next wave get the change.",
+  },
+  retry: { label: "Retry", effect: "The change is sent again to the gateways that failed." },
+  abort: {
+    label: "Abort",
+    effect: "All gateways return to the previous configuration, and the change is discarded.",
+  },
+};
+
+/** @type {import("../core/router.js").View} */
+export default {
+  title: ({ params }) => (params.id ? `Rollout ${params.id}` : "Rollouts"),
+  interval: 2000,
+  load: ({ params }) => get(params.id ? path`rollouts/${params.id}` : "rollouts"),
+  render: (data, route) =>
+    route.params.id ? rolloutPage(data, route) : listPage(data.rollouts, route),
+};
+
+/**
+ * @param {Record<string, [Tone, string]>} states
+ * @param {string} state
+ */
+function stateBadge(states, state) {
+  const [tone, label] = states[state] ?? ["neutral", state];
+  return badge(tone, label);
+}
+
+/**
+ * @param {any[]} rollouts
+ * @param {import("../core/router.js").Route} route
+ */
+function listPage(rollouts, route) {
+  const text = (/** @type {any} */ row) => [row.id, row.author, row.note, ...row.records].join(" ");
+  const empty = emptyState({
+    icon: "rocket-takeoff",
+    title: "No rollouts yet",
+    text: "A rollout tries a change on a few callers first, and rolls it back if requests fail. To start one, edit an app's rules and choose a rollout when you apply them.",
+    action: button({ label: "Choose an app", href: href("apps") }),
+  });
+  return page(
+    { title: "Rollouts", subtitle: "Changes that reach gateways and callers in waves." },
+    table({
+      label: "Rollouts",
+      ...paginate(rollouts, route, { text }),
+      key: (row) => row.id,
+      search: "Search rollouts",
+      empty,
+      columns: [
+        {
+          title: "Rollout",
+          cell: (row) => html`<a href=${href("rollouts", row.id)}>${row.id}</a>`,
+        },
+        { title: "State", cell: (row) => stateBadge(STATES, row.state) },
+        { title: "Wave", cell: (row) => `${row.wave} of ${row.waves}` },
+        { title: "Changes", cell: recordList },
+        {
+          title: "Author",
+          cell: (row) => html`${row.author}<div class="text-body-secondary">${row.note}</div>`,
+        },
+        { title: "Created", cell: (row) => time(row.created_at) },
+      ],
+    }),
+  );
+}
+
+/** @param {any} rollout */
+function recordList({ records, record_count: total }) {
+  const shown = records.slice(0, 5);
+  const more = total - shown.length;
+  return html`${shown.map(recordLink)}${more > 0 ? html`<div>and ${count(more)} more</div>` : nothing}`;
+}
+
+/** @param {string} record */
+function recordLink(record) {
+  const [kind, app] = record.split("/");
+  if (kind !== "rules") return html`<div>${record}</div>`;
+  return html`<div><a href=${href("apps", app, "rules")}>${record}</a></div>`;
+}
+
+/**
+ * @param {any} rollout
+ * @param {import("../core/router.js").Route} route
+ */
+function rolloutPage(rollout, route) {
+  return page(
+    { title: `Rollout ${rollout.id}`, subtitle: rollout.note, actions: actionButtons(rollout) },
+    html`
+      ${rollout.reason ? notice(rollout.state === "paused" ? "info" : "warning", `Reason: ${rollout.reason}`) : nothing}
+      ${rollout.traffic ? stats([variantStat("New", rollout.traffic.new), variantStat("Previous", rollout.traffic.old)]) : nothing}
+      <div class="row g-3">
+        <div class="col-lg-6">${card({ title: "Summary" }, summary(rollout))}</div>
+        <div class="col-lg-6">${card({ title: "Progress" }, progress(rollout))}</div>
+      </div>
+      ${rollout.gateways.length ? card({ title: "Gateways", flush: true }, gatewayTable(rollout, route)) : nothing}
+    `,
+  );
+}
+
+/**
+ * @param {string} name
+ * @param {{requests: number, errors: number}} traffic
+ */
+function variantStat(name, { requests, errors }) {
+  return stat({
+    label: `${name} configuration`,
+    value: requests ? `${percent(errors / requests)} errors` : "No requests",
+    hint: `${count(errors)} of ${count(requests)} requests failed in this wave`,
+  });
+}
+
+/** @param {any} rollout */
+function summary(rollout) {
+  const { strategy, approvals, promote_after: delay } = rollout.strategy;
+  const approvers = rollout.approved_by.length ? ` (${rollout.approved_by.join(", ")})` : "";
+  return details([
+    ["State", stateBadge(STATES, rollout.state)],
+    ["Changes", recordList(rollout)],
+    ["Strategy", strategy ?? "custom waves"],
+    ["Promotion", delay === null ? "Manual" : `Automatic after ${count(delay)} s`],
+    [
+      "Approvals",
+      approvals ? `${rollout.approved_by.length} of ${approvals}${approvers}` : "Not required",
+    ],
+    ["Created", html`${time(rollout.created_at)} by ${rollout.author}`],
+  ]);
+}
+
+/** @param {any} rollout */
+function progress(rollout) {
+  const numbers = Array.from({ length: rollout.waves }, (_, index) => index + 1);
+  return steps(
+    numbers.map((number) => {
+      const title = number === rollout.waves ? `Wave ${number}: all traffic` : `Wave ${number}`;
+      return { title, ...waveStatus(rollout, number) };
+    }),
+  );
+}
+
+/**
+ * @param {any} rollout
+ * @param {number} number
+ * @returns {{state: "done" | "current" | "failed" | "pending", body?: string}}
+ */
+function waveStatus({ state, wave }, number) {
+  if (number > wave) return { state: "pending" };
+  if (number < wave || state === "complete") return { state: "done" };
+  if (state === "running")
+    return { state: "current", body: "Waiting for the gateways to confirm." };
+  if (state === "paused")
+    return {
+      state: "current",
+      body: "Serving traffic. Compare the errors, then promote or abort.",
+    };
+  if (state === "stopped") return { state: "failed", body: "Fix the cause and retry, or abort." };
+  return {
+    state: "failed",
+    body: "The gateways were told to return to the previous configuration.",
+  };
+}
+
+/**
+ * @param {any} rollout
+ * @param {import("../core/router.js").Route} route
+ */
+function gatewayTable({ gateways }, route) {
+  return table({
+    label: "Gateways",
+    ...paginate(gateways, route, { text: (row) => row.gateway }),
+    key: (row) => row.gateway,
+    columns: [
+      { title: "Gateway", cell: (row) => row.gateway },
+      {
+        title: "Status",
+        cell: (row) => html`${stateBadge(GATEWAY_STATES, row.status)} ${row.error}`,
+      },
+      { title: "First wave", numeric: true, cell: (row) => row.wave },
+      { title: "Callers with the change", numeric: true, cell: (row) => `${row.callers}%` },
+    ],
+  });
+}
+
+/** @param {any} rollout */
+function actionButtons(rollout) {
+  if (rollout.state === "complete") {
+    return button({
+      label: "Roll back",
+      right: "write",
+      onClick: () => confirmRollback(rollout.generation),
+    });
+  }
+  return rollout.actions.map((/** @type {string} */ action) =>
+    button({
+      label: ACTIONS[action].label,
+      kind: action === "abort" ? undefined : "primary",
+      right: action === "approve" ? "approve" : "rollout",
+      onClick: () => confirmAction(rollout, action),
+    }),
+  );
+}
+
+/**
+ * @param {any} rollout
+ * @param {string} action
+ */
+function confirmAction({ id, wave }, action) {
+  const { label, effect } = ACTIONS[action];
+  dialog({
+    title: `${label} rollout ${id}`,
+    body: html`<p>${effect}</p>`,
+    submitLabel: label,
+    danger: action === "abort",
+    command: () => command("rollouts", action, id),
+    async onSubmit() {
+      // Sending the displayed wave makes two simultaneous promotions advance by only one wave.
+      await send("POST", path`rollouts/${id}/${action}`, {
+        query: action === "promote" ? { wave } : {},
+      });
+    },
+  });
+}

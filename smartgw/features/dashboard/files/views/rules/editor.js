@@ -1,0 +1,203 @@
+// The card that shows and edits an app's rules document.
+import { ApiError } from "../../core/api.js";
+import { redraw, refresh } from "../../core/router.js";
+import { diff } from "../../ui/diff.js";
+import { formatJson } from "../../ui/diff-lines.js";
+import { button, card, html, live, nothing, notice, toast } from "../../ui/index.js";
+import { escapePointer, lineOf, parseSource, SourceSyntaxError } from "./json-source.js";
+import { previewRules, reviewRules } from "./review.js";
+
+/** @typedef {import("./review.js").RulesEdit} StoredRules */
+/** @typedef {{message: string, line: number | null}} SourceError */
+/** @typedef {{base: StoredRules, text: string, errors: SourceError[]}} Draft */
+
+const EDITOR_ID = "rules-editor";
+const MIN_ROWS = 14;
+const MAX_ROWS = 32;
+/** The first draft for an app without rules. It behaves like no rules at all. */
+const STARTER_RULES = { routes: [{ name: "all", to: "hosts" }] };
+
+/**
+ * Unsaved edits by app. They survive polling and visits to other views.
+ * @type {Map<string, Draft>}
+ */
+const drafts = new Map();
+
+addEventListener("beforeunload", (event) => {
+  const isEdited = (/** @type {Draft} */ draft) => draft.text !== initialText(draft.base);
+  if ([...drafts.values()].some(isEdited)) event.preventDefault();
+});
+
+/** @param {StoredRules} stored */
+export function rulesDocumentCard(stored) {
+  const draft = drafts.get(stored.app);
+  if (draft) return card({ title: "Edit rules" }, editor(draft, stored));
+  const actions = button({
+    label: "Edit rules",
+    icon: "pencil",
+    right: "write",
+    onClick: () => startEditing(stored),
+  });
+  return card({ title: "Rules document", actions }, viewer(stored));
+}
+
+/** @param {StoredRules} stored */
+function viewer({ rules, etag }) {
+  if (etag === null) {
+    return html`<p class="text-body-secondary mb-0">
+      This app has no rules. Rules can route requests by path, header or cookie, and add plugins such
+      as authentication and rate limits.
+    </p>`;
+  }
+  return html`<pre class="rules-source" tabindex="0" role="group" aria-label="Rules document">${formatJson(rules)}</pre>`;
+}
+
+/**
+ * @param {Draft} draft
+ * @param {StoredRules} stored
+ */
+function editor(draft, stored) {
+  const isOutdated = draft.base.etag !== stored.etag;
+  const rows = Math.min(MAX_ROWS, Math.max(MIN_ROWS, draft.text.split("\n").length + 1));
+  function onInput(/** @type {Event} */ event) {
+    draft.text = /** @type {HTMLTextAreaElement} */ (event.target).value;
+  }
+  return html`<div class="stack">
+    ${isOutdated ? conflictNotice(draft, stored) : nothing}
+    <div>
+      <label class="form-label" for=${EDITOR_ID}>Rules (JSON)</label>
+      <textarea
+        id=${EDITOR_ID}
+        class="form-control rules-source"
+        rows=${rows}
+        wrap="off"
+        spellcheck="false"
+        autocapitalize="off"
+        aria-describedby="rules-help"
+        aria-invalid=${draft.errors.length > 0}
+        .value=${live(draft.text)}
+        @input=${onInput}
+      ></textarea>
+      <div id="rules-help" class="form-text">
+        The fields are <code>routes</code>, <code>upstreams</code>, <code>plugins</code> and
+        <code>literal_paths</code>. Nothing changes until you have reviewed the diff.
+      </div>
+    </div>
+    <div role="alert">${draft.errors.length ? errorList(draft.errors) : nothing}</div>
+    <div class="d-flex gap-2">
+      ${button({ label: "Review changes", kind: "primary", disabled: isOutdated, onClick: () => review(draft) })}
+      ${button({ label: "Discard", onClick: () => discard(stored.app) })}
+    </div>
+  </div>`;
+}
+
+/**
+ * @param {Draft} draft
+ * @param {StoredRules} stored
+ */
+function conflictNotice(draft, stored) {
+  function keepDraft() {
+    draft.base = stored;
+    redraw();
+  }
+  return html`
+    ${notice(
+      "warning",
+      "Someone else changed these rules while you were editing. Copy what you want to keep into your draft, because your draft will replace their version.",
+    )}
+    ${diff(draft.base.rules, stored.rules, "Their changes")}
+    <div class="d-flex flex-wrap gap-2">
+      ${button({ label: "Continue with my draft", onClick: keepDraft })}
+      ${button({ label: "Start over from their version", onClick: () => startEditing(stored) })}
+    </div>
+  `;
+}
+
+/** @param {SourceError[]} errors */
+function errorList(errors) {
+  const items = errors.map(
+    ({ line, message }) => html`<li>${line ? lineLink(line) : nothing} ${message}</li>`,
+  );
+  return notice("critical", html`<ul class="rules-errors">${items}</ul>`);
+}
+
+/** @param {number} line */
+function lineLink(line) {
+  return html`<button type="button" class="rules-line" @click=${() => selectLine(line)}>Line ${line}</button>`;
+}
+
+/** @param {number} line */
+function selectLine(line) {
+  const textarea = /** @type {HTMLTextAreaElement} */ (document.getElementById(EDITOR_ID));
+  const lines = textarea.value.split("\n");
+  const start = lines.slice(0, line - 1).reduce((length, text) => length + text.length + 1, 0);
+  textarea.focus();
+  textarea.setSelectionRange(start, start + (lines[line - 1] ?? "").length);
+  textarea.scrollTop =
+    (textarea.scrollHeight * (line - 1)) / lines.length - textarea.clientHeight / 2;
+}
+
+/** @param {StoredRules} stored */
+function initialText({ rules, etag }) {
+  return formatJson(etag === null ? STARTER_RULES : rules);
+}
+
+/** @param {StoredRules} stored */
+function startEditing(stored) {
+  drafts.set(stored.app, { base: stored, text: initialText(stored), errors: [] });
+  redraw();
+  requestAnimationFrame(() => document.getElementById(EDITOR_ID)?.focus());
+}
+
+/** @param {string} app */
+function discard(app) {
+  drafts.delete(app);
+  redraw();
+}
+
+/**
+ * Validates a draft, and opens the review dialog if the draft is valid.
+ * @param {Draft} draft
+ */
+async function review(draft) {
+  const { app, etag } = draft.base;
+  const { text } = draft;
+  draft.errors = [];
+  try {
+    const edit = { app, etag, rules: parseSource(text).value };
+    const preview = await previewRules(edit);
+    if (preview.changed.length === 0) toast("Your draft is the same as the current rules.");
+    else reviewRules(edit, preview, () => drafts.delete(app));
+  } catch (error) {
+    // After a 412, the new rules arrive with the refresh, which shows the conflict.
+    if (error instanceof ApiError && error.status === 412) refresh();
+    else draft.errors = sourceErrors(error, app, text);
+  }
+  redraw();
+}
+
+/**
+ * Locates syntax errors and the gateway's validation errors in the text.
+ * @param {unknown} error
+ * @param {string} app
+ * @param {string} text
+ * @returns {SourceError[]}
+ */
+function sourceErrors(error, app, text) {
+  if (error instanceof SourceSyntaxError) return [{ message: error.message, line: error.line }];
+  if (!(error instanceof ApiError)) throw error;
+  const prefix = `/rules/${escapePointer(app)}`;
+  if (!error.pointer?.startsWith(prefix)) return [{ message: error.message, line: null }];
+  const { lines } = parseSource(text);
+  /** @type {{pointer: string, message: string}[]} */
+  const faults = error.details.errors ?? [
+    { pointer: error.pointer, message: error.message.replace(`${error.pointer}: `, "") },
+  ];
+  return faults.map((fault) => {
+    const pointer = fault.pointer.slice(prefix.length);
+    return {
+      message: `${pointer || "The document"}: ${fault.message}`,
+      line: lineOf(lines, pointer),
+    };
+  });
+}

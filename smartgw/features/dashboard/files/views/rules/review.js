@@ -1,0 +1,76 @@
+// The last step of editing rules or a traffic split.
+import { formatJson } from "../../ui/diff-lines.js";
+import { button, command, dialog, html } from "../../ui/index.js";
+import { applyChange, previewChange, reviewForm, reviewOptions } from "../shared/review.js";
+
+/**
+ * New rules for an app.
+ * @typedef {object} RulesEdit
+ * @property {string} app
+ * @property {any} rules
+ * @property {string | null} etag The version that was edited, or null if the app had no rules.
+ */
+
+/**
+ * Validates an edit without storing it.
+ * @param {RulesEdit} edit
+ */
+export function previewRules(edit) {
+  return previewChange("changes", changeOf(edit));
+}
+
+/**
+ * Shows the diff, and applies the edit after confirmation.
+ * @param {RulesEdit} edit
+ * @param {import("../shared/review.js").Preview} preview
+ * @param {() => void} [onApplied]
+ */
+export function reviewRules(edit, preview, onApplied) {
+  dialog({
+    title: `Review the rules of ${edit.app}`,
+    wide: true,
+    submitLabel: "Apply",
+    body: (values) => html`${reviewForm(preview, values)}${downloadButton(fileFor(edit, values))}`,
+    command(values) {
+      const options = reviewOptions(values);
+      const { name } = fileFor(edit, values);
+      return options.length
+        ? command("apply", name, ...options)
+        : command("rules", "set", edit.app, name);
+    },
+    async onSubmit(values) {
+      await applyChange("changes", changeOf(edit), values, `Applied the rules of ${edit.app}.`);
+      onApplied?.();
+    },
+  });
+}
+
+/** @param {RulesEdit} edit */
+function changeOf({ app, rules, etag }) {
+  return { rules: { [app]: rules }, if_match: { [`rules/${app}`]: etag } };
+}
+
+/**
+ * Returns the file that the equivalent command reads. Only `smartgw apply` has rollouts and notes.
+ * @param {RulesEdit} edit
+ * @param {Record<string, any>} values
+ */
+function fileFor({ app, rules }, values) {
+  if (reviewOptions(values).length)
+    return { name: "change.json", content: { rules: { [app]: rules } } };
+  return { name: "rules.json", content: rules };
+}
+
+/** @param {{name: string, content: any}} file */
+function downloadButton({ name, content }) {
+  function download() {
+    const link = document.createElement("a");
+    link.href = URL.createObjectURL(
+      new Blob([`${formatJson(content)}\n`], { type: "application/json" }),
+    );
+    link.download = name;
+    link.click();
+    URL.revokeObjectURL(link.href);
+  }
+  return html`<div>${button({ label: `Download ${name}`, icon: "arrow-down", small: true, onClick: download })}</div>`;
+}

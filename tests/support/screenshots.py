@@ -1,0 +1,214 @@
+"""Takes screenshots of the dashboard from real installations.
+
+    ./run python -m tests.support.screenshots --docs           # the images in docs/
+    ./run python -m tests.support.screenshots --out /tmp/shots # every view, for a design review
+    ./run python -m tests.support.screenshots --out /tmp/shots --states empty --views apps hosts
+
+A design review has one file per state, view, theme and width. The states are a demo with traffic
+(`healthy`), the same demo with an unverified host and domain and a dead gateway (`fault`), and a
+new gateway (`empty`).
+"""
+
+import argparse
+import asyncio
+import contextlib
+import http.client
+import itertools
+import json
+import signal
+import tempfile
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from smartgw.commands.demo.faults import RunningDemo
+from tests.support.browser import Chromium
+from tests.support.dashboard import (
+    DESKTOP_WIDTH,
+    PHONE_WIDTH,
+    THEMES,
+    Dashboard,
+    open_dashboard,
+    open_url,
+)
+from tests.support.demo import Demo, demo_request
+from tests.support.gateway import Cluster, wait_until
+from tests.support.programs import SMARTGW, Program, run
+from tests.support.servers import Nats
+
+DOCS = Path(__file__).parents[2] / "docs"
+STATES = ("healthy", "fault", "empty")
+APP_TABS = ("rules", "domains", "keys", "requests", "usage", "changes", "settings")
+VIEWS = (
+    "overview",
+    "apps",
+    "apps/new",
+    "apps/shop",
+    *(f"apps/shop/{tab}" for tab in APP_TABS),
+    "hosts",
+    "requests",
+    "domains",
+    "certificates",
+    "keys",
+    "usage",
+    "rollouts",
+    "changes",
+)
+FAULTS = ("host_unverified", "domain_unverified")
+DOCS_WIDTH = 1280
+DOCS_HEIGHT = 860
+SPLIT = {
+    "routes": [
+        {"name": "testers", "match": [{"cookies": {"beta": "1"}}], "to": "v2"},
+        {"name": "all", "to": {"hosts": 95, "v2": 5}},
+    ],
+    "upstreams": {"v2": {"hosts": {"version": "2.*"}}},
+}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    target = parser.add_mutually_exclusive_group(required=True)
+    target.add_argument("--docs", action="store_true", help="replace the images in docs/")
+    target.add_argument("--out", type=Path, help="the directory for a design review")
+    parser.add_argument("--views", nargs="+", default=VIEWS, metavar="ROUTE")
+    parser.add_argument("--states", nargs="+", default=STATES, choices=STATES)
+    parser.add_argument("--themes", nargs="+", default=THEMES, choices=THEMES)
+    parser.add_argument("--widths", nargs="+", default=(DESKTOP_WIDTH, PHONE_WIDTH), type=int)
+    parser.add_argument(
+        "--traffic",
+        type=float,
+        metavar="SECONDS",
+        help="how long traffic runs before the first screenshot (default: 25, or 900 with --docs)",
+    )
+    args = parser.parse_args()
+    if args.traffic is None:
+        args.traffic = 900 if args.docs else 25
+    asyncio.run(capture_docs(args.traffic) if args.docs else capture_review(args))
+
+
+async def capture_docs(traffic_seconds: float) -> None:
+    """Replace the images in the README and the docs."""
+    with busy_demo(traffic_seconds) as demo, Chromium() as chromium:
+        async with open_url(chromium, sign_in_link(demo)) as dashboard:
+            await dashboard.go("?range=15m")
+            await save_for_docs(dashboard, "dashboard.png", "light")
+            await dashboard.go("apps/shop/rules")
+            await dashboard.click("Change split", within="all")
+            await dashboard.fill("Share of v2 (%)", "25")
+            await dashboard.click("Review changes")
+            await dashboard.wait_text("Apply")
+            await save_for_docs(dashboard, "dashboard-review.png", "dark")
+
+
+async def save_for_docs(dashboard: Dashboard, name: str, theme: str) -> None:
+    await dashboard.screenshot(DOCS / name, DOCS_WIDTH, theme, height=DOCS_HEIGHT)
+    print(DOCS / name)
+
+
+async def capture_review(args: argparse.Namespace) -> None:
+    """Capture the selected views in each selected state."""
+    if "empty" in args.states:
+        with Nats(jetstream=True) as nats, contextlib.ExitStack() as stack:
+            cluster = Cluster(nats=nats, enrolled=0)
+            stack.callback(cluster.stop)
+            gateway = cluster.gateway({"state": {"bucket": "smartgw"}, "apps": "registered"})
+            chromium = stack.enter_context(Chromium())
+            async with open_dashboard(chromium, gateway) as dashboard:
+                app_views = [view for view in args.views if view.startswith("apps/shop")]
+                other_views = [view for view in args.views if view not in app_views]
+                await capture_views(dashboard, "empty", other_views, args)
+                gateway.internal("/api/v3/apps/shop", "PUT", {})
+                await capture_views(dashboard, "empty", app_views, args)
+    if not {"healthy", "fault"} & set(args.states):
+        return
+    with busy_demo(args.traffic) as demo, Chromium() as chromium:
+        async with open_url(chromium, sign_in_link(demo)) as dashboard:
+            if "healthy" in args.states:
+                await capture_views(dashboard, "healthy", args.views, args)
+            if "fault" in args.states:
+                with injected_faults(demo):
+                    await capture_views(dashboard, "fault", args.views, args)
+
+
+async def capture_views(
+    dashboard: Dashboard, state: str, views: Sequence[str], args: argparse.Namespace
+) -> None:
+    for view in views:
+        await dashboard.go("" if view == "overview" else view)
+        for theme, width in itertools.product(args.themes, args.widths):
+            path = args.out / f"{state}-{view.replace('/', '-')}-{theme}-{width}.png"
+            await dashboard.screenshot(path, width, theme)
+            print(path, flush=True)
+
+
+@contextlib.contextmanager
+def busy_demo(traffic_seconds: float) -> Iterator[RunningDemo]:
+    """Run the demo, and make some changes while it serves traffic."""
+    with tempfile.TemporaryDirectory() as folder, Demo(Path(folder), "--port", "0") as process:
+        demo = RunningDemo(Path(folder), process.ready().manifest())
+        with traffic(process.manifest()):
+            time.sleep(traffic_seconds * 0.4)
+            split = {"rules": {"shop": SPLIT}, "note": "Try version 2 on 5% of callers"}
+            demo.call("POST", "/api/v3/changes", split)
+            time.sleep(traffic_seconds * 0.3)
+            demo.call("POST", "/api/v3/keys", {"apps": ["blog"]})
+            time.sleep(traffic_seconds * 0.3)
+            yield demo
+
+
+@contextlib.contextmanager
+def traffic(manifest: dict[str, Any]) -> Iterator[None]:
+    """Send about 10 requests per second, spread over the demo's apps and clusters."""
+    stopped = threading.Event()
+    clusters = range(len(manifest["clusters"]))
+    targets = itertools.cycle(itertools.product(("shop", "shop", "blog"), clusters))
+
+    def send() -> None:
+        while not stopped.wait(0.1):
+            app, cluster = next(targets)
+            with contextlib.suppress(OSError, http.client.HTTPException):
+                demo_request(manifest, "/echo", app=app, cluster_index=cluster)
+
+    sender = threading.Thread(target=send, daemon=True)
+    sender.start()
+    try:
+        yield
+    finally:
+        stopped.set()
+        sender.join()
+
+
+@contextlib.contextmanager
+def injected_faults(demo: RunningDemo) -> Iterator[None]:
+    """Inject `FAULTS` and stop a gateway, and wait until the first gateway reports the faults."""
+    command = [*SMARTGW, "demo", "--dir", str(demo.folder), "--inject-fault"]
+    programs = [Program([*command, fault]) for fault in FAULTS]
+
+    def reported() -> set[str]:
+        return {problem["id"] for problem in demo.call("GET", "/api/v3/problems")["problems"]}
+
+    other = next(cluster for cluster in demo.clusters[1:] if cluster != demo.owner)
+    try:
+        with demo.kill_temporarily(*other["pids"]["gateway"]):
+            wait_until(lambda: reported() > set(FAULTS), timeout=120, description=reported)
+            yield
+    finally:
+        for program in programs:
+            program.send_signal(signal.SIGINT)
+        for program in programs:
+            program.communicate()
+
+
+def sign_in_link(demo: RunningDemo) -> str:
+    _, output, errors = run("dashboard", "--write", "--json", "--dir", str(demo.folder))
+    assert output, errors
+    return str(json.loads(output)["link"])
+
+
+if __name__ == "__main__":
+    main()
