@@ -28,6 +28,7 @@ from smartgw_hosts.protocol.identity import Identity, encode64
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, decode, encode
 from tests.e2e.drills import chart
 from tests.e2e.drills.frameworks import APPS, FOLDER
+from tests.support import dashboard_help
 from tests.support.budget_gateway import CHAT, model
 from tests.support.dns.secondaries import secondary_table
 from tests.support.gateway import BASE_DOMAIN, Cluster, Config, Gateway, seed_file, wait_until
@@ -270,7 +271,8 @@ def regenerate_page(page: str, text: str) -> str:
 
 
 def main() -> int:
-    """Regenerate all pages and the chart's schema."""
+    """Regenerate all pages, the chart's schema and the dashboard's help."""
+    dashboard_help.HELP_FILE.write_text(dashboard_help.render())
     chart.SCHEMA.write_text(chart.schema())
     for page in PARTS:
         path = DOCS / page

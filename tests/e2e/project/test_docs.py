@@ -49,6 +49,7 @@ from smartgw_hosts.protocol.challenge import Proof
 from smartgw_hosts.protocol.enrollment import parse as parse_enrollments
 from smartgw_hosts.registry import pool
 from smartgw_hosts.registry.records import HostState
+from tests.support import dashboard_help
 from tests.support.gateway import wait_until
 from tests.support.generate_docs import PARTS, exposition, regenerate_page, tracked_files
 from tests.support.markdown import blocks
@@ -481,6 +482,11 @@ def test_each_problem_has_a_section() -> None:
     """17.1: the runbook has a section for every problem ID."""
     headings = re.findall(r"^## (.+)$", read("runbooks.md"), re.MULTILINE)
     assert sorted(headings) == [item.id for item in problem_types(feature_classes())]
+
+
+def test_dashboard_help_is_up_to_date() -> None:
+    """Docs: if this fails, run `python -m tests.support.dashboard_help`."""
+    assert dashboard_help.HELP_FILE.read_text() == dashboard_help.render()
 
 
 def test_snapshot_errors_are_documented() -> None:

@@ -1,14 +1,130 @@
-// The current problems of the installation.
+// The whole installation at a glance, or a tenant's part of it. Problems come first.
 import { get } from "../core/api.js";
-import { notice, page } from "../ui/index.js";
+import { humanize, plural } from "../core/format.js";
+import { href } from "../core/router.js";
+import { isOperator } from "../core/session.js";
+import {
+  card,
+  coverageNote,
+  emptyState,
+  html,
+  nothing,
+  notice,
+  page,
+  rangePicker,
+  stats,
+  table,
+  time,
+} from "../ui/index.js";
+import { COMPACT_APP_COLUMNS } from "./apps/columns.js";
+import { installationMap } from "./overview/map.js";
+import { addAppButton, optional, viewAll } from "./shared/common.js";
+import { itemCard } from "./shared/item-card.js";
+import { loadProblems, problemList, resolvedList } from "./shared/problems.js";
+import { describeChange, loadTraffic, trafficCharts, trafficStats } from "./shared/traffic.js";
+
+/** @import { App, Change, Summary } from "./shared/types.js" */
+
+const BUSIEST_APPS = 6;
+const MAP_HOSTS = 50;
+const FINISHED_ROLLOUT_STATES = ["complete", "rolled_back"];
+
+/** @param {Summary} summary */
+function inventory({ apps, hosts, clusters, gateways }) {
+  const parts = [plural(apps.total, "app"), plural(hosts.total, "host")];
+  if (clusters.length)
+    parts.push(plural(gateways.length, "gateway"), plural(clusters.length, "cluster"));
+  return parts.join(" · ");
+}
+
+/** @param {{id: string, state: string, wave: number, waves: number}[]} rollouts */
+function rolloutNotices(rollouts) {
+  return rollouts
+    .filter(({ state }) => !FINISHED_ROLLOUT_STATES.includes(state))
+    .map(({ id, state, wave, waves }) =>
+      notice(
+        "info",
+        html`<a href=${href("rollouts", id)}>Rollout ${id}</a>: ${humanize(state)}, wave ${wave} of ${waves}.`,
+      ),
+    );
+}
+
+function welcome() {
+  return card(
+    {},
+    emptyState({
+      icon: "rocket-takeoff",
+      title: "Serve your first app",
+      text: "Name the app, run one command on the machine that hosts it, and it is online.",
+      action: addAppButton(),
+    }),
+  );
+}
+
+/** @param {App[]} apps */
+function busiestApps(apps) {
+  return card(
+    { title: "Busiest apps", actions: viewAll("apps", href("apps", { sort: "-rate" })) },
+    table({
+      label: "Busiest apps",
+      columns: COMPACT_APP_COLUMNS,
+      rows: apps,
+      key: (app) => app.app_id,
+    }),
+  );
+}
+
+/** @param {Change[]} changes */
+function recentChanges(changes) {
+  const items = changes.map((change) => ({
+    name: html`<a href=${href("changes", change.request_id)}>${describeChange(change)}</a>`,
+    note: `by ${change.author}`,
+    value: html`<span class="text-muted">${time(change.time)}</span>`,
+  }));
+  return itemCard({
+    title: "Recent changes",
+    target: href("changes"),
+    items,
+    empty: "No changes yet.",
+  });
+}
 
 /** @type {import("../core/router.js").View} */
 export default {
   title: "Overview",
-  load: () => get("problems"),
-  render: (/** @type {{problems: any[]}} */ { problems }) =>
-    page(
-      { title: "Overview" },
-      problems.map((problem) => notice(problem.severity, problem.message)),
-    ),
+
+  async load(route) {
+    const [summary, problems, traffic, apps, hosts, rollouts] = await Promise.all([
+      get("insights/summary"),
+      loadProblems(),
+      loadTraffic(route),
+      get("insights/apps", { sort: "-rate", limit: BUSIEST_APPS }),
+      isOperator() ? get("insights/hosts", { limit: MAP_HOSTS }) : null,
+      optional(get("rollouts")),
+    ]);
+    return {
+      summary,
+      problems,
+      traffic,
+      apps: apps.apps,
+      hosts: hosts?.hosts ?? [],
+      rollouts: rollouts?.rollouts ?? [],
+    };
+  },
+
+  render({ summary, problems, traffic, apps, hosts, rollouts }) {
+    const health = html`${problems.active.length ? problemList(problems.active) : notice("ok", "No problems.")}
+    ${resolvedList(problems.resolved)} ${rolloutNotices(rollouts)} ${coverageNote(summary.coverage)}`;
+    const heading = { title: "Overview", subtitle: inventory(summary) };
+    if (!summary.apps.total && !traffic.series.rate.some(Boolean)) {
+      return page(heading, html`${health}${welcome()}${installationMap(summary, hosts)}`);
+    }
+    return page(
+      { ...heading, actions: html`${rangePicker()}${addAppButton()}` },
+      html`${health} ${summary.apps.total ? nothing : welcome()}
+      ${stats(trafficStats(summary.stats, summary.hosts))} ${trafficCharts(traffic)}
+      ${installationMap(summary, hosts)}
+      <div class="two-columns">${busiestApps(apps)}${recentChanges(traffic.changes)}</div>`,
+    );
+  },
 };

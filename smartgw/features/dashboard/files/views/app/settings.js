@@ -123,7 +123,7 @@ function actionRow(text, action) {
  * @param {any} app
  * @param {"suspend" | "resume"} action
  */
-function changeState(app, action) {
+export function changeState(app, action) {
   const isSuspending = action === "suspend";
   const verb = isSuspending ? "Suspend" : "Resume";
   const effect = isSuspending

@@ -1,0 +1,174 @@
+// Shows the command that connects a host to an app, and watches the host arrive.
+import { get, getOrNull, path } from "../../core/api.js";
+import { ago, humanize, now } from "../../core/format.js";
+import { href, redraw, refresh } from "../../core/router.js";
+import { can } from "../../core/session.js";
+import {
+  button,
+  card,
+  cli,
+  command,
+  field,
+  html,
+  nothing,
+  notice,
+  page,
+  steps,
+} from "../../ui/index.js";
+import { hostLink } from "../shared/common.js";
+import { loadHelp, sentence } from "../shared/help.js";
+import { unregisteredApp } from "../shared/unregistered.js";
+import { createJoinToken, invitations, joinTokensCard } from "./join-tokens.js";
+
+/** @import { Help } from "../shared/help.js" */
+/** @import { App, Host } from "../shared/types.js" */
+/** @import { Invitation, JoinToken } from "./join-tokens.js" */
+
+const EXAMPLE_ADDRESS = "http://127.0.0.1:3000";
+
+let address = EXAMPLE_ADDRESS;
+
+/** @param {string} text A URL, a host and port, or only a port. */
+function appUrl(text) {
+  const value = text.trim() || EXAMPLE_ADDRESS;
+  if (/^\d+$/.test(value)) return `http://127.0.0.1:${value}`;
+  return value.includes("://") ? value : `http://${value}`;
+}
+
+/**
+ * @param {string} appId
+ * @param {string} label
+ * @param {string} [kind]
+ */
+function createButton(appId, label, kind) {
+  const onClick = async () => {
+    await createJoinToken(appId);
+    refresh();
+  };
+  return button({ label, kind, right: "write", onClick });
+}
+
+/** @param {string} appId */
+function cliEquivalent(appId) {
+  return html`<div>
+    <div class="cli-label">CLI equivalent</div>
+    ${cli(command("invite", "host", "--app", appId))}
+  </div>`;
+}
+
+/**
+ * @param {string} appId
+ * @param {Invitation} invitation
+ */
+function commandStep(appId, { token, error }) {
+  if (!can("write")) return "This session is read-only, so it cannot create a join command.";
+  if (!token || Date.parse(token.expires) < now()) {
+    return html`${error ? notice("critical", error) : nothing}
+      <p class="text-muted">Each command connects one host, and is shown only once.</p>
+      <div class="actions">${createButton(appId, "Create join command", "primary")}</div>
+      ${cliEquivalent(appId)}`;
+  }
+  /** @param {string} text */
+  const onInput = (text) => {
+    address = text;
+    redraw();
+  };
+  const localOnly = html`This command works only on the gateway's own machine. For other machines, the
+    operator must set <code>listen.https</code> and <code>hostnames</code>, or <code>listen.peers</code>.`;
+  return html`${field({
+    name: "address",
+    label: "Address of your app",
+    value: address,
+    help: "Where the app listens, as seen from its own machine.",
+    onInput,
+  })}
+    <div class="join-command">${cli(command("host", appUrl(address), "--join", token.join))}</div>
+    <p class="text-muted">
+      The machine needs the <code>smartgw</code> command. Add <code>--install</code> to run the host as
+      a systemd service. The token is a secret that works for one host and expires ${ago(token.expires)}.
+    </p>
+    ${token.local_only ? notice("warning", localOnly) : nothing} ${cliEquivalent(appId)}`;
+}
+
+/**
+ * @param {Host} host
+ * @param {Help} help
+ */
+function hostTrouble(host, help) {
+  const reason = help.hosts[host.reason];
+  return html`<p>${hostLink(host.host_id, host.cluster)} has joined, but is not serving yet: ${humanize(host.reason)}.</p>
+    ${reason ? html`<p class="text-muted">${sentence(reason.meaning)} ${sentence(reason.fix)}</p>` : nothing}`;
+}
+
+/**
+ * @param {App} app
+ * @param {Host} host
+ */
+function success({ app_id, url }, host) {
+  const link = html`<a href=${url} target="_blank" rel="noreferrer">${url}</a>`;
+  return html`<p>${hostLink(host.host_id, host.cluster)} is serving ${url ? link : app_id}.</p>
+    <div class="actions">
+      ${button({ label: "Go to app", kind: "primary", href: href("apps", app_id) })}
+      ${button({ label: "Add a custom domain", href: href("apps", app_id, "domains") })}
+      ${createButton(app_id, "Connect another host")}
+    </div>`;
+}
+
+/**
+ * @param {App} app
+ * @param {Host | undefined} host
+ * @param {Help} help
+ * @param {boolean} hasCommand
+ */
+function arrivalStep(app, host, help, hasCommand) {
+  if (host?.state === "healthy")
+    return { title: "The host is connected", state: "done", body: success(app, host) };
+  if (host) {
+    const state = host.state === "unhealthy" ? "failed" : "current";
+    return { title: "Checking the host", state, body: hostTrouble(host, help) };
+  }
+  if (!hasCommand) return { title: "Open the app", state: "pending" };
+  return {
+    title: "Waiting for the host",
+    state: "current",
+    body: "This page updates when the host connects.",
+  };
+}
+
+/** @type {import("../../core/router.js").View} */
+export default {
+  title: "Connect a host",
+  interval: 2000,
+
+  async load({ params }) {
+    const [app, listing, help] = await Promise.all([
+      getOrNull(path`insights/apps/${params.app}`),
+      getOrNull(path`apps/${params.app}/join-tokens`),
+      loadHelp(),
+    ]);
+    /** @type {JoinToken[] | undefined} */
+    const tokens = listing?.tokens;
+    const tokenId = invitations.get(params.app)?.token?.token_id;
+    const hostId = tokens?.find((token) => token.token_id === tokenId)?.hosts[0];
+    const found = hostId ? await get("insights/hosts", { app: params.app, match: hostId }) : null;
+    return { app, tokens, help, host: found?.hosts[0] };
+  },
+
+  render({ app, tokens, help, host }, { params }) {
+    if (!app || !tokens) return unregisteredApp(params.app, "join tokens");
+    const invitation = invitations.get(params.app) ?? {};
+    const progress = steps([
+      { title: "Name the app", state: "done" },
+      {
+        title: "Run the join command on its host",
+        state: host ? "done" : "current",
+        body: host?.state === "healthy" ? nothing : commandStep(params.app, invitation),
+      },
+      arrivalStep(app, host, help, Boolean(invitation.token)),
+    ]);
+    return page(
+      { title: "Connect a host" },
+      html`<div class="wizard stack">${card({}, progress)}${joinTokensCard(tokens)}</div>`,
+    );
+  },
+};

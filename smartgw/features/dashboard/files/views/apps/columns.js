@@ -1,0 +1,34 @@
+// The columns of app tables.
+import { isOperator } from "../../core/session.js";
+import { appStatus } from "../../shell/app-header.js";
+import { html } from "../../ui/index.js";
+import { appLink, healthyOfTotal, TRAFFIC_COLUMNS, unsorted } from "../shared/common.js";
+
+/** @import { Column } from "../../ui/table.js" */
+/** @import { App } from "../shared/types.js" */
+
+/** @param {App} app */
+function nameCell({ app_id, url }) {
+  return html`${appLink(app_id)}<span class="cell-note">${url?.replace(/^https?:\/\/|\/$/g, "")}</span>`;
+}
+
+/** @returns {Column[]} */
+export function appColumns() {
+  /** @type {Column} */
+  const tenant = { title: "Tenant", cell: (app) => app.tenant ?? "–" };
+  return [
+    { title: "App", sort: "app_id", cell: nameCell },
+    { title: "Status", cell: appStatus },
+    ...(isOperator() ? [tenant] : []),
+    { title: "Owner cluster", cell: (app) => app.owner ?? "–" },
+    { title: "Healthy hosts", numeric: true, cell: (app) => healthyOfTotal(app.hosts) },
+    ...TRAFFIC_COLUMNS,
+  ];
+}
+
+/** @type {Column[]} */
+export const COMPACT_APP_COLUMNS = [
+  { title: "App", cell: (app) => appLink(app.app_id) },
+  { title: "Status", cell: appStatus },
+  ...unsorted(TRAFFIC_COLUMNS),
+];

@@ -1,0 +1,143 @@
+// The first step of adding an app. views/app/connect.js continues with its first host.
+import { ApiError, errorMessage, path, send } from "../../core/api.js";
+import { href, navigate, redraw } from "../../core/router.js";
+import { can, session } from "../../core/session.js";
+import {
+  button,
+  card,
+  cli,
+  command,
+  field,
+  formValues,
+  html,
+  nothing,
+  notice,
+  page,
+  showFieldError,
+  steps,
+} from "../../ui/index.js";
+import { createJoinToken } from "../app/join-tokens.js";
+import "../shared/common.js";
+
+/** The form's state, which starts afresh each time the page is opened. */
+let draft = { visit: {}, appId: "", tenant: "", error: "", isSubmitting: false };
+
+/** IDs that would collide with this page's URL, or that a browser would resolve in a path. */
+const UNUSABLE_IDS = ["", "new", ".", ".."];
+
+/**
+ * @param {string} appId
+ * @param {string} message
+ */
+function invalidId(appId, message) {
+  return new ApiError(400, {
+    reason: "bad_parameter",
+    message: `“${appId}” ${message}`,
+    parameter: "app_id",
+  });
+}
+
+/**
+ * @param {string} appId
+ * @param {string | undefined} tenant
+ */
+async function createApp(appId, tenant) {
+  if (UNUSABLE_IDS.includes(appId)) throw invalidId(appId, "cannot be used as an app ID here.");
+  try {
+    await send("PUT", path`apps/${appId}`, { body: tenant ? { tenant } : {}, create: true });
+  } catch (error) {
+    // A tenant gets 404 for an ID that belongs to someone else.
+    const isTaken =
+      error instanceof ApiError && (error.status === 412 || error.reason === "unknown_app");
+    throw isTaken ? invalidId(appId, "is already in use. Choose another ID.") : error;
+  }
+}
+
+/** @param {SubmitEvent} event */
+async function submit(event) {
+  event.preventDefault();
+  if (draft.isSubmitting) return;
+  const form = /** @type {HTMLFormElement} */ (event.target);
+  const values = formValues(form);
+  const appId = values.app_id.trim();
+  update({ error: "", isSubmitting: true });
+  try {
+    await createApp(appId, values.tenant?.trim());
+    await createJoinToken(appId);
+    navigate(href("apps", appId, "connect"));
+  } catch (error) {
+    if (!showFieldError(form, error)) draft.error = errorMessage(error);
+  }
+  update({ isSubmitting: false });
+}
+
+/** @param {Partial<typeof draft>} changes */
+function update(changes) {
+  Object.assign(draft, changes);
+  redraw();
+}
+
+function tenantField() {
+  const common = { name: "tenant", onInput: (/** @type {string} */ tenant) => update({ tenant }) };
+  if (session.tenants === null) {
+    const help = "The tenant can then manage the app with its own token.";
+    return field({ ...common, label: "Tenant (optional)", help });
+  }
+  return session.tenants.length > 1
+    ? field({ ...common, label: "Tenant", options: session.tenants })
+    : nothing;
+}
+
+function form() {
+  const tenant = draft.tenant.trim();
+  const options = tenant ? ["--tenant", tenant] : [];
+  return html`<form class="stack" @submit=${submit}>
+      ${field({
+        name: "app_id",
+        label: "App ID",
+        placeholder: "shop",
+        required: true,
+        help: "Use lowercase letters, digits and hyphens, so that the ID can be part of the app's URL.",
+        onInput: (appId) => update({ appId }),
+      })}
+      ${tenantField()} ${draft.error ? notice("critical", draft.error) : nothing}
+      <div class="actions">
+        <button type="submit" class="btn btn-primary" aria-busy=${draft.isSubmitting ? "true" : nothing}>Create app</button>
+        ${button({ label: "Cancel", href: href("apps") })}
+      </div>
+    </form>
+    <div>
+      <div class="cli-label">CLI equivalent</div>
+      ${cli(command("apps", "set", draft.appId.trim() || "APP", ...options))}
+    </div>`;
+}
+
+/** @type {import("../../core/router.js").View} */
+export default {
+  title: "Add app",
+
+  render(_, { params }) {
+    if (draft.visit !== params) {
+      const tenant = session.tenants && session.tenants.length > 1 ? session.tenants[0] : "";
+      draft = { visit: params, appId: "", tenant, error: "", isSubmitting: false };
+    }
+    if (!can("write")) {
+      return page(
+        { title: "Add app" },
+        notice("info", "This session is read-only, so it cannot add apps."),
+      );
+    }
+    const progress = steps([
+      { title: "Name the app", state: "current", body: form() },
+      { title: "Run the join command on its host", state: "pending" },
+      { title: "Open the app", state: "pending" },
+    ]);
+    return page(
+      {
+        title: "Add app",
+        subtitle: "The host connects to the gateways, so it needs no open port.",
+      },
+      html`<div class="wizard">${card({}, progress)}</div>`,
+    );
+  },
+};

@@ -1,0 +1,43 @@
+// The hosts of all clusters.
+import { get } from "../core/api.js";
+import { plural } from "../core/format.js";
+import { href } from "../core/router.js";
+import { button, coverageNote, emptyState, html, listQuery, page, table } from "../ui/index.js";
+import { hostColumns, hostKey } from "./hosts/columns.js";
+import { filterChips } from "./shared/filters.js";
+
+/** @type {import("../core/router.js").View} */
+export default {
+  title: "Hosts",
+
+  load(route) {
+    const { app, cluster } = route.query;
+    return get("insights/hosts", { ...listQuery(route), app, cluster });
+  },
+
+  render({ hosts, found, total, coverage }, { query }) {
+    const empty = emptyState({
+      icon: "hdd-stack",
+      title: query.app || query.cluster ? "No hosts match this filter" : "No hosts yet",
+      text: "A host is a machine or container that runs an app. Open an app to get its join command.",
+      action: button({ label: "Go to apps", href: href("apps") }),
+    });
+    return page(
+      {
+        title: "Hosts",
+        subtitle: total ? `${plural(total, "host")}, with the traffic of the last minute.` : "",
+      },
+      html`${coverageNote(coverage)}
+      ${table({
+        label: "Hosts",
+        columns: hostColumns({ withApps: true }),
+        rows: hosts,
+        key: hostKey,
+        found,
+        search: "Search hosts",
+        toolbar: filterChips({ app: "App", cluster: "Cluster" }),
+        empty,
+      })}`,
+    );
+  },
+};

@@ -1,0 +1,73 @@
+// The columns of host tables.
+import { humanize } from "../../core/format.js";
+import { badge, html, nothing, time } from "../../ui/index.js";
+import { appLink, hostLink, TRAFFIC_COLUMNS } from "../shared/common.js";
+import { drainButton } from "./drain.js";
+
+/** @import { Column } from "../../ui/table.js" */
+/** @import { Host } from "../shared/types.js" */
+
+const MAX_NAMED_APPS = 2;
+
+/** @type {Record<string, string>} */
+export const HOST_TONES = {
+  healthy: "ok",
+  unhealthy: "critical",
+  provisional: "info",
+  drained: "neutral",
+};
+
+/** @param {Host} host */
+export function hostBadge({ state }) {
+  return badge(HOST_TONES[state] ?? "neutral", humanize(state));
+}
+
+/**
+ * A tunnel host connects to the gateways, so it has no address of its own.
+ * @param {Host} host
+ */
+export function connection({ tunnel, address }) {
+  return tunnel ? "Tunnel" : (address ?? "Direct");
+}
+
+/** @param {Host} host */
+function nameCell(host) {
+  const version = host.version ? ` · version ${host.version}` : "";
+  return html`${hostLink(host.host_id, host.cluster)}
+    <span class="cell-note">${connection(host)}${version}</span>`;
+}
+
+/** @param {Host} host */
+function stateCell(host) {
+  const note = html`<span class="cell-note">${humanize(host.reason)}, ${time(host.since)}</span>`;
+  return html`${hostBadge(host)}${["healthy", "drained"].includes(host.state) ? nothing : note}`;
+}
+
+/** @param {Host} host */
+function appsCell({ apps }) {
+  const links = apps
+    .slice(0, MAX_NAMED_APPS)
+    .map((app, index) => [index ? ", " : "", appLink(app)]);
+  const hidden = apps.length - links.length;
+  return html`${links}${hidden ? html` <span class="text-muted">and ${hidden} more</span>` : nothing}`;
+}
+
+/**
+ * @param {{withApps: boolean}} options
+ * @returns {Column[]}
+ */
+export function hostColumns({ withApps }) {
+  return [
+    { title: "Host", sort: "host_id", cell: nameCell },
+    { title: "State", sort: "state", cell: stateCell },
+    { title: "Cluster", cell: (host) => host.cluster },
+    ...(withApps ? [{ title: "Apps", cell: appsCell }] : []),
+    ...TRAFFIC_COLUMNS,
+    { title: "Actions", actions: true, cell: (host) => drainButton(host, { small: true }) },
+  ];
+}
+
+/** @param {Host} host */
+export function hostKey({ cluster, host_id }) {
+  return `${cluster}/${host_id}`;
+}

@@ -1,0 +1,170 @@
+// One host: its state and the reason for it, its traffic, its tunnels and its failed requests.
+import { get, path } from "../../core/api.js";
+import { humanize, millis } from "../../core/format.js";
+import { href } from "../../core/router.js";
+import { isOperator } from "../../core/session.js";
+import {
+  button,
+  card,
+  cli,
+  command,
+  copyable,
+  details,
+  emptyState,
+  html,
+  nothing,
+  notice,
+  page,
+  stats,
+  table,
+  time,
+} from "../../ui/index.js";
+import { appLink, optional } from "../shared/common.js";
+import { requestTable } from "../shared/failed-requests.js";
+import { loadHelp, sentence } from "../shared/help.js";
+import { loadProblems, problemList, problemsAbout } from "../shared/problems.js";
+import { trafficStats } from "../shared/traffic.js";
+import { connection, HOST_TONES, hostBadge } from "./columns.js";
+import { drainButton } from "./drain.js";
+
+/** @import { Help } from "../shared/help.js" */
+/** @import { FailedRequest, Host } from "../shared/types.js" */
+
+const MAX_ROWS = 200;
+const MAX_REQUESTS = 10;
+
+/** @type {import("../../ui/table.js").Column[]} */
+const TUNNEL_COLUMNS = [
+  { title: "Gateway process", cell: (tunnel) => html`<code>${tunnel.replica}</code>` },
+  { title: "Opened", cell: (tunnel) => time(tunnel.since) },
+  {
+    title: "Round trip",
+    numeric: true,
+    cell: ({ rtt_seconds }) => millis(rtt_seconds === null ? null : 1000 * rtt_seconds),
+  },
+];
+
+/**
+ * Returns the complete record, which only operators can read, and only in the gateway's cluster.
+ * @param {Host} host
+ */
+async function loadRecord(host) {
+  const record = isOperator() ? await optional(get(path`hosts/${host.host_id}`)) : null;
+  // A host of this gateway's cluster may have the same ID as the requested one.
+  return record && (host.tunnel || record.address === host.address) ? record : null;
+}
+
+/**
+ * @param {Host} host
+ * @param {Help} help
+ * @param {any} record
+ */
+function stateNotice(host, help, record) {
+  if (host.state === "drained")
+    return notice("neutral", "This host is drained, so it receives no new requests.");
+  if (host.state === "healthy") return nothing;
+  const reason = help.hosts[host.reason.split(":")[0]];
+  const detail = record?.detail ? ` (${record.detail})` : "";
+  const hasFix = reason && !host.reason.startsWith("verification");
+  return notice(
+    HOST_TONES[host.state] ?? "warning",
+    html`<p><strong>${humanize(host.reason)}${detail}.</strong> ${reason ? sentence(reason.meaning) : nothing}</p>
+      ${hasFix ? html`<p>${sentence(reason.fix)}</p>` : nothing}`,
+  );
+}
+
+/** @param {any} record */
+function enrollCommand(record) {
+  if (record?.reason !== "not_enrolled") return nothing;
+  const apps = record.apps.flatMap((/** @type {string} */ app) => ["--app", app]);
+  return cli(command("enrollments", "create", record.host_id, "--key", record.key, ...apps));
+}
+
+/**
+ * @param {Host} host
+ * @param {any} record
+ */
+function properties(host, record) {
+  /** @type {{app_id: string, reason: string}[]} */
+  const rejected = record?.refused_apps ?? [];
+  return details([
+    ["State", html`${hostBadge(host)} since ${time(host.since)}`],
+    ["Cluster", host.cluster],
+    ["Connection", connection(host)],
+    [
+      "Apps",
+      host.apps.length > 0 && host.apps.map((app, index) => [index ? ", " : "", appLink(app)]),
+    ],
+    ["Rejected apps", rejected.map(({ app_id, reason }) => `${app_id} (${reason})`).join(", ")],
+    ["Version", host.version],
+    ["Region", record?.region],
+    ["Weight", record?.weight],
+    ["Last verified", record?.verified_at && time(record.verified_at)],
+    ["Last tunnel closed", record?.last_tunnel_end],
+    [
+      "Pending address",
+      record?.pending_address && `${record.pending_address}: ${record.pending_reason}`,
+    ],
+    ["Key", record && copyable(record.key)],
+  ]);
+}
+
+/** @param {any} record */
+function tunnelsCard(record) {
+  if (!record?.tunnels.length) return nothing;
+  return card(
+    { title: "Tunnels" },
+    table({ label: "Tunnels", columns: TUNNEL_COLUMNS, rows: record.tunnels }),
+  );
+}
+
+/** @type {import("../../core/router.js").View} */
+export default {
+  title: ({ params }) => params.id,
+
+  async load({ params, query }) {
+    const [{ hosts }, { requests }, problems, help] = await Promise.all([
+      get("insights/hosts", {
+        match: params.id,
+        cluster: query.cluster,
+        sort: "host_id",
+        limit: MAX_ROWS,
+      }),
+      get("insights/requests", { limit: MAX_ROWS }),
+      loadProblems(),
+      loadHelp(),
+    ]);
+    const host = hosts.find((/** @type {Host} */ candidate) => candidate.host_id === params.id);
+    return {
+      host,
+      help,
+      record: host && (await loadRecord(host)),
+      problems: problemsAbout(problems.active, "host", params.id),
+      requests: requests.filter(
+        (/** @type {FailedRequest} */ request) => request.host_id === params.id,
+      ),
+    };
+  },
+
+  render({ host, help, record, problems, requests }, { params }) {
+    const allHosts = button({ label: "All hosts", icon: "arrow-left", href: href("hosts") });
+    if (!host) {
+      const text =
+        "No gateway knows this host. Gateways forget a host some time after it has stopped.";
+      const missing = emptyState({
+        icon: "hdd-stack",
+        title: "Host not found",
+        text,
+        action: allHosts,
+      });
+      return page({ title: params.id }, html`${problemList(problems)}${missing}`);
+    }
+    return page(
+      { title: host.host_id, actions: html`${allHosts}${drainButton(host)}` },
+      html`${problemList(problems)} ${stateNotice(host, help, record)} ${enrollCommand(record)}
+      ${stats(trafficStats(host.stats))} ${card({ title: "Details" }, properties(host, record))}
+      ${tunnelsCard(record)}
+      ${card({ title: "Recent failed requests" }, requestTable({ rows: requests.slice(0, MAX_REQUESTS) }))}`,
+    );
+  },
+};

@@ -1,0 +1,88 @@
+// Helpers shared by the views that show the state of the installation.
+import { ApiError } from "../../core/api.js";
+import { count, millis, percent, rate } from "../../core/format.js";
+import { href } from "../../core/router.js";
+import { button, html, loadStyles } from "../../ui/index.js";
+
+/** @import { Column } from "../../ui/table.js" */
+/** @import { HostCounts, Stats } from "./types.js" */
+
+loadStyles(new URL("./status.css", import.meta.url));
+
+/**
+ * Resolves to null if the API responds with an error. A view must still show its problems while
+ * the shared state is unavailable, or when the installation has none.
+ * @param {Promise<any>} response
+ */
+export async function optional(response) {
+  try {
+    return await response;
+  } catch (error) {
+    if (error instanceof ApiError && [400, 403, 404, 409, 501, 503].includes(error.status))
+      return null;
+    throw error;
+  }
+}
+
+/** @param {string} appId */
+export function appLink(appId) {
+  return html`<a href=${href("apps", appId)}>${appId}</a>`;
+}
+
+/**
+ * @param {string} hostId
+ * @param {string | null} [cluster]
+ */
+export function hostLink(hostId, cluster) {
+  return html`<a href=${href("hosts", hostId, { cluster })}>${hostId}</a>`;
+}
+
+/** @param {HostCounts} hosts */
+export function healthyOfTotal({ healthy, total }) {
+  return `${count(healthy)} of ${count(total)}`;
+}
+
+export function addAppButton() {
+  return button({
+    label: "Add app",
+    icon: "plus-lg",
+    kind: "primary",
+    right: "write",
+    href: href("apps", "new"),
+  });
+}
+
+/**
+ * A button in the heading of a card that opens the complete view.
+ * @param {string} what
+ * @param {string} target
+ */
+export function viewAll(what, target) {
+  return button({
+    label: "View all",
+    ariaLabel: `View all ${what}`,
+    kind: "plain",
+    small: true,
+    href: target,
+  });
+}
+
+/** @param {Stats} stats */
+function errorRatio(stats) {
+  return html`<span class=${stats.failed ? "has-errors" : ""}>${percent(stats.error_ratio)}</span>`;
+}
+
+/** @type {Column[]} The traffic of the last minute, for rows that have `stats`. */
+export const TRAFFIC_COLUMNS = [
+  { title: "Requests", sort: "rate", numeric: true, cell: ({ stats }) => rate(stats.rate) },
+  { title: "Errors", sort: "failed", numeric: true, cell: ({ stats }) => errorRatio(stats) },
+  { title: "p95", sort: "p95_ms", numeric: true, cell: ({ stats }) => millis(stats.p95_ms) },
+];
+
+/**
+ * Returns columns for an excerpt of a list, which cannot be sorted.
+ * @param {Column[]} columns
+ */
+export function unsorted(columns) {
+  return columns.map((column) => ({ ...column, sort: undefined }));
+}

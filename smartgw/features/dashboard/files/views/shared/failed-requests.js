@@ -1,0 +1,119 @@
+// The table of failed requests, and the dialog that explains one of them.
+import { dateTime, humanize, millis } from "../../core/format.js";
+import { isOperator } from "../../core/session.js";
+import {
+  badge,
+  button,
+  command,
+  copyable,
+  details,
+  dialog,
+  emptyState,
+  html,
+  nothing,
+  table,
+  time,
+} from "../../ui/index.js";
+import { appLink, hostLink, optional } from "./common.js";
+import { explanation, loadExplanation } from "./explanation.js";
+import { loadHelp, sentence } from "./help.js";
+
+/** @import { Reason } from "./help.js" */
+/** @import { FailedRequest } from "./types.js" */
+
+/** @type {Record<string, string>} Advice for the requests that the gateway itself did not fail. */
+const APP_ADVICE = {
+  app_error: "The response came from the app. Search the app's log for the request ID.",
+  slow: "Search the app's log for the request ID, or add hosts if the app is overloaded.",
+};
+
+/** @param {FailedRequest} request */
+function statusBadge({ status }) {
+  if (status >= 500) return badge("critical", status);
+  if (status >= 400) return badge("warning", status);
+  return badge("neutral", status || "No response");
+}
+
+/**
+ * @param {FailedRequest} request
+ * @param {Reason | undefined} reason
+ */
+function advice(request, reason) {
+  if (APP_ADVICE[request.reason]) return APP_ADVICE[request.reason];
+  // The documented fixes refer to settings and commands that tenants cannot use.
+  return reason && isOperator() ? sentence(reason.fix) : null;
+}
+
+/**
+ * @param {FailedRequest} request
+ * @param {Reason | undefined} reason
+ */
+function facts(request, reason) {
+  return details([
+    ["Response", html`${statusBadge(request)} <code>${request.reason}</code>`],
+    ["What happened", request.message],
+    ["What to do", advice(request, reason)],
+    ["Request", html`<code>${request.method} ${request.hostname}${request.path}</code>`],
+    ["Request ID", copyable(request.request_id)],
+    ["Time", `${dateTime(request.time)}, took ${millis(1000 * request.duration_seconds)}`],
+    ["Client", request.client_ip],
+    ["App", request.app_id && appLink(request.app_id)],
+    ["Host", request.host_id && hostLink(request.host_id, request.cluster)],
+    ["Gateway", request.gateway],
+    ["Forwarded from", request.from_cluster],
+    ["Attempts", request.attempts > 1 && request.attempts],
+  ]);
+}
+
+/** @param {FailedRequest} request */
+async function openRequest(request) {
+  const url = request.hostname + request.path;
+  // A malformed request may have no hostname that could be explained.
+  const [help, current] = await Promise.all([
+    loadHelp(),
+    request.hostname ? optional(loadExplanation(url, request.method)) : null,
+  ]);
+  dialog({
+    title: humanize(request.reason),
+    wide: true,
+    body: html`${facts(request, help.errors[request.reason])}
+    ${current ? html`<h3>How this request would be handled now</h3>${explanation(current)}` : nothing}`,
+    command: current ? command("explain", url, "--method", request.method) : undefined,
+  });
+}
+
+/** @param {FailedRequest} request */
+function requestCell({ method, path, hostname }) {
+  return html`<span class="request-line" title=${path}>${method} ${path}</span>
+    <span class="cell-note request-line">${hostname}</span>`;
+}
+
+/** @param {FailedRequest} request */
+function explainButton(request) {
+  return button({ label: "Explain", small: true, onClick: () => openRequest(request) });
+}
+
+/** @type {import("../../ui/table.js").Column[]} */
+const COLUMNS = [
+  { title: "Request", cell: requestCell },
+  { title: "Status", cell: statusBadge },
+  { title: "Reason", cell: (request) => request.message },
+  { title: "Duration", numeric: true, cell: (request) => millis(1000 * request.duration_seconds) },
+  { title: "Time", numeric: true, cell: (request) => time(request.time) },
+  { title: "Actions", actions: true, cell: explainButton },
+];
+
+/** @param {Partial<import("../../ui/table.js").TableOptions> & {rows: FailedRequest[]}} options */
+export function requestTable(options) {
+  return table({
+    label: "Failed requests",
+    columns: COLUMNS,
+    key: (request) => `${request.request_id} ${request.time}`,
+    empty: emptyState({
+      icon: "check-lg",
+      title: "No failed requests",
+      text: "Requests that fail, are rejected or take more than a second appear here.",
+    }),
+    ...options,
+  });
+}

@@ -1,0 +1,89 @@
+// The button that fixes a problem, or that leads to the place where it is fixed.
+
+import { get, path } from "../../core/api.js";
+import { href } from "../../core/router.js";
+import { button, nothing } from "../../ui/index.js";
+import { changeState } from "../app/settings.js";
+import { openDrain } from "../hosts/drain.js";
+import { confirmRollback } from "./rollback.js";
+
+/** @import { ButtonOptions } from "../../ui/button.js" */
+/** @import { Problem } from "./types.js" */
+
+/** @typedef {(problem: Problem) => ButtonOptions | null} Fix */
+
+/** @type {Fix} */
+function rollBack({ next_step }) {
+  const generation = /smartgw rollback (\d+)$/.exec(next_step)?.[1];
+  if (!generation) return null;
+  return { label: "Roll back", right: "write", onClick: () => confirmRollback(Number(generation)) };
+}
+
+/** @type {Fix} */
+function resume({ subject }) {
+  const onClick = async () => changeState(await get(path`apps/${subject.name}`), "resume");
+  return { label: "Resume app", right: "write", onClick };
+}
+
+/** @type {Fix} */
+function addHost({ subject }) {
+  if (subject.kind !== "app") return null;
+  return { label: "Add host", right: "write", href: href("apps", subject.name, "connect") };
+}
+
+/** @type {Fix} */
+function drain({ subject, gateways }) {
+  const cluster = gateways[0]?.split("/")[0];
+  if (subject.kind !== "host" || !cluster) return null;
+  const onClick = () => openDrain({ host_id: subject.name, cluster });
+  return { label: "Drain host", right: "write", onClick };
+}
+
+/** @type {Fix} */
+function reviewMove({ subject }) {
+  if (subject.kind !== "app") return null;
+  return { label: "Review move", right: "write", href: href("apps", subject.name, "settings") };
+}
+
+/** @type {Fix} */
+function reviewRollout({ subject }) {
+  return { label: "Review rollout", href: href("rollouts", subject.name) };
+}
+
+/** @type {Fix} */
+function reviewDomain({ subject }) {
+  return { label: "Review domain", href: href("domains", { match: subject.name }) };
+}
+
+/** @type {Fix} */
+function reviewCertificate({ subject }) {
+  const match = subject.kind === "certificate" ? subject.name : "";
+  return { label: "Review certificate", href: href("certificates", { match }) };
+}
+
+/** @type {Fix} */
+function viewFailures({ subject }) {
+  return { label: "View failed requests", href: href("apps", subject.name, "requests") };
+}
+
+/** @type {Record<string, Fix>} By problem ID. */
+const FIXES = {
+  app_down: addHost,
+  app_failing: viewFailures,
+  app_suspended: resume,
+  certificate_expiring: reviewCertificate,
+  certificate_missing: reviewCertificate,
+  change_failing: rollBack,
+  change_rejected: rollBack,
+  domain_unverified: reviewDomain,
+  host_failing: drain,
+  move_unfinished: reviewMove,
+  owner_unlisted: reviewMove,
+  rollout_stuck: reviewRollout,
+};
+
+/** @param {Problem} problem */
+export function fixButton(problem) {
+  const options = FIXES[problem.id]?.(problem);
+  return options ? button({ ...options, kind: "primary", small: true }) : nothing;
+}

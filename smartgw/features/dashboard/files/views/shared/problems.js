@@ -1,0 +1,113 @@
+// Problem cards: what is wrong, its effect, the next step, the runbook and a button for the fix.
+import { get } from "../../core/api.js";
+import { humanize, plural } from "../../core/format.js";
+import { href } from "../../core/router.js";
+import { isOperator } from "../../core/session.js";
+import { badge, button, copyable, html, nothing, repeat, time } from "../../ui/index.js";
+import "./common.js";
+import { fixButton } from "./fixes.js";
+
+/** @import { Problem } from "./types.js" */
+
+/** A command at the end of a text, unless it is followed by more prose. */
+const TRAILING_COMMAND = /^(.*: )?((?:smartgw|systemctl|nats|ss|df|top|timedatectl)\b.*)(?<!\.)$/s;
+const MAX_VISIBLE = 5;
+const MAX_NAMED_GATEWAYS = 3;
+
+/** @type {Record<string, string>} The view for each kind of subject. */
+const SUBJECT_VIEWS = { app: "apps", host: "hosts" };
+
+/** @returns {Promise<{active: Problem[], resolved: Problem[]}>} */
+export async function loadProblems() {
+  /** @type {{problems: Problem[]}} */
+  const { problems } = await get("problems");
+  return {
+    active: problems.filter((problem) => !problem.resolved_at),
+    resolved: problems.filter((problem) => problem.resolved_at),
+  };
+}
+
+/**
+ * @param {Problem[]} problems
+ * @param {string} kind
+ * @param {string} name
+ */
+export function problemsAbout(problems, kind, name) {
+  return problems.filter(({ subject }) => subject.kind === kind && subject.name === name);
+}
+
+/** @param {string} text */
+function withCommand(text) {
+  const [, before, command] = TRAILING_COMMAND.exec(text) ?? [];
+  return command ? html`${before}${copyable(command)}` : text;
+}
+
+/** @param {Problem} problem */
+function origin({ since, occurrences, gateways, subject }) {
+  const view = SUBJECT_VIEWS[subject.kind];
+  const reporters =
+    gateways.length > MAX_NAMED_GATEWAYS ? plural(gateways.length, "gateway") : gateways.join(", ");
+  return html`Started ${time(since)}${occurrences > 1 ? ` · ${occurrences} times` : nothing}
+    ${reporters ? ` · Reported by ${reporters}` : nothing}
+    ${view ? html` · <a href=${href(view, subject.name)}>View ${subject.kind}</a>` : nothing}`;
+}
+
+/**
+ * @param {Problem} problem
+ * @param {boolean} hasRunbookLink
+ */
+function problemCard(problem, hasRunbookLink) {
+  const runbook = button({
+    label: "Runbook",
+    ariaLabel: `Runbook for ${problem.id}`,
+    icon: "book",
+    small: true,
+    href: href("runbooks", problem.id),
+  });
+  return html`<li class="problem panel tone-${problem.severity}">
+    <div class="problem-text">
+      <p class="problem-title">${badge(problem.severity, humanize(problem.severity))} ${problem.message}</p>
+      <p>${withCommand(problem.effect)}</p>
+      ${problem.next_step ? html`<p><strong>Next:</strong> ${withCommand(problem.next_step)}</p>` : nothing}
+      <p class="problem-origin">${origin(problem)}</p>
+    </div>
+    <div class="actions">${fixButton(problem)}${hasRunbookLink ? runbook : nothing}</div>
+  </li>`;
+}
+
+/** @param {Problem} problem */
+function keyOf({ id, subject }) {
+  return `${id} ${subject.kind} ${subject.name}`;
+}
+
+/**
+ * Shows the most urgent problems, and the rest on request.
+ * @param {Problem[]} problems
+ * @param {{runbookLinks?: boolean}} [options] By default, only operators get runbook links.
+ */
+export function problemList(problems, { runbookLinks = isOperator() } = {}) {
+  if (!problems.length) return nothing;
+  /** @param {Problem[]} items */
+  const list = (items) =>
+    html`<ul class="problems">${repeat(items, keyOf, (item) => problemCard(item, runbookLinks))}</ul>`;
+  const rest = problems.slice(MAX_VISIBLE);
+  const more = html`<details class="more-problems">
+    <summary>${plural(rest.length, "more problem")}</summary>${list(rest)}
+  </details>`;
+  return html`${list(problems.slice(0, MAX_VISIBLE))}${rest.length ? more : nothing}`;
+}
+
+/** @param {Problem[]} problems */
+export function resolvedList(problems) {
+  if (!problems.length) return nothing;
+  const items = problems.map(
+    (problem) => html`<li>
+      ${badge("ok", "Resolved")} ${problem.message}
+      <span class="text-muted">${time(problem.resolved_at)}</span>
+    </li>`,
+  );
+  return html`<details class="more-problems">
+    <summary>${plural(problems.length, "problem")} resolved in the last 10 minutes</summary>
+    <ul class="resolved-problems">${items}</ul>
+  </details>`;
+}

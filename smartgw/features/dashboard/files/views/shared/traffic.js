@@ -1,0 +1,91 @@
+// The traffic figures and charts of the installation or of one app.
+import { get } from "../../core/api.js";
+import { count, millis, percent, plural, rate } from "../../core/format.js";
+import { href } from "../../core/router.js";
+import { chart } from "../../ui/chart.js";
+import { html, nothing, notice, stat } from "../../ui/index.js";
+import { healthyOfTotal, optional } from "./common.js";
+
+/** @import { Route } from "../../core/router.js" */
+/** @import { Change, HostCounts, Series, Stats } from "./types.js" */
+
+const MAX_MARKERS = 50;
+
+/** @type {Record<string, string>} */
+const VERBS = { create: "created", replace: "changed", delete: "deleted" };
+
+/**
+ * @param {Route} route
+ * @returns {Promise<{series: Series, changes: Change[]}>}
+ */
+export async function loadTraffic({ params, query }) {
+  const [series, audit] = await Promise.all([
+    get("insights/series", { range: query.range ?? "1h", app: params.app }),
+    optional(get("changes", { app: params.app, limit: MAX_MARKERS })),
+  ]);
+  return { series, changes: audit?.changes ?? [] };
+}
+
+/**
+ * Turns the action "rules.replace" on "shop" into "shop: rules changed".
+ * @param {Change} change
+ */
+export function describeChange({ action, subject }) {
+  const words = action.split(/[._]/).map((word) => VERBS[word] ?? word);
+  return subject ? `${subject}: ${words.join(" ")}` : words.join(" ");
+}
+
+/**
+ * @param {Stats} stats
+ * @param {HostCounts} [hosts]
+ */
+export function trafficStats(stats, hosts) {
+  const figures = [
+    stat({
+      label: "Requests",
+      value: rate(stats.rate),
+      hint: `${count(stats.requests)} in the last minute`,
+    }),
+    stat({
+      label: "Errors (5xx)",
+      value: percent(stats.error_ratio),
+      hint: `${count(stats.failed)} in the last minute`,
+    }),
+    stat({
+      label: "Latency (p95)",
+      value: millis(stats.p95_ms),
+      hint: stats.p50_ms === null ? "No recent requests" : `Median ${millis(stats.p50_ms)}`,
+    }),
+  ];
+  if (hosts) {
+    const unavailable = hosts.total - hosts.healthy;
+    const allWell = hosts.total ? "All are serving" : "None has joined yet";
+    const hint = unavailable ? `${plural(unavailable, "host")} not serving` : allWell;
+    figures.push(stat({ label: "Healthy hosts", value: healthyOfTotal(hosts), hint }));
+  }
+  return figures;
+}
+
+/** @param {{series: Series, changes: Change[]}} traffic */
+export function trafficCharts({ series, changes }) {
+  const markers = changes.map((change) => ({
+    time: Date.parse(change.time) / 1000,
+    label: describeChange(change),
+    href: href("changes", change.request_id),
+  }));
+  const requests = [
+    { label: "All", values: series.rate },
+    { label: "Errors", values: series.error_rate, tone: "critical" },
+  ];
+  const latency = [
+    { label: "p95", values: series.p95_ms },
+    { label: "Median", values: series.p50_ms },
+  ];
+  const partial =
+    "Part of this history is missing, because gateways keep it only for their busiest apps.";
+  return html`<div class="two-columns">
+      ${chart({ title: "Requests per second", unit: "/s", times: series.times, series: requests, markers })}
+      ${chart({ title: "Latency", unit: "ms", times: series.times, series: latency, markers })}
+    </div>
+    ${series.partial ? notice("info", partial) : nothing}`;
+}

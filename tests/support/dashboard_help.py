@@ -1,0 +1,43 @@
+"""Generates the dashboard's offline help. Run `python -m tests.support.dashboard_help`.
+
+The wheel does not include docs/, so the runbooks and the explanations of errors and host states are
+copied into the dashboard's files. tests/e2e/project/test_docs.py fails when the copy is out of date.
+"""
+
+import json
+import re
+
+from tests.support.paths import REPO
+
+HELP_FILE = REPO / "smartgw/features/dashboard/files/help.json"
+
+
+def _sections(page: str, level: str) -> dict[str, str]:
+    """Return the text under each heading of one level, such as `##`, up to the next heading."""
+    text = (REPO / "docs" / page).read_text()
+    found = re.findall(rf"^{level} ([^\n]+)\n(.*?)(?=^##|\Z)", text, re.MULTILINE | re.DOTALL)
+    return {heading: body.strip() for heading, body in found}
+
+
+def _reasons(table: str) -> dict[str, dict[str, str]]:
+    """Read a table that starts with a reason and ends with its meaning and fix."""
+    reasons = {}
+    for line in table.splitlines():
+        if line.startswith("| `"):
+            reason, *_, meaning, fix = (cell.strip() for cell in line.strip("|").split(" | "))
+            reasons[reason.strip("`").partition(":")[0]] = {"meaning": meaning, "fix": fix}
+    return reasons
+
+
+def render() -> str:
+    """Return the content of the help file. All texts are Markdown."""
+    document = {
+        "runbooks": _sections("runbooks.md", "##"),
+        "errors": _reasons(_sections("operations.md", "##")["Errors"]),
+        "hosts": _reasons(_sections("hosts.md", "###")["Reasons of a host"]),
+    }
+    return json.dumps(document, indent=2, ensure_ascii=False) + "\n"
+
+
+if __name__ == "__main__":
+    HELP_FILE.write_text(render())
