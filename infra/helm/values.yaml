@@ -67,6 +67,7 @@ controller:
 #   settings:
 #     acme: { email: ops@example.com }
 #     processes: { workers: 2 }
+#     dashboard: { public: true }  # the dashboard at https://api.DOMAIN, see docs/sign-in.md
 # If you set nats.servers, the gateways use your own NATS, Redis and keys. See docs/operations.md.
 settings: {}
 

@@ -19,7 +19,10 @@ async def fetch(
     tls: ssl.SSLContext | None = None,
     *,
     json_body: Mapping[str, object] | None = None,
+    form: Mapping[str, str] | None = None,
     token: str = "",
+    headers: Mapping[str, str] | None = None,
+    error_body: bool = False,
 ) -> tuple[int, bytes, str | None]:
     """Fetch a document, and return the status, the body (200 only) and the Age header.
 
@@ -30,13 +33,21 @@ async def fetch(
         max_bytes: Reading stops once the body exceeds this size.
         tls: The TLS context. Defaults to the system's CA certificates.
         json_body: If set, POST this value as JSON instead of sending a GET.
+        form: If set, POST these fields as a form instead of sending a GET.
         token: A bearer token that authenticates the gateway.
+        headers: Additional request headers.
+        error_body: Return the body for any status.
 
     Raises:
         TimeoutError, aiohttp.ClientError, OSError, ValueError: The request failed.
     """
     data = bytearray()
-    headers = {"Accept": "application/json, */*;q=0.1", "Accept-Encoding": "identity"}
+    headers = {
+        "Accept": "application/json, */*;q=0.1",
+        "Accept-Encoding": "identity",
+        **(headers or {}),
+    }
+    method = "GET" if json_body is None and form is None else "POST"
     if token:
         headers["Authorization"] = f"Bearer {token}"
     async with (
@@ -51,11 +62,9 @@ async def fetch(
             headers=headers,
             auto_decompress=False,
         ) as session,
-        session.request(
-            "GET" if json_body is None else "POST", url, json=json_body, allow_redirects=False
-        ) as response,
+        session.request(method, url, json=json_body, data=form, allow_redirects=False) as response,
     ):
-        if response.status == 200:
+        if response.status == 200 or error_body:
             while len(data) <= max_bytes and (chunk := await response.content.readany()):
                 data += chunk
         return response.status, bytes(data), response.headers.get("Age")

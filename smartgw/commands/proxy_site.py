@@ -153,6 +153,7 @@ def _create(directory: MachineDirectory, args: argparse.Namespace) -> Machine:
     overrides: Tables = {
         # Only the site is public. The API and all other ports stay on loopback.
         "": {"hostnames": None},
+        "dashboard": {"public": None},
         "listen": {name: wildcard_addresses(getattr(ports, name)) for name in _PUBLIC_PORTS},
         # The operator owns these domains, so accept any address that they resolve to.
         "domains": {"private_networks": ["0.0.0.0/0", "::/0"]},

@@ -1529,12 +1529,18 @@ class Settings(Section):
         cls, value: DashboardConfig, info: ValidationInfo
     ) -> DashboardConfig:
         valid = info.data
-        if not value.public or {"hostnames", "auth", "listen", "proxy"} - valid.keys():
+        if not value.public or {"hostnames", "auth", "listen", "proxy", "state"} - valid.keys():
             return value
         if not valid["hostnames"]:
             refuse(
                 "needs a hostname at which to serve the dashboard",
                 'write hostnames = ["api.smart-app.example"] at the top of the file',
+                "public",
+            )
+        if valid["state"].sources:
+            refuse(
+                "cannot be combined with state.sources: a remote gateway has no control API",
+                "enable it on the gateways that this gateway follows",
                 "public",
             )
         if not valid["auth"].control_on_hostnames:

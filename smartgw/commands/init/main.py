@@ -87,6 +87,11 @@ COMMAND = Command(
             help="network with hosts that use no tunnel, besides the private ones (repeatable)",
         ),
         argument(
+            "--dashboard",
+            action="store_true",
+            help="serve the dashboard at https://api.DOMAIN, for operators and tenants",
+        ),
+        argument(
             "--restore",
             metavar="FILE",
             type=Path,

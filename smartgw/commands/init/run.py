@@ -124,7 +124,11 @@ def _set_up(
     plan = plan_machine(args)
     if source is None:
         installation = new_installation(args, args.domain)
-        installation = replace(installation, host_networks=tuple(args.host_network or ()))
+        installation = replace(
+            installation,
+            host_networks=tuple(args.host_network or ()),
+            public_dashboard=args.dashboard,
+        )
         cluster = args.cluster or _DEFAULT_CLUSTER
     else:
         installation = source.installation
@@ -153,6 +157,7 @@ def _installation_arguments(args: argparse.Namespace, installation: Installation
     return {
         "--domain": (args.domain, installation.domain),
         "--host-network": (networks, " ".join(installation.host_networks) or None),
+        "--dashboard": (args.dashboard or None, installation.public_dashboard or None),
         **acme_arguments(args, installation),
     }
 
@@ -173,6 +178,7 @@ def _print_summary(
         "dir": str(directory.root),
         "dns_records": [{"name": name, "type": kind, "value": value, "exists": value in resolved}],
         "firewall": firewall_rules(machine),
+        "dashboard": _dashboard_url(installation, machine),
         "backup_key": str(directory.backup_key) if has_backup_key else None,
     }
     lines = [
@@ -201,12 +207,22 @@ def _print_summary(
         if _uses_local_ca(installation):
             print("\nCertificates come from the built-in CA. Clients must trust its root:")
             print(f"  {sudo}smartgw certs root{option} > root.pem")
+        if installation.public_dashboard:
+            print(f"\nSign in to the dashboard at {summary['dashboard']} with a token from:")
+            print(f"  {sudo}smartgw tokens create NAME{option}")
         if args.token_store is None:
             print(f"\nNext, connect an app:\n  {sudo}smartgw invite host --app NAME{option}")
             print("Or serve labeled Docker containers:")
             print(f"  {sudo}smartgw invite host --docker --app NAME{option}")
             print(f"Or add a gateway:\n  {sudo}smartgw invite gateway{option}")
     sys.stdout.flush()
+
+
+def _dashboard_url(installation: Installation, machine: Machine) -> str | None:
+    if not installation.public_dashboard:
+        return None
+    port = "" if machine.ports.https == 443 else f":{machine.ports.https}"
+    return f"https://{installation.api_hostname}{port}/"
 
 
 def _dns_lines(installation: Installation, machine: Machine, resolved: set[str]) -> Iterator[str]:

@@ -41,6 +41,7 @@ class Installation:
         email: The contact address of the ACME account.
         host_networks: Networks for `host_networks` in addition to the private ones.
         backup_key: The public half of the backup key, in base64.
+        public_dashboard: The value of `dashboard.public`.
         nats_account: The public key of the NATS account that holds the shared state.
         nats_system_account: The public key of the NATS system account.
     """
@@ -52,6 +53,7 @@ class Installation:
     email: str | None = None
     host_networks: tuple[str, ...] = ()
     backup_key: str | None = None
+    public_dashboard: Annotated[bool, OPTIONAL] = False
     nats_account: str
     nats_system_account: str
 

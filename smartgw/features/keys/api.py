@@ -109,6 +109,9 @@ class KeysQuery(Page):
         max_length=256,
         description="Return only keys whose `apps` name this app or contain a matching pattern.",
     )
+    tenant: str | None = Field(
+        default=None, max_length=64, description="Return only the keys of this tenant."
+    )
     match: str = Field(
         default="", max_length=300, description="Text that the ID, an app or a label must contain."
     )
@@ -116,6 +119,8 @@ class KeysQuery(Page):
     def matches(self, key: ApiKey) -> bool:
         """Return whether a key passes all filters."""
         if self.app is not None and not allows(key.apps, self.app):
+            return False
+        if self.tenant not in (None, key.tenant):
             return False
         texts = (key.key_id, *key.apps, *map("=".join, key.labels))
         return any(self.match.casefold() in text.casefold() for text in texts)

@@ -13,6 +13,7 @@ from smartgw.cli.client import (
     print_list,
     segment,
 )
+from smartgw.cli.errors import CommandError
 from smartgw.cli.output import listing, print_result, report
 from smartgw.cli.parser import Command, argument, argument_type, parse_duration
 
@@ -26,9 +27,11 @@ examples:
   smartgw tokens create ci --tenant acme --ttl 30d > ci.token
   smartgw tokens create monitoring --permission read
   smartgw tokens delete laptop
+  smartgw tokens sign-out ann@example.com
 """
 
 _PATH: Final = "/api/v3/tokens"
+_SESSIONS_PATH: Final = "/api/v3/sessions"
 
 
 def _list(args: argparse.Namespace) -> int:
@@ -72,6 +75,34 @@ def _delete(args: argparse.Namespace) -> int:
     return print_result(args, {"revoked": args.name}, [f"Revoked token {args.name}."])
 
 
+def _list_sessions(args: argparse.Namespace) -> int:
+    page = connect(args).list_all(_SESSIONS_PATH, "sessions")
+    rows = [
+        (
+            session["subject"].removeprefix("user:"),
+            ", ".join(session["permissions"]),
+            session["tenant"] or "-",
+            session["expires"],
+        )
+        for session in page["sessions"]
+    ]
+    headings = ("USER", "PERMISSIONS", "TENANT", "EXPIRES")
+    empty_message = "Nobody is signed in through single sign-on."
+    return print_list(args, page, listing(headings, sorted(rows), empty_message))
+
+
+def _sign_out(args: argparse.Namespace) -> int:
+    api = connect(args)
+    sessions = api.list_all(_SESSIONS_PATH, "sessions")["sessions"]
+    subjects = (args.user, f"user:{args.user}")
+    ended = [session["id"] for session in sessions if session["subject"] in subjects]
+    if not ended:
+        raise CommandError(f"{args.user} has no session; see: smartgw tokens sessions")
+    for session_id in ended:
+        api.delete(f"{_SESSIONS_PATH}/{session_id}")
+    return print_result(args, {"ended": ended}, [f"Signed out {args.user}."])
+
+
 def _token_name(text: str) -> str:
     """Return a name. If the user passed the token itself, its secret is never sent or echoed."""
     return text.split("_", 3)[-1] if text.startswith("sgw_") else text
@@ -105,5 +136,11 @@ COMMAND = Command(
             run=_create,
         ),
         "delete": action("revoke an API token", _NAME, run=_delete),
+        "sessions": action("list the dashboard's single sign-on sessions", run=_list_sessions),
+        "sign-out": action(
+            "end all single sign-on sessions of a user",
+            argument("user", metavar="USER", help="the name that `smartgw tokens sessions` shows"),
+            run=_sign_out,
+        ),
     },
 )

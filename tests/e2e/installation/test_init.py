@@ -3,6 +3,8 @@
 import contextlib
 import shutil
 import signal
+import socket
+import ssl
 from pathlib import Path
 
 import pytest
@@ -12,6 +14,7 @@ from tests.support.gateway import wait_until
 from tests.support.installation import DOMAIN, InstalledMachine
 from tests.support.installed_shop import serves_shop, tunnel_host
 from tests.support.programs import run
+from tests.support.servers import WAIT_TIMEOUT
 
 
 def _succeeds(result: tuple[int, str, str]) -> str:
@@ -46,6 +49,42 @@ def test_init_can_be_repeated_but_not_changed(tmp_path: Path) -> None:
         assert f"already set up with --domain {DOMAIN} and --workers 1" in errors
         assert machine.directory.config.read_text() == config
         assert machine.directory.backup_key.read_text() == backup_key
+
+
+def _dashboard_status(machine: InstalledMachine) -> int:
+    """Request the public dashboard, trusting only the built-in CA. Return 0 if TLS fails."""
+    hostname = f"api.{DOMAIN}"
+    context = ssl.create_default_context(cadata=machine.run("certs", "root")[1] or None)
+    with (
+        contextlib.suppress(OSError),
+        socket.create_connection((machine.address, machine.ports.https), WAIT_TIMEOUT) as plain,
+        context.wrap_socket(plain, server_hostname=hostname) as connection,
+    ):
+        connection.sendall(f"GET / HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
+        return int(connection.recv(12).split()[1])
+    return 0
+
+
+@pytest.mark.slow
+def test_joining_machines_inherit_the_public_dashboard(tmp_path: Path) -> None:
+    with InstalledMachine(tmp_path, "one") as first, InstalledMachine(tmp_path, "two") as second:
+        url = first.init("--dashboard")["dashboard"]
+        assert url == f"https://api.{DOMAIN}:{first.ports.https}/"
+        wait_until(lambda: _dashboard_status(first) == 200)
+        second.set_up("join", first.invite())
+        wait_until(lambda: _dashboard_status(second) == 200)
+
+
+@pytest.mark.slow
+def test_an_edit_and_a_reload_enable_the_public_dashboard(tmp_path: Path) -> None:
+    with InstalledMachine(tmp_path) as machine:
+        assert machine.init()["dashboard"] is None
+        wait_until(lambda: _dashboard_status(machine) == 404)
+        config = machine.directory.config
+        config.write_text(config.read_text().replace("public = false", "public = true"))
+        assert machine.process is not None
+        machine.process.send_signal(signal.SIGHUP)
+        wait_until(lambda: _dashboard_status(machine) == 200)
 
 
 @pytest.mark.slow

@@ -18,6 +18,9 @@ To use it from another machine, forward the internal listener over SSH:
 
   ssh -L 9080:127.0.0.1:9080 gw-1 smartgw dashboard --wait
 
+After `smartgw login`, it opens the dashboard at the gateway's own hostname instead, if
+dashboard.public is set there.
+
 {GATEWAY_SELECTION_HELP}
 examples:
   smartgw dashboard
@@ -28,15 +31,19 @@ examples:
 
 def run(args: argparse.Namespace) -> int:
     api = connect(args)
-    if context := api.responder.context:
-        raise CommandError(
-            f"the dashboard is not available through context {context}; use `smartgw top`, or run "
-            "this command with --context local on a gateway's machine"
-        )
-    code = api.post(f"/dashboard/{'write' if args.write else 'code'}")["code"]
     address = api.responder.address.rstrip("/")
     origin = address if "://" in address else f"http://{address}"
-    link = f"{origin}/#code={code}"
+    if context := api.responder.context:
+        if not api.get("/api/v3/sign-in")["public"]:
+            raise CommandError(
+                f"the gateways of context {context} do not serve the dashboard; set "
+                "dashboard.public = true there, use `smartgw top`, or run this command with "
+                "--context local on a gateway's machine"
+            )
+        link = f"{origin}/"
+    else:
+        code = api.post(f"/dashboard/{'write' if args.write else 'code'}")["code"]
+        link = f"{origin}/#code={code}"
     print(json.dumps({"link": link}) if args.json else link, flush=True)
     if not args.json and sys.stdout.isatty() and _has_browser():
         # Imported lazily, because the module searches the entire PATH.

@@ -30,6 +30,7 @@ _HEADER: Final = """\
 _COMMENTS: Final = {
     "host_networks": "Where hosts that announce themselves on NATS may be. Tunnels work anywhere.",
     "rate_limits.requests": "Per client address, app and minute. Apps can set their own limit.",
+    "dashboard.public": "Set this to true to sign in to the dashboard at the first of `hostnames`.",
     "log.access": 'Use "stdout", or the absolute path of a file that you rotate.',
     "processes.shutdown_delay": "Raise this if a load balancer needs time to notice a shutdown.",
 }
@@ -67,6 +68,7 @@ def settings(
             "email": installation.email,
             "ca_file": installation.acme_ca and directory.acme_ca,
         },
+        "dashboard": {"public": installation.public_dashboard},
         "dns": {"public_addresses": public_ips},
         "domains": {"private_networks": intranet if uses_private_ca and intranet else None},
         "tunnels": {

@@ -68,6 +68,8 @@ def _set(args: argparse.Namespace) -> int:
         updates = _fields_from_args(args)
         if "budget" in updates:
             updates["budget"] = (key["budget"] or {}) | updates["budget"]
+        if "labels" in updates:
+            updates["labels"] = key["labels"] | updates["labels"]
         return {name: key[name] for name in WRITABLE_KEY_FIELDS} | updates
 
     api = connect(args)
@@ -113,6 +115,8 @@ def _fields_from_args(args: argparse.Namespace) -> dict[str, Any]:
     budget = {"caller": args.units, "day": args.day}
     if any(budget.values()):
         fields["budget"] = {name: units for name, units in budget.items() if units is not None}
+    if args.key_name is not None:
+        fields["labels"] = {"name": args.key_name}
     for name in ("expires", "tenant"):
         if (option_value := getattr(args, name)) is not None:
             fields[name] = option_value
@@ -180,6 +184,12 @@ def _permission_options(**app_options: Any) -> tuple[Any, ...]:
             metavar="N",
             type=int_in_range(1, 1_000_000_000),
             help="budget in units per day",
+        ),
+        argument(
+            "--name",
+            metavar="TEXT",
+            dest="key_name",
+            help="name in the dashboard, stored as the label `name`",
         ),
         argument("--expires", metavar="TIME", help="expiration time, such as 2027-01-31T12:00:00Z"),
         argument(

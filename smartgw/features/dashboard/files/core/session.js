@@ -5,10 +5,12 @@ import {
   errorMessage,
   forgetPendingReads,
   request,
+  send,
   storedToken,
 } from "./api.js";
 
 const WHOAMI = "api/v3/whoami";
+const SESSION_TOKEN_PREFIX = "sgw_servicetoken_session";
 const NOTICE_KEY = "smartgw-notice";
 
 export const session = {
@@ -36,6 +38,19 @@ export function isOperator() {
   return session.signedIn && session.tenants === null;
 }
 
+/**
+ * Returns who a token belongs to. Throws ApiError if the token cannot use the dashboard.
+ * @param {string} [token] Replaces the stored token.
+ */
+async function identify(token) {
+  const caller = await request(WHOAMI, { token });
+  if (!caller.permissions.includes("read")) {
+    const message = "This token lacks the read permission, which the dashboard needs.";
+    throw new ApiError(403, { reason: "not_allowed", message });
+  }
+  return caller;
+}
+
 /** @param {any} caller The response of `whoami`. */
 function begin({ subject, permissions, tenants, expires }) {
   Object.assign(session, { signedIn: true, subject, permissions, tenants, expires, notice: "" });
@@ -57,15 +72,22 @@ function end(notice) {
  * @param {string} token
  */
 export async function setToken(token) {
-  const caller = await request(WHOAMI, { token });
+  const caller = await identify(token);
   storedToken.set(token);
   begin(caller);
   sessionEvents.dispatchEvent(new Event("change"));
 }
 
+/** Forgets the token, and ends a single sign-on session. An API token stays valid elsewhere. */
 export async function signOut() {
+  let notice = "";
+  if (storedToken.get()?.startsWith(SESSION_TOKEN_PREFIX)) {
+    await send("DELETE", "sessions/current").catch(() => {
+      notice = "This tab is signed out, but the gateway could not end the session early.";
+    });
+  }
   history.replaceState(null, "", "#/");
-  end("");
+  end(notice);
 }
 
 /** Resumes this tab's session, if it has one. Throws ApiError if the gateway cannot tell. */
@@ -73,7 +95,7 @@ export async function restoreSession() {
   session.notice ||= sessionStorage.getItem(NOTICE_KEY) ?? "";
   sessionStorage.removeItem(NOTICE_KEY);
   try {
-    begin(await request(WHOAMI));
+    begin(await identify());
   } catch (error) {
     if (!(error instanceof ApiError) || ![401, 403].includes(error.status)) throw error;
     if (storedToken.get()) session.notice ||= "Your session has ended. Sign in again.";

@@ -56,6 +56,7 @@ export function showFieldError(form, error) {
   const input = name && form.querySelector(`.field [name="${CSS.escape(name)}"]`);
   if (!(input instanceof HTMLElement)) return false;
   setError(input, errorMessage(error).replace(`${error.pointer}: `, ""));
+  input.closest("details")?.setAttribute("open", "");
   input.focus();
   return true;
 }

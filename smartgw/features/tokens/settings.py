@@ -1,0 +1,140 @@
+"""The settings for signing in to the dashboard through OpenID Connect (contract 10.7)."""
+
+import ssl
+from collections.abc import Mapping
+from typing import Annotated, Any, Literal
+
+from pydantic import AfterValidator, Field, field_validator
+
+from smartgw.base.settings.values import (
+    SECRET_FILE,
+    FeatureSection,
+    FilePath,
+    FileRule,
+    Id,
+    KeysUrl,
+    Section,
+    Text,
+    refuse,
+    shown,
+    unique,
+)
+
+_Permission = Literal["read", "write", "rollout", "approve", "gateways"]
+
+
+def _check_certificates(path: str, table: Mapping[str, Any]) -> None:
+    try:
+        ssl.create_default_context(cafile=path)
+    except OSError:
+        refuse(f"{shown(path)} contains no PEM certificates", "use the certificate of the CA")
+
+
+class Grant(Section):
+    """The permissions of the people whose claim has a certain value."""
+
+    claim: Text = Field(
+        examples=["groups"],
+        description=(
+            "A claim of the ID token or the UserInfo response. Use dots for nested claims. `email` "
+            "counts only if the provider has verified the address. Do not use a claim that people "
+            "can edit themselves, such as `name`."
+        ),
+    )
+    value: Text = Field(
+        examples=["acme-developers"],
+        description="The exact value that the claim must have, or contain if it is a list.",
+    )
+    tenant: Id | None = Field(
+        default=None,
+        examples=["acme"],
+        description="Restricts these people to one tenant. If unset, they are platform operators.",
+    )
+    permissions: Annotated[tuple[_Permission, ...], AfterValidator(unique)] = Field(
+        default=("read",),
+        examples=[["read", "write", "rollout"]],
+        description="Their API permissions. A session can never have `admin`.",
+    )
+
+    @field_validator("permissions")
+    @classmethod
+    def _require_read(cls, value: tuple[str, ...]) -> tuple[str, ...]:
+        if "read" not in value:
+            refuse("lacks read, without which the dashboard shows nothing", 'add "read"')
+        return value
+
+
+class OidcConfig(FeatureSection):
+    """Single sign-on for the dashboard through OpenID Connect. Requires `dashboard.public`."""
+
+    name = "oidc"
+    after = "dashboard"
+
+    issuer: KeysUrl | None = Field(
+        default=None,
+        examples=["https://id.example.com"],
+        description="The provider's issuer URL, exactly as its discovery document states it.",
+    )
+    client_id: Text | None = Field(
+        default=None,
+        examples=["smartgw"],
+        description=(
+            "The ID of the client that you registered with the provider. Its redirect URI is the "
+            "dashboard's address, such as `https://api.smart-app.example/`."
+        ),
+    )
+    client_secret_file: Annotated[FilePath | None, SECRET_FILE] = Field(
+        default=None,
+        examples=["/etc/smartgw/oidc.secret"],
+        description=(
+            "File containing the client secret, readable only by its owner. Omit it for a public "
+            "client. A new secret takes effect without a restart."
+        ),
+    )
+    scopes: Annotated[tuple[Text, ...], AfterValidator(unique)] = Field(
+        default=("email", "profile"),
+        max_length=16,
+        examples=[["email", "groups"]],
+        description="Scopes to request besides `openid`. Some providers need `groups` here.",
+    )
+    username_claim: Text = Field(
+        default="email",
+        examples=["preferred_username"],
+        description=(
+            "The claim that names a person in the audit log. If it is missing, or is an unverified "
+            "email address, `sub` is used."
+        ),
+    )
+    ca_file: Annotated[FilePath | None, FileRule(check=_check_certificates)] = Field(
+        default=None,
+        examples=["/etc/smartgw/provider-ca.pem"],
+        description="CA certificates for verifying the provider, instead of the system's.",
+    )
+    grants: tuple[Grant, ...] = Field(
+        default=(),
+        max_length=1000,
+        description=(
+            "Who may sign in, one `[[oidc.grants]]` table each. The first matching grant applies, "
+            "and a person without one cannot sign in. Changing or removing a grant ends its "
+            "sessions."
+        ),
+    )
+
+    @classmethod
+    def check(cls, name: str, valid: Mapping[str, Any]) -> None:
+        if name != cls.name or not valid[name].model_fields_set:
+            return
+        for key, example in (
+            ("issuer", '"https://id.example.com"'),
+            ("client_id", '"smartgw"'),
+            ("grants", '[{ claim = "groups", value = "ops", permissions = ["read"] }]'),
+        ):
+            if not getattr(valid[name], key):
+                refuse("is required to sign in through OIDC", f"write {key} = {example}", key)
+        if "dashboard" in valid and not valid["dashboard"].public:
+            refuse("needs the public dashboard", "write public = true under [dashboard]")
+        if "state" in valid and not valid["state"].bucket:
+            refuse("needs state.bucket to store sessions", 'write bucket = "smartgw" under [state]')
+
+
+SECTIONS = (OidcConfig,)

@@ -1,0 +1,210 @@
+"""10.6, 10.7: the sign-in settings, ID tokens, grants and the limits on sessions."""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from smartgw.base.jwks import parse_keys
+from smartgw.base.settings.load import ConfigError
+from smartgw.commands.config import load_config
+from smartgw.control.api.responses import ApiError
+from smartgw.features.tokens import sessions_api
+from smartgw.features.tokens.oidc import (
+    InvalidSignIn,
+    ProviderError,
+    code_challenge,
+    parse_metadata,
+    verify_id_token,
+)
+from smartgw.features.tokens.sessions import (
+    MAX_SESSIONS,
+    MAX_SESSIONS_PER_PERSON,
+    SESSION_SECONDS,
+    SESSIONS,
+    Claims,
+    Session,
+    find_grant,
+    generate_session_token,
+    new_session,
+    sessions_to_delete,
+    verify_session,
+)
+from smartgw.features.tokens.settings import Grant, OidcConfig
+from smartgw.proxy.auth.jwt import Caller, Refusal
+from smartgw.state.config_state import ConfigState
+from tests.support.api.issuer import build_raw_token, key_set, raw_public_key
+from tests.support.oidc import CLIENT_ID, VERIFIER, id_token
+
+ISSUER = "https://id.example"
+GRANT = Grant(claim="groups", value="acme", tenant="acme")
+CONFIG = OidcConfig(issuer=ISSUER, client_id=CLIENT_ID, grants=(GRANT,))
+ENVIRONMENT = {
+    "SMARTGW_CLUSTER": "eu-1",
+    "SMARTGW_BASE_DOMAINS": "smart-app.example",
+    "SMARTGW_HOST_NETWORKS": "10.0.0.0/8",
+    "SMARTGW_HOSTNAMES": "api.smart-app.example",
+    "SMARTGW_STATE__BUCKET": "smartgw",
+    "SMARTGW_PROXY__TRUSTED_PROXIES": "10.0.0.1/32",
+    "SMARTGW_DASHBOARD__PUBLIC": "true",
+    "SMARTGW_OIDC__ISSUER": ISSUER,
+    "SMARTGW_OIDC__CLIENT_ID": CLIENT_ID,
+    "SMARTGW_OIDC__GRANTS": '[{"claim": "groups", "value": "acme", "tenant": "acme"}]',
+}
+
+
+def grants_with(*permissions: str) -> str:
+    return json.dumps([{"claim": "groups", "value": "ops", "permissions": permissions}])
+
+
+def test_the_environment_can_hold_all_settings() -> None:
+    """The Helm chart has no other way to pass them."""
+    assert load_config(None, ENVIRONMENT).section(OidcConfig).grants == (GRANT,)
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "error"),
+    [
+        ("HOSTNAMES", None, "needs a hostname"),
+        ("PROXY__TRUSTED_PROXIES", None, "needs HTTPS"),
+        ("AUTH__CONTROL_ON_HOSTNAMES", "false", "needs the control API"),
+        ("DASHBOARD__PUBLIC", None, "needs the public dashboard"),
+        ("OIDC__ISSUER", None, "oidc.issuer: is required"),
+        ("OIDC__ISSUER", "http://id.example", "unencrypted HTTP"),
+        ("OIDC__GRANTS", None, "oidc.grants: is required"),
+        ("OIDC__GRANTS", grants_with("read", "admin"), "permissions"),
+        ("OIDC__GRANTS", grants_with("write"), "lacks read"),
+        ("OIDC__CA_FILE", str(Path(__file__)), "no PEM certificates"),
+    ],
+)
+def test_settings_that_cannot_work_are_rejected(name: str, value: str | None, error: str) -> None:
+    changed = {**ENVIRONMENT, f"SMARTGW_{name}": value}
+    with pytest.raises(ConfigError, match=error):
+        load_config(None, {key: text for key, text in changed.items() if text is not None})
+
+
+def verify(token: str) -> Claims:
+    keys = parse_keys(key_set("k1"))
+    return verify_id_token(token, keys, CONFIG, nonce=code_challenge(VERIFIER), skew=30)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"iss": "https://evil.example"},
+        {"aud": "another-client"},
+        {"aud": [CLIENT_ID, "another-client"]},
+        {"azp": "another-client"},
+        {"exp": 1},
+        {"exp": None},
+        {"nbf": 1 << 36},
+        {"nonce": None},
+        {"nonce": code_challenge("another verifier")},
+        {"sub": None},
+        {"sub": "line\nbreak"},
+        {"kid": "k2"},
+    ],
+    ids=str,
+)
+def test_id_tokens_with_a_wrong_claim_are_rejected(changes: dict[str, Any]) -> None:
+    assert verify(id_token(ISSUER, aud=[CLIENT_ID, "api"], azp=CLIENT_ID))["sub"] == "ann"
+    with pytest.raises(InvalidSignIn):
+        verify(id_token(ISSUER, **changes))
+
+
+def test_forged_id_tokens_are_rejected() -> None:
+    valid = id_token(ISSUER)
+    claims = verify(valid)
+    for token in (
+        f"{id_token(ISSUER, sub='root').rpartition('.')[0]}.{valid.rpartition('.')[2]}",
+        build_raw_token({"alg": "none", "kid": "k1"}, claims, None),
+        build_raw_token({"alg": "HS256", "kid": "k1"}, claims, raw_public_key("k1")),
+        build_raw_token({"alg": "EdDSA", "kid": ["k1"]}, claims, None),
+        "nonsense",
+    ):
+        with pytest.raises(InvalidSignIn):
+            verify(token)
+
+
+@pytest.mark.parametrize("verified", [True, "true", False, "false", None])
+def test_only_verified_email_addresses_count(verified: object) -> None:
+    claims = verify(id_token(ISSUER, email="ann@example.com", email_verified=verified))
+    assert ("email" in claims) == (verified in (True, "true"))
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"issuer": f"{ISSUER}/"},
+        {"authorization_endpoint": "javascript:alert(1)"},
+        {"token_endpoint": "http://id.example/token"},
+        {"jwks_uri": None},
+    ],
+    ids=str,
+)
+def test_unsafe_discovery_documents_are_rejected(changes: dict[str, Any]) -> None:
+    document = dict.fromkeys(
+        ("issuer", "authorization_endpoint", "token_endpoint", "jwks_uri"), ISSUER
+    )
+    assert parse_metadata(document, ISSUER).userinfo_endpoint is None
+    with pytest.raises(ProviderError):
+        parse_metadata(document | changes, ISSUER)
+
+
+def test_the_first_grant_with_an_exact_match_applies() -> None:
+    nested = Grant(claim="realm.roles", value="ops")
+    grants = (GRANT, nested)
+    assert find_grant(grants, {"groups": ["x", "acme"], "realm": {"roles": ["ops"]}}) is GRANT
+    assert find_grant(grants, {"groups": "acme"}) is GRANT
+    assert find_grant(grants, {"realm": {"roles": ["ops"]}}) is nested
+    for groups in ("acme-2", "not acme", ["ACME"], {"acme": True}, [["acme"]], None):
+        assert find_grant(grants, {"groups": groups, "realm": "ops"}) is None
+
+
+def test_a_session_ends_after_its_lifetime(monkeypatch: pytest.MonkeyPatch) -> None:
+    token = generate_session_token()
+    session = new_session(CONFIG, GRANT, {"sub": "ann"}, token, now=0.0)
+    monkeypatch.setattr(ConfigState, "get", lambda _, key, model: session)
+    state, grant_ids = ConfigState(), {session.grant}
+    assert SESSIONS.read({"v": 1, **SESSIONS.write(session)}) == session
+    assert isinstance(verify_session(state, token, grant_ids, SESSION_SECONDS - 1), Caller)
+    assert verify_session(state, token, grant_ids, SESSION_SECONDS) is Refusal.EXPIRED
+    assert verify_session(state, f"{token}0", grant_ids, 0.0) is Refusal.UNKNOWN_KEY
+
+
+def make_session(person: str, tenant: str | None, expires: float) -> Session:
+    session = new_session(CONFIG, GRANT, {"sub": person}, f"{person} {expires}", now=0.0)
+    return replace(session, scope=tenant, expires=expires)
+
+
+def test_a_sign_in_deletes_expired_sessions_and_the_persons_oldest() -> None:
+    expired = make_session("bob", "acme", expires=5)
+    own = [make_session("ann", "acme", expires=20 + age) for age in range(MAX_SESSIONS_PER_PERSON)]
+    assert sessions_to_delete([*own, expired], "ann", now=10) == [expired, own[0]]
+    assert sessions_to_delete(own[1:], "ann", now=10) == []
+    assert sessions_to_delete(own, "bob", now=10) == []
+
+
+def test_a_tenant_cannot_push_out_other_sessions() -> None:
+    operator = make_session("ann", None, expires=20)
+    crowd = [make_session(f"p{age}", "acme", expires=30 + age) for age in range(MAX_SESSIONS - 1)]
+    assert sessions_to_delete([operator, *crowd], "bob", now=10) == [crowd[0]]
+
+
+def test_attempts_are_limited_by_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sessions_api, "ATTEMPTS_PER_MINUTE", 1)
+    monkeypatch.setattr(sessions_api, "MAX_CONCURRENT_ATTEMPTS", 2)
+    limiter = sessions_api.AttemptLimiter()
+    with limiter.attempt("192.0.2.1"):
+        with pytest.raises(ApiError, match="too many"), limiter.attempt("192.0.2.1"):
+            pass
+        with (
+            limiter.attempt("192.0.2.2"),
+            pytest.raises(ApiError, match="too many"),
+            limiter.attempt("192.0.2.3"),
+        ):
+            pass
+    with limiter.attempt("192.0.2.4"):
+        pass
