@@ -55,7 +55,7 @@ DOES_IO = _patterns("""
     smartgw.features.remote: authentication client source
     smartgw.features.tenants: admission
     smartgw.features.tokens: oidc records sessions sessions_api
-    smartgw.features.tunnels: inventories joining
+    smartgw.features.tunnels: inventories join_tokens joining
     smartgw.proxy: access_log app_rules explain filters hooks https local_reply proxy router tracer
         upstreams worker write_fence
     smartgw.proxy.auth: filter token_cache

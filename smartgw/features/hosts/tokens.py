@@ -3,7 +3,6 @@
 import hashlib
 import hmac
 import re
-import secrets
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -88,12 +87,12 @@ class EnrollmentToken:
         return len(self.hosts) >= self.uses or self.expires <= wall
 
 
-def new_app_token_id() -> tuple[str, str]:
+def new_app_token_id(random: bytes) -> tuple[str, str]:
     """Return the ID for a new join token of a single app, and the prefix of its hosts' IDs.
 
     The prefix is random, so that a tenant cannot take the ID that another host is going to use.
     """
-    digits = secrets.token_hex(6)
+    digits = random[:6].hex()
     return f"app-{digits}", f"{digits[:8]}-"
 
 

@@ -225,6 +225,21 @@ def test_explain_treats_other_tenants_hostnames_as_unknown(world: World) -> None
         assert response.outcome == (403, "not_allowed")
 
 
+def test_explain_finds_only_the_tenants_failed_requests(
+    world: World, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def explain(request_id: str) -> int:
+        return main(["explain", request_id, "--endpoint", world.platform.url, "--token", ACME])
+
+    foreign, own = (
+        world.platform.gateway.request(f"{app}-down.{BASE_DOMAIN}").header("x-request-id")
+        for app in (HIDDEN, "shop")
+    )
+    wait_until(lambda: explain(own) == 0)
+    assert "a gateway: 503 no_upstream" in capsys.readouterr().out
+    assert explain(foreign) == 1
+
+
 def test_lists_are_filtered_and_paged(world: World) -> None:
     def names(query: str, bearer: str) -> list[str]:
         return [item["name"] for item in world.get(f"certificates?{query}", bearer)["certificates"]]
