@@ -29,7 +29,7 @@ ACME, RIVAL = (token(tenants=[name], exp=1 << 34) for name in ("acme", "rival"))
 ZONE = "dns/zones/example.com"
 SHOWN_RECORDS = """
 [...document.querySelectorAll('table[aria-label="DNS records"] tbody tr')]
-  .map((row) => [...row.cells].slice(0, 3).map((cell) => cell.innerText.trim()))
+  .map((row) => [...row.querySelectorAll("strong, code")].map((part) => part.textContent))
 """
 
 

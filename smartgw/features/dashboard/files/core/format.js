@@ -1,8 +1,8 @@
 // Formats numbers and times. Missing values appear as a dash.
 const MISSING = "–";
 const MAX_CLOCK_SKEW_MS = 5000;
+const DAY_SECONDS = 86_400;
 const UNITS = [
-  { name: "d", seconds: 86_400 },
   { name: "h", seconds: 3600 },
   { name: "min", seconds: 60 },
 ];
@@ -68,6 +68,7 @@ export function plural(value, noun) {
 /** @param {MaybeNumber} seconds */
 export function duration(seconds) {
   if (typeof seconds !== "number") return MISSING;
+  if (seconds >= DAY_SECONDS) return plural(Math.floor(seconds / DAY_SECONDS), "day");
   const unit = UNITS.find((candidate) => seconds >= candidate.seconds);
   return unit ? `${Math.floor(seconds / unit.seconds)} ${unit.name}` : `${Math.floor(seconds)} s`;
 }

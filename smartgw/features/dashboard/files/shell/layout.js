@@ -20,6 +20,14 @@ export function closeMenu() {
   isMenuOpen = false;
 }
 
+/**
+ * A link to the current view causes no navigation, which would otherwise close the menu.
+ * @param {Event} event
+ */
+function closeMenuAfterLink({ target }) {
+  if (isMenuOpen && target instanceof Element && target.closest("a")) toggleMenu();
+}
+
 function toggleMenu() {
   isMenuOpen = !isMenuOpen;
   redraw();
@@ -113,7 +121,7 @@ export function layout(screen) {
           ${icon(isMenuOpen ? "x-lg" : "list")}
         </button>
       </div>
-      <div class="sidebar-body">${searchForm()} ${sidebar(showShortcuts)}</div>
+      <div class="sidebar-body" @click=${closeMenuAfterLink}>${searchForm()} ${sidebar(showShortcuts)}</div>
     </header>
     <main id="content" class="content" tabindex="-1">
       <div class="content-width">

@@ -6,7 +6,7 @@ export { cli, command, copyable } from "./copy.js";
 export { dialog } from "./dialog.js";
 export { field, formValues, showFieldError } from "./field.js";
 export { icon } from "./icon.js";
-export { card, details, emptyState, page, stat, stats, time } from "./page.js";
+export { card, details, emptyState, inlineCode, page, stat, stats, time } from "./page.js";
 export { rangePicker, segmented } from "./segmented.js";
 export { badge, coverageNote, notice, steps } from "./status.js";
 export { listQuery, paginate, table } from "./table.js";

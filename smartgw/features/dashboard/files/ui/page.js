@@ -102,3 +102,11 @@ export function emptyState(options) {
 export function time(value) {
   return html`<span class="text-nowrap" title=${dateTime(value)}>${ago(value)}</span>`;
 }
+
+/**
+ * Renders the parts of a message that are in backticks as code.
+ * @param {string} text
+ */
+export function inlineCode(text) {
+  return text.split("`").map((part, index) => (index % 2 ? html`<code>${part}</code>` : part));
+}

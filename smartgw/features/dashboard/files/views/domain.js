@@ -57,16 +57,26 @@ async function loadCertificate(domain) {
   }
 }
 
-/** @param {any} claim */
-async function checkNow(claim) {
+/**
+ * Requests a check. A domain can be checked only every few seconds, so this may have to wait.
+ * @param {any} claim
+ */
+async function requestCheck(claim) {
+  const resource = `${domainPath(claim)}/check`;
   try {
-    const { state } = await send("POST", `${domainPath(claim)}/check`);
-    if (state === "active") toast(`${claim.domain} is verified.`);
-    else toast(`${claim.domain} is not verified yet.`, "info");
+    return await send("POST", resource);
   } catch (error) {
     if (!(error instanceof ApiError) || error.reason !== "checked_too_recently") throw error;
-    toast(error.message, "info");
+    await new Promise((resolve) => setTimeout(resolve, 1000 * error.retryAfter));
+    return send("POST", resource);
   }
+}
+
+/** @param {any} claim */
+async function checkNow(claim) {
+  const { state } = await requestCheck(claim);
+  if (state === "active") toast(`${claim.domain} is verified.`);
+  else toast(`${claim.domain} is not verified yet.`, "info");
   refresh();
 }
 

@@ -3,7 +3,17 @@ import { ApiError, get, path, send } from "../../core/api.js";
 import { sentence } from "../../core/format.js";
 import { href } from "../../core/router.js";
 import { isOperator } from "../../core/session.js";
-import { badge, button, command, dialog, field, html, nothing, time } from "../../ui/index.js";
+import {
+  badge,
+  button,
+  command,
+  dialog,
+  field,
+  html,
+  inlineCode,
+  nothing,
+  time,
+} from "../../ui/index.js";
 
 /** @type {Record<string, string>} Why no order is placed. Other reasons are failed attempts. */
 const OBSTACLES = {
@@ -59,8 +69,10 @@ export function certificateStatus(certificate) {
  * @param {any} certificate
  */
 export function failureText({ reason, hint }) {
-  const cause = OBSTACLES[reason] ?? `The last attempt failed (${reason}).`;
-  return hint ? `${cause} ${sentence(hint)}` : cause;
+  const isObstacle = reason in OBSTACLES;
+  const cause = isObstacle ? OBSTACLES[reason] : "The last order failed.";
+  return html`${cause} ${hint ? inlineCode(sentence(hint)) : nothing}
+    ${isObstacle ? nothing : html`<code class="d-block mt-1 text-muted">${reason}</code>`}`;
 }
 
 /** @param {any} certificate */
@@ -151,7 +163,7 @@ function nameCell(certificate) {
 
 /** @param {any} certificate */
 function appCell({ app_id }) {
-  if (!app_id) return html`<span class="text-muted">Gateway</span>`;
+  if (!app_id) return html`<span class="text-muted">Platform</span>`;
   return html`<a href=${href("apps", app_id, "domains")}>${app_id}</a>`;
 }
 

@@ -1,4 +1,5 @@
 // The DNS records that verify a domain and route its traffic.
+import { sentence } from "../../core/format.js";
 import { route, setQuery } from "../../core/router.js";
 import { copyable, html, segmented, table } from "../../ui/index.js";
 
@@ -35,12 +36,16 @@ function recordValue({ type, value }) {
   return type === "CNAME" || type === "ALIAS" ? `${value}.` : value;
 }
 
+/** @param {any} record */
+function valueCell(record) {
+  return html`${copyable(recordValue(record))}<div class="cell-note">${sentence(record.text)}</div>`;
+}
+
 /** @type {import("../../ui/table.js").Column[]} */
 const COLUMNS = [
   { title: "Type", cell: ({ type }) => html`<strong>${type === "file" ? "File" : type}</strong>` },
   { title: "Name", cell: (record) => copyable(record.host || record.name) },
-  { title: "Value", cell: (record) => copyable(recordValue(record)) },
-  { title: "Purpose", cell: ({ text }) => html`<span class="text-muted">It ${text}.</span>` },
+  { title: "Value", cell: valueCell },
 ];
 
 /** @param {any} claim */
