@@ -94,7 +94,7 @@ async def add_domain(dashboard: Dashboard, text: str) -> None:
     await dashboard.click("Add domain")
     await dashboard.fill("Domain", text)
     await dashboard.click("Add domain")
-    await dashboard.wait_text("Waiting for DNS")
+    await dashboard.wait_text("Waiting for DNS", ".page-heading")
 
 
 @pytest.mark.parametrize("user", ["operator", "tenant"])
@@ -113,7 +113,7 @@ async def test_a_domain_gets_its_certificate(site: Site, chromium: Chromium, use
         await dashboard.wait_text(f"smartgw domains create {domain} --app shop", "dialog")
         await dashboard.assert_accessible()
         await dashboard.click("Add domain")
-        await dashboard.wait_text("Waiting for DNS")
+        await dashboard.wait_text("Waiting for DNS", ".page-heading")
         await dashboard.assert_accessible()
 
         (record,) = await dashboard.page.evaluate(SHOWN_RECORDS)
@@ -160,7 +160,7 @@ async def test_a_wrong_record_is_explained(site: Site, chromium: Chromium) -> No
         site.run_command(await dashboard.text("dialog .cli code"))
         await dashboard.click("Cancel")
         await dashboard.click("Add again")
-        await dashboard.wait_text("Waiting for DNS")
+        await dashboard.wait_text("Waiting for DNS", ".page-heading")
 
 
 async def test_a_tenant_uploads_a_certificate(site: Site, chromium: Chromium) -> None:

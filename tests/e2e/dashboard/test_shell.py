@@ -78,15 +78,16 @@ async def test_dashboard_shows_problems(
             await dashboard.wait_text(UNKNOWN_SETTING, "main")
             await dashboard.wait_text("Fix the file", "main")
             assert "code=" not in await dashboard.page.evaluate("location.href")
-            assert (await dashboard.page.evaluate("document.title")).startswith("(1) ")
+            await dashboard.wait_text("current problems", ".main-nav")
             gateway.config.write_text(valid_config)
             gateway.kill()
             await dashboard.page.evaluate(REFRESH)
             await dashboard.wait_text("The gateway is not responding. Last updated", ".stale")
             assert UNKNOWN_SETTING in await dashboard.text("main")
             gateway.start()
-            await dashboard.wait_no_text("not responding")
-            await dashboard.page.wait_for("document.title == 'Overview · Smart Gateway'")
+            await dashboard.wait_no_text(UNKNOWN_SETTING)
+            await dashboard.page.wait_for("!document.querySelector('.stale')")
+            assert await dashboard.text("h1") == "Overview"
         async with open_url(chromium, link) as second_tab:
             await second_tab.wait_text("link has already been used")
 
