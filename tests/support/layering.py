@@ -39,6 +39,7 @@ DOES_IO = _patterns("""
     smartgw.features.*: api cli data feature service settings
     smartgw.features.apps: monitor
     smartgw.features.certificates: acme bucket bucket_file status
+    smartgw.features.certificates.remote: api pins receiver source
     smartgw.features.changes: history
     smartgw.features.clusters: directory monitor
     smartgw.features.dns: catalog failover keys secondaries shadows store survey
@@ -51,6 +52,7 @@ DOES_IO = _patterns("""
     smartgw.features.kubernetes: admin_client applier controller lease listener_records release
         reporter watch
     smartgw.features.listeners: certificates
+    smartgw.features.metering: remote_api uploader
     smartgw.features.probes: addresses client
     smartgw.features.remote: authentication client source
     smartgw.features.tenants: admission

@@ -43,6 +43,10 @@ class RecordReader(RecordFile):
         row = self._connection.execute(query, (key,)).fetchone()
         return None if row is None else KeyValueEntry(*row)
 
+    def all_revisions(self) -> dict[str, int]:
+        """Return the revision of every record by key."""
+        return dict(self._connection.execute("SELECT key, revision FROM records"))
+
     def entries(self) -> list[KeyValueEntry]:
         """Return all records."""
         rows = self._connection.execute("SELECT key, value, revision, time FROM records")

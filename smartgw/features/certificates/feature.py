@@ -1,9 +1,11 @@
 """Connects the certificates feature to the gateway."""
 
+import asyncio
+import sqlite3
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.base.encryption import load_encryptor
 from smartgw.base.telemetry.metrics import Family
@@ -17,18 +19,24 @@ from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING
 from smartgw.features.certificates.problems import (
     CERTIFICATE_MISSING,
     CERTIFICATE_RATE_LIMITED,
+    CERTIFICATE_SYNC_FAILING,
     NO_WILDCARD_CERTIFICATE,
 )
-from smartgw.features.certificates.settings import AcmeConfig, CertsConfig
+from smartgw.features.certificates.remote.api import RemoteCertificatesApi
+from smartgw.features.certificates.settings import AcmeConfig, CertsConfig, remote_key_file
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.labels.feature import LabelsFeature
 from smartgw.features.probes.feature import ProbesFeature
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.nats_connection import bucket_findings
+from smartgw_hosts.keyfile import KeyFileError
 
 if TYPE_CHECKING:
+    from smartgw.features.certificates.remote.receiver import CertificateReceiver
     from smartgw.features.certificates.service import CertificateService
     from smartgw_certs.pending import PendingOrder
+
+_WORKER_POLL_SECONDS: Final = 0.01
 
 
 class CertificatesFeature(Feature):
@@ -48,6 +56,7 @@ class CertificatesFeature(Feature):
         CERTIFICATE_EXPIRING,
         CERTIFICATE_MISSING,
         CERTIFICATE_RATE_LIMITED,
+        CERTIFICATE_SYNC_FAILING,
         NO_WILDCARD_CERTIFICATE,
     )
 
@@ -58,13 +67,19 @@ class CertificatesFeature(Feature):
         super().__init__(context)
         self._enrolled: Collection[str] = ()
         self._labeled: Collection[str] = ()
+        self._receiver: CertificateReceiver | None = None
+        self._receiver_error = ""
         if self._enabled:
             context.nats.buckets.append(f"{context.settings.state.bucket}-certs")
         probes = context.feature(ProbesFeature)
         probes.https_port = lambda: context.settings.section(CertsConfig).redirect_port
 
     def routes(self) -> Iterable[BoundOperation]:
-        return CertificateControl(lambda: self.service, self.context).bounds
+        control = CertificateControl(lambda: self.service, self.context)
+        remote = RemoteCertificatesApi(
+            self.context, lambda: None if self.service is None else self.service.remote
+        )
+        return (*control.bounds, *remote.bounds)
 
     async def load(self) -> None:
         if self._enabled:
@@ -75,6 +90,8 @@ class CertificatesFeature(Feature):
     async def start(self) -> None:
         if self.service is not None:
             await self.service.start()
+        elif self.context.settings.listen.https:
+            self._start_receiver()
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         if self.service is not None:
@@ -83,7 +100,7 @@ class CertificatesFeature(Feature):
     async def reload(self) -> None:
         """Start, reconfigure or stop ordering. Existing certificates stay in use."""
         if not self._enabled:
-            await self.stop()
+            await self._stop_ordering()
         elif self.service is not None:
             self.service.scheduler.configure()
         elif (state := self.context.state) is not None:
@@ -94,8 +111,15 @@ class CertificatesFeature(Feature):
     async def release_files(self) -> None:
         if self.service is not None:
             await self.service.hand_over()
+        if self._receiver is not None:
+            await self._receiver.hand_over()
 
     async def stop(self) -> None:
+        await self._stop_ordering()
+        if self._receiver is not None:
+            await self._receiver.stop()
+
+    async def _stop_ordering(self) -> None:
         # Cleared first, because the API reports the status while the service stops.
         service = self.service
         self.service = None
@@ -103,6 +127,10 @@ class CertificatesFeature(Feature):
             await service.stop()
 
     def findings(self) -> Iterable[Finding]:
+        if self._receiver_error:
+            return [Finding(CERTIFICATE_SYNC_FAILING, {"why": self._receiver_error})]
+        if self._receiver is not None:
+            return self._receiver.findings()
         service = self.service
         return (
             () if service is None else bucket_findings(self.context.nats_client, service.faults())
@@ -150,6 +178,29 @@ class CertificatesFeature(Feature):
             serve=self._serve,
             sync_barrier=partial(context.data_plane.delivered, ORDERS),
         )
+
+    def _start_receiver(self) -> None:
+        """On a remote gateway with `state.dir`, start receiving certificates from its sources."""
+        key_file = remote_key_file(self.context.settings)
+        if key_file is None:
+            return
+        # Imported lazily, because few gateways are remote.
+        from smartgw.features.certificates.remote.receiver import CertificateReceiver
+
+        try:
+            self._receiver = CertificateReceiver(
+                self.context.settings, key_file, self._serve, self._wait_for_workers
+            )
+        except (OSError, sqlite3.Error, KeyFileError) as error:
+            # The gateway can still serve plain HTTP and `certs.files`.
+            self._receiver_error = f"{error}; fix this and restart the gateway"
+        else:
+            self._receiver.start()
+
+    async def _wait_for_workers(self) -> None:
+        is_delivered = self.context.data_plane.delivered(ORDERS)
+        while not is_delivered():  # noqa: ASYNC110 - no cross-process event to wait on
+            await asyncio.sleep(_WORKER_POLL_SECONDS)
 
     def _serve(self, records: Path, changes: "Mapping[str, PendingOrder | None]") -> None:
         self.context.data_plane.publish(RECORDS_FILE, records)

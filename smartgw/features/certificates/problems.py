@@ -1,7 +1,7 @@
 """Problem types for managed certificates. The expiry problem is in `data/files.py`."""
 
 from smartgw.base.telemetry.problem import ProblemType, Severity
-from smartgw.state.problems import NATS_DOWN
+from smartgw.state.problems import NATS_DOWN, STATE_DOWN
 
 CERTIFICATE_MISSING = ProblemType(
     id="certificate_missing",
@@ -10,6 +10,14 @@ CERTIFICATE_MISSING = ProblemType(
     effect="HTTPS fails for this name.",
     next="To see the reason and the next attempt, run: smartgw certs",
     caused_by=(NATS_DOWN,),
+)
+CERTIFICATE_SYNC_FAILING = ProblemType(
+    id="certificate_sync_failing",
+    severity=Severity.WARNING,
+    message="This remote gateway cannot receive certificates: {why}.",
+    effect="Stored certificates are still served, but new and renewed ones are not.",
+    next="Check state.dir and the gateways in state.sources.",
+    caused_by=(STATE_DOWN,),
 )
 _GET_WILDCARD = (
     "To get one wildcard certificate for all apps, run: "

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from smartgw.base.encryption import DecryptionError, Encryptor
 from smartgw.base.os.scratch import ScratchFolder
+from smartgw.base.reserved_names import Reserved
 from smartgw.base.settings.core import Settings
 from smartgw.base.settings.values import split_host_port
 from smartgw.base.telemetry.metrics import Family
@@ -32,6 +33,7 @@ from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.bucket_file import FILE, RecordCache
 from smartgw.features.certificates.data.cache import CertificateCache
 from smartgw.features.certificates.data.records import decode, encode
+from smartgw.features.certificates.remote.source import CertificateSource
 from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.certificates.status import CertificateStatus
 from smartgw.features.dns.service import Nameserver
@@ -158,6 +160,14 @@ class CertificateService:
         check_address = partial(
             addresses.check_public_ip, networks=config.section(DomainsConfig).private_networks
         )
+        self.remote = CertificateSource(
+            self._bucket,
+            encryptor,
+            state,
+            reserved=lambda: Reserved.of(settings().base_domains, settings().hostnames),
+        )
+        self._serve = partial(serve, self._records.path)
+        self._workers_barrier = sync_barrier
         resolvers = [*map(split_host_port, config.section(DomainsConfig).resolvers)]
         resolver = NameServerClient(lambda: nameserver().zones.catalog, resolvers, check_address)
         preflight = PreflightChecks(
@@ -166,7 +176,7 @@ class CertificateService:
         self._propagation = PropagationTracker(
             self._bucket,
             GatewayReport(config.cluster, config.gateway, seals=encryptor.key_id),
-            sync_barrier,
+            self._sync_barrier,
             preflight.check_http,
         )
         self._providers = DnsProviders(self._bucket, encryptor)
@@ -194,7 +204,7 @@ class CertificateService:
             self.runner,
             propagation=self._propagation,
             windows=self._windows,
-            serve=partial(serve, self._records.path),
+            serve=self._serve_orders,
         )
         self.view = CertificateStatus(inventory, self.runner, self._cache)
         self.rotation = KeyRotation(self._bucket, encryptor, self._propagation)
@@ -279,6 +289,16 @@ class CertificateService:
                 self._persist_error = f"cannot be saved in {folder} ({error.strerror})"
         self._scratch = ScratchFolder()
         return RecordCache(self._scratch.path / FILE)
+
+    def _serve_orders(self, changes: Mapping[str, PendingOrder | None]) -> None:
+        self._serve(changes)
+        self.remote.update_orders(changes)
+
+    def _sync_barrier(self) -> Callable[[], bool]:
+        """Wait for this gateway's workers, and for the remote gateways that poll it."""
+        workers_are_synced = self._workers_barrier()
+        remotes_are_synced = self.remote.barrier()
+        return lambda: workers_are_synced() and remotes_are_synced()
 
     def _changed(self, keys: Collection[str]) -> None:
         self.scheduler.changed(keys)

@@ -6,6 +6,7 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
+from smartgw.base.settings.core import Settings
 from smartgw.base.settings.values import (
     SECRET_FILE,
     AddressPort,
@@ -91,7 +92,7 @@ class CertsConfig(FeatureSection):
     """Certificate files and HTTPS behavior for `listen.https`."""
 
     name = "certs"
-    after = "acme"
+    after = "state"
 
     files: tuple[CertificateFiles, ...] = Field(
         default=(),
@@ -126,8 +127,10 @@ class CertsConfig(FeatureSection):
     @classmethod
     def check(cls, name: str, valid: Mapping[str, Any]) -> None:
         """Require a source of certificates when HTTPS is enabled."""
-        if name != cls.name or not valid.keys() >= {"listen", "acme"}:
+        if name != cls.name or not valid.keys() >= {"listen", "acme", "state"}:
             return
+        if valid["state"].sources and valid["state"].dir is not None:
+            return  # a remote gateway receives certificates from its sources
         if valid["listen"].https and not (valid[name].files or valid["acme"].directories):
             refuse(
                 "is missing, and without a certificate no client can connect to listen.https",
@@ -213,7 +216,7 @@ class AcmeConfig(FeatureSection):
             refuse(
                 "cannot be combined with acme.directories, because a remote gateway does not "
                 "order certificates",
-                "configure its certificates with [[certs.files]]",
+                "remove acme.directories; it receives its tenants' certificates from its sources",
                 "sources",
             )
         if name == "encryption" and valid.keys() >= {"state", "identity"}:
@@ -229,6 +232,15 @@ class AcmeConfig(FeatureSection):
                     "the file's path",
                     "key_file",
                 )
+
+
+def remote_key_file(settings: Settings) -> Path | None:
+    """Return the file with the key that protects a remote gateway's certificates.
+
+    Returns None unless this is a remote gateway with `state.dir`.
+    """
+    folder = settings.state.dir
+    return folder / "certificates.seed" if settings.state.sources and folder is not None else None
 
 
 SECTIONS = (AcmeConfig, CertsConfig)

@@ -9,6 +9,7 @@ from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.features.apps.feature import AppsFeature
 from smartgw.features.metering.api import UsageApi
+from smartgw.features.metering.remote_api import RemoteUsageApi
 from smartgw.features.metering.service import UsageLedger
 from smartgw.state.buckets import BucketKind
 
@@ -21,12 +22,20 @@ class MeteringFeature(Feature):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self.ledger = UsageLedger(context.settings, context.heartbeat.nats)
+        uploader = None
+        if context.settings.state.sources:
+            # Imported late, because few gateways are remote.
+            from smartgw.features.metering.uploader import UsageUploader
+
+            uploader = UsageUploader(context.settings)
+        self.ledger = UsageLedger(context.settings, context.heartbeat.nats, uploader)
         context.monitor.on_traffic.append(self._record)
         context.nats.buckets.append(BucketKind.USAGE.bucket(context.settings.state.bucket))
 
     def routes(self) -> Iterable[BoundOperation]:
-        return UsageApi(lambda: self.ledger).bounds
+        reports = UsageApi(lambda: self.ledger)
+        remote = RemoteUsageApi(self.context, lambda: self.ledger)
+        return (*reports.bounds, *remote.bounds)
 
     def started(self) -> None:
         self.ledger.start()

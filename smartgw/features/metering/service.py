@@ -1,7 +1,8 @@
 """Stores the usage of all gateways in a dedicated JetStream bucket (contract 14.22).
 
 Each process writes its own keys, made of the day, cluster, gateway, start time and a sequence
-number. Writers therefore never conflict, and a restart overwrites nothing.
+number. Writers therefore never conflict, and a restart overwrites nothing. A remote gateway has no
+access to the bucket, so it sends its documents to a source, which stores them under such keys.
 """
 
 import asyncio
@@ -9,7 +10,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
@@ -27,6 +28,7 @@ from smartgw_hosts.tasks import cancel_and_wait
 
 if TYPE_CHECKING:
     from smartgw.base.settings.core import Settings
+    from smartgw.features.metering.uploader import UsageUploader
 
 USAGE_RETENTION_DAYS: Final = BucketKind.USAGE.max_age // 86_400
 WRITE_INTERVAL: Final = 10.0
@@ -39,14 +41,39 @@ class UsageUnavailable(Exception):
     """The usage bucket is temporarily unreadable."""
 
 
+class TooManyDocuments(Exception):
+    """An account has reached its limit of documents for one day."""
+
+
+@dataclass(frozen=True, slots=True)
+class RemoteDocument:
+    """A validated usage document from a remote gateway.
+
+    Attributes:
+        account: The tenant whose limit the document counts against.
+        run: A random ID of the gateway process.
+    """
+
+    day: date
+    gateway: str
+    account: str
+    run: str
+    number: int
+    content: bytes
+
+
 class UsageLedger:
     """Accumulates usage and writes it to NATS. Create it before the NATS client starts.
 
     Without shared state there is no NATS client, and reports cover only this gateway's usage since
-    it started, for at most `MAX_DAYS` days.
+    it started, for at most `MAX_DAYS` days. A remote gateway passes an `uploader` instead.
     """
 
-    def __init__(self, settings: "Settings", bus: NatsClient | None) -> None:
+    def __init__(
+        self, settings: "Settings", bus: NatsClient | None, uploader: "UsageUploader | None" = None
+    ) -> None:
+        self._uploader = uploader
+        self._cluster = settings.cluster
         self._book = UsageBook()
         self._bus = bus
         self._bucket = BucketKind.USAGE.bucket(settings.state.bucket)
@@ -73,6 +100,8 @@ class UsageLedger:
         if self._task is not None:
             await cancel_and_wait(self._task)
             await self._write()
+        if self._uploader is not None:
+            await self._uploader.close()
 
     def add(
         self, calls: Mapping[CallKey, Sequence[int]], tenants: Mapping[str, str] | None = None
@@ -99,6 +128,28 @@ class UsageLedger:
         except (NatsUnavailable, JetStreamError, ValueError) as error:
             raise UsageUnavailable(str(error)) from None
         return dict(zip(names, found, strict=True))
+
+    async def store_remote(self, document: RemoteDocument, limit: int) -> None:
+        """Store or replace a remote gateway's document.
+
+        Raises:
+            TooManyDocuments: The document is new, and its account has `limit` for that day.
+            UsageUnavailable: The document may not have been stored.
+        """
+        if self._kv is None:
+            raise UsageUnavailable("this gateway has no shared state")
+        # The keys of other gateways have five segments, so they never match.
+        writer = f"{self._cluster}.{document.gateway}.{document.account}.{document.run}"
+        key = f"{document.day}.{writer}.{document.number}"
+        try:
+            await self._ensure_bucket(self._kv)
+            keys = await self._kv.keys(f"{document.day}.*.*.{document.account}.*.*") or []
+            if key not in keys and len(keys) >= limit:
+                raise TooManyDocuments
+            await self._kv.put(key, document.content)
+        except (NatsUnavailable, JetStreamError) as error:
+            self._bucket_exists = False
+            raise UsageUnavailable(str(error)) from None
 
     async def _read_day(
         self, day: str, include: Callable[[UsageKey], bool]
@@ -161,15 +212,15 @@ class UsageLedger:
 
     async def _write(self) -> None:
         """Write the days that have changed. Failed writes are retried on the next call."""
+        if self._uploader is not None:
+            await self._uploader.upload(self._book)
         if self._kv is None:
             return
         for day in sorted(self._book.changed):
             self._book.changed.discard(day)
             written = False
             try:
-                if not self._bucket_exists:
-                    await self._kv.create(self._replicas)
-                    self._bucket_exists = True
+                await self._ensure_bucket(self._kv)
                 for number, document in enumerate(self._book.documents(day)):
                     await self._kv.put(f"{day}.{self._writer_id}.{number}", document)
                 if self._last_bucket is None or not self._last_bucket.revision:
@@ -182,6 +233,11 @@ class UsageLedger:
             finally:
                 if not written:  # includes cancellation by `stop`, which then flushes again
                     self._book.changed.add(day)
+
+    async def _ensure_bucket(self, kv: KeyValue) -> None:
+        if not self._bucket_exists:
+            await kv.create(self._replicas)
+            self._bucket_exists = True
 
     async def _get(self, kv: KeyValue, key: str) -> KeyValueEntry | None:
         async with self._read_slots:

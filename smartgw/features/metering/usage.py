@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields
 from decimal import Decimal
 from typing import Final, NamedTuple
@@ -20,6 +20,8 @@ MAX_DAYS: Final = 31
 """Maximum days kept in memory when they cannot be stored. The oldest is dropped first."""
 MAX_DOCUMENT_BYTES: Final = 50_000
 """Maximum document size in bytes, which leaves room within a 64 KiB NATS message."""
+_MAX_NUMBER: Final = 1 << 80
+_MAX_NAME_LENGTH: Final = 1_024
 _BASIC_NUMBERS: Final = 6
 """The number of counters in each entry of `rows`. Newer counters are stored in `details`."""
 
@@ -152,9 +154,7 @@ class UsageBook:
         details: list[str] = []
         size = 0
         for key, sums in self.rows(day).items():
-            numbers = sums.numbers
-            row = _compact([key.app_id, key.caller, *numbers[:_BASIC_NUMBERS]])
-            detail = _compact([key.model, key.tenant, *numbers[_BASIC_NUMBERS:]])
+            row, detail = _row_and_detail(key, sums.numbers)
             if size + len(row) + len(detail) > MAX_DOCUMENT_BYTES:
                 documents.append(_document(rows, details))
                 rows = []
@@ -169,6 +169,12 @@ class UsageBook:
         """Drop the days before `today` that have already been stored."""
         for day in [day for day in self._days if day < today and day not in self.changed]:
             del self._days[day]
+
+
+def _row_and_detail(key: UsageKey, numbers: Sequence[int]) -> tuple[str, str]:
+    row = _compact([key.app_id, key.caller, *numbers[:_BASIC_NUMBERS]])
+    detail = _compact([key.model, key.tenant, *numbers[_BASIC_NUMBERS:]])
+    return row, detail
 
 
 def _compact(values: list[str | int]) -> str:
@@ -198,6 +204,31 @@ def read_document(document: bytes) -> Iterator[tuple[UsageKey, list[int]]]:
                 yield UsageKey(app_id, caller, model, tenant), numbers
             case _:
                 raise ValueError("invalid row format")
+
+
+def filter_document(document: bytes, include: Callable[[UsageKey], bool]) -> bytes:
+    """Rewrite an untrusted document with only the included rows. Raises ValueError.
+
+    The result is always readable, so that one bad document cannot break everyone's reports.
+    """
+    try:
+        entries = list(read_document(document))
+    except (OverflowError, TypeError):
+        raise ValueError("invalid row format") from None
+    rows = []
+    details = []
+    for key, numbers in entries:
+        if not all(0 <= number < _MAX_NUMBER for number in numbers):
+            raise ValueError("a number is out of range")
+        if max(map(len, key)) > _MAX_NAME_LENGTH:
+            raise ValueError("a name is too long")
+        if include(key):
+            row, detail = _row_and_detail(key, numbers)
+            rows.append(row)
+            details.append(detail)
+    if sum(map(len, (*rows, *details))) > MAX_DOCUMENT_BYTES:
+        raise ValueError(f"larger than {MAX_DOCUMENT_BYTES} bytes")
+    return _document(rows, details)
 
 
 DIMENSIONS: Final = {

@@ -73,7 +73,7 @@ from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.ids import check_id
 
 PATH: Final = "/api/v3/remote-gateways/{gateway}"
-_SYNC_PATH: Final = "/api/v3/gateways/{gateway}"
+SYNC_PATH: Final = "/api/v3/gateways/{gateway}"
 """The prefix of the endpoints that a remote gateway itself calls."""
 
 
@@ -333,7 +333,7 @@ class BundlesApi(Endpoints, tag="bundles"):
         The bundle contains only hashes of keys and tokens, and secrets remain encrypted.
         """
         name, settings = call.query.gateway, self._gateway.settings
-        desired = self._durable().state
+        desired = loaded_store(self._gateway).state
         if name is None:
             call.allow(None)
             scope = BundleScope(settings.cluster, settings.gateway, ALL_TENANTS)
@@ -350,7 +350,7 @@ class BundlesApi(Endpoints, tag="bundles"):
 
     @endpoint(
         "GET",
-        f"{_SYNC_PATH}/bundle",
+        f"{SYNC_PATH}/bundle",
         ResponseSpec(200, "A full bundle or a delta."),
         ResponseSpec(304, "The version has not changed."),
         REFUSED,
@@ -365,27 +365,22 @@ class BundlesApi(Endpoints, tag="bundles"):
     )
     async def poll_bundle(self, call: Call) -> web.Response:
         """Poll for a remote gateway's next bundle."""
-        caller = self._caller(call)
-        if self._polls[caller.gateway] >= _MAX_POLLS:
-            message = (
-                f"this gateway already has {_MAX_POLLS} polls waiting; register each gateway with "
-                "its own ID"
-            )
-            raise ApiError(429, "rate_limited", message, headers={"Retry-After": "1"})
+        caller = remote_caller(self._gateway, call)
+        check_poll_count(self._polls[caller.gateway])
         self._polls[caller.gateway] += 1
         try:
-            await end_rotation(call.request, self._durable(), caller)
+            await end_rotation(call.request, loaded_store(self._gateway), caller)
             return await self._wait(call)
         finally:
             self._polls -= Counter((caller.gateway,))
 
     async def _wait(self, call: Call) -> web.Response:
         query: BundlePollQuery = call.query
-        durable, loop = self._durable(), asyncio.get_running_loop()
+        durable, loop = loaded_store(self._gateway), asyncio.get_running_loop()
         end, checked_state = loop.time() + POLL_SECONDS, None
         while True:
             # Authenticate on every iteration, because the token or tenants may have changed.
-            desired, caller = durable.state, self._caller(call)
+            desired, caller = durable.state, remote_caller(self._gateway, call)
             if query.have and (durable.age or self._gateway.drain.phase is not Phase.SERVING):
                 raise unavailable(
                     "this gateway is not currently following the shared state; try another gateway"
@@ -412,7 +407,7 @@ class BundlesApi(Endpoints, tag="bundles"):
         return self._response(desired, data)
 
     def _response(self, desired: ConfigState, data: bytes | None) -> web.Response:
-        age = int(self._durable().age or 0)
+        age = int(loaded_store(self._gateway).age or 0)
         headers = {GENERATION_HEADER: str(desired.generation), "Age": str(age)}
         if data is None:
             return web.Response(status=304, headers=headers)
@@ -420,7 +415,7 @@ class BundlesApi(Endpoints, tag="bundles"):
 
     @endpoint(
         "POST",
-        f"{_SYNC_PATH}/report",
+        f"{SYNC_PATH}/report",
         ResponseSpec(204, "The report was forwarded."),
         REFUSED,
         STATE_UNAVAILABLE,
@@ -435,7 +430,7 @@ class BundlesApi(Endpoints, tag="bundles"):
 
         This gateway forwards the report to all other gateways.
         """
-        caller, settings = self._caller(call), self._gateway.settings
+        caller, settings = remote_caller(self._gateway, call), self._gateway.settings
         check_gateway_id_free(self._gateway, caller.gateway)
         try:
             report = GatewayReport.model_validate_json(call.body)
@@ -450,17 +445,30 @@ class BundlesApi(Endpoints, tag="bundles"):
         self._gateway.heartbeat.relay(sanitized)
         return Reply(None, 204)
 
-    def _caller(self, call: Call) -> RemoteGateway:
-        terminators = self._gateway.settings.auth.trusted_terminators
-        if (
-            registration := calling_gateway(call.request, self._durable().state, terminators)
-        ) is None:
-            raise unauthorized('Bearer realm="smartgw"')
-        return registration
 
-    def _durable(self) -> StateStore:
-        if (durable := self._gateway.store) is None:
-            raise no_state()
-        if durable.age is None:
-            raise unavailable("the shared state has not been loaded yet; try again")
-        return durable
+def remote_caller(gateway: Context, call: Call) -> RemoteGateway:
+    """Authenticate a remote gateway against the current state. Raises ApiError."""
+    terminators = gateway.settings.auth.trusted_terminators
+    registration = calling_gateway(call.request, loaded_store(gateway).state, terminators)
+    if registration is None:
+        raise unauthorized('Bearer realm="smartgw"')
+    return registration
+
+
+def loaded_store(gateway: Context) -> StateStore:
+    """Return the state store. Raises ApiError if there is none or it has not been loaded."""
+    if (durable := gateway.store) is None:
+        raise no_state()
+    if durable.age is None:
+        raise unavailable("the shared state has not been loaded yet; try again")
+    return durable
+
+
+def check_poll_count(waiting: int) -> None:
+    """Raise ApiError if a remote gateway with this many waiting polls cannot start another."""
+    if waiting >= _MAX_POLLS:
+        message = (
+            f"this gateway already has {_MAX_POLLS} polls waiting; register each gateway with "
+            "its own ID"
+        )
+        raise ApiError(429, "rate_limited", message, headers={"Retry-After": "1"})

@@ -27,7 +27,7 @@ def calling_gateway(
 ) -> RemoteGateway | None:
     """Return the gateway named in the request path, or None if authentication fails."""
     gateway = desired.record(gateway_key(request.match_info.get("gateway", "")))
-    token, now = _token(request), time.time()
+    token, now = presented_token(request), time.time()
     if not isinstance(gateway, RemoteGateway) or not gateway.accepts(token, now):
         return None
     pinned = gateway.cert_sha256
@@ -43,12 +43,17 @@ def calling_gateway(
 async def end_rotation(request: web.Request, durable: StateStore, caller: RemoteGateway) -> None:
     """Revoke the previous token once the new one is used. The next request retries on failure."""
     stored = durable.state.stored(caller.key)
-    if caller.before is not None and stored is not None and _token(request) == caller.digest:
+    if (
+        caller.before is not None
+        and stored is not None
+        and presented_token(request) == caller.digest
+    ):
         with contextlib.suppress(ChangeRefused, Conflict, StateUnavailable):
             await durable.write(replace(caller, before=None, until=0), stored.revision)
 
 
-def _token(request: web.Request) -> str:
+def presented_token(request: web.Request) -> str:
+    """Return the hash of a request's bearer token."""
     scheme, _, token = ",".join(request.headers.getall("Authorization", ())).partition(" ")
     return token_digest(token if scheme.lower() == "bearer" else "")
 

@@ -23,7 +23,14 @@ _MAX_ERROR_BYTES: Final = 4096
 
 
 class SourceUnavailable(Exception):
-    """A source did not return a usable response. The message gives the source and the cause."""
+    """A source did not return a usable response. The message gives the source and the cause.
+
+    `status` is the HTTP status, or None if there was no response.
+    """
+
+    def __init__(self, message: str, status: int | None = None) -> None:
+        super().__init__(message)
+        self.status = status
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,14 +88,28 @@ class SourceClient:
 
     async def poll(self, query: Mapping[str, str | int]) -> SourceResponse:
         """Long-poll for the next bundle. Raises SourceUnavailable."""
-        return await self._request("bundle", query, body=None)
+        return await self._request("bundle", query, body=None, limits=_POLL_TIMEOUT)
 
     async def report(self, report: bytes) -> None:
         """Send a JSON report. Raises SourceUnavailable."""
-        await self._request("report", {}, report)
+        await self._request("report", {}, report, limits=_REPORT_TIMEOUT)
+
+    async def poll_certificates(self, request: bytes) -> bytes:
+        """Long-poll for certificates, and return the signed response. Raises SourceUnavailable."""
+        response = await self._request("certificates", {}, request, limits=_POLL_TIMEOUT)
+        return response.data or b""
+
+    async def submit_usage(self, query: Mapping[str, str | int], document: bytes) -> None:
+        """Send a usage document. Raises SourceUnavailable."""
+        await self._request("usage", query, document, limits=_REPORT_TIMEOUT)
 
     async def _request(
-        self, endpoint: str, query: Mapping[str, str | int], body: bytes | None
+        self,
+        endpoint: str,
+        query: Mapping[str, str | int],
+        body: bytes | None,
+        *,
+        limits: aiohttp.ClientTimeout,
     ) -> SourceResponse:
         url = self.url
         try:
@@ -105,11 +126,12 @@ class SourceClient:
                 params=query,
                 data=body,
                 headers=headers,
-                timeout=_POLL_TIMEOUT if body is None else _REPORT_TIMEOUT,
+                timeout=limits,
                 allow_redirects=False,
             ) as response:
                 if response.status not in (200, 204, 304):
-                    raise SourceUnavailable(f"{url} {await _error_message(response)}")
+                    message = f"{url} {await _error_message(response)}"
+                    raise SourceUnavailable(message, response.status)
                 data = (
                     await _read_body(response, BUNDLE.max_bytes) if response.status == 200 else None
                 )

@@ -1,0 +1,1 @@
+"""Delivers certificates and ACME challenges to remote gateways (contract 16.9)."""

@@ -1,0 +1,148 @@
+"""The API operation through which a remote gateway polls for its certificates (contract 16.9)."""
+
+import asyncio
+import sqlite3
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from aiohttp import web
+
+from smartgw.base.readiness import Phase
+from smartgw.control.api.models import Error
+from smartgw.control.api.operations import Access, Call, Endpoints, ResponseSpec, endpoint
+from smartgw.control.api.resources import STATE_UNAVAILABLE, unavailable
+from smartgw.control.api.responses import ApiError, BadBody
+from smartgw.control.context import Context
+from smartgw.features.certificates.remote.messages import (
+    MEDIA_TYPE,
+    CertificateRequest,
+    CertificateResponse,
+    seal_key,
+)
+from smartgw.features.remote.api import (
+    SYNC_PATH,
+    check_poll_count,
+    loaded_store,
+    remote_caller,
+    signer,
+)
+from smartgw.features.remote.authentication import presented_token
+from smartgw.features.remote.records import RemoteGateway
+from smartgw.state.disk.bundle import POLL_SECONDS
+from smartgw.state.interface import Conflict, StateUnavailable
+
+if TYPE_CHECKING:
+    from smartgw.features.certificates.remote.source import CertificateIndex, CertificateSource
+
+_CHECK_SECONDS: Final = 1.0
+"""How often a waiting poll checks for changed certificates."""
+
+
+class RemoteCertificatesApi(Endpoints, tag="bundles"):
+    """Certificates for remote gateways. `source` returns None if no CA is configured."""
+
+    def __init__(self, context: Context, source: "Callable[[], CertificateSource | None]") -> None:
+        self._context = context
+        self._current_source = source
+
+    @endpoint(
+        "POST",
+        f"{SYNC_PATH}/certificates",
+        ResponseSpec(200, "A signed document with the certificates and ACME challenges."),
+        ResponseSpec(404, "No CA is configured.", Error),
+        ResponseSpec(409, "Another key is pinned, or this gateway cannot sign.", Error),
+        STATE_UNAVAILABLE,
+        description=(
+            "Returns the certificates whose names all belong to the gateway's tenants, with "
+            "private keys encrypted for `recipient`. The first recipient that a token presents is "
+            f"pinned. Without `names`, it waits up to {POLL_SECONDS} seconds for a change."
+        ),
+        access=Access.GATEWAY,
+        media_type=MEDIA_TYPE,
+        stateless=True,
+    )
+    async def poll_certificates(self, call: Call, body: CertificateRequest) -> web.Response:
+        """Poll for a remote gateway's certificates."""
+        gateway = remote_caller(self._context, call)
+        source = self._source()
+        check_poll_count(source.polls(gateway))
+        try:
+            with source.poll(gateway, body.orders_version):
+                await self._check_recipient(call, gateway, body.recipient)
+                gateway, index = await self._wait(call, body)
+            return await self._response(gateway, index, body)
+        except sqlite3.Error as error:
+            raise unavailable(f"the certificates cannot be read ({error})") from None
+
+    async def _check_recipient(self, call: Call, gateway: RemoteGateway, recipient: str) -> None:
+        # Imported lazily, like everything else that uses the certificate bucket.
+        from smartgw.features.certificates.remote.pins import KeyMismatch, Pin, check_pin
+
+        try:
+            seal_key(b"", recipient)
+        except ValueError as error:
+            raise BadBody(("/recipient", str(error))) from None
+        presented = Pin(recipient=recipient, token=presented_token(call.request))
+        state = loaded_store(self._context).state
+        try:
+            await check_pin(self._source().bucket, state, gateway, presented)
+        except KeyMismatch:
+            message = (
+                "this token was first used with a different key; to get a new token, run: "
+                f"smartgw remote-gateways rotate {gateway.gateway}"
+            )
+            raise ApiError(409, "key_mismatch", message) from None
+        except (Conflict, StateUnavailable):
+            raise unavailable("the gateway's key cannot be stored yet; try again") from None
+
+    async def _wait(
+        self, call: Call, body: CertificateRequest
+    ) -> "tuple[RemoteGateway, CertificateIndex]":
+        """Wait until there is something to send, or until the poll ends."""
+        loop = asyncio.get_running_loop()
+        end = loop.time() + POLL_SECONDS
+        while True:
+            # Authenticate on every iteration, because the token or tenants may have changed.
+            gateway = remote_caller(self._context, call)
+            index = await self._source().index(gateway)
+            source = self._source()
+            is_final = loop.time() >= end or call.request.transport is None
+            if index is not None:
+                versions = (index.version, source.orders(gateway)[1])
+                if is_final or body.names or versions != (body.index_version, body.orders_version):
+                    return gateway, index
+            elif is_final:
+                raise unavailable("the list of certificates is not ready yet; try again")
+            await source.wait_for_orders(_CHECK_SECONDS)
+
+    async def _response(
+        self, gateway: RemoteGateway, index: "CertificateIndex", body: CertificateRequest
+    ) -> web.Response:
+        certificates = []
+        for name in dict.fromkeys(body.names):
+            if sealed := self._source().sealed(gateway, name, body.recipient):
+                certificates.append(sealed)
+            await asyncio.sleep(0)
+        orders, orders_version = self._source().orders(gateway)
+        response = CertificateResponse(
+            gateway=gateway.gateway,
+            nonce=body.nonce,
+            index_version=index.version,
+            index=None if index.version == body.index_version else index.fingerprints,
+            orders_version=orders_version,
+            orders=orders,
+            certificates=tuple(certificates),
+        )
+        return web.Response(body=response.signed(signer(self._context)), content_type=MEDIA_TYPE)
+
+    def _source(self) -> "CertificateSource":
+        """Return the source. An outdated one would hand out keys or withdraw them by mistake."""
+        source = self._current_source()
+        if source is None:
+            message = "no CA is configured; set acme.directories in the configuration"
+            raise ApiError(404, "acme_not_configured", message)
+        is_current = source.bucket.loaded and not source.bucket.fault
+        is_serving = self._context.drain.phase is Phase.SERVING
+        if not is_current or not is_serving or loaded_store(self._context).age:
+            raise unavailable("this gateway's certificates are not current; try another gateway")
+        return source

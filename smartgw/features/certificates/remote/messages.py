@@ -1,0 +1,124 @@
+"""The messages in which a remote gateway requests and receives its certificates (contract 16.9).
+
+A response is signed with the cluster's key and repeats the request's nonce, so it can be neither
+forged nor replayed. Private keys are encrypted for the requesting gateway.
+"""
+
+from collections.abc import Sequence
+from typing import Annotated, Final
+
+from nacl.exceptions import CryptoError
+from nacl.public import PrivateKey, SealedBox
+from nacl.public import PublicKey as BoxKey
+from pydantic import BaseModel, ConfigDict, Field
+
+from smartgw.control.api.models import Model
+from smartgw.state.disk.bundle import SignedFormat
+from smartgw_certs.pending import PendingOrder
+from smartgw_hosts.protocol.identity import Identity, PublicKey, decode64, encode64
+
+FORMAT: Final = SignedFormat(b"smartgw-certificates", b"smartgw/certificates/v1", 1, 64 << 20)
+MEDIA_TYPE: Final = "application/vnd.smartgw.certificates"
+MAX_NAMES: Final = 100
+"""The maximum number of certificates in one response."""
+
+_Version = Annotated[str, Field(pattern="^([0-9a-f]{24})?$")]
+
+
+class CertificateRequest(Model):
+    """A remote gateway's request for changes to its certificates."""
+
+    recipient: str = Field(
+        pattern="^[0-9a-f]{64}$",
+        examples=["9f" * 32],
+        description="The X25519 public key for which private keys are encrypted, in hex.",
+    )
+    nonce: str = Field(
+        pattern="^[0-9a-f]{32}$",
+        examples=["5a" * 16],
+        description="A random value that the signed response repeats.",
+    )
+    index_version: _Version = Field(
+        default="", description="The version of the certificate list that the caller has."
+    )
+    orders_version: _Version = Field(
+        default="", description="The version of the ACME challenges that the caller answers."
+    )
+    names: list[Annotated[str, Field(max_length=255)]] = Field(
+        default=[],
+        max_length=MAX_NAMES,
+        examples=[["shop.example.com"]],
+        description="The certificates to return, by their first hostname.",
+    )
+
+
+class _Message(BaseModel):
+    """Ignores unknown fields, because the source may run a later version."""
+
+    model_config = ConfigDict(frozen=True, defer_build=True)
+
+
+class SealedCertificate(_Message):
+    """A PEM chain with its encrypted private key. `names[0]` identifies the certificate."""
+
+    names: tuple[str, ...] = Field(min_length=1)
+    fingerprint: int
+    chain: str
+    sealed_key: str
+
+
+class CertificateResponse(_Message):
+    """A source's response.
+
+    Attributes:
+        index: The fingerprints of all of the gateway's certificates by name, or None if the
+            gateway already has this version.
+        orders: The orders in progress for the gateway's tenants, by record key.
+        certificates: The requested certificates that the gateway may have.
+    """
+
+    gateway: str
+    nonce: str
+    index_version: str
+    index: dict[str, int] | None
+    orders_version: str
+    orders: dict[str, PendingOrder]
+    certificates: tuple[SealedCertificate, ...]
+
+    def signed(self, identity: Identity) -> bytes:
+        """Serialize and sign the response."""
+        return FORMAT.seal(self.model_dump_json().encode(), identity)
+
+    @classmethod
+    def verified(
+        cls, data: bytes, keys: Sequence[PublicKey], *, gateway: str, nonce: str
+    ) -> "CertificateResponse":
+        """Parse the response to one request. Raises ValueError if it is not authentic."""
+        response = cls.model_validate_json(FORMAT.body(data, *keys))
+        if (response.gateway, response.nonce) != (gateway, nonce):
+            raise ValueError("it answers a different request")
+        return response
+
+
+def seal_key(private_key: bytes, recipient: str) -> str:
+    """Encrypt a certificate's key for a recipient. Raises ValueError if that key is unusable."""
+    try:
+        return encode64(bytes(SealedBox(BoxKey(bytes.fromhex(recipient))).encrypt(private_key)))
+    except CryptoError:
+        raise ValueError("is not a usable X25519 public key") from None
+
+
+class Recipient:
+    """A remote gateway's X25519 key pair. `public_key` is in hex."""
+
+    def __init__(self, identity: Identity) -> None:
+        key = PrivateKey(identity.secret(b"certificates"))
+        self.public_key = bytes(key.public_key).hex()
+        self._box = SealedBox(key)
+
+    def open(self, sealed_key: str) -> bytes:
+        """Decrypt a certificate's private key. Raises ValueError."""
+        try:
+            return self._box.decrypt(decode64(sealed_key))
+        except CryptoError:
+            raise ValueError("a private key was encrypted for another gateway") from None
