@@ -9,11 +9,20 @@ from textual.widgets import Static
 
 from smartgw.cli.client import ApiEndpoint
 from smartgw.commands import main
+from smartgw.features.dashboard.cli import top_views
 from smartgw.features.dashboard.cli.top_screen import Rows, Sheet, Top
-from smartgw.features.dashboard.cli.top_views import DurationCell, ViewRow, filter_and_sort
-from tests.support.gateway import Gateway, MakeHost
+from smartgw.features.dashboard.cli.top_views import (
+    APPS,
+    HOSTS,
+    DurationCell,
+    TrafficCell,
+    ViewRow,
+    filter_and_sort,
+    load,
+)
+from tests.support.gateway import Gateway, MakeHost, wait_until
 from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import serve
+from tests.support.upstreams import Connection, Request, per_request, serve
 
 
 async def until(condition: Callable[[], bool]) -> None:
@@ -61,6 +70,45 @@ async def test_keyboard_navigation(gateway: Gateway, make_host: MakeHost) -> Non
         assert printed == [("hosts", "show", hosts[0].host_id)]
         assert isinstance(top.screen, Sheet)
         await pilot.press("escape", "q")
+
+
+def fail_on_request(connection: Connection, request: Request) -> None:
+    connection.reply(b"", "500 Error" if request.raw_target == b"/fail" else "200 OK")
+
+
+@pytest.mark.slow
+def test_apps_and_hosts_show_their_traffic(
+    gateway: Gateway, make_host: MakeHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """17.22: rows have rate, errors and latency, and a filter finds rows beyond the first page."""
+    failing = make_host(per_request(fail_on_request))
+    others = [make_host(serve) for _ in range(3)]
+    endpoints = [
+        ApiEndpoint("127.0.0.1:9", None),
+        ApiEndpoint(f"127.0.0.1:{gateway.internal_port}", gateway.operator_token()),
+    ]
+
+    def shows_traffic() -> bool:
+        assert gateway.request(failing.hostname).status == 200
+        assert gateway.request(failing.hostname, "/fail").status == 500
+        rows = [*load(APPS, endpoints).rows, *load(HOSTS, endpoints).rows]
+        found = [row for row in rows if row.cells[0] in (failing.app, failing.host_id)]
+        cells = [cell for row in found for cell in row.cells if isinstance(cell, TrafficCell)]
+        return len(cells) == 8 and all(cell.value for cell in cells)
+
+    wait_until(shows_traffic)
+    assert "req/s" in load(APPS, endpoints).traffic
+    monkeypatch.setattr(top_views, "MAX_INSIGHT_ROWS", 1)
+    assert "showing problems and the busiest" in load(APPS, endpoints).missing
+    for host in others:
+        assert host.app in {row.key for row in load(APPS, endpoints, host.app).rows}
+
+
+def test_traffic_is_sorted_with_the_largest_value_first() -> None:
+    values = (None, 0.25, 1204.4, 0, 12.34)
+    rows = [ViewRow(str(value), False, (TrafficCell(value, " ms"),), "") for value in values]
+    cells = [str(row.cells[0]) for row in filter_and_sort(rows, "", 0)]
+    assert cells == ["1,204 ms", "12.3 ms", "0.25 ms", "0 ms", "-"]
 
 
 def test_missing_extra_is_reported(

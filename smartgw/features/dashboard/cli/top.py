@@ -14,12 +14,15 @@ from smartgw.cli.errors import CommandError
 from smartgw.cli.parser import Command
 
 EXAMPLES = f"""\
+Apps and hosts show their request rate, errors and latency in the last minute, over all gateways.
 Use the arrow keys to select a view and a row, Enter to show details, and ? to list all keys. `top`
 is read-only: instead of making a change, it shows the command to run.
 
 {GATEWAY_SELECTION_HELP}"""
-REQUEST_TIMEOUT = 2.0
-"""Timeout after which a gateway is reported as not responding."""
+REQUEST_TIMEOUT = 4.0
+"""Timeout after which a gateway is reported as not responding. It includes the time that the
+gateway waits for the figures of other gateways.
+"""
 
 
 def run(args: argparse.Namespace) -> int:

@@ -1,7 +1,6 @@
 """The screen of `smartgw top`, drawn with Textual (contract 17.22)."""
 
 import threading
-import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Final
@@ -17,7 +16,9 @@ from textual.widgets import DataTable, Input, Static
 from smartgw.cli.client import ApiEndpoint
 from smartgw.cli.output import sanitize
 from smartgw.features.dashboard.cli.top_views import (
+    TRAFFIC_COLUMNS,
     VIEWS,
+    TrafficCell,
     View,
     ViewData,
     ViewRow,
@@ -121,7 +122,7 @@ class Top(App[None]):
         self._data: ViewData | None = None
         self._rows: Mapping[str, ViewRow] = {}
         self._column: int | None = None
-        self._last_sample = (0.0, 0)
+        self._words = ""
         self._wake = threading.Event()
 
     def compose(self) -> ComposeResult:
@@ -142,7 +143,7 @@ class Top(App[None]):
             while self.is_running:
                 self._wake.clear()
                 view = self._view
-                self.post_message(self.Looked(view, load(view, self._gateways)))
+                self.post_message(self.Looked(view, load(view, self._gateways, self._words)))
                 self._wake.wait(REFRESH_INTERVAL)
         except Exception as error:
             self.post_message(self.Failed(error))
@@ -173,10 +174,12 @@ class Top(App[None]):
     def action_keys(self) -> None:
         self.push_screen(Sheet("Keys", KEY_HELP))
 
-    def on_input_changed(self) -> None:
+    def on_input_changed(self, event: Input.Changed) -> None:
+        self._words = event.value
         self._draw()
 
     def on_input_submitted(self) -> None:
+        self._wake.set()
         self.query_one(Rows).focus()
 
     def on_data_table_row_highlighted(self, event: Rows.RowHighlighted) -> None:
@@ -210,14 +213,8 @@ class Top(App[None]):
         if message.view is not self._view:
             return
         self._data = message.shown
-        now, (before, count) = time.monotonic(), self._last_sample
-        rate = (message.shown.requests - count) / (now - before)
-        self._last_sample = now, message.shown.requests
-        # There is no rate on the first poll, or after a gateway restart has reset its counters.
-        rate_text = f" · {rate:,.0f} requests/s" if before and rate >= 0 else ""
-        self.query_one("#state", Static).update(
-            Text(f"Smart Gateway   {message.shown.state}{rate_text}")
-        )
+        summary = " · ".join(filter(None, (message.shown.state, message.shown.traffic)))
+        self.query_one("#state", Static).update(Text(f"Smart Gateway   {summary}"))
         missing = self.query_one("#missing", Static)
         missing.update(Text(message.shown.missing))
         missing.display = bool(message.shown.missing)
@@ -241,7 +238,8 @@ class Top(App[None]):
         table.clear(columns=True)
         self._rows = {}
         for index, head in enumerate(self._view.headers):
-            table.add_column(f"{head} ▲" if index == self._column else head, key=head)
+            arrow = " ▼" if head in TRAFFIC_COLUMNS else " ▲"
+            table.add_column(head + arrow if index == self._column else head, key=head)
 
     def _draw(self) -> None:
         """Update the changed cells. Rebuild the table only if the rows or their order changed."""
@@ -278,4 +276,12 @@ class Top(App[None]):
 
 def _cells(row: ViewRow) -> list[Text]:
     style = "bold" if row.needs_attention else ""
-    return [Text(sanitize(str(cell)), style, no_wrap=True) for cell in row.cells]
+    return [
+        Text(
+            sanitize(str(cell)),
+            style,
+            no_wrap=True,
+            justify="right" if isinstance(cell, TrafficCell) else None,
+        )
+        for cell in row.cells
+    ]

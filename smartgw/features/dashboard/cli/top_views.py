@@ -1,18 +1,24 @@
 """Builds the rows of each `smartgw top` view from gateway responses (contract 17.22)."""
 
 import shlex
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Any, Final
+from urllib.parse import urlencode
 
 from smartgw.cli.client import ApiClient, ApiEndpoint, query_gateways
 from smartgw.cli.errors import CommandError
 from smartgw.cli.installation import CLUSTER_COLUMNS, cluster_rows, merge
-from smartgw.cli.output import duration, sanitize
+from smartgw.cli.output import abbreviate, duration, plural, sanitize
 from smartgw.cli.tables import active_problems
 
 MAX_VIEW_ROWS = 1000
 """Maximum rows per list, which is the API's largest page size."""
+MAX_INSIGHT_ROWS = 200
+"""The largest page size of the lists of apps and hosts."""
+_MAX_MATCH_LENGTH: Final = 300
 _SEVERITY_SYMBOLS: Final = {"critical": "✕", "warning": "▲", "info": "●"}
 
 GatewayResponses = Mapping[str, Any]
@@ -24,6 +30,23 @@ class DurationCell(float):
 
     def __str__(self) -> str:
         return duration(self)
+
+
+@dataclass(frozen=True, slots=True)
+class TrafficCell:
+    """A traffic figure, or None if there was no traffic. The largest values are sorted first."""
+
+    value: float | None
+    unit: str = ""
+
+    def __str__(self) -> str:
+        if self.value is None:
+            return "-"
+        decimals = 0 if self.value == 0 or self.value >= 100 else 1 if self.value >= 1 else 2
+        return f"{self.value:,.{decimals}f}{self.unit}"
+
+
+Cell = str | DurationCell | TrafficCell
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +62,7 @@ class ViewRow:
 
     key: str
     needs_attention: bool
-    cells: tuple[str | DurationCell, ...]
+    cells: tuple[Cell, ...]
     text: str
     detail_command: tuple[str, ...] = ()
     change: str = ""
@@ -47,12 +70,18 @@ class ViewRow:
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """A view definition. `path` is fetched in addition to the status and the problems."""
+    """A view definition.
+
+    Attributes:
+        path: the API path that is fetched in addition to the problems.
+        insights: the field with the rows, if `path` is a list that covers all gateways.
+    """
 
     title: str
     headers: tuple[str, ...]
     path: str
     rows: Callable[[Sequence[GatewayResponses]], Iterable[ViewRow]]
+    insights: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,25 +90,25 @@ class ViewData:
 
     Attributes:
         state: a short summary of all current problems.
-        requests: the number of requests served since the gateways started.
+        traffic: a summary of the installation's traffic in the last minute, if it is known.
         missing: the reason why some or all rows are missing.
     """
 
     rows: Sequence[ViewRow]
     state: str
-    requests: int
+    traffic: str
     missing: str
 
 
-def load(view: View, gateways: Sequence[ApiEndpoint]) -> ViewData:
-    """Query all gateways for a view, and report those that do not respond."""
+def load(view: View, gateways: Sequence[ApiEndpoint], words: str = "") -> ViewData:
+    """Query the gateways for a view, and report those that do not respond.
+
+    `words` is the filter. The gateway applies it to lists that are too long to fetch completely.
+    """
 
     def fetch(gateway: ApiEndpoint) -> dict[str, Any]:
-        found = {
-            "status": ApiClient(gateway).get("/api/v3/status"),
-            "problems": ApiClient(gateway).get("/api/v3/problems")["problems"],
-        }
-        if view.path:
+        found = {"problems": ApiClient(gateway).get("/api/v3/problems")["problems"]}
+        if view.path and not view.insights:
             try:
                 found[view.path] = ApiClient(gateway).get(f"/api/v3/{view.path}")
             except CommandError as error:
@@ -89,25 +118,85 @@ def load(view: View, gateways: Sequence[ApiEndpoint]) -> ViewData:
 
     found = query_gateways(gateways, fetch)
     responses = [entry for entry in found if "error" not in entry]
+    # Drop the advice after the semicolon, because only one line is available.
+    explanation = [str(entry["error"]).partition("; ")[0] for entry in found if "error" in entry]
+    traffic = ""
+    if responses:
+        # Insights cover the whole installation, so one gateway is enough.
+        client = ApiClient(gateways[found.index(responses[0])])
+        try:
+            summary = client.get("/api/v3/insights/summary")
+            traffic = _traffic_summary(summary["stats"])
+            if not summary["coverage"]["complete"]:
+                missing = abbreviate(summary["coverage"]["missing"], 3) or "some gateways"
+                explanation.append(f"no traffic data from {missing}")
+            if view.insights:
+                responses[0][view.path], note = _load_insights(client, view, words)
+                explanation += filter(None, [note])
+        except CommandError as error:
+            responses[0]["refused"] = str(error)
     rows: dict[str, ViewRow] = {}
     for row in view.rows(responses):
         # Gateways may disagree about a resource. Prefer the row that shows a problem.
         if row.key not in rows or (row.needs_attention and not rows[row.key].needs_attention):
             rows[row.key] = row
-    # Drop the advice after the semicolon, because only one line is available.
-    explanation = [str(entry["error"]).partition("; ")[0] for entry in found if "error" in entry]
     explanation += [entry["refused"] for entry in responses if "refused" in entry and not rows]
-    if any(_has_more_pages(entry[view.path]) for entry in _responses_with(responses, view.path)):
+    pages = [] if view.insights else _responses_with(responses, view.path)
+    if any(_has_more_pages(entry[view.path]) for entry in pages):
         explanation.append(
             f"showing only the first {MAX_VIEW_ROWS:,}; run smartgw {view.title.lower()} to list "
             "all"
         )
     return ViewData(
-        [*rows.values()],
-        _state(responses),
-        sum(entry["status"].get("traffic", {}).get("requests", 0) for entry in responses),
-        "; ".join(dict.fromkeys(map(sanitize, explanation))),
+        rows=[*rows.values()],
+        state=_state(responses),
+        traffic=traffic,
+        missing="; ".join(dict.fromkeys(map(sanitize, explanation))),
     )
+
+
+def _load_insights(client: ApiClient, view: View, words: str) -> tuple[list[Any], str]:
+    """Return the busiest rows of a list and those with problems, and a note if there are more."""
+
+    def page(**query: str) -> Any:
+        parameters = urlencode({"limit": MAX_INSIGHT_ROWS, **query})
+        return client.get(f"/api/v3/{view.path}?{parameters}")
+
+    busiest = page(sort="-rate")
+    match = ""
+    if busiest["total"] > MAX_INSIGHT_ROWS and words.split():
+        match = max(words.split(), key=len)[:_MAX_MATCH_LENGTH]
+        busiest = page(sort="-rate", match=match)
+    rows = busiest[view.insights]
+    if busiest["found"] <= len(rows):
+        return rows, ""
+    rows += page(match=match)[view.insights]
+    return (
+        rows,
+        f"{busiest['found']:,} {view.insights}; showing problems and the busiest, / finds others",
+    )
+
+
+def _traffic_cells(stats: Mapping[str, Any]) -> tuple[TrafficCell, ...]:
+    """Return the cells for `TRAFFIC_COLUMNS`."""
+    ratio = stats["error_ratio"]
+    return (
+        TrafficCell(stats["rate"]),
+        TrafficCell(None if ratio is None else 100 * ratio, "%"),
+        TrafficCell(stats["p50_ms"], " ms"),
+        TrafficCell(stats["p95_ms"], " ms"),
+    )
+
+
+def _traffic_summary(stats: Mapping[str, Any]) -> str:
+    if not stats["requests"]:
+        return "no requests"
+    rate, errors, _, p95 = _traffic_cells(stats)
+    return f"{rate} req/s, {errors} errors, p95 {p95}"
+
+
+def _last_minute(stats: Mapping[str, Any]) -> str:
+    return f"Last minute: {plural(stats['requests'], 'requests')}, {stats['failed']:,} failed."
 
 
 def filter_and_sort(rows: Iterable[ViewRow], words: str, column: int | None) -> list[ViewRow]:
@@ -120,7 +209,9 @@ def filter_and_sort(rows: Iterable[ViewRow], words: str, column: int | None) -> 
     return sorted(found, key=lambda row: _sort_key(row.cells[column]))
 
 
-def _sort_key(cell: str | DurationCell) -> tuple[float, str]:
+def _sort_key(cell: Cell) -> tuple[float, str]:
+    if isinstance(cell, TrafficCell):
+        return (1.0 if cell.value is None else -cell.value), ""
     if isinstance(cell, DurationCell):
         return float(cell), ""
     number = cell.partition(" ")[0].replace(",", "")
@@ -159,48 +250,45 @@ def _problems(responses: Sequence[GatewayResponses]) -> Iterator[ViewRow]:
 
 def _hosts(responses: Sequence[GatewayResponses]) -> Iterator[ViewRow]:
     for entry in _responses_with(responses, HOSTS.path):
-        cluster = entry["status"]["gateway"]["cluster"]
-        # With several gateways, direct the command to the gateway that reported the host.
-        endpoint_flags = ("--endpoint", entry["endpoint"]) if len(responses) > 1 else ()
-        for host in entry[HOSTS.path]["hosts"]:
-            host_id, state = host["host_id"], host["state"]
-            reason = host["reason"] + (f" ({host['detail']})" if host["detail"] else "")
+        for host in entry[HOSTS.path]:
+            host_id = host["host_id"]
+            cluster = host["cluster"]
+            state = host["state"]
+            age = duration(
+                max(0.0, time.time() - datetime.fromisoformat(host["since"]).timestamp())
+            )
+            address = f" at {host['address']}" if host["address"] else ""
             verb = "undrain" if state == "drained" else "drain"
             yield ViewRow(
                 key=f"{cluster} {host_id}",
                 needs_attention=state not in ("healthy", "drained"),
-                cells=(host_id, cluster, state, DurationCell(host["since_seconds"]), reason),
-                text=f"{host_id} at {host['address']} serves "
-                f"{', '.join(host['apps']) or 'no app'}: {state}, {reason}",
+                cells=(host_id, cluster, state, *_traffic_cells(host["stats"])),
+                text=f"{host_id}{address} serves {', '.join(host['apps']) or 'no app'}: {state} "
+                f"for {age}, {host['reason']}\n{_last_minute(host['stats'])}",
                 detail_command=("hosts", "show", host_id),
-                change=_command(verb, "--host", host_id, *endpoint_flags),
+                change=_command(verb, "--host", host_id, "--cluster", cluster),
             )
 
 
 def _apps(responses: Sequence[GatewayResponses]) -> Iterator[ViewRow]:
-    pages = [entry[APPS.path] for entry in _responses_with(responses, APPS.path)]
-    registered = {app["app_id"]: app for page in pages for app in page["apps"]}
-    fallback_state = "-" if any(map(_has_more_pages, pages)) else "not registered"
-    served = set()
-    for entry in responses:
-        cluster = entry["status"]["gateway"]["cluster"]
-        for app in entry["status"].get("apps", {}).get("items", ()):
-            served.add(app["app_id"])
-            known = registered.get(app["app_id"], {"state": fallback_state, "served": ()})
-            yield _app(app["app_id"], cluster, app["hosts"], known)
-    for app_id in registered.keys() - served:
-        yield _app(app_id, "-", {}, registered[app_id])
+    for entry in _responses_with(responses, APPS.path):
+        yield from map(_app, entry[APPS.path])
 
 
-def _app(app_id: str, cluster: str, hosts: Mapping[str, int], known: Mapping[str, Any]) -> ViewRow:
-    healthy = f"{hosts.get('healthy', 0)} of {sum(hosts.values())} healthy"
-    state, names = known["state"], ", ".join(known["served"])
+def _app(app: Mapping[str, Any]) -> ViewRow:
+    app_id = app["app_id"]
+    hosts = app["hosts"]
+    state = app["state"] or "not registered"
+    healthy = f"{hosts['healthy']} of {hosts['total']}"
     change = {"active": "suspend", "suspended": "resume", "retired": "resume"}.get(state, "set")
+    is_down = hosts["total"] > 0 and not hosts["healthy"]
+    tenant = f" Tenant: {app['tenant']}." if app["tenant"] else ""
     return ViewRow(
-        key=f"{cluster} {app_id}",
-        needs_attention=bool(hosts) and not hosts.get("healthy"),
-        cells=(app_id, cluster, state, healthy, names),
-        text=f"{app_id} has {healthy} hosts in {cluster}. {names}",
+        key=app_id,
+        needs_attention=is_down or app["problem"] in ("critical", "warning"),
+        cells=(app_id, state, healthy, *_traffic_cells(app["stats"])),
+        text=f"{app_id} has {healthy} hosts healthy.{tenant} {app['url'] or ''}\n"
+        f"{_last_minute(app['stats'])}",
         detail_command=("explain", app_id) if change == "set" else ("apps", "show", app_id),
         change=_command("apps", change, app_id),
     )
@@ -262,11 +350,11 @@ def _events(responses: Sequence[GatewayResponses]) -> Iterator[ViewRow]:
         for event in entry[EVENTS.path]["events"]
         if len(responses) == 1 or event["kind"] != "replicated_change"
     ]
-    for time, number, endpoint, text in sorted(events, reverse=True)[:MAX_VIEW_ROWS]:
+    for at, number, endpoint, text in sorted(events, reverse=True)[:MAX_VIEW_ROWS]:
         yield ViewRow(
             f"{endpoint} {number}",
             needs_attention=False,
-            cells=(time[:19].replace("T", " "), text),
+            cells=(at[:19].replace("T", " "), text),
             text=text,
         )
 
@@ -284,11 +372,12 @@ def _command(*words: str) -> str:
     return shlex.join(("smartgw", *words))
 
 
+TRAFFIC_COLUMNS: Final = ("REQ/S", "ERRORS", "P50", "P95")
 HOSTS: Final = View(
-    "Hosts", ("HOST", "CLUSTER", "STATE", "FOR", "REASON"), f"hosts?limit={MAX_VIEW_ROWS}", _hosts
+    "Hosts", ("HOST", "CLUSTER", "STATE", *TRAFFIC_COLUMNS), "insights/hosts", _hosts, "hosts"
 )
 APPS: Final = View(
-    "Apps", ("APP", "CLUSTER", "STATE", "HOSTS", "HOSTNAMES"), f"apps?limit={MAX_VIEW_ROWS}", _apps
+    "Apps", ("APP", "STATE", "HEALTHY", *TRAFFIC_COLUMNS), "insights/apps", _apps, "apps"
 )
 DOMAINS: Final = View(
     "Domains", ("DOMAIN", "APP", "STATE", "WHAT TO DO"), f"domains?limit={MAX_VIEW_ROWS}", _domains

@@ -66,8 +66,8 @@ export function queryString(query) {
 /**
  * Sends a request and returns the parsed body, or null if there is none. Throws ApiError.
  * @param {string} url Relative to the page.
- * @param {{method?: string, headers?: Record<string, string>, body?: string, token?: string}} [options]
- *   `token` replaces the stored token.
+ * @param {{method?: string, headers?: Record<string, string>, body?: string, token?: string, asText?: boolean}} [options]
+ *   `token` replaces the stored token. `asText` returns the body without parsing it.
  * @returns {Promise<any>}
  */
 export async function request(url, options) {
@@ -79,7 +79,7 @@ export async function request(url, options) {
  * @param {Parameters<typeof request>[1]} [options]
  * @returns {Promise<{body: any, headers: Headers}>}
  */
-async function exchange(url, { method = "GET", headers = {}, body, token } = {}) {
+async function exchange(url, { method = "GET", headers = {}, body, token, asText } = {}) {
   // Without a token, an authenticating proxy may add one.
   const bearer = token ?? storedToken.get();
   let response;
@@ -97,6 +97,7 @@ async function exchange(url, { method = "GET", headers = {}, body, token } = {})
     throw new ApiError(0, { reason: "no_response", message: "The gateway is not responding." });
   }
   syncClock(response.headers.get("Date"));
+  if (response.ok && asText) return { body: text, headers: response.headers };
   if (response.ok) return { body: text ? JSON.parse(text) : null, headers: response.headers };
   if (response.status === 401 && token === undefined && bearer === storedToken.get()) {
     apiEvents.dispatchEvent(new Event("unauthorized"));

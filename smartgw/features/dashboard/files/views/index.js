@@ -36,6 +36,7 @@ export const ROUTES = [
   { pattern: "certificates", module: () => import("./certificates.js") },
   { pattern: "keys", module: () => import("./keys.js") },
   { pattern: "usage", module: () => import("./usage.js") },
+  { pattern: "usage/quotas", module: () => import("./usage/quotas.js") },
   { pattern: "rollouts/:id?", module: () => import("./rollouts.js") },
   { pattern: "changes/:id?", module: () => import("./changes.js") },
   { pattern: "search", module: () => import("./search.js") },

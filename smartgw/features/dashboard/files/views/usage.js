@@ -1,0 +1,289 @@
+// Calls, tokens and cost by day, for all apps or for one app.
+import { get, queryString, request } from "../core/api.js";
+import { count, now, percent } from "../core/format.js";
+import { href, setQuery } from "../core/router.js";
+import { isOperator, session } from "../core/session.js";
+import {
+  button,
+  card,
+  cli,
+  command,
+  emptyState,
+  html,
+  loadStyles,
+  nothing,
+  notice,
+  page,
+  paginate,
+  segmented,
+  stat,
+  stats,
+  table,
+} from "../ui/index.js";
+import { dailyChart } from "./usage/daily-chart.js";
+import { sectionSwitch } from "./usage/sections.js";
+
+loadStyles(new URL("./usage/usage.css", import.meta.url));
+
+/** @typedef {import("../core/router.js").Route} Route */
+
+/**
+ * @typedef {object} Report
+ * @property {string[]} days Every day of the period, oldest first.
+ * @property {string} by The dimension of `breakdown`.
+ * @property {{app?: string, from: string, to: string}} filters
+ * @property {any} daily
+ * @property {any} breakdown
+ */
+
+const DAY_MS = 86_400_000;
+const PERIODS = ["7", "30", "90"];
+
+/** @type {Record<string, {label: string, field: string}>} */
+const DIMENSIONS = {
+  model: { label: "Model", field: "model" },
+  app: { label: "App", field: "app_id" },
+  caller: { label: "Caller", field: "caller" },
+  tenant: { label: "Tenant", field: "tenant" },
+};
+
+/** @param {any} row */
+const tokensOf = (row) => row.input + row.output;
+
+/** @param {number} value */
+function compact(value) {
+  return value.toLocaleString("en", { notation: "compact", maximumSignificantDigits: 3 });
+}
+
+/**
+ * Formats a cost. It has no symbol, because prices can be in any currency.
+ * @param {number} value
+ */
+function cost(value) {
+  const isSmall = value > 0 && value < 0.1;
+  const digits = { minimumFractionDigits: 2, maximumFractionDigits: 2 };
+  return value.toLocaleString("en", isSmall ? { maximumSignificantDigits: 2 } : digits);
+}
+
+/** @type {Record<string, import("./usage/daily-chart.js").Measure>} */
+const MEASURES = {
+  calls: { label: "Calls", valueOf: (row) => row.calls, format: count, formatAxis: compact },
+  tokens: { label: "Tokens", valueOf: tokensOf, format: count, formatAxis: compact },
+  cost: { label: "Cost", valueOf: (row) => row.cost, format: cost, formatAxis: compact },
+};
+
+/**
+ * Returns the requested choice if it is valid, or else the first choice.
+ * @param {string | undefined} requested
+ * @param {string[]} choices
+ */
+function chosen(requested, choices) {
+  return choices.find((choice) => choice === requested) ?? choices[0];
+}
+
+/** @param {Route} route */
+function dimensionsFor({ params }) {
+  if (params.app) return ["model", "caller"];
+  const hasSeveralTenants = isOperator() || (session.tenants?.length ?? 0) > 1;
+  return hasSeveralTenants ? Object.keys(DIMENSIONS) : ["model", "app", "caller"];
+}
+
+/**
+ * Returns the dates of the last days in UTC, ending today.
+ * @param {number} length
+ */
+function lastDays(length) {
+  const first = now() - (length - 1) * DAY_MS;
+  return Array.from({ length }, (_, index) =>
+    new Date(first + index * DAY_MS).toISOString().slice(0, 10),
+  );
+}
+
+/**
+ * @param {Route} route
+ * @returns {Promise<Report>}
+ */
+async function load(route) {
+  const days = lastDays(Number(chosen(route.query.days, PERIODS)));
+  const by = chosen(route.query.by, dimensionsFor(route));
+  const filters = { app: route.params.app, from: days[0], to: days[days.length - 1] };
+  const [daily, breakdown] = await Promise.all([
+    get("usage", { ...filters, group_by: "day" }),
+    get("usage", { ...filters, group_by: by }),
+  ]);
+  return { days, by, filters, daily, breakdown };
+}
+
+/** @param {Report["filters"]} filters */
+async function downloadCsv(filters) {
+  const url = `api/v3/usage${queryString({ ...filters, format: "csv" })}`;
+  const text = await request(url, { asText: true });
+  const link = document.createElement("a");
+  link.href = URL.createObjectURL(new Blob([text], { type: "text/csv" }));
+  link.download = `usage-${filters.from}-${filters.to}.csv`;
+  link.click();
+  URL.revokeObjectURL(link.href);
+}
+
+/** @param {any} total */
+function costHint(total) {
+  if (!total.cost) return "No prices are set for these calls";
+  return total.estimated
+    ? `Estimated for ${count(total.estimated)} of the calls`
+    : "At your prices";
+}
+
+/** @param {any} total */
+function totals(total) {
+  const cached = total.cached ? `${percent(total.cached / total.input)} cached` : "None cached";
+  return stats([
+    stat({ label: "Calls", value: count(total.calls), hint: `${count(total.refusals)} rejected` }),
+    stat({ label: "Input tokens", value: compact(total.input), hint: cached }),
+    stat({ label: "Output tokens", value: compact(total.output), hint: "As reported by hosts" }),
+    stat({ label: "Cost", value: total.cost ? cost(total.cost) : "–", hint: costHint(total) }),
+  ]);
+}
+
+/**
+ * @param {Report} report
+ * @param {Route} route
+ */
+function dailyCard({ days, daily }, route) {
+  const names = Object.keys(MEASURES).filter(
+    (name) => name === "calls" || MEASURES[name].valueOf(daily.total) > 0,
+  );
+  const name = chosen(route.query.measure, names);
+  const picker = segmented({
+    label: "Measure",
+    options: names.map((value) => ({ value, label: MEASURES[value].label })),
+    value: name,
+    onChange: (measure) => setQuery({ measure }),
+  });
+  return card(
+    { title: `${MEASURES[name].label} per day`, actions: names.length > 1 && picker },
+    dailyChart(days, daily.usage, MEASURES[name]),
+  );
+}
+
+/**
+ * @param {string} by
+ * @param {string} name
+ */
+function nameCell(by, name) {
+  if (!name) return html`<span class="text-muted">No ${by}</span>`;
+  // Names such as "(other)" and "(anonymous)" stand for groups.
+  if (name.startsWith("(")) return html`<span class="text-muted">${name}</span>`;
+  if (by === "app") return html`<a href=${href("apps", name, "usage")}>${name}</a>`;
+  if (by === "tenant")
+    return html`<a href=${href("usage", "quotas", { tenant: name })}>${name}</a>`;
+  return html`<span class="usage-name">${name}</span>`;
+}
+
+/**
+ * @param {string} title
+ * @param {string} field
+ * @param {(value: number) => string} [format]
+ */
+function amountColumn(title, field, format = count) {
+  return {
+    title,
+    sort: field,
+    numeric: true,
+    cell: (/** @type {any} */ row) => format(row[field]),
+  };
+}
+
+/**
+ * @param {Report} report
+ * @param {Route} route
+ */
+function breakdownTable({ by, breakdown }, route) {
+  const { label, field } = DIMENSIONS[by];
+  const busiestFirst = [...breakdown.usage].sort((left, right) => right.calls - left.calls);
+  const columns = [
+    { title: label, sort: field, cell: (/** @type {any} */ row) => nameCell(by, row[field]) },
+    amountColumn("Calls", "calls"),
+    amountColumn("Rejected", "refusals"),
+    amountColumn("Input tokens", "input"),
+    amountColumn("Output tokens", "output"),
+  ];
+  if (breakdown.total.cost) columns.push(amountColumn("Cost", "cost", cost));
+  return table({
+    label: `Usage by ${by}`,
+    columns,
+    ...paginate(busiestFirst, route, { text: (row) => row[field] }),
+    key: (row) => row[field],
+    search: `Search ${by}s`,
+    toolbar: segmented({
+      label: "Group by",
+      options: dimensionsFor(route).map((value) => ({
+        value,
+        label: `By ${value}`,
+      })),
+      value: by,
+      onChange: (value) => setQuery({ by: value, match: "", sort: "", offset: "" }),
+    }),
+  });
+}
+
+/** @param {Report} report */
+function noUsage({ days, filters }) {
+  const keys = filters.app ? href("apps", filters.app, "keys") : href("keys");
+  return card(
+    { flush: true },
+    emptyState({
+      icon: "bar-chart",
+      title: `No usage in the last ${days.length} days`,
+      text: "Usage is recorded for apps that serve models, identify their callers or have budgets.",
+      action: button({ label: "View API keys", href: keys }),
+    }),
+  );
+}
+
+/**
+ * @param {Report} report
+ * @param {Route} route
+ */
+function details(report, route) {
+  const { by, filters, breakdown } = report;
+  const app = filters.app ? ["--app", filters.app] : [];
+  const truncated = "This table is cut off. Choose a shorter period, or export the data as CSV.";
+  return html`
+    ${totals(report.daily.total)}
+    ${dailyCard(report, route)}
+    ${breakdown.complete ? nothing : notice("warning", truncated)}
+    ${breakdownTable(report, route)}
+    ${cli(command("usage", ...app, "--from", filters.from, "--by", by))}
+  `;
+}
+
+/**
+ * @param {Report} report
+ * @param {Route} route
+ */
+function render(report, route) {
+  const hasUsage = report.daily.usage.length > 0;
+  const actions = html`
+    ${segmented({
+      label: "Period",
+      options: PERIODS.map((value) => ({ value, label: `${value} days` })),
+      value: chosen(route.query.days, PERIODS),
+      onChange: (days) => setQuery({ days, offset: "" }),
+    })}
+    ${button({ label: "Export CSV", disabled: !hasUsage, onClick: () => downloadCsv(report.filters) })}
+  `;
+  return page(
+    {
+      title: "Usage",
+      subtitle: "Calls, tokens and cost in all clusters. Days are in UTC.",
+      actions,
+    },
+    html`
+      ${route.params.app ? nothing : sectionSwitch("usage")}
+      ${hasUsage ? details(report, route) : noUsage(report)}
+    `,
+  );
+}
+
+/** @type {import("../core/router.js").View} */
+export default { title: "Usage", load, render, interval: 15_000 };

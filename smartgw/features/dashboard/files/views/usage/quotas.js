@@ -1,0 +1,237 @@
+// A tenant's quotas and how much of each is used. Operators can change the limits.
+import { get, getOrNull, path, send } from "../../core/api.js";
+import { count, humanize, percent } from "../../core/format.js";
+import { setQuery } from "../../core/router.js";
+import { isOperator, session } from "../../core/session.js";
+import {
+  badge,
+  button,
+  cli,
+  command,
+  dialog,
+  field,
+  html,
+  loadStyles,
+  nothing,
+  notice,
+  page,
+  paginate,
+  table,
+} from "../../ui/index.js";
+import { sectionSwitch } from "./sections.js";
+
+loadStyles(new URL("./usage.css", import.meta.url));
+
+/** @typedef {import("../../core/router.js").Route} Route */
+/** @typedef {{name: string, counts: string, limit: number, usage: number, is_default: boolean}} Quota */
+/** @typedef {{tenant: string, tenants: string[], quotas: Quota[]}} Data */
+
+const DEFAULT_TENANT = "default";
+const NEAR_LIMIT = 0.8;
+const MAX_SUGGESTIONS = 200;
+const TENANT_PATTERN = "[A-Za-z0-9][A-Za-z0-9_\\-]{0,63}";
+const BYTE_UNITS = [
+  { name: "GiB", bytes: 2 ** 30 },
+  { name: "MiB", bytes: 2 ** 20 },
+  { name: "KiB", bytes: 2 ** 10 },
+];
+
+/** Returns the tenants to suggest. Tenants without a record are found through their apps. */
+async function knownTenants() {
+  if (session.tenants) return session.tenants;
+  const [{ tenants }, { apps }] = await Promise.all([
+    get("tenants", { limit: MAX_SUGGESTIONS }),
+    get("insights/apps", { limit: MAX_SUGGESTIONS }),
+  ]);
+  const names = new Set([...tenants, ...apps].map((row) => row.tenant));
+  const others = [...names].filter((name) => name && name !== DEFAULT_TENANT).sort();
+  return [...others, DEFAULT_TENANT];
+}
+
+/**
+ * @param {Route} route
+ * @returns {Promise<Data>}
+ */
+async function load(route) {
+  const tenants = await knownTenants();
+  const tenant = route.query.tenant || tenants[0];
+  const { quotas } = await get(path`tenants/${tenant}/quotas`);
+  return { tenant, tenants, quotas };
+}
+
+/** @param {Quota} quota */
+function titleOf({ name }) {
+  return humanize(name)
+    .replace(/^Api\b/, "API")
+    .replace("urls", "URLs");
+}
+
+/**
+ * @param {Quota} quota
+ * @param {number} value
+ */
+function amount({ name }, value) {
+  if (!name.includes("bytes")) return count(value);
+  const unit = BYTE_UNITS.find(({ bytes }) => value >= bytes) ?? { name: "B", bytes: 1 };
+  return `${(value / unit.bytes).toLocaleString("en", { maximumFractionDigits: 1 })} ${unit.name}`;
+}
+
+/** @param {Quota} quota */
+function shareOf({ usage, limit }) {
+  return limit > 0 ? usage / limit : 1;
+}
+
+/** @param {Quota} quota */
+function statusOf(quota) {
+  if (quota.usage > quota.limit) return { tone: "critical", text: "Over the limit" };
+  if (quota.usage === quota.limit) return { tone: "warning", text: "At the limit" };
+  if (shareOf(quota) >= NEAR_LIMIT) return { tone: "warning", text: "Near the limit" };
+  return { tone: "ok", text: "Available" };
+}
+
+/** @param {Quota} quota */
+function usageCell(quota) {
+  const share = Math.min(1, shareOf(quota));
+  return html`<div class="quota-usage tone-${statusOf(quota).tone}" title="${percent(share)} used">
+    <span>
+      ${amount(quota, quota.usage)} <span class="text-muted">of ${amount(quota, quota.limit)}</span>
+      ${quota.is_default ? nothing : html`<span class="text-muted">(custom)</span>`}
+    </span>
+    <svg aria-hidden="true"><rect width="${100 * share}%" height="100%"></rect></svg>
+  </div>`;
+}
+
+/**
+ * Returns the tenant's record with one limit changed. Null restores the default.
+ * @param {any} record Null if the tenant has no record yet.
+ * @param {string} name
+ * @param {number | null} limit
+ */
+function withLimit(record, name, limit) {
+  const { apps, routes, plugins, hostnames, networks, quotas } = record ?? {};
+  const body = { apps, routes, plugins, hostnames, networks, quotas: { ...quotas } };
+  if (name === "apps") body.apps = limit;
+  else if (limit === null) delete body.quotas[name];
+  else body.quotas[name] = limit;
+  return body;
+}
+
+/**
+ * @param {string} tenant
+ * @param {Quota} quota
+ */
+async function editLimit(tenant, quota) {
+  const resource = path`tenants/${tenant}`;
+  const record = await getOrNull(resource);
+  const current = quota.name === "apps" ? record?.apps : record?.quotas[quota.name];
+  dialog({
+    title: `Change a quota of ${tenant}`,
+    body: field({
+      name: "limit",
+      label: titleOf(quota),
+      type: "number",
+      min: 0,
+      value: current,
+      placeholder: "Default",
+      help: `The maximum number of ${quota.counts}. Leave it empty to use the default. A lower limit deletes nothing.`,
+    }),
+    command: ({ limit }) =>
+      command("tenants", "set", tenant, "--quota", `${quota.name}=${limit || "default"}`),
+    success: "The quota was changed.",
+    onSubmit: async ({ limit }) => {
+      const body = withLimit(record, quota.name, limit === "" ? null : Number(limit));
+      await send("PUT", resource, { body, etag: record?.etag, create: !record });
+    },
+  });
+}
+
+/** @param {Event} event */
+function chooseTenant(event) {
+  const input = /** @type {HTMLInputElement} */ (event.target);
+  if (!input.value || !input.reportValidity()) return;
+  setQuery({ tenant: input.value });
+  // Browsers suggest only the names that contain the field's text.
+  input.value = "";
+}
+
+/**
+ * A text field with suggestions, because an operator can also set the quotas of a new tenant.
+ * @param {Data} data
+ */
+function tenantPicker({ tenant, tenants }) {
+  if (!isOperator() && tenants.length < 2) return nothing;
+  return html`<div class="quota-tenant">
+    <label for="quota-tenant">Tenant</label>
+    <input class="form-control" id="quota-tenant" list="quota-tenants" autocomplete="off"
+      spellcheck="false" maxlength="64" pattern=${TENANT_PATTERN} placeholder=${tenant}
+      @change=${chooseTenant}>
+    <datalist id="quota-tenants">${tenants.map((name) => html`<option value=${name}></option>`)}</datalist>
+  </div>`;
+}
+
+/** @param {Quota} quota */
+function nameCell(quota) {
+  const title = titleOf(quota);
+  const isRedundant = quota.counts.toLowerCase() === title.toLowerCase();
+  return html`<div class="fw-medium">${title}</div>
+    ${isRedundant ? nothing : html`<div class="text-muted">${descriptionOf(quota)}</div>`}`;
+}
+
+/** @param {Quota} quota */
+function descriptionOf({ counts }) {
+  return counts.charAt(0).toUpperCase() + counts.slice(1).replaceAll("`", "");
+}
+
+/** @param {string} tenant */
+function columnsFor(tenant) {
+  /** @type {import("../../ui/table.js").Column[]} */
+  const columns = [
+    { title: "Quota", sort: "name", cell: nameCell },
+    { title: "Usage", sort: "share", cell: usageCell },
+    { title: "Status", cell: (quota) => badge(statusOf(quota).tone, statusOf(quota).text) },
+  ];
+  /** @param {Quota} quota */
+  const editButton = (quota) =>
+    button({
+      label: "Edit",
+      ariaLabel: `Edit ${titleOf(quota)}`,
+      small: true,
+      right: "write",
+      onClick: () => editLimit(tenant, quota),
+    });
+  return isOperator() ? [...columns, { title: "", actions: true, cell: editButton }] : columns;
+}
+
+/**
+ * @param {Data} data
+ * @param {Route} route
+ */
+function render(data, route) {
+  const { tenant, quotas } = data;
+  /** @param {Quota} quota */
+  const needsAttention = (quota) => Number(statusOf(quota).tone !== "ok");
+  const rows = [...quotas].sort((left, right) => needsAttention(right) - needsAttention(left));
+  const advice = isOperator() ? "" : " Ask your operator if you need more.";
+  const exempt = "The default limits do not apply to changes that operators make in this tenant.";
+  return page(
+    {
+      title: "Quotas",
+      subtitle: `The limits of the tenant ${tenant}. API rates are counted per gateway.${advice}`,
+      actions: tenantPicker(data),
+    },
+    html`
+      ${sectionSwitch("quotas")}
+      ${tenant === DEFAULT_TENANT && isOperator() ? notice("info", exempt) : nothing}
+      ${table({
+        label: "Quotas",
+        columns: columnsFor(tenant),
+        ...paginate(rows, route, { sorters: { share: shareOf } }),
+        key: (quota) => quota.name,
+      })}
+      ${cli(command("tenants", "show", tenant))}
+    `,
+  );
+}
+
+/** @type {import("../../core/router.js").View} */
+export default { title: "Quotas", load, render, interval: 15_000 };

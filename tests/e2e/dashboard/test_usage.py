@@ -1,0 +1,144 @@
+"""The dashboard's usage report and quotas, as the operator and as a tenant."""
+
+import json
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.api.issuer import token
+from tests.support.browser import Chromium
+from tests.support.budget_gateway import CHAT, model
+from tests.support.dashboard import PHONE_WIDTH, THEMES, Dashboard, open_dashboard
+from tests.support.gateway import BASE_DOMAIN, wait_until
+from tests.support.programs import run
+from tests.support.tenant_gateways import Platform, run_platform
+from tests.support.upstreams import per_request
+
+pytestmark = pytest.mark.slow
+
+ACME = token(tenants=["acme"], exp=1 << 34)
+TABLE_ROWS = """
+[...document.querySelectorAll("main tbody tr")]
+  .map((row) => [...row.cells].map((cell) => cell.innerText.trim()))
+"""
+
+
+@pytest.fixture(scope="module")
+def platform() -> Iterator[Platform]:
+    """Two tenants with model calls. Each call has 2 input and 3 output tokens."""
+    with run_platform() as instance:
+        apps = {
+            "chat": {"tenant": "acme", "protocol": "llm"},
+            "idle": {"tenant": "acme"},
+            "rival-app": {"tenant": "rival", "protocol": "llm"},
+        }
+        instance.call_ok("POST", "changes?wait=30", {"apps": apps})
+        instance.cluster.host(per_request(model), ["chat", "rival-app"])
+        calls = [("chat", "large")] * 3 + [("chat", "small"), ("rival-app", "rival-model")]
+        for app_id, name in calls:
+            body = json.dumps({"model": name, "messages": [{"role": "user", "content": "hi"}]})
+            hostname = f"{app_id}.{BASE_DOMAIN}"
+            response = instance.gateway.request(hostname, CHAT, "POST", body=body.encode())
+            assert response.status == 200
+        wait_until(lambda: instance.call_ok("GET", "usage")["total"]["calls"] == len(calls))
+        yield instance
+
+
+async def run_shown_command(platform: Platform, dashboard: Dashboard, within: str) -> str:
+    """Run the command that the page shows, and return its output."""
+    _, *arguments = shlex.split(await dashboard.text(f"{within} .cli code"))
+    result = run(*arguments, "--endpoint", f"127.0.0.1:{platform.gateway.internal_port}")
+    assert result[0] == 0, result
+    return result[1]
+
+
+async def assert_accessible_everywhere(dashboard: Dashboard) -> None:
+    for theme in THEMES:
+        await dashboard.emulate(theme=theme)
+        await dashboard.assert_accessible()
+    await dashboard.emulate(PHONE_WIDTH)
+    await dashboard.assert_accessible()
+    await dashboard.emulate()
+
+
+async def test_the_operator_groups_and_exports_usage(
+    platform: Platform, chromium: Chromium, tmp_path: Path
+) -> None:
+    async with open_dashboard(chromium, platform.gateway, route="usage") as dashboard:
+        await dashboard.wait_text("rival-model")
+        assert (await dashboard.page.evaluate(TABLE_ROWS))[0] == ["large", "3", "0", "6", "9"]
+        await assert_accessible_everywhere(dashboard)
+        await dashboard.click("Tokens")
+        await dashboard.wait_text("Tokens per day")
+        await dashboard.click("30 days")
+        await dashboard.page.wait_for("document.querySelectorAll('.daily-bars li').length === 30")
+        await dashboard.click("By tenant")
+        await dashboard.wait_text("acme", "main table")
+        assert [row[:2] for row in await dashboard.page.evaluate(TABLE_ROWS)] == [
+            ["acme", "4"],
+            ["rival", "1"],
+        ]
+        assert "rival" in await run_shown_command(platform, dashboard, "main")
+        await dashboard.page.command(
+            "Page.setDownloadBehavior", behavior="allow", downloadPath=str(tmp_path)
+        )
+        await dashboard.click("Export CSV")
+        wait_until(lambda: any(",large,3," in file.read_text() for file in tmp_path.glob("*.csv")))
+
+
+async def test_a_tenant_sees_only_its_own_usage_and_quotas(
+    platform: Platform, chromium: Chromium
+) -> None:
+    async with open_dashboard(chromium, platform.gateway, ACME, route="usage") as dashboard:
+        await dashboard.wait_text("small")
+        assert not await dashboard.can_click("By tenant")
+        await dashboard.click("By app")
+        await dashboard.click("chat")
+        await dashboard.wait_text("chat", "h1")
+        await dashboard.wait_text("large", "main table")
+        await dashboard.go("apps/idle/usage")
+        await dashboard.wait_text("No usage in the last 7 days")
+        await dashboard.assert_accessible()
+        await dashboard.go("usage")
+        await dashboard.click("Quotas")
+        await dashboard.wait_text("2 of 1,000")
+        assert not await dashboard.can_click("Edit Apps")
+        await dashboard.assert_never_received("rival")
+
+
+async def test_the_operator_changes_a_quota(platform: Platform, chromium: Chromium) -> None:
+    async with open_dashboard(chromium, platform.gateway, route="usage/quotas") as dashboard:
+        await dashboard.wait_text("the tenant acme")
+        await dashboard.fill("Tenant", "rival")
+        await dashboard.wait_text("the tenant rival")
+        await dashboard.click("Edit Apps")
+        await dashboard.fill("Apps", "1")
+        await dashboard.click("Save")
+        await dashboard.wait_text("At the limit")
+        await assert_accessible_everywhere(dashboard)
+
+        await dashboard.click("Edit API keys")
+        await dashboard.fill("API keys", "7")
+        platform.call_ok("PUT", "tenants/rival", {"apps": 1, "routes": 5})
+        await dashboard.click("Save")
+        await dashboard.wait_text("Someone else changed this")
+        await dashboard.click("Reload")
+        await dashboard.click("Edit API keys")
+        await dashboard.fill("API keys", "7")
+        await dashboard.click("Save")
+        await dashboard.wait_text("0 of 7")
+        record = platform.call_ok("GET", "tenants/rival")
+        assert (record["apps"], record["routes"], record["quotas"]) == (1, 5, {"api_keys": 7})
+
+        await dashboard.click("Edit Apps")
+        await dashboard.fill("Apps", "")
+        await dashboard.wait_text("apps=default")
+        await run_shown_command(platform, dashboard, "dialog")
+        assert platform.call_ok("GET", "tenants/rival")["apps"] is None
+    async with open_dashboard(
+        chromium, platform.gateway, route="usage/quotas", write=False
+    ) as dashboard:
+        await dashboard.wait_text("Stored bytes")
+        assert not await dashboard.can_click("Edit Apps")
