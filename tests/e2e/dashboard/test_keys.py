@@ -3,7 +3,6 @@
 import re
 import shlex
 from collections.abc import Iterator
-from contextlib import closing
 from typing import Any
 
 import pytest
@@ -13,22 +12,19 @@ from tests.support.dashboard import PHONE_WIDTH, Dashboard, open_dashboard
 from tests.support.gateway import BASE_DOMAIN, wait_until
 from tests.support.programs import run
 from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.upstreams import Upstream, serve
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
 def platform() -> Iterator[Platform]:
-    with run_platform() as instance, closing(Upstream(serve)) as upstream:
-        rules = {
-            "routes": [{"name": "all", "to": "server"}],
-            "upstreams": {"server": {"urls": [upstream.address]}},
-        }
+    with run_platform() as instance:
         tenants = {"shop": "acme", "blog": "acme", "wiki": "acme", "rival-app": "rival"}
         apps = {app: {"tenant": tenant, "limit": 5000} for app, tenant in tenants.items()}
-        change = {"apps": apps, "rules": dict.fromkeys(apps, rules)}
-        instance.call_ok("POST", "changes?wait=30", change)
+        instance.call_ok("POST", "changes?wait=30", {"apps": apps})
+        for app in ("shop", "blog"):
+            instance.cluster.host(app=app)
+        wait_until(lambda: status(instance, "shop") == status(instance, "blog") == 200)
         instance.call_ok("POST", "keys", {"apps": ["*"], "tenant": "rival"})
         yield instance
 
