@@ -54,6 +54,7 @@ MAX_CONCURRENT_ATTEMPTS: Final = 32
 _MAX_CLIENTS: Final = 10_000
 _REPLICATION_SECONDS: Final = 2.0
 _PATH: Final = "/api/v3/sessions"
+_OIDC_PATH: Final = "/api/v3/sign-in/oidc"
 _NOT_OFFERED: Final = ResponseSpec(404, "This address offers no single sign-on.", Error)
 _PROVIDER_FAILED: Final = ResponseSpec(502, "The identity provider is unavailable.", Error)
 
@@ -171,7 +172,7 @@ class SessionsApi(Endpoints, tag="tokens"):
 
     @endpoint(
         "GET",
-        "/api/v3/sign-in/oidc",
+        _OIDC_PATH,
         ResponseSpec(200, "The parameters.", OidcParameters),
         ResponseSpec(403, "The request did not use HTTPS.", Error),
         _NOT_OFFERED,
@@ -195,7 +196,7 @@ class SessionsApi(Endpoints, tag="tokens"):
 
     @endpoint(
         "POST",
-        _PATH,
+        _OIDC_PATH,
         ResponseSpec(201, "The session, including its token.", CreatedSession),
         ResponseSpec(403, "The sign-in is invalid, or no grant matches the person.", Error),
         _NOT_OFFERED,

@@ -63,7 +63,7 @@ class Site:
     def redeem(self, origin: str = "", **changes: str) -> PlatformResponse:
         own = f"https://{HOSTNAME}:{self.port}"
         body = {"code": "abc", "code_verifier": VERIFIER, "redirect_uri": f"{own}/", **changes}
-        return self.call("POST", "sessions", body, Origin=origin or own)
+        return self.call("POST", "sign-in/oidc", body, Origin=origin or own)
 
     def sign_in(self, **claims: Any) -> str:
         self.provider.approve(**claims)

@@ -83,6 +83,6 @@ export async function finishSignIn() {
     throw new Error(`The identity provider did not sign you in: ${reason}`);
   }
   const body = { code, code_verifier: attempt.verifier, redirect_uri: redirectUri() };
-  const { token } = await send("POST", "sessions", { body });
+  const { token } = await send("POST", "sign-in/oidc", { body });
   return token;
 }
