@@ -58,7 +58,7 @@ VIEWS = (
 )
 FAULTS = ("host_unverified", "domain_unverified")
 DOCS_WIDTH = 1280
-DOCS_HEIGHT = 860
+DIALOG_HEIGHT = 800
 SPLIT = {
     "routes": [
         {"name": "testers", "match": [{"cookies": {"beta": "1"}}], "to": "v2"},
@@ -83,11 +83,12 @@ def main() -> None:
         "--traffic",
         type=float,
         metavar="SECONDS",
-        help="how long traffic runs before the first screenshot (default: 25, or 900 with --docs)",
+        help="how long traffic runs before the first screenshot (default: 25, or 930 with --docs)",
     )
     args = parser.parse_args()
     if args.traffic is None:
-        args.traffic = 900 if args.docs else 25
+        # The charts in the docs cover 15 minutes.
+        args.traffic = 930 if args.docs else 25
     asyncio.run(capture_docs(args.traffic) if args.docs else capture_review(args))
 
 
@@ -96,17 +97,17 @@ async def capture_docs(traffic_seconds: float) -> None:
     with busy_demo(traffic_seconds) as demo, Chromium() as chromium:
         async with open_url(chromium, sign_in_link(demo)) as dashboard:
             await dashboard.go("?range=15m")
-            await save_for_docs(dashboard, "dashboard.png", "light")
+            await save_for_docs(dashboard, "dashboard.png", "light", height=None)
             await dashboard.go("apps/shop/rules")
             await dashboard.click("Change split", within="all")
             await dashboard.fill("Share of v2 (%)", "25")
             await dashboard.click("Review changes")
-            await dashboard.wait_text("Apply")
-            await save_for_docs(dashboard, "dashboard-review.png", "dark")
+            await dashboard.fill("How to apply", "canary")
+            await save_for_docs(dashboard, "dashboard-review.png", "dark", height=DIALOG_HEIGHT)
 
 
-async def save_for_docs(dashboard: Dashboard, name: str, theme: str) -> None:
-    await dashboard.screenshot(DOCS / name, DOCS_WIDTH, theme, height=DOCS_HEIGHT)
+async def save_for_docs(dashboard: Dashboard, name: str, theme: str, height: int | None) -> None:
+    await dashboard.screenshot(DOCS / name, DOCS_WIDTH, theme, height=height)
     print(DOCS / name)
 
 
@@ -148,16 +149,14 @@ async def capture_views(
 
 @contextlib.contextmanager
 def busy_demo(traffic_seconds: float) -> Iterator[RunningDemo]:
-    """Run the demo, and make some changes while it serves traffic."""
+    """Run the demo, and change a traffic split while it serves traffic."""
     with tempfile.TemporaryDirectory() as folder, Demo(Path(folder), "--port", "0") as process:
         demo = RunningDemo(Path(folder), process.ready().manifest())
         with traffic(process.manifest()):
-            time.sleep(traffic_seconds * 0.4)
+            time.sleep(traffic_seconds / 2)
             split = {"rules": {"shop": SPLIT}, "note": "Try version 2 on 5% of callers"}
             demo.call("POST", "/api/v3/changes", split)
-            time.sleep(traffic_seconds * 0.3)
-            demo.call("POST", "/api/v3/keys", {"apps": ["blog"]})
-            time.sleep(traffic_seconds * 0.3)
+            time.sleep(traffic_seconds / 2)
             yield demo
 
 

@@ -432,3 +432,20 @@ async def test_diff_reproduces_both_documents(app: App) -> None:
             assert row["kind"] == "added" or before.pop(0) == row["text"]
             assert row["kind"] == "removed" or after.pop(0) == row["text"]
         assert before == after == []
+
+
+async def test_required_rollout_waits_for_approval(app: App) -> None:
+    """This test comes last, because its gateway would delay moves after it has stopped."""
+    strict = app.federation.start("c1", rollouts={"require_rollout": ["rules"], "approvals": 1})
+    wait_for_all_reports([strict, *app.federation.gateways.values()])
+    reviewer = issuer.token(sub="bob", tenants=["acme"], permissions=["read", "approve"])
+    async with open_dashboard(app.chromium, strict, route=f"apps/{app.id}/rules") as dashboard:
+        await review_rules(dashboard, marked_rules("new"))
+        assert "Immediately" not in await dashboard.text(DIALOG)
+        await dashboard.click("Apply")
+        await dashboard.wait_text("0 of 1", "main")
+        route = await dashboard.page.evaluate("location.hash")
+        async with open_dashboard(app.chromium, strict, reviewer, route=route) as second:
+            await confirm(second, "Approve")
+        await confirm(dashboard, "Start")
+        await dashboard.wait_text("Paused", "main")

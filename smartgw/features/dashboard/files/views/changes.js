@@ -1,5 +1,6 @@
 // The change history of the installation or of one app, and the page of one change.
 import { ApiError, get, path, send } from "../core/api.js";
+import { humanize } from "../core/format.js";
 import { href } from "../core/router.js";
 import { diff } from "../ui/diff.js";
 import {
@@ -21,12 +22,34 @@ import { confirmRollback } from "./shared/rollback.js";
 const MAX_CHANGES = 1000;
 /** `write` and `delete` describe changes that were made before the gateway started. */
 const REVERSIBLE_ACTION =
-  /^((app|rules|plugins|enrollment|domain|tenant)\.(create|replace|delete)|change\.(apply|rollback)|write|delete)$/;
+  /^((app|rules|plugins|enrollment|domain|tenant)\.(create|put|replace|delete)|change\.(apply|rollback)|write|delete)$/;
 
 /** @type {Record<string, string>} */
-const ACTION_NAMES = { "change.apply": "Applied change", "change.rollback": "Rolled back change" };
+const ACTION_NAMES = {
+  "change.apply": "Applied change",
+  "change.rollback": "Rolled back change",
+  "app.move_start": "Started moving app",
+  "app.move_abort": "Aborted moving app",
+  "app.move_force": "Moved app by force",
+  "rrset.put": "Saved DNS record",
+  "rrset.delete": "Deleted DNS record",
+  "zone.wildcard": "Saved wildcard DNS record",
+  write: "Saved",
+  delete: "Deleted",
+};
 /** @type {Record<string, string>} */
-const VERBS = { create: "Created", replace: "Updated", delete: "Deleted" };
+const VERBS = {
+  abort: "Aborted",
+  approve: "Approved",
+  create: "Created",
+  delete: "Deleted",
+  move: "Moved",
+  promote: "Promoted",
+  put: "Saved",
+  replace: "Updated",
+  retry: "Retried",
+  start: "Started",
+};
 
 /** @type {import("../core/router.js").View} */
 export default {
@@ -37,7 +60,7 @@ export default {
     if (params.id) return changePage(data);
     if (params.app) return changeTable(data);
     return page(
-      { title: "Changes", subtitle: "Who changed what, with a way back." },
+      { title: "Changes", subtitle: "Recent changes on all gateways, newest first." },
       changeTable(data),
     );
   },
@@ -96,7 +119,7 @@ function recordsOf({ action, subject, before, after, truncated }) {
   if (truncated) return [];
   const hasManyRecords = action.startsWith("change.") || action === "rollout.create";
   if (!hasManyRecords) return [{ record: subject, before, after }];
-  return Object.keys(before).map((record) => ({
+  return Object.keys(before ?? {}).map((record) => ({
     record,
     before: before[record],
     after: after[record],
@@ -118,9 +141,9 @@ function hasDigests(change) {
  * @param {string} action
  */
 function actionName(action) {
-  const [noun, verb = ""] = action.replaceAll("_", " ").split(".");
-  if (verb in VERBS) return `${VERBS[verb]} ${noun}`;
-  return ACTION_NAMES[action] ?? `${noun[0].toUpperCase()}${noun.slice(1)} ${verb}`.trim();
+  const [noun, verb] = action.replaceAll("_", " ").split(".");
+  if (action in ACTION_NAMES) return ACTION_NAMES[action];
+  return verb in VERBS ? `${VERBS[verb]} ${noun}` : humanize(action.replace(".", "_"));
 }
 
 /** @param {{rows: any[], found: number}} data */
@@ -151,7 +174,7 @@ function changeTable({ rows, found }) {
 /** @param {any} change */
 function changeLink({ request_id: id, action, note }) {
   return html`<a href=${href("changes", id)}>${actionName(action)}</a>
-    <div class="text-body-secondary small">${note}</div>`;
+    ${note ? html`<div class="cell-note">${note}</div>` : nothing}`;
 }
 
 /**
@@ -207,7 +230,8 @@ function differences(changes, documents) {
   if (records.length === 0) {
     return html`<p class="text-body-secondary mb-0">This gateway has no values for this change. See the audit log.</p>`;
   }
-  const digestNote = "Rules can contain secrets, so the history records only their digest.";
+  const digestNote =
+    "Rules can contain secrets, so the history records only their digest. The full diff is available while the change can be rolled back on its own.";
   return html`<div class="stack">
     ${records.some(isDigest) ? notice("info", digestNote) : nothing}
     ${records.map(({ record, before, after }) => diff(before, after, record))}

@@ -1,6 +1,6 @@
 // The list of staged rollouts, and the page of one rollout.
 import { get, path, send } from "../core/api.js";
-import { count, percent } from "../core/format.js";
+import { count, humanize, percent, sentence } from "../core/format.js";
 import { href } from "../core/router.js";
 import {
   badge,
@@ -108,7 +108,7 @@ function listPage(rollouts, route) {
         { title: "Changes", cell: recordList },
         {
           title: "Author",
-          cell: (row) => html`${row.author}<div class="text-body-secondary">${row.note}</div>`,
+          cell: (row) => html`${row.author}<div class="cell-note">${row.note}</div>`,
         },
         { title: "Created", cell: (row) => time(row.created_at) },
       ],
@@ -138,8 +138,8 @@ function rolloutPage(rollout, route) {
   return page(
     { title: `Rollout ${rollout.id}`, subtitle: rollout.note, actions: actionButtons(rollout) },
     html`
-      ${rollout.reason ? notice(rollout.state === "paused" ? "info" : "warning", `Reason: ${rollout.reason}`) : nothing}
-      ${rollout.traffic ? stats([variantStat("New", rollout.traffic.new), variantStat("Previous", rollout.traffic.old)]) : nothing}
+      ${rollout.reason ? notice(rollout.state === "paused" ? "info" : "warning", sentence(rollout.reason)) : nothing}
+      ${rollout.traffic ? stats([variantStat("new", rollout.traffic.new), variantStat("old", rollout.traffic.old)]) : nothing}
       <div class="row g-3">
         <div class="col-lg-6">${card({ title: "Summary" }, summary(rollout))}</div>
         <div class="col-lg-6">${card({ title: "Progress" }, progress(rollout))}</div>
@@ -155,9 +155,11 @@ function rolloutPage(rollout, route) {
  */
 function variantStat(name, { requests, errors }) {
   return stat({
-    label: `${name} configuration`,
-    value: requests ? `${percent(errors / requests)} errors` : "No requests",
-    hint: `${count(errors)} of ${count(requests)} requests failed in this wave`,
+    label: `Errors with ${name} rules`,
+    value: requests ? percent(errors / requests) : "–",
+    hint: requests
+      ? `${count(errors)} of ${count(requests)} requests in this wave`
+      : "No requests in this wave yet",
   });
 }
 
@@ -168,7 +170,7 @@ function summary(rollout) {
   return details([
     ["State", stateBadge(STATES, rollout.state)],
     ["Changes", recordList(rollout)],
-    ["Strategy", strategy ?? "custom waves"],
+    ["Strategy", humanize(strategy ?? "custom waves")],
     ["Promotion", delay === null ? "Manual" : `Automatic after ${count(delay)} s`],
     [
       "Approvals",
@@ -207,7 +209,7 @@ function waveStatus({ state, wave }, number) {
   if (state === "stopped") return { state: "failed", body: "Fix the cause and retry, or abort." };
   return {
     state: "failed",
-    body: "The gateways were told to return to the previous configuration.",
+    body: "The change was discarded.",
   };
 }
 

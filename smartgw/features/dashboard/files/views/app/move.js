@@ -1,7 +1,6 @@
 // The card that moves an app to another owner cluster.
 import { path, send } from "../../core/api.js";
 import {
-  badge,
   button,
   card,
   command,
@@ -51,7 +50,10 @@ export function ownerCard(app, owner, clusters) {
     { title: "Owner cluster", actions },
     html`<div class="stack">
       <p class="text-body-secondary mb-0">${help}</p>
-      ${details([["Owner", html`${clusterName(owner)} ${badge("neutral", app.owner ? "Pinned" : "Automatic")}`]])}
+      ${details([
+        ["Owner", clusterName(owner)],
+        ["Placement", app.owner ? "Pinned" : "Automatic"],
+      ])}
       ${app.moving_to ? unfinishedMove(app) : nothing}
     </div>`,
   );

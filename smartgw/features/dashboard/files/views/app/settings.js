@@ -7,7 +7,6 @@ import {
   badge,
   button,
   card,
-  cli,
   command,
   details,
   dialog,
@@ -83,7 +82,7 @@ function generalCard(app) {
         ["CORS origins", app.origins.join(", ") || "None"],
         ["Updated", time(app.updated_at)],
       ])}
-      ${can("write") ? html`<p class="text-body-secondary mb-0">To change these settings, pass options to this command:</p>${cli(command("apps", "set", app.app_id, "--help"))}` : nothing}
+      <p class="text-body-secondary mb-0">Change these settings with <code>smartgw apps set</code>.</p>
     </div>`,
   );
 }
@@ -106,7 +105,7 @@ function dangerCard(app) {
     kind: "danger",
     onClick: () => confirmDeletion(app),
   });
-  return card({ title: "Suspend or delete" }, html`${stateRow}<hr />${deleteRow}`);
+  return card({ title: "Suspend or delete" }, html`${stateRow}<hr class="mb-0">${deleteRow}`);
 }
 
 /**

@@ -50,7 +50,7 @@ export async function editSplit(stored, route) {
   const versions = await runningVersions(stored.app);
   const read = (/** @type {Record<string, any>} */ values) => sharesFromForm(current, values);
   const form = dialog({
-    title: `Traffic split of route ${route.name}`,
+    title: `Split the traffic of route "${route.name}"`,
     submitLabel: "Review changes",
     body: (values) => splitForm(current, read(values), versions),
     async onSubmit(values) {
@@ -131,7 +131,7 @@ function splitForm([first, ...others], edited, versions) {
     <p class="text-body-secondary mb-0">${remainder} the remaining traffic.</p>
     <div class="stack">
       ${existing}
-      <div class="row">
+      <div class="row g-3">
         <div class="col-7">${field({ name: "version", label: "Add a version", help: versionHelp })}</div>
         <div class="col-5">${percentField("share", "New share (%)", "", "")}</div>
       </div>
