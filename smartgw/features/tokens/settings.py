@@ -122,7 +122,7 @@ class OidcConfig(FeatureSection):
 
     @classmethod
     def check(cls, name: str, valid: Mapping[str, Any]) -> None:
-        if name != cls.name or not valid[name].model_fields_set:
+        if name != cls.name or not valid[name].model_dump(exclude_defaults=True):
             return
         for key, example in (
             ("issuer", '"https://id.example.com"'),

@@ -169,7 +169,7 @@ def test_a_person_without_a_grant_gets_no_session(site: Site) -> None:
         {**email, "userinfo": {"email": "eve@example.com", "email_verified": True}},
         {"email": "eve@example.com", "email_verified": True, "userinfo": email},
     ):
-        site.provider.approve(**claims)  # type: ignore[arg-type]
+        site.provider.approve(**claims)
         assert site.redeem().outcome == (403, "not_granted")
     token = site.sign_in(userinfo={**email, "email_verified": True})
     assert site.call("GET", "apps", token=token).status == 200

@@ -11,6 +11,7 @@ from smartgw.base.jwks import parse_keys
 from smartgw.base.settings.load import ConfigError
 from smartgw.commands.config import load_config
 from smartgw.control.api.responses import ApiError
+from smartgw.control.workers.reload import merge
 from smartgw.features.tokens import sessions_api
 from smartgw.features.tokens.oidc import (
     InvalidSignIn,
@@ -62,6 +63,13 @@ def grants_with(*permissions: str) -> str:
 def test_the_environment_can_hold_all_settings() -> None:
     """The Helm chart has no other way to pass them."""
     assert load_config(None, ENVIRONMENT).section(OidcConfig).grants == (GRANT,)
+
+
+def test_a_reload_needs_no_oidc_settings() -> None:
+    """A reload validates the settings again, with every default value spelled out."""
+    environment = {name: value for name, value in ENVIRONMENT.items() if "OIDC" not in name}
+    settings = load_config(None, environment)
+    assert merge(settings, settings)[0].section(OidcConfig).issuer is None
 
 
 @pytest.mark.parametrize(
