@@ -46,7 +46,7 @@ DOES_IO = _patterns("""
     smartgw.features.dashboard: pages
     smartgw.features.domains: prober
     smartgw.features.hosts: cache known_hosts recording status trust
-    smartgw.features.insights: collector peers slices
+    smartgw.features.insights: collector inventory messages peers slices
     smartgw.features.installation: host_access join_api lifecycle machine machines_api ownership
         redundancy rotation tokens_api
     smartgw.features.kubernetes: admin_client applier controller lease listener_records release
