@@ -14,6 +14,7 @@ import statistics
 import sys
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any
 
@@ -28,7 +29,7 @@ from tests.e2e.drills.machine import (
 from tests.e2e.drills.many_apps import apps, fill
 from tests.e2e.drills.many_hosts import HEARTBEAT, HostSimulator
 from tests.e2e.drills.paced import PacedTraffic
-from tests.support.gateway import Cluster, Gateway, wait_until
+from tests.support.gateway import Cluster, Gateway
 from tests.support.jetstream_api import jetstream_request
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET
@@ -64,7 +65,7 @@ class Dashboard(threading.Thread):
 
     def __init__(self, gateway: Gateway, view: str, delay: float) -> None:
         super().__init__(daemon=True)
-        self.durations: list[float] = []
+        self.durations: list[tuple[str, float]] = []
         self.closed = threading.Event()
         self._gateway = gateway
         self._paths = ("problems", *view.split())
@@ -76,7 +77,17 @@ class Dashboard(threading.Thread):
             for path in self._paths:
                 started = time.monotonic()
                 get(self._gateway, path)
-                self.durations.append(time.monotonic() - started)
+                self.durations.append((path, time.monotonic() - started))
+
+
+def print_durations(dashboards: Sequence[Dashboard]) -> None:
+    """Print how long the calls of each path took."""
+    by_path: defaultdict[str, list[float]] = defaultdict(list)
+    for dashboard in dashboards:
+        for path, seconds in dashboard.durations:
+            by_path[path].append(1000 * seconds)
+    for path, durations in by_path.items():
+        print(f"{statistics.median(durations):6.0f} ms, at most {max(durations):5.0f}: {path}")
 
 
 def check_lists(gateway: Gateway, args: argparse.Namespace) -> None:
@@ -122,7 +133,7 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
             ]
             for dashboard in dashboards:
                 dashboard.start()
-            wait_until(lambda: all(dashboard.durations for dashboard in dashboards))
+            print(f"while they open: {paced.during(POLL_SECONDS + 1)}", flush=True)
             meter = Meter(gateway)
             during = paced.during(args.seconds)
             extra_load = meter.read().control - baseline_load.control
@@ -133,13 +144,9 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
                 dashboard.join()
             check_lists(server, args)
 
-            durations = [seconds for dashboard in dashboards for seconds in dashboard.durations]
-            figure = (
-                f"{len(dashboards)} dashboards, API calls take "
-                f"{1000 * statistics.median(durations):.0f} ms (at most "
-                f"{1000 * max(durations):.0f}): {extra_load:+.3f} cores, "
-                f"{format_change(before, during)}"
-            )
+            print_durations(dashboards)
+            change = format_change(before, during)
+            figure = f"{len(dashboards)} dashboards: {extra_load:+.3f} cores, {change}"
             return figure, all_worked and unharmed(before, during, MAX_P99_RATIO)
     finally:
         for part in (crowd, paced):
