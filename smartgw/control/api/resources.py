@@ -57,6 +57,7 @@ _ATTEMPTS: Final = 6
 _CATCH_UP_SECONDS: Final = 0.05
 """Seconds to wait for a concurrent change before the next attempt."""
 _ROWS_PER_BATCH: Final = 4
+_KEYS_PER_SLICE: Final = 128
 _SLICE_SECONDS: Final = 0.000_02
 """Seconds of work before yielding to the event loop. A request may wait for six such slices."""
 T = TypeVar("T")
@@ -110,6 +111,8 @@ class Records:
         self._name = name
         self._shown = shown
         self._with_etag = with_etag
+        self._keys: list[str] = []
+        self._keys_version: object = None
 
     def json(self, state: ConfigState, stored: Stored) -> dict[str, Any]:
         """Return a record's JSON representation for responses and the audit log."""
@@ -144,20 +147,19 @@ class Records:
         cursor, limit, store = call.query.cursor, call.query.limit, self._loaded_store()
         state = store.state
         accepts = predicate or _filter(call.query)
-        prefix = f"{self._kind}."
-        after = f"{prefix}{cursor}"
+        after = f"{self._kind}.{cursor}"
 
-        def is_on_page(pair: tuple[str, Stored | Skipped]) -> bool:
+        def is_on_page(pair: tuple[str, Stored | Skipped | None]) -> bool:
             key, stored = pair
-            listed = key.startswith(prefix) and key > after
             return (
-                listed
+                key > after
                 and isinstance(stored, Stored)
                 and accepts(stored.record)
                 and can_access_record(call, state, stored.record)
             )
 
-        rows, _, _ = await top_rows(state.records.items(), itemgetter(0), limit + 1, is_on_page)
+        records = ((key, state.records.get(key)) for key in await self._keys_in(state))
+        rows, _, _ = await top_rows(records, itemgetter(0), limit + 1, is_on_page)
         has_more = len(rows) > limit
         rows = rows[:limit]
         body = {
@@ -166,6 +168,21 @@ class Records:
             "age_seconds": round(store.age or 0.0, 3),
         }
         return Reply(body, 200, etag=None, headers=self._age(store))
+
+    async def _keys_in(self, state: ConfigState) -> list[str]:
+        """Return the keys of this kind. Dashboards poll lists, so scan only a changed state."""
+        version = (state.bucket, state.revision, state.total)
+        if version == self._keys_version:
+            return self._keys
+        prefix = f"{self._kind}."
+        keys: list[str] = []
+        remaining = iter(state.records)
+        while batch := list(islice(remaining, _KEYS_PER_SLICE)):
+            keys += [key for key in batch if key.startswith(prefix)]
+            await asyncio.sleep(0)
+        self._keys = keys
+        self._keys_version = version
+        return keys
 
     async def put(
         self, call: Call, record: Record, subject: dict[str, str], pointer_of: PointerLookup = str

@@ -38,11 +38,12 @@ MAX_P99_RATIO = 1.5
 POLL_SECONDS = 5.0
 SETTINGS = {"state": {"bucket": BUCKET}}
 VIEWS = (
-    "insights/summary insights/series?range=1h insights/apps?sort=-rate&limit=5 changes?limit=50",
+    "insights/summary insights/series insights/apps?sort=-rate&limit=5 insights/hosts?limit=200"
+    " changes rollouts",
+    "insights/apps/app-7 insights/series?app=app-7 insights/hosts?app=app-7 changes?app=app-7"
+    " insights/requests?app=app-7 apps/app-7 domains?app_id=app-7 keys?app=app-7",
     "insights/apps",
     "insights/hosts",
-    "insights/apps/app-7 insights/series?app=app-7 insights/hosts?app=app-7"
-    " insights/requests?app=app-7&limit=5 domains?app_id=app-7",
     "insights/apps?match=77",
     "insights/apps?sort=-p95_ms&offset=5000",
     "insights/hosts?sort=-rate",
@@ -116,7 +117,7 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
             server = cluster.gateway(SETTINGS) if args.peer else gateway
             paced = PacedTraffic(cluster, gateway, rate=args.rate)
             ids = [cluster.new_host_id() for _ in range(args.hosts)]
-            crowd = HostSimulator(cluster, ids, int(3 * args.seconds / HEARTBEAT) + 8, ahead=2.0)
+            crowd = HostSimulator(cluster, ids, int(2 * args.seconds / HEARTBEAT) + 10, ahead=2.0)
             print(f"{args.hosts} hosts after {crowd.wait_until_verified():.1f} s", flush=True)
             paced.during(HEARTBEAT)
             meter = Meter(gateway)

@@ -398,8 +398,10 @@ class View:
         row = request.model_dump()
         if self._tenants is None:
             return row | {"gateway": gateway}
-        # A model call or a route may have reached a host of the platform.
-        if not self._serves_caller((_cluster_of(gateway), request.host_id or "")):
+        # A model call may have reached a shared host of the platform.
+        host = (_cluster_of(gateway), request.host_id or "")
+        uses_foreign_hosts = self._context.apps.uses_foreign_hosts(request.app_id or "")
+        if uses_foreign_hosts or not self._serves_caller(host):
             row["host_id"] = None
         return row | {"gateway": None}
 
