@@ -9,8 +9,8 @@ from typing import Any, Final, NamedTuple
 
 from smartgw.control.context import Context
 from smartgw.features.insights import messages, slices
-from smartgw.features.insights.inventory import AppEntry, HostIndex, registered_apps
-from smartgw.features.insights.messages import HostRow, Status
+from smartgw.features.insights.inventory import AppEntry, HostIndex, HostRow, registered_apps
+from smartgw.features.insights.messages import Status
 from smartgw.features.insights.peers import Peers, SharedResults
 from smartgw.features.insights.tally import Tally
 from smartgw.state.config_state import ConfigState

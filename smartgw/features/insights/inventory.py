@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from smartgw.features.apps.records import App
-from smartgw.features.insights.messages import HostRow
 from smartgw.state.config_state import ConfigState, record_of
 from smartgw_hosts.registry.records import HostState
 
@@ -20,6 +19,19 @@ STATE_RANKS: Final[Mapping[str, int]] = {
 
 HostKey = tuple[str, str]
 """A cluster and a host id."""
+
+
+class HostRow(NamedTuple):
+    """A host as one gateway sees it. `since` is in Unix seconds."""
+
+    host_id: str
+    state: str
+    reason: str
+    since: float
+    address: str | None
+    version: str
+    verified: bool
+    apps: tuple[str, ...]
 
 
 @dataclass(slots=True)

@@ -7,7 +7,7 @@ gateway cannot ignore a filter.
 
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Annotated, Final, Generic, NamedTuple, TypeVar
+from typing import Annotated, Final, Generic, TypeVar
 
 from pydantic import ConfigDict, Field
 
@@ -16,6 +16,7 @@ from smartgw.control.api.operations import Access, Operation
 from smartgw.control.health.api import GatewayState, WrongRequestSeen
 from smartgw.control.health.heartbeat import ReportModel
 from smartgw.features.insights.history import TIERS, SeriesKey
+from smartgw.features.insights.inventory import HostRow
 from smartgw.features.insights.tally import HEADER_LENGTH
 
 MAX_RANKED: Final = 500
@@ -57,19 +58,6 @@ class HostsQuery(Model):
 
     offset: int = Field(ge=0)
     limit: int = Field(ge=1)
-
-
-class HostRow(NamedTuple):
-    """A host as one gateway sees it. `since` is in Unix seconds."""
-
-    host_id: str
-    state: str
-    reason: str
-    since: float
-    address: str | None
-    version: str
-    verified: bool
-    apps: tuple[str, ...]
 
 
 class HostPage(Answer):

@@ -11,7 +11,8 @@ from smartgw.control.health.api import GatewayState, WrongRequestSeen, request_j
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.insights import messages, slices
 from smartgw.features.insights.history import ENTERED, HANDLED, TIERS, SeriesKey
-from smartgw.features.insights.messages import MAX_RANKED, HostRow
+from smartgw.features.insights.inventory import HostRow
+from smartgw.features.insights.messages import MAX_RANKED
 from smartgw.features.insights.peers import Peers
 from smartgw.features.insights.recorder import Step
 from smartgw.features.insights.service import TrafficRecording

@@ -17,8 +17,8 @@ from smartgw.features.insights import messages, slices
 from smartgw.features.insights.api import models
 from smartgw.features.insights.collector import Catalog, Collector, Snapshot, sum_traffic
 from smartgw.features.insights.history import ENTERED, HANDLED, TIERS, SeriesKey
-from smartgw.features.insights.inventory import AppEntry, HostCount, HostKey, state_rank
-from smartgw.features.insights.messages import A, HostRow, Q, QueryType
+from smartgw.features.insights.inventory import AppEntry, HostCount, HostKey, HostRow, state_rank
+from smartgw.features.insights.messages import A, Q, QueryType
 from smartgw.features.insights.peers import MAX_CACHE_SECONDS, Peers
 from smartgw.features.insights.recorder import STEP_SECONDS, minute_seconds
 from smartgw.features.insights.tally import Tally
