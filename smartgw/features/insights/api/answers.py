@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
 
+from smartgw.base.readiness import Phase
 from smartgw.control.context import Context
 from smartgw.control.health.api import GatewayState, WrongRequestSeen, request_json
 from smartgw.features.hosts.feature import HostsFeature
@@ -17,7 +18,6 @@ from smartgw.features.insights.peers import Peers
 from smartgw.features.insights.recorder import Step
 from smartgw.features.insights.service import TrafficRecording
 from smartgw.features.insights.tally import Tally
-from smartgw.proxy.worker.drain import Phase
 from smartgw_hosts.registry.records import HostRecord
 from smartgw_hosts.tunnel.inventory import split_host_id
 
