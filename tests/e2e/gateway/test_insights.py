@@ -56,7 +56,7 @@ class Api(Platform):
         """Wait until the ten-second steps of a series add up to `count` requests."""
 
         def total() -> int:
-            rates = self.get(f"series?range=15m&{query}", tenant)["rate"]
+            rates: list[float | None] = self.get(f"series?range=15m&{query}", tenant)["rate"]
             return round(10 * sum(filter(None, rates)))
 
         wait_until(lambda: total() == count, WAIT_TIMEOUT + 20, description=total)
