@@ -1,7 +1,7 @@
 """Generates the dashboard's offline help. Run `python -m tests.support.dashboard_help`.
 
 The wheel does not include docs/, so the runbooks and the explanations of errors and host states are
-copied into the dashboard's files. tests/e2e/project/test_docs.py fails when the copy is out of date.
+copied into the dashboard's files. tests/e2e/project/test_docs.py fails when the copy is outdated.
 """
 
 import json

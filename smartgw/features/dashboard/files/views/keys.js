@@ -15,7 +15,14 @@ import {
   table,
   time,
 } from "../ui/index.js";
-import { createKey, DEFAULT_TENANT, keyName, requireKey, revokeKey, rotateKey } from "./keys/dialogs.js";
+import {
+  createKey,
+  DEFAULT_TENANT,
+  keyName,
+  requireKey,
+  revokeKey,
+  rotateKey,
+} from "./keys/dialogs.js";
 
 const MAX_APPS_SHOWN = 3;
 

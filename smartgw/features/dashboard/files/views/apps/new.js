@@ -46,9 +46,12 @@ async function createApp(appId, tenant) {
   try {
     await send("PUT", path`apps/${appId}`, { body: tenant ? { tenant } : {}, create: true });
   } catch (error) {
-    // A tenant gets 404 for an ID that belongs to someone else.
+    if (!(error instanceof ApiError)) throw error;
+    // The ID may belong to another tenant, or be the hostname label of another app.
     const isTaken =
-      error instanceof ApiError && (error.status === 412 || error.reason === "unknown_app");
+      error.status === 412 ||
+      error.reason === "unknown_app" ||
+      (error.status === 409 && error.pointer === "/label");
     throw isTaken ? invalidId(appId, "is already in use. Choose another ID.") : error;
   }
 }

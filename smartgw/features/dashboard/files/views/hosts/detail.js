@@ -141,7 +141,8 @@ export default {
       record: host && (await loadRecord(host)),
       problems: problemsAbout(problems.active, "host", params.id),
       requests: requests.filter(
-        (/** @type {FailedRequest} */ request) => request.host_id === params.id,
+        (/** @type {FailedRequest} */ request) =>
+          request.host_id === params.id && (request.cluster ?? host?.cluster) === host?.cluster,
       ),
     };
   },

@@ -15,6 +15,8 @@ loadStyles(new URL("./map.css", import.meta.url));
 
 const MAX_NAME_LENGTH = 22;
 const MAX_DRAWN_FLOWS = 6;
+/** Flows and traffic are measured separately, so they agree only roughly. */
+const ALL_FORWARDED_SHARE = 0.9;
 
 /** @param {string} name */
 function shorten(name) {
@@ -79,7 +81,10 @@ function gatewayId({ name }) {
  */
 function gatewayNode(gateway, position) {
   const { label, tone } = gatewayState(gateway);
-  const status = `${gateway.remote ? "Remote gateway" : "Gateway"} · ${label}`;
+  const kind = gateway.remote ? "Remote" : "Gateway";
+  const traffic =
+    gateway.state === "ready" && gateway.stats ? ` · ${rate(gateway.stats.rate)}` : "";
+  const status = `${kind} · ${label}${traffic}`;
   /** @param {KeyboardEvent} event */
   const onKey = (event) => {
     if (event.key !== "Enter" && event.key !== " ") return;
@@ -117,6 +122,11 @@ function clusterFacts(summary, cluster) {
   return facts.join(" · ");
 }
 
+/** @param {{rate: number}[]} items */
+function totalRate(items) {
+  return items.reduce((sum, item) => sum + item.rate, 0);
+}
+
 /** @param {Lane} lane */
 function laneNotes({ cluster, gateways, hosts, middle }) {
   const notes = [];
@@ -146,11 +156,14 @@ function laneNotes({ cluster, gateways, hosts, middle }) {
 function drawLane(summary, lane, clients) {
   const { cluster, top, height, middle, gateways, hosts } = lane;
   const junction = { x: GATEWAY_X + NODE.width + 50, y: middle };
-  const hostRate = cluster.hosts.healthy ? cluster.stats.rate : 0;
+  const drawnHostRate = totalRate(hosts.nodes.map(({ item }) => item.stats));
+  const hostRate = hosts.hidden ? cluster.stats.rate : drawnHostRate;
+  const forwardedIn = totalRate(summary.flows.filter((flow) => flow.to === cluster.id));
+  const hasClients = forwardedIn < ALL_FORWARDED_SHARE * cluster.stats.rate;
   const gatewayParts = gateways.nodes.map(({ item, y }) => {
     const perSecond = item.stats?.rate ?? 0;
     const outgoing = curve({ x: GATEWAY_X + NODE.width, y }, junction);
-    return svg`${incoming(clients, { x: GATEWAY_X, y }, perSecond)}
+    return svg`${line(curve(clients, { x: GATEWAY_X, y }), hasClients ? perSecond : 0)}
       ${hosts.nodes.length ? line(outgoing, Math.min(perSecond, hostRate)) : nothing}
       ${gatewayNode(item, { x: GATEWAY_X, y })}`;
   });

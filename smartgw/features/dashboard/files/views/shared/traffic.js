@@ -31,6 +31,11 @@ export async function loadTraffic({ params, query }) {
  * @param {Change} change
  */
 export function describeChange({ action, subject }) {
+  if (action === "change.apply") {
+    // The subject lists records, such as "apps/shop, rules/shop".
+    const names = new Set(subject.split(", ").map((record) => record.replace(/^[^/]*\//, "")));
+    return `${[...names].join(", ")}: changed`;
+  }
   const words = action.split(/[._]/).map((word) => VERBS[word] ?? word);
   return subject ? `${subject}: ${words.join(" ")}` : words.join(" ");
 }
