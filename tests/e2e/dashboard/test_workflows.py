@@ -70,7 +70,7 @@ class App:
         return self.federation.gateways["c1"]
 
     @asynccontextmanager
-    async def open(self, user: str, tab: str, **claims: object) -> AsyncIterator[Dashboard]:
+    async def open(self, user: str, tab: str, **claims: Any) -> AsyncIterator[Dashboard]:
         """Open a tab of the app. A tenant must not receive anything about the other tenant."""
         token = issuer.token(sub="ann", tenants=["acme"], **claims) if user == "tenant" else None
         route = f"apps/{self.id}/{tab}"
@@ -325,14 +325,15 @@ async def test_move_is_held_aborted_and_finished(app: App, user: str) -> None:
 
 @as_operator_and_tenant
 async def test_suspend_resume_and_delete(app: App, user: str) -> None:
+    stop = "Suspend app" if user == "operator" else "Retire app"
     async with app.open(user, "settings") as dashboard:
-        await dashboard.click("Suspend app")
+        await dashboard.click(stop)
         changed = app.api("PUT", "", {**STICKY, "tenant": "acme", "limit": 54_321})
-        await dashboard.click("Suspend app")
+        await dashboard.click(stop)
         await dashboard.click("Reload")
         await dashboard.wait_text("54,321", "main")
         assert app.api("GET")["state"] == "active"
-        await confirm(dashboard, "Suspend app")
+        await confirm(dashboard, stop)
         app.wait_for_marker("503")
         await confirm(dashboard, "Resume app")
         app.wait_for_marker("old")
@@ -342,7 +343,7 @@ async def test_suspend_resume_and_delete(app: App, user: str) -> None:
             "updated_at",
         }
 
-        await dashboard.wait_text("Suspend app")
+        await dashboard.wait_text(stop)
         await dashboard.click("Delete app")
         await dashboard.click("Delete app")
         await dashboard.wait_text("To delete the app, type its ID", DIALOG)

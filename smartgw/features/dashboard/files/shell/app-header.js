@@ -25,6 +25,7 @@ export function loadAppHeader(appId) {
  */
 export function appStatus({ state, problem, hosts }) {
   if (state === "suspended") return badge("neutral", "Suspended");
+  if (state === "retired") return badge("neutral", "Retired");
   if (!hosts.total) return badge(problem ?? "neutral", "No hosts");
   if (!hosts.healthy) return badge("critical", "Down");
   if (problem === "critical") return badge("critical", "Failing");

@@ -1,8 +1,8 @@
 // An app's settings: its owner cluster, suspension and deletion.
 import { get, getOrNull, path, send } from "../../core/api.js";
-import { count } from "../../core/format.js";
+import { count, humanize } from "../../core/format.js";
 import { href, navigate } from "../../core/router.js";
-import { can } from "../../core/session.js";
+import { can, isOperator } from "../../core/session.js";
 import {
   badge,
   button,
@@ -28,6 +28,8 @@ const READ_ONLY_FIELDS = [
   "owner_epoch",
   "moving_to",
 ];
+
+const STATE_AFTER = { suspend: "suspended", retire: "retired", resume: "active" };
 
 /** @type {import("../../core/router.js").View} */
 export default {
@@ -89,23 +91,34 @@ function generalCard(app) {
 
 /** @param {any} app */
 function dangerCard(app) {
-  const stateRow =
-    app.state === "active"
-      ? actionRow("Every request gets 503 until you resume the app. Its settings are kept.", {
-          label: "Suspend app",
-          onClick: () => changeState(app, "suspend"),
-        })
-      : actionRow("Every request gets 503 while the app is not active.", {
-          label: "Resume app",
-          kind: "primary",
-          onClick: () => changeState(app, "resume"),
-        });
   const deleteRow = actionRow("Removes the app's settings and rules, and releases its hostnames.", {
     label: "Delete app",
     kind: "danger",
     onClick: () => confirmDeletion(app),
   });
-  return card({ title: "Suspend or delete" }, html`${stateRow}<hr class="mb-0">${deleteRow}`);
+  return card({ title: "Stop or delete" }, html`${stateRow(app)}<hr class="mb-0">${deleteRow}`);
+}
+
+/**
+ * Only the platform can suspend an app or lift a suspension. Tenants retire an app instead.
+ * @param {any} app
+ */
+function stateRow(app) {
+  if (app.state === "active") {
+    const action = isOperator() ? "suspend" : "retire";
+    return actionRow("Every request gets 503 until you resume the app. Its settings are kept.", {
+      label: `${humanize(action)} app`,
+      onClick: () => changeState(app, action),
+    });
+  }
+  if (app.state === "suspended" && !isOperator()) {
+    return html`<p class="mb-0">The operator has suspended this app, and only the operator can resume it.</p>`;
+  }
+  return actionRow("Every request gets 503 while the app is not active.", {
+    label: "Resume app",
+    kind: "primary",
+    onClick: () => changeState(app, "resume"),
+  });
 }
 
 /**
@@ -120,24 +133,24 @@ function actionRow(text, action) {
 
 /**
  * @param {any} app
- * @param {"suspend" | "resume"} action
+ * @param {keyof typeof STATE_AFTER} action
  */
 export function changeState(app, action) {
-  const isSuspending = action === "suspend";
-  const verb = isSuspending ? "Suspend" : "Resume";
-  const effect = isSuspending
+  const isStopping = action !== "resume";
+  const verb = humanize(action);
+  const effect = isStopping
     ? "Every gateway responds with 503 within two seconds. Requests in progress finish."
     : "Every gateway serves the app again within two seconds.";
   // The API has no partial updates, so the request replaces the whole app.
   const settings = Object.fromEntries(
     Object.entries(app).filter(([name]) => !READ_ONLY_FIELDS.includes(name)),
   );
-  const body = { ...settings, state: isSuspending ? "suspended" : "active" };
+  const body = { ...settings, state: STATE_AFTER[action] };
   dialog({
     title: `${verb} ${app.app_id}`,
     body: html`<p>${effect}</p>`,
     submitLabel: `${verb} app`,
-    danger: isSuspending,
+    danger: isStopping,
     success: `${app.app_id} is ${body.state}.`,
     command: () => command("apps", action, app.app_id),
     async onSubmit() {
