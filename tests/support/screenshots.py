@@ -57,6 +57,7 @@ VIEWS = (
     "changes",
 )
 FAULTS = ("host_unverified", "domain_unverified")
+EXPECTED_PROBLEMS = {"cluster_unreachable", "domain_unverified"}
 DOCS_WIDTH = 1280
 DIALOG_HEIGHT = 800
 SPLIT = {
@@ -184,7 +185,7 @@ def traffic(manifest: dict[str, Any]) -> Iterator[None]:
 
 @contextlib.contextmanager
 def injected_faults(demo: RunningDemo) -> Iterator[None]:
-    """Inject `FAULTS` and stop a gateway, and wait until the first gateway reports the faults."""
+    """Inject `FAULTS` and stop a gateway, and wait until the first gateway reports problems."""
     command = [*SMARTGW, "demo", "--dir", str(demo.folder), "--inject-fault"]
     programs = [Program([*command, fault]) for fault in FAULTS]
 
@@ -194,7 +195,7 @@ def injected_faults(demo: RunningDemo) -> Iterator[None]:
     other = next(cluster for cluster in demo.clusters[1:] if cluster != demo.owner)
     try:
         with demo.kill_temporarily(*other["pids"]["gateway"]):
-            wait_until(lambda: reported() > set(FAULTS), timeout=120, description=reported)
+            wait_until(lambda: reported() >= EXPECTED_PROBLEMS, timeout=120, description=reported)
             yield
     finally:
         for program in programs:
