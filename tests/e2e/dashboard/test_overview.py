@@ -1,0 +1,284 @@
+"""17.46 to 17.48: the overview, apps, hosts and failed requests in the browser."""
+
+import asyncio
+import shlex
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+
+import pytest
+
+from smartgw.commands.main import main
+from tests.support.api import issuer
+from tests.support.browser import Chromium
+from tests.support.cli.host import host as run_host
+from tests.support.dashboard import DESKTOP_WIDTH, PHONE_WIDTH, Dashboard, open_dashboard
+from tests.support.federation import Federation
+from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.rollout_gateways import call, register, wait_for_all_reports
+from tests.support.upstreams import Upstream, respond_raw, serve
+
+pytestmark = pytest.mark.slow
+
+DIALOG = "dialog[open]"
+MAP = ".map-drawing"
+OTHER_TENANT = "globex"
+OTHER_APP = "globex-payroll"
+as_operator_and_tenant = pytest.mark.parametrize("user", ["operator", "tenant"])
+
+
+@pytest.fixture(scope="module")
+def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
+    folder = tmp_path_factory.mktemp("overview")
+    settings = issuer.settings(folder)
+    with Federation(folder, ("c1", "c2"), settings=settings, jetstream=True) as running:
+        wait_for_all_reports([*running.gateways.values()])
+        register(running.gateways["c1"], OTHER_APP, {"tenant": OTHER_TENANT})
+        running.host("c1", OTHER_APP)
+        yield running
+
+
+@pytest.fixture
+def gateway(federation: Federation) -> Gateway:
+    """The gateway that serves the dashboard."""
+    return federation.gateways["c1"]
+
+
+@pytest.fixture
+def app(federation: Federation, gateway: Gateway) -> str:
+    """An app of the tenant acme whose owner is the other cluster."""
+    app_id = federation.app("c2")
+    register(gateway, app_id, {"tenant": "acme"})
+    return app_id
+
+
+@asynccontextmanager
+async def open_as(
+    user: str, chromium: Chromium, gateway: Gateway, route: str = ""
+) -> AsyncIterator[Dashboard]:
+    """Open the dashboard. A tenant must not receive the names of other tenants or gateways."""
+    token = issuer.token(sub="ann", tenants=["acme"]) if user == "tenant" else None
+    async with open_dashboard(chromium, gateway, token, route=route) as dashboard:
+        yield dashboard
+        if user == "tenant":
+            await dashboard.assert_never_received(OTHER_TENANT, "c1/gateway-", "c2/gateway-")
+
+
+@asynccontextmanager
+async def traffic(gateway: Gateway, app: str) -> AsyncIterator[None]:
+    """Send five requests per second to an app."""
+
+    async def send() -> None:
+        while True:
+            await asyncio.to_thread(gateway.request, Federation.hostname(app), "/cart", "POST")
+            await asyncio.sleep(0.2)
+
+    task = asyncio.create_task(send())
+    try:
+        yield
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
+async def assert_accessible(dashboard: Dashboard) -> None:
+    for width, theme in ((PHONE_WIDTH, "dark"), (DESKTOP_WIDTH, "light")):
+        await dashboard.emulate(width, theme)
+        await dashboard.assert_accessible()
+
+
+async def shown_command(dashboard: Dashboard, container: str) -> list[str]:
+    """Return the arguments of the `smartgw` command that the page shows."""
+    program, *arguments = shlex.split(await dashboard.text(f"{container} .cli code"))
+    assert program == "smartgw"
+    return arguments
+
+
+async def test_the_overview_maps_and_charts_the_traffic_of_both_clusters(
+    federation: Federation, gateway: Gateway, app: str, chromium: Chromium
+) -> None:
+    host = federation.host("c2", app)
+    async with traffic(gateway, app), open_as("operator", chromium, gateway) as dashboard:
+        await dashboard.click("15m")
+        drawing = f"document.querySelector('{MAP}').textContent"
+        await dashboard.page.wait_for(f"/c1 forwards [\\d.]+.s to c2/.test({drawing})")
+        assert host.host_id in await dashboard.page.evaluate(drawing)
+        await dashboard.wait_no_text("No requests in this period")
+        await dashboard.page.wait_for(
+            "performance.getEntries().some(({ name }) => name.includes('series?range=15m'))"
+        )
+        await dashboard.wait_text(f"{app}: ", ".chart-markers")
+        await assert_accessible(dashboard)
+
+        await dashboard.page.evaluate("document.querySelector('.chart summary').click()")
+        await dashboard.page.wait_for(
+            "/[1-9][\\d.]*.s/.test(document.querySelector('.chart-table').innerText)"
+        )
+        await dashboard.page.evaluate(f"document.querySelector('{MAP} [role=button]').focus()")
+        await dashboard.page.press("Enter")
+        await dashboard.wait_text("Gateway c1/gateway-", DIALOG)
+        await dashboard.click("Close")
+
+        await dashboard.emulate(PHONE_WIDTH)
+        await dashboard.wait_text("Forwards to c2")
+
+
+@as_operator_and_tenant
+async def test_an_app_is_added_and_its_host_arrives(
+    user: str, gateway: Gateway, chromium: Chromium, tmp_path: Path
+) -> None:
+    # A tenant cannot take one of the IDs for which the federation has enrolled hosts.
+    names = (f"{user}-shop-{number}" for number in range(100))
+    app = next(
+        name
+        for name in names
+        if call(gateway, "GET", f"discovery/owner?app={name}")["owner"] == "c1"
+    )
+    async with open_as(user, chromium, gateway, "apps") as dashboard:
+        await dashboard.click("Add app")
+        await dashboard.fill("App ID", app)
+        assert await shown_command(dashboard, "main") == ["apps", "set", app]
+        await assert_accessible(dashboard)
+        await dashboard.click("Create app")
+        await dashboard.wait_text("Waiting for the host")
+        await assert_accessible(dashboard)
+        assert call(gateway, "GET", f"apps/{app}")["tenant"] == (
+            "acme" if user == "tenant" else None
+        )
+
+        with closing(Upstream(serve)) as server:
+            await dashboard.fill("Address of your app", server.address)
+            _, *arguments = await shown_command(dashboard, ".join-command")
+            with run_host(*arguments, "--key", str(tmp_path / "key")):
+                await dashboard.wait_text("The host is connected")
+                await dashboard.wait_text(f"{app}.{BASE_DOMAIN}", ".steps")
+                wait_until(lambda: gateway.request(f"{app}.{BASE_DOMAIN}").status == 200)
+                await assert_accessible(dashboard)
+
+                await dashboard.click("Revoke")
+                await dashboard.wait_text("These hosts stop receiving traffic", DIALOG)
+                await dashboard.click("Revoke token")
+                await dashboard.wait_text("Create join command")
+                wait_until(lambda: gateway.request(f"{app}.{BASE_DOMAIN}").status == 503)
+
+
+@as_operator_and_tenant
+async def test_adding_an_app_never_replaces_one(
+    user: str, gateway: Gateway, app: str, chromium: Chromium
+) -> None:
+    before = call(gateway, "GET", f"apps/{app}")["etag"]
+    async with open_as(user, chromium, gateway, "apps/new") as dashboard:
+        await dashboard.fill("App ID", app)
+        await dashboard.click("Create app")
+        await dashboard.wait_text("is already in use")
+        assert await dashboard.value("App ID") == app
+    assert call(gateway, "GET", f"apps/{app}")["etag"] == before
+
+
+@as_operator_and_tenant
+async def test_an_app_page_explains_failed_requests(
+    user: str, federation: Federation, gateway: Gateway, app: str, chromium: Chromium
+) -> None:
+    failure = b"HTTP/1.1 500 Oops\r\nContent-Length: 0\r\n\r\n"
+    host = federation.host("c2", app, respond_raw(failure))
+    key = call(gateway, "POST", "keys?wait=20", {"apps": [app], "tenant": "acme"})
+    assert gateway.request(Federation.hostname(app), "/<b>cart", "POST").status == 500
+    async with open_as(user, chromium, gateway, "apps") as dashboard:
+        await dashboard.fill("Search apps", app)
+        await dashboard.wait_no_text(OTHER_APP)
+        await assert_accessible(dashboard)
+        await dashboard.click(app)
+        for text in (host.host_id, key["id"], "POST /<b>cart"):
+            await dashboard.wait_text(text)
+        assert await dashboard.can_click(f"Drain {host.host_id}") == (user == "operator")
+        await assert_accessible(dashboard)
+
+        await dashboard.click("View all failed requests")
+        await dashboard.wait_text("Explain a URL")
+        await dashboard.click("Explain", within="/<b>cart")
+        await dashboard.wait_text("The response came from the app", DIALOG)
+        await dashboard.wait_text("forwarded to cluster c2", DIALOG)
+        await assert_accessible(dashboard)
+        await dashboard.click("Close")
+        await dashboard.click("4xx")
+        await dashboard.wait_text("No failed requests")
+
+        await dashboard.click("Explain a URL")
+        await dashboard.fill("URL", "https://nothing.invalid/a b")
+        await dashboard.click("Explain")
+        await dashboard.wait_text("404 unknown_host")
+        await assert_accessible(dashboard)
+        await dashboard.go("")
+        await dashboard.wait_text("Busiest apps")
+
+
+async def test_a_host_in_another_cluster_is_drained_and_undrained(
+    federation: Federation, gateway: Gateway, app: str, chromium: Chromium
+) -> None:
+    host = federation.host("c2", app)
+    owner = federation.gateways["c2"]
+    async with open_as("operator", chromium, gateway, "hosts?cluster=c2") as dashboard:
+        await dashboard.wait_text(app)
+        await assert_accessible(dashboard)
+        await dashboard.click(f"Drain {host.host_id}")
+        await dashboard.wait_text("No gateway will send new requests", DIALOG)
+        assert owner.state(host.host_id) == "healthy"
+        await dashboard.click("Drain host")
+        wait_until(lambda: owner.state(host.host_id) == "drained")
+
+        await dashboard.go(f"hosts/{host.host_id}?cluster=c2")
+        await dashboard.wait_text("This host is drained")
+        await assert_accessible(dashboard)
+        await dashboard.click(f"Undrain {host.host_id}")
+        await dashboard.wait_text("CLI equivalent", DIALOG)
+        arguments = await shown_command(dashboard, DIALOG)
+        await dashboard.click("Undrain host")
+        wait_until(lambda: owner.state(host.host_id) == "healthy")
+        assert main([*arguments, "--endpoint", f"127.0.0.1:{gateway.internal_port}"]) == 0
+
+
+async def test_a_problem_has_a_runbook_and_a_fix(
+    federation: Federation, gateway: Gateway, app: str, chromium: Chromium
+) -> None:
+    federation.host("c2", app)
+    call(gateway, "PUT", f"apps/{app}?wait=20", {"tenant": "acme", "state": "suspended"})
+    async with traffic(gateway, app), open_as("operator", chromium, gateway) as dashboard:
+        await dashboard.wait_text(f"smartgw apps resume {app}")
+        await assert_accessible(dashboard)
+        await dashboard.click("Runbook for app_suspended")
+        await dashboard.wait_text("suspended", ".prose")
+        await assert_accessible(dashboard)
+        await dashboard.click("Resume app")
+        await dashboard.wait_text("CLI equivalent", DIALOG)
+        await dashboard.click("Resume app")
+        await dashboard.wait_dialog_closed()
+        wait_until(lambda: gateway.request(Federation.hostname(app)).status == 200)
+
+
+async def test_a_failing_change_is_rolled_back_from_its_problem(
+    federation: Federation, gateway: Gateway, app: str, chromium: Chromium
+) -> None:
+    federation.host("c2", app)
+    async with traffic(gateway, app), open_as("operator", chromium, gateway) as dashboard:
+        # A change is blamed only for requests that succeeded before it.
+        wait_until(lambda: gateway.request(Federation.hostname(app), "/cart").status == 200)
+        wait_until(lambda: call(gateway, "GET", f"insights/apps/{app}")["stats"]["requests"])
+        rules = {"routes": [{"name": "api", "match": [{"path": "/api"}]}]}
+        assert call(gateway, "PUT", f"apps/{app}/rules?wait=20", rules)["acked"]
+        await dashboard.click("Roll back", within=f"Requests to {app}")
+        await dashboard.wait_text("CLI equivalent", DIALOG)
+        await dashboard.click("Roll back")
+        await dashboard.wait_dialog_closed()
+        wait_until(lambda: gateway.request(Federation.hostname(app), "/cart").status == 200)
+
+
+async def test_a_read_only_session_has_no_write_controls(
+    federation: Federation, gateway: Gateway, app: str, chromium: Chromium
+) -> None:
+    host = federation.host("c2", app)
+    async with open_dashboard(chromium, gateway, route=f"apps/{app}", write=False) as dashboard:
+        await dashboard.wait_text(host.host_id)
+        assert not await dashboard.can_click(f"Drain {host.host_id}")
+        assert not await dashboard.can_click("Add host")
+        await dashboard.go("apps")
+        assert not await dashboard.can_click("Add app")
