@@ -61,9 +61,9 @@ from smartgw.features.domains.records import (
     get_claim,
 )
 from smartgw.proxy.auth.jwt import Role
-from smartgw.state.config_state import ConfigState
+from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import Conflict, NameTaken, StateStore, StateUnavailable
-from smartgw.state.kinds import Record
+from smartgw.state.kinds import Record, key_of
 from smartgw.state.service import reserved_names
 from smartgw_hosts.protocol.ids import check_app_id
 
@@ -324,18 +324,18 @@ class Domains(Endpoints, tag="domains"):
     ) -> None:
         """Move a domain to another app. The token is preserved, so the DNS records stay valid.
 
-        The new claim is stored before the old one is deleted. If the move fails between these
-        steps, the next check still finds the proof.
+        Both claims are stored in one atomic change. With separate writes, a background check could
+        update the new claim halfway through the move, which would leave the domain unserved.
         """
-        state = store.state
-        claim, released = moved_claims(state, domain, source, app_id, {})
-        stored = state.stored(domain_key(domain, source))
-        existing = state.stored(domain_key(domain, app_id))
-        assert stored is not None, "a served domain must have a stored claim"
-        pending = replace(claim, state=ClaimState.PENDING)
-        claimed = await store.write(pending, 0 if existing is None else existing.revision)
-        await store.write(released, stored.revision)
-        await store.write(claim, claimed.revision)
+
+        def plan(state: ConfigState) -> StateChange:
+            if name_holder(state, domain) == app_id:
+                return {}  # a concurrent request has already moved the domain
+            claim, released = moved_claims(state, domain, source, app_id, {})
+            return {key_of(released): released, key_of(claim): claim}
+
+        if not (await store.commit(plan)).change:
+            return
         subject = {"app_id": app_id, "domain": domain}
         await self._audit.record(
             call.service, call.request_id, "domain.move", subject, {"app_id": source}, subject

@@ -464,6 +464,7 @@ class DomainWatcher:
                 self._quorum(),
             )
             activates = verdict is ProofVerdict.PROVEN and before.mapped and not before.served
+            had_holder = name_holder(self._store.state, claim.domain) is not None
             holder = suspended_holder(self._store.state, before)
             if activates and holder not in (None, claim.app_id):
                 held = True  # otherwise, an older claim could bypass the suspension (16.16)
@@ -507,6 +508,10 @@ class DomainWatcher:
                     await self._store.write(record, stored.revision)
                 if before.served and not record.served:
                     self._wake_other_claims(record)
+                if held and had_holder and name_holder(self._store.state, claim.domain) is None:
+                    # The holder released the domain during this check. A release wakes only claims
+                    # that are already proven, so this claim would otherwise wait for a day.
+                    return await self.run_check(record)
                 return after.next_check
             except Conflict:
                 await self._store.sync()

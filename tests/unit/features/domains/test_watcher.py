@@ -158,6 +158,30 @@ async def test_a_domain_moves_when_its_holder_has_no_record() -> None:
     await harness.stop()
 
 
+async def test_a_domain_released_during_a_check_is_taken_over() -> None:
+    """7.8: a claim does not wait for a holder that released the domain while it was checked."""
+    harness = WatcherHarness("eu")
+    dns, watcher = harness.dns["eu"], harness.watchers["eu"]
+    harness.store.watchers = []  # no background checks, which could hide the delay
+    dns.findings = {"shop": PROVEN, "blog": PROVEN}
+    await harness.claim("shop")
+    assert await harness.run_checks() is ClaimState.ACTIVE
+    await harness.claim("blog")
+    checks = dns.check_count
+    dns.answered.clear()
+    check = asyncio.create_task(watcher.run_check(harness.get_claim("blog")))
+    await asyncio.sleep(0)
+    # Answer the check of the new claim, but not the following check of the holder's proof.
+    dns.answered.set()
+    dns.answered.clear()
+    await asyncio.sleep(0)
+    assert dns.check_count == checks + 2
+    await harness.store.write(replace(harness.get_claim("shop"), state=ClaimState.RELEASED))
+    dns.answered.set()
+    await check
+    assert harness.get_claim("blog").state is ClaimState.ACTIVE
+
+
 async def test_slow_check_does_not_undo_a_newer_result() -> None:
     """7.4: the later observation wins, whichever check finishes first."""
     harness = WatcherHarness("eu")
