@@ -198,6 +198,10 @@ def test_domain_commands(
     """12.4: the commands print records in a DNS provider's format, and the check results."""
     gateway = cluster.gateways[0]
     monkeypatch.setenv("SMARTGW_ENDPOINT", f"127.0.0.1:{gateway.internal_port}")
+    # The status names only three unserved domains, so release those that other tests left behind.
+    for leftover in call(cluster, "/api/v3/domains")["domains"]:
+        if not leftover["served"]:
+            call(cluster, path_of(leftover["app_id"], leftover["domain"]), "DELETE", status=204)
     domain = "cli.example.com"
     assert main(["domains", "create", domain, "--app", "shop", "--no-wait"]) == 0
     output = capsys.readouterr().out

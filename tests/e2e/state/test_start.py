@@ -50,6 +50,8 @@ def test_start_without_nats_serves_from_the_snapshot(cluster: Cluster, tmp_path:
     Each host is challenged first. When NATS returns, leases start automatically.
     """
     gateway, (good, stolen, stopped, unenrolled) = prepare_snapshot(cluster, tmp_path / "state", 4)
+    # The gateway saves periodically, so the generation depends on how long it ran.
+    generation = int((tmp_path / "state" / "generation").read_text())
     # While the gateway was down, another program took one host's port, a second host stopped, and a
     # third lost its enrollment.
     stolen.upstream.responder = None
@@ -77,14 +79,14 @@ def test_start_without_nats_serves_from_the_snapshot(cluster: Cluster, tmp_path:
     # 11.2: missing information must never result in "unknown host".
     assert gateway.request(f"nobody.{BASE_DOMAIN}").status == 503
     assert gateway.snapshot()["restored"]["hosts"] == 4
-    assert gateway.snapshot()["generation"] == 1
+    assert gateway.snapshot()["generation"] == generation
     assert gateway.readiness_mentions("nats_down: NATS is down")
 
     restart_nats(cluster)
     wait_until(lambda: gateway.readiness()["degraded"] == [], description="nothing degraded")
     assert gateway.request(good.hostname).status == 200
     wait_until(lambda: gateway.request(f"nobody.{BASE_DOMAIN}").status == 404)
-    wait_until(lambda: gateway.snapshot()["generation"] > 1, description="a new snapshot")
+    wait_until(lambda: gateway.snapshot()["generation"] > generation, description="a new snapshot")
 
 
 def test_socket_activation_without_nats(cluster: Cluster, tmp_path: Path) -> None:
