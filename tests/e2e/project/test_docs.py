@@ -192,6 +192,16 @@ def test_python_in_hosts_runs(tmp_path: Path, text: str) -> None:
     assert result.returncode == 0, result.stderr
 
 
+PUBLIC_GATEWAY = """
+cluster = "east"
+base_domains = ["apps.example.com"]
+hostnames = ["api.apps.example.com"]
+host_networks = ["10.0.0.0/8"]
+proxy.trusted_proxies = ["10.0.0.1/32"]
+"""
+"""The existing configuration to which a reader adds the dashboard's settings."""
+
+
 @pytest.mark.parametrize("path", PAGES, ids=lambda path: path.name)
 def test_toml_in_pages_is_accepted(path: Path) -> None:
     """11.5, 1.4, 15.1, 16.2: each TOML block is valid as enrollments, rules, a change
@@ -205,6 +215,8 @@ def test_toml_in_pages_is_accepted(path: Path) -> None:
             assert rules.routes or rules.plugins
         elif text.startswith(("[apps.", "[[rules.", "delete = ", "manager = ")):
             assert read_document(ChangeWrite(**tomllib.loads(text)), Reserved()).errors == []
+        elif text.startswith("[dashboard]"):
+            settings_model().model_validate(tomllib.loads(PUBLIC_GATEWAY + text))
         else:
             settings_model().model_validate(tomllib.loads(text))
 
