@@ -6,6 +6,7 @@ it may be sent to another process.
 """
 
 import math
+import shlex
 from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Any, Final
@@ -277,7 +278,8 @@ class Explanation:
         if len(rows) > MAX_ROUTES:
             more = len(rows) - MAX_ROUTES
             self._recorder.step(
-                "has route", f"and {more:,} more matches: smartgw rules show {vhost.app_id}"
+                "has route",
+                f"and {more:,} more matches: smartgw rules show {shlex.quote(vhost.app_id)}",
             )
 
     # ---- the router ----

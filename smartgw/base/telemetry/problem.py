@@ -1,5 +1,6 @@
 """Problem types, the findings that components report, and the problems shown to operators."""
 
+import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
@@ -112,7 +113,8 @@ class TenantText:
 class ProblemType:
     """A kind of problem. List it in `Feature.problems`, and add a section to docs/runbooks.md.
 
-    The texts are format strings that can use a finding's `facts` and `gateway`.
+    The texts are format strings that can use a finding's `facts` and `gateway`. In a command,
+    use `quoted`, the shell-quoted form of the fact `app`, because tenants choose app IDs.
 
     Attributes:
         id: The stable name in the API, metrics and logs, and the anchor of the runbook section.
@@ -193,7 +195,11 @@ def render_finding(finding: Finding, gateway: Subject, *, supervised: bool = Fal
         supervised: Whether the gateway runs under `smartgw run`.
     """
     advice = (supervised and finding.type.next_supervised) or finding.type.next
-    facts = {"gateway": gateway.name.rpartition("/")[2], **finding.facts}
+    facts = {
+        "gateway": gateway.name.rpartition("/")[2],
+        "quoted": shlex.quote(str(finding.facts.get("app", ""))),
+        **finding.facts,
+    }
     return Problem(
         finding.type.id,
         subject=gateway if finding.subject is None else finding.subject,

@@ -26,7 +26,7 @@ APP_FAILING = ProblemType(
         "minute{where}."
     ),
     effect="Clients receive these errors.",
-    next="Check the app's logs. For a breakdown of its responses: smartgw apps show {app}",
+    next="Check the app's logs. For a breakdown of its responses: smartgw apps show {quoted}",
     symptom=True,
     tenant_text=TenantText(message="{app} is failing: it returns 5xx for many requests."),
 )
@@ -48,7 +48,10 @@ APP_SUSPENDED = ProblemType(
     severity=Severity.INFO,
     message="{app} is suspended; {refused:,} requests were rejected in the last minute.",
     effect="Its clients get 503.",
-    next="Run smartgw events to see who suspended the app. To resume it: smartgw apps resume {app}",
+    next=(
+        "Run smartgw events to see who suspended the app. To resume it: "
+        "smartgw apps resume {quoted}"
+    ),
     tenant_text=TenantText(next="Ask the operator to resume the app."),
 )
 CHANGE_REJECTED = ProblemType(
@@ -66,7 +69,7 @@ CLIENTS_RATE_LIMITED = ProblemType(
         "sent {share}% of them{limit}."
     ),
     effect="This client gets 429. Other clients are not affected.",
-    next="If the traffic is legitimate, raise the limit: smartgw apps set {app} --limit N",
+    next="If the traffic is legitimate, raise the limit: smartgw apps set {quoted} --limit N",
     tenant_text=TenantText(),
 )
 CONFIG_REJECTED = ProblemType(

@@ -5,11 +5,11 @@ API keys or budgets (13.14).
 """
 
 import asyncio
+import shlex
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from itertools import islice
-from typing import Final
 
 from smartgw.base.telemetry.problem import MAX_PROBLEMS, Finding, Subject, SubjectKind
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
@@ -33,7 +33,9 @@ from smartgw.routing.policy import AppState
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.kinds import key_of
 
-_MAKE_INTERNAL_COMMAND: Final = "smartgw apps set {} --exposure internal"
+
+def _make_internal_command(app_id: str) -> str:
+    return f"smartgw apps set {shlex.quote(app_id)} --exposure internal"
 
 
 def find_bypasses(desired: ConfigState) -> list[Finding]:
@@ -61,7 +63,7 @@ def _bypass_findings(desired: ConfigState) -> Iterator[Finding]:
                 app,
                 app_catalogs,
                 f"is public and {weakness}",
-                _MAKE_INTERNAL_COMMAND.format(app_id),
+                _make_internal_command(app_id),
             )
     # A route to another app's hosts bypasses that app's caller restrictions and budgets.
     for head in desired.all_of(RulesHead) if public else ():
@@ -72,7 +74,7 @@ def _bypass_findings(desired: ConfigState) -> Iterator[Finding]:
             if app_id in public and public[app_id].tenant == source.tenant:
                 description = f'has a route to "{app_id}" and {weakness}'
                 yield _bypass_finding(
-                    source, catalogs[app_id], description, _MAKE_INTERNAL_COMMAND.format(app_id)
+                    source, catalogs[app_id], description, _make_internal_command(app_id)
                 )
 
 
@@ -83,7 +85,10 @@ def _open_catalogs(deployed: str, catalogs: Sequence[App]) -> Iterator[Finding]:
         if _missing_protection(catalog):
             description = f'also deploys "{deployed}" and requires no key'
             yield _bypass_finding(
-                catalog, closed, description, f"smartgw apps set {catalog.app_id} --callers keys"
+                catalog,
+                closed,
+                description,
+                f"smartgw apps set {shlex.quote(catalog.app_id)} --callers keys",
             )
 
 

@@ -34,7 +34,9 @@ OWNER_UNLISTED = ProblemType(
     severity=Severity.CRITICAL,
     message="Apps are pinned to cluster {cluster}, which the directory does not list: {apps}.",
     effect="Their writes get 503. Reads go to the hosts of other clusters.",
-    next="List {cluster} in the directory, or run: smartgw apps move {app} --to CLUSTER --force",
+    next=(
+        "List {cluster} in the directory, or run: smartgw apps move {quoted} --to CLUSTER --force"
+    ),
 )
 
 

@@ -4,6 +4,7 @@ The monitor is updated incrementally, so healthy hosts add no cost to a check. T
 hosts are processed in batches.
 """
 
+import shlex
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
@@ -325,7 +326,7 @@ class HostMonitor:
         machine = address.rpartition(":")[0] or "its machine"
         effect = without_host(apps, severe)
         if severe and len(apps) == 1:
-            effect += f" If that is intended: smartgw apps retire {names}"
+            effect += f" If that is intended: smartgw apps retire {shlex.quote(apps[0])}"
         facts = {
             "app": names,
             "cluster": self._cluster,

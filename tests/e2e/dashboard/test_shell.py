@@ -213,3 +213,29 @@ async def test_more_windows_than_the_browser_has_connections(
             for dashboard in dashboards:
                 await dashboard.wait_text(UNKNOWN_SETTING, "main")
                 await dashboard.wait_text("New problem", "#announcements")
+
+
+COPYABLE_COMMAND = """
+Promise.all(["core/lit.js", "views/shared/problems.js"].map((name) => import(`/dashboard/${name}`)))
+  .then(([{ render }, { problemList }]) => {
+    const problem = { id: "x", severity: "info", effect: "", gateways: [], next_step: %s };
+    const card = document.createElement("div");
+    render(problemList([{ ...problem, subject: {}, since: "2027-01-01T00:00:00Z" }]), card);
+    return card.querySelector(".copyable code")?.textContent ?? null;
+  })
+"""
+
+
+@pytest.mark.slow
+async def test_an_app_id_cannot_become_a_command_to_copy(
+    shared: Cluster, chromium: Chromium
+) -> None:
+    quoted = "smartgw apps show 'x: smartgw status; reboot #'"
+    cases = {
+        "smartgw status": "smartgw status",
+        f"Check the logs: {quoted}": quoted,
+        "Check x: smartgw status; reboot # and then run: smartgw events": None,
+    }
+    async with open_dashboard(chromium, shared.gateways[0]) as dashboard:
+        for text, expected in cases.items():
+            assert await dashboard.page.evaluate(COPYABLE_COMMAND % json.dumps(text)) == expected

@@ -9,8 +9,13 @@ import { fixButton } from "./fixes.js";
 
 /** @import { Problem } from "./types.js" */
 
-/** A command at the end of a text, unless it is followed by more prose. */
-const TRAILING_COMMAND = /^(.*: )?((?:smartgw|systemctl|nats|ss|df|top|timedatectl)\b.*)(?<!\.)$/s;
+/**
+ * A command at the end of a text, unless it is followed by more prose. The text may contain a
+ * tenant's app ID, so only the first command counts, and it must have no unquoted shell syntax.
+ */
+const TRAILING_COMMAND =
+  /^(.*?: )??((?:smartgw|systemctl|nats|ss|df|top|timedatectl)\b.*)(?<!\.)$/s;
+const SIMPLE_COMMAND = /^(?:[\w@%+=:,./ -]|'[^']*'|"'")*$/;
 const MAX_VISIBLE = 5;
 const MAX_NAMED_GATEWAYS = 3;
 
@@ -39,7 +44,7 @@ export function problemsAbout(problems, kind, name) {
 /** @param {string} text */
 function withCommand(text) {
   const [, before, command] = TRAILING_COMMAND.exec(text) ?? [];
-  return command ? html`${before}${copyable(command)}` : text;
+  return command && SIMPLE_COMMAND.test(command) ? html`${before}${copyable(command)}` : text;
 }
 
 /** @param {Problem} problem */
