@@ -5,7 +5,7 @@ import gzip
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Final
@@ -34,6 +34,7 @@ FILES: Final = {
 }
 """Static files by their path under `/dashboard/`. No other files are served."""
 _FILE_ROUTES: Final = ("/", "/dashboard/{name:.+}")
+_VERSIONED_ROUTE: Final = "/dashboard/v-{version:[0-9a-f]+}/{name:.+}"
 _RESPONSE_HEADERS: Final = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
     "connect-src 'self'; img-src 'self'; font-src 'self'; base-uri 'none'; form-action 'none'; "
@@ -60,7 +61,11 @@ def mount_internal(
 
 
 def mount_public(application: web.Application, is_enabled: Callable[[], bool]) -> None:
-    """Add the files to the gateway's own hostnames. `is_enabled` follows reloads."""
+    """Add the files to the gateway's own hostnames. `is_enabled` follows reloads.
+
+    Every request here counts toward `rate_limits.api_requests`. The page therefore refers to its
+    files by versioned URLs, which browsers cache without revalidating them.
+    """
 
     async def serve(request: web.Request) -> web.Response:
         if not is_enabled():
@@ -68,12 +73,16 @@ def mount_public(application: web.Application, is_enabled: Callable[[], bool]) -
         if request.method not in ("GET", "HEAD"):
             raise web.HTTPMethodNotAllowed(request.method, ("GET", "HEAD"))
         require_https(request)
-        response = await _serve_file(request)
+        version = await asyncio.to_thread(_version)
+        response = await _serve_file(request, version)
+        # During an upgrade, the page may have come from a gateway with other files.
+        if request.match_info.get("version") == version:
+            response.headers["Cache-Control"] = "max-age=31536000, immutable"
         # An app that opens the dashboard must not keep a handle with which to navigate its window.
         response.headers["Cross-Origin-Opener-Policy"] = "same-origin"
         return response
 
-    for route in _FILE_ROUTES:
+    for route in (_VERSIONED_ROUTE, *_FILE_ROUTES):
         application.router.add_route("*", route, serve)
 
 
@@ -129,22 +138,34 @@ class _Content:
     digest: str
 
 
-@lru_cache(maxsize=len(FILES))
-def _compress(path: Path, modified: int) -> _Content:
+@cache
+def _version() -> str:
+    """Return a digest of all files."""
+    digest = sha256()
+    for name, path in sorted(FILES.items()):
+        digest.update(name.encode() + sha256(path.read_bytes()).digest())
+    return digest.hexdigest()[:12]
+
+
+@lru_cache(maxsize=len(FILES) + 1)
+def _compress(path: Path, modified: int, version: str) -> _Content:
     """Compress each version of a file only once, because anyone may request it."""
     plain = path.read_bytes()
+    if version:
+        plain = plain.replace(b'="dashboard/', f'="dashboard/v-{version}/'.encode())
     return _Content(plain, gzip.compress(plain, 6, mtime=0), sha256(plain).hexdigest()[:20])
 
 
-def _read(path: Path) -> _Content:
-    return _compress(path, path.stat().st_mtime_ns)
+def _read(path: Path, version: str) -> _Content:
+    return _compress(path, path.stat().st_mtime_ns, version if path.suffix == ".html" else "")
 
 
-async def _serve_file(request: web.Request) -> web.Response:
+async def _serve_file(request: web.Request, version: str = "") -> web.Response:
+    """Serve a file. With a `version`, the page refers to the other files by versioned URLs."""
     path = FILES.get(request.match_info.get("name", "index.html"))
     if path is None:
         raise web.HTTPNotFound
-    content = await asyncio.to_thread(_read, path)
+    content = await asyncio.to_thread(_read, path, version)
     accepts_gzip = "gzip" in request.headers.get("Accept-Encoding", "")
     etag = f"{content.digest}-gzip" if accepts_gzip else content.digest
     headers = {**_RESPONSE_HEADERS, "ETag": f'"{etag}"'}

@@ -4,6 +4,7 @@ import base64
 import gzip
 import http.client
 import json
+import re
 import signal
 import socket
 from collections.abc import Iterator
@@ -115,6 +116,17 @@ def test_the_files_are_served_over_https_only(site: Site) -> None:
     for path in ("/", "/dashboard/icon.svg", "/api/v3/sign-in/oidc"):
         plain = site.platform.gateway.request(HOSTNAME, path, "GET", "X-Forwarded-Proto: https")
         assert plain.status == 403
+
+
+def test_reloading_the_page_does_not_use_up_the_rate_limit(site: Site) -> None:
+    urls = re.findall(r'(?:href|src)="([^"]+)"', site.call("GET", "/").body.decode())
+    assert len(urls) > 3
+    for url in urls:
+        response = site.call("GET", f"/{url}")
+        assert response.status == 200
+        assert "immutable" in response.headers["cache-control"]
+    for path in ("/", "/dashboard/v-0123/main.js"):
+        assert site.call("GET", path).headers["cache-control"] == "no-cache"
 
 
 def test_links_and_the_operators_token_stay_internal(site: Site) -> None:
