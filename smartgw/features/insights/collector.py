@@ -78,7 +78,7 @@ class Collector:
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         self._idle_timer = asyncio.get_running_loop().call_later(_IDLE_SECONDS, self._forget)
-        return await self._results.get("snapshot", self._take_snapshot)
+        return await self._results.get("snapshot", self._take_snapshot, always=True)
 
     async def catalog(self, hosts: HostIndex) -> Catalog:
         """Return the catalog for the current shared state, so that callers see their own writes."""

@@ -5,13 +5,14 @@ import contextlib
 import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Hashable
 from typing import Any, Final, TypeVar, cast
+from weakref import WeakValueDictionary
 
 from pydantic import ValidationError
 
 from smartgw.control.api.operations import Reply
 from smartgw.control.api.relay import ReadCall, Relay
 from smartgw.control.api.responses import ApiError
-from smartgw.features.insights.messages import A, Q, QueryType
+from smartgw.features.insights.messages import A, Q, QueryType, Tenants
 from smartgw_hosts.tasks import cancel_and_wait
 
 T = TypeVar("T")
@@ -23,6 +24,8 @@ _CACHE_FACTOR: Final = 20.0
 MAX_CACHED: Final = 256
 MAX_CONCURRENT: Final = 8
 """Keeps one gateway from using up the others' `queries.MAX_RUNNING`."""
+MAX_CONCURRENT_PER_TENANT: Final = 2
+"""Keeps a tenant's backlog from delaying the queries of operators and other tenants."""
 
 
 class SharedResults:
@@ -31,11 +34,17 @@ class SharedResults:
     def __init__(self) -> None:
         self._tasks: dict[Hashable, asyncio.Task[Any]] = {}
 
-    async def get(self, key: Hashable, compute: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Return the result for a key, which callers must not modify."""
+    async def get(
+        self, key: Hashable, compute: Callable[[], Coroutine[Any, Any, T]], *, always: bool = False
+    ) -> T:
+        """Return the result for a key, which callers must not modify.
+
+        Args:
+            always: Share the result even if the cache is full. Only for constant keys.
+        """
         task = self._tasks.get(key)
         if task is None:
-            if len(self._tasks) >= MAX_CACHED:
+            if len(self._tasks) >= MAX_CACHED and not always:
                 return await compute()
             task = asyncio.create_task(self._compute(key, compute), name="insights")
             self._tasks[key] = task
@@ -64,6 +73,7 @@ class Peers:
         self._results = results
         self._handlers: dict[str, Callable[[Any], Awaitable[Any]]] = {}
         self._slots = asyncio.Semaphore(MAX_CONCURRENT)
+        self._tenant_slots = WeakValueDictionary[tuple[str, ...], asyncio.Semaphore]()
 
     def serve(self, kind: QueryType[Q, A], handler: Callable[[Q], Awaitable[A]]) -> None:
         """Set the handler with which this gateway answers a kind of query."""
@@ -75,11 +85,21 @@ class Peers:
         self._relay.register(kind.operation, read)
 
     async def query_cached(
-        self, kind: QueryType[Q, A], query: Q, among: Collection[str]
+        self, kind: QueryType[Q, A], query: Q, among: Collection[str], *, tenants: Tenants
     ) -> dict[str, A]:
-        """Like `query_all`, but the answers may be a few seconds old."""
+        """Like `query_all`, but the answers may be a few seconds old.
+
+        Args:
+            tenants: The caller's tenants, or None for a platform token.
+        """
         key = (kind.name, query, frozenset(among))
-        return await self._results.get(key, lambda: self.query_all(kind, query, among))
+        slots: contextlib.AbstractAsyncContextManager[None] = contextlib.nullcontext()
+        if tenants is not None:
+            slots = self._tenant_slots.setdefault(
+                tenants, asyncio.Semaphore(MAX_CONCURRENT_PER_TENANT)
+            )
+        async with slots:
+            return await self._results.get(key, lambda: self.query_all(kind, query, among))
 
     async def query_all(
         self, kind: QueryType[Q, A], query: Q, among: Collection[str] | None = None

@@ -408,7 +408,9 @@ class View:
     # ---- shared ----
 
     async def _query(self, kind: QueryType[Q, A], query: Q) -> Mapping[str, A]:
-        answers = await self._peers.query_cached(kind, query, frozenset(self._answered))
+        answers = await self._peers.query_cached(
+            kind, query, frozenset(self._answered), tenants=self._tenants
+        )
         self._answered &= answers.keys()
         return answers
 
