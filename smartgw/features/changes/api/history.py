@@ -1,7 +1,7 @@
 """API endpoints for the history of changes across all gateways (contract 17.15)."""
 
 import asyncio
-import contextlib
+import time
 from typing import Any
 
 from pydantic import Field
@@ -22,7 +22,7 @@ from smartgw.features.changes.history import last_changes
 from smartgw.state.interface import StateStore, StateUnavailable
 
 _HISTORY_LOAD_TIMEOUT = 3.0
-"""How long a list request waits for the history from before this gateway started to load."""
+"""How long after its start list requests wait for the loading of the earlier history."""
 
 
 class ChangesQuery(models.Model):
@@ -87,6 +87,7 @@ class ChangesApi(Endpoints, tag="gateway"):
     def __init__(self, gateway: Context) -> None:
         self._gateway = gateway
         self._history_task: asyncio.Task[None] | None = None
+        self._history_deadline = 0.0
 
     @endpoint(
         "GET",
@@ -102,22 +103,31 @@ class ChangesApi(Endpoints, tag="gateway"):
         resources, with `operator` as the author of those that the platform made.
         """
         call.require_right()
-        durable = self._gateway.store
-        if self._history_task is None and durable is not None and durable.age == 0:
-            self._history_task = asyncio.create_task(
-                self._load_history(durable), name="past changes"
-            )
-        if self._history_task is not None and not self._history_task.done():
-            await asyncio.wait((self._history_task,), timeout=_HISTORY_LOAD_TIMEOUT)
+        await self._wait_for_history()
         changes, total = self._gateway.changes.find(
             query.match, query.limit, rights=call.service.rights, app_id=query.app
         )
         summaries = [_change_summary(call, change) for change in changes]
         return Reply({"changes": summaries, "found": total})
 
+    async def _wait_for_history(self) -> None:
+        durable = self._gateway.store
+        if self._history_task is None and durable is not None and durable.age == 0:
+            if not self._history_deadline:
+                self._history_deadline = time.monotonic() + _HISTORY_LOAD_TIMEOUT
+            self._history_task = asyncio.create_task(
+                self._load_history(durable), name="past changes"
+            )
+        # All requests share the deadline, so that a long history does not delay each poll.
+        remaining = self._history_deadline - time.monotonic()
+        if self._history_task is not None and remaining > 0:
+            await asyncio.wait((self._history_task,), timeout=remaining)
+
     async def _load_history(self, durable: StateStore) -> None:
-        with contextlib.suppress(StateUnavailable):
+        try:
             self._gateway.changes.backfill(await last_changes(durable))
+        except StateUnavailable:
+            self._history_task = None  # the next request tries again
 
     @endpoint(
         "GET",
