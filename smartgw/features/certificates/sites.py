@@ -111,6 +111,11 @@ class TenantSites:
             changed.update(self.apply_domain(state, key, base))
         return changed
 
+    def names_of(self, app_id: str) -> Iterator[str]:
+        """Yield the names of an app's certificates."""
+        for key in (app_key(app_id), *self._claims.get(app_id, ())):
+            yield from self._names_by_key.get(key, ())
+
     def _public_label(self, state: ConfigState, app_id: str) -> str | None:
         """Return the label at which an app is served, or None."""
         label = None

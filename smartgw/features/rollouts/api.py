@@ -143,7 +143,10 @@ class RolloutView(RolloutSummary):
     """A rollout with its gateways and its traffic."""
 
     strategy: Strategy
-    approved_by: list[str] = Field(examples=[["ops-1"]])
+    approved_by: list[str] = Field(
+        examples=[["ops-1"]],
+        description="A tenant's token sees only its own name, and `another user` for the others.",
+    )
     leader: str | None = Field(
         examples=["eu-1/gw-1"], description="The gateway that evaluates and advances the rollout."
     )
@@ -167,6 +170,7 @@ class RolloutList(Model):
 _MAX_STORED_KEYS: Final = 20
 """Maximum number of record keys stored in a rollout's head."""
 _GATEWAY: Final = re.compile(r"^\S+/\S+")
+_ABORTED_BY: Final = re.compile(r"(?<=aborted by ).*", re.DOTALL)
 _ROLLOUT_RESPONSE = ResponseSpec(200, "The rollout.", RolloutView)
 _NOT_FOUND_RESPONSE = ResponseSpec(404, "There is no such rollout.", Error)
 _CONFLICT_RESPONSE = ResponseSpec(
@@ -421,9 +425,10 @@ class RolloutsApi(Endpoints, tag="changes"):
         except StateUnavailable as error:
             raise not_stored(error) from None
         if after != before:
-            fields = {"state", "wave", "approved_by"}
+            # Approvers are only counted, because tenants can read this change.
             snapshots = (
-                item.progress.model_dump(mode="json", include=fields) for item in (before, after)
+                {"state": item.state.value, "wave": item.wave, "approvals": len(item.approved_by)}
+                for item in (before.progress, after.progress)
             )
             subject = {"rollout": after.id, **details}
             # The details name a gateway, which tenants may not see.
@@ -479,7 +484,7 @@ class RolloutsApi(Endpoints, tag="changes"):
         return {
             **_summary(call, rollout, durable.state, tracker),
             "strategy": rollout.strategy.model_dump(),
-            "approved_by": progress.approved_by,
+            "approved_by": [_shown_actor(call, name) for name in progress.approved_by],
             "leader": tracker.leader(time.monotonic()) if platform and not is_finished else None,
             "gateways": gateways,
             "hidden_gateways": len(progress.members) - len(gateways),
@@ -504,6 +509,7 @@ def _summary(
     if state is RolloutState.COMPLETE and generation_of(desired, rollout.id, FIRST_PINNED_PIECE):
         state = RolloutState.RUNNING  # until its records are stored
     reason = progress.why if call.can_access(None) else _GATEWAY.sub("a gateway", progress.why)
+    reason = _ABORTED_BY.sub(lambda actor: _shown_actor(call, actor[0]), reason)
     knows_author = all(map(call.can_access, rollout.author_tenants or (None,)))
     return {
         "id": rollout.id,
@@ -520,6 +526,11 @@ def _summary(
         "changed_at": rfc3339(progress.since),
         "actions": actions,
     }
+
+
+def _shown_actor(call: Call, name: str) -> str:
+    """Hide the name of somebody who acted on a rollout from tenants, as it may be an operator's."""
+    return name if call.can_access(None) or name == call.service.subject else "another user"
 
 
 def _check_domains(desired: ConfigState, facts: StateChange) -> None:

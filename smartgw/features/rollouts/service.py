@@ -289,7 +289,8 @@ async def _store(durable: StateStore, rollout: Rollout, pinned: Pinned, gateway:
         check_later_facts(desired, rollout.id, pinned)
         return pinned.merged_with(desired)
 
-    approvers = ", ".join(rollout.progress.approved_by)
+    # A tenant can read the note of its own change, and the approvers may be operators.
+    approvers = "" if rollout.author_tenants else ", ".join(rollout.progress.approved_by)
     summary = f"rollout {rollout.id}" + (f", approved by {approvers}" if approvers else "")
     note = f"{rollout.note} ({summary})" if rollout.note else summary
     with _as_author(rollout, gateway=gateway, note=note):

@@ -300,6 +300,35 @@ def test_an_upload_is_replaced_when_the_domain_changes_hands(world: World, tmp_p
     wait_until(lambda: world.served_certificate(domain) != der(pair))
 
 
+def test_an_upload_is_replaced_when_the_app_changes_hands(world: World, tmp_path: Path) -> None:
+    platform, domain = world.platform, "moved.own.test"
+    former = token(tenants=["former"])
+    platform.call_ok("PUT", "apps/moved", {}, former)
+    add_domain(platform, "moved", domain, former)
+    pair = pem_pair(tmp_path, domain)
+    platform.call_ok("PUT", f"certificates/{domain}", pair, former)
+    wait_until(lambda: world.served_certificate(domain) == der(pair))
+    platform.call_ok("PUT", "apps/moved", {"tenant": "successor"})
+    wait_until(lambda: world.served_certificate(domain) != der(pair))
+
+
+def test_a_rollout_does_not_name_the_operators_who_acted_on_it(world: World) -> None:
+    platform = world.platform
+    change = {"apps": {"shop-3": {}}, "rollout": {"strategy": "canary", "approvals": 2}}
+    path = f"rollouts/{platform.call_ok('POST', 'changes', change, ACME)['rollout']['id']}"
+    platform.call_ok("POST", f"{path}/approve", token=OPERATOR)
+    colleague = token(tenants=["acme"], sub="ben")
+    approved = platform.call_ok("POST", f"{path}/approve", token=colleague)
+    assert approved["approved_by"] == ["another user", "ben"]
+    platform.call_ok("POST", f"{path}/abort", token=OPERATOR)
+    assert world.get(path)["reason"] == "aborted by another user"
+    assert world.get(path, OPERATOR)["approved_by"] == [f"{HIDDEN}-operator", "ben"]
+    changes = world.get("changes?match=rollout.approve")["changes"]
+    assert len(changes) == 2
+    for item in changes:
+        assert HIDDEN not in str(world.get(f"changes/{item['request_id']}"))
+
+
 def test_renewals_are_limited_and_stop_with_a_suspension(world: World) -> None:
     platform, domain = world.platform, "often.own.test"
     bearer = token(tenants=["often"])

@@ -242,6 +242,7 @@ class OrderScheduler:
             self._wake.set, ANNOUNCE_DELAY_SECONDS if inventory.bucket.position[1] else 0.0
         )
         self._pending: dict[str, PendingOrder] = {}
+        self._tenant_uploads: set[str] = set()
         self._queue: list[tuple[float, str]] = []
         self._attempts: dict[str, asyncio.Task[None]] = {}
         self._slots = FairSlots(MAX_ATTEMPTS)
@@ -323,7 +324,10 @@ class OrderScheduler:
             self._schedule(name)
 
     def _apply_app(self, app_id: str) -> None:
-        for name in self._inventory.tenants.apply_app(self._inventory.state(), app_id):
+        tenants = self._inventory.tenants
+        changed = tenants.apply_app(self._inventory.state(), app_id)
+        # If the app has a new tenant, its sites are the same, but the uploads must be replaced.
+        for name in self._tenant_uploads.intersection(tenants.names_of(app_id)).union(changed):
             self._schedule(name)
 
     def changed(self, keys: Collection[str]) -> None:
@@ -387,6 +391,10 @@ class OrderScheduler:
         now = time.time()
         site = inventory.site(name)
         inventory.limited.discard(name)
+        if stored.record.uploader:
+            self._tenant_uploads.add(name)
+        else:
+            self._tenant_uploads.discard(name)
         if site is None or certificate_key(name) in inventory.newer:
             inventory.obstacles.pop(name, None)
             self.overview.update(name, None, now)

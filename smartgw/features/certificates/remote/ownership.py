@@ -28,12 +28,21 @@ def tenant_of_name(state: ConfigState, reserved: Reserved, name: str) -> str | N
 
 
 def tenants_of_names(
-    state: ConfigState, reserved: Reserved, names: Iterable[str]
+    state: ConfigState, reserved: Reserved, names: Iterable[str], *, uploader: str = ""
 ) -> frozenset[str] | None:
-    """Return the tenants that own these names, or None unless every name belongs to a tenant."""
+    """Return the tenants that own a certificate's names, or None if no remote gateway may have it.
+
+    Every name must belong to a tenant.
+
+    Args:
+        uploader: The tenant that uploaded the certificate, which must own every name. Otherwise its
+            private key would go to a name's next owner, or be served for another tenant's name.
+    """
     tenants = set()
     for name in names:
         if (tenant := tenant_of_name(state, reserved, name)) is None:
+            return None
+        if uploader not in ("", tenant):
             return None
         tenants.add(tenant)
     return frozenset(tenants) or None

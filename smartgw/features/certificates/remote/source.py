@@ -50,6 +50,7 @@ class _Summary:
     revision: int
     fingerprint: int = 0
     names: frozenset[str] = frozenset()
+    uploader: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,7 +127,9 @@ class CertificateSource:
         if entry is None:
             return None
         summary = _summarize(key, entry.revision, entry.value or b"")
-        owners = tenants_of_names(self._state(), self._reserved(), summary.names)
+        owners = tenants_of_names(
+            self._state(), self._reserved(), summary.names, uploader=summary.uploader
+        )
         if owners is None or not owners.issubset(gateway.tenants):
             return None
         record = CertificateRecord.decode(key, entry.value or b"")
@@ -240,7 +243,7 @@ def _scan(
             if summary is None or not 0 < summary.revision == revisions[key]:
                 summary = _summarize(key, revisions[key], records.value(key))
             scan.summaries[key] = summary
-            owners = tenants_of_names(state, reserved, summary.names)
+            owners = tenants_of_names(state, reserved, summary.names, uploader=summary.uploader)
             for scope in candidates:
                 if owners is not None and owners.issubset(scope):
                     fingerprints[scope][name] = summary.fingerprint
@@ -261,7 +264,7 @@ def _summarize(key: str, revision: int, value: bytes) -> _Summary:
     if leaf is None:
         return _Summary(revision)
     fingerprint = int.from_bytes(sha256(chain).digest()[:_FINGERPRINT_BYTES])
-    return _Summary(revision, fingerprint, leaf.names.union(record.names))
+    return _Summary(revision, fingerprint, leaf.names.union(record.names), record.uploader)
 
 
 def _version(values: Mapping[str, object]) -> str:

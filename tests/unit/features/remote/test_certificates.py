@@ -45,6 +45,9 @@ def test_every_name_must_belong_to_a_tenant(names: list[str], owners: set[str] |
     ]
     state = ConfigState().with_change({key_of(record): record for record in records})[0]
     assert tenants_of_names(state, Reserved.of(["base.test"], []), names) == owners
+    own_upload = tenants_of_names(state, Reserved.of(["base.test"], []), names, uploader="acme")
+    assert own_upload == (owners if owners == {"acme"} else None)
+    assert tenants_of_names(state, Reserved(), names, uploader="former") is None
 
 
 def test_only_an_unused_new_token_can_replace_a_pin() -> None:
