@@ -87,7 +87,8 @@ def test_app_hostnames_resolve(demo: Demo) -> None:
     assert result.stdout == "127.0.0.1\n"
     for words, expected in (
         (("dig", "to-come.smart-app.localhost"), "to-come.smart-app.localhost. 300 A 127.0.0.1\n"),
-        (("dig", "elsewhere.test"), ";; 118 of 120 queries left for this session\n"),
+        # The remaining count depends on whether a new window began since the previous query.
+        (("dig", "elsewhere.test"), " of 120 queries left for this session\n"),
         (("zones", "show", "smart-app.localhost", "--type", "NS"), " ns.smart-app.localhost.\n"),
     ):
         assert expected in run(*words, "--dir", str(demo.folder))[1]
