@@ -317,10 +317,13 @@ class Filters:
         return self.https.answer_challenge(exchange)
 
     def redirect_to_https(self, exchange: Exchange) -> Reason | None:
-        """Redirect HTTP to HTTPS on the shared listeners, except for the gateway's hostnames."""
+        """Redirect HTTP to HTTPS on the shared listeners, except for the gateway's API."""
         assert self.https is not None
         client = exchange.downstream.client_address
-        is_gateway_api = exchange.vhost is self._router.own_vhost
+        # The root of the gateway's own hostnames is the dashboard, whose address people type.
+        is_gateway_api = (
+            exchange.vhost is self._router.own_vhost and exchange.request.target != b"/"
+        )
         exempt = is_gateway_api or client.private or client.edge is not None
         return None if exempt or client.listener else self.https.check_redirect(exchange)
 
