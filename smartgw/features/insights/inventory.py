@@ -33,6 +33,14 @@ class HostRow(NamedTuple):
     verified: bool
     apps: tuple[str, ...]
 
+    @property
+    def is_authenticated(self) -> bool:
+        """Whether the host has proved its key.
+
+        A tunnel host does so when it connects, even if it has never reached its app.
+        """
+        return self.verified or self.address is None
+
 
 @dataclass(slots=True)
 class HostCount:
@@ -57,7 +65,7 @@ class HostIndex:
 
     Attributes:
         order: The keys of `hosts`, by host id and then by cluster.
-        by_app: The hosts of each app. A host counts only once it has been verified.
+        by_app: The hosts of each app. A host counts only once it has proved its key.
     """
 
     hosts: dict[HostKey, HostRow] = field(default_factory=dict)
@@ -81,7 +89,7 @@ class HostIndex:
         by_cluster: defaultdict[str, HostCount] = defaultdict(HostCount)
         for (cluster, _), host in self.hosts.items():
             by_cluster[cluster].add(host)
-            for app_id in host.apps if host.verified else ():
+            for app_id in host.apps if host.is_authenticated else ():
                 by_app[app_id].add(host)
             yield
         self.by_app = dict(by_app)

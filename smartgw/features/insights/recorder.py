@@ -20,6 +20,8 @@ STEP_SECONDS: Final = TIERS[0].seconds
 MINUTE_STEPS: Final = 6
 MAX_ROWS_PER_STEP: Final = 20_000
 """Limits the apps, hosts and errors of a step. Further traffic still counts toward the totals."""
+_OWN_API: Final = ""
+"""The app id of the gateway's own hostnames, where an open dashboard would measure itself."""
 _TRIM_SECONDS: Final = 60.0
 _FORMAT: Final = f"smartgw-traffic/1/{sys.byteorder}"
 
@@ -93,6 +95,8 @@ class Recorder:
 
         step = self._steps[_step_at(now)]
         for (app_id, host_id), host_counts in counts.hosts.items():
+            if app_id == _OWN_API:
+                continue
             app = key_of(app_id)
             handled = Tally.of(host_counts)
             step.add_series(HANDLED, handled)
@@ -108,10 +112,12 @@ class Recorder:
                 step.add_host(host_id, app, handled)
             yield
         for (app_id, host_id), count in counts.unanswered.items():
-            step.add_host(host_id, key_of(app_id), Tally(requests=count, failed=count))
+            if app_id != _OWN_API:
+                step.add_host(host_id, key_of(app_id), Tally(requests=count, failed=count))
             yield
         for (app_id, reason), count in counts.errors.items():
-            step.add_errors(key_of(app_id), reason, count)
+            if app_id != _OWN_API:
+                step.add_errors(key_of(app_id), reason, count)
             yield
 
     def update_history(self, now: float) -> Iterator[None]:

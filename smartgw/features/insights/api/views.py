@@ -345,7 +345,7 @@ class View:
 
     def _serves_caller(self, key: HostKey) -> bool:
         host = self._hosts.hosts.get(key)
-        return host is not None and host.verified and any(map(self._can_see, host.apps))
+        return host is not None and host.is_authenticated and any(map(self._can_see, host.apps))
 
     def _shown_host(self, key: HostKey) -> HostRow:
         """Return a host without what the caller must not see."""

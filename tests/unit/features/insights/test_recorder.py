@@ -149,3 +149,15 @@ def test_a_successor_continues_in_the_middle_of_a_step() -> None:
 
     with pytest.raises(ValueError, match="belongs to the gateway east/g1"):
         finish(Recorder("east/g2").restore(lines))
+
+
+def test_requests_for_the_gateways_own_hostnames_are_not_traffic() -> None:
+    recorder = Recorder("east/gw-1")
+    counts = traffic(3)
+    counts.count("", "api", 200, 0.5)
+    counts.count_error("", "rate_limited")
+    finish(recorder.add(counts, START, lambda _: "acme"))
+    (step,) = recorder.minute(START)
+    assert {tally.requests for tally in step.series.values()} == {3}
+    assert list(step.hosts) == ["host-1"]
+    assert not step.errors
