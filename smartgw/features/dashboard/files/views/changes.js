@@ -20,9 +20,14 @@ import { confirmRollback } from "./shared/rollback.js";
 
 /** The number of changes that a gateway remembers. */
 const MAX_CHANGES = 1000;
-/** `write` and `delete` describe changes that were made before the gateway started. */
 const REVERSIBLE_ACTION =
-  /^((app|rules|plugins|enrollment|domain|tenant)\.(create|put|replace|delete)|change\.(apply|rollback)|write|delete)$/;
+  /^((app|rules|plugins|enrollment|domain|tenant)\.(create|put|replace|delete)|change\.(apply|rollback))$/;
+/** These describe changes that were made before the gateway started, to records of any kind. */
+const GENERIC_ACTIONS = ["write", "delete"];
+const REVERSIBLE_SUBJECT =
+  /^(app|rules of app|domain|tenant|enrollment(?! token )|the platform's) /;
+/** `smartgw init` and `join` write these records, which cannot be rolled back. */
+const MACHINE_SUBJECT = /^machines\./;
 
 /** @type {Record<string, string>} */
 const ACTION_NAMES = {
@@ -106,8 +111,11 @@ async function rulesDocuments(generation) {
 }
 
 /** @param {any} change */
-function isReversible({ action, generation }) {
-  return generation !== null && REVERSIBLE_ACTION.test(action);
+function isReversible({ action, generation, subject }) {
+  if (generation === null) return false;
+  if (GENERIC_ACTIONS.includes(action)) return REVERSIBLE_SUBJECT.test(subject);
+  if (action === "change.apply") return !MACHINE_SUBJECT.test(subject);
+  return REVERSIBLE_ACTION.test(action);
 }
 
 /**

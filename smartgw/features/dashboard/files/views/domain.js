@@ -2,6 +2,7 @@
 import { ApiError, get, path, send } from "../core/api.js";
 import { humanize, sentence } from "../core/format.js";
 import { refresh } from "../core/router.js";
+import { can } from "../core/session.js";
 import {
   badge,
   button,
@@ -35,6 +36,10 @@ import { dnsRecords } from "./domains/records.js";
 
 const NOT_MANAGED = "acme_not_configured";
 const NO_RECORD = "nothing_there";
+const CHECK_INTERVAL_SECONDS = 30;
+
+/** The domain that this tab last opened or checked, and when. */
+let lastCheck = { resource: "", at: 0 };
 
 /** @type {Record<string, string>} The failure reasons whose names are not self-explanatory. */
 const FAILURE_LABELS = {
@@ -62,6 +67,7 @@ async function loadCertificate(domain) {
  * @param {any} claim
  */
 async function requestCheck(claim) {
+  lastCheck = { resource: domainPath(claim), at: performance.now() };
   const resource = `${domainPath(claim)}/check`;
   try {
     return await send("POST", resource);
@@ -70,6 +76,31 @@ async function requestCheck(claim) {
     await new Promise((resolve) => setTimeout(resolve, 1000 * error.retryAfter));
     return send("POST", resource);
   }
+}
+
+/** @param {any} claim */
+function isWatched(claim) {
+  return claim.state === "pending" && can("write");
+}
+
+/**
+ * Checks a pending domain regularly, because the gateways' own checks slow down to hours.
+ * @param {any} claim
+ */
+function checkIfDue(claim) {
+  const resource = domainPath(claim);
+  if (lastCheck.resource !== resource) lastCheck = { resource, at: performance.now() };
+  const isDue = performance.now() - lastCheck.at >= 1000 * CHECK_INTERVAL_SECONDS;
+  // The next update shows the result, and a check that fails is repeated.
+  if (isDue && isWatched(claim)) requestCheck(claim).catch(() => {});
+}
+
+/** @param {any} claim */
+function schedule(claim) {
+  if (isWatched(claim)) {
+    return `Checked every ${CHECK_INTERVAL_SECONDS} seconds while this page is open, and less often after you leave.`;
+  }
+  return claim.next_check_at ? html`Next automatic check ${time(claim.next_check_at)}` : nothing;
 }
 
 /** @param {any} claim */
@@ -83,10 +114,9 @@ async function checkNow(claim) {
 /** @param {any} claim */
 function checkControls(claim) {
   const onClick = () => checkNow(claim);
-  const nextCheck = html`<span class="text-muted">Next automatic check ${time(claim.next_check_at)}</span>`;
   return html`<div class="actions">
     ${button({ label: "Check now", icon: "arrow-clockwise", right: "write", small: true, onClick })}
-    ${claim.next_check_at ? nextCheck : nothing}
+    <span class="text-muted">${schedule(claim)}</span>
   </div>`;
 }
 
@@ -218,6 +248,7 @@ export default {
       get(domainPath({ app_id: params.app, domain: params.domain })),
       loadCertificate(params.domain),
     ]);
+    checkIfDue(claim);
     return { claim, certificate };
   },
   render({ claim, certificate }) {

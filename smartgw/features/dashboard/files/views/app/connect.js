@@ -84,8 +84,8 @@ function commandStep(appId, { token, error }) {
   })}
     <div class="join-command">${cli(command("host", appUrl(address), "--join", token.join))}</div>
     <p class="text-muted">
-      The machine needs the <code>smartgw</code> command. Add <code>--install</code> to run the host as
-      a systemd service. The token is a secret that works for one host and expires ${ago(token.expires)}.
+      The machine needs the <code>smartgw</code> command, installed with the <code>tunnel</code> extra.
+      The command keeps running, so add <code>--install</code> to make it a systemd service. The token is a secret that works for one host and expires ${ago(token.expires)}.
     </p>
     ${token.local_only ? notice("warning", localOnly) : nothing} ${cliEquivalent(appId)}`;
 }

@@ -22,8 +22,10 @@ import "../shared/common.js";
 /** The form's state, which starts afresh each time the page is opened. */
 let draft = { visit: {}, appId: "", tenant: "", error: "", isSubmitting: false };
 
-/** IDs that would collide with this page's URL, or that a browser would resolve in a path. */
-const UNUSABLE_IDS = ["", "new", ".", ".."];
+/** The API accepts other IDs too, but only a DNS label gives the app a URL. */
+const DNS_LABEL = /^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$/;
+const NOT_A_LABEL =
+  "cannot be part of a hostname. Use up to 63 lowercase letters, digits and hyphens, with no hyphen at either end.";
 
 /**
  * @param {string} appId
@@ -42,7 +44,9 @@ function invalidId(appId, message) {
  * @param {string | undefined} tenant
  */
 async function createApp(appId, tenant) {
-  if (UNUSABLE_IDS.includes(appId)) throw invalidId(appId, "cannot be used as an app ID here.");
+  if (!DNS_LABEL.test(appId)) throw invalidId(appId, NOT_A_LABEL);
+  // The app's page would have the same URL as this page.
+  if (appId === "new") throw invalidId(appId, "cannot be used as an app ID here.");
   try {
     await send("PUT", path`apps/${appId}`, { body: tenant ? { tenant } : {}, create: true });
   } catch (error) {
@@ -100,7 +104,7 @@ function form() {
         label: "App ID",
         placeholder: "shop",
         required: true,
-        help: "Use lowercase letters, digits and hyphens, so that the ID can be part of the app's URL.",
+        help: "The ID becomes part of the app's URL. Use lowercase letters, digits and hyphens.",
         onInput: (appId) => update({ appId }),
       })}
       ${tenantField()} ${draft.error ? notice("critical", draft.error) : nothing}

@@ -12,7 +12,19 @@ import { healthyOfTotal, optional } from "./common.js";
 const MAX_MARKERS = 50;
 
 /** @type {Record<string, string>} */
-const VERBS = { create: "created", replace: "changed", delete: "deleted" };
+const VERBS = {
+  abort: "aborted",
+  approve: "approved",
+  create: "created",
+  delete: "deleted",
+  promote: "promoted",
+  put: "saved",
+  replace: "changed",
+  retry: "retried",
+  rollback: "rolled back",
+  start: "started",
+  write: "saved",
+};
 
 /**
  * @param {Route} route
