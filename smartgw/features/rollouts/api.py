@@ -1,6 +1,7 @@
 """The API that shows and controls rollouts, with its models (contract 16.10 to 16.15)."""
 
 import contextlib
+import json
 import re
 import time
 from collections.abc import Callable
@@ -27,17 +28,26 @@ from smartgw.control.api.responses import ApiError, BadBody, require_right, rfc3
 from smartgw.control.context import Context
 from smartgw.control.health.changes import PLATFORM_AUTHOR
 from smartgw.control.health.events import summarize_names
-from smartgw.features.apps.queries import apps_of_keys, get_app
-from smartgw.features.apps.records import RULE_PARTS, app_key
+from smartgw.features.apps.queries import apps_of_keys, get_app, get_rules
+from smartgw.features.apps.records import (
+    RULE_PARTS,
+    App,
+    app_fields,
+    app_key,
+    app_of_key,
+    app_of_rules_key,
+)
 from smartgw.features.dns.records import is_inventory
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.rollouts.machine import ActionRejected, RolloutMachine, initial_progress
 from smartgw.features.rollouts.records import (
     FIRST_PINNED_PIECE,
     MAX_STORED_ROLLOUTS,
+    Pinned,
     Rollout,
     RolloutState,
     WaveStatus,
+    active_rollouts,
     generation_of,
     rollout_in,
     rollouts_in,
@@ -63,6 +73,7 @@ from smartgw.state.interface import (
     StateUnavailable,
 )
 from smartgw.state.kinds import kind_of, path_of
+from smartgw.state.tenant_queue import TenantExecutor
 
 RolloutWrite = Annotated[
     Strategy | None,
@@ -139,6 +150,14 @@ class RolloutTraffic(Model):
     old: VariantTraffic
 
 
+class RolloutDiff(Model):
+    """An app, a rules document or the global plugins, before and after a rollout."""
+
+    record: str = Field(examples=["apps/shop"])
+    before: Any = Field(examples=[{"limit": 600}], description="Null if the record is new.")
+    after: Any = Field(examples=[{"limit": 60}], description="Null if the record is deleted.")
+
+
 class RolloutView(RolloutSummary):
     """A rollout with its gateways and its traffic."""
 
@@ -159,6 +178,14 @@ class RolloutView(RolloutSummary):
     traffic: RolloutTraffic | None = Field(
         description="Traffic by rules version, or null unless both versions are in use."
     )
+    diff: list[RolloutDiff] | None = Field(
+        default=None,
+        examples=[None],
+        description=(
+            "Present only with `?diff=true`. Covers the apps, rules and global plugins in "
+            "`records`, and is empty after the rollout has finished."
+        ),
+    )
 
 
 class RolloutList(Model):
@@ -177,6 +204,14 @@ _CONFLICT_RESPONSE = ResponseSpec(
     409, "The action is not valid in the rollout's current state.", Error
 )
 _UNAVAILABLE_RESPONSE = ResponseSpec(503, "The shared state is unavailable.", Error)
+
+
+class RolloutQuery(Model):
+    """Query parameters for reading a rollout."""
+
+    diff: bool = Field(
+        default=False, examples=[True], description="Include the values that the rollout changes."
+    )
 
 
 class PromoteQuery(Model):
@@ -245,6 +280,7 @@ class RolloutsApi(Endpoints, tag="changes"):
         self._gateway = gateway
         self._service = service
         self._audit = gateway.audit
+        self._executor = TenantExecutor()
         self.bounds += tuple(
             (_operation(action), partial(self._handle_action, action))
             for action in _ACTION_DESCRIPTIONS
@@ -366,17 +402,31 @@ class RolloutsApi(Endpoints, tag="changes"):
         _UNAVAILABLE_RESPONSE,
         about=OperationScope.TENANTS,
     )
-    async def get_rollout(self, call: Call) -> Reply:
+    async def get_rollout(self, call: Call, query: RolloutQuery) -> Reply:
         """Get a rollout.
 
         Returns its state, each gateway's response, and the traffic under the old and new rules.
         """
+        rollout = await self._find_or_sync(call)
+        view = self._view(call, rollout)
+        if query.diff:
+            view["diff"] = await self._diff(call, rollout)
+        return Reply(view)
+
+    async def _diff(self, call: Call, rollout: Rollout) -> list[dict[str, Any]]:
+        desired = self._store_and_service()[0].state
+        for active, pinned in active_rollouts(desired):
+            if active.id == rollout.id and active.progress.state in _ACTIONS_BY_STATE:
+                return await self._executor.run(call.tenants, _diff, desired, rollout, pinned)
+        return []
+
+    async def _find_or_sync(self, call: Call) -> Rollout:
         with contextlib.suppress(ApiError):
-            return Reply(self._view(call, self._find(call)))
+            return self._find(call)
         # Another gateway may have just created it.
         with contextlib.suppress(StateUnavailable):
             await self._store_and_service()[0].sync()
-        return Reply(self._view(call, self._find(call)))
+        return self._find(call)
 
     async def _handle_action(self, action: str, call: Call) -> Reply:
         def apply_action(machine: RolloutMachine, rollout: Rollout) -> None:
@@ -531,6 +581,25 @@ def _summary(
 def _shown_actor(call: Call, name: str) -> str:
     """Hide the name of somebody who acted on a rollout from tenants, as it may be an operator's."""
     return name if call.can_access(None) or name == call.service.subject else "another user"
+
+
+def _diff(desired: ConfigState, rollout: Rollout, pinned: Pinned) -> list[dict[str, Any]]:
+    """Return each app and rules document in a rollout's head as a `RolloutDiff`."""
+    after, _ = desired.with_change(pinned.merged_with(desired))
+    return [
+        {"record": path_of(key), "before": _value(desired, key), "after": _value(after, key)}
+        for key in rollout.keys
+        if app_of_key(key) is not None or app_of_rules_key(key) is not None
+    ]
+
+
+def _value(state: ConfigState, key: str) -> Any:
+    """Return an app or a rules document as JSON values, or None if it does not exist."""
+    app_id = app_of_rules_key(key)
+    if app_id is not None:
+        return json.loads(get_rules(state, app_id) or b"null")
+    app = state.record(key)
+    return app_fields(app) if isinstance(app, App) else None
 
 
 def _check_domains(desired: ConfigState, facts: StateChange) -> None:
