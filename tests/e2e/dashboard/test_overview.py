@@ -107,7 +107,7 @@ async def test_the_overview_maps_and_charts_the_traffic_of_both_clusters(
         await dashboard.page.wait_for(
             "performance.getEntries().some(({ name }) => name.includes('series?range=15m'))"
         )
-        await dashboard.wait_text(f"{app}: ", ".chart-markers")
+        await dashboard.wait_text(app, ".chart-markers")
         await assert_accessible(dashboard)
 
         await dashboard.page.evaluate("document.querySelector('.chart summary').click()")
@@ -167,12 +167,21 @@ async def test_adding_an_app_never_replaces_one(
     user: str, gateway: Gateway, app: str, chromium: Chromium
 ) -> None:
     before = call(gateway, "GET", f"apps/{app}")["etag"]
-    async with open_as(user, chromium, gateway, "apps/new") as dashboard:
+    async with open_as(user, chromium, gateway, "add-app") as dashboard:
         await dashboard.fill("App ID", app)
         await dashboard.click("Create app")
         await dashboard.wait_text("is already in use")
         assert await dashboard.value("App ID") == app
     assert call(gateway, "GET", f"apps/{app}")["etag"] == before
+
+
+async def test_an_app_can_be_named_new(gateway: Gateway, chromium: Chromium) -> None:
+    async with open_as("operator", chromium, gateway, "add-app") as dashboard:
+        await dashboard.fill("App ID", "new")
+        await dashboard.click("Create app")
+        await dashboard.wait_text("Connect a host")
+        await dashboard.go("apps/new")
+        assert await dashboard.text("h1") == "new"
 
 
 @as_operator_and_tenant

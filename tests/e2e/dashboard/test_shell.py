@@ -17,7 +17,7 @@ from tests.support.state_stores import BUCKET
 from tests.support.tunnel_hosts import tunneled_host
 
 VIEWS = (
-    *("", "apps", "apps/new", "hosts", "requests", "domains", "certificates", "keys", "usage"),
+    *("", "apps", "add-app", "hosts", "requests", "domains", "certificates", "keys", "usage"),
     *("rollouts", "changes", "search?q=shop", "no-such-page"),
 )
 APP_TABS = ("", "/rules", "/domains", "/keys", "/requests", "/usage", "/changes", "/settings")

@@ -199,6 +199,8 @@ async def test_staged_rollout_is_aborted_then_completed(app: App, user: str) -> 
     async with app.open(user, "rules") as dashboard:
         await start_rollout(dashboard)
         assert app.api("GET", "/rules") == marked_rules("old")
+        assert '"old"' in await dashboard.text("main .diff-removed")
+        assert '"new"' in await dashboard.text("main .diff-added")
         await assert_accessible(dashboard)
         await confirm(dashboard, "Abort")
         await dashboard.wait_text("Rolled back", "main")

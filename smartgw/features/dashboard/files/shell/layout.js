@@ -1,12 +1,12 @@
 // Arranges the sidebar and the open view, and shows loading and error states.
 import { ApiError, errorMessage } from "../core/api.js";
-import { ago } from "../core/format.js";
+import { ago, sentence } from "../core/format.js";
 import { href, navigate, redraw, refresh, route } from "../core/router.js";
 import { session } from "../core/session.js";
 import { button, emptyState, formValues, html, icon, keyed, nothing, notice } from "../ui/index.js";
 import { appHeader } from "./app-header.js";
 import { showShortcuts } from "./shortcuts.js";
-import { brand, sidebar } from "./sidebar.js";
+import { brand, problemCount, sidebar } from "./sidebar.js";
 
 /** @typedef {import("../main.js").Screen} Screen */
 
@@ -75,7 +75,7 @@ function errorPage(error) {
     ${emptyState({
       icon: "exclamation-octagon",
       title,
-      text: errorMessage(error),
+      text: sentence(errorMessage(error)),
       action: button({ label: "Try again", onClick: retry }),
     })}
   `;
@@ -115,7 +115,7 @@ export function layout(screen) {
         Skip to content
       </a>
       <div class="sidebar-top">
-        ${brand()}
+        ${brand()} ${problemCount()}
         <button type="button" class="icon-button menu-button" aria-label="Menu"
           aria-expanded=${isMenuOpen} @click=${toggleMenu}>
           ${icon(isMenuOpen ? "x-lg" : "list")}

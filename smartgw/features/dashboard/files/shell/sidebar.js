@@ -37,6 +37,12 @@ const GROUPS = [
   },
 ];
 
+/** The sidebar items of pages whose URL does not start with a section. */
+const PARENT_SECTIONS = new Map([
+  ["add-app", "apps"],
+  ["explain", "requests"],
+]);
+
 export const NAVIGATION = GROUPS.flatMap((group) => group.items);
 
 /** @type {{theme: string, label: string, icon: IconName}[]} */
@@ -52,7 +58,7 @@ export function brand() {
   </a>`;
 }
 
-function problemCount() {
+export function problemCount() {
   const problems = activeProblems();
   if (!problems.length) return nothing;
   const severities = problems.map((problem) => problem.severity);
@@ -64,7 +70,8 @@ function problemCount() {
 
 /** @param {NavigationItem} item */
 function navigationLink(item) {
-  const [currentSection = ""] = readLocation().segments;
+  const [firstSegment = ""] = readLocation().segments;
+  const currentSection = PARENT_SECTIONS.get(firstSegment) ?? firstSegment;
   return html`<a
     href=${href(item.section)}
     aria-current=${item.section === currentSection ? "page" : nothing}

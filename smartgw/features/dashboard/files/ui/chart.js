@@ -11,7 +11,7 @@ const HEIGHT = 210;
 const MARKER_LABEL_WIDTH = 130;
 const MAX_TABLE_ROWS = 60;
 const DAY_SECONDS = 86_400;
-const AXIS_FONT = "11px system-ui, sans-serif";
+const AXIS_FONT = "11px Inter, system-ui, sans-serif";
 
 /** @type {Record<string, (value: number | null | undefined) => string>} */
 const UNITS = { "/s": rate, ms: millis };

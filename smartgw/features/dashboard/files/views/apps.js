@@ -21,7 +21,9 @@ export default {
     return page(
       {
         title: "Apps",
-        subtitle: total ? `${plural(total, "app")}, with the traffic of the last minute.` : "",
+        subtitle: total
+          ? `${plural(total, "app")}, with the traffic of the last minute.`
+          : "The services that the gateways route to.",
         actions: total ? addAppButton() : nothing,
       },
       html`${coverageNote(coverage)}

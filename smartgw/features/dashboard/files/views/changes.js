@@ -1,6 +1,5 @@
 // The change history of the installation or of one app, and the page of one change.
 import { ApiError, get, path, send } from "../core/api.js";
-import { humanize } from "../core/format.js";
 import { href } from "../core/router.js";
 import { diff } from "../ui/diff.js";
 import {
@@ -16,6 +15,7 @@ import {
   table,
   time,
 } from "../ui/index.js";
+import { actionName } from "./shared/common.js";
 import { confirmRollback } from "./shared/rollback.js";
 
 /** The number of changes that a gateway remembers. */
@@ -28,33 +28,6 @@ const REVERSIBLE_SUBJECT =
   /^(app|rules of app|domain|tenant|enrollment(?! token )|the platform's) /;
 /** `smartgw init` and `join` write these records, which cannot be rolled back. */
 const MACHINE_SUBJECT = /^machines\./;
-
-/** @type {Record<string, string>} */
-const ACTION_NAMES = {
-  "change.apply": "Applied change",
-  "change.rollback": "Rolled back change",
-  "app.move_start": "Started moving app",
-  "app.move_abort": "Aborted moving app",
-  "app.move_force": "Moved app by force",
-  "rrset.put": "Saved DNS record",
-  "rrset.delete": "Deleted DNS record",
-  "zone.wildcard": "Saved wildcard DNS record",
-  write: "Saved",
-  delete: "Deleted",
-};
-/** @type {Record<string, string>} */
-const VERBS = {
-  abort: "Aborted",
-  approve: "Approved",
-  create: "Created",
-  delete: "Deleted",
-  move: "Moved",
-  promote: "Promoted",
-  put: "Saved",
-  replace: "Updated",
-  retry: "Retried",
-  start: "Started",
-};
 
 /** @type {import("../core/router.js").View} */
 export default {
@@ -142,16 +115,6 @@ function isDigest({ before, after }) {
 /** @param {any} change */
 function hasDigests(change) {
   return change.truncated || recordsOf(change).some(isDigest);
-}
-
-/**
- * Describes an action such as "app.replace" in words.
- * @param {string} action
- */
-function actionName(action) {
-  const [noun, verb] = action.replaceAll("_", " ").split(".");
-  if (action in ACTION_NAMES) return ACTION_NAMES[action];
-  return verb in VERBS ? `${VERBS[verb]} ${noun}` : humanize(action.replace(".", "_"));
 }
 
 /** @param {{rows: any[], found: number}} data */

@@ -25,7 +25,9 @@ export default {
     return page(
       {
         title: "Hosts",
-        subtitle: total ? `${plural(total, "host")}, with the traffic of the last minute.` : "",
+        subtitle: total
+          ? `${plural(total, "host")}, with the traffic of the last minute.`
+          : "The machines that run your apps.",
       },
       html`${coverageNote(coverage)}
       ${table({

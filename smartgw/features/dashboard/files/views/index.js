@@ -16,7 +16,7 @@ export const NOT_FOUND = { pattern: "", module: () => import("./not-found.js") }
 export const ROUTES = [
   { pattern: "", module: () => import("./overview.js") },
   { pattern: "apps", module: () => import("./apps.js") },
-  { pattern: "apps/new", module: () => import("./apps/new.js") },
+  { pattern: "add-app", module: () => import("./apps/new.js") },
   { pattern: "apps/:app", module: () => import("./app.js") },
   { pattern: "apps/:app/rules", module: () => import("./rules.js") },
   { pattern: "apps/:app/domains", module: () => import("./domains.js") },

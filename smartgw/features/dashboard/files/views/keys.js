@@ -131,7 +131,7 @@ function callersNotice(app) {
     small: true,
     onClick: () => requireKey(app),
   });
-  return notice("info", html`<p>${text}</p>${fix}`);
+  return notice("info", html`<div class="notice-action"><span>${text}</span>${fix}</div>`);
 }
 
 /** @type {import("../core/router.js").View} */

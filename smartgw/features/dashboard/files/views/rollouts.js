@@ -1,7 +1,8 @@
 // The list of staged rollouts, and the page of one rollout.
 import { get, path, send } from "../core/api.js";
-import { count, humanize, percent, sentence } from "../core/format.js";
+import { count, humanize, percent, plural, sentence } from "../core/format.js";
 import { href } from "../core/router.js";
+import { diff } from "../ui/diff.js";
 import {
   badge,
   button,
@@ -21,6 +22,7 @@ import {
   table,
   time,
 } from "../ui/index.js";
+import "./shared/common.js";
 import { confirmRollback } from "./shared/rollback.js";
 
 /** @typedef {"ok" | "warning" | "critical" | "info" | "neutral"} Tone */
@@ -64,10 +66,20 @@ const ACTIONS = {
 export default {
   title: ({ params }) => (params.id ? `Rollout ${params.id}` : "Rollouts"),
   interval: 2000,
-  load: ({ params }) => get(params.id ? path`rollouts/${params.id}` : "rollouts"),
+  load: ({ params }) => (params.id ? loadRollout(params) : get("rollouts")),
   render: (data, route) =>
     route.params.id ? rolloutPage(data, route) : listPage(data.rollouts, route),
 };
+
+/** @type {WeakMap<object, any[]>} A diff can be large, so it is loaded once per visit. */
+const diffs = new WeakMap();
+
+/** @param {Record<string, string>} params */
+async function loadRollout(params) {
+  const rollout = await get(path`rollouts/${params.id}`, diffs.has(params) ? {} : { diff: "true" });
+  if (rollout.diff) diffs.set(params, rollout.diff);
+  return { ...rollout, diff: diffs.get(params) ?? [] };
+}
 
 /**
  * @param {Record<string, [Tone, string]>} states
@@ -140,13 +152,23 @@ function rolloutPage(rollout, route) {
     html`
       ${rollout.reason ? notice(rollout.state === "paused" ? "info" : "warning", sentence(rollout.reason)) : nothing}
       ${rollout.traffic ? stats([variantStat("new", rollout.traffic.new), variantStat("old", rollout.traffic.old)]) : nothing}
-      <div class="row g-3">
-        <div class="col-lg-6">${card({ title: "Summary" }, summary(rollout))}</div>
-        <div class="col-lg-6">${card({ title: "Progress" }, progress(rollout))}</div>
+      <div class="two-columns">
+        ${card({ title: "Summary" }, summary(rollout))}
+        ${card({ title: "Progress" }, progress(rollout))}
       </div>
+      ${diffCard(rollout)}
       ${rollout.gateways.length ? card({ title: "Gateways", flush: true }, gatewayTable(rollout, route)) : nothing}
     `,
   );
+}
+
+/** @param {{diff: any[], record_count: number}} rollout */
+function diffCard({ diff: records, record_count: total }) {
+  if (!records.length) return nothing;
+  const omitted = total - records.length;
+  const subtitle = omitted ? `${plural(omitted, "more record")} not shown here.` : "";
+  const diffList = records.map(({ record, before, after }) => diff(before, after, record));
+  return card({ title: "What changes", subtitle }, html`<div class="stack">${diffList}</div>`);
 }
 
 /**

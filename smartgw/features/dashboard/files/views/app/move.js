@@ -51,7 +51,7 @@ export function ownerCard(app, owner, clusters) {
     html`<div class="stack">
       <p class="text-body-secondary mb-0">${help}</p>
       ${details([
-        ["Owner", clusterName(owner)],
+        ["Owner", owner ? clusterName(owner) : "This cluster"],
         ["Placement", app.owner ? "Pinned" : "Automatic"],
       ])}
       ${app.moving_to ? unfinishedMove(app) : nothing}

@@ -75,7 +75,7 @@ function generalCard(app) {
     html`<div class="stack">
       ${details([
         ["State", state],
-        ["Tenant", app.tenant ?? "None"],
+        ["Tenant", app.tenant ?? "default"],
         ["Hostnames", app.served.join(", ") || "None"],
         [
           "Rate limit",

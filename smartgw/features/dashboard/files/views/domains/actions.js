@@ -59,7 +59,7 @@ async function appField() {
     options: next_cursor ? undefined : apps.map((/** @type {any} */ app) => app.app_id),
     help: apps.length
       ? ""
-      : html`There are no apps yet. <a href=${href("apps", "new")}>Add an app</a> first.`,
+      : html`There are no apps yet. <a href=${href("add-app")}>Add an app</a> first.`,
   });
 }
 

@@ -15,6 +15,7 @@ loadStyles(new URL("./map.css", import.meta.url));
 
 const MAX_NAME_LENGTH = 22;
 const MAX_DRAWN_FLOWS = 6;
+const MAX_FLOW_GAP = 32;
 /** Flows and traffic are measured separately, so they agree only roughly. */
 const ALL_FORWARDED_SHARE = 0.9;
 
@@ -117,7 +118,7 @@ function clusterFacts(summary, cluster) {
   const gateways = gatewaysOf(summary, cluster);
   const ready = gateways.filter((gateway) => gateway.state === "ready").length;
   const facts = [`${ready} of ${plural(gateways.length, "gateway")} ready`];
-  facts.push(`${healthyOfTotal(cluster.hosts)} hosts healthy`);
+  if (cluster.hosts.total) facts.push(`${healthyOfTotal(cluster.hosts)} hosts healthy`);
   if (cluster.state !== "active") facts.unshift(humanize(cluster.state));
   return facts.join(" · ");
 }
@@ -140,7 +141,9 @@ function laneNotes({ cluster, gateways, hosts, middle }) {
   }
   const y = hosts.nodes.length ? hosts.endY : middle + 4;
   if (!cluster.hosts.total) {
-    notes.push(svg`<text class="map-note" x=${HOST_X} y=${y}>No hosts</text>`);
+    // Only a cluster's own gateways know its hosts.
+    const text = gateways.nodes.some(({ item }) => item.stats) ? "No hosts" : "No data about hosts";
+    notes.push(svg`<text class="map-note" x=${HOST_X} y=${y}>${text}</text>`);
   } else if (hosts.hidden) {
     notes.push(svg`<a href=${href("hosts", { cluster: cluster.id })}>
       <text class="map-note" x=${HOST_X} y=${y}>View all ${count(cluster.hosts.total)} hosts</text></a>`);
@@ -149,12 +152,20 @@ function laneNotes({ cluster, gateways, hosts, middle }) {
 }
 
 /**
+ * Backgrounds are drawn first, because the lines from the clients cross other lanes.
+ * @param {Lane} lane
+ */
+function laneBackground({ top, height }) {
+  return svg`<rect class="map-lane" x=${LANE.x} y=${top} width=${LANE.width} height=${height} rx="12" />`;
+}
+
+/**
  * @param {Summary} summary
  * @param {Lane} lane
  * @param {Point} clients
  */
 function drawLane(summary, lane, clients) {
-  const { cluster, top, height, middle, gateways, hosts } = lane;
+  const { cluster, top, middle, gateways, hosts } = lane;
   const junction = { x: GATEWAY_X + NODE.width + 50, y: middle };
   const drawnHostRate = totalRate(hosts.nodes.map(({ item }) => item.stats));
   const hostRate = hosts.hidden ? cluster.stats.rate : drawnHostRate;
@@ -172,7 +183,6 @@ function drawLane(summary, lane, clients) {
       svg`${incoming(junction, { x: HOST_X, y }, item.stats.rate)}${hostNode(item, { x: HOST_X, y })}`,
   );
   return svg`<g>
-    <rect class="map-lane" x=${LANE.x} y=${top} width=${LANE.width} height=${height} rx="12" />
     <text class="map-name" x=${GATEWAY_X} y=${top + 27}>Cluster ${shorten(cluster.id)}</text>
     <text class="map-note" x=${LANE.x + LANE.width - 20} y=${top + 27} text-anchor="end">
       ${clusterFacts(summary, cluster)}
@@ -196,13 +206,22 @@ function drawFlows(flows, lanes) {
     `${left.from} ${left.to}`.localeCompare(`${right.from} ${right.to}`),
   );
   const edge = LANE.x + LANE.width;
+  /**
+   * Gives each arrow that touches a lane its own height, so that no labels overlap.
+   * @param {Lane} lane
+   * @param {Flow} flow
+   */
+  const portY = (lane, flow) => {
+    const attached = busiest.filter(({ from, to }) => [from, to].includes(lane.cluster.id));
+    const gap = Math.min(MAX_FLOW_GAP, lane.height / (attached.length + 0.5));
+    return lane.top + lane.height / 2 + gap * (attached.indexOf(flow) - (attached.length - 1) / 2);
+  };
   return busiest.map((flow, index) => {
     const source = byCluster.get(flow.from);
     const target = byCluster.get(flow.to);
     if (!source || !target) return nothing;
-    const spread = 20 * (index - (busiest.length - 1) / 2);
-    const startY = source.top + source.height / 2 + (source.top < target.top ? -spread : spread);
-    const endY = target.top + target.height / 2 + (source.top < target.top ? spread : -spread);
+    const startY = portY(source, flow);
+    const endY = portY(target, flow);
     const x = edge + 64 + 14 * index;
     const turn = Math.sign(endY - startY) * 10;
     const shape = `M${edge},${startY} H${x - 10} q10,0 10,${turn} V${endY - turn} q0,${turn} -10,${turn} H${edge + 8}`;
@@ -225,6 +244,7 @@ function drawing(summary, { lanes, height }) {
   const width = lanes.length > 1 ? WIDTH : LANE.x + LANE.width + 1;
   return html`<svg class="map-drawing" viewBox="0 0 ${width} ${height}" width=${width} role="group"
     aria-label="Map of clusters, gateways and hosts">
+    ${lanes.map(laneBackground)}
     ${lanes.map((lane) => drawLane(summary, lane, clients))}
     <g class="map-node" transform="translate(${CLIENTS.x},${y - NODE.height / 2})">
       <rect width=${CLIENTS.width} height=${NODE.height} rx="23" />

@@ -1,7 +1,7 @@
 // Problem cards: what is wrong, its effect, the next step, the runbook and a button for the fix.
 import { get } from "../../core/api.js";
 import { humanize, plural } from "../../core/format.js";
-import { href } from "../../core/router.js";
+import { href, readLocation } from "../../core/router.js";
 import { isOperator } from "../../core/session.js";
 import { badge, button, copyable, html, nothing, repeat, time } from "../../ui/index.js";
 import "./common.js";
@@ -50,11 +50,13 @@ function withCommand(text) {
 /** @param {Problem} problem */
 function origin({ since, occurrences, gateways, subject }) {
   const view = SUBJECT_VIEWS[subject.kind];
+  const [section, name] = readLocation().segments;
+  const hasLink = view && !(section === view && name === subject.name);
   const reporters =
     gateways.length > MAX_NAMED_GATEWAYS ? plural(gateways.length, "gateway") : gateways.join(", ");
   return html`Started ${time(since)}${occurrences > 1 ? ` · ${occurrences} times` : nothing}
     ${reporters ? ` · Reported by ${reporters}` : nothing}
-    ${view ? html` · <a href=${href(view, subject.name)}>View ${subject.kind}</a>` : nothing}`;
+    ${hasLink ? html` · <a href=${href(view, subject.name)}>View ${subject.kind}</a>` : nothing}`;
 }
 
 /**

@@ -4,27 +4,12 @@ import { count, millis, percent, plural, rate } from "../../core/format.js";
 import { href } from "../../core/router.js";
 import { chart } from "../../ui/chart.js";
 import { html, nothing, notice, stat } from "../../ui/index.js";
-import { healthyOfTotal, optional } from "./common.js";
+import { actionName, healthyOfTotal, optional } from "./common.js";
 
 /** @import { Route } from "../../core/router.js" */
 /** @import { Change, HostCounts, Series, Stats } from "./types.js" */
 
 const MAX_MARKERS = 50;
-
-/** @type {Record<string, string>} */
-const VERBS = {
-  abort: "aborted",
-  approve: "approved",
-  create: "created",
-  delete: "deleted",
-  promote: "promoted",
-  put: "saved",
-  replace: "changed",
-  retry: "retried",
-  rollback: "rolled back",
-  start: "started",
-  write: "saved",
-};
 
 /**
  * @param {Route} route
@@ -39,17 +24,16 @@ export async function loadTraffic({ params, query }) {
 }
 
 /**
- * Turns the action "rules.replace" on "shop" into "shop: rules changed".
+ * Turns the action "rules.replace" on "shop" into "Updated rules shop".
  * @param {Change} change
  */
 export function describeChange({ action, subject }) {
   if (action === "change.apply") {
     // The subject lists records, such as "apps/shop, rules/shop".
     const names = new Set(subject.split(", ").map((record) => record.replace(/^[^/]*\//, "")));
-    return `${[...names].join(", ")}: changed`;
+    return `Changed ${[...names].join(", ")}`;
   }
-  const words = action.split(/[._]/).map((word) => VERBS[word] ?? word);
-  return subject ? `${subject}: ${words.join(" ")}` : words.join(" ");
+  return `${actionName(action)} ${subject}`.trim();
 }
 
 /**
