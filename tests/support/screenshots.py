@@ -15,6 +15,8 @@ import contextlib
 import http.client
 import itertools
 import json
+import math
+import random
 import signal
 import tempfile
 import threading
@@ -41,10 +43,12 @@ from tests.support.servers import Nats
 DOCS = Path(__file__).parents[2] / "docs"
 STATES = ("healthy", "fault", "empty")
 APP_TABS = ("rules", "domains", "keys", "requests", "usage", "changes", "settings")
+FIRST_ROW_VIEWS = {"host": "hosts", "domain": "domains", "rollout": "rollouts", "change": "changes"}
+"""Pages without a fixed URL, and the list whose first row links to each of them."""
 VIEWS = (
     "overview",
     "apps",
-    "apps/new",
+    "add-app",
     "apps/shop",
     *(f"apps/shop/{tab}" for tab in APP_TABS),
     "hosts",
@@ -53,12 +57,21 @@ VIEWS = (
     "certificates",
     "keys",
     "usage",
+    "usage/quotas",
     "rollouts",
     "changes",
+    "apps/shop/connect",
+    "explain?url=shop.smart-app.localhost/cart",
+    "search?q=shop",
+    "runbooks/host_unverified",
+    "no-such-page",
+    "apps/shop/domains/www.example.test",  # exists only during the fault
+    *FIRST_ROW_VIEWS,
 )
 FAULTS = ("host_unverified", "domain_unverified")
-EXPECTED_PROBLEMS = {"cluster_unreachable", "domain_unverified"}
-DOCS_WIDTH = 1280
+EXPECTED_PROBLEMS = {"cluster_unreachable", *FAULTS}
+ERROR_SHARE = 0.002
+DOCS_WIDTH = 1440
 DIALOG_HEIGHT = 800
 SPLIT = {
     "routes": [
@@ -126,10 +139,15 @@ async def capture_review(args: argparse.Namespace) -> None:
                 await capture_views(dashboard, "empty", other_views, args)
                 gateway.internal("/api/v3/apps/shop", "PUT", {})
                 await capture_views(dashboard, "empty", app_views, args)
+                await dashboard.emulate()
+                await dashboard.click("Sign out")
+                await dashboard.wait_text("API token")
+                await capture(dashboard, "empty-sign-in", args)
     if not {"healthy", "fault"} & set(args.states):
         return
     with busy_demo(args.traffic) as demo, Chromium() as chromium:
         async with open_url(chromium, sign_in_link(demo)) as dashboard:
+            add_activity(demo)
             if "healthy" in args.states:
                 await capture_views(dashboard, "healthy", args.views, args)
             if "fault" in args.states:
@@ -141,11 +159,30 @@ async def capture_views(
     dashboard: Dashboard, state: str, views: Sequence[str], args: argparse.Namespace
 ) -> None:
     for view in views:
+        if not await open_view(dashboard, view):
+            continue
+        name = view.partition("?")[0].replace("/", "-")
+        await capture(dashboard, f"{state}-{name}", args)
+
+
+async def capture(dashboard: Dashboard, name: str, args: argparse.Namespace) -> None:
+    for theme, width in itertools.product(args.themes, args.widths):
+        path = args.out / f"{name}-{theme}-{width}.png"
+        await dashboard.screenshot(path, width, theme)
+        print(path, flush=True)
+
+
+async def open_view(dashboard: Dashboard, view: str) -> bool:
+    """Open one of `VIEWS`, and return whether it exists in the current state."""
+    await dashboard.emulate()
+    if view not in FIRST_ROW_VIEWS:
         await dashboard.go("" if view == "overview" else view)
-        for theme, width in itertools.product(args.themes, args.widths):
-            path = args.out / f"{state}-{view.replace('/', '-')}-{theme}-{width}.png"
-            await dashboard.screenshot(path, width, theme)
-            print(path, flush=True)
+        return True
+    await dashboard.go(FIRST_ROW_VIEWS[view])
+    link = await dashboard.page.evaluate("document.querySelector('main tbody a')?.hash ?? ''")
+    if link:
+        await dashboard.go(link)
+    return bool(link)
 
 
 @contextlib.contextmanager
@@ -161,18 +198,29 @@ def busy_demo(traffic_seconds: float) -> Iterator[RunningDemo]:
             yield demo
 
 
+def add_activity(demo: RunningDemo) -> None:
+    """Create a key, failed requests and a paused rollout, so that their views have content."""
+    demo.call("POST", "/api/v3/keys", {"apps": ["shop"]})
+    for app, path in (("shop", "/status/500"), ("shop", "/status/503"), ("typo", "/")):
+        demo_request(dict(demo.info), path, app=app)
+    change = {"rules": {"blog": SPLIT}, "note": "Try version 2", "rollout": "canary"}
+    rollout = demo.call("POST", "/api/v3/changes", change)["rollout"]
+    demo.call("POST", f"/api/v3/rollouts/{rollout['id']}/start")
+
+
 @contextlib.contextmanager
 def traffic(manifest: dict[str, Any]) -> Iterator[None]:
-    """Send about 10 requests per second, spread over the demo's apps and clusters."""
+    """Send 5 to 15 requests per second, spread over the demo's apps and clusters."""
     stopped = threading.Event()
     clusters = range(len(manifest["clusters"]))
     targets = itertools.cycle(itertools.product(("shop", "shop", "blog"), clusters))
 
     def send() -> None:
-        while not stopped.wait(0.1):
+        while not stopped.wait(1 / varying_rate(time.monotonic())):
             app, cluster = next(targets)
+            path = "/status/500" if random.random() < ERROR_SHARE else "/echo"
             with contextlib.suppress(OSError, http.client.HTTPException):
-                demo_request(manifest, "/echo", app=app, cluster_index=cluster)
+                demo_request(manifest, path, app=app, cluster_index=cluster)
 
     sender = threading.Thread(target=send, daemon=True)
     sender.start()
@@ -183,9 +231,17 @@ def traffic(manifest: dict[str, Any]) -> Iterator[None]:
         sender.join()
 
 
+def varying_rate(now: float) -> float:
+    """Return a request rate that rises and falls, so that the charts are not flat."""
+    return 10 + 3.5 * math.sin(now / 110) + 1.5 * math.sin(now / 23)
+
+
 @contextlib.contextmanager
 def injected_faults(demo: RunningDemo) -> Iterator[None]:
     """Inject `FAULTS` and stop a gateway, and wait until the first gateway reports problems."""
+    # The `host_unverified` fault needs requests to reach the host that it replaces. That host runs
+    # version 2, which the traffic split keeps away from most callers.
+    demo.call("DELETE", "/api/v3/apps/shop/rules")
     command = [*SMARTGW, "demo", "--dir", str(demo.folder), "--inject-fault"]
     programs = [Program([*command, fault]) for fault in FAULTS]
 
