@@ -158,6 +158,8 @@ async def capture_review(args: argparse.Namespace) -> None:
 async def capture_views(
     dashboard: Dashboard, state: str, views: Sequence[str], args: argparse.Namespace
 ) -> None:
+    # Opening the view that is already open would keep its data from the previous state.
+    await dashboard.go("search")
     for view in views:
         if not await open_view(dashboard, view):
             continue
