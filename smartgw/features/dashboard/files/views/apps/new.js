@@ -45,8 +45,6 @@ function invalidId(appId, message) {
  */
 async function createApp(appId, tenant) {
   if (!DNS_LABEL.test(appId)) throw invalidId(appId, NOT_A_LABEL);
-  // The app's page would have the same URL as this page.
-  if (appId === "new") throw invalidId(appId, "cannot be used as an app ID here.");
   try {
     await send("PUT", path`apps/${appId}`, { body: tenant ? { tenant } : {}, create: true });
   } catch (error) {
