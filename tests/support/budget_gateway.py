@@ -54,6 +54,7 @@ class BudgetGateway:
         self.log = folder / "access.log"
         settings = {"log": {"access": str(self.log)}, **(changes or {})}
         self.gateway: Gateway = self.cluster.gateway(settings)
+        self._gateways = [self.gateway]
         self._sent = 0
 
     def __enter__(self) -> Self:
@@ -63,6 +64,10 @@ class BudgetGateway:
         self.cluster.stop()
         self.nats.stop()
 
+    def add_gateway(self, settings: Config) -> None:
+        """Start another gateway, for which `put` also waits."""
+        self._gateways.append(self.cluster.gateway(settings))
+
     def app(self, script: Script | None = None, **record: Any) -> Host:
         """Create an app (an LLM app by default) and return its host."""
         host = self.cluster.host(per_request(model) if script is None else script)
@@ -70,7 +75,7 @@ class BudgetGateway:
         return host
 
     def put(self, app: str, **record: Any) -> None:
-        """Write an app's record and wait until the gateway has applied it."""
+        """Write an app's record and wait until the gateways have applied it."""
         marker = self.cluster.new_app("mark")
         app_fields = {**record, "hostnames": [f"{marker}.example"]}
         status, body = self.gateway.internal(f"/api/v3/apps/{app}", "PUT", app_fields)
@@ -78,7 +83,9 @@ class BudgetGateway:
         path = f"/api/v3/explain?host={marker}.example"
 
         def is_applied() -> bool:
-            return bool(json.loads(self.gateway.internal(path)[1])["app_id"] == app)
+            return all(
+                json.loads(gateway.internal(path)[1])["app_id"] == app for gateway in self._gateways
+            )
 
         wait_until(is_applied, description="the record to be applied")
 

@@ -53,7 +53,7 @@ def burst(folder: Path) -> tuple[str, bool]:
         metered = stack.enter_context(BudgetGateway(folder, settings))
         # The daily budget does not refill, so it accounts for every unit.
         host = metered.app(per_request(slow), budget={"app": size, "caller": size, "day": day})
-        metered.cluster.gateway(settings)
+        metered.add_gateway(settings)
         metered.cluster.wait_healthy(host)
         pool = stack.enter_context(ThreadPoolExecutor(200))
         stack.callback(gate.set)

@@ -31,7 +31,7 @@ def valkey() -> Iterator[Valkey]:
 def metered(valkey: Valkey, tmp_path_factory: pytest.TempPathFactory) -> Iterator[BudgetGateway]:
     redis_settings = {"redis": {"servers": [valkey.url]}}
     with BudgetGateway(tmp_path_factory.mktemp("metered"), redis_settings) as metered:
-        metered.cluster.gateway(redis_settings)
+        metered.add_gateway(redis_settings)
         yield metered
 
 
@@ -61,6 +61,7 @@ def test_concurrent_calls_do_not_exceed_budget(metered: BudgetGateway) -> None:
                 lambda: sum(future.done() for future in calls) >= refused,
                 description="the refusals",
             )
+            wait_until(lambda: len(host.upstream.requests) >= fitting, description="the calls")
             assert len(host.upstream.requests) == fitting
         finally:
             gate.set()
