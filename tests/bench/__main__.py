@@ -160,12 +160,6 @@ class Run:
         later = len(scale_cases) + bool(rules_cases) + bool(caller_cases)
         if plain or IDLE in self.cases:
             self._measure_single_host("single", plain, len(secure) + later)
-        try:
-            program("h2load")
-        except MissingDependency as missing:
-            if any(case.streams for case in secure):
-                self.skipped["h2load"] = str(missing)
-            secure = [case for case in secure if not case.streams]
         if secure:
             self._measure_single_host("tls", secure, later)
         if rules_cases:

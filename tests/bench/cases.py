@@ -12,12 +12,20 @@ ECHO_HOSTNAME = f"{ECHO_APP}.{BASE_DOMAIN}"
 TUNNEL_APP = "far"
 TUNNEL_HOSTNAME = f"{TUNNEL_APP}.{BASE_DOMAIN}"
 
-SIZES = {"/1k": 1 << 10, "/64k": 64 << 10, "/1m": 1 << 20}
-"""Response sizes by path. A POST to /post is read completely and gets a two-byte response."""
+SIZES = {"/1k": 1 << 10, "/16k": 16 << 10, "/64k": 64 << 10, "/1m": 1 << 20}
+"""Response sizes by path prefix. A POST to /post is read completely and gets two bytes back."""
+IDENTICAL_PATH = "/1k"
+"""The only path whose response headers never change."""
 VARIED_PATH = "/varied/"
 """Below this prefix, the upstream changes its response headers and body length every time."""
 VARIED_SIZES = range(529, 1529, 10)
 """Body lengths of the varied responses, in bytes. Their mean is 1 KiB."""
+CLIENT_ADDRESSES = 4096
+"""The number of clients, whose addresses in 198.18.0.0/15 (RFC 2544) are sent in X-Forwarded-For.
+
+wrk cannot choose its source address, so every proxy trusts that header from `LOAD_ADDRESS`.
+"""
+LOAD_ADDRESS = "127.0.0.1"
 POST_BYTES = 16 << 10
 MESSAGE_BYTES = 125
 """The WebSocket payload size, which is the largest that fits the shortest frame header."""
@@ -54,12 +62,13 @@ class Case:
         websocket: Whether a request is one WebSocket message and its echo.
         streams: Concurrent HTTP/2 requests per connection, or 0 for HTTP/1.1.
         half_load: Whether clients pause so that the proxy runs at half its maximum rate.
+        varied: Whether every request has its own URL below `path`, cookies and client address.
     """
 
     name: str
     description: str
     connections: int
-    path: str = "/1k"
+    path: str = VARIED_PATH
     headers: tuple[str, ...] = _PLAIN
     body: int = 0
     websocket: bool = False
@@ -67,11 +76,7 @@ class Case:
     streams: int = 0
     hostname: str = HOSTNAME
     half_load: bool = False
-
-    @property
-    def varied(self) -> bool:
-        """Whether requests and responses differ from one another, instead of repeating."""
-        return self.path == VARIED_PATH
+    varied: bool = True
 
     @property
     def pausable(self) -> bool:
@@ -87,20 +92,33 @@ DIRECT = "get-1k-c32"
 VARIED = "varied-c32"
 """Requests and responses that differ, as in real traffic. The README leads with this case."""
 BEST_CASE = "get-1k-browser-c32"
-"""The counterpart of `VARIED` with identical messages, which hit the parser's header cache."""
+"""The counterpart of `VARIED` with identical messages from a single client."""
+PAGE_LOAD = "page-load"
+"""Browsers that each load a document and then its assets over HTTP/2 (see pageload.py)."""
+PRODUCTION = "production"
+"""`VARIED` over TLS. Our production setup in this case is `smartgw_workers`."""
 MEASURED_WITH = {TUNNEL: DIRECT, BEST_CASE: VARIED}
 """Cases that share their rounds with another, so that both see the same machine conditions."""
 CASES = (
-    Case(VARIED, "varied browser requests and responses", 32, VARIED_PATH, headers=_BROWSER),
+    Case(VARIED, "varied browser requests and responses", 32, headers=_BROWSER),
+    Case(PAGE_LOAD, "page loads over HTTP/2 with mixed sizes", 8, tls=True, streams=30),
+    Case(PRODUCTION, "varied browser requests over TLS", 32, headers=_BROWSER, tls=True),
     Case("get-1k-c1", "GET 1 KiB, 1 connection", 1),
     Case(DIRECT, "GET 1 KiB, 32 connections", 32),
     Case("get-1k-c256", "GET 1 KiB, 256 connections", 256),
-    Case(BEST_CASE, "identical browser requests and responses (best case)", 32, headers=_BROWSER),
+    Case(
+        BEST_CASE,
+        "identical browser requests and responses (best case)",
+        32,
+        IDENTICAL_PATH,
+        headers=_BROWSER,
+        varied=False,
+    ),
     Case("half-load-c1", "GET 1 KiB at half the highest rate, 1 connection", 1, half_load=True),
     Case("half-load-c256", "the same with 256 connections", 256, half_load=True),
-    Case("get-64k-c32", "GET 64 KiB, 32 connections", 32, "/64k"),
-    Case("get-1m-c8", "GET 1 MiB, 8 connections", 8, "/1m"),
-    Case("post-16k-c32", "POST 16 KiB, 32 connections", 32, "/post", body=POST_BYTES),
+    Case("get-64k-c32", "GET 64 KiB, 32 connections", 32, "/64k/"),
+    Case("get-1m-c8", "GET 1 MiB, 8 connections", 8, "/1m/"),
+    Case("post-16k-c32", "POST 16 KiB, 32 connections", 32, "/post/", body=POST_BYTES),
     Case(
         "new-connections",
         "GET 1 KiB, each on a connection of its own, 32 at once",
@@ -113,6 +131,7 @@ CASES = (
         32,
         "/ws",
         websocket=True,
+        varied=False,
     ),
     Case(
         TUNNEL,
@@ -128,8 +147,7 @@ CASES = (
         headers=(*_PLAIN, "Connection: close"),
         tls=True,
     ),
-    Case("http2-s1", "GET 1 KiB by HTTP/2, 32 connections x 1 stream", 32, tls=True, streams=1),
-    Case("http2-s32", "GET 1 KiB by HTTP/2, 8 connections x 32 streams", 8, tls=True, streams=32),
+    Case("http2-s1", "page loads over HTTP/2, 32 connections x 1 stream", 32, tls=True, streams=1),
 )
 
 FORWARDED = ("get-1k-c1", "get-1k-c32", "get-64k-c32", "post-16k-c32")
@@ -167,7 +185,7 @@ class CallerCase:
 def _caller_case(name: str, baseline: str, description: str) -> CallerCase:
     case = Case(f"callers-{name}", description, 32, hostname=f"callers-{name}.{BASE_DOMAIN}")
     if name.startswith("chat"):
-        case = replace(case, path=CHAT_PATH, body=len(CHAT_CALL))
+        case = replace(case, path=CHAT_PATH, body=len(CHAT_CALL), varied=False)
     return CallerCase(case, f"callers-{baseline}", shared=name.startswith("valkey"))
 
 

@@ -1,6 +1,7 @@
 """Envoy's benchmark configuration, following Envoy's own benchmarking guidance.
 
-It uses one worker, with circuit breakers, request IDs and statistics effectively disabled.
+It uses one worker, with circuit breakers, request IDs and statistics effectively disabled. Like
+the other proxies, it writes an access log.
 """
 
 from collections.abc import Sequence
@@ -13,13 +14,16 @@ Json = dict[str, object]
 _UNLIMITED = 1_000_000_000
 
 
-def bootstrap(site: Site) -> Json:
+def bootstrap(site: Site, *, upstream_tls: bool = False) -> Json:
     """Return the whole configuration, for `envoy --config-path`."""
     chain: Json = {"filters": [_connection_manager(site)]}
     listeners = [_listener(site.port, chain)]
     if site.tls_port:
         listeners.append(_listener(site.tls_port, chain | {"transport_socket": _tls(site)}))
-    clusters = [_cluster("app", site.upstream_port), _cluster("ws", site.echo_port)]
+    app = _cluster("app", site.upstream_port)
+    if upstream_tls:
+        app["transport_socket"] = _upstream_tls()
+    clusters = [app, _cluster("ws", site.echo_port)]
     return {
         "stats_config": {"stats_matcher": {"reject_all": True}},
         "static_resources": {"listeners": listeners, "clusters": clusters},
@@ -35,11 +39,14 @@ def _connection_manager(site: Site) -> Json:
     router = _extension(
         "filters.http.router", "Router", dynamic_stats=False, suppress_envoy_headers=True
     )
+    log = _extension("access_loggers.file", "FileAccessLog", path=str(site.access_log))
     return _extension(
         "filters.network.http_connection_manager",
         "HttpConnectionManager",
         stat_prefix="bench",
         use_remote_address=True,
+        xff_num_trusted_hops=1,
+        access_log=[log],
         generate_request_id=False,
         strip_any_host_port=True,
         upgrade_configs=[{"upgrade_type": "websocket"}],
@@ -64,6 +71,15 @@ def _tls(site: Site) -> Json:
             "alpn_protocols": ["h2", "http/1.1"],
             "tls_certificates": [{"certificate_chain": file, "private_key": file}],
         },
+    )
+
+
+def _upstream_tls() -> Json:
+    # As a client, Envoy may stop at TLS 1.2 by default, and our gateways use TLS 1.3.
+    return _extension(
+        "transport_sockets.tls",
+        "UpstreamTlsContext",
+        common_tls_context={"tls_params": {"tls_maximum_protocol_version": "TLSv1_3"}},
     )
 
 

@@ -1,4 +1,4 @@
-"""Runs the load generators (wrk, h2load and our WebSocket client) and parses their results."""
+"""Runs the load generators (wrk and our HTTP/2 and WebSocket clients) and parses their results."""
 
 import json
 import os
@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Self
 
 from smartgw.base.os.parent import die_with
-from tests.bench.cases import ECHO_HOSTNAME, Case
+from tests.bench.cases import CLIENT_ADDRESSES, ECHO_HOSTNAME, Case
 
 _UNITS = {"us": 1.0, "ms": 1e3, "s": 1e6, "m": 60e6, "h": 3600e6}
 _TIMEOUT = "10s"
@@ -83,31 +83,6 @@ def wrk_command(case: Case, port: int, seconds: int, script: Path | None) -> lis
     ]
 
 
-def h2load_command(case: Case, port: int, seconds: int, log: Path) -> list[str]:
-    """Return the h2load command line, which logs each request to `log`."""
-    return [
-        *("h2load", "-t1", f"-c{case.connections}", f"-m{case.streams}", f"-D{seconds}"),
-        *(f"--log-file={log}", f"--connect-to=127.0.0.1:{port}"),
-        f"https://{case.hostname}:{port}{case.path}",
-    ]
-
-
-def parse_h2load(text: str, log: str) -> Result:
-    """Parse h2load's output and request log. Raises LoadFailed if there were no requests."""
-    rate = re.search(r"^finished in .*?, ([\d.]+) req/s", text, re.MULTILINE)
-    lines = [line.split("\t") for line in log.splitlines()]
-    if rate is None or not lines:
-        raise LoadFailed(text.strip()[-1000:] or "h2load printed nothing")
-    durations = sorted(float(line[2]) for line in lines)
-    return Result(
-        requests=len(lines),
-        rps=float(rate[1]),
-        p50_us=durations[len(durations) // 2],
-        p99_us=durations[len(durations) * 99 // 100],
-        errors=sum(not line[1].startswith("2") for line in lines),
-    )
-
-
 def post_script(size: int) -> str:
     """Return a wrk script that posts `size` bytes."""
     return f'wrk.method = "POST"\nwrk.body = string.rep("x", {size})\n'
@@ -123,15 +98,17 @@ end
 
 
 def varied_script() -> str:
-    """Return a wrk script that varies the URL and the per-user headers of a browser request.
+    """Return a wrk script that varies the URL, the per-user headers and the client address.
 
     Each request takes a single format call, because wrk shares its core with the upstream.
     Preparing the requests in advance would delay the start of an interleaved run by many slices.
     """
-    return r"""
-local random, format = math.random, string.format
+    return (
+        f"local clients = {CLIENT_ADDRESSES}"
+        + r"""
+local random, format, floor = math.random, string.format, math.floor
 local locales = {"en-US", "en-GB", "de-DE", "es-MX", "fr-FR", "ja-JP"}
-local template, constant_headers
+local template, constant_headers, body
 
 local function id()
   return random(0, 0x7fffffff)
@@ -139,28 +116,43 @@ end
 
 function init(args)
   math.randomseed(os.time())
-  for _, name in ipairs({"Accept-Language", "Cookie", "Referer"}) do
+  hostnames = hostnames or {wrk.headers["Host"]}
+  for _, name in ipairs({"Host", "Accept-Language", "Cookie", "Referer"}) do
     wrk.headers[name] = nil
   end
-  constant_headers = wrk.format():match("\r\n(.*)\r\n$")
-  template = "GET " .. wrk.path .. "items/%d?page=%d&search=%08x HTTP/1.1\r\n%s"
-    .. "Referer: http://" .. wrk.headers["Host"] .. "/items/%d\r\n"
+  body = wrk.body or ""
+  wrk.headers["Content-Length"] = wrk.body and #body
+  constant_headers = ""
+  for name, value in pairs(wrk.headers) do
+    constant_headers = constant_headers .. name .. ": " .. value .. "\r\n"
+  end
+  template = wrk.method .. " " .. wrk.path .. "items/%d?page=%d&search=%08x HTTP/1.1\r\n"
+    .. "Host: %s\r\n%s"
+    .. "Referer: " .. wrk.scheme .. "://%s/items/%d\r\n"
     .. "Accept-Language: %s,en;q=0.8\r\n"
     .. "Cookie: session=%08x%08x%08x%08x; visitor=%d; theme=dark\r\n"
-    .. "traceparent: 00-%08x%08x%08x%08x-%08x%08x-00\r\n%s\r\n"
+    .. "traceparent: 00-%08x%08x%08x%08x-%08x%08x-00\r\n"
+    .. "X-Forwarded-For: 198.18.%d.%d\r\n%s\r\n%s"
 end
 
 function request()
-  local conditional = random(3) == 1 and format('If-None-Match: "%08x"\r\n', id()) or ""
+  local hostname, client = hostnames[random(#hostnames)], random(0, clients - 1)
+  local conditional = ""
+  if wrk.method == "GET" and random(3) == 1 then
+    conditional = format('If-None-Match: "%08x"\r\n', id())
+  end
   return format(
-    template, id(), random(40), id(), constant_headers,
-    id(),
+    template, id(), random(40), id(),
+    hostname, constant_headers,
+    hostname, id(),
     locales[random(#locales)],
     id(), id(), id(), id(), id(),
-    id(), id(), id(), id(), id(), id(), conditional
+    id(), id(), id(), id(), id(), id(),
+    floor(client / 256), client % 256, conditional, body
   )
 end
 """
+    )
 
 
 def case_script(case: Case) -> str:
@@ -185,51 +177,36 @@ end
 
 
 def rotation_script(hostnames: Sequence[str]) -> str:
-    """Return a wrk script that requests the hostnames in a cache-defeating order.
-
-    Requests are built in advance, so the load costs the same for 10 hostnames as for 10,000.
-    """
+    """Return a wrk script that sends each varied request to a random one of the hostnames."""
     names = ",".join(f'"{name}"' for name in hostnames)
-    return f"""\
-local names = {{{names}}}
-local requests, place = {{}}, 0
-function init(args)
-  math.randomseed(1)
-  for i = #names, 2, -1 do
-    local j = math.random(i)
-    names[i], names[j] = names[j], names[i]
-  end
-  for i, name in ipairs(names) do
-    wrk.headers["Host"] = name
-    requests[i] = wrk.format()
-  end
-end
-function request()
-  place = place % #requests + 1
-  return requests[place]
-end
-"""
+    return f"hostnames = {{{names}}}\n{varied_script()}"
 
 
 class Load:
     """A load generator that runs against one proxy for `seconds`.
 
+    `script` replaces the wrk script that the case would otherwise use.
+
     Raises LoadFailed if the program is not installed.
     """
 
     def __init__(self, case: Case, port: int, seconds: int, script: Path | None) -> None:
-        self._case = case
         self._deadline = time.monotonic() + seconds + _GRACE_SECONDS
         self._folder = tempfile.TemporaryDirectory(prefix="smartgw-load-")
-        self._log = Path(self._folder.name, "log")
         if case.websocket:
             command = [
                 *(sys.executable, "-m", "tests.bench.websocket", ECHO_HOSTNAME),
                 *(str(port), str(case.connections), str(seconds)),
             ]
         elif case.streams:
-            command = h2load_command(case, port, seconds, self._log)
+            command = [
+                *(sys.executable, "-m", "tests.bench.pageload", case.hostname),
+                *(str(port), str(case.connections), str(seconds), str(case.streams)),
+            ]
         else:
+            if script is None and (text := case_script(case)):
+                script = Path(self._folder.name, "case.lua")
+                script.write_text(text)
             command = wrk_command(case, port, seconds, script)
         self._program = command[0]
         try:
@@ -274,9 +251,7 @@ class Load:
             raise LoadFailed(f"{self._program} did not end in time") from None
         if code := self._process.returncode:
             raise LoadFailed(errors.strip()[-1000:] or f"{self._program} ended {code}")
-        if self._case.streams:
-            return parse_h2load(text, self._log.read_text())
-        return read_result(text) if self._case.websocket else parse_wrk(text)
+        return parse_wrk(text) if self._program == "wrk" else read_result(text)
 
 
 def run(case: Case, port: int, seconds: int, script: Path | None) -> Result:

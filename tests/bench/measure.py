@@ -7,7 +7,7 @@ import contextlib
 import math
 import sys
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean
@@ -113,7 +113,8 @@ def at_half_load(target: LoadTarget) -> LoadTarget:
     """Measure the proxy's maximum rate and return a target at half of it. Raises LoadFailed."""
     highest = load.run(target.case, target.running.port, 1, None).rps
     script = target.running.site.folder / f"{target.name}.lua"
-    script.write_text(load.half_load_script(target.case.connections, highest))
+    pauses = load.half_load_script(target.case.connections, highest)
+    script.write_text(load.case_script(target.case) + pauses)
     return replace(target, script=script)
 
 
@@ -126,8 +127,10 @@ def take_sample(rig: Rig, target: LoadTarget, pace: Pace) -> Sample:
     cpu, used, others = meter.read()
     memory = proc.memory(running.pid)
     running.empty_log()
+    if not result.requests:
+        raise LoadFailed("no request was answered")
     return Sample(
-        cpu_us=cpu * 1e6 / max(1, result.requests),
+        cpu_us=cpu * 1e6 / result.requests,
         rps=result.rps,
         p50_us=result.p50_us,
         p99_us=result.p99_us,
@@ -152,7 +155,8 @@ def interleaved(
     with the number of targets.
 
     Returns:
-        The CPU microseconds per request and the error count of each target.
+        The CPU microseconds per request and the error count of each target. A target whose load
+        fails is reported on stderr and left out.
     """
     proxies = {target.running for target in targets}
     pause = _BETWEEN_SLICES if len(proxies) == len(targets) else _LOG_FLUSH_WAIT
@@ -187,7 +191,10 @@ def interleaved(
             charge(running)
         for running in proxies:
             running.empty_log()
-        results = {target: loads[target].result() for target in targets}
+        results = {}
+        for target in targets:
+            with _reporting_failure(target):
+                results[target] = loads[target].result()
     return {
         target: (spent[target] * 1e6 / max(1, result.requests), result.errors)
         for target, result in results.items()
@@ -210,17 +217,14 @@ def rounds(rig: Rig, targets: Sequence[LoadTarget], pace: Pace, deadline: float)
     """Measure all targets in rounds, so that a disturbance affects them equally.
 
     The first round always runs, and further rounds run until the monotonic `deadline`. A proxy that
-    fails individually is reported on stderr and gets no row. Raises LoadFailed.
+    fails individually is reported on stderr and loses that round's sample. Without any samples, it
+    gets no row.
     """
     samples: dict[LoadTarget, list[Sample]] = {}
     for target in targets:
-        warm(target)
-        try:
+        with _reporting_failure(target):
+            warm(target)
             samples[at_half_load(target) if target.case.half_load else target] = []
-        except LoadFailed as failed:
-            report_progress(
-                f"{target.name}: {target.running.proxy.name} failed: {failed}", persistent=True
-            )
     for number in range(pace.rounds):
         if number and time.monotonic() > deadline:
             report_progress(
@@ -228,12 +232,24 @@ def rounds(rig: Rig, targets: Sequence[LoadTarget], pace: Pace, deadline: float)
             )
             break
         progress = f"round {number + 1} of {pace.rounds}"
-        round_samples = _round(rig, list(samples), pace, progress)
-        samples = {target: [*samples[target], sample] for target, sample in round_samples.items()}
+        for target, sample in _round(rig, list(samples), pace, progress).items():
+            samples[target].append(sample)
     return [
-        stats.row(target.name, target.running.proxy.name, round_samples)
-        for target, round_samples in samples.items()
+        stats.row(target.name, target.running.proxy.name, target_samples)
+        for target, target_samples in samples.items()
+        if target_samples
     ]
+
+
+@contextlib.contextmanager
+def _reporting_failure(target: LoadTarget) -> Iterator[None]:
+    """Report and suppress the failure of one target, so that the others are still measured."""
+    try:
+        yield
+    except (LoadFailed, OSError) as failed:
+        report_progress(
+            f"{target.name}: {target.running.proxy.name} failed: {failed}", persistent=True
+        )
 
 
 def _round(
@@ -243,23 +259,22 @@ def _round(
     round_samples: dict[LoadTarget, Sample] = {}
     for target in targets:
         report_progress(f"{target.name}: {progress}, {target.running.proxy.name}")
-        try:
+        with _reporting_failure(target):
             round_samples[target] = take_sample(rig, target, pace)
-        except LoadFailed as failed:
-            report_progress(
-                f"{target.name}: {target.running.proxy.name} failed: {failed}", persistent=True
-            )
     busy = [target for target in round_samples if target.case.pausable]
     if len(busy) > 1:
         report_progress(f"{busy[0].name}: {progress}, all proxies interleaved")
         # A round is discarded for all targets or none, so that their medians cover the same
         # periods.
         others = fmean(round_samples[target].others for target in busy)
-        for target, (cpu_us, errors) in interleaved(busy, pace.seconds / 2).items():
-            errors += round_samples[target].errors
-            round_samples[target] = replace(
-                round_samples[target], cpu_us=cpu_us, others=others, errors=errors
-            )
+        costs = interleaved(busy, pace.seconds / 2)
+        for target in busy:
+            sample = round_samples.pop(target)
+            if target in costs:
+                cpu_us, errors = costs[target]
+                round_samples[target] = replace(
+                    sample, cpu_us=cpu_us, others=others, errors=sample.errors + errors
+                )
     return round_samples
 
 

@@ -11,7 +11,7 @@ from smartgw.base.os.scratch import write_private
 from smartgw.cli.client import ApiEndpoint, response_body, send_api_request
 from smartgw_hosts import keyfile
 from smartgw_hosts.ownership.clusters import owner
-from tests.bench.cases import APP, BASE_DOMAIN, RULES_CASES, Case
+from tests.bench.cases import APP, BASE_DOMAIN, LOAD_ADDRESS, RULES_CASES, Case
 from tests.bench.site import Launch, Site
 from tests.bench.together import together
 from tests.support.gateway import toml, wait_until
@@ -178,8 +178,9 @@ def _config(site: Site, overrides: Sections) -> Path:
         "enrollment": {"mode": "required", "file": str(site.enrollment)}
         if site.enrollment
         else {"mode": "first-use"},
-        "log": {"access": f"{site.folder}/access.log"},
-        # Rate limiting stays enabled, with a limit high enough for the benchmark's single client.
+        "log": {"access": str(site.access_log)},
+        "proxy": {"trusted_proxies": [f"{LOAD_ADDRESS}/32"]},
+        # Rate limiting stays enabled, with a limit that no client of the benchmark reaches.
         "rate_limits": {"requests": 1_000_000_000},
     }
     if site.long_leases:

@@ -34,6 +34,10 @@ class Site:
     tls_port: int = 0
     certificate: Path = Path()
 
+    @property
+    def access_log(self) -> Path:
+        return self.folder / "access.log"
+
 
 @dataclass(frozen=True, slots=True)
 class Launch:

@@ -5,6 +5,7 @@ The measurements themselves are made by `./run bench`, not by tests.
 
 import asyncio
 import contextlib
+import math
 import shutil
 import subprocess
 import time
@@ -13,6 +14,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from http.client import HTTPConnection
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -27,6 +29,7 @@ from tests.bench.cases import (
     APP,
     BEST_CASE,
     CASES,
+    CLIENT_ADDRESSES,
     DIRECT,
     FEW_ROUTES,
     HOT_HOSTS,
@@ -35,6 +38,7 @@ from tests.bench.cases import (
     MANY_ROUTES,
     MAX_APPS_PER_HOST,
     NAMES,
+    SIZES,
     TUNNEL,
     VARIED,
     VARIED_PATH,
@@ -46,14 +50,13 @@ from tests.bench.load import (
     Load,
     LoadFailed,
     Result,
-    case_script,
     microseconds,
     parse_wrk,
     read_result,
     rotation_script,
     write_result,
 )
-from tests.bench.measure import report_progress
+from tests.bench.measure import LoadTarget, Pace, report_progress, rounds
 from tests.bench.ours import other_cluster_ids
 from tests.bench.proc import busy_seconds
 from tests.bench.proxies import PROXIES, nginx_command
@@ -269,6 +272,35 @@ def test_misleading_results_are_not_published(
     assert not picture.exists()
 
 
+def test_a_failure_loses_only_its_own_sample(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """12.7: a proxy that is down or fails once does not end the run."""
+    steady, flaky, down = (Mock(case=CASES[0]) for _ in range(3))
+    flaky_results = iter([LoadFailed("stalled"), *samples((20, 0.0), (20, 0.0))])
+
+    def warm(target: LoadTarget) -> None:
+        if target is down:
+            raise ConnectionRefusedError("refused")
+
+    def take_sample(_rig: object, target: LoadTarget, _pace: Pace) -> Sample:
+        result = next(flaky_results) if target is flaky else samples((10, 0.0))[0]
+        if isinstance(result, LoadFailed):
+            raise result
+        return result
+
+    monkeypatch.setattr("tests.bench.measure.warm", warm)
+    monkeypatch.setattr("tests.bench.measure.take_sample", take_sample)
+    monkeypatch.setattr(
+        "tests.bench.measure.interleaved", lambda targets, _: dict.fromkeys(targets, (5.0, 0))
+    )
+    rows = rounds(Mock(), [steady, flaky, down], Pace(3, 1, 0), deadline=math.inf)
+    assert [result.samples for result in rows] == [3, 2]
+    reported = capsys.readouterr().err
+    assert "failed: stalled" in reported
+    assert "failed: refused" in reported
+
+
 def test_progress_is_printed_without_a_terminal(capsys: pytest.CaptureFixture[str]) -> None:
     report_progress("round 1")
     report_progress("round 2")
@@ -277,11 +309,9 @@ def test_progress_is_printed_without_a_terminal(capsys: pytest.CaptureFixture[st
 
 
 @pytest.mark.needs("wrk")
-async def test_wrk_sends_different_headers_in_every_varied_request(tmp_path: Path) -> None:
-    """12.7: no request can be answered from the cache of header blocks."""
+async def test_wrk_sends_different_headers_in_every_varied_request() -> None:
+    """12.7: URLs and header blocks never repeat, and requests come from many addresses."""
     (case,) = (case for case in CASES if case.name == VARIED)
-    script = tmp_path / "varied.lua"
-    script.write_text(case_script(case))
     request_count = 5_000
     received: asyncio.Future[list[bytes]] = asyncio.get_running_loop().create_future()
 
@@ -297,13 +327,15 @@ async def test_wrk_sends_different_headers_in_every_varied_request(tmp_path: Pat
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
-        with Load(replace(case, connections=1), port, 60, script):
+        with Load(replace(case, connections=1), port, 60, None):
             heads = await asyncio.wait_for(received, 60)
     request_lines, header_blocks = zip(*(head.split(b"\r\n", 1) for head in heads), strict=True)
     assert len(set(request_lines)) == len(set(header_blocks)) == request_count
     assert all(line.startswith(f"GET {VARIED_PATH}".encode()) for line in request_lines)
     for name in (b"Host:", b"User-Agent:", b"Cookie:", b"Referer:", b"traceparent:"):
         assert all(block.count(name) == 1 for block in header_blocks)
+    addresses = {block.partition(b"X-Forwarded-For: ")[2].split()[0] for block in header_blocks}
+    assert CLIENT_ADDRESSES / 2 < len(addresses) <= CLIENT_ADDRESSES
 
 
 @pytest.mark.needs("nginx")
@@ -322,6 +354,11 @@ def test_the_upstream_varies_every_response(tmp_path: Path) -> None:
                 client.request("GET", f"{VARIED_PATH}items/1")
                 response = client.getresponse()
                 responses.append((response.headers, len(response.read())))
+            for path in ("/16k", "/64k", "/1m"):
+                client.request("GET", f"{path}/items/1")
+                response = client.getresponse()
+                assert len(response.read()) == SIZES[path]
+                assert response.headers["X-Request-Id"] in response.headers["ETag"]
         finally:
             nginx.terminate()
     for name in ("ETag", "X-Request-Id", "Set-Cookie"):
