@@ -33,7 +33,7 @@ DOES_IO = _patterns("""
     smartgw.base: build encryption http_client identity os
     smartgw.base.settings: core load values
     smartgw.control: api core handover readiness workers
-    smartgw.control.health: api heartbeat_service monitor nats_monitor queries status
+    smartgw.control.health: api compiled heartbeat_service monitor nats_monitor queries status
     smartgw.control.sync: acks applier
     smartgw.features: backup
     smartgw.features.*: api cli data feature service settings

@@ -164,6 +164,14 @@ NATS_DEGRADED = ProblemType(
     caused_by=(NATS_DOWN,),
     symptom=True,
 )
+NOT_COMPILED = ProblemType(
+    id="not_compiled",
+    severity=Severity.INFO,
+    message="{gateway} is running without compiled code.",
+    effect="Each request takes much more CPU time, so the gateway can handle less traffic.",
+    next="{fix}, then restart {gateway}.",
+    next_supervised="{fix}, then run on {gateway}: smartgw upgrade",
+)
 PLUGIN_FAILING = ProblemType(
     id="plugin_failing",
     severity=Severity.CRITICAL,
@@ -232,6 +240,7 @@ CORE_PROBLEMS = (
     LOGS_DROPPED,
     HOSTNAME_CONFLICT,
     NATS_DEGRADED,
+    NOT_COMPILED,
     PLUGIN_FAILING,
     PORTS_EXHAUSTED,
     REPORTS_DENIED,

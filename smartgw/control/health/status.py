@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields
 from typing import Any
@@ -13,6 +14,7 @@ from smartgw.base.telemetry.outcomes import totals
 from smartgw.base.telemetry.problem import Finding
 from smartgw.control.context import Context
 from smartgw.control.health.capacity import exhaustion_findings
+from smartgw.control.health.compiled import compilation_findings
 from smartgw.control.workers.embedded_valkey import CounterStore
 from smartgw.control.workers.reload import ReloadStatus
 from smartgw.control.workers.slot import WorkerSlot
@@ -28,6 +30,7 @@ class GatewayHealth:
         self._context = context
         self._counter_store = counter_store
         self._reloads = reloads
+        self._is_checkout = native.is_checkout()
 
     @property
     def mode(self) -> str:
@@ -48,6 +51,13 @@ class GatewayHealth:
         yield from self._counter_store.findings(counters)
         yield from self._reloads.findings()
         yield from exhaustion_findings(counters)
+        yield from compilation_findings(
+            context.settings.listen,
+            compiled=native.active(),
+            disabled=os.environ.get(native.VARIABLE) == "off",
+            checkout=self._is_checkout,
+            platform=sys.platform,
+        )
         for feature in context.features:
             yield from feature.findings()
         if context.shared is not None:

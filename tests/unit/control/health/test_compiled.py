@@ -1,0 +1,52 @@
+"""Tests for the problem that reports a production gateway without compiled code."""
+
+from typing import Any
+
+import pytest
+
+from smartgw.base.settings.core import ListenConfig
+from smartgw.base.telemetry.problem import Problem, Subject, render_finding
+from smartgw.control.health.compiled import compilation_findings
+
+LOCAL = {"http": ["127.0.0.1:80", "[::1]:81", "localhost:82"]}
+PUBLIC = {"http": ["0.0.0.0:80"]}
+
+
+def problems(listen: dict[str, list[str]], **overrides: Any) -> list[Problem]:
+    state: dict[str, Any] = {
+        "compiled": False,
+        "disabled": False,
+        "checkout": True,
+        "platform": "linux",
+    }
+    findings = compilation_findings(ListenConfig.model_validate(listen), **state | overrides)
+    return [render_finding(finding, Subject("gateway", "east/gw-1")) for finding in findings]
+
+
+@pytest.mark.parametrize(
+    ("listen", "overrides", "reported"),
+    [
+        (PUBLIC, {}, True),
+        ({"http": ["gateway.example:80"]}, {}, True),
+        (LOCAL | {"https": ["[::]:443"]}, {}, True),
+        (LOCAL | {"private": ["10.0.0.2:8082"]}, {}, True),
+        (LOCAL, {"checkout": False}, True),
+        (LOCAL, {}, False),
+        (PUBLIC, {"compiled": True}, False),
+        (PUBLIC, {"platform": "darwin"}, False),
+    ],
+)
+def test_only_an_uncompiled_production_gateway_is_reported(
+    listen: dict[str, list[str]], overrides: dict[str, Any], reported: bool
+) -> None:
+    """17.7: a checkout that only local clients can reach is not production."""
+    assert bool(problems(listen, **overrides)) == reported
+
+
+def test_the_fix_matches_the_cause() -> None:
+    """17.7: compiling again does not help while compiled code is turned off."""
+    (missing,) = problems(PUBLIC)
+    (disabled,) = problems(PUBLIC, disabled=True)
+    assert "smartgw compile" in missing.next
+    assert "SMARTGW_NATIVE=off" in disabled.next
+    assert "smartgw compile" not in disabled.next
