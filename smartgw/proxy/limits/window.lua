@@ -13,6 +13,7 @@
 
 local floor, ceil, min, max = math.floor, math.ceil, math.min, math.max
 local byte, char, sub = string.byte, string.char, string.sub
+local KEYS, ARGV, tonumber, type = KEYS, ARGV, tonumber, type
 local DAY = 86400000000
 local HEAD = 26 -- bytes of '<BddI4I4B'
 local BUCKET, PARTS = -1, 60000 -- a unit of a bucket has so many parts
@@ -37,6 +38,11 @@ local function settle(s)
   local edge = at - span
   if s.newest <= edge or s.used == 0 then
     s.used, s.count, s.packed = 0, 0, ''
+    return
+  end
+  if s.packed == '' then
+    -- The window has been lengthened since the key was written.
+    s.due = s.newest + span
     return
   end
   local packed, used = s.packed, s.used
@@ -73,7 +79,28 @@ local function bucket(key, value, limit)
     written = written}
 end
 
-local function load(key, span, limit)
+-- Changed windows, by key. A batch often charges one key many times, as in a page load, so a window
+-- is written only once, at the end of the call.
+local unwritten = {}
+
+local function write_window(s)
+  redis.call('SET', s.key,
+    struct.pack('<BddI4I4B', 87, s.newest, s.due, s.used, s.count, s.gap) .. s.packed,
+    'PX', ceil(s.span / 1000) + 1000)
+end
+
+-- The checks of a group must not share a state, so only a check that is `alone` reuses one.
+local function load(key, span, limit, alone)
+  local changed = unwritten[key]
+  if changed then
+    if alone and changed.span == span then
+      changed.written, changed.moved = changed.newest, false
+      settle(changed)
+      return changed
+    end
+    write_window(changed)
+    unwritten[key] = nil
+  end
   local value = redis.pcall('GET', key)
   if not value then
     value = nil
@@ -93,7 +120,10 @@ local function load(key, span, limit)
     return {key = key, span = 0, day = day, used = used, written = written}
   end
   local place = ceil(span / 60000)
-  local s = {key = key, span = span, place = place, cell = place * 250}
+  -- Listing every field saves Lua from growing the table twice.
+  local s = {key = key, span = span, place = place, cell = place * 250, newest = 0, due = 0,
+    used = 0, count = 0, gap = 0, packed = '', at = now, written = false, moved = false,
+    limit = 0, units = 0, taken = 0}
   if value then
     if #value < HEAD or byte(value) ~= 87 then return nil end
     local _
@@ -102,8 +132,6 @@ local function load(key, span, limit)
     if #s.packed % 3 ~= 0 or (s.packed == '') ~= (s.used == s.count) then return nil end
     s.written = s.newest
     settle(s)
-  else
-    s.newest, s.due, s.used, s.count, s.gap, s.packed, s.at = 0, 0, 0, 0, 0, '', now
   end
   return s
 end
@@ -304,24 +332,23 @@ local function save(s, tenant)
     redis.call('SET', s.key, struct.pack('<BdI4', 81, s.day, s.used),
       'PX', ceil(left / 1000) + 1000)
   else
-    redis.call('SET', s.key,
-      struct.pack('<BddI4I4B', 87, s.newest, s.due, s.used, s.count, s.gap) .. s.packed,
-      'PX', ceil(s.span / 1000) + 1000)
+    unwritten[s.key] = s
   end
 end
 
 local out = {now}
 local n = 1
 local first = 1
+local group = {}
 local tenant_at = 5 * #KEYS + 2
 while first <= #KEYS do
   local last = first + tonumber(ARGV[5 * first])
-  local group, verdict = {}, 0
+  local verdict = 0
   tenant_at = tenant_at + 1
   local tenant = ARGV[tenant_at] ~= '' and ARGV[tenant_at]
   for i = first, last do
     local limit = tonumber(ARGV[5 * i - 4])
-    local s = load(KEYS[i], tonumber(ARGV[5 * i - 3]), limit)
+    local s = load(KEYS[i], tonumber(ARGV[5 * i - 3]), limit, first == last)
     if not s then
       verdict = -2
       break
@@ -357,5 +384,6 @@ while first <= #KEYS do
   end
   first = last + 1
 end
+for _, s in pairs(unwritten) do write_window(s) end
 save_key_counts()
 return out

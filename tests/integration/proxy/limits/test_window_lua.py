@@ -76,6 +76,57 @@ def test_one_batch_is_many_checks(script: Script) -> None:
     assert answer[1::3] == [*range(501, 601), *[600] * 100]
 
 
+def test_a_batch_gives_the_same_results_as_separate_calls(script: Script) -> None:
+    """6.6: delaying writes until the end of a batch changes no result, even with repeated keys."""
+    rng = random.Random(0)
+    spans = {"a": MINUTE.length, "b": MINUTE.length, "c": 10 * SECOND, "day": 0, "bucket": -1}
+    now = START
+    # Keys expire by the real clock, so make them last a thousand times as long.
+    (digest,) = script.execute(pack(["SCRIPT", "LOAD", FAKE_CLOCK.replace("'PX'", "'EX'")]))
+
+    def random_group() -> list[Check]:
+        checks = []
+        for name in rng.sample(list(spans), rng.choice([1, 1, 1, 2])):
+            span = spans[name] if rng.random() < 0.95 or name != "a" else 0
+            units = rng.choice([0, 1, 1, 3, -1])
+            checks.append((name, 12, span, units, now if units < 0 else 0))
+        return checks
+
+    def command(prefix: str, groups: list[list[Check]]) -> bytes:
+        renamed = [[(f"{prefix} {check[0]}", *check[1:]) for check in group] for group in groups]
+        batch = build_command([(group, unused_callback, None, 0.0, "") for group in renamed])
+        return pack(["EVALSHA", digest, *batch[2:], now])
+
+    for _ in range(200):
+        now += rng.choice([0, 300_000, rng.randrange(40 * SECOND), -rng.randrange(5 * SECOND)])
+        groups = [random_group() for _ in range(12)]
+        batched, *separate = script.execute(
+            command("batched", groups), *(command("separate", [group]) for group in groups)
+        )
+        assert batched[1:] == [value for reply in separate for value in reply[1:]]
+
+
+def test_a_repeated_key_is_read_and_written_once_per_batch(script: Script) -> None:
+    check: Check = ("page load", 600, MINUTE.length, 1, 0)
+    batch = build_command([([check], unused_callback, None, 0.0, "")] * 30)
+    *_, statistics = script.execute(
+        pack(["CONFIG", "RESETSTAT"]),
+        pack(["EVALSHA", script.digest, *batch[2:], START]),
+        pack(["INFO", "commandstats"]),
+    )
+    assert b"cmdstat_get:calls=1," in statistics
+    assert b"cmdstat_set:calls=1," in statistics
+
+
+def test_a_lengthened_window_keeps_its_count(script: Script) -> None:
+    """6.6: a key that was written with a shorter window does not fail the batch."""
+    _, (_, *results) = script.execute(
+        script.command([("longer", 5, 30 * SECOND, 2, 0)], START),
+        script.command([("longer", 5, MINUTE.length, 0, 0)], START + 30 * SECOND),
+    )
+    assert results == [0, 2, 30 * SECOND]
+
+
 def test_a_group_is_charged_atomically(script: Script) -> None:
     """8.5: several windows and a quota are charged together or not at all."""
     group: list[Check] = [("g1", 600, MINUTE.length, 10, 0), ("g2", 9, MINUTE.length, 10, 0)]
