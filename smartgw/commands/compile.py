@@ -13,10 +13,10 @@ from smartgw.cli.output import print_result
 from smartgw.cli.parser import Command, argument
 
 EXAMPLES = """\
-Compiling is optional. It roughly halves the CPU usage of the data path, and cuts the cost of
-processing host messages by a third. The compiled modules are stored in the current Python
-environment, and new processes use them as long as the source is unchanged. Release wheels are
-already compiled. To compile a source checkout, install mypy, setuptools and a C compiler:
+Compiling is optional. It greatly reduces the CPU time that requests and host messages take, so
+always compile for production. The compiled modules are stored in the current Python environment,
+and new processes use them as long as the source is unchanged. Release wheels are already
+compiled. To compile a source checkout, install mypy, setuptools and a C compiler:
 
   apt-get install -y gcc && pip install '.[native]'
 

@@ -1,4 +1,4 @@
-"""`./run bench` compares Smart Gateway with nginx, HAProxy, Envoy and Caddy (contract 12.7).
+"""`./run bench` compares Smart Gateway with other proxies in one run (contract 12.7).
 
 The stages run in this order: memory of fresh processes, load, many hostnames, DNS, and rate limiter
 overhead. All started processes are stopped on exit, including on a signal.
@@ -10,18 +10,21 @@ import os
 import platform
 import re
 import resource
+import shlex
 import signal
 import socket
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
+import traceback
+from collections.abc import Sequence
+from datetime import UTC, datetime
 from importlib.metadata import version
 from pathlib import Path
 
 from smartgw.commands.demo.children import ChildFailed, ProcessGuard
-from tests.bench import callers, dns_report, dns_stage, history, measure, plot, report
+from tests.bench import callers, dns_report, dns_stage, measure, plot, publish, report
 from tests.bench.cases import (
     CALLER_CASES,
     CASES,
@@ -39,7 +42,14 @@ from tests.bench.cases import (
 from tests.bench.load import ROOT, LoadFailed, case_script, rotation_script
 from tests.bench.measure import LoadTarget, Pace, report_progress
 from tests.bench.ours import put_rules
-from tests.bench.proxies import PLUGIN_PROXY, PROXIES, WHEELS, MissingDependency, program
+from tests.bench.proxies import (
+    PLUGIN_PROXY,
+    PROXIES,
+    MissingDependency,
+    Proxy,
+    program,
+    version_command,
+)
 from tests.bench.rig import Cores, Rig, on_core
 from tests.bench.stats import Row
 from tests.support.servers import Valkey
@@ -48,8 +58,10 @@ FULL = Pace(rounds=7, seconds=2, quiet_timeout=2.5)
 QUICK = Pace(rounds=3, seconds=1, quiet_timeout=0.2)
 CHART = Pace(rounds=5, seconds=1, quiet_timeout=0.2)
 FULL_SECONDS, QUICK_SECONDS = 5400.0, 270.0
-PAGE, CHART_FILE = ROOT / "docs/performance.md", ROOT / "docs/performance.svg"
-HISTORY = ROOT / "docs/performance-history.md"
+CHART_SECONDS = 400.0
+"""No further round starts after this time, which includes compiling, so `--chart` ends within eight
+minutes.
+"""
 DNS_NAMES = tuple(case.name for case in dns_stage.CASES)
 LIMITER = "limiter"
 COMPILED = "compiled"
@@ -72,7 +84,7 @@ examples:
   ./run bench --chart
   ./run bench get-1k-c32 'nginx*' smartgw --rounds 3
   ./run bench 'dns-*' --rounds 3
-  ./run bench --docs --json results.json
+  ./run bench --render
 """
 
 
@@ -89,23 +101,25 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--seconds", type=int, metavar="N", help="of a sample (2, --quick 1)")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write all figures")
     parser.add_argument("--plot", type=Path, metavar="FILE", help="draw them as SVG")
-    parser.add_argument("--docs", action="store_true", help="put them into docs/performance.md")
-    parser.add_argument(
+    publishing = parser.add_mutually_exclusive_group()
+    publishing.add_argument(
         "--chart",
         action="store_true",
-        help="measure only the README's chart (5 rounds of 1 s), and update it and its tables",
+        help=f"measure only the published figures, write {publish.DATA} and update the docs",
+    )
+    publishing.add_argument("--docs", action="store_true", help="the same, but measure everything")
+    publishing.add_argument(
+        "--render", action="store_true", help=f"only update the docs from {publish.DATA}"
     )
     parsed = parser.parse_args(argv)
     known = (*ALL_NAMES, *SERVER_NAMES)
     for word in parsed.names:
         if not select_names([word], known):
             parser.error(f"{word} is neither a case nor a proxy or server; see --help")
-    if parsed.docs and parsed.names:
-        parser.error("--docs is for a run of everything: leave the names out")
+    if (parsed.chart or parsed.docs or parsed.render) and (parsed.names or parsed.quick):
+        parser.error("--chart, --docs and --render select their own cases: omit names and --quick")
     if parsed.chart:
-        if parsed.names or parsed.docs:
-            parser.error("--chart selects its own cases and proxies: omit names and --docs")
-        parsed.names = [*plot.CASES, *plot.PROXIES]
+        parsed.names = sorted({name for key in publish.ROWS for name in key})
     for option in ("rounds", "seconds"):
         if (value := getattr(parsed, option)) is not None and not 1 <= value <= 60:
             parser.error(f"--{option} must be from 1 to 60")
@@ -121,7 +135,9 @@ class Run:
         self.pace = Pace(
             parsed.rounds or base.rounds, parsed.seconds or base.seconds, base.quiet_timeout
         )
-        self.deadline = time.monotonic() + (QUICK_SECONDS if quick else FULL_SECONDS)
+        seconds = QUICK_SECONDS if quick else CHART_SECONDS if parsed.chart else FULL_SECONDS
+        self.deadline = time.monotonic() + seconds
+        self._only_published: bool = parsed.chart
         self.folder = folder
         self.guard = guard
         self.cores = Cores.of_this_process()
@@ -179,6 +195,12 @@ class Run:
         """Whether any HTTP case is selected."""
         return any(name in NAMES or name == LIMITER for name in self.cases)
 
+    def selects(self, proxy: Proxy, case: str) -> bool:
+        """Return whether a proxy is measured in a single-hostname case."""
+        if self._only_published and (case, proxy.name) not in publish.ROWS:
+            return False
+        return proxy.supports(case)
+
     def _limiter(self) -> None:
         """Measure the limiter in a separate process, with the compiled data path and both cores."""
         report_progress(LIMITER)
@@ -209,7 +231,11 @@ class Run:
         names = [case.name for case in cases] + [IDLE] * (not tls)
         with self._rig(stage, tls=tls) as rig:
             report_progress("starting the proxies")
-            launches = [(proxy, None) for proxy in self.proxies if any(map(proxy.supports, names))]
+            launches = [
+                (proxy, None)
+                for proxy in self.proxies
+                if any(self.selects(proxy, name) for name in names)
+            ]
             rig.start(launches, tunnels=TUNNEL in names)
             if IDLE in self.cases and not tls:
                 for running in rig.running:
@@ -229,7 +255,7 @@ class Run:
                 groups.setdefault(MEASURED_WITH.get(case.name, case.name), []).extend(
                     LoadTarget(case.name, case, running, script)
                     for running in rig.running
-                    if running.proxy.supports(case.name)
+                    if self.selects(running.proxy, case.name)
                 )
             for number, targets in enumerate(groups.values()):
                 remaining = len(groups) - number + later
@@ -324,8 +350,7 @@ def machine() -> dict[str, str]:
 
 def _version(name: str) -> str:
     try:
-        command = [program(name), "--version" if name in WHEELS else "-v"]
-        process = subprocess.run(command, capture_output=True, text=True, timeout=10)
+        process = subprocess.run(version_command(name), capture_output=True, text=True, timeout=10)
     except (MissingDependency, OSError, subprocess.TimeoutExpired):
         return ""
     match = re.search(r"\d+\.\d+\.\d+", process.stdout + process.stderr)
@@ -340,22 +365,44 @@ def _compile() -> str:
     return COMPILED if process.returncode == 0 else f"as Python ({process.stderr.strip()[-200:]})"
 
 
-def publish_chart(rows: Sequence[Row], machine_info: Mapping[str, str], method: str) -> bool:
-    """Update the README's chart and its tables, unless the results would be misleading.
+def _commit() -> str:
+    """Return the checkout's commit, with a suffix if tracked files have been changed."""
+    command = ["git", "describe", "--always", "--dirty", "--abbrev=8", "--exclude=*"]
+    try:
+        process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    except OSError:
+        return "unknown"
+    return process.stdout.strip() or "unknown"
 
-    Returns:
-        Whether the files were updated. If not, the reasons have been printed on stderr.
-    """
-    problems = plot.problems(rows)
-    if machine_info.get("data path") != COMPILED:
-        problems.append("the gateway was not compiled (see `./run smartgw compile`)")
-    if problems:
-        print(f"bench: the chart was not updated: {'; '.join(problems)}", file=sys.stderr)
-        return False
-    tables = plot.tables(rows, report.conditions(machine_info, method))
-    PAGE.write_text(report.replace_section(PAGE.read_text(), tables, plot.MARKERS))
-    CHART_FILE.write_text(plot.svg(rows))
-    return True
+
+def update_docs() -> None:
+    """Regenerate all published figures from the data file."""
+    for path, text in publish.render(ROOT).items():
+        path.write_text(text)
+
+
+def _publish(data: str) -> bool:
+    """Write the data file, then update the docs. Return whether all figures are usable."""
+    (ROOT / publish.DATA).write_text(data)
+    update_docs()
+    print(f"bench: wrote {publish.DATA} and updated the docs", file=sys.stderr)
+    results = publish.Results.read(ROOT)
+    for caveat in results.caveats():
+        print(f"bench: {caveat}", file=sys.stderr)
+    return results.usable.keys() == publish.ROWS
+
+
+def _measure(run: Run) -> bool:
+    """Measure all cases and return whether that finished. A failure keeps the earlier results."""
+    try:
+        run.measure_all()
+    except (MissingDependency, ChildFailed, LoadFailed) as error:
+        print(f"bench: {error}", file=sys.stderr)
+    except Exception:
+        traceback.print_exc()
+    else:
+        return True
+    return False
 
 
 def _acquire_run_lock() -> socket.socket:
@@ -380,6 +427,16 @@ def _exit_on_signal(number: int, _frame: object) -> None:
 def main(argv: Sequence[str]) -> int:
     """Run the benchmark. Return 0 on success, 1 on failure, or 2 on a usage error."""
     parsed = arguments(argv)
+    if parsed.render:
+        update_docs()
+        return 0
+    publishing = parsed.chart or parsed.docs
+    origin = {
+        "command": shlex.join(["./run", "bench", *argv]),
+        "commit": _commit(),
+        "release": version("smart-gateway"),
+        "date": datetime.now(UTC).date().isoformat(),
+    }
     guard = ProcessGuard()
     for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT):
         signal.signal(number, _exit_on_signal)
@@ -393,42 +450,44 @@ def main(argv: Sequence[str]) -> int:
             if run.has_http:
                 program("wrk")
                 report_progress("compiling the data path")
-                data_path["data path"] = _compile()
+                data_path["data path"] = build = _compile()
+                if publishing and build != COMPILED:
+                    raise MissingDependency(f"only a compiled gateway is published, not {build}")
             os.sched_setaffinity(0, {run.cores.load})
             load_before = os.getloadavg()[0]
-            run.measure_all()
-    except (MissingDependency, ChildFailed, LoadFailed) as error:
+            finished = _measure(run)
+    except MissingDependency as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1
     finally:
         guard.close()
     minutes = (time.monotonic() - start) / 60
     method = (
-        f"{run.pace.rounds} rounds of {run.pace.seconds} s, {minutes:.0f} minutes in all, "
-        f"proxies on one core, load and upstream on another. "
+        f"Up to {run.pace.rounds} rounds of {run.pace.seconds} s, {minutes:.0f} minutes in all. "
         f"Load average: {load_before:.1f} before the run, {os.getloadavg()[0]:.1f} at its end."
     )
     servers = dns_stage.versions() if run.dns_rows else {}
     machine_info = {**machine(), **servers, **data_path}
     report_progress("", persistent=True)
-    text = report.document(machine_info, run.rows, run.skipped, method) + dns_report.document(
-        run.dns_rows
-    )
-    text += report.limiter(run.limiter)
     rows = [*run.rows, *run.dns_rows]
-    print(text, end="")
+    if not rows and not run.limiter:
+        for name, reason in run.skipped.items():
+            print(f"bench: {name}: {reason}", file=sys.stderr)
+        return 1
+    results = {
+        "run": {**origin, "method": method},
+        **report.results(machine_info, rows),
+        LIMITER: run.limiter or None,
+    }
+    data = json.dumps(results, indent=1) + "\n"
+    complete = _publish(data) if publishing else True
     if parsed.json:
-        results = {**report.results(machine_info, rows), LIMITER: run.limiter or None}
-        parsed.json.write_text(json.dumps(results, indent=1) + "\n")
+        parsed.json.write_text(data)
     if parsed.plot:
         parsed.plot.write_text(plot.svg(run.rows))
-    if parsed.docs:
-        PAGE.write_text(report.replace_section(PAGE.read_text(), text))
-        release = version("smart-gateway")
-        HISTORY.write_text(history.with_release(HISTORY.read_text(), release, run.rows))
-    if (parsed.chart or parsed.docs) and not publish_chart(run.rows, machine_info, method):
-        return 1
-    return 0 if rows or run.limiter else 1
+    print(report.document(machine_info, run.rows, run.skipped, method), end="")
+    print(dns_report.document(run.dns_rows) + report.limiter(run.limiter), end="")
+    return 0 if finished and complete else 1
 
 
 if __name__ == "__main__":

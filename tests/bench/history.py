@@ -5,7 +5,7 @@ The table has ratios to nginx, because releases are measured on different machin
 
 from collections.abc import Sequence
 
-from tests.bench import report
+from tests.bench import plot, report
 from tests.bench.stats import Row
 
 
@@ -15,15 +15,11 @@ def with_release(page: str, release: str, rows: Sequence[Row]) -> str:
     Raises ValueError for a page without markers.
     """
     columns = _columns(page)
+    bars = plot.charted(rows)
     columns[release] = {
-        row.case: ratio_text
-        for row in rows
-        if row.proxy == "smartgw"
-        and (
-            ratio_text := report.ratio(
-                report.main_metric(row), report.best(rows, row.case, "nginx")
-            )
-        )
+        case: report.ratio(row.cpu_us, bars[case, "nginx"].cpu_us)
+        for (case, proxy), row in bars.items()
+        if proxy == plot.OURS and (case, "nginx") in bars
     }
     cases = dict.fromkeys(case for column in columns.values() for case in column)
     lines = [[case, *(column.get(case, "") for column in columns.values())] for case in cases]

@@ -1,71 +1,64 @@
-"""Generates the README's chart and the tables behind it in docs/performance.md.
-
-Both show the CPU time per request on varied traffic, next to the best case of identical requests.
-"""
+"""Draws the README's chart of CPU time per request, and defines the rows that it shows."""
 
 from collections.abc import Sequence
 from xml.sax.saxutils import escape
 
-from tests.bench import report
-from tests.bench.cases import BEST_CASE, VARIED
+from tests.bench.cases import PAGE_LOAD, PRODUCTION, VARIED
 from tests.bench.stats import Row
 
+OURS = "smartgw"
 PROXIES = {
     "nginx": "nginx",
     "haproxy": "HAProxy",
-    "smartgw": "Smart Gateway",
-    "smartgw_python": "Smart Gateway, not compiled",
+    OURS: "Smart Gateway",
     "envoy": "Envoy",
+    "traefik": "Traefik",
     "caddy": "Caddy",
 }
-CASES = {VARIED: "Varied traffic", BEST_CASE: "Best case: identical requests"}
-MARKERS = ("<!-- chart: begin -->", "<!-- chart: end -->")
+CASES = {
+    VARIED: "Varied GET, HTTP/1.1",
+    PAGE_LOAD: "Page load, HTTP/2",
+    PRODUCTION: "Production: TLS, two workers",
+}
 
-_TITLE = "CPU time per request, in µs (HTTP/1.1, 1 KiB responses). Shorter is better."
+_TITLE = "CPU time per request, in µs. Shorter is better."
 _LEGEND = (
     "Bars are medians. Lines span the lowest and highest sample. Ratios are relative to nginx."
 )
 _NOISY = " Measured on a busy machine."
-_COLORS = {"smartgw": "#d1495b", "smartgw_python": "#e8a4ad"}
+_OUR_COLOR = "#d1495b"
 _OTHER_COLOR = "#aab2bd"
-_LEFT = 210
+_LEFT = 120
 _TOP = 62
-_COLUMN_WIDTH = 310
+_COLUMN_WIDTH = 270
 _LINE_HEIGHT = 24
-_LONGEST_BAR = 210
+_LONGEST_BAR = 180
 
 
-def problems(rows: Sequence[Row]) -> list[str]:
-    """Return the reasons why these results must not be published as the chart."""
-    charted = _charted(rows)
-    reasons = []
-    for case in CASES:
-        for proxy in PROXIES:
-            row = charted.get((case, proxy))
-            if row is None:
-                reasons.append(f"{proxy} was not measured in {case}")
-            elif row.errors:
-                reasons.append(f"{proxy} had {row.errors} errors in {case}")
-    return reasons
+def variant(case: str, proxy: str) -> str:
+    """Return the variant that represents a proxy in a case."""
+    return "smartgw_workers" if (case, proxy) == (PRODUCTION, OURS) else proxy
 
 
-def tables(rows: Sequence[Row], conditions: str) -> str:
-    """Return the chart's figures as Markdown, below the conditions of the run."""
-    charted = list(_charted(rows).values())
-    parts = [conditions, report.overview(charted)]
-    for case, title in CASES.items():
-        parts += [f"{title} (`{case}`):", report.case_table(charted, case)]
-    return "\n\n".join(parts) + "\n"
+def charted(rows: Sequence[Row]) -> dict[tuple[str, str], Row]:
+    """Return the rows that have a bar, by their keys in `CASES` and `PROXIES`."""
+    measured = {(row.case, row.proxy): row for row in rows}
+    return {
+        (case, proxy): row
+        for case in CASES
+        for proxy in PROXIES
+        if (row := measured.get((case, variant(case, proxy))))
+    }
 
 
 def svg(rows: Sequence[Row]) -> str:
     """Return the chart, with a line for each proxy, a column for each case and a single scale."""
-    charted = _charted(rows)
-    highest = max((row.cpu_us_max or row.cpu_us or 0 for row in charted.values()), default=0)
+    bars = charted(rows)
+    highest = max((row.cpu_us_max or row.cpu_us or 0 for row in bars.values()), default=0)
     scale = _LONGEST_BAR / (highest or 1)
     width = _LEFT + len(CASES) * _COLUMN_WIDTH
     height = _TOP + len(PROXIES) * _LINE_HEIGHT + 28
-    noisy = any(row.noisy for row in charted.values())
+    noisy = any(row.noisy for row in bars.values())
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" '
         'font-family="sans-serif" font-size="13">',
@@ -74,24 +67,19 @@ def svg(rows: Sequence[Row]) -> str:
         _text(8, height - 10, _LEGEND + (_NOISY if noisy else "")),
     ]
     for line, (proxy, name) in enumerate(PROXIES.items()):
-        parts.append(_text(8, _TOP + line * _LINE_HEIGHT + 14, name, bold=proxy == "smartgw"))
+        parts.append(_text(8, _TOP + line * _LINE_HEIGHT + 14, name, bold=proxy == OURS))
     for column, (case, title) in enumerate(CASES.items()):
         x = _LEFT + column * _COLUMN_WIDTH
-        parts.append(_text(x, _TOP - 10, title, bold=case == VARIED))
-        nginx = charted.get((case, "nginx"))
+        parts.append(_text(x, _TOP - 10, title, bold=True))
+        nginx = bars.get((case, "nginx"))
         baseline = nginx.cpu_us if nginx else None
         for line, proxy in enumerate(PROXIES):
-            if row := charted.get((case, proxy)):
-                parts += _bar(
-                    row, x=x, y=_TOP + line * _LINE_HEIGHT, scale=scale, baseline=baseline
-                )
+            y = _TOP + line * _LINE_HEIGHT
+            if row := bars.get((case, proxy)):
+                parts += _bar(row, x=x, y=y, scale=scale, baseline=baseline)
+            else:
+                parts.append(_text(x, y + 14, "no result"))
     return "\n".join([*parts, "</svg>", ""])
-
-
-def _charted(rows: Sequence[Row]) -> dict[tuple[str, str], Row]:
-    return {
-        (row.case, row.proxy): row for row in rows if row.case in CASES and row.proxy in PROXIES
-    }
 
 
 def _bar(row: Row, *, x: int, y: int, scale: float, baseline: float | None) -> list[str]:
@@ -99,7 +87,7 @@ def _bar(row: Row, *, x: int, y: int, scale: float, baseline: float | None) -> l
     low = x + round((row.cpu_us_min or median) * scale)
     high = x + round((row.cpu_us_max or median) * scale)
     label = f"{median:.0f} ({median / baseline:.1f}x)" if baseline else f"{median:.0f}"
-    color = _COLORS.get(row.proxy, _OTHER_COLOR)
+    color = _OUR_COLOR if row.proxy.startswith(OURS) else _OTHER_COLOR
     return [
         f'<rect x="{x}" y="{y}" width="{round(median * scale)}" height="18" fill="{color}"/>',
         f'<line x1="{low}" y1="{y + 9}" x2="{high}" y2="{y + 9}" stroke="black"/>',

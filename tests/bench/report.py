@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 
 from smartgw_hosts.ownership.clusters import owner
+from tests.bench import plot
 from tests.bench.cases import (
     APP,
     CALLER_CASES,
@@ -22,8 +23,14 @@ from tests.bench.cases import (
 )
 from tests.bench.stats import Row
 
-OTHERS = {"nginx": "nginx", "haproxy": "HAProxy", "envoy": "Envoy", "caddy": "Caddy"}
-_FORWARDING = ("smartgw_forward", "smartgw_dead-owner", "nginx_forward")
+OTHERS = {
+    "nginx": "nginx",
+    "haproxy": "HAProxy",
+    "envoy": "Envoy",
+    "traefik": "Traefik",
+    "caddy": "Caddy",
+}
+_FORWARDING = ("smartgw_forward", "smartgw_dead-owner", "nginx_forward", "envoy_forward")
 BEGIN, END = "<!-- bench: begin -->", "<!-- bench: end -->"
 CASE_DESCRIPTIONS = {
     **{case.name: case.description for case in CASES},
@@ -49,8 +56,12 @@ def family(row: Row) -> str:
 
 
 def best(rows: Sequence[Row], case: str, proxy: str) -> float | None:
-    """Return the lowest value among a proxy's variants in a case, or None."""
-    found = [main_metric(row) for row in rows if row.case == case and family(row) == proxy]
+    """Return the lowest value among a proxy's variants in a case, except forwards, or None."""
+    found = [
+        main_metric(row)
+        for row in rows
+        if row.case == case and family(row) == proxy and not row.proxy.startswith(_FORWARDING)
+    ]
     return min((value for value in found if value is not None), default=None)
 
 
@@ -58,7 +69,7 @@ def comparison_value(rows: Sequence[Row], case: str, proxy: str) -> float | None
     """Return the value to compare: our default configuration, or another proxy's best."""
     if proxy in OTHERS:
         return best(rows, case, proxy)
-    row = _row(rows, case, proxy)
+    row = _row(rows, case, proxy) or _row(rows, case, plot.variant(case, proxy))
     return None if row is None else main_metric(row)
 
 
@@ -117,7 +128,7 @@ def forwards(rows: Sequence[Row]) -> str:
     """Format the cost of forwarding relative to a local request, if it was measured.
 
     The CPU time covers both gateways. They share one core, so the forwarding rate is for half a
-    core each. Two chained nginx instances are compared with one.
+    core each. Two chained instances of another proxy are compared with one.
     """
     lines = []
     for row in rows:
@@ -239,7 +250,7 @@ def conditions(machine: Mapping[str, str], method: str) -> str:
 def document(
     machine: Mapping[str, str], rows: Sequence[Row], skipped: Mapping[str, str], method: str
 ) -> str:
-    """Return all tables for the performance page."""
+    """Return all tables that a run prints."""
     parts = [conditions(machine, method)]
     parts += [f"{name} is missing: {reason}." for name, reason in skipped.items()]
     if rows:

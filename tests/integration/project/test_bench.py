@@ -6,10 +6,8 @@ The measurements themselves are made by `./run bench`, not by tests.
 import asyncio
 import contextlib
 import math
-import shutil
 import subprocess
 import time
-import xml.etree.ElementTree as ET
 from collections.abc import Sequence
 from dataclasses import replace
 from http.client import HTTPConnection
@@ -22,12 +20,10 @@ from smartgw_hosts.ownership.clusters import owner
 from smartgw_hosts.protocol.challenge import Challenge, request, verify_response
 from smartgw_hosts.protocol.challenge import ChallengeResponder as ChallengeResponder
 from smartgw_hosts.protocol.identity import Identity
-from tests.bench import __main__ as bench
-from tests.bench import history, plot, report
+from tests.bench import history, report
 from tests.bench.__main__ import arguments
 from tests.bench.cases import (
     APP,
-    BEST_CASE,
     CASES,
     CLIENT_ADDRESSES,
     DIRECT,
@@ -183,8 +179,8 @@ def test_ratios_are_against_the_best_variant() -> None:
 def test_the_overview_has_a_line_for_each_case() -> None:
     """12.7: tables show ratios and leave unmeasured cells empty."""
     lines = report.overview(ROWS).splitlines()
-    assert lines[2] == "| get-1k-c1 | 16.0 | 80.0 | 24.0 | 1.50 |  |  | 0.30 |"
-    assert lines[4] == "| get-1k-c32 |  |  | 25.0 |  |  |  |  |"
+    assert lines[2] == "| get-1k-c1 | 16.0 | 80.0 | 24.0 | 1.50 |  |  |  | 0.30 |"
+    assert lines[4] == "| get-1k-c32 |  |  | 25.0 |  |  |  |  |  |"
 
 
 def test_the_json_has_the_fields_in_the_contract() -> None:
@@ -205,71 +201,6 @@ def test_only_what_is_between_the_markers_is_replaced() -> None:
     assert report.replace_section(fresh, "new\n") == fresh
     with pytest.raises(ValueError, match="bench: begin"):
         report.replace_section("no markers", "new")
-
-
-CHART_ROWS = [Row(case, proxy, cpu_us=50.0) for case in plot.CASES for proxy in plot.PROXIES]
-
-
-def test_the_chart_shows_varied_traffic_first_and_labels_the_best_case() -> None:
-    """12.7: all bars share one scale, and other cases and variants are left out."""
-    rows = [
-        Row(BEST_CASE, "smartgw", cpu_us=30.0),
-        Row(VARIED, "smartgw", cpu_us=60.0, cpu_us_min=50.0, cpu_us_max=70.0),
-        Row(VARIED, "nginx", cpu_us=20.0),
-        Row(VARIED, "smartgw_nolog", cpu_us=55.0),
-        Row(DIRECT, "smartgw", cpu_us=25.0),
-    ]
-    chart = plot.svg(rows)
-    _, *bars = ET.fromstring(chart).iter("{http://www.w3.org/2000/svg}rect")
-    assert [bar.get("width") for bar in bars] == ["60", "180", "90"]
-    assert chart.index("Varied traffic") < chart.index("60 (3.0x)") < chart.index("Best case")
-    assert "busy machine" not in chart
-    assert "busy machine" in plot.svg([replace(rows[0], noisy=True)])
-    assert ET.fromstring(plot.svg([])) is not None
-
-
-@pytest.fixture
-def chart_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Path, Path]:
-    """Redirect the benchmark to a copy of the real page and to a chart that does not exist yet."""
-    page = Path(shutil.copy(bench.PAGE, tmp_path))
-    picture = tmp_path / "chart.svg"
-    monkeypatch.setattr(bench, "PAGE", page)
-    monkeypatch.setattr(bench, "CHART_FILE", picture)
-    return page, picture
-
-
-def test_publishing_the_chart_keeps_the_other_results(chart_files: tuple[Path, Path]) -> None:
-    page, picture = chart_files
-    other_results = page.read_text().partition(report.BEGIN)[2]
-    assert bench.publish_chart(CHART_ROWS, {"data path": "compiled"}, "A test run.")
-    chart_tables, _, rest = page.read_text().partition(report.BEGIN)
-    assert "A test run. data path: compiled." in chart_tables
-    assert f"| {VARIED} | 50.0 |" in chart_tables
-    assert rest == other_results
-    assert picture.read_text() == plot.svg(CHART_ROWS)
-
-
-@pytest.mark.parametrize(
-    ("rows", "data_path", "reason"),
-    [
-        (CHART_ROWS, "as Python (no compiler)", "not compiled"),
-        (CHART_ROWS[1:], "compiled", "nginx was not measured"),
-        ([replace(CHART_ROWS[0], errors=3), *CHART_ROWS[1:]], "compiled", "nginx had 3 errors"),
-    ],
-)
-def test_misleading_results_are_not_published(
-    chart_files: tuple[Path, Path],
-    capsys: pytest.CaptureFixture[str],
-    rows: list[Row],
-    data_path: str,
-    reason: str,
-) -> None:
-    page, picture = chart_files
-    before = page.read_text()
-    assert not bench.publish_chart(rows, {"data path": data_path}, "A test run.")
-    assert reason in capsys.readouterr().err
-    assert page.read_text() == before
-    assert not picture.exists()
 
 
 def test_a_failure_loses_only_its_own_sample(
@@ -371,11 +302,12 @@ def test_the_upstream_varies_every_response(tmp_path: Path) -> None:
 def test_the_history_has_one_column_for_each_release() -> None:
     """12.7: a second run of a release replaces its first, and earlier releases stay."""
     page = f"{report.BEGIN}\n{report.table(['case', '1.0'], [['gone', '1.90']])}\n{report.END}"
-    page = history.with_release(page, "1.1", ROWS)
+    rows = [Row(VARIED, "nginx", cpu_us=16.0), Row(VARIED, "smartgw", cpu_us=24.0)]
+    page = history.with_release(page, "1.1", rows)
     assert "| case | 1.0 | 1.1 |" in page
-    assert "| gone | 1.90 |  |\n| get-1k-c1 |  | 1.50 |" in page
+    assert f"| gone | 1.90 |  |\n| {VARIED} |  | 1.50 |" in page
     page += f"\n{report.table(['other', 'table'], [['is', 'kept']])}"
-    assert history.with_release(page, "1.1", ROWS) == page
+    assert history.with_release(page, "1.1", rows) == page
 
 
 def test_more_clusters_forward_more() -> None:

@@ -1,0 +1,243 @@
+"""Renders every published benchmark figure from docs/performance.json (contract 12.7).
+
+Rendering depends only on that file, so `./run bench --render` repeats it without measuring.
+"""
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Self
+
+from tests.bench import history, plot, report
+from tests.bench.cases import PAGE_LOAD, VARIED
+from tests.bench.plot import OURS
+from tests.bench.stats import Row
+
+DATA = "docs/performance.json"
+CHART = "docs/performance.svg"
+PAGE = "docs/performance.md"
+HISTORY = "docs/performance-history.md"
+README = "README.md"
+
+Key = tuple[str, str]
+"""The case and the proxy of a row."""
+
+_ONE_PROCESS = (VARIED, OURS)
+_UNCOMPILED = (VARIED, "smartgw_python")
+_MAX_ERROR_RATE = 0.001
+"""Rows with more errors are left out, because an error can cost much less than a response."""
+_SIZING_UTILIZATION = 0.5
+_NO_RESULTS = "No results have been recorded for this version. `./run bench --chart` measures them."
+_MISSING = "no result"
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """An upper limit for the CPU time per request of `row`, as a multiple of `baseline`."""
+
+    description: str
+    row: Key
+    baseline: Key
+    limit: float
+
+
+TARGETS = (
+    Target("Varied GET, relative to nginx", _ONE_PROCESS, (VARIED, "nginx"), 2.0),
+    Target("Varied GET, relative to Envoy", _ONE_PROCESS, (VARIED, "envoy"), 0.5),
+    Target("Page load, relative to Envoy", (PAGE_LOAD, OURS), (PAGE_LOAD, "envoy"), 0.7),
+    Target("Two workers, relative to one process", (VARIED, "smartgw_workers"), _ONE_PROCESS, 1.25),
+    Target(
+        "Forward over TLS, relative to two Envoys in a row",
+        (VARIED, "smartgw_forward-tls"),
+        (VARIED, "envoy_forward-tls"),
+        0.75,
+    ),
+)
+ROWS = frozenset(
+    {
+        *((case, plot.variant(case, proxy)) for case in plot.CASES for proxy in plot.PROXIES),
+        *(key for target in TARGETS for key in (target.row, target.baseline)),
+        _UNCOMPILED,
+    }
+)
+"""The rows behind the published figures. `./run bench --chart` measures only these."""
+
+
+@dataclass(frozen=True, slots=True)
+class Results:
+    """The contents of the data file.
+
+    Attributes:
+        run: The `command`, `commit`, `release`, `date` and `method` of the run.
+        rows: The measured rows among `ROWS`.
+    """
+
+    run: Mapping[str, str]
+    machine: Mapping[str, str]
+    rows: Sequence[Row]
+
+    @classmethod
+    def read(cls, root: Path) -> Self:
+        """Read the data file of the repository at `root`."""
+        data = json.loads((root / DATA).read_text())
+        rows = [Row(**row) for row in data["rows"] if (row["case"], row["proxy"]) in ROWS]
+        return cls(run=data["run"], machine=data["machine"], rows=rows)
+
+    @property
+    def usable(self) -> dict[Key, Row]:
+        """The rows that may be published."""
+        return {(row.case, row.proxy): row for row in self.rows if _is_usable(row)}
+
+    def cpu_us(self, key: Key) -> float | None:
+        """Return a row's CPU time per request, or None if it has no usable result."""
+        row = self.usable.get(key)
+        return None if row is None else row.cpu_us
+
+    def caveats(self) -> list[str]:
+        """Describe the rows that are missing, had errors or were measured on a busy machine."""
+        measured = {(row.case, row.proxy): row for row in self.rows}
+        caveats = []
+        for case, proxy in sorted(ROWS):
+            row = measured.get((case, proxy))
+            if row is None:
+                caveats.append(f"`{proxy}` was not measured in `{case}`.")
+            elif not _is_usable(row):
+                caveats.append(f"`{proxy}` is left out of `{case}`, with {row.errors} errors.")
+            elif row.errors:
+                caveats.append(f"`{proxy}` had {row.errors} errors in `{case}`.")
+        if noisy := sorted({f"`{row.case}`" for row in self.rows if row.noisy}):
+            caveats.append(f"Other processes were using the machine during {', '.join(noisy)}.")
+        return caveats
+
+
+def _is_usable(row: Row) -> bool:
+    # A sample lasts at least a second, so this underestimates the number of requests.
+    requests = (row.rps or 0) * row.samples
+    return bool(row.cpu_us) and row.errors <= _MAX_ERROR_RATE * requests
+
+
+def render(root: Path) -> dict[Path, str]:
+    """Return the up-to-date text of each file that shows figures. Nothing is written."""
+    results = Results.read(root)
+    rows = list(results.usable.values())
+    page = (root / PAGE).read_text()
+    for name, section in (
+        ("results", _results),
+        ("targets", _targets),
+        ("sizing", _sizing),
+        ("compiling", _compiling),
+        ("conditions", _conditions),
+    ):
+        page = _replace(page, name, section(results) if rows else _NO_RESULTS)
+    summary = _summary(results) if rows else _NO_RESULTS
+    releases = (root / HISTORY).read_text()
+    if rows:
+        releases = history.with_release(releases, results.run["release"], rows)
+    return {
+        root / CHART: plot.svg(rows),
+        root / PAGE: page,
+        root / HISTORY: releases,
+        root / README: _replace((root / README).read_text(), "results", summary),
+    }
+
+
+def _replace(page: str, name: str, text: str) -> str:
+    markers = (f"<!-- {name}: begin -->", f"<!-- {name}: end -->")
+    return report.replace_section(page, f"{text}\n", markers)
+
+
+def _chart(path: str) -> str:
+    return f"![CPU time per request of {', '.join(plot.PROXIES.values())}]({path})"
+
+
+def _microseconds(value: float | None) -> str:
+    return _MISSING if value is None else f"{value:.0f} µs"
+
+
+def _multiple(value: float | None, base: float | None) -> str:
+    return f"{value / base:.2f}x" if value and base else _MISSING
+
+
+def _summary(results: Results) -> str:
+    others = {proxy: name for proxy, name in plot.PROXIES.items() if proxy != OURS}
+    lines = []
+    for case, title in plot.CASES.items():
+        ours = results.cpu_us((case, plot.variant(case, OURS)))
+        ratios = [_multiple(ours, results.cpu_us((case, proxy))) for proxy in others]
+        lines.append([title, *ratios])
+    table = report.table(["Smart Gateway's CPU time, relative to", *others.values()], lines)
+    return f"{_chart(CHART)}\n\n{table}"
+
+
+def _results(results: Results) -> str:
+    lines = [
+        [
+            name,
+            *(
+                _microseconds(results.cpu_us((case, plot.variant(case, proxy))))
+                for case in plot.CASES
+            ),
+        ]
+        for proxy, name in plot.PROXIES.items()
+    ]
+    parts = [
+        _chart(Path(CHART).name),
+        report.table(["CPU time per request", *plot.CASES.values()], lines),
+    ]
+    if caveats := results.caveats():
+        parts.append("\n".join(f"- {caveat}" for caveat in caveats))
+    return "\n\n".join(parts)
+
+
+def _targets(results: Results) -> str:
+    lines = []
+    for target in TARGETS:
+        value = results.cpu_us(target.row)
+        base = results.cpu_us(target.baseline)
+        verdict = "unknown"
+        if value and base:
+            verdict = "yes" if value / base <= target.limit else "no"
+        lines.append(
+            [
+                target.description,
+                _microseconds(value),
+                _microseconds(base),
+                _multiple(value, base),
+                f"{target.limit:.2f}x",
+                verdict,
+            ]
+        )
+    titles = ["Comparison", "Smart Gateway", "Baseline", "Ratio", "Target", "Met"]
+    return report.table(titles, lines)
+
+
+def _sizing(results: Results) -> str:
+    lines = []
+    for case, title in plot.CASES.items():
+        row = results.usable.get((case, plot.variant(case, OURS)))
+        if row is None or not row.cpu_us:
+            lines.append([title, _MISSING, _MISSING])
+            continue
+        rate = round(_SIZING_UTILIZATION * 1e6 / row.cpu_us, -2)
+        memory = f"{row.pss_mib:.0f} MiB" if row.pss_mib else _MISSING
+        lines.append([title, f"{rate:,.0f}", memory])
+    rate_title = f"Requests per second per core, at {_SIZING_UTILIZATION:.0%} utilization"
+    return report.table(["Traffic", rate_title, "Memory of all processes (PSS)"], lines)
+
+
+def _compiling(results: Results) -> str:
+    uncompiled = results.cpu_us(_UNCOMPILED)
+    compiled = results.cpu_us(_ONE_PROCESS)
+    if uncompiled is None or compiled is None:
+        return "The last run has no result for the gateway without compiled code."
+    return (
+        f"Without compiled code, a varied GET takes {_microseconds(uncompiled)} instead of "
+        f"{_microseconds(compiled)} ({_multiple(uncompiled, compiled)})."
+    )
+
+
+def _conditions(results: Results) -> str:
+    run = results.run
+    origin = f"Measured on {run['date']} at commit {run['commit']} with `{run['command']}`."
+    return f"{origin}\n{report.conditions(results.machine, run['method'])}"

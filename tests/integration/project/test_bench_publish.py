@@ -1,0 +1,171 @@
+"""Tests that the published benchmark figures are generated from the data file."""
+
+import contextlib
+import json
+import resource
+import shutil
+import signal
+import xml.etree.ElementTree as ET
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from tests.bench import __main__ as bench
+from tests.bench import plot, publish
+from tests.bench.cases import DIRECT, PAGE_LOAD, PRODUCTION, VARIED
+from tests.bench.rig import Cores
+from tests.bench.stats import Row
+from tests.support.paths import REPO
+
+FILES = (publish.DATA, publish.CHART, publish.PAGE, publish.HISTORY, publish.README)
+CPU_US = {
+    "nginx": 50.0,
+    "envoy": 160.0,
+    "smartgw_workers": 120.0,
+    "smartgw_python": 250.0,
+    "smartgw_forward-tls": 240.0,
+    "envoy_forward-tls": 400.0,
+}
+ROWS = [
+    Row(case, proxy, cpu_us=CPU_US.get(proxy, 100.0), rps=10_000.0, pss_mib=80.0, samples=5)
+    for case, proxy in sorted(publish.ROWS)
+]
+
+
+@pytest.fixture
+def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Redirect the benchmark to a copy of the docs, and keep it from changing this process."""
+    (tmp_path / "docs").mkdir()
+    for name in FILES:
+        shutil.copy(REPO / name, tmp_path / name)
+    monkeypatch.setattr(bench, "ROOT", tmp_path)
+    monkeypatch.setattr(bench, "_compile", lambda: bench.COMPILED)
+    monkeypatch.setattr(bench, "_acquire_run_lock", contextlib.nullcontext)
+    monkeypatch.setattr(bench, "machine", lambda: {"cores": "2"})
+    monkeypatch.setattr(bench, "program", Mock())
+    monkeypatch.setattr(bench, "ProcessGuard", Mock())
+    monkeypatch.setattr(Cores, "of_this_process", Mock())
+    monkeypatch.setattr("os.sched_setaffinity", Mock())
+    monkeypatch.setattr(resource, "setrlimit", Mock())
+    monkeypatch.setattr(bench, "signal", Mock(wraps=signal, signal=Mock()))
+    return tmp_path
+
+
+def run_chart(rows: list[Row], error: Exception | None = None) -> int:
+    """Run `--chart` with the given rows in place of measurements, and return its exit code."""
+
+    def measure_all(run: bench.Run) -> None:
+        run.rows = rows
+        if error is not None:
+            raise error
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(bench.Run, "measure_all", measure_all)
+        return bench.main(["--chart"])
+
+
+def contents(root: Path) -> dict[str, str]:
+    return {name: (root / name).read_text() for name in FILES}
+
+
+def test_the_published_figures_match_the_data_file() -> None:
+    """12.7: if this fails, run `./run bench --render`."""
+    for path, text in publish.render(REPO).items():
+        assert path.read_text() == text, path.name
+
+
+def test_the_chart_run_measures_exactly_the_published_rows(root: Path) -> None:
+    run = bench.Run(bench.arguments(["--chart"]), root, Mock())
+    selected = {
+        (case, proxy.name)
+        for case in run.cases
+        for proxy in run.proxies
+        if run.selects(proxy, case)
+    }
+    assert selected == publish.ROWS
+
+
+def test_one_run_updates_every_figure(root: Path) -> None:
+    """12.7: the chart, the tables, the targets, the history and the README."""
+    assert run_chart(ROWS) == 0
+    files = contents(root)
+    page = files[publish.PAGE]
+    assert "| Smart Gateway | 100 µs | 100 µs | 120 µs |" in page
+    assert "to nginx | 100 µs | 50 µs | 2.00x | 2.00x | yes |" in page
+    assert "to Envoy | 100 µs | 160 µs | 0.62x | 0.50x | no |" in page
+    assert "in a row | 240 µs | 400 µs | 0.60x | 0.75x | yes |" in page
+    assert f"| {plot.CASES[VARIED]} | 5,000 | 80 MiB |" in page
+    assert "250 µs instead of 100 µs (2.50x)" in page
+    assert "`./run bench --chart`." in page
+    assert f"| {plot.CASES[PRODUCTION]} | 2.40x | 1.20x | 0.75x |" in files[publish.README]
+    assert " 2.40 |" in files[publish.HISTORY]
+    assert "120 (2.4x)" in files[publish.CHART]
+    assert not any("no result" in text.lower() for text in files.values())
+
+
+def test_rendering_is_repeatable_without_measuring(root: Path) -> None:
+    """12.7: the data file alone determines the figures."""
+    before = contents(root)
+    run_chart(ROWS)
+    published = contents(root)
+    for name in set(FILES) - {publish.DATA}:
+        (root / name).write_text(before[name])
+    assert bench.main(["--render"]) == 0
+    assert contents(root) == published
+
+
+def test_the_data_file_is_written_even_if_rendering_fails(root: Path) -> None:
+    (root / publish.README).write_text("no markers")
+    with pytest.raises(ValueError, match="results: begin"):
+        run_chart(ROWS)
+    assert len(json.loads((root / publish.DATA).read_text())["rows"]) == len(ROWS)
+
+
+def test_a_failed_stage_keeps_the_earlier_results(root: Path) -> None:
+    """12.7: missing rows are named, and never filled in from an earlier run."""
+    run_chart(ROWS)
+    assert run_chart([row for row in ROWS if row.case == VARIED], OSError("disk full")) == 1
+    page = (root / publish.PAGE).read_text()
+    assert "| Smart Gateway | 100 µs | no result | no result |" in page
+    assert "| no result | 0.70x | unknown |" in page
+    assert f"`envoy` was not measured in `{PAGE_LOAD}`." in page
+
+
+@pytest.mark.parametrize(("errors", "code", "cell"), [(3, 0, "50 µs"), (51, 1, "no result")])
+def test_errors_are_disclosed(root: Path, errors: int, code: int, cell: str) -> None:
+    """12.7: a row with many errors is left out, because errors are cheap to produce."""
+    rows = [replace(row, errors=errors) if row.proxy == "nginx" else row for row in ROWS]
+    assert run_chart(rows) == code
+    page = (root / publish.PAGE).read_text()
+    assert f"| nginx | {cell} |" in page
+    assert f" {errors} errors" in page
+
+
+def test_an_uncompiled_or_empty_run_changes_nothing(
+    root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """12.7: the published results stay as they are."""
+    before = contents(root)
+    assert run_chart([]) == 1
+    monkeypatch.setattr(bench, "_compile", lambda: "as Python (no compiler)")
+    assert run_chart(ROWS) == 1
+    assert contents(root) == before
+
+
+def test_the_bars_share_one_scale() -> None:
+    """12.7: other cases and variants are left out, and a busy machine is disclosed."""
+    rows = [
+        Row(PRODUCTION, "smartgw_workers", cpu_us=30.0),
+        Row(PRODUCTION, "smartgw", cpu_us=28.0),
+        Row(VARIED, "smartgw", cpu_us=50.0, cpu_us_min=40.0, cpu_us_max=60.0),
+        Row(VARIED, "nginx", cpu_us=20.0),
+        Row(DIRECT, "smartgw", cpu_us=25.0),
+    ]
+    chart = plot.svg(rows)
+    _, *bars = ET.fromstring(chart).iter("{http://www.w3.org/2000/svg}rect")
+    assert [bar.get("width") for bar in bars] == ["60", "150", "90"]
+    assert "50 (2.5x)" in chart
+    assert "busy machine" not in chart
+    assert "busy machine" in plot.svg([replace(rows[0], noisy=True)])
