@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from smartgw.base.build import compiler, native
-from tests.support.gateway import Cluster
+from tests.support.gateway import Cluster, wait_until
+from tests.support.servers import free_port
 
 needs_compiler = pytest.mark.needs("cc")
 # Compiling takes over a minute, unless `smartgw compile` has already run, as it has in CI.
@@ -115,5 +116,22 @@ def test_status_reports_whether_code_is_compiled(
         endpoint = f"127.0.0.1:{gateway.internal_port}"
         status = _run("-m", "smartgw", "status", "--json", "--endpoint", endpoint)
         assert json.loads(status.stdout)["gateways"][0]["status"]["gateway"]["compiled"] is compiled
+    finally:
+        gateway.stop()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only reported on Linux")
+def test_status_tells_a_public_gateway_how_to_use_compiled_code(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """17.7: the problem names its fix, and the gateway stays ready."""
+    monkeypatch.setenv("SMARTGW_NATIVE", "off")
+    gateway = cluster.gateway({"listen": {"private": [f"0.0.0.0:{free_port()}"]}})
+    try:
+        wait_until(lambda: "not_compiled" in gateway.problems())
+        assert gateway.internal("/readyz")[0] == 200
+        status = _run("-m", "smartgw", "status", "--endpoint", f"127.0.0.1:{gateway.internal_port}")
+        assert status.returncode == 0
+        assert "Remove SMARTGW_NATIVE=off" in " ".join(status.stdout.split())
     finally:
         gateway.stop()
