@@ -208,7 +208,8 @@ def test_a_failure_loses_only_its_own_sample(
 ) -> None:
     """12.7: a proxy that is down or fails once does not end the run."""
     steady, flaky, down = (Mock(case=CASES[0]) for _ in range(3))
-    flaky_results = iter([LoadFailed("stalled"), *samples((20, 0.0), (20, 0.0))])
+    outcomes: list[LoadFailed | Sample] = [LoadFailed("stalled"), *samples((20, 0.0), (20, 0.0))]
+    flaky_results = iter(outcomes)
 
     def warm(target: LoadTarget) -> None:
         if target is down:
