@@ -24,9 +24,7 @@ from smartgw_hosts.http.heads import (
     HeadLimits,
     RequestHead,
     ResponseHead,
-    is_valid_line,
-    parse_parts,
-    parse_response,
+    parse_request_lines,
 )
 from smartgw_hosts.http.syntax import allowed_bytes_table, normalize_header_name, split_header_list
 
@@ -78,6 +76,20 @@ _READ = {
     **dict.fromkeys((*CREDENTIAL_HEADERS, SUBPROTOCOLS), CREDENTIAL),
 }
 _MARKED = (b"set-cookie", b"vary")
+# Headers whose values differ between users or messages. See `HeaderClassifier`.
+_VOLATILE_IN_REQUESTS = (
+    b"Authorization",
+    b"Cookie",
+    b"If-Modified-Since",
+    b"If-None-Match",
+    b"Referer",
+    b"Traceparent",
+    b"X-Forwarded-For",
+    b"X-Real-IP",
+    b"X-Request-Id",
+)
+_VOLATILE_IN_RESPONSES = (b"ETag", b"Set-Cookie", b"X-Request-Id")
+_VOLATILE_FROM_PEERS = (*_VOLATILE_IN_RESPONSES, b"RateLimit", b"X-RateLimit-Remaining")
 
 # RFC 9110 6.5.1: headers that control routing, caching, decoding or authentication must come before
 # the body, because intermediaries do not inspect trailers.
@@ -142,7 +154,7 @@ def request_names(removed: Iterable[str], *, traced: bool = False) -> HeaderClas
             return MARK
         return read.get(name, DROP if name.startswith(prefixes) else PASS)
 
-    return HeaderClassifier(classify)
+    return HeaderClassifier(classify, volatile=_VOLATILE_IN_REQUESTS)
 
 
 def trusted_request_names(
@@ -159,7 +171,7 @@ def trusted_request_names(
     def classify(name: bytes) -> int:
         return REAL_IP if name == b"x-real-ip" else client_names[name]
 
-    return HeaderClassifier(classify)
+    return HeaderClassifier(classify, volatile=_VOLATILE_IN_REQUESTS)
 
 
 def response_names() -> HeaderClassifier:
@@ -176,7 +188,7 @@ def peer_response_names() -> HeaderClassifier:
     """Return the classifier for peer response headers. Rate limit headers pass through (6.2)."""
     # The client needs to know the output cap that the serving cluster applied.
     read = {b"x-smartgw-answer": ANSWER, b"x-smartgw-output-cap": PASS}
-    return _response_names(read, RESERVED_HEADER_PREFIXES)
+    return _response_names(read, RESERVED_HEADER_PREFIXES, volatile=_VOLATILE_FROM_PEERS)
 
 
 def api_response_names() -> HeaderClassifier:
@@ -184,7 +196,11 @@ def api_response_names() -> HeaderClassifier:
     return _response_names({b"x-smartgw-caller": CALLER}, RESERVED_HEADER_PREFIXES)
 
 
-def _response_names(read: dict[bytes, int], reserved: tuple[bytes, ...]) -> HeaderClassifier:
+def _response_names(
+    read: dict[bytes, int],
+    reserved: tuple[bytes, ...],
+    volatile: tuple[bytes, ...] = _VOLATILE_IN_RESPONSES,
+) -> HeaderClassifier:
     def classify(name: bytes) -> int:
         if name in read:
             return read[name]
@@ -194,7 +210,7 @@ def _response_names(read: dict[bytes, int], reserved: tuple[bytes, ...]) -> Head
             return MARK
         return PASS
 
-    return HeaderClassifier(classify)
+    return HeaderClassifier(classify, volatile=volatile)
 
 
 def passing_trailers(
@@ -280,13 +296,6 @@ _HOST_LINE_INDEX: Final = 2
 """Index of the line in `ForwardedHeaders.lines` with the host that the client requested."""
 _TOKEN_PREFIX: Final = b"x-smartgw-forward: "
 _REQUEST_ID_PREFIX: Final = b"X-Request-Id: "
-_LAST_LINES: Final = [
-    b"X-RateLimit-Remaining: ",
-    b"X-RateLimit-Reset: ",
-    b"RateLimit-Policy: ",
-    b"RateLimit: ",
-]
-"""The prefixes of the last lines of a peer's response."""
 
 
 def forward_head(
@@ -298,9 +307,8 @@ def forward_head(
 ) -> bytes:
     """Serialize the request head for a peer gateway, including the final empty line.
 
-    The headers that differ in each request come first. `parse_forward` strips them, so that the
-    parser can reuse its cached result for the rest. The receiver restores most other headers from
-    the forward token.
+    The forward token and the request ID come first, where `parse_forward` expects them. The
+    receiver restores most other headers from the forward token.
     """
     lines = [
         b"%b %b HTTP/1.1\r\n%b%b\r\n%b%b"
@@ -336,13 +344,17 @@ def parse_forward(head: bytes, names: HeaderClassifier, bounds: HeadLimits) -> R
     The headers that `forward_head` put first are extracted separately. The result always has a
     forward token, which may be empty.
     """
-    first, _, header_block = head.partition(b"\r\n")
+    lines = head.split(b"\r\n")
+    first = lines.pop(0)
+    size = len(head)
     token = request_id = None
-    if header_block.startswith(_TOKEN_PREFIX):
-        token, _, header_block = header_block.partition(b"\r\n")
-        if header_block.startswith(_REQUEST_ID_PREFIX):
-            request_id, _, header_block = header_block.partition(b"\r\n")
-    request = parse_parts(first, header_block, names, bounds)
+    if lines and lines[0].startswith(_TOKEN_PREFIX):
+        token = lines.pop(0)
+        size -= len(token) + 2
+        if lines and lines[0].startswith(_REQUEST_ID_PREFIX):
+            request_id = lines.pop(0)
+            size -= len(request_id) + 2
+    request = parse_request_lines(first, lines, size, names, bounds)
     noted = request.captured = request.captured.copy()
     if token is None:
         noted.setdefault(FORWARD, b"")
@@ -353,33 +365,6 @@ def parse_forward(head: bytes, names: HeaderClassifier, bounds: HeadLimits) -> R
     if request_id is not None:
         noted[REQUEST_ID] = request_id[len(_REQUEST_ID_PREFIX) :]
     return request
-
-
-def parse_peer_response(
-    head: bytes, names: HeaderClassifier, bounds: HeadLimits, request_method: bytes
-) -> ResponseHead:
-    """Parse the response head of a peer gateway, like `parse_response`.
-
-    The rate limit headers come last and differ in each response. Splitting them off lets the parser
-    reuse its cached result, which saves about 7% of the cost of forwarding a request.
-    """
-    lines = head.rsplit(b"\r\n", len(_LAST_LINES))
-    rest = lines.pop(0)
-    if len(head) <= bounds.field_line and _are_rate_limit_lines(lines):
-        response = parse_response(rest, names, bounds, request_method)
-        if not response.nominated:
-            response.lines += lines
-            return response
-    return parse_response(head, names, bounds, request_method)
-
-
-def _are_rate_limit_lines(lines: list[bytes]) -> bool:
-    if len(lines) != len(_LAST_LINES):
-        return False
-    for index, line in enumerate(lines):
-        if not line.startswith(_LAST_LINES[index]) or not is_valid_line(line):
-            return False
-    return True
 
 
 def add_framing(lines: list[bytes], request: RequestHead, upgrade: bytes | None) -> None:

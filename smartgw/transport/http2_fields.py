@@ -17,7 +17,6 @@ from smartgw_hosts.http.heads import (
     MessageRefused,
     RequestHead,
     ResponseHead,
-    parse_repeated,
     parse_request,
     parse_response,
 )
@@ -96,38 +95,32 @@ def read_request(
     authority = authority or host
     if authority is None or (host is not None and host.lower() != authority.lower()):
         raise MessageRefused(400, "Host differs from :authority, or both are missing")
-    request = None
-    if cached is not None and done and protocol is None:
-        request = parse_repeated(
-            method, target, host=authority, fields=text, names=names, bounds=bounds
+    if method != method.upper():
+        raise MessageRefused(400, "the method must be in upper case")
+    if lines:
+        text = b"\r\n" + text
+    if protocol is not None:
+        method = b"GET"
+        key = base64.b64encode(os.urandom(16))
+        text += b"\r\nConnection: Upgrade\r\nUpgrade: %b\r\nSec-WebSocket-Key: %b" % (
+            protocol,
+            key,
         )
-    if request is None:
-        if method != method.upper():
-            raise MessageRefused(400, "the method must be in upper case")
-        if lines:
-            text = b"\r\n" + text
-        if protocol is not None:
-            method = b"GET"
-            key = base64.b64encode(os.urandom(16))
-            text += b"\r\nConnection: Upgrade\r\nUpgrade: %b\r\nSec-WebSocket-Key: %b" % (
-                protocol,
-                key,
-            )
-            lines += 3
-        elif not (done or has_length):
-            text += b"\r\nTransfer-Encoding: chunked"
-            lines += 1
-        # CONNECT has no path.
-        head = b"%b %b HTTP/1.1\r\nHost: %b%b" % (method, target or authority, authority, text)
-        if len(head) > bounds.head:
-            raise MessageRefused(431, f"the head is longer than {bounds.head} bytes")
-        if head.count(b"\r\n") != lines + 1:
-            raise MessageRefused(400, "a header contains a line break")
-        request = parse_request(head, names, bounds)
-        if cached is None and done and len(text) <= _MAX_SECTION:
-            if len(_sections) >= _MAX_SECTIONS:
-                _sections.clear()
-            _sections[rest] = section
+        lines += 3
+    elif not (done or has_length):
+        text += b"\r\nTransfer-Encoding: chunked"
+        lines += 1
+    # CONNECT has no path.
+    head = b"%b %b HTTP/1.1\r\nHost: %b%b" % (method, target or authority, authority, text)
+    if len(head) > bounds.head:
+        raise MessageRefused(431, f"the head is longer than {bounds.head} bytes")
+    if head.count(b"\r\n") != lines + 1:
+        raise MessageRefused(400, "a header contains a line break")
+    request = parse_request(head, names, bounds)
+    if cached is None and done and len(text) <= _MAX_SECTION:
+        if len(_sections) >= _MAX_SECTIONS:
+            _sections.clear()
+        _sections[rest] = section
     request.version = HTTP_2
     request.lines = _mark_sensitive(request.lines, rest)
     return request

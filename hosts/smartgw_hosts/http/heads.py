@@ -5,13 +5,12 @@ decides which headers are forwarded.
 """
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from smartgw_hosts.http.syntax import LINE_BYTES as LINE_BYTES
 from smartgw_hosts.http.syntax import (
     MAX_METHOD,
-    METHODS,
     allowed_bytes_table,
     describe_bad_header,
     normalize_header_name,
@@ -53,18 +52,15 @@ HTTP_2: Final = 20
 
 _LINE: Final = allowed_bytes_table(LINE_BYTES)
 _PLAIN_TARGET: Final = allowed_bytes_table(LINE_BYTES.translate(None, b"\t #"))
-_PLAIN_HOST: Final = allowed_bytes_table(
-    b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-_:[]"
-)
 _OWS: Final = b" \t"
 # Search by integer, because `bytes in bytes` makes CPython raise and discard an exception.
 _TAB: Final = 0x09
 _SPACE: Final = 0x20
 _COMMA: Final = 0x2C
-_P: Final = 0x50
-"""The first byte of POST, PUT and PATCH."""
-_HEAD_OVERHEAD_BYTES: Final = len(b"  HTTP/1.1\r\nHost: \r\n")
-"""Size of a head excluding its method, target, host and other header lines."""
+_COLON: Final = 0x3A
+# Where the value starts in the lines of frequent headers.
+_HOST_VALUE: Final = 5
+_LENGTH_VALUE: Final = 15
 _FRAMING = {b"host": HOST, b"content-length": LENGTH, b"transfer-encoding": CODING}
 _CONTROL = {b"connection": CONNECTION, b"upgrade": UPGRADE, b"expect": EXPECT}
 # Headers that Connection cannot remove, because they control framing, routing or loop detection.
@@ -75,42 +71,55 @@ _HOST_AND_PORT = re.compile(rb"(?:\[[0-9A-Fa-f:.]+\]|[0-9A-Za-z_.-]+)(?::[0-9]*)
 # Limits on the number of Connection options and Upgrade protocols.
 _MAX_OPTIONS, _MAX_PROTOCOLS = 128, 16
 _MAX_CACHED_NAME_BYTES = 64
-_MAX_CACHED_LINE_BYTES: Final = 160
-# Limits for the cache of header sections, which add up to a few megabytes.
-_MAX_SECTION_BYTES: Final = 1_024
-_MAX_SECTIONS: Final = 512
+_MAX_CACHED_LINE_BYTES: Final = 256
+
+
+class _VolatileHeader:
+    """One spelling of a volatile header, in a chain of those with the same first byte."""
+
+    __slots__ = ("kind", "next", "prefix")
+
+    def __init__(self, prefix: bytes, kind: int, following: "_VolatileHeader | None") -> None:
+        self.prefix = prefix
+        self.kind = kind
+        self.next = following
 
 
 class HeaderClassifier:
-    """Maps header names to their kind, and caches the heads parsed with that mapping.
+    """Maps header names and lines to their kind.
 
     `classify` returns the kind of a name normalized by `normalize_header_name`. A header with an
     unusual spelling is dropped unless its kind is PASS or ANY_SPELLING, because it could confuse
     apps.
+
+    `volatile` names the headers whose values rarely repeat. In that spelling or in lowercase, they
+    are recognized by prefix and bypass the line cache, where they would only evict useful entries.
+    The list affects speed, never the result.
 
     Attributes:
         kinds: a bounded cache of the kind of each spelling.
         lines: a bounded cache of the kind of each complete header line.
     """
 
-    __slots__ = (
-        "_bounds",
-        "_classify",
-        "_max_entries",
-        "_responses",
-        "_sections",
-        "kinds",
-        "lines",
-    )
+    __slots__ = ("_classify", "_max_entries", "_prefixes", "kinds", "lines")
 
-    def __init__(self, classify: Callable[[bytes], int], max_entries: int = 4_096) -> None:
+    def __init__(
+        self,
+        classify: Callable[[bytes], int],
+        max_entries: int = 4_096,
+        *,
+        volatile: Iterable[bytes] = (),
+    ) -> None:
         self.kinds: dict[bytes, int] = {}
         self.lines: dict[bytes, int] = {}
-        self._sections: dict[bytes, tuple[RequestHead, int]] = {}
-        self._responses: dict[bytes, ResponseHead | None] = {}
-        self._bounds: HeadLimits | None = None
         self._classify = classify
         self._max_entries = max_entries
+        self._prefixes: list[_VolatileHeader | None] = [None] * 256
+        for name in volatile:
+            for spelling in {name, name.lower()}:
+                self._prefixes[spelling[0]] = _VolatileHeader(
+                    spelling + b":", self._find(spelling), self._prefixes[spelling[0]]
+                )
 
     def __getitem__(self, name: bytes) -> int:
         kind = self.kinds.get(name)
@@ -138,62 +147,27 @@ class HeaderClassifier:
 
         Results are cached, because even a new head consists mostly of previously seen lines.
         """
-        kind = self.lines.get(line)
-        if kind is not None:
-            return kind
+        volatile = self._prefixes[line[0]] if line else None
+        while volatile is not None:
+            if line.startswith(volatile.prefix):
+                _check_line(line)
+                return volatile.kind
+            volatile = volatile.next
+        cacheable = len(line) <= _MAX_CACHED_LINE_BYTES
+        if cacheable:
+            cached = self.lines.get(line)
+            if cached is not None:
+                return cached
         _check_line(line)
         name, colon, _ = line.partition(b":")
         kind = self[name]
         if not colon:
             raise MessageRefused(400, "a header line has no colon")
-        if len(line) <= _MAX_CACHED_LINE_BYTES:
+        if cacheable:
             if len(self.lines) >= self._max_entries:
                 self.lines.clear()
             self.lines[line] = kind
         return kind
-
-    def cached_request(self, fields: bytes, max_headers: int) -> "RequestHead | None":
-        """Return the cached result for these header lines, or None.
-
-        Clients repeat their headers in each request. If the lines do not include Host, the result
-        has an empty `authority`. `max_headers` includes Host.
-        """
-        cached = self._sections.get(fields)
-        return cached[0] if cached is not None and cached[1] < max_headers else None
-
-    def cache_request(self, fields: bytes, head: "RequestHead", *, with_host: bool) -> None:
-        """Cache the result for these header lines if they are likely to be repeated.
-
-        `with_host` says whether the lines include Host. If not, Host is the first line of `head`.
-        """
-        if len(fields) <= _MAX_SECTION_BYTES and not head.length and not head.expect:
-            if len(self._sections) >= _MAX_SECTIONS:
-                self._sections.clear()
-            authority = head.authority if with_host else b""
-            lines = head.lines[0 if with_host else 1 :]
-            other_count = fields.count(b"\r\n") + int(bool(fields)) - int(with_host)
-            self._sections[fields] = head.copy(b"", b"", authority, lines), other_count
-
-    def cached_response(self, head: bytes, bounds: HeadLimits) -> "ResponseHead | None":
-        """Return the cached result for this response head, or None.
-
-        Hosts often repeat entire heads, because usually only the Date header changes, once per
-        second.
-        """
-        if bounds is not self._bounds:
-            # A head accepted under other limits may be too large under these.
-            self._bounds = bounds
-            self._responses.clear()
-        return self._responses.get(head)
-
-    def cache_response(self, head: bytes, response: "ResponseHead") -> None:
-        """Cache the result for a response head the second time it is seen."""
-        if len(head) > _MAX_SECTION_BYTES or response.captured:
-            return
-        cached = head in self._responses
-        if not cached and len(self._responses) >= _MAX_SECTIONS:
-            self._responses.clear()
-        self._responses[head] = response.copy() if cached else None
 
 
 class RequestHead:
@@ -295,20 +269,6 @@ class ResponseHead:
     keep_alive: bool
     upgrade: tuple[bytes, ...]
 
-    def copy(self) -> "ResponseHead":
-        """Return a copy whose lines can be changed."""
-        head = ResponseHead()
-        head.status = self.status
-        head.phrase = self.phrase
-        head.length = self.length
-        head.keep_alive = self.keep_alive
-        head.nominated = self.nominated
-        head.lines = self.lines[:]
-        head.marked = self.marked
-        head.captured = self.captured
-        head.upgrade = self.upgrade
-        return head
-
 
 _NO_MARKS: Final[list[int]] = []
 _NONE_CAPTURED: Final[dict[int, bytes]] = {}
@@ -362,38 +322,36 @@ def parse_request(head: bytes, names: HeaderClassifier, bounds: HeadLimits) -> R
     Raises:
         MessageRefused: 400, 414, 417, 431 or 505. The connection cannot be used any more.
     """
-    first, _, fields = head.partition(b"\r\n")
-    return parse_parts(first, fields, names, bounds)
+    lines = head.split(b"\r\n")
+    first = lines.pop(0)
+    return parse_request_lines(first, lines, len(head), names, bounds)
 
 
-def parse_parts(
-    first: bytes, fields: bytes, names: HeaderClassifier, bounds: HeadLimits
+def parse_request_lines(
+    first: bytes, lines: list[bytes], size: int, names: HeaderClassifier, bounds: HeadLimits
 ) -> RequestHead:
-    """Like `parse_request`, but with the request line and header lines passed separately."""
-    header_section, host_line = None, None
-    # Do not cache POST, PUT and PATCH headers, because Content-Length changes with each body.
-    if first.endswith(b" HTTP/1.1") and first[0] != _P:
-        header_section = fields
-        if fields.startswith(b"Host: "):
-            # Most clients send Host first. The remaining headers are then the same for every
-            # hostname.
-            host_line, _, header_section = fields.partition(b"\r\n")
-            host_line = host_line[6:]
-        method, _, target = first[: len(first) - 9].partition(b" ")
-        repeated = parse_repeated(
-            method, target, host=host_line, fields=header_section, names=names, bounds=bounds
-        )
-        if repeated is not None:
-            return repeated
-    _check_line(first)
-    method, target, minor = request_line(first, bounds)
-    lines = fields.split(b"\r\n") if fields else []
-    _check_size(len(first) + 2 + len(fields), lines, bounds)
+    """Like `parse_request`, for a head that is already split into lines.
+
+    Args:
+        first: the request line.
+        lines: the header lines. A line that contains CR or LF is rejected.
+        size: the length of all lines, including `first`, when joined by CRLF.
+    """
     request = RequestHead()
+    authority: bytes | None = None
+    target = _plain_get_target(first, bounds)
+    if target:
+        method = b"GET"
+        minor = 1
+    else:
+        _check_line(first)
+        method, target, minor = request_line(first, bounds)
+    # The CRLF after the request line counts even if no header follows.
+    _check_size(size if lines else size + 2, lines, bounds)
+    if not target.startswith(b"/"):
+        target, authority = split_target(method, target)
     request.method = method
-    request.target, authority = (
-        (target, None) if target[:1] == b"/" else split_target(method, target)
-    )
+    request.target = target
     request.version = HTTP_10 + minor
     forwarded: list[bytes] = []
     marked = _NO_MARKS
@@ -404,41 +362,39 @@ def parse_parts(
         kind = names.classify_line(line)
         if kind == PASS:
             forwarded.append(line)
-            continue
-        value = line.partition(b":")[2]
-        if kind == HOST:
+        elif kind == HOST:
             if host is not None:
                 raise MessageRefused(400, "more than one Host header")
-            host = value.strip(_OWS)
+            host = _value_at(line, _HOST_VALUE)
             host_index = len(forwarded)
             forwarded.append(line)
         elif kind == CONNECTION:
-            value = value.strip(_OWS).lower()
+            value = b"keep-alive" if line == b"Connection: keep-alive" else _value(line).lower()
             connection = value if connection is None else connection + b"," + value
         elif kind >= CAPTURED:
             if captured is _NONE_CAPTURED:
                 captured = {}
-            value = value.strip(_OWS)
+            value = _value(line)
             captured[kind] = captured[kind] + b", " + value if kind in captured else value
             if kind >= CAPTURED_AND_FORWARDED:
                 forwarded.append(line)
         elif kind == LENGTH:
             if length is not None:
                 raise MessageRefused(400, "more than one Content-Length header")
-            length = _content_length(value.strip(_OWS))
+            length = _content_length(_value_at(line, _LENGTH_VALUE))
             forwarded.append(line)
         elif kind == CODING:
             if coding is not None:
                 raise MessageRefused(400, "more than one Transfer-Encoding header")
-            coding = _transfer_coding(value)
+            coding = _transfer_coding(line.partition(b":")[2])
         elif kind == MARK:
             marked = [*marked, len(forwarded)]
             forwarded.append(line)
         elif kind == UPGRADE:
-            value = value.strip(_OWS).lower()
+            value = _value(line).lower()
             upgrade = value if upgrade is None else upgrade + b"," + value
         elif kind == EXPECT:
-            value = value.strip(_OWS).lower()
+            value = _value(line).lower()
             if expect is None or value != b"100-continue":
                 expect = value
     if host is None:
@@ -488,44 +444,16 @@ def parse_parts(
     request.lines = forwarded
     request.marked = marked
     request.captured = captured
-    if header_section is not None and authority is None:
-        names.cache_request(header_section, request, with_host=host_line is None)
     return request
 
 
-def parse_repeated(
-    method: bytes,
-    target: bytes,
-    host: bytes | None,
-    fields: bytes,
-    names: HeaderClassifier,
-    bounds: HeadLimits,
-) -> RequestHead | None:
-    """Return the head of an HTTP/1.1 request whose headers have been parsed before.
-
-    Return None if the head needs `parse_request`, for example because it is malformed.
-
-    Args:
-        host: the value of Host if it precedes `fields`, or None if `fields` includes it.
-        fields: the header lines, separated by CRLF.
-    """
-    cached = names.cached_request(fields, bounds.fields)
-    if (
-        cached is None
-        or (method != b"GET" and method not in METHODS)
-        or len(target) > bounds.target
-        or len(method) + len(target) + len(host or b"") + len(fields) + _HEAD_OVERHEAD_BYTES
-        > bounds.field_line
-        or not target.startswith(b"/")
-        or target.translate(_PLAIN_TARGET) != target
-    ):
-        return None
-    if host is None:
-        host = cached.authority
-        return cached.copy(method, target, host, cached.lines[:]) if host else None
-    if cached.authority or not host or host.translate(_PLAIN_HOST) != host:
-        return None
-    return cached.copy(method, target, host, [b"Host: " + host, *cached.lines])
+def _plain_get_target(first: bytes, bounds: HeadLimits) -> bytes:
+    """Return the target of a valid `GET /path HTTP/1.1`, or empty bytes for any other line."""
+    if first.startswith(b"GET /") and first.endswith(b" HTTP/1.1"):
+        target = first[4:-9]
+        if len(target) <= bounds.target and target.translate(_PLAIN_TARGET) == target:
+            return target
+    return b""
 
 
 def parse_response(
@@ -536,16 +464,8 @@ def parse_response(
     Raises:
         MessageRefused: the response is invalid, so the client gets a 502.
     """
-    # Responses to HEAD are framed differently.
-    cacheable = request_method != b"HEAD"
-    cached = names.cached_response(head, bounds) if cacheable else None
-    if cached is not None:
-        return cached.copy()
     try:
-        response = _parse_response(head, names, bounds, request_method)
-        if cacheable:
-            names.cache_response(head, response)
-        return response
+        return _parse_response(head, names, bounds, request_method)
     except MessageRefused as error:
         if len(head) > bounds.head or head.count(b"\r\n") > bounds.fields:
             raise  # too large to try to repair
@@ -560,10 +480,27 @@ def _parse_response(
     head: bytes, names: HeaderClassifier, bounds: HeadLimits, request_method: bytes
 ) -> ResponseHead:
     lines = head.split(b"\r\n")
-    _check_line(lines[0])
-    status, phrase, keep_alive = status_line(lines[0])
-    del lines[0]
-    _check_size(len(head), lines, bounds)
+    first = lines.pop(0)
+    return parse_response_lines(first, lines, len(head), names, bounds, request_method)
+
+
+def parse_response_lines(
+    first: bytes,
+    lines: list[bytes],
+    size: int,
+    names: HeaderClassifier,
+    bounds: HeadLimits,
+    request_method: bytes,
+) -> ResponseHead:
+    """Like `parse_response`, but never repairs a header. See `parse_request_lines`."""
+    if first == b"HTTP/1.1 200 OK":
+        status = 200
+        phrase = b" OK"
+        keep_alive = True
+    else:
+        _check_line(first)
+        status, phrase, keep_alive = status_line(first)
+    _check_size(size, lines, bounds)
     response = ResponseHead()
     is_http_11 = keep_alive
     forwarded: list[bytes] = []
@@ -575,12 +512,10 @@ def _parse_response(
         kind = names.classify_line(line)
         if kind == PASS:
             forwarded.append(line)
-            continue
-        value = line.partition(b":")[2]
-        if kind == LENGTH:
+        elif kind == LENGTH:
             if length is not None:
                 raise MessageRefused(502, "more than one Content-Length header")
-            length = _content_length(value.strip(_OWS))
+            length = _content_length(_value_at(line, _LENGTH_VALUE))
             length_index = len(forwarded)
             forwarded.append(line)
         elif kind == DROP:
@@ -589,19 +524,19 @@ def _parse_response(
             marked = [*marked, len(forwarded)]
             forwarded.append(line)
         elif kind == CONNECTION:
-            value = value.strip(_OWS).lower()
+            value = b"keep-alive" if line == b"Connection: keep-alive" else _value(line).lower()
             connection = value if connection is None else connection + b"," + value
         elif kind >= CAPTURED:
             if captured is _NONE_CAPTURED:
                 captured = {}
-            value = value.strip(_OWS)
+            value = _value(line)
             captured[kind] = captured[kind] + b", " + value if kind in captured else value
         elif kind == CODING:
             if coding is not None:
                 raise MessageRefused(502, "more than one Transfer-Encoding header")
-            coding = _transfer_coding(value)
+            coding = _transfer_coding(line.partition(b":")[2])
         elif kind == UPGRADE:
-            value = value.strip(_OWS).lower()
+            value = _value(line).lower()
             upgrade = value if upgrade is None else upgrade + b"," + value
         else:  # Host and Expect mean nothing in a response
             forwarded.append(line)
@@ -654,13 +589,26 @@ def _parse_response(
     return response
 
 
-def is_valid_line(line: bytes) -> bool:
-    """Return whether a line contains only bytes that are allowed in a message head."""
-    return line.translate(_LINE) == line
+def _value(line: bytes) -> bytes:
+    """Return the value of a valid header line, without surrounding whitespace."""
+    return _value_at(line, line.index(_COLON) + 1)
+
+
+def _value_at(line: bytes, start: int) -> bytes:
+    """Like `_value`, where `start` is the index after the colon."""
+    # mypyc inlines indexing and slicing, but not `strip`.
+    if (
+        len(line) > start + 1
+        and line[start] == _SPACE
+        and line[start + 1] > _SPACE
+        and line[-1] > _SPACE
+    ):
+        return line[start + 1 :]
+    return line[start:].strip(_OWS)
 
 
 def _check_line(line: bytes) -> None:
-    if not is_valid_line(line):
+    if line.translate(_LINE) != line:
         raise MessageRefused(400, "a line contains a control character or does not end with CRLF")
 
 

@@ -548,7 +548,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
                     self._buffer = partial
                 return
             try:
-                head = self._parse(data[start:end])
+                head = parse_response(data[start:end], self.names, self.bounds, self._method)
             except MessageRefused as error:
                 self._reject_response(exchange, error.reason)
                 return
@@ -571,11 +571,6 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             start = end
             if start == len(data):
                 return
-
-    def _parse(self, head: bytes) -> ResponseHead:
-        if self.signer is None:
-            return parse_response(head, self.names, self.bounds, self._method)
-        return headers.parse_peer_response(head, self.names, self.bounds, self._method)
 
     def _process_response(
         self, exchange: Exchange, head: ResponseHead, data: bytes, start: int

@@ -465,15 +465,44 @@ def test_header_cache_does_not_affect_parsing(
         assert results[0] == results[1]
 
 
-@pytest.mark.parametrize("head", [b"Host: a\r\nX-A: 1", b"X-A: 1\r\nHost: a"])
-def test_repeated_headers_are_not_parsed_again(head: bytes) -> None:
-    """3.5: repeated headers are not parsed again, even if Host comes last (Node.js, wrk)."""
-    names = HeaderClassifier(header_kind)
-    first = parse_request(b"GET /1 HTTP/1.1\r\n" + head, names, HeadLimits())
-    names.lines.clear()
-    second = parse_request(b"GET /2 HTTP/1.1\r\n" + head, names, HeadLimits())
-    assert (second.target, second.authority, second.lines) == (b"/2", b"a", first.lines)
-    assert not names.lines
+VOLATILE = (b"X-Mark", b"X_Mark", b"X-A", b"Host")
+
+
+@given(
+    st.sampled_from([b"X-Mark", b"x-mark", b"X-MARK", b"X_Mark", b"X-Marks", b"X-A", b"Host", b""]),
+    st.sampled_from([b":", b": ", b" :", b""]),
+    st.binary(max_size=4),
+)
+def test_volatile_headers_are_validated_like_any_other(
+    name: bytes, colon: bytes, value: bytes
+) -> None:
+    """3.5: bypassing the line cache changes neither the kind of a line nor its rejection."""
+
+    def classify(names: HeaderClassifier) -> object:
+        try:
+            return names.classify_line(name + colon + value)
+        except MessageRefused as refusal:
+            return refusal.status, refusal.reason
+
+    expected = classify(HeaderClassifier(header_kind))
+    assert classify(HeaderClassifier(header_kind, volatile=VOLATILE)) == expected
+
+
+def test_volatile_headers_are_not_cached() -> None:
+    """3.11: values that never repeat do not evict the lines that do."""
+    names = HeaderClassifier(header_kind, volatile=VOLATILE)
+    for line in (b"X-Mark: 1", b"x-mark: 2", b"X-A: 3", b"X-Able: 4"):
+        names.classify_line(line)
+    assert list(names.lines) == [b"X-Able: 4"]
+
+
+@given(st.text(" \ta\xff", max_size=5))
+def test_captured_values_lose_only_surrounding_whitespace(text: str) -> None:
+    """RFC 9110 5.5: spaces and tabs around a value are not part of it."""
+    value = text.encode("latin-1")
+    head = b"GET / HTTP/1.1\r\nHost: a\r\nX:" + value
+    request = parse_request(head, HeaderClassifier(lambda _: CAPTURED), HeadLimits())
+    assert request.captured == {CAPTURED: value.strip(b" \t")}
 
 
 @pytest.mark.parametrize(

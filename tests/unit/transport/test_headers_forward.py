@@ -67,15 +67,14 @@ def test_framing_upgrade_and_trailers_are_forwarded() -> None:
 
 
 def test_per_request_headers_are_excluded_from_the_cache() -> None:
-    """4.5: each request has its own token, but client headers are parsed only once."""
+    """4.5: each request has its own token, which must not evict the cached client headers."""
     names = headers.trusted_request_names()
     sent = request(b"X-A: 1", line=b"GET / HTTP/1.1")
     for number in range(3):
         head = headers.forward_head(sent, b"mark%d" % number, LINES, b"id-%d" % number, None)
         at_peer = headers.parse_forward(head[:-4], names, HeadLimits())
         assert at_peer.captured[FORWARD] == b"mark%d" % number
-        assert list(names.lines) == ([] if number else [*sent.lines, LINES[-1]])
-        names.lines.clear()
+        assert list(names.lines) == [*sent.lines, LINES[-1]]
 
 
 _SOME_LINES = (b"x-smartgw-forward: m", b"X-Request-Id: i", b"Host: a", b"X-A: 1", b"no colon")
