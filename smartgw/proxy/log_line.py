@@ -374,7 +374,7 @@ class Formatter:
             f'{{"time":"{self._stamps.get(second) or self._stamp(second)}'
             f'.{_THOUSANDTHS[timestamp_ms % 1000]}Z"'
             f',"duration_ms":{micros // 1000}.{_THOUSANDTHS[micros % 1000]}'
-            f',"client_ip":{cache.get(client) or self._escape_and_cache(client)}'
+            f',"client_ip":{encode_basestring_ascii(client)}'
             f',"method":{cache.get(method) or self._escape_and_cache(method)}'
             f',"hostname":"{hostname.decode("ascii")}"'
             f',"uri":{_escaped(target)}'

@@ -41,6 +41,10 @@ _MAX_NAMES_BYTES = 4_096
 """Maximum size of the requested header names in a preflight."""
 _MAX_VARY_NAMES = 64
 """Maximum header names in a Vary line that can be extended; otherwise a second line is added."""
+# Most marked lines are cookies, which the first letter rules out without copying the line.
+_LOWERCASE_BIT: Final = 0x20
+_A: Final = 0x61
+_V: Final = 0x76
 _NAMES = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+(?:[ \t]*,[ \t]*[!#$%&'*+.^_`|~0-9A-Za-z-]+)*\Z")
 
 
@@ -101,7 +105,8 @@ def apply_policy(
         lines.append(VARY)
     exposed = b""
     if marked:
-        exposed = _exposed(lines, marked)
+        if origin is not None:
+            exposed = _exposed(lines, marked)
         remove(policy, lines, marked)
     lines += _allow_headers(policy, origin, exposed)
 
@@ -117,7 +122,10 @@ def _exposed(lines: list[bytes], marked: list[int]) -> bytes:
     """Return the header names that the app itself exposes, each preceded by a comma."""
     names = b""
     for index in marked:
-        name, _, value = lines[index].partition(b":")
+        line = lines[index]
+        if line[0] | _LOWERCASE_BIT != _A:
+            continue
+        name, _, value = line.partition(b":")
         if name.lower() == b"access-control-expose-headers":
             value = value.strip(b" \t")
             if _NAMES.match(value):
@@ -133,7 +141,8 @@ def remove(policy: AppPolicy, lines: list[bytes], marked: list[int]) -> None:
     if app_handles_cors(policy):
         return
     for index in reversed(marked):
-        if lines[index][:15].lower() == b"access-control-":
+        line = lines[index]
+        if line[0] | _LOWERCASE_BIT == _A and line[:15].lower() == b"access-control-":
             del lines[index]
 
 
@@ -145,7 +154,7 @@ def _extend_vary(lines: list[bytes], marked: list[int]) -> bool:
     last, extended = -1, None
     for index in marked:
         line = lines[index]
-        if line[:5].lower() == b"vary:":
+        if line[0] | _LOWERCASE_BIT == _V and line[:5].lower() == b"vary:":
             with_origin = _with_origin(line)
             if with_origin == line:
                 return True

@@ -105,7 +105,8 @@ def has_key(value: bytes) -> bool:
 
 def masked(target: bytes) -> bytes:
     """Redact API key secrets that a caller put in the request target by mistake."""
-    if len(target) < _MIN_KEY_LENGTH or b"sgw_" not in target:
+    # `bytes in bytes` would make CPython raise and discard an exception.
+    if len(target) < _MIN_KEY_LENGTH or target.find(b"sgw_") < 0:
         return target
     return _SECRET.sub(rb"\1...", target)
 

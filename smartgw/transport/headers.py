@@ -124,6 +124,8 @@ _NEVER_TRAILERS = frozenset(
     )
 )
 
+_COLON: Final = 0x3A
+_HSTS: Final = b"strict-transport-security"
 _WEBSOCKET_GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 _REQUEST_ID: Final = allowed_bytes_table(
     b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._:-"
@@ -429,8 +431,11 @@ def websocket_accept(request: RequestHead) -> bytes | None:
 
 def add_hsts(lines: list[bytes], seconds: int) -> None:
     """Add Strict-Transport-Security (RFC 6797), unless the app has set it."""
-    if not any(line[:26].lower() == b"strict-transport-security:" for line in lines):
-        lines.append(b"Strict-Transport-Security: max-age=%d" % seconds)
+    for line in lines:
+        # The position of the colon rules out nearly every line without copying it.
+        if len(line) > 25 and line[25] == _COLON and line[:25].lower() == _HSTS:
+            return
+    lines.append(b"Strict-Transport-Security: max-age=%d" % seconds)
 
 
 def without_wide_domain(
@@ -442,7 +447,7 @@ def without_wide_domain(
     they send it only to the app's own hostname (RFC 6265 4.1.2.3). `is_shared` returns whether a
     domain covers another tenant's hostname, in which case that domain is also stripped.
     """
-    if b"domain" not in line.lower():
+    if line.lower().find(b"domain") < 0:
         return line
     cookie, *attributes = line.split(b";", _MAX_ATTRIBUTES + 1)
     wide = [part for part in attributes if _DOMAIN_ATTRIBUTE.match(part)]
