@@ -17,8 +17,9 @@ from smartgw_hosts.http.heads import (
     MessageRefused,
     RequestHead,
     ResponseHead,
-    parse_request,
+    parse_request_lines,
     parse_response,
+    parse_response_lines,
 )
 from smartgw_hosts.tunnel.headers import METHOD_HEADER, SWITCHED_HEADER
 
@@ -32,24 +33,19 @@ OutgoingFields = list[Any]
 """Header names and values. The type is `Any` because the library marks never-indexed headers with a
 tuple subclass, which mypyc would convert to a plain tuple.
 """
-Section = tuple[bytes | None, bytes, int, bool]
+_Received = tuple[tuple[bytes, ...], ...]
+"""`Fields`, typed so that mypyc preserves the tuple subclass of never-indexed headers."""
 
-# Clients repeat the same headers, so parsed sections are cached, up to half a megabyte.
-_MAX_SECTION: Final = 1_024
-_MAX_SECTIONS: Final = 512
-_sections: Final[dict[Fields, Section]] = {}
 # Hosts repeat most header lines, so converted lines are cached, up to half a megabyte.
 _MAX_LINE: Final = 256
 _MAX_LINES: Final = 1_024
 _pairs: Final[dict[bytes, Any]] = {}
-_UNIQUE: Final[list[tuple[bytes, bytes]]] = [
-    (b"X-Request-Id: ", b"x-request-id"),
-    (b"X-RateLimit-Remaining: ", b"x-ratelimit-remaining"),
-    (b"RateLimit: ", b"ratelimit"),
-]
+_NEVER_INDEXED_NAMES: Final = (b"X-Request-Id", b"X-RateLimit-Remaining", b"RateLimit")
 """Gateway headers that differ in nearly every message. If indexed, they would evict other entries
 from the HPACK table and slow down lookups.
 """
+_VOLATILE_NAMES: Final = (b"ETag", b"Set-Cookie", b"Cookie", b"Traceparent", b"If-None-Match")
+"""Other headers whose values rarely repeat, and which would only evict entries from `_pairs`."""
 _new_tuple: Final = tuple.__new__
 """Creates a NamedTuple in half the time of its constructor."""
 
@@ -57,9 +53,34 @@ _CONNECTION_HEADERS: Final = frozenset(
     (b"connection", b"upgrade", b"keep-alive", b"proxy-connection", b"transfer-encoding")
 )
 """Headers that HTTP/2 messages must not have (RFC 9113 8.2.2)."""
+_SPACE: Final = 0x20
 _COLON: Final = 0x3A
 _BODYLESS_STATUSES: Final = frozenset((b"204", b"304"))
 _STATUS: Final[dict[int, Any]] = {code: (b":status", b"%d" % code) for code in range(100, 600)}
+
+
+class _UncachedHeader:
+    """A spelling of a header that bypasses `_pairs`, in a chain of those with one first byte."""
+
+    __slots__ = ("name", "never_indexed", "next", "prefix")
+
+    def __init__(
+        self, spelling: bytes, never_indexed: bool, following: "_UncachedHeader | None"
+    ) -> None:
+        self.prefix = spelling + b": "
+        self.name = spelling.lower()
+        self.never_indexed = never_indexed
+        self.next = following
+
+
+def _uncached_by_first_byte() -> list[_UncachedHeader | None]:
+    table: list[_UncachedHeader | None] = [None] * 256
+    for name in [*_VOLATILE_NAMES, *map(bytes.lower, _VOLATILE_NAMES), *_NEVER_INDEXED_NAMES]:
+        table[name[0]] = _UncachedHeader(name, name in _NEVER_INDEXED_NAMES, table[name[0]])
+    return table
+
+
+_UNCACHED: Final = _uncached_by_first_byte()
 
 
 def read_request(
@@ -74,7 +95,7 @@ def read_request(
         MessageRefused: as `parse_request` does. It affects this stream only.
     """
     method = target = b""
-    authority = protocol = None
+    authority = protocol = host = None
     index = 0
     for name, value in fields:
         if name == b":method":
@@ -89,65 +110,67 @@ def read_request(
             break
         index += 1
     rest = fields[index:]
-    cached = _sections.get(rest)
-    section = cached or _read_section(rest)
-    host, text, lines, has_length = section
+    lines = [b""]  # reserved for Host
+    cookies: list[bytes] = []
+    has_length = sensitive = sensitive_cookie = False
+    for field in cast("_Received", rest):
+        name = field[0]
+        value = field[1]
+        if name == b"cookie":
+            cookies.append(value)
+            sensitive_cookie = sensitive_cookie or type(field) is not tuple
+            continue
+        sensitive = sensitive or type(field) is not tuple
+        if name == b"host":
+            host = value
+        else:
+            has_length = has_length or (not done and name == b"content-length")
+            lines.append(b"%b: %b" % (name, value))
     authority = authority or host
     if authority is None or (host is not None and host.lower() != authority.lower()):
         raise MessageRefused(400, "Host differs from :authority, or both are missing")
-    if method != method.upper():
+    if method != b"GET" and method != method.upper():
         raise MessageRefused(400, "the method must be in upper case")
-    if lines:
-        text = b"\r\n" + text
+    lines[0] = b"Host: " + authority
+    if cookies:
+        # Browsers send each cookie separately, but HTTP/1 allows only one header (RFC 9113 8.2.3).
+        cookie = b"cookie: " + b"; ".join(cookies)
+        # Some clients never index short cookies, so this case avoids the slower `_mark_sensitive`.
+        lines.append(_NeverIndexed(cookie) if sensitive_cookie else cookie)
     if protocol is not None:
         method = b"GET"
-        key = base64.b64encode(os.urandom(16))
-        text += b"\r\nConnection: Upgrade\r\nUpgrade: %b\r\nSec-WebSocket-Key: %b" % (
-            protocol,
-            key,
-        )
-        lines += 3
+        lines.append(b"Connection: Upgrade")
+        lines.append(b"Upgrade: " + protocol)
+        lines.append(b"Sec-WebSocket-Key: " + base64.b64encode(os.urandom(16)))
     elif not (done or has_length):
-        text += b"\r\nTransfer-Encoding: chunked"
-        lines += 1
+        lines.append(b"Transfer-Encoding: chunked")
     # CONNECT has no path.
-    head = b"%b %b HTTP/1.1\r\nHost: %b%b" % (method, target or authority, authority, text)
-    if len(head) > bounds.head:
+    first = b"%b %b HTTP/1.1" % (method, target or authority)
+    size = _head_size(first, lines)
+    if size > bounds.head:
         raise MessageRefused(431, f"the head is longer than {bounds.head} bytes")
-    if head.count(b"\r\n") != lines + 1:
-        raise MessageRefused(400, "a header contains a line break")
-    request = parse_request(head, names, bounds)
-    if cached is None and done and len(text) <= _MAX_SECTION:
-        if len(_sections) >= _MAX_SECTIONS:
-            _sections.clear()
-        _sections[rest] = section
+    try:
+        request = parse_request_lines(first, lines, size, names, bounds)
+    except MessageRefused:
+        _reject_line_breaks(first, lines, status=400)
+        raise
     request.version = HTTP_2
-    request.lines = _mark_sensitive(request.lines, rest)
+    if sensitive:
+        request.lines = _mark_sensitive(request.lines, rest)
     return request
 
 
-def _read_section(fields: Fields) -> Section:
-    """Convert the headers that follow the pseudo-headers.
+def _head_size(first: bytes, lines: list[bytes]) -> int:
+    """Return the size of the equivalent HTTP/1 head, to which the limits apply."""
+    size = len(first)
+    for line in lines:
+        size += len(line) + 2
+    return size
 
-    Return Host, all other headers as CRLF-separated lines, the number of those lines, and whether
-    Content-Length is among them.
-    """
-    lines: list[bytes] = []
-    cookies: list[bytes] = []
-    host = None
-    has_length = False
-    for name, value in fields:
-        if name == b"cookie":
-            cookies.append(value)
-        elif name == b"host":
-            host = value
-        else:
-            has_length = has_length or name == b"content-length"
-            lines.append(b"%b: %b" % (name, value))
-    if cookies:
-        # Browsers send each cookie separately, but HTTP/1 allows only one header (RFC 9113 8.2.3).
-        lines.append(b"cookie: " + b"; ".join(cookies))
-    return host, b"\r\n".join(lines), len(lines), has_length
+
+def _reject_line_breaks(first: bytes, lines: list[bytes], status: int) -> None:
+    if any(b"\r\n" in line for line in [first, *lines]):
+        raise MessageRefused(status, "a header contains a line break")
 
 
 def request_fields(
@@ -210,9 +233,13 @@ def read_response(
 
     Raises MessageRefused, as `parse_response` does.
     """
-    status, has_length = b"", False
-    lines = []
-    for name, value in fields:
+    status = b""
+    has_length = sensitive = False
+    lines: list[bytes] = []
+    for field in cast("_Received", fields):
+        name = field[0]
+        value = field[1]
+        sensitive = sensitive or type(field) is not tuple
         if name == b":status":
             status = value
         else:
@@ -223,19 +250,22 @@ def read_response(
             lines.append(b"Transfer-Encoding: chunked")
         elif request_method != b"HEAD" and status not in _BODYLESS_STATUSES:
             lines.append(b"Content-Length: 0")
-    head = b"\r\n".join([b"HTTP/1.1 " + status, *lines])
-    if head.count(b"\r\n") != len(lines):
-        raise MessageRefused(502, "a header contains a line break")
-    response = parse_response(head, names, bounds, request_method)
-    response.lines = _mark_sensitive(response.lines, fields)
+    first = b"HTTP/1.1 " + status
+    size = _head_size(first, lines)
+    try:
+        response = parse_response_lines(first, lines, size, names, bounds, request_method)
+    except MessageRefused:
+        # `parse_response` repairs or describes the error, but would split a line at a line break.
+        _reject_line_breaks(first, lines, status=502)
+        response = parse_response(b"\r\n".join([first, *lines]), names, bounds, request_method)
+    if sensitive:
+        response.lines = _mark_sensitive(response.lines, fields)
     return response
 
 
 def _mark_sensitive(lines: list[bytes], fields: Fields) -> list[bytes]:
     """Return the lines, marking those that arrived as never-indexed headers."""
-    secret = [field[0] for field in cast("tuple[Any, ...]", fields) if type(field) is not tuple]
-    if not secret:
-        return lines
+    secret = [field[0] for field in cast("_Received", fields) if type(field) is not tuple]
     return [
         _NeverIndexed(line) if line.partition(b":")[0].lower() in secret else line for line in lines
     ]
@@ -243,16 +273,17 @@ def _mark_sensitive(lines: list[bytes], fields: Fields) -> list[bytes]:
 
 def response_fields(status: int, lines: list[bytes]) -> OutgoingFields:
     """Return the HTTP/2 headers of a response."""
-    return [_STATUS[status], *plain_fields(lines)]
+    return _append_fields([_STATUS[status]], lines)
 
 
 def plain_fields(lines: list[bytes]) -> OutgoingFields:
     """Convert header lines to name-value pairs, omitting headers that exist only in HTTP/1."""
-    fields: OutgoingFields = []
+    return _append_fields([], lines)
+
+
+def _append_fields(fields: OutgoingFields, lines: list[bytes]) -> OutgoingFields:
     for line in lines:
-        pair = _pairs.get(line) if type(line) is bytes else None
-        if pair is None:
-            pair = _pair(line)
+        pair = _pair(line)
         if pair is not None:
             fields.append(pair)
     return fields
@@ -260,18 +291,31 @@ def plain_fields(lines: list[bytes]) -> OutgoingFields:
 
 def _pair(line: bytes) -> Any:
     """Split a header line into name and value. Return None for a header specific to HTTP/1."""
-    for start, unique in _UNIQUE:
-        if line.startswith(start):
-            return _new_tuple(NeverIndexedHeader, (unique, line[len(start) :]))
+    sensitive = type(line) is _NeverIndexed
+    header = _UNCACHED[line[0]] if line else None
+    while header is not None:
+        if line.startswith(header.prefix):
+            value = line[len(header.prefix) :]
+            # mypyc inlines indexing, but not `strip`.
+            if value and (value[0] <= _SPACE or value[-1] <= _SPACE):
+                value = value.strip(b" \t")
+            # For other headers, a marked tuple would cost more than skipping compression saves.
+            if sensitive or header.never_indexed:
+                return _new_tuple(NeverIndexedHeader, (header.name, value))
+            return header.name, value
+        header = header.next
+    cacheable = not sensitive and len(line) <= _MAX_LINE
+    pair: Any = _pairs.get(line) if cacheable else None
+    if pair is not None:
+        return pair
     name, _, value = line.partition(b":")
-    name, value = name.lower(), value.strip(b" \t")
+    name = name.lower()
     if name in _CONNECTION_HEADERS:
         return None
-    # For other headers, a marked tuple would cost more than skipping compression saves.
-    if type(line) is _NeverIndexed:
-        return _new_tuple(NeverIndexedHeader, (name, value))
-    pair: Any = (name, value)
-    if len(line) <= _MAX_LINE:
+    pair = cast("Any", (name, value.strip(b" \t")))
+    if sensitive:
+        return _new_tuple(NeverIndexedHeader, pair)
+    if cacheable:
         if len(_pairs) >= _MAX_LINES:
             _pairs.clear()
         _pairs[line] = pair

@@ -1,4 +1,4 @@
-"""Tests that caching HTTP/2 header blocks does not change the result (contract 3.5, 3.6)."""
+"""Tests the conversion between HTTP/2 header blocks and heads (contract 3.5, 3.6)."""
 
 import pytest
 from ngh2 import NeverIndexedHeader
@@ -44,7 +44,6 @@ def outcome(fields: Fields, names: HeaderClassifier, done: bool) -> object:
 )
 def test_cached_headers_are_validated_as_strictly(fields: Fields, done: bool) -> None:
     """3.6: cached headers are validated as strictly as new headers."""
-    http2_fields._sections.clear()
     first = outcome(fields, headers.request_names(()), done)
     known = headers.request_names(())
     http2_fields.read_request(section(path=b"/"), True, known, HeadLimits())
@@ -59,3 +58,46 @@ def test_never_indexed_header_stays_never_indexed() -> None:
     (secret,) = http2_fields.plain_fields([http2_fields._NeverIndexed(b"X-Key: abc")])
     assert isinstance(secret, NeverIndexedHeader)
     assert not isinstance(http2_fields.plain_fields([b"X-Key: abc"])[0], NeverIndexedHeader)
+
+
+@pytest.mark.parametrize("text", [b"a\r\nx: y", b"a\r\n b", b"a\nx: y", b"a\r", b"a\0"])
+@pytest.mark.parametrize("name", [b"accept", b"cookie", b"etag"])
+def test_line_breaks_in_values_are_rejected(name: bytes, text: bytes) -> None:
+    """3.6: a value never becomes two lines, and is never repaired like a folded line."""
+    with pytest.raises(MessageRefused) as refused:
+        http2_fields.read_request(
+            (*section(), (name, text)), True, headers.request_names(()), HeadLimits()
+        )
+    assert refused.value.status == 400
+    fields = ((b":status", b"200"), (name, text))
+    with pytest.raises(MessageRefused):
+        http2_fields.read_response(fields, True, headers.response_names(), HeadLimits(), b"GET")
+
+
+def test_head_limit_applies_to_the_equivalent_http1_head() -> None:
+    """3.6: the size limit is exact."""
+    size = len(
+        b"GET /a?b HTTP/1.1\r\nHost: shop.test\r\nuser-agent: test\r\naccept: */*\r\n"
+        b"cookie: a=1; b=2"
+    )
+    names = headers.request_names(())
+    http2_fields.read_request(section(), True, names, HeadLimits(head=size))
+    with pytest.raises(MessageRefused) as refused:
+        http2_fields.read_request(section(), True, names, HeadLimits(head=size - 1))
+    assert refused.value.status == 431
+
+
+@pytest.mark.parametrize("names", [[], [b"cookie"], [b"x-key"], [b"cookie", b"x-key"]])
+def test_only_never_indexed_request_headers_are_marked(names: list[bytes]) -> None:
+    """3.5: one never-indexed cookie marks the joined Cookie header."""
+    fields = (*section(), *(NeverIndexedHeader(name, b"c=3") for name in names))
+    request = http2_fields.read_request(fields, True, headers.request_names(()), HeadLimits())
+    sent = http2_fields.plain_fields(request.lines)
+    assert {field[0] for field in sent if isinstance(field, NeverIndexedHeader)} == set(names)
+
+
+@pytest.mark.parametrize("name", [b"ETag", b"etag", b"ETAG", b"Set-Cookie", b"RateLimit"])
+@pytest.mark.parametrize("text", [b" a b", b"a b", b"  a b", b" \ta b\t", b" a b "])
+def test_values_are_sent_without_surrounding_whitespace(name: bytes, text: bytes) -> None:
+    """3.5: HTTP/2 forbids whitespace around a value (RFC 9113 8.2.1)."""
+    assert http2_fields.plain_fields([name + b":" + text]) == [(name.lower(), b"a b")]
