@@ -13,7 +13,7 @@ from smartgw.base.os.listeners import ListeningSocket
 from smartgw.base.settings.core import Settings
 from smartgw.control.core import Core
 from smartgw.control.feature import Feature
-from smartgw.control.handover import open_listeners
+from smartgw.control.handover import Takeover, open_listeners
 from smartgw.control.workers.reload import merge
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.state import predecessor
@@ -105,10 +105,10 @@ class SmartGateway:
             core = self._core = Core(self._settings, listeners, classes, as_json=self._as_json)
             if takeover is not None:
                 with predecessor.running():
-                    await self._start_components(reporting=False)
+                    await self._start_components(takeover)
                     await core.handover.take_over(takeover, require_ready=self._require_ready)
             else:
-                await self._start_components(reporting=True)
+                await self._start_components(takeover=None)
                 await core.api_listeners.open_internal(listeners.internal.socket)
                 if self._activated:
                     # Waiting in the service manager's queue is better for clients than a 503.
@@ -123,9 +123,9 @@ class SmartGateway:
         if takeover is not None:
             _log.info("took over from the previous gateway process")
 
-    async def _start_components(self, *, reporting: bool) -> None:
+    async def _start_components(self, takeover: Takeover | None) -> None:
         core = self.core
-        await core.load(reporting=reporting)
+        await core.load(takeover)
         for feature in core.features:
             await feature.load()
         # Restore the state before any host joins, because it holds enrollments and app suspensions.

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import os
 import time
 from collections.abc import Iterable
 from functools import partial
@@ -16,7 +17,7 @@ from smartgw.control.api.authentication import Credentials, Operator
 from smartgw.control.api.server import ApiListeners
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
-from smartgw.control.handover import Handover
+from smartgw.control.handover import Handover, Takeover
 from smartgw.control.health.changes import ChangeLog
 from smartgw.control.health.heartbeat_service import Heartbeat
 from smartgw.control.health.monitor import HealthMonitor
@@ -27,6 +28,7 @@ from smartgw.control.sync.acks import AckTracker
 from smartgw.control.sync.applier import ChangeApplier
 from smartgw.control.workers.data_plane import create_data_plane
 from smartgw.control.workers.embedded_valkey import CounterStore
+from smartgw.control.workers.limit_table import open_limit_table
 from smartgw.control.workers.reload import ReloadStatus
 from smartgw.proxy.worker import topics
 from smartgw.proxy.worker.data_plane import ProcessConfig, own_endpoints
@@ -107,20 +109,22 @@ class Core(Context):
         self.features = [self.feature(cls) for cls in classes]
         self.api.collect_routes()
 
-    async def load(self, *, reporting: bool) -> None:
+    async def load(self, takeover: Takeover | None) -> None:
         """Create the data planes.
 
         Args:
-            reporting: Whether to send reports to other gateways. Both processes in a handover have
-                the same name, so only the serving process reports.
+            takeover: The connection to the running gateway that this process will replace.
         """
         await self.counter_store.start()
         settings = self.counter_store.worker_settings(self.settings)
         endpoints = own_endpoints(listener.socket for listener in self.listeners.all)
         self.credentials.start()
         api = await self._open_public_api()
+        self.handover.limit_table = open_limit_table(self.settings, takeover)
         process = ProcessConfig(
-            modules=tuple(feature.data for feature in self.features if feature.data), own=endpoints
+            modules=tuple(feature.data for feature in self.features if feature.data),
+            own=endpoints,
+            limit_table=self.handover.limit_table,
         )
         plane = self.data_plane = create_data_plane(
             settings, self.listeners.public, process, api, as_json=self._as_json
@@ -128,7 +132,8 @@ class Core(Context):
         self._has_plane = True
         plane.handlers.handle(topics.ISSUER_KEYS, lambda key: self.credentials.issuer_keys(*key))
         plane.local.start()
-        self.heartbeat.reporting = reporting
+        # Both processes in a handover have the same name, so only the serving process reports.
+        self.heartbeat.reporting = takeover is None
 
     async def restore_state(self) -> None:
         """Apply the shared state that is cached on disk."""
@@ -183,6 +188,9 @@ class Core(Context):
         if self._has_plane:
             await self.data_plane.local.stop()
         await self.counter_store.stop()
+        if self.handover.limit_table is not None:
+            os.close(self.handover.limit_table)
+            self.handover.limit_table = None
         await self.api_listeners.close()
         await self.credentials.stop()
         self.audit.close()

@@ -1,10 +1,10 @@
 """Replaces a running gateway without dropping connections (contract 11.1).
 
 The old and new processes communicate over a Unix socket. The old process sends its sockets, its
-host ids and the state of its features. Once started, the new process may send `sync` to exchange
-current state, and sends `take` when it is serving. The old process then closes its listening
-sockets, releases its files, sends `done` and drains. Both processes must run as the same user
-(SO_PEERCRED).
+rate limit table, its host ids and the state of its features. Once started, the new process may send
+`sync` to exchange current state, and sends `take` when it is serving. The old process then closes
+its listening sockets, releases its files, sends `done` and drains. Both processes must run as the
+same user (SO_PEERCRED).
 """
 
 import asyncio
@@ -152,6 +152,9 @@ class HandoverServer:
         ).encode()
         fds = [listener.socket.fileno() for listener in listeners]
         socket.send_fds(peer, [_LENGTH_PREFIX.pack(len(body))], fds)
+        if self._gateway.limit_table is not None:
+            # Attached to the body, where the kernel discards it if an older version is reading.
+            body = body[socket.send_fds(peer, [body[:1]], [self._gateway.limit_table]) :]
         async with asyncio.timeout(_TIMEOUT):
             await loop.sock_sendall(peer, body)
         _log.info("handover: the new process is starting")
@@ -171,12 +174,21 @@ class HandoverServer:
 
 
 class Takeover:
-    """The new process's end of a handover, which holds the received sockets."""
+    """The new process's end of a handover, which holds the received sockets.
+
+    Attributes:
+        limit_table: The descriptor of the old process's `SharedTable`, until `close`.
+    """
 
     def __init__(
-        self, sock: socket.socket, listeners: Sequence[ListeningSocket], state: dict[str, Any]
+        self,
+        sock: socket.socket,
+        listeners: Sequence[ListeningSocket],
+        state: dict[str, Any],
+        limit_table: int | None = None,
     ) -> None:
         self._socket = sock
+        self.limit_table = limit_table
         self.listeners = tuple(listeners)
         self.state = state
         self.hosts = frozenset(map(str, state["hosts"]))
@@ -214,6 +226,9 @@ class Takeover:
     def close(self) -> None:
         """Close the connection. If `take` has not been called, the old process keeps serving."""
         self._socket.close()
+        if self.limit_table is not None:
+            os.close(self.limit_table)
+            self.limit_table = None
 
 
 async def request_handover(path: str) -> Takeover | None:
@@ -249,12 +264,17 @@ async def _request_once(path: str) -> Takeover | None:
                 await _wait_readable(sock)
                 head, fds, _, _ = socket.recv_fds(sock, _LENGTH_PREFIX.size, _MAX_SOCKETS)
                 received = [cleanup.enter_context(item) for item in _sockets_from_fds(fds)]
-                state = await _receive_body(sock, head)
+                await _wait_readable(sock)
+                start, tables, _, _ = socket.recv_fds(sock, 1, 1)
+                for table in tables:
+                    cleanup.callback(os.close, table)
+                    os.set_inheritable(table, False)
+                state = await _receive_body(sock, head, start)
             listeners = [
                 ListeningSocket(str(name), str(address), listening)
                 for (name, address), listening in zip(state["listeners"], received, strict=True)
             ]
-            takeover = Takeover(sock, listeners, state)
+            takeover = Takeover(sock, listeners, state, limit_table=tables[0] if tables else None)
         except ConnectionResetError:
             raise
         except (OSError, ValueError, LookupError, TypeError) as error:
@@ -294,10 +314,12 @@ class Handover:
 
     Attributes:
         on_sync: Handles the next process's `Takeover.sync`. A feature may replace it.
+        limit_table: The descriptor of this gateway's `SharedTable`, for the next process.
     """
 
     def __init__(self, context: Context, api_listeners: "ApiListeners") -> None:
         self.on_sync: Callable[[Mapping[str, Any]], Mapping[str, Any]] = lambda request: {}
+        self.limit_table: int | None = None
         self._context = context
         self._api_listeners = api_listeners
         self._offer: HandoverServer | None = None
@@ -389,13 +411,13 @@ async def _receive(sock: socket.socket) -> Any:
     return await _receive_body(sock, await _read_exactly(sock, _LENGTH_PREFIX.size))
 
 
-async def _receive_body(sock: socket.socket, head: bytes) -> Any:
-    """Read the JSON message whose length is in `head`. Raises OSError, ValueError."""
+async def _receive_body(sock: socket.socket, head: bytes, start: bytes = b"") -> Any:
+    """Read the rest of a JSON message whose length is in `head`. Raises OSError, ValueError."""
     if len(head) == _LENGTH_PREFIX.size:
         size = _LENGTH_PREFIX.unpack(head)[0]
         if size > _MAX_BYTES:
             raise ValueError("the message is too long")
-        body = await _read_exactly(sock, size)
+        body = start + await _read_exactly(sock, size - len(start))
         if len(body) == size:
             return json.loads(body)
     raise ConnectionResetError("the other process closed the connection")

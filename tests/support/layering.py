@@ -62,6 +62,7 @@ DOES_IO = _patterns("""
         upstreams worker write_fence
     smartgw.proxy.auth: filter token_cache
     smartgw.proxy.limits: budget_counters filter redis_connection redis_discovery shared_counters
+        shared_table
     smartgw.proxy.plugins: basic_auth login_services rate_limit runner
     smartgw.proxy.plugins.python: interpreter process
     smartgw.state: keyvalue lease nats_connection predecessor service store tenant_queue view

@@ -36,6 +36,7 @@ MODULES = (
     "smartgw.proxy.limits.budgets",
     "smartgw.transport.limit_headers",
     "smartgw.base.fair_share",
+    "smartgw.proxy.limits.shared_table",
     "smartgw.proxy.limits.table",
     "smartgw.proxy.limits.window",
     "smartgw.features.metering.data.body_reader",

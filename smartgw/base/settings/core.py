@@ -1122,7 +1122,8 @@ class RedisConfig(Section):
         description=(
             "URLs of the Redis servers that hold the cluster's counters. Required for a cluster "
             "with several gateways. If unset, a single process counts in memory, and multiple "
-            "workers share an embedded Valkey if the `embedded` extra is installed."
+            "workers use shared memory and, if the `embedded` extra is installed, an embedded "
+            "Valkey."
         ),
     )
     mode: Literal["standalone", "sentinel", "cluster"] = Field(

@@ -375,6 +375,9 @@ class WorkerSlot:
         fds = [
             (f"--{listener.name}", listener.socket.fileno()) for listener in self._pool.listeners
         ]
+        inherited = [child_socket.fileno(), *(fd for _, fd in fds)]
+        if self._pool.process.limit_table is not None:
+            inherited.append(self._pool.process.limit_table)
         try:
             with child_socket:
                 self._process = await asyncio.create_subprocess_exec(
@@ -389,7 +392,7 @@ class WorkerSlot:
                     *(word for option, fd in fds for word in (option, str(fd))),
                     *(("--json",) if self._pool.as_json else ()),
                     stdin=asyncio.subprocess.DEVNULL,
-                    pass_fds=(child_socket.fileno(), *(fd for _, fd in fds)),
+                    pass_fds=inherited,
                 )
         except BaseException:
             parent_socket.close()

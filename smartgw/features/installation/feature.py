@@ -80,6 +80,8 @@ class InstallationFeature(Feature):
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         self._rotations.wake()
+        # The first decision must precede the first request, whose count would stay in Valkey.
+        self._choose_counters(state)
 
     async def stop(self) -> None:
         await self._lifecycle.stop()
@@ -105,13 +107,15 @@ class InstallationFeature(Feature):
         state = self.context.state
         return None if state is None or self._directory is None else membership_of(state)
 
-    def _is_alone(self, directory: MachineDirectory) -> bool:
-        """Return whether this process is the only one that counts in the cluster's Valkey."""
+    def _choose_counters(self, state: ConfigState) -> None:
+        """Count rate limits in memory while no other gateway uses the cluster's Valkey."""
+        if self._directory is None or (membership := membership_of(state)) is None:
+            return
         settings = self.context.settings
-        if settings.processes.workers > 1 or settings.redis.servers != (directory.redis_url,):
-            return False
-        membership = self._membership()
-        return membership is not None and len(membership.machines_in(settings.cluster)) == 1
+        self.context.data_plane.local.proxy.limits.set_alone(
+            settings.redis.servers == (self._directory.redis_url,)
+            and len(membership.machines_in(settings.cluster)) == 1
+        )
 
     async def check(self, now: float) -> Sequence[Finding]:
         """Report the supervisor's errors. They come from a file, because NATS may be the cause."""
@@ -120,7 +124,6 @@ class InstallationFeature(Feature):
         self._nats_health = NatsHealth.load(self._directory)
         status = read_status(self._directory)
         self._lifecycle.tick()
-        self.context.data_plane.local.proxy.limits.set_alone(self._is_alone(self._directory))
         if status is None or not status.errors:
             return ()
         return (Finding(MACHINE_FAILING, {"errors": status.describe_errors()}),)

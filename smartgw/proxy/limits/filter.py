@@ -3,6 +3,9 @@
 A window belongs to an app, to unknown hostnames, or to the gateway's own hostnames (contract 6.1,
 6.2, 6.4). While Redis is unavailable, rate limits fall back to local counts (6.6), and metered
 calls are rejected because their budgets cannot be charged.
+
+The workers of a cluster's only gateway keep the windows of apps and unknown hostnames in a
+`SharedTable`, and use Redis for the rest.
 """
 
 import asyncio
@@ -18,6 +21,7 @@ from smartgw.base.telemetry.counters import Counters
 from smartgw.proxy.limits.budget_counters import BudgetCounters
 from smartgw.proxy.limits.budgets import Budget, ChargeOutcome, MemoryBudgets, Unavailable, outcome
 from smartgw.proxy.limits.shared_counters import CHECK_FAILED, Check, CheckCallback, SharedCounters
+from smartgw.proxy.limits.shared_table import LOCKED, SPILLED, SharedTable, Usage
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table, TenantTables
 from smartgw.routing.snapshot import VirtualHost
@@ -165,6 +169,11 @@ _MAX_CALLERS: Final = 16_384
 _MAX_FULL_WINDOWS: Final = 16_384
 _MAX_POLICIES: Final = 1_024
 _CLEANUP_INTERVAL_SECONDS: Final = 1.0
+_FIRST_LOCK_DELAY: Final = 0.001
+_MAX_LOCK_DELAY: Final = 1.0
+"""The seconds between attempts to lock a shared window double up to this value. After that, the
+lock's holder is considered frozen.
+"""
 _ns: Final = time.monotonic_ns
 
 RATE_LIMIT_EXEMPT_REASONS = frozenset(
@@ -213,6 +222,31 @@ class CallerWindow:
         self.limit = limit
 
 
+class TableCharge:
+    """A charge to the shared table, which is repeated while another process holds the lock.
+
+    Attributes:
+        exchange: the request to resume, or None if it does not wait for the result.
+        used_in_redis: the caller's usage if Redis has already admitted the request, otherwise -1.
+        delay: seconds until the next attempt.
+    """
+
+    __slots__ = ("caller_window", "delay", "exchange", "units", "used_in_redis")
+
+    def __init__(
+        self,
+        exchange: Exchange | None,
+        caller_window: CallerWindow,
+        units: int,
+        used_in_redis: int = -1,
+    ) -> None:
+        self.exchange = exchange
+        self.caller_window = caller_window
+        self.units = units
+        self.used_in_redis = used_in_redis
+        self.delay = _FIRST_LOCK_DELAY
+
+
 class Limits:
     """Applies rate limits. If Redis is configured, requests wait for its reply.
 
@@ -227,6 +261,10 @@ class Limits:
         self.store: SharedCounters | None = None
         self._redis: SharedCounters | None = None
         self._is_alone = False
+        self._shared: SharedTable | None = None
+        self._reports_shared_callers = False
+        self._frozen_buckets: set[int] = set()
+        self._has_workers = settings.processes.workers > 1
         self._handler = handler
         self._span = Span.of(rates.window)
         self._seconds = math.ceil(rates.window)
@@ -252,17 +290,30 @@ class Limits:
     def start(self, store: SharedCounters | None) -> None:
         """Connect to Redis, if configured, and start evicting idle callers' windows."""
         self._redis = store
-        self.set_alone(self._is_alone)
+        self.store = self.meter.store = None if self._is_alone else store
         if store is not None:
             store.start()
             self.meter.app_store = BudgetCounters(store)
         self._clean_up()
 
-    def set_alone(self, is_alone: bool) -> None:
-        """Count rate limits in memory while no other process shares them.
+    def share(self, table: SharedTable, *, reports_callers: bool) -> None:
+        """Use a table that the gateway's processes share. `stop` closes it.
 
-        App budgets stay in Redis, where they survive a restart of the gateway.
+        `reports_callers` must be true in only one process, because their gauges are summed.
         """
+        self._shared = table
+        self._reports_shared_callers = reports_callers
+
+    def set_alone(self, is_alone: bool) -> None:
+        """Count rate limits in memory while no other gateway shares them.
+
+        With workers, this applies to all processes, and does nothing without a shared table. App
+        budgets stay in Redis, where they survive a restart of the gateway.
+        """
+        if self._shared is not None:
+            self._shared.set_alone(is_alone)
+        if self._has_workers:
+            return
         if self._is_alone and not is_alone and self._redis is not None:
             self._redis.breaker.enforce_local_counts(asyncio.get_running_loop().time())
         self._is_alone = is_alone
@@ -274,7 +325,10 @@ class Limits:
             await self._redis.tried.wait()
 
     async def stop(self) -> None:
-        """Disconnect from Redis."""
+        """Disconnect from Redis, and close the shared table."""
+        if self._shared is not None:
+            self._shared.close()
+            self._shared = None
         if self._timer is not None:
             self._timer.cancel()
         if self._redis is not None:
@@ -283,8 +337,12 @@ class Limits:
             await self.meter.app_store.stop()
 
     def _clean_up(self) -> None:
-        self._tables.evict_idle(_ns() // 1000)
-        self._counters.rate_limit_callers = len(self._tables)
+        now = _ns() // 1000
+        self._tables.evict_idle(now)
+        callers = len(self._tables)
+        if self._reports_shared_callers and self._shared and self._shared.is_active(now):
+            callers += self._shared.count_callers()
+        self._counters.rate_limit_callers = callers
         self._counters.rate_limit_overflows = self._tables.overflows
         self._timer = asyncio.get_running_loop().call_later(
             _CLEANUP_INTERVAL_SECONDS, self._clean_up
@@ -303,6 +361,20 @@ class Limits:
         """
         caller_window = self._window_for(exchange.vhost, exchange.client)
         now = _ns() // 1000
+        table = self._shared_table_for(caller_window, now)
+        if table is not None:
+            if not table.is_switching(now) or self.store is None or not self.store.breaker.closed:
+                return self._charge_shared(table, TableCharge(exchange, caller_window, units))
+            # Both must admit the request. The table is charged when Redis has replied.
+            wait, used, reset = table.peek(caller_window.key, units, caller_window.limit)
+            if wait and wait != SPILLED:
+                return self._reject(exchange, caller_window, used, wait, reset)
+        return self._charge_unshared(exchange, caller_window, units, now)
+
+    def _charge_unshared(
+        self, exchange: Exchange, caller_window: CallerWindow, units: int, now: int
+    ) -> Reason | FilterAction | None:
+        """Charge a request without the shared table."""
         if self.store is None:
             return self._charge_locally(exchange, caller_window, units, now)
         return self._charge_in_redis(self.store, exchange, caller_window, units, now)
@@ -317,10 +389,7 @@ class Limits:
         caller_window = CallerWindow(
             API_CHARGED_WINDOW, "", gateway_window.caller, gateway_window.limit
         )
-        now = _ns() // 1000
-        if self.store is None:
-            return self._charge_locally(exchange, caller_window, 0, now)
-        return self._charge_in_redis(self.store, exchange, caller_window, 0, now)
+        return self._charge_unshared(exchange, caller_window, 0, _ns() // 1000)
 
     def charge_unenforced(self, exchange: Exchange) -> None:
         """Charge a request that gets the same response whether or not it is over the limit
@@ -328,14 +397,20 @@ class Limits:
         """
         caller_window = self._window_for(exchange.vhost, exchange.client)
         now = _ns() // 1000
-        self._table_of(caller_window).find(caller_window.key, now).charge(
-            now, 1, caller_window.limit, self._span
-        )
-        exchange.limits = self._local_headers(caller_window, now)
-        if self.store is not None:
-            self.store.submit(
-                (self._check(caller_window, 1),), _ignore_reply, None, exchange.tenant
+        table = self._shared_table_for(caller_window, now)
+        is_counted = False
+        if table is not None:
+            wait = self._try_charge(table, TableCharge(None, caller_window, 1))[0]
+            is_counted = wait != SPILLED and not table.is_switching(now)
+        if not is_counted:
+            self._table_of(caller_window).find(caller_window.key, now).charge(
+                now, 1, caller_window.limit, self._span
             )
+            if self.store is not None:
+                self.store.submit(
+                    (self._check(caller_window, 1),), _ignore_reply, None, exchange.tenant
+                )
+        exchange.limits = self._local_headers(caller_window, now)
 
     def headers_for(self, exchange: Exchange) -> LimitHeaders:
         """Return rate limit headers for an uncharged request, from local counts (6.2)."""
@@ -378,16 +453,8 @@ class Limits:
     def peek(self, vhost: VirtualHost | None, client: str) -> tuple[int, int, float]:
         """Return a caller's limit, usage and seconds until reset, without charging."""
         caller_window = self._window_for(vhost, client)
-        window = self._table_of(caller_window).peek(caller_window.key)
-        if window is None:
-            return caller_window.limit, 0, 0.0
-        now = _ns() // 1000
-        window.settle(now, self._span)
-        return (
-            caller_window.limit,
-            window.used,
-            window.reset(now, caller_window.limit, self._span) / SECOND,
-        )
+        used, reset = self._local_usage(caller_window, _ns() // 1000)
+        return caller_window.limit, used, reset / SECOND
 
     def detail(self, vhost: VirtualHost | None, client: str, wait: int) -> str:
         """Return the text of a 429 response. The next request is allowed in `wait` seconds."""
@@ -420,13 +487,21 @@ class Limits:
         return None
 
     def _local_headers(self, caller_window: CallerWindow, now: int) -> LimitHeaders:
+        used, reset = self._local_usage(caller_window, now)
+        return self._build_headers(caller_window, used, reset)
+
+    def _local_usage(self, caller_window: CallerWindow, now: int) -> tuple[int, int]:
+        """Return a caller's usage and the microseconds until it falls, without asking Redis."""
+        table = self._shared_table_for(caller_window, now)
+        if table is not None:
+            wait, used, reset = table.peek(caller_window.key, 0, caller_window.limit)
+            if wait != SPILLED:
+                return used, reset
         window = self._table_of(caller_window).peek(caller_window.key)
         if window is None:
-            return self._build_headers(caller_window, 0, 0)
+            return 0, 0
         window.settle(now, self._span)
-        return self._build_headers(
-            caller_window, window.used, window.reset(now, caller_window.limit, self._span)
-        )
+        return window.used, window.reset(now, caller_window.limit, self._span)
 
     def _reject(
         self, exchange: Exchange, caller_window: CallerWindow, used: int, wait: int, reset: int
@@ -461,6 +536,78 @@ class Limits:
         now = _ns() // 1000
         window = self._table.find((CREDENTIAL_WINDOW.name, "", caller), now)
         return window.charge(now, 1, self._credential_limit, self._span) == 0
+
+    # ---- shared counting in memory ----
+
+    def _shared_table_for(self, caller_window: CallerWindow, now: int) -> SharedTable | None:
+        """Return the shared table if a window counts in it.
+
+        The gateway's own windows never do, because the API charges and refunds them in Redis.
+        """
+        table = self._shared
+        if table is None or (caller_window.kind is not APP and caller_window.kind is not UNKNOWN):
+            return None
+        return table if table.is_active(now) else None
+
+    def _charge_shared(
+        self, table: SharedTable, charge: TableCharge
+    ) -> Reason | FilterAction | None:
+        """Charge a request to the table, or to Redis if the table cannot decide."""
+        wait, used, reset = self._try_charge(table, charge)
+        exchange = charge.exchange
+        if exchange is None:
+            return None
+        if wait == LOCKED:
+            return FilterAction.WAIT
+        caller_window = charge.caller_window
+        if wait == SPILLED:
+            if charge.used_in_redis >= 0:
+                return None
+            return self._charge_unshared(exchange, caller_window, charge.units, _ns() // 1000)
+        if wait:
+            return self._reject(exchange, caller_window, used, wait, reset)
+        if used > charge.used_in_redis:
+            exchange.limits = self._build_headers(caller_window, used, reset)
+        return None
+
+    def _try_charge(self, table: SharedTable, charge: TableCharge) -> Usage:
+        """Charge the table. If the result is `LOCKED`, another attempt has been scheduled.
+
+        The keys behind a frozen process's lock are `SPILLED` until that process is replaced.
+        """
+        key = charge.caller_window.key
+        limit = charge.caller_window.limit
+        wait, used, reset = table.charge(key, charge.units, limit)
+        if wait != LOCKED:
+            if self._frozen_buckets and charge.units:
+                self._frozen_buckets.discard(table.bucket_of(key))
+            return wait, used, reset
+        bucket = table.bucket_of(key)
+        if charge.delay <= _MAX_LOCK_DELAY and bucket not in self._frozen_buckets:
+            asyncio.get_running_loop().call_later(charge.delay, self._retry, charge)
+            charge.delay *= 2
+            return LOCKED, 0, 0
+        self._frozen_buckets.add(bucket)
+        if charge.used_in_redis < 0:
+            self._counters.rate_limit_local_fallbacks += 1
+        # The requests that the table has already counted can still fill the window.
+        wait, used, reset = table.peek(key, charge.units, limit)
+        return wait or SPILLED, used, reset
+
+    def _retry(self, charge: TableCharge) -> None:
+        table = self._shared
+        exchange = charge.exchange
+        if table is None:
+            return
+        if exchange is None:
+            self._try_charge(table, charge)
+        elif not exchange.stopped:
+            try:
+                result = self._charge_shared(table, charge)
+                if not isinstance(result, FilterAction):
+                    self._handler.resume(exchange, result)
+            except Exception as error:
+                self._handler.crashed(exchange, error)
 
     # ---- shared counting in Redis ----
 
@@ -561,6 +708,14 @@ class Limits:
                 exchange.charged = 0
                 if used >= caller_window.limit:
                     reason = self._reject(exchange, caller_window, used, reset, reset)
+            table = self._shared_table_for(caller_window, now)
+            if table is not None:
+                # For a spilled key, this extends its stay in Redis to cover a late reply.
+                charge = TableCharge(exchange, caller_window, units, used_in_redis=used)
+                result = self._charge_shared(table, charge)
+                if isinstance(result, FilterAction):
+                    return
+                reason = result
         if not exchange.stopped:
             self._handler.resume(exchange, reason)
 

@@ -22,6 +22,8 @@ from smartgw.proxy.access_log import AccessLog
 from smartgw.proxy.explain import ExplainRequest, Explanation
 from smartgw.proxy.limits.redis_discovery import redis_target
 from smartgw.proxy.limits.shared_counters import SharedCounters
+from smartgw.proxy.limits.shared_table import SharedTable
+from smartgw.proxy.limits.span import Span
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.worker import topics
 from smartgw.proxy.worker.drain import DrainStep
@@ -171,12 +173,14 @@ class ProcessConfig:
         own: The gateway's own addresses, which are never dialed as hosts (contract 2.5).
         replica_id: Identifies the process to the control plane and to hosts that dial it.
         secret: Random bytes that all processes of the gateway share until it restarts.
+        limit_table: The descriptor of the gateway's `SharedTable`, which workers inherit.
     """
 
     modules: tuple[str, ...] = ()
     own: Endpoints = frozenset()
     replica_id: str = field(default_factory=new_replica_id)
     secret: bytes = field(default_factory=secrets.token_bytes, repr=False)
+    limit_table: int | None = None
 
 
 class Extension:
@@ -292,6 +296,10 @@ class LocalDataPlane:
                 self.counters,
                 settings.redis.max_keys_per_tenant,
             )
+        if self.process.limit_table is not None:
+            table = SharedTable(self.process.limit_table, Span.of(settings.rate_limits.window))
+            is_control_process = isinstance(self.control, topics.Handlers)
+            self.proxy.limits.share(table, reports_callers=is_control_process)
         self.proxy.limits.start(store)
         for extension in self.extensions:
             extension.start()

@@ -6,6 +6,7 @@ The worker applies messages from the control process and exits when that process
 import asyncio
 import contextlib
 import logging
+import os
 import resource
 import signal
 import socket
@@ -143,6 +144,8 @@ class Worker:
         if self._plane is not None:
             self._plane.reload(settings, message.api)
             return
+        if message.process.limit_table is not None:
+            os.set_inheritable(message.process.limit_table, False)  # keep it from plugin processes
         self._plane = LocalDataPlane(
             settings, self._listeners, message.process, control=self._channel, api=message.api
         )

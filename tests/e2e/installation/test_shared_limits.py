@@ -25,7 +25,8 @@ def redis_status(machine: InstalledMachine) -> dict[str, int]:
     return dict(machine.api.get("/api/v3/status")["redis"])
 
 
-def test_rate_limits_follow_the_machines() -> None:
+@pytest.mark.parametrize("workers", ["1", "2"])
+def test_rate_limits_follow_the_machines(workers: str) -> None:
     app_ids = (f"app{number}" for number in count())
     with (
         tempfile.TemporaryDirectory() as folder,
@@ -48,7 +49,7 @@ def test_rate_limits_follow_the_machines() -> None:
             app_id = new_app()
             return not is_limited(first, app_id) and is_limited(second, app_id)
 
-        first.init()
+        first.init("--workers", workers)
         wait_until(counts_in_memory)
         second.set_up("join", first.invite())
         wait_until(is_shared)

@@ -1,5 +1,5 @@
-"""A gateway's workers share rate limit counters in a Redis server that the gateway starts itself
-(contract 6.6).
+"""A gateway's workers share rate limit counters in memory, and in a Redis server that the gateway
+starts itself (contract 6.6).
 """
 
 from __future__ import annotations
@@ -17,7 +17,15 @@ from smartgw.base.telemetry.counters import Counters
 from smartgw.control.workers.embedded_valkey import CounterStore
 from tests.support.concurrent_requests import send_concurrently
 from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.generations import children, metric, status
+from tests.support.generations import (
+    Successor,
+    children,
+    clean_up_gateways,
+    exit_code,
+    gateway_with_handover,
+    metric,
+    status,
+)
 from tests.support.rate_limits import rate_limit_values
 from tests.support.reported_errors import problem_lines
 from tests.support.servers import alive
@@ -57,7 +65,35 @@ def test_two_workers_share_counters(two_worker_gateway: tuple[Cluster, Gateway])
     assert results.count(429) == 20
     redis_status = status(gateway)["redis"]
     assert (redis_status["kind"], redis_status["disconnected_processes"]) == ("embedded", 0)
-    assert redis_status["checks"] >= 100
+    assert redis_status["checks"] == 0, "apps are counted in shared memory"
+
+
+@pytest.mark.slow
+def test_counts_survive_killed_workers_and_an_upgrade(
+    two_worker_gateway: tuple[Cluster, Gateway],
+) -> None:
+    """6.6: new workers and the next generation continue with the same shared memory."""
+    cluster, _ = two_worker_gateway
+    rate_limits = {"unknown_hostname_requests": 100, "window": 3600}
+    before = gateway_with_handover(cluster, {**GATEWAY_SETTINGS, "rate_limits": rate_limits})
+    after = Successor(before)
+
+    def remaining(gateway: Gateway) -> int:
+        return rate_limit_values(gateway.request("nobody.example"))[1]
+
+    try:
+        assert [remaining(before) for _ in range(3)] == [99, 98, 97]
+        wait_until(lambda: metric(before, "smartgw_rate_limit_callers") == 1)
+        pids = [worker["pid"] for worker in status(before)["workers"]]
+        for pid in pids:
+            os.kill(pid, signal.SIGKILL)
+        wait_until(lambda: not any(map(alive, pids)))
+        assert remaining(before) == 96
+        after.start()
+        assert exit_code(before) == 0
+        assert remaining(after) == 95
+    finally:
+        clean_up_gateways(after, before)
 
 
 def test_managed_redis_is_restarted_after_crash(
