@@ -319,6 +319,11 @@ class Limits:
         self._is_alone = is_alone
         self.store = self.meter.store = None if is_alone else self._redis
 
+    def take_over(self) -> None:
+        """Keep enforcing what the previous gateway process counted in Redis during our startup."""
+        if self._shared is not None:
+            self._shared.restart_switch()
+
     async def wait_for_first_connect(self) -> None:
         """Wait up to one second for the first Redis connection attempt to finish."""
         if self._redis is not None:

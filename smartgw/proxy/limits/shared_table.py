@@ -108,6 +108,7 @@ class SharedTable:
         self._words = memoryview(self._memory).cast("q")
         self._hash_key = os.pread(descriptor, 16, 8 * _HASH_KEY)
         self._tags: dict[Key, int] = {}
+        self._opened_at = clock() // 1000
 
     def close(self) -> None:
         """Unmap the table."""
@@ -128,6 +129,11 @@ class SharedTable:
             if previous != _UNDECIDED:
                 self._words[_SETTLED_AT] = self._now() + self._length + self._cell
             self._words[_MODE] = mode
+
+    def restart_switch(self) -> None:
+        """Apply both counts for a full window from now, if they have applied since opening."""
+        if self._opened_at < self._words[_SETTLED_AT]:
+            self._words[_SETTLED_AT] = self._now() + self._length + self._cell
 
     def is_active(self, now: int) -> bool:
         """Return whether requests count in the table."""

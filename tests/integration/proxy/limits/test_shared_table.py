@@ -163,6 +163,25 @@ def test_both_counts_apply_for_one_window_after_a_change(descriptor: int) -> Non
             assert state() == (is_alone, False)
 
 
+async def test_redis_applies_for_a_full_window_after_a_slow_takeover(descriptor: int) -> None:
+    """The previous process counts in Redis until the takeover, however long the startup takes."""
+    clock = Clock()
+    gateway = InProcessProxy(processes={"workers": 2})
+    limits = gateway.proxy.limits
+    with closing(SharedTable(descriptor, SPAN, clock)) as table:
+        limits.share(table, reports_callers=False)
+        limits.set_alone(False)
+        limits.set_alone(True)
+        clock.now += 2 * SPAN.length
+        limits.take_over()
+        assert table.is_switching(clock.now + SPAN.length)
+    clock.now += 2 * SPAN.length
+    with closing(SharedTable(descriptor, SPAN, clock)) as inherited:
+        limits.share(inherited, reports_callers=False)
+        limits.take_over()
+        assert not inherited.is_switching(clock.now)
+
+
 def test_only_a_compatible_table_is_inherited() -> None:
     def open_table(previous: int | None, window: int) -> int:
         changes = {"processes": {"workers": 2}, "rate_limits": {"window": window}}
