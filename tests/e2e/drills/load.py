@@ -21,6 +21,7 @@ import uvloop
 
 from smartgw_hosts.protocol.challenge import PATH, ChallengeResponder
 from tests.support.gateway import identity_of
+from tests.support.servers import WAIT_TIMEOUT
 
 _ANSWER = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 _THINK_SECONDS = 0.02
@@ -112,7 +113,8 @@ class Clients:
     ) -> bool:
         """Send one request and return whether the connection can be reused."""
         try:
-            async with asyncio.timeout(15):
+            # With socket activation, a request waits for the whole restart.
+            async with asyncio.timeout(WAIT_TIMEOUT):
                 writer.write(self._request)
                 head = await reader.readuntil(b"\r\n\r\n")
                 body = await reader.readexactly(int(_value(head, b"content-length") or b"0"))
