@@ -336,7 +336,8 @@ class ClusterLayout:
                 "max_missed_heartbeats": round(15.0 / HEARTBEAT),
             },
             "enrollment": {"mode": "required", "file": str(self.file("enrollment.toml"))},
-            "redis": {"servers": [f"valkey://{self.valkey}"]},
+            # All processes share one machine, so Valkey may have to wait for a CPU.
+            "redis": {"servers": [f"valkey://{self.valkey}"], "timeout": 1.0},
             "identity": {"seed_file": str(self.file("cluster.seed"))},
             "encryption": {"key_file": str(self.encryption_key_file)},
             "peers": {"file": str(self.directory)},

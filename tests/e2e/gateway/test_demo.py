@@ -85,13 +85,23 @@ def test_app_hostnames_resolve(demo: Demo) -> None:
     wire = ["dig", "@127.0.0.1", "-p", port, "shop.smart-app.localhost", "+short"]
     result = subprocess.run(wire, capture_output=True, text=True, timeout=WAIT_TIMEOUT)
     assert result.stdout == "127.0.0.1\n"
+
+    def output_of(*words: str) -> str:
+        # A metered query is rejected if Valkey does not answer in time, as on a busy machine.
+        for _ in range(10):
+            code, output, errors = run(*words, "--dir", str(demo.folder))
+            if "quota cannot be checked" not in errors:
+                break
+        assert code == 0, errors
+        return output
+
     for words, expected in (
         (("dig", "to-come.smart-app.localhost"), "to-come.smart-app.localhost. 300 A 127.0.0.1\n"),
         # The remaining count depends on whether a new window began since the previous query.
         (("dig", "elsewhere.test"), " of 120 queries left for this session\n"),
         (("zones", "show", "smart-app.localhost", "--type", "NS"), " ns.smart-app.localhost.\n"),
     ):
-        assert expected in run(*words, "--dir", str(demo.folder))[1]
+        assert expected in output_of(*words)
 
 
 def test_gateway_is_ready_when_ready_is_printed(tmp_path: Path) -> None:
