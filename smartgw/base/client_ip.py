@@ -1,6 +1,7 @@
 """Parses a client's IP address and maps it to a rate limit key (contract 6.1)."""
 
 import hashlib
+import socket
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final
 
@@ -11,6 +12,21 @@ _IPV4_EMBEDDING_PREFIXES: Final = (
     (0x64_FF9B << 64, 96),
     (0x64_FF9B_0001, 48),
 )
+_AF_INET: Final = int(socket.AF_INET)
+_inet_pton: Final = socket.inet_pton
+
+
+def pack_ipv4(address: str) -> bytes:
+    """Return the four bytes of an IPv4 address, or empty bytes for any other text.
+
+    Like `ipaddress`, this accepts only the canonical form, but it is fast enough for every request.
+    """
+    if ":" in address:
+        return b""
+    try:
+        return _inet_pton(_AF_INET, address)
+    except (OSError, ValueError):
+        return b""
 
 
 def parse_client_ip(address: str) -> IPv4Address | IPv6Address | None:

@@ -42,17 +42,17 @@ class PersistentMap(Generic[K, V]):
         return self._count
 
     def __iter__(self) -> Iterator[K]:
-        for shard in self._parts:
+        for shard in filter(None, self._parts):
             yield from shard
 
     def items(self) -> Iterator[tuple[K, V]]:
         """Yield all keys and values in arbitrary order."""
-        for shard in self._parts:
+        for shard in filter(None, self._parts):
             yield from shard.items()
 
     def values(self) -> Iterator[V]:
         """Yield all values in arbitrary order."""
-        for shard in self._parts:
+        for shard in filter(None, self._parts):
             yield from shard.values()
 
     def changed_keys(self, other: "PersistentMap[K, V]") -> Iterator[K]:

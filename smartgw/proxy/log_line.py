@@ -26,7 +26,7 @@ Entry = tuple[
     bytes,  # method
     bytes,  # hostname, normalized: nothing in it needs escaping
     bytes,  # request target as received, without secrets of API keys
-    str,  # protocol: "HTTP/1.1"
+    str,  # protocol, such as "HTTP/1.1": nothing in it needs escaping
     int,  # status sent; 0 if the client disconnected first
     int,  # bytes of the request body received
     int,  # bytes of the response body sent
@@ -378,7 +378,7 @@ class Formatter:
             f',"method":{cache.get(method) or self._escape_and_cache(method)}'
             f',"hostname":"{hostname.decode("ascii")}"'
             f',"uri":{_escaped(target)}'
-            f',"protocol":{cache.get(protocol) or self._escape_and_cache(protocol)}'
+            f',"protocol":"{protocol}"'
             f',"status":{status},"bytes_received":{received},"bytes_sent":{sent}'
             f',"request_id":"{request_id.decode("ascii")}"'
             f',"app_id":{"null" if app_id is None else encode_basestring_ascii(app_id)}'

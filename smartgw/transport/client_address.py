@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address
 from typing import Final
 
-from smartgw.base.client_ip import parse_client_ip
+from smartgw.base.client_ip import pack_ipv4, parse_client_ip
 from smartgw.base.hostname import hostname_of
 from smartgw.base.telemetry.counters import Counters
 from smartgw.base.telemetry.labels import TokenFault
@@ -59,13 +59,27 @@ class ForwardedHeaders:
     def trust(self, networks: Sequence[IPv4Network | IPv6Network]) -> None:
         """Replace the networks of trusted proxies."""
         self._trusted = tuple(networks)
+        self._ipv4_ranges = [
+            (int(network.network_address), int(network.broadcast_address))
+            for network in networks
+            if network.version == 4
+        ]
 
     def trusts(self, address: str) -> bool:
         """Return whether an address belongs to a trusted proxy."""
         if not self._trusted:
             return False
-        ip = _address(address)
-        return ip is not None and any(ip in network for network in self._trusted)
+        return self._identify(address)[1]
+
+    def _identify(self, text: str) -> tuple[str, bool]:
+        """Return an address in canonical form (empty if invalid), and whether it is trusted."""
+        if packed := pack_ipv4(text):
+            number = packed[0] << 24 | packed[1] << 16 | packed[2] << 8 | packed[3]
+            return text, any(first <= number <= last for first, last in self._ipv4_ranges)
+        ip = _address(text) if text else None
+        if ip is None:
+            return "", False
+        return str(ip), any(ip in network for network in self._trusted)
 
     def reported_client(
         self, peer: str, scheme: bytes, authority: bytes, noted: NotedHeaders
@@ -84,22 +98,23 @@ class ForwardedHeaders:
             schemes = schemes or [element.get(b"proto", b"") for element in elements]
             hosts = hosts or [element.get(b"host", b"") for element in elements]
         client, index = self._client(peer, hops or [noted.get(REAL_IP, b"")])
-        reported_scheme, reported_host = _value_at(schemes, index).lower(), _value_at(hosts, index)
-        return (
-            client,
-            _SCHEMES.get(reported_scheme, scheme),
-            authority if hostname_of(reported_host) is None else reported_host,
-        )
+        if schemes:
+            scheme = _SCHEMES.get(_value_at(schemes, index).lower(), scheme)
+        reported_host = _value_at(hosts, index)
+        if reported_host and reported_host != authority and hostname_of(reported_host) is not None:
+            authority = reported_host
+        return client, scheme, authority
 
     def _client(self, peer: str, hops: list[bytes]) -> tuple[str, int]:
         """Return the last address that is not a trusted proxy, and its index from the end."""
         client, index = peer, 0
         for number, hop in enumerate(reversed(hops)):
-            ip = _address(hop.decode("latin-1"))
-            if ip is None:
+            address, is_trusted = self._identify(hop.decode("latin-1"))
+            if not address:
                 break
-            client, index = str(ip), number
-            if not self.trusts(client):
+            client = address
+            index = number
+            if not is_trusted:
                 break
         return client, index
 
@@ -131,6 +146,8 @@ def _split(value: bytes) -> list[bytes]:
     """Return the last elements of a comma-separated list, which the nearest proxies added."""
     if not value:
         return []
+    if _COMMA not in value:
+        return [value.strip(b" \t")]
     return [part.strip(b" \t") for part in value.rsplit(b",", MAX_HOPS)[-MAX_HOPS:]]
 
 
@@ -413,7 +430,7 @@ class ClientAddress:
 
     def caller_scheme(self, request: RequestHead) -> bytes:
         """Return the scheme that the client used, even if it came through a trusted proxy."""
-        if self.trusted:
+        if self.trusted and (FORWARDED_PROTO in request.captured or FORWARDED in request.captured):
             reported = self._forwarded.reported_client(
                 self.peer, self.scheme, b"", request.captured
             )

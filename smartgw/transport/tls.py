@@ -236,7 +236,7 @@ class TlsLayer(asyncio.Protocol):
             for start in range(0, len(data), _MAX_RECORD_BYTES):
                 tls.write(view[start : start + _MAX_RECORD_BYTES])
                 records.append(outgoing.read())
-            self.transport.write(b"".join(records))
+            self.transport.writelines(tuple(records))
         except ssl.SSLError:
             # The other side is renegotiating, or has sent half of a handshake message.
             self.transport.abort()

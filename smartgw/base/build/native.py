@@ -103,6 +103,7 @@ MODULES = (
     "smartgw.routing.cors",
     "smartgw.routing.clusters.failover",
     "smartgw.routing.clusters.forward_tokens",
+    "smartgw.base.client_ip",
     "smartgw.base.hostname",
     "smartgw.routing.policy",
     "smartgw.base.persistent_map",

@@ -248,6 +248,8 @@ def _sum(total: Any, value: Any) -> Any:
         total.add(value)
         return total
     if isinstance(total, dict):
+        if not any(value.values()):  # most labeled counters count rare events
+            return total
         return {key: count + value[key] for key, count in total.items()}
     if isinstance(total, list):
         return [a + b for a, b in zip(total, value, strict=True)]

@@ -4,6 +4,7 @@ The window never admits a request early. `window.lua` is the Redis equivalent. T
 microseconds.
 """
 
+from struct import Struct
 from typing import Final
 
 from smartgw.base.clock import SECOND
@@ -14,6 +15,7 @@ NEVER: Final = -1
 """The wait value for a charge that exceeds the limit itself."""
 
 _MAX_PACKED_UNITS: Final = 255
+_pack_entry: Final = Struct("BBB").pack
 
 
 class Window:
@@ -111,16 +113,15 @@ class Window:
         """Round the newest timestamp and append it to the packed timestamps."""
         start = self.end - span.cell
         step = -((start - self.newest) // span.step)
-        packed = bytearray(self.packed)
-        if not packed:
+        if not self.packed:
             self.due = start + step * span.step + span.length
             self.gap = 0
-        count, gap = self.count, self.gap
-        while count > 0:
-            packed += bytes((gap, step, min(count, _MAX_PACKED_UNITS)))
-            count -= _MAX_PACKED_UNITS
-            gap = 0
-        self.packed = bytes(packed)
+        self.packed += _pack_entry(self.gap, step, min(self.count, _MAX_PACKED_UNITS))
+        if self.count > _MAX_PACKED_UNITS:
+            full_entries, rest = divmod(self.count - _MAX_PACKED_UNITS, _MAX_PACKED_UNITS)
+            self.packed += _pack_entry(0, step, _MAX_PACKED_UNITS) * full_entries
+            if rest:
+                self.packed += _pack_entry(0, step, rest)
         self.gap = 0
 
     def wait(self, now: int, units: int, limit: int, span: Span) -> int:

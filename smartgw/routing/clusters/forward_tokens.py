@@ -8,10 +8,12 @@ import hashlib
 import hmac
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
-from ipaddress import IPv4Address, IPv6Address, ip_address
+from ipaddress import IPv6Address
+from socket import inet_ntoa
 from struct import Struct
 from typing import Final
 
+from smartgw.base.client_ip import pack_ipv4
 from smartgw.base.telemetry.labels import TokenFault, TokenKind
 from smartgw.routing.consumer import Consumer, ConsumerKind
 from smartgw.routing.rules.document import MAX_EXCLUDED_UPSTREAMS, Glob, HostSubset
@@ -324,13 +326,14 @@ class TokenSigner:
         elif consumer is not None or inside:
             version = _VERSION_WITH_CALLER
         key = self._key
-        metadata, identity_fields = _encoded(
-            version, key.key_id, kind, scheme, epoch, client, key.receiver, app_id
+        metadata, destination = _encoded(
+            version, key.key_id, kind, scheme, epoch, key.receiver, app_id
         )
-        fields = b"%b%b%b" % (
+        fields = b"%b%b%b%b" % (
             metadata,
             _pack_numbers(time_ms, remaining_ms, counter),
-            identity_fields,
+            _encode_client(client),
+            destination,
         )
         if owner_epoch is not None:
             fields += owner_epoch.to_bytes(_OWNER_EPOCH_BYTES, "big")
@@ -373,8 +376,10 @@ def verify(
     if not _are_equal(expected, tag):
         return TokenFault.BAD_MAC
     time_ms, remaining_ms, counter = _unpack_numbers(fields, _NUMBERS_OFFSET)
-    template = _template(fields[:_NUMBERS_OFFSET] + fields[_IDENTITY_OFFSET:])
-    if template is None:
+    client_end = _IDENTITY_OFFSET + 1 + fields[_IDENTITY_OFFSET]
+    client = _decode_client(fields[_IDENTITY_OFFSET + 1 : client_end])
+    template = _template(fields[:_NUMBERS_OFFSET] + fields[client_end:])
+    if template is None or client is None:
         # The tag is valid, so the token came from a gateway, possibly of another version.
         return TokenFault.MALFORMED
     if template.audience != keys.cluster:
@@ -387,7 +392,7 @@ def verify(
         key.sender,
         template.audience,
         template.kind,
-        template.client,
+        client,
         template.scheme,
         template.app_id,
         template.epoch,
@@ -425,7 +430,8 @@ def _decoded(value: bytes) -> bytes | None:
     return raw if len(value) == (len(raw) + 2) // 3 * 4 else None
 
 
-# Callers, apps and epochs repeat, and encoding them is the most expensive step.
+# Callers, apps and epochs repeat, and encoding them is the most expensive step. Client addresses
+# stay out of these caches, because there are too many of them.
 
 
 @lru_cache(maxsize=4_096)
@@ -435,31 +441,34 @@ def _encoded(
     kind: TokenKind,
     scheme: bytes,
     epoch: str,
-    client: str,
     audience: str,
     app_id: str,
 ) -> tuple[bytes, bytes]:
-    """Return the parts of a token before and after its numeric fields."""
+    """Return the parts of a token before and after its numbers and client address."""
     metadata = _METADATA.pack(_KIND_CODES[kind], _SCHEME_CODES[scheme], bytes.fromhex(epoch))
-    return _KEY.pack(version, key) + metadata, _encode_identity(client, audience, app_id)
+    receiver = audience.encode()
+    app = app_id.encode()
+    destination = b"%c%b%b%b" % (len(receiver), receiver, len(app).to_bytes(2, "big"), app)
+    return _KEY.pack(version, key) + metadata, destination
 
 
-def _encode_identity(client: str, audience: str, app_id: str) -> bytes:
-    """Encode the client's address, the serving cluster and the app.
+def _encode_client(client: str) -> bytes:
+    """Encode an address with its length. An IPv4-mapped address becomes IPv4."""
+    if packed := pack_ipv4(client):
+        return b"\x04" + packed
+    ip = IPv6Address(client)
+    packed = (ip.ipv4_mapped or ip).packed
+    return b"%c%b" % (len(packed), packed)
 
-    An IPv4-mapped address becomes IPv4.
-    """
-    ip = ip_address(client)
-    mapped = ip.ipv4_mapped if isinstance(ip, IPv6Address) else None
-    packed, receiver, app = (mapped or ip).packed, audience.encode(), app_id.encode()
-    return b"%c%b%c%b%b%b" % (
-        len(packed),
-        packed,
-        len(receiver),
-        receiver,
-        len(app).to_bytes(2, "big"),
-        app,
-    )
+
+def _decode_client(packed: bytes) -> str | None:
+    """Return an address as text, or None if `_encode_client` could not have produced it."""
+    if len(packed) == 4:
+        return inet_ntoa(packed)
+    if len(packed) != 16:
+        return None
+    ip = IPv6Address(packed)
+    return None if ip.ipv4_mapped else str(ip)
 
 
 @lru_cache(maxsize=4_096)
@@ -520,12 +529,11 @@ def _glob(text: bytes) -> Glob | None:
 
 @lru_cache(maxsize=4_096)
 def _template(raw: bytes) -> ForwardToken | None:
-    """Decode a token without its numbers and tag, or return None. `verify` adds the rest."""
+    """Decode a token without its numbers, client and tag. Return None if it is malformed."""
     version, (kind, scheme, epoch) = raw[0], _METADATA.unpack_from(raw, _METADATA_OFFSET)
     if kind not in _KINDS or scheme not in _SCHEMES:
         return None
-    size, start = raw[_NUMBERS_OFFSET], _NUMBERS_OFFSET + 1
-    packed, start = raw[start : start + size], start + size
+    start = _NUMBERS_OFFSET
     size = raw[start] if start < len(raw) else 0
     audience, start = raw[start + 1 : start + 1 + size], start + 1 + size
     size, start = int.from_bytes(raw[start : start + 2], "big"), start + 2
@@ -533,9 +541,6 @@ def _template(raw: bytes) -> ForwardToken | None:
     if len(app) != size or (rest and version == _VERSION_BASIC):
         return None
     try:
-        client = IPv4Address(packed) if len(packed) == 4 else IPv6Address(packed)
-        if isinstance(client, IPv6Address) and client.ipv4_mapped:
-            return None
         cluster = check_id("audience", audience.decode())
         consumer, inside = None, False
         owner_epoch: int | None = None
@@ -552,7 +557,7 @@ def _template(raw: bytes) -> ForwardToken | None:
         sender="",
         audience=cluster,
         kind=_KINDS[kind],
-        client=str(client),
+        client="",
         scheme=_SCHEMES[scheme],
         app_id=app_id,
         epoch=epoch.hex(),

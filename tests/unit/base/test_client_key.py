@@ -2,7 +2,7 @@
 
 import pytest
 
-from smartgw.base.client_ip import client_ip_key
+from smartgw.base.client_ip import client_ip_key, pack_ipv4
 
 
 @pytest.mark.parametrize(
@@ -44,3 +44,13 @@ def test_addresses_have_different_keys(first: str, second: str) -> None:
 def test_non_ip_peer_names_get_their_own_key(text: str) -> None:
     """6.1: non-IP peer names get their own key."""
     assert client_ip_key(text) == text
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["", "1.2.3", "01.2.3.4", "0x1.2.3.4", "1.2.3.256", "1.2.3.4 ", "1.2.3.4\0", "1.2.3.²", "::1"],
+)
+def test_only_canonical_ipv4_addresses_are_packed(text: str) -> None:
+    """6.1: a client cannot get a second rate limit window by spelling its address differently."""
+    assert pack_ipv4("1.2.3.4") == b"\x01\x02\x03\x04"
+    assert pack_ipv4(text) == b""

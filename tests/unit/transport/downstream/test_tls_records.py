@@ -57,6 +57,7 @@ class TlsPair:
         self.sent = bytearray()
         self.socket = Mock(
             write=self.sent.extend,
+            writelines=lambda parts: self.sent.extend(b"".join(parts)),
             is_closing=lambda: False,
             get_extra_info=lambda *_: ("127.0.0.1", 1),
         )
