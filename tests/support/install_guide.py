@@ -8,7 +8,7 @@ from tests.support.walkthroughs import section
 
 GATEWAYS = ("gw-1", "gw-2", "gw-3")
 HOSTS = ("shop-1", "blog-1", "wiki-1")
-_TOKEN = re.compile(r"smartgw-(?:gateway|join):[\w-]+|sgw_servicetoken_\w+")
+TOKEN = re.compile(r"smartgw-(?:gateway|join):[\w-]+|sgw_servicetoken_\w+")
 _LAST_OUTPUT = {"init": "smartgw invite gateway", "join": "firewall", "host": "https://{app}."}
 """What the commands that keep running print when they are done."""
 
@@ -60,7 +60,7 @@ class Operator:
             output = job.wait_for(_LAST_OUTPUT[command].format(app=machine.removesuffix("-1")))
         else:
             output = job.finish()
-        if token := _TOKEN.search(output):
+        if token := TOKEN.search(output):
             self._token = token[0]
         if command in ("init", "join"):
             (record,) = re.findall(r"(\*\.\S+) +(A) +([0-9.]+)", output)

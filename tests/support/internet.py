@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from itertools import count
 from pathlib import Path
 
 import dns.query
@@ -38,7 +39,7 @@ _BOOT = """\
 set -e
 hostname "$1"
 mount --bind "$2/resolv.conf" /etc/resolv.conf
-mount --bind "$2" /var/lib
+mount --rbind "$2" /var/lib
 if [ -d /run/systemd/system ]; then mount -t tmpfs none /run/systemd; fi
 echo booted
 cat
@@ -73,11 +74,11 @@ class Job:
         assert text in self.output, self.output
         return self.output
 
-    def finish(self) -> str:
+    def finish(self, timeout: float = COMMAND_TIMEOUT) -> str:
         """Wait until the command has succeeded, and return its output."""
         wait_until(
             lambda: self.process.poll() is not None,
-            timeout=COMMAND_TIMEOUT,
+            timeout=timeout,
             description=lambda: self.output,
         )
         assert self.process.returncode == 0, self.output
@@ -90,12 +91,13 @@ class LinuxMachine:
     def __init__(self, name: str, address: str, network: Machine, disk: Path, trust: Path) -> None:
         self.name = name
         self.address = address
+        self.public_address = address
         self.network = network
         self.disk = disk
         for folder in ("home", "tmp", "jobs"):
             (disk / folder).mkdir(parents=True)
         (disk / "resolv.conf").write_text(f"nameserver {_SERVICES_ADDRESS}\n")
-        self._env = {
+        self.env = {
             "PATH": f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}",
             "HOME": "/var/lib/home",
             "TMPDIR": "/var/lib/tmp",
@@ -104,6 +106,7 @@ class LinuxMachine:
         }
         self._init: subprocess.Popen[bytes] | None = None
         self._jobs: list[Job] = []
+        self._job_numbers = count()
         self._logs = ProcessLog(name, disk, "**/*.log")
 
     def power_on(self) -> None:
@@ -111,13 +114,15 @@ class LinuxMachine:
         unshare = ["unshare", "--mount-proc", "--uts", "--pid", "--fork", "--kill-child"]
         with self.network.inside():
             _run("tc qdisc replace dev eth0 root pfifo limit 1000")
-            self._init = subprocess.Popen(
+            init = subprocess.Popen(
                 [*unshare, "sh", "-c", _BOOT, "init", self.name, str(self.disk)],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
             )
-        assert self._init.stdout is not None
-        assert self._init.stdout.readline() == b"booted\n"
+        assert init.stdout is not None
+        assert init.stdout.readline() == b"booted\n"
+        # Only now can another thread's command enter the machine's namespaces.
+        self._init = init
 
     def power_off(self) -> None:
         """Kill all processes. The machine sends no more packets, so no peer sees a reset."""
@@ -131,15 +136,16 @@ class LinuxMachine:
 
     def start(self, line: str, stdin: str = "") -> Job:
         """Start a shell command as root, in root's home directory."""
-        assert self._init is not None, f"{self.name} is powered off"
-        namespaces = f"/proc/{self._init.pid}/ns"
-        nsenter = ["nsenter", f"--target={self._init.pid}", "--net", "--mount", "--uts"]
+        init = self._init
+        assert init is not None, f"{self.name} is powered off"
+        namespaces = f"/proc/{init.pid}/ns"
+        nsenter = ["nsenter", f"--target={init.pid}", "--net", "--mount", "--uts"]
         nsenter.append(f"--pid={namespaces}/pid_for_children")
-        log = self.disk / "jobs" / f"{len(self._jobs)}.log"
+        log = self.disk / "jobs" / f"{next(self._job_numbers)}.log"
         with log.open("wb") as output:
             process = subprocess.Popen(
                 [*nsenter, "sh", "-c", f"cd && {line}"],
-                env=self._env,
+                env=self.env,
                 stdin=subprocess.PIPE,
                 stdout=output,
                 stderr=output,
@@ -148,8 +154,9 @@ class LinuxMachine:
         assert process.stdin is not None
         with process.stdin:
             process.stdin.write(stdin.encode())
-        self._jobs.append(Job(process, log))
-        return self._jobs[-1]
+        job = Job(process, log)
+        self._jobs.append(job)
+        return job
 
     def run(self, line: str) -> str:
         """Run a shell command that must succeed, and return its output."""
@@ -193,7 +200,9 @@ class Internet:
         trust: The root certificates that every machine trusts: Pebble's own and its CA's.
     """
 
-    def __init__(self, folder: Path, zones: Sequence[str], stack: ExitStack) -> None:
+    def __init__(
+        self, folder: Path, zones: Sequence[str], stack: ExitStack, certificate_seconds: int | None
+    ) -> None:
         self.machines: dict[str, LinuxMachine] = {}
         self.trust = folder / "trust.pem"
         self._folder = folder
@@ -203,22 +212,31 @@ class Internet:
         self._services = self._network.machine(_SERVICES_ADDRESS)
         with self._services.inside():
             stack.enter_context(_NameServer(zones))
-            self.pebble = stack.enter_context(Pebble(dns_port=53, hostname=_CA_HOSTNAME))
+            self.pebble = Pebble(dns_port=53, hostname=_CA_HOSTNAME)
+            if certificate_seconds is not None:
+                self.pebble.set_certificate_lifetime(certificate_seconds)
+            stack.enter_context(self.pebble)
             self.trust.write_bytes(self.pebble.ca_file.read_bytes() + self.pebble.root())
 
     def add_machine(self, name: str, *, behind_nat: bool = False) -> LinuxMachine:
         """Add a machine and boot it. No other machine can connect to one that is behind NAT."""
-        address = f"10.18.0.{11 + len(self.machines)}"
+        address = public_address = f"10.18.0.{11 + len(self.machines)}"
         network = self._network.machine(address)
         with network.inside():
             _run(f"ip route add default via {_SERVICES_ADDRESS}")
         if behind_nat:
             network, address = _behind(network)
         machine = LinuxMachine(name, address, network, self._folder / name, self.trust)
+        machine.public_address = public_address
         self.machines[name] = machine
         self._stack.callback(machine.close)
         machine.power_on()
         return machine
+
+    def count_certificates(self, hostname: str) -> int:
+        """Return how many certificates the CA has issued for a hostname."""
+        with self._services.inside():
+            return list(map(self.pebble.hostname_for_serial, self.pebble.issued())).count(hostname)
 
     def add_record(self, name: str, kind: str, value: str) -> None:
         """Add a DNS record, as an operator would at a DNS provider."""
@@ -231,10 +249,12 @@ class Internet:
 
 
 @contextmanager
-def run_internet(folder: Path, zones: Sequence[str]) -> Iterator[Internet]:
+def run_internet(
+    folder: Path, zones: Sequence[str], *, certificate_seconds: int | None = None
+) -> Iterator[Internet]:
     """Run an internet whose DNS server has these zones, without any records yet."""
     with ExitStack() as stack:
-        yield Internet(folder, zones, stack)
+        yield Internet(folder, zones, stack, certificate_seconds)
 
 
 def _behind(router: Machine) -> tuple[Machine, str]:

@@ -34,6 +34,8 @@ def pytest_arguments(names: Sequence[str]) -> list[str]:
 
 
 def main(argv: Sequence[str]) -> None:
+    if argv and argv[0] == "chaos":  # The only drill with options of its own.
+        os.execv(sys.executable, [sys.executable, "-m", "tests.chaos", *argv[1:]])
     parser = argparse.ArgumentParser("./run prove", description="List or run acceptance drills.")
     parser.add_argument("names", nargs="*", metavar="NAME", help='a drill to run, or "all"')
     names = parser.parse_args(argv).names

@@ -11,15 +11,16 @@ import sys
 import time
 
 
-def main() -> None:
-    with open(sys.argv.pop(1), "rb") as file:
+def install(path: str) -> None:
+    """Add the offset in a file to this process's wall clock."""
+    with open(path, "rb") as file:
         offset = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)).cast("q")
     real_time = time.time
     real_time_ns = time.time_ns
     time.time = lambda: real_time() + offset[0]
     time.time_ns = lambda: real_time_ns() + offset[0] * 1_000_000_000
-    runpy.run_module("smartgw", run_name="__main__")
 
 
 if __name__ == "__main__":
-    main()
+    install(sys.argv.pop(1))
+    runpy.run_module("smartgw", run_name="__main__")

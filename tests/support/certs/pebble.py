@@ -45,6 +45,10 @@ class Pebble(Server):
         """Set the port for http-01 validation. Call this before starting the server."""
         self._settings["httpPort"] = http_port
 
+    def set_certificate_lifetime(self, seconds: int) -> None:
+        """Set how long certificates are valid. Call this before starting the server."""
+        self._settings["certificateValidityPeriod"] = seconds
+
     @property
     def directory(self) -> str:
         """The ACME directory URL."""

@@ -320,7 +320,7 @@ async def test_renewal_is_planned_with_a_third_of_the_lifetime_left(
 
 async def test_a_short_lived_certificate_is_renewed_repeatedly(fleet: Fleet) -> None:
     ca = Pebble(PEBBLE_VA_ALWAYS_VALID="1")
-    ca._settings["certificateValidityPeriod"] = 10
+    ca.set_certificate_lifetime(10)
     async with ca:
         gateway = await fleet.start(ca)
         first = await gateway.certificate()

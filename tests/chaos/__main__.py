@@ -1,0 +1,125 @@
+"""Injects random faults into a new installation, and checks the history against the contract."""
+
+import argparse
+import os
+import random
+import shlex
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+
+from tests.chaos import checker, planted, runner, schedule, timeline
+from tests.chaos.history import History
+from tests.support.internet import can_create_namespaces
+from tests.support.paths import REPO
+
+_PROGRAMS = ("ip", "tc", "nft", "unshare", "nsenter", "named", "pebble")
+_SHOWN_VIOLATIONS = 5
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser("./run prove chaos", description=__doc__)
+    parser.add_argument("--seed", type=int, metavar="N", help="the schedule (default: random)")
+    parser.add_argument(
+        "--minutes",
+        type=int,
+        default=10,
+        metavar="M",
+        help="episodes of at least a minute each (default: 10)",
+    )
+    parser.add_argument("--skip", type=int, default=0, metavar="N", help="skip N episodes")
+    parser.add_argument(
+        "--only",
+        nargs="+",
+        metavar="KIND[:MACHINE]",
+        help=f"run these steps one at a time instead: {', '.join(schedule.TARGETS)}",
+    )
+    parser.add_argument("--plant", choices=planted.BUGS, help="test a copy that has this bug")
+    parser.add_argument("--output", type=Path, metavar="DIR", help="a new folder for the results")
+    parser.add_argument("--dry-run", action="store_true", help="only print the schedule")
+    parser.add_argument("--check", type=Path, metavar="DIR", help="check earlier results again")
+    return parser
+
+
+def _plan(options: argparse.Namespace) -> list[schedule.Episode]:
+    """Return the episodes that the options select. Raises ValueError."""
+    if options.only:
+        episodes = schedule.one_at_a_time(options.seed, options.only)
+    else:
+        episodes = schedule.generate(options.seed, options.minutes)
+    if not 0 <= options.skip < len(episodes):
+        raise ValueError("there is nothing to run; --minutes must be greater than --skip")
+    episodes = episodes[options.skip :]
+    kinds = [step.kind for episode in episodes for step in episode]
+    if next((kind for kind in kinds if kind in ("join", "leave")), "") == "leave":
+        episodes = schedule.one_at_a_time(options.seed, ["join"]) + episodes
+    return episodes
+
+
+def _command(options: argparse.Namespace) -> str:
+    words = ["./run", "prove", "chaos", "--seed", str(options.seed)]
+    words += ["--only", *options.only] if options.only else ["--minutes", str(options.minutes)]
+    if options.skip:
+        words += ["--skip", str(options.skip)]
+    if options.plant:
+        words += ["--plant", options.plant]
+    return shlex.join(words)
+
+
+def _report(history: History, output: Path) -> int:
+    """Check a history, write its timeline, and return the exit code."""
+    results = checker.check(history)
+    (output / "timeline.html").write_text(timeline.page(history, results))
+    (output / "timeline.svg").write_text(timeline.chart(history))
+    print()
+    for name, result in results.items():
+        verdict = f"{len(result.violations)} violations" if result.violations else "ok"
+        print(f"{name:<14}{verdict} ({result.checked:,} checked)")
+        for violation in result.violations[:_SHOWN_VIOLATIONS]:
+            print(f"    {violation}")
+    failed = any(result.violations for result in results.values())
+    print(f"\nTimeline: {output / 'timeline.html'}")
+    print(f"{'Failed' if failed else 'Passed'}. Repeat with: {history.command}")
+    return int(failed)
+
+
+def main() -> int:
+    parser = _parser()
+    options = parser.parse_args()
+    if options.seed is None:
+        options.seed = random.randrange(1_000_000)
+    try:
+        if options.check:
+            return _report(History.load(options.check / "history.json"), options.check)
+        episodes = _plan(options)
+    except (ValueError, OSError) as error:
+        parser.error(str(error))
+    if options.dry_run:
+        for number, episode in enumerate(episodes, 1):
+            print(f"{number:3}  " + "; ".join(f"{step} at {step.delay} s" for step in episode))
+        return 0
+    if options.output and options.output.exists():
+        parser.error(f"{options.output} already exists; delete it or choose another --output")
+    if missing := [program for program in _PROGRAMS if not shutil.which(program)]:
+        print(f"skipped: {', '.join(missing)} not found; run .ci/install")
+        return 2
+    if not can_create_namespaces():
+        print("skipped: creating network namespaces requires root")
+        return 2
+    if os.getpid() != 1:
+        # As the first process of new namespaces, the run leaves no process or mount behind.
+        unshare = ["unshare", "--mount-proc", "--net", "--pid", "--fork", "--kill-child"]
+        os.execvp("unshare", [*unshare, *sys.orig_argv])
+    output = Path(options.output or tempfile.mkdtemp(prefix="chaos-")).absolute()
+    (output / "machines").mkdir(parents=True, mode=0o700)
+    source = planted.plant(options.plant, output / "source") if options.plant else REPO
+    print(f"Building the installation for seed {options.seed} in {output}", flush=True)
+    history = runner.run(episodes, options.seed, output / "machines", source)
+    history.command = _command(options)
+    history.save(output / "history.json")
+    return _report(history, output)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,86 @@
+"""The app on every host. It records each request in a ledger before it responds."""
+
+import argparse
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from pathlib import Path
+
+from aiohttp import web
+
+from tests.chaos.topology import CALL_TOKENS, STREAM_EVENTS
+
+LEDGER = "ledger"
+_WRITE_SECONDS = 0.5
+"""Writes are slow, so that faults hit some of them between the effect and the response."""
+
+
+def create_app(name: str) -> web.Application:
+    async def handle(request: web.Request) -> web.StreamResponse:
+        request_id = request.headers.get("X-Chaos-Id")
+        if request_id is None:
+            return web.Response(text="ok")
+        with suppress(ConnectionError):
+            await request.read()
+            _record(f"{request_id} {name} {time.monotonic()}\n")
+            return await _respond(request, request_id)
+        return web.Response(status=499)
+
+    app = web.Application()
+    app.router.add_route("*", "/{path:.*}", handle)
+    return app
+
+
+def _record(line: str) -> None:
+    with Path("/var/lib", LEDGER).open("a") as ledger:
+        ledger.write(line)
+
+
+async def _respond(request: web.Request, request_id: str) -> web.StreamResponse:
+    if request.path == "/stream":
+        response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
+        await response.prepare(request)
+        for number in range(STREAM_EVENTS):
+            await response.write(f"data: {request_id} {number}\n\n".encode())
+            await asyncio.sleep(0.5)
+        return response
+    if request.path == "/v1/chat/completions":
+        usage = {"prompt_tokens": 10, "completion_tokens": CALL_TOKENS - 10}
+        return web.json_response({"id": request_id, "choices": [], "usage": usage})
+    if request.path == "/write":
+        await asyncio.sleep(_WRITE_SECONDS)
+    elif request.path == "/drop" and request.transport is not None:
+        request.transport.abort()
+    return web.Response(text=request_id)
+
+
+def _join_with_sdk(app: web.Application, token: str, address: str) -> None:
+    from smartgw_hosts.agent import HostAgent
+    from smartgw_hosts.middleware import aiohttp_middleware
+
+    agent = HostAgent.join(token, address=address)
+
+    async def run_agent(_: web.Application) -> AsyncIterator[None]:
+        async with agent:
+            yield
+
+    app.middlewares.append(aiohttp_middleware(agent))
+    app.cleanup_ctx.append(run_agent)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("name")
+    parser.add_argument("address")
+    parser.add_argument("port", type=int)
+    parser.add_argument("--join", metavar="TOKEN", help="join with the SDK")
+    options = parser.parse_args()
+    app = create_app(options.name)
+    if options.join:
+        _join_with_sdk(app, options.join, f"http://{options.address}:{options.port}")
+    web.run_app(app, host=options.address, port=options.port, access_log=None)
+
+
+if __name__ == "__main__":
+    main()

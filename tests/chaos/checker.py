@@ -1,0 +1,371 @@
+"""Checks a history against the guarantees in section 20 of the contract.
+
+Each check yields one value for every fact that it examines: None if the fact is in order, and
+otherwise a description of the violation. Counting the facts shows when a check had nothing to do.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+
+from tests.chaos import topology
+from tests.chaos.history import Event, History, Request
+from tests.chaos.schedule import FAULTS, Step
+from tests.chaos.topology import GATEWAYS, HOSTS, MEMBERS, SPARE
+
+Verdicts = Iterator[str | None]
+
+DETECTION_SECONDS = 15
+"""How long a new fault may affect requests that have a healthy alternative."""
+RECOVERY_SECONDS = 20
+"""How long a machine may take to return to service after a fault has healed."""
+PROPAGATION_SECONDS = 2
+"""How long a change may take to reach a connected gateway."""
+LASTING_SECONDS = 30
+"""The duration from which `status` must name a fault."""
+BUDGET_COPY_SECONDS = 10
+"""The most recent charges that a Valkey failure may lose: one interval to save, and one to copy."""
+
+_OUTAGES = frozenset(
+    (
+        "kill-gateway",
+        "kill-worker",
+        "kill-host",
+        "freeze-gateway",
+        "freeze-worker",
+        "freeze-host",
+        "power-loss",
+        "packet-loss",
+        "wipe-machine",
+        "impostor",
+        "join",
+        "leave",
+        "revoke-host",
+    )
+)
+"""Steps during which a machine need not serve. Faults of NATS, Valkey and disks are no excuse."""
+_MAX_CLOCK_SKEW = 30
+_HOST_PROBLEMS = ("hosts_unreachable", "host_unverified", "app_down", "tunnels_missing")
+_MACHINE_PROBLEMS = (
+    "gateway_not_reporting",
+    "cluster_unreachable",
+    "machine_down",
+    "quorum_lost",
+    "nats_down",
+    "nats_degraded",
+)
+_SPECIFIC_PROBLEMS = {
+    "full-disk": ("disk_full", "machine_failing"),
+    "freeze-valkey": ("redis_down", "machine_failing"),
+    "freeze-worker": ("worker_crashing",),
+    "clock-step": ("host_clock_skew", "gateway_clock_skew"),
+}
+_LEAK_SECONDS = 180
+_LEAK_THRESHOLDS = {"memory_mib": 40, "descriptors": 40}
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    checked: int
+    violations: list[str]
+
+
+def _verdict(holds: object, time: float, violation: str) -> str | None:
+    return None if holds else f"at {time:.1f} s: {violation}"
+
+
+def writes(history: History) -> Verdicts:
+    """No write is applied twice or after being reported unsent, and no acknowledged one is lost."""
+    deliveries = Counter(delivery.id for delivery in history.deliveries)
+    for write in history.of_kind("write"):
+        applied = deliveries[write.id]
+        if write.sent == "none":
+            yield _verdict(not applied, write.start, f"{write} was reported unsent, but applied")
+        else:
+            allowed = (1,) if write.status == 200 else (0, 1)
+            yield _verdict(applied in allowed, write.start, f"{write} was applied {applied} times")
+
+
+def responses(history: History) -> Verdicts:
+    """Each client gets its own response, and a truncated response never looks complete."""
+    for request in history.requests:
+        if request.app == "api" or request.status != 200:
+            continue
+        expected = str(request.id)
+        if request.kind == "stream":
+            numbers = range(topology.STREAM_EVENTS)
+            expected = "".join(f"data: {request.id} {number}\n\n" for number in numbers)
+        elif request.error:
+            continue
+        intact = expected.startswith(request.body) if request.error else request.body == expected
+        yield _verdict(intact, request.start, f"{request} received {request.body!r}")
+
+
+def hosts(history: History) -> Verdicts:
+    """Requests reach only verified, enrolled hosts of their own app."""
+    requests = {request.id: request for request in history.requests}
+    for delivery in history.deliveries:
+        request = requests[delivery.id]
+        host = HOSTS.get(delivery.host)
+        if host is None or request.app not in host.apps:
+            yield _verdict(False, delivery.time, f"{request} reached {delivery.host}")
+            continue
+        revoked = any(
+            event.step.machine == delivery.host
+            and delivery.time < event.revoked[1]
+            and _must_know(history, _gateways_of(host.cluster), event.revoked[0], request.start)
+            for event in history.events
+            if event.revoked
+        )
+        yield _verdict(not revoked, delivery.time, f"{request} reached revoked {delivery.host}")
+
+
+def changes(history: History) -> Verdicts:
+    """In the end, all gateways agree and have every acknowledged change that no restore undid."""
+    for change in _lasting_changes(history):
+        expected = (True,) if change.kind == "revoke-key" else (True, False)
+        lacking = [
+            gateway
+            for gateway, keys in history.final_keys.items()
+            if keys.get(change.key) not in expected
+        ]
+        yield _verdict(not lacking, change.end, f"{change} of {change.key} is lost on {lacking}")
+    versions = {frozenset(keys.items()) for keys in history.final_keys.values()}
+    yield _verdict(len(versions) == 1, history.duration, "the gateways list different API keys")
+
+
+def revocations(history: History) -> Verdicts:
+    """A connected gateway rejects a revoked API key within two seconds."""
+    revoked_at = {
+        change.key: change.end
+        for change in _lasting_changes(history)
+        if change.kind == "revoke-key"
+    }
+    for use in history.of_kind("use-key"):
+        since = revoked_at.get(use.key)
+        if since is not None and _must_know(history, [use.gateway], since, use.start):
+            violation = f"{use} used {use.key}, revoked {use.start - since:.1f} s earlier"
+            yield _verdict(use.status != 200, use.start, violation)
+
+
+def limits(history: History) -> Verdicts:
+    """The rate limit holds for the cluster, or for each process while counting is disturbed."""
+    admitted = [request for request in history.of_kind("limited") if request.status == 200]
+    for first in admitted:
+        end = first.start + topology.RATE_WINDOW
+        window = [other for other in admitted if first.start <= other.start and other.end < end]
+        disturbances = [
+            event
+            for event in history.during(first.start - RECOVERY_SECONDS, end)
+            if _disturbs_counters(event.step)
+        ]
+        processes = len(_gateways_of("east")) + 1  # One gateway has two workers.
+        allowed = topology.RATE_LIMIT * (processes if disturbances else 1)
+        violation = f"{len(window)} requests were admitted in one window, instead of {allowed}"
+        yield _verdict(len(window) <= allowed, first.start, violation)
+
+
+def budgets(history: History) -> Verdicts:
+    """A daily budget is exceeded only by the calls made around a failure of its counters."""
+    calls: dict[tuple[str, float], list[Request]] = defaultdict(list)
+    for call in history.of_kind("model"):
+        day = (history.started_at + call.start) // 86_400
+        if call.succeeded and day == (history.started_at + call.end) // 86_400:
+            calls[call.key, day].append(call)
+    for (key, _), served in calls.items():
+        charged = 0
+        disturbances: set[float] = set()
+        for call in served:
+            nearby = history.during(call.start - DETECTION_SECONDS, call.end + BUDGET_COPY_SECONDS)
+            starts = {event.start for event in nearby if _disturbs_counters(event.step)}
+            disturbances |= starts
+            charged += 0 if starts else topology.CALL_TOKENS
+        spent = len(served) * topology.CALL_TOKENS
+        budget = topology.DAILY_BUDGET
+        holds = charged <= budget and spent <= budget * (1 + len(disturbances))
+        yield _verdict(holds, served[-1].start, f"key {key} spent {spent} of {budget} tokens")
+
+
+def availability(history: History) -> Verdicts:
+    """A read succeeds if it has a healthy path, and a write or change if nothing is disturbed."""
+    for request in history.requests:
+        events = history.during(request.start - RECOVERY_SECONDS, request.end)
+        if request.kind == "read":
+            required = _has_healthy_path(request, events)
+        else:
+            required = not events and request.status != 404  # A restore may have removed a key.
+        if required:
+            yield _verdict(not request.failed, request.start, f"{request} failed")
+
+
+def status(history: History) -> Verdicts:
+    """`status` names every lasting fault, and reports nothing once all faults have healed."""
+    for event in history.events:
+        step = event.step
+        if min(step.duration, event.end - event.start) < LASTING_SECONDS:
+            continue
+        if expected := _expected_problems(step):
+            named = any(
+                problem.id in expected and step.machine in problem.text
+                for report in history.statuses
+                if event.start <= report.time <= event.end + DETECTION_SECONDS
+                for problem in report.problems
+            )
+            yield _verdict(named, event.start, f"no gateway reported {step}")
+    for gateway, problems in history.final_problems.items():
+        yield _verdict(not problems, history.duration, f"{gateway} still reports {problems}")
+
+
+def operations(history: History) -> Verdicts:
+    """Every operation and repair succeeds when it is repeated, and certificates are renewed."""
+    for event in history.events:
+        yield _verdict(not event.error, event.start, f"{event.step} failed: {event.error}")
+    if history.duration > topology.CERTIFICATE_SECONDS:
+        yield _verdict(history.certificates > 1, history.duration, "no certificate was renewed")
+
+
+def resources(history: History) -> Verdicts:
+    """No process's memory or descriptors keep growing.
+
+    Faults cause temporary peaks, so this compares the minimum of each third of a process's life.
+    """
+    for process, samples in history.usage.items():
+        if samples[-1].time - samples[0].time < _LEAK_SECONDS:
+            continue
+        warm = [sample for sample in samples if sample.time > samples[0].time + 30]
+        third = len(warm) // 3
+        for resource, threshold in _LEAK_THRESHOLDS.items():
+            values = [getattr(sample, resource) for sample in warm]
+            lows = [min(values[:third]), min(values[third:-third]), min(values[-third:])]
+            growing = min(lows[1] - lows[0], lows[2] - lows[1]) > threshold / 2
+            yield _verdict(not growing, warm[-1].time, f"{resource} of {process} grew: {lows}")
+
+
+def logs(history: History) -> Verdicts:
+    """No log has a traceback."""
+    yield from history.tracebacks or [None]
+
+
+CHECKS: tuple[Callable[[History], Verdicts], ...] = (
+    writes,
+    responses,
+    hosts,
+    changes,
+    revocations,
+    limits,
+    budgets,
+    availability,
+    status,
+    operations,
+    resources,
+    logs,
+)
+
+
+def check(history: History) -> dict[str, Result]:
+    """Return the result of each check, by name."""
+    results = {}
+    for function in CHECKS:
+        verdicts = list(function(history))
+        results[function.__name__] = Result(len(verdicts), [text for text in verdicts if text])
+    return results
+
+
+def _gateways_of(cluster: str) -> list[str]:
+    return [name for name in GATEWAYS if GATEWAYS[name] == cluster]
+
+
+def _lasting_changes(history: History) -> Iterator[Request]:
+    """Yield the acknowledged changes, except those made between a backup and its restore."""
+    for change in history.of_kind("create-key", "revoke-key"):
+        kinds = [event.step.kind for event in history.during(change.start, change.end)]
+        if change.succeeded and "restore" not in kinds:
+            yield change
+
+
+def _must_know(history: History, gateways: Iterable[str], changed_at: float, now: float) -> bool:
+    """Return whether the gateways have had an undisturbed period in which to apply a change."""
+    gateways = set(gateways)
+    disturbed = []
+    for event in history.during(changed_at - RECOVERY_SECONDS, now):
+        step = event.step
+        if not _disturbs_replication(step):
+            continue
+        concurrent = history.during(event.start, event.end + RECOVERY_SECONDS)
+        quorum_at_risk = sum(_disturbs_replication(other.step) for other in concurrent) > 1
+        if quorum_at_risk or step.kind not in FAULTS or gateways & {step.machine, *step.peers}:
+            disturbed.append((event.start, event.end + RECOVERY_SECONDS))
+        else:
+            # The failed machine may have been the NATS server from which the gateway was reading.
+            disturbed.append((event.start, event.start + DETECTION_SECONDS))
+            if step.kind in ("packet-loss", "partition", "one-way-partition", "wipe-machine"):
+                disturbed.append((event.start, event.end + RECOVERY_SECONDS))
+    calm_since = changed_at
+    for start, end in sorted(disturbed):
+        if start < calm_since + PROPAGATION_SECONDS:
+            calm_since = max(calm_since, end)
+    return calm_since + PROPAGATION_SECONDS < now
+
+
+def _disturbs_replication(step: Step) -> bool:
+    harmless = step.kind.endswith("valkey") or step.kind in ("move", "rollout", "clock-step")
+    return step.machine in GATEWAYS and not harmless
+
+
+def _disturbs_counters(step: Step) -> bool:
+    """Return whether a step can interrupt the Valkey of `east`, or the connections to it."""
+    if step.machine in HOSTS or step.kind.endswith("nats"):
+        return False
+    if step.kind in ("move", "rollout", "restore", "clock-step"):
+        return False
+    return step.kind == "rotate" or GATEWAYS[step.machine] == "east"
+
+
+def _is_outage(step: Step) -> bool:
+    return step.kind in _OUTAGES or (
+        step.kind == "clock-step" and abs(step.amount) > _MAX_CLOCK_SKEW
+    )
+
+
+def _has_healthy_path(read: Request, events: list[Event]) -> bool:
+    """Return whether a read's gateway could reach a host, and has had time to find that path."""
+    app_hosts = {name: host for name, host in HOSTS.items() if read.app in host.apps}
+    down = set()
+    cut = set()
+    for event in events:
+        step = event.step
+        if step.machine in HOSTS and step.machine not in app_hosts:
+            continue
+        if _is_outage(step):
+            down.add(step.machine)
+        cut |= {frozenset((step.machine, peer)) for peer in step.peers}
+        is_sudden = step.machine != SPARE and (_is_outage(step) or step.peers)
+        if is_sudden and read.start < event.start + DETECTION_SECONDS:
+            return False
+
+    def connected(first: str, second: str) -> bool:
+        return not down & {first, second} and frozenset((first, second)) not in cut
+
+    for name, host in app_hosts.items():
+        # A gateway forwards requests to other clusters, but never within its own.
+        if GATEWAYS[read.gateway] == host.cluster:
+            relays = [read.gateway]
+        else:
+            relays = [relay for relay in MEMBERS if GATEWAYS[relay] == host.cluster]
+        if any(connected(read.gateway, relay) and connected(relay, name) for relay in relays):
+            return True
+    return False
+
+
+def _expected_problems(step: Step) -> tuple[str, ...]:
+    """Return the problems that may name a fault, or none if the fault need not be reported."""
+    if step.kind == "packet-loss":
+        return ()  # TCP hides it.
+    if step.kind == "clock-step" and (not _is_outage(step) or step.machine == "tunnel-1"):
+        return ()  # The step is tolerated, and a tunnel host needs no accurate clock.
+    if step.machine not in HOSTS:
+        return _SPECIFIC_PROBLEMS.get(step.kind, _MACHINE_PROBLEMS)
+    own_gateways = _gateways_of(HOSTS[step.machine].cluster)
+    if step.kind == "full-disk" or (step.peers and not set(step.peers) & set(own_gateways)):
+        return ()  # A running host needs neither its disk nor another cluster's gateways.
+    return _SPECIFIC_PROBLEMS.get(step.kind, _HOST_PROBLEMS)

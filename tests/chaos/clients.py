@@ -1,0 +1,264 @@
+"""Clients that send traffic through every gateway at a steady rate, and record each outcome."""
+
+import asyncio
+import json
+import ssl
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from itertools import count
+from random import Random
+from typing import Any, NamedTuple
+
+import aiohttp
+
+from tests.chaos.history import History, Problem, Request, RequestKind, Status
+from tests.chaos.installation import Installation
+from tests.chaos.topology import BASE_DOMAIN, CALL_TOKENS, CUSTOM_DOMAIN, HOSTS, OPEN_APPS
+
+CLIENT_ERRORS = (aiohttp.ClientError, OSError)
+_TIMEOUT = aiohttp.ClientTimeout(total=20, sock_connect=5)
+_KEYS = "/api/v3/keys"
+_EXPECTED_PROBLEMS = ("clients_rate_limited", "not_compiled")
+"""Problems that the workload or the checkout causes, and no fault."""
+
+
+class ApiKey(NamedTuple):
+    id: str
+    secret: str
+
+
+class Clients:
+    """The workload. It never retries, so the history has exactly one entry for each request."""
+
+    def __init__(
+        self, installation: Installation, history: History, clock: Callable[[], float], seed: int
+    ) -> None:
+        self._installation = installation
+        self._history = history
+        self._clock = clock
+        self._random = Random(seed)
+        self._ids = count(1)
+        self._model_keys: list[ApiKey] = []
+        self._old_keys: list[ApiKey] = []
+        self._stopping = False
+        self._tls = ssl.create_default_context(cafile=installation.internet.trust)
+        self._sessions: dict[str, aiohttp.ClientSession] = {}
+
+    async def run(self) -> None:
+        """Send requests until `stop` is called, and then wait for the outstanding ones."""
+        intervals = {
+            self._read: 0.2,
+            self._write: 0.4,
+            self._stream: 2,
+            self._call_limited: 1,
+            self._call_model: 1,
+            self._add_model_key: 45,
+            self._cycle_key: 6,
+            self._use_old_key: 2,
+            self.poll_status: 4,
+        }
+
+        async def repeat(action: Callable[[], Coroutine[Any, Any, Any]], interval: float) -> None:
+            due = self._clock()
+            while not self._stopping:
+                if self._clock() >= due:
+                    tasks.create_task(action())
+                    due = self._clock() + interval
+                await asyncio.sleep(min(1, due - self._clock()))
+
+        async with asyncio.TaskGroup() as tasks:
+            for action, interval in intervals.items():
+                tasks.create_task(repeat(action, interval))
+
+    def stop(self) -> None:
+        self._stopping = True
+
+    async def close(self) -> None:
+        for session in self._sessions.values():
+            await session.close()
+
+    async def unserved(self) -> str:
+        """Describe a hostname that some gateway does not serve yet, or return an empty string."""
+        apps = {app for host in HOSTS.values() for app in host.apps} - {"limited"}
+        hostnames = [f"{app}.{BASE_DOMAIN}" for app in ("api", *apps, "limited")]
+        for hostname in (CUSTOM_DOMAIN, *hostnames):
+            for gateway in self._installation.members:
+                try:
+                    async with await self._open(gateway, hostname, "GET", "/") as response:
+                        if response.status >= 500:
+                            return f"{hostname} at {gateway}: {await response.text()}"
+                except CLIENT_ERRORS as error:
+                    return f"{hostname} at {gateway}: {error!r}"
+        return ""
+
+    async def poll_status(self) -> dict[str, list[Problem]]:
+        """Record and return the problems that each gateway lists."""
+        gateways = list(self._installation.members)
+        problems = await asyncio.gather(*map(self._problems, gateways))
+        return dict(zip(gateways, problems, strict=True))
+
+    async def list_keys(self, gateway: str) -> dict[str, bool]:
+        """Return the IDs of a gateway's API keys, and whether each is revoked."""
+        keys: dict[str, bool] = {}
+        query = ""
+        while True:
+            page = await self._get_api(gateway, f"{_KEYS}{query}")
+            keys |= {key["id"]: key["revoked_at"] is not None for key in page["keys"]}
+            if not page["next_cursor"]:
+                return keys
+            query = f"?cursor={page['next_cursor']}"
+
+    async def _problems(self, gateway: str) -> list[Problem]:
+        try:
+            listing = await self._get_api(gateway, "/api/v3/problems")
+        except CLIENT_ERRORS as error:
+            return [Problem("no_response", str(error))]
+        problems = [
+            Problem(row["id"], f"{row['subject']['name']}: {row['message']} {row['gateways']}")
+            for row in listing["problems"]
+            if row["resolved_at"] is None
+            and row["severity"] != "info"
+            and row["id"] not in _EXPECTED_PROBLEMS
+        ]
+        self._history.statuses.append(Status(self._clock(), gateway, problems))
+        return problems
+
+    async def _read(self) -> None:
+        request = self._new("read", self._random.choice(("shop", *OPEN_APPS)))
+        custom = request.app == "shop" and self._random.random() < 0.5
+        await self._send(request, "GET", "/read", hostname=CUSTOM_DOMAIN if custom else "")
+
+    async def _write(self) -> None:
+        request = self._new("write", self._random.choice(("shop", *OPEN_APPS)))
+        request.dropped = self._random.random() < 0.02
+        # The gateway can buffer the small body for a retry, but not the large one.
+        body = "x" * self._random.choice((10, 10, 10, 80_000))
+        await self._send(request, "POST", "/drop" if request.dropped else "/write", body=body)
+
+    async def _stream(self) -> None:
+        await self._send(self._new("stream", self._random.choice(OPEN_APPS)), "GET", "/stream")
+
+    async def _call_limited(self) -> None:
+        await self._send(self._new("limited", "limited"), "GET", "/read")
+
+    async def _add_model_key(self) -> None:
+        if key := await self._create_key("chat"):
+            self._model_keys.append(key)
+
+    async def _call_model(self) -> None:
+        """Use up the newest key's budget, and check that older budgets stay used up."""
+        if not self._model_keys:
+            return
+        key = self._random.choice((self._model_keys[-1], self._random.choice(self._model_keys)))
+        call = {
+            "model": "small",
+            "max_tokens": CALL_TOKENS,
+            "messages": [{"role": "user", "content": "Hello"}],
+        }
+        request = self._new("model", "chat", key.id)
+        await self._send(request, "POST", "/v1/chat/completions", token=key.secret, body=call)
+        if request.succeeded:
+            request.body = json.loads(request.body)["id"]
+
+    async def _cycle_key(self) -> None:
+        """Create a key, use it so that the gateways cache it, revoke it, and keep trying it."""
+        key = await self._create_key("private")
+        if key is None:
+            return
+        for second in range(10):
+            if self._stopping:
+                return
+            if second == 4:
+                request = self._new("revoke-key", "api", key.id)
+                token = self._installation.api_token
+                await self._send(request, "DELETE", f"{_KEYS}/{key.id}", token=token)
+            await asyncio.sleep(1)
+            await self._use_key(key)
+        self._old_keys.append(key)
+
+    async def _use_old_key(self) -> None:
+        if self._old_keys:
+            await self._use_key(self._random.choice(self._old_keys[-20:]))
+
+    async def _use_key(self, key: ApiKey) -> None:
+        await self._send(self._new("use-key", "private", key.id), "GET", "/read", token=key.secret)
+
+    async def _create_key(self, app: str) -> ApiKey | None:
+        request = self._new("create-key", "api")
+        token = self._installation.api_token
+        await self._send(request, "POST", _KEYS, token=token, body={"apps": [app]})
+        if not request.succeeded:
+            return None
+        created = json.loads(request.body)
+        request.body = ""
+        request.key = created["id"]
+        return ApiKey(created["id"], created["key"])
+
+    def _new(self, kind: RequestKind, app: str, key: str = "") -> Request:
+        gateway = self._random.choice(self._installation.members.copy())
+        request = Request(next(self._ids), kind, app, gateway, start=self._clock(), key=key)
+        self._history.requests.append(request)
+        return request
+
+    async def _send(
+        self,
+        request: Request,
+        method: str,
+        path: str,
+        *,
+        hostname: str = "",
+        token: str = "",
+        body: object = None,
+    ) -> None:
+        headers = {"X-Chaos-Id": str(request.id)}
+        if token:
+            headers["Authorization"] = f"Bearer {token}"
+        hostname = hostname or f"{request.app}.{BASE_DOMAIN}"
+        try:
+            response = await self._open(request.gateway, hostname, method, path, headers, body)
+            async with response:
+                request.status = response.status
+                request.sent = response.headers.get("X-Smartgw-Request-Sent", "")
+                if response.ok:
+                    async for chunk in response.content.iter_any():
+                        request.body += chunk.decode()
+                else:
+                    request.detail = await response.text()
+                    with suppress(ValueError, KeyError):
+                        problem = json.loads(request.detail)["error"]
+                        request.error = problem.get("reason") or problem["code"]
+                        request.detail = problem.get("detail") or problem["message"]
+        except CLIENT_ERRORS as error:
+            request.error = type(error).__name__
+            request.detail = str(error)
+        request.end = self._clock()
+
+    async def _get_api(self, gateway: str, path: str) -> Any:
+        headers = {"Authorization": f"Bearer {self._installation.api_token}"}
+        response = await self._open(gateway, f"api.{BASE_DOMAIN}", "GET", path, headers)
+        async with response:
+            response.raise_for_status()
+            return await response.json()
+
+    async def _open(
+        self,
+        gateway: str,
+        hostname: str,
+        method: str,
+        path: str,
+        headers: dict[str, str] | None = None,
+        body: object = None,
+    ) -> aiohttp.ClientResponse:
+        # Connections are pooled by address, so each hostname needs a session for its TLS name.
+        if hostname not in self._sessions:
+            connector = aiohttp.TCPConnector(ssl=self._tls, limit=0)
+            session = aiohttp.ClientSession(connector=connector, timeout=_TIMEOUT)
+            session._retry_connection = False  # aiohttp has no public option for this.
+            self._sessions[hostname] = session
+        return await self._sessions[hostname].request(
+            method,
+            f"https://{self._installation[gateway].address}{path}",
+            headers={"Host": hostname, **(headers or {})},
+            json=body,
+            server_hostname=hostname,
+        )

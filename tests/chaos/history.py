@@ -1,0 +1,150 @@
+"""Everything that was observed during a run. All times are seconds since the run began."""
+
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Literal
+
+from pydantic import TypeAdapter
+
+from tests.chaos.schedule import Step
+
+RequestKind = Literal[
+    "read", "write", "stream", "limited", "model", "create-key", "use-key", "revoke-key"
+]
+
+
+@dataclass(slots=True)
+class Request:
+    """A client's request and its outcome.
+
+    Attributes:
+        id: A unique number, which the app records and repeats in its response.
+        status: The HTTP status, or 0 if no response arrived.
+        error: The gateway's error reason, or the client's exception.
+        sent: The value of `X-Smartgw-Request-Sent`.
+        body: The body of an app's successful response, as far as it arrived.
+        key: The ID of the API key that the request uses, creates or revokes.
+        dropped: The app was told to apply this write and then drop the connection.
+    """
+
+    id: int
+    kind: RequestKind
+    app: str
+    gateway: str
+    start: float
+    end: float = 0.0
+    status: int = 0
+    error: str = ""
+    detail: str = ""
+    sent: str = ""
+    body: str = ""
+    key: str = ""
+    dropped: bool = False
+
+    @property
+    def succeeded(self) -> bool:
+        return 200 <= self.status < 300 and not self.error
+
+    @property
+    def failed(self) -> bool:
+        """Whether the request failed, as opposed to being served or rejected on purpose."""
+        return not (self.succeeded or self.dropped or self.status in (401, 429))
+
+    def __str__(self) -> str:
+        outcome = f"{self.status} {self.error} {self.detail}".strip()
+        return f"{self.kind} {self.id} of {self.app} through {self.gateway} ({outcome})"
+
+
+@dataclass(frozen=True, slots=True)
+class Delivery:
+    """A request as an app received it. `host` is "impostor" for a server without a key."""
+
+    id: int
+    host: str
+    time: float
+
+
+@dataclass(slots=True)
+class Event:
+    """A step as it was carried out.
+
+    Attributes:
+        end: When the fault was healed and repaired, or the operation succeeded.
+        error: Why the step could not be completed.
+        revoked: For `revoke-host`, the period in which the host had no enrollment.
+    """
+
+    step: Step
+    start: float
+    end: float = 0.0
+    error: str = ""
+    revoked: tuple[float, float] | None = None
+
+    def overlaps(self, start: float, end: float) -> bool:
+        return self.start <= end and start <= self.end
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """An active problem. `text` has its subject, its message and the gateways that report it."""
+
+    id: str
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class Status:
+    """The warnings and critical problems that one gateway listed."""
+
+    time: float
+    gateway: str
+    problems: list[Problem]
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """A sample of one process's resources."""
+
+    time: float
+    memory_mib: int
+    descriptors: int
+
+
+@dataclass(slots=True)
+class History:
+    """The record of a run.
+
+    Attributes:
+        command: The command that repeats the schedule.
+        started_at: The Unix time at which the run began.
+        usage: The samples of each process.
+        final_problems: What each gateway still reported at the end.
+        final_keys: For each gateway, the API keys that it lists and whether they are revoked.
+        certificates: How many certificates the CA issued for the custom domain.
+    """
+
+    command: str = ""
+    started_at: float = 0.0
+    duration: float = 0.0
+    events: list[Event] = field(default_factory=list)
+    requests: list[Request] = field(default_factory=list)
+    deliveries: list[Delivery] = field(default_factory=list)
+    statuses: list[Status] = field(default_factory=list)
+    usage: dict[str, list[Usage]] = field(default_factory=dict)
+    tracebacks: list[str] = field(default_factory=list)
+    final_problems: dict[str, list[Problem]] = field(default_factory=dict)
+    final_keys: dict[str, dict[str, bool]] = field(default_factory=dict)
+    certificates: int = 0
+
+    def of_kind(self, *kinds: RequestKind) -> list[Request]:
+        return [request for request in self.requests if request.kind in kinds]
+
+    def during(self, start: float, end: float) -> list[Event]:
+        return [event for event in self.events if event.overlaps(start, end)]
+
+    def save(self, path: Path) -> None:
+        path.write_bytes(TypeAdapter(History).dump_json(self))
+
+    @staticmethod
+    def load(path: Path) -> "History":
+        return TypeAdapter(History).validate_json(path.read_bytes())

@@ -1,0 +1,247 @@
+"""Builds an installation on simulated machines, with the commands of the installation guide."""
+
+import contextlib
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+from itertools import cycle
+from pathlib import Path
+from typing import TypeVar
+
+from smartgw.features.installation.machine.directory import MachineDirectory
+from tests.chaos import topology
+from tests.chaos.topology import BASE_DOMAIN, CUSTOM_DOMAIN, GATEWAYS, HOSTS, MEMBERS
+from tests.support.gateway import wait_until
+from tests.support.install_guide import TOKEN
+from tests.support.internet import Internet, LinuxMachine
+from tests.support.paths import REPO
+
+T = TypeVar("T")
+
+DISK_SIZE = "8g"
+_RETRY_SECONDS = 180
+_COMMAND_SECONDS = 300
+"""The slowest command is a key rotation, which restarts every gateway several times."""
+_ROLES = {
+    "worker": r"smartgw worker",
+    "gateway": r"smartgw serve",
+    "nats": r"^\S*nats-server",
+    "valkey": r"^\S*(valkey|redis)-server",
+    "host": r"smartgw host|chaos\.app sdk-1",
+    "impostor": r"chaos\.app impostor",
+    "supervisor": r"smartgw (init|join|run)( |$)",
+}
+"""Patterns for the command line of each kind of process."""
+
+
+def retry(attempt: Callable[[], T]) -> T:
+    """Repeat a failing command, as an operator would. Raises its last AssertionError."""
+    deadline = time.monotonic() + _RETRY_SECONDS
+    while True:
+        try:
+            return attempt()
+        except AssertionError:
+            if time.monotonic() > deadline:
+                raise
+            time.sleep(4)
+
+
+def find_token(output: str) -> str:
+    match = TOKEN.search(output)
+    assert match is not None, output
+    return match[0]
+
+
+class Installation:
+    """The machines under test. Its methods may be called from several threads.
+
+    Each machine keeps its data in `home`, a tmpfs that a fault can fill or erase.
+
+    Attributes:
+        members: The gateways to which clients send requests.
+        api_token: An operator's token for the API.
+    """
+
+    def __init__(self, internet: Internet, source: Path) -> None:
+        """Boot the machines. They run the packages in the source tree `source`."""
+        self.internet = internet
+        self.members = list(MEMBERS)
+        self.api_token = ""
+        self.join_tokens: dict[str, str] = {}
+        self._log_offsets: dict[tuple[str, int], int] = {}
+        self._log_lock = threading.Lock()
+        paths = (
+            Path(__file__).with_name("clock"),
+            source,
+            source / "hosts",
+            REPO,
+            REPO / "dns",
+            REPO / "certs",
+        )
+        for name in (*GATEWAYS, *HOSTS, "laptop"):
+            machine = internet.add_machine(name, behind_nat=name == "tunnel-1")
+            machine.power_off()
+            mount = ["mount", "-t", "tmpfs", "-o", f"size={DISK_SIZE},mode=700", "none"]
+            subprocess.run([*mount, machine.disk / "home"], check=True)
+            (machine.disk / "clock").write_bytes(bytes(8))
+            machine.env |= {
+                "PYTHONPATH": os.pathsep.join(map(str, paths)),
+                "PYTHONPYCACHEPREFIX": os.environ.get("PYTHONPYCACHEPREFIX", ""),
+                "OPENSSL_CONF": os.devnull,  # Ignore the TLS policy of the test machine.
+                "CHAOS_CLOCK": "/var/lib/clock",
+                "SMARTGW_DIR": "/var/lib/home/smartgw",
+                "SMARTGW_RATE_LIMITS__WINDOW": str(topology.RATE_WINDOW),
+                # All machines share a few cores, so the default would expire without any fault.
+                "SMARTGW_REDIS__TIMEOUT": "1",
+            }
+            machine.power_on()
+
+    def __getitem__(self, name: str) -> LinuxMachine:
+        return self.internet.machines[name]
+
+    def directory(self, name: str) -> MachineDirectory:
+        return MachineDirectory(self[name].disk / "home/smartgw")
+
+    def build(self) -> None:
+        """Create the gateways, the apps and their hosts, and the custom domain."""
+        pebble = self.internet.pebble
+        self.internet.add_record(f"*.{BASE_DOMAIN}", "A", self["gw-1"].address)
+        self["gw-1"].start(
+            f"exec smartgw init --domain {BASE_DOMAIN} --cluster east --email ops@example.com"
+            f" --acme-directory {pebble.directory} --acme-ca {pebble.ca_file}"
+        ).wait_for("smartgw invite gateway")
+        for name in MEMBERS[1:]:
+            self.join(name, inviters=("gw-1",))
+            self.internet.add_record(f"*.{BASE_DOMAIN}", "A", self[name].address)
+        apps = {
+            "shop": {"owner": "east"},
+            "blog": {"owner": "east"},
+            "docs": {"owner": "east"},
+            "wiki": {"owner": "west"},
+            "limited": {"owner": "east", "limit": topology.RATE_LIMIT},
+            "private": {"owner": "east", "callers": ["keys"]},
+            "chat": {
+                "owner": "east",
+                "callers": ["keys"],
+                "protocol": "llm",
+                "budget": {"day": topology.DAILY_BUDGET},
+            },
+        }
+        self.administer(f"echo '{json.dumps({'apps': apps})}' | smartgw apply -")
+        self.api_token = find_token(self.administer("smartgw tokens create chaos"))
+        for name in HOSTS:
+            self.invite_host(name)
+            self.start_services(name)
+        job = self["gw-1"].start(f"smartgw domains create {CUSTOM_DOMAIN} --app shop")
+        (target,) = re.findall(r"Value +(\S+)", job.wait_for("Value"))
+        self.internet.add_record(CUSTOM_DOMAIN, "CNAME", target)
+        job.finish()
+
+    def administer(self, line: str, gateways: tuple[str, ...] = MEMBERS, *, done: str = "") -> str:
+        """Run a command on each gateway in turn until it succeeds, and return its output.
+
+        Args:
+            done: A pattern for the error which means that an earlier attempt has taken effect.
+        """
+        machines = cycle(self[name] for name in gateways)
+
+        def attempt() -> str:
+            try:
+                return next(machines).start(line).finish(_COMMAND_SECONDS)
+            except AssertionError as error:
+                if done and re.search(done, str(error)):
+                    return str(error)
+                raise
+
+        return retry(attempt)
+
+    def join(self, name: str, inviters: tuple[str, ...] = MEMBERS) -> None:
+        workers = 2 if name == topology.WITH_WORKERS else 1
+
+        def attempt() -> None:
+            token = find_token(self.administer("smartgw invite gateway", inviters))
+            self[name].start(
+                f"exec smartgw join {token} --cluster {GATEWAYS[name]} --workers {workers}"
+            ).wait_for(f"*.{BASE_DOMAIN}.")
+
+        retry(attempt)
+
+    def invite_host(self, name: str) -> None:
+        host = HOSTS[name]
+        apps = " ".join(f"--app {app}" for app in host.apps)
+        output = self.administer(f"smartgw invite host {apps} --cluster {host.cluster}")
+        self.join_tokens[name] = find_token(output)
+
+    def start_services(self, name: str) -> None:
+        """Start what a machine runs at boot."""
+        if name in GATEWAYS:
+            self[name].start("exec smartgw run")
+            return
+        if name != "sdk-1":
+            app = self[name].start(f"exec python -m tests.chaos.app {name} 127.0.0.1 3000")
+            app.wait_for("Running on")
+        self.start_host(name)
+
+    def start_host(self, name: str) -> None:
+        """Start the process that connects a host's app to the gateways."""
+        command = {
+            "sdk-1": f"python -m tests.chaos.app {name} {self[name].address} 9000",
+            "sidecar-1": "smartgw host http://127.0.0.1:3000 --listen 0.0.0.0:9000",
+            "tunnel-1": "smartgw host http://127.0.0.1:3000",
+        }[name]
+        self[name].start(f"exec {command} --join {self.join_tokens[name]}")
+
+    def processes(self, name: str) -> Iterator[tuple[str, int]]:
+        """Yield the role and ID of each process on a machine, oldest first."""
+        network = Path(self[name].network.path).stat().st_ino
+        for pid in sorted(int(path.name) for path in Path("/proc").glob("[0-9]*")):
+            with contextlib.suppress(OSError):  # The process has exited.
+                if Path(f"/proc/{pid}/ns/net").stat().st_ino != network:
+                    continue
+                command = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ")
+                if command.startswith(("nsenter", "sh ")):
+                    continue
+                for role, pattern in _ROLES.items():
+                    if re.search(pattern, command):
+                        yield role, pid
+                        break
+
+    def send_signal(self, name: str, role: str, number: signal.Signals) -> int:
+        """Signal the newest process with a role, waiting for it if it is restarting."""
+        signaled: list[int] = []
+
+        def attempt() -> bool:
+            with contextlib.suppress(KeyError, ProcessLookupError):
+                pid = dict(self.processes(name))[role]
+                os.kill(pid, number)
+                signaled.append(pid)
+            return bool(signaled)
+
+        wait_until(attempt, timeout=90, description=f"a {role} process on {name}")
+        return signaled[0]
+
+    def erase(self, name: str) -> None:
+        self.save_logs()
+        for path in (self[name].disk / "home").iterdir():
+            shutil.rmtree(path)
+
+    def save_logs(self) -> None:
+        """Copy new log lines from the gateways' disks to where no fault can erase them."""
+        with self._log_lock:
+            for name in GATEWAYS:
+                with contextlib.suppress(FileNotFoundError):
+                    for path in self.directory(name).logs.glob("*.log"):
+                        self._save_log(name, path)
+
+    def _save_log(self, name: str, path: Path) -> None:
+        with path.open("rb") as log, (self[name].disk / path.name).open("ab") as copy:
+            key = (name, os.fstat(log.fileno()).st_ino)
+            log.seek(self._log_offsets.get(key, 0))
+            shutil.copyfileobj(log, copy)
+            self._log_offsets[key] = log.tell()

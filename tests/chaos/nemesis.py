@@ -1,0 +1,208 @@
+"""Carries out the steps of a schedule. As in Jepsen, this part is called the nemesis."""
+
+import contextlib
+import json
+import os
+import re
+import shutil
+import signal
+import struct
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from itertools import count, cycle
+from pathlib import Path
+
+from smartgw_hosts.joining.token import JoinToken
+from tests.chaos.history import Event
+from tests.chaos.installation import DISK_SIZE, Installation, retry
+from tests.chaos.schedule import Step
+from tests.chaos.topology import HOSTS, MEMBERS
+
+
+class Nemesis:
+    """Injects and heals faults, and runs operations until they succeed."""
+
+    def __init__(self, installation: Installation, clock: Callable[[], float]) -> None:
+        self._installation = installation
+        self._clock = clock
+        self._numbers = count(1)
+        self._owners = cycle(("west", "east"))
+
+    def perform(self, event: Event) -> None:
+        """Carry out a step to its end. Raises AssertionError if a command keeps failing."""
+        step = event.step
+        match step.kind.split("-"):
+            case ["kill", "host"] | ["impostor"]:
+                self._kill_host(step)
+            case ["kill", role]:
+                self._installation.send_signal(step.machine, role, signal.SIGKILL)
+            case ["freeze", role]:
+                self._freeze(step, role)
+            case ["power", "loss"]:
+                self._cut_power(step)
+                self._installation.start_services(step.machine)
+            case [*_, "partition"] | ["packet", "loss"]:
+                with self._dropping_packets(step):
+                    time.sleep(step.duration)
+            case ["full", "disk"]:
+                self._fill_disk(step)
+            case ["wipe", "machine"]:
+                self._wipe_machine(step)
+            case ["wipe", role]:
+                self._wipe_server(step, role)
+            case ["clock", "step"]:
+                self._set_clock(step.machine, step.amount)
+                time.sleep(step.duration)
+                self._set_clock(step.machine, 0)
+            case ["upgrade" | "rotate" as command]:
+                self._run(step, f"smartgw {command}")
+            case ["join"]:
+                self._installation.join(step.machine)
+                self._installation.members.append(step.machine)
+            case ["leave"]:
+                self._installation.members.remove(step.machine)
+                self._run(step, "smartgw leave")
+            case ["move"]:
+                self._run(step, f"smartgw apps move shop --to {next(self._owners)}")
+            case ["rollout"]:
+                retry(lambda: self._roll_out(step))
+            case ["restore"]:
+                self._run(step, "smartgw backup /var/lib/chaos.backup")
+                time.sleep(5)
+                self._run(step, "smartgw restore --force /var/lib/chaos.backup")
+            case ["revoke", "host"]:
+                self._revoke_host(event)
+            case _:
+                raise ValueError(f"unknown step: {step}")
+
+    def _run(self, step: Step, line: str) -> None:
+        self._installation.administer(line, (step.machine,))
+
+    def _kill_host(self, step: Step) -> None:
+        installation = self._installation
+        installation.send_signal(step.machine, "host", signal.SIGKILL)
+        if step.kind == "impostor":
+            installation[step.machine].start("exec python -m tests.chaos.app impostor 0.0.0.0 9000")
+        time.sleep(step.duration)
+        if step.kind == "impostor":
+            installation.send_signal(step.machine, "impostor", signal.SIGKILL)
+        installation.start_host(step.machine)
+
+    def _freeze(self, step: Step, role: str) -> None:
+        """Stop a process. The fault ends early if the machine replaces that process."""
+        pid = self._installation.send_signal(step.machine, role, signal.SIGSTOP)
+        deadline = time.monotonic() + step.duration
+        while time.monotonic() < deadline and Path(f"/proc/{pid}").exists():
+            time.sleep(0.2)
+        with contextlib.suppress(ProcessLookupError):
+            if role == "host":
+                # nsenter stops itself along with its child, and would never reap the child.
+                os.killpg(os.getpgid(pid), signal.SIGCONT)
+            os.kill(pid, signal.SIGCONT)
+
+    def _cut_power(self, step: Step) -> None:
+        machine = self._installation[step.machine]
+        machine.power_off()
+        time.sleep(step.duration)
+        machine.power_on()
+
+    @contextlib.contextmanager
+    def _dropping_packets(self, step: Step) -> Iterator[None]:
+        """Drop packets where they arrive, so that the sender gets no error."""
+        installation = self._installation
+        if step.kind == "packet-loss":
+            rules = {step.machine: f"iifname eth0 numgen random mod 100 < {step.amount}"}
+        else:
+            sources = ", ".join(installation[peer].public_address for peer in step.peers)
+            rules = {step.machine: f"ip saddr {{ {sources} }}"}
+        if step.kind == "partition":
+            source = installation[step.machine].public_address
+            rules |= dict.fromkeys(step.peers, f"ip saddr {source}")
+        table = f"table ip fault{next(self._numbers)}"
+        for name, rule in rules.items():
+            chain = f"chain faulty {{ type filter hook input priority 0; {rule} drop; }}"
+            self._nft(name, f"{table} {{\n{chain}\n}}\n")
+        yield
+        for name in rules:
+            self._nft(name, f"delete {table}\n")
+
+    def _nft(self, name: str, script: str) -> None:
+        with self._installation[name].network.inside():
+            subprocess.run(["nft", "--file", "-"], input=script, text=True, check=True)
+
+    def _fill_disk(self, step: Step) -> None:
+        disk = self._installation[step.machine].disk / "home"
+        size = shutil.disk_usage(disk).used + (4 << 20)
+        subprocess.run(["mount", "-o", f"remount,size={size}", disk], check=True)
+        deadline = time.monotonic() + step.duration
+        with (disk / "filler").open("wb", buffering=0) as filler:
+            while time.monotonic() < deadline:
+                try:
+                    filler.write(bytes(1 << 16))
+                except OSError:
+                    time.sleep(0.1)  # Keep taking the space that other processes free.
+        (disk / "filler").unlink()
+        subprocess.run(["mount", "-o", f"remount,size={DISK_SIZE}", disk], check=True)
+
+    def _wipe_machine(self, step: Step) -> None:
+        """Lose a machine with its disk, and then replace it as the docs describe."""
+        installation = self._installation
+        self._cut_power(step)
+        installation.erase(step.machine)
+        if step.machine in HOSTS:
+            self._delete_join_token(step.machine)
+            installation.invite_host(step.machine)
+            installation.start_services(step.machine)
+        else:
+            others = tuple(name for name in MEMBERS if name != step.machine)
+            installation.administer(f"smartgw remove {step.machine}", others, done="not found")
+            installation.join(step.machine, others)
+
+    def _wipe_server(self, step: Step, role: str) -> None:
+        pid = self._installation.send_signal(step.machine, role, signal.SIGSTOP)
+        for path in (self._installation.directory(step.machine).data / role).iterdir():
+            if path.is_dir():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
+        os.kill(pid, signal.SIGKILL)
+
+    def _set_clock(self, name: str, offset: int) -> None:
+        with (self._installation[name].disk / "clock").open("r+b") as clock:
+            clock.write(struct.pack("q", offset))
+
+    def _roll_out(self, step: Step) -> None:
+        """Roll out a new response header. A fault may roll it back, which raises AssertionError."""
+        machine = self._installation[step.machine]
+        headers = {"response": {"set": {"X-Release": str(next(self._numbers))}}}
+        change = json.dumps({"rules": {"shop": {"plugins": [{"headers": headers}]}}})
+        try:
+            machine.run(
+                f"echo '{change}' | smartgw apply - --rollout staged"
+                " --promote-after 2 --min-requests 1 --wait-timeout 60"
+            )
+        except AssertionError as error:
+            if rollout := re.search(r"\br-\d+", str(error)):
+                machine.start(f"smartgw rollouts abort {rollout[0]}").process.wait()
+            raise
+
+    def _revoke_host(self, event: Event) -> None:
+        """Revoke a running host, and later enroll it again with a new key."""
+        name = event.step.machine
+        self._delete_join_token(name)
+        revoked_at = self._clock()
+        time.sleep(15)
+        self._installation[name].power_off()
+        event.revoked = (revoked_at, self._clock())
+        self._installation.erase(name)
+        self._installation[name].power_on()
+        self._installation.invite_host(name)
+        self._installation.start_services(name)
+
+    def _delete_join_token(self, name: str) -> None:
+        token = JoinToken.parse(self._installation.join_tokens[name])
+        self._installation.administer(
+            f"smartgw join-tokens delete {token.token_id} --cluster {HOSTS[name].cluster}",
+            done="not found",
+        )

@@ -1,0 +1,78 @@
+"""Deliberate bugs, which prove that the checker can fail. They exist only in a temporary copy."""
+
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.support.paths import REPO
+
+
+@dataclass(frozen=True, slots=True)
+class Bug:
+    """A change to one source file, the step that exposes it, and the check that must catch it."""
+
+    path: str
+    correct: str
+    wrong: str
+    step: str
+    check: str
+
+    def apply(self, source: str) -> str:
+        assert source.count(self.correct) == 1, f"{self.path} has changed; update this planted bug"
+        return source.replace(self.correct, self.wrong)
+
+
+BUGS = {
+    "retry-sent-write": Bug(
+        path="smartgw/transport/exchange.py",
+        correct="for method in guard.SAFE_METHODS)",
+        wrong="for method in (*guard.SAFE_METHODS, 'POST'))",
+        step="freeze-host:sidecar-1",
+        check="writes",
+    ),
+    "report-sent-as-unsent": Bug(
+        path="smartgw/proxy/local_reply.py",
+        correct='Sent: " + _SENT_WORDS[exchange.sent]',
+        wrong='Sent: none"',
+        step="kill-host:sidecar-1",
+        check="writes",
+    ),
+    "ignore-revocation": Bug(
+        path="smartgw/proxy/auth/api_keys.py",
+        correct="if key.revoked is not None:",
+        wrong="if False:",
+        step="kill-valkey",
+        check="revocations",
+    ),
+    "trust-any-host": Bug(
+        path="hosts/smartgw_hosts/protocol/challenge.py",
+        correct='Verdict(Proof.BAD_ANSWER, f"invalid response: {error}")',
+        wrong="Verdict(Proof.OK)",
+        step="impostor",
+        check="hosts",
+    ),
+    "count-limits-locally": Bug(
+        path="smartgw/proxy/limits/filter.py",
+        correct="self._charge_in_redis(self.store, exchange,",
+        wrong="self._charge_locally(exchange,",
+        step="move",
+        check="limits",
+    ),
+    "refund-whole-budget": Bug(
+        path="smartgw/proxy/limits/filter.py",
+        correct="budget.with_units(change)",
+        wrong="budget.with_units(change - 100)",
+        step="freeze-host:sdk-1",
+        check="budgets",
+    ),
+}
+
+
+def plant(name: str, folder: Path) -> Path:
+    """Copy the gateway's and the hosts' source into `folder`, plant a bug, and return `folder`."""
+    for package in ("smartgw", "hosts"):
+        shutil.copytree(REPO / package, folder / package)
+    shutil.copy(REPO / "pyproject.toml", folder)  # A checkout is never compiled in the background.
+    path = folder / BUGS[name].path
+    path.write_text(BUGS[name].apply(path.read_text()))
+    return folder

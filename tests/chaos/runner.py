@@ -1,0 +1,136 @@
+"""Runs a schedule against a new installation and returns the history."""
+
+import asyncio
+import contextlib
+import os
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from tests.chaos.app import LEDGER
+from tests.chaos.clients import CLIENT_ERRORS, Clients
+from tests.chaos.history import Delivery, Event, History, Usage
+from tests.chaos.installation import Installation
+from tests.chaos.nemesis import Nemesis
+from tests.chaos.schedule import Episode, Step
+from tests.chaos.topology import CERTIFICATE_SECONDS, CUSTOM_DOMAIN, GATEWAYS, HOSTS
+from tests.support.internet import run_internet
+from tests.support.process_logs import find_tracebacks
+
+_EPISODE_SECONDS = 60
+_QUIET_SECONDS = 24
+"""The minimum time without faults at the end of an episode."""
+_WARMUP_SECONDS = 10
+_SETTLE_SECONDS = 120
+"""How long `status` may take to clear. Several problems describe the last minute."""
+_PAGES_PER_MIB = (1 << 20) // os.sysconf("SC_PAGE_SIZE")
+
+
+def run(schedule: list[Episode], seed: int, folder: Path, source: Path) -> History:
+    """Run a schedule with the packages in `source`. The machines' logs stay in `folder`."""
+    zones = ["example.com", "example.org"]
+    with run_internet(folder, zones, certificate_seconds=CERTIFICATE_SECONDS) as internet:
+        installation = Installation(internet, source)
+        try:
+            installation.build()
+            with installation["laptop"].network.inside():
+                history = asyncio.run(_Run(installation, seed).perform(schedule))
+            history.certificates = internet.count_certificates(CUSTOM_DOMAIN)
+        finally:
+            installation.save_logs()
+        for log in (*folder.glob("*/*.log"), *folder.glob("*/jobs/*.log")):
+            tracebacks = find_tracebacks(log.read_text(errors="replace"))
+            history.tracebacks += [f"{log.relative_to(folder)}: {text}" for text in tracebacks]
+    return history
+
+
+class _Run:
+    def __init__(self, installation: Installation, seed: int) -> None:
+        self._installation = installation
+        self._origin = time.monotonic()
+        self._history = History()
+        self._clients = Clients(installation, self._history, self._clock, seed)
+        self._nemesis = Nemesis(installation, self._clock)
+        self._threads = ThreadPoolExecutor()
+
+    async def perform(self, schedule: list[Episode]) -> History:
+        history = self._history
+        while unserved := await self._clients.unserved():
+            assert self._clock() < 180, f"the installation did not start: {unserved}"
+            await asyncio.sleep(1)
+        self._origin = time.monotonic()
+        history.started_at = time.time()
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._clients.run())
+            sampler = tasks.create_task(self._sample_forever())
+            await asyncio.sleep(_WARMUP_SECONDS)
+            for episode in schedule:
+                await self._run_episode(episode)
+                if any(event.error for event in history.events):
+                    break  # Later episodes assume that the installation is intact.
+            await self._settle()
+            self._clients.stop()
+            sampler.cancel()
+        history.duration = self._clock()
+        await asyncio.sleep(2)  # The last change needs time to reach every gateway.
+        for gateway in self._installation.members:
+            history.final_keys[gateway] = {}
+            with contextlib.suppress(*CLIENT_ERRORS):
+                history.final_keys[gateway] = await self._clients.list_keys(gateway)
+        await self._clients.close()
+        self._read_ledgers()
+        return history
+
+    def _clock(self) -> float:
+        return time.monotonic() - self._origin
+
+    def _report(self, text: str) -> None:
+        print(f"{time.strftime('%H:%M:%S')} {self._clock():5.0f} s  {text}", flush=True)
+
+    async def _run_episode(self, episode: Episode) -> None:
+        end = self._clock() + (_EPISODE_SECONDS if len(episode) > 1 else 0)
+        await asyncio.gather(*map(self._run_step, episode))
+        await asyncio.sleep(max(_QUIET_SECONDS, end - self._clock()))
+
+    async def _run_step(self, step: Step) -> None:
+        await asyncio.sleep(step.delay)
+        event = Event(step, start=self._clock())
+        self._history.events.append(event)
+        self._report(f"start  {step}")
+        try:
+            await asyncio.wrap_future(self._threads.submit(self._nemesis.perform, event))
+        except (AssertionError, OSError) as error:
+            event.error = str(error)[-1000:] or repr(error)
+        event.end = self._clock()
+        self._report(f"failed {step}: {event.error}" if event.error else f"end    {step}")
+
+    async def _settle(self) -> None:
+        self._report("waiting for all problems to clear")
+        deadline = self._clock() + _SETTLE_SECONDS
+        while True:
+            problems = self._history.final_problems = await self._clients.poll_status()
+            if not any(problems.values()) or self._clock() > deadline:
+                return
+            await asyncio.sleep(2)
+
+    async def _sample_forever(self) -> None:
+        while True:
+            await asyncio.to_thread(self._sample)
+            await asyncio.sleep(5)
+
+    def _sample(self) -> None:
+        self._installation.save_logs()
+        for name in (*GATEWAYS, *HOSTS):
+            for role, pid in self._installation.processes(name):
+                with contextlib.suppress(OSError):  # The process has exited.
+                    pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
+                    descriptors = len(list(Path(f"/proc/{pid}/fd").iterdir()))
+                    usage = Usage(self._clock(), pages // _PAGES_PER_MIB, descriptors)
+                    self._history.usage.setdefault(f"{role} {pid} on {name}", []).append(usage)
+
+    def _read_ledgers(self) -> None:
+        for name in HOSTS:
+            for line in (self._installation[name].disk / LEDGER).read_text().splitlines():
+                request_id, host, received = line.split()
+                delivery = Delivery(int(request_id), host, float(received) - self._origin)
+                self._history.deliveries.append(delivery)

@@ -1,0 +1,161 @@
+"""Derives a schedule of faults and operations from a seed.
+
+A schedule is a list of episodes. The steps of an episode overlap, and the next episode begins after
+all of them have ended. An episode wipes at most one disk, so a majority of the NATS servers always
+keeps its data.
+"""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from random import Random
+
+from tests.chaos.topology import HOSTS, MEMBERS, SPARE, WITH_WORKERS
+
+_HOSTS = tuple(HOSTS)
+_MACHINES = (*MEMBERS, *HOSTS)
+
+FAULTS = {
+    "kill-gateway": MEMBERS,
+    "kill-worker": (WITH_WORKERS,),
+    "kill-nats": MEMBERS,
+    "kill-valkey": MEMBERS,
+    "kill-host": _HOSTS,
+    "freeze-gateway": MEMBERS,
+    "freeze-worker": (WITH_WORKERS,),
+    "freeze-nats": MEMBERS,
+    "freeze-valkey": MEMBERS,
+    "freeze-host": _HOSTS,
+    "power-loss": _MACHINES,
+    "partition": _MACHINES,
+    "one-way-partition": _MACHINES,
+    "packet-loss": _MACHINES,
+    "full-disk": _MACHINES,
+    "wipe-machine": ("gw-1", "gw-2", *HOSTS),  # gw-3 is the only holder of its cluster's key
+    "wipe-nats": MEMBERS,
+    "wipe-valkey": MEMBERS,
+    "clock-step": _MACHINES,
+    "impostor": ("sidecar-1", "sdk-1"),
+}
+"""The machines to which each kind of fault can be applied."""
+INSTANT_FAULTS = frozenset(
+    ("kill-gateway", "kill-worker", "kill-nats", "kill-valkey", "wipe-nats", "wipe-valkey")
+)
+"""Faults that have no duration, because the machine restarts the process by itself."""
+OPERATIONS = {
+    "upgrade": MEMBERS,
+    "rotate": MEMBERS,
+    "join": (SPARE,),
+    "leave": (SPARE,),
+    "move": MEMBERS,
+    "rollout": MEMBERS,
+    "restore": MEMBERS,
+    "revoke-host": _HOSTS,
+}
+"""The machines on which each kind of operation can run."""
+TARGETS = FAULTS | OPERATIONS
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """A planned fault or operation.
+
+    Attributes:
+        delay: Seconds after the start of the episode.
+        duration: Seconds until a fault is healed. An operation runs until it succeeds.
+        peers: The machines from which a partition separates `machine`.
+        amount: The percentage of lost packets, or the seconds of a clock step.
+    """
+
+    kind: str
+    machine: str
+    delay: int = 0
+    duration: int = 0
+    peers: tuple[str, ...] = ()
+    amount: int = 0
+
+    def __str__(self) -> str:
+        text = f"{self.kind} {self.machine}"
+        if self.peers:
+            text += f" from {', '.join(self.peers)}"
+        if self.amount:
+            text += f" ({self.amount:+} s)" if self.kind == "clock-step" else f" ({self.amount}%)"
+        return text
+
+
+Episode = list[Step]
+
+
+def generate(seed: int, episodes: int) -> list[Episode]:
+    """Return episodes of two faults and one operation. A longer schedule extends a shorter one."""
+    random = Random(seed)
+    faults = _shuffled_forever(random, FAULTS)
+    operations = _shuffled_forever(random, OPERATIONS)
+    spare_is_member = False
+    schedule = []
+    for _ in range(episodes):
+        first = _step(random, next(faults), delay=0, duration=random.randint(30, 36))
+        while True:
+            second = _step(random, next(faults), random.randint(2, 15), random.randint(5, 20))
+            if not _conflict(first, second):
+                break
+        while True:
+            kind = next(operations)
+            if kind in ("join", "leave"):
+                kind = "leave" if spare_is_member else "join"
+            operation = _step(random, kind, delay=random.randint(0, 15), duration=0)
+            if not _conflict(first, operation) and not _conflict(second, operation):
+                break
+        if operation.machine == SPARE:
+            spare_is_member = not spare_is_member
+        schedule.append([first, second, operation])
+    return schedule
+
+
+def one_at_a_time(seed: int, names: Iterable[str]) -> list[Episode]:
+    """Return an episode for each `KIND` or `KIND:MACHINE`. Raises ValueError for an unknown one."""
+    random = Random(seed)
+    schedule = []
+    for name in names:
+        kind, _, machine = name.partition(":")
+        if kind not in TARGETS:
+            raise ValueError(f"unknown kind {kind!r}; choose from {', '.join(TARGETS)}")
+        if machine and machine not in TARGETS[kind]:
+            raise ValueError(f"{kind} applies only to {', '.join(TARGETS[kind])}")
+        schedule.append([_step(random, kind, delay=0, duration=30, machine=machine)])
+    return schedule
+
+
+def _shuffled_forever(random: Random, kinds: Iterable[str]) -> Iterator[str]:
+    """Yield every kind once before any is repeated."""
+    deck = list(kinds)
+    while True:
+        random.shuffle(deck)
+        yield from deck
+
+
+def _step(random: Random, kind: str, delay: int, duration: int, machine: str = "") -> Step:
+    machine = machine or random.choice(TARGETS[kind])
+    peers: list[str] = []
+    amount = 0
+    if kind.endswith("partition"):
+        others = [name for name in MEMBERS if name != machine]
+        peers = sorted(random.sample(others, random.randint(1, len(others))))
+    elif kind == "packet-loss":
+        amount = random.choice((5, 10, 20))
+    elif kind == "clock-step":
+        amount = random.choice((-90, -20, 20, 90))
+    if kind in INSTANT_FAULTS or kind in OPERATIONS:
+        duration = 0
+    return Step(kind, machine, delay, duration, tuple(peers), amount)
+
+
+def _conflict(fault: Step, other: Step) -> bool:
+    """Return whether two steps must not share an episode."""
+    if fault.kind.startswith("wipe-") and other.kind.startswith("wipe-"):
+        return True
+    if fault.machine != other.machine:
+        return False
+    if fault.machine in HOSTS or fault.kind == other.kind:
+        return True
+    # A machine without power has no process to which the other fault could apply.
+    return other.kind in FAULTS and bool({fault.kind, other.kind} & {"power-loss", "wipe-machine"})

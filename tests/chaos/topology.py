@@ -1,0 +1,37 @@
+"""The machines, apps and limits of the installation under test."""
+
+from dataclasses import dataclass
+
+BASE_DOMAIN = "apps.example.com"
+CUSTOM_DOMAIN = "www.example.org"
+
+GATEWAYS = {"gw-1": "east", "gw-2": "east", "gw-3": "west", "gw-4": "east"}
+"""The cluster of each gateway machine."""
+SPARE = "gw-4"
+"""The machine that joins and leaves. All others are members from the start."""
+MEMBERS = ("gw-1", "gw-2", "gw-3")
+WITH_WORKERS = "gw-2"
+
+
+@dataclass(frozen=True, slots=True)
+class Host:
+    cluster: str
+    apps: tuple[str, ...]
+
+
+HOSTS = {
+    "sidecar-1": Host("east", ("shop", "blog", "limited", "private", "chat")),
+    "tunnel-1": Host("east", ("shop", "docs", "limited", "private", "chat")),
+    "sdk-1": Host("west", ("shop", "wiki")),
+}
+OPEN_APPS = ("shop", "blog", "docs", "wiki")
+"""The apps that get reads, writes and streams. Only `shop` has more than one host."""
+
+RATE_LIMIT = 2
+"""Requests per `RATE_WINDOW` seconds to the app `limited`."""
+RATE_WINDOW = 10
+DAILY_BUDGET = 1_000
+"""Tokens for each API key of the app `chat`."""
+CALL_TOKENS = 100
+STREAM_EVENTS = 8
+CERTIFICATE_SECONDS = 480

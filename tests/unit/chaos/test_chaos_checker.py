@@ -1,0 +1,151 @@
+"""The chaos checker accepts what the contract allows, and rejects everything else."""
+
+from dataclasses import replace
+from typing import Any
+from xml.etree import ElementTree
+
+import pytest
+
+from tests.chaos import checker, planted, schedule, timeline
+from tests.chaos.history import Delivery, Event, History, Problem, Request, Status, Usage
+from tests.chaos.schedule import Step
+from tests.support.paths import REPO
+
+
+def request(kind: Any, start: float = 100, **fields: Any) -> Request:
+    served = Request(1, kind, "shop", "gw-1", start, end=start + 0.1, status=200, body="1")
+    return replace(served, **fields)
+
+
+def fault(kind: str, machine: str, start: float = 80, **fields: Any) -> Event:
+    return Event(Step(kind, machine, **fields), start, end=start + 30)
+
+
+def violated(**fields: Any) -> list[str]:
+    history = replace(History(final_keys={"gw-1": {"k": True}}), **fields)
+    return [name for name, result in checker.check(history).items() if result.violations]
+
+
+@pytest.mark.parametrize(
+    ("status", "sent", "allowed"), [(200, "", {1}), (502, "none", {0}), (502, "full", {0, 1})]
+)
+@pytest.mark.parametrize("applied", [0, 1, 2])
+def test_writes(status: int, sent: str, allowed: set[int], applied: int) -> None:
+    """20.1: a write is applied as often as its response says."""
+    found = violated(
+        requests=[request("write", status=status, sent=sent)],
+        deliveries=[Delivery(1, "sdk-1", 100)] * applied,
+    )
+    assert ("writes" in found) == (applied not in allowed)
+
+
+def test_wrong_and_truncated_responses() -> None:
+    """20.2: a stream may break, but only with an error."""
+    assert violated(requests=[request("read", body="2")]) == ["responses"]
+    truncated = request("stream", body="data: 1 0\n\n")
+    assert violated(requests=[truncated]) == ["responses"]
+    assert "responses" not in violated(requests=[replace(truncated, error="reset")])
+
+
+def test_unverified_and_revoked_hosts() -> None:
+    """20.2: only enrolled hosts receive requests."""
+    reads = [request("read")]
+    assert violated(requests=reads, deliveries=[Delivery(1, "impostor", 100)]) == ["hosts"]
+    for revoked_at, expected in ((90, ["hosts"]), (99, [])):
+        events = [replace(fault("revoke-host", "sdk-1"), revoked=(revoked_at, 105))]
+        deliveries = [Delivery(1, "sdk-1", 100)]
+        assert violated(requests=reads, deliveries=deliveries, events=events) == expected
+
+
+def test_only_a_restore_may_lose_a_change() -> None:
+    """20.1: acknowledged changes last."""
+    lost = [request("create-key", app="api", key="lost")]
+    assert violated(requests=lost, events=[fault("wipe-nats", "gw-1")]) == ["changes"]
+    assert violated(requests=lost, events=[fault("restore", "gw-1")]) == []
+    assert violated(final_keys={"gw-1": {"k": True}, "gw-2": {"k": False}}) == ["changes"]
+
+
+@pytest.mark.parametrize(
+    ("used_at", "frozen", "allowed"),
+    [(101, "gw-2", True), (105, "gw-2", False), (105, "gw-1", True), (140, "gw-1", False)],
+)
+def test_revocations(used_at: int, frozen: str, allowed: bool) -> None:
+    """20.3: a revocation may be late only while the gateway is cut off."""
+    requests = [request("revoke-key", app="api", key="k"), request("use-key", used_at, key="k")]
+    found = violated(requests=requests, events=[fault("freeze-nats", frozen)])
+    assert found == ([] if allowed else ["revocations"])
+
+
+@pytest.mark.parametrize(("kind", "limit"), [("limited", 2), ("model", 10)])
+def test_limits_and_budgets(kind: str, limit: int) -> None:
+    """20.3: a Valkey failure loosens a limit, but does not lift it."""
+    events = [fault("kill-valkey", "gw-1")]
+    assert not violated(requests=[request(kind)] * limit)
+    assert violated(requests=[request(kind)] * (limit + 1))
+    assert not violated(requests=[request(kind)] * (limit + 1), events=events)
+    assert violated(requests=[request(kind)] * (limit * 5), events=events)
+
+
+@pytest.mark.parametrize(
+    ("app", "event", "excused"),
+    [
+        ("blog", fault("kill-host", "sidecar-1"), True),
+        ("shop", fault("kill-host", "sidecar-1"), False),
+        ("shop", fault("kill-host", "sidecar-1", start=95), True),
+        ("wiki", fault("kill-host", "sidecar-1", start=95), False),
+        ("blog", fault("kill-host", "sidecar-1", start=40), False),
+        ("shop", fault("power-loss", "gw-1"), True),
+        ("shop", fault("freeze-nats", "gw-1", start=95), False),
+        ("wiki", fault("partition", "gw-3", peers=("gw-1",)), True),
+        ("wiki", fault("partition", "gw-3", peers=("gw-2",)), False),
+    ],
+)
+def test_availability(app: str, event: Event, excused: bool) -> None:
+    """20.4: a read may fail only without a healthy path, or before the fault is detected."""
+    found = violated(requests=[request("read", app=app, status=503)], events=[event])
+    assert found == ([] if excused else ["availability"])
+
+
+def test_status_names_the_right_machine_and_then_clears() -> None:
+    """20.5: lasting faults are reported, and healed ones are not."""
+    events = [fault("power-loss", "gw-2", duration=30)]
+    for text, expected in (("gw-2 is down", []), ("gw-3 is down", ["status"])):
+        statuses = [Status(100, "gw-1", [Problem("machine_down", text)])]
+        assert violated(events=events, statuses=statuses) == expected
+    assert violated(final_problems={"gw-1": [Problem("nats_down", "")]}) == ["status"]
+
+
+def test_steady_growth_is_a_leak_but_peaks_are_not() -> None:
+    """20.5: descriptors do not keep growing."""
+    assert violated(usage={"a": [Usage(t, 80, t // 4) for t in range(600)]}) == ["resources"]
+    assert violated(usage={"a": [Usage(t, 80, t * (t % 2)) for t in range(600)]}) == []
+
+
+def test_schedules_repeat_and_keep_a_majority_of_disks() -> None:
+    kinds = set()
+    for seed in range(50):
+        episodes = schedule.generate(seed, 10)
+        assert episodes == schedule.generate(seed, 12)[:10]
+        for episode in episodes:
+            assert sum(step.kind.startswith("wipe-") for step in episode) <= 1
+            kinds |= {step.kind for step in episode}
+    assert kinds == schedule.TARGETS.keys()
+
+
+def test_the_timeline_shows_steps_errors_and_problems() -> None:
+    history = History(
+        duration=200,
+        events=[fault("power-loss", "gw-2")],
+        requests=[request("read", 113, status=503, error="no_upstream"), request("read", 114)],
+        statuses=[Status(100, "gw-1", [Problem("machine_down", "<gw-2>")])],
+    )
+    text = "".join(ElementTree.fromstring(timeline.chart(history)).itertext())
+    assert all(word in text for word in ("power-loss gw-2", "1 no_upstream", "<gw-2>"))
+    cells = timeline.impact(history, history.events[0])
+    assert (cells[2], cells[-1]) == ("1 of 2", "3.0 s")
+
+
+@pytest.mark.parametrize("name", planted.BUGS)
+def test_planted_bugs_still_apply(name: str) -> None:
+    bug = planted.BUGS[name]
+    compile(bug.apply((REPO / bug.path).read_text()), bug.path, "exec")
