@@ -5,10 +5,14 @@ import os
 import random
 import shlex
 import shutil
+import signal
+import subprocess
 import sys
 import tempfile
+from functools import partial
 from pathlib import Path
 
+from smartgw.base.os.parent import die_with
 from tests.chaos import checker, planted, runner, schedule, timeline
 from tests.chaos.history import History
 from tests.support.internet import can_create_namespaces
@@ -39,6 +43,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--output", type=Path, metavar="DIR", help="a new folder for the results")
     parser.add_argument("--dry-run", action="store_true", help="only print the schedule")
     parser.add_argument("--check", type=Path, metavar="DIR", help="check earlier results again")
+    parser.add_argument("--isolated", action="store_true", help=argparse.SUPPRESS)
     return parser
 
 
@@ -84,6 +89,17 @@ def _report(history: History, output: Path) -> int:
     return int(failed)
 
 
+def _run_isolated() -> int:
+    """Repeat this command in new namespaces, whose processes and mounts end with this process."""
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    unshare = ["unshare", "--mount-proc", "--net", "--pid", "--fork", "--kill-child"]
+    return subprocess.call(
+        [*unshare, *sys.orig_argv, "--isolated"],
+        start_new_session=True,
+        preexec_fn=partial(die_with, os.getpid()),
+    )
+
+
 def main() -> int:
     parser = _parser()
     options = parser.parse_args()
@@ -107,10 +123,8 @@ def main() -> int:
     if not can_create_namespaces():
         print("skipped: creating network namespaces requires root")
         return 2
-    if os.getpid() != 1:
-        # As the first process of new namespaces, the run leaves no process or mount behind.
-        unshare = ["unshare", "--mount-proc", "--net", "--pid", "--fork", "--kill-child"]
-        os.execvp("unshare", [*unshare, *sys.orig_argv])
+    if not options.isolated:
+        return _run_isolated()
     output = Path(options.output or tempfile.mkdtemp(prefix="chaos-")).absolute()
     (output / "machines").mkdir(parents=True, mode=0o700)
     source = planted.plant(options.plant, output / "source") if options.plant else REPO

@@ -7,9 +7,10 @@ otherwise a description of the violation. Counting the facts shows when a check 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from typing import get_args
 
 from tests.chaos import topology
-from tests.chaos.history import Event, History, Request
+from tests.chaos.history import Event, History, Problem, Request, RequestKind
 from tests.chaos.schedule import FAULTS, Step
 from tests.chaos.topology import GATEWAYS, HOSTS, MEMBERS, SPARE
 
@@ -60,6 +61,15 @@ _SPECIFIC_PROBLEMS = {
     "freeze-worker": ("worker_crashing",),
     "clock-step": ("host_clock_skew", "gateway_clock_skew"),
 }
+_ABOUT_THE_REPORTER = (
+    "disk_full",
+    "gateway_clock_skew",
+    "machine_failing",
+    "nats_down",
+    "quorum_lost",
+    "redis_down",
+    "worker_crashing",
+)
 _LEAK_SECONDS = 180
 _LEAK_THRESHOLDS = {"memory_mib": 40, "descriptors": 40}
 
@@ -130,6 +140,11 @@ def changes(history: History) -> Verdicts:
             if keys.get(change.key) not in expected
         ]
         yield _verdict(not lacking, change.end, f"{change} of {change.key} is lost on {lacking}")
+    for start, end in (event.rewound for event in history.events if event.rewound):
+        for change in history.of_kind("create-key"):
+            if change.succeeded and start < change.start and change.end < end:
+                remains = any(change.key in keys for keys in history.final_keys.values())
+                yield _verdict(not remains, change.end, f"the restore did not undo {change}")
     versions = {frozenset(keys.items()) for keys in history.final_keys.values()}
     yield _verdict(len(versions) == 1, history.duration, "the gateways list different API keys")
 
@@ -159,7 +174,7 @@ def limits(history: History) -> Verdicts:
             for event in history.during(first.start - RECOVERY_SECONDS, end)
             if _disturbs_counters(event.step)
         ]
-        processes = len(_gateways_of("east")) + 1  # One gateway has two workers.
+        processes = 4 if _spare_has_joined(history, first.start, end) else 3
         allowed = topology.RATE_LIMIT * (processes if disturbances else 1)
         violation = f"{len(window)} requests were admitted in one window, instead of {allowed}"
         yield _verdict(len(window) <= allowed, first.start, violation)
@@ -190,12 +205,16 @@ def availability(history: History) -> Verdicts:
     """A read succeeds if it has a healthy path, and a write or change if nothing is disturbed."""
     for request in history.requests:
         events = history.during(request.start - RECOVERY_SECONDS, request.end)
-        if request.kind == "read":
-            required = _has_healthy_path(request, events)
-        else:
-            required = not events and request.status != 404  # A restore may have removed a key.
+        required = _has_healthy_path(request, events) if request.kind == "read" else not events
         if required:
             yield _verdict(not request.failed, request.start, f"{request} failed")
+
+
+def workload(history: History) -> Verdicts:
+    """Every kind of request succeeded at least once, so that the other checks mean something."""
+    for kind in get_args(RequestKind):
+        served = any(request.succeeded for request in history.of_kind(kind))
+        yield _verdict(served, history.duration, f"no {kind} request succeeded")
 
 
 def status(history: History) -> Verdicts:
@@ -206,7 +225,7 @@ def status(history: History) -> Verdicts:
             continue
         if expected := _expected_problems(step):
             named = any(
-                problem.id in expected and step.machine in problem.text
+                problem.id in expected and _names(problem, step.machine)
                 for report in history.statuses
                 if event.start <= report.time <= event.end + DETECTION_SECONDS
                 for problem in report.problems
@@ -247,6 +266,7 @@ def logs(history: History) -> Verdicts:
 
 
 CHECKS: tuple[Callable[[History], Verdicts], ...] = (
+    workload,
     writes,
     responses,
     hosts,
@@ -273,6 +293,12 @@ def check(history: History) -> dict[str, Result]:
 
 def _gateways_of(cluster: str) -> list[str]:
     return [name for name in GATEWAYS if GATEWAYS[name] == cluster]
+
+
+def _spare_has_joined(history: History, start: float, end: float) -> bool:
+    joins = sum(event.step.kind == "join" and event.start < end for event in history.events)
+    leaves = sum(event.step.kind == "leave" and event.end < start for event in history.events)
+    return joins > leaves
 
 
 def _lasting_changes(history: History) -> Iterator[Request]:
@@ -316,7 +342,7 @@ def _disturbs_counters(step: Step) -> bool:
     """Return whether a step can interrupt the Valkey of `east`, or the connections to it."""
     if step.machine in HOSTS or step.kind.endswith("nats"):
         return False
-    if step.kind in ("move", "rollout", "restore", "clock-step"):
+    if step.kind in ("move", "rollout", "restore", "clock-step", "kill-worker"):
         return False
     return step.kind == "rotate" or GATEWAYS[step.machine] == "east"
 
@@ -355,6 +381,11 @@ def _has_healthy_path(read: Request, events: list[Event]) -> bool:
         if any(connected(read.gateway, relay) and connected(relay, name) for relay in relays):
             return True
     return False
+
+
+def _names(problem: Problem, machine: str) -> bool:
+    is_reporter = f"{GATEWAYS.get(machine)}/{machine}" in problem.reporters
+    return machine in problem.text or (is_reporter and problem.id in _ABOUT_THE_REPORTER)
 
 
 def _expected_problems(step: Step) -> tuple[str, ...]:

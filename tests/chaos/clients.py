@@ -114,7 +114,7 @@ class Clients:
         except CLIENT_ERRORS as error:
             return [Problem("no_response", str(error))]
         problems = [
-            Problem(row["id"], f"{row['subject']['name']}: {row['message']} {row['gateways']}")
+            Problem(row["id"], f"{row['subject']['name']}: {row['message']}", row["gateways"])
             for row in listing["problems"]
             if row["resolved_at"] is None
             and row["severity"] != "info"

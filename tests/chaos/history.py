@@ -11,6 +11,8 @@ from tests.chaos.schedule import Step
 RequestKind = Literal[
     "read", "write", "stream", "limited", "model", "create-key", "use-key", "revoke-key"
 ]
+_REJECTIONS = {"limited": (429,), "model": (401, 429), "use-key": (401,), "revoke-key": (404,)}
+"""The statuses that the workload provokes. A key can be unknown because a restore removed it."""
 
 
 @dataclass(slots=True)
@@ -48,7 +50,8 @@ class Request:
     @property
     def failed(self) -> bool:
         """Whether the request failed, as opposed to being served or rejected on purpose."""
-        return not (self.succeeded or self.dropped or self.status in (401, 429))
+        rejected = self.status in _REJECTIONS.get(self.kind, ())
+        return not (self.succeeded or self.dropped or rejected)
 
     def __str__(self) -> str:
         outcome = f"{self.status} {self.error} {self.detail}".strip()
@@ -72,6 +75,7 @@ class Event:
         end: When the fault was healed and repaired, or the operation succeeded.
         error: Why the step could not be completed.
         revoked: For `revoke-host`, the period in which the host had no enrollment.
+        rewound: For `restore`, the period between the backup and the restore.
     """
 
     step: Step
@@ -79,6 +83,7 @@ class Event:
     end: float = 0.0
     error: str = ""
     revoked: tuple[float, float] | None = None
+    rewound: tuple[float, float] | None = None
 
     def overlaps(self, start: float, end: float) -> bool:
         return self.start <= end and start <= self.end
@@ -86,10 +91,11 @@ class Event:
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """An active problem. `text` has its subject, its message and the gateways that report it."""
+    """An active problem. `text` has its subject and its message."""
 
     id: str
     text: str
+    reporters: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)

@@ -99,7 +99,7 @@ class _Run:
         self._report(f"start  {step}")
         try:
             await asyncio.wrap_future(self._threads.submit(self._nemesis.perform, event))
-        except (AssertionError, OSError) as error:
+        except Exception as error:  # Whatever went wrong, the history is worth keeping.
             event.error = str(error)[-1000:] or repr(error)
         event.end = self._clock()
         self._report(f"failed {step}: {event.error}" if event.error else f"end    {step}")

@@ -23,7 +23,15 @@ def fault(kind: str, machine: str, start: float = 80, **fields: Any) -> Event:
 
 def violated(**fields: Any) -> list[str]:
     history = replace(History(final_keys={"gw-1": {"k": True}}), **fields)
-    return [name for name, result in checker.check(history).items() if result.violations]
+    results = checker.check(history)
+    del results["workload"]  # These histories have only the requests that a test is about.
+    return [name for name, result in results.items() if result.violations]
+
+
+def test_rejecting_every_request_does_not_pass() -> None:
+    assert violated(requests=[request("read", status=401)]) == ["availability"]
+    results = checker.check(History(requests=[request("model", status=429)]))
+    assert any("no model request" in text for text in results["workload"].violations)
 
 
 @pytest.mark.parametrize(
@@ -62,6 +70,8 @@ def test_only_a_restore_may_lose_a_change() -> None:
     lost = [request("create-key", app="api", key="lost")]
     assert violated(requests=lost, events=[fault("wipe-nats", "gw-1")]) == ["changes"]
     assert violated(requests=lost, events=[fault("restore", "gw-1")]) == []
+    restore = replace(fault("restore", "gw-1"), rewound=(95, 105))
+    assert violated(requests=[replace(lost[0], key="k")], events=[restore]) == ["changes"]
     assert violated(final_keys={"gw-1": {"k": True}, "gw-2": {"k": False}}) == ["changes"]
 
 
@@ -110,7 +120,7 @@ def test_status_names_the_right_machine_and_then_clears() -> None:
     """20.5: lasting faults are reported, and healed ones are not."""
     events = [fault("power-loss", "gw-2", duration=30)]
     for text, expected in (("gw-2 is down", []), ("gw-3 is down", ["status"])):
-        statuses = [Status(100, "gw-1", [Problem("machine_down", text)])]
+        statuses = [Status(100, "gw-1", [Problem("machine_down", text, ["east/gw-2"])])]
         assert violated(events=events, statuses=statuses) == expected
     assert violated(final_problems={"gw-1": [Problem("nats_down", "")]}) == ["status"]
 
