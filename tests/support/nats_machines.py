@@ -67,6 +67,9 @@ class Processes:
     def is_running(self, name: str) -> bool:
         return name in self._processes and self._processes[name].poll() is None
 
+    def has_draining_gateway(self) -> bool:
+        return False
+
     async def replace_gateway(self) -> bool:
         raise AssertionError("the NATS step never replaces the gateway")
 

@@ -31,6 +31,7 @@ class RotationStep:
 
     def __init__(self) -> None:
         self._next_handover = 0.0
+        self._drain_deadlines: dict[str, float] = {}
 
     async def reconcile(self, machine: LocalMachine) -> str | None:
         rotations = [entry for entry in machine.membership.rotating if entry.phase != "requested"]
@@ -41,13 +42,34 @@ class RotationStep:
             _install_keys(machine, rotation)
         try:
             in_use = await self._load_keys(machine)
-            obstacles = [await _obstacle(machine, rotation, in_use) for rotation in rotations]
+            obstacles = [
+                await _obstacle(machine, rotation, in_use)
+                or self._drain_obstacle(machine, rotation, in_use)
+                for rotation in rotations
+            ]
         except CommandError:  # the gateway is starting, or NATS is unavailable
             return dict(machine.record.progress).get(STEP)
         return "\n".join(map(progress_line, rotations, obstacles))
 
     async def close(self) -> None:
         pass
+
+    def _drain_obstacle(
+        self, machine: LocalMachine, rotation: Rotation, in_use: KeysInUse | None
+    ) -> str | None:
+        """Keep the old cluster key listed while the previous gateway process still signs with it.
+
+        That process accepts requests on its open connections until the drain timeout. Streams can
+        last longer, but they continue without the key and must not delay its removal.
+        """
+        is_switching = rotation.phase == "switch" and rotation.cluster == machine.record.cluster
+        if in_use is None or not is_switching:
+            return None
+        now = time.monotonic()
+        deadline = self._drain_deadlines.setdefault(rotation.new_key, now + in_use["drain_timeout"])
+        if now < deadline and machine.services.has_draining_gateway():
+            return "draining the previous gateway process"
+        return None
 
     async def _load_keys(self, machine: LocalMachine) -> KeysInUse | None:
         """Return the gateway's keys. If the files differ, replace the gateway and return None."""

@@ -77,6 +77,11 @@ class GatewayService(Service):
             return False
         return self.endpoint() is None and self._serving is self.process
 
+    @property
+    def has_predecessor(self) -> bool:
+        """Whether an older process is still draining."""
+        return any(process.code is None for process in self._draining)
+
     async def replace(self, python: str = sys.executable) -> None:
         """Hand over to a new process, which runs in the environment of `python`.
 
@@ -196,6 +201,9 @@ class MachineServices:
 
     def is_running(self, name: str) -> bool:
         return self._service(name).process is not None
+
+    def has_draining_gateway(self) -> bool:
+        return self.gateway.has_predecessor
 
     async def replace_gateway(self) -> bool:
         try:

@@ -27,6 +27,9 @@ class Services(Protocol):
 
     def is_running(self, name: str) -> bool: ...
 
+    def has_draining_gateway(self) -> bool:
+        """Return whether a gateway process that has handed over is still running."""
+
     async def replace_gateway(self) -> bool:
         """Hand over to a new gateway process. Return False if the old one had to keep serving."""
 

@@ -65,6 +65,7 @@ class KeysInUse(Model):
 
     cluster_key: str | None = Field(description="The public half of its cluster key.")
     listed_keys: dict[str, list[str]] = Field(description="Each cluster's keys in the directory.")
+    drain_timeout: float = Field(description="The value of `processes.drain_timeout`.")
     hosts_behind: list[str] = Field(description="The first 1,000 hosts that lack a listed key.")
     encryption_keys: list[str] = Field(description="The key IDs, beginning with the primary key.")
     reencrypted: bool = Field(description="Whether no secret needs the secondary key.")

@@ -83,6 +83,7 @@ class RotationService:
                 cluster.id: [key.text for key in cluster.keys]
                 for cluster in (() if clusters is None else clusters.clusters)
             },
+            "drain_timeout": self._context.settings.processes.drain_timeout,
             "hosts_behind": list(islice(behind, _MAX_HOSTS)),
             "encryption_keys": list(filter(None, encryption_keys)),
             "reencrypted": self._is_reencrypted(),
