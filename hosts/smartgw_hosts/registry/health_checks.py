@@ -14,7 +14,8 @@ MIN_CHECK_INTERVAL = 1.0
 MAX_ADDRESSES_PER_INTERVAL = 4
 """Maximum number of addresses per host that are challenged within the minimum interval."""
 
-MAX_BACKOFF_SECONDS = 30.0
+MAX_BACKOFF_SECONDS = 10.0
+"""Short enough that a host is verified within the recovery time of contract section 20."""
 
 JITTER_FRACTION = 0.25
 """Re-verification runs early by up to this fraction of the interval, so that hosts that started

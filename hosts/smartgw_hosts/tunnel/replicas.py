@@ -26,9 +26,8 @@ MAX_KNOWN_URLS: Final = 256
 RETIRED_SECONDS: Final = 86_400.0
 """How long to keep searching at a departed gateway's URL, in case the gateway restarts."""
 
-_MAX_PAUSE: Final = 30.0
-_SEARCH_PAUSE: Final = 10.0
-"""Longest pause between the dials of a search."""
+_MAX_PAUSE: Final = 10.0
+"""Short enough that a host reconnects within the recovery time of contract section 20."""
 _URGENT_SEARCH_PAUSE: Final = 2.0
 """Longest pause between search dials while a gateway process is known to be missing."""
 _REDIAL_PAUSE: Final = 0.2
@@ -233,13 +232,12 @@ class TunnelPlan:
     def _backoff(self, attempts: int) -> float:
         """Return the maximum pause after this many dials without a new tunnel.
 
-        The pause is shorter during a search, because no gateway will announce that another has
-        started.
+        The pause is shorter during a search for a missing gateway, because no other gateway will
+        announce that it has started.
         """
-        if not self.searching:
-            return _max_pause(attempts)
-        missing = self.reached < self.expected
-        return min(_max_pause(attempts), _URGENT_SEARCH_PAUSE if missing else _SEARCH_PAUSE)
+        if self.searching and self.reached < self.expected:
+            return min(_max_pause(attempts), _URGENT_SEARCH_PAUSE)
+        return _max_pause(attempts)
 
     # ---- decisions ----
 

@@ -572,7 +572,7 @@ def test_failed_verification(play: PoolDriver, h1: SimulatedHost) -> None:
             assert isinstance(action, Verify)
             failures.append(second)
             play.pool.verdict(action.ticket, BAD, second)
-    assert failures == [6, 8, 12, 20, 36, 66, 96, 126, 156]
+    assert failures == [6, 8, 12, *range(20, 160, 10)]
     verification = only_verify_action(play.publish(h1, ANNOUNCE, 160.0))
     assert only_updated_record(play.pool.verdict(verification.ticket, OK, 160.0)).state is HEALTHY
 

@@ -41,7 +41,7 @@ def test_each_replica_gets_its_tunnels() -> None:
 
 
 def test_dials_back_off() -> None:
-    """13.7: the jittered delay grows from 1 s to 2, 4 and at most 30 s."""
+    """13.7: the jittered delay grows from 1 s to 2, 4 and at most 10 s."""
     plan = TunnelPlan(1)
     plan.start(0.0)
     plan.opened("a")
@@ -56,7 +56,7 @@ def test_dials_back_off() -> None:
         now += wait
         assert plan.start(now) == [None]
         plan.failed(None, now, 1.0)
-    assert waits == [1, 2, 4, 8, 16, 30, 30]
+    assert waits == [1, 2, 4, 8, 10, 10, 10]
 
 
 def test_unreachable_replica_is_reported() -> None:
