@@ -153,6 +153,8 @@ def _conflict(fault: Step, other: Step) -> bool:
     """Return whether two steps must not share an episode."""
     if fault.kind.startswith("wipe-") and other.kind.startswith("wipe-"):
         return True
+    if fault.kind == "wipe-machine" and fault.machine in HOSTS and other.kind == "restore":
+        return True  # The restore would replace the host's new enrollment with the deleted one.
     if fault.machine != other.machine:
         return False
     if fault.machine in HOSTS or fault.kind == other.kind:
