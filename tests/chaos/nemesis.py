@@ -69,7 +69,9 @@ class Nemesis:
                 retry(lambda: self._roll_out(step))
             case ["restore"]:
                 self._run(step, "smartgw backup /var/lib/chaos.backup")
-                time.sleep(5)
+                backed_up_at = self._clock()
+                time.sleep(7)
+                event.rewound = (backed_up_at, self._clock())
                 self._run(step, "smartgw restore --force /var/lib/chaos.backup")
             case ["revoke", "host"]:
                 self._revoke_host(event)
@@ -192,7 +194,7 @@ class Nemesis:
         name = event.step.machine
         self._delete_join_token(name)
         revoked_at = self._clock()
-        time.sleep(15)
+        time.sleep(30)
         self._installation[name].power_off()
         event.revoked = (revoked_at, self._clock())
         self._installation.erase(name)
