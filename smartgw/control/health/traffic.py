@@ -237,7 +237,8 @@ class TrafficWatch:
             yield _rate_limited_finding(app_id, app.refused, total.requests, limit_of(app_id))
         yield from _plugin_findings(app_id, app.errors, total.requests, cause_of)
         yield from self._failing_hosts(app_id, app)
-        if total.requests >= MIN_REQUESTS:
+        # The gateway's own API has no app ID, and other problems explain its errors.
+        if app_id and total.requests >= MIN_REQUESTS:
             if total.failed >= FAILURE_RATE_THRESHOLD * total.requests:
                 yield _failing_app_finding(app_id, app, total)
             baseline = self._baseline.get(app_id, {})

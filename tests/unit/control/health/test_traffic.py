@@ -188,3 +188,13 @@ def test_a_throttled_host_is_reported_below_the_error_rate_of_the_app() -> None:
     )
     assert "throttled" in problem.effect
     assert step(3 * STEP_SECONDS, 404) == []
+
+
+def test_errors_of_the_gateways_api_are_not_a_failing_app() -> None:
+    """17.8: the API's 503s during a NATS outage do not show up as an app without a name."""
+    counts = TrafficCounts()
+    for _ in range(20):
+        counts.count("", "", 503, 0.01)
+    monitor = TrafficWatch(0.0)
+    monitor.add(counts, 0.0)
+    assert not list(monitor.findings(1.0, lambda app: 600, lambda app: False))
