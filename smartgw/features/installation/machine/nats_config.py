@@ -68,6 +68,10 @@ def render_nats_config(
             "name": cluster_name,
             "listen": format_authority(bind_address(record.address), record.ports.nats_routes),
             "no_advertise": True,  # a gateway uses only the server on its own machine
+            # Close dead routes within 10 seconds. One that outlives a partition stays stalled in
+            # TCP backoff, and makes the server reject its replacement as a duplicate.
+            "ping_interval": "2s",
+            "ping_max": 4,
             "routes": [
                 f"nats://{format_authority(peer.address, peer.ports.nats_routes)}"
                 for peer in routes

@@ -195,3 +195,11 @@ async def test_five_machines_survive_the_loss_of_two(
     site.change("b", state="removed")
     await site.settle()
     await site.check(machines[-1], replicas=3)
+
+
+async def test_silent_routes_are_closed(site: NatsInstallation, first: NatsMachine) -> None:
+    """20.4: a dead route does not linger for 90 seconds and block its replacement."""
+    second = await site.join("b")
+    second.freeze()
+    log = first.directory.root / "nats.log"
+    await site.wait_until(lambda: "Router connection closed: Stale Connection" in log.read_text())
