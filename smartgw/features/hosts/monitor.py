@@ -44,12 +44,6 @@ _IMPOSTOR_REASONS: Final = frozenset(
     f"{_VERIFICATION}{proof}" for proof in (Proof.BAD_STATUS, Proof.BAD_ANSWER, Proof.BAD_SIGNATURE)
 )
 """Reasons indicating that a different program is listening at the host's address."""
-_UNREACHABLE_REASONS: Final = frozenset(
-    {"lease_expired", *(f"{_VERIFICATION}{entry}" for entry in (Proof.UNREACHABLE, Proof.TIMEOUT))}
-)
-"""Reasons indicating that the host is not responding. Which of them appears first depends on
-timing.
-"""
 _UNTRUSTED: Final = frozenset(
     {
         str(RejectionReason.NOT_ENROLLED),
@@ -67,6 +61,7 @@ _APP_FIXES: Final = {
 _HOST_FIX: Final = (
     "check that smartgw host is running. With systemd: systemctl status 'smartgw-host@*'"
 )
+_MIXED_FIX: Final = "check the host process and the app. For each host's reason: smartgw hosts"
 
 OwnershipCheck = Callable[[str], bool]
 _Effect = Callable[[Sequence[str], bool], str]
@@ -251,7 +246,7 @@ class HostMonitor:
         owns: OwnershipCheck,
         without_host: _Effect,
     ) -> Iterator[Finding | None]:
-        """Yield one finding for all hosts that share a reason, and add their apps to `explained`.
+        """Yield one finding for a group of hosts, and add their apps to `explained`.
 
         Hosts whose address is used by another program are reported individually.
         """
@@ -288,6 +283,7 @@ class HostMonitor:
                 )
                 continue
             reasons = sorted({entry.reason.removeprefix(_VERIFICATION) for entry in group})
+            fixes = {_APP_FIXES.get(entry.reason, _HOST_FIX) for entry in group}
             addresses = sorted(
                 entry.address.partition("://")[2] for entry in group if entry.address
             )
@@ -300,7 +296,7 @@ class HostMonitor:
                 "hosts": _names(group),
                 "at": f" ({summarize_names(addresses)})" if addresses else "",
                 "why": ", ".join(reasons),
-                "next": _APP_FIXES.get(reason, _HOST_FIX),
+                "next": fixes.pop() if len(fixes) == 1 else _MIXED_FIX,
             }
             yield Finding(
                 HOSTS_UNREACHABLE, facts, self._subject, severity, apps=apps, tenant_apps=down
@@ -395,7 +391,9 @@ def _describe_impact(
 
 
 def _reason_group(reason: str) -> str:
-    return "lease_expired" if reason in _UNREACHABLE_REASONS else reason
+    """Group all unreachable hosts, because a cluster has only one `hosts_unreachable` problem."""
+    is_separate = reason in _BENIGN_REASONS or reason in _UNTRUSTED or reason in _IMPOSTOR_REASONS
+    return reason if is_separate else "unreachable"
 
 
 def _untrusted_finding(reason: str, records: Sequence[HostRecord], cluster: str) -> Finding:

@@ -268,3 +268,12 @@ def test_a_deployment_without_hosts_does_not_mean_that_calls_fail(reason: str) -
     )
     (problem,) = root_causes(filter(None, findings), GATEWAY)
     assert problem.effect.startswith("Model calls for shop fall back to another deployment")
+
+
+def test_hosts_that_are_lost_for_different_reasons_are_all_named() -> None:
+    monitor = HostMonitor("east", EventLog())
+    lost = [host("a", "lease_expired"), host("b", "tunnels_lost"), host("c", "app_unreachable")]
+    monitor.apply_changes(lost, (), 0.0)
+    (problem,) = problems(monitor)
+    assert "3 of 3 hosts in east are unreachable: a, b, c" in problem.message
+    assert "smartgw hosts" in problem.next
