@@ -66,6 +66,7 @@ class Node:
         self.directory = MachineDirectory(site.root / machine_id)
         self.processes = Processes(self.directory.root)
         self.primary: str | None = None
+        self.error = ""
         self.gateway = meter_at(self.directory.redis_socket)
         self.own_server = meter_at(self.directory.valkey_socket)
         self._site = site
@@ -93,7 +94,11 @@ class Node:
                     services=self.processes,
                     api=ApiEndpoint("unused"),
                 )
-                self.primary = await valkey.reconcile(machine)
+                try:
+                    self.primary = await valkey.reconcile(machine)
+                    self.error = ""
+                except TimeoutError as error:
+                    self.error = str(error)
                 await asyncio.sleep(0.05)
         finally:
             await valkey.close()
@@ -235,3 +240,16 @@ async def test_a_machine_cannot_reconfigure_another_machines_server(site: Site) 
         writer.write(f"{command}\r\n".encode())
         assert (await reader.readline()).startswith(b"-NOPERM"), command
     writer.transport.abort()
+
+
+async def test_the_step_fails_while_the_local_server_hangs(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, standby = [await site.join(name) for name in "ab"]
+    await until(lambda: standby.primary == "a")
+    await until_used(standby.own_server, 0)
+    monkeypatch.setattr(step, "UNRESPONSIVE_SECONDS", 1.0)
+    standby.processes.freeze()
+    await until(lambda: "not responding" in standby.error)
+    standby.processes.kill()
+    await until(lambda: not standby.error)

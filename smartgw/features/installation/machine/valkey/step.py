@@ -20,6 +20,8 @@ PROBE_SECONDS: Final = 1.0
 """The interval between probes."""
 COPY_SECONDS: Final = 5.0
 """The interval at which daily budgets are saved to disk and copied from the primary."""
+UNRESPONSIVE_SECONDS: Final = 8.0
+"""How long the local server may leave probes unanswered before the step fails."""
 _PROBE_TIMEOUT: Final = 1.0
 _COPY_PAUSE_FACTOR: Final = 20
 """With very many keys, the pause between copies grows to this multiple of a copy's duration."""
@@ -57,6 +59,8 @@ class ValkeyStep:
                 if other.state != "removed" or other.id == own.id
             ]
         )
+        if time.monotonic() - self._follower.local_reply_at > UNRESPONSIVE_SECONDS:
+            raise TimeoutError("valkey-server is not responding")
         return self._follower.primary_id
 
     async def close(self) -> None:
@@ -68,6 +72,7 @@ class PrimaryFollower:
     """Probes the cluster's servers, routes the gateway to the primary and copies its budgets."""
 
     def __init__(self, links: Links, machine_id: str) -> None:
+        self.local_reply_at = time.monotonic()
         self._links = links
         self._machine_id = machine_id
         self._machines: Sequence[Machine] = ()
@@ -103,6 +108,8 @@ class PrimaryFollower:
             for machine_id in self._probe_connections.keys() - ids:
                 self._probe_connections.pop(machine_id).close()
             probes = dict(zip(ids, await asyncio.gather(*map(self._probe, ids)), strict=True))
+            if probes.get(self._machine_id) is not None:
+                self.local_reply_at = time.monotonic()
             self._election.update(self._machines, probes)
             primary = self._election.primary
             if primary is not None and primary != self._primary:
