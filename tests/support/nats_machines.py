@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import functools
 import os
+import resource
 import signal
 import ssl
 import subprocess
@@ -77,6 +78,11 @@ class Processes:
         for process in self._processes.values():
             process.send_signal(signal.SIGSTOP)
 
+    def fail_writes(self, name: str) -> subprocess.Popen[bytes]:
+        process = self._processes[name]
+        resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (0, 0))
+        return process
+
     def kill(self) -> None:
         for process in self._processes.values():
             process.kill()
@@ -130,6 +136,10 @@ class NatsMachine:
     def freeze(self) -> None:
         """Fall silent without closing any connection, as after a loss of power."""
         self._processes.freeze()
+
+    def fail_writes(self) -> subprocess.Popen[bytes]:
+        """Make all file writes of the current NATS process fail, and return the process."""
+        return self._processes.fail_writes("nats")
 
     async def kill(self) -> None:
         """End the supervisor and its servers at once."""

@@ -203,3 +203,15 @@ async def test_silent_routes_are_closed(site: NatsInstallation, first: NatsMachi
     second.freeze()
     log = first.directory.root / "nats.log"
     await site.wait_until(lambda: "Router connection closed: Stale Connection" in log.read_text())
+
+
+@pytest.mark.parametrize("size", [1, pytest.param(2, marks=pytest.mark.slow)])
+async def test_recovers_from_a_write_error(
+    site: NatsInstallation, first: NatsMachine, size: int
+) -> None:
+    if size == 2:
+        await site.join("b")
+    await site.check(first, replicas=size)
+    server = first.fail_writes()
+    await site.wait_until(lambda: server.poll() is not None)
+    await site.check(first, replicas=size)

@@ -28,6 +28,7 @@ _MAX_QUEUED_CHUNKS: Final = 1024
 _CONNECT_TIMEOUT: Final = 2.0
 _TRANSFER_TIMEOUT: Final = 30.0
 _OFFLINE_NANOSECONDS: Final = 10 * 10**9
+_STORAGE_FAILURES: Final = ("write error", "no space left", "meta layer is not running")
 _END_OF_SNAPSHOT: Final = 204
 
 
@@ -102,6 +103,19 @@ class NatsAdmin:
                     await self._client.wait_connected()
         report = await self._jetstream_report(server_name=self._server, exact_match=True)
         return Layout(**json.loads(report["server"]["metadata"]["layout"]))
+
+    async def storage_failure(self) -> str | None:
+        """Return why JetStream needs a restart, if it does. Having no leader is not a reason."""
+        selector = {"server_name": self._server, "exact_match": True}
+        if (await self._jetstream_report(**selector))["data"].get("disabled"):
+            return "JetStream has disabled itself"
+        request = json.dumps({**selector, "details": True}).encode()
+        health = await self._request("$SYS.REQ.SERVER.PING.HEALTHZ", request)
+        for entry in health["data"].get("errors") or ():
+            error: str = entry.get("error", "")
+            if any(text in error for text in _STORAGE_FAILURES):
+                return error
+        return None
 
     async def cluster(self) -> tuple[int | None, Group | None]:
         """Return the size of the cluster, and its servers if it has a leader."""

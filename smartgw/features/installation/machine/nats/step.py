@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import logging
+import shutil
 import time
 from dataclasses import replace
 from typing import Final
@@ -12,6 +13,7 @@ from smartgw.features.installation.machine.keys import write_if_changed
 from smartgw.features.installation.machine.nats.admin import NATS_ERRORS
 from smartgw.features.installation.machine.nats.journal import Journal
 from smartgw.features.installation.machine.nats.move import Move, MoveFailed
+from smartgw.features.installation.machine.nats.recovery import RestartPolicy
 from smartgw.features.installation.machine.nats.server import NatsServer
 from smartgw.features.installation.machine.nats_health import NatsHealth
 from smartgw.features.installation.machine.steps import LocalMachine
@@ -87,6 +89,7 @@ class _MembershipFollower:
         )
         self._leader_seen_at = time.monotonic()
         self._moved_at = float("-inf")
+        self._restarts = RestartPolicy()
         self._failed_partner = ""
         self._retry_at = 0.0
         self._retry_seconds = GROW_RETRY_SECONDS
@@ -97,6 +100,9 @@ class _MembershipFollower:
         membership = machine.membership
         layout = self._journal.layout
         await self._run_server()
+        # A server that is evicted disables JetStream too, and a restart would make it rejoin.
+        if layout.committed and any(peer.id == machine.record.id for peer in membership.staying):
+            await self._restart_if_failed()
         seen = await self._observe(machine, layout)
         health = NatsHealth.observed(membership, machine.record, layout, seen)
         self._publish(
@@ -119,6 +125,19 @@ class _MembershipFollower:
         layout = self._journal.layout
         await self.server.run(layout, self._journal.store(layout))
 
+    async def _restart_if_failed(self) -> None:
+        try:
+            failure = await (await self.server.admin(system=True)).storage_failure()
+        except NATS_ERRORS:
+            return
+        free = shutil.disk_usage(self._journal.root).free
+        if self._restarts.should_restart(
+            failed=failure is not None, free_bytes=free, now=time.monotonic()
+        ):
+            _log.warning("nats: restarting the server after a storage failure: %s", failure)
+            await self.server.stop()
+            await self._run_server()
+
     async def _observe(self, machine: LocalMachine, layout: Layout) -> Observation:
         seen = Observation()
         in_cluster = layout.committed and layout.clustered
@@ -136,7 +155,7 @@ class _MembershipFollower:
         others = [other for other in machine.membership.trusted if other.id != machine.record.id]
         if seen.cluster is not None:
             others = []
-        await self.server.disconnect(keep=[*others, machine.record] if in_cluster else others)
+        await self.server.disconnect(keep=[*others, machine.record] if layout.committed else others)
         layouts: dict[str, Layout] = {}
         refused_by: set[str] = set()
 
