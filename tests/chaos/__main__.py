@@ -20,6 +20,8 @@ from tests.support.paths import REPO
 
 _PROGRAMS = ("ip", "tc", "nft", "unshare", "nsenter", "named", "pebble")
 _SHOWN_VIOLATIONS = 5
+_SKIPPED = 77
+"""The conventional exit code of a test that cannot run on this machine."""
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -119,10 +121,10 @@ def main() -> int:
         parser.error(f"{options.output} already exists; delete it or choose another --output")
     if missing := [program for program in _PROGRAMS if not shutil.which(program)]:
         print(f"skipped: {', '.join(missing)} not found; run .ci/install")
-        return 2
+        return _SKIPPED
     if not can_create_namespaces():
         print("skipped: creating network namespaces requires root")
-        return 2
+        return _SKIPPED
     if not options.isolated:
         return _run_isolated()
     output = Path(options.output or tempfile.mkdtemp(prefix="chaos-")).absolute()

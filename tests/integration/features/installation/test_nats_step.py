@@ -14,6 +14,7 @@ from smartgw.features.installation.machine.nats.admin import NatsAdmin
 from smartgw.features.installation.machine.nats_health import NatsHealth
 from smartgw.state.buckets import BucketKind
 from tests.support.nats_machines import NatsInstallation, NatsMachine
+from tests.support.servers import WAIT_TIMEOUT
 
 
 @pytest.fixture
@@ -202,7 +203,8 @@ async def test_silent_routes_are_closed(site: NatsInstallation, first: NatsMachi
     second = await site.join("b")
     second.freeze()
     log = first.directory.root / "nats.log"
-    await site.wait_until(lambda: "Router connection closed: Stale Connection" in log.read_text())
+    async with asyncio.timeout(WAIT_TIMEOUT):
+        await site.wait_until(lambda: "Router connection closed: Stale" in log.read_text())
 
 
 @pytest.mark.parametrize("size", [1, pytest.param(2, marks=pytest.mark.slow)])
