@@ -59,11 +59,10 @@ _SPECIFIC_PROBLEMS = {
     "full-disk": ("disk_full", "machine_failing"),
     "freeze-valkey": ("redis_down", "machine_failing"),
     "freeze-worker": ("worker_crashing",),
-    "clock-step": ("host_clock_skew", "gateway_clock_skew"),
+    "clock-step": ("host_clock_skew",),
 }
 _ABOUT_THE_REPORTER = (
     "disk_full",
-    "gateway_clock_skew",
     "machine_failing",
     "nats_down",
     "quorum_lost",
@@ -394,6 +393,8 @@ def _expected_problems(step: Step) -> tuple[str, ...]:
         return ()  # TCP hides it.
     if step.kind == "clock-step" and (not _is_outage(step) or step.machine == "tunnel-1"):
         return ()  # The step is tolerated, and a tunnel host needs no accurate clock.
+    if step.kind == "clock-step" and step.machine in GATEWAYS:
+        return ()  # A running gateway tolerates steps of its own clock.
     if step.machine not in HOSTS:
         return _SPECIFIC_PROBLEMS.get(step.kind, _MACHINE_PROBLEMS)
     own_gateways = _gateways_of(HOSTS[step.machine].cluster)
