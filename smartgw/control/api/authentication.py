@@ -67,6 +67,7 @@ class Operator:
     def __init__(self) -> None:
         self.path: Path | None = None
         self._token = f"smartgw-operator-{secrets.token_urlsafe(32)}"
+        self._log = RateLimitedLogger(600.0, _log)
 
     def write(self, folders: Sequence[Path], endpoint: str) -> None:
         """Write the token file to the first writable directory. Failures are only logged.
@@ -82,9 +83,8 @@ class Operator:
                 self.path = folder / FILE_NAME
                 return
             except OSError as error:
-                _log.warning(
-                    "%s: cannot write the operator token file (%s)", folder, error.strerror
-                )
+                message = f"{folder}: cannot write the operator token file ({error.strerror})"
+                self._log(logging.WARNING, str(folder), message)
 
     def remove(self) -> None:
         """Remove the token file, unless a newer gateway process has replaced it."""

@@ -387,6 +387,7 @@ class _Connection(RequestHandler):
         return response
 
 
+_TOKEN_RETRY_SECONDS = 2.0
 _OLD_SOCKET_GRACE_SECONDS = 5.0
 
 
@@ -415,6 +416,7 @@ class ApiListeners:
         self._cleanup_tasks: set[asyncio.Task[None]] = set()
         self._draining: asyncio.Task[None] | None = None
         self._folder: ScratchFolder | None = None
+        self._token_retry: asyncio.TimerHandle | None = None
 
     async def open_internal(self, sock: socket.socket) -> None:
         """Start the internal listener on a bound socket, which remains open after `close`."""
@@ -423,13 +425,25 @@ class ApiListeners:
         self._internal = await serve_on(api, sock, self._timeouts, max_connections)
 
     def write_token(self, sock: socket.socket) -> None:
-        """Write the operator's token file for the internal listener on this socket."""
+        """Write the operator's token file for the internal listener on this socket.
+
+        This is repeated until the file is in the state directory, whose disk may be full, because
+        that is where a supervisor learns that this process is serving.
+        """
+        self._cancel_token_retry()
         scratch_dir = self._scratch_dir()
         folders = [scratch_dir] if self._state is None else [self._state, scratch_dir]
         address = format_authority(*sock.getsockname()[:2])
         self._operator.write(folders, address)
         with contextlib.suppress(OSError):  # on failure, CLI commands need --endpoint
             write_private(scratch_dir / ENDPOINT_FILE, f"{address} {self._api.installation_id}\n")
+        if self._operator.path is None or self._operator.path.parent != folders[0]:
+            loop = asyncio.get_running_loop()
+            self._token_retry = loop.call_later(_TOKEN_RETRY_SECONDS, self.write_token, sock)
+
+    def _cancel_token_retry(self) -> None:
+        if self._token_retry is not None:
+            self._token_retry.cancel()
 
     def configure(self, timeouts: TimeoutsConfig) -> None:
         """Change the timeouts."""
@@ -440,6 +454,7 @@ class ApiListeners:
 
     async def close_internal(self) -> None:
         """Stop accepting on the internal listener. Requests in progress still complete."""
+        self._cancel_token_retry()
         self._operator.remove()
         if self._internal is not None:
             for site in list(self._internal.sites):
@@ -466,6 +481,7 @@ class ApiListeners:
 
     async def close(self) -> None:
         """Stop both listeners."""
+        self._cancel_token_retry()
         self._operator.remove()
         await cancel_and_wait(*self._cleanup_tasks)
         for runner in (self._internal, self._public):

@@ -91,13 +91,16 @@ class GatewayService(Service):
         async with self._handover:
             command = self.command(python)
             self._cancel_restart()
-            await self._wait_until_serving(self.process)
+            had_predecessor = await self._wait_until_serving(self.process)
             try:
                 successor = self._successor = self._spawn(command)
             except OSError as error:
                 raise HandoverError(f"cannot be started: {error}") from None
             try:
-                if not await self._wait_until_serving(successor):
+                serving = await self._wait_until_serving(successor)
+                # On a full disk, a successor can take over without being able to report it.
+                took_over = had_predecessor and self.process is None and successor.code is None
+                if not serving and not took_over:
                     raise HandoverError(
                         f"did not become ready within {HANDOVER_SECONDS:g} s"
                         if successor.code is None

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import re
+import socket
 from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,12 +13,15 @@ import pytest
 from aiohttp import ClientSession
 
 from smartgw.base.readiness import Phase
+from smartgw.base.settings.core import TimeoutsConfig
 from smartgw.control.api import operations
+from smartgw.control.api.server import ApiListeners
 from smartgw.control.health import api as observed
 from smartgw.features.hosts.api import hosts
 from tests.support.api.fakes import FakeGateway, FakeHost, FakeReadiness, make_fake_api
 from tests.support.api.server import serving
 from tests.support.servers import WAIT_TIMEOUT
+from tests.support.state_stores import until
 
 RFC3339 = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z")
 
@@ -381,3 +385,18 @@ async def test_an_incomplete_body_is_not_an_internal_error(
     await asyncio.sleep(0.05)
     assert (await api.call("/healthz"))[0] == 200
     assert [record for record in caplog.records if record.levelname == "ERROR"] == []
+
+
+async def test_the_token_file_is_written_once_the_disk_allows_it(tmp_path: Path) -> None:
+    """20.4: otherwise the supervisor would kill a gateway that took over on a full disk."""
+    state = tmp_path / "state"
+    state.touch()  # A file in place of the directory makes the first attempt fail.
+    control_api, credentials = make_fake_api(FakeGateway())
+    listeners = ApiListeners(control_api, credentials.operator, "gw", state, TimeoutsConfig())
+    with socket.create_server(("127.0.0.1", 0)) as sock:
+        listeners.write_token(sock)
+        state.unlink()
+        try:
+            await until((state / "operator.json").exists)
+        finally:
+            await listeners.close()
