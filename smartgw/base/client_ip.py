@@ -1,8 +1,8 @@
 """Parses a client's IP address and maps it to a rate limit key (contract 6.1)."""
 
 import hashlib
-import socket
 from ipaddress import IPv4Address, IPv6Address, ip_address
+from socket import AF_INET, inet_pton
 from typing import Final
 
 # IPv6 prefixes that embed an IPv4 address: IPv4-mapped (RFC 4291 2.5.5.2) and NAT64 (RFC 6052 2.1,
@@ -12,8 +12,8 @@ _IPV4_EMBEDDING_PREFIXES: Final = (
     (0x64_FF9B << 64, 96),
     (0x64_FF9B_0001, 48),
 )
-_AF_INET: Final = int(socket.AF_INET)
-_inet_pton: Final = socket.inet_pton
+_AF_INET: Final = int(AF_INET)
+_inet_pton: Final = inet_pton
 
 
 def pack_ipv4(address: str) -> bytes:

@@ -261,7 +261,9 @@ def resources(history: History) -> Verdicts:
 
 def logs(history: History) -> Verdicts:
     """No log has a traceback."""
-    yield from history.tracebacks or [None]
+    yield from history.tracebacks
+    if not history.tracebacks:
+        yield None
 
 
 CHECKS: tuple[Callable[[History], Verdicts], ...] = (

@@ -76,6 +76,7 @@ PURE_PARTS = {
     "smartgw.transport.exchange.Exchange",
     "socket.AF_INET",
     "socket.AF_INET6",
+    "socket.inet_ntoa",
     "socket.inet_pton",
 }
 """Constants, types and pure functions that may be imported from modules that do I/O."""
