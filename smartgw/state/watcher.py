@@ -44,6 +44,8 @@ BACKGROUND_READ_PAUSE: Final = 0.004
 records per second, which does not affect traffic.
 """
 PULL_SECONDS: Final = 30.0
+PULL_RETRY_DELAY: Final = 0.02
+"""Seconds between attempts to reach a consumer that was just created."""
 RESPONSE_TIMEOUT: Final = 2.0
 """The timeout in seconds for bucket and consumer requests. It is short because requests sent during
 a leader election get no response and must be retried.
@@ -102,6 +104,7 @@ class BucketConsumer:
         self._bucket = bucket
         self._inbox = inbox
         self._requested = 0
+        self._has_responded = False
 
     def pull(self) -> None:
         """Request more messages if at least half of the window is free."""
@@ -120,8 +123,15 @@ class BucketConsumer:
 
     def handle_status(self, headers: bytes) -> None:
         """Handle a status message. Raises WatchInterrupted if the consumer has failed."""
-        self.last_message_at = time.monotonic()
         code, text = jetstream.status(headers) or (0, "")
+        if code == jetstream.STATUS_NO_RESPONDERS and not self._has_responded:
+            # A NATS cluster can confirm a new consumer before this client's server has a route to
+            # it. The heartbeat timeout limits these retries.
+            self._requested = 0
+            asyncio.get_running_loop().call_later(PULL_RETRY_DELAY, self.pull)
+            return
+        self._has_responded = True
+        self.last_message_at = time.monotonic()
         if code == jetstream.STATUS_HEARTBEAT:
             if (
                 last := jetstream.header_number(jetstream.LAST_CONSUMER_SEQUENCE, headers)
@@ -132,10 +142,12 @@ class BucketConsumer:
             self._requested -= jetstream.header_number(jetstream.PENDING_MESSAGES, headers)
             self.pull()
         else:
-            raise WatchInterrupted(f"the consumer ended ({code} {text})")
+            status = f"{code} {text}".rstrip()
+            raise WatchInterrupted(f"the JetStream consumer stopped with status {status}")
 
     def count_delivery(self, metadata: jetstream.DeliveryMetadata) -> None:
         """Count a delivered message. Raises MessageGap if an earlier message is missing."""
+        self._has_responded = True
         self.last_message_at = time.monotonic()
         if metadata.count != self.count + 1:
             raise MessageGap(f"{metadata.count - self.count - 1} messages did not arrive")

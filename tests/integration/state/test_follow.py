@@ -3,6 +3,8 @@
 import asyncio
 import json
 import random
+from collections import Counter
+from typing import Any
 
 import pytest
 
@@ -101,6 +103,46 @@ async def test_deleted_consumers_are_recreated(gateways: StoreGroup) -> None:
     await gateways.put(app_key("b"), b"{}")
     await gateways.wait_converged()
     assert len(second_gateway.store.state.records) == 2
+
+
+def misroute_pulls(monkeypatch: pytest.MonkeyPatch, attempts: int) -> None:
+    """Send the first pulls for each consumer to a subject without subscribers.
+
+    A server in a cluster responds in the same way until it has learned of a new consumer.
+    """
+    pull = jetstream.pull
+    sent: Counter[str] = Counter()
+
+    def misrouted(bucket: str, name: str, **options: Any) -> tuple[str, bytes]:
+        subject, request = pull(bucket, name, **options)
+        sent[name] += 1
+        return "nowhere" if sent[name] <= attempts else subject, request
+
+    monkeypatch.setattr(jetstream, "pull", misrouted)
+
+
+@pytest.mark.usefixtures("long_nats_timeouts")
+async def test_writes_continue_until_a_new_consumer_is_reachable(
+    gateways: StoreGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    misroute_pulls(monkeypatch, attempts=2)
+    store = (await gateways.add(reconcile=0.1)).store
+    written = 0
+    while store.counters["resyncs"] < 3:
+        written += 1
+        await store.write(register(app_id="shop", limit=written))
+        await asyncio.sleep(0.01)
+    assert store.counters["sessions"] == 1
+
+
+async def test_a_consumer_that_never_becomes_reachable_is_replaced(gateways: StoreGroup) -> None:
+    store = (await gateways.add(reconcile=0.1)).store
+    await store.write(register(app_id="shop"))
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        misroute_pulls(monkeypatch, attempts=1_000_000)
+        await until(lambda: store.counters["sessions"] > 1)
+    await gateways.put(app_key("blog"), b"{}")
+    await until(lambda: len(store.state.records) == 2)
 
 
 async def test_the_bucket_is_emptied(gateways: StoreGroup) -> None:
