@@ -130,7 +130,10 @@ class Server:
         async def record_error(error: Exception) -> None:
             self.errors.append(str(error).lower())
 
-        client = await nats.connect(
+        # nats-py leaves a refused connection open, so `stop` must close those clients too.
+        client = Client()
+        self.clients.append(client)
+        await client.connect(
             self.url,
             tls=self.tls(),
             user_jwt_cb=credentials.jwt.encode,
@@ -139,7 +142,6 @@ class Server:
             allow_reconnect=False,
             max_reconnect_attempts=1,
         )
-        self.clients.append(client)
         return client
 
     async def assert_refused(self, credentials: NatsCredentials) -> None:
