@@ -1,5 +1,6 @@
 """Follows the model guide with llama.cpp and the official OpenAI clients, which it downloads."""
 
+import json
 import re
 import subprocess
 import sys
@@ -47,6 +48,21 @@ def run_clients(operator: Operator, guide: Guide) -> None:
         assert len(operator.run(guide.next(name))) >= 50
 
 
+def check_prompt_lists(operator: Operator) -> None:
+    """14.17: a list of prompts is charged in full, although llama.cpp never reports a total."""
+    for stream in (False, True):
+        key = operator.type("gw-1", "smartgw api-keys create --app models").split()[0]
+        body = {"model": "qwen", "prompt": ["a " * 20] * 8, "max_tokens": 1, "stream": stream}
+        call = (
+            "curl https://models.apps.example.com/v1/completions "
+            f"-H 'Authorization: Bearer {key}' --json '{json.dumps(body)}'"
+        )
+        response = operator.repeat(Command(call, "laptop"), '"prompt_tokens"')
+        prompt_tokens = int(re.findall(r'"prompt_tokens":(\d+)', response)[0])
+        report = operator.repeat(Command(f"smartgw usage --caller {key} --json", "gw-1"), "qwen")
+        assert json.loads(report)["total"]["units"] >= 8 * (prompt_tokens + 1)
+
+
 def check_example(operator: Operator, call: Command) -> None:
     """Apply the example while `qwen-gpu` is down, and check that the spare deployment responds."""
     operator.save("gw-1", "models.toml", (EXAMPLE / "models.toml").read_text())
@@ -90,6 +106,7 @@ def test_calls_need_a_key_and_a_budget(operator: Operator, tmp_path: Path) -> No
         direct_call = fill(guide.next(":8000"), "GPU_ADDRESS", operator["gpu-1"].address)
         assert "Failed to connect" in run_failing(operator, direct_call, status=7)
     assert "catalog_bypassed" not in operator.type("gw-1", "smartgw status")
+    check_prompt_lists(operator)
 
     operator.type("gw-1", "smartgw apps suspend qwen-gpu")
     operator.repeat(call, "no_capacity")

@@ -19,7 +19,7 @@ _TIMINGS: Final = (b"timings",)
 _MESSAGE_USAGE: Final = (b"message", b"usage")
 _RESPONSE_USAGE: Final = (b"response", b"usage")
 _FIELDS_BY_STYLE: Final = {
-    EventStyle.CHAT: frozenset((_USAGE, _CHOICES)),
+    EventStyle.CHAT: frozenset((_USAGE, _CHOICES, _TIMINGS)),
     EventStyle.MESSAGES: frozenset((_TYPE, _USAGE, _MESSAGE_USAGE)),
     EventStyle.RESPONSES: frozenset((_TYPE, _RESPONSE_USAGE)),
 }
@@ -85,6 +85,9 @@ class UsageReader:
         ended: whether the stream's final event has arrived, after which the cost cannot change.
         reported: whether the host has reported any usage, valid or not.
         known: the most recent valid usage.
+        summed_input: the total input tokens in a stream from llama.cpp, which reports the usage of
+            each completion separately. 0 for other responses.
+        summed_output: the total output tokens in such a stream.
         output: counts the generated text. None if the format has no output.
     """
 
@@ -100,6 +103,8 @@ class UsageReader:
         self.ended = False
         self.reported = False
         self.known: TokenCounts | None = None
+        self.summed_input = 0
+        self.summed_output = 0
         self.output = (
             OutputCounter(call.style, streamed=streamed, clock=clock) if call.output else None
         )
@@ -156,6 +161,9 @@ class UsageReader:
             self.ended = self.ended or data == b"[DONE]"
             usage = _parse_value(found.get(_USAGE))
             self._record_usage(usage)
+            if _TIMINGS in found and isinstance(usage, dict) and self.tokens is not None:
+                self.summed_input += self.tokens.input
+                self.summed_output += self.tokens.output
             choices = found.get(_CHOICES, b"[]").translate(None, b" \t\r\n")
             return isinstance(usage, dict) and choices in (b"[]", b"null")
         kind = found.get(_TYPE, b"").strip(b'"')
@@ -199,6 +207,26 @@ def _parse_value(text: bytes | None) -> object:
     return value
 
 
+def _usage_of_all_completions(
+    usage: UsageReader, latest: TokenCounts, prompt: int
+) -> TokenCounts | None:
+    """Return the usage of a call with several completions, or None if it is unknown.
+
+    Args:
+        latest: the last usage that the host reported, which may cover only one completion.
+        prompt: the tokens that were reserved for all prompts.
+    """
+    if usage.covers_first_completion_only:
+        return None
+    # Completions that share a prompt each report it, so the sum can exceed the actual input.
+    input_tokens = max(latest.input, min(usage.summed_input, prompt))
+    output_tokens = max(latest.output, usage.summed_output)
+    if usage.output is not None:
+        usage.output.flush()
+        output_tokens = max(output_tokens, usage.output.pieces)
+    return TokenCounts(input_tokens, latest.cached, output_tokens)
+
+
 def settle(
     usage: UsageReader | None,
     weights: TokenWeights,
@@ -220,13 +248,9 @@ def settle(
     """
     output = None if usage is None else usage.output
     tokens = usage.tokens if usage is not None and (complete or usage.ended) else None
-    if answers > 1 and usage is not None and usage.covers_first_completion_only:
-        tokens = None
+    if answers > 1 and usage is not None and tokens is not None:
+        tokens = _usage_of_all_completions(usage, tokens, prompt)
     if tokens is not None:
-        if answers > 1 and output is not None:
-            # llama.cpp reports the usage of only one of several completions.
-            output.flush()
-            tokens = TokenCounts(tokens.input, tokens.cached, max(tokens.output, output.pieces))
         return Settlement(cost(weights, tokens.input, tokens.cached, tokens.output), tokens)
     if complete and (400 <= status < 500 or status == 503) and not (usage and usage.reported):
         # The host has refused the call.

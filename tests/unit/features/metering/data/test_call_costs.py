@@ -228,6 +228,22 @@ def test_several_unstreamed_completions_from_llama_cpp_cost_the_reservation() ->
     assert charged(CHAT, json.dumps(response).encode(), complete=True, answers=4) == 25
 
 
+@pytest.mark.parametrize("step", [1, 1_000])
+@pytest.mark.parametrize(("prompts", "expected"), [((60, 10, 2), 72 + 15), ((80, 80, 80), 90 + 15)])
+def test_streamed_completions_from_llama_cpp_are_added_up(
+    prompts: tuple[int, ...], expected: int, step: int
+) -> None:
+    """14.17: the input is limited to the 90 tokens that were reserved for it."""
+    reports = [
+        {"choices": [], "usage": {"prompt_tokens": tokens, "completion_tokens": 5}}
+        for tokens in prompts
+    ]
+    stream = b"".join(events({**report, "timings": {}}, {"timings": {}}) for report in reports)
+    assert charged(CHAT, stream, step, complete=True, answers=3) == expected
+    # Other servers report running totals.
+    assert charged(CHAT, events(*reports), step, complete=True, answers=3) == prompts[-1] + 5
+
+
 def test_usage_of_only_one_of_several_answers_is_not_trusted() -> None:
     usage = {"choices": [], "usage": {"prompt_tokens": 5, "completion_tokens": 20}}
     answer = events(delta(content="a")) * 20 + events(usage)
