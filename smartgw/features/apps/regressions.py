@@ -362,6 +362,9 @@ def app_change(
         reasons.update(_ACCESS_POLICY_ERRORS)
     if new.limit != old.limit:
         reasons.add(Reason.RATE_LIMITED)
+    if get_app(before, app_id) is None and new.access and new.access.catalog:
+        # A new catalog has no earlier limits to return to, so using up a budget is no regression.
+        reasons -= {Reason.OVER_BUDGET, Reason.RATE_LIMITED}
     if new.timeouts != old.timeouts:
         reasons.update(_TIMEOUTS)
     if not reasons:

@@ -176,3 +176,16 @@ def test_only_catalog_changes_that_can_reject_calls_are_suspected(
     before, _ = ConfigState().with_change({key: App("acme", access=read_access_policy(catalog))})
     after, _ = before.with_change({key: App("acme", access=read_access_policy(catalog | fields))})
     assert (app_change(key, before, after, 7) is not None) is suspected
+
+
+def test_exhausted_budgets_are_not_blamed_on_a_new_catalog() -> None:
+    key = app_key("acme")
+    catalog = {"protocol": "llm", "catalog": {"models": {"qwen": [_GPU]}}}
+    state = ConfigState()
+    for day, suspected in ((1_000, False), (100, True)):
+        app = App("acme", access=read_access_policy({**catalog, "budget": {"day": day}}))
+        after, _ = state.with_change({key: app})
+        change = app_change(key, state, after, 7)
+        assert change is not None
+        assert (Reason.RATE_LIMITED in change.reasons) is suspected
+        state = after
