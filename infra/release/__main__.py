@@ -80,7 +80,7 @@ def build(pythons: Sequence[str], base: str | None, dist: Path) -> Path:
         plain = builder.wheel(source, out)
         builder.wheel(source / "hosts", out)
         artifacts.chart(clone, version, out)
-        shutil.copy(source / "docs/features/releases.md", out / "INSTALL.md")
+        (out / "INSTALL.md").write_text(artifacts.install_guide(source))
         _show("listing the components")
         artifacts.components(builder, source, plain, out)
         for python in pythons:

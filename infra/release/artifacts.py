@@ -151,3 +151,15 @@ def image(buildah: Callable[..., str], source: Path, base: str, version: str, ou
         buildah("rm", container)
     (out / "image.cdx.json").write_text(sbom + "\n")
     return name
+
+
+def install_guide(source: Path) -> str:
+    """Return the installation page, with links to other pages replaced by paths in the sdist."""
+    page = source.resolve() / "docs/features/releases.md"
+
+    def as_path(link: re.Match[str]) -> str:
+        target = (page.parent / link["path"]).resolve()
+        return f"{link['text']} (`{target.relative_to(source.resolve())}`)"
+
+    link = r"\[(?P<text>[^]]+)\]\((?P<path>[\w./-]+\.md)(#[\w-]+)?\)"
+    return re.sub(link, as_path, page.read_text())

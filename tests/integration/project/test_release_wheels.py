@@ -42,6 +42,14 @@ def version(site: Path, *options: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=site, capture_output=True, text=True)
 
 
+def test_install_guide_refers_to_files_in_the_sdist(source: Path) -> None:
+    guide = artifacts.install_guide(source)
+    paths = re.findall(r"`(docs/\S+)`", guide)
+    assert "docs/guides/production.md" in paths
+    assert all((source / path).is_file() for path in paths)
+    assert not re.search(r"\]\((?!#|https:)", guide)
+
+
 def test_clone_and_sdist_give_the_same_wheel(source: Path, wheel: Path, tmp_path: Path) -> None:
     """17.33: without compilation, a clone and an sdist produce byte-identical wheels."""
     assert wheel.name.endswith("-py3-none-any.whl")
