@@ -65,8 +65,8 @@ APP_UNHEALTHY: Final = "app_unhealthy"
 APP_UNRESPONSIVE: Final = "app_unresponsive"
 UNREADY_REASONS: Final = {
     APP_UNREACHABLE: (
-        "the app does not accept connections or does not speak HTTP/2; start it, or correct its "
-        "sidecar's URL"
+        "the host cannot connect to the app; start the app, or correct the port or protocol in the "
+        "host's URL"
     ),
     APP_UNHEALTHY: "the app fails its health check; the host's log has the response status",
     APP_UNRESPONSIVE: "the app does not respond in time; it may be frozen or overloaded",

@@ -2,6 +2,8 @@
 
 import json
 import shlex
+import shutil
+import sysconfig
 from importlib.metadata import distribution
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
@@ -19,4 +21,10 @@ def install_command(extras: str) -> str:
     path = Path(unquote(url.path))
     source = str(path) if url.scheme == "file" and path.exists() else "./WHEEL_OR_CLONE"
     editable = ["-e"] if origin.get("dir_info", {}).get("editable") else []
-    return shlex.join(["pip", "install", *editable, f"{source}[{extras}]"])
+    return shlex.join([_pip(), "install", *editable, f"{source}[{extras}]"])
+
+
+def _pip() -> str:
+    """Return this environment's pip, with its full path if `pip` would run a different one."""
+    own = shutil.which("pip", path=sysconfig.get_path("scripts"))
+    return own if own and own != shutil.which("pip") else "pip"

@@ -242,5 +242,6 @@ def _dns_lines(installation: Installation, machine: Machine, resolved: set[str])
     if check_public_ip(value) is not None and not ip_address(value).is_loopback:
         yield (
             f"{value} is a private address. If this machine is behind NAT, use the public address "
-            "in the record, and in the [dns] and [tunnels] settings."
+            "in the record, and in the [dns] and [tunnels] settings. On a new machine, "
+            "--public-address sets it for you."
         )

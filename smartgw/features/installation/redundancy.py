@@ -39,7 +39,8 @@ def summary(membership: Membership, health: NatsHealth) -> str:
         )
         return f"Changes {start}. Clusters without a spare gateway: {', '.join(exposed)}."
     if not changes:
-        return "Traffic survives the loss of one machine, but changes do not."
+        machine = "another machine" if health.down else "a machine"
+        return f"If {machine} fails, traffic continues but changes are rejected."
     survived = min(changes, min(serving.values(), default=2) - 1)
     return f"Traffic and changes survive the loss of {_MACHINES[survived]}."
 

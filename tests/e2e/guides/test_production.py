@@ -233,7 +233,7 @@ def test_any_gateway_can_lose_power(operator: Operator, name: str) -> None:
         for other in others:
             retry(operator[other], f"smartgw apps set {other}-without-{name}")
         retry(operator[others[0]], "smartgw status", f"down: {name}")
-        retry(operator[others[0]], "smartgw status", "but changes do not")
+        retry(operator[others[0]], "smartgw status", "If another machine fails")
     finally:
         operator[name].power_on()
         operator[name].start("smartgw run")

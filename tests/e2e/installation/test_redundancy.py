@@ -57,7 +57,7 @@ def test_machines_lose_power_one_after_another(machines: list[InstalledMachine])
     with announcing(first), Load(first) as load:
         wait_for_status(first, "1 of 1 up", "Neither traffic nor changes survive")
         second.set_up("join", token)
-        wait_for_status(first, "2 of 2 up", "loss of one machine, but changes do not")
+        wait_for_status(first, "2 of 2 up", "If a machine fails, traffic continues")
         third.set_up("join", token)
         wait_for_status(third, "3 of 3 up", "Traffic and changes survive the loss of one machine")
         wait_until(lambda: post(second) == post(third) == 200)
@@ -65,7 +65,7 @@ def test_machines_lose_power_one_after_another(machines: list[InstalledMachine])
         # The host is connected to the first machine, which also signed its credentials.
         load.send_to(third, second)
         first.stop(signal.SIGKILL)
-        wait_for_status(third, "Machine gw-1 is down", "2 of 3 up", "but changes do not")
+        wait_for_status(third, "Machine gw-1 is down", "2 of 3 up", "If another machine fails")
         wait_for_change(load)
         assert "quorum_lost" not in recent_problems(third)
         assert third.run("remove", "gw-1", "--force")[0] == 0

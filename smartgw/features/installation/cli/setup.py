@@ -109,7 +109,8 @@ def firewall_rules(machine: Machine) -> dict[str, list[int]]:
     ports = machine.ports
     return {
         "clients": [ports.http, ports.https],
-        "hosts and other gateways": [ports.peers, ports.nats],
+        "hosts and other gateways": [ports.peers],
+        "other gateways, and direct hosts if you have any": [ports.nats],
         "other gateways": [ports.nats_routes, ports.redis],
     }
 

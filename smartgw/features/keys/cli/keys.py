@@ -138,14 +138,15 @@ def _table(keys: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     rows = [
         (
             key["id"],
+            key["labels"].get("name") or "-",
             abbreviate(key["apps"], 3),
             abbreviate(key["scopes"], 2),
             "revoked" if key["revoked_at"] else key["expires"] or "never",
         )
         for key in keys
     ]
-    empty_message = "there is no API key; smartgw api-keys create --app APP"
-    return listing(("KEY", "APPS", "SCOPES", "ENDS"), rows, empty_message)
+    empty_message = "no API keys found; create one with: smartgw api-keys create --app APP"
+    return listing(("KEY", "NAME", "APPS", "SCOPES", "EXPIRES"), rows, empty_message)
 
 
 _KEY = argument(

@@ -51,8 +51,9 @@ examples:
 """
 
 _SHARED_CACHE = (
-    "Note: tenants that share a host also share its prompt cache, unless the engine supports "
-    "cache_salt. vLLM does; llama.cpp, Ollama and providers do not (see docs/features/models.md)."
+    "Note: if several tenants use the same host, they share its prompt cache, unless the engine "
+    "supports cache_salt. vLLM does; llama.cpp, Ollama and providers do not "
+    "(see docs/features/models.md)."
 )
 _OPTION = re.compile(r",([a-z_.]+)=")
 

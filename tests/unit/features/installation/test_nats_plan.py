@@ -180,10 +180,10 @@ def test_the_journal_keeps_the_complete_store_until_a_move_is_committed(tmp_path
     ("machines", "down", "expected"),
     [
         ("a", "", "Neither traffic nor changes survive the loss of a machine."),
-        ("a b", "", "Traffic survives the loss of one machine, but changes do not."),
+        ("a b", "", "If a machine fails, traffic continues but changes are rejected."),
         ("a b c", "", "Traffic and changes survive the loss of one machine."),
-        ("a b c", "c", "Traffic survives the loss of one machine, but changes do not."),
-        ("a b c d", "d", "Traffic survives the loss of one machine, but changes do not."),
+        ("a b c", "c", "If another machine fails, traffic continues but changes are rejected."),
+        ("a b c d", "d", "If another machine fails, traffic continues but changes are rejected."),
         ("a b c d e", "", "Traffic and changes survive the loss of two machines."),
         ("a b c D E", "", "Traffic and changes survive the loss of one machine."),
         (
