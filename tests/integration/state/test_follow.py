@@ -5,6 +5,7 @@ import json
 import random
 from collections import Counter
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,6 +15,7 @@ from smartgw.state import jetstream
 from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.interface import StateUnavailable
 from smartgw.state.jetstream import JetStreamError, entry, parse_delivery_metadata, parse_response
+from smartgw.state.watcher import BucketConsumer, WatchInterrupted
 from smartgw_hosts.nats_client.queue import Delivery
 from tests.support.jetstream_api import back_up, restore_bucket
 from tests.support.reported_errors import problem_lines
@@ -135,14 +137,23 @@ async def test_writes_continue_until_a_new_consumer_is_reachable(
     assert store.counters["sessions"] == 1
 
 
-async def test_a_consumer_that_never_becomes_reachable_is_replaced(gateways: StoreGroup) -> None:
+async def test_a_consumer_that_never_becomes_reachable_is_replaced(
+    gateways: StoreGroup, caplog: pytest.LogCaptureFixture
+) -> None:
     store = (await gateways.add(reconcile=0.1)).store
     await store.write(register(app_id="shop"))
     with pytest.MonkeyPatch.context() as monkeypatch:
         misroute_pulls(monkeypatch, attempts=1_000_000)
-        await until(lambda: store.counters["sessions"] > 1)
+        await until(lambda: "no heartbeat from the JetStream consumer" in caplog.text)
     await gateways.put(app_key("blog"), b"{}")
     await until(lambda: len(store.state.records) == 2)
+
+
+def test_an_established_consumer_without_responders_has_failed() -> None:
+    consumer = BucketConsumer(Mock(), bucket=BUCKET, name="gw-1", inbox="inbox", seen=0)
+    consumer.handle_status(b"NATS/1.0 100 Idle Heartbeat\r\n\r\n")
+    with pytest.raises(WatchInterrupted, match="status 503"):
+        consumer.handle_status(b"NATS/1.0 503\r\n\r\n")
 
 
 async def test_the_bucket_is_emptied(gateways: StoreGroup) -> None:

@@ -44,6 +44,7 @@ WRITABLE_KEY_FIELDS: Final = (
 )
 """The writable fields of a key."""
 _PATH: Final = "/api/v3/keys"
+_NAME_WIDTH: Final = 24
 
 
 def _list(args: argparse.Namespace) -> int:
@@ -134,11 +135,16 @@ def _secret_lines(key: Mapping[str, Any]) -> Iterator[str]:
     )
 
 
+def _short_name(key: Mapping[str, Any]) -> str:
+    name: str = key["labels"].get("name") or "-"
+    return name if len(name) <= _NAME_WIDTH else f"{name[: _NAME_WIDTH - 3]}..."
+
+
 def _table(keys: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     rows = [
         (
             key["id"],
-            key["labels"].get("name") or "-",
+            _short_name(key),
             abbreviate(key["apps"], 3),
             abbreviate(key["scopes"], 2),
             "revoked" if key["revoked_at"] else key["expires"] or "never",

@@ -165,6 +165,7 @@ class MeteredCall(Call):
             status,
             complete=self.complete,
             prompt=0 if plan is None else plan.prompt,
+            prompts=1 if plan is None else plan.prompts,
             answers=1 if plan is None else plan.answers,
         )
         return self.settled.units - self.units

@@ -46,6 +46,7 @@ class CallPlan:
         changes: the fields that replace the client's values.
         adds_cap: whether the gateway, rather than the client, set the cap.
         hides_usage: whether the gateway requested usage that the client did not ask for.
+        prompts: the number of prompts or inputs.
         answers: the number of completions that the host generates across all prompts.
         cap_field: the field that holds the gateway's cap, or empty if the client set the cap.
         min_cap: the lowest value to which the gateway may reduce its cap.
@@ -57,6 +58,7 @@ class CallPlan:
     changes: Mapping[str, object] = field(default_factory=dict)
     adds_cap: bool = False
     hides_usage: bool = False
+    prompts: int = 1
     answers: int = 1
     cap_field: str = ""
     min_cap: int = 1
@@ -85,7 +87,9 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmPolicy, max_units: int | No
         changes["model"] = terms.model
     hides = _request_stream_usage(call, body, changes)
     if not call.caps:
-        return CallPlan(prompt, cap=None, reserved=cost(weights, prompt, 0, 0), changes=changes)
+        return CallPlan(
+            prompt, cap=None, reserved=cost(weights, prompt, 0, 0), changes=changes, prompts=inputs
+        )
     caps: list[int] = []
     # An engine may ignore limits meant for other engines, so those limits can only raise the
     # reservation.
@@ -125,6 +129,7 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmPolicy, max_units: int | No
         changes,
         adds_cap=not caps,
         hides_usage=hides,
+        prompts=inputs,
         answers=answers,
         cap_field=cap_field,
         min_cap=max(1, other_limit),

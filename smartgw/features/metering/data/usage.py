@@ -16,6 +16,7 @@ _USAGE: Final = (b"usage",)
 _TYPE: Final = (b"type",)
 _CHOICES: Final = (b"choices",)
 _TIMINGS: Final = (b"timings",)
+_ERROR_TYPE: Final = (b"error", b"type")
 _MESSAGE_USAGE: Final = (b"message", b"usage")
 _RESPONSE_USAGE: Final = (b"response", b"usage")
 _FIELDS_BY_STYLE: Final = {
@@ -41,6 +42,9 @@ class TokenCounts:
     input: int
     cached: int
     output: int
+
+
+_NO_TOKENS: Final = TokenCounts(0, 0, 0)
 
 
 class Settlement:
@@ -85,9 +89,9 @@ class UsageReader:
         ended: whether the stream's final event has arrived, after which the cost cannot change.
         reported: whether the host has reported any usage, valid or not.
         known: the most recent valid usage.
-        summed_input: the total input tokens in a stream from llama.cpp, which reports the usage of
-            each completion separately. 0 for other responses.
-        summed_output: the total output tokens in such a stream.
+        completions: the number of usage reports in a stream from llama.cpp, which sends one for
+            each completion. 0 for other responses.
+        summed: the sum of those reports.
         output: counts the generated text. None if the format has no output.
     """
 
@@ -103,8 +107,8 @@ class UsageReader:
         self.ended = False
         self.reported = False
         self.known: TokenCounts | None = None
-        self.summed_input = 0
-        self.summed_output = 0
+        self.completions = 0
+        self.summed = _NO_TOKENS
         self.output = (
             OutputCounter(call.style, streamed=streamed, clock=clock) if call.output else None
         )
@@ -120,7 +124,7 @@ class UsageReader:
                 _FIELDS_BY_STYLE[style], _END_MARKERS[style], self._on_event, hides=hides
             )
         else:
-            self._fields = JsonFieldReader(frozenset((_USAGE, _TIMINGS)))
+            self._fields = JsonFieldReader(frozenset((_USAGE, _TIMINGS, _ERROR_TYPE)))
 
     @property
     def tokens(self) -> TokenCounts | None:
@@ -134,6 +138,14 @@ class UsageReader:
         llama.cpp merges several completions into the first one, and keeps only its usage.
         """
         return self._fields is not None and _TIMINGS in self._fields.found
+
+    @property
+    def rejected_one_prompt(self) -> bool:
+        """Whether llama.cpp found a prompt too long, possibly after it had processed others."""
+        fields = self._fields
+        return (
+            fields is not None and fields.found.get(_ERROR_TYPE) == b'"exceed_context_size_error"'
+        )
 
     def feed(self, payload: bytes) -> bytes:
         """Parse the next chunk of the body, and return the bytes to forward to the client."""
@@ -161,9 +173,13 @@ class UsageReader:
             self.ended = self.ended or data == b"[DONE]"
             usage = _parse_value(found.get(_USAGE))
             self._record_usage(usage)
-            if _TIMINGS in found and isinstance(usage, dict) and self.tokens is not None:
-                self.summed_input += self.tokens.input
-                self.summed_output += self.tokens.output
+            if _TIMINGS in found and isinstance(usage, dict) and (tokens := self.tokens):
+                self.completions += 1
+                self.summed = TokenCounts(
+                    input=self.summed.input + tokens.input,
+                    cached=self.summed.cached + tokens.cached,
+                    output=self.summed.output + tokens.output,
+                )
             choices = found.get(_CHOICES, b"[]").translate(None, b" \t\r\n")
             return isinstance(usage, dict) and choices in (b"[]", b"null")
         kind = found.get(_TYPE, b"").strip(b'"')
@@ -207,24 +223,24 @@ def _parse_value(text: bytes | None) -> object:
     return value
 
 
-def _usage_of_all_completions(
-    usage: UsageReader, latest: TokenCounts, prompt: int
-) -> TokenCounts | None:
-    """Return the usage of a call with several completions, or None if it is unknown.
+def _estimate_from_first_completion(
+    first: TokenCounts, output: OutputCounter, *, prompt: int, prompts: int, answers: int
+) -> TokenCounts:
+    """Estimate the usage of a call from that of its first completion. See `settle`."""
+    return TokenCounts(
+        input=first.input if prompts == 1 else max(first.input, prompt),
+        cached=first.cached,
+        output=max(first.output * answers, output.tokens),
+    )
 
-    Args:
-        latest: the last usage that the host reported, which may cover only one completion.
-        prompt: the tokens that were reserved for all prompts.
-    """
-    if usage.covers_first_completion_only:
-        return None
-    # Completions that share a prompt each report it, so the sum can exceed the actual input.
-    input_tokens = max(latest.input, min(usage.summed_input, prompt))
-    output_tokens = max(latest.output, usage.summed_output)
-    if usage.output is not None:
-        usage.output.flush()
-        output_tokens = max(output_tokens, usage.output.pieces)
-    return TokenCounts(input_tokens, latest.cached, output_tokens)
+
+def _sum_of_completions(usage: UsageReader, prompts: int) -> TokenCounts:
+    """Return the usage of a stream from llama.cpp, counting each prompt once."""
+    per_prompt = usage.completions // prompts
+    if per_prompt <= 1:
+        return usage.summed
+    # Completions that share a prompt can report it as cached, even if this call processed it.
+    return TokenCounts(input=usage.summed.input // per_prompt, cached=0, output=usage.summed.output)
 
 
 def settle(
@@ -235,6 +251,7 @@ def settle(
     *,
     complete: bool,
     prompt: int = 0,
+    prompts: int = 1,
     answers: int = 1,
 ) -> Settlement:
     """Return the final cost of a call that reached a host.
@@ -243,15 +260,28 @@ def settle(
         usage: None for a fixed-price call, or if there was no response.
         status: the response status, or 0 if there was no response.
         complete: whether the response was received completely.
-        prompt: the tokens that were reserved for the prompt.
+        prompt: the tokens that were reserved for all prompts.
+        prompts: the number of prompts or inputs in the call.
         answers: the number of completions that the call requested.
     """
     output = None if usage is None else usage.output
     tokens = usage.tokens if usage is not None and (complete or usage.ended) else None
-    if answers > 1 and usage is not None and tokens is not None:
-        tokens = _usage_of_all_completions(usage, tokens, prompt)
+    if answers > 1 and usage is not None and tokens is not None and output is not None:
+        output.flush()
+        if usage.covers_first_completion_only:
+            estimate = _estimate_from_first_completion(
+                tokens, output, prompt=prompt, prompts=prompts, answers=answers
+            )
+            return Settlement(cost(weights, estimate.input, estimate.cached, estimate.output))
+        if usage.completions:
+            # When one prompt fails, the stream stops without the usage of unfinished completions.
+            tokens = _sum_of_completions(usage, prompts) if usage.ended else None
+        else:
+            tokens = TokenCounts(tokens.input, tokens.cached, max(tokens.output, output.pieces))
     if tokens is not None:
         return Settlement(cost(weights, tokens.input, tokens.cached, tokens.output), tokens)
+    if prompts > 1 and usage is not None and usage.rejected_one_prompt:
+        return Settlement(reserved)
     if complete and (400 <= status < 500 or status == 503) and not (usage and usage.reported):
         # The host has refused the call.
         return Settlement(1)

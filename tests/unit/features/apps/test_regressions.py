@@ -188,4 +188,5 @@ def test_exhausted_budgets_are_not_blamed_on_a_new_catalog() -> None:
         change = app_change(key, state, after, 7)
         assert change is not None
         assert (Reason.RATE_LIMITED in change.reasons) is suspected
+        assert (Reason.OVER_BUDGET in change.reasons) is suspected
         state = after

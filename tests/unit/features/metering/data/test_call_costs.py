@@ -176,14 +176,16 @@ def events(*data: object) -> bytes:
     return b"".join(b"data: %b\n\n" % json.dumps(event).encode() for event in data)
 
 
-def charged(operation: str, answer: bytes, step: int = 1_000, **options: Any) -> int:
+def charged(
+    operation: str, answer: bytes, step: int = 1_000, status: int = 200, **options: Any
+) -> int:
     """Return the cost of a response to a call that reserved 90 prompt and 10 output units."""
     reader = UsageReader(format_of(operation), streamed=answer.startswith(b"data:"))
     for start in range(0, len(answer), step):
         reader.feed(answer[start : start + step])
     if options["complete"]:
         reader.finish()
-    return settle(reader, TokenWeights(), 100, 200, prompt=90, **options).units
+    return settle(reader, TokenWeights(), 100, status, prompt=90, **options).units
 
 
 @pytest.mark.parametrize("step", [1, 97, 1 << 20])
@@ -219,29 +221,50 @@ def test_an_answer_without_valid_usage_costs_its_output(usage: object) -> None:
     assert 10_080 <= charged(CHAT, json.dumps(answer).encode(), complete=True) <= 10_100
 
 
-def test_several_unstreamed_completions_from_llama_cpp_cost_the_reservation() -> None:
+def test_several_unstreamed_completions_from_llama_cpp_are_estimated() -> None:
     """14.17: llama.cpp reports the usage of only the first completion."""
     response = {"choices": [], "usage": {"prompt_tokens": 5, "completion_tokens": 20}}
-    from_llama_cpp = json.dumps({**response, "timings": {"predicted_n": 20}}).encode()
-    assert charged(CHAT, from_llama_cpp, complete=True, answers=4) == 100
-    assert charged(CHAT, from_llama_cpp, complete=True) == 25
-    assert charged(CHAT, json.dumps(response).encode(), complete=True, answers=4) == 25
+    from_llama_cpp = json.dumps({**response, "timings": {}}).encode()
+    assert charged(CHAT, from_llama_cpp, complete=True) == 5 + 20
+    assert charged(CHAT, from_llama_cpp, complete=True, answers=4) == 5 + 80
+    assert charged(CHAT, from_llama_cpp, complete=True, prompts=4, answers=4) == 90 + 80
+    assert charged(CHAT, json.dumps(response).encode(), complete=True, answers=4) == 5 + 20
+
+    choices = [{"message": {"content": text}} for text in ("a", "abc " * 1_000)]
+    uneven = json.dumps({**response, "choices": choices, "timings": {}}).encode()
+    assert charged(CHAT, uneven, complete=True, answers=2) > 1_000
+
+
+def usage_events(*prompt_tokens: int, **fields: object) -> bytes:
+    """Return one usage event with five output tokens for each completion."""
+    reports = ({"prompt_tokens": tokens, "completion_tokens": 5} for tokens in prompt_tokens)
+    return events(*({"choices": [], "usage": report, **fields} for report in reports))
 
 
 @pytest.mark.parametrize("step", [1, 1_000])
-@pytest.mark.parametrize(("prompts", "expected"), [((60, 10, 2), 72 + 15), ((80, 80, 80), 90 + 15)])
+@pytest.mark.parametrize(
+    ("reports", "prompts", "expected"),
+    [((600, 10, 2), 3, 612 + 15), ((80, 80, 80), 1, 80 + 15), ((7, 30, 30, 7), 2, 37 + 20)],
+)
 def test_streamed_completions_from_llama_cpp_are_added_up(
-    prompts: tuple[int, ...], expected: int, step: int
+    reports: tuple[int, ...], prompts: int, expected: int, step: int
 ) -> None:
-    """14.17: the input is limited to the 90 tokens that were reserved for it."""
-    reports = [
-        {"choices": [], "usage": {"prompt_tokens": tokens, "completion_tokens": 5}}
-        for tokens in prompts
-    ]
-    stream = b"".join(events({**report, "timings": {}}, {"timings": {}}) for report in reports)
-    assert charged(CHAT, stream, step, complete=True, answers=3) == expected
+    """14.17: each prompt counts once, even if the server ignored a request for more completions."""
+    call: dict[str, Any] = {"complete": True, "prompts": prompts, "answers": 64}
+    end = events({"timings": {}}) + b"data: [DONE]\n\n"
+    assert charged(CHAT, usage_events(*reports, timings={}) + end, step, **call) == expected
     # Other servers report running totals.
-    assert charged(CHAT, events(*reports), step, complete=True, answers=3) == prompts[-1] + 5
+    assert charged(CHAT, usage_events(*reports) + end, step, **call) == reports[-1] + 5
+
+
+def test_a_batch_that_llama_cpp_abandons_costs_the_reservation() -> None:
+    """14.17: otherwise, adding one oversized prompt would make all the others free."""
+    error = {"error": {"code": 400, "type": "exceed_context_size_error"}}
+    response = json.dumps(error).encode()
+    assert charged(CHAT, response, status=400, complete=True) == 1
+    assert charged(CHAT, response, status=400, complete=True, prompts=3, answers=3) == 100
+    stream = usage_events(2, timings={}) + events(error)
+    assert charged(CHAT, stream, complete=True, prompts=3, answers=3) == 100
 
 
 def test_usage_of_only_one_of_several_answers_is_not_trusted() -> None:
