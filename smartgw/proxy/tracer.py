@@ -97,6 +97,10 @@ class Tracer:
                             error or "no answer",
                         )
                     failing = True
+                except Exception:  # one bad trace must not stop all later exports
+                    if not failing:
+                        _log.exception("unexpected error while exporting traces, dropping spans")
+                    failing = True
                 else:
                     failing = False
 

@@ -66,7 +66,8 @@ class Trace:
                 offset=offset,
             )
         ]
-        ends = [*(start for start, _ in self.attempts[1:]), ended]
+        # Each attempt ends when the next one starts. A rejected request has no attempts.
+        ends = [*(start for start, _ in self.attempts), ended][1:]
         for number, ((start, target), end) in enumerate(zip(self.attempts, ends, strict=True), 1):
             attempt_attributes = {"server.address": target}
             server_span_id = self._id(0)

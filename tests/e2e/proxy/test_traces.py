@@ -1,6 +1,7 @@
 """17.27: exporting request traces to an OpenTelemetry collector."""
 
 import json
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -75,6 +76,20 @@ def test_trace_spans_two_clusters(tmp_path: Path) -> None:
         assert int(span["startTimeUnixNano"]) <= int(span["endTimeUnixNano"])
         parent = span["spanId"]
     assert second.header("traceparent") == f"00-{TRACE_ID}-{parent}-01"
+
+
+def test_a_request_that_reaches_no_host_has_only_a_server_span(tmp_path: Path) -> None:
+    """17.27: responses from the gateway itself are traced, and later exports still happen."""
+    with closing(Upstream(serve)) as collector:
+        traces = {"url": f"{collector.address}/v1/traces", "sample_rate": 0}
+        with Federation(tmp_path, ("c1",), settings={"traces": traces}) as federation:
+            gateway = federation.gateways["c1"]
+            header = f"Traceparent: 00-{TRACE_ID}-{PARENT_SPAN_ID}-01"
+            assert gateway.request("unknown.example", "/", "GET", header).status == 404
+            wait_until(lambda: len(collected_spans(collector)) == 1, description="the first span")
+            assert gateway.request("unknown.example", "/", "GET", header).status == 404
+            wait_until(lambda: len(collected_spans(collector)) == 2, description="the second span")
+    assert [span["kind"] for span in collected_spans(collector)] == [2, 2]
 
 
 def collected_spans(collector: Upstream) -> list[dict[str, Any]]:
