@@ -386,7 +386,7 @@ class TunnelClient(ABC):
     ) -> None:
         self._listed_tunnels.add(tunnel)
         if search is not None and not self._plan.searching:
-            _log.info("a gateway is out of contact with the others; searching for gateways")
+            _log.info("a gateway cannot list the other gateways right now; searching for them")
         self._plan.record_replicas(tunnel.replica, replicas, search)
         self._wake.set()
 

@@ -34,7 +34,7 @@ def crash_the_app(operator: Operator, guide: Guide) -> None:
     (request_id,) = re.findall(r"x-request-id: (\S+)", response)
     explain = guide.next("smartgw explain")
     explain = replace(explain, line=explain.line.replace("2809b06fce7d4ad0-25", request_id))
-    assert "503 no_upstream" in operator.run(explain)
+    operator.repeat(explain, "503 no_upstream")  # workers report failed requests in batches
     assert "app_unreachable" in operator.run(guide.next("smartgw hosts"))
 
     operator.start_app("shop-1")

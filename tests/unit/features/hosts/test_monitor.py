@@ -42,7 +42,7 @@ def test_a_host_with_two_processes() -> None:
             True,
             [
                 (
-                    "warning 1 of 2 hosts in east are unreachable: h1 (lease_expired). No "
+                    "warning 1 of 2 hosts in east are unavailable: h1 (lease_expired). No "
                     "requests are failing yet: "
                 )
             ],
@@ -53,7 +53,7 @@ def test_a_host_with_two_processes() -> None:
             True,
             [
                 (
-                    "critical 2 of 2 hosts in east are unreachable: h0, h1 (lease_expired, "
+                    "critical 2 of 2 hosts in east are unavailable: h0, h1 (lease_expired, "
                     "unreachable). Writes"
                 )
             ],
@@ -63,7 +63,7 @@ def test_a_host_with_two_processes() -> None:
             False,
             [
                 (
-                    "warning 2 of 2 hosts in east are unreachable: h0, h1 (lease_expired). No "
+                    "warning 2 of 2 hosts in east are unavailable: h0, h1 (lease_expired). No "
                     "requests fail"
                 )
             ],
@@ -275,5 +275,5 @@ def test_hosts_that_are_lost_for_different_reasons_are_all_named() -> None:
     lost = [host("a", "lease_expired"), host("b", "tunnels_lost"), host("c", "app_unreachable")]
     monitor.apply_changes(lost, (), 0.0)
     (problem,) = problems(monitor)
-    assert "3 of 3 hosts in east are unreachable: a, b, c" in problem.message
+    assert "3 of 3 hosts in east are unavailable: a, b, c" in problem.message
     assert "smartgw hosts" in problem.next
