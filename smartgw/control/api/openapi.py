@@ -173,6 +173,8 @@ def _response(operation: Operation, outcome: ResponseSpec, first: int) -> dict[s
         example = _example(outcome.model)
         if example and outcome.model is not Error:
             entry["content"]["application/json"]["example"] = example
+        if outcome.other_media_type is not None:
+            entry["content"][outcome.other_media_type] = {"schema": {"type": "string"}}
     elif operation.media_type != "application/json" and outcome.status == first:
         entry["content"] = {operation.media_type: {"schema": {"type": "string"}}}
     if operation.versioned and outcome.status in (200, 201, 304):

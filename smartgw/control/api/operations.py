@@ -84,6 +84,8 @@ class ResponseSpec:
     status: int
     text: str
     model: type[BaseModel] | None = None
+    other_media_type: str | None = None
+    """A text format that the caller can request instead of the model's JSON."""
 
 
 @dataclass(frozen=True, slots=True)

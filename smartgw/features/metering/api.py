@@ -169,7 +169,7 @@ class UsageApi(Endpoints, tag="apps"):
     @endpoint(
         "GET",
         "/api/v3/usage",
-        ResponseSpec(200, "The usage.", UsagePage),
+        ResponseSpec(200, "The usage.", UsagePage, other_media_type="text/csv"),
         ResponseSpec(503, "The shared state is temporarily unavailable.", Error),
         description="Covers all clusters, for apps that identify callers or have budgets. It is a "
         f"few seconds behind, and kept for {USAGE_RETENTION_DAYS} days. A tenant's token sees "
