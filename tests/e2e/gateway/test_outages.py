@@ -1,4 +1,4 @@
-"""NATS, gateway and clock outages under load, with sub-second leases.
+"""NATS, gateway and clock outages under load, with short leases.
 
 Each outage has its own cluster. They spend most of their time waiting, so they run in parallel.
 """
@@ -10,7 +10,10 @@ import pytest
 
 from tests.e2e.drills.outages import OUTAGES, Scale, run_outage
 
-SHORT_SCALE = Scale(outage=2.5, stop=2.5, heartbeat=0.3, hosts=6)
+SHORT_SCALE = Scale(outage=6.0, stop=6.0, heartbeat=0.8, hosts=6)
+"""A lease lasts three heartbeats. It must be well above discovery's `STALL_SECONDS`, or else a
+pause on a busy machine could expire every host without being long enough to count as a stall.
+"""
 PARALLEL_OUTAGES = 4
 Outages = dict[str, "Future[str]"]
 
@@ -32,7 +35,7 @@ def test_nats_is_killed() -> None:
 
 
 def test_nats_is_frozen(outages: Outages) -> None:
-    """1.7: no host is removed when NATS freezes for many lease periods."""
+    """1.7: no host is removed when NATS freezes for over two leases."""
     assert "0 of 6 hosts lost" in outages["frozen"].result()
 
 
@@ -47,7 +50,7 @@ def test_gateway_recovers_from_slow_consumer_disconnect(outages: Outages) -> Non
 
 
 def test_the_gateway_is_stopped(outages: Outages) -> None:
-    """1.7, 11.3: a stall of many lease periods demotes no host and shows up in readiness."""
+    """1.7, 11.3: a stall of over two leases demotes no host and shows up in readiness."""
     assert "0 of 6 hosts lost" in outages["stopped"].result()
 
 
