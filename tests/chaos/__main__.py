@@ -25,7 +25,7 @@ _SKIPPED = 77
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser("./run prove chaos", description=__doc__)
+    parser = argparse.ArgumentParser("./run chaos", description=__doc__)
     parser.add_argument("--seed", type=int, metavar="N", help="the schedule (default: random)")
     parser.add_argument(
         "--minutes",
@@ -67,7 +67,7 @@ def _plan(options: argparse.Namespace) -> list[schedule.Episode]:
 
 
 def _command(options: argparse.Namespace) -> str:
-    words = ["./run", "prove", "chaos", "--seed", str(options.seed)]
+    words = ["./run", "chaos", "--seed", str(options.seed)]
     words += ["--only", *options.only] if options.only else ["--minutes", str(options.minutes)]
     if options.skip:
         words += ["--skip", str(options.skip)]

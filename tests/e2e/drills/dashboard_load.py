@@ -19,18 +19,18 @@ from collections.abc import Sequence
 from typing import Any
 
 from smartgw.state import jetstream
-from tests.e2e.drills.machine import (
+from tests.e2e.drills.many_apps import apps, fill
+from tests.e2e.drills.many_hosts import HEARTBEAT, HostSimulator
+from tests.support.gateway import Cluster, Gateway
+from tests.support.jetstream_api import jetstream_request
+from tests.support.paced_load import PacedTraffic
+from tests.support.resources import (
     Meter,
     format_change,
     pinned_gateway,
     raise_file_limit,
     unharmed,
 )
-from tests.e2e.drills.many_apps import apps, fill
-from tests.e2e.drills.many_hosts import HEARTBEAT, HostSimulator
-from tests.e2e.drills.paced import PacedTraffic
-from tests.support.gateway import Cluster, Gateway
-from tests.support.jetstream_api import jetstream_request
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET
 

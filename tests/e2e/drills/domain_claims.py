@@ -24,7 +24,7 @@ from smartgw.features.domains.records import ClusterCheck, DomainClaim
 from smartgw.state import jetstream
 from smartgw.state.kinds import encode, key_of
 from tests.e2e.drills.domain_lifecycles import GONE, GatewayNode, Table
-from tests.e2e.drills.machine import prioritize
+from tests.support.resources import prioritize
 from tests.support.servers import Nats, die_with
 from tests.support.state_stores import BUCKET, StoreGroup, until
 

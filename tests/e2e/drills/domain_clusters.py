@@ -27,11 +27,11 @@ from typing import Any
 
 from smartgw.features.domains.proofs import DomainProof
 from tests.e2e.drills.customers_dns import CUSTOMERS, ZONE, CustomersDns, RecursiveDns
-from tests.e2e.drills.machine import prioritize
-from tests.e2e.drills.paced import PacedTraffic
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file
 from tests.support.networks import Machine, Network
+from tests.support.paced_load import PacedTraffic
 from tests.support.raw_peer import entry, write_list
+from tests.support.resources import prioritize
 from tests.support.servers import WAIT_TIMEOUT, Nats, Valkey, free_port
 
 MAX_PROPAGATION_SECONDS = 2.0

@@ -39,8 +39,8 @@ from smartgw.state.config_state import Draft, KeyValueEntry
 from smartgw.state.kinds import Record, encode, key_of
 from smartgw_dns import authority
 from smartgw_dns.zones.catalog import Catalog
-from tests.e2e.drills.fast_clock import FastClock
 from tests.support.domains.stores import WatchedStore
+from tests.support.fast_clock import FastClock
 
 load_kinds()
 

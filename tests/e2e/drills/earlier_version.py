@@ -16,7 +16,6 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from smartgw.state import jetstream
-from tests.e2e.drills.machine import cpu
 from tests.e2e.drills.many_apps import fill
 from tests.support.config_changes import (
     apply,
@@ -30,6 +29,7 @@ from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.jetstream_api import jetstream_request
 from tests.support.legacy_settings import command_for
 from tests.support.paths import REPO
+from tests.support.resources import cpu
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET, generate_apps
 

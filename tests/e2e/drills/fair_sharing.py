@@ -14,16 +14,16 @@ import threading
 import time
 from collections.abc import Sequence
 
-from tests.e2e.drills.clients import ClientSwarm, addresses
-from tests.e2e.drills.machine import (
+from tests.support.client_swarm import ClientSwarm, addresses
+from tests.support.gateway import Cluster, Gateway, Host
+from tests.support.paced_load import PacedTraffic, Phase
+from tests.support.resources import (
     format_change,
     metrics,
     pinned_gateway,
     raise_file_limit,
     unharmed,
 )
-from tests.e2e.drills.paced import PacedTraffic, Phase
-from tests.support.gateway import Cluster, Gateway, Host
 from tests.support.upstreams import Connection
 
 MAX_P99_RATIO = 1.2

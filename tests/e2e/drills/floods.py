@@ -18,7 +18,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, encode
-from tests.e2e.drills.machine import (
+from tests.support.gateway import Cluster, Gateway, Host, identity_of, wait_until
+from tests.support.paced_load import PacedTraffic, Phase
+from tests.support.resources import (
     MIB,
     Meter,
     PeakMemory,
@@ -27,8 +29,6 @@ from tests.e2e.drills.machine import (
     pinned_gateway,
     raise_file_limit,
 )
-from tests.e2e.drills.paced import PacedTraffic, Phase
-from tests.support.gateway import Cluster, Gateway, Host, identity_of, wait_until
 from tests.support.servers import Nats
 
 MAX_GROWTH_MIB = 64.0

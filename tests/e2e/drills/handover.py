@@ -63,7 +63,7 @@ def start_load(
     parent = os.getpid()
     process = subprocess.Popen(
         [
-            *(sys.executable, "-m", "tests.e2e.drills.load"),
+            *(sys.executable, "-m", "tests.support.load"),
             *("--cluster", host.cluster.cluster_id, "--host-id", host.host_id),
             *("--host-port", str(port), "--gateway-port", str(gateway.port)),
             *("--hostname", hostname or host.hostname, "--handler-ms", str(args.handler_ms)),

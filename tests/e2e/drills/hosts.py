@@ -12,7 +12,10 @@ import sys
 import time
 from collections.abc import Sequence
 
-from tests.e2e.drills.machine import (
+from tests.e2e.drills.many_hosts import HEARTBEAT, HostSimulator
+from tests.support.gateway import Cluster, wait_until
+from tests.support.paced_load import PacedTraffic
+from tests.support.resources import (
     Load,
     Meter,
     PeakMemory,
@@ -22,9 +25,6 @@ from tests.e2e.drills.machine import (
     raise_file_limit,
     unharmed,
 )
-from tests.e2e.drills.many_hosts import HEARTBEAT, HostSimulator
-from tests.e2e.drills.paced import PacedTraffic
-from tests.support.gateway import Cluster, wait_until
 
 MAX_VERIFY_SECONDS = 30.0
 MAX_GROWTH_MIB = 60.0

@@ -25,11 +25,11 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.e2e.drills.clients import addresses
-from tests.e2e.drills.machine import MIB, cpu, raise_file_limit, resident
+from tests.support.client_swarm import addresses
 from tests.support.dns.resolvers import Resolver, respond_nxdomain
 from tests.support.gateway import BASE_DOMAIN, Cluster, seed_file, wait_until
 from tests.support.raw_http import InvalidResponse
+from tests.support.resources import MIB, cpu, raise_file_limit, resident
 from tests.support.servers import WAIT_TIMEOUT, Nats
 from tests.support.tls import (
     TlsDownstream,

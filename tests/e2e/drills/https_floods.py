@@ -21,9 +21,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.e2e.drills import http2
-from tests.e2e.drills.clients import ClientSwarm, addresses
 from tests.e2e.drills.http2 import PREFACE, frame, head, literal, request
-from tests.e2e.drills.machine import (
+from tests.support.client_swarm import ClientSwarm, addresses
+from tests.support.gateway import Cluster, Gateway
+from tests.support.paced_load import PacedTraffic
+from tests.support.resources import (
     PeakMemory,
     format_change,
     metrics,
@@ -31,8 +33,6 @@ from tests.e2e.drills.machine import (
     raise_file_limit,
     unharmed,
 )
-from tests.e2e.drills.paced import PacedTraffic
-from tests.support.gateway import Cluster, Gateway
 from tests.support.tls import TlsDownstream, client_context, https_settings
 
 MAX_GROWTH_MIB = 32.0

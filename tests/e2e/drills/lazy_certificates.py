@@ -24,10 +24,10 @@ from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
 from smartgw_certs.identifier import identifier
 from smartgw_hosts import keyfile
-from tests.e2e.drills.machine import cpu, pinned_gateway, raise_file_limit
 from tests.e2e.drills.many_apps import fill
 from tests.support.gateway import Cluster, Config, Gateway, seed_file, wait_until
 from tests.support.jetstream_api import jetstream_request
+from tests.support.resources import cpu, pinned_gateway, raise_file_limit
 from tests.support.servers import Nats, free_port
 from tests.support.state_stores import BUCKET
 from tests.support.tls import TlsDownstream, client_context, shared_ca, write_certificate

@@ -16,7 +16,11 @@ from collections.abc import Iterator, Sequence
 from smartgw.features.apps.records import App, register
 from smartgw.state import jetstream
 from smartgw.state.kinds import encode, key_of
-from tests.e2e.drills.machine import (
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
+from tests.support.jetstream_api import count_messages, jetstream_request, restored_from_backup
+from tests.support.paced_load import PacedTraffic, Phase
+from tests.support.raw_http import InvalidResponse
+from tests.support.resources import (
     MIB,
     cpu,
     format_change,
@@ -25,10 +29,6 @@ from tests.e2e.drills.machine import (
     raise_file_limit,
     unharmed,
 )
-from tests.e2e.drills.paced import PacedTraffic, Phase
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
-from tests.support.jetstream_api import count_messages, jetstream_request, restored_from_backup
-from tests.support.raw_http import InvalidResponse
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET
 

@@ -27,9 +27,9 @@ import uvloop
 from smartgw_hosts.agent import HostAgent
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from tests.bench.signer import Signer
-from tests.e2e.drills.machine import metrics, pinned_gateway, raise_file_limit
-from tests.e2e.drills.paced import raise_priority
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, identity_of, wait_until
+from tests.support.paced_load import raise_priority
+from tests.support.resources import metrics, pinned_gateway, raise_file_limit
 from tests.support.servers import die_with, free_port
 
 HEARTBEAT = 5.0

@@ -15,11 +15,11 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from tests.e2e.drills.machine import metrics
-from tests.e2e.drills.paced import PacedTraffic, Phase
 from tests.support.gateway import DEFAULT_TIMEOUTS, Cluster, Gateway, Host, wait_until
+from tests.support.paced_load import PacedTraffic, Phase
 from tests.support.policy_gateway import PolicyGateway
 from tests.support.relays import Relay
+from tests.support.resources import metrics
 from tests.support.servers import Valkey
 
 MAX_P99_INCREASE_MS = 5.0

@@ -23,9 +23,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.e2e.drills.machine import metrics
 from tests.support.federation import Federation
 from tests.support.gateway import wait_until
+from tests.support.resources import metrics
 from tests.support.servers import Valkey
 from tests.support.upstreams import Connection, Request, per_request
 

@@ -18,10 +18,10 @@ import dns.message
 
 from smartgw.features.dns.records import ZoneHead
 from smartgw_dns.zones.zone_storage import pack
-from tests.e2e.drills.machine import cpu
 from tests.support.api import issuer as issuing
 from tests.support.dns.zones import zone
 from tests.support.gateway import Cluster, Gateway, wait_until
+from tests.support.resources import cpu
 from tests.support.servers import Nats
 from tests.support.state_stores import put
 

@@ -15,8 +15,10 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from tests.e2e.drills.clients import ClientSwarm, addresses
-from tests.e2e.drills.machine import (
+from tests.support.client_swarm import ClientSwarm, addresses
+from tests.support.gateway import Cluster, Config, Gateway, wait_until
+from tests.support.paced_load import PacedTraffic, Phase
+from tests.support.resources import (
     MIB,
     PeakMemory,
     descriptors,
@@ -25,8 +27,6 @@ from tests.e2e.drills.machine import (
     raise_file_limit,
     resident,
 )
-from tests.e2e.drills.paced import PacedTraffic, Phase
-from tests.support.gateway import Cluster, Config, Gateway, wait_until
 
 MEMORY_MIB = 300
 DESCRIPTORS = 256

@@ -20,8 +20,10 @@ import time
 from collections.abc import Sequence
 
 from smartgw.base.fair_share import connection_limits
-from tests.e2e.drills.clients import ClientSwarm, addresses
-from tests.e2e.drills.machine import (
+from tests.support.client_swarm import ClientSwarm, addresses
+from tests.support.gateway import Cluster, Gateway, Host
+from tests.support.paced_load import PacedTraffic, Phase
+from tests.support.resources import (
     PeakMemory,
     choose_cores,
     format_change,
@@ -29,8 +31,6 @@ from tests.e2e.drills.machine import (
     raise_file_limit,
     unharmed,
 )
-from tests.e2e.drills.paced import PacedTraffic, Phase
-from tests.support.gateway import Cluster, Gateway, Host
 from tests.support.servers import die_with, find_binary
 from tests.support.upstreams import Connection
 

@@ -19,10 +19,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import astuple, dataclass
 from statistics import linear_regression, median
 
-from tests.e2e.drills.machine import MIB, descriptors, metrics, resident
-from tests.e2e.drills.paced import PacedTraffic, Phase
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host
+from tests.support.paced_load import PacedTraffic, Phase
 from tests.support.raw_http import InvalidResponse
+from tests.support.resources import MIB, descriptors, metrics, resident
 from tests.support.upstreams import HANDSHAKE, Connection, accept_websocket
 
 MAX_MEMORY_SLOPE = 1.0

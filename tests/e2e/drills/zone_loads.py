@@ -20,11 +20,11 @@ from typing import Any
 import dns.message
 import dns.query
 
-from tests.e2e.drills.machine import cpu
 from tests.e2e.drills.zones import HEAD, addresses
 from tests.support.api import issuer as issuing
 from tests.support.api.services import Service
 from tests.support.gateway import Cluster, Gateway, wait_until
+from tests.support.resources import cpu
 from tests.support.servers import Nats, free_port
 
 MAX_CHANGE_CPU_SECONDS = 0.1

@@ -14,13 +14,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.drills.clients import ClientSwarm, addresses
 from tests.e2e.drills.fair_sharing import BlockedApp
 from tests.e2e.drills.floods import Flooder, messages
-from tests.e2e.drills.machine import MIB, PeakMemory, metrics, resident
 from tests.e2e.drills.resource_limits import LimitedGateway
+from tests.support.client_swarm import ClientSwarm, addresses
 from tests.support.gateway import Cluster, Config, Gateway, Host, wait_until
 from tests.support.raw_http import RawResponse
+from tests.support.resources import MIB, PeakMemory, metrics, resident
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.upstreams import Connection
 

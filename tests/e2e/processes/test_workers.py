@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.drills.clients import ClientSwarm
+from tests.support.client_swarm import ClientSwarm
 from tests.support.gateway import Cluster, Config, Gateway, wait_until
 from tests.support.generations import (
     children,

@@ -11,10 +11,10 @@ import pytest
 from smartgw.features.apps.records import app_key, register
 from smartgw.features.hosts.records import enrollment_key
 from smartgw_hosts.protocol.enrollment import Enrollment
-from tests.e2e.drills.machine import metrics
 from tests.support.app_status import reason, wait_reason
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
 from tests.support.jetstream_api import restored_from_backup
+from tests.support.resources import metrics
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET, delete, put
 

@@ -1,13 +1,11 @@
-"""12.5 and 12.8: `./run prove` and `./run cases`."""
+"""12.5 and 12.8: `./run cases`."""
 
-import importlib.util
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from tests.support import prove
 from tests.support.cases import corpus
 from tests.support.cases.__main__ import RUNNERS
 from tests.support.paths import REPO
@@ -16,38 +14,6 @@ from tests.support.paths import REPO
 def run(*arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", *arguments]
     return subprocess.run(command, cwd=REPO, capture_output=True, text=True, check=False)
-
-
-def test_prove_lists_every_drill(capsys: pytest.CaptureFixture[str]) -> None:
-    prove.main([])
-    lines = capsys.readouterr().out.splitlines()
-    assert [line.split()[0] for line in lines if not line.startswith(" ")] == list(prove.DRILLS)
-
-
-def test_drills_name_modules_and_files_that_exist() -> None:
-    for name, drill in prove.DRILLS.items():
-        module, *arguments = drill.command
-        assert importlib.util.find_spec(module), name
-        assert all((REPO / path).exists() for path in arguments if path.startswith("tests/")), name
-
-
-def test_prove_runs_only_the_named_drill() -> None:
-    result = run("tests.support.prove", "rollout-cases")
-    assert result.returncode == 0, result.stdout
-    assert " passed, 0 failed" in result.stdout
-    assert "1 passed" in result.stdout.splitlines()[-1]
-
-
-def test_prove_rejects_an_unknown_name() -> None:
-    result = run("tests.support.prove", "nothing")
-    assert result.returncode == 2
-    assert "unknown drill: nothing" in result.stderr
-
-
-def test_prove_suggests_a_similar_name(capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit):
-        prove.main(["versoins"])
-    assert "Did you mean versions?" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

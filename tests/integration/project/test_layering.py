@@ -312,7 +312,7 @@ def test_referenced_exceptions_exist() -> None:
 
 
 def test_no_test_asserts_an_upper_bound_on_time() -> None:
-    """Upper bounds depend on the machine and belong in `./run prove`. Lower bounds are fine."""
+    """Upper bounds depend on the machine and belong in `./run bench`. Lower bounds are fine."""
     violations: dict[str, list[int]] = {}
     for path in SOURCES:
         if path.name.startswith("test_") and (io_names := [*_time_limit_assertions(path)]):

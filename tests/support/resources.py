@@ -16,9 +16,9 @@ from pathlib import Path
 
 from tests.bench.proc import busy_seconds, cpu_seconds, tree
 from tests.bench.rig import on_core
-from tests.e2e.drills.paced import Phase
 from tests.support.gateway import Cluster, Config, Gateway
 from tests.support.generations import file_descriptors
+from tests.support.paced_load import Phase
 
 MIB = 1 << 20
 _FILES = 1 << 17

@@ -25,7 +25,7 @@ from typing import Any, cast
 import uvloop
 
 from smartgw_hosts.protocol.challenge import ChallengeResponder
-from tests.e2e.drills import load
+from tests.support import load
 from tests.support.gateway import Cluster, Gateway, Host, identity_of
 from tests.support.servers import die_with, free_port
 
@@ -105,7 +105,7 @@ class PacedTraffic:
         }
         parent = os.getpid()
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "tests.e2e.drills.paced", json.dumps(plan)],
+            [sys.executable, "-m", "tests.support.paced_load", json.dumps(plan)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

@@ -1,6 +1,6 @@
 """Runs a host and its clients in one event loop, for drills that count lost requests.
 
-See `python -m tests.e2e.drills.load --help`. The program prints `host ready` and waits for a line
+See `python -m tests.support.load --help`. The program prints `host ready` and waits for a line
 on stdin. Until the next line, it periodically prints JSON with the number of opened connections and
 lost requests. A request is lost if it does not get a complete 200 response for any reason,
 including a keep-alive connection closing just as the request is sent.
