@@ -276,20 +276,6 @@ def document(
     return "\n\n".join(parts) + "\n"
 
 
-def limiter(cost: Mapping[str, float]) -> str:
-    """Format the per-request cost of rate limiting (limiter.py), if it was measured."""
-    if not cost:
-        return ""
-    description = {
-        "memory": "in memory, CPU µs",
-        "shared": "with a Valkey, CPU µs of the gateway",
-        "store": "with a Valkey, CPU µs of its own",
-        "trips": "round trips to the Valkey",
-    }
-    lines = [[text, f"{cost[name]:.2f}"] for name, text in description.items()]
-    return f"\n### limiter: its share of a request\n\n{table(['part', 'a request'], lines)}\n"
-
-
 def replace_section(page: str, text: str, markers: tuple[str, str] = (BEGIN, END)) -> str:
     """Replace the text between a page's markers. Raises ValueError if they are missing."""
     before, begin, rest = page.partition(markers[0])

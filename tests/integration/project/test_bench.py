@@ -21,7 +21,6 @@ from smartgw_hosts.protocol.challenge import Challenge, request, verify_response
 from smartgw_hosts.protocol.challenge import ChallengeResponder as ChallengeResponder
 from smartgw_hosts.protocol.identity import Identity
 from tests.bench import history, report
-from tests.bench.__main__ import arguments
 from tests.bench.cases import (
     APP,
     CASES,
@@ -42,6 +41,7 @@ from tests.bench.cases import (
     ScaleCase,
     select_names,
 )
+from tests.bench.compare import arguments
 from tests.bench.load import (
     Load,
     LoadFailed,
@@ -426,13 +426,3 @@ def test_the_intended_cluster_owns_the_requested_app(count: int, dead_owner: boo
     """4.1: the benchmark measures a forward, or a failover when the owner is down."""
     entry, *others = other_cluster_ids("bench", count, dead_owner=dead_owner)
     assert owner(APP, ["bench", entry, *others]) == (others[0] if dead_owner else "bench")
-
-
-def test_the_rate_limiter_cost_is_reported() -> None:
-    """12.7: if the per-request cost of rate limits was measured, it follows the tables."""
-    cost = {"memory": 0.81, "shared": 4.4, "store": 9.62, "trips": 0.069}
-    text = report.limiter(cost)
-    assert "| in memory, CPU µs | 0.81 |" in text
-    assert "| round trips to the Valkey | 0.07 |" in text
-    assert report.limiter({}) == ""
-    assert arguments(["limiter"]).names == ["limiter"]

@@ -10,7 +10,7 @@ import pytest
 
 from smartgw.commands.demo.children import ProcessGuard
 from tests.bench import dns_report, dns_stage
-from tests.bench.__main__ import Run, arguments
+from tests.bench.compare import Run, arguments
 from tests.bench.dns_stage import CASES, SERVERS, Load, command, parse_dnsperf, questions
 from tests.bench.load import LoadFailed
 from tests.bench.measure import Pace

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.bench import __main__ as bench
+from tests.bench import compare as bench
 from tests.bench import plot, publish
 from tests.bench.cases import DIRECT, PAGE_LOAD, PRODUCTION, VARIED
 from tests.bench.rig import Cores

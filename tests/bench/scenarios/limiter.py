@@ -1,6 +1,6 @@
 """Measures the rate limiter's cost per request, in memory and with Valkey (contract 6.6).
 
-Usage: `python -m tests.bench.limiter [--rounds 5] [--seconds 2] [--json]`. The in-memory limiter is
+Usage: `./run bench limiter [--rounds 5] [--seconds 2] [--json]`. The in-memory limiter is
 called directly in a loop. The Valkey cost is the difference between two gateways that are measured
 alternately, and Valkey's own CPU time is reported separately.
 """
@@ -12,7 +12,6 @@ import asyncio
 import json
 import os
 import re
-import sys
 import tempfile
 import time
 import urllib.request
@@ -22,9 +21,9 @@ from pathlib import Path
 
 from smartgw.base.build import native
 
-if __name__ == "__main__":
-    # Like `smartgw`, install this before importing any module that may be compiled.
-    native.install()
+# Like `smartgw`, install this before importing any module that may be compiled.
+# ruff: noqa: E402
+native.install()
 
 from smartgw.base.settings.core import Settings
 from smartgw.commands.demo.children import ProcessGuard
@@ -165,12 +164,17 @@ def run(pace: Pace, folder: Path, guard: ProcessGuard, cores: Cores) -> Cost:
 
 def main(argv: Sequence[str]) -> int:
     """Measure and print the costs. Return 1 if any exceeds its limit."""
-    parser = argparse.ArgumentParser("limiter", description=(__doc__ or "").partition("\n")[0])
+    parser = argparse.ArgumentParser(
+        "./run bench limiter", description=(__doc__ or "").partition("\n")[0]
+    )
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=int, default=2)
     parser.add_argument("--json", action="store_true", help="print the figures as JSON")
     args = parser.parse_args(argv)
-    guard, cores = ProcessGuard(), Cores.of_this_process()
+    if not native.build_dir().is_dir():
+        parser.error("the data path is not compiled; run: ./run smartgw compile")
+    guard = ProcessGuard()
+    cores = Cores.of_this_process()
     try:
         with tempfile.TemporaryDirectory(prefix="smartgw-limiter-") as folder:
             os.sched_setaffinity(0, {cores.load})
@@ -179,7 +183,3 @@ def main(argv: Sequence[str]) -> int:
         guard.close()
     print(json.dumps(asdict(cost)) if args.json else cost)
     return 0 if cost.within_limits else 1
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

@@ -12,6 +12,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -73,11 +74,11 @@ def _control_callgrind(gateway: RunningProxy, *command: str) -> None:
         subprocess.run(["vgdb", f"--pid={pid}", *command], capture_output=True, timeout=30)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m tests.bench.instructions", description=__doc__)
+def main(argv: Sequence[str]) -> int:
+    parser = argparse.ArgumentParser(prog="./run bench instructions", description=__doc__)
     parser.add_argument("case", choices=(VARIED, PAGE_LOAD, PRODUCTION))
     parser.add_argument("proxy", choices=("smartgw", "smartgw_workers", "smartgw_forward-tls"))
-    options = parser.parse_args()
+    options = parser.parse_args(argv)
     case = next(case for case in CASES if case.name == options.case)
     proxy = next(proxy for proxy in PROXIES if proxy.name == options.proxy)
     if not proxy.supports(case.name):
@@ -92,7 +93,4 @@ def main() -> None:
     print(f"{count(case, proxy, output):,.0f} instructions per request")
     for profile in sorted(output.glob("callgrind.*.1")):
         print(f"profile: callgrind_annotate --inclusive=yes {profile}")
-
-
-if __name__ == "__main__":
-    main()
+    return 0
