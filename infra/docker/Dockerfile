@@ -2,7 +2,7 @@
 #   docker build -f infra/docker/Dockerfile -t smartgw .
 #
 # It runs as an ordinary user, and with a read-only root file system: only /tmp has to be writable,
-# and the folder of state.dir. `./run prove image` builds it and tries that.
+# and the folder of state.dir. tests/e2e/release/test_image.py checks this.
 #
 # BASE builds the image, which itself starts from nothing. `./run release build --image BASE` names
 # it by digest. By hand: --build-arg BASE=debian@sha256:DIGEST

@@ -1,7 +1,7 @@
 # Scrapes the gateways' internal listeners. Bind them to a private address (listen.internal) that
 # only Prometheus and operators can reach. See docs/guides/monitoring.md.
 #
-# `./run prove dashboards` tests this file, rules.yml and ../grafana with a real Prometheus.
+# tests/e2e/project/test_prometheus.py tests this file, rules.yml and ../grafana with a real Prometheus.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

@@ -26,11 +26,10 @@ from smartgw_hosts.protocol.challenge import (
 from smartgw_hosts.protocol.enrollment import parse
 from smartgw_hosts.protocol.identity import Identity, encode64
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, decode, encode
-from tests.e2e.drills import chart
-from tests.e2e.drills.frameworks import APPS, FOLDER
-from tests.support import dashboard_help
+from tests.support import chart_schema, dashboard_help
 from tests.support.budget_gateway import CHAT, model
 from tests.support.dns.secondaries import secondary_table
+from tests.support.framework_apps import APPS, FOLDER
 from tests.support.gateway import BASE_DOMAIN, Cluster, Config, Gateway, seed_file, wait_until
 from tests.support.paths import REPO
 from tests.support.reference import api, cli, diagnostics, rules
@@ -313,7 +312,7 @@ def regenerate_page(page: str, text: str) -> str:
 
 def main() -> int:
     """Regenerate all pages, the chart's schema and the dashboard's help."""
-    chart.SCHEMA.write_text(chart.schema())
+    chart_schema.SCHEMA.write_text(chart_schema.schema())
     for page in PARTS:
         path = DOCS / page
         path.write_text(regenerate_page(page, path.read_text()))

@@ -1,4 +1,4 @@
-"""Asks catalogs of the demo with OpenAI's own client: `python catalog.py DOMAIN URL...`.
+"""Calls catalogs with OpenAI's own client: `python catalog.py DOMAIN URL...`.
 
 Each URL is a gateway, whose hosts need not have the models. Prints a line for each thing that
 worked.
@@ -38,7 +38,7 @@ for url in urls:
     tell("upload", int(heard.text) > 400_000)
     for client, model, error, code in (
         (models, 3, openai.BadRequestError, "invalid_request_body"),
-        (client_of(url, "chat"), "parrot", openai.AuthenticationError, "unauthorized"),
+        (client_of(url, "private"), "parrot", openai.AuthenticationError, "unauthorized"),
         (models, "whisper", openai.NotFoundError, "model_not_found"),
         (studio, "gone", openai.InternalServerError, "no_capacity"),
         # Each call costs a few units, and needs most of the bucket at its beginning.

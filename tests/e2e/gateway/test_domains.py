@@ -102,6 +102,7 @@ def test_first_check_explains_what_is_wrong(cluster: Cluster) -> None:
     steps = call(cluster, f"/api/v3/explain?host={domain}")["steps"]
     (result,) = [step["result"] for step in steps if step["step"] == "domain"]
     assert result == f"{domain} is claimed by shop, pending: {claim['hint']}"
+    wait_until(lambda: "domain_unverified" in cluster.gateways[0].problems())
     cluster.gateways[0].internal(path_of("shop", domain), "DELETE")
 
 

@@ -8,7 +8,7 @@ pytestmark = MARKS
 def test_three_commands_serve_an_app_over_https(operator: Operator) -> None:
     operator.start_app("shop-1")
     with follow("README.md") as guide:
-        # The drill `first-minute` and `.ci/run` run these two commands in a fresh clone.
+        # The demo has its own tests, and `.ci/run` runs the second command.
         assert guide.next("demo").line == "./run demo"
         assert guide.next("test").line == "./run test"
 

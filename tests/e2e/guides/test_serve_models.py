@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.drills.model_clients import install
 from tests.support.guide_packages import create_environment, on_own_disk, without_systemd
 from tests.support.guide_shell import export, fill, run_failing
 from tests.support.guides import MARKS, Command, Guide, Operator, documented_commands, follow
 from tests.support.markdown import blocks
 from tests.support.paths import DATA_DIR, REPO
+from tests.support.third_party import install
 
 pytestmark = [*MARKS, pytest.mark.needs("llama-server", "node", "npm")]
 

@@ -323,7 +323,7 @@ def test_the_build_is_handed_over_to_under_the_units_filter(tmp_path: Path) -> N
         machine.init()
         machine.stop()
         unit.write_text(systemd.render_unit(machine.directory, python, []))
-        filtered = [sys.executable, "-m", "tests.e2e.drills.systemd_units", str(unit), python]
+        filtered = [sys.executable, "-m", "tests.support.syscall_filter", str(unit), python]
         arguments = ["-m", "smartgw", "run", "--dir", str(machine.directory.root)]
         supervisor = Program([*filtered, *arguments], env={**os.environ, "SMARTGW_NATIVE": ""})
         machine.process = supervisor

@@ -15,7 +15,7 @@ import pytest
 from smartgw.base.settings.core import ProcessesConfig
 from smartgw.base.telemetry.problem import Severity
 from smartgw.commands.main import _parser
-from tests.e2e.drills import chart
+from tests.support import chart_schema
 from tests.support.generate_docs import exposition
 from tests.support.paths import REPO
 from tests.support.servers import find_binary
@@ -67,7 +67,7 @@ def test_units_are_hardened(unit: Path) -> None:
 
 def test_chart_schema_matches_the_settings() -> None:
     """17.28: the chart rejects unknown settings, using the schema from generate_docs.py."""
-    assert chart.SCHEMA.read_text() == chart.schema()
+    assert chart_schema.SCHEMA.read_text() == chart_schema.schema()
 
 
 COMPOSE = (INFRA / "docker/compose.yaml").read_text()

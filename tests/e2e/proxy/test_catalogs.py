@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 import re
+from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
 from tests.support.api.services import reason
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, seed_file
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, seed_file, wait_until
 from tests.support.raw_http import Downstream, RawResponse
 from tests.support.servers import Nats, free_port
 from tests.support.upstreams import Connection
@@ -159,3 +160,22 @@ def test_explain_shows_deployment(gateway: Gateway) -> None:
     assert result["outcome"] == "served"
     (model,) = [step["result"] for step in result["steps"] if step["step"] == "model"]
     assert model == "acme/own, for example: own"
+
+
+@pytest.mark.slow
+def test_calls_are_split_by_weight_and_counted_per_deployment(gateway: Gateway) -> None:
+    deployments = [{"id": "stable", "app": "llama", "weight": 9}, {"id": "canary", "app": "next"}]
+    register(gateway, "split", {"models": {"m": deployments}}, budget={"app": None, "caller": None})
+
+    def metrics() -> dict[str, int]:
+        line = r'smartgw_upstream_requests_total\{app="split",route="m",upstream="(\w+)"\} (\d+)'
+        text = gateway.internal("/metrics/apps")[1].decode()
+        return {name: int(count) for name, count in re.findall(line, text)}
+
+    metrics()  # counting starts at the first scrape
+    served: Counter[str] = Counter()
+    for _ in range(2_000):
+        response = gateway.request(f"split.{BASE_DOMAIN}", CHAT, "POST", body=b'{"model": "m"}')
+        served[json.loads(response.body)["deployment"]] += 1
+    assert served["canary"] == pytest.approx(200, abs=70)  # five standard deviations
+    wait_until(lambda: metrics() == served, description=metrics)

@@ -1,4 +1,4 @@
-"""17.33: tests the sdist and pure wheels. `tests/e2e/drills/wheels.py` tests compiled wheels."""
+"""17.33: tests the sdist and pure wheels. Compiled wheels are tested in tests/e2e/release."""
 
 import json
 import os

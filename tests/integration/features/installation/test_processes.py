@@ -13,9 +13,9 @@ from smartgw.features.installation.machine import native, processes, systemd
 from smartgw.features.installation.machine.directory import MachineDirectory
 from smartgw.features.installation.machine.processes import Process, Service
 from smartgw.features.installation.machine.services import MachineServices
-from tests.e2e.drills.systemd_units import allowed_syscalls
 from tests.support.paths import REPO
 from tests.support.state_stores import until
+from tests.support.syscall_filter import allowed_syscalls
 
 
 @pytest.fixture

@@ -1,25 +1,24 @@
 """Builds the infra/docker image and runs it as its own user with a read-only root.
 
-`python -m tests.e2e.drills.image [--before ARCHIVE]` upgrades two gateways one at a time from the
-given release's image and rolls them back. Without ARCHIVE, it uses the same image for both. buildah
-builds the image without a container engine, on a minimal Debian that substitutes for the
-Dockerfile's base image. The drill is skipped, with exit code 0, unless it runs as root with the
-Debian packages buildah and mmdebstrap installed.
+Buildah builds the image without a container engine, on a minimal Debian that substitutes for the
+Dockerfile's base image. The upgrade starts from the archive that SMARTGW_PREVIOUS_IMAGE names, or
+from the new image if the variable is not set.
 """
 
-import argparse
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 import tempfile
 import threading
-from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+
+import pytest
 
 from infra.release import artifacts
 from smartgw.base.build import record
@@ -28,10 +27,18 @@ from tests.support.generations import FAST_SHUTDOWN, restore, signal_and_wait
 from tests.support.paths import REPO
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET
-from tests.support.tls import TlsDownstream, https_settings
+from tests.support.tls import https_get, https_settings
 
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(3600),
+    pytest.mark.needs("buildah", "mmdebstrap"),
+    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
+]
+
+LoadedImage = tuple[Path, dict[str, Any]]
+"""An image's root directory and its runtime configuration."""
 BASE = "localhost/debian:bookworm-slim"
-PROGRAMS = ("buildah", "mmdebstrap")
 MAX_IMAGE_MIB = 200
 """The maximum total size of the image."""
 PACKAGES = "ca-certificates"
@@ -99,7 +106,7 @@ class Images:
         self("rmi", name)
         return self.folder / "smartgw-new.image.tar"
 
-    def load(self, archive: Path) -> tuple[Path, dict[str, Any]]:
+    def load(self, archive: Path) -> LoadedImage:
         """Return an image's root directory and its runtime configuration."""
         container = self("from", "--quiet", f"docker-archive:{archive}")
         config = json.loads(self("inspect", container))["Docker"]["config"]
@@ -142,129 +149,102 @@ class ContainerGateway(Gateway):
         return not subprocess.run(argv, stderr=subprocess.DEVNULL).returncode
 
 
-def main(argv: Sequence[str]) -> int:
-    """Build and test the image, and return 0 if it behaves as documented."""
-    parser = argparse.ArgumentParser("image", description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--before", metavar="ARCHIVE", help="upgrade from this *.image.tar")
-    args = parser.parse_args(argv)
-    missing = [program for program in PROGRAMS if shutil.which(program) is None]
-    if missing or os.geteuid():
-        print(f"skipped: needs root and {', '.join(missing) or 'nothing more'}")
-        return 0
-    folder = Path(tempfile.mkdtemp(prefix="smartgw-image-"))
-    images = Images(folder)
-    try:
-        images.make_base(BASE)
-        new = images.load(images.build())
-        before = images.load(Path(args.before).resolve()) if args.before else new
-        return (
-            check_serving(*new)
-            | check_upgrade(before, new)
-            | check_provenance(*new)
-            | check_contents(*new)
-        )
-    finally:
+@pytest.fixture(scope="module")
+def images() -> Iterator[Images]:
+    with tempfile.TemporaryDirectory(prefix="smartgw-image-") as folder:
+        images = Images(Path(folder))
+        yield images
         images("umount", "--all")
-        shutil.rmtree(folder)
 
 
-def check_provenance(root: Path, image: dict[str, Any]) -> int:
-    """Print the image's source and component metadata. Return 0 if complete and correct."""
+@pytest.fixture(scope="module")
+def built(images: Images) -> LoadedImage:
+    images.make_base(BASE)
+    return images.load(images.build())
+
+
+@pytest.fixture
+def cluster() -> Iterator[Cluster]:
+    with Nats(jetstream=True) as nats:
+        cluster = Cluster(nats=nats, enrolled=1)
+        yield cluster
+        cluster.stop()
+
+
+def test_the_image_names_its_source_builder_and_licenses(built: LoadedImage) -> None:
+    root, image = built
     verify = ("/opt/smartgw/bin/smartgw", "version", "--verify", "--json")
-    same = (
+    assert (
         json.loads(artifacts.call("chroot", root, *verify))["source"] == record.from_source().digest
     )
     components = json.loads((root / artifacts.COMPONENTS).read_bytes())["components"]
-    licensed = sum(bool(component["licenses"]) for component in components)
-    builder = image["Labels"]["io.smartgw.builder"]
-    print(f"built by {builder}, from this source: {same}")
-    print(f"{licensed} of {len(components)} components name their licenses")
-    return int(not same or licensed < len(components) or "@sha256:" not in builder)
+    assert [component for component in components if not component["licenses"]] == []
+    assert "@sha256:" in image["Labels"]["io.smartgw.builder"]
 
 
-def check_contents(root: Path, image: dict[str, Any]) -> int:
-    """Print the image's size and any files that it should not contain."""
-    mib = size(root) / 2**20
+def test_the_image_is_minimal_and_unprivileged(built: LoadedImage) -> None:
+    root, image = built
+    assert size(root) <= MAX_IMAGE_MIB * 2**20
+    assert int(image["User"]) != 0
     tool = re.compile(r"(ba|da)?sh|busybox|perl|(.*-)?g?cc(-\d+)?|pip[\d.]*|apt.*|dpkg.*")
-    tools = [path.name for path in root.rglob("*bin/*") if tool.fullmatch(path.name)]
+    assert not [path.name for path in root.rglob("*bin/*") if tool.fullmatch(path.name)]
     count = "import ssl; print(len(ssl.create_default_context().get_ca_certs()))"
     python = ("env", "-u", "SSL_CERT_FILE", "chroot", root, "/opt/smartgw/bin/python")
     # A new volume inherits the owner of its mount point.
     assert (root / "var/lib/smartgw").stat().st_uid == int(image["User"])
-    ca_count = int(artifacts.call(*python, "-c", count))
-    print(
-        f"{mib:.0f} MiB, user {image['User']}, {ca_count} trusted authorities; "
-        f"shells, compilers and installers: {tools or 'none'}"
-    )
-    return int(mib > MAX_IMAGE_MIB or bool(tools) or not int(image["User"]) or not ca_count)
+    assert int(artifacts.call(*python, "-c", count)) > 0
 
 
-class BackgroundTraffic:
-    """Sends requests to the gateway that became ready last, like a load balancer."""
+@contextmanager
+def successful_traffic(hostname: str, ready: Sequence[Gateway]) -> Iterator[None]:
+    """Send requests to the gateway that became ready last, and check that all of them succeed."""
+    stopping = threading.Event()
 
-    def __init__(self, hostname: str, ready: Sequence[Gateway]) -> None:
-        self.statuses: Counter[int] = Counter()
-        self._stopping = threading.Event()
-        self._thread = threading.Thread(target=self._run, args=(hostname, ready))
-        self._thread.start()
+    def send() -> set[int]:
+        statuses = set()
+        while not stopping.wait(0.02):
+            statuses.add(ready[-1].request(hostname).status)
+        return statuses
 
-    def _run(self, hostname: str, ready: Sequence[Gateway]) -> None:
-        while not self._stopping.wait(0.02):
-            self.statuses[ready[-1].request(hostname).status] += 1
+    with ThreadPoolExecutor(1) as pool:
+        sending = pool.submit(send)
+        try:
+            yield
+        finally:
+            stopping.set()
+        assert sending.result() == {200}
 
-    def stop(self) -> None:
-        """Stop after the last request has completed."""
-        self._stopping.set()
-        self._thread.join()
 
-
-def check_upgrade(before: tuple[Path, dict[str, Any]], after: tuple[Path, dict[str, Any]]) -> int:
-    """Replace the image of two gateways one after the other, go back, and restore the state."""
-    cluster = Cluster(nats=Nats(jetstream=True).start(), enrolled=1)
-    try:
-        ready: list[Gateway] = [ContainerGateway(cluster, *before) for _ in range(2)]
-        cluster.start(*ready)
-        host = cluster.host()
-        app = f"/api/v3/apps/{host.app}"
-        ready[0].internal(app, "PUT", {"limit": 600_000})
-        traffic, preserved = BackgroundTraffic(host.hostname, ready), []
-        for image in (after, before):
-            for _ in range(2):
-                gateway = ready.pop(0)
-                assert isinstance(gateway, ContainerGateway)
-                signal_and_wait(gateway)
-                gateway.use(*image)
-                gateway.start()
-                ready.append(gateway)
-                preserved.append(json.loads(gateway.internal(app)[1]).get("limit") == 600_000)
+def test_upgrade_rollback_and_restore_fail_no_request(
+    cluster: Cluster, images: Images, built: LoadedImage
+) -> None:
+    archive = os.environ.get("SMARTGW_PREVIOUS_IMAGE")
+    previous = images.load(Path(archive).resolve()) if archive else built
+    ready = [ContainerGateway(cluster, *previous) for _ in range(2)]
+    cluster.start(*ready)
+    host = cluster.host()
+    app = f"/api/v3/apps/{host.app}"
+    ready[0].internal(app, "PUT", {"limit": 600_000})
+    with successful_traffic(host.hostname, ready):
+        for image in (built, built, previous, previous):
+            gateway = ready.pop(0)
+            signal_and_wait(gateway)
+            gateway.use(*image)
+            ready.append(gateway.start())
+            assert json.loads(gateway.internal(app)[1])["limit"] == 600_000
         restore(ready, app)
-        traffic.stop()
-    finally:
-        cluster.stop()
-        cluster.nats.stop()
-    failed = traffic.statuses.total() - traffic.statuses[200]
-    print(f"upgrade, rollback, restore: {failed} of {traffic.statuses.total()} requests failed")
-    return int(failed > 0 or not all(preserved))
 
 
-def check_serving(root: Path, image: dict[str, Any]) -> int:
-    """Run the image and return 0 if it serves, reports healthy and shuts down gracefully."""
-    cluster = Cluster(nats=Nats(jetstream=True).start(), enrolled=1)
-    try:
-        gateway = ContainerGateway(cluster, root, image)
-        cluster.start(gateway)
-        host = cluster.host()
-        with TlsDownstream(("127.0.0.1", gateway.https_port), host.hostname) as client:
-            client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
-            status, healthy = client.read_response().status, gateway.is_healthy()
-        compiled = json.loads(gateway.internal("/api/v3/status")[1])["gateway"]["compiled"]
-        code = signal_and_wait(gateway)
-        healthy_after_exit = gateway.is_healthy()
-    finally:
-        cluster.stop()
-        cluster.nats.stop()
-    print(f"answered {status} by HTTPS, healthy: {healthy}, compiled: {compiled}, exit code {code}")
-    return int(status != 200 or not healthy or healthy_after_exit or not compiled or code != 0)
+def test_the_image_serves_https_and_reports_its_health(
+    cluster: Cluster, built: LoadedImage
+) -> None:
+    gateway = ContainerGateway(cluster, *built)
+    cluster.start(gateway)
+    assert https_get(gateway, gateway.https_port, cluster.host().hostname).status == 200
+    assert gateway.is_healthy()
+    assert json.loads(gateway.internal("/api/v3/status")[1])["gateway"]["compiled"]
+    assert signal_and_wait(gateway) == 0
+    assert not gateway.is_healthy()
 
 
 def size(root: Path) -> int:
@@ -274,7 +254,3 @@ def size(root: Path) -> int:
         for folder, _, names in os.walk(root)
         for name in names
     )
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

@@ -1,10 +1,8 @@
-"""Client scenarios that check how an app perceives its client.
+"""The example apps of docs/features/frameworks.md, each with a client scenario.
 
-Each scenario returns the names of the checks that passed, or raises `CheckFailed` with the observed
-value. The client connects from CLIENT and sends spoofed forwarding headers.
+The scenarios check how an app perceives its client, which connects from CLIENT and sends spoofed
+forwarding headers.
 """
-
-from __future__ import annotations
 
 import asyncio
 import hashlib
@@ -13,7 +11,7 @@ import os
 import socket
 import ssl
 import subprocess
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -21,6 +19,9 @@ from typing import Any
 from aiohttp import ClientSession, ClientTimeout, CookieJar, TCPConnector
 from aiohttp.abc import AbstractResolver, ResolveResult
 
+from tests.support.paths import DATA_DIR
+
+FOLDER = DATA_DIR / "apps"
 CLIENT = "127.0.0.9"
 SPOOFED_HEADERS = {
     "X-Forwarded-For": "203.0.113.66",
@@ -36,16 +37,11 @@ PIECE = bytes(range(256)) * 1024
 TIMEOUT = 60.0
 
 
-class CheckFailed(Exception):
-    """An app received or did something unexpected."""
-
-
 @dataclass(frozen=True, slots=True)
 class AppEndpoint:
-    """An app as its clients see it. `url` is the origin and `port` is the port on CLIENT."""
+    """An app as its clients see it. `url` is the origin."""
 
     url: str
-    port: int
     ca_file: Path
     """The certificate that clients use to verify the load balancer."""
     folder: Path
@@ -54,7 +50,7 @@ class AppEndpoint:
     """The directory that contains the Node packages."""
 
 
-Visit = Callable[[AppEndpoint], Coroutine[Any, Any, Sequence[str]]]
+Visit = Callable[[AppEndpoint], Coroutine[Any, Any, None]]
 
 
 class _RelayResolver(AbstractResolver):
@@ -73,15 +69,7 @@ class _RelayResolver(AbstractResolver):
         pass
 
 
-def check(check_name: str, actual: object, expected: object) -> str:
-    """Return the check's name if the values match, or raise `CheckFailed`."""
-    if actual != expected:
-        raise CheckFailed(f"{check_name}: {actual!r}, right: {expected!r}")
-    return check_name
-
-
 def _session(endpoint: AppEndpoint) -> ClientSession:
-
     trusted = ssl.create_default_context(cafile=str(endpoint.ca_file))
     return ClientSession(
         connector=TCPConnector(resolver=_RelayResolver(), ssl=trusted, force_close=False),
@@ -91,22 +79,18 @@ def _session(endpoint: AppEndpoint) -> ClientSession:
     )
 
 
-async def pages(endpoint: AppEndpoint) -> Sequence[str]:
+async def pages(endpoint: AppEndpoint) -> None:
     """Check a page, a redirect, a form with CSRF protection, and an upload."""
     page_url = f"{endpoint.url}/where"
     scheme, _, host = endpoint.url.partition("://")
     async with _session(endpoint) as session:
         async with session.get(page_url) as answer:
             reported = await answer.json()
-            check("status", answer.status, 200)
-        expected = [
-            check("client", reported["client"], CLIENT),
-            check("scheme", reported["scheme"], scheme),
-            check("host", reported["host"], host),
-            check("URL", reported["url"], page_url),
-        ]
+            assert answer.status == 200, reported
+        expected = {"client": CLIENT, "scheme": scheme, "host": host, "url": page_url}
+        assert expected.items() <= reported.items(), reported
         async with session.get(f"{endpoint.url}/old", allow_redirects=False) as answer:
-            expected.append(check("redirect", answer.headers.get("Location"), page_url))
+            assert answer.headers.get("Location") == page_url, answer.headers
         async with session.get(f"{endpoint.url}/form") as answer:
             token = (await answer.json()).get("token", "")
         form = {"name": "Ada"} | ({"csrfmiddlewaretoken": token} if token else {})
@@ -115,18 +99,15 @@ async def pages(endpoint: AppEndpoint) -> Sequence[str]:
             f"{endpoint.url}/form", data=form, headers=browser_headers
         ) as answer:
             reported = await answer.json() if answer.status == 200 else answer.status
-            expected.append(check("form", reported, {"method": "POST", "name": "Ada"}))
+            assert reported == {"method": "POST", "name": "Ada"}, reported
         async with session.put(f"{endpoint.url}/upload", data=PIECE) as answer:
             reported = await answer.json() if answer.status == 200 else answer.status
-            expected.append(
-                check("upload", reported, {"sha256": hashlib.sha256(PIECE).hexdigest()})
-            )
-    return expected
+            assert reported == {"sha256": hashlib.sha256(PIECE).hexdigest()}, reported
 
 
-async def streams(endpoint: AppEndpoint) -> Sequence[str]:
+async def streams(endpoint: AppEndpoint) -> None:
     """Run the page checks, plus an upload of unknown length."""
-    expected = await pages(endpoint)
+    await pages(endpoint)
 
     async def pieces() -> Any:
         for _ in range(8):
@@ -136,12 +117,12 @@ async def streams(endpoint: AppEndpoint) -> Sequence[str]:
     url = f"{endpoint.url}/upload"
     async with _session(endpoint) as session, session.put(url, data=pieces()) as answer:
         reported = await answer.json() if answer.status == 200 else answer.status
-    return [*expected, check("stream", reported, {"sha256": hashlib.sha256(PIECE * 8).hexdigest()})]
+    assert reported == {"sha256": hashlib.sha256(PIECE * 8).hexdigest()}, reported
 
 
-async def streams_and_socket(endpoint: AppEndpoint) -> Sequence[str]:
+async def streams_and_socket(endpoint: AppEndpoint) -> None:
     """Run the page and streaming checks, plus a WebSocket."""
-    expected = await streams(endpoint)
+    await streams(endpoint)
     url = endpoint.url.replace("http", "ws", 1) + "/ws"
     async with (
         _session(endpoint) as session,
@@ -149,36 +130,29 @@ async def streams_and_socket(endpoint: AppEndpoint) -> Sequence[str]:
     ):
         await websocket.send_str("hello")
         reported = await websocket.receive_json(timeout=TIMEOUT)
-    return [
-        *expected,
-        check("WebSocket", reported, {"client": CLIENT, "url": url, "echo": "hello"}),
-    ]
+    assert reported == {"client": CLIENT, "url": url, "echo": "hello"}, reported
 
 
-async def socketio(endpoint: AppEndpoint) -> Sequence[str]:
+async def socketio(endpoint: AppEndpoint) -> None:
     """Connect ten Socket.IO clients sequentially, each starting with polling."""
     reported = await _node(endpoint, "socketio_client.js")
-    check("Socket.IO", [client_result.get("error") for client_result in reported], [None] * 10)
-    return [
-        check("client", {client_result["client"] for client_result in reported}, {CLIENT}),
-        check("URL", {client_result["url"] for client_result in reported}, {endpoint.url}),
-        check("hosts", len({client_result["process"] for client_result in reported}), 2),
-        "polling",
-        "WebSocket",
-    ]
+    assert [result.get("error") for result in reported] == [None] * 10, reported
+    assert {result["client"] for result in reported} == {CLIENT}, reported
+    assert {result["url"] for result in reported} == {endpoint.url}, reported
+    assert len({result["process"] for result in reported}) == 2, reported
 
 
-async def tus(endpoint: AppEndpoint) -> Sequence[str]:
+async def tus(endpoint: AppEndpoint) -> None:
     """Upload a file in ten parts to the URL that the app returns."""
     reported = await _node(endpoint, "tus_client.js")
     url = reported.get("url", reported)
-    check("URL", str(url).rpartition("/")[0], f"{endpoint.url}/files")
+    assert str(url).rpartition("/")[0] == f"{endpoint.url}/files", url
     async with _session(endpoint) as session, session.get(url) as answer:
         stored = await answer.read()
-    return ["URL", check("upload", stored, (b"smart" * 200_000))]
+    assert stored == b"smart" * 200_000
 
 
-async def git(endpoint: AppEndpoint) -> Sequence[str]:
+async def git(endpoint: AppEndpoint) -> None:
     """Clone, push with chunked encoding, and clone again. The reflog must name the client."""
     host, _, port = endpoint.url.partition("://")[2].partition(":")
     options = {
@@ -200,10 +174,8 @@ async def git(endpoint: AppEndpoint) -> Sequence[str]:
     await run("-C", str(first_clone), "push", "-q", "origin", "HEAD:refs/heads/main")
     await run("clone", "-q", "-b", "main", f"{endpoint.url}/project.git", str(second_clone))
     log = (endpoint.folder / "repositories/project.git/logs/refs/heads/main").read_text()
-    return [
-        check("push", (second_clone / "large").read_bytes() == content, True),
-        check("client", log.partition("<")[2].partition(">")[0], f"somebody@http.{CLIENT}"),
-    ]
+    assert (second_clone / "large").read_bytes() == content
+    assert f"<somebody@http.{CLIENT}>" in log, log
 
 
 async def _node(endpoint: AppEndpoint, program: str) -> Any:
@@ -215,11 +187,31 @@ async def _node(endpoint: AppEndpoint, program: str) -> Any:
 
 
 async def _run(*argv: str, **variables: str) -> bytes:
-    """Run a client program, and raise `CheckFailed` with its error output if it fails."""
+    """Run a client program and return its output."""
     process = await asyncio.create_subprocess_exec(
         *argv, env={**os.environ, **variables}, stdout=subprocess.PIPE, stderr=subprocess.PIPE
     )
     out, stderr = await asyncio.wait_for(process.communicate(), TIMEOUT)
-    if process.returncode:
-        raise CheckFailed(f"{argv[0]}: {stderr.decode(errors='replace')[-500:]}")
+    assert process.returncode == 0, stderr.decode(errors="replace")
     return out
+
+
+@dataclass(frozen=True, slots=True)
+class App:
+    """How to start an app from tests/data/apps on port 3000, and how to exercise it."""
+
+    command: str
+    visit: Visit
+    sticky: bool = False
+
+
+_GUNICORN = "gunicorn --bind 127.0.0.1:3000 --threads 4"
+APPS: Mapping[str, App] = {
+    "flask": App(f"{_GUNICORN} flask_app:app", streams),
+    "django": App(f"{_GUNICORN} django_app:app", pages),
+    "fastapi": App("uvicorn --port 3000 fastapi_app:app", streams_and_socket),
+    "express": App("node express_app.js", streams),
+    "socketio": App("node socketio_app.js", socketio, sticky=True),
+    "tus": App("node tus_app.js", tus),
+    "git": App(f"{_GUNICORN} git_app:app", git),
+}

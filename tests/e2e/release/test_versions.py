@@ -1,54 +1,51 @@
-"""Upgrades three clusters from the previous version and rolls them back, under load.
+"""Upgrades three clusters from the newest release and rolls them back, under load.
 
-In `python -m tests.e2e.drills.versions [--before COMMIT] [--python PYTHON] [--workers 1]`, the
-clusters share one state and each has a host of both versions. Clients on every gateway read, write
-and hold WebSockets to apps in every cluster while services change records, and no request is
+The clusters share one state and each has a host of both versions. Clients on every gateway read,
+write and hold WebSockets to apps in every cluster while services change records, and no request is
 retried. Finally, a gateway of each version with no local snapshot must load the same records.
 """
 
-import argparse
 import asyncio
 import contextlib
 import json
 import sys
-import tempfile
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
 
 import aiohttp
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
 from infra.release.artifacts import call, environment
-from smartgw.commands.demo.cluster import issuer_keys, write_issuer
-from smartgw.proxy.auth.jwt import AUDIENCE, ISSUER
 from smartgw_hosts.ownership.clusters import owner
+from tests.support.api import issuer
+from tests.support.baseline import check_out_baseline
 from tests.support.gateway import (
     BASE_DOMAIN,
     Cluster,
     Config,
     Gateway,
+    Sidecar,
     identity_of,
     seed_file,
     wait_until,
 )
 from tests.support.generations import Successor, exit_code
-from tests.support.legacy_settings import command_for
-from tests.support.paths import REPO
 from tests.support.raw_peer import entry, write_list
-from tests.support.servers import WAIT_TIMEOUT, Server
+from tests.support.servers import WAIT_TIMEOUT
 from tests.support.state_stores import BUCKET, NatsCluster
 
-PREVIOUS_COMMIT = "8e8125ba8f0b56028ae0ca06ecfa2c2c10a263da"
-"""The version that users upgrade from."""
-OLD_DEMO_APP = "smartgw.demo.app"
-DEMO_APP = "smartgw.commands.demo.app"
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.needs("git")]
+
 CLUSTERS = ("c1", "c2", "c3")
 APPS = [*{owner(f"app-{n}", CLUSTERS): f"app-{n}" for n in range(50)}.values()]
 """One app for each owner cluster."""
-PROBES = 200
+PROBES_PER_HANDOVER = 20
 
 
 class VersionedGateway(Gateway):
@@ -58,35 +55,40 @@ class VersionedGateway(Gateway):
 
     def command(self) -> list[str]:
         # Without -P, each interpreter would import from the current checkout.
-        environment_root = Path(self.python).parents[1]
-        packages = next(environment_root.glob("lib/*/site-packages"))
-        return command_for(packages, [self.python, "-P", *super().command()[1:]])
+        return [self.python, "-P", *super().command()[1:]]
 
 
 class VersionedSuccessor(VersionedGateway, Successor):
     """A gateway that takes over from its predecessor."""
 
 
-class DemoHost(Server):
-    """The demo's app, with the SDK in the environment of `python`."""
+class VersionedSidecar(Sidecar):
+    """A host that runs in the environment of the `python` interpreter."""
 
-    def __init__(self, cluster: Cluster, python: str, module: str, counters: Path) -> None:
-        super().__init__()
-        self._cluster = cluster
-        self._id = cluster.new_host_id()
-        nats_flag = "--bus" if module == OLD_DEMO_APP else "--nats"
-        self._command = [
-            *(python, "-Pm", module, f"--cluster={cluster.cluster_id}"),
-            *(f"--host-id={self._id}", f"--key={seed_file(self.folder / 'seed', self._id)}"),
-            *(f"{nats_flag}={cluster.nats.url}", f"--state={counters}", "--heartbeat=1"),
-            *(f"--app={app}" for app in APPS),
-        ]
+    def __init__(self, cluster: Cluster, python: str, app_port: int) -> None:
+        super().__init__(cluster, cluster.new_host_id(), APPS, app_port, raw=False)
+        self._python = python
 
     def command(self) -> list[str]:
-        return self._command
+        return [self._python, "-P", *super().command()[1:]]
 
-    def ready(self) -> bool:
-        return self._cluster.gateways[0].state(self._id) == "healthy"
+
+class CountingApp:
+    """Counts the writes that it receives, and echoes WebSocket messages."""
+
+    def __init__(self) -> None:
+        self.writes = 0
+
+    async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        if request.path != "/ws":
+            self.writes += request.method == "POST"
+            return web.Response(text="ok")
+        socket = web.WebSocketResponse()
+        await socket.prepare(request)
+        with contextlib.suppress(ConnectionError):
+            async for message in socket:
+                await socket.send_str(message.data)
+        return socket
 
 
 class Fleet(contextlib.ExitStack):
@@ -97,14 +99,14 @@ class Fleet(contextlib.ExitStack):
         self.folder = folder
         self.old = old
         self.new = new
-        self.token = write_issuer(folder)["service"]
+        self._auth = issuer.settings(folder)["auth"]
         self.gateways: list[Gateway] = []
 
-    def start(self, workers: int) -> None:
+    async def start(self, app_port: int) -> None:
         """Start all gateways on the old version, and one host of each version per cluster."""
         nats_cluster = NatsCluster()
         self.callback(nats_cluster.stop)
-        asyncio.run(nats_cluster.start())
+        await nats_cluster.start()
         first = []
         for name, server in zip(CLUSTERS, nats_cluster.all, strict=True):
             cluster = Cluster(name, server, enrolled=2)
@@ -114,7 +116,6 @@ class Fleet(contextlib.ExitStack):
                 "state": {"bucket": BUCKET, "replicas": 3, "dir": str(self.folder / name)},
                 "processes": {
                     "drain_timeout": 8.0,
-                    "workers": workers,
                     "handover_socket": handover,
                 },
             }
@@ -127,8 +128,10 @@ class Fleet(contextlib.ExitStack):
         for gateway in first:
             self.gateways.append(self._run(gateway, self.old))
             gateway.cluster.gateways = [gateway]
-            for python, module in ((self.old, OLD_DEMO_APP), (self.new, DEMO_APP)):
-                self.callback(DemoHost(gateway.cluster, python, module, self.folder).start().stop)
+            for python in (self.old, self.new):
+                host = VersionedSidecar(gateway.cluster, python, app_port)
+                self.callback(host.stop)
+                await host.start_async()
 
     def replace(self, number: int, python: str) -> None:
         """Hand a cluster's gateway over to another version and wait for the old process to exit."""
@@ -147,12 +150,11 @@ class Fleet(contextlib.ExitStack):
         return gateway.start()
 
     def _settings(self, name: str) -> Config:
-        issuer = {"issuer": ISSUER, "audience": AUDIENCE, "roles": ["service"]}
         seed = seed_file(self.folder / f"{name}.seed", f"cluster {name}")
         return {
             "peers": {"file": str(self.folder / "clusters.json")},
             "identity": {"seed_file": str(seed)},
-            "auth": {"issuer": [issuer | {"jwks_file": str(issuer_keys(self.folder))}]},
+            "auth": self._auth,
             "discovery": {"heartbeat_interval": 1.0},
         }
 
@@ -180,11 +182,7 @@ class Load:
         self.records: dict[str, dict[str, Any] | None] = {}
         self.stopped = False
         self._session = session
-        self._service = {"Authorization": f"Bearer {token}", "Connection": "close"}
-
-    def keep_api_connections(self) -> None:
-        """Start reusing API connections. The previous version can fail such calls as it exits."""
-        self._service.pop("Connection", None)
+        self._service = {"Authorization": f"Bearer {token}"}
 
     async def run_clients(self, gateway: Gateway) -> None:
         """Run one gateway's clients until the load is stopped."""
@@ -231,8 +229,6 @@ class Load:
         except (AssertionError, OSError, aiohttp.ClientError) as error:
             detail = f"{kind}: {error!r}"[:300]
             self.failed[detail] += 1
-            if self.failed.total() <= 20:
-                print(detail, flush=True)
         else:
             self.done[kind] += 1
 
@@ -268,85 +264,61 @@ class Load:
     async def _api(
         self, gateway: Gateway, method: str, path: str, content: object = None
     ) -> tuple[int, str]:
-        # The previous version spells one path differently, and a handover can happen at any time.
-        old_path = path.replace("enrollments/", "enrolments/")
-        for spelling in (path,) if old_path == path else (path, old_path, path):
-            url = f"http://127.0.0.1:{gateway.internal_port}/api/v3/{spelling}"
-            async with self._session.request(
-                method, url, json=content, headers=self._service
-            ) as response:
-                body = await response.text()
-            if response.status != 404:
-                break
-        return response.status, body
-
-
-async def drill(fleet: Fleet) -> int:
-    """Upgrade and roll back under load, and return 0 if nothing failed or was lost."""
-    steps = [(number, python) for python in (fleet.new, fleet.old) for number in range(3)]
-    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(WAIT_TIMEOUT)) as session:
-        # Otherwise aiohttp would retry a GET or PUT whose connection was closed.
-        session._retry_connection = False
-        load = Load(session, fleet.token)
-        clients = asyncio.gather(*map(load.run_clients, fleet.gateways))
-        for step, (number, python) in enumerate(steps):
-            if python == fleet.old:
-                load.keep_api_connections()
-            print(f"{CLUSTERS[number]} goes {'up' if python == fleet.new else 'down'}", flush=True)
-            await asyncio.gather(
-                load.probe(fleet.gateways[number], len(range(step, PROBES, len(steps)))),
-                asyncio.to_thread(fleet.replace, number, python),
-            )
-        load.stopped = True
-        await clients
-        readers = [
-            *fleet.gateways,
-            fleet.start_fresh_gateway(fleet.old),
-            fleet.start_fresh_gateway(fleet.new),
-        ]
-        wait_until(lambda: len(set(map(_digest, readers[:-1]))) == 1, description="one digest")
-        lost = {path for gateway in readers for path in await load.lost(gateway)}
-    # The demo's app appends one byte for each write.
-    counted = sum(file.stat().st_size for file in fleet.folder.glob("*.count"))
-    print(", ".join(f"{number} {kind}" for kind, number in load.done.items()), *sorted(lost)[:9])
-    failed = load.failed.total()
-    print(
-        f"{failed} of {load.done.total() - load.done['messages'] + failed} requests failed, "
-        f"{len(lost)} of {len(load.records)} records lost, apps counted {counted} of "
-        f"{load.done['writes']} writes, {load.done['probes']} of {PROBES} probes"
-    )
-    return int(bool(failed or lost) or counted != load.done["writes"])
+        url = f"http://127.0.0.1:{gateway.internal_port}/api/v3/{path}"
+        async with self._session.request(
+            method, url, json=content, headers=self._service
+        ) as response:
+            return response.status, await response.text()
 
 
 def _digest(gateway: Gateway) -> str:
     return str(json.loads(gateway.internal("/readyz")[1])["state"]["digest"])
 
 
-def install(commit: str, folder: Path) -> str:
-    """Install a commit with its own locked dependencies. Return its Python."""
-    source = folder / "source"
-    call("git", "clone", "--quiet", "--shared", "--no-checkout", REPO, source)
-    call("git", "-C", source, "checkout", "--quiet", commit)
+@pytest.fixture
+def baseline_python(tmp_path: Path) -> str:
+    """The Python of an environment with the baseline and its own locked dependencies."""
+    source = check_out_baseline(tmp_path / "source")
     locked = ("--no-deps", "-r", source / "requirements.lock")
-    python = environment(sys.executable, folder / "before", *locked)
-    call(python, "-m", "pip", "install", "--no-deps", "--no-build-isolation", source)
+    python = environment(sys.executable, tmp_path / "baseline", *locked)
+    call(python, "-m", "pip", "install", "--no-deps", source)
     return str(python)
 
 
-def main(argv: Sequence[str]) -> int:
-    """Install the previous version and run the drill."""
-    parser = argparse.ArgumentParser("versions", description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--before", metavar="COMMIT", default=PREVIOUS_COMMIT)
-    parser.add_argument("--python", default=sys.executable, help="that has the new version")
-    parser.add_argument("--workers", type=int, default=1)
-    args = parser.parse_args(argv)
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        Fleet(Path(folder), install(args.before, Path(folder)), args.python) as fleet,
+async def upgrade_and_roll_back(fleet: Fleet, load: Load) -> None:
+    clients = asyncio.gather(*map(load.run_clients, fleet.gateways))
+    try:
+        for python in (fleet.new, fleet.old):
+            for number, gateway in enumerate(fleet.gateways):
+                await asyncio.gather(
+                    load.probe(gateway, PROBES_PER_HANDOVER),
+                    asyncio.to_thread(fleet.replace, number, python),
+                )
+    finally:
+        load.stopped = True
+        await clients
+
+
+async def test_upgrade_and_rollback_lose_no_request_or_record(
+    tmp_path: Path, baseline_python: str
+) -> None:
+    app, timeout = CountingApp(), aiohttp.ClientTimeout(WAIT_TIMEOUT)
+    async with (
+        RawTestServer(app.handle) as server,
+        aiohttp.ClientSession(timeout=timeout) as session,
     ):
-        fleet.start(args.workers)
-        return asyncio.run(drill(fleet))
+        # Otherwise aiohttp would retry a GET or PUT whose connection was closed.
+        session._retry_connection = False
+        with Fleet(tmp_path, baseline_python, sys.executable) as fleet:
+            assert server.port is not None
+            await fleet.start(server.port)
+            load = Load(session, issuer.token("service"))
+            await upgrade_and_roll_back(fleet, load)
+            assert not load.failed
+            assert load.done.keys() >= {"reads", "writes", "messages", "API writes", "probes"}
+            assert app.writes == load.done["writes"]
 
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+            old_gateways = [*fleet.gateways, fleet.start_fresh_gateway(fleet.old)]
+            wait_until(lambda: len(set(map(_digest, old_gateways))) == 1, description="one digest")
+            for gateway in (*old_gateways, fleet.start_fresh_gateway(fleet.new)):
+                assert not await load.lost(gateway)

@@ -1,0 +1,75 @@
+"""Concurrent large prompts stay within the memory limit for buffered bodies."""
+
+import re
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from smartgw.base.settings.core import LimitsConfig
+from tests.support.api.services import reason
+from tests.support.budget_gateway import CHAT, BudgetGateway
+from tests.support.gateway import BASE_DOMAIN, Gateway
+from tests.support.raw_http import Downstream, RawResponse
+from tests.support.upstreams import Connection, Request, per_request
+
+MIB = 1 << 20
+_LINE = b'She said \\"hello\\", and went on with what she had to say about the weather.\\n'
+
+
+@pytest.mark.slow
+def test_large_prompts_are_forwarded_unchanged_or_rejected(tmp_path: Path) -> None:
+    """Send 200 prompts of 20 MiB at once to a catalog, from 20 addresses, with `model` last."""
+    body, same = _prompt(20 * MIB), []
+
+    def serve(connection: Connection, request: Request) -> None:
+        same.append(connection.read_exactly(int(request.header("content-length"))) == body)
+        connection.reply()
+
+    with BudgetGateway(tmp_path) as metered, ThreadPoolExecutor(200) as pool:
+        host, hostname = metered.cluster.host(per_request(serve)), f"acme.{BASE_DOMAIN}"
+        models = {"models": {"m": [{"id": "one", "app": host.app}]}}
+        metered.put("acme", catalog=models, budget={"app": None, "caller": None})
+        port, growth = metered.gateway.port, _growth(metered.gateway)
+        duplicate_model_response = _post(port, hostname, b'{"model": "other", ' + body[1:])
+        assert reason(duplicate_model_response) == "invalid_request_body"
+        assert not host.upstream.requests
+        sources = [f"127.0.0.{1 + number % 20}" for number in range(200)]
+        answers = pool.map(lambda source: _post(port, hostname, body, source=source), sources)
+        outcomes = Counter(
+            reason(response) if response.status != 200 else "served" for response in answers
+        )
+        growth_mib, bound = growth(), LimitsConfig().buffered_body_bytes // MIB
+    assert outcomes.keys() == {"served", "overloaded"}
+    assert same == [True] * outcomes["served"]
+    assert growth_mib <= 1.1 * bound
+
+
+def _prompt(size: int) -> bytes:
+    text = _LINE * (size // len(_LINE))
+    return b'{"max_tokens": 5, "messages": [{"content": "%b"}], "model": "m"}' % text
+
+
+def _post(port: int, hostname: str, body: bytes, source: str = "") -> RawResponse:
+    """Send a call without copying its body. It may be rejected before it is fully sent."""
+    lines = [f"POST {CHAT} HTTP/1.1", f"Host: {hostname}", f"Content-Length: {len(body)}"]
+    with Downstream(("127.0.0.1", port), timeout=120, source=source) as client:
+        client.send("\r\n".join(lines).encode(), b"\r\n\r\n")
+        with suppress(ConnectionError):
+            client.socket.sendall(body)
+        return client.read_response("POST")
+
+
+def _growth(gateway: Gateway) -> Callable[[], float]:
+    """Return a function that reports the gateway's peak memory growth since now, in MiB."""
+    process = Path(f"/proc/{gateway.pid}")
+
+    def peak() -> float:
+        return int(re.findall(r"VmHWM:\s+(\d+)", (process / "status").read_text())[0]) / 1_024
+
+    (process / "clear_refs").write_text("5")  # see proc(5)
+    before = peak()
+    return lambda: peak() - before

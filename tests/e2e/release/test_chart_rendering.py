@@ -1,0 +1,183 @@
+"""The Helm chart renders valid Kubernetes objects and gateway configuration."""
+
+import json
+import re
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+import yaml
+
+from smartgw.base.settings.core import Settings
+from smartgw.base.settings.values import split_host_port
+from smartgw.commands.config import load_config
+from smartgw.features.dns.settings import DnsConfig
+from tests.support.baseline import check_out_baseline
+from tests.support.chart_schema import FOLDER
+from tests.support.gateway import seed_file
+from tests.support.paths import REPO
+from tests.support.third_party import install
+from tests.support.tls import write_certificate
+
+pytestmark = [pytest.mark.slow, pytest.mark.needs("helm")]
+
+SETTINGS: Final[dict[str, Any]] = {
+    "cluster": "eu-1",
+    "base_domains": ["smart-app.example"],
+    "host_networks": ["10.0.0.0/8"],
+    "nats": {"servers": ["nats://nats:4222"]},
+    "rate_limits": {"requests": 1_000_000},
+    "processes": {"drain_timeout": 60},
+    "limits": {"memory_mib": 900},
+    "state": {"replicas": 3},
+    "identity": {"seed_file": None},
+    "enrollment": {"file": "/files/enrollment.toml"},
+}
+CERTIFICATE: Final = {"certificate": "/keys/site.pem", "key": "/keys/site.key"}
+ALL: Final[dict[str, Any]] = {
+    **{"keys": "keys", "files": "files", "https": True, "disk": "1Gi"},
+    "agent": {"tokenSecret": "agent-token"},
+    "controller": {"enabled": True, "tokenSecret": "api-token", "tenants": {"shop": "acme"}},
+    **{"peers": True, "dns": True, "imagePullSecrets": [{"name": "registry"}]},
+    "settings": SETTINGS
+    | {"certs": {"files": [CERTIFICATE]}, "identity": {"seed_file": "/keys/cluster.seed"}},
+}
+COMMON_VALUES: Final = {
+    **{"https": False, "peers": False},
+    "resources": {"requests": {"cpu": 1}},
+    "global": {"of": "a chart around this one"},
+}
+MISSPELLED_VALUES: Final[tuple[dict[str, Any], ...]] = (
+    {"replica": 2, "settings": SETTINGS},
+    {"settings": SETTINGS | {"clutser": "eu-1"}},
+    {"settings": SETTINGS | {"rate_limits": {"request": 600}}},
+    {"settings": SETTINGS | {"listen": {"http": ["0.0.0.0:80"]}}},
+    {"settings": SETTINGS | {"processes": {"workers": 0}}},
+    {"domain": "apps.example.com", "agent": {"namespace": {"prod": ["shop"]}}},
+    {"domain": "apps.example.com", "controller": {"enable": True}},
+)
+IMMUTABLE_FIELDS: Final = ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates")
+"""Immutable StatefulSet fields. Changing any of them makes upgrades and rollbacks fail."""
+VALIDATE: Final = """
+import json, sys
+from kubernetes_validate import latest_version, validate
+
+for entry in json.load(sys.stdin):
+    validate(entry, latest_version(), strict=True)
+"""
+
+
+def template(chart: Path, values: dict[str, Any]) -> subprocess.CompletedProcess[str]:
+    """Run `helm template`."""
+    argv = ("helm", "template", "eu-1", chart, "--values", "-")
+    return subprocess.run(argv, input=json.dumps(values), capture_output=True, text=True)
+
+
+def rendered(chart: Path, replicas: int, extra_values: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the Kubernetes objects of a release."""
+    done = template(chart, {"replicas": replicas, "settings": SETTINGS, **extra_values})
+    assert not done.returncode, done.stderr
+    return [*filter(None, yaml.safe_load_all(done.stdout))]
+
+
+def configuration(gateways: dict[str, Any]) -> Settings:
+    """Load the settings from a StatefulSet's environment variables. Raises ConfigError."""
+    (container,) = gateways["spec"]["template"]["spec"]["containers"]
+    found = {entry["name"]: entry["value"] for entry in container["env"] if "value" in entry}
+    with tempfile.TemporaryDirectory() as folder:
+        for name in ("files", "keys", "var/lib/smartgw"):
+            Path(folder, name).mkdir(parents=True)
+        Path(folder, "files/enrollment.toml").touch()
+        write_certificate(Path(folder, "keys"))
+        seed_file(Path(folder, "keys/cluster.seed"), "the cluster")
+        return load_config(
+            None, {k: re.sub('(^|")/', rf"\1{folder}/", v) for k, v in found.items()}
+        )
+
+
+def public_ports(
+    objects: list[dict[str, Any]], pod: dict[str, Any], settings: Settings
+) -> set[tuple[int, str]]:
+    """Return the load balancer's ports, which must match the gateway's listening ports.
+
+    Probes (16.18), redirects and the tunnel URL all refer to these ports.
+    """
+    specs = (entry["spec"] for entry in objects if entry["kind"] == "Service")
+    (service,) = (spec for spec in specs if spec.get("type") == "LoadBalancer")
+    offered = {entry["name"]: entry for entry in pod["containers"][0]["ports"]}
+    found = set()
+    for entry in service["ports"]:
+        target = offered[entry["targetPort"]]
+        assert (entry["port"], entry.get("protocol")) == (
+            target["containerPort"],
+            target.get("protocol"),
+        )
+        found.add((entry["port"], entry.get("protocol", "TCP")))
+    listen, dns = settings.listen, settings.section(DnsConfig).listen
+    addresses = {"TCP": filter(None, (*listen.http, *listen.https, listen.peers, *dns)), "UDP": dns}
+    assert found == {
+        (split_host_port(at)[1], protocol) for protocol, group in addresses.items() for at in group
+    }
+    (lowest,) = pod["securityContext"]["sysctls"]
+    assert int(lowest["value"]) <= min(found)[0]
+    return found
+
+
+def immutable_fields(chart: Path) -> set[str]:
+    """Return the immutable fields of every chart variant, except one with a different disk."""
+    known = yaml.safe_load((chart / "values.yaml").read_text())
+    usable = {name: value for name, value in ALL.items() if name in known}
+    return {
+        json.dumps([entry["spec"].get(part) for part in IMMUTABLE_FIELDS])
+        for replicas in (1, 3)
+        for extra_values in ({"disk": ""}, {**usable, "disk": ""})
+        for entry in rendered(chart, replicas, extra_values)
+        if entry["kind"] == "StatefulSet"
+    }
+
+
+@pytest.mark.needs("git")
+def test_upgrades_and_rollbacks_change_no_immutable_field(tmp_path: Path) -> None:
+    baseline = check_out_baseline(tmp_path) / FOLDER.relative_to(REPO)
+    assert len(immutable_fields(FOLDER) | immutable_fields(baseline)) == 1
+
+
+@pytest.mark.parametrize("replicas", [1, 3])
+@pytest.mark.parametrize("extra_values", [COMMON_VALUES, ALL], ids=["common", "all"])
+def test_objects_match_the_gateway_configuration(
+    replicas: int, extra_values: dict[str, Any]
+) -> None:
+    objects = rendered(FOLDER, replicas, extra_values)
+    kinds = {entry["kind"]: entry for entry in objects}
+    # With one replica, a disruption budget would block node drains (helm/charts 7127).
+    assert ("PodDisruptionBudget" in kinds) == (replicas > 1)
+    settings = configuration(kinds["StatefulSet"])
+    assert settings.rate_limits.requests == SETTINGS["rate_limits"]["requests"]
+    assert len(settings.listen.pool_addresses) == (32 if extra_values is ALL else 0)
+    pod = kinds["StatefulSet"]["spec"]["template"]["spec"]
+    assert len(public_ports(objects, pod, settings)) == (5 if extra_values is ALL else 1)
+    assert pod.get("imagePullSecrets") == extra_values.get("imagePullSecrets")
+    times = settings.processes
+    shutdown_seconds = times.shutdown_delay + max(times.drain_timeout, times.stream_drain_timeout)
+    assert pod["terminationGracePeriodSeconds"] > shutdown_seconds
+    assert pod["enableServiceLinks"] is False
+    assert pod["securityContext"]["fsGroupChangePolicy"] == "OnRootMismatch"
+
+
+def test_objects_match_the_kubernetes_schemas(tmp_path: Path) -> None:
+    embedded = {"domain": "apps.example.com", "settings": {}, "controller": {"enabled": True}}
+    objects = rendered(FOLDER, 3, embedded)
+    for replicas in (1, 3):
+        for extra_values in (COMMON_VALUES, ALL):
+            objects += rendered(FOLDER, replicas, extra_values)
+    environment = install(tmp_path, "kubernetes-validate")
+    command = [sys.executable, "-c", VALIDATE]
+    subprocess.run(command, input=json.dumps(objects), text=True, env=environment, check=True)
+
+
+@pytest.mark.parametrize("values", MISSPELLED_VALUES)
+def test_misspelled_values_are_rejected(values: dict[str, Any]) -> None:
+    assert "schema" in template(FOLDER, values).stderr

@@ -1,0 +1,110 @@
+"""Builds the Helm chart's values schema from the gateway's settings."""
+
+import json
+from typing import Any, Final
+
+from smartgw.base.settings.values import MAX_POOL_PORTS
+from smartgw.commands.config import settings_model
+from tests.support.paths import REPO
+
+FOLDER: Final = REPO / "infra/helm"
+SCHEMA: Final = FOLDER / "values.schema.json"
+CHART_MANAGED_SETTINGS: Final = {
+    "gateway": (),
+    "listen": ("http", "https", "peers", "internal", "pool"),
+    "dns": ("listen",),
+    "state": ("dir",),
+}
+"""Settings that the chart manages itself, listed by section."""
+_ANNOTATION_KEYS: Final = ("title", "description", "examples", "default")
+_BOUNDS: Final = {"gt": "exclusiveMinimum", "ge": "minimum", "le": "maximum"}
+"""After a validator, pydantic emits its own keywords for these bounds, which Helm would ignore."""
+_QUANTITY: Final = {
+    "type": ["string", "number"],
+    "pattern": r"^([0-9]+(\.[0-9]+)?([mk]|Ki|[MGT]i?)?)?$",
+}
+
+
+def schema() -> str:
+    """Return values.schema.json."""
+    settings = _strip_annotations(settings_model().model_json_schema())
+    sections = settings.pop("$defs")
+    for name, field_names in CHART_MANAGED_SETTINGS.items():
+        if not field_names:
+            del settings["properties"][name]
+            continue
+        section = sections[settings["properties"][name]["$ref"].rpartition("/")[2]]
+        for field_name in field_names:
+            del section["properties"][field_name]
+    del settings["required"]  # the chart derives these settings from `domain`
+    strings = {"type": "array", "items": {"type": "string", "minLength": 1}}
+    resources = _closed(
+        {kind: _closed({"cpu": _QUANTITY, "memory": _QUANTITY}) for kind in ("requests", "limits")}
+    )
+    agent = {
+        "enabled": {"type": "boolean"},
+        "apps": {**strings, "minItems": 1},
+        "hostnames": strings,
+        "namespaces": {"type": "object", "additionalProperties": {**strings, "minItems": 1}},
+        "tokenSecret": {"type": "string"},
+        "tolerations": {"type": "array", "items": {"type": "object"}},
+        "resources": resources,
+    }
+    controller = {
+        "enabled": {"type": "boolean"},
+        "replicas": {"type": "integer", "minimum": 0},
+        "defaultClass": {"type": "boolean"},
+        "otherClasses": strings,
+        "tenants": {"type": "object", "additionalProperties": {"type": "string", "minLength": 1}},
+        "poolSize": {"type": "integer", "minimum": 1, "maximum": MAX_POOL_PORTS},
+        "tokenSecret": {"type": "string"},
+        "name": {"type": "string"},
+        "addresses": strings,
+        "endpoint": {"type": "string"},
+        "caConfigMap": {"type": "string"},
+        "resources": resources,
+    }
+    values = {
+        "domain": {"type": "string", "pattern": "^[a-z0-9.-]*$"},
+        "gateways": _closed({"enabled": {"type": "boolean"}}),
+        "agent": _closed(agent),
+        "controller": _closed(controller),
+        "serviceType": {"enum": ["LoadBalancer", "NodePort", "ClusterIP"]},
+        "storageClass": {"type": "string"},
+        "image": {"type": "string", "minLength": 1},
+        "imagePullSecrets": {"type": "array", "items": _closed({"name": {"type": "string"}})},
+        "replicas": {"type": "integer", "minimum": 1},
+        "settings": settings,
+        "keys": {"type": "string"},
+        "files": {"type": "string"},
+        **{port: {"type": "boolean"} for port in ("https", "peers", "dns")},
+        "annotations": {"type": "object", "additionalProperties": {"type": "string"}},
+        "global": {"type": "object"},  # Helm adds this key when the chart is used as a subchart
+        "disk": _QUANTITY,
+        "resources": resources,
+    }
+    document = {
+        "$schema": "https://json-schema.org/draft/2020-12/schema",
+        **_closed(values),
+        "$defs": sections,
+    }
+    return json.dumps(document, indent=1) + "\n"
+
+
+def _closed(properties: dict[str, Any]) -> dict[str, Any]:
+    return {"type": "object", "additionalProperties": False, "properties": properties}
+
+
+def _strip_annotations(part: Any, *, names: bool = False) -> Any:
+    """Strip the descriptions from a schema. `names` means that the keys are setting names."""
+    if isinstance(part, list):
+        return [_strip_annotations(element) for element in part]
+    if not isinstance(part, dict):
+        return part
+    return {
+        _BOUNDS.get(key, key): _strip_annotations(
+            value, names=not names and key in ("properties", "$defs")
+        )
+        for key, value in part.items()
+        if names or key not in _ANNOTATION_KEYS
+    }
