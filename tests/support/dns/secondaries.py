@@ -20,7 +20,6 @@ from typing import Any
 import dns.exception
 import dns.message
 import dns.query
-import dns.tsig
 
 from smartgw.cli.client import ApiClient, ApiEndpoint
 from smartgw_dns.authority import serial_in
@@ -36,11 +35,6 @@ Addresses = Sequence[tuple[str, int]]
 def tsig_secret(name: str) -> str:
     """Return the base64 secret of a TSIG key."""
     return base64.b64encode(hashlib.sha256(name.encode()).digest()).decode()
-
-
-def tsig_key(name: str) -> dns.tsig.Key:
-    """Return the TSIG key with this name."""
-    return dns.tsig.Key(name, tsig_secret(name))
 
 
 def secondary_table(

@@ -19,10 +19,10 @@ from smartgw.features.domains.prober import ProofProber
 from smartgw.features.domains.proofs import PROVEN, DomainProof
 from smartgw.features.domains.records import ClusterCheck, get_claim
 from smartgw.features.domains.service import DomainWatcher
-from tests.e2e.drills.domain_lifecycles import GONE, Table
 from tests.support.api import issuer as issuing
 from tests.support.api.fakes import SETTINGS, FakeGateway, make_fake_api
 from tests.support.api.server import serving
+from tests.support.domains.fake_prober import GONE, FakeProber
 from tests.support.domains.stores import WatchedStore
 
 DOMAIN = "shop.example.com"
@@ -34,7 +34,7 @@ class Caller:
     """Calls, in any role, a gateway that lets sessions claim domains."""
 
     def __init__(
-        self, session: ClientSession, address: str, dns: Table, store: WatchedStore
+        self, session: ClientSession, address: str, dns: FakeProber, store: WatchedStore
     ) -> None:
         self.dns = dns
         self.store = store
@@ -52,7 +52,7 @@ class Caller:
 
 @pytest.fixture
 async def call(tmp_path: Path) -> AsyncIterator[Caller]:
-    store, dns = WatchedStore(), Table()
+    store, dns = WatchedStore(), FakeProber()
     watcher = DomainWatcher(store, cast(ProofProber, dns), "east", "g1", lambda: 1)
     store.watchers = [watcher]
     await store.write(register(app_id="shop"))

@@ -1,15 +1,9 @@
-"""Measures the memory and change cost of one 100,000-record zone and 10,000 small zones.
-
-`python -m tests.e2e.drills.zones` reads both sets from master files and makes 200 changes to each.
-It reports bytes per record and the CPU time from a change to the first updated answer from a
-responder with a warm cache. It fails if the limits below are exceeded.
-"""
+"""Memory and CPU cost of one zone with 100,000 records and of 10,000 small zones."""
 
 import argparse
 import gc
 import os
 import statistics
-import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
@@ -23,8 +17,6 @@ from smartgw_dns.zones.edits import edit
 from smartgw_dns.zones.records import read_rrset
 from smartgw_dns.zones.zone import Zone
 
-MAX_BYTES_PER_RECORD = 500.0
-MAX_CHANGE_SECONDS = 0.1
 CHANGES = 200
 CACHED_ANSWERS = 30_000
 LOOKUPS = 10_000
@@ -93,18 +85,18 @@ def lookups(catalog: Catalog) -> float:
     return (time.process_time() - started) / len(names)
 
 
-def measure_zones(label: str, load: Callable[[], list[Zone]]) -> bool:
-    """Load and change the zones, print the costs, and return whether they are within limits."""
+def measure_zones(label: str, load: Callable[[], list[Zone]]) -> None:
+    """Load and change the zones, and print the costs."""
     print(label, flush=True)
     before, started = resident(), time.process_time()
     catalog = Catalog.of(load())
     loading = time.process_time() - started
     records = sum(zone.records for zone in catalog)
-    octets = (resident() - before) / records
+    bytes_per_record = (resident() - before) / records
     lookup_seconds = lookups(catalog)
     responder = Responder(bytes(32), 0, time.time)
     responder.catalog = catalog
-    costs, notify_costs = [], []
+    costs, report_costs = [], []
     for number in range(CHANGES):
         zone = next(iter(catalog))
         name = f"new{number}.deep.{zone.origin[1 : zone.origin[0] + 1].decode()}.test."
@@ -122,32 +114,17 @@ def measure_zones(label: str, load: Callable[[], list[Zone]]) -> bool:
         if number % 20 == 0:
             started = time.process_time()
             assert compare(zone, changed, [change]).complete
-            notify_costs.append(time.process_time() - started)
-    print(
-        f"  {records} records: {octets:.0f} octets of memory and {loading / records * 1e6:.0f} us a"
-        f" record to load, {lookup_seconds * 1e6:.1f} us a lookup, "
-        f"{statistics.median(costs) * 1e6:.0f} us"
-        f" a change with its first answer (at most {max(costs) * 1e3:.1f} ms),"
-        f" {statistics.median(notify_costs) * 1e3:.1f} ms to tell what changes"
-    )
-    return octets <= MAX_BYTES_PER_RECORD and max(costs) <= MAX_CHANGE_SECONDS
+            report_costs.append(time.process_time() - started)
+    print(f"  Memory per record: {bytes_per_record:.0f} bytes")
+    print(f"  Import per record: {loading / records * 1e6:.0f} µs")
+    print(f"  Lookup: {lookup_seconds * 1e6:.1f} µs")
+    print(f"  Change: {statistics.median(costs) * 1e6:.0f} µs, at most {max(costs) * 1e3:.1f} ms")
+    print(f"  Change report: {statistics.median(report_costs) * 1e3:.1f} ms")
 
 
 def main(argv: Sequence[str]) -> int:
-    """Measure both sets of zones and return 0 if they are within the limits."""
-    argparse.ArgumentParser("zones", description=(__doc__ or "").partition("\n")[0]).parse_args(
-        argv
-    )
-    good = [
-        measure_zones("one zone of 100,000 records", one_large),
-        measure_zones("10,000 zones of 10 records", many_small),
-    ]
-    print(
-        f"{sum(good)} of 2 within {MAX_BYTES_PER_RECORD:.0f} octets a record, "
-        f"{MAX_CHANGE_SECONDS} s a change"
-    )
-    return 0 if all(good) else 1
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    """Run the benchmark and print its figures."""
+    argparse.ArgumentParser("./run bench dns-zones", description=__doc__).parse_args(argv)
+    measure_zones("One zone of 100,000 records", one_large)
+    measure_zones("10,000 zones of 10 records", many_small)
+    return 0

@@ -1,8 +1,8 @@
 """Simulates thousands of hosts with real keys that announce at once and send heartbeats.
 
-Run it with `python -m tests.e2e.drills.many_hosts PLAN.json`. All messages are signed in advance
+Run it with `python -m tests.bench.host_simulator PLAN.json`. All messages are signed in advance
 for their send time, so the simulation uses little CPU during measurement. Challenges are answered
-as they arrive. hosts.py measures the effect on the gateway.
+as they arrive. `./run bench many-hosts` measures the effect on the gateway.
 """
 
 from __future__ import annotations
@@ -51,16 +51,12 @@ class HostSimulator:
         )
         parent = os.getpid()
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "tests.e2e.drills.many_hosts", str(self._plan)],
+            [sys.executable, "-m", "tests.bench.host_simulator", str(self._plan)],
             stdout=subprocess.PIPE,
             text=True,
             preexec_fn=lambda: die_with(parent),
         )
         self.starts = float(self._line().removeprefix("starts "))
-
-    @property
-    def pid(self) -> int:
-        return self._process.pid
 
     def wait_until_verified(self) -> float:
         """Wait until all hosts are verified and return the seconds since the announcement."""
@@ -166,7 +162,7 @@ async def _drive(plan: dict[str, Any]) -> None:
         _signed_round(plan, identities, starts, number) for number in range(plan["rounds"] + 1)
     ]
     if time.time() > starts - plan["ahead"]:
-        raise RuntimeError("signing took longer than was thought")
+        raise RuntimeError("signing took longer than estimated")
     await asyncio.sleep(max(0.0, starts - plan["ahead"] - time.time()))
     print(f"starts {starts}", flush=True)
     send_task = asyncio.create_task(_send(writer, rounds, starts))

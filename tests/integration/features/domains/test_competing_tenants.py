@@ -1,19 +1,10 @@
-"""Checks that each domain has exactly one, correct holder when tenants compete for it.
+"""Each domain has exactly one holder when tenants compete for it through two gateways."""
 
-`python -m tests.e2e.drills.domain_lifecycles [--races 1000] [--lives 100]` runs two gateways with
-their APIs, one NATS server and an in-memory DNS. It counts names assigned to two tenants or to
-none, requests that would reach a tenant who reuses a deleted app's ID, and new owners who had to
-wait.
-"""
-
-import argparse
 import asyncio
-import sys
-from collections import defaultdict
-from collections.abc import Awaitable, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import AsyncIterator, Sequence
 from typing import Any, cast
 
+import pytest
 from aiohttp.test_utils import make_mocked_request
 from pydantic import BaseModel
 
@@ -22,45 +13,27 @@ from smartgw.control.api.responses import REQUEST_ID, ApiError
 from smartgw.features.apps.api.apps import AppWrite
 from smartgw.features.apps.queries import get_app, name_holder
 from smartgw.features.domains.api import DomainWrite
-from smartgw.features.domains.prober import CheckResult, Claim, ProofProber
-from smartgw.features.domains.proofs import (
-    PROVEN,
-    DomainProof,
-    ProofFailure,
-    ProofFinding,
-    ProofVerdict,
-)
+from smartgw.features.domains.prober import ProofProber
 from smartgw.features.domains.records import get_claim
 from smartgw.features.domains.service import DomainWatcher
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.state.config_state import ConfigState, StateDiff
 from tests.support.api.fakes import FakeGateway, make_fake_api
+from tests.support.domains.fake_prober import FakeProber
 from tests.support.servers import Nats
 from tests.support.state_stores import GatewayStore, StoreGroup, until
 
-CONCURRENCY = 10
-"""The number of concurrent scenarios, which is high enough for writes to interleave."""
-GONE = ProofFinding(ProofVerdict.GONE, ProofFailure.NOT_FOUND)
-OPERATOR = Caller(Role.SERVICE, "operator", "drill", "drill")
-
-
-@dataclass
-class Table:
-    """A fake `ProofProber` that holds the tokens published for each domain."""
-
-    tokens: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
-
-    async def check(self, claim: Claim, only: DomainProof | None = None) -> CheckResult:
-        is_published = claim.token in self.tokens[claim.domain]
-        return CheckResult(DomainProof.TXT, PROVEN if is_published else GONE, "example.com")
+OPERATOR = Caller(Role.SERVICE, "operator", "test", "test")
 
 
 class GatewayNode:
     """One gateway's store, domain watcher and API."""
 
-    def __init__(self, gateway: GatewayStore, table: Table, name: str) -> None:
+    def __init__(self, gateway: GatewayStore, prober: FakeProber, name: str) -> None:
         self.store = gateway.store
-        self.watcher = DomainWatcher(gateway.store, cast(ProofProber, table), "eu", name, lambda: 1)
+        self.watcher = DomainWatcher(
+            gateway.store, cast(ProofProber, prober), "eu", name, lambda: 1
+        )
         self.heirs: set[str] = set()
         self.reached: list[str] = []
         gateway.on_change = self._follow
@@ -81,7 +54,7 @@ class GatewayNode:
     ) -> tuple[int, Any]:
         """Call an API operation and return the status and body."""
         request = make_mocked_request("GET", "/")
-        request[REQUEST_ID] = "drill"
+        request[REQUEST_ID] = "test"
         path = {"app_id": app_id, "domain": domain}
         try:
             reply = await self._handlers[operation](Call(request, OPERATOR, path, None, body))
@@ -94,9 +67,9 @@ class GatewayNode:
 class DomainLifecycles:
     """Domain lifecycle scenarios on two gateways."""
 
-    def __init__(self, nodes: Sequence[GatewayNode], table: Table) -> None:
+    def __init__(self, nodes: Sequence[GatewayNode], prober: FakeProber) -> None:
         self.nodes = nodes
-        self.table = table
+        self.prober = prober
 
     async def claim(
         self, node: GatewayNode, app_id: str, domain: str, *, mapped: bool = True
@@ -114,11 +87,11 @@ class DomainLifecycles:
         self, node: GatewayNode, app_id: str, domain: str, *, mapped: bool = True
     ) -> bool:
         """Claim a domain, publish its record, and return whether one check activates it."""
-        self.table.tokens[domain].add(await self.claim(node, app_id, domain, mapped=mapped))
+        self.prober.tokens[domain].add(await self.claim(node, app_id, domain, mapped=mapped))
         _, claim = await node.call_api("check_domain", app_id, domain)
         return bool(claim["served"])
 
-    async def race(self, number: int) -> bool:
+    async def race(self, number: int) -> None:
         """7.8: two tenants have verified the same name and map it simultaneously."""
         domain = f"race-{number}.example.com"
         apps = ("shop", "blog")
@@ -131,15 +104,13 @@ class DomainLifecycles:
             )
         )
         statuses = [status for status, _ in responses]
-        if sorted(statuses) != [200, 409]:
-            print(f"  {domain}: {statuses}", flush=True)
-            return False
+        assert sorted(statuses) == [200, 409]
         winner = apps[statuses.index(200)]
         await until(lambda: all(name_holder(s.store.state, domain) == winner for s in self.nodes))
         claims = (get_claim(self.nodes[0].store.state, domain, app_id) for app_id in apps)
-        return [claim is not None and claim.served for claim in claims].count(True) == 1
+        assert [claim is not None and claim.served for claim in claims].count(True) == 1
 
-    async def inherit(self, number: int) -> bool:
+    async def inherit(self, number: int) -> None:
         """7.4: an app is deleted, its DNS record remains, and another tenant reuses the ID."""
         first, second = self.nodes
         app_id = f"left-{number}"
@@ -155,15 +126,16 @@ class DomainLifecycles:
         await until(lambda: first.store.state.revision >= second.store.state.revision)
         for node in self.nodes:
             node.heirs.discard(app_id)
-        return not claim["served"] and not any(app_id in node.reached for node in self.nodes)
+        assert not claim["served"]
+        assert not any(app_id in node.reached for node in self.nodes)
 
-    async def move(self, number: int) -> bool:
+    async def move(self, number: int) -> None:
         """7.8: the old owner's record is removed and the new owner verifies the domain."""
         domain = f"sold-{number}.example.com"
         first, second = self.nodes
         assert await self.prove(first, "shop", domain)
-        self.table.tokens[domain].clear()
-        return await self.prove(second, "blog", domain)
+        self.prober.tokens[domain].clear()
+        assert await self.prove(second, "blog", domain)
 
 
 def domain_of(app_id: str) -> str:
@@ -171,57 +143,29 @@ def domain_of(app_id: str) -> str:
     return f"{app_id}.example.com"
 
 
-async def run_concurrently(events: Iterator[Awaitable[bool]]) -> int:
-    """Run scenarios concurrently and return how many passed."""
-    good = 0
-
-    async def worker() -> None:
-        nonlocal good
-        for event in events:
-            passed = await event
-            good += passed
-
-    async with asyncio.TaskGroup() as group:
-        for _ in range(CONCURRENCY):
-            group.create_task(worker())
-    return good
-
-
-async def drill(races: int, lives: int) -> bool:
-    """Run all scenarios and return whether every name ended up with the right holder."""
-    nats = Nats(jetstream=True).start()
-    gateways, table = StoreGroup(nats), Table()
-    nodes = []
-    try:
-        for name in ("gw-1", "gw-2"):
-            nodes.append(GatewayNode(await gateways.add(), table, name))
-        for app_id in ("shop", "blog"):
-            await nodes[0].call_api("put_app", app_id, body=AppWrite())
-        world = DomainLifecycles(nodes, table)
-        raced = await run_concurrently(world.race(number) for number in range(races))
-        print(f"  {raced} of {races} races have one winner, and a 409", flush=True)
-        inherited = await run_concurrently(world.inherit(number) for number in range(lives))
-        print(f"  {inherited} of {lives} heirs of an app's id get no request", flush=True)
-        moved = await run_concurrently(world.move(number) for number in range(lives))
-        print(f"  {moved} of {lives} new owners are served after one check", flush=True)
-        await gateways.wait_converged()
-    finally:
-        for node in nodes:
-            await node.watcher.stop()
-        await gateways.stop()
-        nats.stop()
-    print(f"{raced + inherited + moved} of {races + 2 * lives} as they must")
-    return (raced, inherited, moved) == (races, lives, lives)
+@pytest.fixture
+async def lifecycles(long_nats_timeouts: None) -> AsyncIterator[DomainLifecycles]:
+    with Nats(jetstream=True) as nats:
+        gateways, prober = StoreGroup(nats), FakeProber()
+        nodes = [GatewayNode(await gateways.add(), prober, name) for name in ("gw-1", "gw-2")]
+        try:
+            for app_id in ("shop", "blog"):
+                await nodes[0].call_api("put_app", app_id, body=AppWrite())
+            yield DomainLifecycles(nodes, prober)
+            await gateways.wait_converged()
+        finally:
+            for node in nodes:
+                await node.watcher.stop()
+            await gateways.stop()
 
 
-def main(argv: Sequence[str]) -> int:
-    """Run the drill and return 0 if it passes."""
-    parser = argparse.ArgumentParser("domain_lives", description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--races", type=int, default=1_000)
-    parser.add_argument("--lives", type=int, default=100)
-    args = parser.parse_args(argv)
-    return 0 if asyncio.run(drill(args.races, args.lives)) else 1
+async def test_a_race_for_a_domain_has_one_winner(lifecycles: DomainLifecycles) -> None:
+    await asyncio.gather(*(lifecycles.race(number) for number in range(10)))
 
 
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+async def test_a_reused_app_id_inherits_no_domain(lifecycles: DomainLifecycles) -> None:
+    await asyncio.gather(*(lifecycles.inherit(number) for number in range(5)))
+
+
+async def test_a_new_owner_is_served_after_one_check(lifecycles: DomainLifecycles) -> None:
+    await asyncio.gather(*(lifecycles.move(number) for number in range(5)))

@@ -39,6 +39,8 @@ from tests.support.gateway import (
 from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
 from tests.support.tls import TlsDownstream, write_certificate
 
+pytestmark = pytest.mark.slow
+
 ISSUED = "Issued certificate serial"
 
 
@@ -92,7 +94,7 @@ class Site:
         self.gateways: list[Gateway] = []
         # Reuse authorizations, so a validated name stays valid no matter which gateway is frozen.
         self.pebble = Pebble(dns_port=self.dns, PEBBLE_AUTHZREUSE="100")
-        self.encryption_key_file = seed_file(folder / "vault.seed", "vault")
+        self.encryption_key_file = seed_file(folder / "encryption.seed", "encryption")
         self.web = free_port()
         for number, port in enumerate(self.ports):
             listen = {"https": [f"127.0.0.1:{port}"]}
@@ -200,9 +202,9 @@ class Site:
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    new_gateway = Site(tmp_path_factory.mktemp("certificates"))
-    yield new_gateway
-    new_gateway.stop()
+    site = Site(tmp_path_factory.mktemp("certificates"))
+    yield site
+    site.stop()
 
 
 def test_base_domains_and_app_domains_get_certificates(site: Site) -> None:
@@ -244,7 +246,7 @@ def test_a_certificate_is_renewed_with_a_new_key(site: Site) -> None:
 
 
 def test_a_challenge_is_not_redirected(site: Site) -> None:
-    """3.1, 9.4: a renewal token is served over HTTP while other requests are redirected (R50).
+    """3.1, 9.4: a renewal token is served over HTTP while other requests are redirected.
 
     Pebble follows redirects, so the test requests the token itself, for a third gateway's order.
     """

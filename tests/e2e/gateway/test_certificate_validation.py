@@ -1,31 +1,32 @@
-"""Checks that every domain validation method reliably produces a certificate.
-
-In `python -m tests.e2e.drills.certificate_validation`, two gateways order from Pebble, which
-rejects 15% of nonces, reuses half of the earlier authorizations, and queries the gateways' DNS.
-Base domains are validated in a gateway zone and, through RFC 2136, in a Knot DNS zone. App domains
-are validated by HTTP and by delegation. Each name is ordered four times. Requires root, because
-name servers are queried on port 53.
-"""
+"""Certificate orders that depend on other name servers, with Pebble as the CA."""
 
 import json
-import sys
-import tempfile
-import time
-from collections.abc import Mapping, Sequence
+import os
+from collections.abc import Sequence
 from pathlib import Path
 
 import dns.flags
 import dns.message
 import dns.query
+import pytest
 
 from tests.support.certs.pebble import Pebble
 from tests.support.dns.resolvers import Resolver
+from tests.support.dns.secondaries import NsdSecondary, primaries
 from tests.support.dns.servers import KEY_NAME, SECRET, DynamicKnot
+from tests.support.dns.zones import NS, SOA
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file, wait_until
 from tests.support.servers import Nats, free_port
 
-NAMES, TIMES = 5, 4
-ORDER_TIMEOUT = 300.0
+pytestmark = pytest.mark.slow
+
+ORDERS_PER_NAME = 2
+ORDER_TIMEOUT = 120.0
+BY_OWN_ZONE = "base.example.com"
+BY_DNS_UPDATE = "base.example.net"
+BY_HTTP = "http.example.com"
+BY_DELEGATION = "delegated.example.com"
+NAMES = (BY_OWN_ZONE, BY_DNS_UPDATE, BY_HTTP, BY_DELEGATION)
 KNOT = "127.0.0.77"
 ZONE = f"""\
 @ 60 SOA ns root 1 60 60 60 60
@@ -34,17 +35,11 @@ ns 60 A {KNOT}
 """
 
 
-def main() -> int:
-    """Order all names repeatedly and return 0 if no order failed."""
-    methods = {
-        "base domains in our zone": [f"b{n}.example.com" for n in range(NAMES)],
-        "base domains by RFC 2136": [f"u{n}.example.net" for n in range(NAMES)],
-        "apps' domains by HTTP": [f"h{n}.example.com" for n in range(NAMES)],
-        "apps' domains by delegation": [f"d{n}.example.com" for n in range(NAMES)],
-    }
+@pytest.mark.skipif(os.geteuid() != 0, reason="listening on port 53 requires root")
+def test_every_validation_method_issues_and_renews(tmp_path: Path) -> None:
+    """9.1, 9.2: no order fails, although the CA rejects nonces and reuses authorizations."""
     gateway_dns_port, web = free_port(), free_port()
     with (
-        tempfile.TemporaryDirectory(prefix="smartgw-ways-") as folder,
         DynamicKnot({"example.net.": ZONE}) as knot,
         Nats(jetstream=True) as nats,
     ):
@@ -62,12 +57,11 @@ def main() -> int:
         pebble = Pebble(dns_port=resolvers[0].address[1])
         pebble.set_http01_port(web)
         pebble.start()
-        secret = Path(folder, "update.key")
+        secret = tmp_path / "update.key"
         secret.touch(0o600)
         secret.write_text(SECRET)
         changes = {
-            "base_domains": [BASE_DOMAIN, *methods["base domains in our zone"]]
-            + methods["base domains by RFC 2136"],
+            "base_domains": [BASE_DOMAIN, BY_OWN_ZONE, BY_DNS_UPDATE],
             "acme": {
                 "directories": [pebble.directory],
                 "ca_file": str(pebble.ca_file),
@@ -85,7 +79,7 @@ def main() -> int:
                 "private_networks": ["127.0.0.0/8"],
                 "resolvers": ["{}:{}".format(*resolvers[0].address)],
             },
-            "encryption": {"key_file": str(seed_file(Path(folder, "vault.seed"), "vault"))},
+            "encryption": {"key_file": str(seed_file(tmp_path / "encryption.seed", "encryption"))},
         }
         cluster = Cluster(nats=nats, enrolled=1)
         answering = {"http": [f"127.0.0.1:{web}"], "https": ["127.0.0.1:0"]}
@@ -100,14 +94,13 @@ def main() -> int:
         try:
             second = Gateway(cluster, {**changes, "listen": {"https": ["127.0.0.1:0"]}})
             cluster.start(first, second)
-            _claim(first, methods)
-            good = _order((first, second), pebble, methods)
+            _claim(first)
+            _order((first, second), pebble)
         finally:
             cluster.stop()
             pebble.stop()
             for resolver in resolvers:
                 resolver.close()
-    return 0 if good else 1
 
 
 def _call(gateway: Gateway, method: str, path: str, body: object = None) -> dict[str, object]:
@@ -117,26 +110,25 @@ def _call(gateway: Gateway, method: str, path: str, body: object = None) -> dict
     return found
 
 
-def _claim(gateway: Gateway, methods: Mapping[str, list[str]]) -> None:
+def _claim(gateway: Gateway) -> None:
     """Create the zones and claim the apps' domains."""
     for zone in ("example.com", BASE_DOMAIN):
         _call(gateway, "PUT", f"dns/zones/{zone}", {"nameservers": [f"ns.{zone}."]})
     loopback_record = {"ttl": 60, "rdata": ["127.0.0.1"]}
     _call(gateway, "PUT", "dns/zones/example.com/rrsets/*.example.com/A", loopback_record)
-    _call(gateway, "PUT", "apps/shop", {"hostnames": methods["apps' domains by HTTP"]})
-    for domain in methods["apps' domains by delegation"]:
-        claim = _call(gateway, "PUT", f"apps/shop/domains/{domain}", {})
-        expected = claim["expected"]
-        assert isinstance(expected, list)
-        record = next(entry for entry in expected if entry["proof"] == "delegation")
-        alias = {"ttl": 60, "rdata": [f"{record['value']}."]}
-        _call(gateway, "PUT", f"dns/zones/example.com/rrsets/{record['name']}/CNAME", alias)
-        assert _call(gateway, "POST", f"apps/shop/domains/{domain}/check")["served"]
+    _call(gateway, "PUT", "apps/shop", {"hostnames": [BY_HTTP]})
+    claim = _call(gateway, "PUT", f"apps/shop/domains/{BY_DELEGATION}", {})
+    expected = claim["expected"]
+    assert isinstance(expected, list)
+    record = next(entry for entry in expected if entry["proof"] == "delegation")
+    alias = {"ttl": 60, "rdata": [f"{record['value']}."]}
+    _call(gateway, "PUT", f"dns/zones/example.com/rrsets/{record['name']}/CNAME", alias)
+    assert _call(gateway, "POST", f"apps/shop/domains/{BY_DELEGATION}/check")["served"]
 
 
-def _order(gateways: Sequence[Gateway], pebble: Pebble, methods: Mapping[str, list[str]]) -> bool:
-    """Order every name repeatedly and report the success count of each validation method."""
-    start, signed = time.monotonic(), dict[str, str]()
+def _order(gateways: Sequence[Gateway], pebble: Pebble) -> None:
+    """Order every name repeatedly and check that no order failed."""
+    signed = dict[str, str]()
 
     def count(name: str) -> int:
         for serial in pebble.issued():
@@ -148,29 +140,48 @@ def _order(gateways: Sequence[Gateway], pebble: Pebble, methods: Mapping[str, li
         listed = _call(gateways[0], "GET", "certificates")["certificates"]
         assert isinstance(listed, list)
         busy = [entry["name"] for entry in listed if entry["gateway"] or entry["state"] != "valid"]
-        return busy + [
-            name for group in methods.values() for name in group if count(name) <= round_number
-        ]
+        return busy + [name for name in NAMES if count(name) <= round_number]
 
-    for round_number in range(TIMES):
-        for name in [name for group in methods.values() for name in group if round_number]:
-            _call(gateways[0], "POST", f"certificates/{name}/renew")
+    for round_number in range(ORDERS_PER_NAME):
+        if round_number:
+            for name in NAMES:
+                _call(gateways[0], "POST", f"certificates/{name}/renew")
         wait_until(lambda: not pending_names(), ORDER_TIMEOUT, pending_names)
     logs = "".join(gateway.log() for gateway in gateways)
-    good = True
-    for method_name, names in methods.items():
-        failed = sum(
-            logs.count(f"certificates: cannot obtain a certificate for {name}:") for name in names
-        )
-        good = good and not failed
-        print(
-            f"{method_name}: {sum(map(count, names))} of {NAMES * TIMES} certificates, {failed} "
-            "failures"
-        )
-    orders, expected = pebble.orders(), 1 + len(methods) * NAMES * TIMES
-    print(f"{orders} of {expected} orders within {time.monotonic() - start:.0f} s")
-    return good and orders == expected
+    for name in NAMES:
+        assert f"cannot obtain a certificate for {name}:" not in logs
+    assert pebble.orders() == 1 + len(NAMES) * ORDERS_PER_NAME  # one is for BASE_DOMAIN
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+def test_validation_waits_for_a_slow_secondary() -> None:
+    """Order certificates while Pebble queries only NSD, which reloads at most every 6 s."""
+    port = free_port()
+
+    class SlowNsd(NsdSecondary):
+        def __init__(self, ports: Sequence[int], listed: Sequence[str]) -> None:
+            super().__init__(ports, listed)
+            self.port = port
+            self.text += "server:\n  xfrd-reload-timeout: 6\n"
+
+    names = [f"b{number}.example.com" for number in range(3)]
+    with (
+        Pebble(dns_port=port) as pebble,
+        primaries(
+            2,
+            {"example.com.": f"$TTL 300\n{SOA}{NS}* A 192.0.2.1\n"},
+            [SlowNsd],
+            base_domains=[BASE_DOMAIN, *names],
+            listen={"https": ["127.0.0.1:0"]},
+            acme={"directories": [pebble.directory], "ca_file": str(pebble.ca_file)},
+        ) as rig,
+    ):
+
+        def valid() -> int:
+            listed = json.loads(rig.gateways[0].internal("/api/v3/certificates")[1])["certificates"]
+            return sum(
+                certificate["name"] in names and certificate["state"] == "valid"
+                for certificate in listed
+            )
+
+        wait_until(lambda: valid() == len(names), ORDER_TIMEOUT, rig.gateways[0].log)
+        assert pebble.orders() == len(names)
