@@ -15,7 +15,6 @@ from tests.bench.cases import APP, BASE_DOMAIN, LOAD_ADDRESS, RULES_CASES, Case
 from tests.bench.site import Launch, Site
 from tests.bench.together import together
 from tests.support.gateway import toml, wait_until
-from tests.support.legacy_settings import command_for
 
 Sections = Mapping[str, Mapping[str, object]]
 
@@ -94,7 +93,7 @@ def from_checkout(site: Site, checkout: Path) -> Launch:
     """Launch the gateway from another checkout, with its own Python and compiled modules."""
     # -P keeps the current directory, which contains this version, off the import path.
     command = [str(checkout / ".venv/bin/python"), "-P", *smartgw(site).command[1:]]
-    return Launch(command_for(checkout, command), {"PYTHONPATH": str(checkout)})
+    return Launch(command, {"PYTHONPATH": str(checkout)})
 
 
 def forwarding(
