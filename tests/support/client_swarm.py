@@ -1,6 +1,6 @@
 """Holds thousands of client connections from many loopback addresses in one thread.
 
-This module opens the connections at a given rate and tracks their outcomes. The drills decide what
+This module opens the connections at a given rate and tracks their outcomes. The tests decide what
 to send.
 """
 

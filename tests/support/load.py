@@ -1,4 +1,4 @@
-"""Runs a host and its clients in one event loop, for drills that count lost requests.
+"""Runs a host and its clients in one event loop, for tests that count lost requests.
 
 See `python -m tests.support.load --help`. The program prints `host ready` and waits for a line
 on stdin. Until the next line, it periodically prints JSON with the number of opened connections and
@@ -172,7 +172,7 @@ async def drive(args: argparse.Namespace) -> None:
     clients.done = True
     await asyncio.gather(*tasks)
     print(clients.line(finished=True), flush=True)
-    # Keep serving as the host until the drill no longer needs it.
+    # Keep serving as the host until the test no longer needs it.
     with contextlib.suppress(OSError):
         await asyncio.to_thread(sys.stdin.readline)
 

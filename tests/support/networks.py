@@ -69,24 +69,6 @@ class Network:
             _ip("link add bridge type bridge")
             _ip("link set bridge up")
 
-    @contextlib.contextmanager
-    def dropping(self, machine: Machine, address: str) -> Iterator[None]:
-        """Silently drop every packet to and from the machine whose first address is `address`."""
-        ends = ((machine, "eth0"), (self._bridge, f"to-{address.rpartition('.')[2]}"))
-
-        def change_queues(action: str, *queue: str) -> None:
-            for endpoint, device in ends:
-                with endpoint.inside():
-                    subprocess.run(
-                        ["tc", "qdisc", action, "dev", device, "root", *queue], check=True
-                    )
-
-        change_queues("add", "pfifo", "limit", "0")
-        try:
-            yield
-        finally:
-            change_queues("del")
-
     def machine(self, *addresses: str) -> Machine:
         """Add a machine with these addresses."""
         new_machine = Machine()

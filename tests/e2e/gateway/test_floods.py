@@ -1,26 +1,28 @@
-"""Small-scale tests of slow, idle, greedy and excessively many clients.
-
-The slow, fair, scarce and floods drills run the same scenarios at full scale and measure latency.
-"""
+"""Slow, idle, greedy and excessively many clients, and floods of NATS messages."""
 
 from __future__ import annotations
 
 import resource
+import select
+import socket
 import threading
 import time
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.drills.fair_sharing import BlockedApp
-from tests.e2e.drills.floods import Flooder, messages
-from tests.e2e.drills.resource_limits import LimitedGateway
+from smartgw_hosts.protocol.messages import Description, Message, MessageKind, encode
 from tests.support.client_swarm import ClientSwarm, addresses
-from tests.support.gateway import Cluster, Config, Gateway, Host, wait_until
+from tests.support.gateway import Cluster, Config, Gateway, Host, identity_of, wait_until
 from tests.support.raw_http import RawResponse
-from tests.support.resources import MIB, PeakMemory, metrics, resident
+from tests.support.resources import (
+    MIB,
+    PeakMemory,
+    metrics,
+    resident,
+)
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.upstreams import Connection
 
@@ -49,6 +51,28 @@ def send_large_response(connection: Connection) -> None:
     while True:
         connection.request()
         connection.reply(b"x" * (4 * MIB))
+
+
+class BlockedApp:
+    """An app that does not respond until it is released."""
+
+    def __init__(self) -> None:
+        self.answer = threading.Event()
+
+    def __call__(self, connection: Connection) -> None:
+        while True:
+            connection.request()
+            self.answer.wait(60)
+            connection.reply()
+
+
+class LimitedGateway(Gateway):
+    """A gateway that runs under an operating system resource limit."""
+
+    limit = ""
+
+    def command(self) -> list[str]:
+        return ["prlimit", self.limit, *super().command()] if self.limit else super().command()
 
 
 class BackgroundClient:
@@ -227,6 +251,87 @@ def _serves(gateway: Gateway, host: Host) -> bool:
         return gateway.request(host.hostname, timeout=2.0).status == 200
     except OSError:
         return False
+
+
+def messages(cluster: Cluster, hosts: Sequence[Host], count: int) -> list[bytes]:
+    """Return `count` flood messages of each kind, encoded for NATS."""
+    out = []
+    replays = [host.message(MessageKind.HEARTBEAT) for host in hosts]
+    for number in range(count):
+        host = hosts[number % len(hosts)]
+        unknown_identity = identity_of(f"unenrolled {number}")
+        known = Message(
+            kind=MessageKind.HEARTBEAT,
+            host_id=host.host_id,
+            boot=host.boot + 1_000_000,
+            sequence=number + 1,
+            time_ms=int(time.time() * 1000),
+            description=Description(
+                address="http://127.0.0.1:1",
+                apps=host.apps,
+                key=host.identity.public_key,
+                weight=100,
+                region="",
+                version="",
+            ),
+        )
+        assert known.description is not None
+        unknown = replace(
+            known,
+            host_id=f"unenrolled-{number}",
+            description=replace(known.description, key=unknown_identity.public_key),
+        )
+        subject, payload = encode(known, cluster.cluster_id, host.identity)
+        unsigned = payload.partition(b"\n")[2]
+        out += [
+            _publish(subject, b"smartgw1 " + b"A" * 86 + b"==\n" + unsigned),
+            _publish(*encode(known, cluster.cluster_id, unknown_identity)),
+            _publish(
+                *encode(
+                    replace(known, kind=MessageKind.LEAVE), cluster.cluster_id, unknown_identity
+                )
+            ),
+            _publish(*encode(unknown, cluster.cluster_id, unknown_identity)),
+            _publish(*replays[number % len(replays)]),
+            _publish(subject, payload[: number % len(payload)]),
+        ]
+    return out
+
+
+def _publish(subject: str, payload: bytes) -> bytes:
+    return b"PUB %s %d\r\n%s\r\n" % (subject.encode(), len(payload), payload)
+
+
+class Flooder:
+    """A dedicated NATS connection that sends messages at a fixed rate."""
+
+    def __init__(self, port: int) -> None:
+        self._socket = socket.create_connection(("127.0.0.1", port), 5)
+        self._socket.sendall(b'CONNECT {"verbose":false,"pedantic":false,"name":"flood"}\r\n')
+
+    def send(self, batch: Sequence[bytes], rate: float, seconds: float, peak: PeakMemory) -> int:
+        """Send the batch repeatedly at `rate` messages per second and return the number sent."""
+        start, sent, last_sampled = time.monotonic(), 0, 0.0
+        while (elapsed := time.monotonic() - start) < seconds:
+            due = int(elapsed * rate) - sent
+            first = sent % len(batch)
+            part = batch[first : first + due]
+            self._socket.sendall(b"".join(part))
+            sent += len(part)
+            if elapsed - last_sampled > 0.25:
+                last_sampled = elapsed
+                peak.sample()
+                self._discard_input()
+            time.sleep(0.02)
+        return sent
+
+    def close(self) -> None:
+        self._socket.close()
+
+    def _discard_input(self) -> None:
+        while select.select([self._socket], [], [], 0)[0]:
+            if b"PING" in self._socket.recv(65536):
+                self._socket.sendall(b"PONG\r\n")
 
 
 def test_nats_message_flood(cluster: Cluster) -> None:

@@ -7,8 +7,12 @@ import json
 import os
 import socket
 import stat
+import subprocess
+import sys
+import threading
 import time
 from collections.abc import Iterator
+from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -17,10 +21,10 @@ import pytest
 
 from smartgw.control.readiness import ReadinessTracker
 from smartgw_hosts import keyfile
-from tests.e2e.drills.handover import drill, parse
-from tests.support.gateway import Cluster, Gateway, seed_file, wait_until
+from tests.support.gateway import Cluster, Gateway, Host, seed_file, wait_until
 from tests.support.generations import (
     FAST_SHUTDOWN,
+    SocketActivatedGateway,
     Successor,
     clean_up_gateways,
     exit_code,
@@ -28,7 +32,107 @@ from tests.support.generations import (
     signal_and_wait,
     workers,
 )
-from tests.support.servers import WAIT_TIMEOUT, free_port
+from tests.support.servers import WAIT_TIMEOUT, die_with, free_port
+
+CONNECTIONS = 2_000
+HANDOVERS = 2
+
+
+@dataclass
+class Load:
+    """The load generator process and its latest report."""
+
+    process: subprocess.Popen[str]
+    now: dict[str, Any] = field(default_factory=dict)
+
+    def read_reports(self) -> None:
+        """Read reports until the process exits."""
+        assert self.process.stdout is not None
+        for line in self.process.stdout:
+            self.now = json.loads(line)
+            if self.now["over"]:
+                return
+
+    def advance(self) -> None:
+        """Signal the process to move on to its next phase."""
+        assert self.process.stdin is not None
+        self.process.stdin.write("\n")
+        self.process.stdin.flush()
+
+
+def start_load(gateway: Gateway, host: Host) -> Load:
+    """Start the load generator, which also acts as the host."""
+    port = free_port()
+    parent = os.getpid()
+    process = subprocess.Popen(
+        [
+            *(sys.executable, "-m", "tests.support.load"),
+            *("--cluster", host.cluster.cluster_id, "--host-id", host.host_id),
+            *("--host-port", str(port), "--gateway-port", str(gateway.port)),
+            *("--hostname", host.hostname, "--handler-ms", "10"),
+            # Few enough clients to leave some CPU for the gateways.
+            *("--clients", "8", "--keeping", "4"),
+        ],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+        preexec_fn=lambda: die_with(parent),
+    )
+    assert process.stdout is not None
+    assert process.stdout.readline() == "host ready\n"
+    host.address = f"http://127.0.0.1:{port}"
+    return Load(process)
+
+
+def replace_under_load(worker_count: int, *, restart: bool) -> dict[str, Any]:
+    """Hand over or restart at regular intervals, and return the load generator's report."""
+    cluster = Cluster(enrolled=4)
+    changes = {
+        "processes": {"shutdown_delay": 0, "drain_timeout": 3.0, "workers": worker_count},
+        "limits": {"connections_per_address": 40_000},
+    }
+    generations: list[Gateway] = []
+    load = None
+    try:
+        if restart:
+            generations.append(SocketActivatedGateway(cluster, changes).start())
+        else:
+            generations.append(gateway_with_handover(cluster, changes))
+        host = Host(cluster, cluster.new_host_id(), [cluster.new_app()])
+        load = start_load(generations[0], host)
+        cluster.gateways = [generations[0]]
+        cluster.hosts.append(host)
+        cluster.heartbeating.add(host)
+        host.publish()
+        cluster.wait_healthy(host)
+        load.advance()
+        report_reader = threading.Thread(target=load.read_reports)
+        report_reader.start()
+        for number in range(1, HANDOVERS + 1):
+            due = CONNECTIONS * number // (HANDOVERS + 1)
+            while load.now.get("opened", 0) < due and report_reader.is_alive():
+                time.sleep(0.02)
+            if restart:
+                assert signal_and_wait(generations[0], timeout=WAIT_TIMEOUT) == 0
+                generations[0].start()
+            else:
+                generations.append(Successor(generations[-1]).start())
+            cluster.gateways = [generations[-1]]
+        while load.now.get("opened", 0) < CONNECTIONS and report_reader.is_alive():
+            time.sleep(0.02)
+        load.advance()
+        report_reader.join()
+        if not restart:
+            codes = [exit_code(gateway, WAIT_TIMEOUT) for gateway in generations[:-1]]
+            assert codes == [0] * HANDOVERS, codes
+        return load.now
+    finally:
+        if load is not None:
+            load.process.kill()
+            load.process.communicate()
+        cluster.gateways = []
+        clean_up_gateways(*reversed(generations))
+        cluster.stop()
 
 
 @pytest.fixture(scope="module")
@@ -41,16 +145,14 @@ def generations() -> Iterator[Cluster]:
         cluster.stop()
 
 
-@pytest.mark.parametrize("options", ["--workers 2", "--restart"])
-def test_no_request_is_lost(options: str) -> None:
+@pytest.mark.parametrize(("worker_count", "restart"), [(2, False), (1, True)])
+def test_no_request_is_lost(worker_count: int, restart: bool) -> None:
     """11.1: two handovers or restarts under load lose none of more than 2,000 requests, on either
     new or keep-alive connections.
     """
-    # Few enough clients to leave some CPU for the gateways.
-    load = "--connections 2000 --handovers 2 --handler-ms 10 --clients 8 --keeping 4"
-    result = drill(parse([*load.split(), *options.split()]))
+    result = replace_under_load(worker_count, restart=restart)
     assert result["why"] == {}
-    assert result["opened"] >= 2_000
+    assert result["opened"] >= CONNECTIONS
     assert result["answered"] == result["opened"] + result["kept"]
     assert result["kept"] > 100
 

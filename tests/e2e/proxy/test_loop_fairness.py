@@ -24,8 +24,8 @@ from smartgw.transport.downstream.http2_server import Http2Connection
 from smartgw.transport.timeouts import Timeouts
 from smartgw_hosts.http.chunked import ChunkedBody
 from smartgw_hosts.http.heads import HeadLimits
-from tests.e2e.drills.http2 import PREFACE, SETTINGS, frame
 from tests.support.gateway import Gateway, MakeHost, wait_until
+from tests.support.http2_frames import PREFACE, SETTINGS, frame
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.upstreams import Connection, Request, per_request
 

@@ -3,32 +3,13 @@
 from __future__ import annotations
 
 import errno
-import subprocess
-import sys
 
 import pytest
 
 from smartgw.base.os.exhaustion import exhausted
 from smartgw.base.telemetry.counters import Counters
 from smartgw.control.health.capacity import exhaustion_findings
-from tests.e2e.drills import ports
 from tests.support.reported_errors import problem_lines
-
-
-def test_port_exhaustion_does_not_mark_hosts_or_peers_as_failed() -> None:
-    """3.7, 5.2, 6.6: hosts stay healthy, no circuit opens and pooled connections keep working.
-
-    Other requests get a clear error until ports are available again.
-    """
-    result = subprocess.run(
-        [sys.executable, "-m", "tests.e2e.drills.ports"],
-        capture_output=True,
-        text=True,
-        timeout=300,
-    )
-    if result.returncode == ports.SKIPPED:
-        pytest.skip(result.stderr)
-    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.mark.parametrize(

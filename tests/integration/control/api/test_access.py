@@ -1,6 +1,7 @@
 """Tests every control route with every kind of credential, on both listeners."""
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -111,6 +112,18 @@ async def test_all_non_service_callers_get_the_same_401(listener: ApiListener) -
     )
     assert dict(common_headers)["WWW-Authenticate"].startswith('Bearer realm="smartgw"')
     assert listener.store.writes == 0
+
+
+async def test_every_401_is_delayed(listener: ApiListener, monkeypatch: pytest.MonkeyPatch) -> None:
+    """10.1: no check rejects early, so the timing does not reveal which one failed."""
+    monkeypatch.setattr("smartgw.control.api.operations._REJECTION_DELAY_SECONDS", 0.05)
+    operation = next(iter(control_operations(listener)))
+    async with ClientSession() as session:
+        for kind, header_values in issuing.forged_credentials().items():
+            started = time.monotonic()
+            status, _, _ = await call(session, listener, operation, header_values)
+            assert status == 401, kind
+            assert time.monotonic() - started >= 0.045, kind
 
 
 async def test_the_request_id_of_a_401_is_only_in_the_header(listener: ApiListener) -> None:

@@ -1,4 +1,4 @@
-"""The checker of the `moves` drill accepts a correct history and finds each planted error."""
+"""The checker for app moves accepts a correct history and finds each planted error."""
 
 from dataclasses import replace
 

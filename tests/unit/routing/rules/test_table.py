@@ -22,7 +22,7 @@ from smartgw.routing.rules.document import RulesRefused
 from smartgw.routing.rules.paths import decoded
 from smartgw.routing.rules.table import FoundRoute, RouteMiss, RouteTable
 from smartgw.routing.table import AppUpdate
-from tests.e2e.drills import lax_paths
+from tests.support import lax_paths
 from tests.support.rule_strategies import REQUESTS, ROUTES
 
 

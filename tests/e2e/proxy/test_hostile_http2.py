@@ -1,32 +1,40 @@
-"""Sends hostile HTTP/2 frames to a real gateway: `python -m tests.e2e.drills.http2`.
-
-Each case uses its own connection, both with prior knowledge and over TLS. The request must either
-be served or be rejected before it reaches a host, and a normal request must succeed afterward.
-"""
+"""Hostile HTTP/2 frames, with prior knowledge and over TLS (contract 3.12)."""
 
 from __future__ import annotations
 
 import struct
-import sys
-import tempfile
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum
-from pathlib import Path
 
-from tests.support.gateway import BASE_DOMAIN, Cluster, Host
+import pytest
+
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
+from tests.support.generations import metric
+from tests.support.http2_frames import (
+    CONTINUATION,
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    GOAWAY,
+    HEADERS,
+    PING,
+    PREFACE,
+    PRIORITY,
+    RST_STREAM,
+    SETTINGS,
+    WINDOW,
+    frame,
+    literal,
+)
 from tests.support.raw_http import Downstream
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.tls import TlsDownstream, client_context, https_settings
 
+pytestmark = pytest.mark.slow
+
 HOSTNAME = f"shop.{BASE_DOMAIN}".encode()
-PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW, CONTINUATION = (
-    *range(5),
-    *range(6, 10),
-)
-END_STREAM, END_HEADERS = 1, 4
 SECONDS = 1.0
 """How long to wait in cases that may never get a response."""
 Pair = tuple[bytes, bytes]
@@ -46,26 +54,6 @@ class Case:
     name: str
     frames: bytes
     want: Expectation
-
-
-def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
-    """A frame (RFC 9113 4.1)."""
-    return struct.pack(">I", len(payload))[1:] + struct.pack(">BBI", kind, flags, stream) + payload
-
-
-def literal(name: bytes, value: bytes) -> bytes:
-    """Encode a header as a raw literal without indexing (RFC 7541 6.2.2)."""
-    return b"\0" + _string(name) + _string(value)
-
-
-def _string(octets: bytes) -> bytes:
-    if len(octets) < 127:
-        return bytes([len(octets)]) + octets
-    rest, length = len(octets) - 127, b"\x7f"
-    while rest > 127:
-        length += bytes([rest & 127 | 128])
-        rest >>= 7
-    return length + bytes([rest]) + octets
 
 
 def head(*extra_headers: Pair, without: bytes | None = None, **changed: bytes) -> bytes:
@@ -221,58 +209,83 @@ def split_frames(data: bytes | bytearray) -> Iterator[tuple[int, bytes]]:
         offset += 9 + size
 
 
-def check_case(case: Case, host: Host, client: Downstream, after: Downstream) -> str:
-    """Run a case and describe its failure, if any."""
-    count_before = len(host.upstream.requests)
-    with client, after:
-        good, disconnected = exchange(client, case.frames, case.want)
-        reached = host.upstream.requests[count_before:]
-        if host.upstream.errors:
-            return f"a host got {host.upstream.errors[0]}"
-        if any(b"/smuggled" in request.raw_target for request in reached):
-            return "a request was smuggled"
-        if case.want is Expectation.SERVED and not good:
-            return "not served"
-        if case.want is Expectation.REFUSED and (
-            good or any(request.complete for request in reached)
-        ):
-            return "a host has served it"
-        if case.want is Expectation.ENDED and not disconnected:
-            return "the connection goes on"
-        return (
-            ""
-            if exchange(after, request(head()), Expectation.SERVED)[0]
-            else "nobody is served afterwards"
-        )
+@dataclass(frozen=True, slots=True)
+class Site:
+    gateway: Gateway
+    https_port: int
+    host: Host
+
+    def connect(self, *, tls: bool) -> Downstream:
+        if not tls:
+            return self.gateway.downstream()
+        address = ("127.0.0.1", self.https_port)
+        return TlsDownstream(address, HOSTNAME.decode(), context=client_context("h2"))
+
+    def serves(self, *, tls: bool) -> bool:
+        """Return whether a normal request on a new connection succeeds."""
+        with self.connect(tls=tls) as client:
+            return exchange(client, request(head()), Expectation.SERVED)[0]
 
 
-def main() -> int:
-    """Run all cases with and without TLS, and return an exit code."""
-    cluster = Cluster(enrolled=1)
-    failed = 0
-    try:
-        with tempfile.TemporaryDirectory() as folder:
-            port, https = https_settings(Path(folder))
-            gateway = cluster.gateway(https)
-            host = cluster.host(app="shop")
-
-            def connect(tls: bool) -> Downstream:
-                if not tls:
-                    return gateway.downstream()
-                context = client_context("h2")
-                return TlsDownstream(("127.0.0.1", port), HOSTNAME.decode(), context=context)
-
-            for tls in (False, True):
-                for case in CASES:
-                    failure = check_case(case, host, connect(tls), connect(tls))
-                    if failure:
-                        failed += 1
-                        print(f"{case.name}{' over TLS' if tls else ''}: {failure}")
-    finally:
-        cluster.stop()
-    print(f"{2 * len(CASES) - failed} passed, {failed} failed")
-    return 1 if failed else 0
+@pytest.fixture(scope="module")
+def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Site:
+    port, https = https_settings(tmp_path_factory.mktemp("site"))
+    return Site(cluster.gateway(https), port, cluster.host(app="shop"))
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+@pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
+@pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
+def test_nothing_malformed_reaches_the_host(site: Site, case: Case, tls: bool) -> None:
+    upstream = site.host.upstream
+    count_before = len(upstream.requests)
+    with site.connect(tls=tls) as client:
+        served, disconnected = exchange(client, case.frames, case.want)
+        reached = upstream.requests[count_before:]
+        assert not upstream.errors
+        assert not any(b"/smuggled" in received.raw_target for received in reached)
+        if case.want is Expectation.SERVED:
+            assert served
+        elif case.want is Expectation.REFUSED:
+            assert not served
+            assert not any(received.complete for received in reached)
+        elif case.want is Expectation.ENDED:
+            assert disconnected
+        assert site.serves(tls=tls)
+
+
+STREAM_IDS = range(1, 201, 2)
+FLOODS = {
+    "CONTINUATION": (
+        frame(HEADERS, 0, 1, head()),
+        frame(CONTINUATION, 0, 1, literal(b"a", b"b")) * 400,
+    ),
+    "empty DATA": (frame(HEADERS, END_HEADERS, 1, head(method=b"POST")), frame(DATA, 0, 1) * 400),
+    "one-byte windows": (
+        frame(SETTINGS, 0, 0, struct.pack(">HI", 4, 1))
+        + b"".join(request(head(), stream) for stream in STREAM_IDS),
+        b"".join(frame(WINDOW, 0, stream, struct.pack(">I", 1)) for stream in STREAM_IDS),
+    ),
+}
+"""The initial and the repeated frames of each flood."""
+
+
+@pytest.mark.parametrize("name", FLOODS)
+def test_flood_is_disconnected_and_counted(site: Site, name: str) -> None:
+    initial, repeated = FLOODS[name]
+    before = metric(site.gateway, "smartgw_http2_floods_total")
+    with site.connect(tls=True) as client:
+        client.send(PREFACE, frame(SETTINGS, 0, 0), initial)
+
+        def flood_until_closed() -> bool:
+            try:
+                client.send(repeated * 10)
+                # Keep reading, because backpressure would stop the flood.
+                while client.readable(0) and client.receive():
+                    client.buffer.clear()
+            except OSError:
+                return True
+            return bool(client.ended)
+
+        wait_until(flood_until_closed)
+    assert metric(site.gateway, "smartgw_http2_floods_total") > before
+    assert site.serves(tls=True)

@@ -1,35 +1,27 @@
-"""Runs third-party TLS and HTTP/2 scanners against a gateway.
-
-In `python -m tests.e2e.drills.external_scanners sslyze|testssl|h2spec`, sslyze compares the gateway
-with Mozilla's intermediate profile, testssl.sh searches for vulnerabilities, and h2spec sends
-invalid HTTP/2 to both the gateway and nginx. Any finding that is not explained in
-docs/features/tls.md or below is a failure. If the scanner is not installed, the drill says so and
-exits with 0.
-"""
+"""Third-party TLS and HTTP/2 scanners find only what docs/features/tls.md explains."""
 
 from __future__ import annotations
 
 import json
 import os
 import re
-import shutil
 import socket
 import subprocess
-import sys
-import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from xml.etree import ElementTree
 
+import pytest
+
 from tests.bench.proxies import nginx_command
 from tests.support.gateway import BASE_DOMAIN, Cluster, Host, wait_until
 from tests.support.paths import REPO
-from tests.support.servers import die_with, free_port
+from tests.support.servers import die_with, find_binary, free_port
 from tests.support.tls import https_settings, shared_ca
 from tests.support.upstreams import Connection, Request, per_request
+
+pytestmark = pytest.mark.slow
 
 HOSTNAME = f"shop.{BASE_DOMAIN}"
 DOCS = REPO / "docs" / "features/tls.md"
@@ -61,22 +53,16 @@ def slow(connection: Connection, request: Request) -> None:
     connection.reply(b"hello")
 
 
-@contextmanager
-def site() -> Iterator[Site]:
-    """Run a gateway that serves an app over HTTPS."""
-    cluster = Cluster(enrolled=1)
-    try:
-        with tempfile.TemporaryDirectory(prefix="smartgw-testers-") as name:
-            folder = Path(name)
-            (folder / "ca.pem").write_bytes(shared_ca().root)
-            port, https = https_settings(folder, hsts_max_age=HSTS_SECONDS)
-            cluster.gateway(https)
-            yield Site(port, cluster.host(per_request(slow), "shop"), folder)
-    finally:
-        cluster.stop()
+@pytest.fixture(scope="module")
+def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Site:
+    folder = tmp_path_factory.mktemp("site")
+    (folder / "ca.pem").write_bytes(shared_ca().root)
+    port, https = https_settings(folder, hsts_max_age=HSTS_SECONDS)
+    cluster.gateway(https)
+    return Site(port, cluster.host(per_request(slow), "shop"), folder)
 
 
-def sslyze(program: str, tls_site: Site) -> set[str]:
+def sslyze_findings(program: str, tls_site: Site) -> set[str]:
     """Return the deviations from Mozilla's intermediate profile."""
     target = f"127.0.0.1:{tls_site.port}"
     trusting = f"--certinfo_ca_file={tls_site.folder}/ca.pem"
@@ -91,7 +77,7 @@ def sslyze(program: str, tls_site: Site) -> set[str]:
     return {finding for names in named for finding in names}
 
 
-def testssl(program: str, tls_site: Site) -> set[str]:
+def vulnerabilities(program: str, tls_site: Site) -> set[str]:
     """Return testssl.sh findings with a severity above LOW."""
     report = tls_site.folder / "testssl.json"
     quiet = ("--quiet", "--color", "0", "--warnings", "off", "--nodns", "none")
@@ -116,7 +102,7 @@ def testssl(program: str, tls_site: Site) -> set[str]:
     }
 
 
-def h2spec(program: str, tls_site: Site) -> set[str]:
+def h2spec_failures(program: str, tls_site: Site) -> set[str]:
     """Return the cases that fail against the gateway but pass against nginx."""
     port = free_port()
     http = f"""\
@@ -137,10 +123,6 @@ server {{
     finally:
         nginx.terminate()
         nginx.wait()
-    print(
-        f"of {len(gateway_results)} cases {sum(gateway_results.values())} fail here, "
-        f"{sum(nginx_results.values())} at nginx"
-    )
     return {
         name
         for name, has_failed in gateway_results.items()
@@ -172,34 +154,22 @@ def run_h2spec(program: str, tls_site: Site, port: int) -> dict[str, bool]:
     }
 
 
-Scanner = Callable[[str, Site], set[str]]
-SCANNERS: dict[str, tuple[Scanner, str]] = {
-    "sslyze": (sslyze, "pip install sslyze, in an environment of its own"),
-    "testssl": (testssl, "apt-get install testssl.sh"),
-    "h2spec": (h2spec, "see github.com/summerwind/h2spec"),
-}
-
-
-def main(argv: Sequence[str]) -> int:
-    """Run one scanner and return 0 if docs/features/tls.md explains all of its findings."""
-    if len(argv) != 1 or argv[0] not in SCANNERS:
-        print(__doc__, file=sys.stderr)
-        return 2
-    (name,) = argv
-    scanner, install_hint = SCANNERS[name]
-    program = shutil.which(name)
-    if program is None:
-        print(f"skipped: {name} is not in PATH: {install_hint}")
-        return 0
-    with site() as tls_site:
-        found = scanner(program, tls_site)
+def undocumented(findings: set[str]) -> set[str]:
     docs = DOCS.read_text()
-    unexplained = {finding for finding in found if f"`{finding}`" not in docs} - RFC_9113
-    for finding in sorted(found):
-        print(f"{'without a reason' if finding in unexplained else 'with a reason'}: {finding}")
-    print(f"{name}: {len(found)} findings, {len(unexplained)} without a reason")
-    return 1 if unexplained else 0
+    return {finding for finding in findings if f"`{finding}`" not in docs}
 
 
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+@pytest.mark.needs("sslyze")
+def test_tls_follows_mozillas_intermediate_profile(site: Site) -> None:
+    assert not undocumented(sslyze_findings(find_binary("sslyze"), site))
+
+
+@pytest.mark.needs("testssl")
+@pytest.mark.timeout(900)
+def test_tls_has_no_known_vulnerability(site: Site) -> None:
+    assert not undocumented(vulnerabilities(find_binary("testssl"), site))
+
+
+@pytest.mark.needs("h2spec", "nginx", "unshare")
+def test_http2_passes_the_h2spec_cases_that_nginx_passes(site: Site) -> None:
+    assert h2spec_failures(find_binary("h2spec"), site) <= RFC_9113

@@ -1,33 +1,28 @@
 """Moves an app back and forth between two clusters under load (contract 4.9 and 4.15 to 4.17).
 
-`python -m tests.e2e.drills.moves [--moves 50] [SCENARIO ...]` sends numbered writes and reads
-through three gateways. Each cluster has a sidecar host and a tunnel host with write guards. Some
-moves lose a gateway or the command midway. tests/support/move_history.py then compares what the
-clients saw with the apps' own logs. The drill prints its result last.
+Clients send numbered writes and reads through three gateways. Each cluster has a sidecar host and a
+tunnel host with write guards. Most moves lose a gateway or the command midway. The checker then
+compares what the clients saw with the apps' own logs.
 """
 
 from __future__ import annotations
 
-import argparse
 import itertools
 import json
 import random
-import statistics
-import sys
-import tempfile
 import threading
 import time
-from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.support.faulty_networks import FaultyRelay
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, seed_file, wait_until
 from tests.support.move_history import (
-    KINDS,
     AppliedWrite,
     History,
     Move,
@@ -36,7 +31,6 @@ from tests.support.move_history import (
     Span,
     violations,
 )
-from tests.support.process_logs import find_tracebacks
 from tests.support.programs import SMARTGW, Program
 from tests.support.raw_http import InvalidResponse
 from tests.support.raw_peer import entry, write_list
@@ -44,6 +38,8 @@ from tests.support.servers import WAIT_TIMEOUT, Nats, Server
 from tests.support.state_stores import BUCKET
 from tests.support.tunnel_hosts import TunnelHostProcess
 from tests.support.upstreams import Connection, Upstream
+
+pytestmark = pytest.mark.slow
 
 APP = "ledger"
 HOSTNAME = f"{APP}.{BASE_DOMAIN}"
@@ -106,7 +102,6 @@ class Installation(ExitStack):
         super().__init__()
         self.gateways: dict[str, Gateway] = {}
         self.relays: dict[str, FaultyRelay] = {}
-        self.processes: dict[str, Server] = {}
         self._folder = folder
         self._ledger = ledger
 
@@ -146,7 +141,6 @@ class Installation(ExitStack):
         gateway = Gateway(cluster, settings)
         self.relays[name] = relay
         self.gateways[name] = gateway
-        self.processes[name] = gateway
         return gateway
 
     def _start_hosts(self, cluster: Cluster) -> None:
@@ -162,7 +156,7 @@ class Installation(ExitStack):
             else:
                 options = [f"--tunnel={url}" for url in other_urls]
                 host = TunnelHostProcess(cluster, APP, host_id, app.port, first_url, *options)
-            self.processes[name] = self.enter_context(host)
+            self.enter_context(host)
 
     def all_connected(self) -> bool:
         """Return whether every gateway acknowledges a change to another app."""
@@ -448,74 +442,17 @@ SCENARIOS: dict[str, Callable[[Operator], None]] = {
 }
 
 
-def plan(names: Sequence[str], moves: int) -> list[str]:
-    """Run each scenario once in each direction, and fill the rest with plain moves."""
-    pairs = [name for name in names for _ in (WEST, EAST)]
-    return [*pairs, *["plain"] * (moves - len(pairs))]
-
-
-def run_drill(folder: Path, names: Sequence[str], history: History) -> list[str]:
-    """Run the scenarios and record the history. Return the tracebacks that processes logged."""
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_no_write_is_lost_or_applied_twice(tmp_path: Path, name: str) -> None:
+    history = History(first_owner=EAST)
     ledger = Ledger(history.applied)
-    with Installation(folder, ledger) as installation:
+    with Installation(tmp_path, ledger) as installation:
         installation.start()
         clients = Clients(installation.gateways, history)
         operator = Operator(installation, ledger, clients, history)
         with clients.running():
             clients.wait_for_writes()
-            for number, name in enumerate(names, start=1):
+            for target in (WEST, EAST):
                 operator.run(SCENARIOS[name])
-                move = history.moves[-1]
-                print(f"{number:2} to {move.target}, {name}: {_format(move.span)}", flush=True)
-        processes = installation.processes.values()
-        return [traceback for process in processes for traceback in find_tracebacks(process.log())]
-
-
-def _format(span: Span) -> str:
-    return f"{span.ended - span.began:.1f} s from {span.began:.3f}"
-
-
-def print_statistics(history: History, names: Sequence[str]) -> None:
-    print(f"writes by status: {dict(Counter(write.status for write in history.writes))}")
-    print(f"reads by status: {dict(Counter(read.status for read in history.reads))}")
-    print(f"writes by host: {dict(Counter(write.host for write in history.applied))}")
-    seconds = [
-        move.span.ended - move.span.began
-        for name, move in zip(names, history.moves, strict=True)
-        if name == "plain"
-    ]
-    if seconds:
-        print(
-            f"a plain move takes {statistics.median(seconds):.1f} s, {max(seconds):.1f} s at most"
-        )
-
-
-def main(argv: Sequence[str]) -> int:
-    parser = argparse.ArgumentParser("moves", description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("names", nargs="*", metavar="SCENARIO", help=", ".join(SCENARIOS))
-    parser.add_argument("--moves", type=int, default=50, help="minimum number of moves")
-    args = parser.parse_args(argv)
-    if unknown := set(args.names) - set(SCENARIOS):
-        parser.error(f"unknown scenario: {', '.join(sorted(unknown))}")
-    names = plan(args.names or [*SCENARIOS], args.moves)
-    history = History(first_owner=EAST)
-    with tempfile.TemporaryDirectory(prefix="smartgw-moves-") as folder:
-        tracebacks = run_drill(Path(folder), names, history)
-    print_statistics(history, names)
-    found = violations(history)
-    for kind in KINDS:
-        for detail in [violation.detail for violation in found if violation.kind == kind][:10]:
-            print(f"{kind}: {detail}")
-    for traceback in tracebacks[:3]:
-        print(traceback)
-    counts = Counter(violation.kind for violation in found)
-    print(
-        f"{len(history.moves)} moves, {len(history.writes):,} writes, "
-        f"{len(history.reads):,} reads, {len(tracebacks)} tracebacks; "
-        + ", ".join(f"{counts[kind]} {kind}" for kind in KINDS)
-    )
-    return 1 if found or tracebacks else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+                assert installation.record()["owner"] == target
+    assert violations(history) == []

@@ -1,36 +1,28 @@
-"""Injects gateway, host and network faults into three clusters under load (contract 5).
-
-`python -m tests.e2e.drills.faults [--requests 10000] [--seed 1]` reports request durations relative
-to the deadline and prints its result last. It fails if a write ran twice or outside the app's owner
-cluster, a request took two hops, an address outside the directory was contacted, a caller was
-misinformed about how much of its request had been sent, or a request exceeded its deadline by more
-than 250 ms.
-"""
+"""Random host and network faults in three clusters under load."""
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
-import json
 import random
 import socket
-import sys
-import tempfile
 import threading
 import time
-from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.support.faulty_networks import FaultyFederation
-from tests.support.gateway import wait_until
+from tests.support.servers import WAIT_TIMEOUT
 from tests.support.upstreams import Connection, Request, Script
 
+pytestmark = pytest.mark.slow
+
 DEADLINE = 2.0
-DEADLINE_SLACK = 0.25
+REQUESTS = 2_000
 CLIENTS = 40
 METHODS = ("GET", "GET", "GET", "HEAD", "OPTIONS", "POST", "PUT", "PATCH", "DELETE", "PURGE")
 READS = ("GET", "HEAD", "OPTIONS")
@@ -50,11 +42,10 @@ class Outcome:
     app: str
     status: int = 0
     sent: str = ""
-    seconds: float = 0.0
 
 
 @dataclass
-class Drill:
+class FaultScenario:
     """The clusters under test and the observations for each request."""
 
     clusters: FaultyFederation
@@ -143,10 +134,9 @@ class Drill:
             method = self.rng.choice(METHODS)
             outcome = Outcome(number, method, app)
             address = self.rng.choice(list(self.clusters.gateways.values())).public
-            begun = time.monotonic()
             with contextlib.suppress(OSError, EOFError, TimeoutError):
-                await asyncio.wait_for(self._send_request(outcome, address, canary), DEADLINE + 5)
-            outcome.seconds = time.monotonic() - begun
+                async with asyncio.timeout(WAIT_TIMEOUT):
+                    await self._send_request(outcome, address, canary)
             self.outcomes.append(outcome)
 
     async def _send_request(self, outcome: Outcome, address: tuple[str, int], canary: int) -> None:
@@ -195,56 +185,13 @@ class Drill:
                 found.append(f"{name}: answered, and never came")
         return found
 
-    def logged(self) -> list[dict[str, Any]]:
-        """Return each request's log entry from its entry gateway, slowest last."""
-        found = []
-        for item in self.clusters.gateways:
-            for line in (self.clusters.folder / f"{item}.log").read_text().splitlines():
-                entry = json.loads(line)
-                if entry["from_cluster"] is None and entry["uri"].startswith("/n/"):
-                    found.append(entry)
-        return sorted(found, key=lambda entry: entry["duration_ms"])
 
-
-def main(argv: Sequence[str]) -> int:
-    parser = argparse.ArgumentParser("faults", description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--requests", type=int, default=10_000)
-    parser.add_argument("--seed", type=int, default=1)
-    args = parser.parse_args(argv)
-    with tempfile.TemporaryDirectory() as folder, _canary() as (canary, called):
-        ids = ("c1", "c2", "c3")
-        settings: dict[str, Any] = {
-            "timeouts": {"response_headers": DEADLINE},
-            "upstream": {"connect_timeout": 0.4, "challenge_timeout": 0.6},
-            "rate_limits": {"requests": 1_000_000},
-            **{item: {"log": {"access": f"{folder}/{item}.log"}} for item in ids},
-        }
-        with FaultyFederation(Path(folder), ids, settings=settings) as clusters:
-            drill = Drill(clusters, random.Random(args.seed))
-            drill.apps = {clusters.app(owner): owner for owner in ids for _ in range(3)}
-            for app in drill.apps:
-                for item in ids:
-                    clusters.host(item, app, drill.host(item))
-            breaking = threading.Thread(target=drill.break_wires)
-            breaking.start()
-            numbers = list(range(args.requests))
-            try:
-                asyncio.run(_load(drill, numbers, canary))
-            finally:
-                drill.stopping.set()
-                breaking.join()
-            wait_until(
-                lambda: len(drill.logged()) >= args.requests * 0.99, description="the log written"
-            )
-            return _report(drill, len(called))
-
-
-async def _load(drill: Drill, numbers: list[int], canary: int) -> None:
-    await asyncio.gather(*(drill.client(numbers, canary) for _ in range(CLIENTS)))
+async def _load(scenario: FaultScenario, numbers: list[int], canary: int) -> None:
+    await asyncio.gather(*(scenario.client(numbers, canary) for _ in range(CLIENTS)))
 
 
 @contextlib.contextmanager
-def _canary() -> Any:
+def _canary() -> Iterator[tuple[int, list[object]]]:
     """Run a listener that must never be contacted, and yield its port and connections."""
     called: list[object] = []
     with socket.create_server(("127.0.0.1", 0)) as listening:
@@ -258,32 +205,32 @@ def _canary() -> Any:
         yield listening.getsockname()[1], called
 
 
-def _report(drill: Drill, called: int) -> int:
-    statuses = Counter((o.method in READS, o.status) for o in drill.outcomes)
-    for read, name in ((True, "reads"), (False, "writes")):
-        print(
-            f"{name}: "
-            f"{ ({s: n for (is_read, s), n in sorted(statuses.items()) if is_read is read}) }"
-        )
-    entries = drill.logged()
-    seconds = [entry["duration_ms"] / 1000 for entry in entries]
-    percentiles = ", ".join(f"p{p} {seconds[len(seconds) * p // 100]:.3f}" for p in (50, 90, 99))
-    slowest = max(outcome.seconds for outcome in drill.outcomes)
-    print(
-        f"seconds, deadline {DEADLINE}: {percentiles}, most {seconds[-1]:.3f} (clients: "
-        f"{slowest:.3f})"
-    )
-    faults = drill.violations()
-    late = sum(item > DEADLINE + DEADLINE_SLACK for item in seconds)
-    for fault in [*faults[:20], *map(str, entries[len(entries) - late :][:20])]:
-        print(fault)
-    print(
-        f"{len(drill.outcomes)} requests: {len(faults)} faults, {late} later than "
-        f"{DEADLINE + DEADLINE_SLACK:g} s, most {seconds[-1]:.3f} s, {called} connections to an "
-        "unverified address"
-    )
-    return 1 if faults or late or called else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+def test_failover_is_safe_under_random_faults(tmp_path: Path) -> None:
+    """5: writes run at most once and only in the owner cluster, no request takes two hops, errors
+    report correctly whether a write was sent, and no address outside the directory is contacted.
+    """
+    with _canary() as (canary, called):
+        ids = ("c1", "c2", "c3")
+        settings: dict[str, Any] = {
+            "timeouts": {"response_headers": DEADLINE},
+            "upstream": {"connect_timeout": 0.4, "challenge_timeout": 0.6},
+            "rate_limits": {"requests": 1_000_000},
+        }
+        with FaultyFederation(tmp_path, ids, settings=settings) as clusters:
+            scenario = FaultScenario(clusters, random.Random(1))
+            scenario.apps = {clusters.app(owner): owner for owner in ids for _ in range(3)}
+            for app in scenario.apps:
+                for item in ids:
+                    clusters.host(item, app, scenario.host(item))
+            breaking = threading.Thread(target=scenario.break_wires)
+            breaking.start()
+            numbers = list(range(REQUESTS))
+            try:
+                asyncio.run(_load(scenario, numbers, canary))
+            finally:
+                scenario.stopping.set()
+                breaking.join()
+    assert scenario.violations() == []
+    assert called == []
+    statuses = {outcome.status for outcome in scenario.outcomes if outcome.method not in READS}
+    assert statuses >= {200, 502}

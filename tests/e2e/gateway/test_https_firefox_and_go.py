@@ -1,9 +1,8 @@
-"""HTTPS tests with Firefox and Go's client, too slow for the main suite (contract 3.12, 9.4)."""
+"""Firefox and Go's client use the demo app over HTTPS (contract 3.12, 9.4)."""
 
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,7 +13,11 @@ from tests.support.browser import Firefox
 from tests.support.demo_page import DemoHost, exercise_demo_page
 from tests.support.gateway import BASE_DOMAIN, BROWSER_DOMAIN, Cluster, wait_until
 from tests.support.paths import DATA_DIR
+from tests.support.servers import find_binary
 from tests.support.tls import https_settings, shared_ca, write_certificate
+
+pytestmark = pytest.mark.slow
+
 
 CLIENT = DATA_DIR / "https_client.go"
 BUILD_SECONDS = 600.0
@@ -44,29 +47,24 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[DemoHost, i
 async def test_firefox(site: tuple[DemoHost, int]) -> None:
     """3.12: a page, a counter, server-sent events, a download and a WebSocket over HTTP/2."""
     host, port = site
-    try:
-        browser = Firefox()
-    except FileNotFoundError as error:
-        pytest.skip(str(error))
-    with browser:
+    with Firefox() as browser:
         async with browser.page(f"https://{host.app}.{BROWSER_DOMAIN}:{port}/") as page:
             await exercise_demo_page(page, host)
             hop = "performance.getEntriesByType('navigation')[0].nextHopProtocol"
             assert await page.evaluate(hop) == "h2"
 
 
+@pytest.mark.needs("go")
+@pytest.mark.timeout(900)
 def test_go(site: tuple[DemoHost, int], tmp_path: Path) -> None:
     """3.12: a page, an upload, a download, 1,000 requests on one connection, 100 at once, and a
     WebSocket.
     """
     host, port = site
-    go = shutil.which("go")
-    if go is None:
-        pytest.skip("go is not in PATH")
     root, program = tmp_path / "root.pem", tmp_path / "client"
     root.write_bytes(shared_ca().root)
     built = subprocess.run(
-        [go, "build", "-o", str(program), str(CLIENT)],
+        [find_binary("go"), "build", "-o", str(program), str(CLIENT)],
         env={**os.environ, "CGO_ENABLED": "0", "GOTOOLCHAIN": "local"},
         capture_output=True,
         text=True,

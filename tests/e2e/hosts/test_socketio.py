@@ -1,10 +1,6 @@
-"""Checks that Socket.IO clients with default settings stick to one of two hosts.
+"""Socket.IO clients with default settings stick to one of two hosts.
 
-Socket.IO keeps sessions in process memory, and each session starts with several requests. `python
--m tests.e2e.drills.socketio` tests cookie affinity with clients that store cookies, address
-affinity with clients that do not, and no affinity for comparison. npm packages are installed in a
-temporary directory. The drill exits with 1 if any sticky client fails to connect, and is skipped
-with exit code 0 without Node.js or npm.
+Socket.IO keeps sessions in process memory, and each session starts with several requests.
 """
 
 from __future__ import annotations
@@ -13,15 +9,17 @@ import json
 import os
 import shutil
 import subprocess
-import sys
-import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
+
+import pytest
 
 from tests.support.gateway import BROWSER_DOMAIN, Cluster, Gateway, Sidecar, wait_until
 from tests.support.paths import DATA_DIR
 from tests.support.servers import Nats, die_with, free_port
+
+pytestmark = [pytest.mark.slow, pytest.mark.needs("node", "npm")]
 
 SCRIPTS = DATA_DIR / "socketio"
 PACKAGES = ("socket.io@4", "socket.io-client@4")
@@ -69,42 +67,34 @@ def connect_clients(folder: Path, *arguments: str) -> list[str | None]:
     return found
 
 
-def main(argv: Sequence[str]) -> int:
-    """Run the drill and return 0 if every client connected when affinity was enabled."""
-    if argv:
-        print(__doc__, file=sys.stderr)
-        return 2
-    if missing := [name for name in ("node", "npm") if shutil.which(name) is None]:
-        print(f"skipped: {' and '.join(missing)} not found")
-        return 0
-    with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="smartgw-socketio-")))
-        install(folder)
-        nats = Nats(jetstream=True).start()
-        stack.callback(nats.stop)
+@pytest.fixture
+def cluster() -> Iterator[Cluster]:
+    """A cluster with shared state."""
+    with Nats(jetstream=True) as nats:
         cluster = Cluster(nats=nats)
-        stack.callback(cluster.stop)
+        try:
+            yield cluster
+        finally:
+            cluster.stop()
+
+
+def test_every_client_connects_with_session_affinity(cluster: Cluster, tmp_path: Path) -> None:
+    install(tmp_path)
+    with ExitStack() as stack:
         gateway = cluster.gateway()
         app = cluster.new_app("chat")
         for name in ("one", "two"):
-            server, port = serve(folder, name)
-            stack.callback(server.wait)
+            server, port = serve(tmp_path, name)
+            stack.enter_context(server)
             stack.callback(server.kill)
             sidecar = Sidecar(cluster, cluster.new_host_id(), [app], port, raw=False).start()
             stack.callback(sidecar.stop)
         url = f"http://{app}.{BROWSER_DOMAIN}:{gateway.port}"
-        min_connected = CLIENTS
-        for sticky in (None, "cookie", "address"):
-            set_affinity(gateway, app, sticky)
-            found = connect_clients(folder, url, *(["cookies"] if sticky == "cookie" else []))
-            good = len(found) - found.count(None)
-            hosts = len(set(found) - {None})
-            print(f"sticky {sticky or 'off'}: {good} of {CLIENTS}, at {hosts} hosts", flush=True)
-            if sticky is not None:
-                min_connected = min(min_connected, good)
-    print(f"{min_connected} of {CLIENTS} connected and upgraded")
-    return 0 if min_connected == CLIENTS else 1
 
+        set_affinity(gateway, app, "cookie")
+        servers = connect_clients(tmp_path, url, "cookies")
+        assert len(servers) == CLIENTS
+        assert set(servers) == {"one", "two"}
 
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+        set_affinity(gateway, app, "address")
+        assert connect_clients(tmp_path, url) in (["one"] * CLIENTS, ["two"] * CLIENTS)

@@ -1,49 +1,38 @@
-"""Checks that local port exhaustion is not blamed on others and spares open connections (3.7).
-
-`python -m tests.e2e.drills.ports` runs in its own network namespace and requires root. It occupies
-all of `net.ipv4.ip_local_port_range` while requests go to hosts, a peer and Redis. It fails if a
-host or peer is blamed, a pooled connection is not reused, or the errors outlast the shortage. It
-prints its result last.
-"""
+"""A gateway runs out of local ports, in a network namespace of its own."""
 
 from __future__ import annotations
 
-import ctypes
-import fcntl
 import http.client
 import json
 import os
 import socket
-import struct
-import sys
-import tempfile
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
-from typing import Any
+
+import pytest
 
 from smartgw.base.os.exhaustion import exhausted
 from tests.support.federation import Federation
 from tests.support.gateway import Gateway, wait_until
+from tests.support.networks import Machine
 from tests.support.raw_http import Downstream, RawResponse
 from tests.support.servers import Valkey
 
 FIRST_PORT, PORTS = 61_000, 64
 IDLE = 1.0
-SKIPPED = 77
-"""The exit code when the drill cannot run."""
-_CLONE_NEWNET, _SIOCSIFFLAGS, _IFF_UP_RUNNING = 0x40000000, 0x8914, 0x41
 
 
-def enter_namespace() -> None:
-    """Move this process into a new network namespace with loopback. Raises OSError."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.unshare(_CLONE_NEWNET):
-        error = ctypes.get_errno()
-        raise OSError(error, os.strerror(error))
-    with socket.socket() as sock:
-        fcntl.ioctl(sock, _SIOCSIFFLAGS, struct.pack("16sh14x", b"lo", _IFF_UP_RUNNING))
+@pytest.fixture
+def namespace() -> Iterator[None]:
+    try:
+        machine = Machine()
+    except PermissionError:
+        pytest.skip("network namespaces require root")
+    with machine.inside():
+        yield
 
 
 def take_all_ports() -> list[socket.socket]:
@@ -80,6 +69,9 @@ class Observer:
         self._connection.request("GET", path, headers=self._headers)
         return self._connection.getresponse().read().decode()
 
+    def close(self) -> None:
+        self._connection.close()
+
     def metric(self, name: str) -> float:
         """The value of a metric, with its labels."""
         lines = self.get("/metrics").splitlines()
@@ -92,11 +84,9 @@ class Observer:
 
 
 class PortExhaustionScenario:
-    """Sends requests to one gateway over existing connections and records any failures."""
+    """Sends requests to one gateway over existing connections."""
 
     def __init__(self, clusters: Federation, valkey: Valkey) -> None:
-        self.violations: list[str] = []
-        self.seen: list[str] = []
         self.gateway = clusters.gateways["c1"]
         self.apps = {cluster_id: clusters.app(cluster_id) for cluster_id in ("c1", "c2")}
         self.hosts = {
@@ -106,23 +96,23 @@ class PortExhaustionScenario:
         self.clients = [self.gateway.downstream(timeout=20) for _ in range(6)]
         self.valkey = socket.create_connection(("127.0.0.1", valkey.port))
 
+    def close(self) -> None:
+        for client in self.clients:
+            client.close()
+        self.observer.close()
+        self.valkey.close()
+
     def send_request(self, owner: str, client: Downstream, method: str = "GET") -> RawResponse:
         """Send one request to the app that a cluster owns."""
         head = f"{method} / HTTP/1.1\r\nHost: {self.hosts[owner].hostname}\r\n"
         client.send(f"{head}Content-Length: 0\r\n\r\n".encode())
         return client.read_response(method)
 
-    def expect(self, label: str, seen: Any, expected: Any) -> None:
-        """Record an observed value and whether it matches the expected value."""
-        self.seen.append(f"{label}: {seen}")
-        if seen != expected:
-            self.violations.append(f"{label}: {seen}, right is {expected}")
-
     def run(self) -> None:
         """Occupy the ports, run the checks, and release the ports."""
         for owner in self.apps:
-            self.expect(f"before, {owner}", self.send_request(owner, self.clients[0]).status, 200)
-        self.expect("exhausted without IPv6", text_without_ipv6(), "")
+            assert self.send_request(owner, self.clients[0]).status == 200, f"before, {owner}"
+        assert text_without_ipv6() == ""
         taken = take_all_ports()
         try:
             self.check_pooled_connections()
@@ -135,11 +125,13 @@ class PortExhaustionScenario:
         for owner in self.apps:
             for method in ("GET", "POST"):
                 status = self.send_request(owner, self.clients[0], method).status
-                self.expect(f"with ports again, {method} to {owner}", status, 200)
-        wait_until(lambda: self.observer.metric("smartgw_redis_up"), description="the store back")
+                assert status == 200, f"with ports again, {method} to {owner}"
+        wait_until(
+            lambda: self.observer.metric("smartgw_redis_up"), description="Redis to be used again"
+        )
         wait_until(
             lambda: "ports_exhausted" not in self.observer.get("/readyz"),
-            description="readyz without a word",
+            description="the problem to clear",
         )
 
     def check_pooled_connections(self) -> None:
@@ -155,7 +147,7 @@ class PortExhaustionScenario:
             thread.start()
         for thread in threads:
             thread.join()
-        self.expect("at once, on one kept connection", statuses, [200] * len(self.clients))
+        assert statuses == [200] * len(self.clients)
 
     def check_without_connections(self) -> None:
         """Check the behavior when no connection exists and none can be opened."""
@@ -163,48 +155,36 @@ class PortExhaustionScenario:
             for method in ("GET", "POST") * 4:
                 answer = self.send_request(owner, self.clients[0], method)
                 reason = json.loads(answer.body)["error"]["reason"]
-                self.expect(f"{method} to {owner}", (answer.status, reason), (503, "overloaded"))
+                assert (answer.status, reason) == (503, "overloaded"), f"{method} to {owner}"
         host = self.hosts["c1"]
         host.publish()  # triggers a verification
         time.sleep(2.5)
         observer = self.observer
-        self.expect("the host", observer.state(host.host_id), "healthy")
-        self.expect("readyz says why", "ports_exhausted" in observer.get("/readyz"), True)
-        self.expect("ready", json.loads(observer.get("/readyz"))["ready"], True)
-        self.expect("peer circuits opened", observer.metric("smartgw_peer_circuit_opens_total"), 0)
+        assert observer.state(host.host_id) == "healthy"
+        assert "ports_exhausted" in observer.get("/readyz")
+        assert json.loads(observer.get("/readyz"))["ready"]
+        assert observer.metric("smartgw_peer_circuit_opens_total") == 0
         failures = observer.metric('smartgw_peer_connection_failures_total{reason="unreachable"}')
-        self.expect("links that failed", failures, 0)
-        violations = observer.metric('smartgw_redis_errors_total{reason="not_tried"}')
-        self.expect("the store is known not to have been tried", violations > 0, True)
+        assert failures == 0
+        skipped_redis_calls = observer.metric('smartgw_redis_errors_total{reason="not_tried"}')
+        assert skipped_redis_calls > 0
 
 
-def main(argv: Sequence[str]) -> int:
-    if argv:
-        print("ports: takes no arguments", file=sys.stderr)
-        return 2
-    try:
-        enter_namespace()
-    except OSError as error:
-        print(f"ports: a network namespace needs root: {error.strerror}", file=sys.stderr)
-        return SKIPPED
-    with tempfile.TemporaryDirectory() as folder, Valkey() as valkey:
+@pytest.mark.needs("ip")
+@pytest.mark.usefixtures("namespace")
+def test_port_exhaustion_does_not_mark_hosts_or_peers_as_failed(tmp_path: Path) -> None:
+    """3.7, 5.2, 6.6: hosts stay healthy, no circuit opens and pooled connections keep working.
+
+    Other requests get a clear error until ports are available again.
+    """
+    with Valkey() as valkey:
         settings = {
             "upstream": {"idle_timeout": IDLE},
             "c1": {"redis": {"servers": [valkey.url], "timeout": 1}},
         }
-        with Federation(Path(folder), ("c1", "c2"), settings=settings) as clusters:
-            scenario = PortExhaustionScenario(clusters, valkey)
+        with (
+            Federation(tmp_path, ("c1", "c2"), settings=settings) as clusters,
+            closing(PortExhaustionScenario(clusters, valkey)) as scenario,
+        ):
             scenario.run()
-            log = scenario.gateway.log()
-    print("\n".join(scenario.seen))
-    log_count = log.count("no local port is free")
-    for violation in scenario.violations:
-        print(f"FAULT {violation}")
-    print(
-        f"{len(scenario.seen)} checks, {len(scenario.violations)} faults; logged {log_count} times"
-    )
-    return 1 if scenario.violations or not log_count else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+            assert "no local port is free" in scenario.gateway.log()

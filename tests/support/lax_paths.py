@@ -1,21 +1,12 @@
-"""Tests alternative spellings of protected paths that a lenient host accepts (contract 15.7).
-
-`python -m tests.e2e.drills.lax_paths` sends 10,000 such paths and 10,000 ordinary paths through a
-real gateway. It reports how many bypassed the protection and how many ordinary paths were rejected.
-"""
+"""Generates the spellings of protected paths that a lenient host accepts (contract 15.7)."""
 
 from __future__ import annotations
 
 import random
 import re
-import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 from urllib.parse import quote, unquote_to_bytes
-
-from tests.support.gateway import Cluster
-from tests.support.raw_http import Downstream
-from tests.support.servers import Nats
 
 GUARDED = ("/admin", "/admin/users", "/login", "/api/v1/keys", "/Internal/Metrics")
 GUARD = {"ip_filter": {"allow": ["10.0.0.0/8"]}}
@@ -89,41 +80,3 @@ def respell(path: str, rng: random.Random) -> str:
 def plain(rng: random.Random) -> str:
     """Return a path that no host could interpret as a protected one."""
     return "/" + "/".join(rng.choices(WORDS, k=rng.randrange(1, 5)))
-
-
-def main(count: int = 10_000) -> int:
-    """Return 1 if the protection was bypassed or an ordinary path was rejected."""
-    rng = random.Random()
-    bypassed, refused, tried = [], [], 0
-    with Nats(jetstream=True) as nats:
-        cluster = Cluster(nats=nats)
-        gateway = cluster.gateway()
-        host = cluster.host()
-        for path, body in (("", {}), ("/rules", RULES)):
-            status, answer = gateway.internal(f"/api/v3/apps/{host.app}{path}", "PUT", body)
-            assert status == 201, answer
-        with gateway.downstream() as client:
-            while tried < count:
-                path = respell(rng.choice(GUARDED), rng)
-                if is_guarded(path.encode()):
-                    tried += 1
-                    bypassed += [path] * (status_of(client, host.hostname, path) == 200)
-            for _ in range(count):
-                path = plain(rng)
-                refused += [path] * (status_of(client, host.hostname, path) != 200)
-        cluster.stop()
-    print("\n".join([*bypassed[:20], *refused[:20]]))
-    print(
-        f"{len(bypassed)} of {tried} past the guard, {len(refused)} of {count} plain ones refused"
-    )
-    return 1 if bypassed or refused else 0
-
-
-def status_of(client: Downstream, hostname: str, path: str) -> int:
-    """Return the status of a GET."""
-    client.send(f"GET {path} HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
-    return client.read_response("GET").status
-
-
-if __name__ == "__main__":
-    sys.exit(main())
