@@ -1,8 +1,8 @@
 """Generates fixed-rate traffic through a gateway to dedicated hosts, in a separate process.
 
-Drills use this to measure the latency of normal traffic while the gateway is under stress. The load
+Benchmarks use this to measure the latency of normal traffic on a gateway under stress. The load
 is open-loop: each request is sent on schedule whether or not earlier ones have completed, so a
-stall affects every request that was due during it. The drills set the latency limits.
+stall affects every request that was due during it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""CPU pinning and resource measurements for drills.
+"""CPU pinning and resource measurements for tests and benchmarks.
 
 The gateway runs alone on one core and the load runs on another. Memory, file descriptors and CPU
 time are read from the kernel.
@@ -140,15 +140,6 @@ class Meter:
         control, *workers = tree(self._pid)
         busy = busy_seconds(Path("/proc/stat").read_text())
         return cpu_seconds([control]), cpu_seconds(workers), busy, time.monotonic()
-
-
-SLACK_MS = 0.25
-"""The normal variation between two p99 measurements of an idle gateway."""
-
-
-def unharmed(before: Phase, during: Phase, ratio: float) -> bool:
-    """Return whether no request was lost and the p99 rose by a factor of at most `ratio`."""
-    return not during.lost and during.p99 <= before.p99 * ratio + SLACK_MS
 
 
 def format_change(before: Phase, during: Phase) -> str:
