@@ -188,6 +188,14 @@ def test_a_person_without_a_grant_gets_no_session(site: Site) -> None:
     assert site.call("PUT", "apps/new", {}, token).status == 403
 
 
+@pytest.mark.parametrize("flag", [{}, {"email_verified": False}, {"email_verified": "false"}])
+def test_an_unverified_address_in_userinfo_matches_no_grant(
+    site: Site, flag: dict[str, object]
+) -> None:
+    site.provider.approve(userinfo={"email": "audit@example.com", **flag})
+    assert site.redeem().outcome == (403, "not_granted")
+
+
 def test_a_code_works_only_for_the_tab_that_requested_it(site: Site) -> None:
     site.provider.approve(groups=["ops"])
     assert site.redeem(code_verifier="x" * 43).outcome == (403, "invalid_sign_in")

@@ -29,6 +29,7 @@ from smartgw.features.tokens.sessions import (
     Session,
     find_grant,
     generate_session_token,
+    grant_id,
     new_session,
     sessions_to_delete,
     verify_session,
@@ -180,6 +181,26 @@ def test_a_session_ends_after_its_lifetime(monkeypatch: pytest.MonkeyPatch) -> N
     assert isinstance(verify_session(state, token, grant_ids, SESSION_SECONDS - 1), Caller)
     assert verify_session(state, token, grant_ids, SESSION_SECONDS) is Refusal.EXPIRED
     assert verify_session(state, f"{token}0", grant_ids, 0.0) is Refusal.UNKNOWN_KEY
+
+
+@pytest.mark.parametrize("field", [*Grant.model_fields, "issuer", "client_id"])
+def test_changing_a_grant_or_its_provider_ends_its_sessions(
+    field: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = CONFIG
+    grant = GRANT.model_copy(update={"permissions": ("read", "write")})
+    token = generate_session_token()
+    session = new_session(config, grant, {"sub": "ann"}, token, now=0.0)
+    monkeypatch.setattr(ConfigState, "get", lambda _, key, model: session)
+    state = ConfigState()
+    assert isinstance(verify_session(state, token, {grant_id(config, grant)}, 0.0), Caller)
+
+    change = {field: ("read",) if field == "permissions" else "other"}
+    if field in Grant.model_fields:
+        grant = grant.model_copy(update=change)
+    else:
+        config = config.model_copy(update=change)
+    assert verify_session(state, token, {grant_id(config, grant)}, 0.0) is Refusal.ROLE_NOT_GRANTED
 
 
 def make_session(person: str, tenant: str | None, expires: float) -> Session:
