@@ -74,7 +74,6 @@ def load_certificate(
     *,
     by_operator: bool = False,
     ignore_validity: bool = False,
-    reject_unrelated: bool = False,
 ) -> Certificate:
     """Parse and validate a PEM chain and private key, which may come from the same file.
 
@@ -82,21 +81,33 @@ def load_certificate(
         now: The current time in Unix seconds.
         names: The hostnames that the certificate must cover.
         ignore_validity: Accept a certificate that has expired or is not yet valid.
-        reject_unrelated: Reject certificates that are not part of the chain instead of leaving
-            them out. They usually mean that the wrong intermediate was pasted.
 
     Raises:
         CertificateRefused: The certificate is invalid.
     """
     try:
-        certificate = _load(
+        return _load(
             chain, key, now, names, by_operator=by_operator, ignore_validity=ignore_validity
         )
-        if reject_unrelated:
-            _check_related(x509.load_pem_x509_certificate(certificate.chain), chain)
-        return certificate
     except _PARSE_ERRORS:
         _reject(RejectionReason.UNREADABLE, "no valid PEM certificate was found")
+
+
+def load_upload(chain: bytes, key: bytes, now: float, names: Collection[str] = ()) -> Certificate:
+    """Parse and validate an uploaded PEM chain and private key.
+
+    Unlike `load_certificate`, this rejects certificates that are not part of the chain instead of
+    leaving them out. They usually mean that the wrong intermediate was pasted.
+
+    Raises:
+        CertificateRefused: The certificate is invalid.
+    """
+    certificate = load_certificate(chain, key, now, names)
+    try:
+        _check_related(x509.load_pem_x509_certificate(certificate.chain), chain)
+    except _PARSE_ERRORS:
+        _reject(RejectionReason.UNREADABLE, "no valid PEM certificate was found")
+    return certificate
 
 
 def peek(chain: bytes) -> Certificate | None:

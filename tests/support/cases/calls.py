@@ -13,7 +13,7 @@ from smartgw.features.metering.data.body_reader import BadCall
 from smartgw.features.metering.data.held_body import HeldBody
 from smartgw.features.metering.data.operations import FORMATS, CallFormat, find_operation
 from smartgw.features.metering.data.plan import plan
-from smartgw.features.metering.data.usage import UsageReader, settle
+from smartgw.features.metering.data.usage import UsageReader, is_event_stream, settle
 from smartgw.proxy.limits.budgets import Budget, Charged, MemoryBudgets, Refused, outcome
 from smartgw.proxy.limits.filter import to_redis_check
 from smartgw.proxy.limits.span import Span
@@ -89,7 +89,7 @@ def usage(folder: Path) -> Iterator[Outcome]:
 def evaluate_response(case: Mapping[str, Any], parts: list[bytes]) -> dict[str, Any]:
     """Return the cost of a response and the body that the client receives."""
     response, call = case["answer"], FORMATS[f"/v1/{case['operation']}".encode()]
-    streamed = response["type"] == "text/event-stream"
+    streamed = is_event_stream(response["type"].encode())
     reader = UsageReader(call, streamed=streamed, hides=response.get("hide", False))
     client = b"".join(map(reader.feed, parts))
     ended = response["end"] == "whole"

@@ -15,7 +15,7 @@ from typing import Any
 from smartgw_certs import schedule
 from smartgw_certs.admission import Obstacle, OrderCandidate, RateLimitUsage, admit, skip_reason
 from smartgw_certs.caa import Caa, CaaIssuer, CaaLookup, CaaVerdict
-from smartgw_certs.checks import CertificateRefused, load_certificate
+from smartgw_certs.checks import CertificateRefused, load_upload
 from smartgw_certs.schedule import (
     Failures,
     IssuedCertificate,
@@ -191,7 +191,7 @@ def checks(folder: Path) -> Iterator[Outcome]:
     for case in lines(folder / "checks.jsonl"):
         actual = "good"
         try:
-            load_certificate(
+            load_upload(
                 case["chain"].encode(), base64.b64decode(case["key_b64"]), NOW, case["names"]
             )
         except CertificateRefused as rejection:

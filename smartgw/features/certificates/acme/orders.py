@@ -37,7 +37,7 @@ from smartgw_certs.admission import (
     skip_reason,
     with_reserve,
 )
-from smartgw_certs.checks import load_certificate
+from smartgw_certs.checks import load_upload
 from smartgw_certs.identifier import identifier
 from smartgw_certs.schedule import DAY, HOUR, ca_index
 from smartgw_certs.selection import Certificate
@@ -294,7 +294,7 @@ class OrderRunner:
         site = self._inventory.site(name)
         stored = self._inventory.get(name)
         names = (name,) if site is None else site.names
-        certificate = load_certificate(chain, key, time.time(), names, reject_unrelated=True)
+        certificate = load_upload(chain, key, time.time(), names)
         record = CertificateRecord(
             names,
             chain=certificate.chain.decode(),

@@ -63,7 +63,7 @@ from smartgw.features.metering.data.stored_responses import (
     deployment_of,
     stored_call_of,
 )
-from smartgw.features.metering.data.usage import UsageReader
+from smartgw.features.metering.data.usage import UsageReader, is_event_stream
 from smartgw.proxy.forwarded_charges import PAID
 from smartgw.proxy.hooks import CallHandler
 from smartgw.proxy.limits.shared_counters import CHECK_FAILED
@@ -90,7 +90,6 @@ _MAX_CACHED_CALLERS: Final = 16_384
 _HTTP: Final[AppProtocol] = AppProtocol.HTTP
 _CONTINUE: Final = 100
 _REDIRECT: Final = 300
-_EVENTS: Final = b"text/event-stream"
 _BODY_HEADERS: Final = frozenset((b"content-type", b"content-encoding"))
 _MAX_QUERY_PARAMETERS: Final = 1_000
 """Maximum number of query parameters. A longer query is assumed to name a model."""
@@ -595,8 +594,7 @@ class CallMeter(CallHandler):
         self._release(exchange, call)
         call_plan = call.plan
         if exchange.forward is None and call.format is not None:
-            kind = (first_value(head.lines, b"content-type") or b"").partition(b";")[0]
-            streamed = kind.strip().lower() == _EVENTS
+            streamed = is_event_stream(first_value(head.lines, b"content-type"))
             hides = call_plan is not None and call_plan.hides_usage
             call.usage = UsageReader(
                 call.format, streamed=streamed, hides=hides, clock=time.monotonic

@@ -21,6 +21,7 @@ from smartgw.features.metering.data.response_ids import (
     parse_id,
     tag_of,
 )
+from smartgw.features.metering.data.usage import is_event_stream
 from smartgw.proxy.router import Router
 from smartgw.proxy.sticky import host_token
 from smartgw.routing.model_catalog import Catalog, Deployment
@@ -147,8 +148,7 @@ class StoredResponses:
                 return stored.client_id
             return self._keys.sign(owner, home, upstream_id)
 
-        media_type = (first_value(head.lines, b"content-type") or b"").partition(b";")[0]
-        streamed = media_type.strip().lower() == b"text/event-stream"
+        streamed = is_event_stream(first_value(head.lines, b"content-type"))
         stored.rewriter = IdRewriter(replace, streamed=streamed)
         if not done and head.length >= 0:
             head.length = CHUNKED

@@ -57,6 +57,12 @@ class Settlement:
         self.tokens = tokens
 
 
+def is_event_stream(content_type: bytes | None) -> bool:
+    """Return whether a Content-Type header announces server-sent events."""
+    media_type = (content_type or b"").partition(b";")[0]
+    return media_type.strip().lower() == b"text/event-stream"
+
+
 def tokens_of(call: CallFormat, usage: Mapping[str, object]) -> TokenCounts | None:
     """Return the token counts in a `usage` object, or None if it is invalid."""
     total, prompt = usage.get("total_tokens"), usage.get(call.input)
