@@ -13,6 +13,7 @@ from tests.support import nursery
 
 pytest_plugins = [
     "pytester",
+    "tests.support.cases.plugin",
     "tests.support.fixtures",
     "tests.support.missing_programs",
     "tests.support.tracebacks",

@@ -1,8 +1,8 @@
 """Untrusted input cannot stall a gateway by costing more CPU than its size justifies.
 
 The inputs are in tests/support/fuzzing/costly_inputs.py and the limits in
-tests/support/fuzzing/cost.py. `./run prove slow-table` measures every header with every value, and
-`./run prove slow-inputs` searches for more costly inputs.
+tests/support/fuzzing/cost.py. `./run bench parsing-cost` measures every header with every value,
+and its `--fuzz` option searches for more costly inputs.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from tests.support.gateway import Cluster, identity_of
 TOLERANCE_FACTOR = 3
 """Multiplier for the limit, because concurrent tests disturb the measurements.
 
-`./run prove slow-table` enforces the exact limit.
+`./run bench parsing-cost` compares costs with the exact limit.
 """
 
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.support.cases.domains import rows
+from tests.support.cases.files import rows
 from tests.support.gateway import Cluster, Gateway
 from tests.support.paths import DATA_DIR
 from tests.support.raw_tunnel_host import (

@@ -1,4 +1,4 @@
-"""A short fuzzing run, plus injected bugs that verify that the fuzzer detects them."""
+"""Fuzzing runs, plus injected bugs that verify that the fuzzer detects them."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import pytest
 
 from smartgw_dns.query import read
 from smartgw_dns.respond import Responder
+from tests.support.fuzzing import long_runs
 from tests.support.fuzzing.dns import (
     Packets,
     compare_with_fresh,
@@ -22,6 +23,12 @@ FUZZ_SECONDS = 2.0
 def test_a_short_fuzzing_run_finds_nothing() -> None:
     """8.4: there are no crashes or oversized answers, including over sockets."""
     assert list(run(FUZZ_SECONDS, 20_261)) == []
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(long_runs.TIMEOUT)
+def test_a_long_fuzzing_run_finds_nothing() -> None:
+    assert list(run(long_runs.SECONDS, long_runs.SEED)) == [], f"FUZZ_SEED={long_runs.SEED}"
 
 
 def test_generated_packets_are_varied_and_reproducible() -> None:

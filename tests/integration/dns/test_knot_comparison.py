@@ -1,4 +1,4 @@
-"""Compares answers to dig and kdig with Knot's. `./run prove dns-beside` runs all commands."""
+"""Compares answers to dig and kdig with Knot's."""
 
 from __future__ import annotations
 
@@ -7,28 +7,27 @@ import pytest
 from tests.support.dns.knot_comparison import (
     EXPECTED_DIFFERENCES,
     commands,
-    main,
+    compare,
     parse_tool_output,
 )
 from tests.support.dns.servers import find_daemon
 from tests.support.paths import REPO
-from tests.support.servers import find_binary
 
 DNS_DOCS = REPO / "docs/internals/dns-server.md"
 
 
-def test_answers_match_knot(capsys: pytest.CaptureFixture[str]) -> None:
-    """8.4: answers match Knot for EDNS, truncation and other dig and kdig features."""
+@pytest.mark.needs("dig", "kdig")
+def test_answers_match_knot() -> None:
+    """8.4: answers match Knot's, except for exactly the documented differences."""
     find_daemon("knotd")
-    for tool in ("dig", "kdig"):
-        find_binary(tool, f"SMARTGW_TEST_{tool.upper()}")
-    assert main(["+ednsopt", "+header-only", "+opcode", "kdig", "hmac-"]) == 0
-    assert capsys.readouterr().out.endswith("0 unexpected differences\n")
+    unexpected, labels = compare()
+    assert unexpected == []
+    assert labels == {difference.label for difference in EXPECTED_DIFFERENCES}
 
 
 def test_the_commands_cover_all_options() -> None:
     """8.4: every tool option that affects an authoritative server is exercised."""
-    words = {word.partition("=")[0] for line in commands([]) for word in line}
+    words = {word.partition("=")[0] for line in commands() for word in line}
     assert {
         *("+tcp", "+edns", "+bufsize", "+cookie", "+nsid", "+subnet", "+padding", "+keepopen"),
         *("+keepalive", "+norec", "+cd", "+ad", "+ednsflags", "+zflag", "+dnssec", "+expire"),

@@ -1,24 +1,39 @@
-"""Compares a few zones with four reference servers. `./run prove dns-oracle` compares 500."""
+"""Compares answers for generated zones with those of four reference servers."""
 
+import dns.name
+import dns.rdatatype
 import pytest
 
 from smartgw_dns.zones import master
-from tests.support.dns.oracle import generate, main
-from tests.support.dns.servers import REFERENCE_SERVERS, find_daemon
+from smartgw_dns.zones.catalog import Catalog
+from tests.support.cases.dns import response
+from tests.support.dns.oracle import differences, generate, query_reference
+from tests.support.dns.servers import REFERENCE_SERVERS, find_daemon, run_reference_servers
 
 
-def test_answers_match_the_reference_servers_where_they_agree(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
+@pytest.mark.parametrize(
+    "count", [8, pytest.param(500, marks=[pytest.mark.slow, pytest.mark.timeout(1200)])]
+)
+def test_answers_match_the_reference_servers_where_they_agree(count: int) -> None:
     """8.3: answers match those of BIND, NSD, Knot and PowerDNS."""
     for name in ("named", "nsd", "knotd", "pdns_server"):
         find_daemon(name)
-    assert main(["--zones", "8"]) == 0
-    output_lines = capsys.readouterr().out.splitlines()
-    assert output_lines[0].startswith(
-        f"8 zones, 320 questions; {len(REFERENCE_SERVERS)} servers agree on"
-    )
-    assert output_lines[1] == "0 differences from the consensus of all four servers"
+    zones = [generate(1, number) for number in range(count)]
+    assert sum(len(zone.questions) for zone in zones) == 40 * count
+    catalog = Catalog.of(master.read(zone.text, max_records=1_000) for zone in zones)
+    with run_reference_servers({zone.origin: zone.text for zone in zones}) as servers:
+        assert len(servers) == len(REFERENCE_SERVERS)
+        for zone in zones:
+            for name, server in servers.items():
+                soa = query_reference(server.port, zone.origin, "SOA")
+                assert soa.answer, f"{name} did not load\n{zone.text}"
+            for qname, rdtype in zone.questions:
+                theirs = [
+                    query_reference(server.port, qname, rdtype) for server in servers.values()
+                ]
+                ours = catalog.lookup(dns.name.from_text(qname), dns.rdatatype.from_text(rdtype))
+                found = list(differences(theirs, response(ours)))
+                assert found == [], f"{qname} {rdtype}\n{zone.text}"
 
 
 def test_generated_zones_cover_all_lookup_features() -> None:

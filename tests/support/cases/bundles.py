@@ -1,29 +1,24 @@
-"""Runs bundle and permission cases against real gateways: `./run cases bundles DIR`.
-
-DIR contains bundles.json, the files it names, and rights.jsonl, like tests/data/bundles. The output
-ends with `N passed, N failed`.
-"""
+"""Runs bundle and permission cases against real gateways (contract 16)."""
 
 import json
-import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 from tests.support.api import issuer as issuing
-from tests.support.cases.domains import Outcome, lines, run
+from tests.support.cases.files import Outcome, lines
 from tests.support.cases.former_names import translate_fields
 from tests.support.gateway import Cluster
 from tests.support.tenant_gateways import FileSource, Platform, make_remote_gateway, run_platform
 
 
-def bundles(folder: Path) -> Iterator[Outcome]:
+def bundles(file: Path) -> Iterator[Outcome]:
     """16.6: A remote gateway's verdict on each bundle.
 
     The same gateway is reused until it accepts a bundle.
     """
-    manifest = json.loads((folder / "bundles.json").read_text())
+    manifest = json.loads(file.read_text())
     cases = manifest["bundles"]
     cluster, current_marker = Cluster(manifest["cluster"], enrolled=1), None
     with ExitStack() as outer_stack, ExitStack() as gateway_stack:
@@ -39,7 +34,7 @@ def bundles(folder: Path) -> Iterator[Outcome]:
                 (gateway.folder / "state").mkdir()
                 (gateway.folder / "state/desired.generation").write_text(_generation_marker(case))
                 gateway.spawn()
-            reason = source.verdict((folder / case["file"]).read_bytes())
+            reason = source.verdict((file.parent / case["file"]).read_bytes())
             current_marker = (
                 None if reason in (None, "missing_plugin") else _generation_marker(case)
             )
@@ -55,15 +50,15 @@ def _generation_marker(case: Mapping[str, Any]) -> str:
     return f"{case['seen']} {case.get('seen_version') or '-'}\n"
 
 
-def rights(folder: Path) -> Iterator[Outcome]:
+def rights(file: Path) -> Iterator[Outcome]:
     """16.16: The response status of each action."""
     with run_platform() as platform:
-        yield from check_permissions(platform, folder)
+        yield from check_permissions(platform, file)
 
 
-def check_permissions(platform: Platform, folder: Path) -> Iterator[Outcome]:
+def check_permissions(platform: Platform, file: Path) -> Iterator[Outcome]:
     """Create a resource for each case and perform the case's action on it."""
-    for number, case in enumerate(lines(folder / "rights.jsonl")):
+    for number, case in enumerate(lines(file)):
         claims, tenant, name = case["token"], case["tenant"], f"case-{number}"
         token = (
             "none"
@@ -94,7 +89,3 @@ def check_permissions(platform: Platform, folder: Path) -> Iterator[Outcome]:
                 )
                 platform.call("POST", f"{path}/abort")
         yield json.dumps(case), case["status"], manifest.status
-
-
-if __name__ == "__main__":
-    sys.exit(run((bundles, rights), "./run cases bundles", sys.argv[1:]))

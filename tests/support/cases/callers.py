@@ -1,4 +1,4 @@
-"""Key, header, token and scope cases for `tests.support.cases.admission` (contract 14)."""
+"""Runs key, header, token and scope cases (contract 14)."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from smartgw.routing.access_policy import OPEN_ACCESS
 from smartgw.routing.consumer import CallerRefusal, may_use_model
 from smartgw.routing.credentials import extract_credential, without_keys
 from smartgw_hosts.protocol.enrollment import allows
-from tests.support.cases.domains import Outcome, lines
+from tests.support.cases.files import Outcome, lines
 
 SKEW = 30.0
 
 
-def keys(folder: Path) -> Iterator[Outcome]:
+def keys(file: Path) -> Iterator[Outcome]:
     """14.4, 14.8: Which API keys are well formed and grant access to an app."""
-    for case in lines(folder / "keys.jsonl"):
+    for case in lines(file):
         key_id = parse_key_id(case["text"])
         if "record" not in case:
             yield case_name(case), case["want"], {"id": key_id}
@@ -55,9 +55,9 @@ def api_key_from(record: Mapping[str, Any]) -> ApiKey:
     )
 
 
-def fields(folder: Path) -> Iterator[Outcome]:
+def fields(file: Path) -> Iterator[Outcome]:
     """14.6, 14.20: The credential extracted from a request, and the headers forwarded."""
-    for case in lines(folder / "fields.jsonl"):
+    for case in lines(file):
         header_lines = [f"{name}: {value}".encode() for name, value in case["fields"]]
         access = read_access_policy({"callers": case["callers"]}) or OPEN_ACCESS
         actual: dict[str, Any]
@@ -74,11 +74,8 @@ def fields(folder: Path) -> Iterator[Outcome]:
         yield case_name(case), case["want"], actual
 
 
-def tokens(folder: Path) -> Iterator[Outcome]:
+def tokens(file: Path) -> Iterator[Outcome]:
     """14.7: Which tokens are valid, and which callers they admit to an app."""
-    cases = [*lines(folder / "tokens.jsonl")]
-    if not cases:
-        return
     issuers = {
         name: Issuer(
             name,
@@ -87,9 +84,9 @@ def tokens(folder: Path) -> Iterator[Outcome]:
             parse_keys(json.dumps(issuer["jwks"]).encode()),
             issuer["role_claim"],
         )
-        for name, issuer in json.loads((folder / "issuers.json").read_text()).items()
+        for name, issuer in json.loads(file.with_name("issuers.json").read_text()).items()
     }
-    for case in cases:
+    for case in lines(file):
         access = read_access_policy({"callers": case["callers"]})
         assert access is not None
         caller = verify_token(case["token"], issuers, now=case["now"], skew=SKEW)
@@ -108,9 +105,9 @@ def tokens(folder: Path) -> Iterator[Outcome]:
             )
 
 
-def scopes(folder: Path) -> Iterator[Outcome]:
+def scopes(file: Path) -> Iterator[Outcome]:
     """14.9: Which requests a key's scopes allow."""
-    for case in lines(folder / "scopes.jsonl"):
+    for case in lines(file):
         key, model = case["key"], case["model"]
         method, target = case["method"].encode(), case["target"].encode()
         allowed = allows(tuple(key["apps"]), case["app"]) and scopes_allow(

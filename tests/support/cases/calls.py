@@ -1,4 +1,4 @@
-"""Budget, call, usage and operation cases for the admission runner (contract 14)."""
+"""Runs budget, call, usage and operation cases (contract 14)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from smartgw.proxy.limits.filter import to_redis_check
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
 from smartgw.routing.access_policy import UnitBudgets
-from tests.support.cases.domains import Outcome, lines
+from tests.support.cases.files import Outcome, lines
 from tests.support.cases.reasons import with_current_reason
 from tests.support.lua_limiter import Script
 from tests.support.servers import Valkey
@@ -27,9 +27,9 @@ from tests.support.servers import Valkey
 _INPUTS = ("at", "take", "settle", "cost", "budgets")
 
 
-def operations(folder: Path) -> Iterator[Outcome]:
+def operations(file: Path) -> Iterator[Outcome]:
     """14.10: Which operations an app supports, and their cost."""
-    for case in lines(folder / "operations.jsonl"):
+    for case in lines(file):
         llm = {"llm": {"paths": case["paths"]}} if case["protocol"] == "llm" else {}
         access = read_access_policy({"protocol": case["protocol"], "callers": ["keys"], **llm})
         assert access is not None
@@ -39,9 +39,9 @@ def operations(folder: Path) -> Iterator[Outcome]:
         yield case_name(case), case["want"], actual
 
 
-def calls(folder: Path) -> Iterator[Outcome]:
+def calls(file: Path) -> Iterator[Outcome]:
     """14.12 to 14.15: The units a call reserves, and the request sent to the host."""
-    for case in lines(folder / "calls.jsonl"):
+    for case in lines(file):
         body, expected = case["body"].encode(), with_current_reason(case["want"])
         found = [evaluate_call(case, body, step) for step in (len(body), 7, 1)]
         yield case_name(case), expected, first_mismatch(expected, found)
@@ -76,9 +76,9 @@ def evaluate_call(case: Mapping[str, Any], data: bytes, step: int) -> dict[str, 
     return actual
 
 
-def usage(folder: Path) -> Iterator[Outcome]:
+def usage(file: Path) -> Iterator[Outcome]:
     """14.16, 14.17: The cost of a response, whether read in chunks or byte by byte."""
-    for case in lines(folder / "usage.jsonl"):
+    for case in lines(file):
         pieces = [piece.encode() for piece in case["answer"]["pieces"]]
         full_body = b"".join(pieces)
         chunkings = (pieces, [full_body], [full_body[at : at + 1] for at in range(len(full_body))])
@@ -167,13 +167,10 @@ class BudgetSteps:
         return charge
 
 
-def buckets(folder: Path) -> Iterator[Outcome]:
+def buckets(file: Path) -> Iterator[Outcome]:
     """14.11, 14.16: Budgets in memory and in real Valkey, using each case's clock."""
-    cases = [*lines(folder / "buckets.jsonl")]
-    if not cases:
-        return
     with Valkey() as server, contextlib.closing(Script(server)) as script:
-        for case in cases:
+        for case in lines(file):
             found = [BudgetSteps(case, backend).play() for backend in (None, script)]
             yield case_name(case), case["steps"], first_mismatch(case["steps"], found)
 

@@ -1,14 +1,9 @@
-"""Runs certificate cases: `./run cases certificates DIR`.
-
-DIR has the layout of tests/data/certificates, and missing files are skipped. The output ends with
-`N passed, N failed`.
-"""
+"""Runs certificate cases (contract 9)."""
 
 import base64
 import json
 import re
-import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -25,16 +20,16 @@ from smartgw_certs.schedule import (
     decide_retry,
 )
 from smartgw_certs.selection import Certificate, CertificateIndex, choose
-from tests.support.cases.domains import Outcome, Part, lines, rows, run
+from tests.support.cases.files import Outcome, lines, rows
 
 NOW = 1_800_000_000
 BASE = "smart-app.example"
 SERVED = ("active", "failing", "vouched")
 
 
-def schedules(folder: Path) -> Iterator[Outcome]:
+def schedules(file: Path) -> Iterator[Outcome]:
     """9.3: When the next attempt is due, and which gateway makes it."""
-    for case in lines(folder / "schedules.jsonl"):
+    for case in lines(file):
         issued, window = case["certificate"], case.get("window")
         if issued is not None:
             issued = IssuedCertificate(
@@ -50,9 +45,9 @@ def schedules(folder: Path) -> Iterator[Outcome]:
         yield _case_name(case), case["want"], actual
 
 
-def orders(folder: Path) -> Iterator[Outcome]:
+def orders(file: Path) -> Iterator[Outcome]:
     """9.2: Whether an order starts, and how the domain is validated."""
-    for case in lines(folder / "orders.jsonl"):
+    for case in lines(file):
         wanted = OrderCandidate(
             case["domain"],
             case["claim"] in SERVED,
@@ -78,9 +73,9 @@ def orders(folder: Path) -> Iterator[Outcome]:
         yield _case_name(case), case["want"], {key: actual.value}
 
 
-def caa(folder: Path) -> Iterator[Outcome]:
+def caa(file: Path) -> Iterator[Outcome]:
     """9.2: Whether CAA allows our CA to issue, using only the lookups that the case provides."""
-    for case in lines(folder / "caa.jsonl"):
+    for case in lines(file):
         caa_query = CaaIssuer(
             ("authority.example",), "https://authority.example/acct/17", case["way"]
         )
@@ -103,9 +98,9 @@ def _caa(text: str) -> Caa:
     return Caa(int(found[1]), found[2], found[3])
 
 
-def leases(folder: Path) -> Iterator[Outcome]:
+def leases(file: Path) -> Iterator[Outcome]:
     """9.3: Only one order runs per name, even if a gateway crashes or freezes."""
-    for case in lines(folder / "leases.jsonl"):
+    for case in lines(file):
         name = _NameRecord()
         expected, actual = [], []
         for step in case["steps"]:
@@ -145,9 +140,9 @@ class _NameRecord:
         return None
 
 
-def answers(folder: Path) -> Iterator[Outcome]:
+def answers(file: Path) -> Iterator[Outcome]:
     """9.6: How each response from the CA is handled."""
-    for step, status, kind, after, then, failed, description in rows(folder / "answers.tsv"):
+    for step, status, kind, after, then, failed, description in rows(file):
         actual = decide_retry(
             step,
             int(status),
@@ -165,11 +160,9 @@ def answers(folder: Path) -> Iterator[Outcome]:
         )
 
 
-def sni(folder: Path) -> Iterator[Outcome]:
+def sni(file: Path) -> Iterator[Outcome]:
     """9.8: Which certificate is selected for an SNI name."""
-    if not (folder / "store.json").exists():
-        return
-    store = json.loads((folder / "store.json").read_text())
+    store = json.loads(file.with_name("store.json").read_text())
     ids: dict[Certificate, str] = {}
     for entry in store["certificates"]:
         names, span = frozenset(entry["names"]), (entry["not_before"], entry["not_after"])
@@ -181,14 +174,14 @@ def sni(folder: Path) -> Iterator[Outcome]:
         return name in served or f"*.{parent_domain}" in served or parent_domain == BASE
 
     index = CertificateIndex(ids)
-    for case in lines(folder / "sni.jsonl"):
+    for case in lines(file):
         chosen = choose(index, case["sni"], BASE, is_served, store["now"])
         yield _case_name(case), case["want"], ids[chosen] if chosen else "unrecognized_name"
 
 
-def checks(folder: Path) -> Iterator[Outcome]:
+def checks(file: Path) -> Iterator[Outcome]:
     """9.7: Whether a certificate is activated."""
-    for case in lines(folder / "checks.jsonl"):
+    for case in lines(file):
         actual = "good"
         try:
             load_upload(
@@ -201,15 +194,3 @@ def checks(folder: Path) -> Iterator[Outcome]:
 
 def _case_name(case: Mapping[str, Any]) -> str:
     return f"{case['id']} {case['why']}"
-
-
-PARTS: tuple[Part, ...] = (schedules, orders, caa, leases, answers, sni, checks)
-
-
-def main(argv: Sequence[str]) -> int:
-    """Run the cases in a directory. Return 0 if there is at least one and all pass."""
-    return run(PARTS, "./run cases certificates", argv)
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

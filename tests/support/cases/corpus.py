@@ -1,7 +1,5 @@
 """Runs raw HTTP/1 cases against a real gateway.
 
-Usage: `./run cases http1 DIR [--json FILE] [--only REGEX] [--tls] [--tunnel]`.
-
 The manifest distinguishes two kinds of case: raw requests (`level`), where a recording upstream
 shows what was forwarded, and raw responses (`then`), sent by a hostile upstream. Both upstreams are
 behind `smartgw host --raw`, so only the gateway's parser is tested. Cases run in parallel lanes,
@@ -11,23 +9,22 @@ tests/support/cases/corpus_rules.py.
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import gzip
 import json
 import re
 import select
 import ssl
-import sys
 import tempfile
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from tests.support.cases.corpus_rules import Exchange, check_request_case, check_response_case
+from tests.support.cases.files import Outcome
 from tests.support.gateway import BASE_DOMAIN, Cluster, Sidecar, wait_until
 from tests.support.policy_gateway import PolicyGateway
 from tests.support.raw_http import Downstream, InvalidResponse
@@ -246,22 +243,11 @@ def lanes(
                 lane.stop()
 
 
-def read_manifest(folder: Path) -> list[Case]:
-    cases: list[Case] = json.loads((folder / "manifest.json").read_text())
-    return cases
-
-
-def matching(cases: Sequence[Case], pattern: str) -> list[Case]:
-    """Return the cases whose file name matches a regular expression."""
-    return [case for case in cases if re.search(pattern, case["file"])]
-
-
-def run(folder: Path, only: str = "", *, tls: bool = False, tunnel: bool = False) -> list[Result]:
-    """Run the cases whose file names match `only`, and return results in manifest order."""
-    cases = read_manifest(folder)
-    selected = matching(cases, only)
+def run(manifest: Path, *, tls: bool = False, tunnel: bool = False) -> Iterator[Outcome]:
+    """12.5: Malformed messages are rejected, and all others are forwarded once and intact."""
+    cases: list[Case] = json.loads(manifest.read_text())
     results: dict[str, Result] = {}
-    waiting = iter(selected)
+    waiting = iter(cases)
     lock = threading.Lock()
 
     def work(lane: Lane) -> None:
@@ -272,48 +258,17 @@ def run(folder: Path, only: str = "", *, tls: bool = False, tunnel: bool = False
                 return
             results[case["file"]] = lane.run(case)
 
-    count = max(1, min(LANES, len(selected) // CASES_PER_LANE))
-    with lanes(count, folder, cases, tls, tunnel) as started_lanes:
+    count = max(1, min(LANES, len(cases) // CASES_PER_LANE))
+    with lanes(count, manifest.parent, cases, tls, tunnel) as started_lanes:
         threads = [threading.Thread(target=work, args=(lane,)) for lane in started_lanes]
         for thread in threads:
             thread.start()
         for thread in threads:
             thread.join()
-    return [results[case["file"]] for case in selected]
-
-
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Print each failure and the totals. Return 1 if any case failed."""
-    parser = argparse.ArgumentParser(
-        prog="./run cases {http1,responses}",
-        description="Send raw HTTP/1 requests or upstream responses through a real gateway.",
-    )
-    parser.add_argument("folder", type=Path, metavar="DIR", help="a folder with manifest.json")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the results here")
-    parser.add_argument("--only", default="", metavar="REGEX", help="run only matching files")
-    parser.add_argument("--tls", action="store_true", help="connect to the gateway over HTTPS")
-    parser.add_argument("--tunnel", action="store_true", help="connect the host through a tunnel")
-    options = parser.parse_args(arguments)
-    if not (options.folder / "manifest.json").is_file():
-        parser.error(f"{options.folder} has no manifest.json")
-    try:
-        selected = matching(read_manifest(options.folder), options.only)
-    except re.error as error:
-        parser.error(f"--only {options.only!r} is not a valid regular expression: {error}")
-    if not selected:
-        parser.error(f"no file in {options.folder}/manifest.json matches --only {options.only!r}")
-    started_at = time.monotonic()
-    results = run(options.folder, options.only, tls=options.tls, tunnel=options.tunnel)
-    for result in results:
-        for reason in result.fail:
-            print(f"{result.file}: {reason} (status {result.status}, forwarded {result.forwarded})")
-    if options.json:
-        options.json.write_text(json.dumps([asdict(result) for result in results], indent=1))
-    failed = sum(bool(result.fail) for result in results)
-    print(f"{time.monotonic() - started_at:.0f} s")
-    print(f"{len(results) - failed} passed, {failed} failed")
-    return 1 if failed else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    for case in cases:
+        result = results[case["file"]]
+        expected = actual = f"{case.get('expect', 'no violation')} (status {case.get('status')})"
+        if result.fail:
+            violations = "; ".join(result.fail)
+            actual = f"{violations} (status {result.status}, forwarded {result.forwarded})"
+        yield result.file, expected, actual

@@ -1,18 +1,15 @@
-"""Runs DNS cases: `./run cases dns FILE.jsonl` or `./run cases dns FILE.tsv --zone FILE`.
+"""Runs DNS cases (contract 8).
 
 In the JSONL format (FerretDataset from dns-groot), each line has a zone, a query, and the rcode, AA
 flag and three sections that authoritative servers agree on. In the TSV format, all queries go to
-one zone and only the rcode and answer are given. The output ends with `N passed, N failed`.
+one zone and only the rcode and answer are given.
 """
 
-import argparse
 import asyncio
-import json
 import re
-import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -31,6 +28,7 @@ from smartgw_dns.server import Server, bind
 from smartgw_dns.zones import master
 from smartgw_dns.zones.catalog import Answer, Catalog, OwnedRRset
 from smartgw_dns.zones.zone import wire_of
+from tests.support.cases.files import Outcome, lines
 from tests.support.servers import WAIT_TIMEOUT
 
 # Separates the records of an answer. The rdata may also contain a `;`.
@@ -73,9 +71,6 @@ class Case:
     additional: frozenset[Record] | None = None
 
 
-QueryBackend = Callable[[Case], Response]
-
-
 def records(rrsets: Iterable[dns.rrset.RRset]) -> frozenset[Record]:
     """Normalize the records of RRsets for comparison."""
     return frozenset(
@@ -99,8 +94,7 @@ def record(line: str) -> Record:
 
 def ferret_cases(path: Path) -> Iterator[Case]:
     """Read cases in the JSONL format."""
-    for line in path.read_text().splitlines():
-        found = json.loads(line)
+    for found in lines(path):
         yield Case(
             f"{found['id']} {found['qname']} {found['qtype']}",
             found["zone"],
@@ -139,16 +133,12 @@ def query_cases(path: Path, zone: Path) -> Iterator[Case]:
         )
 
 
-class LookupBackend:
-    """Queries the lookup code directly. Consecutive cases share the parsed zone."""
+class ZoneCache:
+    """Keeps the last parsed zone, which consecutive cases share."""
 
     def __init__(self) -> None:
         self.text = ""
         self.catalog = Catalog()
-
-    def __call__(self, case: Case) -> Response:
-        """Run the query of a case."""
-        return response(self.read(case.zone).lookup(case.qname, case.rdtype))
 
     def read(self, text: str) -> Catalog:
         """Parse a zone file."""
@@ -168,13 +158,13 @@ def apex(text: str) -> bytes | None:
 class PacketBackend:
     """Queries our responder with packets, without a socket."""
 
-    def __init__(self, core: LookupBackend) -> None:
-        self.core = core
+    def __init__(self) -> None:
+        self.zones = ZoneCache()
         self.responder = Responder(bytes(32), 0, time.time)
 
     def __call__(self, case: Case) -> Response:
         """Run the query of a case."""
-        catalog = self.core.read(case.zone)
+        catalog = self.zones.read(case.zone)
         if self.responder.catalog is not catalog:
             self.responder.catalog = catalog
         actual = self._exchange(case)
@@ -192,8 +182,8 @@ class PacketBackend:
 class SocketBackend(PacketBackend):
     """Queries our server over UDP, falling back to TCP on truncation."""
 
-    def __init__(self, core: LookupBackend) -> None:
-        super().__init__(core)
+    def __init__(self) -> None:
+        super().__init__()
         self._started = threading.Event()
         threading.Thread(target=lambda: asyncio.run(self._serve()), daemon=True).start()
         assert self._started.wait(WAIT_TIMEOUT)
@@ -226,65 +216,34 @@ def _section(owned: Iterable[OwnedRRset]) -> frozenset[Record]:
     return records(found for owned_records in owned for found in owned_records.to_dnspython())
 
 
-def mismatches(case: Case, actual: Response) -> list[str]:
-    """Return the differences between a response and the expected response."""
-    found = []
-    if actual.rcode not in case.rcodes:
-        found.append(f"rcode {actual.rcode}, not {'|'.join(sorted(case.rcodes))}")
-    if case.authoritative not in (None, actual.authoritative):
-        found.append(f"AA {actual.authoritative}")
-    answer = actual.answer if case.authoritative is not None else {r[2:] for r in actual.answer}
-    for section, expected, actual_records in (
-        ("answer", case.answer, answer),
-        ("authority", case.authority, actual.authority),
-        ("additional", case.additional, actual.additional),
-    ):
-        if expected is not None and expected != actual_records:
-            found.append(
-                f"{section} lacks {sorted(expected - actual_records)}, has "
-                f"{sorted(actual_records - expected)}"
-            )
-    return found
+def compare(case: Case, response: Response) -> Outcome:
+    """Return the expected and actual values of the parts of a response that a case specifies."""
+    rcodes = "|".join(sorted(case.rcodes))
+    expected: dict[str, object] = {"rcode": rcodes}
+    actual: dict[str, object] = {
+        "rcode": rcodes if response.rcode in case.rcodes else response.rcode
+    }
+    for part in ("authoritative", "answer", "authority", "additional"):
+        if getattr(case, part) is not None:
+            expected[part] = getattr(case, part)
+            actual[part] = getattr(response, part)
+    if case.authoritative is None and case.answer is not None:  # The TSV format.
+        actual["answer"] = frozenset(found[2:] for found in response.answer)
+    return case.name, expected, actual
 
 
-def run(cases: Iterable[Case], *backends: QueryBackend) -> tuple[int, int]:
-    """Run all cases on each backend, print failures, and return the pass and fail counts."""
-    passed = failed = 0
+def zone_file(queries: Path) -> Path:
+    """Return the only zone file next to a file of queries, or else the one with the same stem."""
+    zones = list(queries.parent.glob("*.zone"))
+    return zones[0] if len(zones) == 1 else queries.with_suffix(".zone")
+
+
+def run(file: Path, *, udp: bool = False) -> Iterator[Outcome]:
+    """8.3: Every section of an encoded answer matches the reference servers."""
+    cases = query_cases(file, zone_file(file)) if file.suffix == ".tsv" else ferret_cases(file)
+    backend = SocketBackend() if udp else PacketBackend()
     for case in cases:
         try:
-            failures = [
-                mismatch for backend in backends for mismatch in mismatches(case, backend(case))
-            ]
-        except master.MasterRefused as refused:
-            failures = [f"the zone is refused: {refused}"]
-        passed, failed = passed + (not failures), failed + bool(failures)
-        for line in failures:
-            print(f"{case.name}: {line}")
-    return passed, failed
-
-
-def main(argv: Sequence[str]) -> int:
-    """Run the cases in a file. Return 0 if all pass."""
-    parser = argparse.ArgumentParser(
-        "./run cases dns", description=(__doc__ or "").partition("\n")[0]
-    )
-    parser.add_argument("file", type=Path, help="cases as JSON lines, or tab-separated queries")
-    parser.add_argument("--zone", type=Path, help="the zone file that tab-separated queries go to")
-    parser.add_argument("--udp", action="store_true", help="also query our server over UDP")
-    args = parser.parse_args(argv)
-    if not args.file.is_file():
-        parser.error(f"{args.file} is not a file")
-    if args.zone:
-        cases = query_cases(args.file, args.zone)
-    elif args.file.suffix == ".tsv":
-        parser.error("tab-separated queries need --zone")
-    else:
-        cases = ferret_cases(args.file)
-    core = LookupBackend()
-    passed, failed = run(cases, core, *([SocketBackend(core)] if args.udp else []))
-    print(f"{passed} passed, {failed} failed")
-    return 1 if failed else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+            yield compare(case, backend(case))
+        except master.MasterRefused as error:
+            yield case.name, "the zone is accepted", f"the zone is rejected: {error}"

@@ -1,13 +1,7 @@
-"""Runs custom domain cases: `./run cases domains DIR`.
+"""Runs custom domain cases (contract 7)."""
 
-DIR contains names.tsv, looks.jsonl, verdicts.tsv, lives.jsonl and contests.tsv, like
-tests/data/domains. Missing files are skipped. The output ends with `N passed, N failed`.
-"""
-
-import argparse
 import json
-import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -34,17 +28,16 @@ from smartgw.features.domains.proofs import (
 )
 from smartgw.features.domains.public_suffixes import is_public_suffix
 from smartgw_dns.dns_answer import DnsAnswer
+from tests.support.cases.files import Outcome, lines, rows
 
 BASE = "smart-app.example"
 RESERVED = Reserved.of([BASE], ["api.gateways.example"])
 ZONE = "example.com"
-Outcome = tuple[str, object, object]
-"""The case name, the expected result and the actual result."""
 
 
-def names(folder: Path) -> Iterator[Outcome]:
+def names(file: Path) -> Iterator[Outcome]:
     """7.3: The canonical form of a name, or the reason it is rejected."""
-    for written, expected, *_ in rows(folder / "names.tsv"):
+    for written, expected, *_ in rows(file):
         try:
             actual = canonical_domain(json.loads(written), RESERVED, is_public_suffix)
         except NameRefused as refused:
@@ -52,9 +45,9 @@ def names(folder: Path) -> Iterator[Outcome]:
         yield written, expected, actual
 
 
-def proof_checks(folder: Path) -> Iterator[Outcome]:
+def proof_checks(file: Path) -> Iterator[Outcome]:
     """7.2, 7.6, 7.7: One cluster's verdict and reason, given what it observes."""
-    for case in lines(folder / "looks.jsonl"):
+    for case in lines(file):
         found = PROOF_CHECKS[case["proof"]](case)
         actual = {"verdict": found.verdict.value, "reason": found.reason and found.reason.value}
         yield f"{case['id']} {case['why']}", case["want"], actual
@@ -124,9 +117,9 @@ def dns_answer(found: Mapping[str, Any] | None) -> DnsAnswer:
     )
 
 
-def verdicts(folder: Path) -> Iterator[Outcome]:
+def verdicts(file: Path) -> Iterator[Outcome]:
     """7.6: The combined verdict of several clusters."""
-    for proven_count, missing_count, unclear, quorum, expected, *_ in rows(folder / "verdicts.tsv"):
+    for proven_count, missing_count, unclear, quorum, expected, *_ in rows(file):
         all_verdicts = [ProofVerdict.PROVEN] * int(proven_count) + [ProofVerdict.GONE] * int(
             missing_count
         )
@@ -138,9 +131,9 @@ def verdicts(folder: Path) -> Iterator[Outcome]:
         )
 
 
-def lifecycles(folder: Path) -> Iterator[Outcome]:
+def lifecycles(file: Path) -> Iterator[Outcome]:
     """7.4: The lifecycle of a claim, step by step."""
-    for case in lines(folder / "lives.jsonl"):
+    for case in lines(file):
         claim: ClaimLifecycle | None = None
         expected, actual = [], []
         for number, step in enumerate(case["steps"]):
@@ -176,9 +169,9 @@ def apply_claim_step(
     return lifecycle.release(claim, now, app_deleted=step["does"] == "app_deleted")
 
 
-def contests(folder: Path) -> Iterator[Outcome]:
+def contests(file: Path) -> Iterator[Outcome]:
     """7.8: Which app gets a domain that another app already holds."""
-    for state, proof, seen, tenant, named, expected, description in rows(folder / "contests.tsv"):
+    for state, proof, seen, tenant, named, expected, description in rows(file):
         vouched = proof == "vouched"
         holder = None
         if state != "none" and not vouched:
@@ -193,48 +186,3 @@ def contests(folder: Path) -> Iterator[Outcome]:
             named=named == "yes",
         )
         yield description, expected, "moves" if moves_domain else "name_taken"
-
-
-def rows(path: Path) -> Iterator[list[str]]:
-    """Yield the rows of a TSV file without its header, or nothing if the file is missing."""
-    if path.exists():
-        for line in path.read_text().splitlines()[1:]:
-            if line.strip():
-                yield line.split("\t")
-
-
-def lines(path: Path) -> Iterator[dict[str, Any]]:
-    """Yield the objects of a JSONL file, or nothing if the file is missing."""
-    if path.exists():
-        yield from map(json.loads, path.read_text().splitlines())
-
-
-Part = Callable[[Path], Iterator[Outcome]]
-PARTS: tuple[Part, ...] = (names, proof_checks, verdicts, lifecycles, contests)
-
-
-def main(argv: Sequence[str]) -> int:
-    """Run the cases in a directory. Return 0 if there is at least one and all pass."""
-    return run(PARTS, "./run cases domains", argv)
-
-
-def run(parts: Sequence[Part], name: str, argv: Sequence[str]) -> int:
-    """Run `parts` on the directory named in `argv` and print the failures."""
-    parser = argparse.ArgumentParser(name)
-    parser.add_argument("folder", type=Path, metavar="DIR", help="a folder of cases")
-    folder = parser.parse_args(argv).folder
-    passed = failed = 0
-    if not folder.is_dir() or not any(folder.iterdir()):
-        print(f"{name}: {folder} is not a folder of cases", file=sys.stderr)
-        return 2
-    for part in parts:
-        for case, expected, actual in part(folder):
-            passed, failed = passed + (actual == expected), failed + (actual != expected)
-            if actual != expected:
-                print(f"{part.__name__}: {case}\n  want {expected}\n  got  {actual}")
-    print(f"{passed} passed, {failed} failed")
-    return 1 if failed or not passed else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

@@ -1,10 +1,6 @@
-"""Runs step-by-step rollout cases: `./run cases rollouts DIR`.
-
-DIR has the layout of tests/data/bundles. The output ends with `N passed, N failed`.
-"""
+"""Runs step-by-step rollout cases (contract 16)."""
 
 import json
-import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -18,7 +14,7 @@ from smartgw.features.rollouts.machine import (
 )
 from smartgw.features.rollouts.records import WaveStatus
 from smartgw.features.rollouts.strategy import Strategy
-from tests.support.cases.domains import Outcome, lines, run
+from tests.support.cases.files import Outcome, lines
 from tests.support.cases.former_names import translate_fields
 from tests.support.cases.reasons import with_current_reason
 
@@ -45,9 +41,9 @@ def apply_event(machine: RolloutMachine, step: Mapping[str, Any], author: str) -
     return None
 
 
-def rollouts(folder: Path) -> Iterator[Outcome]:
+def rollouts(file: Path) -> Iterator[Outcome]:
     """16.10 to 16.15: The state after each event, and which gateways have the new rules."""
-    for case in map(translate_fields, lines(folder / "rollouts.jsonl")):
+    for case in map(translate_fields, lines(file)):
         strategy = Strategy(**{name: case[name] for name in Strategy.model_fields if name in case})
         progress = initial_progress(
             case["rollout"], strategy, case["gateways"], case["generation"], 0
@@ -70,14 +66,8 @@ def rollouts(folder: Path) -> Iterator[Outcome]:
             yield f"{case['name']}, step {number}", expected, actual
 
 
-def callers(folder: Path) -> Iterator[Outcome]:
+def callers(file: Path) -> Iterator[Outcome]:
     """16.10: Which callers get the new rules."""
-    for case in lines(folder / "callers.jsonl"):
+    for case in lines(file):
         actual = has_new_rules(case["rollout"], case["caller"], case["callers"])
         yield json.dumps(case), case["new"], actual
-
-
-PARTS = (rollouts, callers)
-
-if __name__ == "__main__":
-    sys.exit(run(PARTS, "./run cases rollouts", sys.argv[1:]))

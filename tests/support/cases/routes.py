@@ -1,25 +1,21 @@
-"""Runs routing cases through a real gateway: `./run cases routes DIR`.
+"""Runs routing cases through a real gateway (contract 15).
 
-DIR contains tables.json, requests.jsonl, writes.jsonl and splits.jsonl, like tests/data/routes.
-Addresses in `urls` are replaced with a local test server. The output ends with `N passed, N
-failed`.
+Addresses in `urls` are replaced with a local test server.
 """
 
 from __future__ import annotations
 
-import contextlib
 import json
 import ssl
-import sys
 import tempfile
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 from smartgw_certs.local import new_local_ca
-from tests.support.cases.domains import Outcome, lines, run
+from tests.support.cases.files import Outcome, lines
 from tests.support.cases.former_names import translate_rules, translate_write
 from tests.support.cases.reasons import with_current_reason
 from tests.support.gateway import Cluster, Config, Gateway, wait_until
@@ -127,35 +123,28 @@ class RouteGateway:
         return entries_by_id
 
 
-@contextlib.contextmanager
-def routing(folder: Path) -> Iterator[RouteGateway]:
-    """Run a gateway that serves all hostnames used in the cases."""
+def run(check: Callable[[RouteGateway, Path], Iterator[Outcome]], file: Path) -> Iterator[Outcome]:
+    """Check a file of cases on a gateway that serves all hostnames used in its folder."""
     names = {
         case["host"].lower().partition(":")[0].removesuffix(".")
-        for case in lines(folder / "requests.jsonl")
+        for requests_file in file.parent.glob("requests*.jsonl")
+        for case in lines(requests_file)
     }
     others = sorted(name for name in names if not name.endswith(f".{BASE}"))
-    with tempfile.TemporaryDirectory(prefix="smartgw-routes-") as local_address:
-        gateway = RouteGateway(others, Path(local_address))
+    with tempfile.TemporaryDirectory(prefix="smartgw-routes-") as folder:
+        gateway = RouteGateway(others, Path(folder))
         try:
-            yield gateway
+            yield from check(gateway, file)
         finally:
             gateway.stop()
 
 
-def cases(folder: Path) -> Iterator[Outcome]:
-    """Run all cases of a folder through one gateway."""
-    with routing(folder) as gateway:
-        for part in (requests, writes, splits):
-            yield from part(gateway, folder)
-
-
-def requests(gateway: RouteGateway, folder: Path) -> Iterator[Outcome]:
+def requests(gateway: RouteGateway, file: Path) -> Iterator[Outcome]:
     """15.3 to 15.7, 15.11: Which route a request matches, and what its upstream receives."""
-    tables = json.loads((folder / "tables.json").read_text())
+    tables = json.loads(file.with_name("tables.json").read_text())
     responses: list[tuple[dict[str, Any], str, RawResponse]] = []
     table = None
-    for case in lines(folder / "requests.jsonl"):
+    for case in lines(file):
         if case["table"] != table:
             table = case["table"]
             rules = {name: value for name, value in tables[table].items() if name != "app_id"}
@@ -184,9 +173,9 @@ def outcome(
     return {**entries_by_id, **names, "location": response.header("location")}
 
 
-def writes(gateway: RouteGateway, folder: Path) -> Iterator[Outcome]:
+def writes(gateway: RouteGateway, file: Path) -> Iterator[Outcome]:
     """15.8: The location of errors in rules, and which routes are unreachable."""
-    for case in map(translate_write, lines(folder / "writes.jsonl")):
+    for case in map(translate_write, lines(file)):
         status, body = gateway.write(case["rules"])
         if status == 400:
             at, wanted = body["error"]["pointer"], case["at"]
@@ -200,10 +189,10 @@ def writes(gateway: RouteGateway, folder: Path) -> Iterator[Outcome]:
             yield json.dumps(case), (case["at"], case.get("hidden")), (None, hidden)
 
 
-def splits(gateway: RouteGateway, folder: Path) -> Iterator[Outcome]:
+def splits(gateway: RouteGateway, file: Path) -> Iterator[Outcome]:
     """15.12: Which upstream a caller is assigned to."""
     weights, sent_requests = None, []
-    for case in lines(folder / "splits.jsonl"):
+    for case in lines(file):
         if case["to"] != weights:
             weights = case["to"]
             host_upstream: dict[str, object] = {"hosts": {}}
@@ -217,7 +206,3 @@ def splits(gateway: RouteGateway, folder: Path) -> Iterator[Outcome]:
     log = gateway.log_entries([request_id for _, request_id in sent_requests])
     for case, request_id in sent_requests:
         yield json.dumps(case), case["upstream"], log[request_id]["upstream"]
-
-
-if __name__ == "__main__":
-    sys.exit(run((cases,), "./run cases routes", sys.argv[1:]))

@@ -1,14 +1,9 @@
-"""Runs tunnel cases: `./run cases tunnels DIR`.
-
-DIR contains gateway.json and case files, like tests/data/tunnels. Missing files are skipped. The
-output ends with `N passed, N failed`.
-"""
+"""Runs tunnel and model catalog cases (contract 13)."""
 
 import asyncio
 import base64
 import json
 import math
-import sys
 from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
@@ -31,7 +26,7 @@ from smartgw_hosts.http.heads import PASS, HeaderClassifier, HeadLimits, parse_r
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.tunnel.handshake import HandshakeRefused, handshake_length, read_handshake
-from tests.support.cases.domains import Outcome, Part, lines, rows, run
+from tests.support.cases.files import Outcome, lines, rows
 from tests.support.cases.former_names import translate_handshake
 from tests.support.cases.models import Catalogs
 from tests.support.cases.reasons import OUTCOMES, REASONS, with_current_reason
@@ -47,12 +42,10 @@ _FAILURES = {
 }
 
 
-def handshakes(folder: Path) -> Iterator[Outcome]:
+def handshakes(file: Path) -> Iterator[Outcome]:
     """13.3, 13.5: Which handshakes are accepted, and how the others are rejected."""
-    if not (folder / "openings.jsonl").exists():
-        return
-    gateway = json.loads((folder / "gateway.json").read_text())
-    for case in map(translate_handshake, lines(folder / "openings.jsonl")):
+    gateway = json.loads(file.with_name("gateway.json").read_text())
+    for case in map(translate_handshake, lines(file)):
         request = base64.b64decode(case["request"])
         yield (
             f"{case['id']}: {case['why']}",
@@ -114,15 +107,13 @@ def tunnel_trust(gateway: Mapping[str, Any]) -> TunnelTrust:
     )
 
 
-def retries(folder: Path) -> Iterator[Outcome]:
+def retries(file: Path) -> Iterator[Outcome]:
     """13.9: Whether a request is retried when its tunnel fails.
 
     This checks only the retry rules. tests/e2e/gateway/test_tunnel_retries.py runs many of the
     cases against a real gateway, including `goaway_higher`, which never reaches these rules.
     """
-    for request, event, body, began, left, attempt, others, budget, then, description in rows(
-        folder / "retries.tsv"
-    ):
+    for request, event, body, began, left, attempt, others, budget, then, description in rows(file):
         if event == "goaway_higher":
             continue
         method, _, model = request.partition(" ")
@@ -147,9 +138,9 @@ def retries(folder: Path) -> Iterator[Outcome]:
         yield f"{request} {event}: {description}", then, found
 
 
-def callers(folder: Path) -> Iterator[Outcome]:
+def callers(file: Path) -> Iterator[Outcome]:
     """13.12: Unauthenticated clients are rate limited, but enrolled hosts are not."""
-    for case in lines(folder / "callers.jsonl"):
+    for case in lines(file):
         limit = HandshakeLimiter()
         expected = [event[3] for event in case["events"]]
         actual = [_handshake_status(limit, *event[:3]) for event in case["events"]]
@@ -168,9 +159,9 @@ def _handshake_status(
     return 101 if kind == "good" else 403
 
 
-def bodies(folder: Path) -> Iterator[Outcome]:
+def bodies(file: Path) -> Iterator[Outcome]:
     """13.15: Which model a call requests."""
-    for case in lines(folder / "bodies.jsonl"):
+    for case in lines(file):
         body, kind = base64.b64decode(case["body"]), case["content_type"].encode()
         try:
             held = HeldBody(is_json=not is_form(kind))
@@ -183,9 +174,9 @@ def bodies(folder: Path) -> Iterator[Outcome]:
         yield f"{case['id']}: {case['why']}", with_current_reason(case["answer"]), response
 
 
-def draws(folder: Path) -> Iterator[Outcome]:
+def draws(file: Path) -> Iterator[Outcome]:
     """13.17: Deployments are chosen by weight among those that are available."""
-    for deployments, can_serve, number, expected in rows(folder / "draws.tsv"):
+    for deployments, can_serve, number, expected in rows(file):
         parts = [part.split(":") for part in deployments.split()]
         weighted = tuple(Deployment(name, name, int(weight)) for name, weight in parts)
         serving = {name: AppAvailability.AWAY for name, _ in parts}
@@ -195,49 +186,40 @@ def draws(folder: Path) -> Iterator[Outcome]:
         yield f"{deployments} of {can_serve} at {number}", expected, actual
 
 
-def salts(folder: Path) -> Iterator[Outcome]:
+def salts(file: Path) -> Iterator[Outcome]:
     """13.19: the salts of a catalog."""
-    path = folder / "salts.json"
-    for case in json.loads(path.read_text()) if path.exists() else ():
+    for case in json.loads(file.read_text()):
         identity = Identity.from_seed(bytes.fromhex(case["identity_seed"]))
         found = salts_of(identity, case["app_id"])
         yield f"salts of {case['app_id'][:40]}", (case["cache"], case["media"]), found
 
 
-def outcomes(folder: Path) -> Iterator[Outcome]:
+def outcomes(file: Path) -> Iterator[Outcome]:
     """13.21: Each request has exactly one outcome."""
-    for status, reason, expected, description in rows(folder / "outcomes.tsv"):
+    for status, reason, expected, description in rows(file):
         known = None if reason == "-" else Reason(REASONS.get(reason, reason))
         expected = OUTCOMES.get(expected, expected)
         yield f"{status} {reason}: {description}", expected, outcome_of(int(status), known).value
 
 
-def models(folder: Path) -> Iterator[Outcome]:
+def models(file: Path) -> Iterator[Outcome]:
     """13.14, 13.16, 13.17: Where catalog calls are routed, and how others are rejected."""
 
     async def run_calls() -> list[Outcome]:
-        gateway = Catalogs(json.loads((folder / "catalogues.json").read_text()))
+        gateway = Catalogs(json.loads(file.with_name("catalogues.json").read_text()))
         return [
             (
                 f"{case['id']}: {case['why']}",
                 case["answer"],
                 _normalize_result(case, gateway.call(case)),
             )
-            for case in lines(folder / "models.jsonl")
+            for case in lines(file)
         ]
 
-    if (folder / "models.jsonl").exists():
-        yield from asyncio.run(run_calls())
+    yield from asyncio.run(run_calls())
 
 
 def _normalize_result(case: Mapping[str, Any], actual: dict[str, Any]) -> Any:
     """Convert a result to the case format, where several deployments may be acceptable."""
     chosen = actual.get("deployment")
     return case["answer"] if chosen in case["answer"].get("deployments", ()) else actual
-
-
-PARTS: tuple[Part, ...] = (handshakes, retries, callers, bodies, draws, salts, outcomes, models)
-
-
-if __name__ == "__main__":
-    sys.exit(run(PARTS, "./run cases tunnels", sys.argv[1:]))

@@ -1,23 +1,17 @@
 """Compares our DNS server with Knot on a wide range of `dig` and `kdig` queries.
 
-Usage: `python -m tests.support.dns.knot_comparison [PATTERN ...]`. It prints unexpected differences
-and totals, and fails on any unexpected difference or on an expected difference that no longer
-occurs. docs/internals/dns-server.md explains the expected differences. Requires bind9-dnsutils,
+docs/internals/dns-server.md explains the expected differences. Requires bind9-dnsutils,
 knot-dnsutils and knot.
 """
 
-import argparse
 import os
 import re
 import shlex
 import subprocess
-import sys
-from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from fnmatch import fnmatchcase
 
-from tests.support.cases.dns import LookupBackend, SocketBackend
+from tests.support.cases.dns import SocketBackend
 from tests.support.dns.servers import Knot
 from tests.support.paths import DATA_DIR
 from tests.support.servers import find_binary
@@ -340,14 +334,10 @@ def differences(
                 )
 
 
-def commands(patterns: Sequence[str]) -> list[tuple[str, ...]]:
-    """Return the commands as argument lists, filtered by any patterns."""
-    found = [line.strip().replace("@", ORIGIN) for line in COMMANDS.splitlines() if line.strip()]
-    return [
-        tuple(shlex.split(line))
-        for line in found
-        if not patterns or any(fnmatchcase(line, f"*{pattern}*") for pattern in patterns)
-    ]
+def commands() -> list[tuple[str, ...]]:
+    """Return the commands as argument lists."""
+    lines = COMMANDS.replace("@", ORIGIN).splitlines()
+    return [tuple(shlex.split(line)) for line in lines if line.strip()]
 
 
 _EXTRA_EDNS_OPTIONS = re.compile("NSID|EXPIRE")
@@ -425,67 +415,34 @@ EXPECTED_DIFFERENCES = (
     ),
 )
 
-# These differences occur in almost every response.
-COMMON_DIFFERENCES = {"Apex NS records in a positive answer", "First query with a client cookie"}
 
+def compare() -> tuple[list[str], set[str]]:
+    """Run every command against both servers.
 
-def main(argv: Sequence[str]) -> int:
-    """Run the comparison. Return 0 if there are no unexpected differences."""
-    parser = argparse.ArgumentParser("dns_beside", description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument(
-        "patterns", nargs="*", metavar="PATTERN", help="run only the matching commands"
-    )
-    args = parser.parse_args(argv)
+    Returns:
+        The unexpected differences, and the labels of the expected differences that occurred.
+    """
     text = ZONE.read_text()
-    wire = SocketBackend(LookupBackend())
-    wire.responder.catalog = wire.core.read(text)
-    query_count = found = same = 0
-    used: Counter[str] = Counter()
+    server = SocketBackend()
+    server.responder.catalog = server.zones.read(text)
+    unexpected = []
+    labels = set()
     with KnotWithCookies({ORIGIN: text}) as knot:
-        for words in commands(args.patterns):
-            query_count += 1
-            reasons: set[str | None] = set()
-            for difference in differences(
-                words, run_query(words, knot.port), run_query(words, wire.port)
-            ):
-                reason = next(
-                    (
-                        expected.label
-                        for expected in EXPECTED_DIFFERENCES
-                        if expected.applies(difference)
-                    ),
-                    None,
-                )
-                reasons.add(reason)
-                if reason is not None:
-                    used[reason] += 1
-                    continue
-                found += 1
-                print(
-                    f"{shlex.join(words)}: {difference.part}: theirs "
-                    f"{_format_lines(difference.theirs)}"
-                )
-                print(f"    ours {_format_lines(difference.ours)}")
-            same += reasons <= COMMON_DIFFERENCES
-    unused = [
-        expected.label
-        for expected in EXPECTED_DIFFERENCES
-        if not used[expected.label] and not args.patterns
-    ]
-    for label in unused:
-        print(f"expected difference no longer occurs: {label}")
-    print(f"meant: {dict(used)}")
-    print(
-        f"{query_count} commands, {same} identical except for "
-        f"{' and '.join(sorted(COMMON_DIFFERENCES))}"
-    )
-    print(f"{found} unexpected differences")
-    return 1 if found or unused else 0
+        for words in commands():
+            theirs = run_query(words, knot.port)
+            ours = run_query(words, server.port)
+            for difference in differences(words, theirs, ours):
+                known = (entry for entry in EXPECTED_DIFFERENCES if entry.applies(difference))
+                if expected := next(known, None):
+                    labels.add(expected.label)
+                else:
+                    unexpected.append(
+                        f"{shlex.join(words)}: {difference.part}: "
+                        f"theirs {_format_lines(difference.theirs)}, "
+                        f"ours {_format_lines(difference.ours)}"
+                    )
+    return unexpected, labels
 
 
 def _format_lines(lines: frozenset[str]) -> str:
     return "; ".join(sorted(lines)) or "nothing"
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

@@ -1,14 +1,10 @@
-"""Compares our responses on generated zones with those of BIND, NSD, Knot and PowerDNS.
+"""Generates zones, and compares our responses with those of BIND, NSD, Knot and PowerDNS.
 
-Usage: `python -m tests.support.dns.oracle [--zones 500] [--seed 1]`. Wherever all four servers
-agree on part of a response, ours must match. docs/internals/dns-server.md explains which server we
-follow when they disagree. The run prints totals and fails on any difference.
+Wherever all four servers agree on part of a response, ours must match. docs/internals/dns-server.md
+explains which server we follow when they disagree.
 """
 
-import argparse
 import random
-import sys
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
@@ -19,10 +15,7 @@ import dns.query
 import dns.rcode
 import dns.rdatatype
 
-from smartgw_dns.zones import master
-from smartgw_dns.zones.catalog import Catalog
-from tests.support.cases.dns import Record, Response, records, response
-from tests.support.dns.servers import REFERENCE_SERVERS, run_reference_servers
+from tests.support.cases.dns import Record, Response, records
 
 LABELS = ("a", "b", "c", "d", "*", "Ab", "_x")
 DATA = ("A", "AAAA", "TXT", "MX", "SRV", "CAA", "CNAME", "DNAME", "NS", "DS")
@@ -158,45 +151,3 @@ def _format_part(value: str | bool | frozenset[Record]) -> str:
     if isinstance(value, frozenset):
         return ", ".join(sorted(f"{owner} {ttl} {kind}" for owner, ttl, kind, _ in value))
     return str(value)
-
-
-def main(argv: Sequence[str]) -> int:
-    """Run the comparison. Return 0 if there are no differences."""
-    parser = argparse.ArgumentParser("dns_oracle", description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--zones", type=int, default=500)
-    parser.add_argument("--seed", type=int, default=1)
-    args = parser.parse_args(argv)
-    zones = [generate(args.seed, number) for number in range(args.zones)]
-    catalog = Catalog.of(master.read(zone.text, max_records=1_000) for zone in zones)
-    agreed: Counter[str] = Counter()
-    result = query_count = 0
-    with run_reference_servers({zone.origin: zone.text for zone in zones}) as servers:
-        for zone in zones:
-            for kind, server in servers.items():
-                if not query_reference(server.port, zone.origin, "SOA").answer:
-                    raise SystemExit(f"{kind} did not load\n{zone.text}")
-            for qname, rdtype in zone.questions:
-                query_count += 1
-                references = [
-                    query_reference(server.port, qname, rdtype) for server in servers.values()
-                ]
-                name = dns.name.from_text(qname)
-                ours = response(catalog.lookup(name, dns.rdatatype.from_text(rdtype)))
-                for part in ("rcode", "authoritative", "answer", "authority", "additional"):
-                    agreed[part] += len({getattr(response, part) for response in references}) == 1
-                for part, theirs, our_value in differences(references, ours):
-                    result += 1
-                    print(
-                        f"{qname} {rdtype} {part}: theirs [{theirs}], ours "
-                        f"[{our_value}]\n{zone.text}"
-                    )
-    print(
-        f"{args.zones} zones, {query_count} questions; {len(REFERENCE_SERVERS)} servers agree on "
-        f"{dict(agreed)}"
-    )
-    print(f"{result} differences from the consensus of all four servers")
-    return 1 if result else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

@@ -2,7 +2,7 @@
 
 Add an entry here whenever the code starts to parse a new header, field or option.
 tests/support/fuzzing/cost.py measures the inputs, and tests/e2e/gateway/test_parsing_cost.py and
-`python -m tests.support.fuzzing.slow_inputs` check the results (contract 3.11, 6, 8).
+`./run bench parsing-cost` use the results (contract 3.11, 6, 8).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Fuzzes the DNS server: `python -m tests.support.fuzzing.dns [--seconds N] [--seed N]`.
+"""Fuzzes the DNS server.
 
 Packets are mutated from valid and invalid seeds and sent directly, over UDP and over TCP. A final
 check confirms that 1,000 idle connections do not block other clients. The run fails on a crash, on
@@ -7,7 +7,6 @@ memory growth, or on a response that is too long, unparsable or dependent on ear
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import os
@@ -46,7 +45,6 @@ CACHE_SIZE = 300
 MAX_GROWTH_BYTES = 4 << 20
 CLIENTS = ("127.0.0.1", "192.0.2.7", "2001:db8::7", "::ffff:192.0.2.7")
 BATCH = 200
-MAX_REPORTED = 5
 IDLE_CONNECTIONS, _CONNECTIONS_PER_NETWORK = 1_000, 90
 _MAX_DATAGRAM_BYTES = 60_000  # The maximum datagram size in bytes.
 _OPTIONS = (
@@ -247,7 +245,7 @@ class ServerProcess:
     def __init__(self) -> None:
         parent = os.getpid()
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "tests.support.fuzzing.dns", "--serve"],
+            [sys.executable, "-m", "tests.support.fuzzing.dns"],
             cwd=REPO,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -336,14 +334,12 @@ class ServerProcess:
 
 
 def run(seconds: float, seed: int) -> Iterator[str]:
-    """Fuzz for `seconds`, yielding each error and finally the totals."""
+    """Fuzz for `seconds`, yielding each error."""
     packets, responder, server = Packets(seed), make_responder(), ServerProcess()
     started = time.monotonic()
-    count = 0
     peak = settled = 0
     while (elapsed := time.monotonic() - started) < seconds:
         batch = [packets.next() for _ in range(BATCH)]
-        count += len(batch)
         with small_cache():
             for packet in batch:
                 if found := compare_with_fresh(responder, packet, packets.rng.choice(CLIENTS)):
@@ -366,30 +362,7 @@ def run(seconds: float, seed: int) -> Iterator[str]:
     growth = peak - settled
     if growth > MAX_GROWTH_BYTES:
         yield f"memory grew by {growth >> 10} KiB, from {settled >> 10} KiB"
-    print(f"{count} packets, each directly and over UDP, a fifth over TCP; memory of the server")
-    print(f"{settled >> 10} KiB after a third of the time, {growth >> 10} KiB more later")
-
-
-def main(argv: Sequence[str]) -> int:
-    """Run the fuzzer. Return 0 if it finds no errors."""
-    parser = argparse.ArgumentParser("dns_fuzz", description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--seconds", type=float, default=60)
-    parser.add_argument("--seed", type=int, default=None)
-    parser.add_argument("--serve", action="store_true", help=argparse.SUPPRESS)
-    args = parser.parse_args(argv)
-    if args.serve:
-        asyncio.run(serve())
-        return 0
-    seed = random.SystemRandom().getrandbits(32) if args.seed is None else args.seed
-    print(f"seed {seed}", flush=True)
-    found = 0
-    for text in run(args.seconds, seed):
-        found += 1
-        if found <= MAX_REPORTED:
-            print(text, flush=True)
-    print(f"{found} faults")
-    return 1 if found else 0
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    asyncio.run(serve())  # Started by ServerProcess.

@@ -1,15 +1,11 @@
-"""Differential fuzzing of HTTP/1: `python -m tests.support.fuzzing.http1 [--seconds N] [--seed N]`.
+"""Differential fuzzing of HTTP/1.
 
 Our parsing of requests, responses and chunked bodies is compared with llhttp and h11. Intended
-differences are listed with their reasons. The output ends with `N inputs, N differences`, and any
-difference fails the run.
+differences are listed with their reasons.
 """
 
 from __future__ import annotations
 
-import argparse
-import sys
-import time
 import traceback
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -36,7 +32,6 @@ from tests.support.fuzzing.http1_readers import (
 )
 
 MESSAGES_PER_INPUT = 6
-MAX_REPORTED = 20
 _MAX_PADDING = 65_536
 # Limits for forwarded heads, which can grow because of the headers we add.
 _FORWARDED_BOUNDS = HeadLimits(head=100_000, fields=200, field_line=50_000, target=50_000)
@@ -438,26 +433,3 @@ def shrink(run: Run, difference: Difference) -> Difference:
                 index += size
         size //= 2
     return best
-
-
-def main(argv: Sequence[str]) -> int:
-    """Run the fuzzer. Return 1 if it finds a difference."""
-    parser = argparse.ArgumentParser("fuzz", description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--seconds", type=float, default=10.0)
-    parser.add_argument("--seed", type=int, default=1, help="repeats the inputs of a run")
-    args = parser.parse_args(argv)
-    run = Run(args.seed)
-    deadline = time.monotonic() + args.seconds
-    while time.monotonic() < deadline and len(run.found) < MAX_REPORTED:
-        run.run_once()
-    kinds = {(entry.description, entry.reader): entry for entry in reversed(run.found)}
-    for difference in kinds.values():
-        print(shrink(run, difference), end="\n\n")
-    for verdict, count in sorted(run.verdicts.items()):
-        print(f"{count} messages {verdict}")
-    print(f"{run.count} inputs, {len(run.found)} differences")
-    return 1 if run.found else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

@@ -1,23 +1,19 @@
-"""Fuzzes every operation in the OpenAPI description with schemathesis.
+"""Fuzzes every operation in the OpenAPI description with Schemathesis.
 
-`python -m tests.support.fuzzing.openapi [--cases 2000] [--seed N]` runs against a real gateway and
-store, authenticated as a service. It fails on a server error, an undocumented response, or a
-response that violates the schema. The output ends with `N cases, N faults`.
+It runs against a real gateway, authenticated as a service, and finds server errors, undocumented
+responses, and responses that violate the schema.
 """
 
 from __future__ import annotations
 
-import argparse
 import re
 import subprocess
 import sys
 import tempfile
-from collections.abc import Sequence
 from pathlib import Path
 
 from tests.support.api import issuer as issuing
-from tests.support.gateway import Cluster, Gateway
-from tests.support.servers import Nats
+from tests.support.gateway import Gateway
 
 CHECKS = (
     *("not_a_server_error", "status_code_conformance", "content_type_conformance"),
@@ -73,33 +69,3 @@ def run(gateway: Gateway, cases: int, seed: int | None) -> tuple[int, int]:
         total, failures = total + counts[0], failures + counts[1]
     gateway.internal("/api/v3/drain", "POST", {"undo": True})
     return total, failures
-
-
-def main(argv: Sequence[str]) -> int:
-    """Run the cases. Return 0 if enough cases ran and none failed."""
-    parser = argparse.ArgumentParser("api_cases", description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--cases", type=int, default=2000)
-    parser.add_argument("--seed", type=int)
-    args = parser.parse_args(argv)
-    nats = Nats(jetstream=True).start()
-    cluster = Cluster(nats=nats)
-    try:
-        gateway = cluster.gateway(issuing.settings(cluster.nats.folder))
-        host = cluster.host()
-        total = failures = 0
-        while total < args.cases and not failures:
-            batch_size, failures = run(gateway, args.cases - total, args.seed)
-            total += batch_size
-        alive = gateway.request(host.hostname).status == 200
-    finally:
-        cluster.stop()
-        nats.stop()
-    print(
-        f"{total} cases, {failures} faults"
-        + ("" if alive else ", and the gateway stopped serving traffic")
-    )
-    return 0 if alive and not failures and total >= args.cases else 1
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

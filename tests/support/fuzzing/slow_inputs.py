@@ -1,25 +1,16 @@
-"""A fuzzer that searches for inputs with a high CPU cost.
+"""A fuzzer that searches for inputs with a high CPU cost, for `./run bench parsing-cost`.
 
-Usage: `python -m tests.support.fuzzing.slow_inputs [--seconds N] [--seed N] [--table]`. It starts
-from costly_inputs.py, keeps the inputs that cost the most for their length, and mutates those. It
-reports the worst input for each entry point in units of ordinary requests, and fails if any exceeds
-45. `--table` measures all listed inputs without mutating them.
+It starts from costly_inputs.py, keeps the inputs that cost the most for their length, and mutates
+those.
 """
 
 from __future__ import annotations
 
-import argparse
 import random
-import sys
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
-
-from smartgw.base.build import native
-
-if __name__ == "__main__":
-    # Like `smartgw`, install this before importing any module that may be compiled.
-    native.install()
 
 from smartgw.base.jwks import parse_keys
 from smartgw.proxy.auth.jwt import key_set
@@ -200,23 +191,6 @@ def make_entry_points(site: work.Site, rules_site: work.Site) -> list[EntryPoint
     ]
 
 
-def table(entry_points: Iterable[EntryPoint], plain: float) -> int:
-    """Measure all listed inputs, print violations and the costliest, and count violations."""
-    violations = 0
-    for entry_point in entry_points:
-        findings = list(work.measure_inputs(entry_point.meter, entry_point.inputs, plain))
-        for finding in findings:
-            if violation := finding.violation(plain):
-                violations += 1
-                print(f"{entry_point.name}: {violation}", flush=True)
-        max_bytes = max(findings, key=lambda finding: finding.full)
-        print(
-            f"{entry_point.name}: {len(findings)} inputs, at most {max_bytes.full / plain:.1f}: "
-            f"{max_bytes.name}"
-        )
-    return violations
-
-
 def fuzz(entry_points: Sequence[EntryPoint], seconds: float, seed: int) -> None:
     """Fuzz for `seconds`."""
     deadline = time.monotonic() + seconds
@@ -231,45 +205,43 @@ def fuzz(entry_points: Sequence[EntryPoint], seconds: float, seed: int) -> None:
                 entry_point.try_input(*mutator.mutate(entry_point))
 
 
-def main(argv: Sequence[str]) -> int:
-    """Run the fuzzer. Return 0 if no input is too costly."""
-    parser = argparse.ArgumentParser("slow_inputs", description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--seconds", type=float, default=60.0)
-    parser.add_argument("--seed", type=int)
-    parser.add_argument("--table", action="store_true", help="measure the table only")
-    args = parser.parse_args(argv)
-    seed = random.SystemRandom().getrandbits(32) if args.seed is None else args.seed
-    cluster, stored = Cluster(), Cluster(nats=Nats(jetstream=True).start())
-    try:
-        site, rules_site = work.Site(cluster), work.Site(stored)
+def print_listed_costs(entry_point: EntryPoint, plain: float) -> None:
+    """Measure all listed inputs, and print the costliest and those that exceed a limit."""
+    findings = list(work.measure_inputs(entry_point.meter, entry_point.inputs, plain))
+    worst = max(findings, key=lambda finding: finding.full)
+    print(f"{entry_point.name}: {len(findings)} inputs, at most {worst.full / plain:.1f}")
+    print(f"  {worst.name}", flush=True)
+    for finding in findings:
+        if violation := finding.violation(plain):
+            print(f"  over the limit: {violation}")
+
+
+def print_fuzzed_cost(entry_point: EntryPoint, plain: float) -> None:
+    """Print the costliest input that the fuzzer found."""
+    worst = entry_point.worst()
+    preview = repr(worst.data)[:MAX_SHOWN_CHARS]
+    print(f"{entry_point.name}: {entry_point.tried} inputs, at most {worst.cost / plain:.1f}")
+    print(f"  {len(worst.data)} bytes, derived from {worst.name}: {preview}", flush=True)
+
+
+def measure(fuzz_seconds: float, seed: int) -> None:
+    """Print the highest cost at each entry point, after fuzzing unless `fuzz_seconds` is 0."""
+    with ExitStack() as stack:
+        cluster = Cluster()
+        stack.callback(cluster.stop)
+        rules_cluster = Cluster(nats=stack.enter_context(Nats(jetstream=True)))
+        stack.callback(rules_cluster.stop)
+        site = work.Site(cluster)
+        rules_site = work.Site(rules_cluster)
         rules_site.set_rules(work_inputs.costly_rules())
+        entry_points = make_entry_points(site, rules_site)
+        if fuzz_seconds:
+            fuzz(entry_points, fuzz_seconds, seed)
         plain = site.plain()
-        found = make_entry_points(site, rules_site)
-        if args.table:
-            violations = table(found, plain)
-        else:
-            print(f"seed {seed}", flush=True)
-            fuzz(found, args.seconds, seed)
-            plain = max(plain, site.plain())
-            violations = 0
-            for entry_point in found:
-                worst = entry_point.worst()
-                cost = worst.cost / plain
-                violations += cost > MAX_COST
-                preview = repr(worst.data)[:MAX_SHOWN_CHARS]
-                print(
-                    f"{entry_point.name}: {entry_point.tried} tried; {cost:.1f} plain requests for"
-                )
-                print(f"  {len(worst.data)} bytes, derived from {worst.name}: {preview}")
-            for entry_point in found:
+        print(f"Costs are in ordinary requests of {plain * 1e6:.0f} us. The limit is {MAX_COST}.")
+        for entry_point in entry_points:
+            if fuzz_seconds:
+                print_fuzzed_cost(entry_point, plain)
                 entry_point.meter.close()
-        print(f"a plain request costs {plain * 1e6:.0f} us; {violations} inputs cost too much")
-    finally:
-        cluster.stop()
-        stored.stop()
-        stored.nats.stop()
-    return 1 if violations else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+            else:
+                print_listed_costs(entry_point, plain)

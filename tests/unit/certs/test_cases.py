@@ -1,4 +1,4 @@
-"""Table-driven and property tests of renewal, orders, CAA, leases and rejections."""
+"""Property tests of renewals, retries and CAA lookups."""
 
 import pytest
 from hypothesis import given
@@ -17,23 +17,12 @@ from smartgw_certs.schedule import (
     next_attempt,
     renewal_time,
 )
-from tests.support.cases import certificates as certificate_cases
-from tests.support.cases.domains import Part
-from tests.support.paths import REPO
 
 START = 1_800_000_000
 lifetimes = st.integers(3_600, 400 * DAY).map(lambda length: Period(START, START + length))
 times = st.integers(START, START + 500 * DAY)
 windows = st.none() | st.builds(Period, times, times)
 ids = st.text(min_size=1, max_size=60)
-
-
-@pytest.mark.parametrize("part", certificate_cases.PARTS, ids=lambda part: part.__name__)
-def test_cases(part: Part) -> None:
-    """9.2 to 9.8: every case in tests/data/certificates produces its expected result."""
-    outcomes = list(part(REPO / "tests/data/certificates"))
-    assert outcomes
-    assert [(name, got) for name, want, got in outcomes if got != want] == []
 
 
 @given(ids, lifetimes, windows)

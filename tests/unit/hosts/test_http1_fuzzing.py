@@ -1,11 +1,14 @@
-"""Runs the fuzzer briefly, and checks that it finds deliberately injected bugs."""
+"""Runs the fuzzer, and checks that it finds deliberately injected bugs."""
 
 from __future__ import annotations
+
+import time
 
 import pytest
 
 from smartgw_hosts.http import chunked, heads
 from tests.support.fuzzing import http1_readers as fuzz_readers
+from tests.support.fuzzing import long_runs
 from tests.support.fuzzing.http1 import ALLOWED, Run, shrink
 
 INPUTS = 4_000
@@ -19,6 +22,16 @@ def test_fixed_seed_finds_no_discrepancies() -> None:
     assert run.found == []
     # Enough inputs must be complete messages for all three parsers, not just noise.
     assert run.verdicts["whole"] > run.count * 0.1
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(long_runs.TIMEOUT)
+def test_a_long_fuzzing_run_finds_no_discrepancies() -> None:
+    run = Run(long_runs.SEED)
+    deadline = time.monotonic() + long_runs.SECONDS
+    while time.monotonic() < deadline and not run.found:
+        run.run_once()
+    assert not run.found, f"FUZZ_SEED={long_runs.SEED}\n{shrink(run, run.found[0])}"
 
 
 def test_same_seed_same_inputs() -> None:

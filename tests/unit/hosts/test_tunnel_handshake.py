@@ -28,22 +28,10 @@ from smartgw_hosts.tunnel.windows import (
     GrowingWindow,
     WindowBudget,
 )
-from tests.support.cases import tunnels as tunnel_cases
-from tests.support.cases.domains import Part
-from tests.support.paths import DATA_DIR
 
-CASES = DATA_DIR / "tunnels"
 IDENTITY = Identity.from_seed(bytes(32))
 GREETING = Greeting("eu-1", "0123456789abcdef", "A" * 43)
 URL = "https://gw.example:8443"
-
-
-@pytest.mark.parametrize("part", tunnel_cases.PARTS, ids=lambda part: part.__name__)
-def test_cases(part: Part) -> None:
-    """13.3 to 13.21: handshake responses, retries, caller limits and models match the cases."""
-    found = [*part(CASES)]
-    assert found
-    assert [(case, want, got) for case, want, got in found if want != got] == []
 
 
 def handshake() -> bytes:

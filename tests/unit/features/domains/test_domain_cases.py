@@ -1,4 +1,4 @@
-"""Table-driven tests of custom domain names, verification, lifecycle and conflicts."""
+"""Tests custom domain rules that the case files in tests/data/domains do not cover."""
 
 import pytest
 
@@ -25,17 +25,9 @@ TOKEN = "k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4"
 VALUE = f"smartgw-verify={TOKEN}".encode()
 
 
-@pytest.mark.parametrize("part", domain_cases.PARTS, ids=lambda part: part.__name__)
-def test_cases(part: domain_cases.Part) -> None:
-    """7.2 to 7.8: every case in tests/data/domains produces its expected result."""
-    outcomes = list(part(REPO / "tests/data/domains"))
-    assert outcomes
-    assert [(name, got) for name, want, got in outcomes if got != want] == []
-
-
 def test_canonicalization_is_idempotent() -> None:
     """7.3: canonicalization is idempotent."""
-    for _, want, got in domain_cases.names(REPO / "tests/data/domains"):
+    for _, want, got in domain_cases.names(REPO / "tests/data/domains/names.tsv"):
         if "." in str(want):
             normalized = canonical_domain(str(got), domain_cases.RESERVED, is_public_suffix)
             assert normalized == got

@@ -21,18 +21,9 @@ from smartgw.features.rollouts.records import Rollout
 from smartgw.features.rollouts.reports import ReportTracker
 from smartgw.features.rollouts.strategy import Strategy
 from smartgw.state.kinds import decode, encode, key_of
-from tests.support.cases.rollouts import ANSWERS, apply_event, callers, rollouts
-from tests.support.paths import DATA_DIR
+from tests.support.cases.rollouts import ANSWERS, apply_event
 
-CASES = DATA_DIR / "bundles"
 NAMES = ["c/a", "c/b", "c/c"]
-
-
-def test_the_cases() -> None:
-    """16.10 to 16.15, 16.20."""
-    outcomes = [*rollouts(CASES), *callers(CASES)]
-    assert len(outcomes) == 217
-    assert [case for case, expected, found in outcomes if expected != found] == []
 
 
 @given(

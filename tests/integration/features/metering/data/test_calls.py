@@ -22,9 +22,6 @@ from smartgw.features.metering.data.operations import FORMATS
 from smartgw.features.metering.data.usage import TokenCounts, UsageReader
 from smartgw.routing.access_policy import LlmPolicy
 from smartgw_hosts.protocol.strict_json import parse_object
-from tests.support.cases import calls as call_cases
-from tests.support.cases.domains import Part
-from tests.support.paths import REPO
 
 CHAT = FORMATS[b"/v1/chat/completions"]
 TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=8) | st.sampled_from(
@@ -35,18 +32,6 @@ VALUES = st.recursive(
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(TEXT, inner, max_size=4),
     max_leaves=12,
 )
-
-
-@pytest.mark.parametrize(
-    "part",
-    [call_cases.operations, call_cases.calls, call_cases.usage, call_cases.buckets],
-    ids=lambda p: p.__name__,
-)
-def test_cases(part: Part) -> None:
-    """14.10 to 14.17: every case in tests/data/admission has its expected outcome."""
-    outcomes = list(part(REPO / "tests/data/admission"))
-    assert outcomes
-    assert [(name, actual) for name, want, actual in outcomes if actual != want] == []
 
 
 def measure_prompt(value: Any) -> tuple[int, int, int]:
