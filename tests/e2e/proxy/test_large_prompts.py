@@ -21,12 +21,14 @@ _LINE = b'She said \\"hello\\", and went on with what she had to say about the w
 
 
 @pytest.mark.slow
-def test_large_prompts_are_forwarded_unchanged_or_rejected(tmp_path: Path) -> None:
+def test_large_prompts_are_forwarded_intact_or_rejected(tmp_path: Path) -> None:
     """Send 200 prompts of 20 MiB at once to a catalog, from 20 addresses, with `model` last."""
     body, same = _prompt(20 * MIB), []
 
     def serve(connection: Connection, request: Request) -> None:
-        same.append(connection.read_exactly(int(request.header("content-length"))) == body)
+        received = connection.read_exactly(int(request.header("content-length")))
+        salt = request.header("x-smartgw-cache-salt").encode()
+        same.append(received == b'{"cache_salt": "%b", %b' % (salt, body[1:]))
         connection.reply()
 
     with BudgetGateway(tmp_path) as metered, ThreadPoolExecutor(200) as pool:
