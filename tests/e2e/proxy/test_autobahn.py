@@ -95,6 +95,8 @@ async def failures(
     return len(results), {result.case_id for result in results if not result.passed}
 
 
+# kosoku never closes the data files of its compression cases.
+@pytest.mark.filterwarnings("ignore:unclosed file.*kosoku:ResourceWarning")
 @pytest.mark.parametrize(
     ("cases", "excluded"),
     [
