@@ -90,19 +90,27 @@ TUNNEL = "tunnel-1k"
 """Compared with `DIRECT`, whose requests and connections are the same."""
 DIRECT = "get-1k-c32"
 VARIED = "varied-c32"
-"""Requests and responses that differ, as in real traffic. The README leads with this case."""
+"""Requests and responses that differ, as in real traffic."""
 BEST_CASE = "get-1k-browser-c32"
 """The counterpart of `VARIED` with identical messages from a single client."""
 PAGE_LOAD = "page-load"
 """Browsers that each load a document and then its assets over HTTP/2 (see pageload.py)."""
-PRODUCTION = "production"
-"""`VARIED` over TLS. Our production setup in this case is `smartgw_workers`."""
+VARIED_TLS = "varied-tls"
+"""`VARIED` over TLS. The published figure is that of `smartgw_workers`."""
+TUNNELED = "tunneled-c32"
+TUNNELED_SERIAL = "tunneled-c1"
+TUNNELED_DOWNLOAD = "tunneled-1m-c8"
+TWO_HOP_CASES = (TUNNELED, TUNNELED_SERIAL, TUNNELED_DOWNLOAD)
+"""Compare the production guide's setup with two of each other proxy in a row."""
 MEASURED_WITH = {TUNNEL: DIRECT, BEST_CASE: VARIED}
 """Cases that share their rounds with another, so that both see the same machine conditions."""
 CASES = (
     Case(VARIED, "varied browser requests and responses", 32, headers=_BROWSER),
     Case(PAGE_LOAD, "page loads over HTTP/2 with mixed sizes", 8, tls=True, streams=30),
-    Case(PRODUCTION, "varied browser requests over TLS", 32, headers=_BROWSER, tls=True),
+    Case(VARIED_TLS, "varied browser requests over TLS", 32, headers=_BROWSER, tls=True),
+    Case(TUNNELED, "varied browser requests over two TLS hops", 32, headers=_BROWSER, tls=True),
+    Case(TUNNELED_SERIAL, "two TLS hops, one request at a time", 1, headers=_BROWSER, tls=True),
+    Case(TUNNELED_DOWNLOAD, "GET 1 MiB over two TLS hops, 8 connections", 8, "/1m/", tls=True),
     Case("get-1k-c1", "GET 1 KiB, 1 connection", 1),
     Case(DIRECT, "GET 1 KiB, 32 connections", 32),
     Case("get-1k-c256", "GET 1 KiB, 256 connections", 256),

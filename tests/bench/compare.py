@@ -35,6 +35,7 @@ from tests.bench.cases import (
     RULES_CASES,
     SCALE_CASES,
     TUNNEL,
+    TWO_HOP_CASES,
     Case,
     ScaleCase,
     select_names,
@@ -58,8 +59,8 @@ FULL = Pace(rounds=7, seconds=2, quiet_timeout=2.5)
 QUICK = Pace(rounds=3, seconds=1, quiet_timeout=0.2)
 CHART = Pace(rounds=5, seconds=1, quiet_timeout=0.2)
 FULL_SECONDS, QUICK_SECONDS = 5400.0, 270.0
-CHART_SECONDS = 400.0
-"""No further round starts after this time, which includes compiling, so `--chart` ends within eight
+CHART_SECONDS = 780.0
+"""No further round starts after this time, which includes compiling, so `--chart` ends within 15
 minutes.
 """
 DNS_NAMES = tuple(case.name for case in dns_stage.CASES)
@@ -168,16 +169,20 @@ class Run:
 
     def measure_all(self) -> None:
         """Measure all selected cases. Raises MissingDependency or Died."""
-        single = [case for case in CASES if case.name in self.cases]
+        selected = [case for case in CASES if case.name in self.cases]
+        single = [case for case in selected if case.name not in TWO_HOP_CASES]
+        two_hops = [case for case in selected if case.name in TWO_HOP_CASES]
         plain, secure = ([case for case in single if case.tls is tls] for tls in (False, True))
         scale_cases = [scale_case for scale_case in SCALE_CASES if scale_case.name in self.cases]
         rules_cases = [case for case in RULES_CASES.values() if case.name in self.cases]
         caller_cases = [name for name in CALLER_CASES if name in self.cases]
         later = len(scale_cases) + bool(rules_cases) + bool(caller_cases)
         if plain or IDLE in self.cases:
-            self._measure_single_host("single", plain, len(secure) + later)
+            self._measure_single_host("single", plain, len(secure) + len(two_hops) + later)
         if secure:
-            self._measure_single_host("tls", secure, later)
+            self._measure_single_host("tls", secure, len(two_hops) + later)
+        if two_hops and any(proxy.has_two_hops for proxy in self.proxies):
+            self._measure_single_host("hops", two_hops, later)
         if rules_cases:
             self._measure_rules(rules_cases, later - 1)
         if caller_cases:
@@ -209,7 +214,7 @@ class Run:
 
     def _measure_single_host(self, stage: str, cases: list[Case], later: int) -> None:
         """Measure single-hostname cases. `later` is the number of cases in later stages."""
-        tls = stage == "tls"
+        tls = any(case.tls for case in cases)
         names = [case.name for case in cases] + [IDLE] * (not tls)
         with self._rig(stage, tls=tls) as rig:
             report_progress("starting the proxies")

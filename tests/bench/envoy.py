@@ -1,7 +1,6 @@
 """Envoy's benchmark configuration, following Envoy's own benchmarking guidance.
 
-It uses one worker, with circuit breakers, request IDs and statistics effectively disabled. Like
-the other proxies, it writes an access log.
+It uses one worker, with circuit breakers, request IDs and statistics effectively disabled.
 """
 
 from collections.abc import Sequence
@@ -14,15 +13,23 @@ Json = dict[str, object]
 _UNLIMITED = 1_000_000_000
 
 
-def bootstrap(site: Site, *, upstream_tls: bool = False) -> Json:
+def bootstrap(site: Site) -> Json:
     """Return the whole configuration, for `envoy --config-path`."""
     chain: Json = {"filters": [_connection_manager(site)]}
     listeners = [_listener(site.port, chain)]
     if site.tls_port:
         listeners.append(_listener(site.tls_port, chain | {"transport_socket": _tls(site)}))
     app = _cluster("app", site.upstream_port)
-    if upstream_tls:
+    if site.upstream_tls:
         app["transport_socket"] = _upstream_tls()
+    if site.upstream_http2:
+        options = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
+        app["typed_extension_protocol_options"] = {
+            options: {
+                "@type": f"type.googleapis.com/{options}",
+                "explicit_http_config": {"http2_protocol_options": {}},
+            }
+        }
     clusters = [app, _cluster("ws", site.echo_port)]
     return {
         "stats_config": {"stats_matcher": {"reject_all": True}},
@@ -45,8 +52,8 @@ def _connection_manager(site: Site) -> Json:
         "HttpConnectionManager",
         stat_prefix="bench",
         use_remote_address=True,
-        xff_num_trusted_hops=1,
-        access_log=[log],
+        xff_num_trusted_hops=1 if site.trusts_forwarded_for else 0,
+        access_log=[log] if site.writes_access_log else [],
         generate_request_id=False,
         strip_any_host_port=True,
         upgrade_configs=[{"upgrade_type": "websocket"}],

@@ -17,9 +17,9 @@ def with_release(page: str, release: str, rows: Sequence[Row]) -> str:
     columns = _columns(page)
     bars = plot.charted(rows)
     columns[release] = {
-        case: report.ratio(row.cpu_us, bars[case, "nginx"].cpu_us)
-        for (case, proxy), row in bars.items()
-        if proxy == plot.OURS and (case, "nginx") in bars
+        setup.title: report.ratio(row.cpu_us, bars[setup, "nginx"].cpu_us)
+        for (setup, proxy), row in bars.items()
+        if proxy == plot.OURS and (setup, "nginx") in bars
     }
     cases = dict.fromkeys(case for column in columns.values() for case in column)
     lines = [[case, *(column.get(case, "") for column in columns.values())] for case in cases]

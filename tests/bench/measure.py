@@ -14,8 +14,8 @@ from statistics import fmean
 from typing import NamedTuple
 
 from smartgw.proxy.access_log import FLUSH_INTERVAL
-from tests.bench import load, proc, stats
-from tests.bench.cases import HOSTNAME, IDLE, Case
+from tests.bench import installation, load, proc, stats
+from tests.bench.cases import HOSTNAME, IDLE, TWO_HOP_CASES, Case
 from tests.bench.load import Load, LoadFailed
 from tests.bench.rig import ProbeClient, Rig, RunningProxy
 from tests.bench.stats import Row, Sample
@@ -97,11 +97,11 @@ def _open(stack: contextlib.ExitStack, running: RunningProxy, first: int, count:
 
 def warm(target: LoadTarget) -> None:
     """Have the proxy open as many connections to the upstream as it will need."""
-    scale_case, port = target.running.scale_case, target.running.port
+    scale_case = target.running.scale_case
     hostname = scale_case.requested_hostnames[0] if scale_case else target.case.hostname
     count = target.case.connections * max(1, target.case.streams)
     with contextlib.ExitStack() as stack:
-        clients = [stack.enter_context(ProbeClient(port, hostname)) for _ in range(count)]
+        clients = [stack.enter_context(target.running.connect(hostname)) for _ in range(count)]
         for _ in range(_WARM_ROUNDS):
             for client in clients:
                 client.check_liveness()
@@ -235,10 +235,17 @@ def rounds(rig: Rig, targets: Sequence[LoadTarget], pace: Pace, deadline: float)
         for target, sample in _round(rig, list(samples), pace, progress).items():
             samples[target].append(sample)
     return [
-        stats.row(target.name, target.running.proxy.name, target_samples)
-        for target, target_samples in samples.items()
-        if target_samples
+        _row(target, target_samples) for target, target_samples in samples.items() if target_samples
     ]
+
+
+def _row(target: LoadTarget, samples: Sequence[Sample]) -> Row:
+    row = stats.row(target.name, target.running.proxy.name, samples)
+    if target.case.name in TWO_HOP_CASES and target.running.is_installation:
+        with _reporting_failure(target):
+            share = installation.local_fallback_share(target.running.site)
+            row = replace(row, local_fallback_share=share)
+    return row
 
 
 @contextlib.contextmanager

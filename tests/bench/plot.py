@@ -1,9 +1,17 @@
 """Draws the README's chart of CPU time per request, and defines the rows that it shows."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from xml.sax.saxutils import escape
 
-from tests.bench.cases import PAGE_LOAD, PRODUCTION, VARIED
+from tests.bench.cases import (
+    PAGE_LOAD,
+    TUNNELED,
+    TUNNELED_SERIAL,
+    TWO_HOP_CASES,
+    VARIED,
+    VARIED_TLS,
+)
 from tests.bench.stats import Row
 
 OURS = "smartgw"
@@ -15,13 +23,42 @@ PROXIES = {
     "traefik": "Traefik",
     "caddy": "Caddy",
 }
-CASES = {
-    VARIED: "Varied GET, HTTP/1.1",
-    PAGE_LOAD: "Page load, HTTP/2",
-    PRODUCTION: "Production: TLS, two workers",
-}
 
-_TITLE = "CPU time per request, in µs. Shorter is better."
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """A published comparison: a case, and the variant of our gateway that is measured in it."""
+
+    title: str
+    case: str
+    ours: str = OURS
+
+    def key(self, proxy: str) -> tuple[str, str]:
+        """Return the case and the variant of the row that represents one of `PROXIES`."""
+        if proxy == OURS:
+            return self.case, self.ours
+        return self.case, f"{proxy}_chain" if self.case in TWO_HOP_CASES else proxy
+
+
+GROUPS = {
+    "The production guide's setup under load, against two of each proxy in a row": (
+        Setup("Tunneled host, 1 gateway, 32 connections", TUNNELED, "smartgw_init-1"),
+        Setup("Tunneled host, 3 gateways, 32 connections", TUNNELED, "smartgw_init-3"),
+    ),
+    "The same setup with one request at a time": (
+        Setup("Tunneled host, 1 gateway, 1 connection", TUNNELED_SERIAL, "smartgw_init-1"),
+        Setup("Tunneled host, 3 gateways, 1 connection", TUNNELED_SERIAL, "smartgw_init-3"),
+    ),
+    "One gateway alone under load, against one of each proxy": (
+        Setup("Direct host, plain HTTP/1.1", VARIED),
+        Setup("Direct host, HTTP/2 page load", PAGE_LOAD),
+        Setup("Direct host, TLS, 2 workers", VARIED_TLS, "smartgw_workers"),
+    ),
+}
+"""The chart's sections, by heading. The bars of a section share one scale."""
+SETUPS = tuple(setup for setups in GROUPS.values() for setup in setups)
+
+_TITLE = "CPU time per request, in µs. Shorter is better. Each section has its own scale."
 _LEGEND = (
     "Bars are medians. Lines span the lowest and highest sample. Ratios are relative to nginx."
 )
@@ -29,57 +66,65 @@ _NOISY = " Measured on a busy machine."
 _OUR_COLOR = "#d1495b"
 _OTHER_COLOR = "#aab2bd"
 _LEFT = 120
-_TOP = 62
-_COLUMN_WIDTH = 270
-_LINE_HEIGHT = 24
-_LONGEST_BAR = 180
+_TOP = 54
+_WIDTH = 930
+_LINE_HEIGHT = 22
+_HEADING_HEIGHT = 28
+_GROUP_HEIGHT = _HEADING_HEIGHT + (len(PROXIES) + 1) * _LINE_HEIGHT
+_LABEL_WIDTH = 90
 
 
-def variant(case: str, proxy: str) -> str:
-    """Return the variant that represents a proxy in a case."""
-    return "smartgw_workers" if (case, proxy) == (PRODUCTION, OURS) else proxy
-
-
-def charted(rows: Sequence[Row]) -> dict[tuple[str, str], Row]:
-    """Return the rows that have a bar, by their keys in `CASES` and `PROXIES`."""
+def charted(rows: Sequence[Row], setups: Sequence[Setup] = SETUPS) -> dict[tuple[Setup, str], Row]:
+    """Return the rows that have a bar, by their setup and their key in `PROXIES`."""
     measured = {(row.case, row.proxy): row for row in rows}
     return {
-        (case, proxy): row
-        for case in CASES
+        (setup, proxy): row
+        for setup in setups
         for proxy in PROXIES
-        if (row := measured.get((case, variant(case, proxy))))
+        if (row := measured.get(setup.key(proxy)))
     }
 
 
 def svg(rows: Sequence[Row]) -> str:
-    """Return the chart, with a line for each proxy, a column for each case and a single scale."""
-    bars = charted(rows)
-    highest = max((row.cpu_us_max or row.cpu_us or 0 for row in bars.values()), default=0)
-    scale = _LONGEST_BAR / (highest or 1)
-    width = _LEFT + len(CASES) * _COLUMN_WIDTH
-    height = _TOP + len(PROXIES) * _LINE_HEIGHT + 28
-    noisy = any(row.noisy for row in bars.values())
+    """Return the chart, with a section for each of `GROUPS`."""
+    height = _TOP + len(GROUPS) * _GROUP_HEIGHT + 10
+    noisy = any(row.noisy for row in charted(rows).values())
     parts = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" '
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {_WIDTH} {height}" '
         'font-family="sans-serif" font-size="13">',
-        f'<rect width="{width}" height="{height}" fill="white"/>',
-        _text(8, 22, _TITLE, bold=True),
+        f'<rect width="{_WIDTH}" height="{height}" fill="white"/>',
+        _text(8, 22, _TITLE),
         _text(8, height - 10, _LEGEND + (_NOISY if noisy else "")),
     ]
-    for line, (proxy, name) in enumerate(PROXIES.items()):
-        parts.append(_text(8, _TOP + line * _LINE_HEIGHT + 14, name, bold=proxy == OURS))
-    for column, (case, title) in enumerate(CASES.items()):
-        x = _LEFT + column * _COLUMN_WIDTH
-        parts.append(_text(x, _TOP - 10, title, bold=True))
-        nginx = bars.get((case, "nginx"))
+    for index, (heading, setups) in enumerate(GROUPS.items()):
+        y = _TOP + index * _GROUP_HEIGHT
+        parts.append(_text(8, y, heading, bold=True))
+        parts += _section(rows, setups, top=y + _HEADING_HEIGHT)
+    return "\n".join([*parts, "</svg>", ""])
+
+
+def _section(rows: Sequence[Row], setups: Sequence[Setup], *, top: int) -> list[str]:
+    """Draw a line for each proxy and a column for each setup."""
+    bars = charted(rows, setups)
+    highest = max((row.cpu_us_max or row.cpu_us or 0 for row in bars.values()), default=0)
+    column_width = (_WIDTH - _LEFT) // len(setups)
+    scale = (column_width - _LABEL_WIDTH) / (highest or 1)
+    parts = [
+        _text(8, top + line * _LINE_HEIGHT + 14, name, bold=proxy == OURS)
+        for line, (proxy, name) in enumerate(PROXIES.items())
+    ]
+    for column, setup in enumerate(setups):
+        x = _LEFT + column * column_width
+        parts.append(_text(x, top - 8, setup.title))
+        nginx = bars.get((setup, "nginx"))
         baseline = nginx.cpu_us if nginx else None
         for line, proxy in enumerate(PROXIES):
-            y = _TOP + line * _LINE_HEIGHT
-            if row := bars.get((case, proxy)):
+            y = top + line * _LINE_HEIGHT
+            if row := bars.get((setup, proxy)):
                 parts += _bar(row, x=x, y=y, scale=scale, baseline=baseline)
             else:
                 parts.append(_text(x, y + 14, "no result"))
-    return "\n".join([*parts, "</svg>", ""])
+    return parts
 
 
 def _bar(row: Row, *, x: int, y: int, scale: float, baseline: float | None) -> list[str]:

@@ -3,6 +3,8 @@
 All of them route by hostname, take the client address from X-Forwarded-For, add X-Forwarded-For and
 X-Forwarded-Proto, write an access log, reuse upstream connections, and use one core. Ratios to
 nginx use its best variant. Our gateway is configured in ours.py.
+
+The two-hop cases follow the defaults of `smartgw init` instead: see `chain` and installation.py.
 """
 
 import json
@@ -12,6 +14,7 @@ import shlex
 import shutil
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from tests.bench.cases import (
@@ -19,14 +22,17 @@ from tests.bench.cases import (
     DIRECT,
     ECHO_HOSTNAME,
     FORWARDED,
+    HOSTNAME,
     LOAD_ADDRESS,
     MAX_CLUSTERS,
     PAGE_LOAD,
-    PRODUCTION,
     TUNNEL,
+    TWO_HOP_CASES,
     VARIED,
+    VARIED_TLS,
 )
 from tests.bench.envoy import bootstrap
+from tests.bench.installation import installation
 from tests.bench.ours import forwarding, from_checkout, smartgw, with_plugins
 from tests.bench.site import Launch, Site, write_certificate
 from tests.bench.together import together
@@ -107,11 +113,8 @@ proxy_buffer_size 16k; proxy_buffers 8 32k; proxy_busy_buffers_size 64k;
 """
 
 
-def nginx(site: Site, *, tuned: bool = False, scheme: str = "http") -> Launch:
-    """Launch nginx. `tuned` sizes the buffers to fit the bodies.
-
-    `scheme` is the scheme of its upstream.
-    """
+def nginx(site: Site, *, tuned: bool = False) -> Launch:
+    """Launch nginx. `tuned` sizes the buffers to fit the bodies."""
     secure = f"listen 127.0.0.1:{site.tls_port} ssl http2 backlog=4096;" if site.tls_port else ""
     # Disable session resumption, which wrk would use but new clients cannot. TLS 1.3 is off by
     # default.
@@ -121,9 +124,12 @@ def nginx(site: Site, *, tuned: bool = False, scheme: str = "http") -> Launch:
         f"{handshake_options}"
     )
     names = "".join(f"server_name {name};\n" for name in site.hostnames)
+    scheme = "https" if site.upstream_tls else "http"
+    log = f"{site.access_log} combined buffer=64k flush=1s" if site.writes_access_log else "off"
+    real_ip = f"set_real_ip_from {LOAD_ADDRESS}; real_ip_header X-Forwarded-For;"
     http = f"""\
-access_log {site.access_log} combined buffer=64k flush=1s;
-set_real_ip_from {LOAD_ADDRESS}; real_ip_header X-Forwarded-For;
+access_log {log};
+{real_ip if site.trusts_forwarded_for else ""}
 server_names_hash_max_size {max(512, 2 * len(site.hostnames))};
 server_names_hash_bucket_size 256;
 {_TUNED if tuned else ""}
@@ -161,15 +167,28 @@ def _chained_sites(site: Site, *, tls: bool) -> tuple[Site, Site]:
     second = replace(site, folder=folder, port=port, tls_port=0)
     if tls:
         second = replace(second, tls_port=tls_port, certificate=write_certificate(folder))
-    return replace(site, upstream_port=tls_port if tls else port), second
+    return replace(site, upstream_port=tls_port if tls else port, upstream_tls=tls), second
+
+
+def chain(launch: Callable[[Site], Launch], site: Site) -> Launch:
+    """Launch two of a proxy in a row, to match a gateway from `smartgw init` and its host.
+
+    Like a tunnel, the hop between them uses TLS, and HTTP/2 if the proxy supports it. Neither
+    writes an access log, and the first one does not trust the client's X-Forwarded-For.
+    """
+    first, second = _chained_sites(replace(site, writes_access_log=False), tls=True)
+    edge = launch(replace(first, upstream_http2=True, trusts_forwarded_for=False))
+    return replace(together(edge.command, launch(second).command), env=edge.env)
+
+
+def _nginx_without_master(site: Site, *, tuned: bool = False) -> Launch:
+    """Launch nginx as one process, so that no worker outlives the process that was started."""
+    return Launch([*nginx(site, tuned=tuned).command, "-g", "master_process off;"])
 
 
 def nginx_forwarding(site: Site, *, tls: bool = False) -> Launch:
     """Launch two chained nginx instances, as a baseline for the cost of forwarding."""
-    first, second = _chained_sites(site, tls=tls)
-    launches = nginx(first, scheme="https" if tls else "http"), nginx(second)
-    # Without a master, no worker outlives the process that was started.
-    return together(*([*launch.command, "-g", "master_process off;"] for launch in launches))
+    return together(*(_nginx_without_master(hop).command for hop in _chained_sites(site, tls=tls)))
 
 
 def haproxy(site: Site, *, tuned: bool = False) -> Launch:
@@ -178,6 +197,10 @@ def haproxy(site: Site, *, tuned: bool = False) -> Launch:
     names.write_text("\n".join(site.hostnames) + "\n")
     crt = f"ssl crt {site.certificate} alpn h2,http/1.1 no-tls-tickets"
     secure = f"bind 127.0.0.1:{site.tls_port} backlog 4096 {crt}" if site.tls_port else ""
+    log = "log global\n option httplog" if site.writes_access_log else ""
+    set_source = f"http-request set-src req.hdr_ip(x-forwarded-for) if {{ src {LOAD_ADDRESS} }}"
+    alpn = "h2" if site.upstream_http2 else "http/1.1"
+    upstream_tls = f"ssl verify none alpn {alpn}" if site.upstream_tls else ""
     config = site.folder / "haproxy.cfg"
     config.write_text(f"""\
 global
@@ -188,8 +211,7 @@ global
  {"tune.bufsize 65536" if tuned else ""}
 defaults
  mode http
- log global
- option httplog
+ {log}
  option http-keep-alive
  http-reuse always
  timeout client 600s
@@ -201,12 +223,12 @@ frontend f
  bind 127.0.0.1:{site.port} backlog 4096
  {secure}
  option forwardfor
- http-request set-src req.hdr_ip(x-forwarded-for) if {{ src {LOAD_ADDRESS} }}
+ {set_source if site.trusts_forwarded_for else ""}
  http-request set-header X-Forwarded-Proto http
  use_backend app if {{ req.hdr(host),field(1,:),lower -m str -f {names} }}
  use_backend ws if {{ req.hdr(host),field(1,:) -i {ECHO_HOSTNAME} }}
 backend app
- server s 127.0.0.1:{site.upstream_port} pool-max-conn {UPSTREAM_KEEPALIVE}
+ server s 127.0.0.1:{site.upstream_port} pool-max-conn {UPSTREAM_KEEPALIVE} {upstream_tls}
 backend ws
  server s 127.0.0.1:{site.echo_port}
 """)
@@ -218,31 +240,38 @@ backend ws
 def caddy(site: Site) -> Launch:
     """Launch Caddy with one thread."""
 
-    def route(hostnames: Sequence[str], port: int) -> dict[str, object]:
-        handler = {
-            "handler": "reverse_proxy",
-            "upstreams": [{"dial": f"127.0.0.1:{port}"}],
-            "transport": {
-                "protocol": "http",
-                "compression": False,
-                "keep_alive": {
-                    "max_idle_conns": 2 * UPSTREAM_KEEPALIVE,
-                    "max_idle_conns_per_host": UPSTREAM_KEEPALIVE,
-                },
+    def route(hostnames: Sequence[str], port: int, *, tls: bool = False) -> dict[str, object]:
+        transport: dict[str, object] = {
+            "protocol": "http",
+            "compression": False,
+            "keep_alive": {
+                "max_idle_conns": 2 * UPSTREAM_KEEPALIVE,
+                "max_idle_conns_per_host": UPSTREAM_KEEPALIVE,
             },
         }
+        handler: dict[str, object] = {
+            "handler": "reverse_proxy",
+            "upstreams": [{"dial": f"127.0.0.1:{port}"}],
+            "transport": transport,
+        }
+        if tls:
+            transport["tls"] = {"server_name": HOSTNAME, "insecure_skip_verify": True}
+            transport["versions"] = ["2" if site.upstream_http2 else "1.1"]
+            # By default, Caddy replaces the Host header for an HTTPS upstream.
+            handler["headers"] = {"request": {"set": {"Host": ["{http.request.host}"]}}}
         return {"match": [{"host": list(hostnames)}], "handle": [handler], "terminal": True}
 
     def server(port: int, *protocols: str) -> dict[str, object]:
+        trusted = [f"{LOAD_ADDRESS}/32"] if site.trusts_forwarded_for else []
         return {
             "listen": [f"127.0.0.1:{port}"],
             "protocols": protocols,
             "automatic_https": {"disable": True},
             "idle_timeout": "10m",
-            "trusted_proxies": {"source": "static", "ranges": [f"{LOAD_ADDRESS}/32"]},
-            "logs": {},
+            "trusted_proxies": {"source": "static", "ranges": trusted},
+            "logs": {} if site.writes_access_log else None,
             "routes": [
-                route(site.hostnames, site.upstream_port),
+                route(site.hostnames, site.upstream_port, tls=site.upstream_tls),
                 route([ECHO_HOSTNAME], site.echo_port),
             ],
         }
@@ -273,10 +302,10 @@ def caddy(site: Site) -> Launch:
     return Launch([program("caddy"), "run", "--config", str(path)], env)
 
 
-def envoy(site: Site, *, upstream_tls: bool = False) -> Launch:
+def envoy(site: Site) -> Launch:
     """Launch Envoy with one worker."""
     path = site.folder / "envoy.json"
-    path.write_text(json.dumps(bootstrap(site, upstream_tls=upstream_tls)))
+    path.write_text(json.dumps(bootstrap(site)))
     options = ("--concurrency", "1", "--disable-hot-restart", "--log-level", "error")
     return Launch([program("envoy"), *options, "--config-path", str(path)])
 
@@ -284,7 +313,7 @@ def envoy(site: Site, *, upstream_tls: bool = False) -> Launch:
 def envoy_forwarding(site: Site) -> Launch:
     """Launch two chained Envoys with HTTP/1.1 over TLS between them, like our peer connections."""
     first, second = _chained_sites(site, tls=True)
-    return together(envoy(first, upstream_tls=True).command, envoy(second).command)
+    return together(envoy(first).command, envoy(second).command)
 
 
 def traefik(site: Site) -> Launch:
@@ -307,7 +336,8 @@ def previous_version(site: Site) -> Launch:
 class Proxy:
     """A proxy or one of its variants, named `FAMILY` or `FAMILY_VARIANT`.
 
-    `cases` restricts the cases it is measured in. If empty, it is measured in all of them.
+    `cases` restricts the cases it is measured in. If empty, it is measured in all but the
+    two-hop cases.
     """
 
     name: str
@@ -321,11 +351,20 @@ class Proxy:
     def family(self) -> str:
         return self.name.partition("_")[0]
 
+    @property
+    def has_two_hops(self) -> bool:
+        """Whether this is an installation with its host, or a chain that is compared with one."""
+        return self.cases == TWO_HOP_CASES
+
     def supports(self, case: str) -> bool:
         """Return whether the proxy is measured in a case. Only our gateway supports tunnels."""
         if case == TUNNEL and self.family != "smartgw":
             return False
-        return not self.cases or case in self.cases
+        return case in self.cases if self.cases else case not in TWO_HOP_CASES
+
+
+def _two_hops(name: str, description: str, launch: Callable[[Site], Launch]) -> Proxy:
+    return Proxy(name, description, launch, quick=False, cases=TWO_HOP_CASES)
 
 
 PLUGIN_PROXY = Proxy("smartgw", "with plugins in Python", with_plugins)
@@ -385,7 +424,7 @@ PROXIES = (
         "two workers that share their rate limits, all on one core",
         lambda site: smartgw(site, workers=2),
         quick=False,
-        cases=(VARIED, PRODUCTION, DIRECT, "get-1k-c256"),
+        cases=(VARIED, VARIED_TLS, DIRECT, "get-1k-c256"),
     ),
     Proxy(
         "smartgw_before",
@@ -418,4 +457,13 @@ PROXIES = (
         lambda site: forwarding(site, dead_owner=True),
         cases=tuple(case for case in FORWARDED if case.startswith("get")),
     ),
+    _two_hops("smartgw_init-1", "one machine and a host", partial(installation, machines=1)),
+    _two_hops("smartgw_init-3", "three machines and a host", partial(installation, machines=3)),
+    _two_hops(
+        "nginx_chain", "two in a row", partial(chain, partial(_nginx_without_master, tuned=True))
+    ),
+    _two_hops("haproxy_chain", "two in a row", partial(chain, haproxy)),
+    _two_hops("envoy_chain", "two in a row", partial(chain, envoy)),
+    _two_hops("traefik_chain", "two in a row", partial(chain, traefik)),
+    _two_hops("caddy_chain", "two in a row", partial(chain, caddy)),
 )

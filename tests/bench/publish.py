@@ -44,8 +44,8 @@ class Target:
 
 
 TARGETS = (
-    Target("Varied GET, relative to nginx", _ONE_PROCESS, (VARIED, "nginx"), 2.0),
-    Target("Varied GET, relative to Envoy", _ONE_PROCESS, (VARIED, "envoy"), 0.5),
+    Target("Plain HTTP/1.1, relative to nginx", _ONE_PROCESS, (VARIED, "nginx"), 2.0),
+    Target("Plain HTTP/1.1, relative to Envoy", _ONE_PROCESS, (VARIED, "envoy"), 0.5),
     Target("Page load, relative to Envoy", (PAGE_LOAD, OURS), (PAGE_LOAD, "envoy"), 0.7),
     Target("Two workers, relative to one process", (VARIED, "smartgw_workers"), _ONE_PROCESS, 1.25),
     Target(
@@ -57,7 +57,7 @@ TARGETS = (
 )
 ROWS = frozenset(
     {
-        *((case, plot.variant(case, proxy)) for case in plot.CASES for proxy in plot.PROXIES),
+        *(setup.key(proxy) for setup in plot.SETUPS for proxy in plot.PROXIES),
         *(key for target in TARGETS for key in (target.row, target.baseline)),
         _UNCOMPILED,
     }
@@ -107,6 +107,11 @@ class Results:
                 caveats.append(f"`{proxy}` is left out of `{case}`, with {row.errors} errors.")
             elif row.errors:
                 caveats.append(f"`{proxy}` had {row.errors} errors in `{case}`.")
+            if row is not None and row.local_fallback_share:
+                caveats.append(
+                    f"By the end of `{case}`, `{proxy}` had skipped Valkey for "
+                    f"{row.local_fallback_share:.1%} of its rate limit checks, saving CPU time."
+                )
         if noisy := sorted({f"`{row.case}`" for row in self.rows if row.noisy}):
             caveats.append(f"Other processes were using the machine during {', '.join(noisy)}.")
         return caveats
@@ -163,28 +168,22 @@ def _multiple(value: float | None, base: float | None) -> str:
 def _summary(results: Results) -> str:
     others = {proxy: name for proxy, name in plot.PROXIES.items() if proxy != OURS}
     lines = []
-    for case, title in plot.CASES.items():
-        ours = results.cpu_us((case, plot.variant(case, OURS)))
-        ratios = [_multiple(ours, results.cpu_us((case, proxy))) for proxy in others]
-        lines.append([title, *ratios])
+    for setup in plot.SETUPS:
+        ours = results.cpu_us(setup.key(OURS))
+        ratios = [_multiple(ours, results.cpu_us(setup.key(proxy))) for proxy in others]
+        lines.append([setup.title, *ratios])
     table = report.table(["Smart Gateway's CPU time, relative to", *others.values()], lines)
     return f"{_chart(CHART)}\n\n{table}"
 
 
 def _results(results: Results) -> str:
     lines = [
-        [
-            name,
-            *(
-                _microseconds(results.cpu_us((case, plot.variant(case, proxy))))
-                for case in plot.CASES
-            ),
-        ]
-        for proxy, name in plot.PROXIES.items()
+        [setup.title, *(_microseconds(results.cpu_us(setup.key(proxy))) for proxy in plot.PROXIES)]
+        for setup in plot.SETUPS
     ]
     parts = [
         _chart(os.path.relpath(CHART, Path(PAGE).parent)),
-        report.table(["CPU time per request", *plot.CASES.values()], lines),
+        report.table(["CPU time per request", *plot.PROXIES.values()], lines),
     ]
     if caveats := results.caveats():
         parts.append("\n".join(f"- {caveat}" for caveat in caveats))
@@ -215,16 +214,16 @@ def _targets(results: Results) -> str:
 
 def _sizing(results: Results) -> str:
     lines = []
-    for case, title in plot.CASES.items():
-        row = results.usable.get((case, plot.variant(case, OURS)))
+    for setup in plot.SETUPS:
+        row = results.usable.get(setup.key(OURS))
         if row is None or not row.cpu_us:
-            lines.append([title, _MISSING, _MISSING])
+            lines.append([setup.title, _MISSING, _MISSING])
             continue
         rate = round(_SIZING_UTILIZATION * 1e6 / row.cpu_us, -2)
         memory = f"{row.pss_mib:.0f} MiB" if row.pss_mib else _MISSING
-        lines.append([title, f"{rate:,.0f}", memory])
+        lines.append([setup.title, f"{rate:,.0f}", memory])
     rate_title = f"Requests per second per core, at {_SIZING_UTILIZATION:.0%} utilization"
-    return report.table(["Traffic", rate_title, "Memory of all processes (PSS)"], lines)
+    return report.table(["Setup", rate_title, "Memory of all processes (PSS)"], lines)
 
 
 def _compiling(results: Results) -> str:
@@ -233,8 +232,8 @@ def _compiling(results: Results) -> str:
     if uncompiled is None or compiled is None:
         return "The last run has no result for the gateway without compiled code."
     return (
-        f"Without compiled code, a varied GET takes {_microseconds(uncompiled)} instead of "
-        f"{_microseconds(compiled)} ({_multiple(uncompiled, compiled)})."
+        f"Without compiled code, a request to a direct host takes {_microseconds(uncompiled)} "
+        f"instead of {_microseconds(compiled)} ({_multiple(uncompiled, compiled)})."
     )
 
 

@@ -69,8 +69,14 @@ def comparison_value(rows: Sequence[Row], case: str, proxy: str) -> float | None
     """Return the value to compare: our default configuration, or another proxy's best."""
     if proxy in OTHERS:
         return best(rows, case, proxy)
-    row = _row(rows, case, proxy) or _row(rows, case, plot.variant(case, proxy))
-    return None if row is None else main_metric(row)
+    variants = [proxy]
+    if proxy == plot.OURS:
+        # Not every case or run includes the default configuration.
+        variants += [setup.ours for setup in plot.SETUPS]
+    for variant in variants:
+        if row := _row(rows, case, variant):
+            return main_metric(row)
+    return None
 
 
 def ratio(value: float | None, base: float | None) -> str:

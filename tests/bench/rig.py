@@ -8,6 +8,7 @@ import json
 import os
 import random
 import socket
+import ssl
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
@@ -43,6 +44,7 @@ from tests.bench.site import Site, write_certificate
 from tests.support.gateway import toml
 
 STARTUP_TIMEOUT = 60.0
+INSTALLATION_TIMEOUT = 240.0
 SCALE_STARTUP_TIMEOUT = 600.0
 TUNNEL_HOST = "host-3"
 _VARIED_HEADERS = """
@@ -108,8 +110,21 @@ class RunningProxy:
     def port(self) -> int:
         return self.site.port
 
+    @property
+    def is_installation(self) -> bool:
+        """Whether `smartgw init` set this proxy up."""
+        return self.proxy.has_two_hops and self.proxy.family == "smartgw"
+
+    def connect(self, hostname: str) -> "ProbeClient":
+        """Open a client connection. Two-hop cases use TLS, because `init` redirects plain HTTP."""
+        if self.proxy.has_two_hops:
+            return ProbeClient(self.site.tls_port, hostname, tls=True)
+        return ProbeClient(self.port, hostname)
+
     def empty_log(self) -> None:
         """Truncate the logs of the last run to free disk space."""
+        if self.proxy.has_two_hops:
+            return
         for log in self.site.folder.rglob(self.site.access_log.name):
             os.truncate(log, 0)
 
@@ -202,9 +217,11 @@ class Rig:
     def _wait_for_proxies(self) -> None:
         """Wait until each proxy answers. Skip those that fail, unless none would remain."""
         for running, child in self._proxies.items():
-            timeout = (
-                SCALE_STARTUP_TIMEOUT if _is_gateway_in_scale_case(running) else STARTUP_TIMEOUT
-            )
+            timeout = STARTUP_TIMEOUT
+            if running.is_installation:
+                timeout = INSTALLATION_TIMEOUT
+            elif _is_gateway_in_scale_case(running):
+                timeout = SCALE_STARTUP_TIMEOUT
             try:
                 wait_for(
                     partial(_reaches_upstream, running),
@@ -398,7 +415,7 @@ def _listens(port: int) -> bool:
 def _reaches_upstream(running: RunningProxy, hostname: str = HOSTNAME) -> bool:
     """Return whether a hostname, or the last one of a scale case, reaches its upstream."""
     hostname = running.scale_case.last if running.scale_case else hostname
-    with contextlib.suppress(OSError), ProbeClient(running.port, hostname) as client:
+    with contextlib.suppress(OSError), running.connect(hostname) as client:
         client.check_liveness()
         return client.take()
     return False
@@ -407,9 +424,16 @@ def _reaches_upstream(running: RunningProxy, hostname: str = HOSTNAME) -> bool:
 class ProbeClient:
     """A client connection that requests 1 KiB responses."""
 
-    def __init__(self, port: int, hostname: str, source: str = "127.0.0.1") -> None:
+    def __init__(
+        self, port: int, hostname: str, source: str = "127.0.0.1", *, tls: bool = False
+    ) -> None:
         self._hostname = hostname
         self._socket = socket.create_connection(("127.0.0.1", port), 10, (source, 0))
+        if tls:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context.check_hostname = False
+            context.verify_mode = ssl.CERT_NONE
+            self._socket = context.wrap_socket(self._socket, server_hostname=hostname)
 
     def check_liveness(self) -> None:
         """Send the request."""

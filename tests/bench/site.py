@@ -18,6 +18,9 @@ class Site:
     discovers both over NATS in `cluster`. `long_leases` is for hosts that announce themselves only
     once, and `spare_ports` is for a second gateway. If `tls_port` is set, HTTPS is served there
     with the certificate and key in `certificate`.
+
+    The last four fields apply only to the other proxies. `upstream_tls` encrypts the connections to
+    `upstream_port`, and with `upstream_http2` they use HTTP/2 if the proxy supports that.
     """
 
     folder: Path
@@ -33,6 +36,10 @@ class Site:
     spare_ports: tuple[int, int, int] = (0, 0, 0)
     tls_port: int = 0
     certificate: Path = Path()
+    writes_access_log: bool = True
+    trusts_forwarded_for: bool = True
+    upstream_tls: bool = False
+    upstream_http2: bool = False
 
     @property
     def access_log(self) -> Path:

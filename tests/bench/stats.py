@@ -39,6 +39,8 @@ class Row:
 
     `samples` is the number of samples used and `discarded` the number discarded. `noisy` means that
     even the samples used came from a busy machine. `idle_kib` is the memory per idle connection.
+    `local_fallback_share` is the share of an installation's rate limit checks so far that skipped
+    Valkey because it was slow or unavailable.
     """
 
     case: str
@@ -57,6 +59,7 @@ class Row:
     discarded: int = 0
     noisy: bool = False
     errors: int = 0
+    local_fallback_share: float | None = None
 
 
 def usable_samples(samples: Sequence[Sample]) -> tuple[list[Sample], bool]:

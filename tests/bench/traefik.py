@@ -4,7 +4,7 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.bench.cases import ECHO_HOSTNAME, LOAD_ADDRESS
+from tests.bench.cases import ECHO_HOSTNAME, HOSTNAME, LOAD_ADDRESS
 from tests.bench.site import Site
 
 Json = dict[str, object]
@@ -14,38 +14,49 @@ def write_traefik_config(site: Site, *, idle_connections: int) -> Path:
     """Write the static and the dynamic configuration, and return the path of the static one."""
     # Traefik does not accept the .json extension, but JSON is valid YAML.
     routes = site.folder / "routes.yml"
-    routes.write_text(json.dumps(_dynamic_config(site)))
-    entry_points = {"plain": _entry_point(site.port)}
+    routes.write_text(json.dumps(_dynamic_config(site, idle_connections)))
+    entry_points = {"plain": _entry_point(site, site.port)}
     if site.tls_port:
-        entry_points["secure"] = _entry_point(site.tls_port)
-    config = {
+        entry_points["secure"] = _entry_point(site, site.tls_port)
+    config: Json = {
         "global": {"checkNewVersion": False, "sendAnonymousUsage": False},
         "log": {"level": "ERROR"},
-        "accessLog": {"filePath": str(site.access_log), "bufferingSize": 100},
         "entryPoints": entry_points,
-        "serversTransport": {"maxIdleConnsPerHost": idle_connections},
         "providers": {"file": {"filename": str(routes), "watch": False}},
     }
+    if site.writes_access_log:
+        config["accessLog"] = {"filePath": str(site.access_log), "bufferingSize": 100}
     path = site.folder / "traefik.yml"
     path.write_text(json.dumps(config))
     return path
 
 
-def _entry_point(port: int) -> Json:
+def _entry_point(site: Site, port: int) -> Json:
+    trusted = {"trustedIPs": [f"{LOAD_ADDRESS}/32"]}
     return {
         "address": f"127.0.0.1:{port}",
-        "forwardedHeaders": {"trustedIPs": [f"{LOAD_ADDRESS}/32"]},
+        "forwardedHeaders": trusted if site.trusts_forwarded_for else {"insecure": False},
         "transport": {"respondingTimeouts": {"idleTimeout": "600s"}},
     }
 
 
-def _dynamic_config(site: Site) -> Json:
+def _dynamic_config(site: Site, idle_connections: int) -> Json:
     routers = {
         "app": _router("plain", site.hostnames, "app"),
         "ws": _router("plain", [ECHO_HOSTNAME], "ws"),
     }
-    services = {"app": _service(site.upstream_port), "ws": _service(site.echo_port)}
-    config: Json = {"http": {"routers": routers, "services": services}}
+    services = {
+        "app": _service("https" if site.upstream_tls else "http", site.upstream_port),
+        "ws": _service("http", site.echo_port),
+    }
+    transport = {
+        "maxIdleConnsPerHost": idle_connections,
+        "serverName": HOSTNAME,
+        "insecureSkipVerify": True,
+        "disableHTTP2": not site.upstream_http2,
+    }
+    http = {"routers": routers, "services": services, "serversTransports": {"pool": transport}}
+    config: Json = {"http": http}
     if site.tls_port:
         routers["secure"] = _router("secure", site.hostnames, "app") | {"tls": {}}
         config["tls"] = {
@@ -60,5 +71,6 @@ def _router(entry_point: str, hostnames: Sequence[str], service: str) -> Json:
     return {"entryPoints": [entry_point], "rule": rule, "service": service}
 
 
-def _service(port: int) -> Json:
-    return {"loadBalancer": {"servers": [{"url": f"http://127.0.0.1:{port}"}]}}
+def _service(scheme: str, port: int) -> Json:
+    servers = [{"url": f"{scheme}://127.0.0.1:{port}"}]
+    return {"loadBalancer": {"servers": servers, "serversTransport": "pool"}}

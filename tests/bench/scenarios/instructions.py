@@ -19,7 +19,7 @@ from pathlib import Path
 from smartgw.base.build import native
 from smartgw.commands.demo.children import ProcessGuard
 from tests.bench import proc
-from tests.bench.cases import CASES, PAGE_LOAD, PRODUCTION, VARIED, Case
+from tests.bench.cases import CASES, PAGE_LOAD, VARIED, VARIED_TLS, Case
 from tests.bench.load import Load
 from tests.bench.proxies import PROXIES, Proxy
 from tests.bench.rig import Cores, Rig, RunningProxy
@@ -76,7 +76,7 @@ def _control_callgrind(gateway: RunningProxy, *command: str) -> None:
 
 def main(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="./run bench instructions", description=__doc__)
-    parser.add_argument("case", choices=(VARIED, PAGE_LOAD, PRODUCTION))
+    parser.add_argument("case", choices=(VARIED, PAGE_LOAD, VARIED_TLS))
     parser.add_argument("proxy", choices=("smartgw", "smartgw_workers", "smartgw_forward-tls"))
     options = parser.parse_args(argv)
     case = next(case for case in CASES if case.name == options.case)

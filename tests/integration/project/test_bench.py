@@ -306,7 +306,7 @@ def test_the_history_has_one_column_for_each_release() -> None:
     rows = [Row(VARIED, "nginx", cpu_us=16.0), Row(VARIED, "smartgw", cpu_us=24.0)]
     page = history.with_release(page, "1.1", rows)
     assert "| case | 1.0 | 1.1 |" in page
-    assert f"| gone | 1.90 |  |\n| {VARIED} |  | 1.50 |" in page
+    assert "| gone | 1.90 |  |\n| Direct host, plain HTTP/1.1 |  | 1.50 |" in page
     page += f"\n{report.table(['other', 'table'], [['is', 'kept']])}"
     assert history.with_release(page, "1.1", rows) == page
 
@@ -323,7 +323,12 @@ def test_names_choose_cases_and_proxies() -> None:
     """12.7: the arguments of `./run bench [names]` select what is measured."""
     names = [proxy.name for proxy in PROXIES]
     assert select_names(["get-1k-c*"], NAMES) == ("get-1k-c1", "get-1k-c32", "get-1k-c256")
-    assert select_names(["haproxy*", "caddy"], names) == ("haproxy", "haproxy_tuned", "caddy")
+    assert select_names(["haproxy*", "caddy"], names) == (
+        "haproxy",
+        "haproxy_tuned",
+        "caddy",
+        "haproxy_chain",
+    )
     assert arguments(["get-1k-c1", "nginx*", "--quick"]).quick
 
 

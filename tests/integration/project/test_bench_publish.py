@@ -14,7 +14,7 @@ import pytest
 
 from tests.bench import compare as bench
 from tests.bench import plot, publish
-from tests.bench.cases import DIRECT, PAGE_LOAD, PRODUCTION, VARIED
+from tests.bench.cases import DIRECT, PAGE_LOAD, VARIED, VARIED_TLS
 from tests.bench.rig import Cores
 from tests.bench.stats import Row
 from tests.support.paths import REPO
@@ -24,6 +24,9 @@ CPU_US = {
     "nginx": 50.0,
     "envoy": 160.0,
     "smartgw_workers": 120.0,
+    "smartgw_init-1": 300.0,
+    "smartgw_init-3": 600.0,
+    "envoy_chain": 200.0,
     "smartgw_python": 250.0,
     "smartgw_forward-tls": 240.0,
     "envoy_forward-tls": 400.0,
@@ -92,14 +95,16 @@ def test_one_run_updates_every_figure(root: Path) -> None:
     assert run_chart(ROWS) == 0
     files = contents(root)
     page = files[publish.PAGE]
-    assert "| Smart Gateway | 100 µs | 100 µs | 120 µs |" in page
+    assert "| Direct host, TLS, 2 workers | 50 µs | 100 µs | 120 µs | 160 µs |" in page
+    assert "1 gateway, 32 connections | 3.00x | 3.00x | 1.50x |" in files[publish.README]
+    assert "3 gateways, 32 connections | 6.00x | 6.00x | 3.00x |" in files[publish.README]
     assert "to nginx | 100 µs | 50 µs | 2.00x | 2.00x | yes |" in page
     assert "to Envoy | 100 µs | 160 µs | 0.62x | 0.50x | no |" in page
     assert "in a row | 240 µs | 400 µs | 0.60x | 0.75x | yes |" in page
-    assert f"| {plot.CASES[VARIED]} | 5,000 | 80 MiB |" in page
+    assert "| Direct host, plain HTTP/1.1 | 5,000 | 80 MiB |" in page
     assert "250 µs instead of 100 µs (2.50x)" in page
     assert "`./run bench --chart`." in page
-    assert f"| {plot.CASES[PRODUCTION]} | 2.40x | 1.20x | 0.75x |" in files[publish.README]
+    assert "| Direct host, TLS, 2 workers | 2.40x | 1.20x | 0.75x |" in files[publish.README]
     assert " 2.40 |" in files[publish.HISTORY]
     assert "120 (2.4x)" in files[publish.CHART]
     assert not any("no result" in text.lower() for text in files.values())
@@ -128,7 +133,9 @@ def test_a_failed_stage_keeps_the_earlier_results(root: Path) -> None:
     run_chart(ROWS)
     assert run_chart([row for row in ROWS if row.case == VARIED], OSError("disk full")) == 1
     page = (root / publish.PAGE).read_text()
-    assert "| Smart Gateway | 100 µs | no result | no result |" in page
+    assert "plain HTTP/1.1 | 50 µs | 100 µs | 100 µs |" in page
+    for setup in plot.SETUPS:
+        assert (f"| {setup.title} |{' no result |' * 6}" in page) == (setup.case != VARIED)
     assert "| no result | 0.70x | unknown |" in page
     assert f"`envoy` was not measured in `{PAGE_LOAD}`." in page
 
@@ -139,8 +146,13 @@ def test_errors_are_disclosed(root: Path, errors: int, code: int, cell: str) -> 
     rows = [replace(row, errors=errors) if row.proxy == "nginx" else row for row in ROWS]
     assert run_chart(rows) == code
     page = (root / publish.PAGE).read_text()
-    assert f"| nginx | {cell} |" in page
+    assert f"| Direct host, plain HTTP/1.1 | {cell} |" in page
     assert f" {errors} errors" in page
+
+
+def test_rate_limit_checks_that_skipped_valkey_are_disclosed(root: Path) -> None:
+    run_chart([replace(ROWS[0], local_fallback_share=0.25), *ROWS[1:]])
+    assert (root / publish.PAGE).read_text().count("skipped Valkey for 25.0%") == 1
 
 
 def test_an_uncompiled_or_empty_run_changes_nothing(
@@ -154,11 +166,11 @@ def test_an_uncompiled_or_empty_run_changes_nothing(
     assert contents(root) == before
 
 
-def test_the_bars_share_one_scale() -> None:
+def test_the_bars_of_a_section_share_one_scale() -> None:
     """12.7: other cases and variants are left out, and a busy machine is disclosed."""
     rows = [
-        Row(PRODUCTION, "smartgw_workers", cpu_us=30.0),
-        Row(PRODUCTION, "smartgw", cpu_us=28.0),
+        Row(VARIED_TLS, "smartgw_workers", cpu_us=30.0),
+        Row(VARIED_TLS, "smartgw", cpu_us=28.0),
         Row(VARIED, "smartgw", cpu_us=50.0, cpu_us_min=40.0, cpu_us_max=60.0),
         Row(VARIED, "nginx", cpu_us=20.0),
         Row(DIRECT, "smartgw", cpu_us=25.0),

@@ -1,0 +1,118 @@
+"""Runs the setup of docs/guides/production.md as one process tree, so that all of it is measured.
+
+This program starts the machines with `smartgw init` and `smartgw join`, and then replaces itself
+with the tunneled host. Only the addresses, ports and the app's rate limit differ from the defaults.
+"""
+
+import argparse
+import json
+import os
+import re
+import subprocess
+import sys
+import urllib.request
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+
+from smartgw.base.build import native
+from smartgw.base.os.parent import die_with
+from smartgw.features.installation.port_options import PORT_OPTIONS
+from tests.bench.cases import APP, BASE_DOMAIN
+from tests.bench.site import Launch, Site
+from tests.support.servers import free_port
+
+_SMARTGW = (sys.executable, "-m", "smartgw")
+_RATE_LIMIT = 1_000_000
+"""Requests per minute. Every request is counted, but none is rejected."""
+
+
+def installation(site: Site, *, machines: int) -> Launch:
+    """Launch an installation and its host. The last machine listens on the site's ports.
+
+    The first machine runs the primary Valkey, so with three machines, the requests go to one of the
+    two that reach Valkey over the network.
+    """
+    command = [
+        sys.executable,
+        "-m",
+        "tests.bench.installation",
+        f"--folder={site.folder}",
+        f"--machines={machines}",
+        f"--https-port={site.tls_port}",
+        f"--internal-port={site.internal_port}",
+        f"--upstream-port={site.upstream_port}",
+    ]
+    # Keep the host's key and the CLI's contexts out of the user's home directory.
+    variables = ("HOME", "XDG_STATE_HOME", "XDG_CONFIG_HOME")
+    return Launch(command, dict.fromkeys(variables, str(site.folder)))
+
+
+def counter(site: Site, name: str) -> float:
+    """Return an unlabeled counter of the gateway that receives the requests."""
+    url = f"http://127.0.0.1:{site.internal_port}/metrics"
+    with urllib.request.urlopen(url, timeout=30) as response:
+        (value,) = re.findall(rf"^{name} (\S+)$", response.read().decode(), re.MULTILINE)
+    return float(value)
+
+
+def local_fallback_share(site: Site) -> float:
+    """Return the share of rate limit checks that skipped Valkey, and so cost less than usual."""
+    fallbacks = counter(site, "smartgw_rate_limit_local_fallbacks_total")
+    return fallbacks / max(1, fallbacks + counter(site, "smartgw_redis_checks_total"))
+
+
+def _start_machine(
+    command: Sequence[str], directory: Path, ports: dict[str, int]
+) -> subprocess.Popen[bytes]:
+    """Run `init` or `join`, and return the supervisor once it has printed its result."""
+    options = [f"--dir={directory}", f"--id={directory.name}", "--address=127.0.0.1"]
+    for name, (flag, _) in PORT_OPTIONS.items():
+        options.append(f"{flag}={ports.get(name) or free_port()}")
+    supervisor = subprocess.Popen(
+        [*_SMARTGW, *command, *options, "--foreground", "--json"],
+        stdout=subprocess.PIPE,
+        preexec_fn=partial(die_with, os.getpid()),
+    )
+    assert supervisor.stdout is not None
+    if not supervisor.stdout.readline():
+        sys.exit(f"smartgw {command[0]} failed on {directory.name}")
+    # The pipe must stay open after this process has become the host.
+    os.set_inheritable(supervisor.stdout.fileno(), True)
+    return supervisor
+
+
+def _run_on(directory: Path, *command: str) -> bytes:
+    return subprocess.check_output([*_SMARTGW, *command, f"--dir={directory}", "--json"])
+
+
+def _invite(directory: Path, *arguments: str) -> str:
+    return str(json.loads(_run_on(directory, "invite", *arguments))["join"])
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--folder", type=Path, required=True)
+    for flag in ("--machines", "--https-port", "--internal-port", "--upstream-port"):
+        parser.add_argument(flag, type=int, required=True)
+    options = parser.parse_args()
+    directories = [options.folder / f"gw-{index + 1}" for index in range(options.machines)]
+    first = directories[0]
+    site_ports = {"https": options.https_port, "internal": options.internal_port}
+    supervisors = []
+    for directory in directories:
+        if directory == first:
+            command = ["init", "--domain", BASE_DOMAIN]
+        else:
+            command = ["join", _invite(first, "gateway")]
+        ports = site_ports if directory == directories[-1] else {}
+        supervisors.append(_start_machine(command, directory, ports))
+    token = _invite(first, "host", "--app", APP)
+    _run_on(first, "apps", "set", APP, f"--limit={_RATE_LIMIT}", "--wait")
+    host = [*_SMARTGW, "host", f"http://127.0.0.1:{options.upstream_port}", "--join", token]
+    # The guide installs the host without a compiler.
+    os.execve(sys.executable, host, os.environ | {native.VARIABLE: "off"})
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,74 @@
+"""Tests that the two-hop benchmark cases run and count what they claim to (contract 12.7)."""
+
+import contextlib
+import os
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+
+from smartgw.base.build import native
+from smartgw.commands.demo.children import ProcessGuard
+from tests.bench import installation, load, proc
+from tests.bench.cases import CASES, TUNNELED
+from tests.bench.proxies import PROXIES
+from tests.bench.rig import Cores, Rig, RunningProxy
+from tests.support.gateway import wait_until
+from tests.support.servers import alive
+
+pytestmark = [pytest.mark.slow, pytest.mark.needs("nginx"), pytest.mark.needs("wrk")]
+
+
+@contextlib.contextmanager
+def after_load(name: str) -> Iterator[RunningProxy]:
+    """Start a proxy and send it requests. At the end, check that all its processes exit."""
+    (proxy,) = (proxy for proxy in PROXIES if proxy.name == name)
+    (case,) = (case for case in CASES if case.name == TUNNELED)
+    available = os.sched_getaffinity(0)
+    cores = Cores(proxy=max(available), load=min(available))
+    with (
+        contextlib.closing(ProcessGuard()) as guard,
+        TemporaryDirectory() as folder,  # tmp_path is too long for a machine's Unix sockets.
+        Rig(Path(folder), guard, cores, tls=True) as rig,
+    ):
+        rig.start([(proxy, None)])
+        (running,) = rig.running
+        result = load.run(case, running.site.tls_port, 3, None)
+        assert result.requests > 0
+        assert result.errors == 0
+        assert not any(log.stat().st_size for log in running.site.folder.rglob("access.log"))
+        pids = proc.tree(running.pid)
+        yield running
+    wait_until(lambda: not any(map(alive, pids)), description="all processes to exit")
+
+
+def measured_programs(running: RunningProxy) -> Counter[str]:
+    return Counter(Path(f"/proc/{pid}/comm").read_text().strip() for pid in proc.tree(running.pid))
+
+
+@pytest.mark.parametrize("machines", [1, 3])
+def test_every_process_of_an_installation_is_measured(machines: int) -> None:
+    with after_load(f"smartgw_init-{machines}") as running:
+        programs = measured_programs(running)
+        assert programs["nats-server"] == programs["valkey-server"] == machines
+        # Each machine also has a supervisor and a gateway, and there is one host.
+        assert programs.total() >= 4 * machines + 1
+        host = Path(f"/proc/{running.pid}")
+        assert "\0host\0" in (host / "cmdline").read_text()
+        assert f"{native.VARIABLE}=off" in (host / "environ").read_text().split("\0")
+        if machines > 1:
+            assert installation.counter(running.site, "smartgw_redis_checks_total") > 0
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=pytest.mark.needs(name))
+        for name in ("nginx", "haproxy", "envoy", "traefik", "caddy")
+    ],
+)
+def test_both_proxies_of_a_chain_are_measured(name: str) -> None:
+    with after_load(f"{name}_chain") as running:
+        assert measured_programs(running)[name] == 2
