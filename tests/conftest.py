@@ -1,26 +1,25 @@
-"""Suite-wide pytest configuration: markers, parallelism, Hypothesis profiles and coverage."""
+"""Suite-wide pytest configuration: parallelism, Hypothesis profiles and coverage."""
 
 import gc
 import os
+import sys
 import tempfile
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
-from smartgw.app import load_kinds
 from tests.support import nursery
 
 pytest_plugins = [
     "pytester",
     "tests.support.cases.plugin",
+    "tests.support.tiers",
     "tests.support.fixtures",
     "tests.support.missing_programs",
     "tests.support.tracebacks",
 ]
 
-TESTS = Path(__file__).parent
-LEVELS = ("unit", "integration", "e2e")
 WORKERS_PER_CORE = 3
 """Most integration and end-to-end tests spend their time waiting for servers and timers."""
 MAX_WORKERS = 12
@@ -37,21 +36,9 @@ settings.register_profile(
 settings.register_profile("thorough", settings.get_profile("smartgw"), max_examples=1_000)
 settings.register_profile("longest", settings.get_profile("smartgw"), max_examples=10_000)
 settings.load_profile("smartgw")
-load_kinds()
 # Commands under test must never use the contexts that the developer saved with `smartgw login`.
 os.environ["XDG_CONFIG_HOME"] = str(Path(tempfile.gettempdir(), f"smartgw-config-{os.getpid()}"))
 os.environ.pop("SMARTGW_CONTEXT", None)
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--shard",
-        nargs=2,
-        type=int,
-        default=(1, 1),
-        metavar=("K", "N"),
-        help="run only the Kth of N parts of the slow tests",
-    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -79,23 +66,10 @@ def pytest_collection() -> None:
 
 
 def pytest_collection_finish() -> None:
+    # Registering the record kinds imports every feature, which most unit tests can do without.
+    if "smartgw.state.kinds" in sys.modules:
+        from smartgw.app import load_kinds
+
+        load_kinds()
     gc.freeze()
     gc.enable()
-
-
-def pytest_itemcollected(item: pytest.Item) -> None:
-    """Mark each test with the level of its folder."""
-    for level in LEVELS:
-        if item.path.is_relative_to(TESTS / level):
-            item.add_marker(level)
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect slow tests unless `-m` mentions them, so that `-m e2e` does not take hours."""
-    slow = [item for item in items if item.get_closest_marker("slow")]
-    deselected = set(slow)
-    if "slow" in config.option.markexpr:
-        shard, shards = config.getoption("shard")
-        deselected.difference_update(slow[shard - 1 :: shards])
-    config.hook.pytest_deselected(items=list(deselected))
-    items[:] = [item for item in items if item not in deselected]

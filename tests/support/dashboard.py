@@ -25,7 +25,8 @@ from typing import Any
 
 from tests.support.browser import Chromium, Page
 from tests.support.gateway import Gateway
-from tests.support.servers import WAIT_TIMEOUT, MissingProgram, find_binary
+from tests.support.servers import WAIT_TIMEOUT, find_binary
+from tests.support.system_packages import MissingProgram
 
 AXE_VERSION = "4.14.1"
 DESKTOP_WIDTH = 1440

@@ -64,10 +64,10 @@ def chromium() -> Iterator[Chromium]:
         yield browser
 
 
-@pytest.fixture(autouse=True)
-def _no_local_gateway(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture(autouse=True, scope="session")
+def _no_local_gateway() -> Iterator[None]:
     """Keep commands in the test process from finding the gateways of concurrent tests."""
-    monkeypatch.setattr("smartgw.base.os.scratch.folders_in_use", lambda users: [])
-    monkeypatch.setattr(
-        "smartgw.cli.local_gateway.SYSTEM_CONFIG", Path("/nonexistent/smartgw.toml")
-    )
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("smartgw.base.os.scratch.folders_in_use", lambda users: [])
+        patch.setattr("smartgw.cli.local_gateway.SYSTEM_CONFIG", Path("/nonexistent/smartgw.toml"))
+        yield

@@ -1,16 +1,21 @@
 """A pytest plugin that skips tests whose external program is not installed.
 
-A test declares a program with `@pytest.mark.needs("curl")`, or implicitly by calling `find_binary`,
-as the server classes do. With `--require-programs`, which CI passes, such a test fails instead.
+A test declares a program with `@pytest.mark.needs("curl")`, or implicitly by starting it or calling
+`find_binary`. With `--require-programs`, which CI passes, such a test fails instead.
 """
 
-from collections.abc import Generator
+import os
+import subprocess
+from collections.abc import Generator, Iterator
+from typing import Any
 
 import pytest
 
-from tests.support.servers import MissingProgram, find_binary
+from tests.support import system_packages
+from tests.support.servers import find_binary
+from tests.support.system_packages import PACKAGES, MissingProgram
+from tests.support.tiers import tier_of
 
-INSTALL_COMMAND = ".ci/install"
 _REASON = "Skipped: missing program: "
 
 
@@ -26,8 +31,29 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "needs(*programs): skipped if a program is not installed")
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _check_subprocesses() -> Iterator[None]:
+    """Treat starting a program from a system package like declaring it."""
+    start = subprocess.Popen.__init__
+
+    def check_and_start(self: subprocess.Popen[Any], args: Any, *rest: Any, **options: Any) -> None:
+        program = os.fsdecode(args[0] if isinstance(args, list | tuple) else args)
+        system_packages.check_allowed(os.path.basename(program))
+        try:
+            start(self, args, *rest, **options)
+        except FileNotFoundError as error:
+            if program in PACKAGES and error.filename == program:
+                raise MissingProgram(program) from error
+            raise
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(subprocess.Popen, "__init__", check_and_start)
+        yield
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
+    system_packages.forbidden = tier_of(item) == "default"
     for marker in item.iter_markers("needs"):
         for program in marker.args:
             find_binary(program)
@@ -42,18 +68,21 @@ def pytest_runtest_makereport(
     if isinstance(error, MissingProgram) and not item.config.getoption("require_programs"):
         path, line, _ = item.reportinfo()
         report.outcome = "skipped"
-        report.longrepr = (str(path), (line or 0) + 1, _REASON + error.program)
+        report.longrepr = (str(path), (line or 0) + 1, f"{_REASON}{error}")
     return report
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     reasons = [report.longrepr[2] for report in terminalreporter.getreports("skipped")]
-    programs = [reason.removeprefix(_REASON) for reason in reasons if reason.startswith(_REASON)]
-    if programs:
-        tests = "1 test that needs" if len(programs) == 1 else f"{len(programs)} tests that need"
-        terminalreporter.write_line(
-            f"Skipped {tests} {', '.join(sorted(set(programs)))}. "
-            f"To install the missing programs on Debian or Ubuntu, run: {INSTALL_COMMAND}",
-            yellow=True,
-        )
+    missing = [reason.removeprefix(_REASON) for reason in reasons if reason.startswith(_REASON)]
+    if not missing:
+        return
+    tests = "1 test" if len(missing) == 1 else f"{len(missing)} tests"
+    option = " --slow" if "slow" in terminalreporter.config.option.markexpr else ""
+    lines = [
+        f"Skipped {tests} because of missing programs:",
+        *(f"  {reason}" for reason in sorted(set(missing))),
+        f"To install them on Debian or Ubuntu, run: .ci/install{option}",
+    ]
+    terminalreporter.write_line("\n".join(lines), yellow=True)

@@ -6,6 +6,7 @@ Importing the gateway takes a second of CPU, and the suite starts hundreds of pr
 from __future__ import annotations
 
 import functools
+import importlib
 import json
 import os
 import select
@@ -21,6 +22,18 @@ from typing import Any
 
 from tests.support.paths import REPO
 
+_PRELOADED = (
+    "uvloop",
+    "smartgw.commands.config",
+    "smartgw.commands.demo.app",
+    "smartgw.commands.demo.main",
+    "smartgw.commands.host.main",
+    "smartgw.commands.main",
+    "smartgw.commands.serve",
+    "smartgw.features.listeners.data.extension",
+    "smartgw.features.metering.data.extension",
+    "tests.support.gateway",
+)
 _STARTUP_ENV_PREFIXES = ("PYTHON", "LD_", "SMARTGW_NATIVE")
 """Prefixes of environment variables that are read at interpreter startup or import time. A program
 that changes any of them needs a new interpreter.
@@ -162,21 +175,12 @@ def main() -> None:
     from smartgw.base.build import native
 
     native.install()
-    import uvloop
-
-    import smartgw.app
-    import smartgw.commands.demo.app
-    import smartgw.commands.demo.main
-    import smartgw.commands.serve
-    import tests.support.gateway
+    from smartgw.app import feature_classes
     from smartgw.commands.demo import forks
 
-    assert uvloop
-    assert smartgw.app.feature_classes()
-    assert smartgw.commands.demo.app
-    assert smartgw.commands.demo.main
-    assert smartgw.commands.serve
-    assert tests.support.gateway
+    feature_classes()
+    for module in _PRELOADED:
+        importlib.import_module(module)
     if measuring_coverage():
         import coverage
 

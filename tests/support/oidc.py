@@ -15,7 +15,8 @@ import jwt
 
 from smartgw.features.tokens.oidc import code_challenge
 from tests.support.api.issuer import key_set, signing_key
-from tests.support.servers import MissingProgram, Server, find_binary
+from tests.support.servers import Server, find_binary
+from tests.support.system_packages import MissingProgram
 
 CLIENT_ID = "smartgw"
 CLIENT_SECRET = "s3cret: +/%"

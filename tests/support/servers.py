@@ -27,6 +27,7 @@ from typing import Self
 
 from tests.support.nursery import ForkedProcess, can_fork, measuring_coverage, nursery
 from tests.support.process_logs import ProcessLog
+from tests.support.system_packages import MissingProgram, check_allowed
 
 STARTUP_TIMEOUT = 90.0
 WAIT_TIMEOUT = 50.0
@@ -85,21 +86,13 @@ def poll_interval(started_at: float) -> float:
     return min(max(0.01, (time.monotonic() - started_at) / 10), 0.1)
 
 
-class MissingProgram(FileNotFoundError):
-    """An external program is not installed. Under pytest, this skips the test."""
-
-    def __init__(self, program: str, variable: str | None = None) -> None:
-        alternative = f", or set {variable} to its path" if variable else ""
-        super().__init__(f"{program} not found: install it with .ci/install{alternative}")
-        self.program = program
-
-
 def find_binary(name: str, variable: str | None = None) -> str:
     """Return a program's path, from `variable`, this environment's scripts, PATH or /usr/sbin.
 
     Raises:
         MissingProgram: The program is in none of these places.
     """
+    check_allowed(name)
     override = os.environ.get(variable) if variable else None
     wheel = os.path.join(sysconfig.get_path("scripts"), name)
     for candidate in (override, wheel, shutil.which(name), f"/usr/sbin/{name}"):

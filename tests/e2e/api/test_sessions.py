@@ -23,6 +23,8 @@ from tests.support.servers import WAIT_TIMEOUT
 from tests.support.tenant_gateways import Platform, PlatformResponse, run_platform
 from tests.support.tls import client_context, https_settings, write_certificate
 
+pytestmark = pytest.mark.smoke
+
 HOSTNAME = "api.test"
 GRANTS: list[dict[str, Any]] = [
     {"claim": "groups", "value": "ops", "permissions": ["read", "write"]},

@@ -20,6 +20,8 @@ from tests.support.tenant_gateways import Platform, run_platform
 from tests.support.tls import https_settings, shared_ca, write_certificate
 from tests.support.upstreams import Upstream, serve
 
+pytestmark = pytest.mark.smoke
+
 API_HOSTNAME = "api.test"
 Run = Callable[..., tuple[int, str, str]]
 

@@ -19,6 +19,8 @@ from tests.support.raw_http import Downstream, RawResponse
 from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, per_request
 
+pytestmark = pytest.mark.smoke
+
 PRIVATE_PORT = free_port()
 UNREACHABLE_ISSUER = "https://away.example"
 ISSUER = {"issuer": issuing.NAME, "role": "invoker"}

@@ -15,6 +15,8 @@ from tests.support.config_changes import fetch_text, respond_with
 from tests.support.gateway import wait_until
 from tests.support.tenant_gateways import Platform, run_platform
 
+pytestmark = pytest.mark.smoke
+
 Run = Callable[..., str]
 ZONE = """\
 $TTL 300

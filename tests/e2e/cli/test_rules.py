@@ -14,6 +14,8 @@ from smartgw.commands import main
 from tests.support.gateway import Host, wait_until
 from tests.support.plugin_gateway import PluginGateway
 
+pytestmark = pytest.mark.smoke
+
 BEFORE: dict[str, Any] = {
     "routes": [
         {"name": "all"},

@@ -69,6 +69,7 @@ def order_counts(gateways: Mapping[int, Gateway]) -> Counter[str]:
     return Counter(re.findall(r"ordering a certificate for (\S+)", logs))
 
 
+@pytest.mark.smoke
 def test_gateways_share_one_order_and_ignore_unknown_names(gateways: dict[int, Gateway]) -> None:
     """9.2, 9.3: gateways order a shared certificate only once (traefik/traefik 2025, 8815).
 

@@ -16,6 +16,8 @@ from tests.support.servers import WAIT_TIMEOUT, Nats
 from tests.support.state_stores import BUCKET
 from tests.support.upstreams import Connection, Request, Script, Upstream, per_request, serve
 
+pytestmark = pytest.mark.smoke
+
 NewUpstream = Callable[[Script], Upstream]
 MAX_STREAMS = 90
 

@@ -37,6 +37,7 @@ def internal(cluster: dict[str, Any], path: str) -> tuple[int, Any]:
         connection.close()
 
 
+@pytest.mark.smoke
 def test_three_clusters_by_default(demo: Demo) -> None:
     """12.1: each cluster gets a real nats-server, a gateway and hosts running demo apps."""
     facts = demo.manifest()
@@ -135,6 +136,7 @@ def test_enroll_warns_about_a_suspicious_cluster(
     assert warning in errors
 
 
+@pytest.mark.smoke
 def test_all_gateways_reach_the_owners_counter(demo: Demo) -> None:
     """4.2, 12.3: every gateway forwards to the owner cluster, so all see the same counter."""
     facts = demo.manifest()
@@ -180,6 +182,7 @@ def test_owner_keeps_serving_when_its_nats_server_stops(demo: Demo) -> None:
 
 
 @pytest.mark.parametrize("component", ["gateway", "hosts"])
+@pytest.mark.smoke
 def test_reads_fail_over_when_the_owner_is_down(demo: Demo, component: str) -> None:
     """5: reads fail over to the local cluster, named in x-failover-cluster; writes never do."""
     west = demo.manifest()["clusters"][2]["pids"]

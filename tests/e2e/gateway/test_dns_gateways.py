@@ -115,6 +115,7 @@ def rcode(answer: dns.message.Message) -> str:
     return dns.rcode.to_text(answer.rcode())
 
 
+@pytest.mark.smoke
 def test_zone_change_is_applied_everywhere(gateways: list[Nameserver]) -> None:
     """8.4, 8.6: a change at any gateway is served in every cluster, over DNS and HTTP."""
     gateways[0].call_ok("PUT", f"{ZONES}/soon.test/file", ZONE_FILE_TEXT)

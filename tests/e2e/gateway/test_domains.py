@@ -70,6 +70,7 @@ def statuses_for(cluster: Cluster, hostname: str) -> set[int]:
 
 
 @pytest.mark.parametrize("proof", ["cname", "txt", "delegation"])
+@pytest.mark.smoke
 def test_a_proven_domain_is_served_by_every_gateway(cluster: Cluster, proof: str) -> None:
     """7.1, 7.5: all gateways serve a domain once its record is set, until it is released."""
     domain = f"{proof}.example.com"

@@ -106,6 +106,7 @@ def installation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installat
         assert "Traceback" not in east.gateway.log() + west.gateway.log()
 
 
+@pytest.mark.smoke
 def test_a_forwarded_request_counts_once(installation: Installation) -> None:
     east, west = installation.east, installation.west
     host = installation.host("once")

@@ -16,6 +16,8 @@ from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.upstreams import Upstream, serve
 
+pytestmark = pytest.mark.smoke
+
 CLUSTERS = ("east", "west")
 
 

@@ -124,6 +124,7 @@ def is_closed(port: int) -> bool:
         return client.closed()
 
 
+@pytest.mark.smoke
 def test_ports_follow_their_assignments(platform: Platform, ports: range) -> None:
     assert is_closed(ports[0])
     assign(platform, ports[0], "red")

@@ -61,6 +61,7 @@ def probe(gateway: Gateway, target: str) -> dict[str, str]:
     return observations
 
 
+@pytest.mark.smoke
 def test_correct_setup_is_verified(probed_gateway: Gateway) -> None:
     """16.18: the probe succeeds over HTTPS and through the address in DNS."""
     assert probe(probed_gateway, SHOP) == {}

@@ -23,6 +23,8 @@ from tests.support.raw_tunnel_host import (
 )
 from tests.support.tunnel_hosts import tunneled_host
 
+pytestmark = pytest.mark.smoke
+
 RESET_CODES = {"reset_internal": 2, "refused_stream": 7, "reset_cancel": 8}
 PROCESSING = b"\x08\x03102"
 """The header block `:status: 102`. A 103 would not reach an HTTP/1.1 client."""

@@ -82,6 +82,7 @@ def echo(connection: Connection) -> None:
         connection.reply(request.method.encode() + b" " + body)
 
 
+@pytest.mark.smoke
 def test_unreachable_host_serves_through_a_tunnel(cluster: Cluster, gateway: Gateway) -> None:
     """13.1, 13.10: requests, uploads and WebSockets work as they do with any other host."""
     with tunneled_host(cluster, gateway, script=echo) as host:

@@ -186,6 +186,7 @@ def host_credentials(operator: Operator, folder: Path) -> tuple[str, NatsCredent
         return host_id, NatsCredentials(asyncio.run(check_in()), user)
 
 
+@pytest.mark.extended
 def test_the_guide_serves_every_app_over_https(operator: Operator) -> None:
     operator.wait_until_served(PAGES, (*GATEWAYS, None))
     assert operator["gw-2"].run("pgrep -cf 'smartgw [w]orker'").strip() == "2"

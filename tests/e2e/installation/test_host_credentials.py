@@ -28,6 +28,8 @@ from tests.support.servers import free_port
 from tests.support.state_stores import until
 from tests.support.upstreams import Upstream, serve
 
+pytestmark = pytest.mark.smoke
+
 
 @pytest.fixture(scope="module")
 def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InstalledMachine]:

@@ -28,6 +28,7 @@ def _back_up(machine: InstalledMachine, path: Path) -> None:
     assert "you need only the backup key" in _succeeds(machine.run("backup", str(path)))
 
 
+@pytest.mark.smoke
 def test_init_can_be_repeated_but_not_changed(tmp_path: Path) -> None:
     with InstalledMachine(tmp_path) as machine:
         result = machine.init("--email", "ops@example.com")
@@ -87,7 +88,7 @@ def test_an_edit_and_a_reload_enable_the_public_dashboard(tmp_path: Path) -> Non
         wait_until(lambda: _dashboard_status(machine) == 200)
 
 
-@pytest.mark.slow
+@pytest.mark.smoke
 def test_a_backup_and_its_key_rebuild_the_installation(tmp_path: Path) -> None:
     backup = tmp_path / "monday.backup"
     key = tmp_path / "backup.key"

@@ -69,6 +69,7 @@ def check(text: str, first: InstalledMachine, **changes: Any) -> None:
     gateway.post("/api/v3/join/check", body | changes)
 
 
+@pytest.mark.smoke
 def test_token_is_listed_stored_as_a_hash_and_revocable(
     first: InstalledMachine, second: InstalledMachine
 ) -> None:

@@ -31,7 +31,6 @@ from tests.support.kubernetes.stack import (
     RELEASE,
     Controller,
     Stack,
-    crd_folder,
     install_gateway_api,
     run_stack,
 )
@@ -43,16 +42,21 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")
-def stack() -> Iterator[Stack]:
-    """A cluster in which the Gateway API is installed after an Ingress has been served."""
-    crd_folder()
+def ingress_stack() -> Iterator[Stack]:
+    """A cluster that serves an Ingress, at first without the Gateway API."""
     with run_stack("--tenant=rival=rival", gateway_api=False) as stack:
         assert stack.gateway.internal("/api/v3/tenants/rival?wait=30", "PUT", {})[0] == 201
         stack.api.apply(namespace("shop"), deployment("shop", "web"), service("shop", "web", {}))
         stack.api.apply(ingress("stable"))
         wait_served(stack, "stable")
-        install_gateway_api(stack.api)
         yield stack
+
+
+@pytest.fixture(scope="module")
+def stack(ingress_stack: Stack) -> Stack:
+    """The same cluster, after the Gateway API was installed while the controller was running."""
+    install_gateway_api(ingress_stack.api)
+    return ingress_stack
 
 
 def ingress(name: str, *, backend: str = "web", host: str = "", **metadata: Any) -> Object:
@@ -143,6 +147,15 @@ def wait_event(stack: Stack, namespace: str, name: str, text: str) -> None:
         return [event["message"] for event in events if event["involvedObject"]["name"] == name]
 
     wait_until(lambda: text in str(messages()), description=messages)
+
+
+@pytest.mark.extended
+def test_an_ingress_is_served_until_it_is_deleted(ingress_stack: Stack) -> None:
+    ingress_stack.api.apply(ingress("brief"))
+    wait_served(ingress_stack, "brief")
+    ingress_stack.api.delete("Ingress", "shop", "brief")
+    wait_served(ingress_stack, "brief", 404)
+    assert status_at(ingress_stack.gateway.port, "stable") == 200
 
 
 def test_each_gateway_has_its_own_service_and_address(stack: Stack) -> None:

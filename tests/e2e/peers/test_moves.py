@@ -109,6 +109,7 @@ def waiting_for(gateway: Gateway, reason: str) -> list[dict[str, str]]:
     return [{"gateway": gateway_name(gateway), "reason": reason}]
 
 
+@pytest.mark.smoke
 def test_app_moves_from_its_formula_owner_back_and_to_any(federation: Federation, cli: Cli) -> None:
     shop = Shop(federation, "c1", "c2")
     assert shop.writers() == [b"c1", b"c1"]

@@ -14,6 +14,8 @@ from tests.support.plugin_gateway import PluginGateway
 from tests.support.raw_http import RawResponse
 from tests.support.upstreams import Upstream, respond_raw
 
+pytestmark = pytest.mark.smoke
+
 
 @pytest.fixture(scope="module")
 def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PluginGateway]:

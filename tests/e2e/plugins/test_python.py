@@ -43,6 +43,7 @@ def python(name: str, **extra: Any) -> dict[str, Any]:
     return {"python": {"file": f"{name}.py", **extra}}
 
 
+@pytest.mark.smoke
 def test_template_plugin(plugged: PluginGateway) -> None:
     """15.14: a plugin can modify or answer a request, and also sees responses and errors."""
     (plugged.plugin_dir / "template.py").write_bytes(TEMPLATE.read_bytes())

@@ -48,6 +48,7 @@ def serving_pids(gateway: Gateway) -> list[int]:
     return [worker["pid"] for worker in workers(gateway) if worker["serving"]]
 
 
+@pytest.mark.smoke
 def test_two_workers_serve(workers_cluster: Cluster, two_worker_gateway: Gateway) -> None:
     """11.1: all workers accept from the same sockets, and status and metrics cover all of them."""
     host = workers_cluster.host()

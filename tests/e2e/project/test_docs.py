@@ -5,6 +5,7 @@ The tests in tests/e2e/guides run the tutorials and guides.
 """
 
 import ast
+import functools
 import inspect
 import json
 import os
@@ -59,6 +60,8 @@ from tests.support.walkthroughs import (
     read,
     section,
 )
+
+pytestmark = pytest.mark.smoke
 
 PAGES = [REPO / f"{name}.md" for name in ("README", "CHANGELOG", "CONTRIBUTING", "SECURITY")]
 PAGES += sorted((REPO / "docs").rglob("*.md"))
@@ -170,6 +173,7 @@ def test_a_test_follows_every_tutorial_and_guide() -> None:
     assert {page for page in pages if page.startswith(("tutorials/", "guides/"))} <= followed
 
 
+@pytest.mark.needs("git")
 def test_pages_mentioned_in_code_exist() -> None:
     """Docs: error messages, comments and example files point to existing pages and headings."""
     broken = []
@@ -197,6 +201,7 @@ def test_python_in_pages_compiles(path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", blocks(REPO / "docs/features/sdk.md", "python"))
+@pytest.mark.extended
 def test_sdk_examples_can_be_imported(tmp_path: Path, text: str) -> None:
     """Docs: each example in docs/features/sdk.md can be imported, given a key or a token."""
     keyfile.generate(tmp_path / "host.seed")
@@ -292,12 +297,15 @@ def test_example_cluster_lists_are_valid() -> None:
     assert {len(cluster.keys) for cluster in parsed.clusters} == {1, 2}
 
 
+cached_parser = functools.cache(_parser)
+
+
 def check_smartgw(argv: list[str]) -> None:
     """Check that the CLI accepts `argv`."""
     if "--join" in argv:
         token = JoinToken(cluster="c", urls=("https://gw",), pins=(), secret="a.b", apps=("shop",))
         argv = [token.encode() if word == "TOKEN" else word for word in argv]
-    _parser(argv[0]).parse_args(argv)
+    cached_parser(argv[0]).parse_args(argv)
 
 
 def check_run(argv: list[str]) -> None:
@@ -349,6 +357,7 @@ def test_inline_commands_exist() -> None:
                 )
 
 
+@pytest.mark.needs("git")
 def test_contract_paragraphs_cited_by_tests_exist() -> None:
     """Docs: each number before the colon in a test docstring is a contract paragraph."""
     paragraph_numbers = set(re.findall(r"^\*\*(\d+\.\d+)\*\*", read("contract.md"), re.MULTILINE))
@@ -562,6 +571,7 @@ def test_documented_files_exist() -> None:
             assert any((root / name).exists() for root in roots), f"{path.name}: {name}"
 
 
+@pytest.mark.extended
 def test_the_manual_setup_serves_an_app(tmp_path: Path) -> None:
     """docs/features/manual-setup.md: the commands go from an empty directory to a served app."""
     follow_gateway_setup(tmp_path)

@@ -16,6 +16,8 @@ from tests.support.raw_http import Downstream, RawResponse
 from tests.support.servers import Nats, free_port
 from tests.support.upstreams import Connection
 
+pytestmark = pytest.mark.smoke
+
 PORT = free_port()
 ACME = f"acme.{BASE_DOMAIN}"
 GLOBEX = f"globex.{BASE_DOMAIN}"

@@ -12,6 +12,8 @@ from tests.support.raw_http import Downstream, RawResponse
 from tests.support.servers import Nats, free_port
 from tests.support.upstreams import Connection, Script
 
+pytestmark = pytest.mark.smoke
+
 EDGE_ADDRESS = "127.0.0.2"
 TENANTS = {"shop": "t1", "blog": "t1", "solo": "t2"}
 PORT = free_port()

@@ -23,6 +23,8 @@ from tests.support.servers import WAIT_TIMEOUT, free_port
 from tests.support.tls import shared_ca, write_certificate
 from tests.support.upstreams import Connection, Request, Upstream, per_request
 
+pytestmark = pytest.mark.smoke
+
 
 @dataclass
 class App(grpc.GenericRpcHandler):  # type: ignore[misc]

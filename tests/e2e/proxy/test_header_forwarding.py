@@ -17,6 +17,8 @@ from tests.support.upstreams import (
     respond_raw,
 )
 
+pytestmark = pytest.mark.smoke
+
 REMOVED_HEADERS = (
     "X-Real-IP",
     "True-Client-IP",

@@ -39,6 +39,7 @@ def counter_value(gateway: Gateway, name: str) -> int:
     raise AssertionError(name)
 
 
+@pytest.mark.smoke
 def test_concurrent_streams(gateway: Gateway, make_host: MakeHost) -> None:
     """3.12: each of 100 streams on one connection gets its own response."""
     host = make_host()

@@ -19,6 +19,8 @@ from tests.support.servers import WAIT_TIMEOUT, free_port
 from tests.support.tls import TlsDownstream, client_context, https_get, write_certificate
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, per_request
 
+pytestmark = pytest.mark.smoke
+
 
 class Site:
     """A gateway with `listen.https`."""

@@ -97,6 +97,7 @@ def short_window_gateway(limits_cluster: Cluster) -> Gateway:
     )
 
 
+@pytest.mark.smoke
 def test_request_over_limit_gets_429_with_retry_after(
     limits_cluster: Cluster, default_gateway: Gateway
 ) -> None:

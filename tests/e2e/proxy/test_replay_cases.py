@@ -14,6 +14,8 @@ from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, MakeHost,
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.upstreams import Connection, Request, blackhole, per_request, respond_raw
 
+pytestmark = pytest.mark.smoke
+
 
 @pytest.fixture(scope="module")
 def echo(cluster: Cluster, gateway: Gateway) -> Any:

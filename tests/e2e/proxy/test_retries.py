@@ -19,6 +19,8 @@ from tests.support.servers import WAIT_TIMEOUT
 from tests.support.tcp_servers import listening
 from tests.support.upstreams import Connection, serve
 
+pytestmark = pytest.mark.smoke
+
 
 class FlakyHost:
     """Serves normally until `failing` is set, then closes verified connections after `seconds`."""

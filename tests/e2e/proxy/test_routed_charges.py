@@ -15,6 +15,8 @@ from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.upstreams import Connection
 
+pytestmark = pytest.mark.smoke
+
 USED_TOKENS = 50
 STREAMED_TOKENS = 3_000
 METERED = {"budget": {"day": 1}}

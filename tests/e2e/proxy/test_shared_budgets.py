@@ -35,6 +35,7 @@ def metered(valkey: Valkey, tmp_path_factory: pytest.TempPathFactory) -> Iterato
         yield metered
 
 
+@pytest.mark.smoke
 def test_concurrent_calls_do_not_exceed_budget(metered: BudgetGateway) -> None:
     """14.11, 14.16: after 200 calls across two gateways, the remaining budget is exact."""
     gate = threading.Event()

@@ -24,6 +24,8 @@ from tests.support.large_bodies import (
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.upstreams import Connection, Request, per_request, serve
 
+pytestmark = pytest.mark.smoke
+
 
 def more_than(items: Sequence[object], count: int) -> bool:
     """Return whether the sequence has more than `count` items."""

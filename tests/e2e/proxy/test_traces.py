@@ -12,6 +12,8 @@ from tests.support.federation import Federation
 from tests.support.gateway import wait_until
 from tests.support.upstreams import Upstream, serve
 
+pytestmark = pytest.mark.smoke
+
 TRACE_ID, PARENT_SPAN_ID = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 
 

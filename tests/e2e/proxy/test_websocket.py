@@ -12,6 +12,8 @@ from tests.support.gateway import Gateway, MakeHost, wait_until
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, per_request
 
+pytestmark = pytest.mark.smoke
+
 
 def echo(connection: Connection, request: Request) -> None:
     """Accept an upgrade and echo all bytes. Respond to other requests with a 200."""

@@ -61,6 +61,7 @@ def smartgw(platform: Platform, *words: object) -> int:
     return main([*map(str, words), "--endpoint", platform.url, "--token", issuing.token()])
 
 
+@pytest.mark.smoke
 def test_remote_gateway_serves_its_tenants_and_acknowledges_changes(
     platform: Platform, edge: Gateway
 ) -> None:

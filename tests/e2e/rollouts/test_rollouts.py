@@ -72,6 +72,7 @@ def expected_variants(rollout: RolloutDriver, percent: int) -> dict[str, str]:
     return {user: "new" if has_new_rules(rollout.id, user, percent) else "old" for user in USERS}
 
 
+@pytest.mark.smoke
 def test_waves_reach_gateways_and_callers(pair: Pair, app: str) -> None:
     """16.10, 16.12, 16.14, 16.17: each caller gets the same variant on every gateway.
 

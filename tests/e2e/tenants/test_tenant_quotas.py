@@ -14,6 +14,8 @@ from tests.support.api.issuer import token
 from tests.support.gateway import wait_until
 from tests.support.tenant_gateways import Platform, run_platform
 
+pytestmark = pytest.mark.smoke
+
 
 @pytest.fixture(scope="module")
 def platform() -> Iterator[Platform]:

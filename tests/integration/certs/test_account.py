@@ -29,6 +29,8 @@ from smartgw_certs.schedule import (
 from tests.support.certs.acme2certifier import CAA_IDENTITY, EXTERNAL_KEY, PROFILES, Acme2Certifier
 from tests.support.certs.pebble import Pebble
 
+pytestmark = pytest.mark.needs("pebble")
+
 
 @pytest.fixture(scope="module")
 def pebble() -> Iterator[Pebble]:

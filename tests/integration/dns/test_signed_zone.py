@@ -74,6 +74,7 @@ def test_signatures_match_dnspython() -> None:
 
 
 @pytest.mark.parametrize("number", range(6))
+@pytest.mark.extended
 def test_generated_zones_verify_and_caches_change_no_answer(number: int) -> None:
     """8.9: BIND accepts the zone with one key or two, and a cached answer has the right proof."""
     generated = generate(1, number)

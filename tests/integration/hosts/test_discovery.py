@@ -385,6 +385,7 @@ async def test_an_unattempted_proof_changes_nothing() -> None:
         await harness.until(lambda: harness.state("h2") == HostState.HEALTHY)
 
 
+@pytest.mark.extended
 async def test_a_suspended_gateway_demotes_no_host() -> None:
     """1.7: a gateway that gets no CPU time for two lease terms keeps its hosts."""
     root = REPO
@@ -540,6 +541,7 @@ async def test_locally_dropped_heartbeats_do_not_count_as_missed() -> None:
         await harness.advance_until(lambda: harness.state() == HostState.UNHEALTHY)
 
 
+@pytest.mark.extended
 async def test_many_hosts_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """1.8: 1,000 simultaneous hosts are verified 64 at a time, and changes arrive in batches."""
     names = [f"h{number}" for number in range(1000)]

@@ -17,6 +17,8 @@ from tests.bench.measure import Pace
 from tests.bench.rig import Cores
 from tests.bench.stats import Row
 
+pytestmark = pytest.mark.extended
+
 REPEATED, FRESH, _, SIGNED = CASES
 DNSPERF = """\
 Statistics:

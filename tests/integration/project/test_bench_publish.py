@@ -19,6 +19,8 @@ from tests.bench.rig import Cores
 from tests.bench.stats import Row
 from tests.support.paths import REPO
 
+pytestmark = pytest.mark.extended
+
 FILES = (publish.DATA, publish.CHART, publish.PAGE, publish.HISTORY, publish.README)
 CPU_US = {
     "nginx": 50.0,

@@ -17,6 +17,8 @@ from tests.support.nats_keys import make_key
 from tests.support.paths import REPO
 from tests.support.servers import WAIT_TIMEOUT, Nats, find_binary, free_port
 
+pytestmark = pytest.mark.needs("openssl")
+
 NAMES = ("nats-1", "nats-2", "nats-3")
 PASSWORD = "0123456789abcdef" * 4
 REPORT = "smartgw.eu-1.gateway.gw-1.report"

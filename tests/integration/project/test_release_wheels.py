@@ -16,6 +16,8 @@ from smartgw.base.build import record
 from tests.support.lock_files import pins
 from tests.support.paths import REPO
 
+pytestmark = pytest.mark.extended
+
 
 def build(target: str, source: Path, out: Path, **env: str) -> Path:
     """Run the build backend and return the file that it produces."""

@@ -237,6 +237,7 @@ while True:
 """Forks one writer for each byte that it reads, because the imports take a second."""
 
 
+@pytest.mark.extended
 def test_a_kill_during_a_write_leaves_a_complete_snapshot(tmp_path: Path) -> None:
     """11.2: killing the process at any point in a write leaves a complete snapshot."""
     root = REPO

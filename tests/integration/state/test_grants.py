@@ -449,6 +449,7 @@ def nats() -> Iterator[Nats]:
     server.stop()
 
 
+@pytest.mark.extended
 def test_random_writes_grant_nothing(nats: Nats) -> None:
     long_run_settings = settings(stateful_step_count=30)
 

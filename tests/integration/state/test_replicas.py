@@ -13,6 +13,8 @@ from smartgw.state.interface import Conflict, NameTaken, StateUnavailable
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.state_stores import BUCKET, GatewayStore, NatsCluster, StoreGroup, until
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 async def gateways() -> AsyncIterator[StoreGroup]:

@@ -140,6 +140,7 @@ async def test_exactly_one_concurrent_claim_wins_a_name(gateways: StoreGroup) ->
 
 
 @pytest.mark.usefixtures("long_nats_timeouts")
+@pytest.mark.extended
 async def test_a_thousand_conflicting_writes(gateways: StoreGroup) -> None:
     """Control plane: each write is fully applied or rejected, and all gateways converge."""
     for _ in range(3):
@@ -171,6 +172,7 @@ async def test_a_thousand_conflicting_writes(gateways: StoreGroup) -> None:
 
 
 @pytest.mark.usefixtures("long_nats_timeouts")
+@pytest.mark.extended
 async def test_a_burst_is_one_change(gateways: StoreGroup) -> None:
     """Control plane: a burst of 3,000 changes is applied in a few swaps."""
     gateway = await gateways.add()

@@ -2,16 +2,16 @@
 
 import contextlib
 import sqlite3
-from pathlib import Path
 
 import dns.message
 import dns.query
 
 from tests.support.dns.servers import Authoritative, find_daemon
 from tests.support.servers import free_port
+from tests.support.system_packages import find_file
 
 API_KEY = "provider-secret-4f1c9a"
-_SCHEMA = Path("/usr/share/pdns-backend-sqlite3/schema/schema.sqlite3.sql")
+_SCHEMA = "/usr/share/pdns-backend-sqlite3/schema/schema.sqlite3.sql"
 
 
 class PdnsProvider(Authoritative):
@@ -35,7 +35,7 @@ class PdnsProvider(Authoritative):
             (f"*.{base_domain}", "A", "127.0.0.1"),
         ]
         with contextlib.closing(sqlite3.connect(self.folder / "zones.db")) as database, database:
-            database.executescript(_SCHEMA.read_text())
+            database.executescript(find_file(_SCHEMA).read_text())
             database.execute("INSERT INTO domains (id, name, type) VALUES (1, ?, 'NATIVE')", [zone])
             database.executemany(
                 "INSERT INTO records (domain_id, ttl, name, type, content) VALUES (1, 1, ?, ?, ?)",

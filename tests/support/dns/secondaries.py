@@ -27,6 +27,7 @@ from tests.support.dns.resolvers import Resolver
 from tests.support.dns.servers import Authoritative, Bind, Knot, Nsd, Pdns
 from tests.support.gateway import Cluster, Gateway, seed_file, wait_until
 from tests.support.servers import WAIT_TIMEOUT, Nats, find_binary, free_port
+from tests.support.system_packages import find_file
 
 CATALOG = "catalog.invalid"
 Addresses = Sequence[tuple[str, int]]
@@ -205,7 +206,7 @@ class PdnsSecondary(SecondaryServer, Pdns):
         caches = "zone-metadata-cache-ttl=0\ndnssec-key-cache-ttl=0\nloglevel=6\n"
         self.write("pdns.conf", store + confined + caches + self.settings)
         if not database.exists():
-            schema = Path("/usr/share/pdns-backend-sqlite3/schema/schema.sqlite3.sql")
+            schema = find_file("/usr/share/pdns-backend-sqlite3/schema/schema.sqlite3.sql")
             with contextlib.closing(sqlite3.connect(database)) as connection:
                 connection.executescript(schema.read_text())
                 lines = [*map(str.split, self.text.splitlines())]

@@ -31,7 +31,8 @@ import pytest
 from tests.support.gateway import wait_until
 from tests.support.internet import can_create_namespaces
 from tests.support.networks import Machine
-from tests.support.servers import MissingProgram, find_binary
+from tests.support.servers import find_binary
+from tests.support.system_packages import find_file
 
 NODE_NAME = "n1"
 NODE_ADDRESS = "10.244.0.1"
@@ -377,8 +378,7 @@ def run_node() -> Iterator[Node]:
         pytest.skip("a Kubernetes node needs root and permission to create namespaces")
     for program in ("crun", "busybox", "curl", "ip", "openssl"):
         find_binary(program)
-    if not (_CNI_PLUGINS / "bridge").exists():
-        raise MissingProgram("containernetworking-plugins")
+    find_file(f"{_CNI_PLUGINS}/bridge")
     with tempfile.TemporaryDirectory(prefix="smartgw-node-") as folder:
         node = Node(Path(folder))
         try:

@@ -93,6 +93,7 @@ async def call(
         return response.status, content, response_headers
 
 
+@pytest.mark.extended
 async def test_all_non_service_callers_get_the_same_401(listener: ApiListener) -> None:
     """10.1: the status and body are identical, even for signed-in sessions."""
     responses, forged = set(), issuing.forged_credentials()

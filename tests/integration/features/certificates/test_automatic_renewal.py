@@ -62,6 +62,8 @@ from tests.support.jetstream_api import jetstream_request
 from tests.support.servers import Nats, free_port
 from tests.support.state_stores import until
 
+pytestmark = pytest.mark.needs("pebble")
+
 BASE_DOMAIN = "apps.localhost"
 NAME = "shop.example.com"
 KEY = certificate_key(NAME)

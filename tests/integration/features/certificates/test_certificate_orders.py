@@ -203,6 +203,7 @@ async def test_servers_that_share_an_address_are_queried_once() -> None:
     assert len(questions) == 1
 
 
+@pytest.mark.extended
 async def test_a_zone_at_another_server_is_updated() -> None:
     """9.1: the update uses RFC 2136, and the CA is notified once all servers have all values."""
     zone = "@ 60 SOA ns root 1 60 60 60 60\n@ 60 NS ns\nns 60 A 127.0.0.1\n"

@@ -1,5 +1,7 @@
 """Tests against an external parent zone served by Knot, which also acts as resolver (8.10)."""
 
+import pytest
+
 from smartgw.features.dns.survey import Answers, ZoneSurvey, parent_view
 from smartgw_dns.authority import NameServerClient
 from smartgw_dns.dnssec.signer import ds_of
@@ -21,6 +23,7 @@ open NS ns.elsewhere.
 """
 
 
+@pytest.mark.extended
 async def test_each_server_of_the_parent_is_queried() -> None:
     """8.10: a DS of any digest type counts, and a server without an address is inconclusive."""
 

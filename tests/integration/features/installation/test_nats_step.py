@@ -16,6 +16,8 @@ from smartgw.state.buckets import BucketKind
 from tests.support.nats_machines import NatsInstallation, NatsMachine
 from tests.support.servers import WAIT_TIMEOUT
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 async def site(tmp_path: Path) -> AsyncIterator[NatsInstallation]:

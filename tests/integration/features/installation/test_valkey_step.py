@@ -35,6 +35,8 @@ from tests.support.nats_machines import Processes
 from tests.support.servers import WAIT_TIMEOUT, free_port
 from tests.support.state_stores import until
 
+pytestmark = pytest.mark.extended
+
 LIMIT = 1_000
 
 

@@ -1,0 +1,48 @@
+"""12.2: which tests each form of `./run test` selects."""
+
+import pytest
+
+from tests.support import tiers
+
+FILES = {
+    "tests/unit/test_logic": """
+        import pytest
+        def test_unit(): pass
+        @pytest.mark.needs("curl")
+        def test_program(): pass
+    """,
+    "tests/e2e/test_plain": "def test_e2e(): pass",
+    "tests/e2e/test_mixed": """
+        import pytest
+        pytestmark = pytest.mark.slow
+        def test_long(): pass
+        @pytest.mark.extended
+        def test_short(): pass
+        @pytest.mark.smoke
+        def test_main(): pass
+    """,
+}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ("", "unit main"),
+        ("-m extended", "program e2e short"),
+        ("-m slow", "long short main"),
+        ("-m e2e", "e2e short main"),
+        ("tests", "unit program e2e short main"),
+        ("tests/e2e/test_plain.py", "e2e"),
+        ("-k program", "program"),
+        ("tests --shard 1 2", "short main unit program"),
+        ("tests --shard 2 2", "e2e"),
+    ],
+)
+def test_selection(
+    pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch, arguments: str, expected: str
+) -> None:
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    pytester.makeini("[pytest]\nfilterwarnings = ignore::pytest.PytestUnknownMarkWarning")
+    pytester.makepyfile(**FILES)
+    passed, _, _ = pytester.inline_run(*arguments.split(), plugins=[tiers]).listoutcomes()
+    assert {report.nodeid.partition("::test_")[2] for report in passed} == set(expected.split())
