@@ -24,8 +24,7 @@ WORKERS_PER_CORE = 3
 """Most integration and end-to-end tests spend their time waiting for servers and timers."""
 MAX_WORKERS = 12
 
-# Hypothesis deadlines measure the machine rather than the code. `./run prove properties` uses the
-# thorough profile.
+# Hypothesis deadlines measure the machine rather than the code.
 settings.register_profile(
     "smartgw",
     deadline=None,
@@ -34,7 +33,6 @@ settings.register_profile(
     suppress_health_check=[HealthCheck.too_slow],
 )
 settings.register_profile("thorough", settings.get_profile("smartgw"), max_examples=1_000)
-settings.register_profile("longest", settings.get_profile("smartgw"), max_examples=10_000)
 settings.load_profile("smartgw")
 # Commands under test must never use the contexts that the developer saved with `smartgw login`.
 os.environ["XDG_CONFIG_HOME"] = str(Path(tempfile.gettempdir(), f"smartgw-config-{os.getpid()}"))

@@ -45,7 +45,7 @@ jobs:
       - name: Let Git use the checkout, which belongs to the runner's user
         run: git config --system --add safe.directory '*'
 
-      - name: Install micromamba, which .ci/install uses to install osv-scanner
+      - name: Install micromamba, which provides osv-scanner and Kubernetes
         uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

@@ -34,8 +34,9 @@ _OVERLONG = re.compile(
 # their compatibility forms (such as full width). Many would be very slow to normalize.
 _FOREIGN = re.compile(
     "[^\\x00-\\x7f\x85\xa0-\xba\u017f\u02b0-\u02b7\u02e1\u02e2\u037e\u1680\u1d2c-\u1d63"
-    "\u1d9c\u2000-\u209c\u2100-\u2147\u216c-\u217f\u24b6-\u24e6\u3000\u3383\u33ca\ua7f2"
-    "\ufe14-\ufe19\ufe30-\ufe68\uff03-\uff57\U0001d400-\U0001d6a3\U0001f12b-\U0001f146]+"
+    "\u1d9c\u2000-\u209c\u2100-\u2147\u216c-\u217f\u24b6-\u24e6\u3000\u3383\u33ca\ua7f1\ua7f2"
+    "\ufe14-\ufe19\ufe30-\ufe68\uff03-\uff57\U0001ccd6-\U0001ccec\U0001d400-\U0001d6a3"
+    "\U0001f12b-\U0001f146]+"
 )
 # Every encoding of a period, which `.well-known` requires, followed by the prefixes of overlong
 # UTF-8 sequences.

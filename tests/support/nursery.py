@@ -5,6 +5,8 @@ Importing the gateway takes a second of CPU, and the suite starts hundreds of pr
 
 from __future__ import annotations
 
+import atexit
+import ctypes
 import functools
 import importlib
 import json
@@ -22,6 +24,7 @@ from typing import Any
 
 from tests.support.paths import REPO
 
+_SYS_PIDFD_OPEN = 434
 _PRELOADED = (
     "uvloop",
     "smartgw.commands.config",
@@ -86,6 +89,12 @@ class ForkServer:
                 start_new_session=True,
                 cwd=REPO,
             )
+        atexit.register(self._stop)
+
+    def _stop(self) -> None:
+        self._socket.close()
+        self._process.kill()
+        self._process.wait()
 
     def start(
         self,
@@ -122,13 +131,21 @@ def _nursery(network: str) -> ForkServer:
     return ForkServer()
 
 
+def _pidfd_open(pid: int) -> int:
+    """Like `os.pidfd_open`, which Python builds for old systems, such as conda's, lack."""
+    descriptor: int = ctypes.CDLL(None, use_errno=True).syscall(_SYS_PIDFD_OPEN, pid, 0)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
+
+
 class ForkedProcess:
     """A forked program, with the subset of the Popen interface that the server classes use."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
         self.returncode: int | None = None
-        self._pidfd = os.pidfd_open(pid)
+        self._pidfd = _pidfd_open(pid)
         self._server = nursery()
 
     def poll(self) -> int | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -26,7 +27,8 @@ class Program(ForkedProcess):
     ) -> None:
         output, write_end = os.pipe()
         self.stdout = os.fdopen(output, encoding="utf-8")
-        self._errors = os.memfd_create("errors")
+        self._errors, path = tempfile.mkstemp()
+        os.unlink(path)
         self._checked_log = ProcessLog(" ".join(command), Path("/proc/self/fd"), str(self._errors))
         try:
             super().__init__(nursery().start(command, write_end, self._errors, cwd=cwd, env=env))

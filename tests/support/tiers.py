@@ -32,7 +32,9 @@ def _selected_tiers(config: pytest.Config) -> set[Tier]:
     """Return the tiers from which paths, `-m` and `-k` select tests."""
     if "slow" in config.option.markexpr:
         return {"default", "extended", "slow"}
-    if config.option.file_or_dir or config.option.markexpr or config.option.keyword:
+    if any(
+        config.getoption(name, None) for name in ("file_or_dir", "markexpr", "keyword", "cases")
+    ):
         return {"default", "extended"}
     return {"default"}
 

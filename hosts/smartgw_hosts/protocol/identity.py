@@ -46,6 +46,8 @@ def decode64(text: str) -> bytes:
     Python's decoder ignores invalid characters and unused bits, so one value could otherwise have
     several encodings and be mistaken for different values.
     """
+    if "+" in text or "/" in text:  # Python 3.15 would print a warning.
+        raise ValueError("not base64url")
     try:
         data = base64.urlsafe_b64decode(text.encode("ascii") + b"=" * (-len(text) % 4))
     except (UnicodeEncodeError, binascii.Error):

@@ -49,6 +49,8 @@ def parse_object(data: bytes, values: int = sys.maxsize) -> dict[str, object]:
         raise ValueError("nested too deeply") from None
     if not isinstance(value, dict):
         raise ValueError("not a JSON object")
+    if len(data) > _MAX_DEPTH and data.count(b"[") + data.count(b"{") > _MAX_DEPTH:
+        _check_depth(value)
     return value
 
 
@@ -58,6 +60,20 @@ def check_exact_fields(document: Mapping[str, object], known: frozenset[str]) ->
         mismatch = sorted(document.keys() ^ known)[0]
         problem = "missing" if mismatch in known else "unknown field"
         raise ValueError(f"{mismatch[:40]!a}: {problem}")
+
+
+def _check_depth(document: dict[str, object]) -> None:
+    level: list[dict[str, object] | list[object]] = [document]
+    for _ in range(_MAX_DEPTH):
+        level = [
+            child
+            for parent in level
+            for child in (parent.values() if isinstance(parent, dict) else parent)
+            if isinstance(child, (dict, list))
+        ]
+        if not level:
+            return
+    raise ValueError("nested too deeply")
 
 
 def _no_duplicates(pairs: list[tuple[str, object]]) -> dict[str, object]:
@@ -84,6 +100,8 @@ def _bounded_int(text: str) -> int:
     return int(text)
 
 
+# The parser's own limit depends on the Python version, and all gateways must agree.
+_MAX_DEPTH = 512
 # Parsing an integer takes quadratic time, and no valid number has this many digits.
 _MAX_DIGITS = 400
 _AS_ZERO = bytes.maketrans(b"123456789", b"000000000")

@@ -65,9 +65,12 @@ def test_the_core_scenarios_restate_exactly_the_37_core_tests() -> None:
 
 
 def _case(scenario: Scenario) -> Any:
-    """Mark the scenarios that send hundreds of requests as slow."""
+    """Choose a scenario's tier. Those that check traffic shares send hundreds of requests."""
     many = any(expected.shares for step in scenario.steps for _, expected in step.requests)
-    return pytest.param(scenario, id=scenario.name, marks=[pytest.mark.slow] if many else [])
+    tier = pytest.mark.slow if many else pytest.mark.extended
+    if scenario.restates == "HTTPRouteSimpleSameNamespace":
+        tier = pytest.mark.smoke
+    return pytest.param(scenario, id=scenario.name, marks=tier)
 
 
 @pytest.mark.parametrize("scenario", [_case(scenario) for scenario in all_scenarios()])

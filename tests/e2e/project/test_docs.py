@@ -139,6 +139,7 @@ def slug(heading: str) -> str:
     return re.sub(r"[^\w\- ]", "", text).replace(" ", "-")
 
 
+@functools.cache
 def anchors(path: Path) -> set[str]:
     """Return all anchors on a page."""
     text = re.sub(r"```.*?```", "", path.read_text(), flags=re.DOTALL)

@@ -8,16 +8,15 @@ from smartgw_dns.zones import master
 from smartgw_dns.zones.catalog import Catalog
 from tests.support.cases.dns import response
 from tests.support.dns.oracle import differences, generate, query_reference
-from tests.support.dns.servers import REFERENCE_SERVERS, find_daemon, run_reference_servers
+from tests.support.dns.servers import REFERENCE_SERVERS, run_reference_servers
 
 
+@pytest.mark.needs("named", "nsd", "knotd", "pdns_server")
 @pytest.mark.parametrize(
     "count", [8, pytest.param(500, marks=[pytest.mark.slow, pytest.mark.timeout(1200)])]
 )
 def test_answers_match_the_reference_servers_where_they_agree(count: int) -> None:
     """8.3: answers match those of BIND, NSD, Knot and PowerDNS."""
-    for name in ("named", "nsd", "knotd", "pdns_server"):
-        find_daemon(name)
     zones = [generate(1, number) for number in range(count)]
     assert sum(len(zone.questions) for zone in zones) == 40 * count
     catalog = Catalog.of(master.read(zone.text, max_records=1_000) for zone in zones)

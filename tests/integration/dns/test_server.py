@@ -169,6 +169,9 @@ async def test_a_client_that_does_not_read_costs_little() -> None:
             framed_query("big.z.", "TXT", ident % 65_536) for ident in range(count)
         )
         writer.write(active_writer * 20)
+        async with asyncio.timeout(WAIT_TIMEOUT):
+            while not any(c.transport.get_write_buffer_size() for c in dns_server.connections):
+                await query_udp(dns_server)
         for _ in range(20):
             await query_udp(dns_server)
         (connection,) = dns_server.connections

@@ -81,7 +81,7 @@ def test_a_known_vulnerability_blocks_a_release(tmp_path: Path, database: Path) 
         "all.zip is missing",
         "older than 7 days",
         "damaged",
-        "not on the PATH",
+        pytest.param("not on the PATH", marks=pytest.mark.extended),
         pytest.param("incomplete", marks=needs_scanner),
         pytest.param("out of reach", marks=needs_scanner),
     ],

@@ -153,7 +153,7 @@ def test_only_development_installs_its_tools(
 def test_bytecode_is_kept_inside_the_environment(checkout: Path) -> None:
     """Layout: bytecode is cached, but never in a source directory."""
     (checkout / "imported.py").touch()
-    result = run(checkout, "python", "-c", "import imported; print(imported.__cached__)")
+    result = run(checkout, "python", "-c", "import imported; print(imported.__spec__.cached)")
     assert Path(result.stdout.strip()).is_relative_to(checkout / ".venv")
     assert Path(result.stdout.strip()).exists()
     assert not (checkout / "__pycache__").exists()

@@ -1,4 +1,4 @@
-"""12.2: which tests each form of `./run test` selects."""
+"""12.8: which tests each form of `./run test` selects."""
 
 import pytest
 

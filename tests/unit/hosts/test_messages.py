@@ -224,6 +224,10 @@ BODIES: dict[str, tuple[bytes, RejectionReason]] = {
         BODY[:-1] + b',"x":' + b"[" * 30_000 + b"]" * 30_000 + b"}",
         RejectionReason.MALFORMED,
     ),
+    "513 levels": (
+        BODY[:-1] + b',"x":' + b"[" * 512 + b"]" * 512 + b"}",
+        RejectionReason.MALFORMED,
+    ),
     "deep object": (BODY[:-1] + b',"x":' + b'{"a":' * 10_000, RejectionReason.MALFORMED),
     "twice the host": (BODY[:-1] + b',"host":"h1"}', RejectionReason.MALFORMED),
     "twice the apps": (BODY[:-1] + b',"apps":["admin"]}', RejectionReason.MALFORMED),

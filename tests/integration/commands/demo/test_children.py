@@ -21,6 +21,9 @@ from smartgw.commands.demo.children import (
 from tests.support.gateway import wait_until
 from tests.support.servers import WAIT_TIMEOUT, alive
 
+# The demo forks before it starts any thread, but a pytest worker always has threads.
+pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+
 # Starts its own child process, prints that process's PID and ignores SIGTERM.
 IGNORES_SIGTERM = """
 import signal, subprocess, time

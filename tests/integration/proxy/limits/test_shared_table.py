@@ -5,6 +5,7 @@ import os
 import random
 import subprocess
 import sys
+import tempfile
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, closing, contextmanager
 from itertools import count, islice
@@ -38,6 +39,7 @@ KEY = ("app", "shop", "192.0.2.1")
 LIMITED = "rate_limited"
 REPEATED_CHARGES = f"""
 import sys
+import tempfile
 from smartgw.proxy.limits.shared_table import LOCKED, SharedTable
 from smartgw.proxy.limits.span import Span
 table = SharedTable(int(sys.argv[1]), Span.of(3600))
@@ -66,10 +68,9 @@ class Clock:
 
 @pytest.fixture
 def descriptor() -> Iterator[int]:
-    descriptor = os.memfd_create("limits")
-    initialize(descriptor, bytes(8))
-    yield descriptor
-    os.close(descriptor)
+    with tempfile.TemporaryFile() as file:
+        initialize(file.fileno(), bytes(8))
+        yield file.fileno()
 
 
 @contextmanager
