@@ -16,7 +16,11 @@ def connect(path: Path) -> sqlite3.Connection:
     # Fail if the file was deleted, instead of silently creating an empty database.
     uri = f"{path.absolute().as_uri()}?mode=rw"
     database = sqlite3.connect(uri, timeout=_BUSY_TIMEOUT, isolation_level=None, uri=True)
-    database.execute("PRAGMA cache_size = -256")
+    try:
+        database.execute("PRAGMA cache_size = -256")
+    except sqlite3.Error:
+        database.close()
+        raise
     return database
 
 

@@ -76,14 +76,20 @@ class RecordCache(RecordReader):
     def _open(self, path: Path) -> None:
         os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
         self._write = connect(path)
-        # Only `checkpoint` syncs to disk, and it runs in a thread.
-        for pragma in ("journal_mode = WAL", "wal_autocheckpoint = 0", "synchronous = OFF"):
-            self._write.execute(f"PRAGMA {pragma}")
-        self._write.executescript(_SCHEMA)
         super().__init__(path)
-        # Run the queries that startup needs, so that corruption affecting them is detected now.
-        self.urgent_keys()
-        len(self)
+        try:
+            # Only `checkpoint` syncs to disk, and it runs in a thread.
+            for pragma in ("journal_mode = WAL", "wal_autocheckpoint = 0", "synchronous = OFF"):
+                self._write.execute(f"PRAGMA {pragma}")
+            self._write.executescript(_SCHEMA)
+            # Run the queries that startup needs, so that corruption affecting them is detected now.
+            self.urgent_keys()
+            len(self)
+        except sqlite3.Error:
+            self.close()
+            # The next attempt must not read through a connection to the corrupt file.
+            vars(self).pop("_connection", None)
+            raise
 
     def close(self) -> None:
         """Close the file."""

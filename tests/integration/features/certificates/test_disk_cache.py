@@ -53,6 +53,7 @@ def test_a_killed_process_loses_no_record(tmp_path: Path) -> None:
     assert set(revisions.values()) in ({*range(last - 49, last + 1)}, {*range(last - 48, last + 2)})
     assert path.stat().st_size < 500_000
     assert path.stat().st_mode & 0o077 == 0
+    records.close()
 
 
 def test_a_corrupt_file_is_recreated(tmp_path: Path) -> None:
@@ -61,6 +62,23 @@ def test_a_corrupt_file_is_recreated(tmp_path: Path) -> None:
     path.write_bytes(b"no database" * 1_000)
     records = RecordCache(path)
     assert (len(records), records.known) == (0, ("", 0))
+    records.close()
+
+
+def test_a_file_with_a_valid_schema_and_corrupt_records_is_recreated(tmp_path: Path) -> None:
+    path = tmp_path / "records.db"
+    RecordCache(path).close()
+    with contextlib.closing(sqlite3.connect(path)) as database:
+        (size,) = database.execute("PRAGMA page_size").fetchone()
+        query = "SELECT rootpage FROM sqlite_master WHERE tbl_name = 'records'"
+        pages = database.execute(query).fetchall()
+    with path.open("r+b") as file:
+        for (page,) in pages:
+            file.seek((page - 1) * size)
+            file.write(bytes(size))
+    with contextlib.closing(RecordCache(path)) as records:
+        records.put(KeyValueEntry("key", b"value", 1, 0.0))
+        assert records.value("key") == b"value"
 
 
 async def test_corruption_is_repaired_at_run_time(
@@ -134,6 +152,7 @@ async def test_a_sync_to_a_full_disk_does_not_count_as_complete(tmp_path: Path) 
         reader.get("one")
     reader.close()
     assert not records.path.exists()
+    records.close()
 
 
 def test_orders_in_progress_are_found_at_once(tmp_path: Path) -> None:
@@ -143,6 +162,7 @@ def test_orders_in_progress_are_found_at_once(tmp_path: Path) -> None:
         record = CertificateRecord((name,), holder=holder)
         records.put(KeyValueEntry(certificate_key(name), record.encode(), 1, 0.0))
     assert records.urgent_keys() == [certificate_key("b.test")]
+    records.close()
 
 
 async def test_a_restored_bucket_replaces_the_cache(tmp_path: Path) -> None:
@@ -176,6 +196,8 @@ async def test_a_restored_bucket_replaces_the_cache(tmp_path: Path) -> None:
             await bucket.stop()
             await nats_client.stop()
             await client.close()
+            reader.close()
+            records.close()
         assert records.known == bucket.position
 
 
@@ -200,3 +222,4 @@ async def test_a_locked_file_loses_no_record(
         finally:
             await bucket.stop()
             await nats_client.stop()
+            records.close()

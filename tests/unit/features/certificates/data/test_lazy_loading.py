@@ -42,6 +42,9 @@ class StoredCertificates:
         self._records.put(KeyValueEntry(key, record.encode(), self._revision, 0.0))
         return chain
 
+    def close(self) -> None:
+        self._records.close()
+
 
 def test_only_requested_certificates_are_decrypted(tmp_path: Path) -> None:
     """9.9: certificates are decrypted on demand to keep startup fast (caddyserver/caddy 3678)."""
@@ -53,6 +56,7 @@ def test_only_requested_certificates_are_decrypted(tmp_path: Path) -> None:
         assert len(certificates.find(name)) == (name != "none.test")
     assert stored.vault.opened == 2
     certificates.close()
+    stored.close()
 
 
 def test_first_client_gets_the_latest_renewal(
@@ -66,3 +70,4 @@ def test_first_client_gets_the_latest_renewal(
         chains = [stored.put("shop.test") for _ in range(renewals)]
         assert [certificate.chain for certificate in certificates.find("shop.test")] == chains[-1:]
     certificates.close()
+    stored.close()
