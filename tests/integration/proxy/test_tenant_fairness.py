@@ -14,6 +14,7 @@ import pytest
 from smartgw.proxy.limits import table
 from smartgw.proxy.plugins import basic_auth, login_services
 from smartgw.proxy.plugins import rate_limit as limit
+from smartgw.proxy.plugins.python.process import PythonProcess
 from smartgw.proxy.plugins.scrypt import hash_password
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.exchange import Exchange
@@ -223,6 +224,20 @@ async def test_a_silent_login_service_holds_up_no_other_tenant(
         flood = [start(gateway, f"app{number}") for number in range(20)]
         assert [status_of(request) for request in flood].count(0) == 10
         assert await outcome(gateway, start(gateway, "shop")) == ADMITTED
+
+
+async def test_a_plugin_result_counts_even_if_the_exit_is_reported_first() -> None:
+    """15.14: otherwise, one tenant's crash would fail the call that ran before it."""
+    events: list[object] = []
+    process = PythonProcess(
+        5, lambda _, result: events.append(result), lambda _: events.append("ended")
+    )
+    process.pipe_data_received(1, b'["before_request"]\n')
+    process.calls.append(Mock())
+    process.process_exited()
+    process.pipe_data_received(1, b"{}\n")
+    await until(lambda: "ended" in events)
+    assert events == [{}, "ended"]
 
 
 async def test_python_plugins_queue_and_fail_by_tenant(tmp_path: Path) -> None:

@@ -18,6 +18,7 @@ from smartgw.transport.upstream.fair_queue import FairQueue
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 _START_TIMEOUT: Final = 10.0
+_EXIT_GRACE_SECONDS: Final = 0.1
 _MAX_RESULT: Final = 1 << 20
 _MAX_PIPELINED: Final = 16
 """Maximum pipelined calls. The rest stay queued, because their clients may disconnect."""
@@ -139,7 +140,8 @@ class PythonProcess(asyncio.SubprocessProtocol):
                 lines.append(call.line)
         if lines:
             stdin = cast("asyncio.WriteTransport", self._transport.get_pipe_transport(0))
-            stdin.write(b"\n".join([*lines, b""]))
+            if not stdin.is_closing():
+                stdin.write(b"\n".join([*lines, b""]))
         elif self.retired and not self.calls:
             self.end()
 
@@ -192,6 +194,11 @@ class PythonProcess(asyncio.SubprocessProtocol):
             self._send_soon()
 
     def process_exited(self) -> None:
+        # Results may still be in the pipe, and ending now would blame the crash on a call that
+        # succeeded. The timer covers a child of the plugin that keeps the pipe open.
+        self._loop.call_later(_EXIT_GRACE_SECONDS, self.end)
+
+    def connection_lost(self, exc: Exception | None) -> None:
         self.end()
 
     def _ready(self, hooks: list[str]) -> None:
