@@ -17,7 +17,7 @@ class Package:
 
 
 def _read_packages() -> dict[str, Package]:
-    packages = {}
+    packages: dict[str, Package] = {}
     for line in (REPO / ".ci/packages").read_text().splitlines():
         if line and not line.startswith("#"):
             _, source, name, *programs = line.split()

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import re
 import threading
 from collections.abc import Iterator
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +15,7 @@ import pytest
 from tests.support.api import issuer as issuing
 from tests.support.api.services import reason
 from tests.support.api_keys import change_key, make_key, register
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
+from tests.support.gateway import Cluster, Gateway, Host, wait_until
 from tests.support.programs import run
 from tests.support.raw_http import Downstream, RawResponse
 from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
@@ -287,18 +289,20 @@ def test_internal_app_is_indistinguishable_from_unknown_app(
     )
     _, key = make_key(gateway, "*")
     preflight = "Origin: https://a.example", "Access-Control-Request-Method: GET"
-    for method, *fields in (("GET",), ("POST", f"X-Api-Key: {key}"), ("OPTIONS", *preflight)):
+    requests = (("GET",), ("POST", f"X-Api-Key: {key}"), ("OPTIONS", *preflight))
+    for path, (method, *fields) in product(("/", "/.well-known/smartgw/x"), requests):
         heads = []
-        for hostname in (host.hostname, f"made-up.{BASE_DOMAIN}"):
-            answer = gateway.request(hostname, "/.well-known/smartgw/x", method, *fields)
+        for hostname in (host.hostname, f"x{host.hostname[1:]}"):
+            answer = gateway.request(hostname, path, method, *fields)
             assert status_and_reason(answer) == (404, "unknown_host")
             varying = answer.header("x-request-id").encode(), answer.header("date").encode()
             text = answer.head + answer.body
-            for value in varying:
+            for value in (*varying, hostname.encode()):
                 text = text.replace(value, b"")
+            # The remaining allowance and the length of the request ID vary between requests.
+            text = re.sub(rb";r=\d+;t=\d+|Content-Length: \d+", b"", text)
             heads.append([line for line in text.split(b"\r\n") if not line.startswith(b"X-Rate")])
-        assert heads[0][1:3] == heads[1][1:3]
-        assert len(heads[0]) == len(heads[1])
+        assert heads[0] == heads[1]
     assert request_private_listener(host.hostname).status == 200
     assert b"listen.private" in gateway.internal(f"/api/v3/explain?host={host.hostname}")[1]
     register(gateway, host.app)

@@ -344,6 +344,7 @@ def test_a_url_with_its_own_ca_and_host_header(
 
 TLS_ERROR_MESSAGES = {
     "name": "mismatch",
+    "issuer": "certificate",
     "expired": "has expired",
     "key": "does not match the pinned key",
     "none": "",
@@ -358,9 +359,12 @@ def test_server_that_fails_tls_verification_gets_no_request(
     can see why verification failed.
     """
     name = f"other.{URL_HOSTNAME}" if defect in ("name", "none") else URL_HOSTNAME
-    server = TlsServer(
-        tmp_path, two_clusters.ca, name, time.time() - 1e9 if defect == "expired" else 0
+    ca = (
+        new_local_ca("unknown", URL_HOSTNAME, time.time())
+        if defect == "issuer"
+        else two_clusters.ca
     )
+    server = TlsServer(tmp_path, ca, name, time.time() - 1e9 if defect == "expired" else 0)
     upstream: dict[str, Any] = {"urls": [server.url]}
     if defect == "none":
         upstream["key"] = server.key

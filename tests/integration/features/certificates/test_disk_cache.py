@@ -196,9 +196,9 @@ async def test_a_restored_bucket_replaces_the_cache(tmp_path: Path) -> None:
             await bucket.stop()
             await nats_client.stop()
             await client.close()
-            reader.close()
-            records.close()
         assert records.known == bucket.position
+        reader.close()
+        records.close()
 
 
 async def test_a_locked_file_loses_no_record(
