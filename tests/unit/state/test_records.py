@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.app import load_kinds
 from smartgw.base.reserved_names import default_label
 from smartgw.features.apps.records import App, app_key, register
 from smartgw.features.hosts.records import enrollment_key
@@ -13,6 +14,8 @@ from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy, AppState
 from smartgw.state.kinds import VERSION, UnreadableRecord, decode, encode, key_of
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity
+
+load_kinds()  # The constants below encode records during collection.
 
 KEY = Identity.from_seed(bytes(32)).public_key
 SHOP = register(

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.app import load_kinds
 from smartgw.features.apps.records import app_key, register
 from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry
 from smartgw.state.disk import cache
@@ -23,6 +24,8 @@ from smartgw.state.disk.cache import JOURNAL_ENTRY_FORMAT, StateFileWriter, bund
 from smartgw.state.kinds import VERSION, Record, encode, key_of
 from smartgw_hosts.protocol.enrollment import Enrollment
 from tests.support.gateway import identity_of, seed_file
+
+load_kinds()  # The constants below encode records during collection.
 
 CLUSTER_IDENTITY = identity_of("the cluster")
 RECORDS: list[Record] = [
