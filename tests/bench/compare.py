@@ -100,7 +100,9 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("names", nargs="*", metavar="NAME", help="cases and proxies to measure")
     parser.add_argument("--quick", action="store_true", help="within five minutes, fewer variants")
     parser.add_argument("--rounds", type=int, metavar="N", help="rounds (7, with --quick 3)")
-    parser.add_argument("--seconds", type=int, metavar="N", help="of a sample (2, --quick 1)")
+    parser.add_argument(
+        "--seconds", type=int, metavar="N", help="seconds per sample (2, with --quick 1)"
+    )
     parser.add_argument("--json", type=Path, metavar="FILE", help="write all figures")
     parser.add_argument("--plot", type=Path, metavar="FILE", help="draw them as SVG")
     publishing = parser.add_mutually_exclusive_group()

@@ -186,7 +186,8 @@ def writes(gateway: RouteGateway, file: Path) -> Iterator[Outcome]:
                 for advice in body["advice"]
                 if advice["hidden_by"]
             }
-            yield json.dumps(case), (case["at"], case.get("hidden")), (None, hidden)
+            expected = {"rejected at": case["at"], "hidden routes": case.get("hidden")}
+            yield json.dumps(case), expected, {"rejected at": None, "hidden routes": hidden}
 
 
 def splits(gateway: RouteGateway, file: Path) -> Iterator[Outcome]:
