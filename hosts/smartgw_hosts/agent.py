@@ -32,7 +32,7 @@ from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.ids import check_app_ids, check_cluster_id, check_id
 from smartgw_hosts.protocol.messages import MessageKind
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import cancel_and_wait, run_cleanup
 from smartgw_hosts.write_guard import WriteGuard
 
 FIRST_CHALLENGE_SECONDS: Final = 10.0
@@ -366,6 +366,9 @@ class HostAgent:
         error: BaseException | None,
         tb: TracebackType | None,
     ) -> None:
+        await run_cleanup(self._shut_down())
+
+    async def _shut_down(self) -> None:
         tasks = self._heartbeat_task, self._watch_task
         self._heartbeat_task = self._watch_task = None
         await cancel_and_wait(*tasks)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from collections.abc import Coroutine
 from typing import Final
 
 
@@ -11,6 +12,16 @@ async def cancel_and_wait(*tasks: "asyncio.Task[object] | None") -> None:
     for task in running:
         task.cancel()
     await asyncio.gather(*running, return_exceptions=True)
+
+
+async def run_cleanup(cleanup: Coroutine[object, None, None]) -> None:
+    """Run cleanup code that uses timeouts, from a task that may have been canceled.
+
+    Before Python 3.11.3, and so on Debian 12, an expired `asyncio.timeout` looks like a
+    cancellation in such a task, which would cut the cleanup short. A new task is not affected, and
+    another cancellation still reaches it.
+    """
+    await asyncio.create_task(cleanup)
 
 
 async def wait_at_most(event: asyncio.Event, seconds: float | None) -> None:

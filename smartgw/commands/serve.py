@@ -19,6 +19,7 @@ from smartgw.cli.process import (
     raise_open_file_limit,
     rate_limit_loop_errors,
 )
+from smartgw_hosts.tasks import run_cleanup
 
 if TYPE_CHECKING:
     from smartgw.app import SmartGateway
@@ -154,7 +155,7 @@ async def _serve(
     except asyncio.CancelledError:
         _log.info("shutting down")
     finally:
-        await gateway.stop()
+        await run_cleanup(gateway.stop())
 
 
 async def _drain(gateway: "SmartGateway", number: int) -> None:

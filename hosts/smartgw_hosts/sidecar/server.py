@@ -27,6 +27,7 @@ from smartgw_hosts.tasks import (
     UPGRADED_TIMEOUT,
     cancel_and_wait,
     check_shutdown_timeout,
+    run_cleanup,
     wait_at_most,
 )
 from smartgw_hosts.write_guard import WriteGuard
@@ -218,8 +219,9 @@ class Sidecar:
         Args:
             grace: seconds to wait instead of `shutdown_timeout`.
         """
-        if grace is None:
-            grace = self._shutdown_timeout
+        await run_cleanup(self._shut_down(self._shutdown_timeout if grace is None else grace))
+
+    async def _shut_down(self, grace: float) -> None:
         upgraded_until = time.monotonic() + UPGRADED_TIMEOUT
         self.stopping = True
         if self._listener is not None:

@@ -28,6 +28,7 @@ from smartgw_hosts.tasks import (
     UPGRADED_TIMEOUT,
     cancel_and_wait,
     check_shutdown_timeout,
+    run_cleanup,
     wait_at_most,
 )
 from smartgw_hosts.tunnel.connection import Containers, TunnelConnection
@@ -201,6 +202,9 @@ class TunnelClient(ABC):
         error: BaseException | None,
         tb: TracebackType | None,
     ) -> None:
+        await run_cleanup(self._shut_down())
+
+    async def _shut_down(self) -> None:
         self._stopping = True
         await cancel_and_wait(*self._tasks, *self._dials)
         await self._leave()

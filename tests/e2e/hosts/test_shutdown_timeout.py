@@ -93,6 +93,7 @@ def test_defaults_match_the_gateways() -> None:
 
 
 @pytest.mark.parametrize("kind", ["sidecar", "tunnel"])
+@pytest.mark.smoke
 def test_shutdown_timeout_is_configurable(gateway: Gateway, kind: str) -> None:
     with stopping_host(gateway, kind, "--shutdown-timeout", "1.5") as (host, _, client):
         assert exit_code(host) == 0
