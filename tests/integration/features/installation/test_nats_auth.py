@@ -100,6 +100,11 @@ class Server:
         )
         await until(lambda: log.exists() and "Server is ready" in log.read_text())
 
+    async def wait_reloaded(self) -> None:
+        """Wait for the first reload to finish. NATS can reject valid credentials during one."""
+        log = self.directory.root / "log"
+        await until(lambda: "Reloaded server configuration" in log.read_text())
+
     async def stop(self) -> None:
         for client in self.clients:
             await client.close()
@@ -260,6 +265,7 @@ async def test_gateway_can_use_but_not_delete_its_buckets(server: Server) -> Non
 async def test_fence_locks_out_only_gateways(server: Server) -> None:
     gateway = await server.connect(server.gateway())
     server.render(server.record, fenced=True)
+    await server.wait_reloaded()
     await until(lambda: gateway.is_closed)
     await server.assert_refused(server.gateway())
     await (await server.connect(server.admin())).request("$JS.API.INFO", timeout=WAIT_TIMEOUT)
@@ -293,6 +299,7 @@ async def test_removed_machine_loses_its_credentials_and_its_route(
 
     # The removed server keeps running with its old configuration, and keeps dialing.
     first.render(first.record, replace(second.record, state="removed"), routes=both, store_dir=None)
+    await first.wait_reloaded()
 
     await until(lambda: all(client.is_closed for client in clients))
     await until(has_no_routes)
@@ -308,6 +315,7 @@ async def test_configuration_changes_only_when_the_certificate_is_renewed(server
     gateway = await server.connect(server.gateway())
 
     assert server.render(server.record, now=start + period)
+    await server.wait_reloaded()
 
     async def serves_new_certificate() -> bool:
         client = cast(Any, await server.connect(server.gateway()))
