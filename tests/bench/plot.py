@@ -7,6 +7,7 @@ from xml.sax.saxutils import escape
 from tests.bench.cases import (
     PAGE_LOAD,
     TUNNELED,
+    TUNNELED_DOWNLOAD,
     TUNNELED_SERIAL,
     TWO_HOP_CASES,
     VARIED,
@@ -48,6 +49,9 @@ GROUPS = {
     "The same setup with one request at a time": (
         Setup("Tunneled host, 1 gateway, 1 connection", TUNNELED_SERIAL, "smartgw_init-1"),
         Setup("Tunneled host, 3 gateways, 1 connection", TUNNELED_SERIAL, "smartgw_init-3"),
+    ),
+    "The same setup with large responses": (
+        Setup("Tunneled host, 1 gateway, 1 MiB downloads", TUNNELED_DOWNLOAD, "smartgw_init-1"),
     ),
     "One gateway alone under load, against one of each proxy": (
         Setup("Direct host, plain HTTP/1.1", VARIED),

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Self
 
 from tests.bench import history, plot, report
-from tests.bench.cases import PAGE_LOAD, VARIED
+from tests.bench.cases import PAGE_LOAD, TUNNELED, TUNNELED_DOWNLOAD, TUNNELED_SERIAL, VARIED
 from tests.bench.plot import OURS
 from tests.bench.stats import Row
 
@@ -43,7 +43,20 @@ class Target:
     limit: float
 
 
+def _tunnel_target(description: str, case: str, *, gateways: int, limit: float) -> Target:
+    return Target(
+        f"{description}, relative to two Envoys",
+        (case, f"smartgw_init-{gateways}"),
+        (case, "envoy_chain"),
+        limit,
+    )
+
+
 TARGETS = (
+    _tunnel_target("Tunnel, 1 gateway", TUNNELED, gateways=1, limit=0.8),
+    _tunnel_target("Tunnel, 3 gateways", TUNNELED, gateways=3, limit=0.9),
+    _tunnel_target("Tunnel, 3 gateways, 1 connection", TUNNELED_SERIAL, gateways=3, limit=1.3),
+    _tunnel_target("Tunnel, 1 MiB downloads", TUNNELED_DOWNLOAD, gateways=1, limit=1.2),
     Target("Plain HTTP/1.1, relative to nginx", _ONE_PROCESS, (VARIED, "nginx"), 2.0),
     Target("Plain HTTP/1.1, relative to Envoy", _ONE_PROCESS, (VARIED, "envoy"), 0.5),
     Target("Page load, relative to Envoy", (PAGE_LOAD, OURS), (PAGE_LOAD, "envoy"), 0.7),
@@ -219,7 +232,7 @@ def _sizing(results: Results) -> str:
         if row is None or not row.cpu_us:
             lines.append([setup.title, _MISSING, _MISSING])
             continue
-        rate = round(_SIZING_UTILIZATION * 1e6 / row.cpu_us, -2)
+        rate = float(f"{_SIZING_UTILIZATION * 1e6 / row.cpu_us:.2g}")  # two significant digits
         memory = f"{row.pss_mib:.0f} MiB" if row.pss_mib else _MISSING
         lines.append([setup.title, f"{rate:,.0f}", memory])
     rate_title = f"Requests per second per core, at {_SIZING_UTILIZATION:.0%} utilization"

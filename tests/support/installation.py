@@ -67,9 +67,13 @@ class InstalledMachine:
         self.process = Program([*SMARTGW, *args], env=self._env)
         return self.process
 
-    def set_up(self, *args: str) -> Any:
-        """Run `init` or `join` with these arguments, and return its result once it is printed."""
-        process = self.spawn(*args, *self.options, "--json")
+    def set_up(self, command: str, *args: str) -> Any:
+        """Run `init` or `join` with these arguments, and return its result once it is printed.
+
+        The machine has one worker on any computer, unless the arguments ask for more.
+        """
+        workers = () if self.directory.config.exists() else ("--workers", "1")
+        process = self.spawn(command, *workers, *args, *self.options, "--json")
         line = process.stdout.readline()
         assert line, process.errors
         return json.loads(line)

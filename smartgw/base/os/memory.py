@@ -7,14 +7,10 @@ import gc
 import resource
 import sys
 import time
-from pathlib import Path
 
-from smartgw.base.os import descriptors
+from smartgw.base.os import descriptors, resources
 
 _STATM = "/proc/self/statm"
-_CGROUP = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
-# A cgroup without a limit reports "max", or a huge number in cgroup v1.
-_NO_LIMIT = 1 << 50
 
 # mallopt(3) options. By default, glibc trims the heap after each large body and faults the pages
 # back in for the next, which doubles the CPU cost of 64 KiB responses.
@@ -156,19 +152,16 @@ def resident() -> int:
 
 def limit() -> int | None:
     """Return the resident size at which the process would run out of memory, or None."""
-    limits = []
+    limits = resources.memory_limits()
     virtual, resident_bytes, _, _, _, data, _ = (
         count * resource.getpagesize() for count in _pages()
     )
     for kind, mapped in ((resource.RLIMIT_AS, virtual), (resource.RLIMIT_DATA, data)):
         # These limits also count untouched mappings, such as stacks, libraries and reservations.
         value = resource.getrlimit(kind)[0]
-        if 0 < value < _NO_LIMIT:
+        if value != resource.RLIM_INFINITY:
             limits.append(max(1, value - max(0, mapped - resident_bytes)))
-    for path in _CGROUP:
-        with contextlib.suppress(OSError, ValueError):
-            limits.append(int(Path(path).read_text()))
-    return min((value for value in limits if 0 < value < _NO_LIMIT), default=None)
+    return min(limits, default=None)
 
 
 def _pages() -> list[int]:

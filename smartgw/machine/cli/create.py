@@ -98,7 +98,6 @@ def create_first_machine(
     installation: Installation,
     *,
     cluster: str,
-    workers: int = 1,
     overrides: Tables | None = None,
     is_restore: bool = False,
 ) -> Membership:
@@ -115,7 +114,7 @@ def create_first_machine(
     for path in (directory.cluster_key, directory.encryption_key):
         if not path.exists():
             keyfile.generate(path)
-    write_config(directory, installation, machine, workers=workers, overrides=overrides)
+    write_config(directory, installation, machine, workers=plan.workers, overrides=overrides)
     if not is_restore:
         write_initial_settings(directory, installation, machine, overrides or {})
     membership = Membership(

@@ -200,7 +200,7 @@ def _join(
         if name in answer["secrets"]:
             write_atomic(path, keys.unseal(answer["secrets"][name]).decode())
     write_config(
-        directory, membership.installation, machine, workers=args.workers or 1, overrides=overrides
+        directory, membership.installation, machine, workers=plan.workers, overrides=overrides
     )
     directory.save(machine.id, membership)
     return machine

@@ -67,7 +67,7 @@ MACHINE_OPTIONS: Final = (
         "--workers",
         metavar="N",
         type=int_in_range(1, 64),
-        help="number of worker processes (default: 1)",
+        help="number of worker processes (default: chosen from the cores and memory)",
     ),
     argument(
         "--port",

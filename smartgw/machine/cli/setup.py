@@ -9,6 +9,7 @@ from dataclasses import replace
 from importlib.metadata import version
 from ipaddress import ip_address
 
+from smartgw.base.os import resources
 from smartgw.base.os.network import default_address
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_error, table
@@ -17,7 +18,7 @@ from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.keys import generate_keys
 from smartgw.features.gateways.records import Machine, MachineState, Ports
 from smartgw.machine.supervisor import nat
-from smartgw.machine.supervisor.plan import MachinePlan
+from smartgw.machine.supervisor.plan import MachinePlan, default_workers
 from smartgw.settings.core import default_gateway_id
 
 Arguments = Mapping[str, tuple[object, object]]
@@ -37,6 +38,7 @@ def plan_machine(args: argparse.Namespace) -> MachinePlan:
         address=address,
         public_address=args.public_address or address,
         ports=Ports(**dict(args.port or ())),
+        workers=args.workers or default_workers(resources.cores(), resources.memory()),
     )
 
 

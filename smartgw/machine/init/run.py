@@ -198,13 +198,11 @@ def set_up(
         key = source.key
     encryptor = Encryptor([keyfile.load_or_generate(directory.encryption_key)])
     installation = with_backup_key(installation, key.public, key.signer_seed, encryptor)
-    workers = args.workers or 1
     return plan.id, create_first_machine(
         directory,
         plan,
         installation,
         cluster=cluster,
-        workers=workers,
         overrides=tables,
         is_restore=source is not None,
     )

@@ -1,0 +1,63 @@
+"""Finds how much CPU and memory this process may use, also in a container or a systemd unit.
+
+Source: Documentation/admin-guide/cgroup-v2.rst and cgroup-v1 in the Linux kernel.
+"""
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+_NO_LIMIT: Final = 1 << 50
+"""Without a memory limit, cgroup v1 reports a number above this."""
+
+
+def cores(root: Path = Path("/")) -> float:
+    """Return the number of usable cores. A CPU quota can make it a fraction."""
+    limits: list[float] = [len(os.sched_getaffinity(0))]
+    for group in _cgroups(root, "cpu"):
+        match _numbers(group, "cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us"):
+            case [quota, period]:
+                limits.append(quota / period)
+    return min(limits)
+
+
+def memory(root: Path = Path("/")) -> int:
+    """Return the usable memory in bytes, including what is in use."""
+    installed = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    return min([installed, *memory_limits(root)])
+
+
+def memory_limits(root: Path = Path("/")) -> list[int]:
+    """Return the memory limits of the process's cgroup and its ancestors, in bytes."""
+    return [
+        limit
+        for group in _cgroups(root, "memory")
+        for limit in _numbers(group, "memory.max", "memory.limit_in_bytes")
+        if limit < _NO_LIMIT
+    ]
+
+
+def _cgroups(root: Path, controller: str) -> Iterator[Path]:
+    """Yield the directories of the process's cgroup and its ancestors.
+
+    Some may not exist, because a container sees its own cgroup at the mount point.
+    """
+    for line in _read(root / "proc/self/cgroup").splitlines():
+        _, controllers, path = line.split(":", 2)
+        if not controllers or controller in controllers.split(","):
+            group = Path(path.lstrip("/"))
+            for directory in (group, *group.parents):
+                yield root / "sys/fs/cgroup" / controllers / directory
+
+
+def _numbers(group: Path, *names: str) -> list[int]:
+    """Return the numbers in a cgroup's files, skipping `max` and `-1`, which mean no limit."""
+    return [int(word) for name in names for word in _read(group / name).split() if word.isdigit()]
+
+
+def _read(path: Path) -> str:
+    try:
+        return os.fsdecode(path.read_bytes())
+    except OSError:
+        return ""
