@@ -62,7 +62,7 @@ def local_fallback_share(site: Site) -> float:
     return fallbacks / max(1, fallbacks + counter(site, "smartgw_redis_checks_total"))
 
 
-def _start_machine(
+def start_machine(
     command: Sequence[str], directory: Path, ports: dict[str, int]
 ) -> subprocess.Popen[bytes]:
     """Run `init` or `join`, and return the supervisor once it has printed its result."""
@@ -86,7 +86,7 @@ def _run_on(directory: Path, *command: str) -> bytes:
     return subprocess.check_output([*_SMARTGW, *command, f"--dir={directory}", "--json"])
 
 
-def _invite(directory: Path, *arguments: str) -> str:
+def invite(directory: Path, *arguments: str) -> str:
     return str(json.loads(_run_on(directory, "invite", *arguments))["join"])
 
 
@@ -104,10 +104,10 @@ def main() -> None:
         if directory == first:
             command = ["init", "--domain", BASE_DOMAIN]
         else:
-            command = ["join", _invite(first, "gateway")]
+            command = ["join", invite(first, "gateway")]
         ports = site_ports if directory == directories[-1] else {}
-        supervisors.append(_start_machine(command, directory, ports))
-    token = _invite(first, "host", "--app", APP)
+        supervisors.append(start_machine(command, directory, ports))
+    token = invite(first, "host", "--app", APP)
     _run_on(first, "apps", "set", APP, f"--limit={_RATE_LIMIT}", "--wait")
     host = [*_SMARTGW, "host", f"http://127.0.0.1:{options.upstream_port}", "--join", token]
     # The guide installs the host without a compiler.

@@ -36,6 +36,12 @@ def cpu_seconds(pids: Iterable[int]) -> float:
     return total / 1e9
 
 
+def wakeups(pid: int) -> int:
+    """Return how often the threads of a process have gone to sleep. Preemptions do not count."""
+    text = "".join(path.read_text() for path in Path(f"/proc/{pid}/task").glob("*/status"))
+    return sum(map(int, re.findall(r"^voluntary_ctxt_switches:\s+(\d+)", text, re.MULTILINE)))
+
+
 @dataclass(frozen=True, slots=True)
 class Memory:
     """The memory of a process tree in MiB. PSS counts shared pages only once."""
@@ -44,10 +50,10 @@ class Memory:
     pss: float
 
 
-def memory(pid: int) -> Memory:
-    """The memory of a process and its descendants."""
+def memory(pid: int, *, descendants: bool = True) -> Memory:
+    """The memory of a process and, by default, of its descendants."""
     sums = {"Rss": 0, "Pss": 0}
-    for process_id in tree(pid):
+    for process_id in tree(pid) if descendants else [pid]:
         try:
             text = Path(f"/proc/{process_id}/smaps_rollup").read_text()
         except OSError:

@@ -1,0 +1,103 @@
+"""CPU time, wakeups and memory of each process of an installation without traffic."""
+
+import argparse
+import contextlib
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from functools import partial
+from pathlib import Path
+
+from smartgw.base.build import native
+from smartgw.base.os.parent import die_with
+from tests.bench import proc
+from tests.bench.installation import invite, start_machine
+from tests.support.installation import DOMAIN
+
+_COMMANDS = {"serve": "gateway", "worker": "worker", "host": "host"}
+
+
+def _role(pid: int) -> str:
+    """Return what a process does, such as "gateway" or "nats-server"."""
+    words = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ").split()
+    if words[0] != sys.executable:
+        return Path(words[0]).name
+    return next((_COMMANDS[word] for word in words if word in _COMMANDS), "supervisor")
+
+
+@contextlib.contextmanager
+def _installation(machines: int, workers: int | None) -> Iterator[dict[str, int]]:
+    """Run the machines and a tunneled host. Yield the root process of each, by name."""
+    with contextlib.ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="idle")))
+        os.environ.update(dict.fromkeys(("HOME", "XDG_STATE_HOME", "XDG_CONFIG_HOME"), str(folder)))
+        first = folder / "gw-1"
+        roots = {}
+        for number in range(1, machines + 1):
+            command = ["join", invite(first, "gateway")] if roots else ["init", "--domain", DOMAIN]
+            if workers is not None:
+                command.append(f"--workers={workers}")
+            supervisor = stack.enter_context(start_machine(command, folder / f"gw-{number}", {}))
+            stack.callback(supervisor.kill)
+            roots[f"gw-{number}"] = supervisor.pid
+        app = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        command = [
+            sys.executable,
+            "-m",
+            "smartgw",
+            "host",
+            f"http://127.0.0.1:{app.getsockname()[1]}",
+        ]
+        host = stack.enter_context(
+            subprocess.Popen(
+                [*command, "--join", invite(first, "host", "--app", "idle")],
+                env=os.environ | {native.VARIABLE: "off"},
+                stdout=subprocess.DEVNULL,
+                preexec_fn=partial(die_with, os.getpid()),
+            )
+        )
+        stack.callback(host.kill)
+        yield roots | {"host": host.pid}
+
+
+def _measure(roots: dict[str, int], seconds: float) -> None:
+    """Print a row for each process, and the total of each machine."""
+    trees = {name: proc.tree(root) for name, root in roots.items()}
+    pids = [pid for tree in trees.values() for pid in tree]
+    cpu = {pid: proc.cpu_seconds([pid]) for pid in pids}
+    wakeups = {pid: proc.wakeups(pid) for pid in pids}
+    time.sleep(seconds)
+    rows = {
+        pid: (
+            100 * (proc.cpu_seconds([pid]) - cpu[pid]) / seconds,
+            (proc.wakeups(pid) - wakeups[pid]) / seconds,
+            proc.memory(pid, descendants=False).pss,
+        )
+        for pid in pids
+    }
+    print(f"{'':24}{'% of a core':>12}{'wakeups/s':>12}{'PSS, MiB':>12}")
+    line = "{:8}{:16}{:12.2f}{:12.1f}{:12.1f}"
+    for name, tree in trees.items():
+        for pid in tree:
+            print(line.format(name, _role(pid), *rows[pid]))
+        if len(tree) > 1:
+            columns = zip(*(rows[pid] for pid in tree), strict=True)
+            print(line.format(name, "total", *map(sum, columns)))
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run the benchmark and print its figures."""
+    parser = argparse.ArgumentParser("./run bench idle", description=__doc__)
+    parser.add_argument("--machines", type=int, default=1)
+    parser.add_argument("--workers", type=int, help="per machine (default: as `init` chooses)")
+    parser.add_argument("--settle", type=float, default=20, help="seconds before measuring")
+    parser.add_argument("--seconds", type=float, default=60, help="seconds to measure for")
+    args = parser.parse_args(argv)
+    with _installation(args.machines, args.workers) as roots:
+        time.sleep(args.settle)
+        _measure(roots, args.seconds)
+    return 0
