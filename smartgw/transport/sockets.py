@@ -1,8 +1,6 @@
 """Socket functions that asyncio lacks (Linux)."""
 
-import contextlib
 import fcntl
-import os
 import select
 import socket
 import struct
@@ -16,9 +14,6 @@ def reset_on_close(transport: BufferedWriter) -> None:
     sock = transport.get_extra_info("socket")
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
-
-_MAX_READS = 4
-"""Maximum number of 64 KiB reads."""
 
 # ioctl_tcp(7): SIOCOUTQ, the bytes that the other side has not acknowledged yet.
 _SIOCOUTQ = 0x5411
@@ -39,18 +34,6 @@ def unsent(transport: BufferedWriter) -> int:
     except OSError:
         return buffered
     return buffered + int.from_bytes(queued, sys.byteorder)
-
-
-def unread(fd: int) -> bytes:
-    """Return the data that the kernel still holds for a lost connection, without blocking.
-
-    Call it in `connection_lost`. Later the descriptor may belong to another connection.
-    """
-    parts: list[bytes] = []
-    with contextlib.suppress(OSError):
-        while len(parts) < _MAX_READS and (data := os.read(fd, 65_536)):
-            parts.append(data)
-    return b"".join(parts)
 
 
 def has_unread(transport: BufferedWriter) -> bool:

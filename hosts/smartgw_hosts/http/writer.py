@@ -5,11 +5,14 @@ that follow immediately are cheap.
 """
 
 import asyncio
+import contextlib
+import socket
 from collections.abc import Callable
 from typing import Any, Final
 
 JOIN_LIMIT: Final = 16_384
 """Largest write that is worth copying to combine it with previously posted data."""
+_MAX_UNREAD_BYTES: Final = 262_144
 
 
 class FlushQueue:
@@ -80,6 +83,21 @@ def half_close(transport: asyncio.WriteTransport) -> None:
     """
     if not transport.is_closing():
         transport.write_eof()
+
+
+def unread(fd: int) -> bytes:
+    """Return the data that a socket still holds after a failed write, without blocking.
+
+    Call it in `connection_lost`. Later the descriptor may belong to another connection.
+    """
+    with contextlib.suppress(OSError):
+        borrowed = socket.socket(fileno=fd)
+        try:
+            borrowed.setblocking(False)
+            return borrowed.recv(_MAX_UNREAD_BYTES)
+        finally:
+            borrowed.detach()
+    return b""
 
 
 class BufferedWriter:

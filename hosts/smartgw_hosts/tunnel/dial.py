@@ -16,6 +16,8 @@ from smartgw_hosts.http.heads import (
     ResponseHead,
     parse_response,
 )
+from smartgw_hosts.http.tls_client import TlsClient
+from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.strict_json import parse_object
@@ -76,6 +78,8 @@ class GatewayConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
+        # This is called again when TLS starts. Earlier bytes did not come from a verified gateway.
+        self._data = b""
 
     def data_received(self, data: bytes) -> None:
         self._data += data
@@ -200,12 +204,15 @@ class GatewayDialer:
     async def _secure(self, connection: GatewayConnection, url: Address) -> None:
         if self._tls is None:
             self._tls = ssl.create_default_context()
-        secured = await asyncio.get_running_loop().start_tls(
-            connection.transport, connection, self._tls, server_hostname=url.host
-        )
-        if secured is None:
+        if connection.transport.is_closing():
             raise ConnectionResetError("the server closed the connection")
-        connection.transport = secured
+        loop = asyncio.get_running_loop()
+        client = TlsClient(loop, FlushQueue(loop), self._tls, url.host, connection)
+        connection.transport.set_protocol(client)
+        client.connection_made(connection.transport)
+        secured = await client.established()
+        if secured.is_closing():
+            raise ConnectionResetError("the server closed the connection")
         if self._pins.keys:
             connection.key = pinned_tls.peer_public_key(secured.get_extra_info("ssl_object"))
             self._pins.verify(connection.key)

@@ -20,7 +20,6 @@ from smartgw.transport.exchange import (
 from smartgw.transport.headers import PEER_HELLO, add_hsts, parse_forward, switch_head
 from smartgw.transport.sockets import has_unread, reset_on_close, unsent
 from smartgw.transport.timeouts import TimedDownstream
-from smartgw.transport.tls import TlsLayer
 from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
 from smartgw_hosts.http.heads import (
     CHUNKED,
@@ -31,6 +30,7 @@ from smartgw_hosts.http.heads import (
     only_extends_line,
     parse_request,
 )
+from smartgw_hosts.http.tls import TlsLayer
 from smartgw_hosts.http.writer import JOIN_LIMIT, BufferedWriter
 
 _PHRASES: Final = {

@@ -20,7 +20,6 @@ from smartgw.transport.http2_fields import plain_fields, read_request, response_
 from smartgw.transport.http2_frames import ReceivedFrames
 from smartgw.transport.sockets import unsent
 from smartgw.transport.timeouts import NEVER, TimedDownstream
-from smartgw.transport.tls import TlsLayer
 from smartgw_hosts.http.heads import HTTP_2, MessageRefused, ResponseHead
 from smartgw_hosts.http.http2_session import (
     INTERNAL_ERROR,
@@ -29,6 +28,7 @@ from smartgw_hosts.http.http2_session import (
     SessionStream,
     StreamTransport,
 )
+from smartgw_hosts.http.tls import TlsLayer
 from smartgw_hosts.http.writer import BufferedWriter
 from smartgw_hosts.tunnel.windows import GrowingWindow
 

@@ -14,7 +14,7 @@ from smartgw.telemetry.counters import HandshakeFault
 from smartgw.transport.client_address import remote_address
 from smartgw.transport.downstream.certificates import ServerTls, has_hello
 from smartgw.transport.downstream.listener import Listener
-from smartgw.transport.tls import TlsLayer, batch_size
+from smartgw_hosts.http.tls import TlsLayer, batch_size
 
 MAX_HANDSHAKES: Final = 500
 """Maximum number of unfinished client handshakes in a process. Each takes 50 KiB."""

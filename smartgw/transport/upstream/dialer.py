@@ -5,7 +5,6 @@ host proves its key.
 """
 
 import asyncio
-import copy
 import errno
 import ipaddress
 import logging
@@ -16,7 +15,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import lru_cache
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from smartgw.base.os import descriptors
 from smartgw.base.os.exhaustion import exhausted
@@ -32,8 +31,8 @@ from smartgw.transport.headers import (
 )
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.http1_client import ForwardSigner, Handshake, UpstreamConnection
-from smartgw.transport.upstream.tls_client import TlsClient
 from smartgw_hosts.http.heads import HeaderClassifier, HeadLimits
+from smartgw_hosts.http.tls_client import TlsClient
 from smartgw_hosts.ownership.clusters import Gateway
 from smartgw_hosts.protocol.addresses import (
     Address,
@@ -483,14 +482,8 @@ class Dialer:
             server_name=name,
             app_protocol=protocol,
         )
-        transport, _ = await self._loop.create_connection(lambda: client, ip, port)
-        try:
-            if (error := await client.outcome) is not None:
-                raise copy.copy(error)  # a copy avoids a reference cycle through the traceback
-        except BaseException:
-            transport.abort()
-            raise
-        return cast("asyncio.Transport", client)
+        await self._loop.create_connection(lambda: client, ip, port)
+        return await client.established()
 
     def _challenge(self, host_id: str, address: str, key: PublicKey) -> Challenge:
         return Challenge(

@@ -17,7 +17,7 @@ from smartgw.transport.exchange import (
     ExchangeHandler,
     UpstreamStream,
 )
-from smartgw.transport.sockets import unread, unsent
+from smartgw.transport.sockets import unsent
 from smartgw.transport.timeouts import NEVER, DeadlineChecker
 from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
 from smartgw_hosts.http.connection_auth import authenticates_connection
@@ -33,7 +33,7 @@ from smartgw_hosts.http.heads import (
     only_extends_line,
     parse_response,
 )
-from smartgw_hosts.http.writer import JOIN_LIMIT, BufferedWriter
+from smartgw_hosts.http.writer import JOIN_LIMIT, BufferedWriter, unread
 from smartgw_hosts.protocol.challenge import MAX_CHALLENGE_BYTES, Proof, Verdict
 
 # A connection used this recently is not checked for liveness, except before a write. Hosts keep

@@ -19,8 +19,8 @@ from smartgw.settings.core import Settings
 from smartgw.telemetry.counters import Counters
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.dialer import ConnectFailed, Dialer
-from smartgw.transport.upstream.tls_client import TlsClient
 from smartgw_hosts.http.heads import HeadLimits
+from smartgw_hosts.http.tls_client import TlsClient
 from smartgw_hosts.http.writer import FlushQueue
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.tls import client_context, write_certificate

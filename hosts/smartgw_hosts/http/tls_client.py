@@ -1,13 +1,14 @@
-"""The TLS handshake with a host, a peer gateway or an upstream URL."""
+"""The TLS handshake of an outgoing connection."""
 
 import asyncio
+import copy
 import errno
 import logging
 import ssl
+from typing import cast
 
-from smartgw.transport.sockets import unread
-from smartgw.transport.tls import TlsLayer, batch_size
-from smartgw_hosts.http.writer import FlushQueue
+from smartgw_hosts.http.tls import TlsLayer, batch_size
+from smartgw_hosts.http.writer import FlushQueue, unread
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 _warn = RateLimitedLogger(60.0, logging.getLogger(__name__))
@@ -41,6 +42,20 @@ class TlsClient(TlsLayer):
         super().connection_made(transport)
         self._fd = transport.get_extra_info("socket").fileno()
         self._handshake(b"")
+
+    async def established(self) -> asyncio.Transport:
+        """Wait for the handshake, and return the transport of `app_protocol`.
+
+        Raises:
+            OSError: the handshake failed, and the connection is closed.
+        """
+        try:
+            if (error := await self.outcome) is not None:
+                raise copy.copy(error)  # a copy avoids a reference cycle through the traceback
+        except BaseException:
+            self.transport.abort()
+            raise
+        return cast("asyncio.Transport", self)
 
     def connection_lost(self, exc: Exception | None) -> None:
         if not self.outcome.done():

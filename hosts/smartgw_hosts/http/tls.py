@@ -1,7 +1,7 @@
 """TLS between a socket's transport and a protocol, based on `ssl.SSLObject`.
 
 Compared with the event loop's TLS, a request takes a third of the CPU time and an idle connection
-half the memory. `downstream/tls_server.py` and `upstream/tls_client.py` perform the handshakes.
+half the memory. `tls_client.py` and the gateway's `tls_server.py` perform the handshakes.
 """
 
 import asyncio
