@@ -11,6 +11,10 @@ TUNNEL: Final = "tunnel"
 """The placeholder address of hosts that connect through a tunnel and cannot be dialed."""
 RECONNECT_SECONDS: Final = 2.0
 """How long requests wait for a host to reopen a tunnel before the host counts as unhealthy."""
+WORKER_RECONNECT_SECONDS: Final = 5.0
+"""How long requests wait in one of several workers, which a distant host may need a few dials to
+reach. The wait ends sooner if the host becomes unhealthy because it has reached no worker.
+"""
 HANDOVER_SECONDS: Final = 15.0
 """How long requests wait for tunnel hosts to reconnect after a handover. A host has to reach every
 worker of the new generation, which can take many connection attempts.

@@ -7,8 +7,9 @@ import random
 import ssl
 import time
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, Required, Self, TypedDict, Unpack
 
@@ -52,6 +53,23 @@ LOG_INTERVAL_SECONDS: Final = 30.0
 
 class Superseded(Exception):
     """A newer process of this host has taken over."""
+
+
+@dataclass(slots=True)
+class _DialResult:
+    """What the connections of one dial have achieved.
+
+    Attributes:
+        reached: the replicas that answered.
+        useful: whether a tunnel was opened.
+        failed: whether a connection failed or was refused.
+        wait: the longest delay in seconds that a gateway requested.
+    """
+
+    reached: set[str] = field(default_factory=set)
+    useful: bool = False
+    failed: bool = False
+    wait: float = 0.0
 
 
 class TunnelOptions(TypedDict, total=False):
@@ -141,6 +159,7 @@ class TunnelClient(ABC):
         self._plan = TunnelPlan(options.get("tunnels", 2), self._known.urls)
         self._configured_dial_count = 0
         self._open: set[TunnelConnection] = set()
+        self._opening = Counter[str]()
         self._listed_tunnels: set[TunnelConnection] = set()
         self._dials: set[asyncio.Task[None]] = set()
         self._wake = asyncio.Event()
@@ -178,7 +197,7 @@ class TunnelClient(ABC):
         self._description = replace(self._description, ready=False)
         self._stopping = True
         async with asyncio.timeout(DIAL_TIMEOUT):
-            await self._open_tunnel(self._gateways[gateway], 0, common=True)
+            await self._open_tunnel(self._gateways[gateway], 0, _DialResult())
         await self._leave()
 
     async def __aenter__(self) -> Self:
@@ -261,31 +280,40 @@ class TunnelClient(ABC):
         else:
             attempt = self._dial_count
             url = parse_address(target)
-        useful = False
-        try:
-            async with asyncio.timeout(DIAL_TIMEOUT):
-                useful = await self._open_tunnel(url, attempt, common=target is None)
-        except (OSError, TunnelRefused, ValueError) as error:  # a token file may not be valid text
-            if isinstance(error, TunnelRefused) and error.reason == HandshakeReason.SUPERSEDED_BOOT:
-                self._superseded.set()
-            wait = error.wait if isinstance(error, TunnelRefused) else 0.0
-            self._plan.failed(target, time.monotonic(), random.random(), wait)
-            text = str(error) or f"no answer within {DIAL_TIMEOUT:g} s"
-            if isinstance(error, TunnelRefused) and error.fix:
-                text += f"; {error.fix}"
-            self._warn(logging.WARNING, f"{url} {text}", f"no tunnel to {url}: {text}")
-        else:
-            self._plan.dialed(target, time.monotonic(), random.random(), useful=useful)
+        result = _DialResult()
+        async with asyncio.TaskGroup() as group:
+            for _ in range(self._plan.connections(target)):
+                group.create_task(self._try_tunnel(url, attempt, result))
+        if target is None and result.reached:
+            self._plan.record_reached(result.reached)
+            self._warn_unreached()
+        if result.useful or not result.failed:
+            self._plan.dialed(target, time.monotonic(), random.random(), useful=result.useful)
             self._warn_if_search_failing()
-        if target is None and not useful:
+        else:
+            self._plan.failed(target, time.monotonic(), random.random(), result.wait)
+        if target is None and not result.useful:
             self._configured_dial_count += 1  # keep using a URL for as long as it yields tunnels
         self._wake.set()
 
-    async def _open_tunnel(self, url: Address, attempt: int, *, common: bool) -> bool:
-        """Open a tunnel, unless the gateway already has enough. Raises OSError or TunnelRefused.
+    async def _try_tunnel(self, url: Address, attempt: int, result: _DialResult) -> None:
+        """Run one connection of a dial, and log its failure."""
+        try:
+            async with asyncio.timeout(DIAL_TIMEOUT):
+                await self._open_tunnel(url, attempt, result)
+        except (OSError, TunnelRefused, ValueError) as error:  # a token file may not be valid text
+            result.failed = True
+            text = str(error) or f"no answer within {DIAL_TIMEOUT:g} s"
+            if isinstance(error, TunnelRefused):
+                result.wait = max(result.wait, error.wait)
+                if error.reason == HandshakeReason.SUPERSEDED_BOOT:
+                    self._superseded.set()
+                if error.fix:
+                    text += f"; {error.fix}"
+            self._warn(logging.WARNING, f"{url} {text}", f"no tunnel to {url}: {text}")
 
-        `common` is true for a configured URL, which may lead to a different replica each time.
-        """
+    async def _open_tunnel(self, url: Address, attempt: int, result: _DialResult) -> None:
+        """Open a tunnel, unless the replica already has enough. Raises OSError or TunnelRefused."""
         # Any local user could listen on a learned loopback URL, and without TLS the server cannot
         # be authenticated.
         if url.scheme == "http" and not self._allows_plaintext:
@@ -300,13 +328,16 @@ class TunnelClient(ABC):
             if self._cluster not in (None, greeting.cluster):
                 detail = f"this gateway is in cluster {greeting.cluster}, not {self._cluster}"
                 raise TunnelRefused(403, HandshakeReason.WRONG_CLUSTER, detail, 0.0)
-            if common:
-                self._plan.record_reached(greeting.replica)
-                self._warn_unreached()
-            if self._plan.has_enough(greeting.replica):
-                return False
+            result.reached.add(greeting.replica)
+            if self._plan.has_enough(greeting.replica, self._opening[greeting.replica]):
+                return
             version = self._version
-            transport, data = await connection.upgrade(url, self._handshake_message(url, greeting))
+            message = self._handshake_message(url, greeting)
+            self._opening[greeting.replica] += 1
+            try:
+                transport, data = await connection.upgrade(url, message)
+            finally:
+                self._opening -= Counter([greeting.replica])  # also drops a count of zero
             if connection.key is not None:
                 self._pins.verify(connection.key)  # it may have been retired during the handshake
             loop = asyncio.get_running_loop()
@@ -323,7 +354,7 @@ class TunnelClient(ABC):
             if ready and is_served and (on_serving := self._on_serving) is not None:
                 self._on_serving = None
                 on_serving(connection.app_url)
-            return True
+            result.useful = True
         finally:
             if tunnel is None:
                 connection.transport.abort()

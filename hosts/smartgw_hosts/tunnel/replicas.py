@@ -4,6 +4,9 @@ A replica is a gateway process that needs its own tunnels. Gateways list all rep
 tunnel. A gateway learns about the others through NATS. When its list may be incomplete, it says so,
 and the host searches for the other gateways itself.
 
+A host cannot choose among the replicas that share a URL. One dial therefore opens a connection for
+each of them at once, and a gateway's workers take turns accepting those connections.
+
 Times are monotonic seconds. `spread` is a random number from 0 to 1.
 """
 
@@ -31,7 +34,8 @@ _MAX_PAUSE: Final = 10.0
 """Short enough that a host reconnects within the guaranteed recovery time."""
 _URGENT_SEARCH_PAUSE: Final = 2.0
 """Longest pause between search dials while a gateway process is known to be missing."""
-_REDIAL_PAUSE: Final = 0.2
+_MAX_CONNECTIONS_PER_DIAL: Final = 64
+_REDIAL_PAUSE: Final = 0.1
 """Longest pause after a dial that reached a replica that already has enough tunnels."""
 
 
@@ -137,7 +141,7 @@ class TunnelPlan:
 
         `search` is the result of `read_search`.
         """
-        known = {replica for listed in self._replica_lists.values() for replica in listed}
+        known = self._listed().keys()
         self._replica_lists[sender] = replicas
         self._common_failed = False
         self._remember(url for url in (*replicas.values(), *(search or ())) if url is not None)
@@ -145,7 +149,7 @@ class TunnelPlan:
             self._incomplete.discard(sender)
         else:
             self._incomplete.add(sender)
-        count = len({replica for listed in self._replica_lists.values() for replica in listed})
+        count = len(self._listed())
         self.expected = max(self.expected, count) if self.searching else count
         for target in self._targets.values():
             target.failures = 0
@@ -191,14 +195,16 @@ class TunnelPlan:
         """Require new tunnels to every replica, because the host description has changed."""
         self._tunnel_counts.clear()
 
-    def has_enough(self, replica: str) -> bool:
-        """Return whether a replica has enough tunnels."""
-        return self._tunnel_counts.get(replica, 0) >= self._wanted
+    def has_enough(self, replica: str, opening: int = 0) -> bool:
+        """Return whether a replica has enough tunnels, counting `opening` unfinished handshakes."""
+        return self._tunnel_counts.get(replica, 0) + opening >= self._wanted
 
-    def record_reached(self, replica: str) -> None:
-        """Record that a dial to the configured URLs reached this replica."""
+    def record_reached(self, replicas: Collection[str]) -> None:
+        """Record that a dial to the configured URLs reached these replicas."""
         self._missed = {
-            entry: self._missed.get(entry, 0) + 1 for entry in self.missing() if entry != replica
+            entry: self._missed.get(entry, 0) + 1
+            for entry in self.missing()
+            if entry not in replicas
         }
         self.unreached = frozenset(
             entry for entry, count in self._missed.items() if count >= MAX_MISSED_DIALS
@@ -212,11 +218,7 @@ class TunnelPlan:
         if useful:
             entry.due = now
         elif entry.idle <= MAX_MISSED_DIALS:
-            # A worker briefly stops accepting connections after it responds, so an immediate redial
-            # tends to reach another worker. Every second dial therefore skips the pause.
-            pause = (
-                _REDIAL_PAUSE * (entry.idle % 2 == 0) if any(self._replica_lists.values()) else 1.0
-            )
+            pause = _REDIAL_PAUSE if any(self._replica_lists.values()) else 1.0
             entry.due = now + spread * pause
         else:
             entry.due = now + spread * self._backoff(entry.idle - MAX_MISSED_DIALS)
@@ -262,14 +264,23 @@ class TunnelPlan:
         """Return the known URLs of the cluster's current gateways."""
         return [url for url, retired_at in self._retired_at.items() if retired_at is None]
 
-    def missing(self) -> dict[str, str | None]:
-        """Return the known replicas that need more tunnels."""
-        known = {
+    def _listed(self) -> dict[str, str | None]:
+        return {
             replica: url
             for replicas in self._replica_lists.values()
             for replica, url in replicas.items()
         }
-        return {replica: url for replica, url in known.items() if not self.has_enough(replica)}
+
+    def missing(self) -> dict[str, str | None]:
+        """Return the known replicas that need more tunnels."""
+        listed = self._listed()
+        return {replica: url for replica, url in listed.items() if not self.has_enough(replica)}
+
+    def connections(self, target: str | None) -> int:
+        """Return how many connections a dial to this target opens at once."""
+        if target not in self.missing().values():
+            return 1
+        return min(list(self._listed().values()).count(target), _MAX_CONNECTIONS_PER_DIAL)
 
     def start(self, now: float) -> list[str | None]:
         """Return the targets to dial now. Each needs `dialed` or `failed` afterwards."""

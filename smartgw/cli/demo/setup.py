@@ -91,6 +91,7 @@ def _parse(machine: DemoMachine, command: str, *options: str) -> argparse.Namesp
             command,
             *options,
             "--foreground",
+            "--workers=1",  # the demo's machines share one computer
             "--address=127.0.0.1",
             f"--id={machine.id}",
             f"--cluster={machine.cluster}",

@@ -1,7 +1,8 @@
-"""Accepts connections, and pauses when other workers have more capacity.
+"""Accepts connections, and spreads them over the workers.
 
-All workers accept on the same sockets. Without the pause, the kernel could fill the fastest worker
-while the others still have capacity.
+All workers accept on the same sockets, and the worker that is already awake would take most of a
+burst. Workers therefore take turns: each stops watching a socket for a moment after it accepts.
+This spreads a client's connection pool over the cores, and lets a tunnel host reach every worker.
 
 libuv accepts one connection per descriptor in each event loop iteration. So while connections are
 queuing, a socket is watched through several descriptors.
@@ -11,13 +12,18 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 
 from smartgw.transport.sockets import accept_queue_length
+from smartgw_hosts.registry.token_bucket import TokenBucket
 
 _BACKLOG = 4_096
 _PAUSE_SECONDS = 0.05
 """Long enough for another worker to accept all queued connections."""
+_TURN_SECONDS = 0.004
+"""Long enough for the other workers to wake up and accept one connection each."""
+_TURN_BURST = 16
+_TURNS_PER_SECOND = 10
+"""Beyond this rate, a worker accepts without pausing, so that turns do not limit throughput."""
 ACCEPT_BATCH_SIZE = 8
 """Connections to accept per socket per loop iteration. Batching saves 30% of the CPU time.
 
@@ -35,21 +41,98 @@ def nearly_full(count: int, limit: int) -> bool:
     return count >= limit - limit // 8
 
 
-@dataclass(frozen=True, slots=True)
 class _Endpoint:
-    socket: socket.socket
-    protocol_factory: Callable[[], asyncio.Protocol]
+    """Accepts connections on one socket."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        sock: socket.socket,
+        protocol_factory: Callable[[], asyncio.Protocol],
+        *,
+        shared: bool,
+    ) -> None:
+        self._loop = loop
+        self._socket = sock
+        self._protocol_factory = protocol_factory
+        self._shared = shared
+        self._takes_turns = shared
+        self._turns = TokenBucket(_TURNS_PER_SECOND, _TURN_BURST)
+        self._servers: list[asyncio.Server] = []
+        self._task: asyncio.Task[None] | None = None
+        """Ends the current pause or period of batching."""
+
+    async def watch(self) -> None:
+        """Watch the socket through one more descriptor. Raises OSError if none is free."""
+        factory = self._take_turn if self._shared else self._protocol_factory
+        sock = self._socket.dup()
+        try:
+            server = await self._loop.create_server(factory, sock=sock, backlog=_BACKLOG)
+        except BaseException:
+            sock.close()
+            raise
+        self._servers.append(server)
+
+    def close(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None
+        while self._servers:
+            self._servers.pop().close()
+
+    def pause(self, seconds: float) -> None:
+        self.close()
+        self._task = self._loop.create_task(self._resume_after(seconds))
+
+    async def _resume_after(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+        while not self._servers:
+            try:
+                await self.watch()
+            except OSError:
+                # No file descriptor is free. Try again after some connections have closed.
+                await asyncio.sleep(_PAUSE_SECONDS)
+        self._task = None
+
+    def _take_turn(self) -> asyncio.Protocol:
+        self._takes_turns = not self._turns.take(self._loop.time())
+        if self._takes_turns:
+            # A server cannot be closed while it is accepting a connection.
+            self._loop.call_soon(self._end_turn)
+        return self._protocol_factory()
+
+    def _end_turn(self) -> None:
+        if self._servers and self._task is None:
+            self.pause(_TURN_SECONDS)
+
+    def batch_if_queued(self) -> None:
+        # A short queue also forms while the workers take turns, and batching would end the turns.
+        threshold = ACCEPT_BATCH_SIZE * (_TURN_BURST if self._takes_turns else 1)
+        if self._task is None and accept_queue_length(self._socket) >= threshold:
+            self._task = self._loop.create_task(self._accept_batches())
+
+    async def _accept_batches(self) -> None:
+        with contextlib.suppress(OSError):  # no descriptor is free
+            while len(self._servers) < ACCEPT_BATCH_SIZE:
+                await self.watch()
+            await asyncio.sleep(_BATCH_SECONDS)
+        while len(self._servers) > 1:
+            self._servers.pop().close()
+        self._task = None
 
 
 class Acceptor:
-    """Accepts connections on bound sockets. It does not close them."""
+    """Accepts connections on bound sockets. It does not close them.
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    Args:
+        shared: whether other workers accept on the same sockets.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, *, shared: bool) -> None:
         self._loop = loop
+        self._shared = shared
         self._endpoints: list[_Endpoint] = []
-        self._servers: list[asyncio.Server] = []
-        self._resuming: asyncio.TimerHandle | asyncio.Task[None] | None = None
-        self._batches: dict[_Endpoint, asyncio.Task[None]] = {}
+        self._paused_until = 0.0
 
     @property
     def open(self) -> bool:
@@ -61,76 +144,24 @@ class Acceptor:
     ) -> None:
         """Start accepting on these sockets, creating protocols with `protocol_factory`."""
         for sock in sockets:
-            endpoint = _Endpoint(sock, protocol_factory)
+            endpoint = _Endpoint(self._loop, sock, protocol_factory, shared=self._shared)
             self._endpoints.append(endpoint)
-            if self._resuming is None:
-                self._servers.append(await self._accept(endpoint))
+            await endpoint.watch()
 
     def close(self) -> None:
         """Stop accepting. Queued connections stay in the sockets for other processes."""
-        self._endpoints.clear()
-        self._close_servers()
-        if self._resuming is not None:
-            self._resuming.cancel()
-            self._resuming = None
+        while self._endpoints:
+            self._endpoints.pop().close()
 
     def pause_briefly(self) -> None:
-        """Pause briefly, so that another worker can accept."""
-        if self._resuming is None and self._endpoints:
-            self._close_servers()
-            self._resuming = self._loop.call_later(_PAUSE_SECONDS, self._resume)
+        """Let other workers accept the next connections on all sockets, if there are any."""
+        now = self._loop.time()
+        if self._shared and now >= self._paused_until:
+            self._paused_until = now + _PAUSE_SECONDS
+            for endpoint in self._endpoints:
+                endpoint.pause(_PAUSE_SECONDS)
 
     def batch_if_queued(self) -> None:
         """Accept in batches for a few seconds on each socket where connections are queuing."""
-        if self._resuming is not None:
-            return
         for endpoint in self._endpoints:
-            running = self._batches.get(endpoint)
-            if (running is None or running.done()) and accept_queue_length(
-                endpoint.socket
-            ) >= ACCEPT_BATCH_SIZE:
-                self._batches[endpoint] = self._loop.create_task(self._accept_batches(endpoint))
-
-    async def _accept_batches(self, endpoint: _Endpoint) -> None:
-        extra_servers: list[asyncio.Server] = []
-        try:
-            with contextlib.suppress(OSError):  # no descriptor is free
-                while len(extra_servers) < ACCEPT_BATCH_SIZE - 1:
-                    extra_servers.append(await self._accept(endpoint))
-                    self._servers.append(extra_servers[-1])
-                await asyncio.sleep(_BATCH_SECONDS)
-        finally:
-            self._servers = [server for server in self._servers if server not in extra_servers]
-            for server in extra_servers:
-                server.close()
-
-    def _resume(self) -> None:
-        self._resuming = self._loop.create_task(self._accept_all())
-
-    async def _accept_all(self) -> None:
-        try:
-            for endpoint in self._endpoints:
-                self._servers.append(await self._accept(endpoint))
-        except OSError:
-            # No file descriptor is free. Try again after some connections have closed.
-            self._resuming = None
-            self.pause_briefly()
-        else:
-            self._resuming = None
-
-    async def _accept(self, endpoint: _Endpoint) -> asyncio.Server:
-        sock = endpoint.socket.dup()
-        try:
-            return await self._loop.create_server(
-                endpoint.protocol_factory, sock=sock, backlog=_BACKLOG
-            )
-        except BaseException:
-            sock.close()
-            raise
-
-    def _close_servers(self) -> None:
-        for task in self._batches.values():
-            task.cancel()
-        for server in self._servers:
-            server.close()
-        self._servers.clear()
+            endpoint.batch_if_queued()

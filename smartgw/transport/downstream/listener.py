@@ -104,7 +104,7 @@ class Listener(Timing):
         """
         self._count_by_client: dict[str, int] = {}
         self._open: set[ClientConnection] = set()
-        self._acceptor = Acceptor(loop)
+        self._acceptor = Acceptor(loop, shared=settings.processes.workers > 1)
         self.configure(settings)
 
     def configure(self, settings: "Settings") -> None:
@@ -112,7 +112,6 @@ class Listener(Timing):
         self.timeouts = Timeouts(settings.timeouts)
         self.forwarded.trust(settings.proxy.trusted_proxies)
         self._per_address = settings.limits.connections_per_address
-        self._single_worker = settings.processes.workers == 1
         self._max_connections, _ = connection_limits(
             descriptors.open_file_limit(), settings.limits.connections
         )
@@ -192,13 +191,8 @@ class Listener(Timing):
         self.checker.add(connection)
         counters.connections += 1
         if nearly_full(len(self._open), self._max_connections):
-            self.pause_accepting()
-        return True
-
-    def pause_accepting(self) -> None:
-        """Let another worker accept the next connections, if there are several workers."""
-        if not self._single_worker:
             self._acceptor.pause_briefly()
+        return True
 
     def address(self, scheme: bytes, client: str | None, untrusted: bool) -> ClientAddress:
         """Create the `ClientAddress` for a new connection. See that class for the arguments."""

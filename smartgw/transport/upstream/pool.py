@@ -13,6 +13,7 @@ from smartgw.base.errors import Reason
 from smartgw.base.fair_share import connection_limits
 from smartgw.base.os import descriptors
 from smartgw.routing.snapshot import HostEntry
+from smartgw.routing.tunnels import RECONNECT_SECONDS, WORKER_RECONNECT_SECONDS
 from smartgw.transport.exchange import ConnectionPool, Exchange, ExchangeHandler, UpstreamStream
 from smartgw.transport.timeouts import NEVER, DeadlineChecker
 from smartgw.transport.upstream.dialer import UNIX, ConnectFailed, Dialer
@@ -686,6 +687,9 @@ class Pools:
         self.max_connections = 0
         """The maximum total number of open connections to hosts and peers."""
         self.dialing = 0
+        self.reconnect_seconds = (
+            WORKER_RECONNECT_SECONDS if settings.processes.workers > 1 else RECONNECT_SECONDS
+        )
         self.tunnels_due = 0.0
         """Loop time until which requests wait for a host's first tunnel after a handover."""
         self.windows = WindowBudget()

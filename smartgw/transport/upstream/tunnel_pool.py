@@ -13,7 +13,7 @@ from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
 from smartgw.base.fair_share import FairShare
 from smartgw.routing.snapshot import HostEntry
-from smartgw.routing.tunnels import PING_SECONDS, RECONNECT_SECONDS, TUNNEL, AdmittedTunnel
+from smartgw.routing.tunnels import PING_SECONDS, TUNNEL, AdmittedTunnel
 from smartgw.telemetry.labels import TunnelEnd
 from smartgw.transport.exchange import Exchange, UpstreamStream
 from smartgw.transport.http2_fields import OutgoingFields
@@ -565,7 +565,7 @@ class TunnelPool(HostPool):
     def _await_reconnect(self, at_least_until: float = 0.0) -> None:
         self._set_state(suspect=True, error=_NO_TUNNEL)
         loop = self.pools.loop
-        self._reconnect_deadline = max(loop.time() + RECONNECT_SECONDS, at_least_until)
+        self._reconnect_deadline = max(loop.time() + self.pools.reconnect_seconds, at_least_until)
         loop.call_at(self._reconnect_deadline, self._give_up)
 
     def _give_up(self) -> None:

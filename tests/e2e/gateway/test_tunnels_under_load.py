@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import random
 import re
@@ -9,18 +10,21 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from types import TracebackType
-from typing import Protocol, Self
+from typing import Any, Protocol, Self
 
 import pytest
 
+from smartgw.routing.tunnels import RECONNECT_SECONDS
+from smartgw_hosts.tunnel.dial import GatewayDialer
 from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.generations import signal_and_wait
 from tests.support.raw_http import Downstream, InvalidResponse, RawResponse
 from tests.support.relays import Relay
 from tests.support.servers import Nats, Server, find_binary, free_port
 from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import TunneledHost, TunnelHostProcess
+from tests.support.tunnel_hosts import TunneledHost, TunnelHostProcess, tunneled_host
 from tests.support.upstreams import Connection, Upstream
 
 pytestmark = pytest.mark.slow
@@ -280,3 +284,36 @@ def test_load_balancer_that_pins_a_host_to_one_gateway_is_reported(cluster: Clus
         host.spawn()
         wait_until(lambda: "did not reach these gateways" in host.log(), description=host.log)
         wait_until(lambda: any("tunnels_missing" in gateway.problems() for gateway in instances))
+
+
+def test_distant_host_reaches_all_workers(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """13.6, 13.7: the host dials all workers at once, and their requests wait for it."""
+    workers = 4
+    gateway = cluster.gateway({"state": {"bucket": BUCKET}, "processes": {"workers": workers}})
+    may_dial = threading.Event()
+    connect = GatewayDialer.connect
+    connections = 0
+
+    async def delayed_connect(*args: Any) -> Any:
+        nonlocal connections
+        connections += 1
+        # The host's second dial is a single connection if it precedes the list of replicas.
+        while connections > 2 and not may_dial.is_set():  # noqa: ASYNC110 - another event loop
+            await asyncio.sleep(0.01)
+        return await connect(*args)
+
+    monkeypatch.setattr(GatewayDialer, "connect", delayed_connect)
+    with tunneled_host(cluster, gateway) as host, ThreadPoolExecutor(16) as clients:
+        wait_until(lambda: connections > workers, description=lambda: connections)
+        answers = [clients.submit(gateway.request, host.hostname, "/", "POST") for _ in range(16)]
+        time.sleep(RECONNECT_SECONDS + 0.3)
+        may_dial.set()
+        assert [answer.result().status for answer in answers] == [200] * 16
+
+        def tunnel_counts() -> list[int]:
+            tunnels = gateway.host_record(host.host_id)["tunnels"]
+            return list(Counter(tunnel["replica"] for tunnel in tunnels).values())
+
+        wait_until(lambda: tunnel_counts() == [2] * workers, description=tunnel_counts)

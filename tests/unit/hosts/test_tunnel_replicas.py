@@ -30,14 +30,26 @@ def test_each_replica_gets_its_tunnels() -> None:
     assert set(plan.missing()) == {"b", "c"}
     plan.opened("b")
     assert plan.start(1.0) == [None]
-    # The dial reached a replica that has enough tunnels: retry at once, then shortly after.
+    # The dial reached a replica that has enough tunnels, so it is repeated shortly.
     plan.dialed(None, 1.0, 0.5, useful=False)
-    assert plan.start(1.0) == [None]
-    plan.dialed(None, 1.0, 0.5, useful=False)
-    assert plan.pause(1.0) == pytest.approx(0.1)
+    assert plan.pause(1.0) == pytest.approx(0.05)
     for _ in range(2):
         plan.opened("c")
     assert plan.pause(1.0) is None
+
+
+def test_a_dial_has_a_connection_for_each_replica_at_its_url() -> None:
+    """13.6: replicas that have their tunnels count too, because they also accept connections."""
+    plan = TunnelPlan(1)
+    assert plan.connections(None) == 1
+    plan.opened("a")
+    plan.record_replicas("a", {"a": URL, "b": URL, "c": URL, "d": None, "e": None})
+    assert (plan.connections(URL), plan.connections(None)) == (3, 2)
+    plan.opened("d")
+    plan.opened("e")
+    assert plan.connections(None) == 1
+    plan.record_replicas("a", {str(number): URL for number in range(1_000)})
+    assert plan.connections(URL) == 64
 
 
 def test_dials_back_off() -> None:
@@ -66,9 +78,9 @@ def test_unreachable_replica_is_reported() -> None:
     plan.record_replicas("a", {"a": None, "b": None})
     for _ in range(MAX_MISSED_DIALS):
         assert not plan.unreached
-        plan.record_reached("a")
+        plan.record_reached({"a"})
     assert plan.unreached == {"b"}
-    plan.record_reached("b")
+    plan.record_reached({"a", "b"})
     assert not plan.unreached
 
 

@@ -78,10 +78,6 @@ number.
 _MAX_HANDSHAKES: Final = 256
 """Maximum number of handshakes that a process receives, and verifies, at once."""
 _TOO_MANY_HANDSHAKES: Final = "too many handshakes are in progress"
-_ACCEPT_PAUSE_INTERVAL: Final = 0.25
-"""Minimum interval between pauses in accepting connections, because unauthenticated clients can
-trigger a pause.
-"""
 _INITIAL_POLL_DELAY: Final = 0.005
 """Initial delay when polling for a complete handshake message. It doubles after each poll."""
 
@@ -144,7 +140,6 @@ class Tunnels(Extension):
         self._proxy = plane.proxy
         self._replica_id = plane.process.replica_id
         self._control = plane.control
-        self._next_pause_at = 0.0
         self._windows = WindowBudget()
         self._arriving = Allowance[Exchange](_MAX_HANDSHAKES)
         self._verifying = FairShare()
@@ -269,12 +264,6 @@ class Tunnels(Extension):
 
     def _greet(self, exchange: Exchange, downstream: Http1Downstream) -> None:
         nonce = _issue_nonce(downstream)
-        now = self.pools.loop.time()
-        if now >= self._next_pause_at:
-            # The host needs a tunnel to every worker, but the kernel may keep assigning its
-            # connections to the same worker.
-            self._next_pause_at = now + _ACCEPT_PAUSE_INTERVAL
-            self._plane.listeners.server.pause_accepting()
         body = Greeting(self._plane.settings.cluster, self._replica_id, nonce).encode()
         self._respond(exchange, 200, [], body, close=False)
 

@@ -13,6 +13,8 @@ import pytest
 import uvloop
 
 from smartgw.transport.downstream.acceptor import ACCEPT_BATCH_SIZE, Acceptor, nearly_full
+from smartgw.transport.sockets import accept_queue_length
+from tests.support.gateway import wait_until
 from tests.support.servers import WAIT_TIMEOUT
 
 
@@ -54,7 +56,7 @@ def no_descriptors() -> Iterator[None]:
 
 async def test_a_paused_acceptor_resumes(listener: socket.socket) -> None:
     """3.11: the pause is brief, and connections that arrived in the meantime are served."""
-    paused_acceptor = Acceptor(asyncio.get_running_loop())
+    paused_acceptor = Acceptor(asyncio.get_running_loop(), shared=True)
     await paused_acceptor.add([listener], Greeting)
     assert await is_greeted(listener)
     paused_acceptor.pause_briefly()
@@ -66,7 +68,7 @@ async def test_a_paused_acceptor_resumes(listener: socket.socket) -> None:
 
 async def test_accepting_is_retried_when_descriptors_run_out(listener: socket.socket) -> None:
     """3.11: a worker without a free file descriptor retries until it has one."""
-    paused_acceptor = Acceptor(asyncio.get_running_loop())
+    paused_acceptor = Acceptor(asyncio.get_running_loop(), shared=True)
     await paused_acceptor.add([listener], Greeting)
     paused_acceptor.pause_briefly()
     with no_descriptors():
@@ -77,7 +79,7 @@ async def test_accepting_is_retried_when_descriptors_run_out(listener: socket.so
 
 async def test_an_acceptor_closed_while_paused_stays_closed(listener: socket.socket) -> None:
     """11.1: a stopped generation accepts no connections, even if it was about to resume."""
-    paused_acceptor = Acceptor(asyncio.get_running_loop())
+    paused_acceptor = Acceptor(asyncio.get_running_loop(), shared=True)
     await paused_acceptor.add([listener], Greeting)
     paused_acceptor.pause_briefly()
     paused_acceptor.close()
@@ -96,7 +98,7 @@ def test_a_queue_is_accepted_in_batches() -> None:
             accepted.append(Greeting())
             return accepted[-1]
 
-        acceptor = Acceptor(asyncio.get_running_loop())
+        acceptor = Acceptor(asyncio.get_running_loop(), shared=False)
         await acceptor.add([sock], make)
         for _ in range(count):
             socket.create_connection(sock.getsockname()).close()
@@ -111,6 +113,29 @@ def test_a_queue_is_accepted_in_batches() -> None:
 
     with socket.create_server(("127.0.0.1", 0)) as sock:
         assert uvloop.run(iterations_for(10 * ACCEPT_BATCH_SIZE, sock)) <= 20
+
+
+@pytest.mark.parametrize(("shared", "turns", "left"), [(True, 1, 3), (True, 0, 0), (False, 1, 0)])
+def test_workers_take_turns(
+    monkeypatch: pytest.MonkeyPatch, shared: bool, turns: int, left: int
+) -> None:
+    """3.11: a worker leaves the rest of a burst to the others, unless it is alone or under load."""
+    monkeypatch.setattr(f"{Acceptor.__module__}._TURN_SECONDS", 3_600)
+    monkeypatch.setattr(f"{Acceptor.__module__}._TURN_BURST", turns)
+
+    async def accept_burst(sock: socket.socket) -> None:
+        acceptor = Acceptor(asyncio.get_running_loop(), shared=shared)
+        await acceptor.add([sock], Greeting)
+        for _ in range(4):
+            socket.create_connection(sock.getsockname()).close()
+        wait_until(lambda: accept_queue_length(sock) == 4)
+        for _ in range(20):
+            await asyncio.sleep(0)
+        acceptor.close()
+
+    with socket.create_server(("127.0.0.1", 0)) as sock:
+        uvloop.run(accept_burst(sock))
+        assert accept_queue_length(sock) == left
 
 
 @pytest.mark.parametrize(("held", "limit", "full"), [(34, 40, False), (35, 40, True), (1, 1, True)])
