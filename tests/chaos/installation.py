@@ -127,7 +127,7 @@ class Installation:
         self["gw-1"].start(
             f"exec smartgw init --domain {BASE_DOMAIN} --cluster east --email ops@example.com"
             f" --acme-directory {pebble.directory} --acme-ca {pebble.ca_file}"
-            f" --set rate_limits.window={topology.RATE_WINDOW}"
+            f" --workers 1 --set rate_limits.window={topology.RATE_WINDOW}"
         ).wait_for("smartgw invite gateway")
         for name in self.members[1:]:
             self.join(name, inviters=("gw-1",))

@@ -2,14 +2,11 @@
 
 import argparse
 import time
-import tomllib
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from dataclasses import replace
 from importlib.metadata import version
 from ipaddress import ip_address
 
-from smartgw.base.os import resources
 from smartgw.base.os.network import default_address
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_error, table
@@ -18,7 +15,8 @@ from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.keys import generate_keys
 from smartgw.features.gateways.records import Machine, MachineState, Ports
 from smartgw.machine.supervisor import nat
-from smartgw.machine.supervisor.plan import MachinePlan, default_workers
+from smartgw.machine.supervisor.plan import MachinePlan
+from smartgw.machine.supervisor.workers import configured_workers
 from smartgw.settings.core import default_gateway_id
 
 Arguments = Mapping[str, tuple[object, object]]
@@ -38,7 +36,7 @@ def plan_machine(args: argparse.Namespace) -> MachinePlan:
         address=address,
         public_address=args.public_address or address,
         ports=Ports(**dict(args.port or ())),
-        workers=args.workers or default_workers(resources.cores(), resources.memory()),
+        workers=args.workers,
     )
 
 
@@ -89,14 +87,11 @@ def machine_arguments(
     args: argparse.Namespace, directory: MachineDirectory, machine: Machine
 ) -> Arguments:
     """Pair `MACHINE_OPTIONS` with the values that a machine was set up with."""
-    workers = args.workers
-    with suppress(OSError, ValueError):
-        workers = tomllib.loads(directory.config.read_text()).get("processes", {}).get("workers", 1)
     return {
         "--id": (args.id, machine.id),
         "--address": (args.address, machine.address),
         "--public-address": (args.public_address, machine.public_address),
-        "--workers": (args.workers, workers),
+        "--workers": (args.workers, configured_workers(directory.config)),
         **{
             f"--port {name}": (port, getattr(machine.ports, name))
             for name, port in dict(args.port or ()).items()

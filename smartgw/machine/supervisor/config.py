@@ -50,7 +50,7 @@ def settings(
     installation: Installation,
     machine: Machine,
     *,
-    workers: int = 1,
+    workers: int | None = None,
     address_lost: bool = False,
 ) -> Tables:
     """Return the settings that are generated for a machine."""
@@ -177,7 +177,7 @@ def write_config(
     installation: Installation,
     machine: Machine,
     *,
-    workers: int = 1,
+    workers: int | None = None,
     overrides: Tables | None = None,
 ) -> None:
     """Write smartgw.toml. Call this only before the machine's membership is first saved.

@@ -20,6 +20,7 @@ from smartgw.machine.supervisor.liveness import Probe
 from smartgw.machine.supervisor.native import native_environment
 from smartgw.machine.supervisor.processes import Process, Service
 from smartgw.machine.supervisor.steps import LocalMachine
+from smartgw.machine.supervisor.workers import workers_environment
 from smartgw.settings.values import split_host_port
 from smartgw_hosts.tasks import wait_at_most
 
@@ -149,7 +150,11 @@ class GatewayService(Service):
         if self.process is None and self._token_file is not None:
             # After a reboot, a stale file could name the pid that the new process gets.
             self._token_file.unlink(missing_ok=True)
-        env = {DIRECTORY_VARIABLE: str(self._directory.root), **native_environment(self._directory)}
+        env = {
+            DIRECTORY_VARIABLE: str(self._directory.root),
+            **native_environment(self._directory),
+            **workers_environment(self._directory.config),
+        }
         # A gateway installs its SIGHUP handler before it reads any file.
         return Process.start(
             command, self.log, env=env, prepare=lambda: signal.signal(signal.SIGHUP, signal.SIG_IGN)

@@ -213,6 +213,8 @@ listen hosts
                 answer = client.read_response(method)
                 if answer.complete:
                     return answer
+            # A killed gateway's socket stays open until its last worker has exited.
+            time.sleep(0.5)
         return RawResponse(0, b"", [], b"")
 
 

@@ -5,6 +5,7 @@ import shutil
 import signal
 import socket
 import ssl
+import sys
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ from smartgw_hosts import keyfile
 from tests.support.gateway import wait_until
 from tests.support.installation import DOMAIN, InstalledMachine
 from tests.support.installed_shop import serves_shop, tunnel_host
-from tests.support.programs import run
+from tests.support.programs import Program, run
 from tests.support.servers import WAIT_TIMEOUT
 
 
@@ -168,3 +169,26 @@ def _issued(machine: InstalledMachine) -> bool:
 
 def _machines(machine: InstalledMachine) -> list[str]:
     return [entry["id"] for entry in machine.api.get("/api/v3/membership")["machines"]]
+
+
+@pytest.mark.slow
+def test_workers_follow_a_resized_machine(tmp_path: Path) -> None:
+    def with_cores(count: int, *args: str) -> Program:
+        code = (
+            "import runpy\n"
+            "from smartgw.base.os import resources\n"
+            f"resources.cores = lambda: {count}\n"
+            "resources.memory = lambda: 8 << 30\n"
+            "runpy.run_module('smartgw', run_name='__main__')\n"
+        )
+        return Program([sys.executable, "-c", code, *args])
+
+    with InstalledMachine(tmp_path) as machine:
+        machine.process = with_cores(3, "init", "--domain", DOMAIN, *machine.options, "--json")
+        assert machine.process.stdout.readline(), machine.process.errors
+        assert len(machine.api.get("/api/v3/status")["workers"]) == 2
+
+        machine.stop()
+        machine.process = with_cores(1, "run", "--dir", str(machine.directory.root))
+        wait_until(lambda: machine.run("apps", "list")[0] == 0)
+        assert not machine.api.get("/api/v3/status").get("workers")

@@ -1,0 +1,38 @@
+"""Chooses the number of workers at each start, because machines and containers get resized."""
+
+import os
+import tomllib
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from smartgw.base.os import resources
+
+_VARIABLE: Final = "SMARTGW_PROCESSES__WORKERS"
+_BYTES_PER_PROCESS: Final = 448 << 20
+"""Leaves room for connections and buffers, and for a second set of processes during an upgrade."""
+_MAX_DEFAULT_WORKERS: Final = 8
+"""Every host keeps tunnels to every worker, so unused workers are not free."""
+
+
+def default_workers(cores: float, memory_bytes: int) -> int:
+    """Return the number of workers for a machine.
+
+    One core and one process's memory are left for the control process, NATS and Valkey.
+    """
+    processes = min(int(cores), memory_bytes // _BYTES_PER_PROCESS)
+    return max(1, min(processes - 1, _MAX_DEFAULT_WORKERS))
+
+
+def configured_workers(config: Path) -> object:
+    """Return `processes.workers` from smartgw.toml, or None if it is unset or unreadable."""
+    with suppress(OSError, ValueError, LookupError, TypeError):
+        return tomllib.loads(config.read_text(encoding="utf-8"))["processes"]["workers"]
+    return None
+
+
+def workers_environment(config: Path) -> dict[str, str]:
+    """Return the variable that sets the number of workers, unless the operator has set a number."""
+    if _VARIABLE in os.environ or configured_workers(config) is not None:
+        return {}
+    return {_VARIABLE: str(default_workers(resources.cores(), resources.memory()))}
