@@ -9,7 +9,7 @@ Both sides pass the received frames on to their streams.
 import asyncio
 from abc import abstractmethod
 from collections.abc import Mapping
-from typing import Any, Final, Generic, Protocol, TypeVar, cast
+from typing import Any, Final, Generic, Protocol, TypeVar
 
 import ngh2
 from ngh2.events import (
@@ -150,7 +150,7 @@ class Http2Session(asyncio.Protocol):
         """Count a connection that was closed because of a flood."""
 
     @abstractmethod
-    def _handle_events(self) -> None:
+    def _handle_events(self, events: list[Any]) -> None:
         """Handle the received frames."""
 
     @abstractmethod
@@ -160,20 +160,11 @@ class Http2Session(asyncio.Protocol):
     # ---- asyncio.Protocol ----
 
     def data_received(self, data: bytes) -> None:
-        # Process in slices, so that a flood closes the connection early.
-        for start in range(0, len(data), _READ_BATCH_BYTES):
-            if self._closing:
-                return
-            try:
-                self._h2.receive_data(data[start : start + _READ_BATCH_BYTES])
-            except ngh2.NGH2Error as error:
-                # The library has terminated the connection and cannot send anything more.
-                if isinstance(error, ngh2.DenialOfServiceError):
-                    self.count_flood()
-                self._end()
-                return
-            self._handle_events()
-        if self._h2.want_write:
+        if len(data) > _READ_BATCH_BYTES:
+            self._receive_in_batches(data)
+        elif self._receive(data):
+            self._handle_events(self._h2.events())
+        if not self._closing and self._h2.want_write:
             self.flush_soon()
 
     def eof_received(self) -> bool | None:
@@ -187,6 +178,41 @@ class Http2Session(asyncio.Protocol):
         self.flush_soon()
 
     # ---- receiving ----
+
+    def _receive(self, data: bytes | memoryview) -> bool:
+        """Pass data to the library. Return whether the connection is still open."""
+        if self._closing:
+            return False
+        try:
+            self._h2.receive_data(data)
+        except ngh2.NGH2Error as error:
+            # The library has terminated the connection and cannot send anything more.
+            if isinstance(error, ngh2.DenialOfServiceError):
+                self.count_flood()
+            self._end()
+            return False
+        return True
+
+    def _receive_in_batches(self, data: bytes) -> None:
+        """Process a large read in batches, so that a flood closes the connection early.
+
+        A run of DATA frames is joined by stream, because forwarding a part of a body costs much
+        more than copying it.
+        """
+        view = memoryview(data)
+        bodies: dict[int, list[bytes]] = {}
+        for start in range(0, len(data), _READ_BATCH_BYTES):
+            if not self._receive(view[start : start + _READ_BATCH_BYTES]):
+                return
+            events: list[Any] = self._h2.events()
+            for index, event in enumerate(events):
+                if type(event) is not DataReceived or event.end_stream:
+                    self._handle_events(_data_events(bodies) + events[index:])
+                    bodies.clear()
+                    break
+                bodies.setdefault(event.stream_id, []).append(event.data)
+        if bodies:
+            self._handle_events(_data_events(bodies))
 
     def _count_window(self, cost: int = 1) -> None:
         self._window_update_credit -= cost
@@ -233,7 +259,8 @@ class Http2Session(asyncio.Protocol):
                 self._h2.acknowledge_received_data(size, number)
             except (ValueError, ngh2.NGH2Error):
                 return  # the library already did this when the stream closed
-            self.flush_soon()
+            if not self._flushing and self._h2.want_write:
+                self.flush_soon()
 
     # ---- sending ----
 
@@ -258,7 +285,7 @@ class Http2Session(asyncio.Protocol):
         if self._closing:
             return
         # Sending may have closed some streams and unblocked others.
-        self._handle_events()
+        self._handle_events(h2.events())
         if not self._blocked and not self._pending_resets:
             return
         for stream in list(self._blocked):
@@ -464,8 +491,7 @@ class Http2ServerSession(Http2Session, Generic[RequestT]):
         for stream in streams.values():
             stream.lost()
 
-    def _handle_events(self) -> None:
-        events = cast("list[Any]", self._h2.events())
+    def _handle_events(self, events: list[Any]) -> None:
         streams = self._streams
         ended = {event.stream_id for event in events if type(event) is StreamClosed}
         for number in ended:
@@ -601,8 +627,7 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
         if number in self.streams:
             self.cancel(self.streams[number], NO_ERROR)
 
-    def _handle_events(self) -> None:
-        events = cast("list[Any]", self._h2.events())
+    def _handle_events(self, events: list[Any]) -> None:
         streams = self.streams
         ended: dict[int, ResponseT] = {}
         for event in events:
@@ -647,6 +672,11 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
             self._end()
         if ended:
             self._on_streams_closed()
+
+
+def _data_events(bodies: dict[int, list[bytes]]) -> list[Any]:
+    """Return one event for each stream id, with all of its payloads."""
+    return [DataReceived(number, b"".join(parts), False) for number, parts in bodies.items()]
 
 
 def _lines(headers: Pairs) -> list[bytes]:

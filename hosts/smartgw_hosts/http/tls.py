@@ -14,18 +14,16 @@ from typing import Any, Final, cast
 from smartgw_hosts.http.writer import BufferedWriter, FlushQueue
 
 _MAX_RECORD_BYTES: Final = 16_384
-"""Maximum size of a TLS record. Data is fed in pieces of this size, because a MemoryBIO never
-shrinks.
-"""
-_SHORT_RECORD: Final = b"\x17\x03\x03\x00"
-"""Start of a record with less than 256 bytes (RFC 8446 5.2)."""
-# Limits on short records without application data. Each may be a KeyUpdate, which costs a hundred
-# times as much as data of the same size.
+"""Maximum size of the data in a TLS record."""
+_HEADER_BYTES: Final = 5
+"""Size of a record's header, whose last two bytes are the length of the rest (RFC 8446 5.1)."""
+BATCH_BYTES: Final = 2 * (_MAX_RECORD_BYTES + 256)
+"""Bytes passed to OpenSSL at once: only two records, because a MemoryBIO never shrinks."""
+_BATCH_RECORDS: Final = 40
+_SHORT_RECORD_BYTES: Final = 64
 _MAX_EMPTY_RECORDS: Final = 16
-_SMALL_BATCH_BYTES: Final = 1_024
-_MAX_UNSEARCHED_BYTES: Final = 2_048
-"""Reads up to this size are not searched for short records, because they can hold only a few and
-searching 1.4 KB takes 4,000 instructions.
+"""Maximum number of short records without application data in a batch. Each may be a KeyUpdate,
+which costs a hundred times as much as data of the same size.
 """
 _INITIAL_SMALL_READS: Final = 32
 """How many of a connection's first decryption steps are limited to one record's size. A flooding
@@ -48,7 +46,10 @@ class TlsLayer(asyncio.Protocol):
         "_incoming",
         "_loop",
         "_outgoing",
+        "_partial_header",
         "_paused",
+        "_record_bytes_left",
+        "_short_records",
         "_small_reads_left",
         "_tls",
         "_unread",
@@ -68,6 +69,9 @@ class TlsLayer(asyncio.Protocol):
         self._ended = self._half_open = self._write_closed = self._paused = False
         self._small_reads_left = _INITIAL_SMALL_READS
         self._unread: memoryview | None = None
+        self._partial_header = b""
+        self._record_bytes_left = 0
+        self._short_records = 0
 
     # ---- the socket's side ----
 
@@ -89,6 +93,8 @@ class TlsLayer(asyncio.Protocol):
 
     def _begin(self, app_protocol: asyncio.Protocol, rest: bytes) -> None:
         """Start the application protocol. `rest` holds the bytes not yet passed to OpenSSL."""
+        # OpenSSL does not read ahead, so what the handshake has left starts with a record header.
+        rest = self._incoming.read() + rest
         self._app_protocol = app_protocol
         app_protocol.connection_made(cast("asyncio.BaseTransport", self))
         self._decrypt(rest)
@@ -124,29 +130,20 @@ class TlsLayer(asyncio.Protocol):
     def _decrypt(self, data: bytes) -> None:
         if self._ended:
             return  # data after close_notify is ignored (RFC 8446 6.1)
-        size = batch_size(data)
-        if len(data) <= size:
+        if self._partial_header:
+            data = self._partial_header + data
+            self._partial_header = b""
+        size = len(data)
+        if (
+            _HEADER_BYTES < size <= BATCH_BYTES
+            and not self._record_bytes_left
+            and size == _HEADER_BYTES + data[3] * 256 + data[4]
+        ):
+            # Most reads are exactly one record.
             self._incoming.write(data)
             parts = self._records()
         else:
-            parts = []
-            deadline = time.perf_counter() + _DECRYPT_BUDGET_SECONDS
-            for start in range(0, len(data), size):
-                if start and time.perf_counter() > deadline:
-                    self._defer(data[start:])
-                    break
-                batch = data[start : start + size]
-                self._incoming.write(batch)
-                records = self._records()
-                parts += records
-                # Count short records only if `batch_size` found many, because counting is as slow
-                # as decrypting.
-                if (
-                    size == _SMALL_BATCH_BYTES
-                    and batch.count(_SHORT_RECORD) > len(records) + _MAX_EMPTY_RECORDS
-                ):
-                    self.transport.abort()
-                    return
+            parts = self._decrypt_batches(data)
         if self._outgoing.pending:
             self._respond()
         app_protocol = self._app_protocol
@@ -154,6 +151,53 @@ class TlsLayer(asyncio.Protocol):
             app_protocol.data_received(parts[0] if len(parts) == 1 else b"".join(parts))
         if self._ended and not self._half_open and not self._report_eof():
             self.close()
+
+    def _decrypt_batches(self, data: bytes) -> list[bytes]:
+        """Decrypt data until the time budget is spent. A flood aborts the connection."""
+        parts: list[bytes] = []
+        view = memoryview(data)
+        deadline = time.perf_counter() + _DECRYPT_BUDGET_SECONDS
+        start = 0
+        while start < len(data):
+            if start and time.perf_counter() > deadline:
+                self._defer(data[start:])
+                break
+            end = self._next_batch(data, start)
+            if end == start:
+                self._partial_header = data[start:]
+                break
+            self._incoming.write(view[start:end])
+            records = self._records()
+            parts += records
+            if self._ended:
+                break
+            if self._short_records > len(records) + _MAX_EMPTY_RECORDS:
+                self.transport.abort()
+                return []
+            start = end
+        return parts
+
+    def _next_batch(self, data: bytes, start: int) -> int:
+        """Return the end of the batch at `start`, and count its short records.
+
+        A batch ends between records if possible, because an incomplete record costs an exception.
+        It is empty if only a part of a header is left.
+        """
+        size = len(data)
+        limit = start + BATCH_BYTES
+        end = start + self._record_bytes_left
+        self._short_records = 0
+        for _ in range(_BATCH_RECORDS):
+            if end + _HEADER_BYTES > size:
+                break
+            length = _HEADER_BYTES + data[end + 3] * 256 + data[end + 4]
+            if end + length > limit and end > start:
+                break
+            if length < _SHORT_RECORD_BYTES:
+                self._short_records += 1
+            end += length
+        self._record_bytes_left = max(end - size, 0)
+        return min(end, size)
 
     def _respond(self) -> None:
         """Send any TLS protocol messages that the received records have triggered."""
@@ -290,10 +334,3 @@ class TlsLayer(asyncio.Protocol):
         if name == "ssl_object":
             return self._tls
         return self.transport.get_extra_info(name, default)
-
-
-def batch_size(data: bytes) -> int:
-    """Return how many bytes OpenSSL may process before their result is checked."""
-    if len(data) <= _MAX_UNSEARCHED_BYTES or data.count(_SHORT_RECORD) <= _MAX_EMPTY_RECORDS:
-        return 2 * _MAX_RECORD_BYTES
-    return _SMALL_BATCH_BYTES

@@ -7,7 +7,7 @@ import logging
 import ssl
 from typing import cast
 
-from smartgw_hosts.http.tls import TlsLayer, batch_size
+from smartgw_hosts.http.tls import BATCH_BYTES, TlsLayer
 from smartgw_hosts.http.writer import FlushQueue, unread
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
@@ -87,13 +87,11 @@ class TlsClient(TlsLayer):
         app_protocol = self._pending_protocol
         if app_protocol is None or self.outcome.done():
             return  # the handshake has failed or was cancelled
-        # Data after the handshake in this read is subject to the same limits as later data.
-        size = batch_size(data)
-        for start in range(0, len(data) or 1, size):
-            self._incoming.write(data[start : start + size])
+        for start in range(0, len(data) or 1, BATCH_BYTES):
+            self._incoming.write(data[start : start + BATCH_BYTES])
             if self._continue_handshake():
                 self._pending_protocol = None
-                self._begin(app_protocol, data[start + size :])
+                self._begin(app_protocol, data[start + BATCH_BYTES :])
             if self.outcome.done():
                 return
 

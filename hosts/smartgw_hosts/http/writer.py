@@ -154,7 +154,8 @@ class BufferedWriter:
 
     def writelines(self, data: tuple[bytes, ...]) -> None:
         if self._posted:
-            self.flush()
+            data = (self._posted, *data)
+            self._posted = b""
         self._transport.writelines(data)
 
     def write_eof(self) -> None:

@@ -14,7 +14,7 @@ from smartgw.telemetry.counters import HandshakeFault
 from smartgw.transport.client_address import remote_address
 from smartgw.transport.downstream.certificates import ServerTls, has_hello
 from smartgw.transport.downstream.listener import Listener
-from smartgw_hosts.http.tls import TlsLayer, batch_size
+from smartgw_hosts.http.tls import BATCH_BYTES, TlsLayer
 
 MAX_HANDSHAKES: Final = 500
 """Maximum number of unfinished client handshakes in a process. Each takes 50 KiB."""
@@ -169,9 +169,8 @@ class TlsTransport(TlsLayer):
         data, self._hello = self._hello, b""
         if len(data) > _MAX_BUFFERED_BYTES:
             self.transport.resume_reading()
-        size = batch_size(data)
-        self._incoming.write(data[:size])
-        rest = data[size:]
+        self._incoming.write(data[:BATCH_BYTES])
+        rest = data[BATCH_BYTES:]
         if self._tls is None:
             # Created this late because hundreds of connections may be accepted in one iteration.
             self._tls = self._accept(data, self._incoming, self._outgoing)

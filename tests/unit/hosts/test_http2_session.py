@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock, call
 
 import ngh2
 
@@ -109,3 +111,28 @@ async def test_a_new_upload_beside_many_stuck_ones() -> None:
     loop = asyncio.get_running_loop()
     session = Requester(FlushQueue(loop), loop, HeadLimits(), 20, 65_536)
     assert [session.send() for _ in range(12)] == 10 * [False] + 2 * [True]
+
+
+async def test_data_frames_of_one_read_are_joined_by_stream() -> None:
+    """13.10: interleaved bodies are forwarded in large parts, in order, before their trailers."""
+    loop = asyncio.get_running_loop()
+    session = Host(FlushQueue(loop), loop, HeadLimits(), 10, (1_000_000, 1_000_000))
+    session.pause_writing()
+    client = ngh2.Connection(ngh2.Role.CLIENT)
+    client.initiate_connection()
+    bodies = {client.send_request(_FIELDS): os.urandom(_PART) for _ in range(2)}
+    session.data_received(client.data_to_send())
+    client.receive_data(session._h2.data_to_send())
+    session.data_received(client.data_to_send())
+    data = b""
+    for start in range(0, _PART, 10_000):
+        for number, body in bodies.items():
+            client.send_data(number, body[start : start + 10_000])
+            data += client.data_to_send()
+    for number in bodies:
+        session._streams[number] = Mock()
+        client.send_trailers(number, [(b"a", b"b")])
+    session.data_received(data + client.data_to_send())
+    for number, body in bodies.items():
+        calls = session._streams[number].method_calls
+        assert calls == [call.take_body(body, False), call.take_end([b"a: b"])]

@@ -141,6 +141,21 @@ def test_tiny_records_yield_to_the_event_loop(ends: TlsPair, before: int) -> Non
     assert ends.socket.method_calls[-1][0] == "resume_reading"
 
 
+@pytest.mark.parametrize("read_size", [1, 3, 7, 1_448, 16_407, 50_000])
+def test_reads_may_end_anywhere_in_a_record(ends: TlsPair, read_size: int) -> None:
+    """3.12: each record is delivered when its last byte arrives, even if its header was split."""
+    messages = [os.urandom(size) for size in (16_384, 1, 300, 40_000, *100 * [2])]
+    for message in messages:
+        ends.client.write(message)
+    records = ends.outgoing.read()
+    for start in range(0, len(records), read_size):
+        ends.transport.data_received(records[start : start + read_size])
+        ends.run_until_idle()
+    assert ends.received() == b"".join(messages)
+    assert not ends.transport._record_bytes_left
+    assert not ends.socket.abort.called
+
+
 def test_nothing_is_buffered_after_close_notify(ends: TlsPair) -> None:
     """3.11: the socket is still read while a WebSocket stays open for the app's remaining data."""
     ends.protocol.eof_received.return_value = True
