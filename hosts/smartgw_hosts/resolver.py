@@ -16,7 +16,10 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address
 from typing import Final, TypeVar
 
-P = TypeVar("P", bound=asyncio.BaseProtocol)
+from smartgw_hosts.http.tls_client import TlsClient
+from smartgw_hosts.http.writer import FlushQueue
+
+P = TypeVar("P", bound=asyncio.Protocol)
 
 MAX_LOOKUP_THREADS: Final = 32
 """Maximum concurrent lookups. Each blocks a thread, for tens of seconds if DNS is unreachable."""
@@ -146,9 +149,12 @@ class CachingResolver:
         results = await self.resolve(name)
         for attempt, ip in enumerate(results, 1):
             try:
-                connection = await loop.create_connection(
-                    factory, ip, port, ssl=tls, server_hostname=None if tls is None else name
-                )
+                if tls is None:
+                    connection = await loop.create_connection(factory, ip, port)
+                else:
+                    protocol = factory()
+                    client = TlsClient(loop, FlushQueue(loop), tls, name, protocol)
+                    connection = await client.connect(ip, port), protocol
             except BaseException as error:  # includes cancellation by the caller's timeout
                 self.reject(name, ip)
                 if attempt == len(results) or not isinstance(error, OSError):

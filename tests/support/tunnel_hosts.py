@@ -15,6 +15,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import uvloop
+
 from smartgw.cli.main import main
 from smartgw_hosts import keyfile
 from smartgw_hosts.joining.token import JoinToken
@@ -121,7 +123,7 @@ class TunneledHost:
         self._options = options
         self._started = threading.Event()
         self._stop_requested = asyncio.Event()
-        self._thread = threading.Thread(target=lambda: asyncio.run(self._run()))
+        self._thread = threading.Thread(target=lambda: uvloop.run(self._run()))
         self._thread.start()
         assert self._started.wait(WAIT_TIMEOUT)
 

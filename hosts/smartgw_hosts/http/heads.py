@@ -245,6 +245,7 @@ class ResponseHead:
         phrase: the reason phrase with a leading space.
         length: length of the body, CHUNKED or UNTIL_CLOSE.
         keep_alive: the connection can carry another request after the body.
+        repaired: the head became valid only through `repair_headers`.
     """
 
     __slots__ = (
@@ -255,12 +256,14 @@ class ResponseHead:
         "marked",
         "nominated",
         "phrase",
+        "repaired",
         "status",
         "upgrade",
     )
 
     status: int
     phrase: bytes
+    repaired: bool
     lines: list[bytes]
     marked: list[int]
     captured: dict[int, bytes]
@@ -471,7 +474,9 @@ def parse_response(
             raise  # too large to try to repair
         repaired = repair_headers(head)
         if repaired is not None:
-            return _parse_response(repaired, names, bounds, request_method)
+            response = _parse_response(repaired, names, bounds, request_method)
+            response.repaired = True
+            return response
         detail = describe_bad_header(head)
         raise MessageRefused(error.status, detail or error.reason) from None
 
@@ -581,6 +586,7 @@ def parse_response_lines(
         keep_alive = False
     response.status = status
     response.phrase = phrase
+    response.repaired = False
     response.keep_alive = keep_alive
     response.nominated = nominated
     response.lines = forwarded
@@ -605,6 +611,12 @@ def _value_at(line: bytes, start: int) -> bytes:
     ):
         return line[start + 1 :]
     return line[start:].strip(_OWS)
+
+
+def check_lines(size: int, lines: list[bytes], bounds: HeadLimits) -> None:
+    """Check the sizes and bytes of header lines, but not their names. Raises MessageRefused."""
+    _check_size(size, lines, bounds)
+    _check_line(b"".join(lines))
 
 
 def _check_line(line: bytes) -> None:

@@ -29,7 +29,7 @@ from ngh2.events import (
 
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.writer import BufferedWriter, FlushQueue
-from smartgw_hosts.registry.token_bucket import TokenBucket
+from smartgw_hosts.token_bucket import TokenBucket
 
 # Buffered body bytes at which the sender is paused and resumed.
 _HIGH_WATER_BYTES: Final = 262_144

@@ -29,7 +29,8 @@ class PipeEnd(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._on_bytes()
-        self.peer.transport.write(data)
+        if not self.peer.transport.is_closing():
+            self.peer.transport.write(data)
 
     def eof_received(self) -> bool:
         self.ended = True

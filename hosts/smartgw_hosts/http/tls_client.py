@@ -43,6 +43,11 @@ class TlsClient(TlsLayer):
         self._fd = transport.get_extra_info("socket").fileno()
         self._handshake(b"")
 
+    async def connect(self, ip: str, port: int) -> asyncio.Transport:
+        """Open a connection and wait until it is `established`. Raises OSError."""
+        await self._loop.create_connection(lambda: self, ip, port)
+        return await self.established()
+
     async def established(self) -> asyncio.Transport:
         """Wait for the handshake, and return the transport of `app_protocol`.
 
@@ -117,6 +122,10 @@ class TlsClient(TlsLayer):
         If that data completes a response, the connection must not be reused.
         """
         return (self._ended and not self._half_open) or self.transport.is_closing()
+
+    def can_write_eof(self) -> bool:
+        """Return False, because many servers treat close_notify as the end of both directions."""
+        return False
 
     def _send(self, record: bytes) -> None:
         # The protocol above has already decided which writes to delay.

@@ -34,8 +34,8 @@ from smartgw_hosts.registry.records import (
     Update,
     Verify,
 )
-from smartgw_hosts.registry.token_bucket import TokenBucket
 from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.token_bucket import TokenBucket
 
 MAX_CONCURRENT_VERIFICATIONS: Final = 64
 """Maximum number of concurrent verifications, so that 10,000 new hosts do not delay requests."""

@@ -391,7 +391,7 @@ class HttpConnection(SidecarConnection):
     def _send_to_app(self, app: AppConnection) -> None:
         assert self._request is not None
         self._app = app
-        app.send_request(self, self._request, request_to_app(self._raw_head, self._request))
+        app.send_request(self, self._request, _request_to_app(self._raw_head, self._request))
         if self._client_full:
             app.hold(True)
         if self._reading is Reading.BODY and self._body.done:
@@ -579,7 +579,7 @@ def _in_origin_form(raw: bytes, request: RequestHead) -> bytes:
     return b"\r\n".join((line, b"Host: " + request.authority, *others))
 
 
-def request_to_app(raw: bytes, request: RequestHead) -> bytes:
+def _request_to_app(raw: bytes, request: RequestHead) -> bytes:
     """Return the request head to send to the app, without hop-by-hop headers."""
     upgrade = [b"Connection: Upgrade"] if request.upgrade else []
     return _strip_hop_by_hop(raw, request.lines, keep_upgrade=bool(upgrade), added=upgrade)

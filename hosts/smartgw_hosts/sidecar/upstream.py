@@ -8,7 +8,6 @@ import contextlib
 import errno
 import logging
 import math
-import os
 import re
 import select
 import socket
@@ -33,6 +32,7 @@ from smartgw_hosts.http.heads import (
     parse_response,
 )
 from smartgw_hosts.http.syntax import repair_headers
+from smartgw_hosts.http.writer import unread
 from smartgw_hosts.pinned_tls import key_hash
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.headers import OWNER_HEADER, OWNER_UNKNOWN_HEADER
@@ -86,7 +86,8 @@ async def _get(dial: Dial, provider: Provider, path: str, host: str) -> _Respons
         *provider.file_headers(time.monotonic()),
     ]
     try:
-        transport.write(b"\r\n".join(lines) + b"\r\n\r\n")
+        if not transport.is_closing():
+            transport.write(b"\r\n".join(lines) + b"\r\n\r\n")
         async with asyncio.timeout(CHECK_TIMEOUT):
             while match := _STATUS.match(head := await reader.readuntil(b"\r\n\r\n")):
                 if (status := int(match[1])) >= 200:
@@ -201,7 +202,10 @@ _LOCAL_ERRNOS = frozenset(
 )
 
 
-SIDECAR_HEADERS: Final = HeaderClassifier(lambda name: DROP if name in _DROPPED else PASS)
+SIDECAR_HEADERS: Final = HeaderClassifier(
+    lambda name: DROP if name in _DROPPED else PASS,
+    volatile=(b"ETag", b"Set-Cookie", b"X-Request-Id"),
+)
 """The sidecar forwards all headers except hop-by-hop headers (RFC 9110 7.6.1) and the write guard's
 headers.
 """
@@ -284,6 +288,7 @@ class AppConnection(asyncio.Protocol):
         self._received_data = False  # data has arrived since the last request
         self.reusable = False
         self.idle_since = 0.0
+        self._fd = -1
         self._poll: select.poll | None = None
 
     @property
@@ -296,8 +301,7 @@ class AppConnection(asyncio.Protocol):
             return False
         if self._poll is None:
             self._poll = select.poll()
-            number = self.transport.get_extra_info("socket").fileno()
-            self._poll.register(number, select.POLLIN | select.POLLRDHUP)
+            self._poll.register(self._fd, select.POLLIN)
         return not self._poll.poll(0)
 
     def send_request(self, client: Client, request: RequestHead, head: bytes) -> None:
@@ -312,9 +316,7 @@ class AppConnection(asyncio.Protocol):
         provider = self._pool.provider
         self._salt = range(0) if provider is None else provider.omitted_salt(request)
         self._body_sent = 0
-        self.transport.write(
-            head if provider is None else provider.rewrite_request(head, time.monotonic())
-        )
+        self._write(head if provider is None else provider.rewrite_request(head, time.monotonic()))
 
     def send_body(self, payload: bytes) -> None:
         """Send a part of the request body."""
@@ -323,19 +325,25 @@ class AppConnection(asyncio.Protocol):
                 payload = blank_out(payload, self._body_sent, self._salt)
                 self._body_sent += len(payload)
             chunked = self._request.length == CHUNKED
-            self.transport.write(chunk(payload) if chunked else payload)
+            self._write(chunk(payload) if chunked else payload)
 
     def send_end(self, trailers: list[bytes]) -> None:
         """End the request body."""
         if self._request is not None and self._request.length == CHUNKED:
-            self.transport.write(last_chunk(forwardable_trailers(trailers)))
+            self._write(last_chunk(forwardable_trailers(trailers)))
+
+    def _write(self, data: bytes) -> None:
+        # uvloop raises on a write to a closed connection, and asyncio logs a warning.
+        if not self.transport.is_closing():
+            self.transport.write(data)
 
     def release(self, *, clean: bool) -> None:
         """Detach the client, and pool the connection if the exchange was `clean` and complete."""
         self._client = None
         flushed = not self.transport.is_closing() and self.transport.get_write_buffer_size() == 0
         if clean and self.reusable and flushed and not self._private:
-            self.hold(False)
+            if self._paused:
+                self.hold(False)
             self._pool.keep(self)
         else:
             self.transport.abort()
@@ -354,7 +362,7 @@ class AppConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        self.transport.set_write_buffer_limits(high=BUFFER_BYTES)
+        self._fd = transport.get_extra_info("socket").fileno()
         self._pool.opened(self)
 
     def data_received(self, data: bytes) -> None:
@@ -422,7 +430,8 @@ class AppConnection(asyncio.Protocol):
         raw = self._input[self._offset : end]
         self._consume(end + 4)
         response = parse_response(raw, SIDECAR_HEADERS, BOUNDS, self._request.method)
-        raw = repair_headers(raw) or raw
+        if response.repaired:
+            raw = repair_headers(raw) or raw
         provider = self._pool.provider
         if provider is not None and (changed := provider.rewrite_response(raw)) != raw:
             raw = changed
@@ -481,9 +490,10 @@ class AppConnection(asyncio.Protocol):
         self.transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        # After a failed write, an early response such as a 413 may still be unread.
+        # After a failed write, an early response such as a 413 may still be unread. With
+        # TLS, `TlsClient` has already delivered it.
         readable = exc is not None and self._pool.tls is None
-        if readable and self._client is not None and (leftover := _unread(self.transport)):
+        if readable and self._client is not None and (leftover := unread(self._fd)):
             self.data_received(leftover)
         while self._read_scheduled:
             self._resume_read()
@@ -521,22 +531,10 @@ class AppConnection(asyncio.Protocol):
             self._client.on_app_full(False)
 
 
-def _unread(transport: asyncio.Transport) -> bytes:
-    """Return the received data of a connection that can no longer be written to."""
-    parts: list[bytes] = []
-    try:
-        descriptor = os.dup(transport.get_extra_info("socket").fileno())
-        with socket.socket(fileno=descriptor) as duplicate:
-            duplicate.setblocking(False)
-            while len(parts) < 4 and (part := duplicate.recv(BUFFER_BYTES)):
-                parts.append(part)
-    except OSError:
-        pass
-    return b"".join(parts)
-
-
 async def speaks_http2(reader: asyncio.StreamReader, transport: asyncio.WriteTransport) -> bool:
     """Return whether the app answers SETTINGS with SETTINGS (RFC 9113 3.4)."""
+    if transport.is_closing():
+        return False
     transport.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0\4\0\0\0\0\0")
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT):

@@ -11,7 +11,7 @@ from typing import Any, Final, Protocol, cast
 
 import ngh2
 
-from smartgw_hosts.http.heads import MessageRefused, RequestHead, ResponseHead, parse_request
+from smartgw_hosts.http.heads import MessageRefused, RequestHead, ResponseHead
 from smartgw_hosts.http.http2_session import (
     INTERNAL_ERROR,
     REFUSED_STREAM,
@@ -23,7 +23,6 @@ from smartgw_hosts.http.relay import PipeEnd
 from smartgw_hosts.http.writer import BufferedWriter, FlushQueue
 from smartgw_hosts.protocol.headers import OWNER_UNKNOWN_HEADER
 from smartgw_hosts.protocol.identity import PublicKey
-from smartgw_hosts.sidecar.http import request_to_app
 from smartgw_hosts.sidecar.replies import error_body, error_headers
 from smartgw_hosts.sidecar.upstream import (
     BOUNDS,
@@ -34,9 +33,9 @@ from smartgw_hosts.sidecar.upstream import (
 )
 from smartgw_hosts.tunnel.headers import (
     SWITCHED_HEADER,
+    RequestConverter,
     header_pairs,
     is_valid_upgrade,
-    request_head,
 )
 from smartgw_hosts.tunnel.http2_app import AppStream, Http2AppPool
 from smartgw_hosts.tunnel.inventory import (
@@ -62,8 +61,9 @@ from smartgw_hosts.tunnel.windows import (
     GrowingWindow,
     WindowBudget,
 )
-from smartgw_hosts.write_guard import Accept, NotOwner, WriteGuard
+from smartgw_hosts.write_guard import Accept, NotOwner, WriteGuard, is_write
 
+_REQUESTS: Final = RequestConverter(SIDECAR_HEADERS, BOUNDS)
 _MIN_STREAMS: Final = 250
 _RESERVE_FILES: Final = 64
 PING_SECONDS: Final = 5.0
@@ -320,9 +320,8 @@ class TunneledRequest:
             container_name = headers[-1][1]
             container_app = headers[-2][1]
             headers = headers[:-2]
-        head = request_head(headers, done, self._key)
         try:
-            request = parse_request(head, SIDECAR_HEADERS, BOUNDS)
+            request, head = _REQUESTS.convert(headers, done, self._key)
         except MessageRefused as refused:
             self._send_local_reply(
                 refused.status, error_body(refused.status, "request_refused", refused.reason)
@@ -351,19 +350,16 @@ class TunneledRequest:
             self.on_error("app_unreachable", "the request names no container", sent=False)
             return
         guard = self._owner.guard
-        verdict: Accept | NotOwner = Accept.SURE
-        if guard is not None:
-            verdict = guard.check_request(
-                request.method.decode(), header_pairs(request.lines), app_id
-            )
-        if isinstance(verdict, NotOwner):
-            self._send_local_reply(421, verdict.body, b": ".join(verdict.header))
-            return
-        self._owner_unknown = verdict is Accept.UNSURE
+        if guard is not None and is_write(method := request.method.decode()):
+            verdict = guard.check_request(method, header_pairs(request.lines), app_id)
+            if isinstance(verdict, NotOwner):
+                self._send_local_reply(421, verdict.body, b": ".join(verdict.header))
+                return
+            self._owner_unknown = verdict is Accept.UNSURE
         if isinstance(pool, Http2AppPool):
             self._app_head = headers
         else:
-            self._app_head = request_to_app(head, request)
+            self._app_head = head
             pool = pool.for_request(request)
         idle_connection = pool.take()
         if idle_connection is not None:
@@ -550,8 +546,7 @@ class TunneledRequest:
         self._tunnel.apply_backpressure(self)
 
     def on_end(self, trailers: list[bytes]) -> None:
-        headers = header_pairs(forwardable_trailers(trailers))
-        if headers:
+        if trailers and (headers := header_pairs(forwardable_trailers(trailers))):
             self._h2.send_trailers(self.number, headers)
         else:
             self._h2.end_stream(self.number)

@@ -139,7 +139,8 @@ class GatewayConnection(asyncio.Protocol):
 
         Set `bodiless` if a 200 response has no body, as with CONNECT.
         """
-        self.transport.write(request)
+        if not self._ended:
+            self.transport.write(request)
         while (end := self._data.find(b"\r\n\r\n")) < 0:
             if len(self._data) > _BOUNDS.head:
                 raise OSError("the response head is too large")

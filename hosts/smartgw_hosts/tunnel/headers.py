@@ -4,7 +4,20 @@ import base64
 import hashlib
 from collections.abc import Iterable
 
-from smartgw_hosts.http.heads import ResponseHead
+from smartgw_hosts.http.heads import (
+    DROP,
+    EXPECT,
+    HOST,
+    LENGTH,
+    PASS,
+    HeaderClassifier,
+    HeadLimits,
+    MessageRefused,
+    RequestHead,
+    ResponseHead,
+    check_lines,
+    parse_request_lines,
+)
 
 HeaderPairs = Iterable[tuple[bytes, bytes]]
 
@@ -16,40 +29,101 @@ SWITCHED_HEADER = b"x-smartgw-switched"
 # RFC 6455 1.3.
 _WEBSOCKET_GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 
+_CONTROL_DATA = frozenset(
+    (b":method", b":scheme", b":authority", b":path", b":protocol", METHOD_HEADER)
+)
+_MAX_CACHED_NAMES = 1_024
+_MAX_CACHED_NAME_BYTES = 64
+_join_pair = b": ".join
 
-def request_head(headers: HeaderPairs, done: bool, key: bytes) -> bytes:
-    """Build an HTTP/1.1 request head from HTTP/2 headers that the library has validated.
 
-    Args:
-        done: whether the request has no body.
-        key: 16 random bytes for the handshake, if the request opens a WebSocket (RFC 8441).
+class RequestConverter:
+    """Converts HTTP/2 request headers that the library has validated to HTTP/1.1.
+
+    The request line and the headers that affect framing go through the strict HTTP/1 parser. The
+    other headers are already split and mean nothing to a host, so they are only checked for
+    invalid bytes.
     """
-    pseudo: dict[bytes, bytes] = {}
-    lines: list[bytes] = []
-    cookies: list[bytes] = []
-    has_length = done
-    for name, value in headers:
-        if name[:1] == b":" or name == METHOD_HEADER:
-            pseudo[name] = value
-        elif name == b"cookie":
-            cookies.append(value)
-        elif name != b"host":
-            has_length = has_length or name == b"content-length"
-            lines.append(b"%b: %b" % (name, value))
-    if cookies:
-        lines.append(b"cookie: " + b"; ".join(cookies))
-    method, protocol = pseudo[b":method"], pseudo.get(b":protocol")
-    if protocol is not None:
-        method = pseudo.get(METHOD_HEADER, b"GET")
-        lines += (b"Connection: Upgrade", b"Upgrade: " + protocol)
-        if protocol == b"websocket":
-            lines.append(b"Sec-WebSocket-Key: " + base64.b64encode(key))
-        elif method != b"GET":
-            lines.append(b"Content-Length: 0")
-    elif not has_length:
-        lines.append(b"Transfer-Encoding: chunked")
-    first = b"%b %b HTTP/1.1" % (method, pseudo.get(b":path", b"*"))
-    return b"\r\n".join((first, b"Host: " + pseudo.get(b":authority", b""), *lines))
+
+    __slots__ = ("_bounds", "_names", "_opaque_names")
+
+    def __init__(self, names: HeaderClassifier, bounds: HeadLimits) -> None:
+        self._names = names
+        self._bounds = bounds
+        self._opaque_names: set[bytes] = set()  # a cache of valid names of kind PASS
+
+    def convert(self, headers: HeaderPairs, done: bool, key: bytes) -> tuple[RequestHead, bytes]:
+        """Return the request, and its head for the app including the empty line.
+
+        Args:
+            done: whether the request has no body.
+            key: 16 random bytes for the handshake, if the request opens a WebSocket (RFC 8441).
+
+        Raises:
+            MessageRefused: as `parse_request` does.
+        """
+        control: dict[bytes, bytes] = {}
+        lines: list[bytes] = []
+        parsed_lines: list[bytes] = []
+        cookies: list[bytes] = []
+        has_length = done
+        opaque_names = self._opaque_names
+        for pair in headers:
+            name = pair[0]
+            if name in opaque_names:
+                lines.append(_join_pair(pair))
+            elif name in _CONTROL_DATA:
+                control[name] = pair[1]
+            elif name == b"cookie":
+                cookies.append(pair[1])
+            elif (kind := self._names[name]) == PASS:
+                self._remember(name)
+                lines.append(_join_pair(pair))
+            elif kind in (LENGTH, EXPECT):
+                has_length = has_length or kind == LENGTH
+                lines.append(_join_pair(pair))
+                parsed_lines.append(lines[-1])
+            elif kind not in (DROP, HOST):
+                raise MessageRefused(400, "an HTTP/2 request has a connection-specific header")
+        if cookies:
+            lines.append(b"cookie: " + b"; ".join(cookies))
+
+        method = control[b":method"]
+        framing: list[bytes] = []
+        if b":protocol" in control:
+            method = control.get(METHOD_HEADER, b"GET")
+            framing = _upgrade_lines(method, control[b":protocol"], key)
+        elif not has_length:
+            framing = [b"Transfer-Encoding: chunked"]
+        first = b"%b %b HTTP/1.1" % (method, control.get(b":path", b"*"))
+        authority = control.get(b":authority", b"")
+        host = b"Host: " + authority
+        lines = [host, *lines, *framing]
+        head = b"\r\n".join([first, *lines])
+        size = len(head)
+        request = parse_request_lines(
+            first, [host, *parsed_lines, *framing], size, self._names, self._bounds
+        )
+        if request.authority != authority:
+            raise MessageRefused(400, "the target names a different host than :authority")
+        check_lines(size, lines, self._bounds)
+        request.lines = lines
+        return request, head + b"\r\n\r\n"
+
+    def _remember(self, name: bytes) -> None:
+        if len(name) <= _MAX_CACHED_NAME_BYTES:
+            if len(self._opaque_names) >= _MAX_CACHED_NAMES:
+                self._opaque_names.clear()
+            self._opaque_names.add(name)
+
+
+def _upgrade_lines(method: bytes, protocol: bytes, key: bytes) -> list[bytes]:
+    lines = [b"Connection: Upgrade", b"Upgrade: " + protocol]
+    if protocol == b"websocket":
+        lines.append(b"Sec-WebSocket-Key: " + base64.b64encode(key))
+    elif method != b"GET":
+        lines.append(b"Content-Length: 0")
+    return lines
 
 
 def is_valid_upgrade(response: ResponseHead, requested: tuple[bytes, ...], key: bytes) -> bool:

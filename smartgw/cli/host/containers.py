@@ -69,7 +69,7 @@ def run(args: argparse.Namespace) -> int:
             from smartgw_hosts.containers.docker import find_engine
 
             return service.install(args, docker_host=find_engine(os.environ))
-        asyncio.run(tunnel.serve(args, agent, f"{args.source} agent {args.id}"))
+        tunnel.serve(args, agent, f"{args.source} agent {args.id}")
     return 0
 
 

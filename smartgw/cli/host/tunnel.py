@@ -10,6 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from smartgw.base.build.extras import install_command
+from smartgw.base.os.memory import tune_for_traffic
 from smartgw.cli.host import service
 from smartgw.cli.host.check import CheckResult, check_app, check_key, print_steps, upstream_servers
 from smartgw.cli.host.token import print_url, watch_file
@@ -56,7 +57,7 @@ def run(args: argparse.Namespace) -> int:
         if args.install:
             return service.install(args)
         app_names = ", ".join(ascii(app)[1:-1] for app in args.app)
-        asyncio.run(serve(args, agent, f"host {args.id} of {app_names}"))
+        serve(args, agent, f"host {args.id} of {app_names}")
     return 0
 
 
@@ -115,8 +116,22 @@ def _create_agent(args: argparse.Namespace) -> "TunnelAgent":
     )
 
 
-async def serve(args: argparse.Namespace, agent: "TunnelClient", name: str) -> None:
+def serve(args: argparse.Namespace, agent: "TunnelClient", name: str) -> None:
     """Run the agent until it is stopped or superseded. `name` describes it in the log."""
+    tune_for_traffic()
+    with asyncio.Runner(loop_factory=_new_event_loop) as runner:
+        runner.run(_serve(args, agent, name))
+
+
+def _new_event_loop() -> asyncio.AbstractEventLoop:
+    try:
+        import uvloop
+    except ImportError:  # the extras install it only on platforms that it has wheels for
+        return asyncio.new_event_loop()
+    return uvloop.new_event_loop()
+
+
+async def _serve(args: argparse.Namespace, agent: "TunnelClient", name: str) -> None:
     from smartgw_hosts.tunnel.agent import Superseded
 
     if args.insecure:

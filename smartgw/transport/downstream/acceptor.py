@@ -14,7 +14,7 @@ import socket
 from collections.abc import Callable, Iterable
 
 from smartgw.transport.sockets import accept_queue_length
-from smartgw_hosts.registry.token_bucket import TokenBucket
+from smartgw_hosts.token_bucket import TokenBucket
 
 _BACKLOG = 4_096
 _PAUSE_SECONDS = 0.05

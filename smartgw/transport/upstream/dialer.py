@@ -482,8 +482,7 @@ class Dialer:
             server_name=name,
             app_protocol=protocol,
         )
-        await self._loop.create_connection(lambda: client, ip, port)
-        return await client.established()
+        return await client.connect(ip, port)
 
     def _challenge(self, host_id: str, address: str, key: PublicKey) -> Challenge:
         return Challenge(

@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Protocol
 
-from smartgw_hosts.registry.token_bucket import TokenBucket
+from smartgw_hosts.token_bucket import TokenBucket
 
 CHECK_RATE, CHECK_BURST = 200.0, 20.0
 """Maximum checks per second and burst size, because thousands of hosts may be slow at once."""

@@ -27,8 +27,8 @@ from smartgw.transport.upstream.liveness import CHECK_BURST, CHECK_RATE, Livenes
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.protocol.challenge import Proof, Verdict, refused_as_wrong_address
 from smartgw_hosts.protocol.identity import PublicKey
-from smartgw_hosts.registry.token_bucket import TokenBucket
 from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.token_bucket import TokenBucket
 from smartgw_hosts.tunnel.windows import WindowBudget
 
 if TYPE_CHECKING:

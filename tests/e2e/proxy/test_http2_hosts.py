@@ -15,7 +15,7 @@ import h2.settings
 import pytest
 from hpack import NeverIndexedHeaderTuple
 
-from smartgw_hosts.registry.token_bucket import TokenBucket
+from smartgw_hosts.token_bucket import TokenBucket
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, MakeHost, wait_until
 from tests.support.http2 import Http2Client
 from tests.support.http2_hosts import Http2HostConnection, http2_script

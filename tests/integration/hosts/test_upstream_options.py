@@ -10,12 +10,15 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
+import uvloop
 
 from smartgw.cli import main
 from smartgw.cli.host.check import CheckResult, check_app
 from smartgw_certs.local import new_local_ca
+from smartgw_hosts.http.heads import parse_request
 from smartgw_hosts.sidecar import upstream
 from smartgw_hosts.sidecar.options import read_app_address, read_pinned_key
 from smartgw_hosts.sidecar.provider import HeaderFile, Provider
@@ -23,6 +26,7 @@ from smartgw_hosts.tasks import cancel_and_wait
 from tests.support.gateway import wait_until
 from tests.support.hosts.sidecars import RunningSidecar, sidecar
 from tests.support.rules_clusters import TlsServer
+from tests.support.servers import WAIT_TIMEOUT
 from tests.support.upstreams import Connection, Request, Upstream, per_request, serve
 
 
@@ -305,3 +309,43 @@ def test_options_that_cannot_be_honored_are_rejected(
     with pytest.raises(SystemExit):
         main.main(["host", *argv.split()])
     assert message in " ".join(capsys.readouterr().err.split())
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_an_early_response_survives_a_failed_upload(
+    tls_app: TlsServer, scheme: str, run: Any
+) -> None:
+    """3.6: the app responds and closes, and the host writes more before it reads the response."""
+    closed = threading.Event()
+
+    def reject(connection: Connection) -> None:
+        connection.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if scheme == "https":
+            connection.socket = tls_app.context.wrap_socket(connection.socket, server_side=True)
+        connection.head()
+        connection.reply(b"log in", "401 Unauthorized")
+        connection.socket.close()
+        closed.set()
+
+    async def upload(port: int) -> None:
+        address = read_app_address(f"{scheme}://127.0.0.1:{port}")
+        provider = Provider(address, pinned_keys=[read_pinned_key(tls_app.key)])
+        pool = upstream.AppPool(address.host, port, provider=provider)
+        connection = await pool.connect()
+        head = b"PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 1000000"
+        request = parse_request(head, upstream.SIDECAR_HEADERS, upstream.BOUNDS)
+        client = Mock(upstream.Client)
+        client.on_end.side_effect = lambda _: connection.release(clean=False)
+        connection.hold(True)
+        connection.send_request(client, request, head + b"\r\n\r\n")
+        assert await asyncio.to_thread(closed.wait, WAIT_TIMEOUT)
+        async with asyncio.timeout(WAIT_TIMEOUT):
+            while pool.in_use:
+                connection.send_body(b"x")
+                await asyncio.sleep(0.001)
+        client.on_error.assert_not_called()
+        client.on_body.assert_called_once_with(b"log in")
+
+    with closing(Upstream(reject)) as app:
+        run(upload(app.port))

@@ -99,7 +99,14 @@ def test_all_parts_have_one_version() -> None:
     )
     for key in ("version", "dependencies", "requires-python"):
         assert sdk[key] == main_project[key], "hosts/pyproject.toml"
-    assert sdk["optional-dependencies"].items() <= main_project["optional-dependencies"].items()
+    for extra, requirements in sdk["optional-dependencies"].items():
+        # The SDK runs on the app's event loop.
+        shared = [
+            item
+            for item in main_project["optional-dependencies"][extra]
+            if not item.startswith("uvloop")
+        ]
+        assert requirements == shared
     for name in ("infra/helm/Chart.yaml", "infra/helm/values.yaml"):
         versions = re.findall(
             r"(?m)^(?:version: |appVersion: |image: .+:)(.+)", (REPO / name).read_text()

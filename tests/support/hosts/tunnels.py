@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import pytest
+import uvloop
 
 from smartgw.features.hosts.tunnels.admission import Admission, TunnelTrust, authorize_handshake
 from smartgw.routing.tunnels import HandshakeNonce
@@ -143,7 +144,7 @@ def run_tunnel_host(
         with contextlib.suppress(RuntimeError):  # The loop is already closed.
             loops[0].call_soon_threadsafe(stop_requested.set)
 
-    thread = threading.Thread(target=lambda: asyncio.run(main()))
+    thread = threading.Thread(target=lambda: uvloop.run(main()))
     thread.start()
     assert started.wait(WAIT_TIMEOUT)
     try:

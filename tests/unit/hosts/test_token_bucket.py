@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from smartgw_hosts.registry.token_bucket import TokenBucket
+from smartgw_hosts.token_bucket import TokenBucket
 
 
 def test_burst_then_steady_rate() -> None:
