@@ -415,6 +415,10 @@ class ReceivingStream(SessionStream, Protocol):
 class RequestStream(ReceivingStream, Protocol):
     """A stream opened by the peer."""
 
+    @property
+    def upgraded(self) -> bool:
+        """Whether the stream relays another protocol."""
+
     def lost(self) -> None:
         """Handle the end of the stream."""
 
@@ -500,6 +504,8 @@ class Http2ServerSession(Http2Session, Generic[RequestT]):
             self._pending_resets.discard(number)
             if (stream := streams.pop(number, None)) is not None:
                 self._blocked.discard(stream)
+                if len(events) > len(ended) and stream.upgraded:
+                    _deliver_last_data(stream, events)
                 stream.lost()
                 if not streams:
                     self._on_idle()
@@ -672,6 +678,13 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
             self._end()
         if ended:
             self._on_streams_closed()
+
+
+def _deliver_last_data(stream: RequestStream, events: list[Any]) -> None:
+    """Relay the data that arrived together with the end of a stream."""
+    for event in events:
+        if type(event) is DataReceived and event.stream_id == stream.number:
+            stream.take_body(event.data, event.end_stream)
 
 
 def _data_events(bodies: dict[int, list[bytes]]) -> list[Any]:

@@ -384,7 +384,7 @@ class TunneledRequest:
         self._tunnel.consume(self, len(payload))
         if done:
             self.take_end([])
-        elif self._window.record_received(
+        elif self._tunnel.is_stream_open(self) and self._window.record_received(
             len(payload), paused=self.paused, now=self._tunnel.loop.time()
         ):
             self._h2.set_local_window_size(self._window.size, stream_id=self.number)

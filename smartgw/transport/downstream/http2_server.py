@@ -398,6 +398,11 @@ class Http2Stream(TimedDownstream):
             self.await_body(exchange)
 
     @property
+    def upgraded(self) -> bool:
+        """Whether the stream relays a WebSocket."""
+        return self._relay is not None
+
+    @property
     def growth(self) -> int:
         """The bytes by which the flow control window has grown."""
         return 0 if self._window is None else self._window.size - _STREAM_WINDOW

@@ -1,12 +1,15 @@
 """Tests for the host side of a tunnel, which relays HTTP/2 streams to a real app."""
 
+import socket
 from collections.abc import Iterator
 from contextlib import closing
 
 import pytest
 
+from smartgw_hosts.tunnel.headers import METHOD_HEADER
 from tests.support.hosts.tunnels import APP, AcceptedConnection, FakeTunnelGateway, run_tunnel_host
 from tests.support.http2 import Http2Client
+from tests.support.servers import WAIT_TIMEOUT
 from tests.support.upstreams import Connection, Upstream, accept_websocket
 
 
@@ -88,6 +91,32 @@ def test_a_websocket_is_relayed(tunnel: Http2Client) -> None:
     assert stream.body == b"HELLO"
     tunnel.h2.end_stream(number)
     tunnel.flush()
+
+
+def test_a_half_closed_relay_delivers_its_last_bytes() -> None:
+    """13.10: data that arrives together with the end of the stream still reaches the app."""
+    gateway = FakeTunnelGateway()
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        run_tunnel_host(gateway, listener.getsockname()[1]),
+        gateway.tunnel() as client,
+    ):
+        listener.settimeout(WAIT_TIMEOUT)
+        headers = (":protocol", "tcp"), (METHOD_HEADER.decode(), "GET")
+        number = client.request("/", "CONNECT", *headers, end=False)
+        app = AcceptedConnection(listener.accept()[0])
+        with app.socket:
+            app.request_head()
+            app.send(b"HTTP/1.1 101 OK\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n")
+            app.socket.shutdown(socket.SHUT_WR)
+            client.receive_until(lambda: client.streams[number].ended)
+            for _ in range(4):
+                client.h2.send_data(number, bytes(10_000))
+            client.h2.end_stream(number)
+            client.flush()
+            while app.receive():
+                pass
+            assert len(app.buffer) == 40_000
 
 
 def test_many_clients_that_leave_do_not_end_the_tunnel(
