@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from smartgw.settings.core import Settings
 from smartgw.settings.values import split_host_port
+from smartgw_hosts.http.http2_scheduler import limit_unsent
 from smartgw_hosts.protocol.addresses import format_authority
 
 _FIRST_FD = 3  # SD_LISTEN_FDS_START
@@ -18,10 +19,6 @@ DNS_UDP, DNS_TCP = "dns-udp", "dns-tcp"
 
 UNSENT_BYTES = 131_072
 """The maximum number of unsent response bytes that the kernel buffers per connection."""
-_TCP_NOTSENT_LOWAT = 25
-"""The Linux constant. Python builds that target older systems, such as conda's, do not
-define it.
-"""
 
 
 class SocketActivationError(OSError):
@@ -168,10 +165,8 @@ def acquire(
     )
     for listener in acquired.public:
         # Accepted connections inherit this option. Without it, the kernel buffers megabytes for a
-        # client that does not read, which causes long loop iterations. It does not limit data in
-        # flight. An inherited Unix socket does not support the option.
-        with contextlib.suppress(OSError):
-            listener.socket.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, UNSENT_BYTES)
+        # client that does not read, which causes long loop iterations.
+        limit_unsent(listener.socket, UNSENT_BYTES)
     return acquired
 
 

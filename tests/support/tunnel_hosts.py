@@ -138,6 +138,7 @@ class TunneledHost:
             identity=identity_of(self.host_id),
             **self._options,
         )
+        self.windows = agent.windows
         async with agent:
             self._started.set()
             await self._stop_requested.wait()

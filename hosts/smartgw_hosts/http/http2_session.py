@@ -8,8 +8,8 @@ Both sides pass the received frames on to their streams.
 
 import asyncio
 from abc import abstractmethod
-from collections.abc import Mapping
-from typing import Any, Final, Generic, Protocol, TypeVar
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, Generic, Protocol, TypeVar, cast
 
 import ngh2
 from ngh2.events import (
@@ -27,8 +27,10 @@ from ngh2.events import (
     WindowUpdated,
 )
 
+from smartgw_hosts.http.buffer_budget import BufferBudget, BufferingStream
 from smartgw_hosts.http.heads import HeadLimits
-from smartgw_hosts.http.writer import BufferedWriter, FlushQueue
+from smartgw_hosts.http.http2_scheduler import BodyScheduler, end_stream, limit_unsent
+from smartgw_hosts.http.writer import UNBUFFERED, BufferedWriter, FlushQueue
 from smartgw_hosts.token_bucket import TokenBucket
 
 # Buffered body bytes at which the sender is paused and resumed.
@@ -91,6 +93,8 @@ class Http2Session(asyncio.Protocol):
         "_flushing",
         "_h2",
         "_pending_resets",
+        "_scheduler",
+        "_unread_budget",
         "_window_update_credit",
         "_write_paused",
         "flush_queue",
@@ -138,6 +142,30 @@ class Http2Session(asyncio.Protocol):
         self._window_update_credit = 0
         self._flushing = self._write_paused = self._closing = self._draining = False
         self._close_reason_known = False
+        self._scheduler: BodyScheduler | None = None
+        self._unread_budget: BufferBudget | None = None
+
+    def _isolate_streams(self, unread: BufferBudget | None, unsent: BufferBudget) -> None:
+        """Share the link and memory fairly, on a connection that carries many clients' requests.
+
+        Call this once `transport` is set. Every stream must be a `BufferingStream`.
+        """
+        self._unread_budget = unread
+        self._scheduler = BodyScheduler(self._h2, unsent)
+        self.transport.set_write_buffer_limits(UNBUFFERED)
+        limit_unsent(self.transport.get_extra_info("socket"), self._scheduler.limit.size)
+
+    def _enforce_soon(self, budget: BufferBudget) -> None:
+        # Eviction waits, because the caller may be processing the stream that has to go.
+        if budget.used > budget.limit:
+            self.flush_queue.call_before_flush(budget.enforce)
+
+    def _release_buffers(self, stream: SessionStream) -> None:
+        """Drop the unsent data of a closed stream, and stop charging for its unread data."""
+        if self._scheduler is not None and self._scheduler.backlogs:
+            self._scheduler.discard(stream.number)
+        if self._unread_budget is not None and stream.held:
+            self._unread_budget.release(cast("BufferingStream", stream))
 
     # ---- implemented by subclasses ----
 
@@ -172,9 +200,13 @@ class Http2Session(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self._write_paused = True
+        if self._scheduler is not None:
+            self._scheduler.limit.pause(self.loop.time())
 
     def resume_writing(self) -> None:
         self._write_paused = False
+        if self._scheduler is not None:
+            self._scheduler.limit.resume(self.loop.time())
         self.flush_soon()
 
     # ---- receiving ----
@@ -214,6 +246,19 @@ class Http2Session(asyncio.Protocol):
         if bodies:
             self._handle_events(_data_events(bodies))
 
+    def _on_window_update(self, number: int) -> None:
+        self._count_window()
+        if self._scheduler is not None and self._scheduler.backlogs:
+            self._scheduler.wake(number)
+            self.flush_soon()
+
+    def _on_settings(self) -> None:
+        self._count_control()
+        if self._scheduler is not None:
+            # SETTINGS can enlarge the windows of all streams (RFC 9113 6.9.2).
+            for number in self._scheduler.backlogs:
+                self._scheduler.wake(number)
+
     def _count_window(self, cost: int = 1) -> None:
         self._window_update_credit -= cost
         if self._window_update_credit < 0:
@@ -240,6 +285,9 @@ class Http2Session(asyncio.Protocol):
         """
         if stream.paused:
             stream.held += size
+            if size and self._unread_budget is not None and self.is_stream_open(stream):
+                self._unread_budget.charge(cast("BufferingStream", stream), stream.held)
+                self._enforce_soon(self._unread_budget)
         else:
             self.acknowledge(size, stream.number)
 
@@ -247,6 +295,8 @@ class Http2Session(asyncio.Protocol):
         """Acknowledge a stream's held bytes after its receiver has resumed or closed."""
         stream.paused = False
         held, stream.held = stream.held, 0
+        if held and self._unread_budget is not None:
+            self._unread_budget.release(cast("BufferingStream", stream))
         self.acknowledge(held, stream.number)
 
     def acknowledge(self, size: int, number: int) -> None:
@@ -264,36 +314,88 @@ class Http2Session(asyncio.Protocol):
 
     # ---- sending ----
 
+    def send_body(self, stream: SessionStream, data: bytes) -> None:
+        """Send a part of a body, and pause its sender if too much is waiting."""
+        scheduler = self._scheduler
+        if scheduler is not None and (
+            self._write_paused
+            or stream.number in scheduler.backlogs
+            or self._h2.queued_body_size() + len(data) > scheduler.limit.size
+        ):
+            if not data or not self.is_stream_open(stream):
+                return
+            scheduler.add(stream.number, cast("BufferingStream", stream), data)
+            self._enforce_soon(scheduler.budget)
+        else:
+            self._h2.send_data(stream.number, data)
+        self.flush_soon()
+        self.apply_backpressure(stream)
+
+    def end_body(self, stream: SessionStream, trailers: Sequence[Any] = ()) -> None:
+        """End a body after all parts that were passed to `send_body`."""
+        scheduler = self._scheduler
+        if scheduler is not None and stream.number in scheduler.backlogs:
+            scheduler.backlogs[stream.number].trailers = trailers
+        else:
+            end_stream(self._h2, stream.number, trailers)
+            self.flush_soon()
+
+    def queued_bytes(self, number: int) -> int:
+        """Return how much of a stream's body has not been written yet."""
+        queued = self._h2.queued_body_size(number)
+        if self._scheduler is not None and number in self._scheduler.backlogs:
+            queued += self._scheduler.backlogs[number].size
+        return queued
+
     def flush_soon(self) -> None:
         """Write all pending frames at the end of this event loop iteration."""
         if not self._flushing and not self._write_paused and not self._closing:
             self._flushing = True
             self.flush_queue.call_before_flush(self._flush)
 
-    def _flush(self) -> None:
-        self._flushing = False
+    def _write_frames(self) -> None:
+        """Write until the socket is full or no stream can send."""
         h2 = self._h2
+        scheduler = self._scheduler
+        limit = _WRITE_BATCH_BYTES if scheduler is None else scheduler.limit.size
+        batch = min(limit, _WRITE_BATCH_BYTES)
+        written = 0
         while not self._closing and not self._write_paused:
-            data = h2.data_to_send(_WRITE_BATCH_BYTES)
+            data = h2.data_to_send(batch)
+            if scheduler is not None and scheduler.backlogs:
+                while len(data) < batch and scheduler.run_turn():
+                    data += h2.data_to_send(batch - len(data))
             if not data:
                 break
             self._add_window_update_credit(len(data) // 1_024)
-            if len(data) < _WRITE_BATCH_BYTES:
+            written += len(data)
+            if len(data) < batch:
                 self.transport.post(data)
                 break
             self.transport.write(data)
+        if (
+            scheduler is not None
+            and (written >= limit or self._write_paused)
+            and scheduler.limit.record_burst(written)
+            and not self.transport.is_closing()
+        ):
+            limit_unsent(self.transport.get_extra_info("socket"), scheduler.limit.size)
+
+    def _flush(self) -> None:
+        self._flushing = False
+        self._write_frames()
         if self._closing:
             return
         # Sending may have closed some streams and unblocked others.
-        self._handle_events(h2.events())
+        self._handle_events(self._h2.events())
         if not self._blocked and not self._pending_resets:
             return
         for stream in list(self._blocked):
-            if h2.queued_body_size(stream.number) <= _LOW_WATER_BYTES:
+            if self.queued_bytes(stream.number) <= _LOW_WATER_BYTES:
                 self._blocked.discard(stream)
                 stream.block(False)
         for number in list(self._pending_resets):
-            if not h2.queued_body_size(number):
+            if not self.queued_bytes(number):
                 # The queued data has been sent, so the reset cannot overtake it.
                 self._pending_resets.discard(number)
                 self._reset_finished(number)
@@ -304,6 +406,8 @@ class Http2Session(asyncio.Protocol):
 
     def _reset(self, number: int, error: int) -> None:
         self._h2.reset_stream(number, error)
+        if self._scheduler is not None:
+            self._scheduler.discard(number)
         self.flush_soon()
 
     def _add_window_update_credit(self, parts: int) -> None:
@@ -315,7 +419,7 @@ class Http2Session(asyncio.Protocol):
         """Pause a stream's sender if the peer is not reading."""
         self._add_window_update_credit(1)
         if stream not in self._blocked:
-            queued = self._h2.queued_body_size(stream.number)
+            queued = self.queued_bytes(stream.number)
             if queued > _HIGH_WATER_BYTES or (
                 queued > _LOW_WATER_BYTES and self._is_stuck(stream.number, queued)
             ):
@@ -330,7 +434,8 @@ class Http2Session(asyncio.Protocol):
         write.
         """
         h2 = self._h2
-        if h2.queued_body_size() <= _CONNECTION_HIGH_WATER_BYTES:
+        waiting = 0 if self._scheduler is None else self._scheduler.size
+        if h2.queued_body_size() + waiting <= _CONNECTION_HIGH_WATER_BYTES:
             return False
         try:
             window = min(h2.remote_window_size, h2.stream_remote_window_size(number))
@@ -350,17 +455,14 @@ class Http2Session(asyncio.Protocol):
 class StreamTransport:
     """An asyncio.Transport that relays over a single HTTP/2 stream."""
 
-    def __init__(self, session: Http2Session, h2: ngh2.Connection, stream: SessionStream) -> None:
+    def __init__(self, session: Http2Session, stream: SessionStream) -> None:
         self._session = session
-        self._h2 = h2
         self._stream = stream
         self._ended = self._closed = False
 
     def write(self, data: bytes) -> None:
         if not self._ended:
-            self._h2.send_data(self._stream.number, data)
-            self._session.flush_soon()
-            self._session.apply_backpressure(self._stream)
+            self._session.send_body(self._stream, data)
 
     def can_write_eof(self) -> bool:
         return True
@@ -368,8 +470,7 @@ class StreamTransport:
     def write_eof(self) -> None:
         if not self._ended and self._session.is_stream_open(self._stream):
             self._ended = True
-            self._h2.end_stream(self._stream.number)
-            self._session.flush_soon()
+            self._session.end_body(self._stream)
 
     def close(self) -> None:
         self._closed = True
@@ -493,6 +594,7 @@ class Http2ServerSession(Http2Session, Generic[RequestT]):
         # collection.
         self._blocked.clear()
         for stream in streams.values():
+            self._release_buffers(stream)
             stream.lost()
 
     def _handle_events(self, events: list[Any]) -> None:
@@ -506,6 +608,7 @@ class Http2ServerSession(Http2Session, Generic[RequestT]):
                 self._blocked.discard(stream)
                 if len(events) > len(ended) and stream.upgraded:
                     _deliver_last_data(stream, events)
+                self._release_buffers(stream)
                 stream.lost()
                 if not streams:
                     self._on_idle()
@@ -529,11 +632,11 @@ class Http2ServerSession(Http2Session, Generic[RequestT]):
                 if (stream := streams.get(event.stream_id)) is not None:
                     stream.take_end(_lines(event.headers))
             elif kind is WindowUpdated:
-                self._count_window()
+                self._on_window_update(event.stream_id)
             elif kind is PingReceived:
                 self._count_window(PING_COST)
             elif kind is SettingsReceived:
-                self._count_control()
+                self._on_settings()
             elif kind is GoAwayReceived:
                 self._close_reason_known = True
             elif kind is ConnectionClosed:
@@ -619,6 +722,8 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
         """Remove and return all streams when the connection closes."""
         streams, self.streams = self.streams, {}
         self._blocked.clear()  # break the reference cycle
+        for stream in streams.values():
+            self._release_buffers(stream)
         return list(streams.values())
 
     def cancel(self, stream: SessionStream, error: int = CANCEL) -> None:
@@ -641,6 +746,7 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
                 # Nothing more can be sent on these streams, regardless of their other events.
                 ended[event.stream_id] = streams.pop(event.stream_id)
                 self._blocked.discard(ended[event.stream_id])
+                self._release_buffers(ended[event.stream_id])
                 self._pending_resets.discard(event.stream_id)
         for event in events:
             kind = type(event)
@@ -662,9 +768,9 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
                 if (stream := ended.get(event.stream_id)) is not None:
                     stream.closed(event.error_code)
             elif kind is WindowUpdated:
-                self._count_window()
+                self._on_window_update(event.stream_id)
             elif kind is SettingsReceived:
-                self._count_control()
+                self._on_settings()
                 self._apply_settings()
             elif kind is PingReceived:
                 self._count_window(PING_COST)

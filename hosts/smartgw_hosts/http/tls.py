@@ -271,7 +271,8 @@ class TlsLayer(asyncio.Protocol):
         tls, outgoing = self._tls, self._outgoing
         assert tls is not None
         try:
-            if len(data) <= _MAX_RECORD_BYTES:
+            # A full record is written at once, so that a bulk sender notices a full socket.
+            if len(data) < _MAX_RECORD_BYTES:
                 tls.write(data)
                 self._send(outgoing.read())
                 return
@@ -326,6 +327,9 @@ class TlsLayer(asyncio.Protocol):
             self.transport.resume_reading()
         elif paused:
             self._loop.call_soon(self._decrypt_deferred)
+
+    def set_write_buffer_limits(self, high: int) -> None:
+        self.transport.set_write_buffer_limits(high)
 
     def get_write_buffer_size(self) -> int:
         return self.transport.get_write_buffer_size()

@@ -12,6 +12,10 @@ from typing import Any, Final
 
 JOIN_LIMIT: Final = 16_384
 """Largest write that is worth copying to combine it with previously posted data."""
+UNBUFFERED: Final = 1
+"""The write buffer limit that pauses a protocol as soon as the socket is full. With 0, the event
+loop's TLS transports would pause while they are empty.
+"""
 _MAX_UNREAD_BYTES: Final = 262_144
 
 
@@ -188,6 +192,9 @@ class BufferedWriter:
 
     def resume_reading(self) -> None:
         self._transport.resume_reading()
+
+    def set_write_buffer_limits(self, high: int) -> None:
+        self._transport.set_write_buffer_limits(high)
 
     def get_write_buffer_size(self) -> int:
         return len(self._posted) + self._transport.get_write_buffer_size()

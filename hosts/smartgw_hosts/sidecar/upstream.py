@@ -32,7 +32,7 @@ from smartgw_hosts.http.heads import (
     parse_response,
 )
 from smartgw_hosts.http.syntax import repair_headers
-from smartgw_hosts.http.writer import unread
+from smartgw_hosts.http.writer import UNBUFFERED, unread
 from smartgw_hosts.pinned_tls import key_hash
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.headers import OWNER_HEADER, OWNER_UNKNOWN_HEADER
@@ -363,6 +363,8 @@ class AppConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
         self._fd = transport.get_extra_info("socket").fileno()
+        # A tunnel accounts for buffered data only while its sender is paused.
+        self.transport.set_write_buffer_limits(high=UNBUFFERED)
         self._pool.opened(self)
 
     def data_received(self, data: bytes) -> None:

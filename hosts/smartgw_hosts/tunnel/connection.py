@@ -4,6 +4,7 @@ Each stream carries one request to the app.
 """
 
 import asyncio
+import logging
 import os
 import resource
 from collections.abc import Mapping
@@ -13,6 +14,7 @@ import ngh2
 
 from smartgw_hosts.http.heads import MessageRefused, RequestHead, ResponseHead
 from smartgw_hosts.http.http2_session import (
+    ENHANCE_YOUR_CALM,
     INTERNAL_ERROR,
     REFUSED_STREAM,
     Http2ServerSession,
@@ -23,6 +25,7 @@ from smartgw_hosts.http.relay import PipeEnd
 from smartgw_hosts.http.writer import BufferedWriter, FlushQueue
 from smartgw_hosts.protocol.headers import OWNER_UNKNOWN_HEADER
 from smartgw_hosts.protocol.identity import PublicKey
+from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.sidecar.replies import error_body, error_headers
 from smartgw_hosts.sidecar.upstream import (
     BOUNDS,
@@ -69,6 +72,8 @@ _RESERVE_FILES: Final = 64
 PING_SECONDS: Final = 5.0
 _MAX_MISSED: Final = 3
 """Consecutive unanswered PINGs after which a tunnel is closed."""
+
+_log_limited = RateLimitedLogger(60.0, logging.getLogger(__name__))
 
 
 def _stream_limit() -> int:
@@ -157,6 +162,7 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         """Start HTTP/2 on an accepted connection. `data` is what followed the 101 response."""
         self.transport = BufferedWriter(transport, self.flush_queue)
         transport.set_protocol(self)
+        self._isolate_streams(self._owner.windows.unread, self._owner.windows.unsent)
         self._timer = self.loop.call_later(PING_SECONDS, self._tick)
         self.data_received(data)
         self.flush_soon()
@@ -192,6 +198,11 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
     def abort(self) -> None:
         """End the tunnel and all requests on it."""
         self.transport.abort()
+
+    def evict(self, stream: "TunneledRequest") -> None:
+        """Reset a stream for lack of memory, with a code that does not blame the app."""
+        if self.is_stream_open(stream):
+            self._reset(stream.number, ENHANCE_YOUR_CALM)
 
     def reset_upgraded(self) -> None:
         """Abort the WebSockets and other upgraded connections on this tunnel."""
@@ -254,6 +265,7 @@ class TunneledRequest:
     __slots__ = (
         "_app",
         "_app_head",
+        "_app_id",
         "_blocked",
         "_connecting",
         "_control_body",
@@ -296,6 +308,7 @@ class TunneledRequest:
         self._app_head: Any = None  # the request head for the app, in its HTTP version
         self._trailers: list[bytes] = []
         self._owner_unknown = False
+        self._app_id = ""  # set only for a container
         self._window = GrowingWindow(owner.windows)
 
     @property
@@ -337,6 +350,7 @@ class TunneledRequest:
                 return
             pool = container.pool
             app_id = container.app
+            self._app_id = container.app
         elif (request.method == b"PUT" and request.target == PATH) or (
             containers is not None
             and request.method == b"POST"
@@ -466,6 +480,19 @@ class TunneledRequest:
             self._h2.reset_stream(self.number, INTERNAL_ERROR)
             self._tunnel.flush_soon()
 
+    def budget_holder(self) -> str:
+        return self._app_id
+
+    def evict(self) -> None:
+        _log_limited(
+            logging.WARNING,
+            "stream_evicted",
+            "aborted a stalled request because the tunnel buffers are full: "
+            "check for an app or clients that have stopped reading",
+        )
+        self._tunnel.evict(self)
+        self.lost()
+
     # ---- the app ----
 
     def _on_connected(self, task: "asyncio.Task[Any]") -> None:
@@ -483,6 +510,7 @@ class TunneledRequest:
 
     def _send_to_app(self, app: Any) -> None:
         self._app = app
+        self.paused = False  # until the pending data fills the connection
         app.send_request(self, self._request, self._app_head)
         if self._blocked:
             app.hold(True)
@@ -491,7 +519,7 @@ class TunneledRequest:
             app.send_body(payload)
         if self._done:
             app.send_end(self._trailers)
-        if self.paused:
+        if self.held and not self.paused:
             self._tunnel.resume(self)
 
     def _drop_app(self, *, clean: bool) -> None:
@@ -541,15 +569,12 @@ class TunneledRequest:
             self._tunnel.flush_soon()
 
     def on_body(self, payload: bytes) -> None:
-        self._h2.send_data(self.number, payload)
-        self._tunnel.flush_soon()
-        self._tunnel.apply_backpressure(self)
+        self._tunnel.send_body(self, payload)
 
     def on_end(self, trailers: list[bytes]) -> None:
-        if trailers and (headers := header_pairs(forwardable_trailers(trailers))):
-            self._h2.send_trailers(self.number, headers)
-        else:
-            self._h2.end_stream(self.number)
+        self._tunnel.end_body(
+            self, header_pairs(forwardable_trailers(trailers)) if trailers else ()
+        )
         self._finish()
 
     def on_switch(self, raw: bytes, response: ResponseHead, early: bytes) -> None:
@@ -568,7 +593,7 @@ class TunneledRequest:
             headers.append((SWITCHED_HEADER, b"1"))
         self._responding = True
         self._h2.send_response(self.number, [(b":status", b"200"), *headers])
-        stream_transport = cast("asyncio.Transport", _StreamPipe(self._tunnel, self._h2, self))
+        stream_transport = cast("asyncio.Transport", _StreamPipe(self._tunnel, self))
         relay = PipeEnd(stream_transport, _noop, _noop)
         peer = PipeEnd(app.transport, _noop, _noop)
         relay.peer = peer
@@ -618,7 +643,8 @@ class TunneledRequest:
         without_body = self._request is not None and self._request.method == b"HEAD"
         self._h2.send_response(self.number, headers, end_stream=without_body)
         if not without_body:
-            self._h2.send_data(self.number, body, end_stream=True)
+            self._tunnel.send_body(self, body)
+            self._tunnel.end_body(self)
         self._finish()
 
     def _finish(self) -> None:

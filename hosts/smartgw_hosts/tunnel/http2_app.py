@@ -5,6 +5,7 @@ from typing import Final, Protocol, cast
 
 import ngh2
 
+from smartgw_hosts.http.buffer_budget import BufferBudget, BufferingStream
 from smartgw_hosts.http.connection_auth import without_connection_auth
 from smartgw_hosts.http.heads import DROP, RequestHead
 from smartgw_hosts.http.http2_session import CANCEL, REFUSED_STREAM, Http2ClientSession, Pairs
@@ -16,7 +17,7 @@ _MAX_STREAMS: Final = 250
 _WINDOW_BYTES: Final = 262_144
 
 
-class Http2Requester(Client, Protocol):
+class Http2Requester(Client, BufferingStream, Protocol):
     """The receiver of a response from an app that speaks HTTP/2."""
 
     def on_refused(self) -> None:
@@ -29,7 +30,9 @@ class Http2Requester(Client, Protocol):
 class Http2AppPool:
     """The HTTP/2 connections to an app. `pool` opens them and tracks whether the app is up."""
 
-    def __init__(self, pool: AppPool, flush_queue: FlushQueue) -> None:
+    def __init__(self, pool: AppPool, flush_queue: FlushQueue, unread: BufferBudget) -> None:
+        self.unread = unread
+        """Bounds the request bodies that the app has not read."""
         self._pool = pool
         self._flush_queue = flush_queue
         self._open: list[AppSession] = []
@@ -109,16 +112,17 @@ class AppSession(Http2ClientSession["AppStream"]):
         """Whether the app supports WebSockets over HTTP/2 (RFC 8441 3)."""
         return self._h2.remote_settings[ngh2.Setting.ENABLE_CONNECT_PROTOCOL] == 1
 
-    def open(self, stream: "AppStream", headers: Pairs) -> ngh2.Connection:
+    def open(self, stream: "AppStream", headers: Pairs) -> None:
         """Send the head of a request."""
         stream.number = self._h2.send_request(headers)
         self.streams[stream.number] = stream
         self._add_window_update_credit(1)
         self.flush_soon()
-        return self._h2
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = BufferedWriter(cast("asyncio.Transport", transport), self.flush_queue)
+        # Responses are charged where they wait, which is in the tunnel.
+        self._isolate_streams(unread=None, unsent=self._apps.unread)
         self.flush_soon()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -151,9 +155,7 @@ class AppSession(Http2ClientSession["AppStream"]):
 class AppStream:
     """One HTTP/2 request to the app, with the same request methods as `AppConnection`."""
 
-    __slots__ = ("_client", "_h2", "_session", "held", "number", "paused")
-
-    _h2: ngh2.Connection
+    __slots__ = ("_client", "_session", "held", "number", "paused")
 
     def __init__(self, session: AppSession) -> None:
         self.held = 0
@@ -172,24 +174,18 @@ class AppStream:
             )
             return
         self._client = client
-        self._h2 = self._session.open(self, _forwardable(tuple(without_connection_auth(headers))))
+        self._session.open(self, _forwardable(tuple(without_connection_auth(headers))))
 
     def send_body(self, payload: bytes) -> None:
         """Send a part of the request body."""
         if payload and self._session.is_stream_open(self):
-            self._h2.send_data(self.number, payload)
-            self._session.flush_soon()
-            self._session.apply_backpressure(self)
+            self._session.send_body(self, payload)
 
     def send_end(self, trailers: list[bytes]) -> None:
         """End the request body."""
         if self._session.is_stream_open(self):
             pairs = [line.partition(b": ")[::2] for line in trailers]
-            if pairs:
-                self._h2.send_trailers(self.number, pairs)
-            else:
-                self._h2.end_stream(self.number)
-            self._session.flush_soon()
+            self._session.end_body(self, pairs)
 
     def hold(self, held: bool) -> None:
         """Pause or resume the response."""
@@ -207,6 +203,13 @@ class AppStream:
         self._session.cancel(self)
         if self.paused:
             self._session.resume(self)
+
+    def budget_holder(self) -> str:
+        return "" if self._client is None else self._client.budget_holder()
+
+    def evict(self) -> None:
+        if self._client is not None:
+            self._client.evict()
 
     def block(self, blocked: bool) -> None:
         if self._client is not None:

@@ -2,6 +2,8 @@
 
 from typing import Final
 
+from smartgw_hosts.http.buffer_budget import BufferBudget
+
 INITIAL_WINDOW_BYTES: Final = 65_536
 MAX_WINDOW_BYTES: Final = 4_194_304
 GROWTH_BUDGET_BYTES: Final = 67_108_864
@@ -10,8 +12,13 @@ MAX_STREAMS: Final = 10_000
 """Maximum concurrent streams per tunnel, including WebSockets and event streams."""
 TUNNEL_WINDOW: Final = MAX_STREAMS * INITIAL_WINDOW_BYTES + GROWTH_BUDGET_BYTES
 """The connection window of a tunnel. It is large enough for all streams, so a stalled stream ties
-up only its own window, no matter how much the others have grown.
+up only its own window, no matter how much the others have grown. `WindowBudget.unread` bounds the
+memory.
 """
+_HOST_UNREAD_BYTES: Final = 100_663_296
+"""Enough for all grown windows and 512 other stalled uploads."""
+_HOST_UNSENT_BYTES: Final = 268_435_456
+"""Enough for about 1,000 slow downloads, each of which holds one read from the app."""
 _FACTOR: Final = 4
 """Growth per round trip. It must outpace TCP slow start, which doubles its window."""
 _FILL_SECONDS: Final = 2.0
@@ -21,16 +28,20 @@ Otherwise long-lived streams with little traffic would exhaust the growth budget
 
 
 class WindowBudget:
-    """The growth budget for one kind of window in a process: tunnels, hosts or clients.
+    """The memory for one kind of window in a process: tunnels, hosts or clients.
 
     Attributes:
         remaining: bytes of growth still available.
         grown: bytes of growth used by each holder.
+        unread: bounds received data that waits for a slow reader.
+        unsent: bounds data that waits for the peer's window or for the link.
     """
 
-    __slots__ = ("grown", "remaining")
+    __slots__ = ("grown", "remaining", "unread", "unsent")
 
-    def __init__(self) -> None:
+    def __init__(self, unread: int = _HOST_UNREAD_BYTES, unsent: int = _HOST_UNSENT_BYTES) -> None:
+        self.unread = BufferBudget(unread)
+        self.unsent = BufferBudget(unsent)
         self.remaining = GROWTH_BUDGET_BYTES
         self.grown: dict[str, int] = {}
 

@@ -575,7 +575,7 @@ class Http2Stream(TimedDownstream):
         self.exchange = None
         self._relay = relay.down
         up, leftover = upstream.take_over(relay.up)
-        relay.join(cast("asyncio.BaseTransport", StreamTransport(connection, self._h2, self)), up)
+        relay.join(cast("asyncio.BaseTransport", StreamTransport(connection, self)), up)
         if leftover:
             relay.up.data_received(leftover)
 

@@ -38,7 +38,12 @@ from smartgw_hosts.http.heads import (
     RequestHead,
     ResponseHead,
 )
-from smartgw_hosts.http.http2_session import REFUSED_STREAM, Http2ClientSession, StreamTransport
+from smartgw_hosts.http.http2_session import (
+    ENHANCE_YOUR_CALM,
+    REFUSED_STREAM,
+    Http2ClientSession,
+    StreamTransport,
+)
 from smartgw_hosts.http.writer import BufferedWriter
 from smartgw_hosts.protocol.challenge import Verdict, refused_as_wrong_address
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
@@ -176,6 +181,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         self._configured_streams = self._max_streams = max_streams
         transport = connection.hand_over(self)
         self.transport = BufferedWriter(transport, self.handler.flush_queue)
+        self._isolate_streams(windows.unread, windows.unsent)
         self._poll = select.poll()
         self._poll.register(transport.get_extra_info("socket").fileno(), select.POLLRDHUP)
         self.last_received = self.loop.time()
@@ -455,18 +461,12 @@ class ClientStream(UpstreamStream):
                 )
                 return
         if payload and self._client.is_stream_open(self):
-            self._h2.send_data(self.number, payload)
-            self._client.flush_soon()
-            self._client.apply_backpressure(self)
+            self._client.send_body(self, payload)
 
     def send_end(self, trailers: list[bytes]) -> None:
         # The stream of a WebSocket is ended by its relay.
         if self._client.is_stream_open(self) and not self._upgrading:
-            if fields := plain_fields(trailers):
-                self._h2.send_trailers(self.number, fields)
-            else:
-                self._h2.end_stream(self.number)
-            self._client.flush_soon()
+            self._client.end_body(self, plain_fields(trailers))
 
     def block(self, blocked: bool) -> None:
         relay, exchange = self._relay, self.exchange
@@ -477,12 +477,24 @@ class ClientStream(UpstreamStream):
             (downstream.pause_reading if blocked else downstream.resume_reading)()
 
     def unsent(self) -> int:
-        queued = self._h2.queued_body_size(self.number) if self._client.is_stream_open(self) else 0
+        queued = self._client.queued_bytes(self.number) if self._client.is_stream_open(self) else 0
         return queued + unsent(self._client.transport)
 
     def reset(self) -> None:
         self._detach()
         self._client.cancel(self)
+
+    def budget_holder(self) -> str:
+        return self._tenant or self.app_id or ""
+
+    def evict(self) -> None:
+        exchange, handler = self.exchange, self._client.handler
+        if exchange is not None:
+            detail = "the transfer stalled while the buffers for stalled transfers were full"
+            reason = Reason.CLIENT_STALLED if self.paused else Reason.OVERLOADED
+            handler.run(exchange, handler.fail, reason, detail)
+        else:
+            self.reset()
 
     def abort_all(self) -> None:
         exchange, handler = self.exchange, self._client.handler
@@ -611,6 +623,8 @@ class ClientStream(UpstreamStream):
         ):
             handler = self._client.handler
             handler.run(exchange, handler.retry_unprocessed)
+        elif exchange is not None and error == ENHANCE_YOUR_CALM and self._client.reports:
+            self.evict()  # clients can cause this, so it is not a failure of the host
         elif exchange is not None or self._relay is not None:
             self.lost(Reason.UPSTREAM_RESET, f"the host reset the stream (HTTP/2 error {error})")
 
@@ -647,7 +661,7 @@ class ClientStream(UpstreamStream):
         exchange.upstream = None
         sending = self._upgrading or not exchange.request_done
         unfinished = sending or (
-            self._client.is_stream_open(self) and self._h2.queued_body_size(self.number) > 0
+            self._client.is_stream_open(self) and self._client.queued_bytes(self.number) > 0
         )
         self._detach()
         if unfinished:
@@ -666,7 +680,7 @@ class ClientStream(UpstreamStream):
         self._client.became_long_lived(self)
         self.exchange = None
         self._relay = protocol
-        transport = StreamTransport(self._client, self._h2, self)
+        transport = StreamTransport(self._client, self)
         return cast("asyncio.Transport", transport), b""
 
     def transport_closed(self) -> None:

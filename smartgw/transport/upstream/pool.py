@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Protocol
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
 from smartgw.base.fair_share import connection_limits
-from smartgw.base.os import descriptors
+from smartgw.base.os import descriptors, memory
 from smartgw.routing.snapshot import HostEntry
 from smartgw.routing.tunnels import RECONNECT_SECONDS, WORKER_RECONNECT_SECONDS
 from smartgw.transport.exchange import ConnectionPool, Exchange, ExchangeHandler, UpstreamStream
@@ -34,6 +34,7 @@ from smartgw_hosts.tunnel.windows import WindowBudget
 if TYPE_CHECKING:
     from smartgw.settings.core import Settings
 
+_MAX_BUFFER_BYTES = 1 << 29
 # Seconds for which a verification checks that the host keeps the connection open.
 _KEEPALIVE_CHECK_SECONDS = 0.05
 _SUSPECT_SECONDS = 10.0
@@ -665,6 +666,12 @@ class HostPool(ExchangePool):
                 stream.abort_all()
 
 
+def _buffer_limit(memory_mib: int | None) -> int:
+    """Return how many bytes the HTTP/2 streams to hosts may buffer in each direction."""
+    memory_limit = memory.limit() if memory_mib is None else memory_mib << 20
+    return _MAX_BUFFER_BYTES if memory_limit is None else min(_MAX_BUFFER_BYTES, memory_limit // 4)
+
+
 class Pools:
     """The pools of all hosts, and the limit on their connections."""
 
@@ -692,8 +699,9 @@ class Pools:
         )
         self.tunnels_due = 0.0
         """Loop time until which requests wait for a host's first tunnel after a handover."""
-        self.windows = WindowBudget()
-        """Limits the growth of flow control windows for hosts that speak HTTP/2."""
+        buffer_limit = _buffer_limit(settings.limits.memory_mib)
+        self.windows = WindowBudget(unread=buffer_limit, unsent=buffer_limit)
+        """Limits the flow control windows and buffers of tunnels and hosts that speak HTTP/2."""
         self.check_budget = TokenBucket(CHECK_RATE, CHECK_BURST)
         self.blocked_pools: dict[ExchangePool, None] = {}
         """The pools that are waiting for capacity to open a connection, longest waiting first."""

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import select
 import signal
+import socket
 import sys
 import threading
 from collections.abc import Iterator
@@ -370,3 +372,31 @@ def test_closed_tunnel_is_freed_immediately(cluster: Cluster) -> None:
         assert "TunnelClient" not in gateway.log()
     finally:
         gateway.stop()
+
+
+def test_a_host_evicts_a_stalled_upload_when_its_buffers_are_full(
+    cluster: Cluster, gateway: Gateway
+) -> None:
+    """13.10: the client gets 503, and the host keeps serving other requests."""
+    finished = threading.Event()
+
+    def ignore_uploads(connection: Connection, request: Request) -> None:
+        if request.header_values("x-stall"):
+            finished.wait(WAIT_TIMEOUT)
+        else:
+            connection.reply(b"page")
+
+    with tunneled_host(cluster, gateway, script=per_request(ignore_uploads)) as host:
+        host.windows.unread.limit = 1_000
+        head = f"PUT / HTTP/1.1\r\nHost: {host.hostname}\r\n".encode()
+        address = ("127.0.0.1", gateway.port)
+        with socket.create_connection(address, WAIT_TIMEOUT) as client:
+            client.sendall(head + b"X-Stall: 1\r\nContent-Length: 90000000\r\n\r\n")
+            while select.select([client], [client], [], WAIT_TIMEOUT)[:2] == ([], [client]):
+                client.send(bytes(65_536))
+            assert client.recv(4_096).startswith(b"HTTP/1.1 503")
+        finished.set()
+        with socket.create_connection(address, WAIT_TIMEOUT) as client:
+            client.sendall(head + b"Content-Length: 0\r\n\r\n")
+            assert client.recv(4_096).startswith(b"HTTP/1.1 200")
+        wait_until(lambda: host.windows.unread.used == 0)

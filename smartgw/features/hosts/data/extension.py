@@ -52,7 +52,6 @@ from smartgw_hosts.tunnel.handshake import (
     handshake_length,
     read_handshake,
 )
-from smartgw_hosts.tunnel.windows import WindowBudget
 
 if TYPE_CHECKING:
     from smartgw.transport.upstream.tunnel_pool import TunnelClient
@@ -140,7 +139,6 @@ class Tunnels(Extension):
         self._proxy = plane.proxy
         self._replica_id = plane.process.replica_id
         self._control = plane.control
-        self._windows = WindowBudget()
         self._arriving = Allowance[Exchange](_MAX_HANDSHAKES)
         self._verifying = FairShare()
         self._handshakes: set[asyncio.Task[None]] = set()
@@ -356,7 +354,7 @@ class Tunnels(Extension):
             connection=accepted,
             owner=pool,
             admitted=admitted,
-            windows=self._windows,
+            windows=self.pools.windows,
             replicas=self._announcement_for(number),
             max_requests=self._max_streams,
         )

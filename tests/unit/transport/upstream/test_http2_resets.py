@@ -99,7 +99,7 @@ def test_websockets_that_end_count_as_resets() -> None:
     for _ in range(1_050):
         stream = start_request(tunnel, done=False)
         wire.exchange_data()
-        StreamTransport(tunnel, tunnel._h2, stream).close()
+        StreamTransport(tunnel, stream).close()
         wire.exchange_data()
         wire.exchange_data()
     assert tunnel._h2.can_send_request
