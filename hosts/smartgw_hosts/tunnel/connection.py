@@ -136,9 +136,19 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         replica: the gateway process at the other end.
         version: the version of the host description sent in the handshake.
         poll: the gateway's poll for an agent's inventory, while it waits for an answer.
+        ready: the complete requests in the current read, and the pools of their apps.
     """
 
-    __slots__ = ("_missed", "_owner", "_poll_stream", "_timer", "poll", "replica", "version")
+    __slots__ = (
+        "_missed",
+        "_owner",
+        "_poll_stream",
+        "_timer",
+        "poll",
+        "ready",
+        "replica",
+        "version",
+    )
 
     def __init__(
         self,
@@ -153,6 +163,7 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         self.replica = replica
         self.version = version
         self.poll: Poll | None = None
+        self.ready: list[tuple[TunneledRequest, AppPool | Http2AppPool]] = []
         self._poll_stream: TunneledRequest | None = None
         self._missed = 0
         self._owner = owner
@@ -172,6 +183,12 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
     def data_received(self, data: bytes) -> None:
         self._missed = 0
         super().data_received(data)
+        # Waking the app is the most expensive part of a write. When requests follow each other
+        # closely, the app is still awake.
+        ready, self.ready = self.ready, []
+        for stream, pool in ready:
+            if self.is_stream_open(stream):
+                stream.forward(pool)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._end()
@@ -375,6 +392,13 @@ class TunneledRequest:
         else:
             self._app_head = head
             pool = pool.for_request(request)
+        if done:
+            self._tunnel.ready.append((self, pool))
+        else:
+            self.forward(pool)  # the body may follow in the same read
+
+    def forward(self, pool: AppPool | Http2AppPool) -> None:
+        """Send the request over an idle connection, or else over a new one."""
         idle_connection = pool.take()
         if idle_connection is not None:
             self._send_to_app(idle_connection)
