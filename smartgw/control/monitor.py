@@ -23,6 +23,7 @@ from smartgw.telemetry.failed_requests import FailedRequest, FailedRequestLog
 from smartgw.telemetry.problem import Finding, Severity
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.ticks import next_tick
 
 CHECK_SECONDS: Final = 1.0
 _LOGGED_ELSEWHERE: Final = (EventKind.PROBLEM, EventKind.CHANGE, EventKind.REPLICATED_CHANGE)
@@ -83,7 +84,7 @@ class HealthMonitor:
                 await self._check()
             except Exception:  # a bug must not hide the next problem
                 _log.exception("the periodic health check failed")
-            await asyncio.sleep(CHECK_SECONDS)
+            await next_tick(CHECK_SECONDS)
 
     async def _check(self) -> None:
         context = self._context

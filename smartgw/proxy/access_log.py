@@ -154,6 +154,7 @@ class AccessLog:
     """
 
     append: Callable[[Entry], None]
+    """Look it up for each call, because it is replaced while there is nothing to flush."""
 
     def __init__(
         self,
@@ -226,9 +227,18 @@ class AccessLog:
         self._timer = loop.call_later(delay, self._tick, loop)
 
     def _tick(self, loop: asyncio.AbstractEventLoop) -> None:
+        if not self._entries:
+            self.append = self._append_and_resume
+            return
         # Drain a long queue over several loop iterations so that other work can run.
         full = self._flush_slice()
         self._schedule(loop, 0.0 if full and self._entries else FLUSH_INTERVAL)
+
+    def _append_and_resume(self, entry: Entry) -> None:
+        self._entries.append(entry)
+        if self._timer is not None:  # not stopped
+            self._schedule(asyncio.get_running_loop(), FLUSH_INTERVAL)
+        self.append = self._entries.append
 
     def _flush_slice(self) -> bool:
         """Count and write the next slice of lines. Return whether the slice was full."""

@@ -26,10 +26,12 @@ from smartgw_hosts.nats_client.queue import Delivery
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait
 
-HEARTBEAT_INTERVAL: Final = 0.5
+HEARTBEAT_INTERVAL: Final = 1.0
 """The heartbeat interval of an idle consumer, in seconds."""
-HEARTBEAT_TIMEOUT: Final = 2.0
+HEARTBEAT_TIMEOUT: Final = 2.5
 """Seconds of silence after which a consumer is considered dead, as after a server failure."""
+_CONFIRM_SECONDS: Final = 0.25
+"""The last part of that silence, during which the event loop must not have been stalled."""
 WINDOW: Final = 32
 INITIAL_READ_WINDOW: Final = 256
 """The maximum number of messages in flight, which is small because parsing them blocks requests.
@@ -58,6 +60,7 @@ INCOMPLETE_BATCH_TIMEOUT: Final = 60.0
 """Seconds after which the missing end of a batch is assumed to have been purged."""
 RESYNC_JITTER_SECONDS: Final = 30.0
 """After a NATS outage, each gateway does a full read at a random time within this many seconds."""
+_MIN_RESYNC_SECONDS: Final = 0.5
 _RESTORE_HINT: Final = "restore it with `smartgw backup restore`"
 
 _log = logging.getLogger(__name__)
@@ -329,12 +332,11 @@ class BucketFollower:
             self.fault = ""
             self.needs_restore = self._saw_restore = False
             self._sink.caught_up()
-            due = time.monotonic() + (self._resync_delay() if resume else self._reconcile_delay())
+            delay = self._resync_delay() if resume else self._reconcile_delay()
             while True:
-                await self._run_while_healthy(asyncio.sleep(HEARTBEAT_INTERVAL))
-                if time.monotonic() >= due:
-                    await self._read_all(replace=False)
-                    due = time.monotonic() + self._reconcile_delay()
+                await self._run_while_healthy(asyncio.sleep(max(delay, _MIN_RESYNC_SECONDS)))
+                await self._read_all(replace=False)
+                delay = self._reconcile_delay()
         finally:
             self._nats.queue.hurry = self._initial_read = False
             self._interrupted.cancel()
@@ -454,22 +456,27 @@ class BucketFollower:
         try:
             while not task.done():
                 checked_at = time.monotonic()
+                remaining = HEARTBEAT_TIMEOUT - self._silence(checked_at)
                 await asyncio.wait(
                     (task, self._interrupted),
-                    timeout=HEARTBEAT_INTERVAL / 2,
+                    timeout=max(remaining - _CONFIRM_SECONDS, _CONFIRM_SECONDS),
                     return_when=asyncio.FIRST_COMPLETED,
                 )
                 if self._interrupted.done():
                     self._interrupted.result()
                 now = time.monotonic()
-                if now - checked_at > HEARTBEAT_INTERVAL:
-                    continue  # the loop was stalled, so heartbeats may be waiting unread
-                for reader in (self._tail, self._sync_consumer):
-                    if reader is not None and now - reader.last_message_at > HEARTBEAT_TIMEOUT:
-                        raise WatchInterrupted("no heartbeat from the JetStream consumer")
+                if now - checked_at > 2 * _CONFIRM_SECONDS:
+                    continue  # the loop may have stalled, with heartbeats waiting unread
+                if self._silence(now) > HEARTBEAT_TIMEOUT:
+                    raise WatchInterrupted("no heartbeat from the JetStream consumer")
             task.result()
         finally:
             task.cancel()
+
+    def _silence(self, now: float) -> float:
+        """Return the longest time in seconds for which a consumer has sent nothing."""
+        readers = filter(None, (self._tail, self._sync_consumer))
+        return max((now - reader.last_message_at for reader in readers), default=0.0)
 
     def _on_session_error(self, error: Exception) -> None:
         absent = isinstance(error, NoResponders) or (

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from smartgw.base.errors import Reason
 from smartgw.transport.client_address import ClientAddress
 from smartgw.transport.exchange import SAFE_METHODS, Downstream, Exchange, ExchangeHandler
+from smartgw_hosts.ticks import until_tick
 
 if TYPE_CHECKING:
     from smartgw.settings import core
@@ -19,6 +20,8 @@ NEVER: Final = float("inf")
 LINGER_SECONDS: Final = 5.0
 """How long a closing connection is still read, so that the client receives an early response."""
 _SLOTS: Final = 10
+_FEW_ITEMS: Final = 200
+"""Up to this many items are swept at once. More are swept one slot at a time."""
 _MIN_SWEEP_SECONDS: Final = 0.02
 """Keeps a tiny timeout from turning the sweeps into a busy loop."""
 
@@ -43,22 +46,29 @@ class DeadlineChecker:
         """`shortest` is the shortest deadline that will be set, in seconds."""
         self._loop = loop
         self.probe_after = 2.0
-        self.configure(shortest)
         self._slots: list[set[Expiring]] = [set() for _ in range(_SLOTS)]
         self._next = 0
         self._timer: asyncio.TimerHandle | None = None
+        self._dormant = False
+        """Whether the sweeps have started, but are suspended until there is an item."""
+        self.configure(shortest)
 
     def configure(self, shortest: float) -> None:
         """Change the shortest deadline that will be set, in seconds."""
         # Sweeping twice within the shortest timeout ensures that no deadline is missed.
         self._sweep_interval = min(1.0, max(shortest / 2, _MIN_SWEEP_SECONDS))
+        if self._timer is not None:
+            self._timer.cancel()
+            self.start()
 
     def start(self) -> None:
         """Start the sweeps on the running loop."""
-        self._timer = self._loop.call_later(self._sweep_interval / _SLOTS, self._sweep)
+        self._dormant = False
+        self._timer = self._loop.call_later(self._sweep_interval / _SLOTS, self._sweep, _SLOTS)
 
     def stop(self) -> None:
         """Stop the sweeps."""
+        self._dormant = False
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -66,6 +76,8 @@ class DeadlineChecker:
     def add(self, item: Expiring) -> None:
         """Watch an item until `discard`."""
         self._slots[id(item) // 64 % _SLOTS].add(item)
+        if self._dormant:
+            self.start()
 
     def schedule_if_near(self, item: Expiring) -> None:
         """Set a timer if the item's deadline is too close for the next sweep."""
@@ -79,12 +91,23 @@ class DeadlineChecker:
     def __len__(self) -> int:
         return sum(map(len, self._slots))
 
-    def _sweep(self) -> None:
-        self._timer = self._loop.call_later(self._sweep_interval / _SLOTS, self._sweep)
-        self._next = (self._next + 1) % _SLOTS
+    def _sweep(self, slots: int) -> None:
+        """Sweep at least the next `slots` slots, and schedule the following sweep."""
+        count = len(self)
+        if count > _FEW_ITEMS:
+            self._timer = self._loop.call_later(self._sweep_interval / _SLOTS, self._sweep, 1)
+        elif count:
+            slots = _SLOTS
+            delay = until_tick(self._sweep_interval, self._loop.time())
+            self._timer = self._loop.call_later(delay, self._sweep, _SLOTS)
+        else:
+            self._timer = None
+            self._dormant = True
         horizon = self._loop.time() + self._sweep_interval * 1.2
-        for item in [item for item in self._slots[self._next] if item.deadline <= horizon]:
-            self._loop.call_at(item.deadline, self._check, item)
+        for _ in range(slots):
+            self._next = (self._next + 1) % _SLOTS
+            for item in [item for item in self._slots[self._next] if item.deadline <= horizon]:
+                self._loop.call_at(item.deadline, self._check, item)
 
     def _check(self, item: Expiring) -> None:
         now = self._loop.time()

@@ -367,8 +367,7 @@ class NatsClient:
         """Run a connection until it closes."""
         try:
             self._on_connected(connection, address)
-            while connection.alive:
-                await asyncio.wait({connection.read_task}, timeout=0.25)
+            await connection.ended.wait()
             self._on_lost(connection, address)
             # A hostname may resolve to several servers.
             self._resolver.reject(address.host, connection.peer_ip)

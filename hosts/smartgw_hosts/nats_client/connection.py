@@ -19,6 +19,7 @@ from nats.protocol.parser import Parser
 
 from smartgw_hosts.nats_client.credentials import NatsCredentials
 from smartgw_hosts.protocol.addresses import format_authority
+from smartgw_hosts.ticks import next_tick
 
 MAX_UNSENT_BYTES = 1 << 20
 """Maximum size of the write buffer. Only a peer that has stopped reading exceeds it."""
@@ -127,8 +128,8 @@ class _YieldingParser(Parser):
 class NatsConnection(Client):
     """A connection to one NATS server. It is never reused after a failure.
 
-    This class overrides three steps of the library's read loop, which would otherwise exit silently
-    after an exception.
+    This class overrides several steps of the library's read loop, which would otherwise exit
+    silently after an exception.
     """
 
     def __init__(
@@ -145,6 +146,8 @@ class NatsConnection(Client):
         self.first_error: Exception | None = None
         self.subscription_refused = False
         self.peer_ip = ""
+        self.ended = asyncio.Event()
+        """Set when the connection is no longer `alive`."""
 
     async def dial(
         self,
@@ -187,6 +190,7 @@ class NatsConnection(Client):
             pending_size=0,
             **options,
         )
+        self.read_task.add_done_callback(lambda _: self.ended.set())
         for subject in subjects:
             await self.subscribe(subject)
         # The PONG arrives after any errors about the subscriptions.
@@ -219,6 +223,7 @@ class NatsConnection(Client):
         # Otherwise the connection would appear healthy but never deliver a heartbeat.
         if "permissions violation for subscription" in text:
             self.subscription_refused = True
+            self.ended.set()
         elif "permissions violation" in text:
             self._on_refused(error)
 
@@ -234,6 +239,21 @@ class NatsConnection(Client):
             return False
         # The socket closes before the read loop exits, and uvloop raises on a write in between.
         return not self._writer().is_closing()
+
+    async def _close(self, status: int, do_cbs: bool = True) -> None:
+        self.ended.set()  # first, because closing can block on a frozen server
+        await super()._close(status, do_cbs)
+
+    async def _ping_interval(self) -> None:
+        # Unlike the library's loop, this pings all connections of a process in one wakeup.
+        while True:
+            await next_tick(self.options["ping_interval"])
+            self._pings_outstanding += 1
+            if not self.alive or self._pings_outstanding > self.options["max_outstanding_pings"]:
+                await self._process_op_err(errors.StaleConnectionError())
+                return
+            self._pongs.append(asyncio.get_running_loop().create_future())
+            self._writer().write(b"PING\r\n")
 
     async def _process_pong(self) -> None:
         # A PONG may arrive after its waiter has timed out.
@@ -293,6 +313,7 @@ class NatsConnection(Client):
         The library's `close()` can block forever on a frozen server.
         """
         self._status = Client.CLOSED
+        self.ended.set()
         for task in (self._reading_task, self._ping_interval_task, self._flusher_task):
             if task is not None:
                 task.cancel()

@@ -35,6 +35,7 @@ from smartgw_hosts.registry.records import (
     Verify,
 )
 from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.ticks import until_tick
 from smartgw_hosts.token_bucket import TokenBucket
 
 MAX_CONCURRENT_VERIFICATIONS: Final = 64
@@ -45,7 +46,7 @@ VERIFICATION_BURST: Final = 2.0
 """Maximum number of verifications that start at once."""
 VERIFICATION_TIMEOUT: Final = 10.0
 """Overall timeout for a verification, far above the prober's own timeouts."""
-TICK_SECONDS: Final = 0.25
+TICK_SECONDS: Final = 0.5
 STALL_SECONDS: Final = 1.0
 """A tick this late means that the process was suspended and may have missed messages."""
 SLOW_PING_SECONDS: Final = 1.0
@@ -256,8 +257,9 @@ class Discovery:
 
     async def _tick_loop(self) -> None:
         while True:
-            due = self._clock() + self._tick_seconds
-            await asyncio.sleep(self._tick_seconds)
+            delay = until_tick(self._tick_seconds, time.monotonic())
+            due = self._clock() + delay
+            await asyncio.sleep(delay)
             now = self._clock()
             self.lag.record(max(0.0, now - due), now)
             try:

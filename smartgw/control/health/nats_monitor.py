@@ -34,6 +34,7 @@ from smartgw.telemetry.problem import Finding
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
 from smartgw_hosts.nats_client.connection import NatsAddress
 from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.ticks import next_tick
 
 ROUND_SECONDS: Final = 1.0
 """Time between two checks. Durations are counted in rounds, which stop while the gateway is
@@ -152,7 +153,7 @@ class NatsMonitor:
                 await self._check_servers(client)
             except Exception:  # one error must not leave the servers unmonitored
                 _log.exception("the NATS servers could not be checked")
-            await asyncio.sleep(ROUND_SECONDS)
+            await next_tick(ROUND_SECONDS)
 
     async def _check_servers(self, client: NatsClient) -> None:
         self._round += 1
@@ -284,12 +285,12 @@ class NatsMonitor:
             )
             interval = SINGLE_POLL_SECONDS if settled else REPLICATED_POLL_SECONDS
             connection = client.counters["generations"]
-            await asyncio.sleep(ROUND_SECONDS)
+            await next_tick(ROUND_SECONDS)
             # After a reconnection, the buckets may be on other servers.
             while client.counters["generations"] == connection:
-                if (remaining := started + interval - time.monotonic()) <= 0:
+                if started + interval - time.monotonic() < ROUND_SECONDS / 2:
                     break
-                await asyncio.sleep(min(ROUND_SECONDS, remaining))
+                await next_tick(ROUND_SECONDS)
 
     async def _query_bucket(self, client: NatsClient, store: JetStreamStore, name: str) -> None:
         try:

@@ -24,6 +24,7 @@ from smartgw.state.watcher import BucketFollower, WatchInterrupted, bucket_lost
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
 from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.ticks import next_tick
 
 WRITE_TIMEOUT: Final = 5.0
 """Seconds to wait for a write to be acknowledged."""
@@ -197,7 +198,7 @@ class RecordBucket:
 
     async def _flush_periodically(self) -> None:
         while True:
-            await asyncio.sleep(FLUSH_SECONDS)
+            await next_tick(FLUSH_SECONDS)
             if self._dirty and self._full_sync is None:
                 self._dirty = False
                 await self._flush()

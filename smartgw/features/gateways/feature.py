@@ -4,6 +4,7 @@ import os
 import shutil
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -71,6 +72,7 @@ class GatewaysFeature(Feature):
         )
         self._gateways = GatewaysApi(context)
         self._nats_health = NatsHealth()
+        self._membership_of = lru_cache(maxsize=1)(membership_of)
         self._lifecycle = MachineLifecycle(context)
         self._rotations = RotationService(context)
         if context.store is not None:
@@ -93,6 +95,8 @@ class GatewaysFeature(Feature):
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         self._rotations.wake()
+        if self._directory is not None and changed.changed:
+            self._directory.wake_supervisor()
         # The first decision must precede the first request, whose count would stay in Valkey.
         self._choose_counters(state)
 
@@ -145,7 +149,7 @@ class GatewaysFeature(Feature):
         )
 
     def _membership(self) -> Membership | None:
-        return None if self._directory is None else membership_of(self.context.state)
+        return None if self._directory is None else self._membership_of(self.context.state)
 
     def _choose_counters(self, state: ConfigState) -> None:
         """Count rate limits in memory while no other gateway uses the cluster's Valkey."""
@@ -161,9 +165,12 @@ class GatewaysFeature(Feature):
         """Report the supervisor's errors. They come from a file, because NATS may be the cause."""
         if self._directory is None:
             return ()
+        store = self.context.store
+        if store is None or not store.live or self.context.nats.degraded() or self._disk_fault():
+            self._directory.wake_supervisor()
         self._nats_health = NatsHealth.load(self._directory)
         status = read_status(self._directory)
-        self._lifecycle.tick()
+        self._lifecycle.tick(self._membership())
         findings = []
         if status is not None and status.address_change:
             findings.append(Finding(ADDRESS_CHANGED, status.address_change))

@@ -62,10 +62,9 @@ class MachineLifecycle:
         self._users_checked: tuple[int, float] | None = None
         self._warn = RateLimitedLogger(60.0, _log)
 
-    def tick(self) -> None:
+    def tick(self, membership: Membership | None) -> None:
         """Start the next step, unless the last one is still running. Call this once a second."""
         store = self._context.store
-        membership = None if store is None else membership_of(store.state)
         own = None if membership is None else membership.machine(self._context.settings.gateway)
         if store is None or membership is None or own is None:
             return

@@ -25,7 +25,7 @@ class EnrollmentRegistry:
         self._stored: dict[str, Enrollment] = {}
         self._all_stored: list[Enrollment] = []
         self._changed: EnrollmentsCallback | None = None
-        self._publish_pending = False
+        self._publish_pending = asyncio.Event()
 
     @property
     def current(self) -> tuple[Enrollment, ...]:
@@ -41,8 +41,9 @@ class EnrollmentRegistry:
         """Call `changed` on the event loop whenever the enrollments change. Runs until canceled."""
         self._changed = changed
         while True:
+            await self._publish_pending.wait()
             await asyncio.sleep(RETRY_SECONDS)
-            if self._publish_pending:
+            if self._publish_pending.is_set():
                 self._publish()
 
     def enroll(self, stored: Iterable[Enrollment]) -> None:
@@ -59,11 +60,11 @@ class EnrollmentRegistry:
 
         Without the retry, a removed host could stay trusted until the list changes again.
         """
-        self._publish_pending = True
         try:
             if self._changed is not None:
                 self._changed(self.current)
         except Exception:
             _log.exception("failed to apply the enrollments; retrying shortly")
+            self._publish_pending.set()
         else:
-            self._publish_pending = False
+            self._publish_pending.clear()

@@ -64,10 +64,16 @@ class AddressFollower:
         self.membership = stored  # an unreadable file must not keep a removed machine trusted
         directory.forget_peer_addresses(self.in_use.id, stored)
         self.membership = directory.with_addresses(stored)
-        address = self.record.address
-        if is_name(address) or has_address(address):
-            self._seen_at = now
+        self.check(now)
         self.lost = now - self._seen_at > GRACE_SECONDS
+
+    def check(self, now: float) -> bool:
+        """Return whether the machine has its address. Call this once a second."""
+        address = self.record.address
+        present = is_name(address) or has_address(address)
+        if present:
+            self._seen_at = now
+        return present
 
     def describe_change(self) -> dict[str, str]:
         """Return the facts of the problem `address_changed`, or nothing."""
@@ -90,6 +96,7 @@ class AddressFollower:
         if self._loaded is not None and (self._needs_handover or self._loaded != settings):
             # Even if the change is undone, a restart may have loaded it in the meantime.
             self._needs_handover = True
+            machine.keep_awake()
             if not is_address_current(machine):
                 return  # the new gateway needs NATS, which cannot move while a round is waiting
             self._new_public_address = None

@@ -28,7 +28,8 @@ from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.protocol.identity import PublicKey
 
 AGENT_TOKEN_PREFIX: Final = "managed-"
-SYNC_SECONDS: Final = 5.0
+SYNC_SECONDS: Final = 4.0
+"""Less than the time between two idle rounds, so that each of them syncs."""
 GATEWAY_TOKEN_SECONDS: Final = 300
 _MAX_ECHO_BYTES: Final = 1 << 20
 

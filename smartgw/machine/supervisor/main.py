@@ -27,6 +27,7 @@ from smartgw.machine.supervisor.container import LogEchoStep, TokenStoreStep
 from smartgw.machine.supervisor.credentials import CredentialsStep
 from smartgw.machine.supervisor.local_hosts import LocalHostsStep
 from smartgw.machine.supervisor.nats.step import NatsStep
+from smartgw.machine.supervisor.pace import ROUND_SECONDS, Pace
 from smartgw.machine.supervisor.processes import REPORT_AFTER, Process, rotate_log
 from smartgw.machine.supervisor.rotation import RotationStep
 from smartgw.machine.supervisor.services import MachineServices, smartgw_command
@@ -36,6 +37,7 @@ from smartgw.machine.supervisor.systemd import start_command
 from smartgw.machine.supervisor.valkey.step import ValkeyStep
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.ticks import next_tick
 
 STEPS: Final[Sequence[Callable[[], Step]]] = (
     # The steps run in this order, and the gateway starts after the first round.
@@ -50,12 +52,11 @@ STEPS: Final[Sequence[Callable[[], Step]]] = (
     LogEchoStep,
 )
 
-ROUND_SECONDS: Final = 1.0
 STEP_SECONDS: Final = 300.0
 """A step that takes longer than this is canceled, so that the other steps get their turn."""
 _STARTUP_ROUND_SECONDS: Final = 0.2
 _STARTUP_SECONDS: Final = 15.0
-_PROBE_SECONDS: Final = 5.0
+_PROBE_SECONDS: Final = 10.0
 _RECLAIM_SECONDS: Final = 10.0
 _REMOVAL_CHECK_SECONDS: Final = 3.0
 
@@ -109,6 +110,7 @@ class Supervisor:
         self._log_limited = RateLimitedLogger(60.0, _log)
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._round = asyncio.Lock()
+        self._pace = Pace(directory)
         self._stopping = asyncio.Event()
         self._stop_signal: int = signal.SIGTERM
         self._upgraded = ("", "")
@@ -127,7 +129,7 @@ class Supervisor:
             CommandError: systemd is waiting for the gateway, which cannot start.
         """
         loop = asyncio.get_running_loop()
-        loop.add_signal_handler(signal.SIGCHLD, Process.reap)
+        loop.add_signal_handler(signal.SIGCHLD, self._on_child_exit)
         loop.add_signal_handler(signal.SIGHUP, self._services.gateway.reload)
         on_shutdown_signal(self.stop)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, upgrade.SIGNALS)
@@ -148,6 +150,10 @@ class Supervisor:
             await self._shut_down()
         if self._start_error is not None:
             raise CommandError(self._start_error)
+
+    def _on_child_exit(self) -> None:
+        Process.reap()
+        self._pace.keep_awake()
 
     async def _shut_down(self) -> None:
         _log.info("shutting down")
@@ -177,8 +183,12 @@ class Supervisor:
         while not self._directory.left.exists():
             async with self._round:
                 await self._run_round()
-            starting = not self._sync.live and time.monotonic() < started_at + _STARTUP_SECONDS
-            await asyncio.sleep(_STARTUP_ROUND_SECONDS if starting else ROUND_SECONDS)
+            if not self._sync.live or self._failures or self._services.errors():
+                self._pace.keep_awake()
+            if not self._sync.live and time.monotonic() < started_at + _STARTUP_SECONDS:
+                await asyncio.sleep(_STARTUP_ROUND_SECONDS)
+            else:
+                await self._pace.wait_for_round(self._sync.membership)
         _log.info("this machine is no longer part of the installation")
         self.stop()
 
@@ -224,6 +234,7 @@ class Supervisor:
             address_lost=self._addresses.lost,
             record=record,
             services=self._services,
+            keep_awake=self._pace.keep_awake,
             api=self._services.gateway.endpoint()
             or ApiEndpoint(f"127.0.0.1:{record.ports.internal}"),
         )
@@ -253,8 +264,9 @@ class Supervisor:
 
     async def _repeat_removal_checks(self) -> None:
         while True:
-            await asyncio.sleep(_REMOVAL_CHECK_SECONDS)
-            await self._check_removal()
+            await next_tick(_REMOVAL_CHECK_SECONDS)
+            if self._pace.is_awake() or self._round.locked():
+                await self._check_removal()
 
     async def _check_removal(self) -> None:
         async with self._attempt("removals"):
@@ -269,18 +281,28 @@ class Supervisor:
                 for log in filter(os.path.exists, self._services.logs()):
                     rotate_log(log)
             async with self._attempt("status"):
-                self._publish_status()
-                if not self._is_busy("upgrade"):
-                    request = upgrade.UpgradeRequest.receive(self._directory)
-                    if request is not None:
-                        self._spawn("upgrade", lambda: self._upgrade(request))  # noqa: B023
-                if self._services.gateway.displaced and not self._is_busy("reclaim"):
-                    self._spawn("reclaim", self._reclaim)
-            await asyncio.sleep(ROUND_SECONDS)
+                if (
+                    not self._addresses.check(time.monotonic())
+                    or self._services.gateway.displaced
+                    or self._is_busy("upgrade")
+                ):
+                    self._pace.keep_awake()
+                if self._pace.is_awake() or self._round.locked():
+                    self._publish_status()
+                    self._start_handovers()
+            await next_tick(ROUND_SECONDS)
+
+    def _start_handovers(self) -> None:
+        if not self._is_busy("upgrade"):
+            request = upgrade.UpgradeRequest.receive(self._directory)
+            if request is not None:
+                self._spawn("upgrade", lambda: self._upgrade(request))
+        if self._services.gateway.displaced and not self._is_busy("reclaim"):
+            self._spawn("reclaim", self._reclaim)
 
     async def _repeat_probes(self) -> None:
         while True:
-            await asyncio.sleep(_PROBE_SECONDS)
+            await next_tick(_PROBE_SECONDS)
             async with self._attempt("probes", timeout=None):
                 await self._services.restart_hung(self._local_machine())
 

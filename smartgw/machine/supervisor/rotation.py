@@ -46,6 +46,7 @@ class RotationStep:
         # A handover would undo the drain of a machine that is leaving.
         if not rotations or machine.record.state != "active":
             return None
+        machine.keep_awake()
         for rotation in rotations:
             _install_keys(machine, rotation)
         try:

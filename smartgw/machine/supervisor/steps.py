@@ -1,6 +1,6 @@
 """The interface between the supervisor and the steps that it repeats."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -41,6 +41,7 @@ class LocalMachine:
         record: This machine's record in `membership`.
         api: The local gateway's API with operator credentials. The gateway may not be running.
         address_lost: Whether no interface has the address in `record`.
+        keep_awake: Requests a round every second for the next few seconds.
     """
 
     directory: MachineDirectory
@@ -49,6 +50,7 @@ class LocalMachine:
     services: Services
     api: ApiEndpoint
     address_lost: bool = False
+    keep_awake: Callable[[], None] = lambda: None
 
     @property
     def bind_address(self) -> str:
@@ -62,9 +64,9 @@ class LocalMachine:
 class Step(Protocol):
     """Brings one part of the machine in line with the membership.
 
-    The supervisor calls every step in order about once a second, starting before the gateway
-    exists. A step must be cheap when nothing has changed, and must be able to continue after the
-    supervisor was killed at any point.
+    The supervisor calls every step in order, starting before the gateway exists. Rounds become rare
+    while nothing changes or fails, so a step that is waiting for something calls `keep_awake`. A
+    step must be able to continue after the supervisor was killed at any point.
     """
 
     @property

@@ -101,8 +101,10 @@ class MembershipSync:
             OSError: The membership cannot be saved.
         """
         was_live = self.live
-        self.live = False
-        response = await _request(api, "GET", MEMBERSHIP_PATH, accept=(404,))
+        try:
+            response = await _request(api, "GET", MEMBERSHIP_PATH, accept=(404,))
+        finally:
+            self.live = False  # not earlier, or the machine would seem unready during every poll
         if response is None:
             return
         body = response.body if response.status == 200 else None

@@ -32,6 +32,7 @@ from smartgw.settings.core import Settings
 from smartgw.telemetry.counters import export_counters
 from smartgw.telemetry.readiness import FILL_SECONDS
 from smartgw.transport.listeners import ListeningSocket, address_of
+from smartgw_hosts.ticks import until_tick
 
 REPORT_INTERVAL_SECONDS = 1.0
 PAUSE_SECONDS = 0.001
@@ -191,7 +192,8 @@ class Worker:
     def _report_periodically(self, plane: LocalDataPlane) -> None:
         self._report(plane)
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(REPORT_INTERVAL_SECONDS, self._report_periodically, plane)
+        delay = until_tick(REPORT_INTERVAL_SECONDS, loop.time())
+        self._timer = loop.call_later(delay, self._report_periodically, plane)
 
     def _report(self, plane: LocalDataPlane) -> None:
         usage = resource.getrusage(resource.RUSAGE_SELF)

@@ -30,6 +30,7 @@ from smartgw.transport.timeouts import DeadlineChecker, Timeouts, Timing
 from smartgw.transport.upgrade import Relay
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.writer import BufferedWriter
+from smartgw_hosts.ticks import until_tick
 from smartgw_hosts.tunnel.windows import WindowBudget
 
 if TYPE_CHECKING:
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
 
 # Hundreds of connections can arrive within one interval, and each may buffer a complete head.
 _MEMORY_INTERVAL, _MEMORY_NEAR_INTERVAL = 0.1, 0.02
+_MEMORY_IDLE_INTERVAL = 2.0
 # Batches use extra descriptors, and cannot stop exactly at the limit.
 _BATCH_HEADROOM = 32 * ACCEPT_BATCH_SIZE
 # Grace period for in-flight requests from a cluster that was removed from the directory.
@@ -96,6 +98,8 @@ class Listener(Timing):
         self.windows = WindowBudget()
         """Limits the growth of flow control windows for uploads, by address."""
         self._timer: asyncio.TimerHandle | None = None
+        self._idle = False
+        """Whether resources are checked rarely, because there were no connections."""
         self._reclaiming = memory.MemoryReclaimer()
         self.prefaces: set[asyncio.Transport | BufferedWriter] = set()
         """Connections that have not finished their PROXY header or TLS handshake."""
@@ -160,6 +164,10 @@ class Listener(Timing):
 
     def has_capacity(self, count: int = 0) -> bool:
         """Return whether there is capacity for a client that already has `count` connections."""
+        if self._idle and self._timer is not None:
+            self._idle = False
+            self._timer.cancel()
+            self._timer = self.loop.call_later(_MEMORY_NEAR_INTERVAL, self._check_resources)
         in_use = len(self._open) + len(self.prefaces)
         return can_acquire_share(self._max_connections, in_use, count) and not self._pressure.high
 
@@ -291,6 +299,7 @@ class Listener(Timing):
 
     def close(self) -> None:
         """Stop accepting, and abort all connections."""
+        self._idle = False
         if self._timer is not None:
             self._timer.cancel()
         self.stop_accepting()
@@ -300,6 +309,9 @@ class Listener(Timing):
         """Check memory pressure, and whether connections are waiting to be accepted."""
         pressure = self._pressure
         interval = _MEMORY_NEAR_INTERVAL if pressure.near_limit else _MEMORY_INTERVAL
+        self._idle = not (self._open or self.prefaces or self.peer_prefaces or pressure.near_limit)
+        if self._idle:
+            interval = until_tick(_MEMORY_IDLE_INTERVAL, self.loop.time())
         # Schedule the next check first, so that it runs even if the code below runs out of memory.
         self._timer = self.loop.call_later(interval, self._check_resources)
         has_headroom = (

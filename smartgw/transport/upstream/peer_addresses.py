@@ -14,6 +14,7 @@ from smartgw.routing.clusters.view import ClusterView
 from smartgw.transport.upstream.peer_pool import PeerPools
 from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.ticks import next_tick
 
 PEER_CHECK_INTERVAL: Final = 2.0
 MAX_CONCURRENT_CHECKS: Final = 16
@@ -37,7 +38,7 @@ class PeerReachability:
     async def run(self) -> None:
         """Check the clusters until this is cancelled."""
         while True:
-            await asyncio.sleep(PEER_CHECK_INTERVAL)
+            await next_tick(PEER_CHECK_INTERVAL)
             peers = self._view().peers
             for removed in self.unreachable.keys() - peers.keys():
                 del self.unreachable[removed]

@@ -36,7 +36,7 @@ def _installation(machines: int, workers: int | None) -> Iterator[dict[str, int]
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="idle")))
         os.environ.update(dict.fromkeys(("HOME", "XDG_STATE_HOME", "XDG_CONFIG_HOME"), str(folder)))
         first = folder / "gw-1"
-        roots = {}
+        roots: dict[str, int] = {}
         for number in range(1, machines + 1):
             command = ["join", invite(first, "gateway")] if roots else ["init", "--domain", DOMAIN]
             if workers is not None:

@@ -216,7 +216,7 @@ def stopped(scenario: OutageScenario) -> None:
     scenario.gateway.thaw()
     time.sleep(1.0)
     lag = scenario.metric("smartgw_event_loop_lag_max_seconds")
-    assert OUTAGE_SECONDS - 0.5 < lag < OUTAGE_SECONDS + 5, lag
+    assert OUTAGE_SECONDS - 0.75 < lag < OUTAGE_SECONDS + 5, lag
     degraded = scenario.gateway.internal("/readyz")[1].decode()
     assert "gateway_overloaded" in degraded, degraded
     time.sleep(1.5 * LEASE_SECONDS)

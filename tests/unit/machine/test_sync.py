@@ -1,15 +1,19 @@
 """When a supervisor adopts a membership, stores its own, or stops (contract 18.4 to 18.6)."""
 
+import asyncio
 from dataclasses import fields, replace
+from pathlib import Path
 
 import pytest
 
 from smartgw.app import load_kinds
+from smartgw.client.client import ApiEndpoint
 from smartgw.client.errors import CommandError
 from smartgw.features.gateways import service
+from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import Cluster, Installation, Machine, MachineKeys, Ports
-from smartgw.machine.supervisor.sync import Verdict, evaluate
+from smartgw.machine.supervisor.sync import MembershipSync, Verdict, evaluate
 from smartgw.state.config_state import ConfigState, Draft, parse_bundle_value
 
 INSTALLATION = Installation(id="one", domain="apps.test", nats_account="A", nats_system_account="S")
@@ -90,3 +94,13 @@ def test_a_record_of_a_newer_version_is_not_mistaken_for_a_removal() -> None:
     state, _ = draft.build(1, "bucket")
     assert service.has_unreadable_records(state)
     assert not service.has_unreadable_records(ConfigState())
+
+
+async def test_a_machine_stays_ready_during_a_poll(tmp_path: Path) -> None:
+    sync = MembershipSync(MachineDirectory(tmp_path), LOCAL.id, SAVED)
+    sync.live = True
+    poll = asyncio.create_task(sync.poll(ApiEndpoint("127.0.0.1:1")))
+    await asyncio.sleep(0)
+    during = sync.live
+    await poll
+    assert (during, sync.live) == (True, False)

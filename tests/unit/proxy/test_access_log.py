@@ -305,3 +305,15 @@ def test_full_pipe_with_a_high_descriptor_number() -> None:
         written.result()
     for fd in (read_fd, write_fd, high_fd):
         os.close(fd)
+
+
+async def test_flushing_pauses_until_the_next_entry(tmp_path: Path) -> None:
+    log = AccessLog(str(tmp_path / "access.log"))
+    log.start()
+    busy_append = log.append
+    for _ in range(2):
+        await until(lambda: log.append != busy_append)
+        log.append(entry())
+        assert log.append == busy_append
+    await until(lambda: log.written == 2)
+    await log.stop()

@@ -234,3 +234,32 @@ def test_a_tiny_timeout_does_not_cause_a_busy_loop() -> None:
     clock.run(0.1)
     assert len(item.expired) == 1
     assert clock.timers < 100
+
+
+def test_sweeps_pause_without_items_and_are_rare_with_few() -> None:
+    clock = Clock()
+    deadlines = start_sweeps(clock)
+    clock.run(100)
+    assert clock.timers == 1
+    item = Item(clock, clock.now + 50)
+    deadlines.add(item)
+    clock.run(100)
+    assert len(item.expired) == 1
+    assert clock.timers < 110
+
+
+@given(st.floats(0, 2))
+def test_a_burst_after_a_quiet_period_expires_on_time(quiet: float) -> None:
+    """3.11: no deadline is missed when the timeouts shrink and the sweeps change their pace."""
+    clock = Clock()
+    deadlines = start_sweeps(clock)
+    deadlines.add(Item(clock, NEVER))
+    clock.run(quiet)
+    deadlines.configure(0.2)
+    clock.run(quiet / 10)
+    due = clock.now + 0.2
+    items = [Item(clock, due) for _ in range(300)]
+    for item in items:
+        deadlines.add(item)
+    clock.run(1)
+    assert {tuple(item.expired) for item in items} == {(due,)}

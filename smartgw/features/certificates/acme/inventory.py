@@ -3,6 +3,7 @@
 import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from typing import Final
 
 from smartgw.base.permissions import DEFAULT_TENANT
@@ -55,6 +56,8 @@ class CertificateInventory:
         self.obstacles: dict[str, Obstacle] = {}
         self.limited: set[str] = set()
         self.newer: set[str] = set()
+        # The health check reads the records of `own` every second.
+        self._decode = lru_cache(maxsize=16)(CertificateRecord.decode)
 
     def site(self, name: str) -> Site | None:
         """Return the required certificate with this name, or None if it is not needed."""
@@ -79,7 +82,7 @@ class CertificateInventory:
         entry = self.bucket.records.get(key)
         if entry is None or entry.value is None:
             return None
-        record = CertificateRecord.decode(key, entry.value)
+        record = self._decode(key, entry.value)
         if record.uploader and self.owner(record.names[0]) not in (None, record.uploader):
             # The hostname has a new owner, but the former one has the private key.
             record = replace(record, renewal_requested=True)

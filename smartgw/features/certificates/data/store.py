@@ -26,6 +26,7 @@ from smartgw.transport.downstream.tls_server import Handshakes
 from smartgw_certs.pending import PendingOrder
 from smartgw_hosts import keyfile
 from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.ticks import next_tick
 
 if TYPE_CHECKING:
     from smartgw.features.certificates.data.cache import CertificateCache
@@ -114,14 +115,14 @@ class Https(Extension):
     async def _watch_files(self) -> None:
         files = self._files
         while True:
-            await asyncio.sleep(POLL_SECONDS)
+            await next_tick(POLL_SECONDS)
             try:
                 # Use a thread, because reading thousands of files would stall traffic.
                 if self._files != files:
                     files = self._files
                     self._watched = await asyncio.to_thread(_load_files, files)
                     self._apply_file_certificates()
-                elif await asyncio.to_thread(self._watched.poll):
+                elif len(files) > 0 and await asyncio.to_thread(self._watched.poll):
                     self._apply_file_certificates()
             except Exception:  # keep watching after an unexpected error
                 _log.exception("failed to reload the certificate files")

@@ -47,6 +47,7 @@ from smartgw_hosts.protocol import addresses
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.ticks import next_tick
 
 
 @dataclass(slots=True)
@@ -237,7 +238,7 @@ class Probes:
         certificates = self._plane.local.listeners.certificates
         uploaded = () if certificates is None else certificates.from_files
         while True:
-            await asyncio.sleep(1.0)
+            await next_tick(1.0)
             if certificates is not None and uploaded is not certificates.from_files:
                 before, uploaded = uploaded, certificates.from_files
                 self._queue_probes(name for item in {*uploaded} - {*before} for name in item.names)

@@ -42,6 +42,7 @@ from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.ticks import next_tick
 
 TIMEOUT = 2.0
 """Seconds to wait for a validator's complete response."""
@@ -156,6 +157,7 @@ class Validator:
         return ReadSuccess(self._cached[1], parse_age(age))
 
 
+_GRACE_CHECK_SECONDS = 0.5
 FILE_POLL_SECONDS = 0.5
 """Polling interval for a file, so that a change takes effect within a second."""
 MIN_POLL_SECONDS = 1.0
@@ -326,6 +328,9 @@ class DirectoryFollower:
                 # Keep polling after any error. The grace period continues to run.
                 _log.exception("failed to poll the cluster directory; retrying")
             self._polled.set()
+            if self._settings.file is not None:
+                await next_tick(FILE_POLL_SECONDS)
+                continue
             started_at = time.monotonic()
             try:
                 async with asyncio.timeout(self._poll_interval()):
@@ -341,8 +346,6 @@ class DirectoryFollower:
             )
 
     def _poll_interval(self) -> float:
-        if self._settings.file is not None:
-            return FILE_POLL_SECONDS
         # Add jitter so that gateways started together do not poll in lockstep.
         return self._settings.poll_interval * random.uniform(0.9, 1.0)
 
@@ -384,7 +387,7 @@ class DirectoryFollower:
     async def _watch_grace(self) -> None:
         """End the grace period on time, even if a slow read is in progress."""
         while True:
-            await asyncio.sleep(0.25)
+            await next_tick(_GRACE_CHECK_SECONDS)
             directory = self._directory
             if directory is not None and directory.due is not None:
                 directory.tick(time.monotonic())

@@ -2,6 +2,7 @@
 
 import json
 import os
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -244,6 +245,11 @@ class MachineDirectory:
                 file.write(text.encode())
         finally:
             os.close(folder)
+
+    def wake_supervisor(self) -> None:
+        """Have an idle supervisor resume its rounds. This needs no free disk space."""
+        with suppress(OSError):  # the supervisor also resyncs by itself
+            os.utime(self.run)
 
     def set_addresses(self, machine: Machine, *, recorded: str) -> None:
         """Have the supervisor use a machine's addresses, although its record says `recorded`."""

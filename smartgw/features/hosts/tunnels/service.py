@@ -93,6 +93,7 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.registry.grants import Grant
 from smartgw_hosts.registry.records import HostRecord, KnownHost
 from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.ticks import next_tick
 from smartgw_hosts.tunnel.handshake import HandshakeReason, HandshakeRefused, TunnelHandshake
 from smartgw_hosts.tunnel.inventory import (
     InventoryMessage,
@@ -973,7 +974,7 @@ class HostTunnels:
     async def _poll_loop(self) -> None:
         due = 0.0
         while True:
-            await asyncio.sleep(POLL_INTERVAL)
+            await next_tick(POLL_INTERVAL)
             try:
                 now = time.monotonic()
                 self._verifier.renew(self.hosts.boots)

@@ -62,6 +62,8 @@ class NatsStep:
         if done:
             self._round = None
             done.pop().result()
+        else:
+            machine.keep_awake()
         if self._follower.failure:
             raise MoveFailed(self._follower.failure)
         return self._follower.progress
@@ -88,7 +90,7 @@ class _MembershipFollower:
             nats_plan.server_name(machine.record),
             alone=len(machine.membership.machines) == 1,
         )
-        self._leader_seen_at = time.monotonic()
+        self._leaderless_since: float | None = None
         self._moved_at = float("-inf")
         self._restarts = RestartPolicy()
         self._failed_partner = ""
@@ -109,10 +111,13 @@ class _MembershipFollower:
         self._publish(
             replace(health, moving=time.monotonic() < self._moved_at + _RECONNECT_SECONDS)
         )
-        if nats_plan.is_settled(membership, layout, seen):
+        if settled := nats_plan.is_settled(membership, layout, seen):
             self.progress = nats_plan.settled_progress(membership)
             self.failure = ""
-        if (action := nats_plan.decide(membership, machine.record, layout, seen)) is not None:
+        action = nats_plan.decide(membership, machine.record, layout, seen)
+        if not settled or action is not None or health.down or health.excluded:
+            machine.keep_awake()
+        if action is not None:
             try:
                 await self._perform(action)
             except NATS_ERRORS as error:  # expected during elections
@@ -131,6 +136,8 @@ class _MembershipFollower:
             failure = await (await self.server.admin(system=True)).storage_failure()
         except NATS_ERRORS:
             return
+        if failure is not None:
+            self.server.machine.keep_awake()
         free = shutil.disk_usage(self._journal.root).free
         if self._restarts.should_restart(
             failed=failure is not None, free_bytes=free, now=time.monotonic()
@@ -152,7 +159,9 @@ class _MembershipFollower:
                     seen = replace(seen, streams=await (await self.server.admin()).streams())
         now = time.monotonic()
         if seen.cluster is not None or not in_cluster:
-            self._leader_seen_at = now
+            self._leaderless_since = None
+        elif self._leaderless_since is None:
+            self._leaderless_since = now
         others = [other for other in machine.membership.trusted if other.id != machine.record.id]
         if seen.cluster is not None:
             others = []
@@ -170,7 +179,7 @@ class _MembershipFollower:
         await asyncio.gather(*map(query, others))
         return replace(
             seen,
-            leaderless_seconds=now - self._leader_seen_at,
+            leaderless_seconds=now - (self._leaderless_since or now),
             layouts=layouts,
             refused_by=frozenset(refused_by),
         )
@@ -218,7 +227,7 @@ class _MembershipFollower:
             self.failure = f"cannot move the shared state to {target}: {error}"
             return False
         finally:
-            self._leader_seen_at = time.monotonic()
+            self._leaderless_since = None
             self._moved_at = time.monotonic()
         _log.info("nats: moved the shared state to %s", target)
         self.failure = ""

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import replace
 from typing import Final, cast
@@ -18,6 +18,7 @@ from smartgw.machine.supervisor.valkey.election import Election, Server
 from smartgw.machine.supervisor.valkey.links import CONNECT_SECONDS, Links
 from smartgw.proxy.limits.redis_connection import RedisConnection, StoreError
 from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.ticks import next_tick
 
 PROBE_SECONDS: Final = 1.0
 """The interval between probes."""
@@ -54,7 +55,7 @@ class ValkeyStep:
         await machine.services.ensure(self.name, command)
         own = replace(machine.record, address=machine.bind_address)
         if self._follower is None:
-            self._follower = PrimaryFollower(Links(directory, own.id), own.id)
+            self._follower = PrimaryFollower(Links(directory, own.id), own.id, machine.keep_awake)
         await self._follower.update(
             [
                 own if other.id == own.id else other
@@ -74,9 +75,10 @@ class ValkeyStep:
 class PrimaryFollower:
     """Probes the cluster's servers, routes the gateway to the primary and copies its budgets."""
 
-    def __init__(self, links: Links, machine_id: str) -> None:
+    def __init__(self, links: Links, machine_id: str, keep_awake: Callable[[], None]) -> None:
         self.local_reply_at = time.monotonic()
         self._links = links
+        self._keep_awake = keep_awake
         self._machine_id = machine_id
         self._machines: Sequence[Machine] = ()
         self._election = Election()
@@ -113,12 +115,14 @@ class PrimaryFollower:
             probes = dict(zip(ids, await asyncio.gather(*map(self._probe, ids)), strict=True))
             if probes.get(self._machine_id) is not None:
                 self.local_reply_at = time.monotonic()
+            if None in probes.values():
+                self._keep_awake()  # this is often the first sign that a machine has failed
             self._election.update(self._machines, probes)
             primary = self._election.primary
             if primary is not None and primary != self._primary:
                 await self._switch_to(primary)
             # The gateway is waiting for the first server to start.
-            await asyncio.sleep(PROBE_SECONDS / 10 if primary is None else PROBE_SECONDS)
+            await next_tick(PROBE_SECONDS / 10 if primary is None else PROBE_SECONDS)
 
     async def _probe(self, machine_id: str) -> int | None:
         """Return when a machine's server started, or None if it does not respond."""
@@ -143,6 +147,7 @@ class PrimaryFollower:
         await cancel_and_wait(self._copying)
         await self._links.route_to(primary.machine_id)
         self._primary = primary
+        self._keep_awake()
         if primary.machine_id != self._machine_id:
             copying = self._copy_budgets(primary.machine_id)
             self._copying = asyncio.create_task(copying, name="valkey budgets")
