@@ -35,7 +35,7 @@ _ROLES = {
     "valkey": r"^\S*(valkey|redis)-server",
     "host": r"smartgw host|chaos\.app sdk-1",
     "impostor": r"chaos\.app impostor",
-    "supervisor": r"smartgw (init|join|run)( |$)",
+    "supervisor": r"smartgw run( |$)",
 }
 """Patterns for the command line of each kind of process."""
 

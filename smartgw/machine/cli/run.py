@@ -7,9 +7,11 @@ from typing import TYPE_CHECKING
 from smartgw.client.output import print_error, print_result
 from smartgw.client.parser import Command, argument
 from smartgw.machine.cli.options import DIR, directory_from
+from smartgw_hosts.nats_client.preload import import_nats_without_websockets
 
 if TYPE_CHECKING:
     from smartgw.features.gateways.local.directory import MachineDirectory
+    from smartgw.machine.supervisor.main import Supervisor
 
 EXAMPLES = """\
 `smartgw init` and `smartgw join` start the supervisor for you, as smartgw.service if systemd is
@@ -32,6 +34,7 @@ examples:
 def run(args: argparse.Namespace) -> int:
     # A reload that arrives during startup must not kill the process, and has nothing to do yet.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    import_nats_without_websockets()
     import asyncio
 
     from smartgw.client.process import log_to_stderr
@@ -50,6 +53,9 @@ def run(args: argparse.Namespace) -> int:
             create_step()
         check_config(directory)
         return 0
+    if args.setup_pid is not None:
+        log_to_stderr("warning", as_json=False)
+        return asyncio.run(_supervise_with_setup(Supervisor(directory), args.setup_pid))
     if not directory.left.exists():
         if args.action == "install":
             install(directory)
@@ -61,6 +67,21 @@ def run(args: argparse.Namespace) -> int:
         return 0
     print_error("smartgw run", explain_departure(directory))
     return LEFT_EXIT_CODE
+
+
+async def _supervise_with_setup(supervisor: "Supervisor", pid: int) -> int:
+    """Supervise while a child finishes `init` or `join`. If it fails, stop with its exit code."""
+    from smartgw.machine.supervisor.processes import Process
+
+    def stop_on_failure(process: Process) -> None:
+        if process.code:
+            supervisor.stop()
+
+    setup = Process(pid)
+    setup.on_exit = stop_on_failure
+    await supervisor.run()
+    code = setup.code or 0
+    return code if code >= 0 else 1
 
 
 def _uninstall(args: argparse.Namespace, directory: "MachineDirectory") -> int:
@@ -98,6 +119,7 @@ COMMAND = Command(
             for name, text in _ACTIONS.items()
         ),
         DIR,
+        argument("--setup-pid", type=int, help=argparse.SUPPRESS),
         argument("--json", action="store_true", help="write the supervisor's log as JSON lines"),
     ),
     run=run,

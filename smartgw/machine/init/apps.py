@@ -72,7 +72,7 @@ def connect_app(
             "this command while the gateway is running"
         )
         return []
-    elif host is not None and _is_supervisor(directory):
+    elif host is not None and _is_in_foreground(directory):
         _warn(
             f"{app.name} is not served, because its join token was deleted; to add it again, "
             "repeat this command while the gateway is running"
@@ -124,9 +124,10 @@ def _create_host(
     return LocalHost(id=host_id, app=app.name, url=str(app.address), token_id=token.token_id)
 
 
-def _is_supervisor(directory: MachineDirectory) -> bool:
+def _is_in_foreground(directory: MachineDirectory) -> bool:
+    """Return whether this command has become the supervisor, and continues as its child."""
     status = read_status(directory)
-    return status is not None and status.pid == os.getpid()
+    return status is not None and status.pid == os.getppid()
 
 
 def watch(
@@ -134,10 +135,10 @@ def watch(
 ) -> None:
     """Print each site's URL once it is served, and report what is missing until then.
 
-    Unless this process is the supervisor, the function returns as soon as the remaining sites
+    Unless it runs in the foreground, the function returns as soon as the remaining sites
     need action from the operator.
     """
-    in_foreground = _is_supervisor(directory)
+    in_foreground = _is_in_foreground(directory)
     deadline = time.monotonic() + _WAIT_SECONDS
     pending = dict.fromkeys(sites, "")
     while pending:

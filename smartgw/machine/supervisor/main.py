@@ -135,7 +135,7 @@ class Supervisor:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, upgrade.SIGNALS)
         if self._inherited is not None:
             self._services.adopt(self._inherited["services"])
-            Process.reap()
+        Process.reap()
         _log.info("supervising %s; logs are in %s", self._sync.machine_id, self._directory.logs)
         self._spawn("rounds", self._repeat_rounds)
         self._spawn("status", self._repeat_housekeeping)

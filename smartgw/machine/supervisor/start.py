@@ -1,21 +1,21 @@
 """Starts a machine's supervisor, as a systemd unit or in the foreground."""
 
-import asyncio
 import os
-import threading
+import signal
+import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from smartgw.base.os.parent import die_with
 from smartgw.client.client import ApiEndpoint, Unreachable, send_api_request
 from smartgw.client.errors import CommandError
-from smartgw.client.process import log_to_stderr
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.status import explain_departure, read_status
-from smartgw.machine.supervisor import systemd
-from smartgw.machine.supervisor.main import Supervisor
+from smartgw.machine.supervisor import systemd, upgrade
 from smartgw.machine.supervisor.privileges import drop_privileges
+from smartgw.machine.supervisor.services import smartgw_command
 
 START_SECONDS: Final = 120.0
 
@@ -30,8 +30,8 @@ def start(
     """Start the machine unless it is running, and call `on_ready` once it is up.
 
     With systemd and root, this installs the unit and returns after `on_ready`. Otherwise this
-    process becomes the supervisor: `on_ready` runs in a thread, an exception from it stops the
-    machine, and the function returns when the machine has stopped.
+    process becomes the supervisor: the calling command continues in a child process, and the
+    machine stops if that command fails.
 
     Args:
         directory: The directory, with its configuration and membership in place.
@@ -42,21 +42,15 @@ def start(
     Raises:
         CommandError: The machine did not start. Exceptions from `on_ready` propagate too.
     """
-
-    def announce() -> None:
-        on_ready(wait_until_ready(directory, timeout))
-
     if directory.left.exists():
         raise CommandError(explain_departure(directory))
-    if read_status(directory) is not None:
-        announce()
-    elif systemd.is_available() and not foreground:
-        systemd.install(directory)
-        announce()
-    else:
-        drop_privileges(directory, take_ownership=True)
-        log_to_stderr("warning", as_json=False)
-        asyncio.run(_supervise(Supervisor(directory), announce))
+    if read_status(directory) is None:
+        if systemd.is_available() and not foreground:
+            systemd.install(directory)
+        else:
+            drop_privileges(directory, take_ownership=True)
+            _become_supervisor(directory)
+    on_ready(wait_until_ready(directory, timeout))
 
 
 def wait_until_ready(directory: MachineDirectory, timeout: float = START_SECONDS) -> ApiEndpoint:
@@ -123,20 +117,17 @@ def wait_for_discovery(api: ApiEndpoint, timeout: float = 10.0) -> None:
         time.sleep(0.2)
 
 
-async def _supervise(supervisor: Supervisor, announce: Callable[[], None]) -> None:
-    loop = asyncio.get_running_loop()
-    failures: list[BaseException] = []
+def _become_supervisor(directory: MachineDirectory) -> None:
+    """Replace this program with `smartgw run`, and return in a child process.
 
-    def run_announce() -> None:
-        try:
-            announce()
-        except BaseException as error:
-            failures.append(error)
-            with suppress(RuntimeError):  # the supervisor has already stopped
-                loop.call_soon_threadsafe(supervisor.stop)
-
-    # A daemon thread, so that Ctrl-C does not wait for it.
-    threading.Thread(target=run_announce, daemon=True).start()
-    await supervisor.run()
-    if failures:
-        raise failures[0]
+    Setting up a machine loads most of the gateway's code, and Python cannot unload modules.
+    """
+    sys.stdout.flush()
+    sys.stderr.flush()
+    supervisor = os.getpid()
+    # The supervisor unblocks these signals once it can handle them. The child leaves them to it.
+    signal.pthread_sigmask(signal.SIG_BLOCK, upgrade.SIGNALS)
+    if child := os.fork():
+        arguments = ("run", "--dir", str(directory.root), "--setup-pid", str(child))
+        os.execv(sys.executable, smartgw_command(sys.executable, *arguments))
+    die_with(supervisor)

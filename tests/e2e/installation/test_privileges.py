@@ -42,7 +42,10 @@ def assert_unprivileged(machine: InstalledMachine) -> None:
     children = Path(f"/proc/{supervisor}/task/{supervisor}/children").read_text().split()
     assert len(children) >= 3, "the gateway, NATS and Valkey"
     for pid in (supervisor, *children):
-        lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+        try:
+            lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+        except (FileNotFoundError, ProcessLookupError):
+            continue  # the child that finishes `init` or `join` has exited
         status = {name: values for name, *values in map(str.split, lines)}
         assert {*status["Uid:"], *status["Gid:"], *status["Groups:"]} == {str(SERVICE_ID)}
         assert int(status["CapPrm:"][0], 16) == int(status["CapEff:"][0], 16) == NET_BIND_SERVICE

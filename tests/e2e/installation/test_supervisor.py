@@ -103,6 +103,32 @@ def _without_failed_requests(machine: InstalledMachine) -> Iterator[None]:
     assert set(outcomes) == {True}, outcomes
 
 
+def test_the_supervisor_does_not_load_the_gateways_libraries(machine: InstalledMachine) -> None:
+    """This supervisor began as `smartgw init`, which loads all of them."""
+    supervisor = Path(f"/proc/{_status(machine).pid}/maps").read_text()
+    gateway = Path(f"/proc/{_gateway(machine)}/maps").read_text()
+    for library in ("/aiohttp/", "/ngh2/"):
+        assert library in gateway
+        assert library not in supervisor
+
+
+@pytest.mark.slow
+def test_a_failure_at_the_end_of_init_stops_the_machine(tmp_path: Path) -> None:
+    code = (
+        "from smartgw.__main__ import main\n"
+        "from smartgw.client.errors import CommandError\n"
+        "from smartgw.machine.init import shared_settings\n"
+        "def fail(*args, **options): raise CommandError('injected failure')\n"
+        "shared_settings.apply_changes = fail\n"
+        "raise SystemExit(main())\n"
+    )
+    with InstalledMachine(tmp_path) as machine:
+        init = [sys.executable, "-c", code, "init", "--domain", "apps.test", *machine.options]
+        result = subprocess.run(init, capture_output=True, text=True, timeout=120, check=False)
+    assert result.returncode == 1
+    assert "smartgw init: injected failure" in result.stderr
+
+
 def test_a_second_supervisor_is_refused(machine: InstalledMachine) -> None:
     code, _, errors = machine.run("run")
     assert (code, "already running" in errors) == (1, True)

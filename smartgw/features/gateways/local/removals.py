@@ -9,11 +9,12 @@ A removal is final, so a notice needs no protection against replays.
 import asyncio
 import hashlib
 import json
+import re
+import ssl
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Final
 
-import aiohttp
 from pydantic import TypeAdapter
 
 from smartgw.features.gateways.local.directory import MachineDirectory
@@ -21,7 +22,6 @@ from smartgw.features.gateways.local.keys import load_keys
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import Installation, Machine
 from smartgw_hosts.files import write_atomic
-from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.protocol.identity import PublicKey, decode64, encode64
 
 Notices = Mapping[str, str]
@@ -32,6 +32,7 @@ MAX_NOTICES: Final = 256
 QUERY_SECONDS: Final = 2.0
 """How long an unreachable machine can delay a start."""
 _MAX_RESPONSE_BYTES: Final = 64 << 10
+_CONTENT_LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d+)\r\n", re.IGNORECASE)
 _CONTEXT: Final = b"smartgw/machine-removal/v1"
 _NOTICES: Final = TypeAdapter(dict[str, str])
 
@@ -98,23 +99,43 @@ async def fetch_notices(membership: Membership, local: Machine) -> dict[str, Not
     query = {"ids": [notice_id(installation, machine) for machine in membership.trusted]}
     responses: dict[str, Notices] = {}
 
-    async def fetch(session: aiohttp.ClientSession, peer: Machine) -> None:
-        url = f"https://{format_authority(peer.address, peer.ports.peers)}{NOTICES_PATH}"
+    async def fetch(peer: Machine) -> None:
         # Anyone may have taken over the address, so every kind of response must be survivable.
-        with suppress(
-            aiohttp.ClientError, OSError, ValueError, LookupError, TypeError, RecursionError
-        ):
-            # TLS cannot authenticate the peer, because a removal rotates the cluster key.
-            async with session.post(url, json=query, ssl=False, allow_redirects=False) as response:
-                if 0 < (response.content_length or 0) <= _MAX_RESPONSE_BYTES:
-                    document = json.loads(await response.read())
-                    responses[peer.id] = _NOTICES.validate_python(document["notices"])
+        with suppress(OSError, ValueError, LookupError, TypeError, RecursionError):
+            async with asyncio.timeout(QUERY_SECONDS):
+                body = await _post(peer, installation.api_hostname, json.dumps(query).encode())
+            responses[peer.id] = _NOTICES.validate_python(json.loads(body)["notices"])
 
-    async with aiohttp.ClientSession(
-        headers={"Host": installation.api_hostname, "Accept-Encoding": "identity"},
-        timeout=aiohttp.ClientTimeout(total=QUERY_SECONDS),
-        auto_decompress=False,
-    ) as session:
-        peers = (machine for machine in membership.trusted if machine.id != local.id)
-        await asyncio.gather(*(fetch(session, peer) for peer in peers))
+    await asyncio.gather(*(fetch(peer) for peer in membership.trusted if peer.id != local.id))
     return responses
+
+
+async def _post(peer: Machine, hostname: str, query: bytes) -> bytes:
+    """Send a query and return the response body. Raises OSError or ValueError.
+
+    aiohttp would add 8 MiB to the supervisor for this one request, and `http.client` has no
+    overall timeout.
+    """
+    # TLS cannot authenticate the peer, because a removal rotates the cluster key.
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.check_hostname = False
+    tls.verify_mode = ssl.CERT_NONE
+    tls.set_alpn_protocols(["http/1.1"])
+    head = (
+        f"POST {NOTICES_PATH} HTTP/1.1\r\n"
+        f"Host: {hostname}\r\n"
+        "Accept-Encoding: identity\r\n"
+        "Content-Type: application/json\r\n"
+        f"Content-Length: {len(query)}\r\n\r\n"
+    )
+    reader, writer = await asyncio.open_connection(peer.address, peer.ports.peers, ssl=tls)
+    try:
+        writer.write(head.encode() + query)
+        length = _CONTENT_LENGTH.search(await reader.readuntil(b"\r\n\r\n"))
+        if length is None or int(length[1]) > _MAX_RESPONSE_BYTES:
+            raise ValueError("the response has no length, or is too large")
+        return await reader.readexactly(int(length[1]))
+    except (asyncio.IncompleteReadError, asyncio.LimitOverrunError) as error:
+        raise ValueError(f"invalid response: {error}") from None
+    finally:
+        writer.transport.abort()
