@@ -220,6 +220,9 @@ class Counters:
     budget_check_failures: int = _counter(
         "Metered requests rejected with 503 because Redis was unavailable."
     )
+    rate_limit_deferred_requests: int = _counter(
+        "Requests admitted without waiting for Redis, and reported to it afterward."
+    )
     redis_checks: int = _counter("Rate limit windows checked in Redis.")
     redis_round_trips: int = _counter("Round trips to Redis.")
     redis_errors: dict[StoreFault, int] = _labeled("reason", StoreFault, "Redis errors, by reason.")

@@ -59,7 +59,8 @@ def counter(site: Site, name: str) -> float:
 def local_fallback_share(site: Site) -> float:
     """Return the share of rate limit checks that skipped Valkey, and so cost less than usual."""
     fallbacks = counter(site, "smartgw_rate_limit_local_fallbacks_total")
-    return fallbacks / max(1, fallbacks + counter(site, "smartgw_redis_checks_total"))
+    deferred = counter(site, "smartgw_rate_limit_deferred_requests_total")
+    return fallbacks / max(1, fallbacks + deferred + counter(site, "smartgw_redis_checks_total"))
 
 
 def start_machine(
@@ -105,6 +106,8 @@ def main() -> None:
             command = ["init", "--domain", BASE_DOMAIN]
         else:
             command = ["join", invite(first, "gateway")]
+        # The other proxies also run one worker.
+        command.append("--workers=1")
         ports = site_ports if directory == directories[-1] else {}
         supervisors.append(start_machine(command, directory, ports))
     token = invite(first, "host", "--app", APP)

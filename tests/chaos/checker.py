@@ -4,6 +4,7 @@ Each check yields one value for every fact that it examines: None if the fact is
 otherwise a description of the violation. Counting the facts shows when a check had nothing to do.
 """
 
+from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -165,16 +166,20 @@ def revocations(history: History) -> Verdicts:
 def limits(history: History) -> Verdicts:
     """The rate limit holds for the cluster, or for each process while counting is disturbed."""
     admitted = [request for request in history.of_kind("limited") if request.status == 200]
-    for first in admitted:
+    admitted.sort(key=lambda request: request.start)
+    for index, first in enumerate(admitted):
         end = first.start + topology.RATE_WINDOW
-        window = [other for other in admitted if first.start <= other.start and other.end < end]
+        started = admitted[index : bisect_left(admitted, end, key=lambda request: request.start)]
+        window = [other for other in started if other.app == first.app and other.end < end]
         disturbances = [
             event
             for event in history.during(first.start - RECOVERY_SECONDS, end)
             if _disturbs_counters(event.step)
         ]
         processes = 4 if _spare_has_joined(history, first.start, end) else 3
-        allowed = topology.RATE_LIMIT * (processes if disturbances else 1)
+        limit = topology.RATE_LIMITS[first.app]
+        tolerance = limit * 2 // 100 if limit > 100 else 0
+        allowed = limit * processes if disturbances else limit + tolerance
         violation = f"{len(window)} requests were admitted in one window, instead of {allowed}"
         yield _verdict(len(window) <= allowed, first.start, violation)
 

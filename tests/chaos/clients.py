@@ -13,14 +13,21 @@ import aiohttp
 
 from tests.chaos.history import History, Problem, Request, RequestKind, Status
 from tests.chaos.installation import Installation
-from tests.chaos.topology import BASE_DOMAIN, CALL_TOKENS, CUSTOM_DOMAIN, HOSTS, OPEN_APPS
+from tests.chaos.topology import (
+    BASE_DOMAIN,
+    CALL_TOKENS,
+    CUSTOM_DOMAIN,
+    HOSTS,
+    OPEN_APPS,
+    RATE_LIMITS,
+)
 
 CLIENT_ERRORS = (aiohttp.ClientError, OSError)
 _TIMEOUT = aiohttp.ClientTimeout(total=20, sock_connect=5)
 _KEYS = "/api/v3/keys"
 _EXPECTED_PROBLEMS = ("clients_rate_limited", "not_compiled")
 """Problems that the workload or the checkout causes, and no fault."""
-_GUARDED_APPS = ("chat", "limited", "private")
+_GUARDED_APPS = ("busy", "chat", "limited", "private")
 """Apps that reject most of the workload on purpose, which looks like a faulty change."""
 
 
@@ -53,6 +60,7 @@ class Clients:
             self._write: 0.4,
             self._stream: 2,
             self._call_limited: 1,
+            self._send_burst: 60,
             self._call_model: 1,
             self._add_model_key: 45,
             self._cycle_key: 6,
@@ -143,6 +151,12 @@ class Clients:
 
     async def _call_limited(self) -> None:
         await self._send(self._new("limited", "limited"), "GET", "/read")
+
+    async def _send_burst(self) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            for _ in range(RATE_LIMITS["busy"] + 30):
+                tasks.create_task(self._send(self._new("limited", "busy"), "GET", "/read"))
+                await asyncio.sleep(0.025)
 
     async def _add_model_key(self) -> None:
         if key := await self._create_key("chat"):

@@ -128,6 +128,8 @@ class Installation:
             f"exec smartgw init --domain {BASE_DOMAIN} --cluster east --email ops@example.com"
             f" --acme-directory {pebble.directory} --acme-ca {pebble.ca_file}"
             f" --workers 1 --set rate_limits.window={topology.RATE_WINDOW}"
+            # A timeout on a busy computer would loosen the limits without an injected fault.
+            " --set redis.timeout=1"
         ).wait_for("smartgw invite gateway")
         for name in self.members[1:]:
             self.join(name, inviters=("gw-1",))
@@ -137,7 +139,10 @@ class Installation:
             "blog": {"owner": "east"},
             "docs": {"owner": "east"},
             "wiki": {"owner": self._cluster_of("sdk-1")},
-            "limited": {"owner": "east", "limit": topology.RATE_LIMIT},
+            **{
+                app: {"owner": "east", "limit": limit}
+                for app, limit in topology.RATE_LIMITS.items()
+            },
             "private": {"owner": "east", "callers": ["keys"]},
             "chat": {
                 "owner": "east",

@@ -20,15 +20,15 @@ class Host:
 
 
 HOSTS = {
-    "sidecar-1": Host("east", ("shop", "blog", "limited", "private", "chat")),
-    "tunnel-1": Host("east", ("shop", "docs", "limited", "private", "chat")),
+    "sidecar-1": Host("east", ("shop", "blog", "limited", "busy", "private", "chat")),
+    "tunnel-1": Host("east", ("shop", "docs", "limited", "busy", "private", "chat")),
     "sdk-1": Host("west", ("shop", "wiki")),
 }
 OPEN_APPS = ("shop", "blog", "docs", "wiki")
 """The apps that get reads, writes and streams. Only `shop` has more than one host."""
 
-RATE_LIMIT = 2
-"""Requests per `RATE_WINDOW` seconds to the app `limited`."""
+RATE_LIMITS = {"limited": 2, "busy": 250}
+"""Requests per `RATE_WINDOW` seconds, by app. Only a limit of up to 100 is exact."""
 RATE_WINDOW = 10
 DAILY_BUDGET = 1_000
 """Tokens for each API key of the app `chat`."""

@@ -81,6 +81,7 @@ MODULES = (
     "smartgw.proxy.forwarded_charges",
     "smartgw.proxy.hooks",
     "smartgw.transport.headers",
+    "smartgw.proxy.limits.deferred",
     "smartgw.proxy.limits.filter",
     "smartgw.proxy.router",
     "smartgw.proxy.selection",

@@ -39,6 +39,7 @@ from smartgw.features.gateways.rotation.api import RotationApi
 from smartgw.features.gateways.rotation.service import RotationService, stalled_rotations
 from smartgw.features.gateways.service import check_installation_names, membership_of
 from smartgw.features.hosts.tunnels.feature import TunnelsFeature
+from smartgw.proxy.worker import topics
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.problems import DISK_FULL
 from smartgw.telemetry.detect_runtime import detect_runtime
@@ -163,6 +164,8 @@ class GatewaysFeature(Feature):
 
     async def check(self, now: float) -> Sequence[Finding]:
         """Report the supervisor's errors. They come from a file, because NATS may be the cause."""
+        siblings = [*self.context.heartbeat.reports.gateways(self.context.settings.cluster)]
+        self.context.data_plane.publish(topics.HAS_SIBLINGS, bool(siblings))
         if self._directory is None:
             return ()
         store = self.context.store

@@ -5,7 +5,8 @@ unavailable, rate limits fall back to local counts, and metered calls are reject
 budgets cannot be charged.
 
 The workers of a cluster's only gateway keep the windows of apps and unknown hostnames in a
-`SharedTable`, and use Redis for the rest.
+`SharedTable`, and use Redis for the rest. With several gateways, a `DeferredCounter` admits most
+requests to apps without waiting for Redis.
 """
 
 import asyncio
@@ -20,6 +21,7 @@ from smartgw.base.clock import SECOND
 from smartgw.base.errors import ERROR_SPECS, Reason, pluralize
 from smartgw.proxy.limits.budget_counters import BudgetCounters
 from smartgw.proxy.limits.budgets import Budget, ChargeOutcome, MemoryBudgets, Unavailable, outcome
+from smartgw.proxy.limits.deferred import MAX_EXACT_LIMIT, DeferredCounter
 from smartgw.proxy.limits.shared_counters import CHECK_FAILED, Check, CheckCallback, SharedCounters
 from smartgw.proxy.limits.shared_table import LOCKED, SPILLED, SharedTable, Usage
 from smartgw.proxy.limits.span import Span
@@ -253,7 +255,7 @@ class TableCharge:
 
 
 class Limits:
-    """Applies rate limits. If Redis is configured, requests wait for its reply.
+    """Applies rate limits. A request may have to wait for Redis.
 
     Attributes:
         store: the Redis counters, or None if counting is local.
@@ -267,6 +269,8 @@ class Limits:
         self.store: SharedCounters | None = None
         self._redis: SharedCounters | None = None
         self._is_alone = False
+        self._has_siblings = False
+        self._deferred: DeferredCounter | None = None
         self._shared: SharedTable | None = None
         self._reports_shared_callers = False
         self._frozen_buckets: set[int] = set()
@@ -307,6 +311,8 @@ class Limits:
             self._shared.set_span(self._span)
         if self._redis is not None:
             self._redis.breaker.window = seconds
+        if self._deferred is not None:
+            self._deferred.span = self._span
 
     def start(self, store: SharedCounters | None) -> None:
         """Connect to Redis, if configured, and start evicting idle callers' windows."""
@@ -315,6 +321,7 @@ class Limits:
         if store is not None:
             store.start()
             self.meter.app_store = BudgetCounters(store)
+            self._deferred = DeferredCounter(store, self._span, self._counters)
         self._clean_up()
 
     def share(self, table: SharedTable, *, reports_callers: bool) -> None:
@@ -340,6 +347,10 @@ class Limits:
         self._is_alone = is_alone
         self.store = self.meter.store = None if is_alone else self._redis
 
+    def set_has_siblings(self, has_siblings: bool) -> None:
+        """Set whether the cluster has other gateways. If not, counting is exact."""
+        self._has_siblings = has_siblings
+
     def take_over(self) -> None:
         """Keep enforcing what the previous gateway process counted in Redis during our startup."""
         if self._shared is not None:
@@ -357,6 +368,8 @@ class Limits:
             self._shared = None
         if self._timer is not None:
             self._timer.cancel()
+        if self._deferred is not None:
+            await self._deferred.stop()
         if self._redis is not None:
             await self._redis.stop()
         if self.meter.app_store is not None:
@@ -650,6 +663,8 @@ class Limits:
             full = self._known_full(store, caller_window, units, now)
             if full is not None:
                 return self._reject(exchange, caller_window, *full)
+        if self._admit_deferred(exchange, caller_window, units, now):
+            return None
         check = self._check(caller_window, units)
         if store.submit(
             (check,), self._on_reply, (exchange, caller_window, units), exchange.tenant
@@ -657,6 +672,28 @@ class Limits:
             return FilterAction.WAIT
         self._counters.rate_limit_local_fallbacks += 1
         return self._charge_locally(exchange, caller_window, units, now)
+
+    def _admit_deferred(
+        self, exchange: Exchange, caller_window: CallerWindow, units: int, now: int
+    ) -> bool:
+        """Admit a request without waiting for Redis, or return False if Redis must decide."""
+        key, limit = caller_window.key, caller_window.limit
+        if (
+            self._deferred is None
+            or not self._has_siblings
+            or caller_window.kind is not APP
+            or limit <= MAX_EXACT_LIMIT
+            or self._shared_table_for(caller_window, now) is not None
+        ):
+            return False
+        window = self._table_of(caller_window).find(key, now)
+        usage = self._deferred.admit(key, exchange.tenant, limit, window, units, now)
+        if usage is None:
+            return False
+        used = usage.confirmed + usage.unconfirmed
+        reset = max(1, usage.reset_at - now) if used else 0
+        exchange.limits = self._build_headers(caller_window, used, reset)
+        return True
 
     def _known_full(
         self, store: SharedCounters, caller_window: CallerWindow, units: int, now: int
@@ -711,6 +748,8 @@ class Limits:
         assert store is not None
         now = _ns() // 1000
         reason: Reason | None = None
+        if wait != CHECK_FAILED and self._deferred is not None:
+            self._deferred.observe(caller_window.key, caller_window.limit, results, now)
         if wait == CHECK_FAILED:
             self._counters.rate_limit_local_fallbacks += 1
             reason = self._charge_locally(exchange, caller_window, units, now)

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 SCRIPT: Final = (Path(__file__).with_name("window.lua")).read_text()
 SHA: Final = hashlib.sha1(SCRIPT.encode(), usedforsecurity=False).hexdigest()
+_LEASE_SCRIPT: Final = Path(__file__).with_name("lease.lua").read_text()
 
 CHECK_FAILED: Final = -2
 """The wait value of a check that failed, for example because its key holds foreign data or its
@@ -58,7 +59,7 @@ _log = logging.getLogger(__name__)
 
 Check = tuple[str, int, int, int, int]
 """`(key, limit, span, units, charged_at)`. `span` is in microseconds (0 for a day, -1 for a
-bucket). `charged_at` is the time of the charge being corrected, or 0 (see window.lua).
+bucket). `charged_at` is the time of the charge being corrected or reported, or 0.
 """
 CheckCallback = Callable[[Any, int, Sequence[int]], None]
 """Called with the context, the wait in microseconds (0 if charged; see window.lua), and each
@@ -74,6 +75,7 @@ class SharedCounters:
         prefix: the prefix of all keys. It includes the hash tag, so all keys are on one server.
         tried: set after the first connection attempt.
         now: the Redis time in the last reply, in Unix microseconds.
+        on_failure: called when the connection fails.
     """
 
     _purpose = "counters"
@@ -92,6 +94,7 @@ class SharedCounters:
         self.prefix = f"sg1:{{{tag}}}:"
         self.tried = asyncio.Event()
         self.now = 0
+        self.on_failure: Callable[[], None] = lambda: None
         self._target = target
         self._tag = tag
         self._timeout = timeout
@@ -140,6 +143,25 @@ class SharedCounters:
             self.breaker.missed = True
             return False
         return True
+
+    def after_pending(self, callback: Callable[[], None]) -> bool:
+        """Call `callback` once all earlier checks have a result. Returns the same as `submit`."""
+        peek = (f"{self.prefix}trial", 1, SECOND, 0, 0)
+        return self.submit((peek,), lambda *_: callback(), None)
+
+    def lease(self, arguments: Sequence[int], callback: Callable[[int, int, bytes], None]) -> None:
+        """Run `lease.lua` and pass its results to `callback`, unless the connection fails."""
+
+        def on_reply(reply: object) -> None:
+            match reply:
+                case [int(now), int(share), bytes(heavy)]:
+                    callback(now, share, heavy)
+                case _:
+                    self._fail(classify_redis_error(str(reply)))
+
+        if self._connection is not None:
+            keys = (f"{self.prefix}leases", f"{self.prefix}heavy ")
+            self._connection.send(pack(("EVAL", _LEASE_SCRIPT, 2, *keys, *arguments)), on_reply)
 
     def _enqueue(
         self, checks: Sequence[Check], callback: CheckCallback, context: object, tenant: str
@@ -268,6 +290,7 @@ class SharedCounters:
             connection.on_lost = None
             connection.close()
         self._lost.set()
+        self.on_failure()
         for _, callback, context, _, _ in pending:
             self._call(callback, context, CHECK_FAILED, ())
 

@@ -4,7 +4,8 @@
 -- KEYS: one for each budget. ARGV: five for each: the limit; the span in microseconds, 0 for a day
 -- of UTC, -1 for a bucket; the units, 0 to look only; 0, or the time of an earlier charge, which
 -- these units correct, negative ones by giving back; how many of the budgets that follow are taken
--- with this one, all or none.
+-- with this one, all or none. For a window, positive units with a time report requests that were
+-- already admitted at that time.
 -- Optionally followed by: the prefix of the keys that count each tenant's keys; the maximum number
 -- of keys of a tenant; and for each group its tenant, or '' if its keys are not counted.
 -- Returns the store's time and, for each such group: the wait in microseconds (0: taken, -1: never
@@ -83,7 +84,32 @@ end
 -- is written only once, at the end of the call.
 local unwritten = {}
 
+-- A bitmap for each window-length period marks the callers of apps that have used more than the
+-- tolerance of their limit. See deferred.py.
+local MAX_EXACT_LIMIT, TOLERANCE_DIVISOR, BITMAP_BYTES = 100, 50, 4096
+local bitmaps = {}
+
+local function mark_if_heavy(s)
+  if s.limit <= MAX_EXACT_LIMIT or s.used <= s.limit / TOLERANCE_DIVISOR then return end
+  local prefix = string.match(s.key, '^([^}]*}:)app ')
+  if not prefix then return end
+  local index = tonumber(sub(redis.sha1hex(s.key), 1, 4), 16) % (8 * BITMAP_BYTES)
+  local at, mask = floor(index / 8) + 1, 2 ^ (index % 8)
+  local current = floor(now / s.span)
+  for period = current, current + 1 do
+    local key = prefix .. 'heavy ' .. period
+    local bitmap = bitmaps[key] or redis.call('GET', key) or string.rep('\0', BITMAP_BYTES)
+    local bits = byte(bitmap, at)
+    if bit.band(bits, mask) == 0 then
+      bitmap = sub(bitmap, 1, at - 1) .. char(bits + mask) .. sub(bitmap, at + 1)
+      redis.call('SET', key, bitmap, 'PX', ceil(((period + 1) * s.span - now) / 1000))
+    end
+    bitmaps[key] = bitmap
+  end
+end
+
 local function write_window(s)
+  mark_if_heavy(s)
   redis.call('SET', s.key,
     struct.pack('<BddI4I4B', 87, s.newest, s.due, s.used, s.count, s.gap) .. s.packed,
     'PX', ceil(s.span / 1000) + 1000)
@@ -174,6 +200,16 @@ local function reset(s, limit)
   return s.due - now
 end
 
+local function pack_cell(gap, within, count)
+  local packed = ''
+  while count > 0 do
+    packed = packed .. char(gap, within, min(count, 255))
+    count = count - 255
+    gap = 0
+  end
+  return packed
+end
+
 local function add(s, units)
   s.used = min(s.used + units, MOST)
   if s.span == 0 then return end
@@ -191,13 +227,7 @@ local function add(s, units)
       s.due = before * cell + within * s.place + s.span
       s.gap = 0
     end
-    local count, gap, packed = s.count, s.gap, s.packed
-    while count > 0 do
-      packed = packed .. char(gap, within, min(count, 255))
-      count = count - 255
-      gap = 0
-    end
-    s.packed, s.gap = packed, 0
+    s.packed, s.gap = s.packed .. pack_cell(s.gap, within, s.count), 0
   end
   if s.packed ~= '' then
     s.gap = s.gap + index - before
@@ -206,6 +236,39 @@ local function add(s, units)
     s.gap = 0
   end
   s.newest, s.count = at, units
+end
+
+-- Adds units that were admitted at an earlier time, so that they leave the window on time.
+local function backdate(s, units, at)
+  if at <= s.at - s.span then return end
+  local index, following = floor(at / s.cell), floor(s.newest / s.cell)
+  if s.used == 0 or index >= following then
+    s.at = max(at, s.newest)
+    return add(s, units)
+  end
+  s.used = min(s.used + units, MOST)
+  -- Walk back over the later cells. The entry that ends at byte `last` is in cell `preceding`.
+  local packed, last, preceding = s.packed, #s.packed, following - s.gap
+  while last > 0 and preceding > index do
+    following, preceding, last = preceding, preceding - byte(packed, last - 2), last - 3
+  end
+  local later = ''
+  if last == #packed then
+    s.gap = following - index
+  else
+    later = char(following - index) .. sub(packed, last + 2)
+  end
+  local within = ceil((at - index * s.cell) / s.place)
+  while last > 0 and preceding == index do
+    local gap, position, count = byte(packed, last - 2, last)
+    within, units = max(within, position), units + count
+    preceding, last = preceding - gap, last - 3
+  end
+  if last == 0 then
+    preceding = index
+    s.due = index * s.cell + within * s.place + s.span
+  end
+  s.packed = sub(packed, 1, last) .. pack_cell(index - preceding, within, units) .. later
 end
 
 local function refund(s, units, at)
@@ -245,6 +308,8 @@ local function change(s)
   if s.span == BUCKET then
     s.parts = min(max(0, s.parts + s.units * PARTS), 11 * s.limit * PARTS)
     s.used = ceil(s.parts / PARTS)
+  elseif s.units > 0 and s.taken > 0 and s.span > 0 then
+    backdate(s, s.units, min(s.taken, s.at))
   elseif s.units > 0 then
     add(s, s.units)
   else
@@ -355,8 +420,8 @@ while first <= #KEYS do
     end
     s.limit, s.units, s.taken = limit, tonumber(ARGV[5 * i - 2]), tonumber(ARGV[5 * i - 1])
     group[i] = s
-    -- A correction is always written, because its call was already served.
-    local is_new = not s.written and s.units > 0 and s.taken == 0
+    -- A budget's correction is always written, because its call was already served.
+    local is_new = not s.written and s.units > 0 and (s.taken == 0 or s.span > 0)
     if tenant and is_new and key_count(tenant).total >= MAX_KEYS then
       verdict = -2
       break

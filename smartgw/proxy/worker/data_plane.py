@@ -274,6 +274,7 @@ class LocalDataPlane:
             topics.API_TOKEN_DIGESTS, partial(topics.merge_into, self.proxy.limits.api_tokens)
         )
         self.handlers.subscribe(topics.ACCESS_STALE, self._set_access_stale)
+        self.handlers.subscribe(topics.HAS_SIBLINGS, self.proxy.limits.set_has_siblings)
         self.handlers.handle(topics.EXPLAIN, self._explain)
         self.handlers.handle(topics.DRAINED_APPS, self._drained_apps)
         self.handlers.handle(topics.HOST_COUNT, self._host_count)

@@ -179,6 +179,8 @@ def _app_bytes(update: Update) -> int:
 
 ACCESS_STALE: Final = Topic[bool]("access stale", Stage.IMMEDIATE)
 """Whether the gateway's access policies are too stale to use."""
+HAS_SIBLINGS: Final = Topic[bool]("has siblings", Stage.IMMEDIATE)
+"""Whether the cluster has other gateways."""
 CLUSTERS: Final = Topic[ClusterView]("clusters", Stage.FIRST, in_control_process=True)
 """The clusters for new requests."""
 HOSTS: Final = KeyedTopic[HostUpdate]("hosts", Stage.HOSTS, size=_host_bytes)

@@ -55,7 +55,7 @@ def gateway_trio(limits_cluster: Cluster, relay: Relay) -> list[Gateway]:
         "redis": {"servers": [f"valkey://127.0.0.1:{relay.port}"], "timeout": 1},
         **TRUSTED_PROXY_SETTINGS,
     }
-    listed = {LISTED_APP: {"origins": ["https://b.example"]}}
+    listed = {LISTED_APP: {"origins": ["https://b.example"], "limit": 100}}
     return limits_cluster.start(*(PolicyGateway(limits_cluster, listed, changes) for _ in range(3)))
 
 
@@ -75,28 +75,53 @@ def test_50_callers_over_3_processes(
     limits_cluster: Cluster, gateway_trio: list[Gateway], time: int
 ) -> None:
     """6.1, 6.6: with 50 concurrent clients of one key on 3 processes and 600 requests remaining,
-    exactly 600 are admitted, plus at most one for each Redis timeout.
+    600 are admitted, plus at most 2% (6.8) and one for each Redis timeout.
     """
     host = limits_cluster.host()
     before = local_fallback_count(gateway_trio)
     results = send_concurrently(gateway_trio, host, new_caller(), 50, 14)
     assert results.count(200) + results.count(429) == 700
     # Checks time out only if the machine stalls Redis for a full second.
-    assert 600 <= results.count(200) <= 600 + local_fallback_count(gateway_trio) - before
+    assert 600 <= results.count(200) <= 612 + local_fallback_count(gateway_trio) - before
 
 
 def test_gateways_share_one_counter(limits_cluster: Cluster, gateway_trio: list[Gateway]) -> None:
-    """6.1: all gateways in the cluster share one counter, which preflights also report."""
+    """6.1: all gateways share one counter, which is exact for a small limit, even in preflights."""
     host = limits_cluster.host(app=LISTED_APP)
     caller = new_caller()
     for number, gateway in enumerate(gateway_trio * 2):
         (answer,) = send_gets(gateway, host.hostname, caller)
-        assert rate_limit_values(answer)[:2] == (600, 599 - number)
+        assert rate_limit_values(answer)[:2] == (100, 99 - number)
     preflight = (caller, "Origin: https://a.example", "Access-Control-Request-Method: PUT")
     for gateway in gateway_trio:
         answer = gateway.request(host.hostname, "/", "OPTIONS", *preflight)
         assert answer.status == 204
-        assert rate_limit_values(answer)[:2] == (600, 594)
+        assert rate_limit_values(answer)[:2] == (100, 94)
+
+
+def test_ordinary_requests_do_not_wait_for_redis(
+    limits_cluster: Cluster, gateway_trio: list[Gateway]
+) -> None:
+    """6.8: requests are reported afterward, and the other gateways' headers catch up."""
+    host = limits_cluster.host()
+    first, second, _ = gateway_trio
+    deferred = "smartgw_rate_limit_deferred_requests_total"
+    before = metric(first, deferred)
+    callers = (f"X-Forwarded-For: 10.1.{number // 256}.{number % 256}" for number in range(65_536))
+
+    def defers() -> bool:
+        for _ in range(20):
+            assert statuses(send_gets(first, host.hostname, next(callers))) == [200]
+        return metric(first, deferred) >= before + 20
+
+    wait_until(defers)
+    caller = new_caller()
+    answers = send_gets(first, host.hostname, caller, count=50)
+    assert [rate_limit_values(answer)[1] for answer in answers] == list(range(599, 549, -1))
+    expected = iter(range(549, 0, -1))
+    wait_until(
+        lambda: rate_limit_values(send_gets(second, host.hostname, caller)[0])[1] == next(expected)
+    )
 
 
 def test_unknown_hostnames_share_a_cluster_wide_counter(gateway_trio: list[Gateway]) -> None:
@@ -119,7 +144,8 @@ def test_flood_of_rejected_requests_never_reaches_redis(
     assert statuses(send_gets(gateway, host.hostname, caller, count=601)) == [200] * 600 + [429]
     before = metric(gateway, "smartgw_redis_checks_total")
     assert set(statuses(send_gets(gateway, host.hostname, caller, count=200))) == {429}
-    assert metric(gateway, "smartgw_redis_checks_total") == before
+    # The gateway may still renew its lease once.
+    assert metric(gateway, "smartgw_redis_checks_total") <= before + 2
 
 
 def test_apps_are_served_while_redis_is_down(

@@ -87,14 +87,17 @@ def test_revocations(used_at: int, frozen: str, allowed: bool) -> None:
     assert found == ([] if allowed else ["revocations"])
 
 
-@pytest.mark.parametrize(("kind", "limit"), [("limited", 2), ("model", 10)])
-def test_limits_and_budgets(kind: str, limit: int) -> None:
+@pytest.mark.parametrize(
+    ("kind", "app", "limit"),
+    [("limited", "limited", 2), ("limited", "busy", 255), ("model", "chat", 10)],
+)
+def test_limits_and_budgets(kind: str, app: str, limit: int) -> None:
     """20.3: a Valkey failure loosens a limit, but does not lift it."""
     events = [fault("kill-valkey", "gw-1")]
-    assert not violated(requests=[request(kind)] * limit)
-    assert violated(requests=[request(kind)] * (limit + 1))
-    assert not violated(requests=[request(kind)] * (limit + 1), events=events)
-    assert violated(requests=[request(kind)] * (limit * 5), events=events)
+    assert not violated(requests=[request(kind, app=app)] * limit)
+    assert violated(requests=[request(kind, app=app)] * (limit + 1))
+    assert not violated(requests=[request(kind, app=app)] * (limit + 1), events=events)
+    assert violated(requests=[request(kind, app=app)] * (limit * 5), events=events)
 
 
 @pytest.mark.parametrize(

@@ -198,3 +198,22 @@ def test_one_time_callers_expire_within_two_windows(script: Script) -> None:
         script.execute(pack(["EVALSHA", script.digest, *batch[2:], START]))
     assert memory() - before < count * 250
     wait_until(lambda: script.execute(pack(["DBSIZE"])) == [0])
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_late_reports_expire_on_time(script: Script, seed: int) -> None:
+    """6.8: a reported request counts from its admission, in whatever order the reports arrive."""
+    rng = random.Random(seed)
+    now = START
+    reports: list[tuple[int, int]] = []
+    for _ in range(400):
+        now += rng.randrange(rng.choice([10, 100_000, SECOND, 5 * SECOND * seed + 1]))
+        at = now - rng.randrange(rng.choice([1, 300_000, 2 * SECOND, 70 * SECOND]))
+        units = rng.choice([1, 2, 255, 700])
+        reports.append((at, units))
+        check = (f"late {seed}", 600, MINUTE.length, units, at)
+        ((_, wait, used, _),) = script.execute(script.command([check], now))
+        edge = now - MINUTE.length
+        assert wait == 0
+        assert used >= sum(units for at, units in reports if at > edge)
+        assert used <= sum(units for at, units in reports if at > edge - MINUTE.cell)
