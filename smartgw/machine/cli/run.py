@@ -1,6 +1,7 @@
 """`smartgw run`: supervises the gateway, NATS and Valkey of this machine."""
 
 import argparse
+import logging
 import signal
 from typing import TYPE_CHECKING
 
@@ -73,12 +74,15 @@ async def _supervise_with_setup(supervisor: "Supervisor", pid: int) -> int:
     """Supervise while a child finishes `init` or `join`. If it fails, stop with its exit code."""
     from smartgw.machine.supervisor.processes import Process
 
-    def stop_on_failure(process: Process) -> None:
+    def on_setup_exit(process: Process) -> None:
         if process.code:
             supervisor.stop()
+        else:
+            # The log was quiet so that it would not interrupt the command's own output.
+            logging.getLogger().setLevel(logging.INFO)
 
     setup = Process(pid)
-    setup.on_exit = stop_on_failure
+    setup.on_exit = on_setup_exit
     await supervisor.run()
     code = setup.code or 0
     return code if code >= 0 else 1

@@ -156,7 +156,7 @@ class Supervisor:
         self._pace.keep_awake()
 
     async def _shut_down(self) -> None:
-        _log.info("shutting down")
+        _log.info("shutting down: waiting for in-flight requests to finish")
         await cancel_and_wait(*self._tasks.values())
         self._sync.live = False
         with suppress(OSError):

@@ -120,10 +120,12 @@ def machine() -> Iterator[Machine]:
     instance.stop()
 
 
-def _interrupt(process: Program) -> None:
+def _interrupt(process: Program) -> str:
+    """Press Ctrl-C, and return the standard error output."""
     process.send_signal(signal.SIGINT)
     output, errors = process.communicate(timeout=WAIT_TIMEOUT)
     assert process.returncode == 0, output + errors
+    return errors
 
 
 def _next_url(process: Program) -> str:
@@ -147,7 +149,9 @@ def test_an_app_is_served_again_after_ctrl_c(machine: Machine, tmp_path: Path) -
         wait_until(lambda: all(map(machine.served_certificate, (NAME, "example.com"))))
         before = machine.served_certificate()
         assert before is not None
-        _interrupt(process)
+        setup_pid = Path(f"/proc/{process.pid}/cmdline").read_text().split("\0")[-2]
+        wait_until(lambda: not Path("/proc", setup_pid).exists())
+        assert "shutting down" in _interrupt(process)
     assert machine.is_quiet()
     with machine.run(["run", f"--dir={tmp_path}"], tmp_path) as process:
         wait_until(lambda: machine.served_certificate() == before)
