@@ -146,7 +146,7 @@ def test_an_app_is_served_again_after_ctrl_c(machine: Machine, tmp_path: Path) -
     with machine.init(tmp_path, DOMAIN, "shop,example.com") as process:
         urls = {_next_url(process), _next_url(process)}
         assert urls == {f"https://{name}:{machine.https}/" for name in (NAME, "example.com")}
-        wait_until(lambda: all(map(machine.served_certificate, (NAME, "example.com"))))
+        assert machine.served_certificate("example.com") is not None
         before = machine.served_certificate()
         assert before is not None
         setup_pid = Path(f"/proc/{process.pid}/cmdline").read_text().split("\0")[-2]

@@ -59,6 +59,10 @@ class CertificateCache:
             ]
         return matches
 
+    def forget_lookups(self) -> None:
+        """Have `find` read the file again, because a certificate may have been stored."""
+        self._lookups = {}
+
     def by_name(self, *names: str) -> list[Certificate]:
         """Return the valid certificates whose first hostname is one of these."""
         try:

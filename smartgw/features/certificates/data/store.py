@@ -95,6 +95,9 @@ class Https(Extension):
         """Answer the ACME challenges of changed orders. None removes an order."""
         merge_into(self._pending_orders, changes)
         self._rules.set_pending_orders(self._pending_orders.values())
+        if self._managed is not None:
+            # The API reports a certificate as valid from the moment that its order ends.
+            self._managed.forget_lookups()
 
     def update_supplied(self, changes: Mapping[str, ServedCertificate | None]) -> None:
         """Serve the changed certificates that are not for a named listener."""

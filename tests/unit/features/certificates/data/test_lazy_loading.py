@@ -10,8 +10,12 @@ from smartgw.features.certificates.bucket_file import RecordCache
 from smartgw.features.certificates.data import cache
 from smartgw.features.certificates.data.cache import CertificateCache
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
+from smartgw.features.certificates.data.store import Https
+from smartgw.proxy.worker.data_plane import LocalDataPlane, ProcessConfig
+from smartgw.proxy.worker.topics import Handlers
+from smartgw.settings.model import settings_model
 from smartgw.state.config_state import KeyValueEntry
-from tests.support.gateway import identity_of
+from tests.support.gateway import identity_of, seed_file
 from tests.support.tls import shared_ca
 
 
@@ -70,4 +74,33 @@ def test_first_client_gets_the_latest_renewal(
         chains = [stored.put("shop.test") for _ in range(renewals)]
         assert [certificate.chain for certificate in certificates.find("shop.test")] == chains[-1:]
     certificates.close()
+    stored.close()
+
+
+async def test_a_certificate_is_served_once_its_order_ends(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An earlier lookup, by a client or by the gateway's own probe, must not hide it."""
+    monkeypatch.setattr(cache, "_LOOKUP_TTL_SECONDS", 3600.0)
+    stored = StoredCertificates(tmp_path / "records.db")
+    settings = settings_model().model_validate(
+        {
+            "cluster": "east",
+            "base_domains": ["apps.test"],
+            "host_networks": ["127.0.0.0/8"],
+            "listen": {"https": ["127.0.0.1:443"]},
+            "encryption": {"key_file": str(seed_file(tmp_path / "encryption.seed", "vault"))},
+            "log": {"access": "off"},
+        }
+    )
+    plane = LocalDataPlane(settings, (), ProcessConfig(), Handlers())
+    https = Https(plane)
+    https.serve_records(tmp_path / "records.db")
+    certificates = plane.listeners.certificates
+    assert certificates is not None
+    assert not certificates.has_valid("shop.test")
+    stored.put("shop.test")
+    https.update_orders({certificate_key("shop.test"): None})
+    assert certificates.has_valid("shop.test")
+    await https.stop()
     stored.close()
