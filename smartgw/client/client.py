@@ -44,6 +44,9 @@ MAX_CONCURRENT = 8
 """The maximum number of gateways that a command queries concurrently."""
 MAX_NAMES = 20_000
 """The maximum number of names searched for a suggestion. That many take about half a second."""
+_OPERATOR_ATTEMPT_DELAYS = (0.0, 0.02, 0.05, 0.1, 0.2, 0.4, 0.8)
+"""Seconds before each attempt to authenticate as the operator. During a handover, two processes
+with different tokens briefly share the listener. A request that got a 401 is safe to repeat."""
 _LIST_ENDPOINTS = {
     "unknown_app": ("/api/v3/apps", "apps", "app_id"),
     "unknown_host": ("/api/v3/hosts", "hosts", "host_id"),
@@ -269,12 +272,15 @@ def send_api_request(
         endpoint.before_write()
     if endpoint.relay_to and _RELAYED_PATHS.fullmatch(path):
         path += ("&" if "?" in path else "?") + urlencode({"gateway": endpoint.relay_to})
-    answer, authenticated = _send_once(endpoint, method, path, body, headers or {})
-    return (
-        answer
-        if authenticated is None
-        else _send_once(authenticated, method, path, body, headers or {})[0]
-    )
+    for delay in _OPERATOR_ATTEMPT_DELAYS:
+        time.sleep(delay)
+        answer, authenticated = _send_once(endpoint, method, path, body, headers or {})
+        challenge = answer.headers.get("www-authenticate", "")
+        if authenticated is not None:
+            answer, _ = _send_once(authenticated, method, path, body, headers or {})
+        if answer.status != 401 or not credentials.names_readable_token_file(challenge):
+            break
+    return answer
 
 
 def _send_once(

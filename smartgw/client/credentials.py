@@ -126,6 +126,13 @@ def would_expose_token(host: str, addresses: ConnectionAddresses) -> bool:
     return False
 
 
+def names_readable_token_file(challenge: str) -> bool:
+    """Return whether a WWW-Authenticate header names an operator token that this user can read."""
+    match = _CHALLENGE.search(challenge)
+    path = Path(unquote(match[1])) if match else Path()
+    return path.name == FILE_NAME and os.path.isfile(path) and os.access(path, os.R_OK)
+
+
 def load_operator_token(challenge: str, nonce: str, addresses: ConnectionAddresses) -> str | None:
     """Return the operator token if the gateway has proved that it knows the token.
 

@@ -88,9 +88,11 @@ class Operator:
                 self._log(logging.WARNING, str(folder), message)
 
     def remove(self) -> None:
-        """Remove the token file, unless a newer gateway process has replaced it."""
-        path, self.path = self.path, None
-        if path is not None:
+        """Remove the token file, unless a newer gateway process has replaced it.
+
+        `path` remains set, so that the last 401 responses point commands to the newer token.
+        """
+        if (path := self.path) is not None:
             with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
                 if json.loads(path.read_text())["token"] == self._token:
                     path.unlink()

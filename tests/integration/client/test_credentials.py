@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import email
 import json
 import os
 import socket
@@ -17,7 +18,8 @@ from smartgw.cli.main import main
 from smartgw.client.client import ApiEndpoint, Unreachable, response_body, send_api_request
 from smartgw.client.credentials import ConnectionAddresses, load_operator_token, would_expose_token
 from smartgw.client.errors import CommandError
-from smartgw.client.operator_proof import proof
+from smartgw.client.operator_proof import NONCE_HEADER, proof
+from smartgw.control.api.authentication import Operator
 from smartgw.control.api.server import serve_on
 from smartgw.settings.core import TimeoutsConfig
 from tests.support.api.fakes import FakeGateway, make_fake_api
@@ -280,6 +282,32 @@ async def test_the_operator_is_authenticated_automatically(folder: Path, host: s
         )
 
 
+@pytest.mark.parametrize("order", ["old", "new old", "old old new old"])
+def test_the_operator_is_authenticated_during_a_handover(
+    make_server: Callable[..., UntrustedServer], folder: Path, order: str
+) -> None:
+    """11.1: two processes accept on one socket, and only the new one's token is in the file."""
+    server = make_server()
+    processes = {"old": Operator(), "new": Operator()}
+    for process in processes.values():
+        process.write([folder], server.address)
+    processes["old"].remove()
+    accepting = iter(order.split())
+
+    def respond(request: bytes) -> str:
+        process = processes[next(accepting, "new")]
+        headers = email.message_from_bytes(request.partition(b"\r\n")[2])
+        if process.matches(headers.get_all("Authorization", [])):
+            return "HTTP/1.1 204 No Content\r\n\r\n"
+        challenge = f'Bearer operator="{process.path}"'
+        if code := process.proof(headers.get(NONCE_HEADER, ""), "127.0.0.1", server.port):
+            challenge += f', proof="{code}"'
+        return f"{UNAUTHORIZED}WWW-Authenticate: {challenge}\r\n\r\n"
+
+    server.answer = respond
+    assert send_api_request(ApiEndpoint(server.address), "GET", "/api/v3/status").status == 204
+
+
 @pytest.mark.parametrize("host", ["127.0.0.2", "::1"])
 @pytest.mark.parametrize("passes_on", [False, True])
 async def test_an_impostor_does_not_receive_the_operator_token(
@@ -300,8 +328,8 @@ async def test_an_impostor_does_not_receive_the_operator_token(
 
         server.answer = relay_to_gateway if passes_on else forge_challenge
         assert await request_as_operator(server.address) == 401
-        assert len(server.requests) == 1
-        assert gateway.token.encode() not in server.requests[0]
+        assert server.requests
+        assert gateway.token.encode() not in b"".join(server.requests)
         assert await request_as_operator(gateway.address) == 200
 
 
