@@ -157,11 +157,21 @@ class BodyScheduler:
         if number in self.backlogs and number not in self._sparse:
             self._bulk[number] = self.backlogs[number]
 
-    def run_turn(self) -> bool:
-        """Give the next stream its turn, or return False if no stream can send.
+    def fill(self, frames: bytes, size: int) -> bytes:
+        """Append whole turns to `frames` until there are `size` bytes or no stream can send.
 
-        Call this only when the library has nothing left to send.
+        If `frames` is shorter than `size`, it must be everything that the library had to send.
         """
+        parts = [frames] if frames else []  # joining a single part does not copy it
+        total = len(frames)
+        while total < size and self._run_turn():
+            if turn := self._h2.data_to_send():
+                parts.append(turn)
+                total += len(turn)
+        return b"".join(parts)
+
+    def _run_turn(self) -> bool:
+        """Give the next stream its turn, or return False if no stream can send."""
         if not (self._sparse or self._bulk) or self._h2.remote_window_size <= 0:
             return False
         # Sparse streams get at most about half of a busy link, so they cannot starve the others.

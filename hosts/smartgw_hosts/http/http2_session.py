@@ -40,8 +40,11 @@ _CONNECTION_HIGH_WATER_BYTES: Final = 1_048_576
 """Total buffered bytes above which a stalled stream is paused at `_LOW_WATER_BYTES`."""
 _WRITE_BATCH_BYTES: Final = 131_072
 """Bytes written between checks for back-pressure."""
-_READ_BATCH_BYTES: Final = 16_384
-"""Bytes received between checks for a flood."""
+_FRAME_HEADER_BYTES: Final = 9
+"""Size of a frame's header, which starts with three bytes of payload length (RFC 9113 4.1)."""
+_READ_BATCH_BYTES: Final = _FRAME_HEADER_BYTES + 16_384
+"""Bytes received between checks for a flood. This is the size of the largest frame."""
+_MAX_SCANNED_FRAMES: Final = 16
 _CONTROL_RATE, _CONTROL_BURST = 33, 1_000
 """Rate limit for PING, SETTINGS and similar frames. A few per minute is normal."""
 _UNLIMITED: Final = 1 << 62
@@ -91,6 +94,7 @@ class Http2Session(asyncio.Protocol):
         "_control",
         "_draining",
         "_flushing",
+        "_frame_bytes_left",
         "_h2",
         "_pending_resets",
         "_scheduler",
@@ -142,6 +146,7 @@ class Http2Session(asyncio.Protocol):
         self._window_update_credit = 0
         self._flushing = self._write_paused = self._closing = self._draining = False
         self._close_reason_known = False
+        self._frame_bytes_left = 0
         self._scheduler: BodyScheduler | None = None
         self._unread_budget: BufferBudget | None = None
 
@@ -188,7 +193,7 @@ class Http2Session(asyncio.Protocol):
     # ---- asyncio.Protocol ----
 
     def data_received(self, data: bytes) -> None:
-        if len(data) > _READ_BATCH_BYTES:
+        if len(data) > _READ_BATCH_BYTES or self._frame_bytes_left:
             self._receive_in_batches(data)
         elif self._receive(data):
             self._handle_events(self._h2.events())
@@ -233,16 +238,26 @@ class Http2Session(asyncio.Protocol):
         """
         view = memoryview(data)
         bodies: dict[int, list[bytes]] = {}
-        for start in range(0, len(data), _READ_BATCH_BYTES):
-            if not self._receive(view[start : start + _READ_BATCH_BYTES]):
+        start = 0
+        while start < len(data):
+            end = start + self._frame_bytes_left
+            if end == start:
+                end = _batch_end(data, start)
+            self._frame_bytes_left = max(end - len(data), 0)
+            if not self._receive(view[start:end]):
                 return
+            start = end
             events: list[Any] = self._h2.events()
             for index, event in enumerate(events):
-                if type(event) is not DataReceived or event.end_stream:
-                    self._handle_events(_data_events(bodies) + events[index:])
-                    bodies.clear()
-                    break
-                bodies.setdefault(event.stream_id, []).append(event.data)
+                if type(event) is DataReceived:
+                    bodies.setdefault(event.stream_id, []).append(event.data)
+                    if not event.end_stream:
+                        continue
+                    body = b"".join(bodies.pop(event.stream_id))
+                    events[index] = DataReceived(event.stream_id, body, True)
+                self._handle_events(_data_events(bodies) + events[index:])
+                bodies.clear()
+                break
         if bodies:
             self._handle_events(_data_events(bodies))
 
@@ -361,10 +376,12 @@ class Http2Session(asyncio.Protocol):
         batch = min(limit, _WRITE_BATCH_BYTES)
         written = 0
         while not self._closing and not self._write_paused:
-            data = h2.data_to_send(batch)
+            if scheduler is None or h2.queued_body_size() > limit:
+                data = h2.data_to_send(batch)
+            else:
+                data = h2.data_to_send()  # without a limit, the library saves a copy
             if scheduler is not None and scheduler.backlogs:
-                while len(data) < batch and scheduler.run_turn():
-                    data += h2.data_to_send(batch - len(data))
+                data = scheduler.fill(data, batch)
             if not data:
                 break
             self._add_window_update_credit(len(data) // 1_024)
@@ -791,6 +808,28 @@ def _deliver_last_data(stream: RequestStream, events: list[Any]) -> None:
     for event in events:
         if type(event) is DataReceived and event.stream_id == stream.number:
             stream.take_body(event.data, event.end_stream)
+
+
+def _batch_end(data: bytes, start: int) -> int:
+    """Return the end of the batch at `start`, which is past `data` if a frame is incomplete.
+
+    A batch ends between frames if possible, because the library copies a split frame up to four
+    times. Small reads are not scanned, so `start` may be inside a frame, which only costs copies.
+    """
+    limit = start + _READ_BATCH_BYTES
+    end = start
+    for _ in range(_MAX_SCANNED_FRAMES):
+        if end + _FRAME_HEADER_BYTES > len(data):
+            break
+        length = _FRAME_HEADER_BYTES + data[end] * 65_536 + data[end + 1] * 256 + data[end + 2]
+        if length > _READ_BATCH_BYTES:
+            break
+        if end + length > limit:
+            return end
+        end += length
+        if end == limit or end >= len(data):
+            return end
+    return min(limit, len(data))
 
 
 def _data_events(bodies: dict[int, list[bytes]]) -> list[Any]:

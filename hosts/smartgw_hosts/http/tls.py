@@ -19,6 +19,8 @@ _HEADER_BYTES: Final = 5
 """Size of a record's header, whose last two bytes are the length of the rest (RFC 8446 5.1)."""
 BATCH_BYTES: Final = 2 * (_MAX_RECORD_BYTES + 256)
 """Bytes passed to OpenSSL at once: only two records, because a MemoryBIO never shrinks."""
+_BULK_WRITE_BYTES: Final = 131_072
+"""Smaller writes are encrypted one record at a time, so most connections keep a small MemoryBIO."""
 _BATCH_RECORDS: Final = 40
 _SHORT_RECORD_BYTES: Final = 64
 _MAX_EMPTY_RECORDS: Final = 16
@@ -278,8 +280,9 @@ class TlsLayer(asyncio.Protocol):
                 return
             records = []
             view = memoryview(data)
-            for start in range(0, len(data), _MAX_RECORD_BYTES):
-                tls.write(view[start : start + _MAX_RECORD_BYTES])
+            step = _MAX_RECORD_BYTES if len(data) < _BULK_WRITE_BYTES else 2 * _MAX_RECORD_BYTES
+            for start in range(0, len(data), step):
+                tls.write(view[start : start + step])
                 records.append(outgoing.read())
             self.transport.writelines(tuple(records))
         except ssl.SSLError:

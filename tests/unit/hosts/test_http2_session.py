@@ -9,6 +9,7 @@ from typing import Any
 from unittest.mock import Mock, call
 
 import ngh2
+import pytest
 
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.http2_session import (
@@ -20,6 +21,7 @@ from smartgw_hosts.http.http2_session import (
 from smartgw_hosts.http.writer import FlushQueue
 
 _PART = 100_000
+_FRAME = 9 + 16_384
 _FIELDS = [(b":method", b"GET"), (b":scheme", b"http"), (b":authority", b"a"), (b":path", b"/")]
 
 
@@ -136,3 +138,46 @@ async def test_data_frames_of_one_read_are_joined_by_stream() -> None:
     for number, body in bodies.items():
         calls = session._streams[number].method_calls
         assert calls == [call.take_body(body, False), call.take_end([b"a: b"])]
+
+
+def _upload(body: bytes) -> tuple[Any, bytes]:
+    """Return a session that records its calls, and the frames of a body for its stream 1."""
+    session: Any = Host(Mock(), Mock(time=lambda: 0.0), HeadLimits(), 10, (1_000_000, 1_000_000))
+    client = ngh2.Connection(ngh2.Role.CLIENT)
+    client.initiate_connection()
+    client.send_request(_FIELDS)
+    session.data_received(client.data_to_send())
+    client.receive_data(session._h2.data_to_send())
+    session.data_received(client.data_to_send())
+    session._streams[1] = Mock()
+    session._h2 = Mock(wraps=session._h2)
+    client.send_data(1, body, end_stream=True)
+    return session, client.data_to_send()
+
+
+def _batch_sizes(session: Any) -> list[int]:
+    return [len(batch.args[0]) for batch in session._h2.receive_data.call_args_list]
+
+
+def test_a_frame_is_split_only_where_a_read_ends() -> None:
+    body = os.urandom(4 * 16_384)
+    session, data = _upload(body)
+    session.data_received(data[: _FRAME + 100])
+    session.data_received(data[_FRAME + 100 :])
+    assert _batch_sizes(session) == [_FRAME, 100, _FRAME - 100, _FRAME, _FRAME]
+    parts = session._streams[1].take_body.call_args_list
+    assert parts == [call(body[:16_384], False), call(body[16_384:], True)]
+
+
+@pytest.mark.parametrize("pattern", [b"\0\0\0", b"\0\x40\0", b"\0\x20\1", b"\xff\xff\xff"])
+@pytest.mark.parametrize("first_read", [1, 9, _FRAME + 2])
+def test_a_body_that_looks_like_frames_cannot_enlarge_a_batch(
+    pattern: bytes, first_read: int
+) -> None:
+    body = pattern * _PART
+    session, data = _upload(body)
+    session.data_received(data[:first_read])
+    for start in range(first_read, len(data), 50_000):
+        session.data_received(data[start : start + 50_000])
+    assert max(_batch_sizes(session)) <= _FRAME
+    assert b"".join(part.args[0] for part in session._streams[1].take_body.call_args_list) == body
