@@ -128,8 +128,6 @@ class Installation:
             f"exec smartgw init --domain {BASE_DOMAIN} --cluster east --email ops@example.com"
             f" --acme-directory {pebble.directory} --acme-ca {pebble.ca_file}"
             f" --workers 1 --set rate_limits.window={topology.RATE_WINDOW}"
-            # A timeout on a busy computer would loosen the limits without an injected fault.
-            " --set redis.timeout=1"
         ).wait_for("smartgw invite gateway")
         for name in self.members[1:]:
             self.join(name, inviters=("gw-1",))
