@@ -149,7 +149,7 @@ class DeferredCounter:
             self._update(caller, limit, results, now)
 
     async def stop(self) -> None:
-        """Send the remaining reports, and wait for at most the Redis timeout."""
+        """Send the remaining reports, and wait for Redis to confirm them or time out."""
         if self._timer is not None:
             self._timer.cancel()
         self._send_reports()
@@ -201,7 +201,9 @@ class DeferredCounter:
             caller = report.caller
             caller.report = None
             check = (caller.redis_key, report.limit, self.span.length, report.units, report.last_at)
-            if not self._store.submit((check,), self._on_reported, report, caller.tenant):
+            if not self._store.submit_in_background(
+                check, self._on_reported, report, caller.tenant
+            ):
                 self._on_reported(report, CHECK_FAILED, ())
 
     def _on_reported(self, report: _Report, wait: int, results: Sequence[int]) -> None:

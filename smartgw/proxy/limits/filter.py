@@ -686,7 +686,11 @@ class Limits:
             or self._shared_table_for(caller_window, now) is not None
         ):
             return False
-        window = self._table_of(caller_window).find(key, now)
+        table = self._table_of(caller_window)
+        window = table.find(key, now)
+        if table.overflows and table.exclusive(key) is None:
+            # An overflow window would put other callers' requests into the headers.
+            return False
         usage = self._deferred.admit(key, exchange.tenant, limit, window, units, now)
         if usage is None:
             return False

@@ -12,8 +12,14 @@ local clock = redis.call('TIME')
 local now = clock[1] * 1000000 + clock[2]
 local id, held, whole, span = tonumber(ARGV[1]), tonumber(ARGV[2]), tonumber(ARGV[3]), tonumber(ARGV[4])
 
+-- Foreign data in a key must not stop all counting.
+local function read(key)
+  local value = redis.pcall('GET', key)
+  return type(value) == 'string' and value or ''
+end
+
 local leases, free = {}, whole
-local value = redis.call('GET', KEYS[1]) or ''
+local value = read(KEYS[1])
 for at = 1, #value - BYTES + 1, BYTES do
   local holder, renewed_at, share = struct.unpack(FORMAT, value, at)
   if holder ~= id and math.abs(now - renewed_at) < LIFETIME then
@@ -28,4 +34,4 @@ local share = math.max(0, math.min(free, math.floor(whole / (#leases + 2))))
 leases[#leases + 1] = struct.pack(FORMAT, id, now, math.max(share, held))
 redis.call('SET', KEYS[1], table.concat(leases), 'PX', LIFETIME / 1000)
 
-return {now, share, redis.call('GET', KEYS[2] .. math.floor(now / span)) or ''}
+return {now, share, read(KEYS[2] .. math.floor(now / span))}

@@ -44,6 +44,8 @@ _MAX_BATCH_SIZE: Final = 256
 """Maximum checks per batch, which takes Redis about half a millisecond."""
 _MAX_QUEUED: Final = 8_192
 _CONNECT_TIMEOUT: Final = 0.5
+_BACKGROUND_TIMEOUT: Final = 1.0
+"""Seconds allowed for checks that no request waits for. Leases in lease.lua must last longer."""
 _STARTUP_TIMEOUTS: Final = 3
 """Timeouts before the first connection that lead to a warning. A starting process is often too busy
 to read the reply to its probe in time.
@@ -142,12 +144,25 @@ class SharedCounters:
         if self._connection is None or not self._enqueue(checks, callback, context, tenant):
             self.breaker.missed = True
             return False
+        # The call in flight may be a background call, which now holds up a request.
+        self._deadline = min(self._deadline, self._queue[-1][3])
+        return True
+
+    def submit_in_background(
+        self, check: Check, callback: CheckCallback, context: object, tenant: str = ""
+    ) -> bool:
+        """Like `submit`, but with a longer timeout, because no request waits for the result."""
+        if self._connection is None or not self._enqueue(
+            (check,), callback, context, tenant, min_timeout=_BACKGROUND_TIMEOUT
+        ):
+            self.breaker.missed = True
+            return False
         return True
 
     def after_pending(self, callback: Callable[[], None]) -> bool:
         """Call `callback` once all earlier checks have a result. Returns the same as `submit`."""
         peek = (f"{self.prefix}trial", 1, SECOND, 0, 0)
-        return self.submit((peek,), lambda *_: callback(), None)
+        return self.submit_in_background(peek, lambda *_: callback(), None)
 
     def lease(self, arguments: Sequence[int], callback: Callable[[int, int, bytes], None]) -> None:
         """Run `lease.lua` and pass its results to `callback`, unless the connection fails."""
@@ -164,13 +179,19 @@ class SharedCounters:
             self._connection.send(pack(("EVAL", _LEASE_SCRIPT, 2, *keys, *arguments)), on_reply)
 
     def _enqueue(
-        self, checks: Sequence[Check], callback: CheckCallback, context: object, tenant: str
+        self,
+        checks: Sequence[Check],
+        callback: CheckCallback,
+        context: object,
+        tenant: str,
+        min_timeout: float = 0.0,
     ) -> bool:
         if not can_acquire_share(_MAX_QUEUED, len(self._queue), self._queued.tenant_usage(tenant)):
             return False
         if tenant:
             self._queued.add(tenant, "")
-        self._queue.append((checks, callback, context, self._loop.time(), tenant))
+        deadline = self._loop.time() + max(self._timeout, min_timeout)
+        self._queue.append((checks, callback, context, deadline, tenant))
         if self._in_flight is None and not self._flush_scheduled:
             self._flush_soon()
         return True
@@ -193,12 +214,12 @@ class SharedCounters:
                     self._queued.remove(queued[4], "")
         self._deadline = self._deadline_of(batch)
         if self._timer is None:
-            self._timer = self._loop.call_at(self._deadline, self._check_timeout)
+            self._start_timer()
         connection.send(self._encode_batch(batch, include_script=False), self._on_reply)
 
     def _deadline_of(self, batch: "list[QueuedChecks]") -> float:
-        """Return the deadline of the check that has waited longest."""
-        return batch[0][3] + self._timeout
+        """Return the earliest deadline in a batch and among the checks that wait behind it."""
+        return min([queued[3] for queued in batch + self._queue])
 
     def _encode_batch(self, batch: "list[QueuedChecks]", *, include_script: bool) -> bytes:
         """Return the command for a batch in the wire protocol."""
@@ -261,16 +282,20 @@ class SharedCounters:
 
     # ---- timeouts and failures ----
 
-    def _check_timeout(self) -> None:
-        """Check the timeout of the call in progress."""
+    def _start_timer(self) -> None:
+        # The timer must also be in time for a check that is submitted later.
+        due = min(self._deadline, self._loop.time() + self._timeout)
+        self._timer = self._loop.call_at(due, self._check_timeout)
+
+    def _check_timeout(self, overdue: "list[QueuedChecks] | None" = None) -> None:
+        """Check the timeout of the call in progress. The batch `overdue` has had its `GRACE`."""
         self._timer = None
         if self._in_flight is None:
             return
-        now = self._loop.time()
-        if now < self._deadline:
-            self._timer = self._loop.call_at(self._deadline, self._check_timeout)
-        elif now < self._deadline + GRACE:
-            self._timer = self._loop.call_later(GRACE, self._check_timeout)
+        if self._loop.time() < self._deadline:
+            self._start_timer()
+        elif self._in_flight is not overdue:
+            self._timer = self._loop.call_later(GRACE, self._check_timeout, self._in_flight)
         else:
             self._fail(StoreFault.TIMEOUT)
 
@@ -361,6 +386,7 @@ class SharedCounters:
 
 
 QueuedChecks = tuple[Sequence[Check], CheckCallback, object, float, str]
+"""`(checks, callback, context, deadline, tenant)`. The deadline is in event loop time."""
 
 
 def ignore_reply(context: object, wait: int, results: Sequence[int]) -> None:

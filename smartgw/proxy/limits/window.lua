@@ -98,7 +98,10 @@ local function mark_if_heavy(s)
   local current = floor(now / s.span)
   for period = current, current + 1 do
     local key = prefix .. 'heavy ' .. period
-    local bitmap = bitmaps[key] or redis.call('GET', key) or string.rep('\0', BITMAP_BYTES)
+    local bitmap = bitmaps[key] or redis.pcall('GET', key)
+    if type(bitmap) ~= 'string' or #bitmap ~= BITMAP_BYTES then
+      bitmap = string.rep('\0', BITMAP_BYTES)
+    end
     local bits = byte(bitmap, at)
     if bit.band(bits, mask) == 0 then
       bitmap = sub(bitmap, 1, at - 1) .. char(bits + mask) .. sub(bitmap, at + 1)

@@ -43,6 +43,8 @@ def limits_cluster() -> Iterator[Cluster]:
 
 
 LISTED_APP = "shared-listed"
+EXACT_APP = "shared-exact"
+"""An app with such a small limit that all of its requests wait for Redis."""
 
 
 @pytest.fixture(scope="module")
@@ -55,7 +57,10 @@ def gateway_trio(limits_cluster: Cluster, relay: Relay) -> list[Gateway]:
         "redis": {"servers": [f"valkey://127.0.0.1:{relay.port}"], "timeout": 1},
         **TRUSTED_PROXY_SETTINGS,
     }
-    listed = {LISTED_APP: {"origins": ["https://b.example"], "limit": 100}}
+    listed: dict[str, dict[str, object]] = {
+        LISTED_APP: {"origins": ["https://b.example"], "limit": 100},
+        EXACT_APP: {"limit": 100},
+    }
     return limits_cluster.start(*(PolicyGateway(limits_cluster, listed, changes) for _ in range(3)))
 
 
@@ -208,7 +213,7 @@ def test_client_disconnect_during_redis_check(
     """6.6: a client that disconnects or sends garbage during the Redis check affects no other
     client.
     """
-    host = limits_cluster.host()
+    host = limits_cluster.host(app=EXACT_APP)
     gateway = gateway_trio[0]
     request = f"POST / HTTP/1.1\r\nHost: {host.hostname}\r\nTransfer-Encoding: chunked\r\n\r\n"
     valkey.freeze()
@@ -222,7 +227,7 @@ def test_client_disconnect_during_redis_check(
             client.send(b"nonsense\r\n")
             answer = client.read_response()
             assert answer.status == 400
-            assert rate_limit_values(answer)[0] == 600
+            assert rate_limit_values(answer)[0] == 100
     finally:
         valkey.thaw()
     assert statuses(send_gets(gateway, host.hostname)) == [200]

@@ -22,8 +22,8 @@ from smartgw.transport.upgrade import Relay
 from smartgw_hosts.http.heads import HeadLimits
 from tests.support.cases.models import Client
 from tests.support.in_process_proxy import ADMITTED, InProcessProxy
-from tests.support.servers import Valkey
-from tests.support.shared_counters import counters_client, direct_endpoints
+from tests.support.servers import WAIT_TIMEOUT, Valkey
+from tests.support.shared_counters import CountersClient, counters_client, direct_endpoints
 from tests.support.state_stores import until
 
 
@@ -182,6 +182,29 @@ async def test_overflow_windows_refuse_only_if_redis_cannot_decide(
                 for number in range(21)
             ]
             assert outcomes == [ADMITTED] * admitted + ["rate_limited"] * (21 - admitted)
+
+
+async def test_overflow_windows_and_single_gateways_always_ask_redis() -> None:
+    """6.8: the headers from an overflow window would include the requests of other callers."""
+    with Valkey() as server:
+        async with running(rate_limits={"requests": 1_000_000, "max_callers": 1_000}) as gateway:
+            limits, counters = gateway.proxy.limits, gateway.proxy.counters
+            gateway.put_app("shop", "acme")
+            for number in range(1_000):
+                await gateway.send("shop", client=address(number))
+            limits.set_has_siblings(True)
+            limits.start(CountersClient(direct_endpoints(server), WAIT_TIMEOUT).shared)
+
+            def is_deferred(number: int) -> bool:
+                before = counters.rate_limit_deferred_requests
+                start(gateway, "shop", client=address(number))
+                return counters.rate_limit_deferred_requests > before
+
+            await until(lambda: is_deferred(0))
+            assert not is_deferred(2_000)
+            limits.set_has_siblings(False)
+            assert not is_deferred(0)
+            await limits.stop()
 
 
 async def test_a_password_flood_neither_refuses_nor_starves_another_tenant(

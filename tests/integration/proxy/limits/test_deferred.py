@@ -157,6 +157,26 @@ async def test_deferring_resumes_after_a_restart(processes: list[Process], valke
     await lease(process)
 
 
+async def test_foreign_data_is_replaced(processes: list[Process], valkey: Valkey) -> None:
+    process = processes[0]
+    period = int(time.time() // 60)
+    for name in ("leases", f"heavy {period}", f"heavy {period + 1}"):
+        assert valkey.request("LPUSH", f'"{process.client.shared.prefix}{name}"', "x")[0] == ":"
+    await lease(process)
+    assert (await process.ask("caller", LIMIT))[0] == 0
+
+
+async def test_reports_respect_the_key_quota(processes: list[Process], clock: Clock) -> None:
+    process = processes[0]
+    process.client.shared._tenant_keys = 5
+    await lease(process)
+    for number in range(20):
+        key = ("app", "shop", str(number))
+        assert process.counter.admit(key, "acme", LIMIT, Window(), 1, clock.now)
+    await process.counter.stop()
+    assert process.client.counters.rate_limit_local_fallbacks == 15
+
+
 async def test_an_expired_lease_admits_nothing(processes: list[Process], clock: Clock) -> None:
     await lease(processes[0])
     clock.now = time.monotonic_ns() // 1000 + 1_000_000

@@ -13,6 +13,7 @@ from smartgw.proxy.limits.redis_connection import RedisBreaker
 from smartgw.proxy.limits.redis_discovery import RedisAddress, RedisTarget
 from smartgw.proxy.limits.shared_counters import CHECK_FAILED, SharedCounters
 from smartgw.telemetry.counters import Counters, StoreFault
+from tests.support.gateway import wait_until
 from tests.support.relays import Relay
 from tests.support.servers import Valkey, free_port
 from tests.support.shared_counters import (
@@ -94,6 +95,34 @@ async def test_requests_do_not_wait_for_a_frozen_redis() -> None:
             slow_client.submit("app x frozen", units=0)
             assert (await slow_client.take_verdicts(1))[0][1][0] == 6
             assert client.shared.breaker.doubted_until > time.monotonic()
+
+
+async def test_a_stalled_process_reads_its_reply_before_timing_out() -> None:
+    with Valkey() as server:
+        async with counters_client(direct_endpoints(server)) as client:
+            client.submit("app x stalled")
+            client.shared._flush()
+            wait_until(lambda: server.request("KEYS", "*stalled").startswith("*1"))
+            server.request("PING")  # Valkey has sent its earlier replies by now.
+            # After a stall, uvloop runs the overdue timers before it reads from sockets.
+            client.shared._deadline = 0
+            client.shared._check_timeout()
+            assert (await client.take_verdicts(1))[0][0] == 0
+
+
+async def test_the_timeout_applies_only_while_a_request_waits(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """6.8: a slow report neither opens the breaker nor extends the wait of a request behind it."""
+    monkeypatch.setattr(shared_counters, "_BACKGROUND_TIMEOUT", 600)
+    with Valkey() as server:
+        async with counters_client(direct_endpoints(server), timeout=0.05) as client:
+            server.freeze()
+            assert client.shared.after_pending(lambda: None)
+            await asyncio.sleep(0.2)
+            assert client.submit("app x 1")
+            assert (await client.take_verdicts(1))[0][0] == CHECK_FAILED
+            server.thaw()
 
 
 def test_redis_recovery_is_detected_within_2_seconds() -> None:
