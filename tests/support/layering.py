@@ -78,7 +78,7 @@ DOES_IO = _patterns("""
         resolver tasks ticks write_guard
     smartgw_hosts.containers: agent docker pool
     smartgw_hosts.containers.kubernetes: backends client credentials mirror source
-    smartgw_hosts.http: http2_scheduler http2_session relay tls tls_client writer
+    smartgw_hosts.http: budgeted_reader http2_scheduler http2_session relay tls tls_client writer
     smartgw_hosts.ownership: source
     smartgw_hosts.protocol: rate_limited_log
     smartgw_hosts.registry: discovery

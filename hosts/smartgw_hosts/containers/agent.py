@@ -9,7 +9,6 @@ from typing import Final, Unpack
 
 from smartgw_hosts.containers.model import Container, Inventory, LabelProblem, Source
 from smartgw_hosts.containers.pool import ContainerPool
-from smartgw_hosts.http.buffer_budget import BufferBudget
 from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.protocol.messages import Description
 from smartgw_hosts.sidecar.upstream import AppPool
@@ -26,6 +25,7 @@ from smartgw_hosts.tunnel.inventory import (
     container_name,
     encode_inventory,
 )
+from smartgw_hosts.tunnel.windows import WindowBudget
 
 FIRST_CHECKS_TIMEOUT: Final = 3.0
 """How long the first tunnel waits for the first checks of the containers."""
@@ -50,12 +50,14 @@ def conflict(container: Container) -> str | None:
 class _Backend:
     """A container with its connections. It is a `ContainerTarget`."""
 
-    def __init__(self, container: Container, flush_queue: FlushQueue, unread: BufferBudget) -> None:
+    def __init__(
+        self, container: Container, flush_queue: FlushQueue, windows: WindowBudget
+    ) -> None:
         self.relabel(container)
         self.connections = ContainerPool(container)
         self.pool: AppPool | Http2AppPool = self.connections
         if container.http2:
-            self.pool = Http2AppPool(self.connections, flush_queue, unread)
+            self.pool = Http2AppPool(self.connections, flush_queue, windows)
         self.watch = asyncio.create_task(self.connections.watch(), name="smartgw-container")
 
     def relabel(self, container: Container) -> None:
@@ -206,7 +208,7 @@ class ContainerAgent(TunnelClient):
 
     def _new_backend(self, container: Container) -> _Backend:
         _log.info("added %s to app %s", _describe(container), container.app)
-        backend = _Backend(container, self._flush_queue, self.windows.unread)
+        backend = _Backend(container, self._flush_queue, self.windows)
 
         def on_change(_ready: bool) -> None:
             backend.connections.track_downtime()

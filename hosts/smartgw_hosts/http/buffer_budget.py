@@ -4,7 +4,11 @@ A flow control window cannot be revoked, and a small connection window would let
 streams block all others. So windows are overcommitted, and only buffered bytes count.
 """
 
-from typing import Protocol
+from typing import Final, Protocol
+
+TIGHT_STREAM_BYTES: Final = 16_384
+"""While a budget is tight, the size of a read, and the backlog at which a sender is paused."""
+_READ_BYTES: Final = 262_144
 
 
 class BufferingStream(Protocol):
@@ -23,7 +27,7 @@ class BufferBudget:
     The holder that buffers the most loses the stream that has been inactive for the longest time.
     """
 
-    __slots__ = ("_holders", "_sizes", "_totals", "limit", "used")
+    __slots__ = ("_holders", "_read_buffer", "_sizes", "_totals", "limit", "used")
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
@@ -31,6 +35,18 @@ class BufferBudget:
         self._holders: dict[BufferingStream, str] = {}
         self._sizes: dict[str, dict[BufferingStream, int]] = {}
         self._totals: dict[str, int] = {}
+        self._read_buffer: memoryview | None = None
+
+    @property
+    def tight(self) -> bool:
+        """Whether streams should buffer as little as they can, so that none has to be evicted."""
+        return 4 * self.used > self.limit
+
+    def read_buffer(self) -> memoryview:
+        """Return the scratch buffer that this budget's `BudgetedReader` objects share."""
+        if self._read_buffer is None:
+            self._read_buffer = memoryview(bytearray(_READ_BYTES))
+        return self._read_buffer
 
     def charge(self, stream: BufferingStream, size: int) -> None:
         """Record that a stream now buffers `size` bytes in total."""

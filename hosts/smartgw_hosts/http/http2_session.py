@@ -27,7 +27,7 @@ from ngh2.events import (
     WindowUpdated,
 )
 
-from smartgw_hosts.http.buffer_budget import BufferBudget, BufferingStream
+from smartgw_hosts.http.buffer_budget import TIGHT_STREAM_BYTES, BufferBudget, BufferingStream
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.http2_scheduler import BodyScheduler, end_stream, limit_unsent
 from smartgw_hosts.http.writer import UNBUFFERED, BufferedWriter, FlushQueue
@@ -266,6 +266,8 @@ class Http2Session(asyncio.Protocol):
         if self._scheduler is not None and self._scheduler.backlogs:
             self._scheduler.wake(number)
             self.flush_soon()
+        elif self._pending_resets:
+            self.flush_soon()
 
     def _on_settings(self) -> None:
         self._count_control()
@@ -407,15 +409,34 @@ class Http2Session(asyncio.Protocol):
         self._handle_events(self._h2.events())
         if not self._blocked and not self._pending_resets:
             return
+        low_water = 0 if self._is_budget_tight() else _LOW_WATER_BYTES
         for stream in list(self._blocked):
-            if self.queued_bytes(stream.number) <= _LOW_WATER_BYTES:
+            if self.queued_bytes(stream.number) <= low_water:
                 self._blocked.discard(stream)
                 stream.block(False)
-        for number in list(self._pending_resets):
-            if not self.queued_bytes(number):
-                # The queued data has been sent, so the reset cannot overtake it.
-                self._pending_resets.discard(number)
-                self._reset_finished(number)
+        for number in [number for number in self._pending_resets if self._has_sent_end(number)]:
+            self._pending_resets.discard(number)
+            self._reset_finished(number)
+
+    def _has_sent_end(self, number: int) -> bool:
+        """Return whether an ended stream's last frame is written, so no reset can overtake it.
+
+        The library holds back even trailers and an empty last frame while a window is closed.
+        """
+        return (
+            not self._h2.want_write
+            and not self.queued_bytes(number)
+            and self._send_window(number) > 0
+        )
+
+    def _send_window(self, number: int) -> int:
+        try:
+            return min(self._h2.remote_window_size, self._h2.stream_remote_window_size(number))
+        except ngh2.StreamUnavailableError:
+            return 0  # the request headers have not been sent yet
+
+    def _is_budget_tight(self) -> bool:
+        return self._scheduler is not None and self._scheduler.budget.tight
 
     def _reset_finished(self, number: int) -> None:
         """Reset a stream after this endpoint has finished sending."""
@@ -437,8 +458,10 @@ class Http2Session(asyncio.Protocol):
         self._add_window_update_credit(1)
         if stream not in self._blocked:
             queued = self.queued_bytes(stream.number)
-            if queued > _HIGH_WATER_BYTES or (
-                queued > _LOW_WATER_BYTES and self._is_stuck(stream.number, queued)
+            if (
+                queued > _HIGH_WATER_BYTES
+                or (queued > _LOW_WATER_BYTES and self._is_stuck(stream.number, queued))
+                or (queued >= TIGHT_STREAM_BYTES and self._is_budget_tight())
             ):
                 self._blocked.add(stream)
                 stream.block(True)
@@ -454,11 +477,7 @@ class Http2Session(asyncio.Protocol):
         waiting = 0 if self._scheduler is None else self._scheduler.size
         if h2.queued_body_size() + waiting <= _CONNECTION_HIGH_WATER_BYTES:
             return False
-        try:
-            window = min(h2.remote_window_size, h2.stream_remote_window_size(number))
-        except ngh2.StreamUnavailableError:
-            window = 0  # the request headers have not been sent yet
-        return self._write_paused or queued > window
+        return self._write_paused or queued > self._send_window(number)
 
     def stop_receiving(self, stream: SessionStream) -> None:
         """Send RST_STREAM with NO_ERROR after the response to stop the request body (RFC

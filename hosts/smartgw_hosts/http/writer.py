@@ -160,7 +160,12 @@ class BufferedWriter:
         if self._posted:
             data = (self._posted, *data)
             self._posted = b""
-        self._transport.writelines(data)
+        transport: Any = self._transport
+        if isinstance(transport, asyncio.Transport):  # uvloop's transports are not
+            # In early Python 3.12 and 3.13, `writelines` applies no backpressure (CVE-2024-12254).
+            transport.write(b"".join(data))
+        else:
+            transport.writelines(data)
 
     def write_eof(self) -> None:
         if self._posted:
@@ -183,6 +188,9 @@ class BufferedWriter:
             self.flush()
         self._transport.set_protocol(protocol)
         return self._transport
+
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        self._transport.set_protocol(protocol)
 
     def is_closing(self) -> bool:
         return self._transport.is_closing()

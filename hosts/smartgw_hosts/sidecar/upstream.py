@@ -16,6 +16,8 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, Protocol, TypeVar, cast
 
+from smartgw_hosts.http.budgeted_reader import BudgetedReader
+from smartgw_hosts.http.buffer_budget import BufferBudget
 from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
 from smartgw_hosts.http.connection_auth import authenticates_connection
 from smartgw_hosts.http.heads import (
@@ -32,6 +34,7 @@ from smartgw_hosts.http.heads import (
     parse_response,
 )
 from smartgw_hosts.http.syntax import repair_headers
+from smartgw_hosts.http.tls import TlsLayer
 from smartgw_hosts.http.writer import UNBUFFERED, unread
 from smartgw_hosts.pinned_tls import key_hash
 from smartgw_hosts.protocol.addresses import Address
@@ -289,6 +292,7 @@ class AppConnection(asyncio.Protocol):
         self.reusable = False
         self.idle_since = 0.0
         self._fd = -1
+        self._budgeted = False
         self._poll: select.poll | None = None
 
     @property
@@ -347,6 +351,27 @@ class AppConnection(asyncio.Protocol):
             self._pool.keep(self)
         else:
             self.transport.abort()
+
+    def limit_reads(self, budget: BufferBudget) -> None:
+        """Read in small parts whenever `budget` is tight. Call this before `send_request`."""
+        if self._budgeted or self.transport.is_closing():
+            return
+        self._budgeted = True
+        transport: asyncio.Transport | TlsLayer = self.transport
+        # uvloop notices a different kind of protocol only when it starts to read.
+        transport.pause_reading()
+        if isinstance(transport, TlsLayer):
+            transport.transport.set_protocol(BudgetedReader(transport, budget))
+        else:
+            transport.set_protocol(BudgetedReader(self, budget))
+        transport.resume_reading()
+
+    def set_protocol(self, protocol: asyncio.Protocol) -> None:
+        """Give the connection to another protocol, which keeps the limit on reads."""
+        if self._budgeted and self._pool.tls is None:
+            cast("BudgetedReader", self.transport.get_protocol()).protocol = protocol
+        else:
+            self.transport.set_protocol(protocol)
 
     def become_relay(self) -> None:
         """Leave the pool, because bytes are relayed from now on."""
@@ -488,7 +513,7 @@ class AppConnection(asyncio.Protocol):
             client.on_error(error, detail)
 
     def eof_received(self) -> None:
-        self._closed(None)
+        self._closed(None, at_eof=True)
         self.transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -497,17 +522,19 @@ class AppConnection(asyncio.Protocol):
         readable = exc is not None and self._pool.tls is None
         if readable and self._client is not None and (leftover := unread(self._fd)):
             self.data_received(leftover)
-        while self._read_scheduled:
-            self._resume_read()
-        self._closed(exc)
+        self._closed(exc, at_eof=False)
         self._pool.lost(self)
 
-    def _closed(self, exc: Exception | None) -> None:
+    def _closed(self, exc: Exception | None, *, at_eof: bool) -> None:
+        # TLS reports close_notify together with the last data, even while reading is paused.
+        while self._read_scheduled:
+            self._resume_read()
         client, self._client = self._client, None
         self.reusable = False
         if client is None:
             return
-        if self._until_close and exc is None:
+        # An abort, for example after a forged TLS record, has no exception either.
+        if self._until_close and at_eof:
             client.on_end([])
             return
         detail = "the app closed the connection before completing its response"

@@ -520,7 +520,7 @@ class TunnelAgent(TunnelClient):
 
     async def _start(self) -> None:
         if self._description.http2:
-            self.pool = Http2AppPool(self._app, self._flush_queue, self.windows.unread)
+            self.pool = Http2AppPool(self._app, self._flush_queue, self.windows)
         self._app.on_change = lambda up: self.update(ready=up, reason=self._app.reason)
         self._tasks.append(asyncio.create_task(self._app.watch(), name="smartgw-host-app"))
         # Wait so that the first handshake reports the app's actual state.

@@ -535,6 +535,8 @@ class TunneledRequest:
     def _send_to_app(self, app: Any) -> None:
         self._app = app
         self.paused = False  # until the pending data fills the connection
+        if isinstance(app, AppConnection):
+            app.limit_reads(self._owner.windows.unsent)
         app.send_request(self, self._request, self._app_head)
         if self._blocked:
             app.hold(True)
@@ -623,7 +625,7 @@ class TunneledRequest:
         relay.peer = peer
         peer.peer = relay
         self._relay = relay
-        app.transport.set_protocol(peer)
+        app.set_protocol(peer)
         if self._blocked:
             relay.pause_writing()
         if early:

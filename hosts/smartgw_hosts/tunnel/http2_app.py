@@ -5,16 +5,23 @@ from typing import Final, Protocol, cast
 
 import ngh2
 
-from smartgw_hosts.http.buffer_budget import BufferBudget, BufferingStream
+from smartgw_hosts.http.buffer_budget import BufferingStream
 from smartgw_hosts.http.connection_auth import without_connection_auth
 from smartgw_hosts.http.heads import DROP, RequestHead
 from smartgw_hosts.http.http2_session import CANCEL, REFUSED_STREAM, Http2ClientSession, Pairs
 from smartgw_hosts.http.writer import BufferedWriter, FlushQueue
 from smartgw_hosts.sidecar.upstream import BOUNDS, CONNECT_TIMEOUT, SIDECAR_HEADERS, AppPool, Client
+from smartgw_hosts.tunnel.windows import (
+    GROWTH_BUDGET_BYTES,
+    INITIAL_WINDOW_BYTES,
+    GrowingWindow,
+    WindowBudget,
+)
 
 _MAX_STREAMS: Final = 250
 """Maximum number of requests on a connection, unless the app allows fewer."""
-_WINDOW_BYTES: Final = 262_144
+_WINDOW_HOLDER: Final = "responses"
+"""Responses share one holder, so that they leave half of the growth budget for uploads."""
 
 
 class Http2Requester(Client, BufferingStream, Protocol):
@@ -30,9 +37,8 @@ class Http2Requester(Client, BufferingStream, Protocol):
 class Http2AppPool:
     """The HTTP/2 connections to an app. `pool` opens them and tracks whether the app is up."""
 
-    def __init__(self, pool: AppPool, flush_queue: FlushQueue, unread: BufferBudget) -> None:
-        self.unread = unread
-        """Bounds the request bodies that the app has not read."""
+    def __init__(self, pool: AppPool, flush_queue: FlushQueue, windows: WindowBudget) -> None:
+        self.windows = windows
         self._pool = pool
         self._flush_queue = flush_queue
         self._open: list[AppSession] = []
@@ -45,7 +51,9 @@ class Http2AppPool:
 
     def take(self) -> "AppStream | None":
         """Return a stream for a request, or None if another connection is needed."""
-        return next((AppStream(session) for session in self._open if session.has_room), None)
+        return next(
+            (AppStream(session, self.windows) for session in self._open if session.has_room), None
+        )
 
     async def connect(self) -> "AppStream":
         """Open a connection and return a stream on it. Raises OSError, including TimeoutError."""
@@ -96,7 +104,8 @@ class AppSession(Http2ClientSession["AppStream"]):
     def __init__(
         self, apps: Http2AppPool, flush_queue: FlushQueue, loop: asyncio.AbstractEventLoop
     ) -> None:
-        super().__init__(flush_queue, loop, BOUNDS, _MAX_STREAMS, _WINDOW_BYTES)
+        super().__init__(flush_queue, loop, BOUNDS, _MAX_STREAMS, INITIAL_WINDOW_BYTES)
+        self._h2.set_local_window_size(_MAX_STREAMS * INITIAL_WINDOW_BYTES + GROWTH_BUDGET_BYTES)
         self.settled: asyncio.Future[None] = loop.create_future()
         self._apps = apps
         self._max_streams = _MAX_STREAMS
@@ -119,10 +128,16 @@ class AppSession(Http2ClientSession["AppStream"]):
         self._add_window_update_credit(1)
         self.flush_soon()
 
+    def grow_window(self, stream: "AppStream", received: int) -> None:
+        """Grow a response's window, as long as the tunnel keeps up."""
+        window = stream.window
+        if window.record_received(received, paused=stream.paused, now=self.loop.time()):
+            self._h2.set_local_window_size(window.size, stream_id=stream.number)
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = BufferedWriter(cast("asyncio.Transport", transport), self.flush_queue)
         # Responses are charged where they wait, which is in the tunnel.
-        self._isolate_streams(unread=None, unsent=self._apps.unread)
+        self._isolate_streams(unread=None, unsent=self._apps.windows.unread)
         self.flush_soon()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -155,9 +170,10 @@ class AppSession(Http2ClientSession["AppStream"]):
 class AppStream:
     """One HTTP/2 request to the app, with the same request methods as `AppConnection`."""
 
-    __slots__ = ("_client", "_session", "held", "number", "paused")
+    __slots__ = ("_client", "_session", "held", "number", "paused", "window")
 
-    def __init__(self, session: AppSession) -> None:
+    def __init__(self, session: AppSession, windows: WindowBudget) -> None:
+        self.window = GrowingWindow(windows, _WINDOW_HOLDER)
         self.held = 0
         self.number = 0
         self.paused = False
@@ -238,6 +254,8 @@ class AppStream:
         self._session.consume(self, len(payload))
         if done:
             self.take_end([])
+        elif self._session.is_stream_open(self):
+            self._session.grow_window(self, len(payload))
 
     def take_end(self, trailers: list[bytes]) -> None:
         """Process the end of the response."""
@@ -247,6 +265,7 @@ class AppStream:
 
     def closed(self, error: int) -> None:
         """Handle the stream closing, which is premature if a client is still attached."""
+        self.window.close()
         client, self._client = self._client, None
         if client is not None and error == REFUSED_STREAM:
             client.on_refused()

@@ -18,7 +18,7 @@ memory.
 _HOST_UNREAD_BYTES: Final = 100_663_296
 """Enough for all grown windows and 512 other stalled uploads."""
 _HOST_UNSENT_BYTES: Final = 268_435_456
-"""Enough for about 1,000 slow downloads, each of which holds one read from the app."""
+"""Enough for at least 6,000 slow downloads, most of which hold one or two small reads."""
 _FACTOR: Final = 4
 """Growth per round trip. It must outpace TCP slow start, which doubles its window."""
 _FILL_SECONDS: Final = 2.0

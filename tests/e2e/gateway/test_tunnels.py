@@ -12,6 +12,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 import pytest
 
@@ -400,3 +401,20 @@ def test_a_host_evicts_a_stalled_upload_when_its_buffers_are_full(
             client.sendall(head + b"Content-Length: 0\r\n\r\n")
             assert client.recv(4_096).startswith(b"HTTP/1.1 200")
         wait_until(lambda: host.windows.unread.used == 0)
+
+
+def test_slow_downloads_are_paused_instead_of_evicted(cluster: Cluster) -> None:
+    """13.10: the buffers have room for 100 KB per download, which is less than one full read."""
+    body = os.urandom(3_000_000)
+    script = per_request(lambda connection, _: connection.reply(body))
+    with ExitStack() as stack:
+        gateway = cluster.gateway()
+        stack.callback(gateway.stop)
+        host = stack.enter_context(tunneled_host(cluster, gateway, script=script))
+        host.windows.unsent.limit = 3_000_000
+        clients = [stack.enter_context(gateway.downstream()) for _ in range(30)]
+        for client in clients:
+            client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
+        for client in clients:
+            assert client.receive()
+        assert all(client.read_response().body == body for client in clients)

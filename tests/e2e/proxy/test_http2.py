@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import os
+import socket
 import struct
 import threading
 import time
@@ -629,3 +630,27 @@ def test_websockets_count_as_connections(limited_gateway: Gateway, make_host: Ma
         client.h2.reset_stream(1, 8)
         assert [status("/no"), status("/no"), status(), status()] == [403, 403, 200, 503]
     wait_until(lambda: not counter_value(limited_gateway, "smartgw_connections"))
+
+
+def test_half_closed_websocket_delivers_its_last_bytes(
+    gateway: Gateway, make_host: MakeHost
+) -> None:
+    """3.12: data that arrives together with the end of the stream still reaches the host."""
+    received: list[bytes] = []
+
+    def close_first(connection: Connection, request: Request) -> None:
+        accept_websocket(connection, request)
+        connection.socket.shutdown(socket.SHUT_WR)
+        with connection.socket.makefile("rb") as reader:
+            received.append(reader.read())
+
+    host = make_host(per_request(close_first))
+    with Http2Client(gateway, host.hostname) as client:
+        fields = ((":protocol", "websocket"), ("sec-websocket-version", "13"))
+        number = client.request("/chat", "CONNECT", *fields, end=False)
+        client.receive_until(lambda: client.streams[number].ended)
+        client.h2.send_data(number, b"good")
+        client.h2.send_data(number, b"bye", end_stream=True)
+        client.flush()
+        wait_until(lambda: received)
+    assert received == [b"goodbye"]

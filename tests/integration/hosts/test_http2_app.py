@@ -7,10 +7,10 @@ import contextlib
 
 import pytest
 
-from smartgw_hosts.http.buffer_budget import BufferBudget
 from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.tunnel import http2_app
+from smartgw_hosts.tunnel.windows import WindowBudget
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.tcp_servers import listening
 
@@ -30,7 +30,7 @@ async def test_a_hung_app_leaks_no_connections(
 
     async with listening(hang) as port, asyncio.timeout(WAIT_TIMEOUT):
         pool = AppPool("127.0.0.1", port, http2=True)
-        apps = http2_app.Http2AppPool(pool, FlushQueue(asyncio.get_running_loop()), BufferBudget(1))
+        apps = http2_app.Http2AppPool(pool, FlushQueue(asyncio.get_running_loop()), WindowBudget())
         with pytest.raises(TimeoutError):
             await apps.connect()
         await ended.wait()

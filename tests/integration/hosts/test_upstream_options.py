@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
+import ssl
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -18,6 +20,7 @@ import uvloop
 from smartgw.cli import main
 from smartgw.cli.host.check import CheckResult, check_app
 from smartgw_certs.local import new_local_ca
+from smartgw_hosts.http.buffer_budget import TIGHT_STREAM_BYTES, BufferBudget
 from smartgw_hosts.http.heads import parse_request
 from smartgw_hosts.sidecar import upstream
 from smartgw_hosts.sidecar.options import read_app_address, read_pinned_key
@@ -27,6 +30,7 @@ from tests.support.gateway import wait_until
 from tests.support.hosts.sidecars import RunningSidecar, sidecar
 from tests.support.rules_clusters import TlsServer
 from tests.support.servers import WAIT_TIMEOUT
+from tests.support.state_stores import until
 from tests.support.upstreams import Connection, Request, Upstream, per_request, serve
 
 
@@ -349,3 +353,78 @@ def test_an_early_response_survives_a_failed_upload(
 
     with closing(Upstream(reject)) as app:
         run(upload(app.port))
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+@pytest.mark.parametrize("ending", ["close_notify", "forged record"])
+def test_only_an_intact_tls_response_is_complete(tls_app: TlsServer, ending: str, run: Any) -> None:
+    """The end of the connection arrives in the same read as the response."""
+    sent = threading.Event()
+
+    def respond(connection: Connection) -> None:
+        connection.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        secured = tls_app.context.wrap_socket(connection.socket, server_side=True)
+        connection.socket = secured
+        connection.head()
+        if ending == "close_notify":
+            chunks = b"1\r\nx\r\n" * 2_500 + b"0\r\n\r\n"
+            secured.sendall(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n" + chunks)
+            secured.setblocking(False)
+            with suppress(ssl.SSLWantReadError):
+                secured.unwrap()
+        else:
+            secured.sendall(b"HTTP/1.1 200 OK\r\n\r\n" + b"x" * 2_500)
+            os.write(secured.fileno(), b"\x17\3\3\0\x20" + bytes(32))
+        sent.set()
+
+    async def download(port: int) -> None:
+        address = read_app_address(f"https://127.0.0.1:{port}")
+        provider = Provider(address, pinned_keys=[read_pinned_key(tls_app.key)])
+        pool = upstream.AppPool(address.host, port, provider=provider)
+        connection = await pool.connect()
+        head = b"GET / HTTP/1.1\r\nHost: a"
+        request = parse_request(head, upstream.SIDECAR_HEADERS, upstream.BOUNDS)
+        client = Mock(upstream.Client)
+        client.on_end.side_effect = lambda _: connection.release(clean=False)
+        connection.hold(True)
+        connection.send_request(client, request, head + b"\r\n\r\n")
+        assert await asyncio.to_thread(sent.wait, WAIT_TIMEOUT)
+        connection.hold(False)
+        await until(lambda: not pool.in_use)
+        assert sum(len(call.args[0]) for call in client.on_body.call_args_list) == 2_500
+        assert client.on_end.called == (ending == "close_notify")
+        assert client.on_error.called == (ending == "forged record")
+
+    with closing(Upstream(respond)) as app:
+        run(download(app.port))
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_reads_are_small_while_buffers_are_tight(tls_app: TlsServer, scheme: str, run: Any) -> None:
+    """13.10: this also holds after an upgrade has given the connection to another protocol."""
+    body = os.urandom(2_000_000)
+
+    def respond(connection: Connection) -> None:
+        if scheme == "https":
+            connection.socket = tls_app.context.wrap_socket(connection.socket, server_side=True)
+        connection.read_exactly(2)
+        connection.send(body)
+
+    async def download(port: int) -> None:
+        address = read_app_address(f"{scheme}://127.0.0.1:{port}")
+        provider = Provider(address, pinned_keys=[read_pinned_key(tls_app.key)])
+        connection = await upstream.AppPool(address.host, port, provider=provider).connect()
+        budget = BufferBudget(100)
+        budget.charge(Mock(), 50)
+        connection.limit_reads(budget)
+        parts: list[bytes] = []
+        connection.set_protocol(Mock(asyncio.Protocol, data_received=parts.append))
+        connection.transport.write(b"go")
+        await until(lambda: sum(map(len, parts)) == len(body))
+        connection.transport.abort()
+        assert b"".join(parts) == body
+        assert max(map(len, parts)) <= 2 * TIGHT_STREAM_BYTES  # a read can complete two records
+
+    with closing(Upstream(respond)) as app:
+        run(download(app.port))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
 from collections import Counter
@@ -21,7 +22,7 @@ from smartgw_hosts.http.http2_scheduler import (
     SendLimit,
     limit_unsent,
 )
-from smartgw_hosts.http.writer import UNBUFFERED, FlushQueue
+from smartgw_hosts.http.writer import UNBUFFERED, BufferedWriter, FlushQueue
 from smartgw_hosts.tunnel.connection import TunnelConnection
 from smartgw_hosts.tunnel.windows import WindowBudget
 
@@ -186,3 +187,24 @@ def test_the_send_limit_follows_the_speed_of_the_link() -> None:
 def test_a_socket_without_the_option_is_left_alone() -> None:
     with socket.socket(socket.AF_UNIX) as sock:
         limit_unsent(sock, MIN_SEND_BYTES)
+
+
+@pytest.mark.parametrize("window", [MIN_SEND_BYTES, 1 << 20])
+def test_the_reset_after_an_early_response_does_not_overtake_its_trailers(window: int) -> None:
+    """A gRPC server ends calls whose clients are still sending, on a full socket or window."""
+    link = Link("host")
+    link.set_window(window)
+    streams = [link.send(bytes(MIN_SEND_BYTES - missing)) for missing in range(20)]
+    for stream in streams:
+        stream.on_end([b"grpc-status: 0"])
+    link.run(40)
+    link.set_window(1 << 20)
+    link.run(3)
+    for kind in (TrailersReceived, StreamReset):
+        assert sum(type(event) is kind for event in link.events) == len(streams)
+
+
+def test_backpressure_does_not_depend_on_asyncios_writelines() -> None:
+    transport = Mock(asyncio.Transport)
+    BufferedWriter(transport, FlushQueue(Mock())).writelines((b"a", b"b"))
+    transport.write.assert_called_once_with(b"ab")

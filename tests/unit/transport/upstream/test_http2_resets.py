@@ -134,7 +134,7 @@ def test_sidecar_switches_connections_after_many_resets() -> None:
     session.connection_made(wire.transport)
     wire.exchange_data()
     while session.has_room:
-        stream = AppStream(session)
+        stream = AppStream(session, Mock())
         stream.send_request(Mock(), Mock(), POST)
         wire.exchange_data()
         stream.reset()
