@@ -5,7 +5,6 @@ import shutil
 import signal
 import socket
 import ssl
-import sys
 from pathlib import Path
 
 import pytest
@@ -14,7 +13,7 @@ from smartgw_hosts import keyfile
 from tests.support.gateway import wait_until
 from tests.support.installation import DOMAIN, InstalledMachine
 from tests.support.installed_shop import serves_shop, tunnel_host
-from tests.support.programs import Program, run
+from tests.support.programs import run
 from tests.support.servers import WAIT_TIMEOUT
 
 
@@ -173,22 +172,22 @@ def _machines(machine: InstalledMachine) -> list[str]:
 
 @pytest.mark.slow
 def test_workers_follow_a_resized_machine(tmp_path: Path) -> None:
-    def with_cores(count: int, *args: str) -> Program:
-        code = (
-            "import runpy\n"
+    def set_cores(count: int) -> None:
+        # A patch in the process of `init` would be lost when it executes the supervisor.
+        (tmp_path / "sitecustomize.py").write_text(
             "from smartgw.base.os import resources\n"
             f"resources.cores = lambda: {count}\n"
             "resources.memory = lambda: 8 << 30\n"
-            "runpy.run_module('smartgw', run_name='__main__')\n"
         )
-        return Program([sys.executable, "-c", code, *args])
 
-    with InstalledMachine(tmp_path) as machine:
-        machine.process = with_cores(3, "init", "--domain", DOMAIN, *machine.options, "--json")
-        assert machine.process.stdout.readline(), machine.process.errors
+    with InstalledMachine(tmp_path, env={"PYTHONPATH": str(tmp_path)}) as machine:
+        set_cores(3)
+        process = machine.spawn("init", "--domain", DOMAIN, *machine.options, "--json")
+        assert process.stdout.readline(), process.errors
         assert len(machine.api.get("/api/v3/status")["workers"]) == 2
 
         machine.stop()
-        machine.process = with_cores(1, "run", "--dir", str(machine.directory.root))
+        set_cores(1)
+        machine.start()
         wait_until(lambda: machine.run("apps", "list")[0] == 0)
         assert not machine.api.get("/api/v3/status").get("workers")
