@@ -7,6 +7,7 @@ from contextlib import closing, contextmanager
 
 import pytest
 
+from smartgw.machine.supervisor.systemd import LEFT_EXIT_CODE
 from tests.e2e.installation.test_membership import Load, apps, machines, post
 from tests.support.cli.host import host
 from tests.support.gateway import wait_until
@@ -80,7 +81,8 @@ def test_machines_lose_power_one_after_another(machines: list[InstalledMachine])
         assert "state_moving" in recent_problems(third)
 
         second.start()
-        wait_for_status(second, "The other machines have continued without gw-2")
+        assert second.process is not None
+        assert second.process.wait() == LEFT_EXIT_CODE
         wait_for_change(load)
     assert {result for _, result in load.results} == {200}, load.results
     assert load.stored <= apps(third).keys()
