@@ -1093,7 +1093,7 @@ class RedisConfig(Section):
         ),
     )
     timeout: Annotated[Seconds, Field(le=1)] = Field(
-        default=0.05,
+        default=0.25,
         description=(
             "Seconds that a request may wait for Redis. After a timeout, each process falls back "
             "to counting locally until Redis responds in time again."

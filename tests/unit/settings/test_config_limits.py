@@ -79,7 +79,7 @@ def test_defaults_match_the_contract() -> None:
         60,
     )
     assert RedisConfig().servers == ()
-    assert RedisConfig().timeout == 0.05
+    assert RedisConfig().timeout == 0.25
 
 
 def test_password_file_must_be_private(tmp_path: Path) -> None:

@@ -70,7 +70,7 @@ async def test_50_callers_of_one_key_over_3_processes() -> None:
 
 
 async def test_requests_do_not_wait_for_a_frozen_redis() -> None:
-    """6.6: a check falls back locally after 50 ms, and later checks fall back immediately.
+    """6.6: a check falls back locally after its timeout, and later checks fall back immediately.
 
     A charge that timed out still counts as charged.
     """
