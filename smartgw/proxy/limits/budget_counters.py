@@ -25,6 +25,7 @@ from smartgw.telemetry.counters import StoreFault
 
 if TYPE_CHECKING:
     import asyncio
+import math
 
 TIMEOUT: Final = 1.0
 """Seconds that a call waits for Redis."""
@@ -89,7 +90,7 @@ class BudgetCounters(SharedCounters):
         if self._connection is None and is_down:
             return False
         charge = _Charge(checks, callback, context, tenant, self._loop.time() + self._timeout)
-        if not self._enqueue(checks, self._on_charged, charge, tenant):
+        if not self._enqueue((checks, self._on_charged, charge, charge.deadline, tenant)):
             return False
         if self._connection_task is None:
             self.start()
@@ -100,7 +101,7 @@ class BudgetCounters(SharedCounters):
 
     def correct(self, checks: Sequence[Check], tenant: str) -> None:
         """Correct an earlier charge. During an outage, the correction waits in the queue."""
-        self._enqueue(checks, ignore_reply, context=None, tenant=tenant)
+        self._enqueue((checks, ignore_reply, None, math.inf, tenant))
 
     def _on_charged(self, charge: _Charge, wait: int, results: Sequence[int]) -> None:
         if charge.callback is not None:
@@ -158,7 +159,7 @@ class BudgetCounters(SharedCounters):
             self._purge()
         super()._flush()
 
-    def _deadline_of(self, batch: list[QueuedChecks]) -> float:
+    def _batch_deadline(self, batch: list[QueuedChecks]) -> float:
         # Each charge has its own deadline. This one applies to the connection.
         return self._loop.time() + self._timeout
 

@@ -9,6 +9,7 @@ import hashlib
 import logging
 import random
 from collections.abc import Callable, Sequence
+from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -141,19 +142,24 @@ class SharedCounters:
         Returns:
             False if Redis is unavailable or the queue is full. `callback` is then not called.
         """
-        if self._connection is None or not self._enqueue(checks, callback, context, tenant):
+        deadline = self._loop.time() + self._timeout
+        if self._connection is None or not self._enqueue(
+            (checks, callback, context, deadline, tenant)
+        ):
             self.breaker.missed = True
             return False
         # The call in flight may be a background call, which now holds up a request.
-        self._deadline = min(self._deadline, self._queue[-1][3])
+        if deadline < self._deadline:
+            self._deadline = deadline
         return True
 
     def submit_in_background(
         self, check: Check, callback: CheckCallback, context: object, tenant: str = ""
     ) -> bool:
         """Like `submit`, but with a longer timeout, because no request waits for the result."""
+        deadline = self._loop.time() + max(self._timeout, _BACKGROUND_TIMEOUT)
         if self._connection is None or not self._enqueue(
-            (check,), callback, context, tenant, min_timeout=_BACKGROUND_TIMEOUT
+            ((check,), callback, context, deadline, tenant)
         ):
             self.breaker.missed = True
             return False
@@ -178,20 +184,13 @@ class SharedCounters:
             keys = (f"{self.prefix}leases", f"{self.prefix}heavy ")
             self._connection.send(pack(("EVAL", _LEASE_SCRIPT, 2, *keys, *arguments)), on_reply)
 
-    def _enqueue(
-        self,
-        checks: Sequence[Check],
-        callback: CheckCallback,
-        context: object,
-        tenant: str,
-        min_timeout: float = 0.0,
-    ) -> bool:
+    def _enqueue(self, queued: "QueuedChecks") -> bool:
+        tenant = queued[4]
         if not can_acquire_share(_MAX_QUEUED, len(self._queue), self._queued.tenant_usage(tenant)):
             return False
         if tenant:
             self._queued.add(tenant, "")
-        deadline = self._loop.time() + max(self._timeout, min_timeout)
-        self._queue.append((checks, callback, context, deadline, tenant))
+        self._queue.append(queued)
         if self._in_flight is None and not self._flush_scheduled:
             self._flush_soon()
         return True
@@ -212,21 +211,20 @@ class SharedCounters:
             for queued in batch:
                 if queued[4]:
                     self._queued.remove(queued[4], "")
-        self._deadline = self._deadline_of(batch)
+        self._deadline = self._batch_deadline(batch)
         if self._timer is None:
             self._start_timer()
         connection.send(self._encode_batch(batch, include_script=False), self._on_reply)
 
-    def _deadline_of(self, batch: "list[QueuedChecks]") -> float:
+    def _batch_deadline(self, batch: "list[QueuedChecks]") -> float:
         """Return the earliest deadline in a batch and among the checks that wait behind it."""
-        return min([queued[3] for queued in batch + self._queue])
+        return min(map(_deadline_of, batch + self._queue))
 
     def _encode_batch(self, batch: "list[QueuedChecks]", *, include_script: bool) -> bytes:
         """Return the command for a batch in the wire protocol."""
         command = build_command(batch, include_script=include_script)
-        tenants = [queued[4] for queued in batch]
-        if any(tenants):
-            command += (f"{self.prefix}keys ", self._tenant_keys, *tenants)
+        if any(map(_tenant_of, batch)):
+            command += (f"{self.prefix}keys ", self._tenant_keys, *map(_tenant_of, batch))
         return pack(command)
 
     def _on_reply(self, reply: object) -> None:
@@ -387,6 +385,9 @@ class SharedCounters:
 
 QueuedChecks = tuple[Sequence[Check], CheckCallback, object, float, str]
 """`(checks, callback, context, deadline, tenant)`. The deadline is in event loop time."""
+_checks_of: Callable[[QueuedChecks], Sequence[Check]] = itemgetter(0)
+_deadline_of: Callable[[QueuedChecks], float] = itemgetter(3)
+_tenant_of: Callable[[QueuedChecks], str] = itemgetter(4)
 
 
 def ignore_reply(context: object, wait: int, results: Sequence[int]) -> None:
@@ -395,7 +396,7 @@ def ignore_reply(context: object, wait: int, results: Sequence[int]) -> None:
 
 def is_valid_reply(batch: Sequence[QueuedChecks], reply: list[Any]) -> bool:
     """Return whether a reply has the shape that `window.lua` returns for a batch."""
-    size = 1 + sum(1 + 2 * len(queued[0]) for queued in batch)
+    size = 1 + len(batch) + 2 * sum(map(len, map(_checks_of, batch)))
     return len(reply) == size and set(map(type, reply)) == {int}
 
 
