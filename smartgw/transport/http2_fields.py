@@ -7,8 +7,6 @@ import base64
 import os
 from typing import Any, Final, cast
 
-from ngh2 import NeverIndexedHeader
-
 from smartgw.transport.headers import add_framing, websocket_accept
 from smartgw_hosts.http.heads import (
     HTTP_2,
@@ -21,6 +19,7 @@ from smartgw_hosts.http.heads import (
     parse_response,
     parse_response_lines,
 )
+from smartgw_hosts.http.http2_library import NeverIndexedHeader
 from smartgw_hosts.tunnel.headers import METHOD_HEADER, SWITCHED_HEADER
 
 Fields = tuple[tuple[bytes, bytes], ...]

@@ -12,8 +12,7 @@ from collections import OrderedDict, deque
 from collections.abc import Sequence
 from typing import Any, Final
 
-import ngh2
-
+from smartgw_hosts.http import http2_library
 from smartgw_hosts.http.buffer_budget import BufferBudget, BufferingStream
 
 MIN_SEND_BYTES: Final = 16_384
@@ -79,7 +78,7 @@ class SendLimit:
         return self.size != previous
 
 
-def end_stream(h2: ngh2.Connection, number: int, trailers: Sequence[Any]) -> None:
+def end_stream(h2: http2_library.Connection, number: int, trailers: Sequence[Any]) -> None:
     """End a body, with trailers if there are any."""
     if trailers:
         h2.send_trailers(number, trailers)
@@ -121,7 +120,7 @@ class BodyScheduler:
 
     __slots__ = ("_bulk", "_h2", "_sparse", "_sparse_bytes", "backlogs", "budget", "limit", "size")
 
-    def __init__(self, h2: ngh2.Connection, budget: BufferBudget) -> None:
+    def __init__(self, h2: http2_library.Connection, budget: BufferBudget) -> None:
         self.backlogs: dict[int, Backlog] = {}
         self.limit = SendLimit()
         self.size = 0
@@ -183,7 +182,7 @@ class BodyScheduler:
             self._sparse_bytes = 0
         try:
             self._send(number, backlog)
-        except (ngh2.StreamUnavailableError, ngh2.StreamProtocolError):
+        except (http2_library.StreamUnavailableError, http2_library.StreamProtocolError):
             self.discard(number)  # the stream was reset earlier in this flush
         return True
 
@@ -191,7 +190,7 @@ class BodyScheduler:
         h2 = self._h2
         room = self.limit.size
         # A request has no window until its head has been sent.
-        with contextlib.suppress(ngh2.StreamUnavailableError):
+        with contextlib.suppress(http2_library.StreamUnavailableError):
             room = min(room, h2.stream_remote_window_size(number))
         if room <= 0:
             return  # until `wake`

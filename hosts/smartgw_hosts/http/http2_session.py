@@ -11,8 +11,10 @@ from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, Generic, Protocol, TypeVar, cast
 
-import ngh2
-from ngh2.events import (
+from smartgw_hosts.http import http2_library
+from smartgw_hosts.http.buffer_budget import TIGHT_STREAM_BYTES, BufferBudget, BufferingStream
+from smartgw_hosts.http.heads import HeadLimits
+from smartgw_hosts.http.http2_library import (
     ConnectionClosed,
     DataReceived,
     GoAwayReceived,
@@ -26,9 +28,6 @@ from ngh2.events import (
     TrailersReceived,
     WindowUpdated,
 )
-
-from smartgw_hosts.http.buffer_budget import TIGHT_STREAM_BYTES, BufferBudget, BufferingStream
-from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.http2_scheduler import BodyScheduler, end_stream, limit_unsent
 from smartgw_hosts.http.writer import UNBUFFERED, BufferedWriter, FlushQueue
 from smartgw_hosts.token_bucket import TokenBucket
@@ -110,11 +109,11 @@ class Http2Session(asyncio.Protocol):
 
     def __init__(
         self,
-        role: ngh2.Role,
+        role: http2_library.Role,
         flush_queue: FlushQueue,
         loop: asyncio.AbstractEventLoop,
         bounds: HeadLimits,
-        settings: Mapping[ngh2.Setting, int],
+        settings: Mapping[http2_library.Setting, int],
         window: int,
         *,
         any_resets: bool = False,
@@ -129,7 +128,7 @@ class Http2Session(asyncio.Protocol):
         self.loop = loop
         # The library's limits are set higher than ours, because exceeding them closes the
         # connection instead of producing an error response.
-        config = ngh2.Configuration(
+        config = http2_library.Configuration(
             auto_window_update=False,
             max_inbound_header_list_size=2 * bounds.head + 64 * bounds.fields,
             max_inbound_header_count=4 * bounds.fields,
@@ -137,7 +136,7 @@ class Http2Session(asyncio.Protocol):
             stream_reset_rate_limit=(_UNLIMITED, _UNLIMITED) if any_resets else (1_000, 33),
             glitch_rate_limit=(_UNLIMITED, _UNLIMITED) if any_resets else (10_000, 330),
         )
-        self._h2 = ngh2.Connection(role, config)
+        self._h2 = http2_library.Connection(role, config)
         self._h2.initiate_connection(settings)
         self._h2.set_local_window_size(window)
         self._blocked: set[SessionStream] = set()
@@ -222,9 +221,9 @@ class Http2Session(asyncio.Protocol):
             return False
         try:
             self._h2.receive_data(data)
-        except ngh2.NGH2Error as error:
+        except http2_library.NGH2Error as error:
             # The library has terminated the connection and cannot send anything more.
-            if isinstance(error, ngh2.DenialOfServiceError):
+            if isinstance(error, http2_library.DenialOfServiceError):
                 self.count_flood()
             self._end()
             return False
@@ -324,7 +323,7 @@ class Http2Session(asyncio.Protocol):
         if size and not self._closing:
             try:
                 self._h2.acknowledge_received_data(size, number)
-            except (ValueError, ngh2.NGH2Error):
+            except (ValueError, http2_library.NGH2Error):
                 return  # the library already did this when the stream closed
             if not self._flushing and self._h2.want_write:
                 self.flush_soon()
@@ -432,7 +431,7 @@ class Http2Session(asyncio.Protocol):
     def _send_window(self, number: int) -> int:
         try:
             return min(self._h2.remote_window_size, self._h2.stream_remote_window_size(number))
-        except ngh2.StreamUnavailableError:
+        except http2_library.StreamUnavailableError:
             return 0  # the request headers have not been sent yet
 
     def _is_budget_tight(self) -> bool:
@@ -596,14 +595,14 @@ class Http2ServerSession(Http2Session, Generic[RequestT]):
             windows: the stream and connection flow control windows, in bytes.
         """
         settings = {
-            ngh2.Setting.MAX_CONCURRENT_STREAMS: streams,
-            ngh2.Setting.INITIAL_WINDOW_SIZE: windows[0],
-            ngh2.Setting.MAX_HEADER_LIST_SIZE: bounds.head,
-            ngh2.Setting.ENABLE_CONNECT_PROTOCOL: 1,
-            ngh2.Setting.NO_RFC7540_PRIORITIES: 1,
+            http2_library.Setting.MAX_CONCURRENT_STREAMS: streams,
+            http2_library.Setting.INITIAL_WINDOW_SIZE: windows[0],
+            http2_library.Setting.MAX_HEADER_LIST_SIZE: bounds.head,
+            http2_library.Setting.ENABLE_CONNECT_PROTOCOL: 1,
+            http2_library.Setting.NO_RFC7540_PRIORITIES: 1,
         }
         super().__init__(
-            ngh2.Role.SERVER,
+            http2_library.Role.SERVER,
             flush_queue,
             loop,
             bounds,
@@ -721,15 +720,15 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
             window: the flow control window of each response, in bytes.
         """
         settings = {
-            ngh2.Setting.ENABLE_PUSH: 0,
-            ngh2.Setting.INITIAL_WINDOW_SIZE: window,
-            ngh2.Setting.MAX_HEADER_LIST_SIZE: bounds.head,
+            http2_library.Setting.ENABLE_PUSH: 0,
+            http2_library.Setting.INITIAL_WINDOW_SIZE: window,
+            http2_library.Setting.MAX_HEADER_LIST_SIZE: bounds.head,
         }
         # Size the connection window for all streams, so that a slow receiver delays only its own
         # response.
         connection_window = streams * window
         super().__init__(
-            ngh2.Role.CLIENT,
+            http2_library.Role.CLIENT,
             flush_queue,
             loop,
             bounds,

@@ -10,8 +10,7 @@ import resource
 from collections.abc import Mapping
 from typing import Any, Final, Protocol, cast
 
-import ngh2
-
+from smartgw_hosts.http import http2_library
 from smartgw_hosts.http.heads import MessageRefused, RequestHead, ResponseHead
 from smartgw_hosts.http.http2_session import (
     ENHANCE_YOUR_CALM,
@@ -304,7 +303,11 @@ class TunneledRequest:
     )
 
     def __init__(
-        self, tunnel: TunnelConnection, h2: ngh2.Connection, number: int, owner: TunnelOwner
+        self,
+        tunnel: TunnelConnection,
+        h2: http2_library.Connection,
+        number: int,
+        owner: TunnelOwner,
     ) -> None:
         self.number = number
         self.held = 0

@@ -3,8 +3,7 @@
 import asyncio
 from typing import Final, Protocol, cast
 
-import ngh2
-
+from smartgw_hosts.http import http2_library
 from smartgw_hosts.http.buffer_budget import BufferingStream
 from smartgw_hosts.http.connection_auth import without_connection_auth
 from smartgw_hosts.http.heads import DROP, RequestHead
@@ -119,7 +118,7 @@ class AppSession(Http2ClientSession["AppStream"]):
     @property
     def supports_websockets(self) -> bool:
         """Whether the app supports WebSockets over HTTP/2 (RFC 8441 3)."""
-        return self._h2.remote_settings[ngh2.Setting.ENABLE_CONNECT_PROTOCOL] == 1
+        return self._h2.remote_settings[http2_library.Setting.ENABLE_CONNECT_PROTOCOL] == 1
 
     def open(self, stream: "AppStream", headers: Pairs) -> None:
         """Send the head of a request."""
@@ -149,7 +148,7 @@ class AppSession(Http2ClientSession["AppStream"]):
 
     def _apply_settings(self) -> None:
         self._max_streams = min(
-            _MAX_STREAMS, self._h2.remote_settings[ngh2.Setting.MAX_CONCURRENT_STREAMS]
+            _MAX_STREAMS, self._h2.remote_settings[http2_library.Setting.MAX_CONCURRENT_STREAMS]
         )
         if not self.settled.done():
             self.settled.set_result(None)

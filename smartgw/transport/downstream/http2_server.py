@@ -4,8 +4,6 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, cast
 
-import ngh2
-
 from smartgw.base.errors import PARSE_ERROR_REASONS, Reason
 from smartgw.base.fair_share import connection_key
 from smartgw.transport.client_address import ClientAddress
@@ -20,6 +18,7 @@ from smartgw.transport.http2_fields import plain_fields, read_request, response_
 from smartgw.transport.http2_frames import ReceivedFrames
 from smartgw.transport.sockets import unsent
 from smartgw.transport.timeouts import NEVER, TimedDownstream
+from smartgw_hosts.http import http2_library
 from smartgw_hosts.http.heads import HTTP_2, MessageRefused, ResponseHead
 from smartgw_hosts.http.http2_session import (
     INTERNAL_ERROR,
@@ -144,7 +143,9 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             self.transport.resume_reading()
 
     def _reads_responses(self) -> bool:
-        window = self._h2.remote_settings.get(ngh2.Setting.INITIAL_WINDOW_SIZE, _MIN_INITIAL_WINDOW)
+        window = self._h2.remote_settings.get(
+            http2_library.Setting.INITIAL_WINDOW_SIZE, _MIN_INITIAL_WINDOW
+        )
         return not self._closing and window >= _MIN_INITIAL_WINDOW
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -337,7 +338,9 @@ class Http2Stream(TimedDownstream):
         "response_done",
     )
 
-    def __init__(self, connection: Http2Connection, h2: ngh2.Connection, number: int) -> None:
+    def __init__(
+        self, connection: Http2Connection, h2: http2_library.Connection, number: int
+    ) -> None:
         super().__init__(connection.client_address, connection.handler, connection.listener)
         self.number = number
         self.response_done = False

@@ -9,8 +9,6 @@ import logging
 import select
 from typing import Final, Protocol, cast
 
-import ngh2
-
 from smartgw.base.errors import Reason
 from smartgw.base.header_names import without_names
 from smartgw.routing.snapshot import HostEntry
@@ -30,6 +28,7 @@ from smartgw.transport.timeouts import NEVER, DeadlineChecker
 from smartgw.transport.upstream.fair_queue import Shares
 from smartgw.transport.upstream.http1_client import MAX_INTERIM, UpstreamConnection
 from smartgw.transport.upstream.pool import REASON_FOR_PROOF, HostPool, PoolEndpoint, Pools
+from smartgw_hosts.http import http2_library
 from smartgw_hosts.http.connection_auth import without_connection_auth
 from smartgw_hosts.http.heads import (
     HeaderClassifier,
@@ -294,7 +293,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         """Apply the host's SETTINGS, such as its limit of streams."""
         settings = self._h2.remote_settings
         self._max_streams = min(
-            self._configured_streams, settings[ngh2.Setting.MAX_CONCURRENT_STREAMS]
+            self._configured_streams, settings[http2_library.Setting.MAX_CONCURRENT_STREAMS]
         )
         if self.ready:
             self._owner.stream_available()
@@ -317,7 +316,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
     @property
     def supports_websockets(self) -> bool:
         """Whether the host supports WebSockets over HTTP/2 (RFC 8441 3)."""
-        return self._h2.remote_settings[ngh2.Setting.ENABLE_CONNECT_PROTOCOL] == 1
+        return self._h2.remote_settings[http2_library.Setting.ENABLE_CONNECT_PROTOCOL] == 1
 
     def new_window(self, tenant: str) -> GrowingWindow:
         """Return a flow control window for a response. Its growth is charged to `tenant`."""
@@ -377,7 +376,7 @@ class ClientStream(UpstreamStream):
         "speaks_grpc",
     )
 
-    def __init__(self, client: Http2Client, h2: ngh2.Connection) -> None:
+    def __init__(self, client: Http2Client, h2: http2_library.Connection) -> None:
         self.sent_at = client.loop.time()
         self.exchange: Exchange | None = None
         self.flushes = 0

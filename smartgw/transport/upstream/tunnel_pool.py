@@ -7,8 +7,6 @@ import contextlib
 from collections.abc import Callable
 from typing import Final, Protocol
 
-import ngh2
-
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
 from smartgw.base.fair_share import FairShare
@@ -26,6 +24,7 @@ from smartgw.transport.upstream.http2_client import (
     VerifiedConnection,
 )
 from smartgw.transport.upstream.pool import HostPool, PoolEndpoint, Pools
+from smartgw_hosts.http import http2_library
 from smartgw_hosts.http.http2_session import CANCEL, NO_ERROR, SessionStream
 from smartgw_hosts.tunnel import inventory
 from smartgw_hosts.tunnel.windows import (
@@ -288,7 +287,7 @@ class TunnelClient(Http2Client):
     def _end(self) -> None:
         if not self._closing:
             # Send GOAWAY, so that the host does not mistake the close for a broken connection.
-            with contextlib.suppress(ngh2.NGH2Error):
+            with contextlib.suppress(http2_library.NGH2Error):
                 self._h2.terminate_connection(NO_ERROR)
                 self.transport.post(self._h2.data_to_send())
         super()._end()
@@ -328,7 +327,7 @@ class ControlStream(ClientStream):
 
     __slots__ = ("_tunnel",)
 
-    def __init__(self, tunnel: TunnelClient, h2: ngh2.Connection) -> None:
+    def __init__(self, tunnel: TunnelClient, h2: http2_library.Connection) -> None:
         super().__init__(tunnel, h2)
         self._tunnel = tunnel
 
@@ -371,7 +370,7 @@ class InventoryStream(ControlStream):
 
     __slots__ = ("_body",)
 
-    def __init__(self, tunnel: TunnelClient, h2: ngh2.Connection) -> None:
+    def __init__(self, tunnel: TunnelClient, h2: http2_library.Connection) -> None:
         super().__init__(tunnel, h2)
         self._body = bytearray()
 
@@ -403,7 +402,9 @@ class ContainerStream(ClientStream):
 
     __slots__ = ("_pool", "holder")
 
-    def __init__(self, tunnel: TunnelClient, h2: ngh2.Connection, pool: "ContainerPool") -> None:
+    def __init__(
+        self, tunnel: TunnelClient, h2: http2_library.Connection, pool: "ContainerPool"
+    ) -> None:
         super().__init__(tunnel, h2)
         self.speaks_grpc = pool.http2
         self.holder = pool.holder
