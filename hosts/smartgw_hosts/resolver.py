@@ -55,6 +55,22 @@ def system_lookup(name: str) -> tuple[str, ...]:
     return tuple(dict.fromkeys(str(entry[4][0]) for entry in results))[:MAX_ADDRESSES_PER_NAME]
 
 
+def app_lookup(name: str) -> tuple[str, ...]:
+    """Like `system_lookup`, but `localhost` has both loopback addresses, as it does in browsers.
+
+    Some development servers listen only on ::1, which /etc/hosts does not always list.
+    """
+    if name != "localhost":
+        return system_lookup(name)
+    try:
+        with socket.socket(socket.AF_INET6) as probe:
+            probe.bind(("::1", 0))
+    except OSError:
+        # Without IPv6, the error for ::1 would hide that the app refuses connections.
+        return ("127.0.0.1",)
+    return ("127.0.0.1", "::1")
+
+
 @dataclass(slots=True)
 class _Name:
     """The cached addresses of a name. `proven` is the one that was verified last."""

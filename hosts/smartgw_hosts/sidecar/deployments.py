@@ -7,7 +7,7 @@ from typing import Final
 from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.protocol.headers import DEPLOYMENT_HEADER
 from smartgw_hosts.protocol.ids import check_id
-from smartgw_hosts.sidecar.options import read_app_address
+from smartgw_hosts.sidecar.options import expand_port, read_app_address
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.tasks import cancel_and_wait
@@ -116,7 +116,7 @@ def read_server(text: str) -> tuple[str, str]:
             raise ValueError(f"{text[:80]!a} must be ID=URL, or a URL with {ANY_DEPLOYMENT} in it")
     else:
         check_id("deployment", deployment)
-        url = url.replace(ANY_DEPLOYMENT, deployment)
+        url = expand_port(url.replace(ANY_DEPLOYMENT, deployment))
     try:
         read_app_address(url.replace(ANY_DEPLOYMENT, "x"))
     except ValueError as error:

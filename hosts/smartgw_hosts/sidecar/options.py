@@ -17,6 +17,7 @@ _BASE_PATH: Final = re.compile(r"(?:/(?!\.\.?(?:/|\Z))[A-Za-z0-9._~!$&'()*+,=:@-
 _HOST_HEADER: Final = re.compile(
     r"(?:\[[0-9A-Fa-f:.]{2,45}\]|[A-Za-z0-9_][A-Za-z0-9._-]{0,252})(?::[0-9]{1,5})?"
 )
+_LOCAL_PORT: Final = re.compile(r"(?:(localhost|127\.0\.0\.1|\[::1\])?:)?([0-9]{1,5})")
 _PINNED_KEY: Final = re.compile(r"sha256//([A-Za-z0-9+/]{43}=)")
 _CHECK_PATH: Final = re.compile(r"/[!-~]{0,2047}")
 
@@ -37,6 +38,12 @@ class AppAddress(Address):
         if self.socket:
             return f"unix:{self.socket}" + (f":{self.base_path}" if self.base_path else "")
         return f"{self.scheme}://{self.authority}{self.base_path}"
+
+
+def expand_port(text: str) -> str:
+    """Turn `3000` or `localhost:3000` into a URL. For other machines, TLS must be a choice."""
+    match = _LOCAL_PORT.fullmatch(text)
+    return f"http://{match[1] or 'localhost'}:{match[2]}" if match else text
 
 
 def read_app_address(text: str) -> AppAddress:

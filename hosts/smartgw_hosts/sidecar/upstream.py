@@ -41,7 +41,7 @@ from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.headers import OWNER_HEADER, OWNER_UNKNOWN_HEADER
 from smartgw_hosts.protocol.messages import APP_UNHEALTHY, APP_UNREACHABLE, APP_UNRESPONSIVE
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.resolver import CachingResolver
+from smartgw_hosts.resolver import CachingResolver, app_lookup
 from smartgw_hosts.sidecar.options import format_pinned_key
 from smartgw_hosts.sidecar.provider import Provider, blank_out
 from smartgw_hosts.sidecar.replies import LOCAL_REPLY_HEADER
@@ -624,7 +624,7 @@ class AppPool:
         self._address = Address("http", host, port) if provider is None else provider.address
         self._suspected_host = ""
         self._next_probe = -math.inf if provider and provider.probes_host_header else math.inf
-        self._resolver = CachingResolver()
+        self._resolver = CachingResolver(lookup=app_lookup)
         self.up = True
         self.reason = APP_UNREACHABLE
         self.on_change: Callable[[bool], None] = lambda _: None

@@ -7,7 +7,6 @@ import argparse
 import asyncio
 import logging
 import os
-import re
 import socket
 import ssl
 from collections.abc import Callable
@@ -34,6 +33,7 @@ from smartgw_hosts.protocol.messages import MAX_TEXT_BYTES, WEIGHT_RANGE
 from smartgw_hosts.sidecar.deployments import ANY_DEPLOYMENT, read_server
 from smartgw_hosts.sidecar.options import (
     AppAddress,
+    expand_port,
     read_app_address,
     read_check_path,
     read_host_header,
@@ -421,7 +421,8 @@ def _fill_addresses(args: argparse.Namespace) -> None:
                 f"machine, because --listen {args.listen.authority} binds all interfaces"
             )
         args.announce = str(args.listen)
-    same = (args.to.host, args.to.port) == (args.listen.host, args.listen.port)
+    aliases = ("127.0.0.1", "::1") if args.to.host == "localhost" else ()
+    same = args.to.port == args.listen.port and args.listen.host in (args.to.host, *aliases)
     if same and not args.to.socket:
         args.usage_error(
             "--to and --listen are the same address; the app and the sidecar need different ports"
@@ -432,14 +433,8 @@ def _env_name(name: str) -> str:
     return f"SMARTGW_HOST_{name.upper().replace('-', '_')}"
 
 
-def _expand_port(text: str) -> str:
-    """Turn `3000` or `localhost:3000` into a URL. For other machines, TLS must be a choice."""
-    match = re.fullmatch(r"(?:(localhost|127\.0\.0\.1)?:)?([0-9]{1,5})", text)
-    return f"http://{match[1] or '127.0.0.1'}:{match[2]}" if match else text
-
-
 def _app_address(text: str) -> AppAddress:
-    text = _expand_port(text)
+    text = expand_port(text)
     if "://" not in text and not text.startswith("unix:"):
         address(text)  # Raises an error that suggests the full URL.
     try:
@@ -509,7 +504,7 @@ class _Option(argparse.Action):
             value = [*(getattr(args, self.dest) or ()), value]
         setattr(args, self.dest, value)
         name = "to" if self.dest == "url" else self.dest.replace("_", "-")
-        args.given = (*args.given, (name, _expand_port(text) if name == "to" else text))
+        args.given = (*args.given, (name, expand_port(text) if name == "to" else text))
 
 
 def _option(

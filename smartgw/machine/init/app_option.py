@@ -9,6 +9,7 @@ from smartgw.base.hostnames import canonical_hostname
 from smartgw.base.reserved_names import Reserved, default_label
 from smartgw.client.parser import app_address
 from smartgw_hosts.protocol.addresses import Address
+from smartgw_hosts.sidecar.options import expand_port
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,11 +27,13 @@ class AppOption:
         name, *hostnames = names.split(",")
         if not equals or default_label(name) is None:
             raise ValueError(
-                "expected NAME=URL or NAME,HOSTNAME=URL, such as shop=http://127.0.0.1:3000; NAME "
+                "expected NAME=URL or NAME,HOSTNAME=URL, such as shop=3000; NAME "
                 "may contain only lowercase letters, digits and hyphens"
             )
         return cls(
-            name=name, hostnames=tuple(map(canonical_hostname, hostnames)), address=app_address(url)
+            name=name,
+            hostnames=tuple(map(canonical_hostname, hostnames)),
+            address=app_address(expand_port(url)),
         )
 
 

@@ -24,7 +24,9 @@ from smartgw.machine.init.app_option import AppOption
 from smartgw.machine.supervisor.local_hosts import LocalHost, join_token_ids
 from smartgw_hosts import keyfile
 from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.identity import SEED_BYTES
+from smartgw_hosts.resolver import app_lookup
 
 _WAIT_SECONDS: Final = 60.0
 _POLL_SECONDS: Final = 0.25
@@ -165,9 +167,7 @@ def watch(
 def _diagnose(api: ApiClient, site: Site) -> str | None:
     """Return what the operator must fix, "" to keep waiting, or None if the site is served."""
     address = site.app.address
-    try:
-        socket.create_connection((address.host, address.port), _CONNECT_SECONDS).close()
-    except OSError:
+    if not _is_listening(address):
         return f"nothing is listening at {address}: start your app"
     names = {site.hostname, f"*.{site.hostname.partition('.')[2]}"}
     listed = api.list_all("/api/v3/certificates", "certificates", {"renew": "true"})["certificates"]
@@ -182,6 +182,14 @@ def _diagnose(api: ApiClient, site: Site) -> str | None:
         return ""
     is_healthy = api.get(f"/api/v3/hosts/{site.host_id}")["state"] == "healthy"
     return None if is_healthy and api.request("GET", "/readyz").status == 200 else ""
+
+
+def _is_listening(address: Address) -> bool:
+    with suppress(OSError):
+        for ip in app_lookup(address.host):
+            with suppress(OSError), socket.create_connection((ip, address.port), _CONNECT_SECONDS):
+                return True
+    return False
 
 
 def _warn(text: str) -> None:

@@ -149,6 +149,7 @@ VALID_OPTIONS = {
         ({"--region": "\udc80"}, "argument --region: '\\udc80' must be printable"),
         ({"--app-version": "1" * 65}, "at most 64 bytes"),
         ({"--listen": "127.0.0.1:3000"}, "same address"),
+        ({"--to": "3000", "--listen": "127.0.0.1:3000"}, "same address"),
     ],
 )
 def test_invalid_options_are_usage_errors(
