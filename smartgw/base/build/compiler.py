@@ -105,11 +105,24 @@ def missing_prerequisite() -> str | None:
         except ValueError as error:
             return f"cannot parse {variable} ({error}); use shell quoting rules"
     if shutil.which(_cc()[0]) is None:
-        return "no C compiler found; on Debian and Ubuntu: apt-get install -y gcc"
+        return "no C compiler found; on Debian and Ubuntu: apt-get install -y gcc python3-dev"
     header = Path(sysconfig.get_path("include")) / "Python.h"
     if not header.exists():
         return f"{header} is missing; on Debian and Ubuntu: apt-get install -y python3-dev"
     return None
+
+
+def installation_note() -> str:
+    """Return what the installer says about compiling, or "" if the package is compiled."""
+    if native.build_dir().is_dir():
+        return ""
+    if problem := missing_prerequisite():
+        return (
+            "A gateway on this machine will use about twice the CPU time per request, because it "
+            f"cannot compile its data path:\n  {problem}\n"
+            "After fixing that, run `smartgw upgrade` to compile without downtime."
+        )
+    return "A gateway serves at once, and compiles its data path in the background."
 
 
 def versions() -> dict[str, str]:

@@ -1,0 +1,692 @@
+#!/usr/bin/env python3
+"""Installs, upgrades and removes Smart Gateway.
+
+The installer reads a *bundle*: this script, the wheels and the lock files, all listed with their
+SHA-256 in a manifest. Each bundle gets a virtual environment of its own, which is never modified.
+Services refer to their environment by its full path, so a new version cannot disturb them.
+
+This file runs before anything is installed, so it uses only the standard library. Its syntax is
+that of Python 3.8, so that an old Python can print the version error.
+"""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import json
+import os
+import platform
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+BUNDLE = "bundle"
+"""The directory in each environment that keeps the bundle."""
+MANIFEST = "manifest.json"
+"""Contains `{"version": VERSION, "files": {NAME: SHA256}}`."""
+SCRIPT = "installer.py"
+LOCKS = ("build.lock", "host.lock", "gateway.lock")
+DIRECTORY_VARIABLE = "SMARTGW_INSTALL_DIR"
+UNITS = Path("/etc/systemd/system")
+
+_COMPLETE = "installed"
+"""The last file written to an environment. It has the pid of the latest installer to use it."""
+_SOURCE_ONLY = "nkeys"
+"""The only dependency without a wheel. It is pure Python."""
+_SETUP_SECONDS = 120.0
+"""A command that fails later than this was serving, so its installation is kept."""
+_TRIAL_SECONDS = 3.0
+"""How long an upgraded host must keep running."""
+_EXAMPLES = f"""\
+examples:
+  sudo ./install init --domain apps.example.com   install, and create the first gateway
+  sudo ./install                                  upgrade this machine's gateway and hosts
+  ./install --role host                           install only the host and the CLI, without root
+
+Root installs into /opt/smartgw, and other users into their home directory. Set
+{DIRECTORY_VARIABLE} to choose another directory.
+"""
+
+
+class InstallError(Exception):
+    """The message says what failed and how to fix it."""
+
+
+def write_bundle(source: Path, wheels: Sequence[Path], out: Path) -> None:
+    """Write the bundle for a source tree and its wheels into `out`. Raises OSError."""
+    locks = [source / "infra/locks" / name for name in LOCKS]
+    out.mkdir(parents=True, exist_ok=True)
+    files = {}
+    for path in (source / "smartgw/base/build" / SCRIPT, *locks, *wheels):
+        content = path.read_bytes()
+        (out / path.name).write_bytes(content)
+        files[path.name] = hashlib.sha256(content).hexdigest()
+    manifest = {"version": wheels[0].name.split("-")[1], "files": files}
+    (out / MANIFEST).write_bytes(json.dumps(manifest, indent=1, sort_keys=True).encode())
+
+
+def choose_wheel(names: Iterable[str], *, abi: str, machine: str, glibc: int) -> str:
+    """Return the compiled wheel that fits a platform, or else the pure Python wheel.
+
+    Args:
+        names: The files of a bundle.
+        abi: The interpreter's ABI tag, such as "cp311".
+        machine: The processor architecture, such as "x86_64".
+        glibc: The minor version of glibc 2, or 0 on a system without it.
+    """
+    names = sorted(names)
+    for name in names:
+        tag = re.search(rf"-{abi}-manylinux_2_(\d+)_{re.escape(machine)}\.whl$", name)
+        if tag and int(tag[1]) <= glibc:
+            return name
+    return next(name for name in names if name.endswith("-py3-none-any.whl"))
+
+
+class _Bundle:
+    """A trusted manifest, and a function that returns the untrusted content of its files."""
+
+    def __init__(self, fetch: Callable[[str], bytes]) -> None:
+        self._fetch = fetch
+        self._manifest = fetch(MANIFEST)
+        libc = re.match(r"glibc 2\.(\d+)", " ".join(platform.libc_ver()))
+        abi = f"cp3{sys.version_info[1]}{getattr(sys, 'abiflags', '')}"
+        try:
+            document = json.loads(self._manifest)
+            self.version: str = document["version"]
+            self._files: dict[str, str] = document["files"]
+            self.wheel = choose_wheel(
+                self._files, abi=abi, machine=platform.machine(), glibc=int(libc[1]) if libc else 0
+            )
+        except (ValueError, LookupError, TypeError, StopIteration):
+            raise InstallError(f"{MANIFEST} is damaged; download the release again") from None
+        if not all(re.fullmatch(r"\w[\w.+-]*", name) for name in (self.version, *self._files)):
+            raise InstallError(f"{MANIFEST} contains an invalid name; download the release again")
+        # An environment stops working when the system moves to another version of Python.
+        self._digest = hashlib.sha256(self._manifest + abi.encode()).hexdigest()[:10]
+
+    def environment_name(self, role: str) -> str:
+        return f"{self.version}-{self._digest}-{role}"
+
+    def save(self, role: str, out: Path) -> None:
+        """Verify and store the files. A gateway keeps every wheel, to serve other machines."""
+        out.mkdir(parents=True)
+        (out / MANIFEST).write_bytes(self._manifest)
+        for name, expected in self._files.items():
+            if role == "host" and name.endswith(".whl") and name != self.wheel:
+                continue
+            content = self._fetch(name)
+            if hashlib.sha256(content).hexdigest() != expected:
+                raise InstallError(
+                    f"{name} does not match its checksum, so it was damaged or tampered with; "
+                    "download it again"
+                )
+            (out / name).write_bytes(content)
+
+
+def _local_bundle(work: Path) -> _Bundle:
+    """Return the bundle beside this script, or build the bundle of its clone in `work`."""
+    folder = Path(__file__).resolve().parent
+    if not (folder / MANIFEST).exists():
+        source = folder.parent.parent.parent
+        if not (source / "pyproject.toml").exists():
+            raise InstallError(f"{folder} has no {MANIFEST}; run ./install in a clone or a release")
+        _say("Building the package ...")
+        _create_environment(work / "tools", source / "infra/locks/build.lock")
+        python = _program(work / "tools", "python")
+        _run(python, "-IBm", "hatchling", "build", "-t", "wheel", "-d", work, cwd=source)
+        folder = work / BUNDLE
+        write_bundle(source, list(work.glob("*.whl")), folder)
+    return _Bundle(lambda name: (folder / name).read_bytes())
+
+
+def _create_environment(environment: Path, *locks: Path) -> None:
+    """Create a virtual environment with the packages of some lock files, in their order."""
+    options = ["--without-pip"] if shutil.which("uv") else []
+    try:
+        _run(sys.executable, "-Im", "venv", *options, environment)
+    except InstallError as error:
+        fix = f"On Debian and Ubuntu, run: apt-get install -y python3.{sys.version_info[1]}-venv"
+        raise InstallError(f"{error}\nPython cannot create an environment. {fix}") from None
+    # An isolated build would download a build backend without checking its hash.
+    sources = ("--only-binary=:all:", f"--no-binary={_SOURCE_ONLY}", "--no-build-isolation")
+    for lock in locks:
+        try:
+            _install_packages(environment, lock, *sources, "--require-hashes", "-r")
+        except InstallError as error:
+            variable = "UV_DEFAULT_INDEX" if shutil.which("uv") else "PIP_INDEX_URL"
+            raise InstallError(
+                f"{error}\nThe dependencies could not be installed. This machine must reach a "
+                f"package index (set {variable} for a mirror) that has their wheels for Python "
+                f"{platform.python_version()} on {platform.system()} {platform.machine()}."
+            ) from None
+
+
+def _install_packages(environment: Path, file: Path, *options: str) -> None:
+    python = str(_program(environment, "python"))
+    if uv := shutil.which("uv"):
+        # Hard links would let a change to uv's cache alter the installed files.
+        command = [uv, "pip", "install", "--python", python, "--link-mode=copy"]
+    else:
+        command = [python, "-Im", "pip", "install", "--no-user", "--no-input", "--no-compile"]
+    _run(*command, "--quiet", "--no-deps", *options, file.name, cwd=file.parent)
+
+
+def _populate(environment: Path, bundle: _Bundle, role: str) -> None:
+    _say(f"Installing Smart Gateway {bundle.version} into {environment} ...")
+    files = environment / BUNDLE
+    bundle.save(role, files)
+    _create_environment(environment, files / "build.lock", files / f"{role}.lock")
+    _install_packages(environment, files / bundle.wheel, "--no-index")
+    python = _program(environment, "python")
+    # Services cannot write bytecode, and would take twice as long to start without it.
+    tools = r"site-packages.(pip|setuptools|hatchling|mypyc?)\b"
+    with suppress(InstallError):  # a package may contain files for other versions of Python
+        _run(python, "-Im", "compileall", "-qq", "-x", tools, environment / "lib")
+    _run(python, "-Im", "smartgw", "version", "--verify")
+    if sys.platform == "linux":
+        # uv copies the permissions that a file had when it entered the cache.
+        _run("chmod", "-R", "a+rX,go-w", environment)
+        _run("sync", "-f", environment)
+
+
+def _program(environment: Path, name: str) -> Path:
+    return environment / (f"Scripts/{name}.exe" if sys.platform == "win32" else f"bin/{name}")
+
+
+def _is_gateway(environment: Path) -> bool:
+    return environment.name.endswith("-gateway")
+
+
+class _Installation:
+    """The environments of one user. Every change requires `lock`.
+
+    Attributes:
+        link: The `smartgw` command, which runs the current environment.
+        launcher: A script that runs the current environment's copy of this installer.
+    """
+
+    def __init__(self) -> None:
+        if chosen := os.environ.get(DIRECTORY_VARIABLE):
+            root = Path(chosen).absolute()
+            commands = root / "bin"
+        elif sys.platform == "win32":
+            root = Path(os.environ["LOCALAPPDATA"], "Programs", "smartgw")
+            commands = root / "bin"
+        elif os.geteuid() == 0:
+            root = Path("/opt/smartgw")
+            commands = Path("/usr/local/bin")
+        else:
+            root = Path.home() / ".local/share/smartgw-install"
+            commands = Path.home() / ".local/bin"
+        self.root = root.resolve()
+        self.versions = self.root / "versions"
+        self.link = commands / ("smartgw.cmd" if sys.platform == "win32" else "smartgw")
+        self.launcher = self.root / "install"
+        self._history = self.root / "history"
+
+    @contextmanager
+    def lock(self) -> Iterator[None]:
+        """Exclude other installers. On exit, delete whatever is no longer needed."""
+        # Services run as other users, who must be able to read the code.
+        umask = os.umask(0o022)
+        path = self.root / "install.lock"
+        descriptor = _try_lock(path)
+        if descriptor is None:
+            _say("Waiting for another installation to finish ...")
+        while descriptor is None:
+            time.sleep(0.2)
+            descriptor = _try_lock(path)
+        try:
+            yield
+        finally:
+            with _on_signals(lambda number: None):
+                self._prune()
+                if sys.platform != "win32":
+                    path.unlink()
+                os.close(descriptor)
+                for folder in (self.versions, self.root / "bin", self.root):
+                    with suppress(OSError):  # it is not empty
+                        folder.rmdir()
+                os.umask(umask)
+
+    def history(self) -> list[Path]:
+        """Return the current environment and then the previous one, as far as they exist."""
+        names = self._history.read_text("utf-8").split() if self._history.exists() else []
+        paths = [self.versions / name for name in names]
+        return [path for path in paths if (path / _COMPLETE).exists()]
+
+    def activate(self, environment: Path) -> None:
+        """Make an environment the current one, unless it would take commands away."""
+        history = self.history()
+        if _is_gateway(environment) or not any(map(_is_gateway, history[:1])):
+            self.set_history([environment, *(path for path in history if path != environment)][:2])
+
+    def set_history(self, history: Sequence[Path]) -> None:
+        """Record the environments to keep, and point the commands at the first."""
+        owns_link = (
+            sys.platform == "win32"
+            or not self.link.exists()
+            or self.versions in self.link.resolve().parents
+        )
+        if not history:
+            for path in (self._history, self.launcher, *([self.link] if owns_link else [])):
+                path.unlink(missing_ok=True)
+            return
+        _write(self._history, "".join(f"{path.name}\n" for path in history), mode=0o644)
+        lines = ["#!/usr/bin/env python3", "import os, runpy"]
+        if os.environ.get(DIRECTORY_VARIABLE):
+            lines.append(f"os.environ[{DIRECTORY_VARIABLE!r}] = {str(self.root)!r}")
+        lines.append(f"runpy.run_path({str(history[0] / BUNDLE / SCRIPT)!r}, run_name='__main__')")
+        _write(self.launcher, "\n".join(lines) + "\n", mode=0o755)
+        program = _program(history[0], "smartgw")
+        self.link.parent.mkdir(parents=True, exist_ok=True)
+        if sys.platform == "win32":
+            _write(self.link, f'@"%~dp0..\\{program.relative_to(self.root)}" %*\n', mode=0o755)
+        elif owns_link:
+            staged = self.link.with_name(".smartgw.new")
+            staged.unlink(missing_ok=True)
+            staged.symlink_to(program)
+            staged.replace(self.link)
+        else:
+            _say(f"{self.link} was installed in another way, so it is unchanged. Use {program}")
+
+    def gateways(self) -> set[tuple[Path, Path]]:
+        """Return the machine directory and environment of each running or installed gateway."""
+        commands = [*_processes().values(), *map(_unit_command, UNITS.glob("smartgw.service"))]
+        found = set()
+        for words in commands:
+            if not words or self.versions not in Path(words[0]).parents:
+                continue
+            options = dict(zip(words, words[1:], strict=False))  # noqa: RUF007 - for Python 3.8
+            environment = Path(words[0]).parents[1]
+            if "run" in words and os.path.isabs(options.get("--dir", "")):
+                found.add((Path(options["--dir"]), environment))
+            elif "--require-ready" in words and "--config" in options:
+                # Its supervisor was started by hand, possibly without --dir.
+                directory = Path(options["--config"]).parent
+                if os.path.exists(directory / "run/supervisor.lock"):
+                    found.add((directory, environment))
+        return found
+
+    def _prune(self) -> None:
+        for environment in set(self.versions.glob("*")) - set(self.history()):
+            if not _users(environment):
+                with suppress(OSError):  # the next run tries again
+                    # Windows refuses this first step while the environment is running.
+                    _program(environment, "python").unlink(missing_ok=True)
+                    (environment / _COMPLETE).unlink(missing_ok=True)
+                    shutil.rmtree(environment)
+
+
+def _try_lock(path: Path) -> int | None:
+    """Return the descriptor of a lock file, or None if another process holds the lock."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    if sys.platform == "win32":
+        try:
+            return os.open(path, os.O_CREAT | os.O_EXCL | os.O_TEMPORARY)
+        except FileExistsError:
+            with suppress(OSError):  # the file has outlived a power failure, unless it is open
+                path.open("rb").close()
+                path.unlink()
+            return None
+    import fcntl
+
+    with ExitStack() as cleanup, suppress(BlockingIOError, FileNotFoundError):
+        descriptor = os.open(path, os.O_CREAT | os.O_RDWR, 0o600)
+        cleanup.callback(os.close, descriptor)
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        # The previous holder deletes the file.
+        if os.path.samestat(os.fstat(descriptor), path.stat()):
+            cleanup.pop_all()
+            return descriptor
+    return None
+
+
+def _processes() -> dict[str, list[str]]:
+    """Return the arguments of each other process by its pid. There are none on Windows."""
+    found = {}
+    if sys.platform == "darwin":
+        # A framework build of Python names its virtual environment only in a variable.
+        for line in _run("ps", "-axwwE", "-o", "pid=,command=").splitlines():
+            pid, _, command = line.strip().partition(" ")
+            found[pid] = [command]
+    for path in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            found[path.name] = os.fsdecode((path / "cmdline").read_bytes()).split("\0")
+            # Valkey overwrites its arguments.
+            found[path.name].append(os.readlink(path / "exe"))
+    found.pop(str(os.getpid()), None)
+    return found
+
+
+def _users(folder: Path) -> list[str]:
+    """Return the systemd units and the processes that run code from a directory."""
+    texts = {}
+    for unit in (*UNITS.glob("*.service"), *UNITS.glob("*.service.d/*.conf")):
+        with suppress(OSError):
+            texts[str(unit.relative_to(UNITS))] = unit.read_text("utf-8", "replace")
+    texts.update({f"process {pid}": " ".join(words) for pid, words in _processes().items()})
+    return [name for name, text in texts.items() if f"{folder}{os.sep}" in text]
+
+
+def _unit_command(unit: Path) -> list[str]:
+    try:
+        line = unit.read_text("utf-8").partition("\nExecStart=")[2].partition("\n")[0]
+        return shlex.split(line.replace("%%", "%").replace("$$", "$"))
+    except (OSError, ValueError):
+        return []
+
+
+def _upgrade(installation: _Installation, environment: Path, role: str) -> None:
+    """Move the host services to an environment, and the gateway too if that is the role."""
+    gateways = installation.gateways()
+    outdated = {path for path, running in gateways if running != environment and role == "gateway"}
+    # An upgrade continues in the supervisor, so stopping here would only lose track of it.
+    with _on_signals(lambda number: _say("Finishing the upgrade first ...")):
+        for directory in sorted(outdated):
+            _say(f"Upgrading the gateway in {directory} ...")
+            try:
+                _say(_run(*_smartgw(environment), "upgrade", "--dir", directory))
+            except InstallError:
+                if (directory, environment) in installation.gateways():
+                    installation.activate(environment)  # so that --rollback undoes this attempt
+                raise
+        if role == "gateway" or not gateways:
+            installation.activate(environment)
+        for unit in sorted(UNITS.glob("smartgw-host@?*.service")):
+            python = Path(*_unit_command(unit)[:1])
+            if installation.versions in python.parents and environment not in python.parents:
+                _upgrade_host(unit, python.parents[1], environment)
+    for other in set(installation.versions.glob("*")) - {environment}:
+        for pid, words in _processes().items():
+            if other in Path(words[0]).parents and "host" in words and not gateways:
+                _say(f"The host with pid {pid} keeps its version until you restart it.")
+
+
+def _upgrade_host(unit: Path, old: Path, new: Path) -> None:
+    """Restart a host service in a new environment, and go back if it does not keep running."""
+    _say(f"Upgrading {unit.name} ...")
+    text = unit.read_text("utf-8")
+    main_pid = ("systemctl", "show", "--property=MainPID", "--value", unit.name)
+    was_running = _run(*main_pid) != "0"
+
+    def switch(content: str) -> None:
+        _write(unit, content, mode=0o644)
+        _run("systemctl", "daemon-reload")
+        if was_running:
+            _run("systemctl", "restart", unit.name)
+
+    try:
+        switch(text.replace(str(old), str(new)))
+        if was_running:
+            pid = _run(*main_pid)
+            time.sleep(_TRIAL_SECONDS)
+            if pid == "0" or _run(*main_pid) != pid:
+                raise InstallError("the new version did not keep running")
+    except InstallError as error:
+        switch(text)
+        raise InstallError(
+            f"{error}\n{unit.name} is back on its previous version; see: journalctl -u {unit.name}"
+        ) from None
+
+
+def _default_role(command: Sequence[str], history: Sequence[Path]) -> str:
+    if sys.platform != "linux" or (command and command[0] in ("host", "login")):
+        return "host"
+    if command and command[0] in ("init", "join"):
+        return "gateway"
+    return "gateway" if all(map(_is_gateway, history[:1])) else "host"
+
+
+def _prepare(installation: _Installation, role: str, fetch: Callable[[str], bytes] | None) -> Path:
+    """Return an environment that has the bundle, creating the environment if necessary."""
+    installation.versions.mkdir(exist_ok=True)
+    # /tmp may forbid running programs. Here, the next run also prunes what a killed run has left.
+    with tempfile.TemporaryDirectory(dir=installation.versions) as work:
+        bundle = _Bundle(fetch) if fetch else _local_bundle(Path(work))
+        for candidate in ("gateway", role):  # a gateway has everything that a host needs
+            environment = installation.versions / bundle.environment_name(candidate)
+            if (environment / _COMPLETE).exists() and _program(environment, "python").exists():
+                break
+        else:
+            shutil.rmtree(environment, ignore_errors=True)
+            _populate(environment, bundle, role)
+    _write(environment / _COMPLETE, str(os.getpid()), mode=0o644)
+    return environment
+
+
+def _install(
+    installation: _Installation,
+    role: str | None,
+    command: list[str],
+    fetch: Callable[[str], bytes] | None,
+) -> int:
+    """Install the bundle, and then run a `smartgw` command if there is one."""
+    umask = os.umask(0o022)
+    with installation.lock():
+        before = installation.history()
+        role = role or _default_role(command, before)
+        has_gateway = bool(before and installation.gateways())
+        upgrades = not command or (command[0] == "init" and has_gateway)
+        if role == "gateway" and has_gateway and not upgrades:
+            _say("This machine already has a gateway, so the command runs in its version.")
+            environment = before[0]
+        else:
+            environment = _prepare(installation, role, fetch)
+            if upgrades:
+                _upgrade(installation, environment, role)
+            elif not has_gateway:
+                installation.activate(environment)
+            _report(installation, environment)
+        if not command:
+            return 0
+        # Once the process exists, no other installer prunes its environment.
+        os.umask(umask)
+        process = subprocess.Popen([*_smartgw(environment), *command])
+    started = time.monotonic()
+    code = _wait(process)
+    if code and not upgrades and time.monotonic() - started < _SETUP_SECONDS:
+        with installation.lock():
+            if (
+                environment not in before
+                and installation.history()[:1] == [environment]
+                and (environment / _COMPLETE).read_text("utf-8") == str(os.getpid())
+                and not _users(environment)
+            ):
+                installation.set_history([path for path in before if path.exists()])
+                _say(f"`smartgw {command[0]}` failed, so the package was removed again.")
+    return code
+
+
+def _wait(process: subprocess.Popen[bytes]) -> int:
+    """Wait for a command, which may serve in the foreground. Return its exit code."""
+
+    def forward(number: int) -> None:
+        # A terminal sends Ctrl-C to the command too, and a second one would cut its drain short.
+        if number != signal.SIGINT or not any(map(os.isatty, (0, 1, 2))):
+            process.send_signal(number)
+
+    with _on_signals(forward):
+        code = process.wait()
+    return code if code >= 0 else 128 - code
+
+
+def _report(installation: _Installation, environment: Path) -> None:
+    if installation.history()[:1] != [environment]:
+        _say("The `smartgw` command stays on the version of this machine's gateway.")
+        return
+    _say(f"Installed {installation.link}")
+    if str(installation.link.parent) not in os.get_exec_path():
+        _say(f"To run it as `smartgw`, add {installation.link.parent} to your PATH.")
+    if _is_gateway(environment):
+        module = "smartgw.base.build.compiler"
+        script = f"from {module} import installation_note; print(installation_note())"
+        if note := _run(_program(environment, "python"), "-Ic", script):
+            _say(note)
+
+
+def _roll_back(installation: _Installation) -> None:
+    with installation.lock():
+        history = installation.history()
+        if len(history) < 2 or _is_gateway(history[0]) != _is_gateway(history[1]):
+            raise InstallError(
+                f"{installation.root} has no previous version; run ./install in the clone or "
+                "release that you want"
+            )
+        _upgrade(installation, history[1], "gateway" if _is_gateway(history[1]) else "host")
+        _say(f"Rolled back to {history[1]}")
+
+
+def _uninstall(installation: _Installation) -> None:
+    with installation.lock():
+        if not installation.versions.exists():
+            raise InstallError(
+                f"nothing is installed in {installation.root}; if root installed it, use sudo"
+            )
+        if users := _users(installation.versions):
+            directories = sorted({str(directory) for directory, _ in installation.gateways()})
+            hosts = re.findall(r"smartgw-host@(\S+)\.service", " ".join(users))
+            steps = [f"smartgw leave --dir {shlex.quote(path)}" for path in directories]
+            steps += [f"smartgw host --uninstall {host_id}" for host_id in hosts]
+            fix = "run:\n  " + "\n  ".join(steps) if steps else f"stop {', '.join(users)}"
+            raise InstallError(f"Smart Gateway is still in use. First {fix}")
+        installation.set_history([])
+    if installation.versions.exists():
+        raise InstallError(f"cannot delete {installation.versions}; stop smartgw, and delete it")
+    _say(f"Removed {installation.root}")
+
+
+def _smartgw(environment: Path) -> list[str]:
+    return [str(_program(environment, "python")), "-Pm", "smartgw"]
+
+
+def _run(*command: str | Path, cwd: Path | None = None) -> str:
+    """Run a program and return its output. Raises InstallError with the output if it fails."""
+    with tempfile.TemporaryDirectory() as scratch:
+        process = subprocess.Popen(
+            command,
+            cwd=cwd,
+            # The supervisor compiles later, so that the gateway can serve at once.
+            env={**os.environ, "SMARTGW_COMPILE": "0", "TMPDIR": scratch},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
+        with process:
+            try:
+                output = process.communicate()[0].decode(errors="replace").strip()
+            except KeyboardInterrupt:
+                # Its children must not write to a directory that is about to be deleted.
+                if sys.platform != "win32":
+                    with suppress(ProcessLookupError):
+                        os.killpg(process.pid, signal.SIGKILL)
+                process.kill()
+                process.wait()
+                raise
+    if process.returncode:
+        raise InstallError(output[-3000:] or f"{command[0]} exited with {process.returncode}")
+    return output
+
+
+def _write(path: Path, text: str, *, mode: int) -> None:
+    """Replace a file atomically."""
+    staged = path.with_name(f".{path.name}.new")
+    try:
+        with staged.open("w", encoding="utf-8") as file:
+            file.write(text)
+            file.flush()
+            os.fsync(file.fileno())
+        staged.chmod(mode)
+        staged.replace(path)
+    finally:
+        staged.unlink(missing_ok=True)
+
+
+@contextmanager
+def _on_signals(handle: Callable[[int], None]) -> Iterator[None]:
+    """Call a function for each signal that would end this process."""
+    with ExitStack() as restore:
+        for name in ("SIGINT", "SIGTERM", "SIGHUP"):
+            number = getattr(signal, name, None)
+            if number and signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
+                previous = signal.signal(number, lambda received, frame: handle(received))
+                restore.callback(signal.signal, number, previous)
+        yield
+
+
+def _interrupt(number: int) -> None:
+    raise KeyboardInterrupt
+
+
+def _say(text: str) -> None:
+    with suppress(OSError):  # a closed terminal must not stop an upgrade halfway
+        print(text, file=sys.stderr, flush=True)
+
+
+def _parse(argv: Sequence[str]) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        "install",
+        description="Install or upgrade Smart Gateway, and optionally run a smartgw command.",
+        epilog=_EXAMPLES,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+    )
+    action = parser.add_mutually_exclusive_group()
+    action.add_argument(
+        "--role",
+        choices=("gateway", "host"),
+        help="what to install (default: what the command needs, or what is installed)",
+    )
+    action.add_argument("--rollback", action="store_true", help="go back to the previous version")
+    action.add_argument("--uninstall", action="store_true", help="remove every installed version")
+    parser.add_argument("command", nargs=argparse.REMAINDER, help="the smartgw command to run")
+    args = parser.parse_args(argv)
+    if args.command and (args.rollback or args.uninstall):
+        parser.error("--rollback and --uninstall take no command")
+    needs_gateway = args.role == "gateway" or args.command[:1] in (["init"], ["join"])
+    if needs_gateway and sys.platform != "linux":
+        parser.error("a gateway requires Linux; this system can run a host and the CLI")
+    return args
+
+
+def main(argv: Sequence[str], fetch: Callable[[str], bytes] | None = None) -> int:
+    """Run the installer, and return its exit code.
+
+    Args:
+        argv: The arguments, without the program name.
+        fetch: Returns a file of the bundle by name, or raises OSError or InstallError. It must
+            authenticate the manifest. The default is the release or clone that has this script.
+    """
+    if sys.version_info < (3, 11):  # noqa: UP036 - must also run on older versions
+        _say(f"install: needs Python 3.11 or newer, but this is {platform.python_version()}")
+        return 1
+    args = _parse(argv)
+    installation = _Installation()
+    try:
+        with _on_signals(_interrupt):
+            if args.rollback:
+                _roll_back(installation)
+            elif args.uninstall:
+                _uninstall(installation)
+            else:
+                return _install(installation, args.role, args.command, fetch)
+    except KeyboardInterrupt:
+        _say("install: interrupted; any incomplete files were removed")
+        return 130
+    except (InstallError, OSError) as error:
+        _say(f"install: {error}")
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
