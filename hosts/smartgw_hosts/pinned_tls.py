@@ -7,6 +7,9 @@ import ssl
 
 from smartgw_hosts.protocol.identity import KeyRefused, PublicKey
 
+HOST_PROTOCOL = "smartgw-host/1"
+"""The ALPN protocol that makes a gateway's HTTPS port present the cluster's key."""
+
 _GROUP = "prime256v1"
 # RFC 8410 4: the prefix of an Ed25519 SubjectPublicKeyInfo, up to the key.
 _ED25519 = bytes.fromhex("302a300506032b6570032100")
@@ -25,6 +28,14 @@ def pinned_client_context() -> ssl.SSLContext:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.set_ecdh_curve(_GROUP)
+    return context
+
+
+def host_client_context() -> ssl.SSLContext:
+    """Like `pinned_client_context`, but also suitable for a gateway's HTTPS port."""
+    context = pinned_client_context()
+    # With HTTP/1.1, another server completes the handshake and can be reported as such.
+    context.set_alpn_protocols([HOST_PROTOCOL, "http/1.1"])
     return context
 
 

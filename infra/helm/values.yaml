@@ -87,9 +87,9 @@ files: ""
 # The Service that clients connect to. It always exposes port 80.
 serviceType: LoadBalancer
 annotations: {}
-# Port 443.
+# Port 443, for clients and for hosts outside Kubernetes.
 https: true
-# Port 8443, for tunnel hosts outside Kubernetes and for other clusters.
+# Port 8443, for other clusters. With your own NATS, hosts also use it.
 peers: true
 # Port 53, see docs/features/dns.md. Your load balancer must support UDP and TCP together.
 dns: false

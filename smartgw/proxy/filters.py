@@ -256,7 +256,7 @@ class Filters:
                 vhost = charged_app(exchange.routed, vhost, snapshot)
             if vhost is None:
                 return Reason.NO_UPSTREAM
-        elif exchange.hostname in snapshot.own:
+        elif exchange.hostname in snapshot.own and not client_address.tunnels_only:
             exchange.vhost = gateway_vhost
             if exchange.request.target.startswith(PROBE_PATH):
                 return Reason.RESERVED_PATH

@@ -42,11 +42,13 @@ class HandshakeNonce:
 class TunnelReplica:
     """A gateway process that needs its own tunnels. `url` is its direct URL, or empty.
 
-    An empty id represents unknown processes, which hosts have to discover.
+    An empty id represents unknown processes, which hosts have to discover. `alternates` are
+    for hosts that cannot reach `url`.
     """
 
     replica_id: str
     url: str = ""
+    alternates: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

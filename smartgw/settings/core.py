@@ -142,7 +142,7 @@ class ListenConfig(Section):
         default=False,
         description=(
             "Require a PROXY protocol header (version 1 or 2) with the client address on every "
-            "connection. When enabled, only `proxy.trusted_proxies` can connect."
+            "connection. When enabled, only `proxy.trusted_proxies` and tunnel hosts can connect."
         ),
     )
 

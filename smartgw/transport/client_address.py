@@ -316,7 +316,9 @@ class ClientAddress:
         server_name: the SNI name from the TLS handshake, in lower case, or empty.
         edge: the networks that may connect to `listen.edge`; None on any other listener.
         private: the client connected to `listen.private`, and needs no credential.
-        peer_port: the client connected to `listen.peers`, which serves apps only to peer gateways.
+        peer_port: TLS used no site's certificate, so apps are served only to peer gateways.
+        accepts_peers: whether the connection may become a peer connection.
+        tunnels_only: a host has bypassed the load balancer, so not even the API is served.
         listener: the named listener that the client connected to; empty on any other listener.
         hsts: seconds for Strict-Transport-Security, or None.
     """
@@ -330,6 +332,7 @@ class ClientAddress:
         "_untrusted",
         "_verifier",
         "_version",
+        "accepts_peers",
         "certificate",
         "cluster",
         "covered",
@@ -343,6 +346,7 @@ class ClientAddress:
         "scheme",
         "server_name",
         "trusted",
+        "tunnels_only",
         "verified_peer",
     )
 
@@ -373,6 +377,8 @@ class ClientAddress:
         self.edge: Sequence[IPv4Network | IPv6Network] | None = None
         self.private = False
         self.peer_port = False
+        self.accepts_peers = True
+        self.tunnels_only = False
         self.listener = b""
         self.hsts: int | None = None
         self.peer_connection: PeerConnectionState | None = None
@@ -400,7 +406,7 @@ class ClientAddress:
 
         `idle_timeout` is the number of seconds before the gateway closes an idle connection.
         """
-        if self.peer_connection is not None:
+        if self.peer_connection is not None or not self.accepts_peers:
             return None
         opened = self._verifier.open(request, request.captured[PEER_HELLO], idle_timeout)
         if opened is None:

@@ -28,7 +28,7 @@ def tunnel_host(machine: InstalledMachine, key: Path) -> Iterator[None]:
     machine.api.put(f"/api/v3/enrollments/{cluster.id}/shop-1", enrollment)
     app = Upstream(serve)
     options = ["--app", "shop", "--id", "shop-1", "--key", str(key)]
-    options += ["--tunnel", f"https://{machine.address}:{machine.ports.peers}"]
+    options += ["--tunnel", f"https://{machine.address}:{machine.ports.https}"]
     options += ["--pin", cluster.keys[0]]
     host = Program([*SMARTGW, "host", app.address, *options])
     try:

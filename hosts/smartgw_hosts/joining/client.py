@@ -13,12 +13,13 @@ from smartgw_hosts.joining.identity import beside, pin_file_for
 from smartgw_hosts.joining.messages import CheckInResponse
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.nats_client.credentials import NKey
-from smartgw_hosts.protocol.addresses import parse_address
+from smartgw_hosts.protocol.addresses import Address, parse_address
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind
 from smartgw_hosts.tunnel.dial import GatewayConnection, GatewayDialer, TunnelRefused
 from smartgw_hosts.tunnel.handshake import Greeting, HandshakeReason, encode_handshake
 from smartgw_hosts.tunnel.known_gateways import KnownGateways
 from smartgw_hosts.tunnel.pins import PinnedKeys, state_directory
+from smartgw_hosts.tunnel.race import HEAD_START_SECONDS
 
 CONNECT_TIMEOUT: Final = 3.0
 """Short, so that a host finds another gateway before its lease expires."""
@@ -97,12 +98,22 @@ class CheckInClient:
         self._failed_at = {url: at for url, at in self._failed_at.items() if url in urls}
         ordered = sorted(urls, key=lambda url: self._failed_at.get(url, float("-inf")))
         if self._session is not None:
-            ordered.insert(0, self._session.url)
+            ordered = list(dict.fromkeys((self._session.url, *ordered)))
+            if time.monotonic() >= self._session.greeted_at + _REUSE_SECONDS:
+                self.close()
         errors: dict[str, str] = {}
         refusal = None
-        for url in ordered:
+        while ordered:
+            if self._session is not None:
+                connection = self._session.connection
+            elif (opened := await self._connect(ordered, errors)) is not None:
+                connection = opened
+                ordered = [url for url in ordered if parse_address(url) != connection.url]
+            else:
+                break
+            url = str(connection.url)
             try:
-                return await self._check_in_at(url, apps, nats_user)
+                return await self._check_in_at(connection, apps, nats_user)
             except TunnelRefused as refused:
                 self._enrolled = False
                 # Only a gateway's own trouble is a reason to try the next one.
@@ -128,20 +139,20 @@ class CheckInClient:
             session.connection.transport.abort()
 
     async def _check_in_at(
-        self, url: str, apps: tuple[str, ...], nats_user: str | None
+        self, connection: GatewayConnection, apps: tuple[str, ...], nats_user: str | None
     ) -> CheckInResponse:
         session = self._session
-        reused = session is not None and time.monotonic() < session.greeted_at + _REUSE_SECONDS
+        reused = session is not None
         try:
-            if session is None or not reused:
-                self.close()
-                session = self._session = await self._connect(url)
+            if session is None:
+                session = await self._greet(connection)
             message = self._message(session, apps, nats_user)
             async with asyncio.timeout(CONNECT_TIMEOUT if reused else RESPONSE_TIMEOUT):
-                body, nonce = await session.connection.check_in(parse_address(url), message)
+                body, nonce = await connection.check_in(connection.url, message)
             response = CheckInResponse.parse(body)
         except BaseException:
-            self.close()
+            connection.abort()
+            self._session = None
             raise
         self._enrolled = True
         self._session = session._replace(
@@ -155,19 +166,24 @@ class CheckInClient:
                 self.close()  # the key that authenticated this connection has been retired
         return response
 
-    async def _connect(self, url: str) -> _Session:
-        address = parse_address(url)
+    async def _connect(self, urls: list[str], errors: dict[str, str]) -> GatewayConnection | None:
+        """Connect to the first URL that answers, or else add the reasons to `errors`."""
+        addresses = list(map(parse_address, urls))
+        failures: dict[Address, OSError] = {}
         self._dial_count += 1
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT + HEAD_START_SECONDS * (len(urls) - 1)):
+                return await self._dialer.connect(addresses, self._dial_count, failures)
+        except OSError:
+            errors.update({str(url): str(failures.get(url, "timed out")) for url in addresses})
+            return None
+
+    async def _greet(self, connection: GatewayConnection) -> _Session:
         async with asyncio.timeout(CONNECT_TIMEOUT):
-            connection = await self._dialer.connect(address, self._dial_count)
-            try:
-                greeting = await connection.greet(address)
-                if greeting.cluster != self._token.cluster:
-                    raise OSError(f"it is in cluster {greeting.cluster}, not {self._token.cluster}")
-            except BaseException:
-                connection.transport.abort()
-                raise
-        return _Session(url, connection, greeting, time.monotonic())
+            greeting = await connection.greet(connection.url)
+        if greeting.cluster != self._token.cluster:
+            raise OSError(f"it is in cluster {greeting.cluster}, not {self._token.cluster}")
+        return _Session(str(connection.url), connection, greeting, time.monotonic())
 
     def _message(self, session: _Session, apps: tuple[str, ...], nats_user: str | None) -> bytes:
         key = self._identity.public_key

@@ -20,6 +20,7 @@ from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.ids import check_app_ids, check_id
 from smartgw_hosts.protocol.messages import APP_UNREACHABLE, Description, Message, MessageKind
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.resolver import is_address
 from smartgw_hosts.sidecar.deployments import pool_for
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import AppPool
@@ -32,7 +33,7 @@ from smartgw_hosts.tasks import (
     wait_at_most,
 )
 from smartgw_hosts.tunnel.connection import Containers, TunnelConnection
-from smartgw_hosts.tunnel.dial import GatewayDialer, TunnelRefused
+from smartgw_hosts.tunnel.dial import GatewayConnection, GatewayDialer, TunnelRefused
 from smartgw_hosts.tunnel.handshake import Greeting, HandshakeReason, encode_handshake
 from smartgw_hosts.tunnel.http2_app import Http2AppPool
 from smartgw_hosts.tunnel.known_gateways import KnownGateways
@@ -61,12 +62,14 @@ class _DialResult:
 
     Attributes:
         reached: the replicas that answered.
+        url: the URL at which a gateway answered.
         useful: whether a tunnel was opened.
         failed: whether a connection failed or was refused.
         wait: the longest delay in seconds that a gateway requested.
     """
 
     reached: set[str] = field(default_factory=set)
+    url: Address | None = None
     useful: bool = False
     failed: bool = False
     wait: float = 0.0
@@ -76,7 +79,7 @@ class TunnelOptions(TypedDict, total=False):
     """How a host reaches its gateways. The first three options are required.
 
     Attributes:
-        gateways: URLs at which gateways accept tunnels, such as `https://gw.example:8443`.
+        gateways: URLs at which gateways accept tunnels, such as `https://gw.example`.
         pin: the cluster's key, or several keys during a rotation. Without a pin, gateways must
             present a valid certificate.
         pin_file: where the host stores the keys that it learns in a key rotation. They take
@@ -132,6 +135,8 @@ class TunnelClient(ABC):
         self._notified_guard = self.guard
         self.windows = WindowBudget()
         self._gateways = [parse_address(url) for url in options["gateways"]]
+        self.attempted_url = ""
+        """The URL that answered the last `attempt`."""
         self._host_id = check_id("host id", options["host_id"])
         self._identity = options["identity"]
         self._token = options.get("token")
@@ -158,6 +163,8 @@ class TunnelClient(ABC):
         )
         self._plan = TunnelPlan(options.get("tunnels", 2), self._known.urls)
         self._configured_dial_count = 0
+        self._alternates: dict[str, list[Address]] = {}
+        self._working_urls: dict[str, str] = {}
         self._open: set[TunnelConnection] = set()
         self._opening = Counter[str]()
         self._listed_tunnels: set[TunnelConnection] = set()
@@ -185,19 +192,22 @@ class TunnelClient(ABC):
         self._plan.renew()
         self._wake.set()
 
-    async def attempt(self, gateway: int) -> None:
+    async def attempt(self, gateway: int | None = None) -> None:
         """Open and close a tunnel to test whether a gateway accepts this host.
 
         The test receives no requests. If the host is already running, that process keeps its
         tunnels and the test is rejected as superseded. `gateway` is an index into the configured
-        URLs. Raises OSError or TunnelRefused.
+        URLs, or None for the first that answers. Raises OSError or TunnelRefused.
         """
         self._flush_queue = FlushQueue(asyncio.get_running_loop())
         self._boot = max(1, last_boot(self._boot_file) - 1)
         self._description = replace(self._description, ready=False)
         self._stopping = True
+        urls = self._gateways if gateway is None else [self._gateways[gateway]]
         async with asyncio.timeout(DIAL_TIMEOUT):
-            await self._open_tunnel(self._gateways[gateway], 0, _DialResult())
+            connection = await self._dialer.connect(urls, 0, {})
+            self.attempted_url = str(connection.url)
+            await self._open_tunnel(connection, _DialResult())
         await self._leave()
 
     async def __aenter__(self) -> Self:
@@ -266,7 +276,11 @@ class TunnelClient(ABC):
                 dial = asyncio.create_task(self._dial(target), name="smartgw-host-dial")
                 self._dials.add(dial)
                 dial.add_done_callback(self._dials.discard)
-            self._known.save(self._plan.known_urls())
+            # After a restart, the host needs the addresses that it can reach.
+            self._working_urls = {
+                url: self._working_urls.get(url, url) for url in self._plan.known_urls()
+            }
+            self._known.save(set(self._working_urls.values()))
             await wait_at_most(self._wake, self._plan.pause(time.monotonic()))
 
     async def _dial(self, target: str | None) -> None:
@@ -276,14 +290,22 @@ class TunnelClient(ABC):
             # Counted separately, so that dials to other URLs cannot cause a configured URL to be
             # skipped.
             attempt, number = divmod(self._configured_dial_count, len(self._gateways))
-            url = self._gateways[number]
+            urls = self._gateways[number:] + self._gateways[:number]
         else:
             attempt = self._dial_count
-            url = parse_address(target)
+            urls = [parse_address(target), *self._alternates.get(target, ())]
         result = _DialResult()
         async with asyncio.TaskGroup() as group:
             for _ in range(self._plan.connections(target)):
-                group.create_task(self._try_tunnel(url, attempt, result))
+                group.create_task(self._try_tunnel(urls, attempt, result))
+        if target is not None and result.url is not None:
+            if result.url == urls[0] or is_address(result.url.host):
+                self._working_urls[target] = str(result.url)
+            elif not result.useful:
+                # All gateways share the name. Back off, because the wanted one may be down.
+                result.failed = True
+                text = f"no tunnel to {target}: no answer, and {result.url} led to another gateway"
+                self._warn(logging.WARNING, text, text)
         if target is None and result.reached:
             self._plan.record_reached(result.reached)
             self._warn_unreached()
@@ -296,32 +318,38 @@ class TunnelClient(ABC):
             self._configured_dial_count += 1  # keep using a URL for as long as it yields tunnels
         self._wake.set()
 
-    async def _try_tunnel(self, url: Address, attempt: int, result: _DialResult) -> None:
-        """Run one connection of a dial, and log its failure."""
+    async def _try_tunnel(self, urls: list[Address], attempt: int, result: _DialResult) -> None:
+        """Run one connection of a dial to the first URL that answers, and log its failure."""
+        url = urls[0]
+        errors: dict[Address, OSError] = {}
         try:
+            # Any local user could listen on a learned loopback URL, and without TLS the server
+            # cannot be authenticated.
+            if any(each.scheme == "http" for each in urls) and not self._allows_plaintext:
+                raise OSError(
+                    "this host was configured with TLS, so it does not dial a gateway without "
+                    "TLS; set tunnels.url of that gateway to an https:// URL"
+                )
             async with asyncio.timeout(DIAL_TIMEOUT):
-                await self._open_tunnel(url, attempt, result)
+                connection = await self._dialer.connect(urls, attempt, errors)
+                errors.clear()
+                url = result.url = connection.url
+                await self._open_tunnel(connection, result)
         except (OSError, TunnelRefused, ValueError) as error:  # a token file may not be valid text
             result.failed = True
-            text = str(error) or f"no answer within {DIAL_TIMEOUT:g} s"
+            text = str(errors.pop(url, error)) or f"no answer within {DIAL_TIMEOUT:g} s"
             if isinstance(error, TunnelRefused):
                 result.wait = max(result.wait, error.wait)
                 if error.reason == HandshakeReason.SUPERSEDED_BOOT:
                     self._superseded.set()
                 if error.fix:
                     text += f"; {error.fix}"
+            text += "".join(f"; {other}: {errors[other]}" for other in urls if other in errors)
             self._warn(logging.WARNING, f"{url} {text}", f"no tunnel to {url}: {text}")
 
-    async def _open_tunnel(self, url: Address, attempt: int, result: _DialResult) -> None:
+    async def _open_tunnel(self, connection: GatewayConnection, result: _DialResult) -> None:
         """Open a tunnel, unless the replica already has enough. Raises OSError or TunnelRefused."""
-        # Any local user could listen on a learned loopback URL, and without TLS the server cannot
-        # be authenticated.
-        if url.scheme == "http" and not self._allows_plaintext:
-            raise OSError(
-                "this host was configured with TLS, so it does not dial a gateway without TLS; "
-                "set tunnels.url of that gateway to an https:// URL"
-            )
-        connection = await self._dialer.connect(url, attempt)
+        url = connection.url
         tunnel = None
         try:
             greeting = await connection.greet(url)
@@ -414,6 +442,11 @@ class TunnelClient(ABC):
                 # send key updates over it.
                 self._proven_keys.pop(other, None)
                 self._listed_keys.pop(other, None)
+
+    def alternates_listed(self, alternates: Mapping[str, list[Address]]) -> None:
+        # A gateway that is restarting is not listed, but must still be found.
+        known = self._alternates.keys() & self._plan.known_urls()
+        self._alternates = {url: self._alternates[url] for url in known} | dict(alternates)
 
     def on_replicas_listed(
         self, tunnel: TunnelConnection, replicas: Mapping[str, str | None], search: list[str] | None

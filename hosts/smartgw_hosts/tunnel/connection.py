@@ -22,6 +22,7 @@ from smartgw_hosts.http.http2_session import (
 )
 from smartgw_hosts.http.relay import PipeEnd
 from smartgw_hosts.http.writer import BufferedWriter, FlushQueue
+from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.headers import OWNER_UNKNOWN_HEADER
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
@@ -51,6 +52,7 @@ from smartgw_hosts.tunnel.inventory import PATH as INVENTORY_PATH
 from smartgw_hosts.tunnel.replicas import (
     MAX_REPLICA_LIST_BYTES,
     PATH,
+    read_alternates,
     read_cluster_keys,
     read_notice,
     read_replicas,
@@ -109,6 +111,9 @@ class TunnelOwner(Protocol):
     containers: Containers | None
     guard: WriteGuard | None
     windows: WindowBudget
+
+    def alternates_listed(self, alternates: Mapping[str, list[Address]]) -> None:
+        """Handle the result of `read_alternates`."""
 
     def on_replicas_listed(
         self,
@@ -451,6 +456,7 @@ class TunneledRequest:
             replicas = read_replicas(body)
             search = read_search(body)
             keys = read_cluster_keys(body)
+            alternates = read_alternates(body)
             notice = read_notice(body)
         except ValueError as error:
             self._send_local_reply(400, error_body(400, "malformed", str(error)))
@@ -458,6 +464,8 @@ class TunneledRequest:
         if notice is not None:
             self._owner.placements_listed(*notice)
         self.send_control_reply(b"")
+        if alternates:
+            self._owner.alternates_listed(alternates)
         self._tunnel.on_replicas_listed(replicas, search)
         self._owner.keys_listed(self._tunnel, keys)
 

@@ -4,6 +4,7 @@ import asyncio
 import base64
 import re
 import ssl
+from collections.abc import Sequence
 from typing import Final, NamedTuple, cast
 from urllib.parse import unquote, urlsplit
 
@@ -35,6 +36,7 @@ from smartgw_hosts.tunnel.handshake import (
 )
 from smartgw_hosts.tunnel.headers import header_pairs
 from smartgw_hosts.tunnel.pins import PinnedKeys
+from smartgw_hosts.tunnel.race import race
 
 _BOUNDS: Final = HeadLimits(head=16_384)
 _MAX_BODY_BYTES: Final = 1 << 20
@@ -64,6 +66,7 @@ class GatewayConnection(asyncio.Protocol):
     """A connection to a gateway that has not yet been upgraded to a tunnel."""
 
     transport: asyncio.Transport
+    url: Address
     app_refusal = ""
     """Why the gateway does not serve one of the host's apps, if it said so."""
     app_url = ""
@@ -88,6 +91,9 @@ class GatewayConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._ended = True
         self._changed.set()
+
+    def abort(self) -> None:
+        self.transport.abort()
 
     async def greet(self, url: Address) -> Greeting:
         """Ask for the gateway's greeting. Raises OSError, TunnelRefused."""
@@ -178,20 +184,45 @@ class GatewayDialer:
         self, pins: PinnedKeys, tls: ssl.SSLContext | None, *, insecure: bool = False
     ) -> None:
         self._pins = pins
-        self._tls = pinned_tls.pinned_client_context() if pins.keys else tls
+        self._tls = pinned_tls.host_client_context() if pins.keys else tls
         self._insecure = insecure
         self._resolver = CachingResolver()
 
-    async def connect(self, url: Address, attempt: int) -> GatewayConnection:
-        """Connect to a URL, rotating through its IP addresses by `attempt`. Raises OSError."""
+    async def connect(
+        self, urls: Sequence[Address], attempt: int, errors: dict[Address, OSError]
+    ) -> GatewayConnection:
+        """Connect to the first URL at which a gateway answers. Raises OSError.
+
+        Args:
+            attempt: rotates the IP addresses of each name.
+            errors: see `race`.
+        """
+        return await race(
+            list(dict.fromkeys(urls)),
+            lambda url: self._connect_url(url, attempt),
+            GatewayConnection.abort,
+            errors,
+        )
+
+    async def _connect_url(self, url: Address, attempt: int) -> GatewayConnection:
         proxy = _proxy_for(url)
-        first_hop = proxy or url
-        addresses = await self._resolver.resolve(first_hop.host)
-        ip = addresses[attempt % len(addresses)]
+        addresses = await self._resolver.resolve((proxy or url).host)
+        first = attempt % len(addresses)
+        return await race(
+            addresses[first:] + addresses[:first],
+            lambda ip: self._connect_ip(url, proxy, ip),
+            GatewayConnection.abort,
+            errors={},
+        )
+
+    async def _connect_ip(
+        self, url: Address, proxy: "_ForwardProxy | None", ip: str
+    ) -> GatewayConnection:
         if url.scheme == "http" and not self._insecure and not ip.startswith(_LOOPBACK):
             raise OSError("connections without TLS are allowed only to this machine; use https://")
         loop = asyncio.get_running_loop()
-        _, connection = await loop.create_connection(GatewayConnection, ip, first_hop.port)
+        _, connection = await loop.create_connection(GatewayConnection, ip, (proxy or url).port)
+        connection.url = url
         try:
             if proxy is not None:
                 await _connect_through_proxy(connection, url, proxy)
@@ -235,14 +266,20 @@ def _proxy_for(url: Address) -> _ForwardProxy | None:
     proxy_url = getproxies().get("https")
     if url.scheme != "https" or not proxy_url or proxy_bypass(url.host):
         return None
-    parts = urlsplit(proxy_url if "://" in proxy_url else f"http://{proxy_url}")
-    if parts.scheme != "http" or parts.hostname is None:
-        raise OSError("HTTPS_PROXY must be http://host:port")
+    try:
+        parts = urlsplit(proxy_url if "://" in proxy_url else f"http://{proxy_url}")
+        port = parts.port or 80
+        if parts.scheme != "http" or not parts.hostname or "@" in "".join(parts[2:]):
+            raise ValueError
+    except ValueError:  # its message may quote a part of the password
+        raise OSError(
+            "HTTPS_PROXY must be http://[USER:PASSWORD@]HOST:PORT, with a percent-encoded password"
+        ) from None
     credentials = b""
     if parts.username is not None:
         secret = f"{unquote(parts.username)}:{unquote(parts.password or '')}".encode()
         credentials = b"Proxy-Authorization: Basic %b\r\n" % base64.b64encode(secret)
-    return _ForwardProxy(parts.hostname, parts.port or 80, credentials)
+    return _ForwardProxy(parts.hostname, port, credentials)
 
 
 async def _connect_through_proxy(
@@ -253,7 +290,12 @@ async def _connect_through_proxy(
     head = b"CONNECT %b HTTP/1.1\r\nHost: %b\r\n%b\r\n" % (target, target, proxy.credentials)
     response, _ = await connection.send_request(head, bodiless=True)
     if response.status != 200:
-        raise OSError(f"the forward proxy {proxy.host} responded with status {response.status}")
+        fix = f"check that it allows CONNECT to {url.authority}"
+        if response.status in (401, 407):
+            fix = "check the user and password in HTTPS_PROXY"
+        raise OSError(
+            f"the forward proxy {proxy.host} responded with status {response.status}; {fix}"
+        )
 
 
 def _refusal(response: ResponseHead, body: bytes) -> TunnelRefused:

@@ -119,7 +119,7 @@ class PinnedKeys:
         if key in self.keys:
             return
         if key is None:
-            cause = "it has no cluster key, so it is another server or a listener for HTTPS"
+            cause = "it has no cluster key, so it is another server or a proxy that terminates TLS"
         elif key in self._retired:
             cause = (
                 f"its key {key.text} was retired by a key rotation. If the cluster really uses "

@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from smartgw_hosts.backoff import backoff_delay
-from smartgw_hosts.protocol.addresses import parse_address
+from smartgw_hosts.protocol.addresses import Address, parse_address
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_id
 from smartgw_hosts.protocol.strict_json import parse_object
@@ -35,6 +35,7 @@ _MAX_PAUSE: Final = 10.0
 _URGENT_SEARCH_PAUSE: Final = 2.0
 """Longest pause between search dials while a gateway process is known to be missing."""
 _MAX_CONNECTIONS_PER_DIAL: Final = 64
+_MAX_ALTERNATES: Final = 4
 _REDIAL_PAUSE: Final = 0.1
 """Longest pause after a dial that reached a replica that already has enough tunnels."""
 
@@ -58,6 +59,17 @@ def read_replicas(data: bytes) -> dict[str, str | None]:
             None if url is None else str(parse_address(url))
         )
     return result
+
+
+def read_alternates(data: bytes) -> dict[str, list[Address]]:
+    """Return the other ways to reach a gateway, by the URL of its replicas. Raises ValueError."""
+    listed = parse_object(data).get("alternates", {})
+    if not isinstance(listed, dict) or not all(isinstance(urls, list) for urls in listed.values()):
+        raise ValueError("alternates: must map URLs to lists of URLs")
+    return {
+        str(parse_address(url)): [parse_address(str(other)) for other in others[:_MAX_ALTERNATES]]
+        for url, others in listed.items()
+    }
 
 
 def read_search(data: bytes) -> list[str] | None:

@@ -42,7 +42,9 @@ spec:
             - kubernetes
             - --node=$(NODE_NAME)
             - --join-file=/token/token
-            {{- if or (include "smartgw.embedded" .) (and .Values.gateways.enabled .Values.peers) }}
+            {{- if include "smartgw.embedded" . }}
+            - --tunnel=https://{{ include "smartgw.gateways" . }}:443
+            {{- else if and .Values.gateways.enabled .Values.peers }}
             - --tunnel=https://{{ include "smartgw.gateways" . }}:8443
             {{- end }}
             {{- range $namespace, $grants := .Values.agent.namespaces }}

@@ -2,8 +2,10 @@
 
 import errno
 import socket
+from contextlib import suppress
 
-_REMOTE_ADDRESSES = ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1"))
+_IPV6_ADDR_PREFERENCES = 72
+_IPV6_PREFER_SRC_PUBLIC = 2
 
 
 def has_ipv6() -> bool:
@@ -32,12 +34,25 @@ def has_address(address: str) -> bool:
 
 def default_address() -> str | None:
     """Return the source address of the default route, or None if there is no such route."""
-    for family, remote in _REMOTE_ADDRESSES:
-        try:
+    return _source_address(socket.AF_INET, "192.0.2.1") or default_ipv6_address()
+
+
+def default_ipv6_address() -> str | None:
+    """Like `default_address`, but only for IPv6."""
+    address = _source_address(socket.AF_INET6, "2001:db8::1")
+    return None if address is None or address.startswith(("fe80:", "::")) else address
+
+
+def _source_address(family: socket.AddressFamily, remote: str) -> str | None:
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            # Avoid a temporary IPv6 address, which changes daily (RFC 5014).
+            with suppress(OSError):
+                probe.setsockopt(
+                    socket.IPPROTO_IPV6, _IPV6_ADDR_PREFERENCES, _IPV6_PREFER_SRC_PUBLIC
+                )
             # Connecting a UDP socket chooses a route without sending anything.
-            with socket.socket(family, socket.SOCK_DGRAM) as probe:
-                probe.connect((remote, 9))
-                return str(probe.getsockname()[0])
-        except OSError:
-            continue
-    return None
+            probe.connect((remote, 9))
+            return str(probe.getsockname()[0])
+    except OSError:
+        return None

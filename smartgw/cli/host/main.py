@@ -78,7 +78,7 @@ enable SMARTGW_HOST_RAW or SMARTGW_HOST_HTTP2.
 If gateways cannot reach the host, use a tunnel, which needs neither an open port nor NATS:
 
   smartgw host http://127.0.0.1:3000 --app shop --id shop-1 --key shop-1.seed \\
-    --tunnel https://gw.example:8443 --pin ed25519:...
+    --tunnel https://gw.example --pin ed25519:...
 
 For a third-party model provider, this process adds the API key, so that gateways never see it:
 
@@ -551,7 +551,7 @@ _COMMON = (
         "tunnel",
         "URL",
         _url,
-        "gateway to open a tunnel to, such as https://gw.example:8443",
+        "gateway to open a tunnel to, such as https://gw.example",
         repeat=True,
     ),
     _option(

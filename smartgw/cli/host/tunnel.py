@@ -175,27 +175,21 @@ async def check_tunnels(
     args: argparse.Namespace, agent: "TunnelClient"
 ) -> AsyncGenerator[CheckResult, None]:
     """Yield whether the gateways accept this host's tunnels."""
-    failure = None
-    for number, url in enumerate(args.tunnel):
-        result = await _check_tunnel(agent, number, url)
-        if not args.join:
-            yield result
-        elif not result.fix:
-            yield result
-            return  # a token also lists addresses that only some hosts can reach
-        else:
-            failure = failure or result
-    if failure is not None:
-        yield failure
+    if args.join:  # a token also lists addresses that only some hosts can reach
+        yield await _check_tunnel(agent, None, args.tunnel[0])
+    else:
+        for number, url in enumerate(args.tunnel):
+            yield await _check_tunnel(agent, number, url)
 
 
-async def _check_tunnel(agent: "TunnelClient", number: int, url: str) -> CheckResult:
+async def _check_tunnel(agent: "TunnelClient", number: int | None, url: str) -> CheckResult:
     """Check whether a gateway accepts this host's tunnels."""
     from smartgw_hosts.tunnel.dial import TunnelRefused
 
     try:
         await agent.attempt(number)
     except TunnelRefused as refused:
+        url = agent.attempted_url
         if refused.reason == HandshakeReason.SUPERSEDED_BOOT:
             return CheckResult("tunnel", f"{url} accepts this host, which is already running")
         fix = refused.fix or "try again, or look up the reason in docs/features/tunnels.md"
@@ -203,4 +197,4 @@ async def _check_tunnel(agent: "TunnelClient", number: int, url: str) -> CheckRe
     except OSError as error:
         text = str(error) or "timed out"
         return CheckResult("tunnel", f"{url}: {text}", "check --tunnel, --pin and HTTPS_PROXY")
-    return CheckResult("tunnel", f"{url} accepts this host")
+    return CheckResult("tunnel", f"{agent.attempted_url} accepts this host")

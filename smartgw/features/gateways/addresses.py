@@ -25,6 +25,15 @@ def check_ip(text: str) -> str:
     return str(address)
 
 
+def check_ipv6(text: str) -> str:
+    """Normalize an optional IPv6 address. Return "" for "" and "none". Raises ValueError."""
+    if text in ("", "none"):
+        return ""
+    if ":" not in text:
+        raise ValueError(f"{text[:80]!a} is neither an IPv6 address nor 'none'")
+    return check_ip(text)
+
+
 def check_address(text: str) -> str:
     """Normalize an IP address, or validate a lowercase DNS name. Raises ValueError."""
     if not is_name(text):

@@ -11,7 +11,7 @@ from smartgw.control.api.resources import newer_version, store_of
 from smartgw.control.api.responses import ApiError, BadBody, unavailable
 from smartgw.control.context import Context
 from smartgw.features.gateways import service
-from smartgw.features.gateways.addresses import check_address
+from smartgw.features.gateways.addresses import check_address, check_ipv6
 from smartgw.features.gateways.lifecycle import current_membership
 from smartgw.features.gateways.membership import MEMBERSHIP_PATH, PROGRESS_PATH, Membership
 from smartgw.features.gateways.records import Machine
@@ -63,6 +63,9 @@ class ProgressReport(Model):
     version: str = Field(max_length=64, examples=["1.0.0"])
     address: _Address | None = Field(default=None, examples=["10.0.0.2"])
     public_address: _Address | None = Field(default=None, examples=["192.0.2.2"])
+    public_ipv6: Annotated[str, AfterValidator(check_ipv6)] | None = Field(
+        default=None, examples=["2001:db8::2"]
+    )
     progress: dict[Annotated[str, Field(max_length=64)], Annotated[str, Field(max_length=8000)]] = (
         Field(max_length=16, examples=[{"nats": "ready"}])
     )

@@ -14,7 +14,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from nacl.exceptions import CryptoError
 
-from smartgw.features.gateways.addresses import check_address
+from smartgw.features.gateways.addresses import check_address, check_ipv6
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import Machine, Ports
 from smartgw.features.gateways.sealing import seal
@@ -70,6 +70,8 @@ def check_record(machine: Machine) -> None:
             check_address(text)
         except ValueError:
             raise ValueError("address: other machines cannot connect to it") from None
+    if check_ipv6(machine.public_ipv6) != machine.public_ipv6:
+        raise ValueError("public_ipv6: must be a normalized IPv6 address")
     keys = machine.keys
     try:
         certificate = x509.load_pem_x509_certificate(keys.ca.encode())

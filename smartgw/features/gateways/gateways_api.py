@@ -107,6 +107,7 @@ class GatewayMachine(Model):
 
     address: str = Field(examples=["10.0.0.2"])
     public_address: str = Field(examples=["192.0.2.2"])
+    public_ipv6: str | None = Field(examples=["2001:db8::2"])
     state: MachineState = Field(examples=["active"])
     running: bool = Field(description="Whether its gateway is reporting.")
     version: str = Field(examples=["1.0.0"])
@@ -346,6 +347,7 @@ class GatewaysApi(Endpoints, tag="gateways"):
             shown = GatewayMachine(
                 address=machine.address,
                 public_address=machine.public_address,
+                public_ipv6=machine.public_ipv6 or None,
                 state=machine.state,
                 running=machine.id in running,
                 version=machine.version,

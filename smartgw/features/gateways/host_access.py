@@ -1,7 +1,7 @@
 """Tells hosts where an installation's gateways are, and signs their NATS credentials."""
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from smartgw.control.api.resources import store_of
 from smartgw.control.api.responses import ApiError
@@ -40,6 +40,19 @@ class InstallationAccess:
     def gateway_urls(self, cluster_id: str) -> Sequence[str]:
         membership = self._membership
         return () if membership is None else gateway_urls(membership, cluster_id)
+
+    def alternate_urls(self) -> Mapping[str, tuple[str, ...]]:
+        if (membership := self._membership) is None:
+            return {}
+        alternates = {}
+        for machine in membership.machines:
+            if machine.cluster == self._context.settings.cluster:
+                # Some proxies allow only names, and some gateways only their load balancer.
+                name = membership.installation.api_hostname
+                addresses = dict.fromkeys((*machine.public_addresses, machine.address, name))
+                url, *others = map(machine.host_url, addresses)
+                alternates[url] = tuple(others)
+        return alternates
 
     def gateway_invitation(self, secret: str) -> str:
         membership = current_membership(self._context.state)
@@ -104,8 +117,12 @@ class InstallationAccess:
 def gateway_urls(membership: Membership, cluster_id: str) -> list[str]:
     """Return the URLs of a cluster's gateways, starting with those that most hosts can reach."""
     machines = [machine for machine in membership.active if machine.cluster == cluster_id]
-    addresses = [(machine.public_address, machine.ports.peers) for machine in machines]
-    addresses += [(machine.address, machine.ports.peers) for machine in machines]
+    addresses = [
+        (address, machine.ports.https)
+        for machine in machines
+        for address in machine.public_addresses
+    ]
+    addresses += [(machine.address, machine.ports.https) for machine in machines]
     # DNS still leads to an installation that was restored at a new address.
     addresses += [(membership.installation.api_hostname, port) for _, port in addresses[:1]]
     # The name of a container resolves only in its own network.

@@ -12,6 +12,7 @@ from pydantic import Field
 from smartgw.base.codec import OPTIONAL, Codec, UnixSeconds, sorted_pairs
 from smartgw.control.api.models import Id
 from smartgw.state.kinds import Kind, SecretMapper
+from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.protocol.identity import PublicKey
 
 INSTALLATION_KEY: Final = "installation.settings"
@@ -127,6 +128,7 @@ class Machine:
         id: The ID of the machine, its gateway and its NATS server.
         address: The IP address or DNS name at which other machines reach it.
         public_address: The IP address at which clients reach it, or else the same as `address`.
+        public_ipv6: The IPv6 address at which clients also reach it, or empty.
         other_keys: While `keys` are rotated, first their successors and then their predecessors.
         joined_at: When it joined, in Unix seconds.
         version: The installed version of Smart Gateway.
@@ -138,6 +140,7 @@ class Machine:
     cluster: Id
     address: str
     public_address: str
+    public_ipv6: Annotated[str, OPTIONAL] = ""
     ports: Annotated[Ports, _PORTS]
     keys: Annotated[MachineKeys, MACHINE_KEYS_CODEC]
     other_keys: Annotated[Annotated[MachineKeys, MACHINE_KEYS_CODEC] | None, OPTIONAL] = None
@@ -146,6 +149,17 @@ class Machine:
     version: str
     ready: Annotated[bool, OPTIONAL] = False
     progress: Annotated[tuple[tuple[str, str], ...], sorted_pairs(dict[str, str]), OPTIONAL] = ()
+
+    @property
+    def public_addresses(self) -> tuple[str, ...]:
+        """The addresses at which clients and hosts reach the machine."""
+        if self.public_ipv6 in ("", self.public_address):
+            return (self.public_address,)
+        return self.public_address, self.public_ipv6
+
+    def host_url(self, address: str) -> str:
+        """Return the URL that hosts dial, given one of the machine's addresses."""
+        return f"https://{format_authority(address, self.ports.https)}"
 
     @property
     def trusted_keys(self) -> tuple[MachineKeys, ...]:

@@ -96,6 +96,7 @@ def with_report(
     *,
     address: str | None,
     public_address: str | None,
+    public_ipv6: str | None,
 ) -> Machine:
     """Return a machine's record with the latest report of its supervisor."""
     return replace(
@@ -104,6 +105,7 @@ def with_report(
         version=version,
         address=address or machine.address,
         public_address=public_address or machine.public_address,
+        public_ipv6=machine.public_ipv6 if public_ipv6 is None else public_ipv6,
     )
 
 

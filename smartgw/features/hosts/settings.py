@@ -33,7 +33,7 @@ def _url(value: str) -> str:
     try:
         return str(parse_address(value))
     except AddressRefused as error:
-        refuse(f"{shown(value)} {error}", 'use a value like "https://gw-1.example:8443"')
+        refuse(f"{shown(value)} {error}", 'use a value like "https://gw-1.example"')
 
 
 Names = Annotated[tuple[Annotated[str, AfterValidator(_name)], ...], AfterValidator(unique)]
@@ -56,7 +56,7 @@ class TunnelsConfig(FeatureSection):
     )
     url: PerMachine[Annotated[str, AfterValidator(_url)] | None] = Field(
         default=None,
-        examples=["https://gw-1.smart-app.example:8443"],
+        examples=["https://gw-1.smart-app.example"],
         description=(
             "URL that reaches this specific gateway. If unset, hosts keep dialing the shared "
             "address until they are connected to every gateway."

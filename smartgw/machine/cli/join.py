@@ -225,6 +225,7 @@ def _check(
         cluster=args.cluster or "",
         address=plan.address,
         public_address=plan.public_address,
+        public_ipv6=plan.public_ipv6,
         ports=plan.ports,
         keys=keys.public,
         state="joining",
@@ -280,9 +281,10 @@ def _summary(membership: Membership, machine: Machine) -> Iterator[str]:
     if count == 2:
         yield "While either machine is down, changes are rejected. A third machine fixes that."
     yield ""
-    yield "To send clients to this machine, add this DNS record next to the existing ones:"
-    name, kind, value = setup.dns_record(membership.installation.domain, machine)
-    yield f"  {name}.  {kind}  {value}"
+    records = setup.dns_records(membership.installation.domain, machine)
+    what = "this DNS record" if len(records) == 1 else "these DNS records"
+    yield f"To send clients to this machine, add {what} next to the existing ones:"
+    yield from (f"  {name}.  {kind}  {value}" for name, kind, value in records)
     yield from setup.nat_lines(machine)
     yield ""
     yield from setup.firewall_lines(machine)

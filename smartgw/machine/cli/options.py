@@ -7,7 +7,7 @@ from typing import Final
 
 from smartgw.client.local_gateway import machine_directory, selected_directory
 from smartgw.client.parser import argument, argument_type, int_in_range
-from smartgw.features.gateways.addresses import check_address, check_ip
+from smartgw.features.gateways.addresses import check_address, check_ip, check_ipv6
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.records import Ports
 from smartgw.settings.values import is_email
@@ -62,6 +62,13 @@ MACHINE_OPTIONS: Final = (
         type=argument_type(check_ip),
         help="address at which clients and hosts reach this machine (default: the address in DNS "
         "that a NAT forwards to this machine, or else --address)",
+    ),
+    argument(
+        "--public-ipv6",
+        metavar="IP",
+        type=argument_type(check_ipv6),
+        help="IPv6 address at which clients and hosts also reach this machine, or `none` "
+        "(default: the address of the default IPv6 route)",
     ),
     argument(
         "--workers",

@@ -12,7 +12,7 @@ from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import Machine
 from smartgw.machine.cli.options import PLACEMENT_OPTIONS, existing_directory_from
 from smartgw.machine.cli.rotate import REMOVAL_NOTICE
-from smartgw.machine.cli.setup import dns_record
+from smartgw.machine.cli.setup import dns_records
 from smartgw.machine.cli.waiting import fetch_membership, wait_for_machine, wait_until
 from smartgw.machine.supervisor.pinned import PinnedGateway
 from smartgw_hosts.protocol.ids import check_id
@@ -127,8 +127,8 @@ def _continue_alone(
 
 def _summary(membership: Membership, machine: Machine, stranded: Sequence[str]) -> Iterator[str]:
     yield f'"{machine.id}" was removed, and its keys are no longer accepted.'
-    record = " ".join(dns_record(membership.installation.domain, machine))
-    yield f"Delete this DNS record if it still exists: {record}"
+    for record in dns_records(membership.installation.domain, machine):
+        yield f"Delete this DNS record if it still exists: {' '.join(record)}"
     if stranded:
         yield (
             f"These apps are pinned to cluster {machine.cluster}, which no longer exists, so their "

@@ -12,13 +12,19 @@ from smartgw.base.os.network import has_address
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_result
 from smartgw.client.parser import JSON, Command, argument, argument_type
-from smartgw.features.gateways.addresses import bind_address, check_address, check_ip, is_name
+from smartgw.features.gateways.addresses import (
+    bind_address,
+    check_address,
+    check_ip,
+    check_ipv6,
+    is_name,
+)
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.status import read_status
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import Machine
 from smartgw.machine.cli.options import DIR, directory_from
-from smartgw.machine.cli.setup import dns_record
+from smartgw.machine.cli.setup import dns_records
 from smartgw.machine.cli.waiting import wait_until
 from smartgw.machine.supervisor.main import load_machine
 from smartgw.machine.supervisor.nat import answers_at
@@ -28,13 +34,15 @@ from smartgw.machine.supervisor.start import check_config
 
 
 def set_address(args: argparse.Namespace) -> int:
-    if not (args.address or args.public_address or args.peer):
-        args.usage_error("pass --address, --public-address or --peer")
+    if not (args.address or args.public_address or args.peer) and args.public_ipv6 is None:
+        args.usage_error("pass --address, --public-address, --public-ipv6 or --peer")
     directory = directory_from(args)
     machine_id, saved = load_machine(directory)
     membership = directory.with_addresses(saved)
     old = _find(membership, machine_id)
     new = with_new_addresses(old, args.address, args.public_address)
+    if args.public_ipv6 is not None:
+        new = replace(new, public_ipv6=args.public_ipv6)
     # Ignoring this machine's entry lets every machine get the same --peer options.
     peers = [
         replace(_find(saved, peer_id), address=address)
@@ -64,7 +72,8 @@ def set_address(args: argparse.Namespace) -> int:
         if obstacle is None:
             wait_until("the new addresses to take effect", lambda: _is_applied(directory, new))
         lines = [
-            obstacle or f"{new.id} is now at {new.address} (public: {new.public_address}).",
+            obstacle
+            or f"{new.id} is now at {new.address} (public: {', '.join(new.public_addresses)}).",
             *_next_steps(directory, membership, recorded, new, applied=obstacle is None),
         ]
     except OSError as error:
@@ -125,8 +134,8 @@ def _doubts(
     public = new.public_address
     if _is_loopback(public) and not _is_loopback(old.public_address):
         yield f"clients cannot reach the loopback address {public}"
-    if new != old and (":" in public) != (":" in new.address):
-        yield f"hosts would dial {public}, but the peer port uses the IP version of {new.address}"
+    if new.public_ipv6 not in ("", old.public_ipv6) and not has_address(new.public_ipv6):
+        yield f"{new.public_ipv6} is not an address of this machine"
     domain = membership.installation.domain
     if public not in (old.public_address, new.address):
         for other in membership.trusted:
@@ -169,7 +178,7 @@ def _is_applied(directory: MachineDirectory, new: Machine) -> bool:
     status = read_status(directory)
     if status is None:
         raise CommandError("this machine has stopped; the addresses take effect when it starts")
-    if (stored.address, stored.public_address) == (new.address, new.public_address):
+    if (stored.address, stored.public_addresses) == (new.address, new.public_addresses):
         return status.ready
     if status.errors:
         raise CommandError(
@@ -187,10 +196,11 @@ def _next_steps(
     *,
     applied: bool,
 ) -> Iterator[str]:
-    if new.public_address != old.public_address:
-        name, kind, value = dns_record(membership.installation.domain, new)
-        yield f"\nReplace {old.public_address} in your DNS records, including custom domains:"
-        yield f"  {name}.  {kind}  {value}"
+    if new.public_addresses != old.public_addresses:
+        former = " and ".join(old.public_addresses)
+        yield f"\nReplace {former} in your DNS records, including custom domains:"
+        for name, kind, value in dns_records(membership.installation.domain, new):
+            yield f"  {name}.  {kind}  {value}"
     if applied:
         text = directory.config.read_text(encoding="utf-8")
         for address in {old.address, old.public_address} - {new.address, new.public_address}:
@@ -230,6 +240,12 @@ COMMAND: Final = Command(
             type=argument_type(check_ip),
             help="address at which clients and hosts reach this machine (default: unchanged, or "
             "--address if the two were the same)",
+        ),
+        argument(
+            "--public-ipv6",
+            metavar="IP",
+            type=argument_type(check_ipv6),
+            help="IPv6 address at which clients and hosts also reach this machine, or `none`",
         ),
         argument(
             "--peer",

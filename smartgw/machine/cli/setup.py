@@ -5,9 +5,9 @@ import time
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from importlib.metadata import version
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 
-from smartgw.base.os.network import default_address
+from smartgw.base.os.network import default_address, default_ipv6_address
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_error, table
 from smartgw.features.gateways.addresses import is_name
@@ -31,24 +31,41 @@ def plan_machine(args: argparse.Namespace) -> MachinePlan:
             "cannot detect this machine's address, because it has no default route; pass one "
             "from `ip address` as --address"
         )
+    public = args.public_address or address
+    ipv6 = args.public_ipv6
+    if ipv6 is None:
+        # An operator who chooses only --address may mean to keep clients on that network.
+        is_public = address == default_address() or args.public_address is not None
+        detected = default_ipv6_address() if is_public and not is_name(address) else None
+        ipv6 = companion_ipv6(public, detected)
     return MachinePlan(
         id=args.id or default_gateway_id(),
         address=address,
-        public_address=args.public_address or address,
+        public_address=public,
+        public_ipv6=ipv6,
         ports=Ports(**dict(args.port or ())),
         workers=args.workers,
     )
+
+
+def companion_ipv6(public: str, detected: str | None) -> str:
+    """Return a detected IPv6 address if it belongs in DNS next to the IP `public`, or else ""."""
+    if not detected or ":" in public or ip_address(public).is_loopback:
+        return ""
+    is_unique_local = ip_address(detected) in ip_network("fc00::/7")
+    return "" if is_unique_local and ip_address(public).is_global else detected
 
 
 def detect_nat(args: argparse.Namespace, plan: MachinePlan, domain: str) -> MachinePlan:
     """Fill in the public address of a machine behind 1:1 NAT, unless the operator gave one."""
     if args.public_address is not None:
         return plan
-    public = nat.find_public_address(domain, plan.address, plan.ports.peers)
+    public = nat.find_public_address(domain, plan.address, plan.ports.https)
     if public is None:
         return plan
     print_error("smartgw", f"this machine is behind NAT; its public address is {public}")
-    return replace(plan, public_address=public)
+    ipv6 = args.public_ipv6 or companion_ipv6(public, plan.public_ipv6)
+    return replace(plan, public_address=public, public_ipv6=ipv6)
 
 
 def nat_lines(machine: Machine) -> Iterator[str]:
@@ -75,6 +92,7 @@ def prepare_machine(
         cluster=cluster,
         address=plan.address,
         public_address=plan.public_address,
+        public_ipv6=plan.public_ipv6,
         ports=plan.ports,
         keys=generate_keys(directory),
         state=state,
@@ -91,6 +109,10 @@ def machine_arguments(
         "--id": (args.id, machine.id),
         "--address": (args.address, machine.address),
         "--public-address": (args.public_address, machine.public_address),
+        "--public-ipv6": (
+            "none" if args.public_ipv6 == "" else args.public_ipv6,
+            machine.public_ipv6 or "none",
+        ),
         "--workers": (args.workers, configured_workers(directory.config)),
         **{
             f"--port {name}": (port, getattr(machine.ports, name))
@@ -109,7 +131,8 @@ def reject_changes(directory: MachineDirectory, arguments: Arguments) -> None:
     addresses = [
         f"{flag} {given}"
         for flag, (given, current) in arguments.items()
-        if flag in ("--address", "--public-address") and given not in (None, current)
+        if flag in ("--address", "--public-address", "--public-ipv6")
+        and given not in (None, current)
     ]
     if addresses:
         command = " ".join(("smartgw gateways set-address", *addresses))
@@ -126,22 +149,20 @@ def reject_changes(directory: MachineDirectory, arguments: Arguments) -> None:
         )
 
 
-def dns_record(domain: str, machine: Machine) -> tuple[str, str, str]:
-    """Return the name, type and value of the DNS record that sends clients to a machine."""
+def dns_records(domain: str, machine: Machine) -> list[tuple[str, str, str]]:
+    """Return the name, type and value of each DNS record that sends clients to a machine."""
     if is_name(machine.public_address):
-        return f"*.{domain}", "CNAME", f"{machine.public_address}."
-    kind = "A" if ip_address(machine.public_address).version == 4 else "AAAA"
-    return f"*.{domain}", kind, machine.public_address
+        return [(f"*.{domain}", "CNAME", f"{machine.public_address}.")]
+    return [(f"*.{domain}", "AAAA" if ":" in ip else "A", ip) for ip in machine.public_addresses]
 
 
 def firewall_rules(machine: Machine) -> dict[str, list[int]]:
     """Return the TCP ports to open, by who connects to them."""
     ports = machine.ports
     return {
-        "clients": [ports.http, ports.https],
-        "hosts and other gateways": [ports.peers],
-        "other gateways, and direct hosts if you have any": [ports.nats],
-        "other gateways": [ports.nats_routes, ports.redis],
+        "clients and hosts": [ports.http, ports.https],
+        "other gateways, if you have any": [ports.peers, ports.nats_routes, ports.redis],
+        "other gateways and direct hosts, if you have any": [ports.nats],
     }
 
 

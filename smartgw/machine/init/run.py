@@ -36,7 +36,7 @@ from smartgw.machine.cli.options import directory_from
 from smartgw.machine.cli.setup import (
     Arguments,
     detect_nat,
-    dns_record,
+    dns_records,
     firewall_lines,
     firewall_rules,
     machine_arguments,
@@ -226,7 +226,6 @@ def _print_summary(
     *,
     revived: Sequence[Revived],
 ) -> None:
-    name, kind, value = dns_record(installation.domain, machine)
     resolved = preflight.resolve_wildcard(installation.domain)
     has_dashboard = settings.get("dashboard.public")
     has_backup_key = directory.backup_key.exists()
@@ -235,7 +234,10 @@ def _print_summary(
         "cluster": machine.cluster,
         "domain": installation.domain,
         "dir": str(directory.root),
-        "dns_records": [{"name": name, "type": kind, "value": value, "exists": value in resolved}],
+        "dns_records": [
+            {"name": name, "type": kind, "value": value, "exists": value in resolved}
+            for name, kind, value in dns_records(installation.domain, machine)
+        ],
         "firewall": firewall_rules(machine),
         "urls": [site.url for site in sites],
         "dashboard": apps.https_url(installation.api_hostname, machine) if has_dashboard else None,
@@ -252,7 +254,9 @@ def _print_summary(
     ]
     if args.token_store is not None:
         # A container's own address and ports mean nothing outside its network.
-        lines[2:] = [f"Point {name} to the address that leads to its HTTP and HTTPS ports."]
+        lines[2:] = [
+            f"Point *.{installation.domain} to the address that leads to its HTTP and HTTPS ports."
+        ]
     if has_backup_key:
         lines += [
             "",
@@ -285,15 +289,23 @@ def _print_summary(
 def _dns_lines(
     installation: Installation, settings: Mapping[str, Any], machine: Machine, resolved: set[str]
 ) -> Iterator[str]:
-    name, kind, value = dns_record(installation.domain, machine)
-    if value in resolved:
-        yield f"DNS is set up: {name} points to {value}."
+    records = dns_records(installation.domain, machine)
+    missing = [(name, kind, value) for name, kind, value in records if value not in resolved]
+    if machine.public_address in resolved:
+        yield f"DNS is set up: *.{installation.domain} points to {machine.public_address}."
+        for name, kind, value in missing:
+            yield f"For IPv6 clients, add:  {name}.  {kind}  {value}"
         return
+    what, when = (
+        ("this DNS record", "it exists")
+        if len(missing) == 1
+        else ("these DNS records", "they exist")
+    )
     if _uses_local_ca(installation, settings):
-        yield "Create this DNS record:"
+        yield f"Create {what}:"
     else:
-        yield "Create this DNS record. Certificates are ordered once it exists:"
-    yield f"  {name}.  {kind}  {value}"
+        yield f"Create {what}. Certificates are ordered once {when}:"
+    yield from (f"  {name}.  {kind}  {value}" for name, kind, value in missing)
     if resolved:
         yield f"The name currently points to {', '.join(sorted(resolved))}."
     yield from nat_lines(machine)

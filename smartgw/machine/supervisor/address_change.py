@@ -121,17 +121,26 @@ class AddressFollower:
         """Bring smartgw.toml up to date, and return the generated settings."""
         directory = machine.directory
 
-        def generate(address: str, public_address: str, lost: bool) -> config.Tables:
-            record = replace(machine.record, address=address, public_address=public_address)
+        def generate(address: str, public_address: str, ipv6: str, lost: bool) -> config.Tables:
+            record = replace(
+                machine.record, address=address, public_address=public_address, public_ipv6=ipv6
+            )
             installation = machine.membership.installation
             return config.settings(directory, installation, record, address_lost=lost)
 
-        wanted = (machine.record.address, machine.record.public_address, machine.address_lost)
+        wanted = (
+            machine.record.address,
+            machine.record.public_address,
+            machine.record.public_ipv6,
+            machine.address_lost,
+        )
         journal = directory.configured_addresses
         try:
             written = [tuple(entry) for entry in json.loads(journal.read_bytes())]
         except FileNotFoundError:
-            written = [(self.in_use.address, self.in_use.public_address, False)]
+            written = [
+                (self.in_use.address, self.in_use.public_address, self.in_use.public_ipv6, False)
+            ]
         outdated = [entry for entry in written if entry != wanted]
         # After an interruption, the file may have the values for any of these addresses.
         write_if_changed(journal, json.dumps([*outdated, wanted]))

@@ -60,8 +60,8 @@ def settings(
     host_networks = _unique(
         *_PRIVATE_NETWORKS, *_networks_around(machine.address), *installation.host_networks
     )
-    public_ips = None if is_name(machine.public_address) else [machine.public_address]
-    own_url = f"https://{format_authority(machine.public_address, ports.peers)}"
+    public_ips = None if is_name(machine.public_address) else list(machine.public_addresses)
+    own_url = machine.host_url(machine.public_address)
     return {
         "": {
             "cluster": machine.cluster,
@@ -79,7 +79,7 @@ def settings(
             # Hosts dial every gateway at its own URL, so they need no load balancer. A name
             # may resolve only among the gateways, so hosts then keep dialing their token's URLs.
             "url": None if is_name(machine.address) else own_url,
-            "server_names": _unique(machine.public_address, machine.address, *loopback),
+            "server_names": _unique(*machine.public_addresses, machine.address, *loopback),
         },
         # An access log would eventually fill the disk of an unattended machine.
         "log": {"access": "off"},
@@ -109,7 +109,8 @@ def initial_settings(
 ) -> Tables:
     """Return the shared settings of a new installation."""
     # Certificate orders check a name's address first, so an intranet must allow its own addresses.
-    intranet = [] if acme_directory == "letsencrypt" else _networks_around(machine.public_address)
+    own = [network for ip in machine.public_addresses for network in _networks_around(ip)]
+    intranet = [] if acme_directory == "letsencrypt" else own
     return {
         "": {"base_domains": [installation.domain], "hostnames": [installation.api_hostname]},
         "acme": {"directories": [acme_directory]},

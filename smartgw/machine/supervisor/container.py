@@ -24,7 +24,6 @@ from smartgw.machine.supervisor.services import GATEWAY
 from smartgw.machine.supervisor.steps import LocalMachine
 from smartgw.machine.supervisor.token_store import REQUESTED, TokenSharing
 from smartgw_hosts.joining.token import JoinToken
-from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.protocol.identity import PublicKey
 
 AGENT_TOKEN_PREFIX: Final = "managed-"
@@ -132,7 +131,7 @@ def _ensure_agent_token(machine: LocalMachine, sharing: TokenSharing, stored: st
         cluster=cluster,
         # Agents run next to the gateways, so they need no public address.
         urls=tuple(
-            f"https://{format_authority(member.address, member.ports.peers)}"
+            member.host_url(member.address)
             for member in machine.membership.active
             if member.cluster == cluster
         ),

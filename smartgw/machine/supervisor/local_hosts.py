@@ -20,7 +20,6 @@ from smartgw.features.hosts.tokens import JOIN_TOKENS_PATH
 from smartgw.machine.supervisor.services import HOST_PREFIX, smartgw_command
 from smartgw.machine.supervisor.steps import LocalMachine
 from smartgw_hosts import keyfile
-from smartgw_hosts.protocol.addresses import format_authority
 
 _CHECK_SECONDS: Final = 3.0
 
@@ -95,7 +94,6 @@ class LocalHostsStep:
 
 
 def _command(machine: LocalMachine, host: LocalHost) -> list[str]:
-    gateway = format_authority(machine.local_address, machine.record.ports.peers)
     return smartgw_command(
         sys.executable,
         "host",
@@ -104,6 +102,6 @@ def _command(machine: LocalMachine, host: LocalHost) -> list[str]:
         f"--id={host.id}",
         f"--key={machine.directory.host_key(host.id)}",
         f"--token-file={machine.directory.host_token(host.id)}",
-        f"--tunnel=https://{gateway}",
+        f"--tunnel={machine.record.host_url(machine.local_address)}",
         f"--pin={keyfile.load(machine.directory.cluster_key).public_key.text}",
     )

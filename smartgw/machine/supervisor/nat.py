@@ -1,7 +1,7 @@
 """Finds the public address of a machine behind 1:1 NAT.
 
 DNS only supplies candidates, because the domain may point to a CDN or to an earlier server. An
-address counts once a connection to its peer port has come back to this machine.
+address counts once a connection to its HTTPS port has come back to this machine.
 """
 
 import secrets
@@ -40,7 +40,7 @@ def find_public_address(domain: str, address: str, port: int) -> str | None:
     """Return the address of `*.domain` that is forwarded to `address`, if there is one.
 
     Args:
-        port: The peer port, which must not be in use yet.
+        port: The HTTPS port, which must not be in use yet.
     """
     if not may_be_translated(address):
         return None
@@ -57,7 +57,9 @@ def changed_public_address(membership: Membership, machine: Machine) -> str | No
     if not may_be_translated(machine.address):
         return None
     resolved = resolve_wildcard(membership.installation.domain)
-    unknown = _candidates(resolved - {other.public_address for other in membership.machines})
+    unknown = _candidates(
+        resolved - {ip for other in membership.machines for ip in other.public_addresses}
+    )
     if machine.public_address in resolved or not unknown:
         return None
     # A private address always answers. With several machines, DNS may then name a load balancer.
@@ -69,7 +71,10 @@ def changed_public_address(membership: Membership, machine: Machine) -> str | No
 
 def answers_at(membership: Membership, machine: Machine, address: str) -> bool:
     """Return whether an address leads to a machine's own gateway, and not to another one."""
-    gateway = PinnedGateway.of(membership, replace(machine, address=address))
+    # A firewall may hide the peer port at a public address.
+    gateway = replace(
+        PinnedGateway.of(membership, machine), address=address, port=machine.ports.https
+    )
     body = {"id": machine.id, "key": machine.keys.box}
     try:
         return all(gateway.post("/api/v3/join/status", body)["local"] for _ in range(_PROBES))

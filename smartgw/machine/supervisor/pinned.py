@@ -11,7 +11,7 @@ from smartgw.client.client import ApiResponse, Unreachable, response_body
 from smartgw.client.errors import CommandError
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import Machine
-from smartgw_hosts.pinned_tls import peer_public_key, pinned_client_context
+from smartgw_hosts.pinned_tls import host_client_context, peer_public_key
 from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.protocol.identity import PublicKey
 
@@ -84,7 +84,7 @@ class PinnedGateway:
         connection = http.client.HTTPConnection(self.hostname)
         try:
             sock = socket.create_connection((self.address, self.port), CONNECT_TIMEOUT)
-            connection.sock = tls = pinned_client_context().wrap_socket(sock)
+            connection.sock = tls = host_client_context().wrap_socket(sock)
             key = peer_public_key(tls)
             if key is None or key not in self.pins:
                 raise WrongKey(

@@ -12,6 +12,7 @@ class MachinePlan:
     id: str
     address: str
     public_address: str
+    public_ipv6: str = ""
     ports: Ports = field(default_factory=Ports)
     workers: int | None = None
     """None lets the supervisor choose whenever it starts the gateway."""

@@ -151,7 +151,11 @@ class MembershipSync:
         self, api: ApiEndpoint | None, progress: Mapping[str, str], version: str, in_use: Machine
     ) -> None:
         """Publish changes of the progress and of the addresses in use. Raises CommandError."""
-        addresses = {"address": in_use.address, "public_address": in_use.public_address}
+        addresses = {
+            "address": in_use.address,
+            "public_address": in_use.public_address,
+            "public_ipv6": in_use.public_ipv6,
+        }
         if self.live and with_report(self.record, progress, version, **addresses) != self.record:
             body = {"progress": progress, "version": version, **addresses}
             await _request(api, "PUT", PROGRESS_PATH, body, accept=(404,))

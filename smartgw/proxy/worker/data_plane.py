@@ -34,7 +34,7 @@ from smartgw.telemetry.problem import Finding
 from smartgw.transport import peer_tls
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.downstream.listener import Listener
-from smartgw.transport.downstream.proxy_protocol import ProtocolFactory, ProxyPreface
+from smartgw.transport.downstream.proxy_protocol import HostProtocol, ProtocolFactory, ProxyPreface
 from smartgw.transport.listeners import EDGE, HTTP, HTTPS, PEERS, POOL, PRIVATE, ListeningSocket
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.dialer import UNIX
@@ -56,6 +56,7 @@ class ClientListeners:
         server: Tracks and limits the open connections.
         identity: The cluster's key, without which peers cannot connect.
         certificates: The certificates for HTTPS, or None without an HTTPS listener.
+        host_protocol: Serves the hosts that connect to the HTTPS listener without a PROXY header.
     """
 
     def __init__(
@@ -69,6 +70,7 @@ class ClientListeners:
         self.server = Listener(settings, proxy, asyncio.get_running_loop(), deadlines, bounds)
         self.identity = load_cluster_identity(settings)
         self.certificates: ServerCertificates | None = None
+        self.host_protocol: HostProtocol | None = None
         self._settings = settings
         self._sockets = sockets
         self._limits = proxy.limits
@@ -87,7 +89,8 @@ class ClientListeners:
     def new_protocol(self, scheme: bytes, protocol: ProtocolFactory) -> asyncio.Protocol:
         """Return the protocol for a new client, behind a PROXY header if one is required."""
         if self._settings.listen.proxy_protocol:
-            return ProxyPreface(self.server, scheme, protocol)
+            hosts = self.host_protocol if protocol is self._protocols.get(HTTPS) else None
+            return ProxyPreface(self.server, scheme, protocol, hosts)
         return protocol(self.server, scheme, None, False)
 
     def serve_https(self, protocol: ProtocolFactory, certificates: "ServerCertificates") -> None:

@@ -151,6 +151,7 @@ class ServerCertificates:
         self.base_domain = base_domain
         self.from_files: Sequence[Certificate] = ()
         """The certificates from the operator's files. The sequence is replaced, never mutated."""
+        self._placeholder: ssl.SSLContext | None = None
         self._is_served = is_served
         self._protocols = list(protocols)
         self._index = index or CertificateIndex()
@@ -165,6 +166,11 @@ class ServerCertificates:
                 self._contexts.pop((certificate, group), None)
         for certificate in added:
             self._index.add(certificate)
+
+    def set_placeholder(self, pem: bytes) -> None:
+        """Present this certificate to clients without SNI, unless there is a real one for them."""
+        self._placeholder = self._context(_SECP256R1)
+        load_pem(self._placeholder, pem)
 
     def set_lookup(self, find: Callable[[str], Iterable[Certificate]]) -> None:
         """Also use the certificates that `find` returns for a hostname."""
@@ -198,6 +204,9 @@ class ServerCertificates:
         assert isinstance(tls, ServerTls)
         # The key exchange group of the initial context still applies.
         found = self._find(name, next(iter(GROUPS)))
+        if found is None and name is None and self._placeholder is not None:
+            tls.context = self._placeholder
+            return None
         if found is None:
             tls.unrecognized = True
             return ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME

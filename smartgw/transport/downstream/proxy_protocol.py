@@ -15,7 +15,9 @@ from smartgw.transport.downstream.listener import Listener
 
 ProtocolFactory = Callable[[Listener, bytes, str | None, bool], asyncio.Protocol]
 """Creates the protocol that follows the header. For the arguments, see `Http1Downstream`."""
+HostProtocol = Callable[[Listener], asyncio.Protocol]
 
+_TLS_HANDSHAKE = b"\x16"
 _V1_SIGNATURE = b"PROXY "
 _V2_SIGNATURE = b"\r\n\r\n\x00\r\nQUIT\n"
 _MAX_V1_BYTES = 107
@@ -116,18 +118,36 @@ def _normalized(client: IPv4Address | IPv6Address) -> str:
 
 
 class ProxyPreface(asyncio.Protocol):
-    """Reads the PROXY header of a new connection, then hands over to the real protocol."""
+    """Reads the PROXY header of a new connection, then hands over to the real protocol.
 
-    __slots__ = ("_buffer", "_listener", "_protocol_factory", "_scheme", "deadline", "transport")
+    Args:
+        host_protocol: serves TLS connections without a header, because hosts dial each gateway
+            directly. If it is None, they are closed.
+    """
+
+    __slots__ = (
+        "_buffer",
+        "_host_protocol",
+        "_listener",
+        "_protocol_factory",
+        "_scheme",
+        "deadline",
+        "transport",
+    )
 
     transport: asyncio.Transport
 
     def __init__(
-        self, listener: Listener, scheme: bytes, protocol_factory: ProtocolFactory
+        self,
+        listener: Listener,
+        scheme: bytes,
+        protocol_factory: ProtocolFactory,
+        host_protocol: HostProtocol | None = None,
     ) -> None:
         self._listener = listener
         self._scheme = scheme
         self._protocol_factory = protocol_factory
+        self._host_protocol = host_protocol
         self._buffer = b""
         self.deadline = listener.loop.time() + listener.timeouts.head
 
@@ -137,6 +157,8 @@ class ProxyPreface(asyncio.Protocol):
         if self._listener.forwarded.trusts(peer) and self._listener.has_capacity():
             self._listener.prefaces.add(self.transport)
             self._listener.checker.add(self)
+        elif self._host_protocol is not None:
+            self._hand_over(self._host_protocol(self._listener), b"")
         else:
             # An untrusted sender could claim any address. No HTTP request exists yet to respond to.
             self._listener.handler.counters.connections_rejected += 1
@@ -144,6 +166,9 @@ class ProxyPreface(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         data = self._buffer + data
+        if self._host_protocol is not None and data.startswith(_TLS_HANDSHAKE):
+            self._hand_over(self._host_protocol(self._listener), data)
+            return
         try:
             header = parse_proxy_header(data)
         except InvalidProxyHeader:
@@ -153,14 +178,17 @@ class ProxyPreface(asyncio.Protocol):
         if header is None:
             self._buffer = data
             return
-        self._unregister()
         # Without a client address, use the load balancer's, but ignore forwarding headers.
         untrusted = header.client is None and not header.local
         downstream = self._protocol_factory(self._listener, self._scheme, header.client, untrusted)
+        self._hand_over(downstream, data[header.size :])
+
+    def _hand_over(self, downstream: asyncio.Protocol, data: bytes) -> None:
+        self._unregister()
         self.transport.set_protocol(downstream)
         downstream.connection_made(self.transport)
-        if header.size < len(data):
-            downstream.data_received(data[header.size :])
+        if data:
+            downstream.data_received(data)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._unregister()

@@ -47,5 +47,5 @@ def test_a_host_behind_nat_is_served_until_it_is_revoked(operator: Operator) -> 
 
 def start_proxy(operator: Operator) -> None:
     operator.internet.add_record("proxy.example.com", "A", operator["proxy"].address)
-    operator.save("proxy", "tinyproxy.conf", "Port 3128\nTimeout 600\nConnectPort 8443\n")
+    operator.save("proxy", "tinyproxy.conf", "Port 3128\nTimeout 600\nConnectPort 443\n")
     operator["proxy"].start("tinyproxy -d -c tinyproxy.conf")

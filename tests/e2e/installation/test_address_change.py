@@ -214,9 +214,13 @@ def test_one_of_three_machines_moves_and_then_all_at_once(internet: Internet) ->
 
 def test_init_recognizes_nat_and_status_notices_a_new_public_address(internet: Internet) -> None:
     old_server = internet.add_machine("old")
-    old_server.start("python -m http.server 8443").wait_for("Serving")
+    old_server.start("python -m http.server 443").wait_for("Serving")
     gateway = internet.add_machine("gw-1", behind_nat=True)
     gateway.forward_from("10.18.0.50")
+    gateway.run(
+        "nft 'add table ip firewall; add chain firewall in { type filter hook input priority 0; }'"
+    )
+    gateway.run("nft add rule firewall in iifname != lo tcp dport 8443 drop")
     for address in (old_server.address, "10.18.0.50"):
         internet.add_record(f"*.{DOMAIN}", "A", address)
     assert "points to 10.18.0.50." in gateway.start(INIT).wait_for("smartgw invite gateway")
@@ -235,7 +239,7 @@ def test_init_recognizes_nat_and_status_notices_a_new_public_address(internet: I
 
 def test_init_ignores_a_cdn_and_join_recognizes_nat(internet: Internet) -> None:
     cdn = internet.add_machine("cdn")
-    cdn.start("python -m http.server 8443").wait_for("Serving")
+    cdn.start("python -m http.server 443").wait_for("Serving")
     internet.add_record(f"*.{DOMAIN}", "A", cdn.address)
     first = internet.add_machine("gw-1")
     summary = first.start(INIT).wait_for("smartgw invite gateway")

@@ -30,7 +30,7 @@ def test_the_agent_token_stays_valid(tmp_path: Path) -> None:
 
         machine.init("--token-store", str(store))
         first = read_token(store)
-        assert first.urls == (f"https://gateway.invalid:{machine.ports.peers}",)
+        assert first.urls == (f"https://gateway.invalid:{machine.ports.https}",)
         assert stat.S_IMODE((store / "agent").stat().st_mode) == 0o640
         assert listed() == [(first.token_id, ["*"], [])]
 

@@ -65,7 +65,7 @@ def test_hosts_outlive_their_first_gateway_and_its_keys(tmp_path: Path) -> None:
         others[0].set_up("join", first.invite(), "--workers", "2")
         others[1].set_up("join", first.invite())
         wait_for_hosts(others, set(options), "1")
-        urls = {f"https://{machine.address}:{machine.ports.peers}" for machine in (first, *others)}
+        urls = {f"https://{machine.address}:{machine.ports.https}" for machine in (first, *others)}
         assert urls <= set(JoinToken.parse(invite(first, "later")).urls)
 
         def stored_everywhere() -> bool:

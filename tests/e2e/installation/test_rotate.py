@@ -81,7 +81,7 @@ def _shop(machine: InstalledMachine, key: Path) -> Iterator[None]:
     _enroll(machine, key)
     app = Upstream(serve)
     options = ["--app", "shop", "--id", key.stem, "--key", str(key)]
-    options += ["--tunnel", f"https://{machine.address}:{machine.ports.peers}"]
+    options += ["--tunnel", f"https://{machine.address}:{machine.ports.https}"]
     options += ["--pin", machine.membership.clusters[0].keys[0]]
     process = Program([*SMARTGW, "host", app.address, *options])
     try:

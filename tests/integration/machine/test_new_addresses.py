@@ -90,7 +90,7 @@ async def test_every_generated_setting_follows_and_can_return(rig: Rig, address:
 
 async def test_the_operators_edits_are_kept(rig: Rig) -> None:
     path = rig.directory.config
-    text = path.read_text().replace(f'"https://{OLD}:8443"', '"https://lb.example"  # mine')
+    text = path.read_text().replace(f'"https://{OLD}:443"', '"https://lb.example"  # mine')
     path.write_text(text.replace("server_names = [", 'server_names = [\n  "lb.example",\n'))
     rig.set_address(NEW)
     tunnels = (await rig.run_round())["tunnels"]

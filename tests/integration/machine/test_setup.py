@@ -79,13 +79,13 @@ def test_hosts_may_be_nearby_but_never_on_loopback_or_metadata(
 
     assert is_allowed(neighbor)
     assert not any(map(is_allowed, ("127.0.0.1", "::1", "93.184.216.35", *METADATA_SERVICES)))
-    assert settings.section(TunnelsConfig).url == f"https://{format_authority(address, 8443)}"
+    assert settings.section(TunnelsConfig).url == f"https://{format_authority(address, 443)}"
 
 
 def test_a_machine_behind_nat_is_dialed_at_its_public_address(tmp_path: Path) -> None:
     settings = _settings(tmp_path, "10.0.0.5", "93.184.216.34")
     tunnels = settings.section(TunnelsConfig)
-    assert tunnels.url == "https://93.184.216.34:8443"
+    assert tunnels.url == "https://93.184.216.34:443"
     assert tunnels.server_names == ("93.184.216.34", "10.0.0.5")
     assert settings.listen.internal == "127.0.0.1:9080"
     assert settings.hostnames == (f"api.{DOMAIN}",)

@@ -23,6 +23,7 @@ from smartgw.telemetry.problem import Finding
 from smartgw.transport.downstream.certificates import ServerCertificates, silence_invalid_names
 from smartgw.transport.downstream.https import ALPN_PROTOCOLS, HttpsServer
 from smartgw.transport.downstream.tls_server import Handshakes
+from smartgw.transport.peer_tls import peer_server_context, placeholder_pem
 from smartgw_certs.pending import PendingOrder
 from smartgw_hosts import keyfile
 from smartgw_hosts.tasks import cancel_and_wait
@@ -52,7 +53,18 @@ class Https(Extension):
         self._make_encryptor = partial(_record_encryptor, settings)
         self._apply_file_certificates()
         self._task: asyncio.Task[None] | None = None
-        self._server = HttpsServer(Handshakes(plane.listeners.server), self._certificates)
+        identity = plane.listeners.identity
+        self._server = HttpsServer(
+            Handshakes(plane.listeners.server),
+            self._certificates,
+            host_context=None
+            if identity is None
+            else peer_server_context(identity, settings.cluster),
+        )
+        if identity is not None:
+            plane.listeners.host_protocol = self._server.host_protocol
+            # A new machine downloads the installer by IP address, and verifies its checksum.
+            self._certificates.set_placeholder(placeholder_pem())
         self._rules = HttpsRules(self._certificates.has_valid)
         self.configure(settings)
         proxy.filters.serve_https(self._rules)

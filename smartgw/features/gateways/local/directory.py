@@ -253,7 +253,11 @@ class MachineDirectory:
 
     def set_addresses(self, machine: Machine, *, recorded: str) -> None:
         """Have the supervisor use a machine's addresses, although its record says `recorded`."""
-        addresses = {"address": machine.address, "public_address": machine.public_address}
+        addresses = {
+            "address": machine.address,
+            "public_address": machine.public_address,
+            "public_ipv6": machine.public_ipv6,
+        }
         self.deliver(self._address_file(machine), json.dumps({"old": recorded, "new": addresses}))
 
     def with_addresses(self, membership: Membership) -> Membership:

@@ -178,6 +178,8 @@ class Tunnels(Extension):
         message: dict[str, object] = {"replica": self._replica_id, "replicas": listed}
         if unknown := [replica.url for replica in replicas if not replica.replica_id]:
             message["search"] = [url for url in unknown if url]
+        if alternates := {entry.url: entry.alternates for entry in replicas if entry.alternates}:
+            message["alternates"] = alternates
         if self._keys:
             message["keys"] = [key.text for key in self._keys]
         message["cluster"] = self._plane.settings.cluster

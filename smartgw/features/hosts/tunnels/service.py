@@ -109,6 +109,9 @@ class HostAccess(Protocol):
     def gateway_urls(self, cluster_id: str) -> Sequence[str]:
         """Return the URLs of a cluster's gateways, in order of preference."""
 
+    def alternate_urls(self) -> Mapping[str, tuple[str, ...]]:
+        """Return the other URLs of this cluster's gateways, by their `tunnels.url`."""
+
     def gateway_invitation(self, secret: str) -> str:
         """Return the text with which a machine joins. Raises ApiError."""
 
@@ -959,7 +962,11 @@ class HostTunnels:
         )
         # Successors are advertised only briefly, or hosts would keep dialing them after they exit.
         successors = self._successors if time.monotonic() < self._successors_until else ()
-        replicas = (*local, *successors, *others, *self.siblings.unknown_replicas())
+        alternates = {} if self.access is None else self.access.alternate_urls()
+        replicas = tuple(
+            TunnelReplica(entry.replica_id, entry.url, alternates.get(entry.url, ()))
+            for entry in (*local, *successors, *others, *self.siblings.unknown_replicas())
+        )
         if replicas != self._replicas:
             self._replicas = replicas
             gateway.data_plane.publish(REPLICAS, replicas)
