@@ -91,6 +91,9 @@ class Installation:
         )
         for name in (*GATEWAYS, *HOSTS, "laptop"):
             machine = internet.add_machine(name, behind_nat=name == "tunnel-1")
+            if name in HOSTS:  # the rule belongs to the network, so it survives reboots
+                chain = "chain out { type filter hook output priority 0; tcp dport 8443 drop; }"
+                machine.run(f"nft 'table ip firewall {{ {chain}; }}'")
             machine.power_off()
             home = machine.disk / "home"
             if has_disks:

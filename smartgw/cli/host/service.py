@@ -312,6 +312,10 @@ def uninstall(host_id: str) -> int:
 def _revoke(service: Service) -> str | None:
     """Have a gateway revoke an installed host. Return the reason if that fails."""
     try:
+        if service.environment.exists():  # the gateways may be reachable only through its proxy
+            for line in service.environment.read_text(encoding="utf-8").splitlines():
+                name, _, value = line.partition("=")
+                os.environ.setdefault(name, json.loads(value))
         ca_file = dict(service.options()).get("gateway-ca")
         client = CheckInClient(
             JoinToken.parse(service.token.read_text()),

@@ -45,7 +45,7 @@ class Rig:
         self.directory.set_addresses(with_new_addresses(self.record, address, None), recorded=OLD)
 
     def run_command(self, **options: object) -> None:
-        unset = dict.fromkeys(("address", "public_address", "peer", "force", "json"))
+        unset = dict.fromkeys(("address", "public_address", "public_ipv6", "peer", "force", "json"))
         set_address.set_address(argparse.Namespace(dir=self.directory.root, **unset | options))
 
     def with_peer(self, address: str) -> Membership:
@@ -171,7 +171,7 @@ async def test_another_network_is_not_suggested_while_a_vpn_is_down(
     [
         ({"address": "name-in-etc-hosts"}, "does not resolve"),
         ({"public_address": "127.0.0.1"}, "clients cannot reach"),
-        ({"public_address": "fd00::6"}, "IP version"),
+        ({"public_ipv6": "2001:db8::7"}, "not an address of this machine"),
         ({"address": NEW, "peer": [("gw-2", "10.0.1.3")], "force": True}, "address of gw-3"),
     ],
 )
