@@ -83,7 +83,7 @@ DOES_IO = _patterns("""
     smartgw_hosts.protocol: rate_limited_log
     smartgw_hosts.registry: discovery
     smartgw_hosts.sidecar: deployments http provider raw replies server upstream
-    smartgw_hosts.tunnel: agent connection dial http2_app known_gateways pins
+    smartgw_hosts.tunnel: agent connection dial http2_app known_gateways pins race
 """)
 # Modules that match DOES_IO but must stay pure.
 PURE = _patterns("""

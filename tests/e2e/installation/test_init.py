@@ -35,7 +35,7 @@ def test_init_can_be_repeated_but_not_changed(tmp_path: Path) -> None:
         assert result["dns_records"] == [
             {"name": f"*.{DOMAIN}", "type": "A", "value": "127.0.0.1", "exists": False}
         ]
-        assert result["firewall"]["clients"] == [machine.ports.http, machine.ports.https]
+        assert result["firewall"]["clients and hosts"] == [machine.ports.http, machine.ports.https]
         config = machine.directory.config.read_text()
         backup_key = Path(result["backup_key"]).read_text()
 
