@@ -30,13 +30,16 @@ def _load_provider(name: str, options: Mapping[str, str], zone: str) -> Callable
         from lexicon.config import ConfigResolver
     except ImportError:
         raise _Rejected(
-            "dns-lexicon is not installed; install the [dns-providers] extra on every gateway"
+            "dns-lexicon is not installed; install every gateway with ./install"
         ) from None
     available = {key: value for key, value in find_providers().items() if key not in _UNSUPPORTED}
     if name not in available:
         raise _Rejected(f"unknown DNS provider {name!r}; choose from: {', '.join(available)}")
     if not available[name]:
-        raise _Rejected(f"{name} needs more packages; run: pip install 'dns-lexicon[{name}]'")
+        raise _Rejected(
+            f"{name} needs more packages; add 'dns-lexicon[{name}]' on every gateway, as "
+            "described in docs/features/releases.md#add-python-packages"
+        )
     provider_class = load_provider_module(name).Provider
     parser = argparse.ArgumentParser(add_help=False)
     provider_class.configure_parser(parser)

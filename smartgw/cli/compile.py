@@ -17,9 +17,10 @@ EXAMPLES = """\
 Compiling is optional. It greatly reduces the CPU time that requests and host messages take, so
 always compile for production. The compiled modules are stored in the current Python environment,
 and new processes use them as long as the source is unchanged. Release wheels are already
-compiled. To compile a source checkout, install mypy, setuptools and a C compiler:
+compiled, and a gateway from `smartgw init` or `join` compiles itself in the background. Compiling
+requires a C compiler and the Python headers:
 
-  apt-get install -y gcc && pip install '.[native]'
+  apt-get install -y gcc python3-dev
 
 examples:
   smartgw compile    takes a minute or two; run once per version

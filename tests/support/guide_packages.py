@@ -1,12 +1,16 @@
 """Adapts the guides' installation commands to simulated machines."""
 
+import os
 import re
+import shutil
+import subprocess
 import sysconfig
 from dataclasses import replace
 from pathlib import Path
 
 from tests.support.guides import Command, Operator
 from tests.support.internet import SystemdMachine
+from tests.support.paths import REPO
 from tests.support.servers import find_binary
 
 
@@ -29,19 +33,13 @@ def adapt(operator: Operator, command: Command) -> Command:
     return without_systemd(command) if "--install" in command.line else on_own_disk(command)
 
 
-def create_environment(operator: Operator, command: Command) -> None:
-    """Run a `python3 -m venv` command, and add this checkout in place of `pip install`."""
-    command = adapt(operator, command)
-    operator.run(command)
-    machine = operator[command.machine]
-    environment = Path(command.line.split()[-1])
-    if isinstance(machine, SystemdMachine):
-        folder = machine.root / environment.relative_to("/")
-        (folder / "bin/nats-server").symlink_to(find_binary("nats-server"))
-    else:
-        folder = machine.disk / environment.relative_to("/var/lib")
-        (machine.disk / "usr/local/bin").mkdir(parents=True, exist_ok=True)
-        machine.env["PATH"] = f"/var/lib/usr/local/bin:{machine.env['PATH']}"
+def install_package(operator: Operator, name: str, environment: str = "/opt/smartgw") -> None:
+    """Give a machine with systemd an environment that runs this checkout, without the installer."""
+    machine = operator[name]
+    assert isinstance(machine, SystemdMachine)
+    machine.run(f"python3 -m venv --without-pip {environment}")
+    folder = machine.root / environment.removeprefix("/")
+    (folder / "bin/nats-server").symlink_to(find_binary("nats-server"))
     (packages,) = folder.glob("lib/*/site-packages")
     (packages / "checkout.pth").write_text(
         f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})\n"
@@ -49,9 +47,29 @@ def create_environment(operator: Operator, command: Command) -> None:
     script = folder / "bin/smartgw"
     script.write_text(f'#!/bin/sh\nexec {environment}/bin/python3 -Pm smartgw "$@"\n')
     script.chmod(0o755)
+    machine.run(f"ln -sf {environment}/bin/smartgw /usr/local/bin/smartgw")
 
 
-def install_package(operator: Operator, machine: str, environment: str = "/opt/smartgw") -> None:
-    """Install the package on a machine with systemd, and put it on the PATH."""
-    create_environment(operator, Command(f"python3 -m venv --without-pip {environment}", machine))
-    operator[machine].run(f"ln -sf {environment}/bin/smartgw /usr/local/bin/smartgw")
+def download_dependencies(folder: Path) -> Path:
+    """Download the locked packages for the system's Python, which the machines use."""
+    subprocess.run(["/usr/bin/python3", "-m", "venv", folder / "tools"], check=True)
+    download = (folder / "tools/bin/pip", "download", "--quiet", "--no-deps", "--dest", folder)
+    for name in ("build", "gateway"):
+        subprocess.run([*download, "-r", REPO / f"infra/locks/{name}.lock"], check=True)
+    shutil.rmtree(folder / "tools")
+    return folder
+
+
+def add_clone(machine: SystemdMachine, dependencies: Path) -> None:
+    """Make root's home a clone in which `./install` works, and take this checkout off the PATH."""
+    home = machine.disk / "home"
+    for name in ("smartgw", "hosts", "dns", "certs", "infra/locks", "infra/release"):
+        shutil.copytree(REPO / name, home / name, ignore=shutil.ignore_patterns("__pycache__"))
+    for name in ("install", "pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(REPO / name, home)
+    shutil.copytree(dependencies, machine.disk / "index", copy_function=os.link)
+    (machine.root / "etc/pip.conf").write_text("[global]\nno-index=1\nfind-links=/var/lib/index\n")
+    machine.run("ln -s /usr/bin/python3 /usr/local/bin/python")
+    machine.env["PATH"] = "/usr/local/bin:/usr/sbin:/usr/bin"
+    machine.env["PYTHONPYCACHEPREFIX"] = ""
+    machine.run("systemctl set-environment PYTHONPYCACHEPREFIX=")

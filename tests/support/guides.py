@@ -86,6 +86,11 @@ def follow(page: str) -> Iterator[Guide]:
     assert guide.remaining == [], f"{page} has commands that the test did not run"
 
 
+def _as_installed(line: str) -> str:
+    """Turn `./install COMMAND` into `smartgw COMMAND`."""
+    return re.sub(r"^\./install (?=\w)", "smartgw ", line)
+
+
 class Operator:
     """Types commands, pastes tokens, and creates the DNS records that gateways print.
 
@@ -106,7 +111,10 @@ class Operator:
     def start(self, command: Command, stdin: str = "") -> Job:
         """Start a command without waiting for it."""
         line = command.line
-        if line.startswith("smartgw init") and "--domain" in line:
+        if not (self[command.machine].disk / "home/install").exists():
+            # A machine without a clone has this checkout on its PATH.
+            line = _as_installed(line)
+        if _as_installed(line).startswith("smartgw init") and "--domain" in line:
             pebble = self.internet.pebble  # stands in for Let's Encrypt
             line += f" --acme-directory {pebble.directory} --acme-ca {pebble.ca_file}"
         line, pasted = re.subn(r"\bTOKEN\b", self.token, line)
@@ -119,7 +127,8 @@ class Operator:
     def run(self, command: Command, stdin: str = "") -> str:
         """Run a command until it succeeds or, if it keeps running, is ready. Return its output."""
         job = self.start(command, stdin)
-        name = command.line.split()[1] if command.line.startswith("smartgw ") else ""
+        line = _as_installed(command.line)
+        name = line.split()[1] if line.startswith("smartgw ") else ""
         keeps_running = name in _LAST_OUTPUT
         if isinstance(self[command.machine], SystemdMachine):
             keeps_running = name == "host" and not re.search("--(un)?install", command.line)

@@ -2,30 +2,19 @@
 
 import time
 
-from tests.support.guide_packages import adapt, create_environment
+from tests.support.guide_packages import adapt
 from tests.support.guides import Guide, Operator, follow
 from tests.support.internet import LinuxMachine, SystemdMachine
 
 
 def follow_production_guide(operator: Operator) -> None:
     with follow("guides/production.md") as guide:
-        install_packages(operator, guide)
         set_up(operator, guide)
         fail_a_gateway(operator, guide)
 
 
-def install_packages(operator: Operator, guide: Guide) -> None:
-    create_environment(operator, guide.next("venv"))
-    operator.run(adapt(operator, guide.next("ln -s")))
-    assert "data path" in operator.run(guide.next("smartgw version"))
-    create_environment(operator, guide.next("venv"))
-    operator.run(adapt(operator, guide.next("ln -s")))
-    for name in ("gw-1", "shop-1"):
-        assert operator[name].run("command -v smartgw").endswith("/usr/local/bin/smartgw\n")
-
-
 def set_up(operator: Operator, guide: Guide) -> None:
-    operator.run(guide.next("smartgw init"))
+    operator.run(guide.next("./install init"))
     operator.run(guide.next("invite gateway"))
     join = guide.next("smartgw join")
     operator.type(join.machine, f"{join.line} --workers 2")

@@ -20,6 +20,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from smartgw.base.build import native
+from smartgw.base.build.extras import install_command
 from smartgw.base.os.scratch import ScratchFolder
 
 _MYPYC_SCRIPT = """
@@ -140,7 +141,7 @@ def build(out: Path, show: Callable[[str], None] = lambda progress: None) -> Non
     if problem := missing_prerequisite():
         raise CompileError(problem)
     if not (find_spec("mypyc") and find_spec("setuptools")):
-        raise CompileError("mypy or setuptools is missing; run: pip install mypy setuptools")
+        raise CompileError(f"mypy or setuptools is missing; run: {install_command('native')}")
     with ScratchFolder() as scratch:
         work_dir = scratch.path
         _run(

@@ -39,6 +39,8 @@ UNITS = Path("/etc/systemd/system")
 
 _COMPLETE = "installed"
 """The last file written to an environment. It has the pid of the latest installer to use it."""
+_ADDED = "packages"
+"""The directory for packages that the operator adds. All environments import from it last."""
 _SOURCE_ONLY = "nkeys"
 """The only dependency without a wheel. It is pure Python."""
 _SETUP_SECONDS = 120.0
@@ -186,6 +188,8 @@ def _populate(environment: Path, bundle: _Bundle, role: str) -> None:
     _create_environment(environment, files / "build.lock", files / f"{role}.lock")
     _install_packages(environment, files / bundle.wheel, "--no-index")
     python = _program(environment, "python")
+    for packages in environment.glob("lib/*/site-packages"):
+        _write(packages / "smartgw.pth", f"{environment.parents[1] / _ADDED}\n", mode=0o644)
     # Services cannot write bytecode, and would take twice as long to start without it.
     tools = r"site-packages.(pip|setuptools|hatchling|mypyc?)\b"
     with suppress(InstallError):  # a package may contain files for other versions of Python
@@ -318,7 +322,9 @@ class _Installation:
 
     def _prune(self) -> None:
         for environment in set(self.versions.glob("*")) - set(self.history()):
-            if not _users(environment):
+            # The directory may be shared with other software, if the user has chosen it.
+            is_ours = re.fullmatch(r".+-[0-9a-f]{10}-(gateway|host)|\.build-.+", environment.name)
+            if is_ours and not _users(environment):
                 with suppress(OSError):  # the next run tries again
                     # Windows refuses this first step while the environment is running.
                     _program(environment, "python").unlink(missing_ok=True)
@@ -450,7 +456,7 @@ def _prepare(installation: _Installation, role: str, fetch: Callable[[str], byte
     """Return an environment that has the bundle, creating the environment if necessary."""
     installation.versions.mkdir(exist_ok=True)
     # /tmp may forbid running programs. Here, the next run also prunes what a killed run has left.
-    with tempfile.TemporaryDirectory(dir=installation.versions) as work:
+    with tempfile.TemporaryDirectory(prefix=".build-", dir=installation.versions) as work:
         bundle = _Bundle(fetch) if fetch else _local_bundle(Path(work))
         for candidate in ("gateway", role):  # a gateway has everything that a host needs
             environment = installation.versions / bundle.environment_name(candidate)
@@ -547,18 +553,19 @@ def _roll_back(installation: _Installation) -> None:
 
 def _uninstall(installation: _Installation) -> None:
     with installation.lock():
-        if not installation.versions.exists():
+        if not any(installation.versions.glob(f"*/{BUNDLE}")):
             raise InstallError(
                 f"nothing is installed in {installation.root}; if root installed it, use sudo"
             )
         if users := _users(installation.versions):
             directories = sorted({str(directory) for directory, _ in installation.gateways()})
             hosts = re.findall(r"smartgw-host@(\S+)\.service", " ".join(users))
-            steps = [f"smartgw leave --dir {shlex.quote(path)}" for path in directories]
+            steps = [f"smartgw gateways leave --dir {shlex.quote(path)}" for path in directories]
             steps += [f"smartgw host --uninstall {host_id}" for host_id in hosts]
             fix = "run:\n  " + "\n  ".join(steps) if steps else f"stop {', '.join(users)}"
             raise InstallError(f"Smart Gateway is still in use. First {fix}")
         installation.set_history([])
+        shutil.rmtree(installation.root / _ADDED, ignore_errors=True)
     if installation.versions.exists():
         raise InstallError(f"cannot delete {installation.versions}; stop smartgw, and delete it")
     _say(f"Removed {installation.root}")
@@ -652,8 +659,7 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
     args = parser.parse_args(argv)
     if args.command and (args.rollback or args.uninstall):
         parser.error("--rollback and --uninstall take no command")
-    needs_gateway = args.role == "gateway" or args.command[:1] in (["init"], ["join"])
-    if needs_gateway and sys.platform != "linux":
+    if args.command[:1] in (["init"], ["join"]) and sys.platform != "linux":
         parser.error("a gateway requires Linux; this system can run a host and the CLI")
     return args
 

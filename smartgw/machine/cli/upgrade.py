@@ -19,16 +19,15 @@ from smartgw.machine.supervisor.start import explain_missing_gateway, wait_until
 from smartgw.machine.supervisor.upgrade import UpgradeRequest
 
 EXAMPLES = """\
-Install the new version first, and then run its `smartgw upgrade` on one machine at a time. A new
-gateway takes over the connections once it is ready; otherwise the running version keeps serving.
-The supervisor is upgraded next, and restarts NATS and Valkey if their binaries have changed.
+`./install` runs this command for you when it installs a new version. A new gateway takes over the
+connections once it is ready; otherwise the running version keeps serving. The supervisor is
+upgraded next, and restarts NATS and Valkey if their binaries have changed.
 
-Prefer a new virtual environment: to go back, run `smartgw upgrade` from the old one. The command
-also applies the settings in smartgw.toml that need a restart. If smartgw.service is stopped or
-failing, it is started with this version.
+Run the command yourself to apply the settings in smartgw.toml that need a restart. If
+smartgw.service is stopped or failing, it is started with this version.
 
 examples:
-  sudo /opt/smartgw-1.1/bin/smartgw upgrade
+  sudo smartgw upgrade
   smartgw upgrade --dir /srv/smartgw
 """
 _TIMEOUT: Final = 600.0

@@ -13,7 +13,7 @@ def test_one_command_serves_an_app_over_https(operator: Operator) -> None:
     pebble = operator.internet.pebble
     operator.internet.add_record("*.apps.example.com", "A", server.address)
     with follow("tutorials/first-app.md") as guide:
-        for fragment in ("venv", "activate", "mkdir", "echo"):
+        for fragment in ("mkdir", "echo"):
             operator.run(guide.next(fragment))
         app = guide.next("http.server")
         server.start(f"{app.line} wait").wait_for("Serving HTTP")

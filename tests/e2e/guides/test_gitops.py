@@ -5,7 +5,6 @@ import re
 import pytest
 import yaml
 
-from tests.support.guide_packages import create_environment, on_own_disk
 from tests.support.guide_shell import export, fill, run_failing
 from tests.support.guides import MARKS, Command, Operator, follow
 from tests.support.paths import REPO
@@ -41,8 +40,6 @@ def test_a_pipeline_previews_applies_and_reverts_changes(operator: Operator) -> 
     operator.connect_app("shop", "shop-1")
     operator.type("laptop", CREATE_REPOSITORY)
     with follow("guides/gitops.md") as guide:
-        create_environment(operator, guide.next("venv"))
-        operator.run(on_own_disk(guide.next("ln -s")))
         for name in ("gateway/manager.toml", "gateway/apps/shop.toml", WORKFLOW):
             assert guide.file(name) == (EXAMPLE / name).read_text()
             operator.save("laptop", name, guide.file(name))

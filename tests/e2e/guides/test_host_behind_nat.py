@@ -6,7 +6,6 @@ from dataclasses import replace
 import pytest
 
 from tests.support.gateway import wait_until
-from tests.support.guide_packages import create_environment, on_own_disk
 from tests.support.guides import MARKS, Operator, follow
 
 pytestmark = [*MARKS, pytest.mark.needs("tinyproxy")]
@@ -19,8 +18,6 @@ def test_a_host_behind_nat_is_served_until_it_is_revoked(operator: Operator) -> 
     machine = operator.internet.add_machine("shop-1", behind_nat=True)
     operator.start_app("shop-1")
     with follow("guides/host-behind-nat.md") as guide:
-        create_environment(operator, guide.next("venv"))
-        operator.run(on_own_disk(guide.next("ln -s")))
         operator.run(guide.next("smartgw invite host"))
         operator.start(guide.next("smartgw host")).wait_for(f"https://{SHOP}/")
         operator.repeat(guide.next("curl"), "shop-1")

@@ -17,7 +17,7 @@ PAGES = {"shop.apps.example.com": "shop-1"}
 def test_the_installation_returns_after_a_reboot(operator: Operator) -> None:
     first, *others = map(operator.internet.add_systemd_machine, GATEWAYS)
     host = operator.internet.add_systemd_machine("shop-1", behind_nat=True)
-    for machine in others:
+    for machine in (first, *others, host):
         install_package(operator, machine.name)
     operator.start_app("shop-1")
     follow_production_guide(operator)

@@ -12,7 +12,7 @@ def test_three_commands_serve_an_app_over_https(operator: Operator) -> None:
         assert guide.next("demo").line == "./run demo"
         assert guide.next("test").line == "./run test"
 
-        operator.run(guide.next("smartgw init"))
+        operator.run(guide.next("./install init"))
         operator.run(guide.next("smartgw invite host"))
         operator.run(guide.next("smartgw host"))
     operator.wait_until_served({"shop.apps.example.com": "shop-1"})

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.guide_packages import create_environment, on_own_disk, without_systemd
+from tests.support.guide_packages import without_systemd
 from tests.support.guide_shell import export, fill, run_failing
 from tests.support.guides import MARKS, Command, Guide, Operator, documented_commands, follow
 from tests.support.markdown import blocks
@@ -79,8 +79,6 @@ def test_calls_need_a_key_and_a_budget(operator: Operator, tmp_path: Path) -> No
     prepare_model_and_clients(operator, tmp_path / "packages")
     operator.install()
     with follow("guides/serve-models.md") as guide:
-        create_environment(operator, guide.next("venv"))
-        operator.run(on_own_disk(guide.next("ln -s")))
         assert "qwen-gpu is internal" in operator.run(guide.next("models set"))
         operator.start(guide.next("llama-server")).wait_for("listening")
         operator.run(guide.next("invite host"))

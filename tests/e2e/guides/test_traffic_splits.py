@@ -1,6 +1,6 @@
 """Follows the guide to traffic splits."""
 
-from tests.support.guide_packages import create_environment, on_own_disk, without_systemd
+from tests.support.guide_packages import without_systemd
 from tests.support.guide_shell import counts
 from tests.support.guides import MARKS, Command, Guide, Operator, follow
 
@@ -19,8 +19,6 @@ def test_a_new_version_gets_its_share_of_visitors(operator: Operator) -> None:
     operator.connect_app("shop", "shop-1")
     operator.start_app("shop-2")
     with follow("guides/traffic-splits.md") as guide:
-        create_environment(operator, guide.next("venv"))
-        operator.run(on_own_disk(guide.next("ln -s")))
         operator.save("gw-1", "split.toml", guide.file("split.toml"))
         operator.run(guide.next("diff"))
         operator.run(guide.next("apply"))

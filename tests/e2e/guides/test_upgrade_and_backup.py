@@ -1,11 +1,11 @@
-"""Follows docs/guides/upgrade-and-backup.md under systemd. Both environments have this version."""
+"""Follows docs/guides/upgrade-and-backup.md under systemd, with the real installer."""
 
 import shutil
 
 import pytest
 
 from smartgw.features.gateways.local.directory import MachineDirectory
-from tests.support.guide_packages import create_environment, install_package
+from tests.support.guide_packages import add_clone, download_dependencies, install_package
 from tests.support.guides import MARKS, Command, Guide, Operator, follow
 from tests.support.internet import SystemdMachine
 
@@ -14,27 +14,43 @@ pytestmark = [*MARKS, pytest.mark.needs("systemd-analyze")]
 SHOP = "shop.apps.example.com"
 
 
-def test_an_installation_is_upgraded_restored_and_rebuilt(operator: Operator) -> None:
+def test_an_installation_is_upgraded_restored_and_rebuilt(
+    operator: Operator, tmp_path_factory: pytest.TempPathFactory
+) -> None:
     gateway = operator.internet.add_systemd_machine("gw-1")
     host = operator.internet.add_systemd_machine("shop-1")
     replacement = operator.internet.add_systemd_machine("gw-4")
-    for machine in (gateway, host, replacement):
-        install_package(operator, machine.name)
-    operator.install()
+    install_package(operator, replacement.name)
+    dependencies = download_dependencies(tmp_path_factory.mktemp("index"))
+    for machine in (gateway, host):
+        add_clone(machine, dependencies)
+    # Compiling each version would take minutes.
+    settings = gateway.root / "etc/systemd/system/smartgw.service.d/uncompiled.conf"
+    settings.write_text("[Service]\nEnvironment=SMARTGW_NATIVE=off\n")
+    operator.type("gw-1", "./install init --domain apps.example.com --cluster east")
+    host.run("umask 077 && ./install --role host")
     operator.connect_app("shop", "shop-1", "--install")
 
     with follow("guides/upgrade-and-backup.md") as guide:
         back_up(operator, guide)
-        create_environment(operator, guide.next("venv"))
-        switch_to("/opt/smartgw-0.2", gateway, operator, guide)
+        old = gateway.run("smartgw version").split()[1]
+        for machine in (gateway, host):
+            machine.run(f"sed -i 's/^version = .*/version = \"{old}.1\"/' pyproject.toml")
+        switch_to(f"{old}.1", gateway, operator, guide.next("./install"))
         operator.repeat(guide.next("smartgw status"), "gw-1")
-        host.run("systemctl restart 'smartgw-host@*'")
-        operator.wait_until_served({SHOP: "shop-1"})
+        for version in (f"{old}.1", old):
+            operator.run(guide.next("install"))
+            assert f"/{version}-" in host.run("pgrep -af 'smartgw [h]ost'")
+            operator.wait_until_served({SHOP: "shop-1"})
         operator.type("gw-1", "smartgw apps set after-upgrade")
-        switch_to("/opt/smartgw", gateway, operator, guide)
+        switch_to(old, gateway, operator, guide.next("--rollback"))
         rotate(operator, guide)
         restore(operator, guide)
         rebuild(operator, guide)
+
+    host.run(host.run("! /opt/smartgw/install --uninstall").splitlines()[-1])
+    host.run("/opt/smartgw/install --uninstall")
+    assert host.run("find /opt /usr/local/bin -name '*smartgw*'") == ""
 
 
 def back_up(operator: Operator, guide: Guide) -> None:
@@ -45,20 +61,19 @@ def back_up(operator: Operator, guide: Guide) -> None:
     operator["gw-1"].run("test -s /var/backups/smartgw-???.backup")
 
 
-def switch_to(environment: str, gateway: SystemdMachine, operator: Operator, guide: Guide) -> None:
+def switch_to(version: str, gateway: SystemdMachine, operator: Operator, command: Command) -> None:
     supervisor = gateway.show("smartgw", "MainPID")
-    upgrade = operator.start(guide.next("smartgw upgrade"))
+    upgrade = operator.start(command)
     while upgrade.process.poll() is None:
         assert operator.get(SHOP) == "shop-1"
     upgrade.finish()
-    operator.run(guide.next("ln -sf"))
-    assert f"{environment}/bin/" in operator["gw-1"].run("pgrep -af 'smartgw [r]un'")
-    assert f"{environment}/bin/" in operator["gw-1"].run('readlink "$(command -v smartgw)"')
+    assert f"/{version}-" in operator["gw-1"].run("pgrep -af 'smartgw [r]un'")
+    assert f"/{version}-" in operator["gw-1"].run('readlink "$(command -v smartgw)"')
     assert gateway.show("smartgw", "MainPID") == supervisor
 
     gateway.reboot()
     operator.wait_until_served({SHOP: "shop-1"})
-    assert f"{environment}/bin/" in gateway.run("pgrep -af 'smartgw [r]un'")
+    assert f"/{version}-" in gateway.run("pgrep -af 'smartgw [r]un'")
 
 
 def rotate(operator: Operator, guide: Guide) -> None:

@@ -25,6 +25,7 @@ import pytest
 
 from infra.release import __main__ as release
 from smartgw.app import feature_classes
+from smartgw.base.build import installer
 from smartgw.base.errors import Reason
 from smartgw.base.reserved_names import Reserved
 from smartgw.cli.main import COMMANDS, main, make_parser
@@ -92,6 +93,7 @@ SYSTEM_PROGRAMS |= {"grep", "logrotate", "printf", "prometheus", "promtool", "ta
 SYSTEM_PROGRAMS |= {"chmod", "chown", "diff", "jq", "mv", "oauth2-proxy", "rm"}
 SYSTEM_PROGRAMS |= {"env", "jupyter", "vite", "openssl", "for", "done", "echo"}
 SYSTEM_PROGRAMS |= {"export", "llama-server", "npm", "seq", "client/bin/pip", "client/bin/python"}
+INSTALLERS = ("./install", "/opt/smartgw/install")
 
 
 def rows(text: str) -> list[list[str]]:
@@ -300,9 +302,13 @@ def test_documented_variables_are_machine_settings() -> None:
 @pytest.mark.parametrize(("path", "words"), SHELL_COMMANDS)
 def test_commands_in_pages_exist(path: Path, words: list[str]) -> None:
     """12.4, 12.6: the real programs accept every documented command."""
-    program, *argv = words[1:] if words[0] == "SMARTGW_COMPILE=1" else words
-    program = re.sub(r"^/opt/smartgw[^/]*/bin/", "", program)
-    if program == "sudo" and Path(argv[0]).name == "smartgw":
+    program, *argv = words
+    if program == "sudo" and argv[0] in INSTALLERS:
+        program, *argv = argv
+    if program in INSTALLERS:
+        if command := installer._parse(argv).command:
+            check_smartgw(command)
+    elif program == "sudo" and Path(argv[0]).name == "smartgw":
         check_smartgw(argv[1:])
     elif program == "sudo":
         program, *argv = argv
@@ -314,7 +320,7 @@ def test_commands_in_pages_exist(path: Path, words: list[str]) -> None:
     elif program == "smartgw":
         check_smartgw(argv)
     elif program == "pip":
-        check_pip(argv)
+        assert argv == ["install", "./hosts"], "only the SDK is installed with pip"
     elif program == "nats-server":
         find_binary("nats-server", "SMARTGW_NATS_SERVER")
         assert "-a" in argv or (REPO / argv[-1]).exists()
@@ -369,18 +375,6 @@ def check_run(argv: list[str]) -> None:
         release._parser().parse_args(rest)
     else:
         assert f'"{name}": [' in RUN_SCRIPT
-
-
-def check_pip(argv: list[str]) -> None:
-    """Check that pip installs this project or a local release, with extras that exist."""
-    project = tomllib.loads((REPO / "pyproject.toml").read_text())["project"]
-    assert argv[0] == "install"
-    if argv[1:] == ["--no-deps", "-r", "requirements.txt"]:
-        return
-    local_source = r"(?:\.|--no-index --find-links \. smart-gateway)"
-    parsed = re.fullmatch(rf"{local_source}(?:\[([\w,-]+)\])?", " ".join(argv[1:]))
-    assert parsed is not None
-    assert set((parsed[1] or "").split(",")) - {""} <= set(project["optional-dependencies"])
 
 
 def test_inline_commands_exist() -> None:

@@ -8,9 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.base.build.extras import install_command
 from smartgw.cli import main
-from tests.support.paths import REPO
 from tests.support.servers import WAIT_TIMEOUT
 
 
@@ -57,18 +55,8 @@ def test_a_bare_install_names_the_missing_extra(argv: list[str]) -> None:
     """11.5: a command that needs an extra prints one line that says what to install."""
     result = smartgw(*argv, without=("pydantic", "aiohttp", "uvloop", "idna"))
     assert result.returncode == 1
-    assert f"pip install -e '{REPO}[gateway]'" in result.stderr
+    assert "./install --role gateway" in result.stderr
     assert result.stderr.count("\n") == 1
-
-
-def test_the_install_hint_uses_the_pip_of_an_inactive_environment(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    (tmp_path / "pip").touch(mode=0o755)
-    monkeypatch.setattr("sysconfig.get_path", lambda name: str(tmp_path))
-    assert install_command("tunnel").startswith(f"{tmp_path}/pip install ")
-    monkeypatch.setenv("PATH", str(tmp_path))
-    assert install_command("tunnel").startswith("pip install ")
 
 
 def test_a_bare_install_runs_commands_that_need_no_extra(tmp_path: Path) -> None:

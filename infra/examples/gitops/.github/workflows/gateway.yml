@@ -11,6 +11,7 @@ permissions:
 env:
   SMARTGW_ENDPOINT: https://api.apps.example.com
   SMARTGW_SOURCE: ${{ vars.SMARTGW_SOURCE }}
+  SMARTGW_COMMIT: ${{ vars.SMARTGW_COMMIT }}
 
 jobs:
   diff:
@@ -18,7 +19,11 @@ jobs:
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v5
-      - run: pipx install "$SMARTGW_SOURCE"
+      - run: |
+          git clone "$SMARTGW_SOURCE" "$RUNNER_TEMP/smartgw"
+          cd "$RUNNER_TEMP/smartgw"
+          git checkout "$SMARTGW_COMMIT"
+          sudo ./install --role host
       - name: Preview
         if: github.event_name == 'pull_request'
         run: smartgw diff gateway/ --prune
@@ -39,7 +44,11 @@ jobs:
       - uses: actions/checkout@v5
         with:
           ref: main  # so that a delayed or repeated job never applies an old commit
-      - run: pipx install "$SMARTGW_SOURCE"
+      - run: |
+          git clone "$SMARTGW_SOURCE" "$RUNNER_TEMP/smartgw"
+          cd "$RUNNER_TEMP/smartgw"
+          git checkout "$SMARTGW_COMMIT"
+          sudo ./install --role host
       - name: Apply
         run: smartgw apply gateway/ --prune --wait --note "$(git rev-parse --short HEAD)"
         env:
