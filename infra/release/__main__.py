@@ -86,6 +86,7 @@ def build(pythons: Sequence[str], base: str | None, dist: Path) -> Path:
         for python in pythons:
             _show(f"compiling the wheel for {call(python, '--version')}, a few minutes")
             Builder(python, source, work).wheel(source, out, compiled=True)
+        artifacts.bundle(source, out)
         if base:
             _show("building the image, some minutes")
             artifacts.image(partial(call, "buildah"), source, base, version, out)

@@ -11,17 +11,12 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import tomllib
-from collections.abc import Callable, Iterator, Mapping
-from importlib import metadata
+from collections.abc import Callable, Mapping
+from itertools import zip_longest
 from pathlib import Path
 
-from packaging.requirements import Requirement
-from packaging.utils import canonicalize_name
+from smartgw.base.build import installer
 
-LOCK = "requirements-dev.lock"
-EXTRAS = ("gateway", "embedded", "kubernetes", "terminal", "tunnel")
-"""Every extra that users run, all of which the gate must scan."""
 COMPONENTS = "usr/share/smartgw/components.cdx.json"
 """The path of the component list inside the image."""
 
@@ -55,7 +50,12 @@ class Builder:
 
     def locked_wheels(self, lock: Path, out: Path) -> list[Path]:
         """Download the packages in a lock file, building wheels for those that have none."""
-        options = ("--no-deps", "--no-build-isolation", "--require-hashes")
+        options = (
+            "--no-deps",
+            "--no-build-isolation",
+            "--require-hashes",
+            "--ignore-requires-python",
+        )
         call(self._python, "-m", "pip", "wheel", *options, "-r", lock, "-w", out)
         return [*out.iterdir()]
 
@@ -80,43 +80,38 @@ def chart(clone: Path, version: str, out: Path) -> None:
     (out / f"smartgw-{version}.tgz").write_bytes(gzip.compress(archive, mtime=0))
 
 
-def requirements(source: Path) -> str:
-    """Return the hashed lock entries that the extras need on any Python version."""
-    project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
-    groups = (project["dependencies"], *map(project["optional-dependencies"].get, EXTRAS))
-    needed = [Requirement(line) for group in groups for line in group]
-    for package in needed:
-        needed += [dependency for dependency in _dependencies(package) if dependency not in needed]
-    names = {canonicalize_name(package.name) for package in needed}
-    entries = re.findall(r"(?m)^(\S+)(==.+\n(?: .+\n)+)", (source / LOCK).read_text())
-    return "".join(name + rest for name, rest in entries if name in names)
+def bundle(source: Path, out: Path) -> None:
+    """Add what `./install` needs to the wheels in `out`."""
+    installer.write_bundle(source, sorted(out.glob("smart_gateway-*.whl")), out)
+    shutil.copyfile(out / installer.SCRIPT, out / "install")
+    (out / "install").chmod(0o755)
 
 
-def _dependencies(package: Requirement) -> Iterator[Requirement]:
-    try:
-        lines = metadata.requires(package.name) or ()
-    except metadata.PackageNotFoundError:
-        return  # a backport for another Python
-    for line in lines:
-        extra = re.search(r"extra *== *.([\w.-]+)", line)
-        if extra is None or extra[1] in package.extras:
-            yield Requirement(line)
+def requirements(source: Path) -> list[str]:
+    """Return requirement files for all that `./install` can install, on any Python and platform.
+
+    There are several, because a file can have only one version of each package.
+    """
+    versions: dict[str, set[str]] = {}
+    for lock in installer.LOCKS:
+        text = re.sub(r";[^\\]+", "", (source / "infra/locks" / lock).read_text())
+        for name, rest in re.findall(r"(?m)^(\S+)(==.+\n(?: .+\n)+)", text):
+            versions.setdefault(name, set()).add(name + rest)
+    return ["".join(row) for row in zip_longest(*map(sorted, versions.values()), fillvalue="")]
 
 
 def components(builder: Builder, source: Path, wheel: Path, out: Path) -> None:
-    """List a wheel's dependencies as pip requirements and as CycloneDX."""
-    pins = requirements(source)
-    (out / "requirements.txt").write_text(pins)
+    """List a wheel's dependencies as CycloneDX."""
     with tempfile.TemporaryDirectory() as work:
-        # Strip markers, so that the gate also scans packages for other Python versions.
-        all_pins = Path(work, "every.txt")
-        all_pins.write_text(re.sub(r";[^\\]+", "", pins))
-        wheels = builder.locked_wheels(all_pins, Path(work, "wheels"))
-        # This fails if the list lacks a package.
-        with_extras = f"{wheel}[{','.join(EXTRAS)}]"
-        python = environment(sys.executable, Path(work), "--no-index", with_extras, *wheels)
-        call(python, "-m", "pip", "uninstall", "--yes", "pip", "setuptools")
-        sbom = call(python, "-I", source / "infra/release/components.py")
+        paths = [Path(work, "project")]
+        shutil.unpack_archive(wheel, paths[0], "zip")
+        for number, pins in enumerate(requirements(source)):
+            lock = Path(work, f"{number}.txt")
+            lock.write_text(pins)
+            paths += builder.locked_wheels(lock, Path(work, str(number)))
+        # Python finds the metadata in a wheel that is on its path.
+        env = {"PYTHONPATH": os.pathsep.join(map(str, paths))}
+        sbom = call(sys.executable, "-SP", source / "infra/release/components.py", env=env)
     (out / "components.cdx.json").write_text(sbom + "\n")
 
 

@@ -47,9 +47,10 @@ def test_the_documented_installation_runs_the_tutorials(
     lines = "\n".join(
         walkthroughs.shell_commands(walkthroughs.section("features/releases.md", "## Install"))
     )
-    lines = lines.replace("~", str(tmp_path)).replace("python3", sys.executable)
+    monkeypatch.setenv("SMARTGW_INSTALL_DIR", str(tmp_path / "smartgw"))
     subprocess.run(["sh", "-ec", lines], cwd=release, stdout=subprocess.DEVNULL, check=True)
-    monkeypatch.setattr(walkthroughs.Terminal, "python", str(tmp_path / "smartgw/bin/python"))
+    (python,) = tmp_path.glob("smartgw/versions/*/bin/python")
+    monkeypatch.setattr(walkthroughs.Terminal, "python", str(python))
     walkthroughs.follow_gateway_setup(Path(tempfile.mkdtemp(dir=tmp_path)))
     demo = walkthroughs.Demo(Path(tempfile.mkdtemp(dir=tmp_path)))
     try:
@@ -86,7 +87,7 @@ def join_with_plain_wheel(demo: walkthroughs.Demo, release: Path) -> None:
     (wheel,) = release.glob("smart_gateway-*-any.whl")
     token = demo.invite("--app mine")
     demo.python = str(environment(sys.executable, demo.folder / "plain", wheel))
-    assert f"{wheel}[gateway]" in demo.type("smartgw serve")[1]
+    assert "./install --role gateway" in demo.type("smartgw serve")[1]
     demo.ports["3000"] = str(free_port())
     demo.type("python3 -m http.server 3000 --bind 127.0.0.1 --directory plain &")
     demo.type(f"smartgw host http://127.0.0.1:3000 --join {token} &")

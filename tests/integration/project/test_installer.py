@@ -1,0 +1,196 @@
+"""17.33: the installer, with a tiny package in place of the gateway.
+
+tests/e2e/guides/test_upgrade_and_backup.py runs it with the real package under systemd.
+"""
+
+import os
+import signal
+import subprocess
+import sys
+import tomllib
+import zipfile
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from infra.release import artifacts
+from smartgw.base.build import installer
+from tests.support.gateway import wait_until
+from tests.support.lock_files import pins
+from tests.support.paths import REPO
+
+PROGRAM = """
+import sys
+
+def main():
+    print(VERSION, flush=True)
+    if "--wait" in sys.argv:
+        sys.stdin.read()
+    sys.exit(7 if {"--fail", "upgrade"} & set(sys.argv) else 0)
+
+if __name__ == "__main__":
+    main()
+"""
+
+
+@pytest.fixture
+def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    folder = tmp_path / "with space"
+    monkeypatch.setenv(installer.DIRECTORY_VARIABLE, str(folder))
+    return folder
+
+
+def release(root: Path, version: str, lock: str = "") -> Path:
+    """Build a release beside `root`, and return its installer."""
+    out = root.with_name(version)
+    source = out / "source"
+    (source / "infra/locks").mkdir(parents=True)
+    (source / "smartgw").symlink_to(REPO / "smartgw")
+    for name in installer.LOCKS:
+        (source / "infra/locks" / name).write_text(lock)
+    info = f"smart_gateway-{version}.dist-info"
+    files = {
+        "smartgw/__main__.py": PROGRAM.replace("VERSION", repr(version)),
+        "smartgw/base/build/compiler.py": "installation_note = str",
+        f"{info}/METADATA": f"Metadata-Version: 2.1\nName: smart-gateway\nVersion: {version}\n",
+        f"{info}/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
+        f"{info}/entry_points.txt": "[console_scripts]\nsmartgw = smartgw.__main__:main\n",
+    }
+    files[f"{info}/RECORD"] = "".join(f"{name},,\n" for name in files)
+    with zipfile.ZipFile(out / f"smart_gateway-{version}-py3-none-any.whl", "w") as wheel:
+        for name, text in files.items():
+            wheel.writestr(name, text)
+    artifacts.bundle(source, out)
+    return out / "install"
+
+
+def start(script: Path, *arguments: str) -> subprocess.Popen[str]:
+    return subprocess.Popen(
+        [sys.executable, script, *arguments],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        umask=0o077,
+    )
+
+
+def run(script: Path, *arguments: str, code: int = 0) -> str:
+    process = start(script, *arguments)
+    output = "".join(process.communicate())
+    assert process.returncode == code, output
+    return output
+
+
+def current(root: Path) -> str:
+    return subprocess.check_output([root / "bin/smartgw"], text=True).strip()
+
+
+def kept(root: Path) -> list[str]:
+    return sorted(name.partition("-")[0] for name in os.listdir(root / "versions"))
+
+
+@pytest.mark.parametrize(
+    ("role", "extras"),
+    [
+        ("build", ""),
+        ("host", "tunnel containers kubernetes terminal"),
+        ("gateway", "tunnel kubernetes terminal gateway embedded dns-providers native"),
+    ],
+)
+def test_the_locks_have_the_tested_versions(role: str, extras: str) -> None:
+    """If this fails, run infra/locks/update."""
+    locked = pins(f"infra/locks/{role}.lock")
+    tested = pins("requirements-dev.lock")
+    for name, pin in locked.items():
+        assert pin.split()[0] == tested[name].split()[0], name
+    document = tomllib.loads((REPO / "pyproject.toml").read_text())
+    project = document["project"]
+    needed = project["dependencies"] if extras else document["build-system"]["requires"]
+    for extra in extras.split():
+        needed += project["optional-dependencies"][extra]
+    assert {canonicalize_name(Requirement(line).name) for line in needed} <= locked.keys()
+
+
+@pytest.mark.parametrize(
+    ("abi", "machine", "glibc", "compiled"),
+    [
+        ("cp313", "x86_64", 34, True),
+        ("cp313", "x86_64", 31, False),
+        ("cp313", "x86_64", 0, False),
+        ("cp313", "aarch64", 36, False),
+        ("cp313t", "x86_64", 36, False),
+    ],
+)
+def test_a_compiled_wheel_must_fit(abi: str, machine: str, glibc: int, compiled: bool) -> None:
+    names = ["a-1-py3-none-any.whl", "a-1-cp313-cp313-manylinux_2_34_x86_64.whl"]
+    assert installer.choose_wheel(names, abi=abi, machine=machine, glibc=glibc) == names[compiled]
+
+
+@pytest.mark.parametrize("pattern", ["*.whl", "host.lock"])
+def test_a_changed_file_is_refused(root: Path, pattern: str) -> None:
+    script = release(root, "1")
+    (file,) = script.parent.glob(pattern)
+    file.write_bytes(file.read_bytes() + b"\n")
+    assert f"{file.name} does not match its checksum" in run(script, "--role=host", code=1)
+    assert not root.exists()
+
+
+@pytest.mark.slow
+def test_a_dependency_with_another_hash_is_refused(root: Path) -> None:
+    script = release(root, "1", f"idna==3.10 --hash=sha256:{'0' * 64}\n")
+    assert "0" * 64 in run(script, code=1)
+    assert not root.exists()
+
+
+@pytest.mark.slow
+def test_an_interrupted_or_failed_run_leaves_nothing(root: Path) -> None:
+    script = release(root, "1")
+    with start(script) as process:
+        wait_until(lambda: any(root.glob("versions/*/pyvenv.cfg")))
+        process.send_signal(signal.SIGTERM)
+        assert "interrupted" in process.communicate()[1]
+    assert not root.exists()
+    assert "removed again" in run(script, "host", "--fail", code=7)
+    assert not root.exists()
+
+
+@pytest.mark.slow
+def test_concurrent_runs_share_one_readable_environment(root: Path) -> None:
+    script = release(root, "1")
+    processes = [start(script, "host") for _ in range(3)]
+    outputs, errors = zip(*(process.communicate() for process in processes), strict=True)
+    assert outputs == ("1\n",) * 3
+    assert "".join(errors).count("Installing") == 1
+    assert [path for path in (root, *root.rglob("*")) if not path.stat().st_mode & 0o004] == []
+
+
+@pytest.mark.slow
+def test_only_unused_versions_are_removed(root: Path) -> None:
+    with start(release(root, "1"), "host", "--wait") as host:
+        assert host.stdout is not None
+        assert host.stdout.readline() == "1\n"
+        run(release(root, "2"))
+        run(release(root, "3"))
+        assert (current(root), kept(root)) == ("3", ["1", "2", "3"])
+        assert "still in use" in run(root / "install", "--uninstall", code=1)
+    run(root / "install", "--rollback")
+    assert (current(root), kept(root)) == ("2", ["2", "3"])
+    run(root / "install", "--uninstall")
+    assert not root.exists()
+
+
+@pytest.mark.slow
+def test_another_version_leaves_a_running_gateway_alone(root: Path) -> None:
+    other = release(root, "2")
+    with start(release(root, "1"), "run", "--dir", "/nonexistent", "--wait") as gateway:
+        assert gateway.stdout is not None
+        assert gateway.stdout.readline() == "1\n"
+        assert run(other, "join").startswith("1\n")
+        assert run(other, "host").startswith("2\n")
+        assert "Upgrading" not in run(other, "--role=host")
+        # The tiny package's `upgrade` always fails.
+        assert "Upgrading the gateway" in run(other, code=1)
+        assert (current(root), kept(root)) == ("1", ["1"])
