@@ -642,7 +642,7 @@ def _say(text: str) -> None:
 def _parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         "install",
-        description="Install or upgrade Smart Gateway, and optionally run a smartgw command.",
+        description="Install or upgrade Smart Gateway, and optionally run a `smartgw` command.",
         epilog=_EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
@@ -655,7 +655,7 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
     )
     action.add_argument("--rollback", action="store_true", help="go back to the previous version")
     action.add_argument("--uninstall", action="store_true", help="remove every installed version")
-    parser.add_argument("command", nargs=argparse.REMAINDER, help="the smartgw command to run")
+    parser.add_argument("command", nargs=argparse.REMAINDER, help="the `smartgw` command to run")
     args = parser.parse_args(argv)
     if args.command and (args.rollback or args.uninstall):
         parser.error("--rollback and --uninstall take no command")
