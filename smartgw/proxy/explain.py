@@ -377,7 +377,9 @@ class Explanation:
         return target
 
     def _has_hosts(self, target: VirtualHost) -> bool:
-        """Return whether an upstream has local hosts or is owned by another cluster."""
+        """Return whether an upstream has hosts in this cluster or is owned by another one."""
+        if self._sibling_attempts(target):
+            return True
         if target.hosts or target.external:
             return bool(target.hosts)
         view = self._proxy.targets.view
@@ -392,6 +394,8 @@ class Explanation:
         view = proxy.targets.view
         attempts: list[dict[str, Any]] = self._result["attempts"]
         local = self._local_attempt(vhost)
+        here = self._sibling_attempts(vhost) or ([local] if vhost.hosts else [])
+        local = here[0] if here else local
         local_only = not view.peers or vhost.external
         owned = upstreams.is_owned(exchange)
         pinned = vhost.policy.owner if owned else None
@@ -404,17 +408,15 @@ class Explanation:
         if exchange.deployed is not None:
             attempts += self._model_attempts(exchange.deployed)
         elif local_only:
-            if vhost.hosts:
-                attempts.append(local)
+            attempts += here
         else:
             plan = new_plan(exchange, vhost, view, proxy.router.failover.isolated_copy())
             if owner is None:
                 plan.after_local(exchange.response_deadline, attempted=bool(vhost.hosts))
-                if vhost.hosts:
-                    attempts.append(local)
+                attempts += here
             else:
                 first_attempt = plan.to_owner(
-                    owner, exchange.response_deadline, now, local=bool(vhost.hosts)
+                    owner, exchange.response_deadline, now, local=bool(here)
                 )
                 if first_attempt is not None:
                     attempts.append(
@@ -453,10 +455,10 @@ class Explanation:
             vhost = targets.snapshot.app(deployed.app_id)
             candidates = []
             if deployed.local and vhost is not None:
-                local = self._local_attempt(
-                    vhost.for_deployment(deployed.deployment_id), deployed.skipped
-                )
-                candidates += [local] if local["hosts"] else []
+                target = vhost.for_deployment(deployed.deployment_id)
+                local = self._local_attempt(target, deployed.skipped)
+                siblings = self._sibling_attempts(target, deployed.deployment_id)
+                candidates += siblings or ([local] if local["hosts"] else [])
             if deployed.remote:
                 peers = router.failover.isolated_copy().order(targets.view, deployed.app_id)
                 candidates += [
@@ -483,6 +485,18 @@ class Explanation:
         host_id = None if host is None else host.host_id
         self._result["sticky"] = {"host_id": host_id, "reason": reason}
         self._recorder.step("keep", f"{host_id or 'any host'}: {reason}")
+
+    def _sibling_attempts(self, target: VirtualHost, deployment: str = "") -> list[dict[str, Any]]:
+        """Return the attempt at a sibling that takes the place of the local hosts, if any."""
+        router = self._proxy.router
+        if router.peers is None or not all(
+            router.pools.pool_for(host).is_cut_off() for host in target.hosts
+        ):
+            return []
+        if router.peers.sibling_pool(target, deployment) is None:
+            return []
+        attempt = self._describe_attempt(AttemptTarget.PEER, self._proxy.cluster, {})
+        return [{**attempt, "role": "sibling"}]
 
     def _local_attempt(
         self, vhost: VirtualHost, skipped: frozenset[str] = frozenset()

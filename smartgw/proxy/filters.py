@@ -37,6 +37,7 @@ from smartgw.routing.rules.routed import Routed
 from smartgw.routing.rules.table import RouteMiss
 from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.routing.wellknown import PROBE_PATH, is_reserved
+from smartgw.telemetry.labels import TokenKind
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
 from smartgw_hosts.http.syntax import HeadLimits
@@ -173,7 +174,9 @@ class Filters:
         if request.method in _REFUSED_METHODS:
             return Reason.METHOD_NOT_ALLOWED
         via = noted.get(headers.VIA)
-        return Reason.LOOP_DETECTED if via is not None and self._is_loop(via) else None
+        if via is None or (forward_token is not None and forward_token.kind is TokenKind.SIBLING):
+            return None  # a sibling checked for a loop before it added this cluster to Via
+        return Reason.LOOP_DETECTED if self._is_loop(via) else None
 
     def _is_loop(self, via: bytes) -> bool:
         """Return whether a request already passed through this cluster or a tenant's URL."""
@@ -355,8 +358,14 @@ class Filters:
         exchange.preflight = cors.preflight(policy, origin, method, names)
 
     def limit(self, exchange: Exchange) -> Reason | FilterAction | None:
-        """Charge the request to the caller's rate limit. A preflight is free."""
-        if exchange.preflight is not None:
+        """Charge the request to the caller's rate limit.
+
+        A preflight is free, and a sibling has already charged a request that it forwards.
+        """
+        token = exchange.forward_token
+        if exchange.preflight is not None or (
+            token is not None and token.kind is TokenKind.SIBLING
+        ):
             return self.limits.charge(exchange, units=0)
         is_gateway_api = exchange.vhost is self._targets.own_vhost
         if is_gateway_api and exchange.request.target.partition(b"?")[0] in METERED_PATHS:

@@ -36,7 +36,7 @@ Entry = tuple[
     str | None,  # the reason for a gateway error (smartgw.base.errors)
     bytes | None,  # User-Agent
     str | None,  # id of the responding cluster; None if the gateway responded itself
-    str | None,  # why it was forwarded to that cluster: affinity or failover
+    str | None,  # why it was forwarded to that cluster: affinity, failover or sibling
     str | None,  # id of the cluster that forwarded it to us
     int,  # number of clusters tried, including this one
     str | None,  # the matched route
@@ -231,7 +231,7 @@ def count(
                 counts.count_unanswered(app_id, host_id)
         if entry[_COST] is not None or reason in _AUTH_FAILURES:
             _count_call(entry, counts)
-        if entry[_FORWARD] is not None and (cluster := entry[_CLUSTER]) is not None:
+        if entry[_FORWARD] not in (None, "sibling") and (cluster := entry[_CLUSTER]) is not None:
             counts.count_forward(cluster)
         route, upstream = entry[_ROUTE], entry[_UPSTREAM]
         if route is not None and upstream is not None:

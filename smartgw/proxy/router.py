@@ -68,6 +68,8 @@ _APP_FAILED = (Reason.UPSTREAM_REFUSED, Reason.UPSTREAM_RESET, Reason.UPSTREAM_M
 """The error reasons with which a sidecar reports that its app failed."""
 _NO_HOST_REASONS = (Reason.NO_UPSTREAM, Reason.NOT_READY)
 """Peer errors that may not apply to the other gateways in the peer's cluster."""
+_PATH_FAILED = (Reason.UPSTREAM_RESET, Reason.UPSTREAM_UNRESPONSIVE)
+"""Failures that may be caused by the path to a host instead of the host itself."""
 _SENT = {b"none": Sent.NONE, b"partial": Sent.PARTIAL, b"full": Sent.FULL}
 _TOKEN_KINDS: Final = {
     AttemptTarget.LOCAL: None,
@@ -76,6 +78,7 @@ _TOKEN_KINDS: Final = {
 }
 """The kind of forward token for each destination."""
 # Looking up a module constant is three times faster than looking up an enum member.
+_SIBLING: Final[TokenKind] = TokenKind.SIBLING
 _NONE: Final[Sent] = Sent.NONE
 _PARTIAL: Final[Sent] = Sent.PARTIAL
 _FULL: Final[Sent] = Sent.FULL
@@ -131,6 +134,8 @@ class Router:
                 exchange.forward = _TOKEN_KINDS[attempt.target]
             if exchange.forward is None:
                 pool = self._next_host(exchange)
+                if (pool is None or pool.suspect) and self._forward_to_sibling(exchange):
+                    return
                 if pool is not None:
                     if exchange.call is None or self.calls.reserve(exchange):
                         self._assign(exchange, pool)
@@ -174,6 +179,67 @@ class Router:
                 target = self.targets.refresh(exchange)
                 selector = self.targets.selector(exchange)
         return None if target is None else selector.first(exchange, target)
+
+    # ---- forwarding to a sibling ----
+
+    def sibling_pool(self, exchange: Exchange) -> ConnectionPool | None:
+        """Return the pool of the untried siblings that reach hosts which this process cannot.
+
+        A host that is busy or whose app is down would be no better through another gateway.
+        """
+        if self.peers is None or not self.peers.siblings.apps:
+            return None
+        target, deployed = exchange.target, exchange.deployed
+        tried = exchange.track_attempts().siblings
+        if target is None or len(tried) >= MAX_HOSTS_TRIED:
+            return None
+        if deployed is not None and not deployed.local:
+            return None
+        if not self.targets.selector(exchange).is_cut_off(exchange, target):
+            return None
+        deployment = "" if deployed is None else deployed.deployment_id
+        return self.peers.sibling_pool(target, deployment, tried)
+
+    def _forward_to_sibling(self, exchange: Exchange) -> bool:
+        """Leave a request to a sibling if one is better placed, and return True if so."""
+        pool, token = self.sibling_pool(exchange), exchange.forward_token
+        if pool is None or (token is not None and token.kind is _SIBLING):
+            return False
+        if token is not None:
+            # The request has had its one hop, but its sender will try our other gateways.
+            self.exhausted(exchange, Reason.NO_UPSTREAM)
+            return True
+        # A local failure must not hide that the sibling may have delivered the request.
+        exchange.track_attempts().failure = None
+        exchange.forward = _SIBLING
+        self._counters.peer_requests_sent[_SIBLING] += 1
+        self._assign(exchange, pool)
+        return True
+
+    def _leave_sibling(self, exchange: Exchange, reason: Reason) -> None:
+        """Continue as if a local host had failed, after a sibling did not serve a request."""
+        attempts = exchange.track_attempts()
+        attempts.siblings |= {attempts.peer_url}
+        attempts.failure = reason
+        self.cancel_attempt(exchange)
+        exchange.forward = None
+        self.dispatch(exchange, None)
+
+    def _retry_at_sibling(self, exchange: Exchange) -> bool:
+        """Retry a request whose tunnel or sibling broke or fell silent. Return True if so."""
+        if exchange.forward is _SIBLING:
+            attempts = exchange.track_attempts()
+            attempts.siblings |= {attempts.peer_url}
+        elif exchange.forward is not None or exchange.forward_token is not None:
+            return False
+        failure = Failure.UNPROCESSED if exchange.sent is _NONE else Failure.TUNNEL_LOST
+        if self.sibling_pool(exchange) is None or not self.take_retry(
+            exchange, failure, exchange.app_id
+        ):
+            return False
+        self._counters.retries += 1
+        self.cancel_attempt(exchange)
+        return self._forward_to_sibling(exchange)
 
     # ---- sending ----
 
@@ -275,6 +341,12 @@ class Router:
         """
         if exchange.ended:
             return
+        if exchange.forward is _SIBLING:
+            # The pool has already tried each of its gateways.
+            assert self.peers is not None
+            exchange.track_attempts().siblings = frozenset(self.peers.siblings.apps)
+            self._leave_sibling(exchange, Reason.NO_UPSTREAM)
+            return
         if exchange.forward is not None:
             self.failed(exchange, reason)
             return
@@ -296,6 +368,8 @@ class Router:
         if selector.interrupted(exchange):
             return
         if reason is Reason.UPSTREAM_RESET and self._retry_tunnel(exchange, Failure.TUNNEL_LOST):
+            return
+        if reason in _PATH_FAILED and self._retry_at_sibling(exchange):
             return
         if selector.dropped(exchange, reason, peer_replied=False):
             return
@@ -405,6 +479,8 @@ class Router:
             other = selector.choose(exchange, hosts)
         else:
             other = pool if pool.has_other_endpoint(since) else None
+        if other is None and self._retry_at_sibling(exchange):
+            return
         possible = other is not None or (local and self._has_next_upstream(exchange))
         if possible and self.take_retry(exchange, Failure.SILENT, exchange.app_id):
             self._counters.retries += 1
@@ -480,7 +556,6 @@ class Router:
             return True
         attempts, call = exchange.track_attempts(), exchange.call
         plan = attempts.plan
-        assert plan is not None
         report = parse(head.captured.get(headers.ANSWER), head.status)
         reason, unsent = report.failed, report.sent == b"none"
         if call is not None and not call.format_name and not report.declined:
@@ -488,14 +563,14 @@ class Router:
             call.paid = call.paid or reason is None or not unsent
         if reason in (Reason.OVERLOADED, Reason.SATURATED) and attempts.failure is None:
             limit = limit_named_in(headers.first_value(head.lines, b"proxy-status") or b"")
-            if limit is not None and plan.attempt is not None:
+            if limit is not None and plan is not None and plan.attempt is not None:
                 exchange.detail = f"in cluster {plan.attempt.cluster}, {limit.detail}"
         if report.other_epoch:
             self._counters.directory_epoch_mismatches += 1
         if reason is None:
             outcome = Outcome.FAILED if head.status >= 500 else Outcome.ANSWERED
             started = exchange.response_state is not ResponseState.WAITING
-            if started or plan.next_action(outcome) is not NextAction.NEXT:
+            if started or plan is None or plan.next_action(outcome) is not NextAction.NEXT:
                 self.end_attempt(exchange, outcome, peer_replied=True)
                 return True
             attempt = self._fail_over(exchange, outcome, Reason.NO_UPSTREAM, peer_replied=True)
@@ -535,6 +610,16 @@ class Router:
             Whether the request was sent elsewhere.
         """
         pool = exchange.pool
+        if exchange.forward is _SIBLING:
+            unserved = unsent and (reason in NO_HOST or reason is Reason.OVERLOADED)
+            if unserved and self.may_retry(exchange, Failure.UNPROCESSED):
+                self._leave_sibling(exchange, reason)
+                return True
+            if reason is Reason.UPSTREAM_UNRESPONSIVE and self._retry_at_sibling(exchange):
+                return True
+            return not unsent and self.targets.selector(exchange).dropped(
+                exchange, reason, peer_replied=True
+            )
         if reason in _NO_HOST_REASONS and unsent and pool is not None and self.peers is not None:
             # Another gateway in the same cluster may have a host for the app.
             peer = self.peers.get(pool.cluster_id)
@@ -588,6 +673,7 @@ class Router:
         self.cancel_attempt(exchange)
         attempts = exchange.track_attempts()
         exchange.forward = attempts.plan = attempts.tried = attempts.failure = None
+        attempts.siblings = frozenset()
         self.targets.route_to_next(exchange)
 
     # ---- failover to other clusters ----

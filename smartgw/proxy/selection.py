@@ -7,7 +7,7 @@ from typing import Final, cast
 from smartgw.base.errors import Reason
 from smartgw.proxy import sticky
 from smartgw.proxy.load_balancer import FAILURE_THRESHOLD, pick
-from smartgw.routing.clusters.failover import RetryPlan
+from smartgw.routing.clusters.failover import RetryPlan, owner_elsewhere
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.telemetry.labels import TokenKind
@@ -85,6 +85,10 @@ class Selector:
         pools = [(host, self._pool_for(host)) for host in hosts]
         return [host for host, pool in pools if pool not in tried and not pool.is_ejected()]
 
+    def is_cut_off(self, exchange: Exchange, target: VirtualHost) -> bool:
+        """Return whether this process reaches none of the hosts that could serve a request."""
+        return all(self._pool_for(host).is_cut_off() for host in self._eligible(exchange, target))
+
     def _eligible(self, exchange: Exchange, target: VirtualHost) -> tuple[HostEntry, ...]:
         return target.hosts
 
@@ -141,7 +145,10 @@ class StickySelector(Selector):
         """
         target, forward_token, plan = exchange.target, exchange.forward_token, exchange.plan
         assert target is not None
-        if forward_token is not None:
+        if forward_token is not None and forward_token.kind is TokenKind.SIBLING:
+            assert exchange.view is not None
+            owned = owner_elsewhere(exchange.view, target.app_id, target.policy.owner) is None
+        elif forward_token is not None:
             owned = forward_token.kind is TokenKind.AFFINITY or target.policy.owner == ANY_CLUSTER
         else:
             owned = plan is None or plan.intended == cluster

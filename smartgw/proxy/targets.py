@@ -49,6 +49,7 @@ class Targets(TargetSource):
         self._counters = handler.counters
         self._failover = router.failover
         self.pools = router.pools
+        self.peers = router.peers
         self._refresh_clusters = refresh_clusters
         self.snapshot = Snapshot()
         self.view = ClusterView(Mode.NONE, cluster)
@@ -177,9 +178,10 @@ class Targets(TargetSource):
             self._router.dispatch(exchange, None)
             return
         plan = exchange.track_attempts().plan = new_plan(exchange, target, view, self._failover)
-        first = plan.to_owner(
-            owner, exchange.response_deadline, exchange.started, local=bool(target.hosts)
+        local = bool(target.hosts) or (
+            self.peers is not None and bool(self.peers.siblings.serving(target.app_id))
         )
+        first = plan.to_owner(owner, exchange.response_deadline, exchange.started, local=local)
         self._router.forward(exchange, first)
 
     def admit(self, exchange: Exchange) -> bool:

@@ -184,10 +184,10 @@ class Counters:
         "reason", TokenFault, "Forward tokens that failed verification."
     )
     peer_requests_sent: dict[TokenKind, int] = _labeled(
-        "kind", TokenKind, "Requests forwarded to peer clusters."
+        "kind", TokenKind, "Requests forwarded to peer clusters or sibling gateways."
     )
     peer_requests_received: dict[TokenKind, int] = _labeled(
-        "kind", TokenKind, "Requests forwarded to this gateway by peer clusters."
+        "kind", TokenKind, "Requests forwarded to this gateway by peer clusters or siblings."
     )
     directory_epoch_mismatches: int = _counter(
         "Forwarded requests for which the two gateways had different directory epochs."

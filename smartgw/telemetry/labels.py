@@ -8,6 +8,7 @@ class TokenKind(StrEnum):
 
     AFFINITY = "affinity"
     FAILOVER = "failover"
+    SIBLING = "sibling"
 
 
 class TokenFault(StrEnum):

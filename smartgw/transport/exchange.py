@@ -251,18 +251,20 @@ class ConnectionPool(ABC):
     Attributes:
         outstanding: requests and upgraded connections in progress. The router increments it.
         failures: for each app, the number of consecutive 5xx or missing responses.
+        suspect: a recent connection failed. The host is chosen last until it is verified again.
         tunneled: the host opened the connections itself.
         host_id: id of the host, empty for a peer.
         cluster_id: id of the peer, empty for a host.
     """
 
-    __slots__ = ("cluster_id", "failures", "host_id", "outstanding", "tunneled")
+    __slots__ = ("cluster_id", "failures", "host_id", "outstanding", "suspect", "tunneled")
 
     def __init__(self, host_id: str = "", cluster_id: str = "") -> None:
         self.host_id = host_id
         self.cluster_id = cluster_id
         self.outstanding = 0
         self.tunneled = False
+        self.suspect = False
         self.failures: dict[str, int] = {}
 
     def failed(self, app_id: str, *, answered: bool = False) -> None:
@@ -294,6 +296,10 @@ class ConnectionPool(ABC):
     def reached_limit(self) -> CapacityLimit | None:
         """Return the limit that keeps waiting requests from getting a stream, or None."""
         return None
+
+    def is_cut_off(self) -> bool:
+        """Return whether the host is unreachable from here, although a sibling may reach it."""
+        return self.suspect
 
     def has_other_endpoint(self, since: float) -> bool:
         """Return whether another endpoint of this pool has responded since `since`."""
@@ -517,6 +523,9 @@ class PricedCall(ABC):
         """Return the cost fields of the access log."""
 
 
+_NO_URLS: Final[frozenset[str]] = frozenset()
+
+
 class Attempts:
     """Where a request has been sent so far, and how that failed.
 
@@ -529,9 +538,18 @@ class Attempts:
         polls_left: how often the router still checks the routing table for a moving host.
         tunnel_failures: how often a tunnel has failed the request.
         peer_url: the peer's gateway that the request was last sent to, or empty.
+        siblings: the URLs of the sibling gateways that have failed the request.
     """
 
-    __slots__ = ("failure", "peer_url", "plan", "polls_left", "tried", "tunnel_failures")
+    __slots__ = (
+        "failure",
+        "peer_url",
+        "plan",
+        "polls_left",
+        "siblings",
+        "tried",
+        "tunnel_failures",
+    )
 
     def __init__(self) -> None:
         self.plan: RetryPlan | None = None
@@ -540,6 +558,7 @@ class Attempts:
         self.polls_left = 0
         self.tunnel_failures = 0
         self.peer_url = ""
+        self.siblings: frozenset[str] = _NO_URLS
 
     def tried_with(self, pool: ConnectionPool | None) -> set[ConnectionPool]:
         """Return a new set of the tried hosts and `pool`."""

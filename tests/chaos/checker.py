@@ -379,11 +379,13 @@ def _has_healthy_path(read: Request, events: list[Event]) -> bool:
         return not down & {first, second} and frozenset((first, second)) not in cut
 
     for name, host in app_hosts.items():
-        # A gateway forwards requests to other clusters, but never within its own.
-        if GATEWAYS[read.gateway] == host.cluster:
+        # Within its own cluster, a gateway forwards requests only for tunnel hosts.
+        if GATEWAYS[read.gateway] == host.cluster and name != "tunnel-1":
             relays = [read.gateway]
         else:
-            relays = [relay for relay in MEMBERS if GATEWAYS[relay] == host.cluster]
+            relays = [
+                relay for relay in (read.gateway, *MEMBERS) if GATEWAYS[relay] == host.cluster
+            ]
         if any(connected(read.gateway, relay) and connected(relay, name) for relay in relays):
             return True
     return False

@@ -51,7 +51,7 @@ DOES_IO = _patterns("""
     smartgw.features.gateways: gateways_api host_access join_api lifecycle local machines_api
         ownership redundancy rotation
     smartgw.features.gateways.clusters: directory monitor
-    smartgw.features.hosts: cache expiry known_hosts registration status trust
+    smartgw.features.hosts: cache expiry known_hosts registration siblings status trust
     smartgw.features.hosts.tunnels: inventories joining
     smartgw.features.models: remote_api uploader
     smartgw.features.remote: authentication client source

@@ -22,12 +22,14 @@ class Relay:
     Attributes:
         delay: Seconds by which each piece of a response is delayed.
         canned_response: If set, sent instead of the server's response.
+        blackholed: If set, all data is discarded while the connections stay open.
         drop_count: The number of upcoming connections to close immediately.
     """
 
     def __init__(self, to_port: int, address: str = "") -> None:
         self.delay = 0.0
         self.drop_count = 0
+        self.blackholed = False
         self.canned_response: bytes | None = None
         self._to_port = to_port
         self._open: list[socket.socket] = []
@@ -94,13 +96,16 @@ class Relay:
     def _relay_requests(self, client: socket.socket, server: socket.socket) -> None:
         with contextlib.suppress(OSError):
             while data := client.recv(1 << 16):
-                server.sendall(data)
+                if not self.blackholed:
+                    server.sendall(data)
         with contextlib.suppress(OSError):
             server.shutdown(socket.SHUT_RDWR)
 
     def _relay_responses(self, server: socket.socket, client: socket.socket) -> None:
         with contextlib.suppress(OSError):
             while data := server.recv(1 << 16):
+                if self.blackholed:
+                    continue
                 if self.delay:
                     time.sleep(self.delay)
                 client.sendall(data if self.canned_response is None else self.canned_response)

@@ -11,6 +11,7 @@ from smartgw.base.persistent_map import PersistentMap
 from smartgw.proxy.router import Router
 from smartgw.proxy.targets import Targets
 from smartgw.routing.clusters.forward_tokens import ForwardToken
+from smartgw.routing.clusters.siblings import SiblingTable
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.policy import AppPolicy, Sticky, StickyBy
 from smartgw.routing.snapshot import HostEntry, Snapshot, VirtualHost
@@ -40,6 +41,7 @@ class Scenario:
 
     Attributes:
         hosts: the number of local hosts.
+        siblings: the number of other gateways in c1 that have a tunnel to a host.
         forwarded: the request comes from c2.
         sender_epoch: the ownership epoch in the forward token.
         uploading: the request body is incomplete until the event `body_end`.
@@ -49,6 +51,7 @@ class Scenario:
     owner: str | None = "c1"
     hosts: int = 2
     tunneled: bool = False
+    siblings: int = 0
     sticky: bool = False
     forwarded: bool = False
     sender_epoch: int | None = None
@@ -68,7 +71,6 @@ class ScriptedPool(ConnectionPool):
     """A host or a peer with two gateways, which queues each request until the script continues."""
 
     weight = 1
-    suspect = False
     last_response = float("inf")
 
     def __init__(self, script: "Script", host_id: str = "", cluster_id: str = "") -> None:
@@ -79,6 +81,9 @@ class ScriptedPool(ConnectionPool):
 
     def acquire(self, exchange: Exchange) -> None:
         destination = "peer" if self.cluster_id else "host"
+        if self.cluster_id == "c1":
+            destination = "sibling"
+            exchange.track_attempts().peer_url = f"gateway {len(self._script.attempts)}"
         self._script.attempts.append(SeenAttempt(destination, self._script.now))
 
     def withdraw(self, exchange: Exchange) -> None: ...
@@ -88,6 +93,9 @@ class ScriptedPool(ConnectionPool):
 
     def is_ejected(self) -> bool:
         return False
+
+    def is_cut_off(self) -> bool:
+        return self.tunneled
 
     def for_app(self, app_id: str, request: object) -> "ScriptedPool":
         return self
@@ -114,7 +122,14 @@ class Script:
             HostEntry(f"h{n}", "", key=None, weight=1): ScriptedPool(self, host_id=f"h{n}")
             for n in range(scenario.hosts)
         }
-        peers: Any = {name: ScriptedPool(self, cluster_id=name) for name in ("c2", "c3")}
+        clusters = {name: ScriptedPool(self, cluster_id=name) for name in ("c1", "c2", "c3")}
+        peers: Any = SimpleNamespace(
+            get=clusters.get,
+            siblings=SiblingTable({str(number): () for number in range(scenario.siblings)}),
+            sibling_pool=lambda _target, _deployment, tried: (
+                clusters["c1"] if len(tried) < scenario.siblings else None
+            ),
+        )
         loop = SimpleNamespace(
             time=lambda: self.now, call_later=lambda _, *call: self._timers.append(partial(*call))
         )

@@ -12,6 +12,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from smartgw.control.health.history import TrackedProblem
 from smartgw.control.health.problems import GATEWAY_NOT_REPORTING, GATEWAY_OUTDATED
+from smartgw.routing.clusters.siblings import TunneledApps
 from smartgw.state.disk.bundle import BundleScope
 from smartgw.telemetry.problem import (
     Finding,
@@ -202,6 +203,8 @@ class GatewayReport(ReportModel):
         leaving: The gateway is shutting down gracefully.
         replicas: The id and URL of each replica that needs tunnels.
         tunneled: The number of hosts with tunnels to the gateway.
+        peer_url: The gateway's URL in the cluster directory, or empty.
+        tunneled_apps: The apps whose requests its siblings can forward to `peer_url`.
         idle: Hosts with ephemeral tokens that have had no tunnel for a long time.
         unused_hostnames: Labeled hostnames that no container requests any more.
         bucket, reads: The name of the shared state, and the highest schema version that the
@@ -227,6 +230,8 @@ class GatewayReport(ReportModel):
     problems: tuple[ReportedProblem, ...]
     replicas: Annotated[tuple[tuple[Name, Name], ...], Field(max_length=1000)] = ()
     tunneled: int = 0
+    peer_url: Line = ""
+    tunneled_apps: tuple[TunneledApps, ...] = ()
     idle: Annotated[tuple[Name, ...], Field(max_length=MAX_IDLE)] = ()
     unused_hostnames: Annotated[tuple[Name, ...], Field(max_length=MAX_UNUSED_HOSTNAMES)] = ()
     bucket: Name | None = None

@@ -37,6 +37,7 @@ from smartgw.features.hosts.problems import (
 )
 from smartgw.features.hosts.records import DRAINS, HostDrain
 from smartgw.features.hosts.registration import Registrar
+from smartgw.features.hosts.siblings import SiblingRoutes
 from smartgw.features.hosts.status import discovery_families, host_sections, hosts_by_state
 from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.proxy.worker import topics
@@ -115,6 +116,7 @@ class HostsFeature(Feature):
         self._expiry = AppExpiry(context, self._pins, self.known)
         self._cached: Iterable[KnownHost] = ()
         self.monitor = HostMonitor(settings.cluster, context.changes.events)
+        self._siblings = SiblingRoutes(context, self.known, self.dialed)
         self._forged = CounterWindow()
         self._awaiting_notice: set[str] = set()
         self._refusing: set[str] = set()
@@ -243,6 +245,7 @@ class HostsFeature(Feature):
         discovery = self.known.discovery
         assert discovery is not None, "not loaded"
         self.registrar.tick(now)
+        self._siblings.tick()
         self._expiry.tick(context.feature(AppsFeature).deletions, now)
         self._send_notices()
         if self._refusing and (self._confirmation is None or self._confirmation.done()):
@@ -258,6 +261,7 @@ class HostsFeature(Feature):
             duplicates=discovery.duplicates.confirmed(now),
             missed=filter(context.apps.needs_hosts, self.apps_without_hosts()),
             catalog_only=context.apps.is_catalog_only,
+            at_sibling=lambda app_id: bool(self._siblings.table.serving(app_id)),
         )
         faults = list(self.registrar.findings())
         since = time.monotonic()

@@ -63,6 +63,7 @@ _APP_FIXES: Final = {
 _HOST_FIX: Final = (
     "check that smartgw host is running. With systemd: systemctl status 'smartgw-host@*'"
 )
+_NETWORK_FIX: Final = "check that smartgw host is running and can reach every gateway. See its log."
 _MIXED_FIX: Final = "check the host process and the app. For each host's reason: smartgw hosts"
 
 OwnershipCheck = Callable[[str], bool]
@@ -166,6 +167,7 @@ class HostMonitor:
         duplicates: Iterable[tuple[str, str]] = (),
         missed: Iterable[str] = (),
         catalog_only: Callable[[str], bool] = lambda _: False,
+        at_sibling: Callable[[str], bool] = lambda _: False,
     ) -> Iterator[Finding | None]:
         """Yield findings about hosts and apps, with None between batches.
 
@@ -179,6 +181,7 @@ class HostMonitor:
             duplicates: hosts that run twice, each with the address of the older process.
             missed: apps whose recent requests found no host.
             catalog_only: returns whether an app is used only as a model deployment.
+            at_sibling: returns whether a sibling gateway has a tunnel to a host of an app.
         """
         without_host = partial(_describe_impact, peers=peers, catalog_only=catalog_only)
         for host_id, address in duplicates:
@@ -202,7 +205,9 @@ class HostMonitor:
             if reason in _UNTRUSTED:
                 yield _untrusted_finding(reason, records, self._cluster)
             elif lost := [record for record in records if record.verified_at is not None]:
-                yield from self._unreachable_findings(reason, lost, explained, owns, without_host)
+                yield from self._unreachable_findings(
+                    reason, lost, explained, owns, without_host, at_sibling
+                )
         down: dict[tuple[str, bool], tuple[HostRecord, list[str]]] = {}
         for batch in _in_batches(list(self._unserved)):
             for app_id in batch:
@@ -212,7 +217,7 @@ class HostMonitor:
                 if not expected(app_id):
                     if app_id not in self._known:
                         del self._unserved[app_id]
-                elif now - since >= RESTART_SECONDS:
+                elif now - since >= RESTART_SECONDS and not at_sibling(app_id):
                     down.setdefault((last.host_id, owns(app_id)), (last, []))[1].append(app_id)
             yield None
         for (_, severe), (last, apps) in down.items():
@@ -222,7 +227,7 @@ class HostMonitor:
         self._missed = {
             app_id: self._missed.get(app_id, now)
             for app_id in missed
-            if app_id not in self._known and app_id not in self._unserved
+            if app_id not in self._known and app_id not in self._unserved and not at_sibling(app_id)
         }
         overdue = (
             app_id for app_id, since in self._missed.items() if now - since >= RESTART_SECONDS
@@ -247,6 +252,7 @@ class HostMonitor:
         explained: set[str],
         owns: OwnershipCheck,
         without_host: _Effect,
+        at_sibling: Callable[[str], bool],
     ) -> Iterator[Finding | None]:
         """Yield one finding for a group of hosts, and add their apps to `explained`.
 
@@ -256,12 +262,15 @@ class HostMonitor:
         for group in groups:
             apps: set[str] = set()
             down: list[str] = []
+            forwarded: set[str] = set()
             severe = False
             for batch in _in_batches(chain.from_iterable(record.apps for record in group)):
                 new = set(batch) - apps
                 apps |= new
                 explained |= new
                 found = self._unserved.keys() & new
+                forwarded.update(filter(at_sibling, found))
+                found -= forwarded
                 # Only the first few apps are listed, so the rest need no sorting.
                 down += found if len(down) >= MAX_LISTED_SUBJECTS else sorted(found)
                 severe = severe or any(map(owns, found))
@@ -270,6 +279,11 @@ class HostMonitor:
             facts: dict[str, object] = {
                 "effect": without_host(down, severe) if down else self._describe_no_impact(apps)
             }
+            if forwarded and not down:
+                facts["effect"] = (
+                    f"Requests for {summarize_names(sorted(forwarded))} are forwarded to another "
+                    "gateway that still has a tunnel."
+                )
             if reason in _IMPOSTOR_REASONS:
                 (host,) = group
                 description = reason.removeprefix(_VERIFICATION)
@@ -286,6 +300,8 @@ class HostMonitor:
                 continue
             reasons = sorted({entry.reason.removeprefix(_VERIFICATION) for entry in group})
             fixes = {_APP_FIXES.get(entry.reason, _HOST_FIX) for entry in group}
+            if forwarded == apps and forwarded:
+                fixes = {_NETWORK_FIX}
             addresses = sorted(
                 entry.address.partition("://")[2] for entry in group if entry.address
             )

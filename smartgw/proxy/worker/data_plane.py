@@ -24,6 +24,7 @@ from smartgw.proxy.worker import topics
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.table_updater import TableUpdater
 from smartgw.routing.clusters.forward_tokens import Keyring
+from smartgw.routing.clusters.siblings import SiblingTable
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.routing.tunnels import TUNNEL
@@ -271,6 +272,7 @@ class LocalDataPlane:
         self._tracer: Tracer | None = None
         self._set_bounds()
         self.handlers.subscribe(topics.CLUSTERS, self._set_clusters)
+        self.handlers.subscribe(topics.SIBLINGS, self._set_siblings)
         self.handlers.subscribe(topics.API_KEYS, self.proxy.filters.callers.update_keys)
         self.proxy.filters.callers.on_key_used = partial(control.notify, topics.API_KEY_USED)
         self.handlers.subscribe(
@@ -373,12 +375,16 @@ class LocalDataPlane:
     def _set_access_stale(self, stale: bool) -> None:
         self.proxy.filters.callers.stale = stale
 
+    def _set_siblings(self, siblings: SiblingTable) -> None:
+        self.links.siblings = siblings
+
     def _set_clusters(self, view: ClusterView) -> None:
         self.proxy.targets.view = view
         self._resolver.update(view)
         identity = self.listeners.identity
         if identity is not None:
-            self._keyring = Keyring(self.settings.cluster, (identity,), view.keys, self._keyring)
+            keys = {**view.keys, view.own_id: view.own_keys}
+            self._keyring = Keyring(self.settings.cluster, (identity,), keys, self._keyring)
             self.listeners.server.update_keyring(self._keyring)
             self.links.update(view, self._keyring)
 

@@ -14,6 +14,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.explain import ExplainRequest
 from smartgw.proxy.worker.change_queue import Update
+from smartgw.routing.clusters.siblings import SiblingTable
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.table import AppUpdate, DomainUpdate, HostUpdate
 
@@ -183,6 +184,7 @@ HAS_SIBLINGS: Final = Topic[bool]("has siblings", Stage.IMMEDIATE)
 """Whether the cluster has other gateways."""
 CLUSTERS: Final = Topic[ClusterView]("clusters", Stage.FIRST, in_control_process=True)
 """The clusters for new requests."""
+SIBLINGS: Final = Topic[SiblingTable]("siblings", Stage.FIRST)
 HOSTS: Final = KeyedTopic[HostUpdate]("hosts", Stage.HOSTS, size=_host_bytes)
 API_KEYS: Final = KeyedTopic[ApiKey]("api keys", Stage.API_KEYS)
 """API key changes. Open requests that a changed key no longer allows are terminated."""

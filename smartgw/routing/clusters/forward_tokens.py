@@ -77,7 +77,8 @@ _ALL_HOSTS = HostSubset()
 _MAX_VALUE: Final[int] = (_MAX_TOKEN_BYTES + 2) // 3 * 4
 
 
-_KINDS = {1: TokenKind.AFFINITY, 2: TokenKind.FAILOVER}
+_KINDS = {1: TokenKind.AFFINITY, 2: TokenKind.FAILOVER, 3: TokenKind.SIBLING}
+_SIBLING: Final = TokenKind.SIBLING
 _KIND_CODES = {kind: code for code, kind in _KINDS.items()}
 _SCHEMES = {1: b"http", 2: b"https"}
 _SCHEME_CODES = {scheme: code for code, scheme in _SCHEMES.items()}
@@ -235,7 +236,8 @@ class Keyring:
 
         Args:
             identities: this cluster's keys, with the key for sending first.
-            peers: the other clusters' keys by id, with the preferred key first.
+            peers: the clusters' keys by id, with the preferred key first. This cluster's own entry
+                is for forwards between its gateways.
             before: the previous keyring, whose secrets are reused.
         """
         self.cluster = cluster
@@ -243,8 +245,6 @@ class Keyring:
         self._from: dict[bytes, tuple[str, Identity, PublicKey]] = {}
         self._sending: dict[bytes, tuple[str, Identity, PublicKey]] = {}
         for peer, keys in peers.items():
-            if peer == cluster:
-                continue
             pairs = [(identity, key) for identity in identities for key in keys]
             for identity, key in pairs:
                 self._from[key_id(peer, key, cluster, identity.public_key)] = (peer, identity, key)
@@ -368,6 +368,9 @@ def verify(
         # The tag is valid, so the token came from a gateway, possibly of another version.
         return TokenFault.MALFORMED
     if template.audience != keys.cluster:
+        return TokenFault.WRONG_AUDIENCE
+    if (template.kind is _SIBLING) != (key.sender == keys.cluster):
+        # Another cluster must not claim that this one has already charged the rate limit.
         return TokenFault.WRONG_AUDIENCE
     if abs(now_ms - time_ms) > MAX_AGE_MS:
         return TokenFault.STALE

@@ -106,9 +106,14 @@ class ClusterView:
         )
 
     @property
+    def own_cluster(self) -> Cluster | None:
+        """This cluster's entry in the active list, or None."""
+        return None if self.clusters is None else self.clusters.get(self.own_id)
+
+    @property
     def own_keys(self) -> tuple[PublicKey, ...]:
         """The keys listed for this cluster; there are two during a key rotation."""
-        local = None if self.clusters is None else self.clusters.get(self.own_id)
+        local = self.own_cluster
         return () if local is None else local.keys
 
     @property

@@ -21,6 +21,7 @@ from smartgw.routing.clusters.forward_tokens import (
     TokenSigner,
 )
 from smartgw.routing.clusters.peer_hello import PATH, Handshake, finish, hello
+from smartgw.routing.clusters.siblings import SiblingTable
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.rules.document import HostSubset
 from smartgw.routing.snapshot import VirtualHost
@@ -322,6 +323,13 @@ class PeerPool(ExchangePool):
         self._hostless[target.app_id] = reported
         return self._subset(used.excluded | _reported_since(reported, now - _AVOID_SECONDS))
 
+    def only(self, urls: frozenset[str]) -> "PeerPool | None":
+        """Return the pool of just these gateways, or None if none of them is working."""
+        excluded = frozenset([gate.gateway.url for gate in self._gateways]) - urls
+        if excluded:
+            return self._subset(excluded)
+        return None if self.all_suspect() else self
+
     def _subset(self, excluded: frozenset[str]) -> "PeerPool | None":
         """Return the pool without these gateways, or None if no working gateway would be left."""
         if not excluded or all(
@@ -614,10 +622,12 @@ def _reported_since(reported: dict[str, float], start: float) -> frozenset[str]:
 
 
 class PeerPools:
-    """The connections of this process to all peers."""
+    """The connections of this process to all peers, and to the gateways of its own cluster."""
 
     def __init__(self, pools: Pools) -> None:
         self.pools = pools
+        self.siblings = SiblingTable({})
+        self._own_id = ""
         self._pools_by_cluster: dict[str, PeerPool] = {}
         self._peers: Mapping[str, Cluster] = {}
         self._keyring: Keyring | None = None
@@ -644,12 +654,30 @@ class PeerPools:
                 )
         return get
 
+    def sibling_pool(
+        self, target: VirtualHost, deployment: str, tried: frozenset[str] = frozenset()
+    ) -> PeerPool | None:
+        """Return the pool of the working siblings that have a tunnel for a target, or None.
+
+        Args:
+            deployment: the request's model deployment, or empty.
+            tried: the URLs of siblings to leave out.
+        """
+        if not self.siblings.apps or target.external:
+            return None
+        subset = target.upstream if isinstance(target.upstream, HostSubset) else None
+        urls = self.siblings.serving(target.app_id, subset, deployment) - tried
+        pool = self.get(self._own_id) if urls else None
+        return None if pool is None else pool.only(urls)
+
     def update(self, view: ClusterView, keyring: Keyring) -> None:
         """Apply a new list of clusters and its keys."""
-        self._peers = view.peers
+        own = view.own_cluster
+        self._own_id = view.own_id
+        self._peers = view.peers if own is None else {**view.peers, own.id: own}
         self._keyring = keyring
         for cluster_id, pool in list(self._pools_by_cluster.items()):
-            cluster = view.peers.get(cluster_id)
+            cluster = self._peers.get(cluster_id)
             if cluster is None or not keyring.offers(cluster_id):
                 del self._pools_by_cluster[cluster_id]
                 pool.retire()

@@ -487,7 +487,6 @@ class HostPool(ExchangePool):
 
     Attributes:
         weight: the host's share of traffic.
-        suspect: a recent connection failed. The host is chosen last until it is verified again.
         retired: the host gets no new requests. The pool is removed once it is unused.
         entries: the keys of this pool in `Pools`.
         http2: the host's app speaks HTTP/2, so this is an `Http2HostPool`.
@@ -503,7 +502,6 @@ class HostPool(ExchangePool):
         "http2",
         "key",
         "last_error",
-        "suspect",
         "url",
         "weight",
     )
@@ -518,7 +516,6 @@ class HostPool(ExchangePool):
         self.host_header = None if host.urls is None else host.urls.host_header
         self.last_error = ""
         self.entries: list[HostEntry] = []
-        self.suspect = False
         self._endpoint = PoolEndpoint(self)
         self.endpoints.append(self._endpoint)
 

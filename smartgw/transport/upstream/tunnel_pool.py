@@ -65,6 +65,7 @@ class TunnelClient(Http2Client):
         max_requests: maximum number of requests of the host, or of each of its containers.
             Long-lived streams do not count.
         on_polled: receives the result of each poll, and None when the tunnel becomes ready.
+        failed_check: when the last unanswered liveness check began, or 0.
         round_trip: seconds between the last PING and its reply, 0 before the first.
     """
 
@@ -84,6 +85,7 @@ class TunnelClient(Http2Client):
         "agent",
         "boot",
         "end",
+        "failed_check",
         "max_requests",
         "on_polled",
         "round_trip",
@@ -117,6 +119,7 @@ class TunnelClient(Http2Client):
         self._inventory: InventoryStream | None = None
         self._missed = 0
         self._pinged = 0.0
+        self.failed_check = 0.0
         self._replicas = replicas
         self._sending_replicas = False
         self._tunnel_owner = owner
@@ -269,6 +272,7 @@ class TunnelClient(Http2Client):
     def _finish_check(self) -> None:
         check_started, self._check_started = self._check_started, 0.0
         if self.last_received < check_started and not self._closing:
+            self.failed_check = check_started
             self._tunnel_owner.on_unresponsive(self)
 
     # ---- closing ----
@@ -629,8 +633,15 @@ class TunnelPool(HostPool):
             self._update_containers()
         self.pools.retry_elsewhere(list(tunnel.streams.values()))
 
+    def is_cut_off(self) -> bool:
+        # All tunnels are checked together, so the first check to fail speaks for the others.
+        failed_check = max((tunnel.failed_check for tunnel in self._tunnels), default=0.0)
+        return self.is_disconnected() or self.last_response < failed_check
+
     def _clear_suspect(self) -> None:
         self._set_state(suspect=bool(self.last_error), error=self.last_error)
+        if self.is_cut_off() and self.deprioritize():
+            self._update_containers()
 
     def count_relay(self, change: int) -> None:
         """Add `change` to the number of open relays: 1 when a relay starts, -1 when it ends."""
@@ -762,6 +773,9 @@ class ContainerPool(HostPool):
 
     def check_liveness(self, now: float) -> float:
         return self._agent.check_liveness(now)
+
+    def is_cut_off(self) -> bool:
+        return self._agent.is_cut_off()
 
     @property
     def in_use(self) -> bool:

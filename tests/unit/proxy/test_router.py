@@ -14,6 +14,8 @@ READ = Scenario(b"GET")
 WRITE = Scenario(b"POST")
 UPLOAD = Scenario(b"POST", uploading=True)
 REMOTE_WRITE = Scenario(b"POST", owner="c2")
+CUT_OFF_READ = Scenario(b"GET", hosts=0, siblings=2)
+CUT_OFF_WRITE = Scenario(b"POST", hosts=0, siblings=2)
 OWNERLESS_WRITE = Scenario(b"POST", owner="any", hosts=0)
 
 
@@ -49,6 +51,21 @@ OWNERLESS_WRITE = Scenario(b"POST", owner="any", hosts=0)
         (replace(READ, forwarded=True), "send reset", "host", Reason.UPSTREAM_RESET),
         (replace(WRITE, forwarded=True), "send new_owner 421", "host", Reason.OWNER_MISMATCH),
         (replace(REMOTE_WRITE, forwarded=True), "", "", Reason.OWNER_MISMATCH),
+        # Siblings come after the local hosts and before other clusters.
+        (CUT_OFF_READ, "send no_host send reset send 200", "sibling sibling peer", 200),
+        (CUT_OFF_READ, "send silent send 500", "sibling sibling", 500),
+        (CUT_OFF_READ, "refuse send 200", "sibling peer", 200),
+        (
+            replace(CUT_OFF_READ, hosts=1, tunneled=True),
+            "send silent send 200",
+            "host sibling",
+            200,
+        ),
+        (replace(CUT_OFF_READ, forwarded=True), "", "", Reason.NO_UPSTREAM),
+        (CUT_OFF_WRITE, "send no_host send 200", "sibling sibling", 200),
+        (CUT_OFF_WRITE, "send no_host send reset", "sibling sibling", Reason.PEER_RESET),
+        (CUT_OFF_WRITE, "refuse", "sibling", Reason.NO_UPSTREAM),
+        (replace(CUT_OFF_WRITE, hosts=1), "send app_refused", "host", Reason.UPSTREAM_REFUSED),
         # One deadline covers all attempts.
         (WRITE, "wait_15s wait_15s refuse", "host", Reason.UPSTREAM_TIMEOUT),
         (READ, "send wait_15s reset send wait_15s reset", "host peer", Reason.PEER_TIMEOUT),
@@ -61,11 +78,14 @@ def test_script(scenario: Scenario, events: str, destinations: str, result: int 
     assert script.result == result
 
 
-def test_write_is_not_retried_once_a_move_has_begun() -> None:
-    script = Script(WRITE)
+@pytest.mark.parametrize(
+    ("scenario", "event"), [(WRITE, "unprocessed"), (CUT_OFF_WRITE, "no_host")]
+)
+def test_write_is_not_retried_once_a_move_has_begun(scenario: Scenario, event: str) -> None:
+    script = Script(scenario)
     script.play("send")
     script.targets.fence.pause({"shop": 1}, [script.exchange], ())
-    script.play("unprocessed")
+    script.play(event)
     assert (len(script.attempts), script.result) == (1, Reason.APP_MOVING)
 
 
@@ -89,6 +109,7 @@ def test_forwarded_write_waits_for_the_end_of_a_move() -> None:
         owner=st.sampled_from(["any", "c1", "c2", None]),
         hosts=st.integers(0, 5),
         tunneled=st.booleans(),
+        siblings=st.integers(0, 2),
         sticky=st.booleans(),
         forwarded=st.booleans(),
         uploading=st.booleans(),
@@ -119,6 +140,7 @@ def test_guarantees_hold_for_every_short_script(owner: str | None) -> None:
 
     for hosts, tunneled, forwarded in product((0, 2), (False, True), (False, True)):
         explore(Scenario(b"POST", owner, hosts, tunneled=tunneled, forwarded=forwarded), [])
+    explore(replace(CUT_OFF_WRITE, owner=owner), [])
 
 
 def assert_guarantees(script: Script, played: list[str]) -> None:

@@ -13,9 +13,12 @@ TUNNELS_MISSING = ProblemType(
     id="tunnels_missing",
     severity=Severity.WARNING,
     message="Only {there} of {all} tunnel hosts are connected to replica {replica} of {gateway}.",
-    effect="This replica can use fewer hosts, and some apps may get 503.",
+    effect=(
+        "This replica can use fewer hosts. It forwards the requests of an app without any to "
+        "another gateway if it can, and otherwise responds with 503."
+    ),
     next=(
-        "Configure the load balancer to spread connections from a single address across "
-        "gateways, or set tunnels.url."
+        "Check that the hosts can reach this gateway. Behind a load balancer, spread the "
+        "connections from a single address across gateways, or set tunnels.url."
     ),
 )

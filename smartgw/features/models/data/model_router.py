@@ -202,7 +202,7 @@ class ModelRouter(Selector):
             return
         if pool.cluster_id and call_of(exchange).pinned_host is not None:
             return  # the call could use only one of the peer's hosts
-        key = _cooldown_key(exchange, remote=bool(pool.cluster_id))
+        key = _cooldown_key(exchange, remote=pool.cluster_id not in ("", self._proxy.cluster))
         if not only_caller:
             key = key._replace(caller="")
         seconds = cooldown_seconds(retry_after, time.time())

@@ -220,17 +220,22 @@ class Catalogs:
             vhost = self._targets.snapshot.app(entry.app_id) if entry.weight else None
             if vhost is not None and vhost.policy.state is AppState.ACTIVE:
                 serving = vhost.for_deployment(entry.deployment_id)
-                standings[entry.deployment_id] = self._standing(serving)
+                standings[entry.deployment_id] = self._standing(serving, entry.deployment_id)
         return standings
 
-    def _standing(self, vhost: VirtualHost) -> AppAvailability:
+    def _standing(self, vhost: VirtualHost, deployment_id: str) -> AppAvailability:
         full = False
         for host in vhost.hosts:
             pool = self._targets.pools.pool_for(host)
             if not pool.is_ejected():
                 return AppAvailability.SERVING
             full = full or not pool.last_error
-        return AppAvailability.FULL if full else AppAvailability.AWAY
+        if full:
+            return AppAvailability.FULL
+        peers = self._targets.peers
+        if peers is not None and peers.sibling_pool(vhost, deployment_id) is not None:
+            return AppAvailability.SERVING
+        return AppAvailability.AWAY
 
 
 def _allowed_models(catalog: ModelCatalog, consumer: Consumer | None) -> Iterator[str]:

@@ -186,7 +186,7 @@ class ExplainedHost(Model):
 class ExplainedAttempt(Model):
     """One delivery attempt. The next attempt is made only if this one fails."""
 
-    role: Literal["local", "owner", "peer"] = Field(examples=["local"])
+    role: Literal["local", "sibling", "owner", "peer"] = Field(examples=["local"])
     cluster: str = Field(examples=["eu-1"])
     circuit_open: bool = Field(examples=[False])
     hosts: list[ExplainedHost]
@@ -212,7 +212,7 @@ class RouteExplanation(Model):
     outcome: Literal["served", "forwarded", "preflight", "api", "answered", "refused"] = Field(
         examples=["served"],
         description=(
-            "How the request is handled: served by a local host, forwarded to another cluster, "
+            "How the request is handled: served by a local host, forwarded to another gateway, "
             "answered as a CORS preflight, handled by the gateway API, answered by a `status` "
             "upstream or a `respond` or `redirect` plugin, or refused."
         ),

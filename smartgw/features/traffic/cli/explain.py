@@ -259,7 +259,7 @@ def sort_by_serving_cluster(results: Sequence[Mapping[str, Any]]) -> list[Mappin
 
 
 def _has_no_host(explanation: Mapping[str, Any]) -> bool:
-    local = any(attempt["role"] == "local" for attempt in explanation["attempts"])
+    local = any(attempt["role"] in ("local", "sibling") for attempt in explanation["attempts"])
     return not local and (
         explanation["outcome"] == "forwarded" or explanation["reason"] == "no_upstream"
     )
@@ -314,6 +314,8 @@ def _outcome_text(explanation: Mapping[str, Any]) -> str:
     match explanation["outcome"]:
         case "served":
             return "served by a local host"
+        case "forwarded" if explanation["attempts"][0]["role"] == "sibling":
+            return "forwarded to another gateway in this cluster that has a tunnel to a host"
         case "forwarded":
             return f"forwarded to {explanation['attempts'][0]['cluster']}"
         case "preflight":

@@ -92,7 +92,7 @@ _tokens = st.builds(
     ForwardToken,
     sender=st.just("c1"),
     audience=st.just("c2"),
-    kind=st.sampled_from(TokenKind),
+    kind=st.sampled_from([TokenKind.AFFINITY, TokenKind.FAILOVER]),
     client=st.one_of(
         st.ip_addresses(v=4).map(str),
         st.ip_addresses(v=6).map(str).filter(lambda text: "::ffff:" not in text),
@@ -465,10 +465,12 @@ def test_new_list_reuses_derived_keys() -> None:
     assert after.sending_key("c3", key.key_id) is None
 
 
-def test_a_cluster_has_no_key_with_itself() -> None:
-    """5.3: a gateway rejects tokens from its own cluster, which prevents loops."""
-    ring = _ring("c1", _C1, c1=(_C1,), c2=(_C2,))
-    assert ring.offers("c1") == ()
+@given(_tokens)
+def test_another_cluster_cannot_pose_as_a_sibling(token: ForwardToken) -> None:
+    """4.20: it could otherwise evade the receiver's rate limit."""
+    token.kind = TokenKind.SIBLING
+    value = sign(_key(_SENDER, "c2"), token, *_REQUEST, _NONCE)
+    assert _unseal(value) is TokenFault.WRONG_AUDIENCE
 
 
 def test_no_key_shows_its_secret() -> None:

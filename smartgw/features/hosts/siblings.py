@@ -1,0 +1,89 @@
+"""Tells the gateways of a cluster which apps they can reach through each other's tunnels."""
+
+import time
+from collections.abc import Iterator, Mapping
+from typing import Any
+from urllib.parse import urlsplit
+
+from smartgw.control.context import Context
+from smartgw.control.health.heartbeat import GatewayReport
+from smartgw.features.hosts.dialed import TunneledHosts
+from smartgw.features.hosts.known_hosts import KnownHosts, with_drain_state
+from smartgw.features.hosts.settings import TunnelsConfig
+from smartgw.proxy.worker import topics
+from smartgw.routing.clusters.siblings import SiblingTable, TunneledApps, summarize
+from smartgw.settings.core import Settings
+from smartgw.settings.values import split_host_port
+from smartgw_hosts.ownership.clusters import Cluster
+from smartgw_hosts.registry.records import HostRecord, HostState
+
+
+def own_url(settings: Settings, cluster: Cluster) -> str:
+    """Return this gateway's URL in its cluster's directory entry, or "" if that is unclear."""
+    listen, tunnels = settings.listen, settings.section(TunnelsConfig)
+    bound = {split_host_port(address) for address in (listen.peers, *listen.http) if address}
+    for names in ((), tunnels.server_names, (urlsplit(tunnels.url or "").hostname,)):
+        own = bound | {(name, port) for name in names for _, port in bound}
+        urls = [gateway.url for gateway in cluster.gateways if (gateway.host, gateway.port) in own]
+        if len(urls) == 1:
+            return urls[0]
+    return ""
+
+
+class SiblingRoutes:
+    """Reports this gateway's tunneled apps, and publishes those of its siblings as `table`."""
+
+    def __init__(self, context: Context, known: KnownHosts, tunneled: TunneledHosts) -> None:
+        self.table = SiblingTable({})
+        self._context = context
+        self._known = known
+        self._tunneled = tunneled
+        self._url = ""
+        self._apps: tuple[TunneledApps, ...] = ()
+        context.heartbeat.reporters.append(self._report)
+        context.heartbeat.on_report.append(self._on_report)
+
+    def tick(self) -> None:
+        """Report any change to this gateway's tunneled apps, and forget silent siblings."""
+        cluster = self._context.view.own_cluster
+        url = ""
+        if cluster is not None and len(cluster.gateways) > 1:
+            url = own_url(self._context.settings, cluster)
+        apps = summarize(self._serving_hosts()) if url else ()
+        if (url, apps) != (self._url, self._apps):
+            self._url = url
+            self._apps = apps
+            self._context.heartbeat.report_soon()
+        self._publish()
+
+    def _serving_hosts(self) -> Iterator[HostRecord]:
+        for record in self._tunneled.records():
+            host = with_drain_state(self._known.with_served_apps(record), self._known.drained)
+            if host.state is HostState.HEALTHY and self._tunneled.tunnels(host.host_id):
+                yield host
+
+    def _report(self) -> Mapping[str, Any]:
+        return {"peer_url": self._url, "tunneled_apps": self._apps}
+
+    def _on_report(self, report: GatewayReport) -> None:
+        if report.cluster == self._context.settings.cluster:
+            self._publish()
+
+    def _publish(self) -> None:
+        context, cluster = self._context, self._context.view.own_cluster
+        listed = set() if cluster is None else {gateway.url for gateway in cluster.gateways}
+        listed.discard(self._url)
+        # Without NATS, silence says nothing about a sibling, so its last report still applies.
+        listening = context.heartbeat.listening(time.monotonic()) is not None
+        live = listening and context.health.mode != "last_good"
+        apps = {
+            sibling.report.peer_url: sibling.report.tunneled_apps
+            for sibling in context.heartbeat.presence()
+            if sibling.report.cluster == context.settings.cluster
+            and sibling.report.peer_url in listed
+            and sibling.report.tunneled_apps
+            and not (sibling.report.leaving or (live and sibling.silent))
+        }
+        if apps != self.table.apps:
+            self.table = SiblingTable(apps)
+            context.data_plane.publish(topics.SIBLINGS, SiblingTable(apps))

@@ -1,0 +1,91 @@
+"""Which other gateways of this cluster, its siblings, have tunnels to the hosts of an app."""
+
+import base64
+import hashlib
+from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from smartgw.routing.rules.document import HostSubset, glob_matches
+from smartgw_hosts.registry.records import HostRecord
+
+MAX_BYTES: Final = 24_000
+"""The share of a gateway's report for its tunneled apps, which is enough for almost 3,000 apps."""
+_GROUP_OVERHEAD: Final = len('["","","",""],')
+_MAX_CACHED: Final = 4_096
+
+
+class TunneledApps(NamedTuple):
+    """The apps of a gateway's tunneled hosts that have the same version, region and deployment.
+
+    `digests` is the concatenation of the apps' digests, because app IDs would not fit in a report.
+    """
+
+    version: str
+    region: str
+    deployment: str
+    digests: str
+
+
+@lru_cache(maxsize=_MAX_CACHED)
+def _digest(app_id: str) -> str:
+    return base64.b64encode(hashlib.blake2b(app_id.encode(), digest_size=6).digest()).decode()
+
+
+def summarize(hosts: Iterable[HostRecord]) -> tuple[TunneledApps, ...]:
+    """Group the apps of these hosts for a report, omitting those beyond `MAX_BYTES`."""
+    groups: dict[tuple[str, str, str], set[str]] = {}
+    size = 0
+    served = ((host, _digest(app_id)) for host in hosts for app_id in host.apps)
+    for host, digest in served:
+        labels = host.version, host.region, host.deployment
+        if labels not in groups:
+            size += _GROUP_OVERHEAD + len("".join(labels).encode())
+        if digest not in groups.get(labels, ()):
+            size += len(digest)
+        if size > MAX_BYTES:
+            break
+        groups.setdefault(labels, set()).add(digest)
+    return tuple(TunneledApps(*labels, "".join(sorted(apps))) for labels, apps in groups.items())
+
+
+class SiblingTable:
+    """The tunneled apps of each sibling, by its URL in the cluster directory.
+
+    The table is only a hint. A sibling serves a request from its own routing table, or declines it.
+    """
+
+    def __init__(self, apps: Mapping[str, Sequence[TunneledApps]]) -> None:
+        self.apps = apps
+        self._cache: dict[tuple[str, HostSubset | None, str | None], frozenset[str]] = {}
+
+    def serving(
+        self, app_id: str, subset: HostSubset | None = None, deployment: str | None = None
+    ) -> frozenset[str]:
+        """Return the URLs of the siblings that have a tunnel to a matching host.
+
+        Args:
+            deployment: the request's model deployment, "" if it has none, or None for any.
+        """
+        key = app_id, subset, deployment
+        urls = self._cache.get(key)
+        if urls is None:
+            if len(self._cache) >= _MAX_CACHED:
+                self._cache.clear()
+            digest = _digest(app_id)
+            urls = self._cache[key] = frozenset(
+                url
+                for url, groups in self.apps.items()
+                for group in groups
+                if digest in group.digests and _matches(group, subset, deployment)
+            )
+        return urls
+
+
+def _matches(group: TunneledApps, subset: HostSubset | None, deployment: str | None) -> bool:
+    if deployment is not None and group.deployment not in ("", deployment):
+        return False
+    if subset is None:
+        return True
+    labels = (subset.version, group.version), (subset.region, group.region)
+    return all(glob is None or glob_matches(glob, label.encode()) for glob, label in labels)
