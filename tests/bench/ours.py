@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from smartgw.base.os.programs import find_valkey
 from smartgw.client.client import ApiEndpoint, response_body, send_api_request
 from smartgw.settings.model import settings_model
 from smartgw.settings.scope import split_settings
@@ -18,7 +19,7 @@ from tests.bench.cases import APP, BASE_DOMAIN, LOAD_ADDRESS, RULES_CASES, Case
 from tests.bench.site import Launch, Site
 from tests.bench.together import together
 from tests.support.gateway import toml, wait_until
-from tests.support.servers import find_valkey, free_port
+from tests.support.servers import free_port
 from tests.support.shared_state import write_records
 
 Sections = Mapping[str, Mapping[str, object]]

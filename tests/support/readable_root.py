@@ -30,7 +30,7 @@ def main(folder: Path, command: list[str]) -> None:
         original = Path("/etc", name)
         (folder / name).write_text(f"smartgw:x:{entry}\n{original.read_text()}")
         _bind(str(folder / name), original)
-    programs = {Path(path).parent for path in (find_nats_server(), find_valkey()) if path}
+    programs = {Path(path).parent for path in (find_nats_server(), find_valkey())}
     paths = sorted({folder, *programs, *code_directories()})
     handles = {path: os.open(path, os.O_PATH) for path in paths}
     for path, handle in handles.items():

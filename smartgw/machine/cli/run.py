@@ -42,13 +42,14 @@ def run(args: argparse.Namespace) -> int:
     from smartgw.features.gateways.local.status import explain_departure
     from smartgw.machine.supervisor.main import STEPS, Supervisor, load_machine
     from smartgw.machine.supervisor.privileges import drop_privileges
-    from smartgw.machine.supervisor.start import check_config
+    from smartgw.machine.supervisor.start import check_config, check_servers
     from smartgw.machine.supervisor.systemd import LEFT_EXIT_CODE, UNIT, install
 
     directory = directory_from(args)
     if args.action == "uninstall":
         return _uninstall(args, directory)
     load_machine(directory)
+    check_servers()
     if args.action == "check":
         for create_step in STEPS:
             create_step()

@@ -84,7 +84,7 @@ def belongs_to_service(directory: MachineDirectory) -> bool:
 
 def _check_paths(directory: MachineDirectory) -> None:
     """Raise CommandError unless another user can reach the programs and own the directory."""
-    programs = [Path(path) for path in (find_nats_server(), find_valkey()) if path is not None]
+    programs = [Path(find_nats_server()), Path(find_valkey())]
     for path in (*sorted(code_directories()), *programs, directory.root.resolve().parent):
         for part in (*reversed(path.parents), path):
             if not part.stat().st_mode & stat.S_IXOTH:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from smartgw.base.os import programs
 from smartgw.base.os.parent import die_with
 from smartgw.client.client import ApiEndpoint, Unreachable, send_api_request
 from smartgw.client.errors import CommandError
@@ -83,6 +84,14 @@ def check_config(directory: MachineDirectory) -> None:
         load(settings_model(), directory.config, os.environ, check_files=is_running)
     except ConfigError as error:
         raise CommandError(f"the configuration is invalid:\n{error}") from None
+
+
+def check_servers() -> None:
+    """Raise CommandError if NATS or Valkey is missing or too old."""
+    try:
+        programs.check_versions()
+    except OSError as error:
+        raise CommandError(str(error)) from None
 
 
 def explain_missing_gateway(directory: MachineDirectory) -> str:

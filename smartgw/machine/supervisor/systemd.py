@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from smartgw.base.os import programs
 from smartgw.client.errors import CommandError
 from smartgw.client.local_gateway import SYSTEM_DIRECTORY
 from smartgw.client.systemd import (
@@ -188,9 +189,20 @@ def write_unit(directory: MachineDirectory) -> None:
         write_atomic(
             UNIT_FILE, render_unit(directory, sys.executable, code_directories()), mode=0o644
         )
+        _save_chosen_servers()
     except OSError as error:
         raise CommandError(f"cannot write {UNIT_FILE}: {error.strerror}") from None
     run("systemctl", "daemon-reload")
+
+
+def _save_chosen_servers() -> None:
+    """Pass the operator's servers to the service in drop-in files, which survive upgrades."""
+    folder = UNIT_FILE.with_name(f"{UNIT}.d")
+    for variable in programs.VARIABLES:
+        if program := os.environ.get(variable):
+            folder.mkdir(exist_ok=True)
+            text = f"[Service]\nEnvironment={quote(f'{variable}={program}')}\n"
+            write_atomic(folder / f"{variable}.conf", text, mode=0o644)
 
 
 def remove(directory: MachineDirectory) -> None:

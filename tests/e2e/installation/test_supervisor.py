@@ -27,7 +27,7 @@ from tests.support.gateway import wait_until
 from tests.support.installation import InstalledMachine
 from tests.support.installed_shop import serves_shop, tunnel_host
 from tests.support.programs import SMARTGW, Program
-from tests.support.servers import alive, command, free_port
+from tests.support.servers import WAIT_TIMEOUT, alive, command, free_port
 
 
 @pytest.fixture(scope="module")
@@ -390,3 +390,24 @@ def test_the_build_is_handed_over_to_under_the_units_filter(tmp_path: Path) -> N
         assert f"SMARTGW_NATIVE={machine.directory.data}" in environment
         logs = "".join(log.read_text() for log in machine.directory.logs.iterdir())
         assert "not permitted" not in logs + supervisor.errors
+
+
+@pytest.mark.parametrize(
+    ("variable", "script", "message"),
+    [
+        ("SMARTGW_NATS_SERVER", "echo nats-server: v2.9.10", "version 2.15 or later"),
+        ("SMARTGW_VALKEY_SERVER", "echo Valkey server v=8.1.1 bits=64", "version 9.0 or later"),
+        ("SMARTGW_NATS_SERVER", "echo hello", "is not a NATS or Valkey server"),
+    ],
+)
+def test_an_unsuitable_server_is_rejected(
+    machine: InstalledMachine, tmp_path: Path, variable: str, script: str, message: str
+) -> None:
+    server = tmp_path / "server"
+    server.write_text(f"#!/bin/sh\n{script}\n")
+    server.chmod(0o755)
+    check = [*SMARTGW, "run", "--check", "--dir", str(machine.directory.root)]
+    process = Program(check, env={**os.environ, variable: str(server)})
+    _, errors = process.communicate(WAIT_TIMEOUT)
+    assert process.wait() == 1
+    assert message in " ".join(errors.split())

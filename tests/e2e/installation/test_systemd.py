@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from smartgw.base.os.programs import find_nats_server, find_valkey
 from tests.support.gateway import wait_until
 from tests.support.guide_packages import install_package
 from tests.support.guide_shell import run_failing
@@ -66,6 +67,17 @@ def test_an_invalid_file_fails_a_reload_and_a_restart(
     gateway.run("systemctl reload smartgw")
     log = gateway.disk / "smartgw/logs/gateway.log"
     wait_until(lambda: "configuration reloaded" in log.read_text())
+
+
+def test_the_service_keeps_the_servers_that_the_operator_chose(gateway: SystemdMachine) -> None:
+    gateway.run(f"install -D -t /opt/own {find_nats_server()} {find_valkey()}")
+    gateway.run(
+        "SMARTGW_NATS_SERVER=/opt/own/nats-server SMARTGW_VALKEY_SERVER=/opt/own/valkey-server "
+        "smartgw run --install"
+    )
+    gateway.run("smartgw upgrade && systemctl restart smartgw")
+    chosen = {"/opt/own/nats-server", "/opt/own/valkey-server"}
+    wait_until(lambda: chosen <= set(gateway.run("readlink /proc/*/exe || true").split()))
 
 
 def test_a_start_fails_until_the_port_is_free(operator: Operator, gateway: SystemdMachine) -> None:

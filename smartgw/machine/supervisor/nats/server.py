@@ -6,7 +6,6 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Final
 
-from smartgw.base.build.extras import install_command
 from smartgw.base.os.programs import find_nats_server
 from smartgw.features.gateways.local.keys import write_if_changed
 from smartgw.features.gateways.nats_plan import IDLE, Layout, server_name
@@ -95,6 +94,4 @@ def cluster_name(layout: Layout) -> str:
 
 def command(config: Path) -> list[str]:
     """Return the command that runs a server. Raises FileNotFoundError."""
-    if (program := find_nats_server()) is None:
-        raise FileNotFoundError(f"nats-server is not installed; run: {install_command('embedded')}")
-    return [program, "--config", str(config)]
+    return [find_nats_server(), "--config", str(config)]
