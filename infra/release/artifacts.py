@@ -116,22 +116,18 @@ def components(builder: Builder, source: Path, wheel: Path, out: Path) -> None:
 
 
 def image(buildah: Callable[..., str], source: Path, base: str, version: str, out: Path) -> str:
-    """Build the image with `base`, named by its digest. Return the name of the image.
+    """Build the image with `base` and NATS, both named by digest. Return the name of the image.
 
     `buildah` runs a command of that program and returns its output.
     """
-    container = buildah("from", "--quiet", base)
-    found = json.loads(buildah("inspect", container))
-    buildah("rm", container)
-    repository = re.sub(r"(:[\w.-]+)?(@.+)?$", "", found["FromImage"])
-    pinned = base if "@" in base else f"{repository}@{found['FromImageDigest']}"
     name = f"localhost/smartgw:{version}"
     built = json.loads((source / "smartgw/installation/record.json").read_bytes())
     buildah(
         "build",
         "--format=docker",  # Only Docker's format supports HEALTHCHECK.
         f"--file={source}/infra/docker/Dockerfile",
-        f"--build-arg=BASE={pinned}",
+        f"--build-arg=BASE={_by_digest(buildah, base)}",
+        f"--build-arg=NATS={_by_digest(buildah, nats_image(source))}",
         f"--label=org.opencontainers.image.version={version}",
         f"--label=org.opencontainers.image.revision={built['commit']}",
         f"--tag={name}",
@@ -146,6 +142,20 @@ def image(buildah: Callable[..., str], source: Path, base: str, version: str, ou
         buildah("rm", container)
     (out / "image.cdx.json").write_text(sbom + "\n")
     return name
+
+
+def nats_image(source: Path) -> str:
+    """Return the name of the image from which the Dockerfile copies nats-server."""
+    dockerfile = (source / "infra/docker/Dockerfile").read_text()
+    return dockerfile.partition("\nARG NATS=")[2].split()[0]
+
+
+def _by_digest(buildah: Callable[..., str], name: str) -> str:
+    container = buildah("from", "--quiet", name)
+    found = json.loads(buildah("inspect", container))
+    buildah("rm", container)
+    repository = re.sub(r"(:[\w.-]+)?(@.+)?$", "", found["FromImage"])
+    return name if "@" in name else f"{repository}@{found['FromImageDigest']}"
 
 
 def install_guide(source: Path) -> str:

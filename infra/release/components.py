@@ -15,9 +15,12 @@ from typing import Any
 from urllib.parse import quote
 
 from smartgw.base.build import record
+from smartgw.base.os import programs
 
 Component = dict[str, Any]
 PROJECT = "smart-gateway"
+NGHTTP2_VERSIONS = {"0.3.0": "1.70.0"}
+"""The nghttp2 in each version of ngh2, whose wheels do not say. test_ngh2.py checks the source."""
 
 
 def build_sbom(components: Iterable[Component]) -> dict[str, Any]:
@@ -45,6 +48,22 @@ def python_packages() -> Iterator[Component]:
         name = re.sub(r"[-_.]+", "-", package.name).lower()
         if name != PROJECT:
             yield _component("pypi", name, package.version, _python_licenses(package.metadata))
+
+
+def native_components() -> Iterator[Component]:
+    """Yield the bundled servers and nghttp2, whose advisories do not name the Python packages."""
+    nats = programs.find_nats_server(env={})
+    valkey = programs.find_valkey(env={})
+    # Go's standard library provides the server's TLS. Its version follows a 32-byte header and a
+    # length byte; see Go's debug/buildinfo package.
+    (go,) = re.findall(rb"(?s)\xff Go buildinf:.{19}go(1[\d.]+)", Path(nats).read_bytes())
+    for kind, name, version, license in (
+        ("golang", "github.com/nats-io/nats-server/v2", programs.version_of(nats), "Apache-2.0"),
+        ("golang", "stdlib", go.decode(), "BSD-3-Clause"),
+        ("generic", "valkey", programs.version_of(valkey), "BSD-3-Clause"),
+        ("generic", "nghttp2", NGHTTP2_VERSIONS[metadata.version("ngh2")], "MIT"),
+    ):
+        yield _component(kind, name, version, [{"expression": license}])
 
 
 def dashboard_libraries() -> Iterator[Component]:
@@ -104,8 +123,5 @@ def _properties(**values: str) -> list[dict[str, str]]:
 
 if __name__ == "__main__":
     image_packages = debian_packages(Path(sys.argv[1])) if sys.argv[1:] else ()
-    print(
-        json.dumps(
-            build_sbom([*python_packages(), *dashboard_libraries(), *image_packages]), indent=1
-        )
-    )
+    listed = [*python_packages(), *native_components(), *dashboard_libraries(), *image_packages]
+    print(json.dumps(build_sbom(listed), indent=1))

@@ -24,7 +24,9 @@ RATINGS = {"LOW": 0.1, "MODERATE": 4.0, "MEDIUM": 4.0, "HIGH": HIGH, "CRITICAL":
 """The lowest score for each severity label, for advisories that have only a label."""
 DATABASE_DAYS = 7
 SCAN_SECONDS = 600
-NOT_CHECKED_NOTE = "not checked: what packages have built in, such as NATS, Valkey and nghttp2"
+NOT_CHECKED_NOTE = "not checked: other libraries inside packages, such as OpenSSL in cryptography"
+DEBIAN_TESTING = "Debian:14"
+"""The Debian release that still fixes vulnerabilities by moving to new upstream versions."""
 
 
 class Package(NamedTuple):
@@ -39,6 +41,9 @@ CONTROLS = {
     "PyPI": Package("PyPI", "pyyaml", "5.3.1"),  # CVE-2020-14343
     "npm": Package("npm", "lodash", "4.17.20"),  # CVE-2021-23337
     "Debian:12": Package("Debian:12", "glibc", "2.36-9"),  # CVE-2023-4911
+    "Go": Package("Go", "github.com/nats-io/nats-server/v2", "2.10.26"),  # CVE-2025-30215
+    "Bitnami": Package("Bitnami", "valkey", "8.0.1"),  # CVE-2025-49844
+    DEBIAN_TESTING: Package(DEBIAN_TESTING, "nghttp2", "1.56.0-1"),  # CVE-2023-44487
 }
 
 
@@ -149,8 +154,14 @@ def _findings(
 
 def _package(component: Mapping[str, Any]) -> Package:
     kind = component["purl"].removeprefix("pkg:").partition("/")[0]
+    name, version = component["name"], component["version"]
+    # C programs have no ecosystem of their own, so we use distributors that follow upstream.
+    if (kind, name) == ("generic", "valkey"):
+        return Package("Bitnami", name, version)
+    if (kind, name) == ("generic", "nghttp2"):
+        return Package(DEBIAN_TESTING, name, f"{version}-1")
     if kind != "deb":
-        return Package("PyPI" if kind == "pypi" else kind, component["name"], component["version"])
+        return Package({"pypi": "PyPI", "golang": "Go"}.get(kind, kind), name, version)
     properties = {
         item["name"].removeprefix("smartgw:"): item["value"] for item in component["properties"]
     }

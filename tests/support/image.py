@@ -1,7 +1,8 @@
 """Assembles the container image for tests, without a registry, a container engine or a compiler.
 
 The image has the system files, packages and runtime configuration of infra/docker/Dockerfile, but
-its data path is not compiled. tests/e2e/release/test_image.py tests the Dockerfile itself.
+its data path is not compiled, and its NATS comes from the lock file.
+tests/e2e/release/test_image.py tests the Dockerfile itself.
 
 The system and the dependencies are cached layers, so a source change costs about two seconds.
 `python -m tests.support.image` prints the path of an up-to-date archive.
