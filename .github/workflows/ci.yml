@@ -18,6 +18,26 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
+  # The default tier with the compiled data path. The extended tier needs osv-scanner, which
+  # conda-forge does not build for arm64.
+  arm64:
+    name: Python ${{ matrix.python }} (arm64)
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.14"]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: ./run smartgw compile
+      - run: ./run test
+
   test:
     name: Python ${{ matrix.python }} (${{ matrix.shard }})
     runs-on: ubuntu-24.04
@@ -25,7 +45,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13"]
+        python: ["3.11", "3.12", "3.13", "3.14"]
         # The slow tests are split so that each job stays within GitHub's limit of six hours.
         shard: ${{ fromJSON(contains(fromJSON('["push", "pull_request"]'), github.event_name) && '[1]' || '[1, 2, 3, 4]') }}
     # Debian, because Ubuntu ships Chromium only as a snap and the runner's AppArmor would keep
