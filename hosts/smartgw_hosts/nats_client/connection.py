@@ -261,7 +261,6 @@ class NatsConnection(Client):
             waiter = self._pongs.pop(0)
             if not waiter.done():
                 waiter.set_result(True)
-            self._pongs_received += 1
             self._pings_outstanding = 0
 
     async def _process_msg(
