@@ -21,6 +21,7 @@ from smartgw.transport.listeners import ListeningSocket
 FEATURES = (
     "smartgw.features.gateways.clusters.feature.ClustersFeature",
     # Keys come before the apps that require them, and apps before the hosts that serve them.
+    "smartgw.features.distribution.feature.DistributionFeature",
     "smartgw.features.credentials.feature.CredentialsFeature",
     "smartgw.features.apps.feature.AppsFeature",
     "smartgw.features.hosts.feature.HostsFeature",

@@ -43,6 +43,13 @@ RUN SMARTGW_COMPILE=1 /tools/bin/python -m build --wheel --no-isolation -o /whee
  && /opt/smartgw/bin/python -I infra/release/components.py /image \
       > /image/usr/share/smartgw/components.cdx.json
 
+# The bundle that invitations install. Other platforms need the pure Python wheel.
+COPY infra/locks infra/locks
+RUN SMARTGW_COMPILE=0 /tools/bin/python -m build --wheel --no-isolation -o /wheels \
+ && /opt/smartgw/bin/python -IBc "from pathlib import Path; \
+from smartgw.base.build.installer import write_bundle; \
+write_bundle(Path(), sorted(Path('/wheels').glob('smart_gateway-*')), Path('/opt/smartgw/bundle'))"
+
 FROM scratch
 ARG BASE
 ARG NATS

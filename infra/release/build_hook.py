@@ -6,7 +6,6 @@ to override this. Editable installs get neither addition.
 """
 
 import os
-import platform
 import re
 import sys
 import tempfile
@@ -16,15 +15,11 @@ from pathlib import Path
 from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
-from packaging.tags import sys_tags
 
 # The source that is being built, not a version that may be installed.
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from smartgw.base.build import compiler, native, record
-
-OLDEST_GLIBC = 17
-"""glibc 2.17, the oldest manylinux tag that installers support on Arm."""
+from smartgw.base.build import compiler, native, record, wheels
 
 
 class BuildHook(BuildHookInterface):  # type: ignore[type-arg]
@@ -46,7 +41,7 @@ class BuildHook(BuildHookInterface):  # type: ignore[type-arg]
             self.app.display_waiting("compiling the data path takes a few minutes ...")
             compiler.build(work / native.LIBRARY / native.build_dir().name)
             tools |= compiler.versions()
-            build_data.update(pure_python=False, tag=wheel_tag(work))
+            build_data.update(pure_python=False, tag=wheels.wheel_tag(work))
         built = replace(record.from_source(), compiled=record.hash_files(work, work), tools=tools)
         (work / record.RECORD).parent.mkdir(parents=True)
         (work / record.RECORD).write_text(built.as_json())
@@ -68,15 +63,3 @@ class BuildHook(BuildHookInterface):  # type: ignore[type-arg]
         if missing := compiler.missing_prerequisite():
             self.app.display_warning(f"the data path is not compiled: {missing}")
         return not missing
-
-
-def wheel_tag(compiled: Path) -> str:
-    """Return the tag for the libraries in a folder, with the glibc that they need (PEP 600)."""
-    needed = [
-        int(minor)
-        for library in compiled.rglob("*.so")
-        for minor in re.findall(rb"\0GLIBC_2\.(\d+)", library.read_bytes())
-    ]
-    system = f"manylinux_2_{max(OLDEST_GLIBC, *needed)}" if needed else "linux"
-    python = next(iter(sys_tags()))
-    return f"{python.interpreter}-{python.abi}-{system}_{platform.machine()}"

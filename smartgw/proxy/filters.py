@@ -36,7 +36,7 @@ from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.rules.routed import Routed
 from smartgw.routing.rules.table import RouteMiss
 from smartgw.routing.snapshot import Snapshot, VirtualHost
-from smartgw.routing.wellknown import PROBE_PATH, is_reserved
+from smartgw.routing.wellknown import PROBE_PATH, is_download, is_reserved
 from smartgw.telemetry.labels import TokenKind
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
@@ -259,7 +259,9 @@ class Filters:
                 vhost = charged_app(exchange.routed, vhost, snapshot)
             if vhost is None:
                 return Reason.NO_UPSTREAM
-        elif exchange.hostname in snapshot.own and not client_address.tunnels_only:
+        elif (exchange.hostname in snapshot.own and not client_address.tunnels_only) or (
+            vhost is None and is_download(exchange.request.target)
+        ):
             exchange.vhost = gateway_vhost
             if exchange.request.target.startswith(PROBE_PATH):
                 return Reason.RESERVED_PATH
@@ -323,7 +325,7 @@ class Filters:
         assert self.https is not None
         if not self.normalize_hostname(exchange):
             return None
-        if self.https.is_misdirected(exchange):
+        if self.https.is_misdirected(exchange) and not is_download(exchange.request.target):
             return Reason.MISDIRECTED
         if exchange.downstream.client_address.listener:
             return None

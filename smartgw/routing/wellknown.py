@@ -13,7 +13,11 @@ from typing import Final
 
 PROBE_PATH: Final = b"/.well-known/smartgw/edge/"
 """The prefix of probe requests, which is also reserved on the gateway's own hostnames."""
+DOWNLOAD_PATH: Final = "/.well-known/smartgw/install/"
+"""The prefix of the installer's files."""
 
+_DOWNLOAD = re.compile(re.escape(DOWNLOAD_PATH).encode() + b"[0-9a-f]{64}")
+_DOWNLOAD_BYTES: Final = len(DOWNLOAD_PATH) + 64
 _FOLDER = ".well-known"
 _RESERVED = frozenset(("smartgw", "smartgw-challenge"))
 _SIGNIFICANT_SEGMENTS = frozenset(("", ".", "..", _FOLDER, *_RESERVED))
@@ -60,6 +64,11 @@ Depths = tuple[int, int] | None
 State = tuple[Depths, Depths, Depths]
 """The possible depths: in general, below a first segment `.well-known`, and below a reserved
 path."""
+
+
+def is_download(target: bytes) -> bool:
+    """Return whether a target is a file of the installer, which needs no known hostname."""
+    return len(target) == _DOWNLOAD_BYTES and _DOWNLOAD.fullmatch(target) is not None
 
 
 def is_reserved(target: bytes) -> bool:

@@ -46,6 +46,7 @@ DOES_IO = _patterns("""
     smartgw.features.credentials: join_tokens
     smartgw.features.credentials.tokens: kinds oidc records sessions sessions_api
     smartgw.features.dashboard: pages
+    smartgw.features.distribution: downloads
     smartgw.features.dns: catalog failover keys secondaries shadows store survey
     smartgw.features.domains: prober
     smartgw.features.gateways: gateways_api host_access join_api lifecycle local machines_api

@@ -33,18 +33,22 @@ examples:
   smartgw invite host --app 'ci-*' --uses 20 --ephemeral
   smartgw invite gateway
   smartgw invite gateway --uses 2 --expires 30m
+  smartgw invite upgrade
 """
 
+_REQUIREMENTS = (
+    "The command needs Python 3.11 or newer and curl. On Windows, replace python3 with py."
+)
 _INSTRUCTIONS = {
     None: (
-        "Run this on the host, with the address of its app. It is shown only once.",
+        "Run this on the host, with its app's port or URL in place of 3000. It is shown only once.",
         "Add --install to run the host as a systemd service.",
     ),
     "docker": (
         "Run this on the Docker machine. It is shown only once.",
         "Then add the label smartgw.app=NAME to each container that should be served.",
         "Add --install to run the agent as a systemd service.",
-        "If smartgw is not installed there, run the agent as a container with the same token",
+        "You can also run the agent as a container with the same token",
         "(see docs/guides/docker.md).",
     ),
     "kubernetes": (
@@ -86,13 +90,17 @@ def _create(args: argparse.Namespace) -> Any:
 def _token(args: argparse.Namespace) -> int:
     """Create a join token and print the command that uses it."""
     result = _create(args)
+    # A pod's image already has the program.
+    installer = None if args.agent == "kubernetes" else result["installer"]
     if not args.json:
         # Printed directly, because wrapping would split the command when it is pasted.
-        agent_command = f"smartgw host {args.agent} --join {result['join']}"
+        program = installer or "smartgw"
+        agent_command = f"{program} host {args.agent} --join {result['join']}"
         print(agent_command if args.agent else result["command"])
     lines = [
         "",
         *_INSTRUCTIONS[args.agent],
+        *([_REQUIREMENTS] if installer else []),
         f"The token expires at {result['expires']}.",
         "New hosts also cannot use it after the cluster key has been rotated.",
         f"The host will join cluster {result['cluster']}.",
@@ -107,6 +115,16 @@ def host_token(context: str, apps: Sequence[str], cluster: str | None) -> str:
     args = parser.parse_args(["host", f"--context={context}", *(f"--app={app}" for app in apps)])
     args.cluster = cluster
     return str(_create(args)["join"])
+
+
+def _upgrade(args: argparse.Namespace) -> int:
+    result = connect(args).get("/api/v3/installer")
+    if result["installer"] is None:
+        raise CommandError(
+            "this gateway serves no installer (see docs/features/hosts.md); "
+            "run ./install on the host, in a clone or release of the gateway's version"
+        )
+    return print_result(args, result, f"{result['installer']} --role host")
 
 
 def _create_host_token(api: ApiClient, args: argparse.Namespace, body: Mapping[str, Any]) -> Any:
@@ -214,5 +232,11 @@ _INVITE_HOST = action(
 )
 COMMAND = Command(
     epilog=EXAMPLES,
-    actions={"host": _INVITE_HOST, "gateway": invite.ACTION},
+    actions={
+        "host": _INVITE_HOST,
+        "gateway": invite.ACTION,
+        "upgrade": action(
+            "print the command that upgrades a host to the gateways' version", run=_upgrade
+        ),
+    },
 )

@@ -21,6 +21,7 @@ from smartgw.features.credentials.tokens.oidc import Provider
 from smartgw.features.credentials.tokens.records import API_TOKENS, ApiToken, verify_api_token
 from smartgw.features.credentials.tokens.sessions import grant_ids
 from smartgw.features.credentials.tokens.sessions_api import SessionsApi
+from smartgw.features.distribution.feature import DistributionFeature
 from smartgw.features.hosts.tunnels.feature import TunnelsFeature
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.auth.jwt import Caller, Refusal
@@ -62,9 +63,10 @@ class CredentialsFeature(Feature):
     def routes(self) -> Iterable[BoundOperation]:
         sessions = SessionsApi(self.context, lambda: self._provider)
         tunnels = self.context.feature(TunnelsFeature).service
+        distribution = self.context.feature(DistributionFeature).api
         return (
             *KeysApi(self.context).routes(),
-            *JoinTokensApi(self.context, tunnels).routes(),
+            *JoinTokensApi(self.context, tunnels, distribution).routes(),
             *TokensApi(self.context).routes(),
             *sessions.routes(),
         )

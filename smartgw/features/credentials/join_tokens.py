@@ -39,6 +39,7 @@ from smartgw.control.api.responses import (
 )
 from smartgw.control.context import Context
 from smartgw.features.apps.queries import app_tenant, is_tenant_suspended
+from smartgw.features.distribution.api import DistributionApi, InstallerCommand
 from smartgw.features.hosts.records import (
     TOKENS,
     HostnamePatterns,
@@ -165,13 +166,16 @@ class JoinTokenResource(CredentialFields):
     machines: list[str] = Field(examples=[[]])
 
 
-class CreatedJoinToken(JoinTokenResource):
+class CreatedJoinToken(InstallerCommand, JoinTokenResource):
     """A new join token, including its secret, which cannot be retrieved later."""
 
     join: str = Field(examples=["smartgw-join:eyJ9..."], description="The token's text.")
     command: str = Field(
-        examples=["smartgw host http://127.0.0.1:3000 --join smartgw-join:eyJ9..."],
-        description="The command that uses the token, with an example address for the app.",
+        examples=["smartgw host 3000 --join smartgw-join:eyJ9..."],
+        description=(
+            "The command that uses the token, with an example port for the app. It starts with "
+            "`installer`, or with `smartgw` if that is null."
+        ),
     )
     local_only: bool = Field(
         examples=[False], description="Whether the token works only on a gateway's own machine."
@@ -198,9 +202,12 @@ _CREATED: Final = (
 class JoinTokensApi(Endpoints, tag="enrollments"):
     """Creates, lists and revokes join tokens."""
 
-    def __init__(self, context: Context, tunnels: HostTunnels) -> None:
+    def __init__(
+        self, context: Context, tunnels: HostTunnels, distribution: DistributionApi
+    ) -> None:
         self._context = context
         self._tunnels = tunnels
+        self._distribution = distribution
 
     @endpoint(
         "GET",
@@ -262,7 +269,7 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
             local_to=body.local_to,
             creator=call.service.creator,
         )
-        invitation = self._invitation(call, token, secret, parse_urls(body.urls))
+        invitation = await self._invitation(call, token, secret, parse_urls(body.urls))
         containers = self._tunnels.hosts.table.active
         await store_of(self._context).commit(
             lambda state: _plan_creation(call, state, token, containers, now)
@@ -335,14 +342,21 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
         await self._audit(call, "host.revoke", token, before={"host_id": host_id}, after=None)
         return Reply(None, 204)
 
-    def _invitation(
+    async def _invitation(
         self, call: ApiRequest, token: EnrollmentToken, secret: str, urls: tuple[str, ...]
     ) -> dict[str, object]:
         """Return the fields of `CreatedJoinToken` that are shown only once."""
         if token.role == "gateway":
             assert self._tunnels.access is not None, "the gateways feature sets it"
             text = self._tunnels.access.gateway_invitation(secret)
-            return {"join": text, "command": f"smartgw join {text}", "local_only": False}
+            own_urls = self._tunnels.access.own_urls()
+            installer = await self._distribution.command(own_urls, compiled=True)
+            return {
+                "join": text,
+                "installer": installer,
+                "command": f"{installer or 'smartgw'} join {text}",
+                "local_only": False,
+            }
         known_urls, pins = self._tunnels.address_of(token.cluster)
         join = JoinToken(
             cluster=token.cluster,
@@ -356,9 +370,12 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
         if not join.urls:
             raise _no_address(call, token.cluster)
         app = "" if join.default_apps else " --app APP"
+        installer = await self._distribution.command(join.urls)
+        # Names that a tenant chooses appear only inside the token, which is base64url.
         return {
             "join": join.encode(),
-            "command": f"smartgw host http://127.0.0.1:3000{app} --join {join.encode()}",
+            "installer": installer,
+            "command": f"{installer or 'smartgw'} host 3000{app} --join {join.encode()}",
             "local_only": all(map(is_local_only, join.urls)),
         }
 

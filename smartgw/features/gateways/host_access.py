@@ -54,6 +54,14 @@ class InstallationAccess:
                 alternates[url] = tuple(others)
         return alternates
 
+    def own_urls(self) -> Sequence[str]:
+        return [
+            machine.host_url(address)
+            for machine in current_membership(self._context.state).active
+            if machine.id == self._context.settings.gateway
+            for address in (machine.address, *machine.public_addresses)
+        ]
+
     def gateway_invitation(self, secret: str) -> str:
         membership = current_membership(self._context.state)
         # This gateway is the only one that is known to be up.

@@ -14,12 +14,12 @@ def run(args: argparse.Namespace) -> int:
     body = {"role": "gateway", "uses": args.uses, "ttl_seconds": args.expires.seconds}
     result = connect(args).post(JOIN_TOKENS_PATH, body)
     cluster = result["cluster"]
+    if not args.json:
+        # Printed directly, because wrapping would split the command when it is pasted.
+        print(result["command"])
     lines = [
-        # Break the line explicitly. Automatic wrapping would split the command when it is pasted.
-        "smartgw join \\",
-        result["join"],
         "",
-        f"Run this on the new machine, which joins cluster {cluster}. To join or create "
+        f"Run this as root on the new machine, which joins cluster {cluster}. To join or create "
         "another cluster, add --cluster NAME.",
         "Keep the token secret, because it is as powerful as root on every gateway. It admits "
         f"{plural(args.uses, 'machines')} until {result['expires']}, or until the cluster key is "

@@ -41,6 +41,7 @@ APP_OPERATIONS = {
     "list_hosts",
     "read_traffic_history",
     "discover_owner",
+    "read_installer",
     "list_join_tokens",
     "delete_join_token",
     "revoke_host",

@@ -15,6 +15,7 @@ from tests.support.cli.host import host as run_host
 from tests.support.dashboard import DESKTOP_WIDTH, PHONE_WIDTH, Dashboard, open_dashboard
 from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.installer_bundle import bundle_environment
 from tests.support.rollout_gateways import call, register, wait_for_all_reports
 from tests.support.upstreams import Upstream, respond_raw, serve
 
@@ -122,6 +123,26 @@ async def test_the_overview_maps_and_charts_the_traffic_of_both_clusters(
 
         await dashboard.emulate(PHONE_WIDTH)
         await dashboard.wait_text("Forwards to c2")
+
+
+async def test_a_tenant_gets_the_line_that_installs(
+    chromium: Chromium, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in bundle_environment(tmp_path).items():
+        monkeypatch.setenv(name, value)
+    settings = {**issuer.settings(tmp_path), "hostnames": ["api.example.com"]}
+    with Federation(tmp_path, ("c1",), settings=settings) as federation:
+        gateway = federation.gateways["c1"]
+        register(gateway, "shop", {"tenant": "acme"})
+        installer = call(gateway, "GET", "installer")["installer"]
+        async with open_as("tenant", chromium, gateway, "apps/shop/connect") as dashboard:
+            await dashboard.click("Create join command")
+            await dashboard.wait_text(f"{installer} host http", ".join-command")
+            await assert_accessible(dashboard)
+            await dashboard.click("Windows")
+            await dashboard.wait_text("py -Ic", ".join-command")
+            await dashboard.click("Already installed")
+            await dashboard.wait_text("smartgw host http", ".join-command")
 
 
 @as_operator_and_tenant

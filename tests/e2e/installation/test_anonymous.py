@@ -21,6 +21,7 @@ from smartgw_hosts.tunnel.handshake import PATH as TUNNEL_PATH
 from smartgw_hosts.tunnel.handshake import PROTOCOL
 from tests.support.gateway import wait_until
 from tests.support.installation import DOMAIN, InstalledMachine
+from tests.support.installer_bundle import WHEEL_PATH, bundle_environment
 from tests.support.reference.api import openapi
 from tests.support.servers import WAIT_TIMEOUT
 
@@ -46,7 +47,8 @@ openapi.document = counted
 
 @pytest.fixture(scope="module")
 def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InstalledMachine]:
-    with InstalledMachine(tmp_path_factory.mktemp("m")) as machine:
+    env = bundle_environment(tmp_path_factory.mktemp("bundle"))
+    with InstalledMachine(tmp_path_factory.mktemp("m"), env=env) as machine:
         machine.init("--workers=2", "--set=dashboard.public=true")
         machine.stop(signal.SIGINT)
         with machine.directory.config.open("a") as config:
@@ -161,6 +163,7 @@ class StalledClient:
         ("anonymous", "/dashboard/help.json", "127.0.1.2"),
         ("invalid", OPENAPI, "127.0.1.3"),
         ("acme", OPENAPI, "127.0.1.4"),
+        ("anonymous", WHEEL_PATH, "127.0.1.5"),
     ],
 )
 def test_unread_responses_use_only_the_callers_allowance(

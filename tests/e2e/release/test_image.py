@@ -128,7 +128,9 @@ class ContainerGateway(Gateway):
         self._data = Path(tempfile.mkdtemp(dir=cluster.nats.folder))
         state = {"dir": str(self._data / "state"), "bucket": BUCKET}
         self.https_port, https = https_settings(self._data)
-        super().__init__(cluster, {**FAST_SHUTDOWN, **https, "state": state})
+        super().__init__(
+            cluster, {"hostnames": ["api.example.com"], **FAST_SHUTDOWN, **https, "state": state}
+        )
         for folder in (self.folder, cluster.nats.folder):
             folder.chmod(0o755)
         self.use(root, image)
@@ -258,6 +260,7 @@ def test_the_image_serves_https_and_reports_its_health(
     cluster.start(gateway)
     assert https_get(gateway, gateway.https_port, cluster.host().hostname).status == 200
     assert gateway.is_healthy()
+    assert json.loads(gateway.internal("/api/v3/installer")[1])["installer"]
     assert json.loads(gateway.internal("/api/v3/status")[1])["gateway"]["compiled"]
     assert signal_and_wait(gateway) == 0
     assert not gateway.is_healthy()

@@ -112,6 +112,9 @@ class HostAccess(Protocol):
     def alternate_urls(self) -> Mapping[str, tuple[str, ...]]:
         """Return the other URLs of this cluster's gateways, by their `tunnels.url`."""
 
+    def own_urls(self) -> Sequence[str]:
+        """Return the URLs that lead to this gateway and to no other."""
+
     def gateway_invitation(self, secret: str) -> str:
         """Return the text with which a machine joins. Raises ApiError."""
 

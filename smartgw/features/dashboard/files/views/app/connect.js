@@ -13,6 +13,7 @@ import {
   nothing,
   notice,
   page,
+  segmented,
   steps,
 } from "../../ui/index.js";
 import { hostLink } from "../shared/common.js";
@@ -25,8 +26,14 @@ import { createJoinToken, invitations, joinTokensCard } from "./join-tokens.js";
 /** @import { Invitation, JoinToken } from "./join-tokens.js" */
 
 const EXAMPLE_ADDRESS = "http://127.0.0.1:3000";
+const PROGRAMS = [
+  { value: "python3", label: "Linux or macOS" },
+  { value: "py", label: "Windows" },
+  { value: "smartgw", label: "Already installed" },
+];
 
 let address = EXAMPLE_ADDRESS;
+let program = "python3";
 
 /** @param {string} text A URL, a host and port, or only a port. */
 function appUrl(text) {
@@ -56,6 +63,27 @@ function cliEquivalent(appId) {
   </div>`;
 }
 
+/** @param {{join: string, installer: string | null}} token */
+function joinCommand({ join, installer }) {
+  const plain = command("host", appUrl(address), "--join", join);
+  const installs = installer && program !== "smartgw";
+  const line = installs
+    ? installer.replace("python3", program) + plain.slice("smartgw".length)
+    : plain;
+  /** @param {string} value */
+  const onChange = (value) => {
+    program = value;
+    redraw();
+  };
+  const picker = segmented({ label: "System", options: PROGRAMS, value: program, onChange });
+  const requirements = installs
+    ? html`The command installs <code>smartgw</code> from the gateways, and needs Python 3.11 or newer and curl.`
+    : html`The machine needs the <code>smartgw</code> command.`;
+  return html`${installer ? html`<div class="actions">${picker}</div>` : nothing}
+    <div class="join-command">${cli(line)}</div>
+    <p class="text-muted">${requirements}</p>`;
+}
+
 /**
  * @param {string} appId
  * @param {Invitation} invitation
@@ -82,9 +110,8 @@ function commandStep(appId, { token, error }) {
     help: "Where the app listens, as seen from its own machine.",
     onInput,
   })}
-    <div class="join-command">${cli(command("host", appUrl(address), "--join", token.join))}</div>
+    ${joinCommand(token)}
     <p class="text-muted">
-      The machine needs the <code>smartgw</code> command, installed with the <code>tunnel</code> extra.
       The command keeps running, so add <code>--install</code> to make it a systemd service. The token is a secret that works for one host and expires ${ago(token.expires)}.
     </p>
     ${token.local_only ? notice("warning", localOnly) : nothing} ${cliEquivalent(appId)}`;

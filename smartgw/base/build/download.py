@@ -1,0 +1,90 @@
+"""The script that an invitation's command downloads, verifies and runs.
+
+A gateway appends a call of `main` with the manifest of its bundle. The checksum in the command
+therefore covers every file, and neither the network nor a certificate has to be trusted.
+
+This file uses only the standard library, and an old Python must be able to parse it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import subprocess
+import sys
+import types
+
+PATH = "/.well-known/smartgw/install/"
+"""Gateways serve each file at this path, followed by its SHA-256 digest."""
+_MAX_BYTES = 64 << 20
+# The command has just succeeded with curl, so curl's proxy settings are known to work.
+_CURL = (
+    "curl",
+    "--fail",
+    "--silent",
+    "--show-error",
+    "--insecure",
+    "--globoff",
+    "--connect-timeout",
+    "9",
+    "--speed-limit",
+    "1000",
+    "--speed-time",
+    "30",
+)
+
+
+class Downloader:
+    """Fetches the files of a manifest from the first gateway that has them."""
+
+    def __init__(self, manifest: str, urls: list[str]) -> None:
+        self._manifest = manifest
+        self._urls = urls
+
+    def fetch(self, name: str) -> bytes:
+        """Return a verified file. Raises OSError."""
+        if name == "manifest.json":
+            return self._manifest.encode()
+        digest = json.loads(self._manifest)["files"][name]
+        failures = {}
+        # curl's retries wait for a rate limit, so first see whether another gateway can answer.
+        for retries in (0, 2):
+            for url in self._urls:
+                try:
+                    content = _download(url, digest, retries)
+                except OSError as error:
+                    failures[url] = f"\n  {url}: {error}"
+                else:
+                    self._urls = [url, *(other for other in self._urls if other != url)]
+                    return content
+        raise OSError(
+            f"cannot download {name}:{''.join(failures.values())}\n"
+            "If the gateways were upgraded, create a new invitation."
+        )
+
+
+def _download(url: str, digest: str, retries: int) -> bytes:
+    command = [*_CURL, "--retry", str(retries), "--url", url + PATH + digest]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as curl:
+        assert curl.stdout is not None
+        content = curl.stdout.read(_MAX_BYTES)
+        if len(content) == _MAX_BYTES:
+            curl.kill()
+        errors = curl.communicate()[1].decode(errors="replace").strip()
+    if hashlib.sha256(content).hexdigest() != digest:
+        raise OSError(errors.rpartition("\n")[2] or "wrong checksum, so the file was altered")
+    return content
+
+
+def main(manifest: str) -> None:
+    """Run the installer. The arguments are this script's digest, the URLs and the installer's."""
+    _, urls, *arguments = sys.argv[1:]
+    downloader = Downloader(manifest, urls.split())
+    try:
+        source = downloader.fetch("installer.py")
+    except OSError as error:
+        sys.exit(f"install: {error}")
+    installer = types.ModuleType("installer")
+    sys.modules[installer.__name__] = installer
+    exec(compile(source, "installer.py", "exec"), vars(installer))
+    sys.exit(installer.main(arguments, downloader.fetch))

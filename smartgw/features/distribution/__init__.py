@@ -1,0 +1,1 @@
+"""Lets new machines install Smart Gateway from the gateways."""

@@ -1,0 +1,127 @@
+"""18.80: one clone, and one pasted line on each further machine, with the real installer."""
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from smartgw.base.build import installer
+from smartgw.base.build.record import ROOT
+from tests.support.gateway import wait_until
+from tests.support.guides import MARKS, Operator
+from tests.support.internet import SystemdMachine
+
+pytestmark = [*MARKS, pytest.mark.needs("systemd-analyze", "git")]
+
+PYTHON = "/usr/bin/python3"
+GATEWAYS = ("gw-1", "gw-2", "gw-3")
+PAGES = {"shop.apps.example.com": "shop-1", "wiki.apps.example.com": "wiki-1"}
+INSTALL_TIMEOUT = 600
+
+
+@pytest.fixture(scope="module")
+def packages(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Download the locked dependencies, because the machines have no package index."""
+    folder = tmp_path_factory.mktemp("packages")
+    tools = tmp_path_factory.mktemp("tools")
+    subprocess.run([PYTHON, "-m", "venv", tools], check=True)
+    for name in installer.LOCKS:
+        options = ["--no-deps", f"--dest={folder}", f"--requirement={ROOT}/infra/locks/{name}"]
+        subprocess.run([tools / "bin/pip", "download", "--quiet", *options], check=True)
+    return folder
+
+
+def new_machine(
+    operator: Operator, name: str, packages: Path, *, has_compiler: bool = False
+) -> SystemdMachine:
+    """Add a dual-stack machine that cannot see this checkout or its environment."""
+    machine = operator.internet.add_systemd_machine(name)
+    shutil.copytree(packages, machine.disk / "packages")
+    (machine.disk / "packages").chmod(0o755)
+    (machine.root / "etc/pip.conf").write_text(
+        "[global]\nno-index = true\nfind-links = /var/lib/packages\n"
+    )
+    machine.env |= {"PATH": "/usr/local/bin:/usr/sbin:/usr/bin", "PYTHONPYCACHEPREFIX": ""}
+    machine.run("systemctl set-environment PYTHONPYCACHEPREFIX=")
+    machine.run(f"mount -t tmpfs none {sys.prefix} && mount -t tmpfs none {ROOT}")
+    machine.run("mount --bind /dev/null /usr/bin/git")
+    if not has_compiler:
+        machine.run("[ ! -e /usr/bin/gcc ] || mount --bind /dev/null /usr/bin/gcc")
+    machine.run(f"ip address add {ipv6(machine.address)}/64 dev eth0 nodad")
+    machine.run("ip -6 route add default via fd18::1")
+    return machine
+
+
+def ipv6(ipv4: str) -> str:
+    return f"fd18::{ipv4.rpartition('.')[2]}"
+
+
+def install_from_clone(machine: SystemdMachine, options: str) -> None:
+    for name in subprocess.check_output(["git", "ls-files"], cwd=ROOT, text=True).splitlines():
+        target = machine.disk / "home/clone" / name
+        target.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / name, target, follow_symlinks=False)
+    machine.start(f"cd clone && ./install init {options}").finish(INSTALL_TIMEOUT)
+
+
+def invite(gateway: SystemdMachine, arguments: str) -> str:
+    return gateway.run(f"smartgw invite {arguments} 2> /dev/null").splitlines()[0]
+
+
+def block(machine: SystemdMachine, rule: str) -> None:
+    machine.run("nft add table inet firewall")
+    machine.run("nft add chain inet firewall out '{ type filter hook output priority 0; }'")
+    machine.run(f"nft add rule inet firewall out oifname eth0 {rule} drop")
+
+
+@pytest.mark.timeout(1800)
+def test_three_gateways_and_two_restricted_hosts(operator: Operator, packages: Path) -> None:
+    first, second, third = (new_machine(operator, name, packages) for name in GATEWAYS)
+    pebble = operator.internet.pebble
+    acme = f"--acme-directory {pebble.directory} --acme-ca {pebble.ca_file}"
+    install_from_clone(first, f"--domain apps.example.com {acme}")
+    # There are no DNS records yet, and therefore no certificates.
+    second.start(invite(first, "gateway")).finish(INSTALL_TIMEOUT)
+    third.start(invite(second, "gateway")).finish(INSTALL_TIMEOUT)
+    for gateway in (first, second, third):
+        operator.internet.add_record("*.apps.example.com", "A", gateway.address)
+
+    shop, wiki = (new_machine(operator, name, packages) for name in PAGES.values())
+    for host in (shop, wiki):
+        app = "hostname > index.html && exec python3 -m http.server 3000 --bind 127.0.0.1"
+        host.start(app).wait_for("Serving HTTP")
+
+    block(shop, "tcp dport != 443")
+    block(shop, "meta l4proto udp")
+    shop.start(f"{invite(first, 'host --app shop')} --install").finish(INSTALL_TIMEOUT)
+
+    wiki.run("ip -4 address flush dev eth0")
+    wiki.run("install -d -o nobody /home/user")
+    as_user = "cd / && HOME=/home/user setpriv --reuid=nobody --regid=nogroup --clear-groups"
+    wiki.start(f"{as_user} {invite(third, 'host --app wiki')}").wait_for("https://wiki.")
+    operator.wait_until_served(PAGES, GATEWAYS)
+
+    block(shop, f"ip daddr {second.address}")
+    for host in (shop, wiki):
+        block(host, f"ip6 daddr {ipv6(second.address)}")
+    operator.wait_until_served(PAGES, GATEWAYS)
+    for name in GATEWAYS * 5:
+        assert {hostname: operator.get(hostname, name) for hostname in PAGES} == PAGES
+
+    assert "Installed" in shop.run(invite(second, "upgrade"))
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.needs("gcc")
+def test_a_further_gateway_needs_no_compiler(operator: Operator, packages: Path) -> None:
+    first = new_machine(operator, "gw-1", packages, has_compiler=True)
+    install_from_clone(first, "--domain apps.test")
+    log = first.start("journalctl --follow --unit smartgw")
+    wait_until(lambda: "runs the compiled" in log.output, 1200, description=lambda: log.output)
+
+    second = new_machine(operator, "gw-2", packages)
+    second.start(invite(first, "gateway")).finish(INSTALL_TIMEOUT)
+    assert json.loads(second.run("smartgw compile --check --json"))["compiled"]

@@ -1,0 +1,175 @@
+"""18.80 to 18.82: the command of an invitation, at a gateway with neither DNS nor a certificate."""
+
+import os
+import select
+import shlex
+import socket
+import ssl
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager
+from http.client import HTTPSConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from smartgw.base.build import installer
+from smartgw.base.build.download import PATH
+from smartgw.base.build.record import ROOT
+from smartgw.client.client import segment
+from smartgw.features.distribution.api import MAX_MIB_PER_MINUTE
+from smartgw.features.distribution.command import install_command
+from smartgw.features.distribution.downloads import load_downloads
+from tests.support.installation import InstalledMachine
+from tests.support.installer_bundle import WHEEL, WHEEL_MIB, WHEEL_PATH, bundle_environment
+from tests.support.servers import WAIT_TIMEOUT, free_port
+
+pytestmark = pytest.mark.needs("curl")
+
+
+@pytest.fixture(scope="module")
+def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InstalledMachine]:
+    env = bundle_environment(tmp_path_factory.mktemp("bundle"))
+    with InstalledMachine(tmp_path_factory.mktemp("m"), env=env) as machine:
+        machine.init(f"--acme-directory=https://127.0.0.1:{free_port()}/unreachable")
+        yield machine
+
+
+def paste(line: str, env: Mapping[str, str] | None = None) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        ["sh", "-c", line],
+        env={"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", **(env or {})},
+        capture_output=True,
+        text=True,
+        timeout=WAIT_TIMEOUT,
+        check=False,
+    )
+
+
+def script_digest(machine: InstalledMachine) -> str:
+    return shlex.split(machine.api.get("/api/v3/installer")["installer"])[3]
+
+
+def request(machine: InstalledMachine, path: str, source: str) -> HTTPSConnection:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    connection = HTTPSConnection(
+        machine.address,
+        machine.ports.https,
+        timeout=WAIT_TIMEOUT,
+        source_address=(source, 0),
+        context=context,
+    )
+    connection.request("GET", path)
+    return connection
+
+
+def status(machine: InstalledMachine, path: str, source: str = "127.0.0.1") -> int:
+    with closing(request(machine, path, source)) as connection:
+        return connection.getresponse().status
+
+
+@contextmanager
+def serve(handler: type[BaseHTTPRequestHandler]) -> Iterator[str]:
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}"
+        finally:
+            server.shutdown()
+
+
+@pytest.mark.parametrize(
+    ("invitation", "arguments"),
+    [
+        ("gateway", "join smartgw-gateway:"),
+        ("host --app shop", "host 3000 --join smartgw-join:"),
+        ("host --app shop --docker", "host docker --join smartgw-join:"),
+        ("upgrade", "--role host"),
+    ],
+)
+def test_the_first_line_downloads_and_runs_the_installer(
+    machine: InstalledMachine, invitation: str, arguments: str
+) -> None:
+    line = machine.run("invite", *invitation.split())[1].splitlines()[0]
+    result = paste(f"{line} --appended")
+    assert result.stdout.startswith(f"{WHEEL_MIB} {arguments}"), result.stderr
+    assert result.stdout.endswith(" --appended\n")
+
+
+def test_an_app_id_cannot_inject_shell_text(machine: InstalledMachine) -> None:
+    app = "a';$(id)`id`\"&"
+    machine.api.post("/api/v3/changes", {"apps": {app: {"tenant": "acme"}}})
+    created = machine.api.post(f"/api/v3/apps/{segment(app)}/join-tokens", {})
+    assert paste(created["command"]).stdout == f"{WHEEL_MIB} host 3000 --join {created['join']}\n"
+
+
+def test_a_proxy_is_used_and_a_dead_gateway_is_skipped(machine: InstalledMachine) -> None:
+    class Proxy(BaseHTTPRequestHandler):
+        def do_CONNECT(self) -> None:
+            if self.path != "[2001:db8::2]:443":
+                self.send_error(403)
+                return
+            with socket.create_connection((machine.address, machine.ports.https)) as gateway:
+                self.send_response(200)
+                self.end_headers()
+                other = {gateway: self.connection, self.connection: gateway}
+                while ready := select.select(list(other), [], [], WAIT_TIMEOUT)[0]:
+                    if not (data := ready[0].recv(65_536)):
+                        return
+                    other[ready[0]].sendall(data)
+
+    line = install_command(script_digest(machine), ["https://192.0.2.1", "https://[2001:db8::2]"])
+    with serve(Proxy) as proxy:
+        result = paste(line, {"HTTPS_PROXY": proxy})
+    assert result.stdout == f"{WHEEL_MIB}\n", result.stderr
+
+
+def test_the_command_of_another_version_says_so(machine: InstalledMachine) -> None:
+    result = paste(install_command("0" * 64, [f"https://{machine.address}:{machine.ports.https}"]))
+    assert result.returncode == 1
+    assert "404" in result.stderr
+    assert result.stderr.endswith("Outdated invitation?\n")
+
+
+@pytest.mark.parametrize("name", ["script", installer.SCRIPT, WHEEL, "host.lock"])
+def test_a_tampered_file_is_refused(tmp_path: Path, name: str) -> None:
+    (tmp_path / WHEEL).write_bytes(b"wheel")
+    installer.write_bundle(ROOT, [tmp_path / WHEEL], tmp_path / "bundle")
+    downloads = load_downloads(tmp_path / "bundle", None)
+
+    class Attacker(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            file = downloads.files[self.path.removeprefix(PATH)]
+            self.send_response(200)
+            self.end_headers()
+            if name == ("script" if isinstance(file, bytes) else file.name):
+                self.wfile.write(b"print('tampered')")
+            else:
+                self.wfile.write(file if isinstance(file, bytes) else file.read_bytes())
+
+    with serve(Attacker) as url:
+        line = install_command(downloads.common_script, [url])
+        result = paste(f"{line} host", {installer.DIRECTORY_VARIABLE: str(tmp_path / "target")})
+    assert (result.returncode, result.stdout) == (1, "")
+    assert "checksum" in result.stderr
+    assert name == "script" or name in result.stderr
+    assert not (tmp_path / "target").exists()
+
+
+def test_an_address_exposes_nothing_but_the_files(machine: InstalledMachine) -> None:
+    assert status(machine, WHEEL_PATH) == 200
+    for path in ("/api/v3/openapi.json", f"{WHEEL_PATH}/../../../../api/v3/openapi.json", PATH):
+        assert status(machine, path) in (400, 404, 421)
+
+
+def test_each_address_has_a_limited_volume(machine: InstalledMachine) -> None:
+    allowed = MAX_MIB_PER_MINUTE // WHEEL_MIB
+    statuses = [status(machine, WHEEL_PATH, "127.0.5.1") for _ in range(2 * allowed)]
+    assert statuses[0] == 200
+    assert 429 in statuses
+    assert status(machine, WHEEL_PATH, "127.0.5.2") == 200
