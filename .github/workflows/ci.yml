@@ -78,3 +78,38 @@ jobs:
       - name: Run the slow tests
         if: env.SLOW == 'true'
         run: .ci/run --slow --shard ${{ matrix.shard }} 4
+
+  # These systems cannot run a gateway, so the job tests what a host and the CLI do by themselves.
+  portable:
+    name: Host and CLI (${{ matrix.os }})
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 15
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [macos-15, windows-2025]
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+
+      - name: Install, verify and uninstall as a user would
+        run: |
+          python install version --verify
+          python install --uninstall
+
+      # The development lock cannot be installed here, because it includes Linux servers.
+      - name: Install the host and pytest
+        run: |
+          python -m pip install --no-deps --require-hashes -r infra/locks/host.lock
+          grep -oE '^pytest(-asyncio|-timeout)?==[0-9.]+' requirements-dev.lock | xargs python -m pip install .
+
+      - name: Test
+        run: python -m pytest --noconftest -o addopts= tests/integration/hosts/test_system.py

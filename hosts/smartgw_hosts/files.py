@@ -7,6 +7,8 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
+from smartgw_hosts.system import replace_file, set_permissions, sync_path
+
 
 @contextmanager
 def open_atomic(
@@ -41,13 +43,13 @@ def open_atomic(
     try:
         with open(temporary, "xb", opener=partial(os.open, mode=mode, dir_fd=dir_fd)) as file:
             if mode & 0o077:  # avoided otherwise, because some file systems reject chmod
-                os.fchmod(file.fileno(), mode)
+                set_permissions(file.fileno(), mode)
             yield file
             if sync:
                 file.flush()
                 os.fsync(file.fileno())
         if overwrite:
-            os.replace(temporary, path, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
+            replace_file(temporary, path, dir_fd)
         else:
             _rename_exclusive(temporary, path, dir_fd)
     except BaseException:
@@ -64,7 +66,7 @@ def _rename_exclusive(source: Path, target: Path, dir_fd: int | None) -> None:
     except OSError:
         # On a file system without hard links, claim the name first. This fails if it is taken.
         os.close(os.open(target, os.O_CREAT | os.O_EXCL, 0o600, dir_fd=dir_fd))
-        os.replace(source, target, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
+        replace_file(source, target, dir_fd)
     else:
         os.unlink(source, dir_fd=dir_fd)
 
@@ -98,12 +100,3 @@ def sync_tree(root: Path) -> None:
     for path in (*root.rglob("*"), root):
         with suppress(FileNotFoundError):
             sync_path(path)
-
-
-def sync_path(path: Path, *, dir_fd: int | None = None) -> None:
-    """Flush a file or directory to disk. Raises OSError."""
-    descriptor = os.open(path, os.O_RDONLY, dir_fd=dir_fd)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

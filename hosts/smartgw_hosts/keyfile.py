@@ -10,6 +10,7 @@ from pathlib import Path
 
 from nacl.utils import random
 
+from smartgw_hosts import system
 from smartgw_hosts.files import make_directory, open_atomic, write_atomic
 from smartgw_hosts.protocol.identity import SEED_BYTES, Identity, decode64, encode64
 
@@ -71,7 +72,7 @@ def make_folder(path: str | Path) -> None:
 def load(path: str | Path) -> Identity:
     """Read a key file. Raises KeyFileError if it is invalid or others can read it."""
     try:
-        with open(path, "rb", opener=open_nonblocking) as file:
+        with open(path, "rb", opener=system.open_nonblocking) as file:
             # Check the open file rather than the path, to avoid a race.
             _check_mode(path, os.fstat(file.fileno()).st_mode)
             content = file.read(_MAX_FILE_BYTES)
@@ -92,17 +93,12 @@ def load(path: str | Path) -> Identity:
     )
 
 
-def open_nonblocking(path: str, flags: int) -> int:
-    """Open a file without blocking, so that a FIFO at this path cannot hang the process."""
-    return os.open(path, flags | os.O_NONBLOCK)
-
-
 def _check_mode(path: str | Path, mode: int) -> None:
     if not stat.S_ISREG(mode):
         raise KeyFileError(
             f"{path}: not a file; specify a file created by `smartgw debug keypairs create`"
         )
-    if mode & 0o077:
+    if system.shared_permissions(mode):
         raise KeyFileError(
             f"{path}: accessible by group or others (mode {stat.S_IMODE(mode):04o}); run `chmod "
             f"600 {path}`, and create a new key if this one may have been exposed"

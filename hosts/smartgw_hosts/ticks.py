@@ -11,7 +11,7 @@ from typing import Final
 
 _PHASE: Final = random.uniform(0, 60)
 """Keeps the processes of a machine from all doing their periodic work at the same moment."""
-_EARLY_SECONDS: Final = 0.005
+_EARLY_SECONDS: Final = max(0.005, 2 * time.get_clock_info("monotonic").resolution)
 """A timer can expire slightly early, and must not then be set for the same tick again."""
 
 

@@ -16,6 +16,7 @@ from smartgw.base.build.extras import install_command
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_error
 from smartgw.client.parser import Command, Parser
+from smartgw_hosts import system
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -318,6 +319,7 @@ DESCRIPTION = "Smart Gateway is a multi-cluster reverse proxy"
 FOOTER = """\
 See "smartgw COMMAND --help". Exit codes: 0 success, 1 failure, 2 usage error.
 """
+_LINUX_ONLY = "this command runs only on Linux; run it on a gateway's machine"
 
 
 class _RootParser(Parser):
@@ -338,6 +340,7 @@ class _RootParser(Parser):
 
 def main(argv: Sequence[str]) -> int:
     """Run a command and return its exit code. Usage errors and --help raise SystemExit."""
+    system.prepare_command()
     parser = make_parser()
     if not argv:
         parser.print_help(sys.stderr)
@@ -349,12 +352,18 @@ def main(argv: Sequence[str]) -> int:
         while selected := parser.select(argv):
             parser, argv = selected
             name = parser.get_default("command")
+            if not system.IS_LINUX and needs_linux(name):
+                raise CommandError(_LINUX_ONLY)
         args = parser.parse_args(argv)
         return int(args.run(args))
     except ModuleNotFoundError as error:
         if (error.name or "smartgw").startswith("smartgw"):
             raise
-        fix = install_command((COMMANDS | SUBCOMMANDS)[name].extras or "gateway")
+        extras = (COMMANDS | SUBCOMMANDS)[name].extras or "gateway"
+        if "gateway" in extras and not system.IS_LINUX:
+            print_error(f"smartgw {name}", f"needs {error.name}; {_LINUX_ONLY}")
+            return 1
+        fix = install_command(extras)
         print_error(f"smartgw {name}", f"needs {error.name}; run: {fix}")
     except CommandError as error:
         print_error(f"smartgw {name}", str(error))
@@ -370,6 +379,13 @@ def main(argv: Sequence[str]) -> int:
         # The reader closed the pipe (`smartgw status | head`), so avoid flushing to it at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     return 1
+
+
+def needs_linux(name: str) -> bool:
+    """Return whether a command runs a part of the gateway. Features' commands are API clients."""
+    entry = (COMMANDS | SUBCOMMANDS)[name]
+    uses_gateway = "gateway" in entry.extras or "native" in entry.extras
+    return uses_gateway and not entry.location.startswith("smartgw.features.")
 
 
 def make_parser() -> Parser:

@@ -12,13 +12,8 @@ from typing import TYPE_CHECKING
 from smartgw.base.os import notify
 from smartgw.client.errors import CommandError
 from smartgw.client.parser import Command, argument
-from smartgw.client.process import (
-    cancel_on_signal,
-    log_to_stderr,
-    on_shutdown_signal,
-    raise_open_file_limit,
-    rate_limit_loop_errors,
-)
+from smartgw.client.process import cancel_on_signal, log_to_stderr, rate_limit_loop_errors
+from smartgw_hosts.system import on_shutdown_signal, raise_open_file_limit
 from smartgw_hosts.tasks import run_cleanup
 
 if TYPE_CHECKING:

@@ -6,7 +6,8 @@ import socket
 
 from smartgw.client.errors import CommandError
 from smartgw.client.parser import Command, argument
-from smartgw.client.process import log_to_stderr, raise_open_file_limit, rate_limit_loop_errors
+from smartgw.client.process import log_to_stderr, rate_limit_loop_errors
+from smartgw_hosts.system import raise_open_file_limit
 
 LISTENERS = {
     "http": "HTTP listener",

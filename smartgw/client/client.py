@@ -31,6 +31,7 @@ from smartgw.client.operator_proof import NONCE_HEADER
 from smartgw.client.output import print_error, print_result, report
 from smartgw.client.parser import JSON, Argument, Command, Handler, argument
 from smartgw.client.suggest import did_you_mean
+from smartgw_hosts import system
 
 DEFAULT_ENDPOINT = "127.0.0.1:9080"
 ENDPOINT_VARIABLE = "SMARTGW_ENDPOINT"
@@ -348,6 +349,8 @@ def _send_once(
         fix = "start a gateway, or pass its internal listener with --endpoint HOST:PORT"
         if endpoint.context:
             fix = f"this is context {endpoint.context}, see smartgw login list"
+        elif not system.IS_LINUX:
+            fix = "connect to your installation with: smartgw login URL"
         elif _is_this_machine(endpoint):
             fix = "to see why, run: smartgw status"
         raise Unreachable(

@@ -5,13 +5,13 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
-from fcntl import LOCK_EX, flock
 from pathlib import Path
 from typing import Final
 
 from smartgw.client.credentials import read_trusted_file
 from smartgw.client.errors import CommandError
 from smartgw.client.suggest import did_you_mean
+from smartgw_hosts import system
 from smartgw_hosts.files import make_directory, write_atomic
 
 CONTEXT_VARIABLE: Final = "SMARTGW_CONTEXT"
@@ -52,10 +52,7 @@ class Contexts:
 
 
 def contexts_file() -> Path:
-    config_home = os.environ.get("XDG_CONFIG_HOME", "")
-    if not os.path.isabs(config_home):
-        config_home = os.path.expanduser("~/.config")
-    return Path(config_home, "smartgw", "contexts.json")
+    return system.config_directory() / "contexts.json"
 
 
 def load_contexts() -> Contexts:
@@ -82,8 +79,7 @@ def editing_contexts() -> Iterator[Contexts]:
     path = contexts_file()
     try:
         make_directory(path.parent)
-        with path.with_suffix(".lock").open("a") as lock:
-            flock(lock, LOCK_EX)
+        with system.file_lock(path.with_suffix(".lock")):
             contexts = load_contexts()
             yield contexts
             write_atomic(path, json.dumps(asdict(contexts), indent=2) + "\n")

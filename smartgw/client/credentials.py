@@ -17,12 +17,14 @@ import re
 import stat
 from dataclasses import dataclass
 from errno import EPERM
+from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from urllib.parse import unquote
 
 from smartgw.client.errors import CommandError
 from smartgw.client.operator_proof import FILE_NAME, proof
+from smartgw_hosts import system
 from smartgw_hosts.protocol.addresses import format_authority
 
 TOKEN_VARIABLE = "SMARTGW_TOKEN"
@@ -53,7 +55,7 @@ class ConnectionAddresses:
 
 def current_user_ids() -> set[int]:
     """Return the current user's IDs, including the original user ID under sudo."""
-    return {os.geteuid(), int(os.environ.get("SUDO_UID") or os.geteuid())}
+    return {system.user_id(), int(os.environ.get("SUDO_UID") or system.user_id())}
 
 
 def read_trusted_file(path: Path, max_bytes: int, *, allow_other_owner: bool = False) -> bytes:
@@ -63,9 +65,10 @@ def read_trusted_file(path: Path, max_bytes: int, *, allow_other_owner: bool = F
         OSError: The file is unreadable, or another user could have written it and
             `allow_other_owner` is false.
     """
-    with open(os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK), "rb") as file:
+    with open(path, "rb", opener=system.open_nonblocking) as file:
         file_stat = os.fstat(file.fileno())
-        is_trusted = file_stat.st_uid in current_user_ids() and not file_stat.st_mode & 0o022
+        others_can_write = system.shared_permissions(file_stat.st_mode) & 0o022
+        is_trusted = file_stat.st_uid in current_user_ids() and not others_can_write
         if not stat.S_ISREG(file_stat.st_mode) or not (allow_other_owner or is_trusted):
             raise PermissionError(EPERM, "the file is owned or writable by another user", str(path))
         return file.read(max_bytes)
@@ -126,9 +129,14 @@ def would_expose_token(host: str, addresses: ConnectionAddresses) -> bool:
     return False
 
 
+def _parse_challenge(challenge: str) -> re.Match[str] | None:
+    # Only Linux has local gateways. Windows would log in to any file server that the path names.
+    return _CHALLENGE.search(challenge) if system.IS_LINUX else None
+
+
 def names_readable_token_file(challenge: str) -> bool:
     """Return whether a WWW-Authenticate header names an operator token that this user can read."""
-    match = _CHALLENGE.search(challenge)
+    match = _parse_challenge(challenge)
     path = Path(unquote(match[1])) if match else Path()
     return path.name == FILE_NAME and os.path.isfile(path) and os.access(path, os.R_OK)
 
@@ -141,15 +149,15 @@ def load_operator_token(challenge: str, nonce: str, addresses: ConnectionAddress
         nonce: The nonce that was sent with the request.
         addresses: The addresses of the connection.
     """
-    match = _CHALLENGE.search(challenge)
+    match = _parse_challenge(challenge)
     path = Path(unquote(match[1])) if match else Path()
     # Any server can return a 401, so don't let it make us open an arbitrary file.
     if match is None or path.name != FILE_NAME or not addresses.is_local:
         return None
     try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOFOLLOW)
-        with open(descriptor, encoding="ascii") as file:
-            mode = os.fstat(descriptor).st_mode
+        opener = partial(system.open_nonblocking, follow_symlinks=False)
+        with open(path, encoding="ascii", opener=opener) as file:
+            mode = os.fstat(file.fileno()).st_mode
             if not stat.S_ISREG(mode) or mode & 0o077:
                 return None
             token = str(json.loads(file.read(MAX_TOKEN_LENGTH))["token"])

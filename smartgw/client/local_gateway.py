@@ -14,9 +14,9 @@ import tomllib
 from functools import cache
 from pathlib import Path
 
-from smartgw.base.os import scratch
 from smartgw.client import credentials
 from smartgw.client.errors import CommandError
+from smartgw_hosts import system
 
 CONFIG_VARIABLE = "SMARTGW_CONFIG"
 LISTEN_VARIABLE = "SMARTGW_LISTEN__INTERNAL"
@@ -35,10 +35,9 @@ def machine_directory(explicit: Path | None = None) -> Path:
     if chosen := explicit or os.environ.get(DIRECTORY_VARIABLE):
         return Path(os.path.abspath(chosen))
     # The service user owns the system directory.
-    if os.geteuid() == 0 or os.access(SYSTEM_DIRECTORY, os.W_OK):
+    if system.IS_LINUX and (system.user_id() == 0 or os.access(SYSTEM_DIRECTORY, os.W_OK)):
         return SYSTEM_DIRECTORY
-    state_home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
-    return Path(state_home, "smartgw", "machine")
+    return system.state_directory() / "machine"
 
 
 def demo_machine(explicit: Path | None) -> Path | None:
@@ -47,7 +46,7 @@ def demo_machine(explicit: Path | None) -> Path | None:
     Without an explicit directory, the demo must be in `.demo` and belong to the current user, and
     the environment must not name another gateway.
     """
-    if explicit is None and is_named_by_environment():
+    if not system.IS_LINUX or (explicit is None and is_named_by_environment()):
         return None
     folder = explicit or DEMO_FOLDER
     try:
@@ -111,6 +110,8 @@ def find(default: str, *, exact: bool = False) -> str:
                 f"cannot read listen.internal from ${CONFIG_VARIABLE} ({path}: {reason}); "
                 "name the gateway with --endpoint HOST:PORT"
             ) from None
+    if not system.IS_LINUX:
+        return default  # on Windows, any user could create the system's configuration file
     # The unit's private /tmp hides its gateway from `_running_gateways`.
     directory = machine_directory()
     if os.environ.get(DIRECTORY_VARIABLE) or os.path.exists(directory / CONFIG_NAME):
@@ -135,6 +136,8 @@ def is_named_by_environment() -> bool:
 
 def _running_gateways() -> dict[str, str]:
     """Map the address of each of the current user's running gateways to its installation."""
+    from smartgw.base.os import scratch  # needs Linux
+
     installations = {}
     for folder in scratch.folders_in_use(credentials.current_user_ids()):
         try:

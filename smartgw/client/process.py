@@ -1,17 +1,15 @@
-"""Logging, signal handling and process limits for `serve` and `host`."""
+"""Logging and signal handling for `serve` and `host`."""
 
 import asyncio
 import json
 import logging
-import resource
-import signal
 import sys
 import time
-from collections.abc import Callable
 from typing import Any
 
 from smartgw.client.output import width, wrap_line
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.system import on_shutdown_signal
 
 
 class _JsonFormatter(logging.Formatter):
@@ -83,29 +81,8 @@ def rate_limit_loop_errors(logger: logging.Logger) -> None:
     asyncio.get_running_loop().set_exception_handler(handle_exception)
 
 
-def raise_open_file_limit() -> None:
-    """Raise the open file limit to the hard limit, because every connection needs descriptors."""
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-
-
 def cancel_on_signal() -> None:
     """Cancel the current task on SIGTERM or Ctrl-C."""
     task = asyncio.current_task()
     assert task is not None
     on_shutdown_signal(lambda number: task.cancel())
-
-
-def on_shutdown_signal(callback: Callable[[int], object]) -> None:
-    """Call `callback` on the first SIGTERM or SIGINT. A second signal exits immediately."""
-    loop = asyncio.get_running_loop()
-    signals = (signal.SIGTERM, signal.SIGINT)
-
-    def handle_signal(number: int) -> None:
-        for signum in signals:
-            loop.remove_signal_handler(signum)
-            signal.signal(signum, signal.SIG_DFL)
-        callback(number)
-
-    for number in signals:
-        loop.add_signal_handler(number, handle_signal, number)

@@ -2,7 +2,6 @@
 
 import json
 import os
-import pwd
 import re
 import subprocess
 import sys
@@ -14,7 +13,8 @@ from typing import Final
 import smartgw_hosts
 from smartgw.base.build import record
 from smartgw.client.errors import CommandError
-from smartgw_hosts.files import sync_path
+from smartgw_hosts import system
+from smartgw_hosts.system import sync_path
 
 _HIDDEN: Final = tuple(map(Path, ("/home", "/root", "/run/user", "/tmp", "/var/tmp")))
 """The directories that ProtectHome= and PrivateTmp= replace with empty ones."""
@@ -113,7 +113,7 @@ def check_code_readable(user: str) -> None:
 def ensure_user(name: str, *, home: Path) -> None:
     """Create a system user unless it exists. Raises CommandError."""
     try:
-        pwd.getpwnam(name)
+        system.find_user(name)
     except KeyError:
         options = ("--system", "--user-group", "--no-create-home", "--shell", "/usr/sbin/nologin")
         run("useradd", *options, "--home-dir", str(home), name)

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 from smartgw.settings.core import Settings
 from smartgw.settings.values import split_host_port
-from smartgw_hosts.http.http2_scheduler import limit_unsent
 from smartgw_hosts.protocol.addresses import format_authority
+from smartgw_hosts.system import limit_unsent
 
 _FIRST_FD = 3  # SD_LISTEN_FDS_START
 HTTP, HTTPS, PEERS, EDGE = "http", "https", "peers", "edge"

@@ -6,8 +6,6 @@ data cannot be overtaken, so `SendLimit` keeps the queues of the transport and t
 """
 
 import contextlib
-import socket
-import sys
 from collections import OrderedDict, deque
 from collections.abc import Sequence
 from typing import Any, Final
@@ -21,18 +19,6 @@ _QUEUE_SECONDS: Final = 0.01
 """How long the link should take to send the data that waits in the kernel."""
 _SAMPLE_LIMITS: Final = 8
 """The length of one measurement of the link's speed, as a multiple of the limit."""
-_TCP_NOTSENT_LOWAT: Final = {"linux": 25, "darwin": 0x201}.get(sys.platform, 0)
-"""Python builds that target older systems do not define this option, and Windows lacks it."""
-
-
-def limit_unsent(sock: Any, size: int) -> None:
-    """Limit the bytes that wait in the kernel, if the system and the type of socket support it.
-
-    Unlike a small send buffer, this does not limit the data in flight.
-    """
-    if _TCP_NOTSENT_LOWAT and sock is not None:
-        with contextlib.suppress(OSError):
-            sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size)
 
 
 class SendLimit:

@@ -28,8 +28,9 @@ from smartgw_hosts.http.http2_library import (
     TrailersReceived,
     WindowUpdated,
 )
-from smartgw_hosts.http.http2_scheduler import BodyScheduler, end_stream, limit_unsent
+from smartgw_hosts.http.http2_scheduler import BodyScheduler, end_stream
 from smartgw_hosts.http.writer import UNBUFFERED, BufferedWriter, FlushQueue
+from smartgw_hosts.system import limit_unsent
 from smartgw_hosts.token_bucket import TokenBucket
 
 # Buffered body bytes at which the sender is paused and resumed.

@@ -4,10 +4,9 @@ Half-closes and resets are propagated to the other connection.
 """
 
 import asyncio
-import socket
-import struct
 from collections.abc import Callable
 
+from smartgw_hosts import system
 from smartgw_hosts.http.writer import half_close
 
 
@@ -59,8 +58,7 @@ def reset(transport: asyncio.Transport) -> None:
     # An HTTP/2 stream has no socket of its own.
     sock = None if transport.is_closing() else transport.get_extra_info("socket")
     if sock is not None:
-        no_linger = struct.pack("ii", 1, 0)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, no_linger)
+        system.reset_on_close(sock)
     transport.abort()
 
 

@@ -15,10 +15,11 @@ from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.nats_client.credentials import NKey
 from smartgw_hosts.protocol.addresses import Address, parse_address
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind
+from smartgw_hosts.system import state_directory
 from smartgw_hosts.tunnel.dial import GatewayConnection, GatewayDialer, TunnelRefused
 from smartgw_hosts.tunnel.handshake import Greeting, HandshakeReason, encode_handshake
 from smartgw_hosts.tunnel.known_gateways import KnownGateways
-from smartgw_hosts.tunnel.pins import PinnedKeys, state_directory
+from smartgw_hosts.tunnel.pins import PinnedKeys
 from smartgw_hosts.tunnel.race import HEAD_START_SECONDS
 
 CONNECT_TIMEOUT: Final = 3.0

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Final
 
 from smartgw_hosts import keyfile
-from smartgw_hosts.files import sync_path, write_atomic
+from smartgw_hosts.files import open_atomic, write_atomic
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.ids import to_label
-from smartgw_hosts.tunnel.pins import state_directory
+from smartgw_hosts.system import state_directory
 
 _MAX_ID_LENGTH: Final = 64
 
@@ -24,7 +24,7 @@ def ensure_identity(
 
     Args:
         app_address: Tells several hosts on one machine apart, unless they have a `host_id`.
-        key_file: The default is a file in `~/.local/state/smartgw`.
+        key_file: The default is a file in the user's state directory.
         host_id: The default consists of the token's prefix, the machine's name and the start of
             the key ID, as in `laptop-7b384c6d`.
 
@@ -35,20 +35,31 @@ def ensure_identity(
     if key_file is not None:
         default_id = _ensure_key(token, key_file)
         return key_file, host_id or default_id
-    if host_id and _id_link(token, host_id).is_symlink():
-        key_file = _id_link(token, host_id).resolve()
+    if host_id and _id_link(token, host_id).exists():
+        key_file = _follow(_id_link(token, host_id))
     else:
         key_file = _default_key_file(token, host_id or app_address)
     default_id = _ensure_key(token, key_file)
     host_id = host_id or default_id
-    with suppress(OSError):  # it exists, or the directory is read-only
-        _id_link(token, host_id).symlink_to(key_file.name)
-        sync_path(key_file.parent)
+    with suppress(OSError):  # the directory is read-only
+        _ensure_link(_id_link(token, host_id), key_file.name)
     return key_file, host_id
 
 
+def _ensure_link(link: Path, name: str) -> None:
+    """Store the name of a key file, unless `link` exists. Symlinks need privileges on Windows."""
+    if link.exists():
+        return
+    with suppress(FileExistsError), open_atomic(link, random_name=True, overwrite=False) as file:
+        file.write(name.encode())
+
+
+def _follow(link: Path) -> Path:
+    return link.parent / link.read_text(encoding="utf-8")
+
+
 def _id_link(token: JoinToken, host_id: str) -> Path:
-    """Return the symlink through which an ID finds its key, whichever other options change."""
+    """Return the link through which an ID finds its key, whichever other options change."""
     return state_directory() / f"id-{_fingerprint(token.cluster, host_id)}"
 
 
@@ -89,16 +100,14 @@ def _default_key_file(token: JoinToken, id_or_address: str) -> Path:
     """Return the default key file.
 
     The file is named after the cluster, the apps and `id_or_address`, so that a new token reuses
-    the same identity. For a single host per token, a symlink named after the token still finds the
+    the same identity. For a single host per token, a link named after the token still finds the
     file when the app moves to another port.
     """
-    link = state_directory() / f"{token.token_id}.seed"
+    link = state_directory() / f"token-{token.token_id}"
     fingerprint = _fingerprint(token.cluster, sorted(token.apps), token.prefix, id_or_address)
     name = f"host-{fingerprint}.seed"
     keyfile.make_folder(link)
     if not token.single_use:
         return link.with_name(name)
-    with suppress(FileExistsError):
-        link.symlink_to(name)
-        sync_path(link.parent)
-    return link.resolve()
+    _ensure_link(link, name)
+    return _follow(link)

@@ -8,13 +8,13 @@ idle connection from the address with the most slots, because anyone can send a 
 
 import asyncio
 import logging
-import resource
 import socket
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Final, Generic, Self, TypeVar
 
+from smartgw_hosts import system
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.sidecar.deployments import pool_for
 from smartgw_hosts.sidecar.http import HttpConnection, SidecarConnection
@@ -168,7 +168,7 @@ class Sidecar:
         self._listen = listen
         self._raw = raw or http2
         if connections is None:
-            files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+            files = system.open_file_limit()
             connections = max(1, min(MAX_CONNECTIONS, (files - RESERVE_FILES) // 2))
         self._slots: ConnectionSlots[SidecarConnection] = ConnectionSlots(
             connections, lambda connection: connection.idle

@@ -9,13 +9,13 @@ import errno
 import logging
 import math
 import re
-import select
 import socket
 import ssl
 import time
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, Protocol, TypeVar, cast
 
+from smartgw_hosts import system
 from smartgw_hosts.http.budgeted_reader import BudgetedReader
 from smartgw_hosts.http.buffer_budget import BufferBudget
 from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
@@ -293,7 +293,7 @@ class AppConnection(asyncio.Protocol):
         self.idle_since = 0.0
         self._fd = -1
         self._budgeted = False
-        self._poll: select.poll | None = None
+        self._is_readable: Callable[[], object] | None = None
 
     @property
     def alive(self) -> bool:
@@ -303,10 +303,9 @@ class AppConnection(asyncio.Protocol):
         """
         if self.transport.is_closing():
             return False
-        if self._poll is None:
-            self._poll = select.poll()
-            self._poll.register(self._fd, select.POLLIN)
-        return not self._poll.poll(0)
+        if self._is_readable is None:
+            self._is_readable = system.readable_check(self._fd)
+        return not self._is_readable()
 
     def send_request(self, client: Client, request: RequestHead, head: bytes) -> None:
         """Send a request head. The response goes to `client`."""
@@ -400,7 +399,8 @@ class AppConnection(asyncio.Protocol):
                 self.transport.abort()
             return
         self._received_data = True
-        self._input = self._input[self._offset :] + data if self._input else data
+        # Concatenating also converts the bytearray of the default event loop on Windows.
+        self._input = self._input[self._offset :] + data
         self._offset = 0
         if not self._read_scheduled:
             self._read()

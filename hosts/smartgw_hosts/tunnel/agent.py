@@ -24,6 +24,7 @@ from smartgw_hosts.resolver import is_address
 from smartgw_hosts.sidecar.deployments import pool_for
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import AppPool
+from smartgw_hosts.system import state_directory
 from smartgw_hosts.tasks import (
     SHUTDOWN_TIMEOUT,
     UPGRADED_TIMEOUT,
@@ -37,7 +38,7 @@ from smartgw_hosts.tunnel.dial import GatewayConnection, GatewayDialer, TunnelRe
 from smartgw_hosts.tunnel.handshake import Greeting, HandshakeReason, encode_handshake
 from smartgw_hosts.tunnel.http2_app import Http2AppPool
 from smartgw_hosts.tunnel.known_gateways import KnownGateways
-from smartgw_hosts.tunnel.pins import PinnedKeys, state_directory
+from smartgw_hosts.tunnel.pins import PinnedKeys
 from smartgw_hosts.tunnel.replicas import MAX_MISSED_DIALS, TunnelPlan
 from smartgw_hosts.tunnel.windows import WindowBudget
 from smartgw_hosts.write_guard import WriteGuard

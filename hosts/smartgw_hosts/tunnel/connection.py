@@ -6,10 +6,10 @@ Each stream carries one request to the app.
 import asyncio
 import logging
 import os
-import resource
 from collections.abc import Mapping
 from typing import Any, Final, Protocol, cast
 
+from smartgw_hosts import system
 from smartgw_hosts.http import http2_library
 from smartgw_hosts.http.heads import MessageRefused, RequestHead, ResponseHead
 from smartgw_hosts.http.http2_session import (
@@ -83,7 +83,7 @@ def _stream_limit() -> int:
     The limit depends on the file descriptor limit, because each stream may need a connection to the
     app and a host opens two tunnels per gateway process.
     """
-    files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    files = system.open_file_limit()
     return max(_MIN_STREAMS, min(MAX_STREAMS, (files - _RESERVE_FILES) // 2))
 
 

@@ -6,7 +6,6 @@ them and prefers them to its configured pins, which may since have been retired.
 
 import json
 import logging
-import os
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
@@ -19,12 +18,6 @@ from smartgw_hosts.tunnel.handshake import MAX_PINS, parse_keys
 _MAX_RETIRED: Final = 64
 
 _log = logging.getLogger(__name__)
-
-
-def state_directory() -> Path:
-    """Return the default directory for a host's state files."""
-    base = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
-    return Path(base) / "smartgw"
 
 
 class PinnedKeys:

@@ -19,8 +19,8 @@ from smartgw.cli.host.check import check
 from smartgw.client.durations import parse_duration
 from smartgw.client.errors import CommandError
 from smartgw.client.parser import Argument, Command, address, argument, check_host
-from smartgw.client.process import cancel_on_signal, log_to_stderr, raise_open_file_limit
-from smartgw_hosts import keyfile
+from smartgw.client.process import cancel_on_signal, log_to_stderr
+from smartgw_hosts import keyfile, system
 from smartgw_hosts.agent import HostAgent
 from smartgw_hosts.joining.client import describe_failure
 from smartgw_hosts.joining.renewal import Renewal
@@ -120,6 +120,8 @@ def run(args: argparse.Namespace) -> int:
 
 def _start(args: argparse.Namespace) -> int:
     _fill_from_environment(args)
+    if not system.IS_LINUX:
+        _reject_linux_options(args)
     if args.join and args.join_file:
         args.usage_error("pass either --join or --join-file")
     if args.to and not (args.join or args.join_file or args.key or args.tunnel or args.uninstall):
@@ -152,12 +154,25 @@ def _start(args: argparse.Namespace) -> int:
     # A source explains in a warning why it cannot list containers.
     check_level = "warning" if args.source else "error"
     log_to_stderr(check_level if args.check else "info", as_json=args.json)
-    raise_open_file_limit()
+    system.raise_open_file_limit()
     if args.source:
         return containers.run(args)
     if uses_tunnel:
         return tunnel.run(args)
     return _run(args)
+
+
+def _reject_linux_options(args: argparse.Namespace) -> None:
+    if args.source:
+        raise CommandError(
+            "the agent needs Linux to reach containers; run it as a container, or publish the "
+            "app's port and run: smartgw host PORT"
+        )
+    if args.install or args.uninstall:
+        raise CommandError(
+            "--install and --uninstall need Linux with systemd; run the host without them, in a "
+            "terminal or from launchd or Task Scheduler"
+        )
 
 
 def _provider(args: argparse.Namespace) -> Provider | None:
@@ -228,7 +243,8 @@ def _run(args: argparse.Namespace) -> int:
             if not service.Service(args.id).unit.exists():
                 _require_free_port(args.listen)
             return service.install(args)
-        asyncio.run(_serve(sidecar, agent, args))
+        with asyncio.Runner(loop_factory=system.new_event_loop) as runner:
+            runner.run(_serve(sidecar, agent, args))
     except OSError as error:
         reason = error.strerror or str(error)
         raise CommandError(f"cannot listen on {args.listen.authority}: {reason}") from None

@@ -7,7 +7,6 @@ import argparse
 import asyncio
 import json
 import os
-import pwd
 import shlex
 import shutil
 import ssl
@@ -24,7 +23,7 @@ from smartgw.cli.host import token
 from smartgw.client import systemd
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_error
-from smartgw_hosts import keyfile
+from smartgw_hosts import keyfile, system
 from smartgw_hosts.files import make_directory, write_atomic
 from smartgw_hosts.joining.client import CheckInClient, describe_failure
 from smartgw_hosts.joining.identity import beside
@@ -236,7 +235,7 @@ def require_systemd(args: argparse.Namespace) -> None:
             "this machine does not run systemd; run the host without --install under your own "
             "process manager, and pass the token with --join-file"
         )
-    if os.geteuid() != 0:
+    if system.user_id() != 0:
         raise CommandError("changing a systemd service requires root; run this command with sudo")
 
 
@@ -383,7 +382,7 @@ def _write_files(service: Service, args: argparse.Namespace, engine_access: list
     # systemd changes the owner of the files only if the directory has the wrong owner.
     owner = service.directory.stat()
     for path in service.directory.iterdir():
-        os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
+        system.copy_owner(owner, path)
     proxy = "".join(
         f"{name}={json.dumps(value, ensure_ascii=False)}\n"
         for name, value in sorted(os.environ.items())
@@ -476,10 +475,10 @@ def _may_access(name: str, path: Path, permission: int) -> bool:
     """Return whether the named user has a permission, given as its bit for other users."""
     status = path.stat()
     with suppress(KeyError):
-        user = pwd.getpwnam(name)
-        if status.st_uid == user.pw_uid:
+        user_id, group_ids = system.find_user(name)
+        if status.st_uid == user_id:
             permission <<= 6
-        elif status.st_gid in os.getgrouplist(name, user.pw_gid):
+        elif status.st_gid in group_ids:
             permission <<= 3
     return bool(status.st_mode & permission)
 

@@ -21,7 +21,7 @@ from smartgw_hosts.files import make_directory, write_atomic
 from smartgw_hosts.joining.identity import ensure_identity
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.addresses import Address, parse_address
-from smartgw_hosts.tunnel.pins import state_directory
+from smartgw_hosts.system import state_directory
 
 _FILE_POLL_SECONDS: Final = 1.0
 

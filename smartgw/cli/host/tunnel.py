@@ -10,13 +10,12 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from smartgw.base.build.extras import install_command
-from smartgw.base.os.memory import tune_for_traffic
 from smartgw.cli.host import service
 from smartgw.cli.host.check import CheckResult, check_app, check_key, print_steps, upstream_servers
 from smartgw.cli.host.token import print_url, watch_file
 from smartgw.client.errors import CommandError
 from smartgw.client.process import cancel_on_signal
-from smartgw_hosts import keyfile
+from smartgw_hosts import keyfile, system
 from smartgw_hosts.joining.identity import beside, pin_file_for
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.tunnel.handshake import HandshakeReason
@@ -118,7 +117,10 @@ def _create_agent(args: argparse.Namespace) -> "TunnelAgent":
 
 def serve(args: argparse.Namespace, agent: "TunnelClient", name: str) -> None:
     """Run the agent until it is stopped or superseded. `name` describes it in the log."""
-    tune_for_traffic()
+    if system.IS_LINUX:
+        from smartgw.base.os.memory import tune_for_traffic
+
+        tune_for_traffic()
     with asyncio.Runner(loop_factory=_new_event_loop) as runner:
         runner.run(_serve(args, agent, name))
 
@@ -127,7 +129,7 @@ def _new_event_loop() -> asyncio.AbstractEventLoop:
     try:
         import uvloop
     except ImportError:  # the extras install it only on platforms that it has wheels for
-        return asyncio.new_event_loop()
+        return system.new_event_loop()
     return uvloop.new_event_loop()
 
 

@@ -15,7 +15,6 @@ from typing import Final
 from smartgw.base.os import notify
 from smartgw.client.client import ApiEndpoint
 from smartgw.client.errors import CommandError
-from smartgw.client.process import on_shutdown_signal
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.status import SupervisorStatus, acquire_lock, write_status
 from smartgw.features.gateways.membership import Membership
@@ -36,6 +35,7 @@ from smartgw.machine.supervisor.sync import MembershipSync
 from smartgw.machine.supervisor.systemd import start_command
 from smartgw.machine.supervisor.valkey.step import ValkeyStep
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.system import on_shutdown_signal
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.ticks import next_tick
 

@@ -23,7 +23,7 @@ from smartgw.machine.supervisor.steps import LocalMachine
 from smartgw.state.disk.folder import retired_key_file
 from smartgw.state.effects import name_some
 from smartgw_hosts import keyfile
-from smartgw_hosts.files import sync_path
+from smartgw_hosts.system import sync_path
 
 _HANDOVER_RETRY_SECONDS: Final = 15.0
 

@@ -29,11 +29,12 @@ from smartgw.state.disk.bundle import (
     HighestSeen,
     SnapshotRefused,
 )
-from smartgw_hosts import keyfile
-from smartgw_hosts.files import sync_path, write_atomic
+from smartgw_hosts import keyfile, system
+from smartgw_hosts.files import write_atomic
 from smartgw_hosts.keyfile import KeyFileError
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.system import sync_path
 from smartgw_hosts.tasks import cancel_and_wait
 
 _log = logging.getLogger(__name__)
@@ -183,7 +184,7 @@ class StateFolder:
         return None
 
     def _read(self, name: str) -> bytes:
-        with open(self.path / name, "rb", opener=keyfile.open_nonblocking) as file:
+        with open(self.path / name, "rb", opener=system.open_nonblocking) as file:
             return file.read(self._kind.max_bytes + 1)
 
     def close(self) -> None:

@@ -16,13 +16,9 @@ from ngh2.events import DataReceived, StreamReset, TrailersReceived
 from smartgw.transport.upstream.http2_client import Http2Client
 from smartgw_hosts.http.buffer_budget import BufferBudget
 from smartgw_hosts.http.heads import HeadLimits
-from smartgw_hosts.http.http2_scheduler import (
-    MAX_SEND_BYTES,
-    MIN_SEND_BYTES,
-    SendLimit,
-    limit_unsent,
-)
+from smartgw_hosts.http.http2_scheduler import MAX_SEND_BYTES, MIN_SEND_BYTES, SendLimit
 from smartgw_hosts.http.writer import UNBUFFERED, BufferedWriter, FlushQueue
+from smartgw_hosts.system import limit_unsent
 from smartgw_hosts.tunnel.connection import TunnelConnection
 from smartgw_hosts.tunnel.windows import WindowBudget
 

@@ -8,6 +8,7 @@ import sys
 from smartgw.client.client import GATEWAY_OPTIONS, connect
 from smartgw.client.errors import CommandError
 from smartgw.client.parser import Command, argument
+from smartgw_hosts import system
 
 EXAMPLES = """\
 Prints a sign-in link and opens it in a browser, if one is available. The link can be used once,
@@ -58,7 +59,7 @@ def run(args: argparse.Namespace) -> int:
 def _has_browser() -> bool:
     """Return whether a browser would open in a window instead of taking over this terminal."""
     display = os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")
-    return bool(display) or sys.platform in ("darwin", "win32")
+    return bool(display) or not system.IS_LINUX
 
 
 COMMAND = Command(

@@ -6,7 +6,8 @@ from dataclasses import asdict
 from pathlib import Path
 
 from smartgw.features.gateways.nats_plan import IDLE, Layout
-from smartgw_hosts.files import make_directory, sync_path, sync_tree, write_atomic
+from smartgw_hosts.files import make_directory, sync_tree, write_atomic
+from smartgw_hosts.system import sync_path
 
 
 class Journal:

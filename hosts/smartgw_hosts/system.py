@@ -1,0 +1,265 @@
+"""The calls of hosts and the remote CLI that differ between Linux, macOS and Windows.
+
+Their other modules, which `infra/portable.ini` lists, use only what all three systems provide.
+"""
+
+import io
+import os
+import select
+import selectors
+import signal
+import socket
+import struct
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+# Every command imports this module, so the slow imports of asyncio and ssl are deferred.
+if TYPE_CHECKING:
+    import asyncio
+
+if sys.platform == "win32":
+    import ctypes
+    import msvcrt
+else:
+    import fcntl
+    import pwd
+    import resource
+
+IS_LINUX: Final = sys.platform == "linux"
+"""Whether this machine can also run a gateway, a container agent or a systemd service."""
+HAS_UNIX_SOCKETS: Final = sys.platform != "win32"
+
+_DEFAULT_OPEN_FILES: Final = 10_240
+"""OPEN_MAX of macOS. It also serves as the limit on Windows, which has none for sockets."""
+_TCP_NOTSENT_LOWAT: Final = {"linux": 25, "darwin": 0x201}.get(sys.platform, 0)
+"""Python builds that target older systems do not define this option, and Windows lacks it."""
+_SELECT_SOCKETS: Final = 512
+_SIGNAL_POLL_SECONDS: Final = 0.2
+_ENABLE_VIRTUAL_TERMINAL_PROCESSING: Final = 4
+
+
+def prepare_command() -> None:
+    """Give a command UTF-8 streams, terminal escape sequences and the system's trusted CAs."""
+    if sys.platform == "darwin":
+        import ssl
+
+        # The Python from python.org trusts no CA until the user runs a separate script.
+        paths = ssl.get_default_verify_paths()
+        if not (paths.cafile or paths.capath):
+            os.environ.setdefault("SSL_CERT_FILE", "/etc/ssl/cert.pem")
+    if sys.platform == "win32":
+        for stream in (sys.stdin, sys.stdout, sys.stderr):
+            if not isinstance(stream, io.TextIOWrapper):
+                continue
+            # Pipes and files default to a legacy code page.
+            stream.reconfigure(encoding="utf-8", errors=stream.errors)
+            if stream.isatty() and stream.writable():
+                kernel = ctypes.windll.kernel32
+                console = ctypes.c_void_p(msvcrt.get_osfhandle(stream.fileno()))
+                mode = ctypes.c_ulong()
+                if kernel.GetConsoleMode(console, ctypes.byref(mode)):
+                    kernel.SetConsoleMode(console, mode.value | _ENABLE_VIRTUAL_TERMINAL_PROCESSING)
+
+
+def state_directory() -> Path:
+    """Return the default directory for a host's state files."""
+    return _user_directory("XDG_STATE_HOME", "~/.local/state")
+
+
+def config_directory() -> Path:
+    """Return the directory for saved logins."""
+    return _user_directory("XDG_CONFIG_HOME", "~/.config")
+
+
+def _user_directory(variable: str, default: str) -> Path:
+    if sys.platform == "win32":
+        # Unlike APPDATA, this directory is not copied to the user's other machines.
+        default = os.environ.get("LOCALAPPDATA") or "~/AppData/Local"
+    chosen = os.environ.get(variable, "")
+    return Path(chosen if Path(chosen).is_absolute() else os.path.expanduser(default), "smartgw")
+
+
+def user_id() -> int:
+    """Return the effective user ID. On Windows it is 0, like the owner of every file."""
+    if sys.platform == "win32":
+        return 0
+    return os.geteuid()
+
+
+def find_user(name: str) -> tuple[int, list[int]]:
+    """Return the ID and the group IDs of a Unix user. Raises KeyError if there is none."""
+    if sys.platform == "win32":
+        raise KeyError(name)
+    else:
+        user = pwd.getpwnam(name)
+        return user.pw_uid, os.getgrouplist(name, user.pw_gid)
+
+
+def copy_owner(source: os.stat_result, path: Path) -> None:
+    """Give a file the Unix owner and group of another file, without following a symbolic link."""
+    if sys.platform != "win32":
+        os.chown(path, source.st_uid, source.st_gid, follow_symlinks=False)
+
+
+def shared_permissions(mode: int) -> int:
+    """Return a mode's bits for group and others. Windows uses access control lists instead."""
+    return 0 if sys.platform == "win32" else mode & 0o077
+
+
+def set_permissions(descriptor: int, mode: int) -> None:
+    """Set the mode of an open file. On Windows, it inherits the permissions of its directory."""
+    if sys.platform != "win32":
+        os.fchmod(descriptor, mode)
+
+
+def open_nonblocking(path: str, flags: int, *, follow_symlinks: bool = True) -> int:
+    """An opener for `open`, with which a FIFO at this path cannot hang the process."""
+    if sys.platform != "win32":
+        flags |= os.O_NONBLOCK | (0 if follow_symlinks else os.O_NOFOLLOW)
+    return os.open(path, flags)
+
+
+def replace_file(source: Path, target: Path, dir_fd: int | None) -> None:
+    """Rename a file over another one. Raises OSError."""
+    if sys.platform == "win32":
+        # This fails while another process, such as a virus scanner, has either file open.
+        _retry_while_in_use(partial(os.replace, source, target), seconds=2)
+    else:
+        os.replace(source, target, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
+
+
+def _retry_while_in_use(operation: Callable[[], None], *, seconds: float) -> None:
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline:
+        with suppress(PermissionError):
+            return operation()
+        time.sleep(0.02)
+    operation()
+
+
+def sync_path(path: Path, *, dir_fd: int | None = None) -> None:
+    """Flush a file or directory to disk. Raises OSError."""
+    flags = os.O_RDONLY
+    if sys.platform == "win32":
+        if path.is_dir():
+            return  # a directory cannot be opened
+        flags = os.O_WRONLY
+    descriptor = os.open(path, flags, dir_fd=dir_fd)
+    try:
+        os.fsync(descriptor)
+        if sys.platform == "darwin":
+            with suppress(OSError):  # not every file system can flush the drive's own cache
+                fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+    finally:
+        os.close(descriptor)
+
+
+@contextmanager
+def file_lock(path: Path) -> Iterator[None]:
+    """Hold an exclusive lock on a file. Raises OSError, on Windows also after 10 seconds."""
+    with path.open("ab") as file:
+        if sys.platform == "win32":
+            lock = partial(msvcrt.locking, file.fileno(), msvcrt.LK_NBLCK, 1)
+            _retry_while_in_use(lock, seconds=10)
+        else:
+            fcntl.flock(file, fcntl.LOCK_EX)
+        yield
+
+
+def open_file_limit() -> int:
+    """Return how many files and sockets this process may open."""
+    if sys.platform == "win32":
+        return _DEFAULT_OPEN_FILES
+    else:
+        return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+
+
+def raise_open_file_limit() -> None:
+    """Raise the open file limit as far as allowed, because every connection needs descriptors."""
+    if sys.platform != "win32":
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        # macOS reports an unlimited hard limit, but may reject that as the soft limit.
+        limit = max(soft, _DEFAULT_OPEN_FILES) if hard == resource.RLIM_INFINITY else hard
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+
+
+def readable_check(descriptor: int) -> Callable[[], object]:
+    """Return a function whose result is true if a socket has unread data or has been closed."""
+    if sys.platform == "win32":
+        return lambda: select.select([descriptor], [], [], 0)[0]
+    poll = select.poll()
+    poll.register(descriptor, select.POLLIN)
+    return partial(poll.poll, 0)
+
+
+def limit_unsent(sock: Any, size: int) -> None:
+    """Limit the bytes that wait in the kernel, if the system and the type of socket support it.
+
+    Unlike a small send buffer, this does not limit the data in flight.
+    """
+    if _TCP_NOTSENT_LOWAT and sock is not None:
+        with suppress(OSError):
+            sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size)
+
+
+def reset_on_close(sock: Any) -> None:
+    """Make a socket send a TCP reset when it is closed."""
+    no_linger = struct.pack("HH" if sys.platform == "win32" else "ii", 1, 0)
+    with suppress(OSError):  # macOS rejects options once the peer has reset the connection
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, no_linger)
+
+
+class _WindowsSelector(selectors.SelectSelector):
+    """Lifts two limits of `select` on Windows: it takes only 512 sockets, and ignores Ctrl-C."""
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        if len(self.get_map()) <= _SELECT_SOCKETS:
+            if timeout is None or timeout > _SIGNAL_POLL_SECONDS:
+                timeout = _SIGNAL_POLL_SECONDS
+            return super().select(timeout)
+        keys = list(self.get_map().values())
+        ready: list[tuple[selectors.SelectorKey, int]] = []
+        for start in range(0, len(keys), _SELECT_SOCKETS):
+            with selectors.SelectSelector() as batch:
+                for key in keys[start : start + _SELECT_SOCKETS]:
+                    batch.register(key.fileobj, key.events, key.data)
+                ready += batch.select(0 if ready or timeout == 0 else 0.005)
+        return ready
+
+
+def new_event_loop() -> "asyncio.AbstractEventLoop":
+    """Return a standard event loop that is suitable for a long-running server."""
+    import asyncio
+
+    if sys.platform == "win32":
+        # The default loop closes a listener for good when accepting one connection fails.
+        return asyncio.SelectorEventLoop(_WindowsSelector())
+    return asyncio.new_event_loop()
+
+
+def on_shutdown_signal(callback: Callable[[int], object]) -> None:
+    """Call `callback` on the first SIGTERM, Ctrl-C or Ctrl-Break. A second one exits at once."""
+    import asyncio
+
+    loop = asyncio.get_running_loop()
+    signals = [signal.SIGTERM, signal.SIGINT]
+
+    def handle_signal(number: int) -> None:
+        for signum in signals:
+            if sys.platform != "win32":
+                loop.remove_signal_handler(signum)
+            signal.signal(signum, signal.SIG_DFL)
+        callback(number)
+
+    if sys.platform == "win32":
+        signals.append(signal.SIGBREAK)
+        for number in signals:
+            signal.signal(number, lambda got, _: loop.call_soon_threadsafe(handle_signal, got))
+    else:
+        for number in signals:
+            loop.add_signal_handler(number, handle_signal, number)
