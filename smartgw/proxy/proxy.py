@@ -124,6 +124,7 @@ class Proxy(ExchangeHandler):
             (*proxy.removed_headers, *salt_headers), traced=traced
         )
         self.trusted_request_names = headers.trusted_request_names(salt_headers, traced=traced)
+        self.router.restarts.timeout = settings.upstream.restart_timeout
         self.targets.base_domains = tuple(domain.encode() for domain in settings.base_domains)
 
     # ---- incoming requests ----
@@ -249,9 +250,9 @@ class Proxy(ExchangeHandler):
     def stream_ready(self, exchange: Exchange, stream: UpstreamStream) -> None:
         self.router.send_on_stream(exchange, stream)
 
-    def attempt_failed(self, exchange: Exchange, reason: Reason, *, moving: bool = False) -> None:
+    def attempt_failed(self, exchange: Exchange, reason: Reason) -> None:
         # The exact cause is reported in the host's status, not to the client.
-        self.run(exchange, self.router.on_connect_failed, reason, moving)
+        self.run(exchange, self.router.on_connect_failed, reason)
 
     def unanswered(self, exchange: Exchange, now: float) -> None:
         self.router.on_slow_response(exchange, now)

@@ -38,12 +38,14 @@ from smartgw.routing.clusters.retries import (
     may_retry,
 )
 from smartgw.routing.clusters.view import Mode
+from smartgw.routing.restarts import Restarts
 from smartgw.telemetry.labels import TokenKind
 from smartgw.transport import headers
 from smartgw.transport.exchange import (
     PENDING_LIMIT,
     SAFE_METHODS,
     ConnectionPool,
+    Destination,
     Exchange,
     ExchangeHandler,
     ResponseState,
@@ -52,13 +54,13 @@ from smartgw.transport.exchange import (
 )
 from smartgw.transport.upstream.peer_pool import PeerPools
 from smartgw.transport.upstream.pool import HostPool, Pools
-from smartgw_hosts.http.heads import ResponseHead
+from smartgw_hosts.http.heads import CHUNKED, ResponseHead
 
 MAX_HOSTS_TRIED: Final = 4
 """Maximum number of local hosts that are tried for a request."""
-MAX_POLLS: Final = 40
-"""How many times a request polls for a moving host's new address or an app's new owner."""
 _POLL_SECONDS: Final = 0.05
+_POLL_BACKOFF: Final = 0.1
+"""The pause between two polls for a host, as a fraction of the time that the request has waited."""
 _TIMER_SLACK: Final = 0.001
 """A timer of the event loop may fire this many seconds before its deadline."""
 _PEER_SLACK: Final = 0.05
@@ -70,6 +72,13 @@ _NO_HOST_REASONS = (Reason.NO_UPSTREAM, Reason.NOT_READY)
 """Peer errors that may not apply to the other gateways in the peer's cluster."""
 _PATH_FAILED = (Reason.UPSTREAM_RESET, Reason.UPSTREAM_UNRESPONSIVE)
 """Failures that may be caused by the path to a host instead of the host itself."""
+_RESTART_REASONS = (
+    Reason.NO_UPSTREAM,
+    Reason.UPSTREAM_REFUSED,
+    Reason.UPSTREAM_RESET,
+    Reason.UPSTREAM_UNVERIFIED,
+)
+"""The ways in which a host fails requests while it restarts or moves to another address."""
 _SENT = {b"none": Sent.NONE, b"partial": Sent.PARTIAL, b"full": Sent.FULL}
 _TOKEN_KINDS: Final = {
     AttemptTarget.LOCAL: None,
@@ -112,6 +121,8 @@ class Router:
         self.peers = peers
         self.on_write_refused: Callable[[str], None] | None = None
         self.failover = Failover()
+        self.restarts = Restarts()
+        self._outages = self.restarts.outages
 
     # ---- choosing a cluster and a host ----
 
@@ -140,15 +151,11 @@ class Router:
                     if exchange.call is None or self.calls.reserve(exchange):
                         self._assign(exchange, pool)
                     return
-                attempts = exchange.track_attempts()
-                if attempts.polls_left:
-                    attempts.polls_left -= 1
-                    self.poll_later(exchange, self._poll_for_host)
-                    return
+                reason = exchange.track_attempts().failure or Reason.NO_UPSTREAM
+                self._note_restart(exchange, reason)
                 if self._has_next_upstream(exchange):
                     self._fall_back_to_next_upstream(exchange)
                     return
-                reason = attempts.failure or Reason.NO_UPSTREAM
             else:
                 assert attempt is not None
                 peer = None if self.peers is None else self.peers.get(attempt.cluster)
@@ -207,6 +214,7 @@ class Router:
             return False
         if token is not None:
             # The request has had its one hop, but its sender will try our other gateways.
+            self._note_restart(exchange, Reason.NO_UPSTREAM)
             self.exhausted(exchange, Reason.NO_UPSTREAM)
             return True
         # A local failure must not hide that the sibling may have delivered the request.
@@ -333,12 +341,8 @@ class Router:
 
     # ---- failures of a connection ----
 
-    def on_connect_failed(self, exchange: Exchange, reason: Reason, moving: bool) -> None:
-        """Try the next host or cluster, because no connection was made and nothing was sent.
-
-        Args:
-            moving: the host is moving, and the routing table will soon have its new address.
-        """
+    def on_connect_failed(self, exchange: Exchange, reason: Reason) -> None:
+        """Try the next host or cluster, because no connection was made and nothing was sent."""
         if exchange.ended:
             return
         if exchange.forward is _SIBLING:
@@ -353,12 +357,13 @@ class Router:
         pool = exchange.pool
         assert pool is not None
         exchange.pool = None
+        if self._keeps_sticky_host(exchange, cast("HostPool", pool)):
+            pool.done(exchange)
+            self._poll_for_host_later(exchange)
+            return
         self.exclude(exchange, pool, reason)
         if reason in UNREACHABLE:
             self.targets.selector(exchange).unreachable(exchange, pool)
-        attempts = exchange.track_attempts()
-        if moving and not attempts.polls_left:
-            attempts.polls_left = MAX_POLLS
         pool.done(exchange)
         self.dispatch(exchange, None)
 
@@ -373,6 +378,10 @@ class Router:
             return
         if selector.dropped(exchange, reason, peer_replied=False):
             return
+        if exchange.forward is None:
+            if exchange.sent is not _NONE:
+                exchange.track_attempts().resets += 1
+            self._note_restart(exchange, reason)
         attempt = self._next_cluster(exchange, reason, peer_replied=False)
         if attempt is None:
             self.exhausted(exchange, self.error_reason(exchange, reason), detail)
@@ -419,7 +428,8 @@ class Router:
         attempts.tunnel_failures += 1
         selector = self.targets.selector(exchange)
         others = selector.untried(exchange, attempts.tried_with(pool))
-        has_tunnel = not cast("HostPool", pool).is_ejected()
+        host = cast("HostPool", pool)
+        has_tunnel = not host.is_ejected() or host.is_reconnecting()
         possible = (has_tunnel or bool(others)) and self._loop.time() < exchange.response_deadline
         if not possible or not self.take_retry(exchange, failure, exchange.app_id):
             return False
@@ -497,11 +507,6 @@ class Router:
             pool.failed(exchange.app_id)
             self.failed(exchange, Reason.UPSTREAM_UNRESPONSIVE)
 
-    def _poll_for_host(self, exchange: Exchange) -> None:
-        # The request may have moved to another cluster in the meantime.
-        if not exchange.stopped and exchange.pool is None and exchange.forward is None:
-            self.dispatch(exchange, None)
-
     def poll_later(self, exchange: Exchange, poll: Callable[..., None], *arguments: int) -> None:
         self._loop.call_later(_POLL_SECONDS, self._handler.run, exchange, poll, *arguments)
 
@@ -515,8 +520,9 @@ class Router:
             if pool is not None and target is not None:
                 if head.status >= 500:
                     pool.failed(target.app_id, answered=True)
-                elif pool.failures:
+                elif pool.failures or self._outages:
                     pool.succeeded(target.app_id)
+                    self._outages.pop(target.app_id, None)
                 if head.status == 502 and head.captured and self._app_failed(exchange, pool, head):
                     return False
             if head.status == 421 and b"epoch=" in head.captured.get(headers.GUARD, b""):
@@ -542,6 +548,8 @@ class Router:
             return False
         selector = self.targets.selector(exchange)
         if report.sent == b"none":
+            if reason is Reason.UPSTREAM_RESET:
+                exchange.track_attempts().resets += 1
             selector.app_down(exchange, pool)
             self._retry_unprocessed(exchange, reason, excluded=pool)
         # The tunnel itself works, so another server is a better choice than another tunnel.
@@ -565,6 +573,8 @@ class Router:
             limit = limit_named_in(headers.first_value(head.lines, b"proxy-status") or b"")
             if limit is not None and plan is not None and plan.attempt is not None:
                 exchange.detail = f"in cluster {plan.attempt.cluster}, {limit.detail}"
+        if report.restarting and attempts.restarting is None and exchange.forward is not _SIBLING:
+            attempts.restarting = Destination(exchange)
         if report.other_epoch:
             self._counters.directory_epoch_mismatches += 1
         if reason is None:
@@ -752,12 +762,106 @@ class Router:
             return False
         return exchange.request.method in SAFE_METHODS and self._has_next_cluster(exchange, now)
 
+    # ---- waiting for a host that restarts ----
+
+    def _note_restart(self, exchange: Exchange, reason: Reason) -> None:
+        """Remember the local hosts that have just failed a request, if one should be back soon."""
+        attempts = exchange.track_attempts()
+        is_candidate = attempts.restarting is None and reason in _RESTART_REASONS
+        if is_candidate and self._expects_host(exchange):
+            attempts.restarting = Destination(exchange)
+
+    def _expects_host(self, exchange: Exchange) -> bool:
+        target = self.targets.refresh(exchange)
+        deployed = exchange.deployed
+        if target is None or target.external or not target.app_id:
+            return False
+        if deployed is not None and not deployed.local:
+            return False
+        now = self._loop.time()
+        if now + _poll_delay(exchange, now) + _PEER_SLACK >= exchange.response_deadline:
+            return False  # the client should learn that there is no host, and not just time out
+        deployment_id = "" if deployed is None else deployed.deployment_id
+        restarting = self.restarts.expects_host(target, deployment_id, now)
+        if restarting and _waited(exchange, now) < self.restarts.timeout:
+            return True
+        return any([self.pools.pool_for(host).is_reconnecting() for host in target.hosts])
+
+    def _keeps_sticky_host(self, exchange: Exchange, pool: HostPool) -> bool:
+        """Return whether a caller waits for its host's next tunnel, so that its session lasts."""
+        target = exchange.target
+        if target is None or target.policy.sticky is None:
+            return False
+        return pool.is_reconnecting() and self._expects_host(exchange)
+
+    def wait_or_fail(self, exchange: Exchange, reason: Reason, detail: str) -> None:
+        """Fail a request that has nowhere else to go, unless one of its hosts is restarting.
+
+        A waiting request keeps its admission slot, so the app's share of capacity limits how many
+        requests wait.
+        """
+        attempts = exchange.track_attempts()
+        destination = attempts.restarting
+        if destination is None or not self._may_wait(exchange, reason):
+            self._handler.fail(exchange, reason, detail)
+            return
+        self.end_attempt(exchange, None)
+        self.cancel_attempt(exchange)
+        attempts.restarting = None
+        destination.restore(exchange)
+        attempt = destination.attempt
+        if destination.plan is not None and attempt is not None:
+            attempt = destination.plan.repeat(attempt, self._loop.time())
+        if destination.is_local:
+            self._poll_for_host_later(exchange)
+        else:
+            attempts.waits_at_peer = True
+            self.dispatch(exchange, attempt)
+
+    def _may_wait(self, exchange: Exchange, reason: Reason) -> bool:
+        attempts = exchange.track_attempts()
+        if attempts.waits_at_peer or OUTCOMES.get(reason) is Outcome.SUSPENDED:
+            return False
+        if attempts.resets > 1:
+            return False  # the request itself may be what crashes the app
+        if _sender_can_retry(exchange):
+            return False
+        if exchange.sent is _NONE:
+            return self.may_retry(exchange, Failure.UNPROCESSED)
+        return self.take_retry(exchange, Failure.CLOSED, exchange.app_id)
+
+    def _poll_for_host_later(self, exchange: Exchange) -> None:
+        attempts = exchange.track_attempts()
+        now = self._loop.time()
+        if attempts.waiting_since is None:
+            attempts.waiting_since = now
+            self._counters.restart_waits += 1
+        delay = _poll_delay(exchange, now)
+        self._loop.call_later(delay, self._handler.run, exchange, self._poll_for_host)
+
+    def _poll_for_host(self, exchange: Exchange) -> None:
+        """Dispatch a waiting request once it has a usable host, or once none is expected."""
+        if exchange.stopped:
+            return
+        target = self.targets.refresh(exchange)
+        if target is None:
+            self._handler.fail(exchange, Reason.NO_UPSTREAM)
+        elif (inactive := upstreams.INACTIVE_REASONS.get(target.policy.state)) is not None:
+            self._handler.fail(exchange, inactive)
+        elif self._has_usable_host(exchange) or not self._expects_host(exchange):
+            self.dispatch(exchange, None)
+        else:
+            self._poll_for_host_later(exchange)
+
+    def _has_usable_host(self, exchange: Exchange) -> bool:
+        return bool(self.targets.selector(exchange).untried(exchange, set()))
+
     # ---- the end of an attempt ----
 
     def exhausted(self, exchange: Exchange, reason: Reason, detail: str = "") -> None:
-        """Fail a request whose upstream has no hosts or clusters left to try."""
+        """Handle a request whose upstream has no hosts or clusters left to try."""
         if not self.targets.selector(exchange).exhausted(exchange, reason, detail):
-            self._handler.fail(exchange, reason, detail)
+            self.wait_or_fail(exchange, reason, detail)
 
     def error_reason(self, exchange: Exchange, reason: Reason) -> Reason:
         """Return the error reason to report when no host or cluster is left.
@@ -794,6 +898,28 @@ class Router:
             _log.warning(
                 "circuit opened for cluster %s after repeated failures", plan.attempt.cluster
             )
+
+
+def _waited(exchange: Exchange, now: float) -> float:
+    since = exchange.track_attempts().waiting_since
+    return 0.0 if since is None else now - since
+
+
+def _poll_delay(exchange: Exchange, now: float) -> float:
+    return max(_POLL_SECONDS, _POLL_BACKOFF * _waited(exchange, now))
+
+
+def _sender_can_retry(exchange: Exchange) -> bool:
+    """Return whether a peer has forwarded the request, and may still send it somewhere else."""
+    request = exchange.request
+    if exchange.forward_token is None or headers.WAIT in request.captured:
+        return False
+    if exchange.call is not None and exchange.call.has_body:
+        return True
+    if request.length == CHUNKED:
+        # The body may outgrow the sender's buffer, and only the owner can take a write anyway.
+        return exchange.forward_token.kind is not TokenKind.AFFINITY
+    return request.length <= PENDING_LIMIT
 
 
 def _owner_has_no_host(exchange: Exchange, plan: RetryPlan, *, peer_replied: bool) -> str:

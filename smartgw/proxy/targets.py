@@ -6,7 +6,7 @@ from typing import Final
 from smartgw.base.errors import Reason
 from smartgw.proxy import sticky, upstreams
 from smartgw.proxy.forwarded_charges import charge_line
-from smartgw.proxy.router import MAX_POLLS, Router
+from smartgw.proxy.router import Router
 from smartgw.proxy.selection import Selector, StickySelector, TargetSource
 from smartgw.proxy.write_fence import WriteFence
 from smartgw.routing.clusters.failover import Failover, RetryPlan
@@ -17,6 +17,8 @@ from smartgw.transport.exchange import SAFE_METHODS, Exchange, ExchangeHandler
 from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 
+_MAX_OWNER_POLLS: Final = 40
+"""How many times a rejected write polls for its app's new owner."""
 _MAX_EPOCH_POLLS: Final = 10
 """How many times a forwarded write polls for the ownership epoch that its sender already has."""
 
@@ -194,7 +196,7 @@ class Targets(TargetSource):
     def follow_owner(self, exchange: Exchange) -> None:
         if self._refresh_clusters is not None:
             self._refresh_clusters()
-        self._poll_for_owner(exchange, MAX_POLLS)
+        self._poll_for_owner(exchange, _MAX_OWNER_POLLS)
 
     def _poll_for_owner(self, exchange: Exchange, polls_left: int) -> None:
         """Forward the request as soon as the list of clusters names a peer as the app's owner."""
@@ -271,10 +273,15 @@ class Targets(TargetSource):
         if exchange.forward is None:
             if target.policy.sticky is not None:
                 return sticky.for_host(target.policy.sticky, request)
-        elif (charge := charge_line(exchange)) is not None:
-            lines = [*request.lines, charge]
-            return request.copy(request.method, request.target, request.authority, lines)
-        return request
+            return request
+        lines = request.lines
+        if (charge := charge_line(exchange)) is not None:
+            lines = [*lines, charge]
+        if exchange.attempts is not None and exchange.attempts.waits_at_peer:
+            lines = [*lines, b"x-smartgw-wait: 1"]
+        if lines is request.lines:
+            return request
+        return request.copy(request.method, request.target, request.authority, lines)
 
 
 def new_plan(

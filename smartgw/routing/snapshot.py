@@ -189,16 +189,17 @@ def shares_of(hosts: Iterable[HostEntry]) -> tuple[int, ...]:
 
 
 def _select_hosts(hosts: Iterable[HostEntry], subset: HostSubset) -> tuple[HostEntry, ...]:
-    found = [host for host in hosts if _in_subset(host, subset)]
+    found = [host for host in hosts if in_subset(host, subset)]
     others = [
         host
         for host in found
-        if not any([_in_subset(host, excluded) for excluded in subset.without])
+        if not any([in_subset(host, excluded) for excluded in subset.without])
     ]
     return tuple(others or found)
 
 
-def _in_subset(host: HostEntry, subset: HostSubset) -> bool:
+def in_subset(host: HostEntry, subset: HostSubset) -> bool:
+    """Return whether a host has the version and the region that a subset selects."""
     version, region = subset.version, subset.region
     if version is not None and not glob_matches(version, host.version):
         return False

@@ -188,6 +188,14 @@ class RoutingTable:
         """Return the entry of a host, or None if it gets no new requests."""
         return (self._waiting.get(host_id) or self._placed.get(host_id, _REMOVED)).entry
 
+    def hosts_of(self, app_id: str, tenant: str) -> tuple[str, ...]:
+        """Return the IDs of the hosts of a tenant's app, whether or not they are healthy."""
+        hosts = self._hosts_of.shard(app_id).get(app_id, ())
+        if not tenant and not self._tenant_hosts:
+            return hosts
+        owner = tenant or DEFAULT_TENANT
+        return tuple(host for host in hosts if self._grants[host].covers(app_id, owner))
+
     def apply(self, updates: Iterable[HostUpdate], removed: Iterable[str]) -> Snapshot:
         """Apply changed and removed hosts. Return the next Snapshot."""
         behind = self.behind
@@ -505,12 +513,9 @@ class RoutingTable:
             draft.apps.drop(app_id)
             draft.internal.drop(app_id)
             return
-        hosts = self._hosts_of.shard(app_id).get(app_id, ())
         policy, tenant = registered.policy, registered.tenant
-        if tenant or self._tenant_hosts:
-            # Decided here, so that an app's owner and its hosts change in the same snapshot.
-            owner = tenant or DEFAULT_TENANT
-            hosts = tuple(host for host in hosts if self._grants[host].covers(app_id, owner))
+        # Decided here, so that an app's owner and its hosts change in the same snapshot.
+        hosts = self.hosts_of(app_id, tenant)
         serving = self._serving.get(hosts)
         if serving is None:
             found = [self._placed[host_id].entry for host_id in hosts]

@@ -330,6 +330,15 @@ class UpstreamConfig(Section):
             "queued fairly across apps. WebSockets and other long-lived streams do not count."
         ),
     )
+    restart_timeout: float = Field(
+        default=10.0,
+        ge=0,
+        le=300,
+        description=(
+            "Seconds for which requests that nothing else can serve wait for a restarting app or "
+            "host. With 0, they wait only for a tunnel that is reconnecting."
+        ),
+    )
     url_check_interval: Seconds = Field(
         default=10.0,
         description="Seconds between health checks of an upstream URL in an app's rules.",

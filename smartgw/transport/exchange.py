@@ -14,7 +14,7 @@ from smartgw.base.capacity import CapacityLimit
 from smartgw.base.client_ip import client_ip_key, identity_key
 from smartgw.base.errors import Reason
 from smartgw.routing.canary import RolloutVariant
-from smartgw.routing.clusters.failover import RetryPlan
+from smartgw.routing.clusters.failover import Attempt, RetryPlan
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.consumer import Consumer, ValidCredential
@@ -386,11 +386,8 @@ class ExchangeHandler(ABC):
         """Send a queued exchange on a stream that is now free."""
 
     @abstractmethod
-    def attempt_failed(self, exchange: "Exchange", reason: Reason, *, moving: bool = False) -> None:
-        """Handle a failure to connect to the chosen host or peer. Nothing was sent.
-
-        `moving` means that the host has announced a move to another address.
-        """
+    def attempt_failed(self, exchange: "Exchange", reason: Reason) -> None:
+        """Handle a failure to connect to the chosen host or peer. Nothing was sent."""
 
     @abstractmethod
     def unanswered(self, exchange: "Exchange", now: float) -> None:
@@ -526,6 +523,36 @@ class PricedCall(ABC):
 _NO_URLS: Final[frozenset[str]] = frozenset()
 
 
+class Destination:
+    """The upstream and the cluster of a request's current attempt, saved so that it can return."""
+
+    __slots__ = ("attempt", "deployed", "is_local", "plan", "target", "upstream")
+
+    def __init__(self, exchange: "Exchange") -> None:
+        self.is_local: bool = exchange.forward is None
+        self.target: VirtualHost | None = exchange.target
+        self.upstream: str = "" if exchange.routed is None else exchange.routed.upstream
+        self.deployed: DeployedCall | None = exchange.deployed
+        self.plan: RetryPlan | None = exchange.plan
+        self.attempt: Attempt | None = None if self.plan is None else self.plan.attempt
+
+    def restore(self, exchange: "Exchange") -> None:
+        """Point the request at this upstream again, and forget which hosts have failed it."""
+        exchange.target = self.target
+        exchange.forward = None
+        if exchange.routed is not None:
+            exchange.routed.upstream = self.upstream
+            exchange.routed.deployed = self.deployed
+        if self.deployed is not None:
+            self.deployed.others = []
+            self.deployed.skipped = frozenset()
+        attempts = exchange.track_attempts()
+        attempts.plan = self.plan
+        attempts.tried = None
+        attempts.siblings = _NO_URLS
+        attempts.failure = None
+
+
 class Attempts:
     """Where a request has been sent so far, and how that failed.
 
@@ -535,7 +562,10 @@ class Attempts:
         plan: the attempts at several clusters, None while only this cluster is involved.
         tried: the local hosts that have failed the request. None before the first local failure.
         failure: the first failure, which is reported if no host is left.
-        polls_left: how often the router still checks the routing table for a moving host.
+        restarting: the first destination that failed the request because its host is restarting.
+        waiting_since: monotonic time at which the request began to wait for a host, or None.
+        waits_at_peer: the request has gone back to a peer, to wait for that peer's host.
+        resets: how often a host has closed the connection after it got the request.
         tunnel_failures: how often a tunnel has failed the request.
         peer_url: the peer's gateway that the request was last sent to, or empty.
         siblings: the URLs of the sibling gateways that have failed the request.
@@ -545,17 +575,23 @@ class Attempts:
         "failure",
         "peer_url",
         "plan",
-        "polls_left",
+        "resets",
+        "restarting",
         "siblings",
         "tried",
         "tunnel_failures",
+        "waiting_since",
+        "waits_at_peer",
     )
 
     def __init__(self) -> None:
         self.plan: RetryPlan | None = None
         self.tried: set[ConnectionPool] | None = None
         self.failure: Reason | None = None
-        self.polls_left = 0
+        self.restarting: Destination | None = None
+        self.waiting_since: float | None = None
+        self.waits_at_peer = False
+        self.resets = 0
         self.tunnel_failures = 0
         self.peer_url = ""
         self.siblings: frozenset[str] = _NO_URLS

@@ -41,6 +41,8 @@ DEPLOYMENT: Final = CAPTURED + 8
 CHARGE: Final = CAPTURED + 9
 PROXY_CREDENTIAL: Final = CAPTURED + 10
 """Proxy-Authorization, which is sent only to a forward auth service."""
+WAIT: Final = CAPTURED + 11
+"""A peer has nowhere else to send the request, which may therefore wait for a restarting host."""
 # Request headers that the gateway reads and passes on. REAL_IP is accepted only from trusted
 # proxies, and TRACEPARENT is read only when tracing is enabled.
 ORIGIN: Final = CAPTURED_AND_FORWARDED
@@ -69,6 +71,7 @@ _READ = {
     b"x-smartgw-peer-hello": PEER_HELLO,
     b"x-smartgw-deployment": DEPLOYMENT,
     b"x-smartgw-charge": CHARGE,
+    b"x-smartgw-wait": WAIT,
     b"proxy-authorization": PROXY_CREDENTIAL,
     b"origin": ORIGIN,
     b"access-control-request-method": PREFLIGHT_METHOD,

@@ -28,6 +28,7 @@ SETTINGS: dict[str, Any] = {
     "cluster": "c1",
     "base_domains": ["apps.test"],
     "host_networks": ["127.0.0.0/8"],
+    "upstream": {"restart_timeout": 0},
     "nats": {"servers": ["nats://127.0.0.1:1"]},
     "log": {"access": "off"},
 }

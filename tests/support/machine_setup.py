@@ -49,6 +49,9 @@ DEVIATIONS: Final[Mapping[str, Config]] = {
         "upstream": {"connect_timeout": 10.0, "challenge_timeout": 10.0},
         "redis": {"timeout": 1.0},
     },
+    "Most tests that stop a host never start it again, and check the error that follows.": {
+        "upstream": {"restart_timeout": 0.0},
+    },
     "All tests share a few source addresses. Rate limit tests set their own limits.": {
         "rate_limits": dict.fromkeys(
             ("requests", "unknown_hostname_requests", "api_requests", "service_requests"),

@@ -56,6 +56,7 @@ class Scenario:
     forwarded: bool = False
     sender_epoch: int | None = None
     uploading: bool = False
+    restart_timeout: float = 0.0
 
 
 @dataclass
@@ -96,6 +97,9 @@ class ScriptedPool(ConnectionPool):
 
     def is_cut_off(self) -> bool:
         return self.tunneled
+
+    def is_reconnecting(self) -> bool:
+        return False
 
     def for_app(self, app_id: str, request: object) -> "ScriptedPool":
         return self
@@ -138,6 +142,7 @@ class Script:
         )
         handler: Any = self
         self.router = Router(handler, pools, peers)
+        self.router.restarts.timeout = scenario.restart_timeout
         self.targets = Targets(handler, self.router, "c1", None)
         self.targets.view = ClusterView(Mode.FRESH, "c1", _CLUSTERS)
         self.exchange = _exchange(scenario)
@@ -175,16 +180,20 @@ class Script:
                 events["421"] = self._misdirected
             else:
                 events["no_host"] = partial(self._report, 503, b"no_upstream", b"none")
+                events["restarting"] = partial(
+                    self._report, 503, b"no_upstream", b"none; restarting"
+                )
+                events["reset_restarting"] = partial(
+                    self._report, 502, b"upstream_reset", b"full; restarting"
+                )
                 events["no_host_but_ran"] = partial(self._report, 503, b"no_upstream", b"full")
                 events["refused_but_ran"] = partial(self._report, 502, b"upstream_refused", b"full")
             events["103"] = partial(setattr, exchange, "response_state", ResponseState.INTERIM)
             events["500"] = partial(self._respond, 500, {})
             events["200"] = partial(self._respond, 200, {})
         elif exchange.pool is not None:
-            refuse = partial(router.on_connect_failed, exchange, Reason.UPSTREAM_REFUSED)
             events["send"] = self._send
-            events["refuse"] = partial(refuse, moving=False)
-            events["host_moving"] = partial(refuse, moving=True)
+            events["refuse"] = partial(router.on_connect_failed, exchange, Reason.UPSTREAM_REFUSED)
         if not exchange.request_done:
             events["body_end"] = self._end_body
             events["large_body"] = self._overflow
@@ -218,7 +227,7 @@ class Script:
         self._respond(421, {headers.GUARD: b"epoch=1"})
 
     def _report(self, status: int, reason: bytes, sent: bytes) -> None:
-        self.attempts[-1].may_have_run = sent != b"none"
+        self.attempts[-1].may_have_run = not sent.startswith(b"none")
         self._respond(status, {headers.ANSWER: b"failed=%b; sent=%b" % (reason, sent)})
 
     def _respond(self, status: int, captured: dict[Any, bytes]) -> None:

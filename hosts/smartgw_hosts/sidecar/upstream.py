@@ -174,6 +174,8 @@ CHECK_INTERVAL: Final = 2.0
 """Seconds from the start of one health check to the start of the next."""
 CHECK_STREAK: Final = 2
 """Consecutive results needed to change the app's state, as for rule URLs."""
+RESTART_SECONDS: Final = 30.0
+"""For this long after the app closes its port, health checks are frequent and one pass suffices."""
 PROBE_INTERVAL: Final = 60.0
 """Minimum seconds between two tests of whether the app rejects a Host header."""
 MAX_HEADS_PER_ITERATION: Final = 16
@@ -634,6 +636,8 @@ class AppPool:
         self._idle: list[AppConnection] = []
         self._closed = False
         self._connected_at = float("-inf")
+        self._restarting_until = -math.inf
+        self._probe_factor = 1 if self.tls is None else REMOTE_PROBE_FACTOR
         self._wake = asyncio.Event()
 
     @property
@@ -707,7 +711,7 @@ class AppPool:
         """Check repeatedly whether the app accepts connections, while there are no requests."""
         if self._has_health_check:
             await self._watch_health()
-        factor = 1 if self.tls is None else REMOTE_PROBE_FACTOR
+        factor = self._probe_factor
         while True:
             if (
                 not self.up
@@ -755,11 +759,19 @@ class AppPool:
                     self.up = True
                     self.on_change(self.ready)
                 self.first_result.set()
-            elif streak >= CHECK_STREAK:
+            elif streak >= CHECK_STREAK or (passed and self._is_restarting()):
                 streak = 0
                 self._set_state(failure)
             await self._probe_host_header()
-            await asyncio.sleep(max(0.0, due - time.monotonic()))
+            self._wake.clear()
+            if not self._is_restarting():
+                await wait_at_most(self._wake, max(0.0, due - time.monotonic()))
+            if self._is_restarting():
+                await asyncio.sleep(self._probe_factor * DOWN_PROBE_INTERVAL)
+
+    def _is_restarting(self) -> bool:
+        """Return whether the app closed its port a moment ago, so that requests may be waiting."""
+        return not self.up and time.monotonic() < self._restarting_until
 
     def suspect_host_header(self, host: str) -> None:
         """Have `watch` test whether the app rejects this Host header, and log the fix if so."""
@@ -802,6 +814,9 @@ class AppPool:
         """Record whether requests can reach the app, and log each change."""
         if not self._changes_state(failure):
             return
+        if self.up and failure is not None:
+            stopped = failure.reason == APP_UNREACHABLE
+            self._restarting_until = time.monotonic() + RESTART_SECONDS if stopped else -math.inf
         self.up = failure is None
         if failure is not None:
             self.reason = failure.reason

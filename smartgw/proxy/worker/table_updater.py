@@ -122,6 +122,7 @@ class TableUpdater:
         self.encryptor = load_encryptor(settings)
         self.changes = ChangeQueue(self, self.table, self.encryptor)
         self.urls = UrlUpstreams(proxy.router.pools, self.table)
+        proxy.router.restarts.hosts_of = self.table.hosts_of
         self._proxy = proxy
         self._server = server
         self._platform = proxy.filters.platform
@@ -172,9 +173,13 @@ class TableUpdater:
         """Apply host changes. Removals take effect immediately, and additions incrementally."""
         updates, removed = topics.partition(changes)
         pools = self._proxy.router.pools
+        restarts = self._proxy.router.restarts
         self._flush()
+        for host in updates:
+            restarts.host_changed(self.table.entry(host.host_id), host, pools.loop.time())
         self._publish(self.table.apply(updates, removed))
         for host_id in removed:
+            restarts.forget(host_id)
             # Close its connections now, because a later revocation would go unnoticed.
             pools.update_host(host_id, None, abort=True)
         for host in updates:

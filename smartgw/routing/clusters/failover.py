@@ -508,6 +508,10 @@ class RetryPlan:
             return None
         return self._begin(*chosen, now)
 
+    def repeat(self, attempt: Attempt, now: float) -> Attempt:
+        """Return to an earlier attempt. Call `end` for the previous attempt first."""
+        return self._begin(attempt.target, attempt.cluster, now)
+
     def follow(
         self, view: ClusterView, deadline: float, now: float, pinned: str | None = None
     ) -> Attempt | None:

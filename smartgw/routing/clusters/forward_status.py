@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from smartgw.base.errors import Reason
 
 _VALUE = re.compile(
-    rb"(?:(?:failed=([a-z_]{1,40}); sent=(none|partial|full)|(declined))(?:; |\Z))?"
+    rb"(?:(?:failed=([a-z_]{1,40}); sent=(none|partial|full)(; restarting)?|(declined))(?:; |\Z))?"
     rb"(?:epoch=([0-9a-f]{16}|none))?"
 )
 _FAILURE = (502, 503, 504)
@@ -28,12 +28,14 @@ class ForwardStatus:
         sent: how much of the request was sent to a host, as in `x-smartgw-request-sent`.
         other_epoch: the gateway's cluster list has a different epoch than the sender's.
         declined: a model server declined the call at no cost, so it may go elsewhere.
+        restarting: the gateway expects a host back soon, so the request may return to wait for it.
     """
 
     failed: Reason | None
     sent: bytes
     other_epoch: bool
     declined: bool = False
+    restarting: bool = False
 
 
 NO_FORWARD_STATUS = ForwardStatus(failed=None, sent=b"", other_epoch=False)
@@ -47,18 +49,21 @@ def line(
     other_epoch: str | None,
     *,
     declined: bool = False,
+    restarting: bool = False,
 ) -> bytes | None:
     """Return the header line for a response to a forwarded request, or None if not needed.
 
     Args:
         reason: the reason for a gateway error response, or None.
         other_epoch: our epoch if it differs from the sender's: 16 hex digits, or `none`.
-        declined: see `ForwardStatus`.
+        declined, restarting: see `ForwardStatus`.
     """
     parts = []
     # A catalog responds with 429 when all hosts are at capacity.
     if reason is not None and (status in _FAILURE or reason is Reason.SATURATED):
         parts.append(b"failed=%b; sent=%b" % (reason.value.encode(), sent))
+        if restarting:
+            parts.append(b"restarting")
     elif declined and reason is None:
         parts.append(b"declined")
     if other_epoch is not None:
@@ -76,11 +81,17 @@ def parse(value: bytes | None, status: int) -> ForwardStatus:
     match = None if value is None else _VALUE.fullmatch(value)
     if match is None:
         return NO_FORWARD_STATUS
-    name, sent, declined, epoch = match.groups()
+    name, sent, restarting, declined, epoch = match.groups()
     failed = None
     if name is not None:
         try:
             failed = Reason(name.decode())
         except ValueError:
             failed = _UNKNOWN.get(status, Reason.UPSTREAM_REFUSED)
-    return ForwardStatus(failed, sent or b"", epoch is not None, declined is not None)
+    return ForwardStatus(
+        failed,
+        sent or b"",
+        other_epoch=epoch is not None,
+        declined=declined is not None,
+        restarting=restarting is not None,
+    )

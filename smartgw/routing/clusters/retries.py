@@ -45,6 +45,8 @@ class Failure(Enum):
     """A tunnel ended or refused the stream before the host began to process the request."""
     TUNNEL_LOST = auto()
     """A tunnel broke, or reset the stream, after the request was sent."""
+    CLOSED = auto()
+    """The last host closed the connection without a response, as a server does when it stops."""
     SILENT = auto()
     """The host or peer received the request and then became unresponsive."""
     CLUSTER_FAILED = auto()
@@ -79,6 +81,7 @@ RULES: Final = {
     Failure.TUNNEL_LOST: RetryRule(
         (RequestKind.READ, RequestKind.REPEATABLE), budgeted=True, tunnel=True
     ),
+    Failure.CLOSED: RetryRule((RequestKind.READ,), budgeted=True),
     Failure.SILENT: RetryRule((RequestKind.READ,), budgeted=True),
     # `RetryPlan.next` charges the budget when it has found another cluster.
     Failure.CLUSTER_FAILED: RetryRule((RequestKind.READ,)),

@@ -44,7 +44,7 @@ from smartgw_hosts.http.http2_session import (
     StreamTransport,
 )
 from smartgw_hosts.http.writer import BufferedWriter
-from smartgw_hosts.protocol.challenge import Verdict, refused_as_wrong_address
+from smartgw_hosts.protocol.challenge import Verdict
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tunnel.windows import GROWTH_BUDGET_BYTES, GrowingWindow, WindowBudget
 
@@ -780,9 +780,7 @@ class Http2HostPool(HostPool):
         self._clients[client] = None
 
     def handle_failure(self, endpoint: PoolEndpoint, verdict: Verdict) -> None:
-        self.fail_waiting(
-            REASON_FOR_PROOF[verdict.reason], moving=refused_as_wrong_address(verdict)
-        )
+        self.fail_waiting(REASON_FOR_PROOF[verdict.reason])
 
     def remove_client(self, client: Http2Client) -> None:
         """Remove a closed connection. If it never spoke HTTP/2, no request was sent on it."""

@@ -35,7 +35,7 @@ from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.ownership.clusters import Cluster, Gateway
 from smartgw_hosts.pinned_tls import peer_public_key
 from smartgw_hosts.protocol.addresses import format_authority
-from smartgw_hosts.protocol.challenge import Proof, Verdict, refused_as_wrong_address
+from smartgw_hosts.protocol.challenge import Proof, Verdict
 
 # The receiver announces its idle timeout. The sender closes earlier, which leaves time for a
 # request that is already in transit.
@@ -464,9 +464,7 @@ class PeerPool(ExchangePool):
         if self.all_suspect() and len(self.waiting) > sum(gate.dialing for gate in self._gateways):
             # Otherwise, requests without their own handshake would wait through one failure after
             # another.
-            self.fail_waiting(
-                REASON_FOR_PROOF[verdict.reason], moving=refused_as_wrong_address(verdict)
-            )
+            self.fail_waiting(REASON_FOR_PROOF[verdict.reason])
 
     def count_failure(self, verdict: Verdict) -> None:
         self.pools.handler.counters.peer_connection_failures[verdict.reason] += 1

@@ -25,7 +25,7 @@ from smartgw.transport.upstream.http1_client import (
 )
 from smartgw.transport.upstream.liveness import CHECK_BURST, CHECK_RATE, LivenessCheck
 from smartgw_hosts.http.heads import HeadLimits
-from smartgw_hosts.protocol.challenge import Proof, Verdict, refused_as_wrong_address
+from smartgw_hosts.protocol.challenge import Proof, Verdict
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.token_bucket import TokenBucket
@@ -388,11 +388,11 @@ class ExchangePool(ConnectionPool):
         self.outstanding -= 1
         self.withdraw(exchange)
 
-    def fail_waiting(self, reason: Reason, *, moving: bool = False) -> None:
+    def fail_waiting(self, reason: Reason) -> None:
         """Fail all waiting requests. Nothing was sent, so they can be retried elsewhere."""
         waiting, self.waiting = self.waiting, FairQueue()
         for exchange in waiting:
-            self.pools.handler.attempt_failed(exchange, reason, moving=moving)
+            self.pools.handler.attempt_failed(exchange, reason)
 
     def _reject_waiting(self, limit: CapacityLimit) -> None:
         for exchange in self.waiting:
@@ -475,9 +475,7 @@ class ExchangePool(ConnectionPool):
         failures = 0 if exchange is None else self.waiting.count_failure(exchange)
         if exchange is not None and failures >= len(self.endpoints) and self.all_suspect():
             self.waiting.take(exchange)
-            moving = refused_as_wrong_address(verdict)
-            reason = REASON_FOR_PROOF[verdict.reason]
-            self.pools.handler.attempt_failed(exchange, reason, moving=moving)
+            self.pools.handler.attempt_failed(exchange, REASON_FOR_PROOF[verdict.reason])
         if self.waiting:
             self.dial()
 
@@ -608,6 +606,10 @@ class HostPool(ExchangePool):
 
     def is_ejected(self) -> bool:
         """Return whether the pool is ejected. Unhealthy hosts leave the routing table instead."""
+        return False
+
+    def is_reconnecting(self) -> bool:
+        """Return whether the host has no tunnel to this process, but is about to open one."""
         return False
 
     def all_suspect(self) -> bool:

@@ -15,8 +15,6 @@ from smartgw.routing.tunnels import PING_SECONDS, TUNNEL, AdmittedTunnel
 from smartgw.telemetry.labels import TunnelEnd
 from smartgw.transport.exchange import Exchange, UpstreamStream
 from smartgw.transport.http2_fields import OutgoingFields
-from smartgw.transport.upstream.fair_queue import Shares
-from smartgw.transport.upstream.http1_client import UpstreamConnection
 from smartgw.transport.upstream.http2_client import (
     ClientOwner,
     ClientStream,
@@ -437,29 +435,24 @@ class ContainerStream(ClientStream):
 
 
 _NO_TUNNEL = "the host has no tunnel to this worker"
-# Streams are not counted per app, because a tunnel has few apps.
-_NO_SHARES: Shares[UpstreamConnection] = Shares()
 
 
 class TunnelPool(HostPool):
     """The tunnels of one host. A request uses the least loaded tunnel.
 
-    A host without a tunnel is marked as suspect. Requests wait for it to reconnect only if no other
-    host can serve them.
+    A host without a tunnel is marked as suspect, and its requests go back to the router.
 
     Attributes:
         containers: the pools of an agent's containers.
-        waiting_containers: those of them that may have requests waiting for a tunnel.
         share: the streams that an agent's containers hold, by tenant and app.
     """
 
-    __slots__ = ("_reconnect_deadline", "_tunnels", "containers", "share", "waiting_containers")
+    __slots__ = ("_reconnect_deadline", "_tunnels", "containers", "share")
 
     def __init__(self, pools: Pools, host: HostEntry) -> None:
         super().__init__(pools, host)
         self.tunneled = True
         self.containers: dict[ContainerPool, None] = {}
-        self.waiting_containers: dict[ContainerPool, None] = {}
         self.share = FairShare()
         self._tunnels: dict[TunnelClient, None] = {}
         self._reconnect_deadline = 0.0
@@ -471,29 +464,24 @@ class TunnelPool(HostPool):
         stream = self._stream()
         if stream is not None:
             return stream
-        self.queue_or_fail(exchange, self)
+        self.reject(exchange, self)
         return None
 
-    def queue_or_fail(self, exchange: Exchange, pool: HostPool) -> None:
+    def reject(self, exchange: Exchange, pool: HostPool) -> None:
         """Handle a request that got no stream from `pool`, which is this pool or a container's."""
         if not self.is_disconnected():
             exchange.exceeded_limit = pool.reached_limit()
             self.pools.handler.attempt_failed(exchange, Reason.SATURATED)
-        elif self.has_given_up():
-            self.pools.handler.attempt_failed(exchange, Reason.NO_UPSTREAM)
         else:
-            pool.waiting.add(exchange)
-            if isinstance(pool, ContainerPool):
-                self.waiting_containers[pool] = None
+            self.pools.handler.attempt_failed(exchange, Reason.NO_UPSTREAM)
 
     def is_disconnected(self) -> bool:
         """Return whether no tunnel accepts requests."""
         self._check_tunnels()
         return bool(self.last_error)
 
-    def has_given_up(self) -> bool:
-        """Return whether requests no longer wait for a disconnected host to reconnect."""
-        return self.pools.loop.time() >= self._reconnect_deadline
+    def is_reconnecting(self) -> bool:
+        return self.is_disconnected() and self.pools.loop.time() < self._reconnect_deadline
 
     def agent_tunnels(self) -> list[TunnelClient]:
         """Return the tunnels that accept requests for containers."""
@@ -521,21 +509,10 @@ class TunnelPool(HostPool):
 
     def is_ejected(self) -> bool:
         """Return whether a request would be refused now."""
-        if self.is_disconnected():
-            return self.has_given_up()
-        return not any(tunnel.has_stream for tunnel in self._tunnels)
+        return self.is_disconnected() or not any(tunnel.has_stream for tunnel in self._tunnels)
 
     def stream_available(self) -> None:
-        """Assign free streams to the requests that have been waiting for a tunnel."""
-        if self.waiting_containers:
-            for container in list(self.waiting_containers):
-                container.serve_waiting()
-        while (exchange := self.waiting.first(_NO_SHARES, 1)) is not None:
-            stream = self._stream()
-            if stream is None:
-                return
-            self.waiting.take(exchange)
-            self.pools.handler.stream_ready(exchange, stream)
+        """Do nothing, because requests never queue for a stream."""
 
     def dial(self) -> None:
         """Do nothing, because the host opens the connections."""
@@ -552,7 +529,6 @@ class TunnelPool(HostPool):
         for other in list(self._tunnels):
             if other.boot < tunnel.boot:
                 other.finish(TunnelEnd.REPLACED)
-        self.stream_available()
 
     def remove_client(self, client: Http2Client) -> None:
         """Remove a tunnel that has ended."""
@@ -569,16 +545,8 @@ class TunnelPool(HostPool):
 
     def _await_reconnect(self, at_least_until: float = 0.0) -> None:
         self._set_state(suspect=True, error=_NO_TUNNEL)
-        loop = self.pools.loop
-        self._reconnect_deadline = max(loop.time() + self.pools.reconnect_seconds, at_least_until)
-        loop.call_at(self._reconnect_deadline, self._give_up)
-
-    def _give_up(self) -> None:
-        if self.last_error and self.has_given_up():
-            self.fail_waiting(Reason.NO_UPSTREAM)
-            containers, self.waiting_containers = self.waiting_containers, {}
-            for container in containers:
-                container.fail_waiting(Reason.NO_UPSTREAM)
+        due = self.pools.loop.time() + self.pools.reconnect_seconds
+        self._reconnect_deadline = max(due, at_least_until)
 
     def _set_state(self, *, suspect: bool, error: str) -> None:
         """Set the health of the tunnels, which applies to all containers too."""
@@ -599,7 +567,6 @@ class TunnelPool(HostPool):
     def retire(self, abort: bool) -> None:
         """Send the host no more requests. Its tunnels stay open, unless it lost its enrollment."""
         self._endpoint.retired = True
-        self.fail_waiting(Reason.NO_UPSTREAM)
         if abort:
             for tunnel in list(self._tunnels):
                 tunnel.abort(TunnelEnd.REVOKED)
@@ -682,7 +649,7 @@ class ContainerPool(HostPool):
     def acquire(self, exchange: Exchange) -> UpstreamStream | None:
         stream = self._stream(exchange)
         if stream is None:
-            self._agent.queue_or_fail(exchange, self)
+            self._agent.reject(exchange, self)
         return stream
 
     def _stream(self, exchange: Exchange) -> UpstreamStream | None:
@@ -722,21 +689,10 @@ class ContainerPool(HostPool):
 
     def is_ejected(self) -> bool:
         """Return whether a request would be refused now."""
-        if self.retired:
-            return True
-        if self._agent.is_disconnected():
-            return self._agent.has_given_up()
-        return self._next_tunnel() is None
+        return self.retired or self._agent.is_disconnected() or self._next_tunnel() is None
 
-    def serve_waiting(self) -> None:
-        """Assign free streams to the requests that have been waiting for a tunnel."""
-        while (exchange := self.waiting.first(_NO_SHARES, 1)) is not None:
-            stream = self._stream(exchange)
-            if stream is None:
-                return
-            self.waiting.take(exchange)
-            self.pools.handler.stream_ready(exchange, stream)
-        self._agent.waiting_containers.pop(self, None)
+    def is_reconnecting(self) -> bool:
+        return self._agent.is_reconnecting()
 
     def dial(self) -> None:
         """Do nothing, because the agent opens the connections."""
@@ -790,7 +746,6 @@ class ContainerPool(HostPool):
 
     def forgotten(self) -> None:
         self._agent.containers.pop(self, None)
-        self._agent.waiting_containers.pop(self, None)
         self.pools.forget_if_unused(self._agent)
 
 

@@ -2,7 +2,7 @@
 
 import threading
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import pytest
 
@@ -13,6 +13,12 @@ from tests.support.upstreams import Connection, Upstream
 
 CLIENTS = 8
 MOVES = 3
+
+
+@pytest.fixture(autouse=True)
+def waits_for_hosts(gateway: Gateway) -> Iterator[None]:
+    with gateway.changed_settings({"upstream": {"restart_timeout": 10.0}}):
+        yield
 
 
 def serve_then_close(connection: Connection) -> None:

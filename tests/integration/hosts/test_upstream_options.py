@@ -29,7 +29,7 @@ from smartgw_hosts.tasks import cancel_and_wait
 from tests.support.gateway import wait_until
 from tests.support.hosts.sidecars import RunningSidecar, sidecar
 from tests.support.rules_clusters import TlsServer
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.servers import WAIT_TIMEOUT, free_port
 from tests.support.state_stores import until
 from tests.support.upstreams import Connection, Request, Upstream, per_request, serve
 
@@ -428,3 +428,30 @@ def test_reads_are_small_while_buffers_are_tight(tls_app: TlsServer, scheme: str
 
     with closing(Upstream(respond)) as app:
         run(download(app.port))
+
+
+async def test_a_restarted_app_does_not_wait_for_its_next_health_check(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """5.7: requests may be waiting for the app."""
+    monkeypatch.setattr(upstream, "CHECK_INTERVAL", 3_600)
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
+
+    port = free_port()
+    provider = Provider(read_app_address(f"http://127.0.0.1:{port}"), check="/healthz")
+    pool = upstream.AppPool("127.0.0.1", port, provider=provider)
+    async with await asyncio.start_server(respond, "127.0.0.1", port):
+        watching = asyncio.create_task(pool.watch())
+        await pool.first_result.wait()
+    try:
+        with pytest.raises(ConnectionRefusedError):
+            await pool.connect()
+        assert not pool.ready
+        async with await asyncio.start_server(respond, "127.0.0.1", port):
+            await until(lambda: pool.up)
+    finally:
+        await cancel_and_wait(watching)

@@ -155,7 +155,11 @@ class Rig:
                 "host_networks": ["127.0.0.0/8"],
                 "nats": {"servers": ["nats://127.0.0.1:1"]},
                 "identity": {"seed_file": str(seed)},
-                "upstream": {"verify": "periodic", "max_connections_per_host": 1},
+                "upstream": {
+                    "verify": "periodic",
+                    "restart_timeout": 0,
+                    "max_connections_per_host": 1,
+                },
                 "log": {"access": "off"},
             }
         )

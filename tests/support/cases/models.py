@@ -30,6 +30,7 @@ SETTINGS = {
     "cluster": "c1",
     "base_domains": ["apps.example"],
     "host_networks": ["127.0.0.0/8"],
+    "upstream": {"restart_timeout": 0},
 }
 
 

@@ -129,7 +129,8 @@ def server(text: str) -> Upstream:
 def running_site(folder: Path) -> Iterator[Site]:
     with ExitStack() as stack:
         machine = stack.enter_context(InstalledMachine(folder))
-        machine.init(*(f"--set=rate_limits.{name}=1000000" for name in _RATE_LIMITS))
+        limits = [f"--set=rate_limits.{name}=1000000" for name in _RATE_LIMITS]
+        machine.init(*limits, "--set=upstream.restart_timeout=0")
         site = Site(machine, folder)
         thread = threading.Thread(target=site.loop.run_forever)
         thread.start()

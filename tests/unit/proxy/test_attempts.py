@@ -29,6 +29,7 @@ SETTINGS = {
     "cluster": "c1",
     "base_domains": ["smart-app.example"],
     "host_networks": ["127.0.0.0/8"],
+    "upstream": {"restart_timeout": 0},
 }
 
 

@@ -17,6 +17,8 @@ REMOTE_WRITE = Scenario(b"POST", owner="c2")
 CUT_OFF_READ = Scenario(b"GET", hosts=0, siblings=2)
 CUT_OFF_WRITE = Scenario(b"POST", hosts=0, siblings=2)
 OWNERLESS_WRITE = Scenario(b"POST", owner="any", hosts=0)
+RESTART_READ = Scenario(b"GET", hosts=1, restart_timeout=10)
+RESTART_WRITE = Scenario(b"POST", hosts=1, restart_timeout=10)
 
 
 @pytest.mark.parametrize(
@@ -66,6 +68,22 @@ OWNERLESS_WRITE = Scenario(b"POST", owner="any", hosts=0)
         (CUT_OFF_WRITE, "send no_host send reset", "sibling sibling", Reason.PEER_RESET),
         (CUT_OFF_WRITE, "refuse", "sibling", Reason.NO_UPSTREAM),
         (replace(CUT_OFF_WRITE, hosts=1), "send app_refused", "host", Reason.UPSTREAM_REFUSED),
+        # A request waits for a restarting host, but only after it has tried everything else.
+        (RESTART_WRITE, "refuse poll send app_refused poll send 200", "host host host", 200),
+        (RESTART_WRITE, "refuse wait_15s poll refuse", "host host", Reason.UPSTREAM_REFUSED),
+        (RESTART_WRITE, "send app_reset", "host", Reason.UPSTREAM_RESET),
+        (RESTART_READ, "refuse send 200", "host peer", 200),
+        (RESTART_READ, "send reset refuse refuse poll send 200", "host peer peer host", 200),
+        (
+            RESTART_READ,
+            "send reset refuse refuse poll send reset refuse refuse",
+            "host peer peer " * 2,
+            Reason.UPSTREAM_RESET,
+        ),
+        (replace(RESTART_WRITE, forwarded=True), "refuse", "host", Reason.UPSTREAM_REFUSED),
+        (REMOTE_WRITE, "send restarting send no_host send 200", "peer " * 3, 200),
+        (REMOTE_WRITE, "send restarting " * 3, "peer " * 3, Reason.NO_UPSTREAM),
+        (REMOTE_WRITE, "send reset_restarting", "peer", Reason.UPSTREAM_RESET),
         # One deadline covers all attempts.
         (WRITE, "wait_15s wait_15s refuse", "host", Reason.UPSTREAM_TIMEOUT),
         (READ, "send wait_15s reset send wait_15s reset", "host peer", Reason.PEER_TIMEOUT),
@@ -76,6 +94,13 @@ def test_script(scenario: Scenario, events: str, destinations: str, result: int 
     script.play(events)
     assert [attempt.destination for attempt in script.attempts] == destinations.split()
     assert script.result == result
+
+
+@pytest.mark.parametrize(("status", "outages"), [("200", []), ("500", ["shop"])])
+def test_only_a_served_request_ends_an_outage(status: str, outages: list[str]) -> None:
+    script = Script(RESTART_WRITE)
+    script.play(f"refuse poll send {status}")
+    assert list(script.router.restarts.outages) == outages
 
 
 @pytest.mark.parametrize(
@@ -113,6 +138,7 @@ def test_forwarded_write_waits_for_the_end_of_a_move() -> None:
         sticky=st.booleans(),
         forwarded=st.booleans(),
         uploading=st.booleans(),
+        restart_timeout=st.sampled_from([0, 20]),
     ),
     choices=st.binary(min_size=30, max_size=30),
 )

@@ -279,7 +279,7 @@ class ModelRouter(Selector):
             exchange.forward = None
             self._proxy.fail(exchange, fallback.reset)
         else:
-            self._proxy.fail(exchange, fallback.failure or reason, detail)
+            router.wait_or_fail(exchange, fallback.failure or reason, detail)
         return True
 
     def _replay(self, exchange: Exchange, saved: SavedResponse) -> None:

@@ -103,11 +103,16 @@ class Catalogs:
         peers = bool(view.peers) and view.failover
         order = candidates(deployments, standings, random.random, peers=peers)
         if not order:
-            return (
-                Reason.SATURATED
-                if AppAvailability.FULL in standings.values()
-                else Reason.NO_UPSTREAM
-            )
+            if AppAvailability.FULL in standings.values():
+                return Reason.SATURATED
+            # The router decides whether the call waits for a host that is restarting.
+            order = [
+                Candidate(deployment, remote=False)
+                for deployment in sorted(deployments, key=lambda entry: entry.priority)
+                if deployment.deployment_id in standings
+            ]
+        if not order:
+            return Reason.NO_UPSTREAM
         assert exchange.vhost is not None
         first, *others = self._postpone_cooling(
             exchange.vhost.app_id, model, exchange.caller, order

@@ -123,7 +123,7 @@ async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
             "base_domains": ["apps.test"],
             "host_networks": ["127.0.0.0/8"],
             "nats": {"servers": ["nats://127.0.0.1:1"]},
-            "upstream": {"verify": "periodic"},
+            "upstream": {"verify": "periodic", "restart_timeout": 0},
             "limits": {"connections_per_address": 2},
             "log": {"access": "off"},
         }

@@ -1,0 +1,80 @@
+"""Decides whether an app without a usable host is restarting or down.
+
+Times are monotonic seconds.
+"""
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Final
+
+from smartgw.routing.rules.document import HostSubset
+from smartgw.routing.snapshot import HostEntry, VirtualHost, in_subset
+from smartgw.routing.table import HostUpdate
+
+MAX_OUTAGES: Final = 4_096
+
+
+@dataclass(slots=True)
+class Outage:
+    """The times of the first and the latest request that found no usable host of an app."""
+
+    started: float
+    last_request: float
+
+
+class Restarts:
+    """Remembers the hosts that were healthy a moment ago, and how long apps have been unavailable.
+
+    Attributes:
+        timeout: how long a restart may take, or 0 if requests never wait for one.
+        hosts_of: see `RoutingTable.hosts_of`.
+        outages: by app ID. An app's entry is removed when the app serves a request, and not when
+            its host becomes healthy, because an app that crashes on startup may open its port.
+    """
+
+    def __init__(self) -> None:
+        self.timeout = 0.0
+        self.hosts_of: Callable[[str, str], Iterable[str]] = lambda _app, _tenant: ()
+        self.outages: dict[str, Outage] = {}
+        self._departed: dict[str, tuple[HostEntry, float]] = {}
+
+    def host_changed(self, before: HostEntry | None, host: HostUpdate, now: float) -> None:
+        """Record a change of a host, whose entry in the routing table was `before`."""
+        if host.cut or host.drained or host.unresponsive:
+            self.forget(host.host_id)
+        elif before is not None and not before.drained and not host.routed:
+            self._departed[host.host_id] = before, now
+
+    def forget(self, host_id: str) -> None:
+        """Stop expecting a host to return."""
+        self._departed.pop(host_id, None)
+
+    def expects_host(self, target: VirtualHost, deployment_id: str, now: float) -> bool:
+        """Return whether a request that no host of `target` can serve should wait for one.
+
+        Args:
+            deployment_id: the deployment of a model call, or empty.
+        """
+        # A host that has just stopped is still in the routing table.
+        expected = bool(target.hosts) or self._has_departed_host(target, deployment_id, now)
+        outage = self.outages.get(target.app_id)
+        if outage is None or now - outage.last_request >= self.timeout:
+            if not expected:
+                return False
+            if len(self.outages) >= MAX_OUTAGES:
+                del self.outages[next(iter(self.outages))]
+            outage = self.outages[target.app_id] = Outage(started=now, last_request=now)
+        outage.last_request = now
+        return expected and now - outage.started < self.timeout
+
+    def _has_departed_host(self, target: VirtualHost, deployment_id: str, now: float) -> bool:
+        subset = target.upstream
+        for host_id in self.hosts_of(target.app_id, target.tenant):
+            if host_id not in self._departed:
+                continue
+            host, departed_at = self._departed[host_id]
+            selected = not isinstance(subset, HostSubset) or in_subset(host, subset)
+            recent = now - departed_at < self.timeout
+            if selected and recent and host.deployment in ("", deployment_id):
+                return True
+        return False
