@@ -21,7 +21,6 @@ from pathlib import Path
 
 from smartgw.base.build import native
 from smartgw.base.build.extras import install_command
-from smartgw.base.os.scratch import ScratchFolder
 
 _MYPYC_SCRIPT = """
 import gc, json, sys
@@ -142,6 +141,9 @@ def build(out: Path, show: Callable[[str], None] = lambda progress: None) -> Non
         raise CompileError(problem)
     if not (find_spec("mypyc") and find_spec("setuptools")):
         raise CompileError(f"mypy or setuptools is missing; run: {install_command('native')}")
+    # Imported late, because building a wheel also imports this module on Windows.
+    from smartgw.base.os.scratch import ScratchFolder
+
     with ScratchFolder() as scratch:
         work_dir = scratch.path
         _run(

@@ -517,7 +517,8 @@ def _wait(process: subprocess.Popen[bytes]) -> int:
 
     def forward(number: int) -> None:
         # A terminal sends Ctrl-C to the command too, and a second one would cut its drain short.
-        if number != signal.SIGINT or not any(map(os.isatty, (0, 1, 2))):
+        has_terminal = sys.platform == "win32" or any(map(os.isatty, (0, 1, 2)))
+        if number != signal.SIGINT or not has_terminal:
             process.send_signal(number)
 
     with _on_signals(forward):

@@ -114,3 +114,9 @@ def test_commands_that_need_linux_say_so(command: str) -> None:
     error = run("darwin", *command.split(), code=1)
     assert "Linux" in error
     assert len(error.splitlines()) == 1
+
+
+def test_the_build_hook_loads_without_unix_modules() -> None:
+    """Installing from a clone builds a wheel."""
+    hide = "import sys; sys.modules.update(fcntl=None, pwd=None, resource=None)"
+    subprocess.run([sys.executable, "-c", f"{hide}; import infra.release.build_hook"], check=True)
