@@ -9,7 +9,6 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
-from smartgw_hosts import system
 from smartgw_hosts.protocol.addresses import Address, parse_address
 
 _MAX_SOCKET_PATH: Final = 107
@@ -50,8 +49,6 @@ def expand_port(text: str) -> str:
 def read_app_address(text: str) -> AppAddress:
     """Parse `http[s]://HOST:PORT[/BASE]` or `unix:SOCKET[:/BASE]`. Raises ValueError."""
     if text.startswith("unix:"):
-        if not system.HAS_UNIX_SOCKETS:
-            raise ValueError("cannot be a Unix socket on Windows; use the app's port")
         socket, _, path = text.removeprefix("unix:").partition(":")
         if not socket or not socket.isprintable() or len(socket.encode()) > _MAX_SOCKET_PATH:
             raise ValueError(

@@ -623,6 +623,8 @@ class AppPool:
         self.tls = None if provider is None else provider.tls
         self._http2 = http2
         self._has_health_check = provider is not None and provider.check is not None
+        if provider is not None and provider.address.socket and not system.HAS_UNIX_SOCKETS:
+            raise ValueError("Unix sockets are not supported on Windows; use the app's port")
         self._address = Address("http", host, port) if provider is None else provider.address
         self._suspected_host = ""
         self._next_probe = -math.inf if provider and provider.probes_host_header else math.inf
