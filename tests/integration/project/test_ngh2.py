@@ -60,7 +60,9 @@ def test_corrupted_frames_cause_no_memory_error(python: Path, sdist: Path, tmp_p
         shutil.copytree(replacement, source / "vendor/nghttp2")
     install = [str(python), "-m", "pip", "install", "--config-settings=cmake.build-type=Debug"]
     build_variables = {"CC": "gcc", "CFLAGS": _FLAGS, "CMAKE_BUILD_PARALLEL_LEVEL": "1"}
-    subprocess.run([*install, source], env=os.environ | build_variables, check=True)
+    subprocess.run(
+        [*install, "--no-cache-dir", source], env=os.environ | build_variables, check=True
+    )
     (library,) = source.glob("build/**/libnghttp2.a")
     (binding,) = python.parents[1].glob("lib/*/site-packages/ngh2/_core.*.so")
     assert all(b"__asan_report_load" in file.read_bytes() for file in (library, binding))
