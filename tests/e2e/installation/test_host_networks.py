@@ -112,3 +112,23 @@ def test_an_installed_host_keeps_its_proxy(internet: Internet, token: str) -> No
     assert PASSWORD not in output
     assert host.run(f"stat -c '%U %a' /etc/systemd/system/{unit}.d/*").strip() == "root 600"
     assert "revoked the host" in host.run("smartgw host --uninstall proxied")
+
+
+def test_a_host_that_reaches_only_a_load_balancer(internet: Internet, token: str) -> None:
+    balancer = internet.add_machine("balancer")
+    first, second = (internet.machines[name].address for name in ("gw-1", "gw-2"))
+    rules = f"""table ip balancer {{
+        chain in {{
+            type nat hook prerouting priority dstnat
+            tcp dport 443 dnat to numgen inc mod 2 map {{ 0: {first}, 1: {second} }}
+        }}
+        chain out {{ type nat hook postrouting priority srcnat; masquerade; }}
+    }}
+    """
+    balancer.start("echo 1 > /proc/sys/net/ipv4/ip_forward && nft -f -", stdin=rules).finish()
+    internet.add_record(f"api.{DOMAIN}", "A", balancer.address)
+    host = internet.add_machine("balanced")
+    drop_replies(host, f"ip saddr {{ {first}, {second} }}")
+    host.start(APP)
+    host.start(f"smartgw host 3000 --join {token} --id balanced")
+    wait_for_all_workers(internet, "balanced")

@@ -31,6 +31,7 @@ from tests.support.gateway import Cluster, Gateway, Host, seed_file, wait_until
 from tests.support.raw_http import Downstream, RawResponse
 from tests.support.raw_peer import HELLO_NONCE, Forwarder, cluster_key, entry, write_list
 from tests.support.servers import free_port
+from tests.support.tls import write_certificate
 
 UNLISTED_IDENTITY = Identity.from_seed(b"unlisted".ljust(32, b"."))
 CLIENT_ADDRESS = "203.0.113.9"
@@ -639,3 +640,18 @@ def test_remaining_deadline_is_enforced(receiver: Receiver) -> None:
             if "close" in answer.header("connection"):
                 break
     host.stop()
+
+
+def test_the_https_port_accepts_no_peer_connection(receiver: Receiver, tmp_path: Path) -> None:
+    port = free_port()
+    https = {
+        "listen": {"https": [f"127.0.0.1:{port}"]},
+        "certs": {"files": [write_certificate(tmp_path)]},
+    }
+    gateway = receiver.cluster.gateway(receiver.changes | https)
+    try:
+        with Forwarder(("127.0.0.1", port)) as peer:
+            peer.client.socket = pinned_tls.host_client_context().wrap_socket(peer.client.socket)
+            assert peer.send_hello().status == 404
+    finally:
+        gateway.stop()
