@@ -18,6 +18,7 @@ from smartgw.features.hosts.tokens import (
     canonical_hostname_pattern,
 )
 from smartgw.machine.cli import invite
+from smartgw_hosts.joining.token import JoinToken
 
 EXAMPLES = """\
 Creates a join token, and prints the command to run on the new machine. The token is shown only
@@ -59,13 +60,12 @@ _INSTRUCTIONS = {
 }
 
 
-def _create(args: argparse.Namespace) -> Any:
+def _create(api: ApiClient, args: argparse.Namespace) -> Any:
     if args.hostnames and not args.agent:
         raise CommandError(
             "--hostname applies to container labels, so it needs --docker or --kubernetes; for "
             "other hosts, run: smartgw apps set APP --hostnames NAME"
         )
-    api = connect(args, exact=not args.cluster)
     options = {
         "uses": args.uses,
         "ttl_seconds": args.expires and args.expires.seconds,
@@ -89,7 +89,7 @@ def _create(args: argparse.Namespace) -> Any:
 
 def _token(args: argparse.Namespace) -> int:
     """Create a join token and print the command that uses it."""
-    result = _create(args)
+    result = _create(connect(args, exact=not args.cluster), args)
     # A pod's image already has the program.
     installer = None if args.agent == "kubernetes" else result["installer"]
     if not args.json:
@@ -108,13 +108,16 @@ def _token(args: argparse.Namespace) -> int:
     return print_result(args, result, lines)
 
 
-def host_token(context: str, apps: Sequence[str], cluster: str | None) -> str:
+def host_token(
+    api: ApiClient, apps: Sequence[str], *, cluster: str | None, prefix: str | None
+) -> JoinToken:
     """Return the token that `smartgw invite host` would print. Raises CommandError."""
     parser = Parser("smartgw invite")
     parser.loader = lambda: COMMAND
-    args = parser.parse_args(["host", f"--context={context}", *(f"--app={app}" for app in apps)])
+    args = parser.parse_args(["host", *(f"--app={app}" for app in apps)])
     args.cluster = cluster
-    return str(_create(args)["join"])
+    args.prefix = prefix
+    return JoinToken.parse(_create(api, args)["join"])
 
 
 def _upgrade(args: argparse.Namespace) -> int:

@@ -53,8 +53,10 @@ service:
   smartgw host 3000 --join TOKEN --listen 0.0.0.0:9000
   smartgw host 3000 --join TOKEN --install
 
-After `smartgw login`, the host gets its own token:
+After `smartgw login`, or as root on a gateway, no token is needed. Without --app, the app gets a
+random name, which it keeps:
 
+  smartgw host 3000
   smartgw host 3000 --app shop
 
 Without a token, an operator must enroll the host first:
@@ -124,8 +126,6 @@ def _start(args: argparse.Namespace) -> int:
         _reject_linux_options(args)
     if args.join and args.join_file:
         args.usage_error("pass either --join or --join-file")
-    if args.to and not (args.join or args.join_file or args.key or args.tunnel or args.uninstall):
-        args.join_file = token.from_login(args)
     if args.join_file:
         args.join = token.read_file(args)
     if args.install or args.uninstall:
@@ -138,6 +138,7 @@ def _start(args: argparse.Namespace) -> int:
             "requests"
         )
     args.provider = _provider(args)
+    _fill_from_login(args)
     if args.install:
         service.fill_options(args)
     elif args.join:
@@ -173,6 +174,20 @@ def _reject_linux_options(args: argparse.Namespace) -> None:
             "--install and --uninstall need Linux with systemd; run the host without them, in a "
             "terminal or from launchd or Task Scheduler"
         )
+
+
+def _fill_from_login(args: argparse.Namespace) -> None:
+    """Get a join token for a host whose options do not say how it joins."""
+    if args.join or args.key or args.tunnel or args.nats:
+        if args.context or args.rejoin:
+            args.usage_error(
+                "--context and --rejoin cannot be used with --join, --key, --tunnel or --nats"
+            )
+    elif args.to:
+        # Imported late, because other hosts have no use for the API client.
+        from smartgw.cli.host import login
+
+        login.fill_options(args)
 
 
 def _provider(args: argparse.Namespace) -> Provider | None:
@@ -392,7 +407,8 @@ def _fill_missing_options(args: argparse.Namespace) -> None:
         args.usage_error("name the app's port or URL, or choose from docker, kubernetes")
     if args.to and args.cluster is None:
         args.usage_error(
-            "add --join with the token from `smartgw invite host --app APP`, or log in first"
+            "add --join with the token from `smartgw invite host --app APP`, or run "
+            "`smartgw login` first; on a gateway, use sudo"
         )
     if missing:
         args.usage_error(f"missing required options: {missing}")
@@ -727,6 +743,10 @@ _URL = argument(
     repeat=False,
     help="the app's port or address: 3000, https://nas.lan/base/path or unix:/run/app.sock",
 )
+_LOGIN = (
+    argument("--context", metavar="NAME", help="context saved by `smartgw login` to publish in"),
+    _switch("rejoin", "replace the join token that an earlier run without --join has saved"),
+)
 _SERVICE = (
     _switch("install", "set up and start a systemd service with these options (needs root)"),
     _option("uninstall", "ID", check_host, "revoke this host, and remove its systemd service"),
@@ -737,7 +757,7 @@ def _command(source: str | None, epilog: str, *arguments: Argument) -> Command:
     """Return one form of the command. The options of the other forms keep their defaults."""
     defaults = {
         flags[0].removeprefix("--").replace("-", "_"): settings.get("default")
-        for flags, settings in (_URL, *_OPTIONS, *_SERVICE)
+        for flags, settings in (_URL, *_OPTIONS, *_LOGIN, *_SERVICE)
     }
     return Command(
         epilog=epilog,
@@ -751,7 +771,7 @@ def _command(source: str | None, epilog: str, *arguments: Argument) -> Command:
     )
 
 
-COMMAND = _command(None, EXAMPLES, _URL, *_COMMON, *_APP, *_SERVICE)
+COMMAND = _command(None, EXAMPLES, _URL, *_COMMON, *_APP, *_LOGIN, *_SERVICE)
 DOCKER = _command("docker", _AGENT_HELP.format("docker"), *_COMMON, _READY_FILE, *_SERVICE)
 KUBERNETES = _command(
     "kubernetes", _AGENT_HELP.format("kubernetes"), *_COMMON, _READY_FILE, *_KUBERNETES

@@ -181,6 +181,12 @@ def fill_options(args: argparse.Namespace) -> None:
     Raises:
         CommandError: It is unclear which service to replace.
     """
+    if not args.join:
+        message = "--install needs --join with a token from `smartgw invite host`, or a login"
+        for service in map(Service, _installed_ids()):
+            message += f"\nTo change {service.host_id}, add: --id {service.host_id}"
+            message += f" --join-file {service.token}"
+        args.usage_error(message)
     roles = _installed_roles()
     if args.id is None and args.key is None:
         role = _Role.of(args)
@@ -222,12 +228,6 @@ def _report_earlier_hosts(args: argparse.Namespace, earlier: Mapping[str, _Role]
 
 def require_systemd(args: argparse.Namespace) -> None:
     """Fail before anything is created unless a service can be installed or removed."""
-    if args.install and not args.join:
-        message = "--install needs --join with a token from `smartgw invite host`"
-        for service in map(Service, _installed_ids()):
-            message += f"\nTo change {service.host_id}, add: --id {service.host_id}"
-            message += f" --join-file {service.token}"
-        args.usage_error(message)
     if args.install and args.check:
         args.usage_error("--install cannot be used with --check")
     if not SYSTEMD_RUNNING.is_dir():

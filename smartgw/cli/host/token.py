@@ -2,7 +2,6 @@
 
 import argparse
 import asyncio
-import hashlib
 import json
 import logging
 import signal
@@ -11,17 +10,14 @@ import sys
 import time
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 from typing import Final
 
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_error
 from smartgw_hosts import keyfile
-from smartgw_hosts.files import make_directory, write_atomic
 from smartgw_hosts.joining.identity import ensure_identity
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.addresses import Address, parse_address
-from smartgw_hosts.system import state_directory
 
 _FILE_POLL_SECONDS: Final = 1.0
 
@@ -30,34 +26,6 @@ _log = logging.getLogger("smartgw.host")
 
 class Replaced(Exception):
     """The file that `--join-file` names contains a new token."""
-
-
-def from_login(args: argparse.Namespace) -> Path | None:
-    """Return a file with a join token for the context that other commands would use, or None.
-
-    The token is created only once, so that a restart cannot bring back a revoked host.
-    """
-    # Imported late, because other hosts have no use for the API client.
-    from smartgw.cli.host import invite
-    from smartgw.client.client import select_gateway
-
-    no_options = dict.fromkeys(("context", "endpoint", "dir", "token", "token_file"))
-    endpoint = select_gateway(argparse.Namespace(**no_options))
-    if not (name := endpoint.context):
-        return None
-    if not args.app:
-        args.usage_error(f"add --app APP to publish the app through {name}, or add --join TOKEN")
-    identity = json.dumps([endpoint.address, sorted(args.app), args.id or str(args.to)])
-    path = state_directory() / f"login-{hashlib.sha256(identity.encode()).hexdigest()[:16]}.token"
-    if path.exists():
-        print_error("smartgw host", f"joining {name}; to get a new token, delete {path}")
-        return path
-    try:
-        make_directory(path.parent)
-        write_atomic(path, invite.host_token(name, args.app, args.cluster))
-    except OSError as error:
-        raise CommandError(f"cannot save the join token in {path} ({error.strerror})") from None
-    return path
 
 
 def read_file(args: argparse.Namespace) -> JoinToken:

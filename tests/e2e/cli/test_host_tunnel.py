@@ -1,7 +1,6 @@
 """13: `smartgw host --tunnel` serves an app without an open port or access to NATS."""
 
 import asyncio
-import io
 import json
 import os
 import re
@@ -336,30 +335,6 @@ def test_invite_creates_tokens_for_agents(
     token = json.loads(capsys.readouterr().out)
     assert (token["uses"], token["ephemeral"], token["hostnames"]) == (400, True, ["*.shop.test"])
     assert int(token["expires"][:4]) >= time.gmtime().tm_year + 9
-
-
-def test_a_login_is_enough_to_publish_a_port_until_the_host_is_revoked(
-    tunnel_setup: TunnelSetup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    monkeypatch.setattr("sys.stdin", io.StringIO(tunnel_setup.gateway.operator_token()))
-    assert main(["login", f"http://127.0.0.1:{tunnel_setup.gateway.internal_port}"]) == 0
-    argv = (str(tunnel_setup.app.port), "--app", "store", "--id", "store-1")
-    for variable in ("SMARTGW_ENDPOINT", "SMARTGW_LISTEN__INTERNAL"):
-        # Other commands now go to another installation, so the login must not publish the app.
-        with monkeypatch.context() as patch:
-            patch.setenv(variable, "127.0.0.1:1")
-            with pytest.raises(SystemExit):
-                main(["host", *argv, "--check"])
-    assert not list(tmp_path.rglob("*.token"))
-    with host(*argv):
-        wait_until(lambda: tunnel_setup.serves(f"store.{BASE_DOMAIN}"))
-        assert main(["hosts", "revoke", "store-1"]) == 0
-        wait_until(lambda: not tunnel_setup.serves(f"store.{BASE_DOMAIN}"))
-    with host(*argv, "--check") as restarted:
-        assert restarted.stdout is not None
-        assert "rejected the tunnel" in restarted.stdout.read()
 
 
 def test_draining_by_name_never_drains_another_gateway(

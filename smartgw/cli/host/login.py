@@ -1,0 +1,151 @@
+"""`smartgw host` without a token: invites the host with the credentials that other commands use.
+
+The join token is saved, so later starts need no API access and cannot bring back a revoked host.
+"""
+
+import argparse
+import hashlib
+import json
+import os
+import secrets
+import shlex
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+from smartgw.cli.host import invite, token
+from smartgw.client import local_gateway
+from smartgw.client.client import (
+    ENDPOINT_VARIABLE,
+    ApiClient,
+    ApiEndpoint,
+    segment,
+    select_gateway,
+)
+from smartgw.client.contexts import contexts_file
+from smartgw.client.errors import CommandError
+from smartgw.client.output import report
+from smartgw.features.hosts.tokens import JOIN_TOKENS_PATH
+from smartgw_hosts.files import make_directory, write_atomic
+from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.system import state_directory
+
+
+def fill_options(args: argparse.Namespace) -> None:
+    """Set `args.join`, unless there is no installation to join. Raises CommandError."""
+    endpoint = _select_installation(args)
+    if endpoint is None:
+        return
+    if any("*" in app for app in args.app or ()):
+        args.usage_error("--app must name an app, without *")
+    host = (sorted(args.app or ()), args.cluster, args.id or str(args.to))
+    path = state_directory() / f"login-{_digest(endpoint.context, endpoint.address, host)}.token"
+    try:
+        if path.exists() and not args.rejoin:
+            args.join = JoinToken.parse(path.read_text(encoding="ascii"))
+            target = endpoint.context or endpoint.address
+            report([f"Reconnecting to {target}. If that is rejected, add --rejoin."], sys.stderr)
+        else:
+            make_directory(path.parent)
+            args.join = _invite(ApiClient(endpoint), args, path)
+            write_atomic(path, args.join.encode())
+    except OSError as error:
+        raise CommandError(f"cannot keep the join token in {path} ({error.strerror})") from None
+    except ValueError:
+        raise CommandError(f"{path} is damaged; add --rejoin to replace it") from None
+    if args.id and not args.id.startswith(args.join.prefix):
+        args.id = args.join.prefix + args.id  # the gateway chooses the prefix of a tenant's hosts
+    for app in args.join.apps:
+        notice = f"{app} is public: anyone can open its URL, unless you restrict access to the app."
+        report([notice], sys.stderr)
+
+
+def _select_installation(args: argparse.Namespace) -> ApiEndpoint | None:
+    """Return the API that other commands would use, or None if they would have to guess."""
+    is_selected_locally = (
+        bool(os.environ.get(ENDPOINT_VARIABLE))
+        or local_gateway.is_named_by_environment()
+        or local_gateway.demo_machine(None) is not None
+        or os.path.exists(local_gateway.machine_directory() / local_gateway.CONFIG_NAME)
+    )
+    home = _home_before_sudo(args)
+    if home and (args.context or not is_selected_locally) and not contexts_file().exists():
+        os.environ["XDG_CONFIG_HOME"] = str(home / ".config")
+    no_options = dict.fromkeys(("endpoint", "dir", "token", "token_file"))
+    endpoint = select_gateway(argparse.Namespace(context=args.context, **no_options))
+    return endpoint if args.context or endpoint.context or is_selected_locally else None
+
+
+def _home_before_sudo(args: argparse.Namespace) -> Path | None:
+    """Return the home of the user who became root for `--install`, and who may have logged in."""
+    user = os.environ.get("SUDO_USER")
+    return Path(os.path.expanduser(f"~{user}")) if user and args.install else None
+
+
+def _invite(api: ApiClient, args: argparse.Namespace, path: Path) -> JoinToken:
+    """Create a join token, and revoke the one that is saved in `path`, if any."""
+    caller = api.get("/api/v3/whoami")
+    is_tenant = caller["tenants"] is not None
+    if missing := sorted({"read", "write"}.difference(caller["permissions"])):
+        raise CommandError(
+            f"publishing an app requires the read and write permissions, and your API token lacks "
+            f"{' and '.join(missing)}; log in with another token, or get a join token for --join"
+        )
+    if is_tenant and (token.listens(args) or len(args.app or ()) > 1):
+        raise CommandError("a tenant's host serves one --app, without --listen or --announce")
+    previous = _saved_token(path)
+    if previous is not None:
+        # First, so that a tenant at its quota of hosts has room for the new token.
+        response = api.request("DELETE", f"{JOIN_TOKENS_PATH}/{previous.token_id}")
+        if response.status != 404:
+            api.result(response)
+    elif home := _home_before_sudo(args):
+        # The service keeps the URL that the user has tried out.
+        previous = _saved_token(home / ".local/state/smartgw" / path.name)
+    # The prefix gives the host a separate key and separate pins for each installation.
+    prefix = None if is_tenant or args.id else f"{_digest(api.gateway.address)[:6]}-"
+    apps = args.app or [app for app in (previous.apps if previous else ()) if _exists(api, app)]
+    if apps:
+        # Only the platform's invitations register their apps.
+        if is_tenant and not _exists(api, apps[0]):
+            _create_app(api, apps[0], args.cluster)
+        return invite.host_token(api, apps, cluster=args.cluster, prefix=prefix)
+    # Random, so that the URL is hard to guess and says nothing about this machine.
+    app = f"app-{secrets.token_hex(5)}"
+    _create_app(api, app, args.cluster)
+    try:
+        return invite.host_token(api, [app], cluster=args.cluster, prefix=prefix)
+    except CommandError:
+        with suppress(CommandError):  # otherwise, each attempt would leave another app behind
+            api.delete(_app_path(app))
+        raise
+
+
+def _create_app(api: ApiClient, app: str, cluster: str | None) -> None:
+    """Register an app. Raises CommandError, also if the app exists."""
+    response = api.create(_app_path(app), {"owner": cluster} if cluster else {})
+    if response.status != 201:
+        raise CommandError(
+            f"cannot create the app {shlex.quote(app)} ({response.error}); name another app with "
+            "--app, such as one from: smartgw apps"
+        )
+
+
+def _exists(api: ApiClient, app: str) -> bool:
+    response = api.request("GET", _app_path(app))
+    return response.status != 404 and bool(api.result(response))
+
+
+def _app_path(app: str) -> str:
+    return f"/api/v3/apps/{segment(app)}"
+
+
+def _saved_token(path: Path) -> JoinToken | None:
+    try:
+        return JoinToken.parse(path.read_text(encoding="ascii"))
+    except (OSError, ValueError):
+        return None
+
+
+def _digest(*values: object) -> str:
+    return hashlib.sha256(json.dumps(values).encode()).hexdigest()[:16]
