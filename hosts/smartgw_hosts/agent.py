@@ -31,6 +31,7 @@ from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.ids import check_app_ids, check_cluster_id, check_id
 from smartgw_hosts.protocol.messages import MessageKind
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.protocol.release import own_release
 from smartgw_hosts.tasks import cancel_and_wait, run_cleanup
 from smartgw_hosts.write_guard import WriteGuard
 
@@ -197,6 +198,7 @@ class HostAgent:
             region=region,
             version=version,
             http2=http2,
+            release=own_release(),
         )
         self._encode(MessageKind.ANNOUNCE)  # fail early if the message cannot be encoded
         self.nats = NatsClient(

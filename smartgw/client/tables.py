@@ -120,4 +120,5 @@ def _reason(host: Mapping[str, Any]) -> str:
     pending = [f"new address: {host['pending_reason']}"] if host.get("pending_reason") else []
     wrong = len(host.get("label_problems", ()))
     labels = [f"label problems: {wrong}"] if wrong else []
-    return "; ".join([reason, *pending, *labels, *refused[:2]]) + suffix
+    outdated = [f"outdated ({host['release']})"] if host.get("outdated") else []
+    return "; ".join([reason, *outdated, *pending, *labels, *refused[:2]]) + suffix

@@ -19,6 +19,7 @@ from smartgw_hosts.protocol.identity import (
     encode64,
 )
 from smartgw_hosts.protocol.ids import check_app_id, check_id
+from smartgw_hosts.protocol.release import read_release
 from smartgw_hosts.protocol.strict_json import exceeds_value_limit, parse_object
 
 MAX_PAYLOAD_BYTES = 64 << 10
@@ -118,6 +119,7 @@ class Description:
         http2: the app speaks HTTP/2, which then follows the challenge.
         unready_reason: a key of `UNREADY_REASONS`. It has no meaning while `ready` is true.
         agent: the tunnel host serves no app itself, but lists containers.
+        release: the version of Smart Gateway that the host claims to run, or empty.
     """
 
     address: str
@@ -130,6 +132,7 @@ class Description:
     http2: bool = False
     unready_reason: str = APP_UNREACHABLE
     agent: bool = False
+    release: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -343,6 +346,8 @@ def description_to_json(description: Description) -> dict[str, object]:
         document["http2"] = True
     if description.agent:
         document["agent"] = True
+    if description.release:
+        document["release"] = description.release
     return document
 
 
@@ -375,7 +380,10 @@ def read_description(document: dict[str, object]) -> Description:
         parse_address(address)
     except AddressRefused as error:
         raise HostMessageRefused(RejectionReason.BAD_ADDRESS, f"address: {error}") from None
-    return Description(address, apps, key, weight, region, version, ready, http2, reason, agent)
+    release = read_release(document.get("release"))
+    return Description(
+        address, apps, key, weight, region, version, ready, http2, reason, agent, release
+    )
 
 
 def _read_apps(document: dict[str, object]) -> tuple[str, ...]:

@@ -313,6 +313,7 @@ class Pool:
             weight=description.weight,
             region=description.region,
             version=description.version,
+            release=description.release,
             state=_PROVISIONAL,
             reason=str(grant) if isinstance(grant, RejectionReason) else "unverified",
             since=now,
@@ -357,6 +358,7 @@ class Pool:
                 weight=description.weight,
                 region=description.region,
                 version=description.version,
+                release=description.release,
                 http2=description.http2,
             )
             self._set_apps(host, grant)

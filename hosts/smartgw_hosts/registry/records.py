@@ -54,6 +54,7 @@ class HostRecord:
         http2: its app speaks HTTP/2.
         agent: it serves no app itself, but has containers that are hosts of their own.
         deployment: the only model deployment whose calls it gets, or empty.
+        release: the version of Smart Gateway that it claims to run, or empty.
     """
 
     host_id: str
@@ -76,6 +77,7 @@ class HostRecord:
     http2: bool = False
     agent: bool = False
     deployment: str = ""
+    release: str = ""
 
 
 @dataclass(frozen=True, slots=True)

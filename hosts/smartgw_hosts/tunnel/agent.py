@@ -20,6 +20,7 @@ from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.ids import check_app_ids, check_id
 from smartgw_hosts.protocol.messages import APP_UNREACHABLE, Description, Message, MessageKind
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.protocol.release import own_release
 from smartgw_hosts.resolver import is_address
 from smartgw_hosts.sidecar.deployments import pool_for
 from smartgw_hosts.sidecar.provider import Provider
@@ -146,7 +147,7 @@ class TunnelClient(ABC):
         self._app_refusal = ""
         self._boot_file = options.get("boot_file")
         self._boot = self._sequence = self._version = self._dial_count = 0
-        self._description = description
+        self._description = replace(description, release=own_release())
         pin = options.get("pin")
         self._pins = PinnedKeys(
             configured=(pin,) if isinstance(pin, PublicKey) else pin or (),

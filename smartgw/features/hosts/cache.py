@@ -295,6 +295,7 @@ class HostSnapshotWriter(SnapshotWriter[HostSnapshot]):
             record.region,
             record.version,
             http2=record.http2,
+            release=record.release,
         )
         resolved = self._resolver.cached_addresses(
             parse_address(record.address).host, record.host_id

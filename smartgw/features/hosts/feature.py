@@ -33,12 +33,18 @@ from smartgw.features.hosts.problems import (
     HOST_NOT_ENROLLED,
     HOST_UNVERIFIED,
     HOSTS_FROM_CACHE,
+    HOSTS_OUTDATED,
     HOSTS_UNREACHABLE,
 )
 from smartgw.features.hosts.records import DRAINS, HostDrain
 from smartgw.features.hosts.registration import Registrar
 from smartgw.features.hosts.siblings import SiblingRoutes
-from smartgw.features.hosts.status import discovery_families, host_sections, hosts_by_state
+from smartgw.features.hosts.status import (
+    discovery_families,
+    host_sections,
+    hosts_by_state,
+    outdated_findings,
+)
 from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.proxy.worker import topics
 from smartgw.routing.table import HostUpdate
@@ -52,6 +58,7 @@ from smartgw.telemetry.problem import Finding
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 from smartgw_hosts.protocol.messages import RejectionReason
 from smartgw_hosts.protocol.placement import MAX_NOTICE_HEADER_BYTES
+from smartgw_hosts.protocol.release import own_release
 from smartgw_hosts.registry.discovery import Discovery
 from smartgw_hosts.registry.records import HostRecord, HostState, KnownHost
 from smartgw_hosts.tasks import cancel_and_wait
@@ -90,6 +97,7 @@ class HostsFeature(Feature):
         FORGED_MESSAGES,
         HOSTS_UNREACHABLE,
         HOSTS_FROM_CACHE,
+        HOSTS_OUTDATED,
         HEARTBEATS_MISSING,
         HOST_DUPLICATE,
         HOST_NOT_ENROLLED,
@@ -264,6 +272,7 @@ class HostsFeature(Feature):
             at_sibling=lambda app_id: bool(self._siblings.table.serving(app_id)),
         )
         faults = list(self.registrar.findings())
+        faults += outdated_findings(self.known.announced(), context.settings.cluster, own_release())
         since = time.monotonic()
         for fault in steps:
             if fault is not None:

@@ -63,6 +63,13 @@ HOSTS_UNREACHABLE = ProblemType(
     next="On their machines{at}: {next}",
     tenant_text=_APP_DOWN_FOR_TENANTS,
 )
+HOSTS_OUTDATED = ProblemType(
+    id="hosts_outdated",
+    severity=Severity.INFO,
+    message="Hosts in {cluster} run a version older than {release}: {hosts}.",
+    effect="They keep serving, but lack the latest fixes.",
+    next="To get the command that upgrades a host, run: smartgw invite upgrade",
+)
 HOSTS_FROM_CACHE = ProblemType(
     id="hosts_from_cache",
     severity=Severity.INFO,

@@ -6,9 +6,13 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
+from smartgw.control.health.events import summarize_names
+from smartgw.features.hosts.problems import HOSTS_OUTDATED
 from smartgw.telemetry.metrics import Family, by_label, counter, gauge
+from smartgw.telemetry.problem import Finding, Subject, SubjectKind
+from smartgw_hosts.protocol.release import is_older
 from smartgw_hosts.registry.discovery import Discovery
-from smartgw_hosts.registry.records import HostRecord
+from smartgw_hosts.registry.records import HostRecord, HostState
 
 MAX_APPS_IN_STATUS: Final = 1000
 HOST_BATCH_SIZE: Final = 256
@@ -33,6 +37,18 @@ async def host_sections(hosts: Sequence[HostRecord]) -> dict[str, Any]:
             "items": [{"app_id": app, "hosts": dict(apps[app])} for app in listed_apps],
         },
     }
+
+
+def outdated_findings(hosts: Sequence[HostRecord], cluster: str, release: str) -> Iterator[Finding]:
+    """Yield one finding for all healthy hosts that report a version before `release`."""
+    outdated = sorted(
+        host.host_id
+        for host in hosts
+        if host.state is HostState.HEALTHY and is_older(host.release, release)
+    )
+    if outdated:
+        facts = {"cluster": cluster, "release": release, "hosts": summarize_names(outdated)}
+        yield Finding(HOSTS_OUTDATED, facts, Subject(SubjectKind.CLUSTER, cluster))
 
 
 def hosts_by_state(hosts: Sequence[HostRecord]) -> Family:

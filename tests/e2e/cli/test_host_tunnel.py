@@ -6,6 +6,7 @@ import os
 import re
 import socket
 import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import AsyncExitStack
@@ -346,3 +347,26 @@ def test_draining_by_name_never_drains_another_gateway(
     assert main([*gateways, "show", name]) == 0
     assert "drained" not in capsys.readouterr().out
     assert main([*gateways, "undrain", name]) == 0
+
+
+def test_outdated_hosts_are_listed_until_they_are_upgraded(
+    tunnel_setup: TunnelSetup, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """17.7: a host reports the version of its installed package."""
+    package = tmp_path / "smart_gateway-0.0.7.dist-info"
+    package.mkdir()
+    (package / "METADATA").write_text("Name: smart-gateway\nVersion: 0.0.7\n")
+    token = join_string(tunnel_setup, capsys, "--app", "aged")
+    argv = (tunnel_setup.app.address, "--join", token, "--id=aged", f"--key={tmp_path / 'key'}")
+
+    def output(command: str) -> str:
+        main([command, f"--endpoint=127.0.0.1:{tunnel_setup.gateway.internal_port}", "--json"])
+        return capsys.readouterr().out
+
+    with host(*argv, PYTHONPATH=os.pathsep.join([str(tmp_path), *sys.path])):
+        wait_until(lambda: "hosts_outdated" in output("status"))
+        wait_until(lambda: "Outdated hosts: aged" in smartgw(tunnel_setup, capsys, "hosts", "list"))
+        assert '"0.0.7"' in output("hosts")
+    with host(*argv):
+        wait_until(lambda: '"0.0.7"' not in output("hosts"))
+        assert "Outdated" not in smartgw(tunnel_setup, capsys, "hosts", "list")

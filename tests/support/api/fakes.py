@@ -62,6 +62,7 @@ class FakeHost:
     address: str = "http://127.0.0.1:9000"
     pending_address: str | None = None
     pending_reason: str = ""
+    release: str = ""
     detail: str = ""
     key: FakeKey = field(default_factory=FakeKey)
     apps: tuple[str, ...] = ("shop",)

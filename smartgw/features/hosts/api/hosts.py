@@ -11,6 +11,7 @@ from smartgw.control.context import Context
 from smartgw.features.hosts.api.models import HostDetail
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import KnownHosts
+from smartgw_hosts.protocol.release import is_older, own_release
 from smartgw_hosts.registry.records import HostRecord
 from smartgw_hosts.tunnel.inventory import MAX_PROBLEMS, split_host_id
 
@@ -33,6 +34,7 @@ class HostRow(NamedTuple):
     pending_reason: str = ""
     refused_apps: tuple[tuple[str, str], ...] = ()
     label_problems: tuple[str, ...] = ()
+    release: str = ""
 
     @classmethod
     def of(cls, host: HostRecord, gateway: str, dialed: TunneledHosts) -> Self:
@@ -50,6 +52,7 @@ class HostRow(NamedTuple):
             verified=host.verified_at is not None,
             apps=host.apps,
             region=host.region,
+            release=host.release,
             detail=host.detail,
             pending_address=host.pending_address,
             pending_reason=host.pending_reason,
@@ -76,6 +79,7 @@ class HostRow(NamedTuple):
         del fields["verified"]
         return fields | {
             "cluster": self.cluster,
+            "outdated": is_older(self.release, own_release()),
             "tunnel": self.address is None,
             "since": rfc3339(self.since),
             "since_seconds": round(max(0.0, time.time() - self.since), 1),

@@ -55,6 +55,13 @@ class HostSummary(Model):
     tunnel: bool = Field(examples=[False])
     region: str = Field(examples=["fra"])
     version: str = Field(examples=["1.4.2"])
+    release: str = Field(
+        examples=["0.1.0"],
+        description="The version of Smart Gateway that the host reports, or empty.",
+    )
+    outdated: bool = Field(
+        examples=[False], description="Whether `release` is older than this gateway's version."
+    )
     pending_address: str | None = Field(examples=[None])
     pending_reason: str = Field(examples=[""])
     apps: list[str] = Field(examples=[["shop"]])

@@ -7,7 +7,7 @@ from typing import Any
 
 from smartgw.client.client import ApiClient, action, segment, select_gateway, suggestion
 from smartgw.client.errors import CommandError
-from smartgw.client.output import duration, print_result, with_label
+from smartgw.client.output import abbreviate, duration, print_result, with_label
 from smartgw.client.parser import Command, argument
 from smartgw.client.tables import hosts_table
 from smartgw.client.traffic import failed_requests, failed_requests_table, warn_about_coverage
@@ -60,6 +60,9 @@ def _list_lines(hosts: Sequence[Mapping[str, Any]], state: str | None) -> Iterat
         for cluster in clusters:
             members = [host for host in hosts if host["cluster"] == cluster]
             yield from (f"cluster {cluster}", *hosts_table(members, len(members)), "")
+    if outdated := [host["host_id"] for host in hosts if host["outdated"]]:
+        yield f"Outdated hosts: {abbreviate(outdated, 10)}"
+        yield "To get the command that upgrades a host, run: smartgw invite upgrade"
 
 
 def _detail_lines(hosts: Sequence[Mapping[str, Any]]) -> Iterator[str]:

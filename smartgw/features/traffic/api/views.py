@@ -315,6 +315,7 @@ class View:
             since=host.since,
             address=host.address and "",
             version=host.version,
+            release=host.release,
             verified=host.verified,
             apps=tuple(filter(self._can_see, host.apps)),
         )

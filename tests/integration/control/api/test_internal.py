@@ -156,6 +156,8 @@ async def test_a_host_is_shown_in_full(api: Api) -> None:
         "tunnels": [],
         "last_tunnel_end": None,
         "label_problems": [],
+        "release": "",
+        "outdated": False,
     }
     (row,) = (await api.call("/api/v3/hosts"))[2]["hosts"]
     assert row.pop("stats")["requests"] == 0
