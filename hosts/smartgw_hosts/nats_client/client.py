@@ -411,6 +411,10 @@ class NatsClient:
         self._lost_at = time.monotonic()
         self.counters["errors"] += 1
         reason = self._describe(connection.last_error)
+        if "maximum subscriptions" in reason and not self.queue.subscriptions:
+            # A host's limits come from its issuer's signing key. When that key is rotated or
+            # removed, NATS may apply a limit of zero before it rejects the credentials.
+            reason = "the server no longer accepts these credentials"
         self._record_failure(address)
         if not self._pinned:
             self._log(

@@ -367,3 +367,20 @@ async def test_hosts_cannot_take_all_connections(
     with pytest.raises(nats.errors.Error, match="maximum account active connections"):
         await server.connect(server.host())
     await server.connect(server.gateway())
+
+
+async def test_a_host_logs_that_its_issuer_was_removed(
+    pair: tuple[Server, Server], caplog: pytest.LogCaptureFixture
+) -> None:
+    first, second = pair
+    first.render(first.record, second.record)
+    await first.start()
+    client = NatsClient([first.url], name="test", credentials=second.host, tls=first.tls)
+    await client.start()
+    try:
+        await client.wait_connected()
+        first.render(first.record)
+        await until(lambda: "lost connection" in caplog.text)
+    finally:
+        await client.stop()
+    assert "subscriptions" not in caplog.text
