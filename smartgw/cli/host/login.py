@@ -102,8 +102,10 @@ def _invite(api: ApiClient, args: argparse.Namespace, path: Path) -> JoinToken:
     elif home := _home_before_sudo(args):
         # The service keeps the URL that the user has tried out.
         previous = _saved_token(home / ".local/state/smartgw" / path.name)
-    # The prefix gives the host a separate key and separate pins for each installation.
-    prefix = None if is_tenant or args.id else f"{_digest(api.gateway.address)[:6]}-"
+    # The prefix selects the host's key, which must differ between installations, and after
+    # --rejoin, because the earlier key may have been revoked.
+    unique = secrets.token_hex(3) if args.rejoin else _digest(api.gateway.address)[:6]
+    prefix = None if is_tenant or args.id else f"{unique}-"
     apps = args.app or [app for app in (previous.apps if previous else ()) if _exists(api, app)]
     if apps:
         # Only the platform's invitations register their apps.
@@ -125,10 +127,10 @@ def _create_app(api: ApiClient, app: str, cluster: str | None) -> None:
     """Register an app. Raises CommandError, also if the app exists."""
     response = api.create(_app_path(app), {"owner": cluster} if cluster else {})
     if response.status != 201:
-        raise CommandError(
-            f"cannot create the app {shlex.quote(app)} ({response.error}); name another app with "
-            "--app, such as one from: smartgw apps"
-        )
+        message = f"cannot create the app {shlex.quote(app)}: {response.error}"
+        if response.detail("reason") != "unknown_cluster":
+            message += "\nName another app with --app. To list your apps, run: smartgw apps"
+        raise CommandError(message)
 
 
 def _exists(api: ApiClient, app: str) -> bool:

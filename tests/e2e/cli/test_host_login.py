@@ -91,6 +91,7 @@ def test_a_port_keeps_its_url_and_a_revoked_host_rejoins_only_on_request(
     assert enrolled(platform, app) == [[]]
     with published(platform, port, "--rejoin") as third:
         assert third["urls"] == first["urls"]
+        assert third["host_id"] != first["host_id"]
         assert enrolled(platform, app) == [[third["host_id"]]]
 
 
