@@ -147,6 +147,7 @@ class FakeHeartbeat:
     queries: GatewayQueries | None = None
     unreachable: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     reporters: list[object] = field(default_factory=list)
+    on_report: list[object] = field(default_factory=list)
     reports: ReportTable = field(default_factory=ReportTable)
     nats: None = None
     name: str = "east/g1"
