@@ -61,12 +61,17 @@ def download_dependencies(folder: Path) -> Path:
 
 
 def add_clone(machine: SystemdMachine, dependencies: Path) -> None:
-    """Make root's home a clone in which `./install` works, and take this checkout off the PATH."""
+    """Make root's home a clone in which `./install` works."""
     home = machine.disk / "home"
     for name in ("smartgw", "hosts", "dns", "certs", "infra/locks", "infra/release"):
         shutil.copytree(REPO / name, home / name, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("install", "pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(REPO / name, home)
+    add_package_index(machine, dependencies)
+
+
+def add_package_index(machine: SystemdMachine, dependencies: Path) -> None:
+    """Let pip find the downloaded dependencies, and take this checkout off the PATH."""
     shutil.copytree(dependencies, machine.disk / "index", copy_function=os.link)
     (machine.root / "etc/pip.conf").write_text("[global]\nno-index=1\nfind-links=/var/lib/index\n")
     machine.run("ln -s /usr/bin/python3 /usr/local/bin/python")

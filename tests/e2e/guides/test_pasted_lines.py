@@ -1,22 +1,19 @@
 """18.80: one clone, and one pasted line on each further machine, with the real installer."""
 
 import json
-import shutil
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from smartgw.base.build import installer
 from smartgw.base.build.record import ROOT
 from tests.support.gateway import wait_until
+from tests.support.guide_packages import add_clone, add_package_index, download_dependencies
 from tests.support.guides import MARKS, Operator
 from tests.support.internet import SystemdMachine
 
 pytestmark = [*MARKS, pytest.mark.needs("systemd-analyze", "git")]
 
-PYTHON = "/usr/bin/python3"
 GATEWAYS = ("gw-1", "gw-2", "gw-3")
 PAGES = {"shop.apps.example.com": "shop-1", "wiki.apps.example.com": "wiki-1"}
 INSTALL_TIMEOUT = 600
@@ -24,14 +21,7 @@ INSTALL_TIMEOUT = 600
 
 @pytest.fixture(scope="module")
 def packages(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Download the locked dependencies, because the machines have no package index."""
-    folder = tmp_path_factory.mktemp("packages")
-    tools = tmp_path_factory.mktemp("tools")
-    subprocess.run([PYTHON, "-m", "venv", tools], check=True)
-    for name in installer.LOCKS:
-        options = ["--no-deps", f"--dest={folder}", f"--requirement={ROOT}/infra/locks/{name}"]
-        subprocess.run([tools / "bin/pip", "download", "--quiet", *options], check=True)
-    return folder
+    return download_dependencies(tmp_path_factory.mktemp("packages"))
 
 
 def new_machine(
@@ -39,13 +29,11 @@ def new_machine(
 ) -> SystemdMachine:
     """Add a dual-stack machine that cannot see this checkout or its environment."""
     machine = operator.internet.add_systemd_machine(name)
-    shutil.copytree(packages, machine.disk / "packages")
-    (machine.disk / "packages").chmod(0o755)
-    (machine.root / "etc/pip.conf").write_text(
-        "[global]\nno-index = true\nfind-links = /var/lib/packages\n"
-    )
-    machine.env |= {"PATH": "/usr/local/bin:/usr/sbin:/usr/bin", "PYTHONPYCACHEPREFIX": ""}
-    machine.run("systemctl set-environment PYTHONPYCACHEPREFIX=")
+    if name == "gw-1":
+        add_clone(machine, packages)
+    else:
+        add_package_index(machine, packages)
+    machine.run("chmod 755 /var/lib/index")
     machine.run(f"mount -t tmpfs none {sys.prefix} && mount -t tmpfs none {ROOT}")
     machine.run("mount --bind /dev/null /usr/bin/git")
     if not has_compiler:
@@ -57,14 +45,6 @@ def new_machine(
 
 def ipv6(ipv4: str) -> str:
     return f"fd18::{ipv4.rpartition('.')[2]}"
-
-
-def install_from_clone(machine: SystemdMachine, options: str) -> None:
-    for name in subprocess.check_output(["git", "ls-files"], cwd=ROOT, text=True).splitlines():
-        target = machine.disk / "home/clone" / name
-        target.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(ROOT / name, target, follow_symlinks=False)
-    machine.start(f"cd clone && ./install init {options}").finish(INSTALL_TIMEOUT)
 
 
 def invite(gateway: SystemdMachine, arguments: str) -> str:
@@ -82,7 +62,7 @@ def test_three_gateways_and_two_restricted_hosts(operator: Operator, packages: P
     first, second, third = (new_machine(operator, name, packages) for name in GATEWAYS)
     pebble = operator.internet.pebble
     acme = f"--acme-directory {pebble.directory} --acme-ca {pebble.ca_file}"
-    install_from_clone(first, f"--domain apps.example.com {acme}")
+    first.start(f"./install init --domain apps.example.com {acme}").finish(INSTALL_TIMEOUT)
     # There are no DNS records yet, and therefore no certificates.
     second.start(invite(first, "gateway")).finish(INSTALL_TIMEOUT)
     third.start(invite(second, "gateway")).finish(INSTALL_TIMEOUT)
@@ -118,7 +98,7 @@ def test_three_gateways_and_two_restricted_hosts(operator: Operator, packages: P
 @pytest.mark.needs("gcc")
 def test_a_further_gateway_needs_no_compiler(operator: Operator, packages: Path) -> None:
     first = new_machine(operator, "gw-1", packages, has_compiler=True)
-    install_from_clone(first, "--domain apps.test")
+    first.start("./install init --domain apps.test").finish(INSTALL_TIMEOUT)
     log = first.start("journalctl --follow --unit smartgw")
     wait_until(lambda: "runs the compiled" in log.output, 1200, description=lambda: log.output)
 
