@@ -219,6 +219,15 @@ def test_public_operations_reveal_no_workloads(
     assert public == expected | ({"/readyz", "/metrics"} if port == "internal" else set())
 
 
+@pytest.mark.parametrize("server_name", [API, "127.0.0.1"])
+def test_the_installer_is_served_at_an_address_with_any_certificate(
+    machine: InstalledMachine, server_name: str
+) -> None:
+    address = {"host": machine.address}
+    assert fetch(machine, WHEEL_PATH, address, host=server_name)[0] == 200
+    assert fetch(machine, OPENAPI, address, host=server_name)[0] in (404, 421)
+
+
 def test_a_tenant_sees_only_its_own_placements(
     machine: InstalledMachine, callers: dict[str, Headers]
 ) -> None:
