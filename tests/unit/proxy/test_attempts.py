@@ -68,7 +68,7 @@ class EntryGateway:
         pools = Pools(settings, loop, DeadlineChecker(loop, 1.0), HeadLimits(), lambda _: None)
         self.path = Proxy(settings, pools, Counters(), None)
         self.link = StalledPool(cluster_id="c2")
-        peers: Any = SimpleNamespace(get=lambda _: self.link)
+        peers: Any = SimpleNamespace(get=lambda _: self.link, siblings=SimpleNamespace(apps={}))
         self.path.router.peers = peers
         clusters = (entry(f"c{n}", f"http://127.0.0.1:{n}") for n in (1, 2))
         listed = parse(list_text(*clusters))
