@@ -215,6 +215,7 @@ class _Installation:
     Attributes:
         link: The `smartgw` command, which runs the current environment.
         launcher: A script that runs the current environment's copy of this installer.
+        running: The environment in which this installer is running a command.
     """
 
     def __init__(self) -> None:
@@ -234,6 +235,7 @@ class _Installation:
         self.versions = self.root / "versions"
         self.link = commands / ("smartgw.cmd" if sys.platform == "win32" else "smartgw")
         self.launcher = self.root / "install"
+        self.running: Path | None = None
         self._history = self.root / "history"
 
     @contextmanager
@@ -304,7 +306,8 @@ class _Installation:
 
     def gateways(self) -> set[tuple[Path, Path]]:
         """Return the machine directory and environment of each running or installed gateway."""
-        commands = [*_processes().values(), *map(_unit_command, UNITS.glob("smartgw.service"))]
+        commands = [words for pid, words in _processes().items() if _is_trusted(pid)]
+        commands.append(_unit_command(UNITS / "smartgw.service"))
         found = set()
         for words in commands:
             if not words or self.versions not in Path(words[0]).parents:
@@ -324,7 +327,7 @@ class _Installation:
         for environment in set(self.versions.glob("*")) - set(self.history()):
             # The directory may be shared with other software, if the user has chosen it.
             is_ours = re.fullmatch(r".+-[0-9a-f]{10}-(gateway|host)|\.build-.+", environment.name)
-            if is_ours and not _users(environment):
+            if is_ours and environment != self.running and not _users(environment):
                 with suppress(OSError):  # the next run tries again
                     # Windows refuses this first step while the environment is running.
                     _program(environment, "python").unlink(missing_ok=True)
@@ -371,6 +374,21 @@ def _processes() -> dict[str, list[str]]:
             found[path.name].append(os.readlink(path / "exe"))
     found.pop(str(os.getpid()), None)
     return found
+
+
+def _is_trusted(pid: str) -> bool:
+    """Return whether this user or the gateway's service user started a process.
+
+    Other users must not choose the directories on which root runs an upgrade.
+    """
+    if sys.platform == "linux":
+        import pwd
+
+        with suppress(OSError, LookupError):
+            status = Path("/proc", pid, "status").read_bytes()
+            uid = int(status.partition(b"\nUid:")[2].split()[0])
+            return uid == os.geteuid() or uid == pwd.getpwnam("smartgw").pw_uid
+    return False
 
 
 def _users(folder: Path) -> list[str]:
@@ -497,8 +515,10 @@ def _install(
         # Once the process exists, no other installer prunes its environment.
         os.umask(umask)
         process = subprocess.Popen([*_smartgw(environment), *command])
+        installation.running = environment
     started = time.monotonic()
     code = _wait(process)
+    installation.running = None
     if code and not upgrades and time.monotonic() - started < _SETUP_SECONDS:
         with installation.lock():
             if (

@@ -194,3 +194,16 @@ def test_another_version_leaves_a_running_gateway_alone(root: Path) -> None:
         # The tiny package's `upgrade` always fails.
         assert "Upgrading the gateway" in run(other, code=1)
         assert (current(root), kept(root)) == ("1", ["1"])
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(os.geteuid() != 0, reason="changing the user requires root")
+@pytest.mark.parametrize(("user", "found"), [("root", 1), ("nobody", 0)])
+def test_gateways_of_other_users_are_not_upgraded(root: Path, user: str, found: int) -> None:
+    words = [f"{root}/versions/1/bin/python", "-c", "echo; read line", "run", "--dir", "/srv"]
+    with subprocess.Popen(
+        words, executable="/bin/sh", user=user, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as process:
+        assert process.stdout is not None
+        process.stdout.readline()
+        assert len(installer._Installation().gateways()) == found
