@@ -103,15 +103,17 @@ def requirements(source: Path) -> list[str]:
 def components(builder: Builder, source: Path, wheel: Path, out: Path) -> None:
     """List a wheel's dependencies as CycloneDX."""
     with tempfile.TemporaryDirectory() as work:
-        paths = [Path(work, "project")]
-        shutil.unpack_archive(wheel, paths[0], "zip")
+        groups = []
         for number, pins in enumerate(requirements(source)):
             lock = Path(work, f"{number}.txt")
             lock.write_text(pins)
-            paths += builder.locked_wheels(lock, Path(work, str(number)))
-        # Python finds the metadata in a wheel that is on its path.
-        env = {"PYTHONPATH": os.pathsep.join(map(str, paths))}
-        sbom = call(sys.executable, "-SP", source / "infra/release/components.py", env=env)
+            groups.append(builder.locked_wheels(lock, Path(work, str(number))))
+        options = ("--no-index", "--no-deps", "--ignore-requires-python")
+        python = environment(sys.executable, Path(work), *options, wheel, *groups[0])
+        call(python, "-m", "pip", "uninstall", "--yes", "pip")
+        # A second version cannot be installed, but Python finds the metadata of wheels on its path.
+        path = os.pathsep.join(str(other) for group in groups[1:] for other in group)
+        sbom = call(python, "-P", source / "infra/release/components.py", env={"PYTHONPATH": path})
     (out / "components.cdx.json").write_text(sbom + "\n")
 
 
