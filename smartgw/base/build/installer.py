@@ -256,7 +256,7 @@ class _Installation:
             with _on_signals(lambda number: None):
                 self._prune()
                 if sys.platform != "win32":
-                    path.unlink()
+                    path.unlink(missing_ok=True)
                 os.close(descriptor)
                 for folder in (self.versions, self.root / "bin", self.root):
                     with suppress(OSError):  # it is not empty
