@@ -79,6 +79,8 @@ _RESTART_REASONS = (
     Reason.UPSTREAM_UNVERIFIED,
 )
 """The ways in which a host fails requests while it restarts or moves to another address."""
+_SIBLING_DECLINED = NO_HOST | {Reason.OVERLOADED, Reason.UPSTREAM_RESET}
+"""The errors of a sibling after which an unsent request may go elsewhere."""
 _SENT = {b"none": Sent.NONE, b"partial": Sent.PARTIAL, b"full": Sent.FULL}
 _TOKEN_KINDS: Final = {
     AttemptTarget.LOCAL: None,
@@ -533,6 +535,8 @@ class Router:
             self.end_attempt(exchange, Outcome.ANSWERED, peer_replied=True)
         elif not self._accept_peer_response(exchange, head):
             return False
+        elif exchange.forward is _SIBLING and head.status < 500:
+            self._outages.pop(exchange.app_id, None)
         if plan is None or plan.seeks_hosts:
             return True
         if plan.attempt is not None and plan.attempt.cluster != plan.intended:
@@ -621,7 +625,7 @@ class Router:
         """
         pool = exchange.pool
         if exchange.forward is _SIBLING:
-            unserved = unsent and (reason in NO_HOST or reason is Reason.OVERLOADED)
+            unserved = unsent and reason in _SIBLING_DECLINED
             if unserved and self.may_retry(exchange, Failure.UNPROCESSED):
                 self._leave_sibling(exchange, reason)
                 return True
@@ -782,7 +786,8 @@ class Router:
         if now + _poll_delay(exchange, now) + _PEER_SLACK >= exchange.response_deadline:
             return False  # the client should learn that there is no host, and not just time out
         deployment_id = "" if deployed is None else deployed.deployment_id
-        restarting = self.restarts.expects_host(target, deployment_id, now)
+        forwarded = exchange.forward_token is not None
+        restarting = self.restarts.expects_host(target, deployment_id, now, forwarded=forwarded)
         if restarting and _waited(exchange, now) < self.restarts.timeout:
             return True
         return any([self.pools.pool_for(host).is_reconnecting() for host in target.hosts])
@@ -854,6 +859,8 @@ class Router:
             self._poll_for_host_later(exchange)
 
     def _has_usable_host(self, exchange: Exchange) -> bool:
+        if exchange.forward_token is None and self.sibling_pool(exchange) is not None:
+            return True
         return bool(self.targets.selector(exchange).untried(exchange, set()))
 
     # ---- the end of an attempt ----
@@ -918,7 +925,7 @@ def _sender_can_retry(exchange: Exchange) -> bool:
         return True
     if request.length == CHUNKED:
         # The body may outgrow the sender's buffer, and only the owner can take a write anyway.
-        return exchange.forward_token.kind is not TokenKind.AFFINITY
+        return exchange.forward_token.kind is TokenKind.FAILOVER
     return request.length <= PENDING_LIMIT
 
 

@@ -3,15 +3,18 @@
 Times are monotonic seconds.
 """
 
+from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
+from smartgw.routing.clusters.siblings import SiblingTable
 from smartgw.routing.rules.document import HostSubset
 from smartgw.routing.snapshot import HostEntry, VirtualHost, in_subset
 from smartgw.routing.table import HostUpdate
 
 MAX_OUTAGES: Final = 4_096
+_MAX_SIBLING_TABLES: Final = 32
 
 
 @dataclass(slots=True)
@@ -37,6 +40,13 @@ class Restarts:
         self.hosts_of: Callable[[str, str], Iterable[str]] = lambda _app, _tenant: ()
         self.outages: dict[str, Outage] = {}
         self._departed: dict[str, tuple[HostEntry, float]] = {}
+        self._siblings = SiblingTable({})
+        self._former_siblings: deque[tuple[SiblingTable, float]] = deque(maxlen=_MAX_SIBLING_TABLES)
+
+    def siblings_changed(self, siblings: SiblingTable, now: float) -> None:
+        """Record a change of the hosts that this gateway reaches through its siblings."""
+        self._former_siblings.append((self._siblings, now))
+        self._siblings = siblings
 
     def host_changed(self, before: HostEntry | None, host: HostUpdate, now: float) -> None:
         """Record a change of a host, whose entry in the routing table was `before`."""
@@ -49,14 +59,19 @@ class Restarts:
         """Stop expecting a host to return."""
         self._departed.pop(host_id, None)
 
-    def expects_host(self, target: VirtualHost, deployment_id: str, now: float) -> bool:
+    def expects_host(
+        self, target: VirtualHost, deployment_id: str, now: float, *, forwarded: bool = False
+    ) -> bool:
         """Return whether a request that no host of `target` can serve should wait for one.
 
         Args:
             deployment_id: the deployment of a model call, or empty.
+            forwarded: the request has had its one hop, so the hosts of siblings do not count.
         """
         # A host that has just stopped is still in the routing table.
         expected = bool(target.hosts) or self._has_departed_host(target, deployment_id, now)
+        if not expected and not forwarded:
+            expected = self._was_at_sibling(target, deployment_id, now)
         outage = self.outages.get(target.app_id)
         if outage is None or now - outage.last_request >= self.timeout:
             if not expected:
@@ -66,6 +81,12 @@ class Restarts:
             outage = self.outages[target.app_id] = Outage(started=now, last_request=now)
         outage.last_request = now
         return expected and now - outage.started < self.timeout
+
+    def _was_at_sibling(self, target: VirtualHost, deployment_id: str, now: float) -> bool:
+        subset = target.upstream if isinstance(target.upstream, HostSubset) else None
+        recent = [table for table, until in self._former_siblings if now - until < self.timeout]
+        tables = [self._siblings, *recent]
+        return any(table.serving(target.app_id, subset, deployment_id) for table in tables)
 
     def _has_departed_host(self, target: VirtualHost, deployment_id: str, now: float) -> bool:
         subset = target.upstream

@@ -13,7 +13,7 @@ import pytest
 from websockets.sync.client import connect
 
 from tests.support.federation import Federation
-from tests.support.gateway import Gateway, wait_until
+from tests.support.gateway import Config, Gateway, wait_until
 from tests.support.relays import Relay
 from tests.support.servers import WAIT_TIMEOUT, Valkey, free_port
 from tests.support.tunnel_hosts import TunneledHost, TunnelHostProcess, tunneled_host
@@ -74,7 +74,10 @@ def answer(connection: Connection, request: Request) -> None:
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with Valkey() as valkey:
-        settings = {"redis": {"servers": [valkey.url], "timeout": 1}}
+        settings: Config = {
+            "redis": {"servers": [valkey.url], "timeout": 1},
+            "upstream": {"restart_timeout": 20},
+        }
         folder = tmp_path_factory.mktemp("siblings")
         with Federation(folder, ("c1", "c2"), settings=settings) as federation:
             yield Site(federation)
@@ -163,6 +166,17 @@ def test_a_request_from_another_cluster_makes_no_second_hop(site: Site) -> None:
         assert {response.status for response in writes} == {200}
         assert len(host.upstream.requests) == 40
         assert site.federation.metric("c1", received) == before
+
+
+def test_a_write_waits_for_a_siblings_host_to_restart(site: Site) -> None:
+    with site.host() as host:
+        pass
+    wait_until(lambda: not site.roles(host.hostname))
+    with ThreadPoolExecutor(1) as thread:
+        write = thread.submit(site.entry.request, host.hostname, "/", "POST", body=b"once")
+        with tunneled_host(site.cluster, site.sibling, app=host.app) as restarted:
+            assert write.result().status == 200
+            assert [request.body for request in restarted.upstream.requests] == [b"once"]
 
 
 @pytest.fixture
