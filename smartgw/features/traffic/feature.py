@@ -3,11 +3,13 @@
 import time
 from collections.abc import Collection, Iterable, Sequence
 from functools import cache
+from itertools import filterfalse
 
 from smartgw.base.errors import Reason
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
+from smartgw.control.health.problems import HOST_FAILING
 from smartgw.features.apps.queries import get_app
 from smartgw.features.changes.feature import ChangesFeature
 from smartgw.features.domains.feature import DomainsFeature
@@ -93,9 +95,16 @@ class TrafficFeature(Feature):
     async def check(self, now: float) -> Sequence[Finding]:
         authors = cache(self.context.feature(ChangesFeature).history.authors)
         return [
-            *self._detector.findings(now),
+            *filterfalse(self._blames_disconnected_host, self._detector.findings(now)),
             *self._regressions.faults(now, lambda generation: authors().get(generation, "")),
         ]
+
+    def _blames_disconnected_host(self, finding: Finding) -> bool:
+        """Return whether a finding blames an app for requests that were lost with its tunnels."""
+        if finding.type is not HOST_FAILING:
+            return False
+        host = self.context.feature(HostsFeature).dialed.record(str(finding.facts["host"]))
+        return host is not None and host.reason == "tunnels_lost"
 
     def _on_traffic(self, traffic: TrafficCounts) -> None:
         context = self.context

@@ -200,16 +200,20 @@ def test_a_blackholed_link_and_then_a_dead_sibling(new_site: Site) -> None:
         wait_until(lambda: all(gateway.state(host_id) == "healthy" for gateway in gateways))
         wait_until(lambda: len(site.entry.host_record(host_id)["tunnels"]) >= 4)
         link.blackholed = True
-
-        def is_reported() -> bool:
+        with ThreadPoolExecutor(12) as threads:
+            lost = [
+                threads.submit(site.entry.request, host.hostname, "/lost", "POST", timeout=60)
+                for _ in range(12)
+            ]
             # The read reveals the silence to the worker that has this connection.
             with site.entry.downstream() as client:
                 for method in ("GET", "POST"):
                     client.send(f"{method} / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
                     assert client.read_response().status == 200
-            return "hosts_unreachable" in site.entry.problems()
-
-        wait_until(is_reported, timeout=60)
+        assert {write.result().status for write in lost} == {502}
+        assert all(request.raw_target != b"/lost" for request in host.upstream.requests)
+        wait_until(lambda: "hosts_unreachable" in site.entry.problems())
+        wait_until(lambda: "host_failing" not in site.entry.problems(), timeout=30)
         problem = site.entry.problems()["hosts_unreachable"]
         assert problem["severity"] == "warning"
         assert f"{app} are forwarded to another gateway" in problem["effect"]
