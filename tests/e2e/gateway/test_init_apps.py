@@ -164,11 +164,11 @@ def test_a_local_trial_grows_and_keeps_changes(machine: Machine, tmp_path: Path)
     first = tmp_path / "first"
     root = tmp_path / "root.pem"
 
-    def is_served(port: int) -> bool:
+    def is_served(port: int, *options: str) -> bool:
         authority = f"shop.apps.localhost:{port}"
         curl = ["curl", "-fsS", "--cacert", str(root), "--resolve", f"{authority}:127.0.0.1"]
         result = subprocess.run(
-            [*curl, f"https://{authority}/"], timeout=WAIT_TIMEOUT, capture_output=True
+            [*curl, *options, f"https://{authority}/"], timeout=WAIT_TIMEOUT, capture_output=True
         )
         return result.returncode == 0
 
@@ -199,7 +199,8 @@ def test_a_local_trial_grows_and_keeps_changes(machine: Machine, tmp_path: Path)
         assert "shop.test was not added" in warnings
         app = json.loads(_succeed(first, "apps", "show", "shop", "--json"))
         assert (app["limit"], app["hostnames"]) == (5000, [])
-        wait_until(lambda: not is_served(machine.https))
+        # The request would wait for the app to return.
+        wait_until(lambda: not is_served(machine.https, "--max-time", "1"))
         repeat_init(machine.app.address)
         wait_until(lambda: is_served(machine.https))
 
