@@ -24,7 +24,7 @@ from infra.release import artifacts
 from smartgw.base.build import record
 from smartgw.base.os.programs import find_nats_server
 from tests.support.gateway import Cluster, Gateway
-from tests.support.generations import FAST_SHUTDOWN, restore, signal_and_wait
+from tests.support.generations import restore, signal_and_wait
 from tests.support.paths import REPO
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET
@@ -128,8 +128,14 @@ class ContainerGateway(Gateway):
         self._data = Path(tempfile.mkdtemp(dir=cluster.nats.folder))
         state = {"dir": str(self._data / "state"), "bucket": BUCKET}
         self.https_port, https = https_settings(self._data)
+        processes = {
+            "shutdown_delay": 0,
+            "drain_timeout": 2.0,
+            "handover_socket": str(self._data / "handover.sock"),
+        }
         super().__init__(
-            cluster, {"hostnames": ["api.example.com"], **FAST_SHUTDOWN, **https, "state": state}
+            cluster,
+            {"hostnames": ["api.example.com"], "processes": processes, **https, "state": state},
         )
         for folder in (self.folder, cluster.nats.folder):
             folder.chmod(0o755)
