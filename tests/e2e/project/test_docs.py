@@ -18,6 +18,7 @@ import sys
 import textwrap
 import tomllib
 from collections.abc import Callable, Iterator
+from itertools import dropwhile
 from pathlib import Path
 from typing import Any
 
@@ -302,7 +303,9 @@ def test_documented_variables_are_machine_settings() -> None:
 @pytest.mark.parametrize(("path", "words"), SHELL_COMMANDS)
 def test_commands_in_pages_exist(path: Path, words: list[str]) -> None:
     """12.4, 12.6: the real programs accept every documented command."""
-    program, *argv = words
+    start = 1 if words[0] == "sudo" else 0
+    without_variables = dropwhile(re.compile(r"[A-Z_]+=").match, words[start:])
+    program, *argv = *words[:start], *without_variables
     if program == "sudo" and argv[0] in INSTALLERS:
         program, *argv = argv
     if program in INSTALLERS:

@@ -23,7 +23,7 @@ def test_a_write_is_sent_again_only_if_no_app_has_processed_it() -> None:
 
 
 def test_a_read_is_sent_again_after_failures_of_tunnels_hosts_and_clusters() -> None:
-    more = {Failure.TUNNEL_LOST, Failure.SILENT, Failure.CLUSTER_FAILED}
+    more = {Failure.TUNNEL_LOST, Failure.CLOSED, Failure.SILENT, Failure.CLUSTER_FAILED}
     assert retried(RequestKind.READ, Replay.READY) == NOTHING_PROCESSED | more
 
 
@@ -46,4 +46,4 @@ def test_repeated_tunnel_failures_end_only_the_retries_on_tunnels() -> None:
 
 def test_only_a_request_that_may_have_been_processed_uses_the_retry_budget() -> None:
     budgeted = {failure for failure, rule in RULES.items() if rule.budgeted}
-    assert budgeted == {Failure.TUNNEL_LOST, Failure.SILENT, Failure.MODEL_FAILED}
+    assert budgeted == {Failure.TUNNEL_LOST, Failure.CLOSED, Failure.SILENT, Failure.MODEL_FAILED}
