@@ -49,7 +49,7 @@ class SiblingRoutes:
         url = ""
         if cluster is not None and len(cluster.gateways) > 1:
             url = own_url(self._context.settings, cluster)
-        apps = summarize(self._serving_hosts()) if url else ()
+        apps = summarize(self._serving_hosts(), self._context.apps.tenant_of) if url else ()
         if (url, apps) != (self._url, self._apps):
             self._url = url
             self._apps = apps

@@ -2,8 +2,10 @@
 
 import base64
 import hashlib
-from collections.abc import Iterable, Mapping, Sequence
+import json
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
+from itertools import chain
 from typing import Final, NamedTuple
 
 from smartgw.routing.rules.document import HostSubset, glob_matches
@@ -11,8 +13,11 @@ from smartgw_hosts.registry.records import HostRecord
 
 MAX_BYTES: Final = 24_000
 """The share of a gateway's report for its tunneled apps, which is enough for almost 3,000 apps."""
-_GROUP_OVERHEAD: Final = len('["","","",""],')
+_DIGEST_LENGTH: Final = 8
 _MAX_CACHED: Final = 4_096
+
+_Labels = tuple[str, str, str]
+"""A host's version, region and deployment."""
 
 
 class TunneledApps(NamedTuple):
@@ -32,21 +37,36 @@ def _digest(app_id: str) -> str:
     return base64.b64encode(hashlib.blake2b(app_id.encode(), digest_size=6).digest()).decode()
 
 
-def summarize(hosts: Iterable[HostRecord]) -> tuple[TunneledApps, ...]:
-    """Group the apps of these hosts for a report, omitting those beyond `MAX_BYTES`."""
-    groups: dict[tuple[str, str, str], set[str]] = {}
-    size = 0
-    served = ((host, _digest(app_id)) for host in hosts for app_id in host.apps)
-    for host, digest in served:
+def summarize(
+    hosts: Iterable[HostRecord], tenant_of: Callable[[str], str]
+) -> tuple[TunneledApps, ...]:
+    """Group the apps of these hosts for a report, omitting those beyond `MAX_BYTES`.
+
+    The smallest tenants go first, so that one with many apps or versions crowds out only itself.
+    """
+    by_tenant: dict[str, dict[tuple[_Labels, str], None]] = {}
+    for host in hosts:
         labels = host.version, host.region, host.deployment
-        if labels not in groups:
-            size += _GROUP_OVERHEAD + len("".join(labels).encode())
-        if digest not in groups.get(labels, ()):
-            size += len(digest)
+        for app_id in host.apps:
+            by_tenant.setdefault(tenant_of(app_id), {})[labels, app_id] = None
+    groups: dict[_Labels, set[str]] = {}
+    size = 0
+    for labels, app_id in chain.from_iterable(sorted(by_tenant.values(), key=_total_bytes)):
+        digest = _digest(app_id)
+        size += _DIGEST_LENGTH if labels in groups else _DIGEST_LENGTH + _group_bytes(labels)
         if size > MAX_BYTES:
             break
         groups.setdefault(labels, set()).add(digest)
     return tuple(TunneledApps(*labels, "".join(sorted(apps))) for labels, apps in groups.items())
+
+
+def _group_bytes(labels: _Labels) -> int:
+    """Return an upper bound for an empty group in a report, where its labels may be escaped."""
+    return len(json.dumps(TunneledApps(*labels, digests="")))
+
+
+def _total_bytes(apps: Collection[tuple[_Labels, str]]) -> int:
+    return _DIGEST_LENGTH * len(apps) + sum(map(_group_bytes, {labels for labels, _ in apps}))
 
 
 class SiblingTable:

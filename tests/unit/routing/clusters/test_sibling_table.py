@@ -12,11 +12,15 @@ def host(app_id: str, version: str = "", deployment: str = "") -> Any:
     return SimpleNamespace(apps=(app_id,), version=version, region="", deployment=deployment)
 
 
+def tenant_of(app_id: str) -> str:
+    return app_id.partition("-")[0]
+
+
 def test_only_siblings_with_a_matching_host_are_chosen() -> None:
     table = SiblingTable(
         {
-            "a": summarize([host("shop", "1"), host("blog", "2")]),
-            "b": summarize([host("shop", "2"), host("gpu", deployment="big")]),
+            "a": summarize([host("shop", "1"), host("blog", "2")], tenant_of),
+            "b": summarize([host("shop", "2"), host("gpu", deployment="big")], tenant_of),
         }
     )
     assert table.serving("shop") == {"a", "b"}
@@ -27,6 +31,15 @@ def test_only_siblings_with_a_matching_host_are_chosen() -> None:
 
 
 def test_a_summary_fits_in_a_report() -> None:
-    summary = summarize(host(f"app-{number}", str(number % 300)) for number in range(10_000))
+    hosts = [host(f"app-{number}", str(number % 300)) for number in range(10_000)]
+    summary = summarize(hosts, tenant_of)
     assert len(json.dumps(summary, separators=(",", ":"))) <= MAX_BYTES + len("[]")
     assert SiblingTable({"a": summary}).serving("app-1000")
+
+
+def test_a_tenant_with_many_versions_crowds_out_only_itself() -> None:
+    greedy = [host("greedy-app", str(number).ljust(64, '"')) for number in range(300)]
+    modest = [host(f"modest-{number}") for number in range(500)]
+    summary = summarize(greedy + modest, tenant_of)
+    assert len(json.dumps(summary, separators=(",", ":"))) <= MAX_BYTES + len("[]")
+    assert SiblingTable({"a": summary}).serving("modest-499")
