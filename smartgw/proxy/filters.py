@@ -259,7 +259,7 @@ class Filters:
                 vhost = charged_app(exchange.routed, vhost, snapshot)
             if vhost is None:
                 return Reason.NO_UPSTREAM
-        elif (exchange.hostname in snapshot.own and not client_address.tunnels_only) or (
+        elif (exchange.hostname in snapshot.own and _may_use_api(exchange)) or (
             vhost is None and is_download(exchange.request.target)
         ):
             exchange.vhost = gateway_vhost
@@ -524,6 +524,13 @@ def _bypasses_catalog(exchange: Exchange, vhost: VirtualHost) -> bool:
 def _connection_share(limit: int, busy: int) -> int:
     """Return how many of `limit` connections one tenant may use while `busy` are in use."""
     return max(limit - busy, limit // _MIN_CONNECTION_SHARE, 1)
+
+
+def _may_use_api(exchange: Exchange) -> bool:
+    """Return whether a request's connection may reach the gateway's own hostnames."""
+    restricted = exchange.downstream.client_address.tunnels_only
+    # A machine uses this endpoint to recognize itself at its public address.
+    return not restricted or exchange.request.target == b"/api/v3/join/status"
 
 
 def _tunnel_or_default(exchange: Exchange, default: Reason | None) -> Reason | FilterAction | None:

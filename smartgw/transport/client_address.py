@@ -318,7 +318,8 @@ class ClientAddress:
         private: the client connected to `listen.private`, and needs no credential.
         peer_port: TLS used no site's certificate, so apps are served only to peer gateways.
         accepts_peers: whether the connection may become a peer connection.
-        tunnels_only: a host has bypassed the load balancer, so not even the API is served.
+        tunnels_only: like `peer_port`, but on the HTTPS port. Not even the API is served, because
+            the client may have bypassed a load balancer or its rules for server names.
         listener: the named listener that the client connected to; empty on any other listener.
         hsts: seconds for Strict-Transport-Security, or None.
     """

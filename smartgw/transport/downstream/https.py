@@ -84,6 +84,7 @@ class HttpsServer:
             connection.client_address.certificate = tls.certificate
             connection.client_address.server_name = tls.server_name
             connection.client_address.peer_port = tls.certificate is None
+            connection.client_address.tunnels_only = tls.certificate is None
             connection.client_address.accepts_peers = False
             connection.client_address.hsts = self.hsts
             connection.client_address.listener = self._name

@@ -64,7 +64,8 @@ def test_a_host_gets_the_cluster_key_but_no_app(
         assert peer_public_key(tls) == identity_of("cluster").public_key
         assert status(tls, "127.0.0.1", PATH.decode()) == 200
         assert status(tls, app.hostname, "/") == 404
-        assert status(tls, API, "/api/v3/whoami") == (401 if header else 404)
+        assert status(tls, API, "/api/v3/whoami") == 404
+        assert status(tls, API, "/api/v3/join/status") == 405
 
 
 def test_only_the_load_balancer_can_name_a_client(port: int) -> None:
@@ -77,3 +78,4 @@ def test_a_client_without_sni_gets_a_placeholder_but_no_app(port: int, make_host
     with connect(port, pinned_client_context(), LOAD_BALANCER, PROXY_HEADER) as tls:
         assert b"smartgw.invalid" in (tls.getpeercert(binary_form=True) or b"")
         assert status(tls, app.hostname, "/") == 404
+        assert status(tls, API, "/api/v3/whoami") == 404
