@@ -40,6 +40,7 @@ from smartgw.routing.clusters.retries import (
 from smartgw.routing.clusters.view import Mode
 from smartgw.routing.restarts import Restarts
 from smartgw.telemetry.labels import TokenKind
+from smartgw.telemetry.traffic_counts import adjust_count
 from smartgw.transport import headers
 from smartgw.transport.exchange import (
     PENDING_LIMIT,
@@ -61,6 +62,8 @@ MAX_HOSTS_TRIED: Final = 4
 _POLL_SECONDS: Final = 0.05
 _POLL_BACKOFF: Final = 0.1
 """The pause between two polls for a host, as a fraction of the time that the request has waited."""
+_CROWD: Final = 2_000
+"""With this many waiting requests, each request of a tenant polls only once per second."""
 _TIMER_SLACK: Final = 0.001
 """A timer of the event loop may fire this many seconds before its deadline."""
 _PEER_SLACK: Final = 0.05
@@ -125,6 +128,7 @@ class Router:
         self.failover = Failover()
         self.restarts = Restarts()
         self._outages = self.restarts.outages
+        self._waiting_by_tenant: dict[str, int] = {}
 
     # ---- choosing a cluster and a host ----
 
@@ -783,7 +787,7 @@ class Router:
         if deployed is not None and not deployed.local:
             return False
         now = self._loop.time()
-        if now + _poll_delay(exchange, now) + _PEER_SLACK >= exchange.response_deadline:
+        if now + self._poll_delay(exchange, now) + _PEER_SLACK >= exchange.response_deadline:
             return False  # the client should learn that there is no host, and not just time out
         deployment_id = "" if deployed is None else deployed.deployment_id
         forwarded = exchange.forward_token is not None
@@ -841,11 +845,18 @@ class Router:
         if attempts.waiting_since is None:
             attempts.waiting_since = now
             self._counters.restart_waits += 1
-        delay = _poll_delay(exchange, now)
+        delay = self._poll_delay(exchange, now)
+        adjust_count(self._waiting_by_tenant, exchange.tenant, 1)
         self._loop.call_later(delay, self._handler.run, exchange, self._poll_for_host)
+
+    def _poll_delay(self, exchange: Exchange, now: float) -> float:
+        """Return the seconds until the next poll. Thousands of fast polls would delay all apps."""
+        crowded = min(1.0, self._waiting_by_tenant.get(exchange.tenant, 0) / _CROWD)
+        return max(_POLL_SECONDS, _POLL_BACKOFF * _waited(exchange, now), crowded)
 
     def _poll_for_host(self, exchange: Exchange) -> None:
         """Dispatch a waiting request once it has a usable host, or once none is expected."""
+        adjust_count(self._waiting_by_tenant, exchange.tenant, -1)
         if exchange.stopped:
             return
         target = self.targets.refresh(exchange)
@@ -853,6 +864,11 @@ class Router:
             self._handler.fail(exchange, Reason.NO_UPSTREAM)
         elif (inactive := upstreams.INACTIVE_REASONS.get(target.policy.state)) is not None:
             self._handler.fail(exchange, inactive)
+        elif self.targets.has_new_owner(exchange):
+            if self._failover_plan(exchange) is None:
+                self._handler.fail(exchange, Reason.OWNER_MISMATCH)
+            else:
+                self.targets.follow_owner(exchange)
         elif self._has_usable_host(exchange) or not self._expects_host(exchange):
             self.dispatch(exchange, None)
         else:
@@ -910,10 +926,6 @@ class Router:
 def _waited(exchange: Exchange, now: float) -> float:
     since = exchange.track_attempts().waiting_since
     return 0.0 if since is None else now - since
-
-
-def _poll_delay(exchange: Exchange, now: float) -> float:
-    return max(_POLL_SECONDS, _POLL_BACKOFF * _waited(exchange, now))
 
 
 def _sender_can_retry(exchange: Exchange) -> bool:

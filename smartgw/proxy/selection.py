@@ -28,7 +28,11 @@ class TargetSource(ABC):
 
     @abstractmethod
     def refresh(self, exchange: Exchange) -> VirtualHost | None:
-        """Update the hosts of the request's target. Return it, or None if its app is gone."""
+        """Update the hosts of the request's target.
+
+        Returns:
+            The target, or None if its app is gone or now belongs to another tenant.
+        """
 
     @abstractmethod
     def admit(self, exchange: Exchange) -> bool:
@@ -47,8 +51,12 @@ class TargetSource(ABC):
         """Send a request to the next upstream of its route."""
 
     @abstractmethod
+    def has_new_owner(self, exchange: Exchange) -> bool:
+        """Return whether the directory has given a write's app to a peer since it was routed."""
+
+    @abstractmethod
     def follow_owner(self, exchange: Exchange) -> None:
-        """Forward a write that a local host has rejected because another cluster owns its app."""
+        """Forward an unprocessed write whose app turns out to be owned by another cluster."""
 
 
 class Selector:

@@ -8,8 +8,8 @@ from smartgw.proxy import sticky, upstreams
 from smartgw.proxy.forwarded_charges import charge_line
 from smartgw.proxy.router import Router
 from smartgw.proxy.selection import Selector, StickySelector, TargetSource
-from smartgw.proxy.write_fence import WriteFence
-from smartgw.routing.clusters.failover import Failover, RetryPlan
+from smartgw.proxy.write_fence import WriteFence, is_write
+from smartgw.routing.clusters.failover import Failover, RetryPlan, owner_elsewhere
 from smartgw.routing.clusters.placement import BEHIND_DETAIL, is_behind, write_refusal
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.snapshot import BALANCED, Snapshot, VirtualHost
@@ -187,11 +187,29 @@ class Targets(TargetSource):
         self._router.forward(exchange, first)
 
     def admit(self, exchange: Exchange) -> bool:
-        if not self.fence.cutoffs or not self.fence.blocks(exchange):
+        if self.fence.cutoffs and self.fence.blocks(exchange):
+            reason = Reason.APP_MOVING
+        elif exchange.attempts is not None and self._has_new_tenant(exchange):
+            reason = Reason.NO_UPSTREAM  # another gateway would go by the app's ID alone
+        else:
             return True
         self._router.end_attempt(exchange, None)
-        self._handler.fail(exchange, Reason.APP_MOVING)
+        self._handler.fail(exchange, reason)
         return False
+
+    def _has_new_tenant(self, exchange: Exchange) -> bool:
+        target = exchange.target
+        if target is None:
+            return False
+        app = self.table_of(exchange).app(target.app_id)
+        return app is not None and app.tenant != target.tenant
+
+    def has_new_owner(self, exchange: Exchange) -> bool:
+        view, target = exchange.view, exchange.target
+        if view is None or view is self.view or target is None or not is_write(exchange):
+            return False
+        before = owner_elsewhere(view, target.app_id, target.policy.owner)
+        return owner_elsewhere(self.view, target.app_id, target.policy.owner) not in (None, before)
 
     def follow_owner(self, exchange: Exchange) -> None:
         if self._refresh_clusters is not None:
@@ -244,7 +262,7 @@ class Targets(TargetSource):
         if previous is None or previous is self.own_vhost:
             return previous
         target = self.table_of(exchange).app(previous.app_id)
-        if target is None:
+        if target is None or target.tenant != previous.tenant:
             return None
         if previous.upstream is None:
             exchange.target = self.for_call(exchange, target)

@@ -108,6 +108,14 @@ class ScriptedPool(ConnectionPool):
         return self._siblings.pop() if self._siblings else None
 
 
+def view_owned_by(owner: str) -> ClusterView:
+    """Return c1's view of a directory in which this cluster owns `shop`."""
+    entries = [entry(name, f"http://127.0.0.1:{name[1:]}") for name in dict.fromkeys(("c1", owner))]
+    clusters = parse(list_text(*entries))
+    assert clusters.owner("shop") == owner
+    return ClusterView(Mode.FRESH, "c1", clusters)
+
+
 class Script:
     """Routes one request, and stands in for the router's handler, clock and network.
 
@@ -115,9 +123,10 @@ class Script:
         result: the status or the error that the client got, or None while it is waiting.
     """
 
-    def __init__(self, scenario: Scenario) -> None:
+    def __init__(self, scenario: Scenario, view: ClusterView | None = None) -> None:
         self.scenario = scenario
         self.now = 0.0
+        self.last_delay = 0.0
         self.counters = Counters()
         self.attempts: list[SeenAttempt] = []
         self.result: int | Reason | None = None
@@ -134,9 +143,7 @@ class Script:
                 clusters["c1"] if len(tried) < scenario.siblings else None
             ),
         )
-        loop = SimpleNamespace(
-            time=lambda: self.now, call_later=lambda _, *call: self._timers.append(partial(*call))
-        )
+        loop = SimpleNamespace(time=lambda: self.now, call_later=self._call_later)
         pools: Any = SimpleNamespace(
             loop=loop, pool_for=self._hosts.get, recent_cutoff=lambda now: now - 5
         )
@@ -144,16 +151,25 @@ class Script:
         self.router = Router(handler, pools, peers)
         self.router.restarts.timeout = scenario.restart_timeout
         self.targets = Targets(handler, self.router, "c1", None)
-        self.targets.view = ClusterView(Mode.FRESH, "c1", _CLUSTERS)
-        self.exchange = _exchange(scenario)
-        self.exchange.vhost = self.publish(scenario.owner)
+        self.targets.view = view or ClusterView(Mode.FRESH, "c1", _CLUSTERS)
+        self.add_request()
+
+    def add_request(self, tenant: str = "") -> None:
+        """Route a new request, to which the following events apply."""
+        self.exchange = _exchange(self.scenario)
+        self.exchange.tenant = tenant
+        self.exchange.vhost = self.publish(self.scenario.owner)
         self.targets.route(self.exchange)
 
-    def publish(self, owner: str | None, epoch: int = 0) -> VirtualHost:
+    def _call_later(self, delay: float, callback: Callable[..., None], *arguments: object) -> None:
+        self.last_delay = delay
+        self._timers.append(partial(callback, *arguments))
+
+    def publish(self, owner: str | None, epoch: int = 0, tenant: str = "") -> VirtualHost:
         """Replace the routing table."""
         sticky = Sticky(StickyBy.ADDRESS) if self.scenario.sticky else None
         policy = AppPolicy(owner=owner, owner_epoch=epoch, sticky=sticky)
-        vhost = VirtualHost("shop", tuple(self._hosts), policy=policy)
+        vhost = VirtualHost("shop", tuple(self._hosts), policy=policy, tenant=tenant)
         apps = PersistentMap[str, VirtualHost]().edit()
         apps.put("shop", vhost)
         self.targets.snapshot = Snapshot(apps=apps.done())

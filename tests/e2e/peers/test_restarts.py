@@ -144,3 +144,14 @@ def test_the_deadline_ends_the_wait(clusters: Federation) -> None:
     with gateway.changed_settings({"timeouts": {"response_headers": 0.5}}):
         response = gateway.request(hostname, "/", "POST", body=b"order")
     assert response.header("x-smartgw-request-sent") == "none"
+
+
+@pytest.mark.parametrize("entry", ["c1", "c2"])
+def test_a_waiting_request_never_reaches_the_next_tenant(clusters: Federation, entry: str) -> None:
+    cluster = clusters.clusters["c1"]
+    assert clusters.gateways["c1"].internal("/api/v3/tenants/next", "PUT", {})[0] < 300
+    app = stopped_app(clusters)
+    with waiting_request(clusters, app, entry=entry, status=503):
+        cluster.register(app, tenant="next")
+        host = clusters.host("c1", app)
+    assert not host.upstream.requests

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from smartgw.base.errors import Reason
-from tests.support.scripted_router import TIMEOUT, Scenario, Script
+from tests.support.scripted_router import TIMEOUT, Scenario, Script, view_owned_by
 
 READ = Scenario(b"GET")
 WRITE = Scenario(b"POST")
@@ -178,3 +178,32 @@ def assert_guarantees(script: Script, played: list[str]) -> None:
         assert attempt.started < TIMEOUT, f"an attempt started after the deadline: {played}"
         if scenario.forwarded:
             assert attempt.destination == "host", f"a request was forwarded twice: {played}"
+
+
+@pytest.mark.parametrize("owner", ["c1", "c2"])
+def test_a_waiting_write_goes_to_the_current_owner(owner: str) -> None:
+    script = Script(Scenario(b"POST", owner=None, hosts=1, restart_timeout=10), view_owned_by("c1"))
+    script.play("refuse")
+    script.targets.view = view_owned_by(owner)
+    script.play("poll")
+    assert script.attempts[1].destination == ("host" if owner == "c1" else "peer")
+
+
+def test_a_crowd_of_waiting_requests_slows_only_its_own_tenants_polls() -> None:
+    script = Script(RESTART_WRITE)
+
+    def poll_delay(tenant: str) -> float:
+        script.add_request(tenant)
+        script.play("refuse")
+        return script.last_delay
+
+    delays = [poll_delay("busy") for _ in range(2_500)]
+    assert (delays[0], delays[-1], poll_delay("quiet")) == (0.05, 1.0, 0.05)
+
+
+def test_a_retry_is_not_forwarded_once_the_app_has_another_tenant() -> None:
+    script = Script(REMOTE_WRITE)
+    script.play("send")
+    script.publish("c2", tenant="next")
+    script.play("no_host")
+    assert (script.result, len(script.attempts)) == (Reason.NO_UPSTREAM, 1)
