@@ -13,7 +13,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from smartgw.cli.host import invite, token
+from smartgw.cli.host import invite, service, token
 from smartgw.client import local_gateway
 from smartgw.client.client import (
     ENDPOINT_VARIABLE,
@@ -26,6 +26,7 @@ from smartgw.client.contexts import contexts_file
 from smartgw.client.errors import CommandError
 from smartgw.client.output import report
 from smartgw.features.hosts.tokens import JOIN_TOKENS_PATH
+from smartgw_hosts import keyfile
 from smartgw_hosts.files import make_directory, write_atomic
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.system import state_directory
@@ -40,6 +41,8 @@ def fill_options(args: argparse.Namespace) -> None:
         args.usage_error("--app must name an app, without *")
     host = (sorted(args.app or ()), args.cluster, args.id or str(args.to))
     path = state_directory() / f"login-{_digest(endpoint.context, endpoint.address, host)}.token"
+    key = path.with_suffix(".seed")
+    previous = _saved_token(path)
     try:
         if path.exists() and not args.rejoin:
             args.join = JoinToken.parse(path.read_text(encoding="ascii"))
@@ -48,13 +51,23 @@ def fill_options(args: argparse.Namespace) -> None:
         else:
             make_directory(path.parent)
             args.join = _invite(ApiClient(endpoint), args, path)
+            if args.rejoin and args.id:
+                # The ID would select its earlier key, which may have been stolen and revoked.
+                key.unlink(missing_ok=True)
+                keyfile.generate(key)
             write_atomic(path, args.join.encode())
     except OSError as error:
         raise CommandError(f"cannot keep the join token in {path} ({error.strerror})") from None
+    except keyfile.KeyFileError as error:
+        raise CommandError(str(error)) from None
     except ValueError:
         raise CommandError(f"{path} is damaged; add --rejoin to replace it") from None
     if args.id and not args.id.startswith(args.join.prefix):
         args.id = args.join.prefix + args.id  # the gateway chooses the prefix of a tenant's hosts
+    if key.exists():
+        args.key = key
+    if args.rejoin and args.install:
+        service.remove_replaced(args.id, previous)
     for app in args.join.apps:
         notice = f"{app} is public: anyone can open its URL, unless you restrict access to the app."
         report([notice], sys.stderr)

@@ -293,12 +293,7 @@ def uninstall(host_id: str) -> int:
         installed = _installed_ids()
         print(f"Host {host_id} is not installed. Installed hosts: {', '.join(installed) or 'none'}")
         return 0
-    systemd.run("systemctl", "disable", "--now", service.name)
-    failure = _revoke(service)
-    for directory in (service.directory, service.environment.parent):
-        shutil.rmtree(directory, ignore_errors=True)
-    service.unit.unlink()  # last, so that an interrupted removal can be repeated
-    systemd.run("systemctl", "daemon-reload")
+    failure = _remove(service)
     if failure is None:
         print(f"Removed {service.name} and revoked the host. To add it again, use a new token.")
     else:
@@ -306,6 +301,25 @@ def uninstall(host_id: str) -> int:
         fix = f"Run on a gateway: smartgw hosts revoke {host_id}"
         print_error("smartgw host", f"warning: the host is still enrolled ({failure}). {fix}")
     return 0
+
+
+def remove_replaced(host_id: str | None, revoked: JoinToken | None) -> None:
+    """Uninstall the services that have a rejoining host's ID or its earlier token."""
+    for installed, role in _installed_roles().items():
+        if installed == host_id or (revoked and role.single_use_id == revoked.token_id):
+            _remove(Service(installed))
+            print(f"Removed the earlier service of host {installed}.", file=sys.stderr)
+
+
+def _remove(service: Service) -> str | None:
+    """Stop, revoke and delete a service. Return the reason if its host is still enrolled."""
+    systemd.run("systemctl", "disable", "--now", service.name)
+    failure = _revoke(service)
+    for directory in (service.directory, service.environment.parent):
+        shutil.rmtree(directory, ignore_errors=True)
+    service.unit.unlink()  # last, so that an interrupted removal can be repeated
+    systemd.run("systemctl", "daemon-reload")
+    return failure
 
 
 def _revoke(service: Service) -> str | None:
@@ -338,7 +352,10 @@ async def _enroll(args: argparse.Namespace) -> str:
     try:
         return (await client.check_in(tuple(args.app), nats_user)).app_url
     except (OSError, TunnelRefused) as error:
-        raise CommandError(describe_failure(error)) from None
+        message = describe_failure(error)
+        if "SUDO_USER" in os.environ and not isinstance(error, TunnelRefused):
+            message += ". Behind a proxy, use: sudo --preserve-env=HTTPS_PROXY,https_proxy"
+        raise CommandError(message) from None
     finally:
         client.close()
 

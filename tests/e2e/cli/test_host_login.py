@@ -157,3 +157,20 @@ def test_a_service_keeps_the_users_url_and_never_gets_the_api_token(
     command = command_of(installed)
     with published(platform, *command[command.index("host") + 1 :]) as result:
         assert apps_of(platform, bearer) == [result["app_id"]]
+
+
+@pytest.mark.parametrize("claims", [{}, {"tenants": ["again"]}], ids=["platform", "tenant"])
+@pytest.mark.parametrize("options", [(), ("--id", "desk")], ids=["generated", "named"])
+def test_rejoining_replaces_the_service_and_its_key(
+    platform: Platform, port: str, claims: dict[str, Any], options: tuple[str, ...]
+) -> None:
+    log_in(platform, **claims)
+    keys = []
+    for rejoin in ((), ("--rejoin",), (), ("--rejoin",)):
+        assert main(["host", port, "--install", *options, *rejoin]) == 0
+        (directory,) = service.STATE.iterdir()
+        installed = service.Service(directory.name)
+        assert list(service.UNITS.glob("*.service")) == [installed.unit]
+        keys.append(installed.key.read_text())
+    assert keys[1] == keys[2]
+    assert len(set(keys)) == 3
