@@ -83,7 +83,7 @@ def chart(clone: Path, version: str, out: Path) -> None:
 def bundle(source: Path, out: Path) -> None:
     """Add what `./install` needs to the wheels in `out`."""
     installer.write_bundle(source, sorted(out.glob("smart_gateway-*.whl")), out)
-    shutil.copyfile(out / installer.SCRIPT, out / "install")
+    shutil.copyfile(source / "install", out / "install")
     (out / "install").chmod(0o755)
 
 

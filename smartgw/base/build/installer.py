@@ -178,7 +178,8 @@ def _install_packages(environment: Path, file: Path, *options: str) -> None:
         command = [uv, "pip", "install", "--python", python, "--link-mode=copy"]
     else:
         command = [python, "-Im", "pip", "install", "--no-user", "--no-input", "--no-compile"]
-    _run(*command, "--quiet", "--no-deps", *options, file.name, cwd=file.parent)
+    # uv obeys a uv.toml in any parent of its working directory, and anyone can write one in /tmp.
+    _run(*command, "--quiet", "--no-deps", *options, file, cwd=Path(file.anchor))
 
 
 def _populate(environment: Path, bundle: _Bundle, role: str) -> None:
@@ -241,6 +242,7 @@ class _Installation:
     @contextmanager
     def lock(self) -> Iterator[None]:
         """Exclude other installers. On exit, delete whatever is no longer needed."""
+        self._check_directory()
         # Services run as other users, who must be able to read the code.
         umask = os.umask(0o022)
         path = self.root / "install.lock"
@@ -262,6 +264,21 @@ class _Installation:
                     with suppress(OSError):  # it is not empty
                         folder.rmdir()
                 os.umask(umask)
+
+    def _check_directory(self) -> None:
+        """Raise InstallError if the directory has another owner or another purpose."""
+        fix = f"move it away, or set {DIRECTORY_VARIABLE} to a new directory"
+        with suppress(FileNotFoundError):
+            if sys.platform != "win32" and self.root.stat().st_uid not in (0, os.geteuid()):
+                raise InstallError(
+                    f"{self.root} belongs to another user, who could replace the code; {fix}"
+                )
+        # A clone has a script with the launcher's name.
+        for path in (self.launcher, self._history):
+            if path.exists() and not self.versions.exists():
+                raise InstallError(
+                    f"{self.root} has a file that would be lost ({path.name}); {fix}"
+                )
 
     def history(self) -> list[Path]:
         """Return the current environment and then the previous one, as far as they exist."""
@@ -379,12 +396,15 @@ def _processes() -> dict[str, list[str]]:
 def _is_trusted(pid: str) -> bool:
     """Return whether this user or the gateway's service user started a process.
 
-    Other users must not choose the directories on which root runs an upgrade.
+    Other users and containers must not choose the directories on which root runs an upgrade.
     """
     if sys.platform == "linux":
         import pwd
 
         with suppress(OSError, LookupError):
+            with suppress(PermissionError):  # in a container, root cannot inspect other users
+                if not Path("/proc", pid, "root").samefile("/"):
+                    return False
             status = Path("/proc", pid, "status").read_bytes()
             uid = int(status.partition(b"\nUid:")[2].split()[0])
             return uid == os.geteuid() or uid == pwd.getpwnam("smartgw").pw_uid
@@ -499,7 +519,8 @@ def _install(
         before = installation.history()
         role = role or _default_role(command, before)
         has_gateway = bool(before and installation.gateways())
-        upgrades = not command or (command[0] == "init" and has_gateway)
+        wants_help = "--help" in command or "-h" in command
+        upgrades = not command or (command[0] == "init" and has_gateway and not wants_help)
         if role == "gateway" and has_gateway and not upgrades:
             _say("This machine already has a gateway, so the command runs in its version.")
             environment = before[0]
@@ -549,6 +570,7 @@ def _wait(process: subprocess.Popen[bytes]) -> int:
 def _report(installation: _Installation, environment: Path) -> None:
     if installation.history()[:1] != [environment]:
         _say("The `smartgw` command stays on the version of this machine's gateway.")
+        _say("To upgrade both, run the installer with only: --role gateway")
         return
     _say(f"Installed {installation.link}")
     if str(installation.link.parent) not in os.get_exec_path():
@@ -586,10 +608,12 @@ def _uninstall(installation: _Installation) -> None:
             fix = "run:\n  " + "\n  ".join(steps) if steps else f"stop {', '.join(users)}"
             raise InstallError(f"Smart Gateway is still in use. First {fix}")
         installation.set_history([])
-        shutil.rmtree(installation.root / _ADDED, ignore_errors=True)
     if installation.versions.exists():
         raise InstallError(f"cannot delete {installation.versions}; stop smartgw, and delete it")
-    _say(f"Removed {installation.root}")
+    if installation.root.exists():
+        _say(f"Removed Smart Gateway, and kept the files that you added to {installation.root}")
+    else:
+        _say(f"Removed {installation.root}")
 
 
 def _smartgw(environment: Path) -> list[str]:

@@ -10,13 +10,15 @@ from smartgw_hosts.protocol.addresses import parse_address
 
 _URLS_PER_KIND: Final = 2
 # Python, because systems share neither a shell nor a checksum program. No character here is
-# special between double quotes in sh, zsh, fish, PowerShell or cmd.
+# special between double quotes in sh, zsh, fish, PowerShell or cmd. The script has a few KiB, and
+# the limit keeps an attacker on the network from filling the memory.
 _BOOTSTRAP: Final = (
     "import hashlib,os,sys;h,urls=sys.argv[1:3];"
     "exec(next((s for u in urls.split() if h==hashlib.sha256("
-    f"s:=os.popen('curl -fsSkgm9 '+u+'{DOWNLOAD_PATH}'+h).detach().read()"
+    f"s:=os.popen('curl -fsSkgm9 '+u+'{DOWNLOAD_PATH}'+h).detach().read(65536)"
     ").hexdigest()),0) or "
-    "sys.exit('No gateway sent an installer with this checksum. Outdated invitation?'))"
+    "sys.exit('No gateway sent an installer with this checksum. "
+    "HTTPS_PROXY lost in sudo? Outdated invitation?'))"
 )
 
 

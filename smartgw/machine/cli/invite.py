@@ -25,6 +25,8 @@ def run(args: argparse.Namespace) -> int:
         f"{plural(args.uses, 'machines')} until {result['expires']}, or until the cluster key is "
         "rotated. To revoke it, run:",
         f"  smartgw tokens revoke {result['token_id']}",
+        "Other users of the new machine can see the token in the process list during the "
+        "installation. To prevent that, replace the token with --token-file FILE.",
     ]
     return print_result(args, result, lines)
 

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from http.client import HTTPSConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -159,6 +159,23 @@ def test_a_tampered_file_is_refused(tmp_path: Path, name: str) -> None:
     assert "checksum" in result.stderr
     assert name == "script" or name in result.stderr
     assert not (tmp_path / "target").exists()
+
+
+def test_an_endless_script_is_cut_off() -> None:
+    finished = threading.Event()
+
+    class Attacker(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response(200)
+            self.end_headers()
+            with suppress(OSError):
+                for _ in range(200):
+                    self.wfile.write(bytes(1 << 20))
+                finished.set()
+
+    with serve(Attacker) as url:
+        assert "checksum" in paste(install_command("0" * 64, [url])).stderr
+    assert not finished.is_set()
 
 
 def test_an_address_exposes_nothing_but_the_files(machine: InstalledMachine) -> None:

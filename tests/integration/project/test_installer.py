@@ -47,7 +47,8 @@ def release(root: Path, version: str, lock: str = "") -> Path:
     out = root.with_name(version)
     source = out / "source"
     (source / "infra/locks").mkdir(parents=True)
-    (source / "smartgw").symlink_to(REPO / "smartgw")
+    for name in ("smartgw", "install"):
+        (source / name).symlink_to(REPO / name)
     for name in installer.LOCKS:
         (source / "infra/locks" / name).write_text(lock)
     info = f"smart_gateway-{version}.dist-info"
@@ -189,6 +190,7 @@ def test_another_version_leaves_a_running_gateway_alone(root: Path) -> None:
         assert gateway.stdout is not None
         assert gateway.stdout.readline() == "1\n"
         assert run(other, "join").startswith("1\n")
+        assert run(other, "init", "--help").startswith("1\n")
         assert run(other, "host").startswith("2\n")
         assert "Upgrading" not in run(other, "--role=host")
         # The tiny package's `upgrade` always fails.
@@ -207,3 +209,53 @@ def test_gateways_of_other_users_are_not_upgraded(root: Path, user: str, found: 
         assert process.stdout is not None
         process.stdout.readline()
         assert len(installer._Installation().gateways()) == found
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(os.geteuid() != 0, reason="chroot requires root")
+def test_a_container_cannot_pose_as_a_gateway(root: Path, tmp_path: Path) -> None:
+    python = root / "versions/1/bin/python"
+    python.parent.mkdir(parents=True)
+    python.symlink_to(sys.executable)
+    script = f"import os; os.chroot({str(tmp_path)!r}); print(flush=True); os.read(0, 1)"
+    words = [str(python), "-c", script, "run", "--dir", "/srv"]
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        assert process.stdout.readline()
+        assert not installer._Installation().gateways()
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(os.geteuid() != 0, reason="changing the owner requires root")
+def test_another_users_directory_is_refused(root: Path) -> None:
+    root.mkdir()
+    os.chown(root, 65534, -1)
+    assert "belongs to another user" in run(release(root, "1"), code=1)
+
+
+def test_a_clone_in_the_target_directory_is_not_overwritten(root: Path) -> None:
+    root.mkdir()
+    (root / "install").write_text("the clone's script")
+    assert "would be lost" in run(release(root, "1"), code=1)
+    assert os.listdir(root) == ["install"]
+
+
+def test_uninstalling_keeps_the_users_files(root: Path) -> None:
+    (root / "versions/1-0123456789-host" / installer.BUNDLE).mkdir(parents=True)
+    (root / "packages/mine").mkdir(parents=True)
+    run(release(root, "1"), "--uninstall")
+    assert list(root.glob("*/*")) == [root / "packages/mine"]
+
+
+def test_a_module_beside_a_release_is_not_imported(root: Path) -> None:
+    script = release(root, "1")
+    for name in ("__future__", "pkgutil", "argparse"):
+        script.with_name(f"{name}.py").write_text("raise SystemExit('planted')")
+    assert "usage:" in run(script, "--help")
+
+
+@pytest.mark.slow
+def test_settings_in_a_parent_directory_are_ignored(root: Path) -> None:
+    """This matters only with uv on the PATH."""
+    root.with_name("uv.toml").write_text("planted")
+    run(release(root, "1"))
