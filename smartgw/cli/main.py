@@ -147,7 +147,7 @@ COMMANDS = {
         "smartgw.features.dns.cli.zones",
         Group.MANAGE,
         "Manage DNS zones and records",
-        extras="gateway",
+        extras="terminal",
     ),
     "models": Entry(
         "smartgw.features.models.cli.models", Group.MANAGE, "Manage LLM catalogs and their models"
@@ -227,7 +227,7 @@ SUBCOMMANDS: dict[str, Subcommand] = {
     "apps rules": Subcommand(
         "smartgw.features.apps.cli.rules",
         "Manage an app's routes, upstreams and plugins",
-        extras="gateway",
+        extras="terminal",
     ),
     "apps owner": Subcommand(
         "smartgw.features.gateways.clusters.cli", "Show which cluster owns an app"

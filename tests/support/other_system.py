@@ -16,6 +16,8 @@ import sys
 import sysconfig
 from types import ModuleType
 
+from tests.support.paths import REPO
+
 LINUX_ONLY = {
     "os": r"sched_.*affinity|pidfd_open|memfd_create|eventfd|fdatasync|pipe2|O_PATH|O_TMPFILE",
     "select": r"epoll|POLLRDHUP",
@@ -43,7 +45,16 @@ def hide_linux_files(event: str, arguments: tuple[object, ...]) -> None:
         raise FileNotFoundError(arguments[0])
 
 
+def hide_gateway_packages() -> None:
+    """Hide the main dependencies that the installer leaves out for a host."""
+    lock = (REPO / "infra/locks/host.lock").read_text()
+    for package in ("brotli", "cryptography", "dnspython", "hiredis", "pydantic", "redis"):
+        if f"\n{package}==" not in lock:
+            vars(sys)["modules"][package.removesuffix("python")] = None
+
+
 def imitate(platform: str) -> None:
+    hide_gateway_packages()
     # The standard library has to choose its own implementations for the real system.
     for module in ("ctypes", "getpass", "shutil", "tempfile", "urllib.request", "uuid"):
         importlib.import_module(module)

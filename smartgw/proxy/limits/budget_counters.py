@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.proxy.limits.redis_connection import RedisConnection
 from smartgw.proxy.limits.shared_counters import (
-    CHECK_FAILED,
     GRACE,
     Check,
     CheckCallback,
@@ -21,6 +20,7 @@ from smartgw.proxy.limits.shared_counters import (
     ignore_reply,
     is_valid_reply,
 )
+from smartgw.proxy.limits.window import CHECK_FAILED
 from smartgw.telemetry.counters import StoreFault
 
 if TYPE_CHECKING:

@@ -21,9 +21,9 @@ from hashlib import sha1
 from typing import Final
 
 from smartgw.base.clock import SECOND
-from smartgw.proxy.limits.shared_counters import CHECK_FAILED, SharedCounters
+from smartgw.proxy.limits.shared_counters import SharedCounters
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.window import Window
+from smartgw.proxy.limits.window import CHECK_FAILED, Window
 from smartgw.telemetry.counters import Counters
 
 # window.lua has the same three values.

@@ -22,10 +22,11 @@ from smartgw.base.errors import ERROR_SPECS, Reason, pluralize
 from smartgw.proxy.limits.budget_counters import BudgetCounters
 from smartgw.proxy.limits.budgets import Budget, ChargeOutcome, MemoryBudgets, Unavailable, outcome
 from smartgw.proxy.limits.deferred import MAX_EXACT_LIMIT, DeferredCounter
-from smartgw.proxy.limits.shared_counters import CHECK_FAILED, Check, CheckCallback, SharedCounters
+from smartgw.proxy.limits.shared_counters import Check, CheckCallback, SharedCounters
 from smartgw.proxy.limits.shared_table import LOCKED, SPILLED, SharedTable, Usage
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table, TenantTables
+from smartgw.proxy.limits.window import CHECK_FAILED
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.telemetry.counters import Counters
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction

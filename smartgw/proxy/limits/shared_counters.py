@@ -26,6 +26,7 @@ from smartgw.proxy.limits.redis_connection import (
     pack,
 )
 from smartgw.proxy.limits.redis_discovery import RedisTarget
+from smartgw.proxy.limits.window import CHECK_FAILED
 from smartgw.telemetry.counters import StoreFault
 
 if TYPE_CHECKING:
@@ -35,10 +36,6 @@ SCRIPT: Final = (Path(__file__).with_name("window.lua")).read_text()
 SHA: Final = hashlib.sha1(SCRIPT.encode(), usedforsecurity=False).hexdigest()
 _LEASE_SCRIPT: Final = Path(__file__).with_name("lease.lua").read_text()
 
-CHECK_FAILED: Final = -2
-"""The wait value of a check that failed, for example because its key holds foreign data or its
-tenant has reached the key quota.
-"""
 TENANT_KEYS: Final = 250_000
 """The default for `redis.max_keys_per_tenant`."""
 _MAX_BATCH_SIZE: Final = 256

@@ -13,6 +13,10 @@ from smartgw.proxy.limits.span import Span
 DAY: Final = 86_400 * SECOND
 NEVER: Final = -1
 """The wait value for a charge that exceeds the limit itself."""
+CHECK_FAILED: Final = -2
+"""The wait value of a Redis check that failed, for example because its key holds foreign data or
+its tenant has reached the key quota.
+"""
 
 _MAX_PACKED_UNITS: Final = 255
 _pack_entry: Final = Struct("BBB").pack

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Final
 
 from smartgw.base.clock import SECOND
 from smartgw.base.errors import Reason, pluralize
-from smartgw.proxy.limits.shared_counters import CHECK_FAILED, SharedCounters
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table, TenantTables
+from smartgw.proxy.limits.window import CHECK_FAILED
 from smartgw.proxy.plugins.plugin import (
     Outcome,
     Plugin,
@@ -23,7 +23,8 @@ from smartgw.transport.exchange import Exchange
 from smartgw.transport.limit_headers import LimitHeaders, LimitPolicy
 
 if TYPE_CHECKING:
-    from smartgw.transport.exchange import Exchange
+    # The remote CLI reads rules, and has no Redis client.
+    from smartgw.proxy.limits.shared_counters import SharedCounters
 
 _MAX_REQUESTS: Final = 1_000_000
 _MAX_WINDOW_SECONDS: Final = 3_600
@@ -88,7 +89,7 @@ ResultCallback = Callable[[Exchange, object], None]
 class PluginLimits:
     """The windows of all `rate_limit` plugins, keyed by app, entry and caller."""
 
-    def __init__(self, store: Callable[[], SharedCounters | None]) -> None:
+    def __init__(self, store: Callable[[], "SharedCounters | None"]) -> None:
         """`store` returns the Redis counters, or None if counting is local."""
         self._store = store
         self._tables = TenantTables(_MAX_WINDOWS)

@@ -120,3 +120,10 @@ def test_the_build_hook_loads_without_unix_modules() -> None:
     """Installing from a clone builds a wheel."""
     hide = "import sys; sys.modules.update(fcntl=None, pwd=None, resource=None)"
     subprocess.run([sys.executable, "-c", f"{hide}; import infra.release.build_hook"], check=True)
+
+
+@pytest.mark.parametrize("system", SYSTEMS)
+def test_rules_and_zones_need_no_gateway_libraries(system: str) -> None:
+    rules = {"plugins": [{"rate_limit": {"requests": 1, "window": 1}}, {"compress": {}}]}
+    assert "no routes" in run(system, "apps", "rules", "test", "shop", "-", stdin=json.dumps(rules))
+    assert "usage:" in run(system, "zones", "import", "--help")

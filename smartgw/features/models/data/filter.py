@@ -61,7 +61,7 @@ from smartgw.features.models.data.stored_responses import (
 from smartgw.features.models.data.usage import UsageReader, is_event_stream
 from smartgw.proxy.forwarded_charges import PAID
 from smartgw.proxy.hooks import CallHandler
-from smartgw.proxy.limits.shared_counters import CHECK_FAILED
+from smartgw.proxy.limits.window import CHECK_FAILED
 from smartgw.proxy.plugins.body import body_limit_detail
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.upstreams import target_of

@@ -11,7 +11,8 @@ import pytest
 from smartgw.proxy.limits import shared_counters
 from smartgw.proxy.limits.redis_connection import RedisBreaker
 from smartgw.proxy.limits.redis_discovery import RedisAddress, RedisTarget
-from smartgw.proxy.limits.shared_counters import CHECK_FAILED, SharedCounters
+from smartgw.proxy.limits.shared_counters import SharedCounters
+from smartgw.proxy.limits.window import CHECK_FAILED
 from smartgw.telemetry.counters import Counters, StoreFault
 from tests.support.gateway import wait_until
 from tests.support.relays import Relay

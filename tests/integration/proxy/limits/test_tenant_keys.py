@@ -8,8 +8,8 @@ import pytest
 from smartgw.base.clock import SECOND
 from smartgw.proxy.limits.budgets import BUCKET_SPAN, DAY_SPAN
 from smartgw.proxy.limits.redis_connection import pack
-from smartgw.proxy.limits.shared_counters import CHECK_FAILED, build_command
-from smartgw.proxy.limits.window import DAY
+from smartgw.proxy.limits.shared_counters import build_command
+from smartgw.proxy.limits.window import CHECK_FAILED, DAY
 from tests.support.lua_limiter import START, Script, unused_callback
 from tests.support.servers import Valkey
 from tests.support.shared_counters import MINUTE, counters_client, direct_endpoints

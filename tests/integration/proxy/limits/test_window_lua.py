@@ -9,9 +9,9 @@ import pytest
 
 from smartgw.base.clock import SECOND
 from smartgw.proxy.limits.redis_connection import pack
-from smartgw.proxy.limits.shared_counters import CHECK_FAILED, SCRIPT, Check, build_command
+from smartgw.proxy.limits.shared_counters import SCRIPT, Check, build_command
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.window import Window
+from smartgw.proxy.limits.window import CHECK_FAILED, Window
 from tests.support.gateway import wait_until
 from tests.support.lua_limiter import (
     CLOCK,
