@@ -155,6 +155,7 @@ def _create_environment(environment: Path, *locks: Path) -> None:
     try:
         _run(sys.executable, "-Im", "venv", *options, environment)
     except InstallError as error:
+        _check_disk_full(error, environment)
         fix = f"On Debian and Ubuntu, run: apt-get install -y python3.{sys.version_info[1]}-venv"
         raise InstallError(f"{error}\nPython cannot create an environment. {fix}") from None
     # An isolated build would download a build backend without checking its hash.
@@ -163,12 +164,19 @@ def _create_environment(environment: Path, *locks: Path) -> None:
         try:
             _install_packages(environment, lock, *sources, "--require-hashes", "-r")
         except InstallError as error:
+            _check_disk_full(error, environment)
             variable = "UV_DEFAULT_INDEX" if shutil.which("uv") else "PIP_INDEX_URL"
             raise InstallError(
                 f"{error}\nThe dependencies could not be installed. This machine must reach a "
                 f"package index (set {variable} for a mirror) that has their wheels for Python "
                 f"{platform.python_version()} on {platform.system()} {platform.machine()}."
             ) from None
+
+
+def _check_disk_full(error: InstallError, environment: Path) -> None:
+    if "No space left on device" in str(error):
+        folders = f"{environment.parent} and {tempfile.gettempdir()}"
+        raise InstallError(f"{error}\nThe disk is full. Free some space for {folders}.") from None
 
 
 def _install_packages(environment: Path, file: Path, *options: str) -> None:

@@ -259,3 +259,12 @@ def test_settings_in_a_parent_directory_are_ignored(root: Path) -> None:
     """This matters only with uv on the PATH."""
     root.with_name("uv.toml").write_text("planted")
     run(release(root, "1"))
+
+
+def test_a_full_disk_is_named(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    uv = root.with_name("uv")
+    uv.write_text("#!/bin/sh\necho 'No space left on device'; exit 1\n")
+    uv.chmod(0o755)
+    monkeypatch.setenv("PATH", str(uv.parent), prepend=os.pathsep)
+    assert "The disk is full" in run(release(root, "1"), code=1)
+    assert not root.exists()
