@@ -9,6 +9,7 @@ from smartgw.base.build import compiler, native
 from smartgw.base.os.scratch import PREFIX, ScratchFolder
 from smartgw.client import progress
 from smartgw.client.errors import CommandError
+from smartgw.client.local_gateway import find_build
 from smartgw.client.output import print_result
 from smartgw.client.parser import Command, argument
 from smartgw_hosts.files import sync_tree
@@ -32,7 +33,12 @@ examples:
 def run(args: argparse.Namespace) -> int:
     folder = native.build_dir()
     built = False
-    if not args.check and not folder.is_dir():
+    if args.check:
+        try:
+            folder = find_build() or folder
+        except PermissionError as error:
+            raise CommandError(f"cannot read {error.filename}; run this with sudo") from None
+    elif not folder.is_dir():
         if not args.json:
             print("compiling the data path ...", file=sys.stderr, flush=True)
         _build(folder)

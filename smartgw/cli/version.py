@@ -1,11 +1,13 @@
 """`smartgw version`: shows version, source and build, and verifies the installed files."""
 
 import argparse
+import os
 import platform
 from importlib.metadata import version
 
 from smartgw.base.build import native, record
 from smartgw.client.errors import CommandError
+from smartgw.client.local_gateway import find_build
 from smartgw.client.output import print_result
 from smartgw.client.parser import Command, argument
 
@@ -17,6 +19,15 @@ examples:
   smartgw version    same as smartgw --version
   smartgw version --verify    list files modified since the build
 """
+_DATA_PATH = {True: "compiled", False: "not compiled", None: "unknown (run with sudo)"}
+
+
+def _is_compiled() -> bool | None:
+    """Return whether a gateway on this machine starts compiled, or None if the user cannot tell."""
+    try:
+        return os.environ.get(native.VARIABLE) != "off" and find_build() is not None
+    except PermissionError:
+        return None
 
 
 def run(args: argparse.Namespace) -> int:
@@ -28,23 +39,23 @@ def run(args: argparse.Namespace) -> int:
         raise CommandError(str(error)) from None
     if args.verify and build_record is None:
         raise CommandError("there is no build record; in a clone, run: git status")
+    compiled = _is_compiled()
     result = {
         "version": version("smart-gateway"),
         "commit": build_info.commit or None,
         "source": build_info.digest,
         "tools": build_info.tools,
         "python": platform.python_version(),
-        "compiled": native.active(),
+        "compiled": compiled,
         "differences": differences,
     }
     tools = ", ".join(f"{name} {tool_version}" for name, tool_version in build_info.tools.items())
-    compiled = "compiled" if native.active() else "not compiled"
     lines = [
         f"smartgw {result['version']}",
         f"commit  {build_info.commit or 'unknown'}",
         f"source  {build_info.digest}",
         f"build   {tools or 'none (running from source)'}",
-        f"python  {result['python']} on {platform.machine()}, data path {compiled}",
+        f"python  {result['python']} on {platform.machine()}, data path {_DATA_PATH[compiled]}",
         *(f"{change:<7} {name}" for name, change in (differences or {}).items()),
     ]
     if differences == {}:

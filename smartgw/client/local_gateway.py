@@ -14,6 +14,7 @@ import tomllib
 from functools import cache
 from pathlib import Path
 
+from smartgw.base.build import native
 from smartgw.client import credentials
 from smartgw.client.errors import CommandError
 from smartgw_hosts import system
@@ -38,6 +39,23 @@ def machine_directory(explicit: Path | None = None) -> Path:
     if system.IS_LINUX and (system.user_id() == 0 or os.access(SYSTEM_DIRECTORY, os.W_OK)):
         return SYSTEM_DIRECTORY
     return system.state_directory() / "machine"
+
+
+def find_build() -> Path | None:
+    """Return the compiled modules of this installation or of this machine's background build.
+
+    Never load them from this path, because the service user can write to the machine's directory.
+
+    Raises:
+        PermissionError: A background build may exist, but the current user cannot see it.
+    """
+    for root in (machine_directory(), SYSTEM_DIRECTORY):
+        folder = native.build_dir(os.environ.get(native.VARIABLE) or str(root / "data"))
+        if folder.is_dir():
+            return folder
+        if root.exists():
+            break
+    return None
 
 
 def demo_machine(explicit: Path | None) -> Path | None:

@@ -9,6 +9,9 @@ from pathlib import Path
 import pytest
 
 from smartgw.base.build import compiler, native
+from smartgw.cli.main import main
+from smartgw.features.gateways.local.directory import MachineDirectory
+from smartgw.machine.supervisor.native import native_environment
 from tests.support.gateway import Cluster, wait_until
 from tests.support.servers import free_port
 
@@ -55,6 +58,24 @@ def test_source_change_invalidates_compiled_code(
     monkeypatch.setattr(native, "sources", lambda: sources)
     assert native.build_dir() != before
     assert not native.install()
+
+
+def test_commands_report_a_background_build(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def reported(*command: str) -> object:
+        main([*command, "--json"])
+        return json.loads(capsys.readouterr().out)["compiled"]
+
+    monkeypatch.setattr(native, "sources", dict)  # so that no build in the environment matches
+    monkeypatch.delenv(native.VARIABLE, raising=False)
+    monkeypatch.setenv("SMARTGW_DIR", str(tmp_path))
+    assert reported("version") is reported("compile", "--check") is False
+    location = native_environment(MachineDirectory(tmp_path))[native.VARIABLE]
+    native.build_dir(location).mkdir(parents=True)
+    assert reported("version") is reported("compile", "--check") is True
+    monkeypatch.setenv(native.VARIABLE, "off")
+    assert reported("version") is False
 
 
 @needs_compiled
