@@ -267,6 +267,11 @@ def test_the_compose_example_serves_two_apps_over_https(compose_engine: Engine) 
     client = Client(engine, "apps.localhost", root)
     wait_for_apps()
 
+    with client.load("shop") as load:
+        engine.run(f"docker restart $({compose} ps -q shop)")
+        load.wait_for(*hostnames("shop"))
+    assert not load.failures
+
     engine.run(f"{compose} up -d --scale shop=3")
     assert len(hostnames("shop")) == 3
     wait_for_apps()
