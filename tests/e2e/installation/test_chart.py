@@ -98,7 +98,8 @@ def test_agents_that_cannot_connect_do_not_replace_working_agents(release: Relea
 
 def test_agents_follow_a_replaced_token(release: Release) -> None:
     """The kubelet updates the token's file, and the running agent joins again."""
-    (token,) = json.loads(release.smartgw("tokens list --kind join --json"))["tokens"]
+    tokens = json.loads(release.smartgw("tokens list --kind join --json"))["tokens"]
+    (token,) = (token for token in tokens if token["role"] == "host")
     release.smartgw(f"tokens revoke {token['token_id']}")
     wait_until(lambda: "contains a new token" in release.logs(), timeout=TIMEOUT)
     release.wait_until_served("shop")
