@@ -133,10 +133,9 @@ class TunneledHost:
         agent = TunnelAgent(
             gateways=self._urls,
             to=("127.0.0.1", self.upstream.port),
-            apps=[self.app],
             host_id=self.host_id,
             identity=identity_of(self.host_id),
-            **self._options,
+            **{"apps": [self.app], **self._options},
         )
         self.windows = agent.windows
         async with agent:

@@ -35,6 +35,7 @@ from smartgw.features.hosts.problems import (
     HOSTS_FROM_CACHE,
     HOSTS_OUTDATED,
     HOSTS_UNREACHABLE,
+    SIBLING_LIST_FULL,
 )
 from smartgw.features.hosts.records import DRAINS, HostDrain
 from smartgw.features.hosts.registration import Registrar
@@ -102,6 +103,7 @@ class HostsFeature(Feature):
         HOST_DUPLICATE,
         HOST_NOT_ENROLLED,
         HOST_UNVERIFIED,
+        SIBLING_LIST_FULL,
     )
 
     apps_without_hosts: Callable[[], Iterable[str]]
@@ -241,6 +243,7 @@ class HostsFeature(Feature):
         if missing_heartbeats := self.state.pool.silent_hosts():
             yield Finding(HEARTBEATS_MISSING, {"hosts": summarize_names(missing_heartbeats)})
         yield from self.state.faults()
+        yield from self._siblings.findings()
         if not context.nats_client.connected:
             yield from self.state.outage_faults()
         now = time.monotonic()

@@ -70,6 +70,13 @@ HOSTS_OUTDATED = ProblemType(
     effect="They keep serving, but lack the latest fixes.",
     next="To get the command that upgrades a host, run: smartgw invite upgrade",
 )
+SIBLING_LIST_FULL = ProblemType(
+    id="sibling_list_full",
+    severity=Severity.INFO,
+    message="The list of apps that {gateway} offers its siblings is full, and omits {apps}.",
+    effect="A gateway without its own tunnel to these apps cannot forward their requests here.",
+    next="Make sure that the hosts of these apps can reach every gateway in the cluster.",
+)
 HOSTS_FROM_CACHE = ProblemType(
     id="hosts_from_cache",
     severity=Severity.INFO,

@@ -6,14 +6,17 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from smartgw.control.context import Context
+from smartgw.control.health.events import summarize_names
 from smartgw.control.health.heartbeat import GatewayReport
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import KnownHosts, with_drain_state
+from smartgw.features.hosts.problems import SIBLING_LIST_FULL
 from smartgw.features.hosts.settings import TunnelsConfig
 from smartgw.proxy.worker import topics
 from smartgw.routing.clusters.siblings import SiblingTable, TunneledApps, summarize
 from smartgw.settings.core import Settings
 from smartgw.settings.values import split_host_port
+from smartgw.telemetry.problem import Finding
 from smartgw_hosts.ownership.clusters import Cluster
 from smartgw_hosts.registry.records import HostRecord, HostState
 
@@ -40,6 +43,7 @@ class SiblingRoutes:
         self._tunneled = tunneled
         self._url = ""
         self._apps: tuple[TunneledApps, ...] = ()
+        self._omitted: frozenset[str] = frozenset()
         context.heartbeat.reporters.append(self._report)
         context.heartbeat.on_report.append(self._on_report)
 
@@ -49,12 +53,17 @@ class SiblingRoutes:
         url = ""
         if cluster is not None and len(cluster.gateways) > 1:
             url = own_url(self._context.settings, cluster)
-        apps = summarize(self._serving_hosts(), self._context.apps.tenant_of) if url else ()
+        hosts = self._serving_hosts() if url else ()
+        apps, self._omitted = summarize(hosts, self._context.apps.tenant_of)
         if (url, apps) != (self._url, self._apps):
             self._url = url
             self._apps = apps
             self._context.heartbeat.report_soon()
         self._publish()
+
+    def findings(self) -> Iterator[Finding]:
+        if self._omitted:
+            yield Finding(SIBLING_LIST_FULL, {"apps": summarize_names(sorted(self._omitted))})
 
     def _serving_hosts(self) -> Iterator[HostRecord]:
         for record in self._tunneled.records():

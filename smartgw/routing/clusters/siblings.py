@@ -32,14 +32,19 @@ class TunneledApps(NamedTuple):
     digests: str
 
 
+class Summary(NamedTuple):
+    """A gateway's tunneled apps, and the IDs of those with a host that did not fit."""
+
+    groups: tuple[TunneledApps, ...]
+    omitted: frozenset[str]
+
+
 @lru_cache(maxsize=_MAX_CACHED)
 def _digest(app_id: str) -> str:
     return base64.b64encode(hashlib.blake2b(app_id.encode(), digest_size=6).digest()).decode()
 
 
-def summarize(
-    hosts: Iterable[HostRecord], tenant_of: Callable[[str], str]
-) -> tuple[TunneledApps, ...]:
+def summarize(hosts: Iterable[HostRecord], tenant_of: Callable[[str], str]) -> Summary:
     """Group the apps of these hosts for a report, omitting those beyond `MAX_BYTES`.
 
     The smallest tenants go first, so that one with many apps or versions crowds out only itself.
@@ -50,14 +55,18 @@ def summarize(
         for app_id in host.apps:
             by_tenant.setdefault(tenant_of(app_id), {})[labels, app_id] = None
     groups: dict[_Labels, set[str]] = {}
+    omitted = set()
     size = 0
-    for labels, app_id in chain.from_iterable(sorted(by_tenant.values(), key=_total_bytes)):
-        digest = _digest(app_id)
-        size += _DIGEST_LENGTH if labels in groups else _DIGEST_LENGTH + _group_bytes(labels)
+    smallest_first = sorted(by_tenant.values(), key=_total_bytes)
+    for labels, app_id in chain.from_iterable(smallest_first):
+        if size <= MAX_BYTES:
+            size += _DIGEST_LENGTH if labels in groups else _DIGEST_LENGTH + _group_bytes(labels)
         if size > MAX_BYTES:
-            break
-        groups.setdefault(labels, set()).add(digest)
-    return tuple(TunneledApps(*labels, "".join(sorted(apps))) for labels, apps in groups.items())
+            omitted.add(app_id)
+        else:
+            groups.setdefault(labels, set()).add(_digest(app_id))
+    listed = (TunneledApps(*labels, "".join(sorted(apps))) for labels, apps in groups.items())
+    return Summary(tuple(listed), frozenset(omitted))
 
 
 def _group_bytes(labels: _Labels) -> int:

@@ -222,3 +222,13 @@ def test_a_blackholed_link_and_then_a_dead_sibling(new_site: Site) -> None:
         stack.callback(doomed.stop)
         for method in ("GET", "POST") * 20:
             assert site.entry.request(host.hostname, "/", method).status == 200
+
+
+def test_apps_that_do_not_fit_in_the_report_are_a_problem(site: Site) -> None:
+    apps = [f"many-{number}" for number in range(500)]
+    with ExitStack() as hosts:
+        for version in "123456":
+            host = tunneled_host(site.cluster, site.sibling, apps=apps, version=version)
+            hosts.enter_context(host)
+        wait_until(lambda: "sibling_list_full" in site.sibling.problems())
+        assert "omits many-" in site.sibling.problems()["sibling_list_full"]["message"]

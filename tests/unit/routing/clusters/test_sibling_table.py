@@ -19,8 +19,8 @@ def tenant_of(app_id: str) -> str:
 def test_only_siblings_with_a_matching_host_are_chosen() -> None:
     table = SiblingTable(
         {
-            "a": summarize([host("shop", "1"), host("blog", "2")], tenant_of),
-            "b": summarize([host("shop", "2"), host("gpu", deployment="big")], tenant_of),
+            "a": summarize([host("shop", "1"), host("blog", "2")], tenant_of).groups,
+            "b": summarize([host("shop", "2"), host("gpu", deployment="big")], tenant_of).groups,
         }
     )
     assert table.serving("shop") == {"a", "b"}
@@ -32,7 +32,7 @@ def test_only_siblings_with_a_matching_host_are_chosen() -> None:
 
 def test_a_summary_fits_in_a_report() -> None:
     hosts = [host(f"app-{number}", str(number % 300)) for number in range(10_000)]
-    summary = summarize(hosts, tenant_of)
+    summary = summarize(hosts, tenant_of).groups
     assert len(json.dumps(summary, separators=(",", ":"))) <= MAX_BYTES + len("[]")
     assert SiblingTable({"a": summary}).serving("app-1000")
 
@@ -40,6 +40,6 @@ def test_a_summary_fits_in_a_report() -> None:
 def test_a_tenant_with_many_versions_crowds_out_only_itself() -> None:
     greedy = [host("greedy-app", str(number).ljust(64, '"')) for number in range(300)]
     modest = [host(f"modest-{number}") for number in range(500)]
-    summary = summarize(greedy + modest, tenant_of)
+    summary = summarize(greedy + modest, tenant_of).groups
     assert len(json.dumps(summary, separators=(",", ":"))) <= MAX_BYTES + len("[]")
     assert SiblingTable({"a": summary}).serving("modest-499")
