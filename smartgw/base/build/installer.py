@@ -224,7 +224,7 @@ class _Installation:
     Attributes:
         link: The `smartgw` command, which runs the current environment.
         launcher: A script that runs the current environment's copy of this installer.
-        running: The environment in which this installer is running a command.
+        reserved: The environment of the command being run, and those to restore if it fails.
     """
 
     def __init__(self) -> None:
@@ -244,7 +244,7 @@ class _Installation:
         self.versions = self.root / "versions"
         self.link = commands / ("smartgw.cmd" if sys.platform == "win32" else "smartgw")
         self.launcher = self.root / "install"
-        self.running: Path | None = None
+        self.reserved: list[Path] = []
         self._history = self.root / "history"
 
     @contextmanager
@@ -352,7 +352,7 @@ class _Installation:
         for environment in set(self.versions.glob("*")) - set(self.history()):
             # The directory may be shared with other software, if the user has chosen it.
             is_ours = re.fullmatch(r".+-[0-9a-f]{10}-(gateway|host)|\.build-.+", environment.name)
-            if is_ours and environment != self.running and not _users(environment):
+            if is_ours and environment not in self.reserved and not _users(environment):
                 with suppress(OSError):  # the next run tries again
                     # Windows refuses this first step while the environment is running.
                     _program(environment, "python").unlink(missing_ok=True)
@@ -544,10 +544,10 @@ def _install(
         # Once the process exists, no other installer prunes its environment.
         os.umask(umask)
         process = subprocess.Popen([*_smartgw(environment), *command])
-        installation.running = environment
+        installation.reserved = [environment, *before]
     started = time.monotonic()
     code = _wait(process)
-    installation.running = None
+    installation.reserved = []
     if code and not upgrades and time.monotonic() - started < _SETUP_SECONDS:
         with installation.lock():
             if (

@@ -159,6 +159,14 @@ def test_an_interrupted_or_failed_run_leaves_nothing(root: Path) -> None:
 
 
 @pytest.mark.slow
+def test_a_failed_command_keeps_the_version_for_a_rollback(root: Path) -> None:
+    run(release(root, "1"), "--role=host")
+    run(release(root, "2"))
+    run(release(root, "3"), "host", "--fail", code=7)
+    assert (current(root), kept(root)) == ("2", ["1", "2"])
+
+
+@pytest.mark.slow
 def test_concurrent_runs_share_one_readable_environment(root: Path) -> None:
     script = release(root, "1")
     processes = [start(script, "host") for _ in range(3)]
