@@ -46,6 +46,31 @@ def ensure_identity(
     return key_file, host_id
 
 
+def adopt_identity(token: JoinToken, directory: Path) -> None:
+    """Copy the identity that has used a single-use token from another user's state directory.
+
+    Does nothing if there is no such identity, or if this user has already tried the token.
+    """
+    link = _token_link(token)
+    if link.exists():
+        return
+    with suppress(OSError, ValueError, keyfile.KeyFileError):
+        source = _follow(directory / link.name)
+        copy = link.with_name(f"host-{_fingerprint(token.token_id)}.seed")
+        keyfile.load(source)
+        keyfile.make_folder(copy)
+        # The gateways and their keys may have changed since the token was created.
+        for suffix in ("name", "pins", "gateways", "boot"):
+            if beside(source, suffix).exists():
+                write_atomic(beside(copy, suffix), beside(source, suffix).read_text("utf-8"))
+        write_atomic(copy, source.read_text("utf-8"))
+        _ensure_link(link, copy.name)
+
+
+def _token_link(token: JoinToken) -> Path:
+    return state_directory() / f"token-{token.token_id}"
+
+
 def _ensure_link(link: Path, name: str) -> None:
     """Store the name of a key file, unless `link` exists. Symlinks need privileges on Windows."""
     if link.exists():
@@ -103,7 +128,7 @@ def _default_key_file(token: JoinToken, id_or_address: str) -> Path:
     the same identity. For a single host per token, a link named after the token still finds the
     file when the app moves to another port.
     """
-    link = state_directory() / f"token-{token.token_id}"
+    link = _token_link(token)
     fingerprint = _fingerprint(token.cluster, sorted(token.apps), token.prefix, id_or_address)
     name = f"host-{fingerprint}.seed"
     keyfile.make_folder(link)

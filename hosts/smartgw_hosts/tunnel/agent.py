@@ -68,6 +68,7 @@ class _DialResult:
         useful: whether a tunnel was opened.
         failed: whether a connection failed or was refused.
         wait: the longest delay in seconds that a gateway requested.
+        token_over: whether a gateway found the token used up or expired.
     """
 
     reached: set[str] = field(default_factory=set)
@@ -75,6 +76,7 @@ class _DialResult:
     useful: bool = False
     failed: bool = False
     wait: float = 0.0
+    token_over: bool = False
 
 
 class TunnelOptions(TypedDict, total=False):
@@ -175,6 +177,8 @@ class TunnelClient(ABC):
         self._tasks: list[asyncio.Task[None]] = []
         self._stopping = False
         self._superseded = asyncio.Event()
+        self._was_accepted = False
+        self._token_over = asyncio.Event()
         self._unreached: frozenset[str] = frozenset()
         self._warn = RateLimitedLogger(LOG_INTERVAL_SECONDS, _log)
 
@@ -187,6 +191,10 @@ class TunnelClient(ABC):
         """Block until a newer process of this host takes over, then raise Superseded."""
         await self._superseded.wait()
         raise Superseded(f"a newer process of host {self._host_id} has taken over its tunnels")
+
+    async def wait_for_unusable_token(self) -> None:
+        """Return once the host has failed to join because its token is used up or has expired."""
+        await self._token_over.wait()
 
     def _replace_tunnels(self) -> None:
         """Reopen all tunnels, because the host description is sent only in the handshake."""
@@ -300,6 +308,9 @@ class TunnelClient(ABC):
         async with asyncio.TaskGroup() as group:
             for _ in range(self._plan.connections(target)):
                 group.create_task(self._try_tunnel(urls, attempt, result))
+        # Another of this host's own handshakes may have used up the token.
+        if result.token_over and not (self._was_accepted or self._opening):
+            self._token_over.set()
         if target is not None and result.url is not None:
             if result.url == urls[0] or is_address(result.url.host):
                 self._working_urls[target] = str(result.url)
@@ -342,6 +353,7 @@ class TunnelClient(ABC):
             text = str(errors.pop(url, error)) or f"no answer within {DIAL_TIMEOUT:g} s"
             if isinstance(error, TunnelRefused):
                 result.wait = max(result.wait, error.wait)
+                result.token_over |= error.reason == HandshakeReason.TOKEN_OVER
                 if error.reason == HandshakeReason.SUPERSEDED_BOOT:
                     self._superseded.set()
                 if error.fix:
@@ -384,6 +396,7 @@ class TunnelClient(ABC):
             if ready and is_served and (on_serving := self._on_serving) is not None:
                 self._on_serving = None
                 on_serving(connection.app_url)
+            self._was_accepted = True
             result.useful = True
         finally:
             if tunnel is None:

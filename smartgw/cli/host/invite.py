@@ -38,17 +38,17 @@ examples:
 """
 
 _REQUIREMENTS = (
-    "The command needs Python 3.11 or newer and curl. On Windows, replace python3 with py."
+    "The command needs Python 3.11 or newer with venv, and curl. On Windows, replace python3 with py."
 )
 _INSTRUCTIONS = {
     None: (
         "Run this on the host, with its app's port or URL in place of 3000. It is shown only once.",
-        "Add --install to run the host as a systemd service.",
+        "To run the host as a systemd service, put sudo in front and add --install.",
     ),
     "docker": (
         "Run this on the Docker machine. It is shown only once.",
         "Then add the label smartgw.app=NAME to each container that should be served.",
-        "Add --install to run the agent as a systemd service.",
+        "To run the agent as a systemd service, put sudo in front and add --install.",
         "You can also run the agent as a container with the same token",
         "(see docs/guides/docker.md).",
     ),

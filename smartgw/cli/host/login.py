@@ -81,18 +81,12 @@ def _select_installation(args: argparse.Namespace) -> ApiEndpoint | None:
         or local_gateway.demo_machine(None) is not None
         or os.path.exists(local_gateway.machine_directory() / local_gateway.CONFIG_NAME)
     )
-    home = _home_before_sudo(args)
+    home = token.home_before_sudo(args)
     if home and (args.context or not is_selected_locally) and not contexts_file().exists():
         os.environ["XDG_CONFIG_HOME"] = str(home / ".config")
     no_options = dict.fromkeys(("endpoint", "dir", "token", "token_file"))
     endpoint = select_gateway(argparse.Namespace(context=args.context, **no_options))
     return endpoint if args.context or endpoint.context or is_selected_locally else None
-
-
-def _home_before_sudo(args: argparse.Namespace) -> Path | None:
-    """Return the home of the user who became root for `--install`, and who may have logged in."""
-    user = os.environ.get("SUDO_USER")
-    return Path(os.path.expanduser(f"~{user}")) if user and args.install else None
 
 
 def _invite(api: ApiClient, args: argparse.Namespace, path: Path) -> JoinToken:
@@ -112,7 +106,7 @@ def _invite(api: ApiClient, args: argparse.Namespace, path: Path) -> JoinToken:
         response = api.request("DELETE", f"{JOIN_TOKENS_PATH}/{previous.token_id}")
         if response.status != 404:
             api.result(response)
-    elif home := _home_before_sudo(args):
+    elif home := token.home_before_sudo(args):
         # The service keeps the URL that the user has tried out.
         previous = _saved_token(home / ".local/state/smartgw" / path.name)
     # The prefix selects the host's key, which must differ between installations, and after

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from smartgw.cli.host import token
+from smartgw.cli.host.check import check_app
 from smartgw.client import systemd
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_error
@@ -236,7 +237,17 @@ def require_systemd(args: argparse.Namespace) -> None:
             "process manager, and pass the token with --join-file"
         )
     if system.user_id() != 0:
-        raise CommandError("changing a systemd service requires root; run this command with sudo")
+        program = _program_for_sudo()
+        example = "" if program == "smartgw" else f", as in: sudo {program} host ..."
+        raise CommandError(
+            f"changing a systemd service requires root; run this command with sudo{example}"
+        )
+
+
+def _program_for_sudo() -> str:
+    """Return how to name this program after `sudo`, which does not search home directories."""
+    path = Path(sys.argv[0])
+    return shlex.quote(str(path)) if path.match(".local/bin/smartgw") else "smartgw"
 
 
 def install(args: argparse.Namespace, docker_host: str | None = None) -> int:
@@ -268,6 +279,11 @@ def install(args: argparse.Namespace, docker_host: str | None = None) -> int:
     systemd.run("systemctl", "enable", service.name)
     systemd.run("systemctl", "restart" if changed else "start", service.name)
     _report_earlier_hosts(args, earlier)
+    if args.provider is not None:
+        # Only a warning, because the app may be deployed after its host.
+        app = asyncio.run(check_app(args.provider, http2=args.http2))
+        if app.fix:
+            print_error("smartgw host", f"warning: {app.text}; {app.fix}")
     if args.json:
         urls = [url] if url else []
         app_id = args.app[0] if args.app else None
@@ -277,7 +293,7 @@ def install(args: argparse.Namespace, docker_host: str | None = None) -> int:
     print(f"Started {service.name}, which also starts at boot.", file=sys.stderr)
     print(f"  User:    {service.user}", file=sys.stderr)
     print(f"  Logs:    journalctl -u {service.name}", file=sys.stderr)
-    print(f"  Remove:  smartgw host --uninstall {args.id}", file=sys.stderr)
+    print(f"  Remove:  sudo {_program_for_sudo()} host --uninstall {args.id}", file=sys.stderr)
     if url:
         print(url)
     return 0

@@ -4,18 +4,20 @@ import argparse
 import asyncio
 import json
 import logging
+import os
 import signal
 import socket
 import sys
 import time
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import Final
 
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_error
 from smartgw_hosts import keyfile
-from smartgw_hosts.joining.identity import ensure_identity
+from smartgw_hosts.joining.identity import adopt_identity, ensure_identity
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.addresses import Address, parse_address
 
@@ -63,6 +65,12 @@ def listens(args: argparse.Namespace) -> bool:
     return bool(args.listen or args.announce)
 
 
+def home_before_sudo(args: argparse.Namespace) -> Path | None:
+    """Return the home of the user who became root for `--install`."""
+    user = os.environ.get("SUDO_USER")
+    return Path(os.path.expanduser(f"~{user}")) if user and args.install else None
+
+
 def fill_options(args: argparse.Namespace) -> None:
     """Fill in missing options from the token, and create the host's key. Usage errors exit."""
     token: JoinToken = args.join
@@ -72,6 +80,9 @@ def fill_options(args: argparse.Namespace) -> None:
     args.join = replace(
         token, urls=tuple(args.tunnel or token.urls), pins=tuple(args.pin or token.pins)
     )
+    if args.key is None and (home := home_before_sudo(args)):
+        # Trying the command without sudo first has used up the token.
+        adopt_identity(token, home / ".local/state/smartgw")
     try:
         key_file, host_id = ensure_identity(token, args.source or str(args.to), args.key, args.id)
     except keyfile.KeyFileError as error:

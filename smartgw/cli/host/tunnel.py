@@ -153,15 +153,26 @@ async def _serve(args: argparse.Namespace, agent: "TunnelClient", name: str) -> 
 
 
 async def _wait(args: argparse.Namespace, agent: "TunnelClient") -> None:
-    """Wait for the agent to end. Raises Superseded, or Replaced for a container agent."""
+    """Wait for the agent to end. Raises Superseded, Replaced or CommandError."""
     tasks = [asyncio.create_task(agent.wait())]
     if args.source and args.join_file:
         tasks.append(asyncio.create_task(watch_file(args)))
+    elif args.join and not (args.source or args.join_file):
+        # Services and agents keep trying, because their supervisor would only restart them.
+        tasks.append(asyncio.create_task(_fail_on_unusable_token(agent)))
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         done.pop().result()
     finally:
         await cancel_and_wait(*tasks)
+
+
+async def _fail_on_unusable_token(agent: "TunnelClient") -> None:
+    await agent.wait_for_unusable_token()
+    raise CommandError(
+        "the join token is used up or has expired; get a new command from the dashboard or from: "
+        "smartgw invite host --app APP"
+    )
 
 
 async def _steps(args: argparse.Namespace) -> AsyncGenerator[CheckResult, None]:

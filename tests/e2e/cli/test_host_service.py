@@ -264,3 +264,40 @@ def test_a_rejected_host_is_not_installed(
     assert not service.STATE.exists()
     tokens = json.loads(smartgw(tunnel_setup, capsys, "tokens", "--kind=join", "--json"))["tokens"]
     assert [entry["hosts"] for entry in tokens if entry["apps"] == ["rejected"]] == [[]]
+
+
+def test_sudo_installs_the_host_that_its_user_has_tried(
+    tunnel_setup: TunnelSetup,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """13.30: the trial has used up the token, so the service needs the same key."""
+    argv = (tunnel_setup.app.address, "--join", join_string(tunnel_setup, capsys, "--app", "tried"))
+    with monkeypatch.context() as user:
+        user.setenv("XDG_STATE_HOME", str(tmp_path / "ann/.local/state"))
+        assert main(["host", *argv, "--check"]) == 0
+    capsys.readouterr()
+    monkeypatch.setenv("SUDO_USER", "ann")
+    monkeypatch.setattr(os.path, "expanduser", lambda path: path.replace("~", f"{tmp_path}/"))
+    (key,) = tmp_path.glob("ann/.local/state/smartgw/*.seed")
+    assert install(capsys, *argv).key.read_text() == key.read_text()
+
+
+def test_install_warns_about_a_wrong_port(
+    tunnel_setup: TunnelSetup, capsys: pytest.CaptureFixture[str]
+) -> None:
+    options = ("--join", join_string(tunnel_setup, capsys, "--app", "mistyped"), "--install")
+    assert main(["host", "1", *options]) == 0
+    assert "warning: cannot connect to http://localhost:1" in capsys.readouterr().err
+    assert main(["host", tunnel_setup.app.address, *options]) == 0
+    assert "warning" not in capsys.readouterr().err
+
+
+def test_the_sudo_hint_has_the_path_of_a_users_installation(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    monkeypatch.setattr("sys.argv", ["/home/ann/.local/bin/smartgw"])
+    assert main(["host", "3000", "--install"]) == 1
+    assert "sudo /home/ann/.local/bin/smartgw host" in capsys.readouterr().err

@@ -151,6 +151,7 @@ def test_join_string_is_enough_to_run_a_host(
     with host(*argv, XDG_STATE_HOME=str(tmp_path / "second")) as process:
         assert process.stderr is not None
         assert any("token_over" in line for line in process.stderr)
+        wait_until(lambda: process.poll() == 1)
     with host(*argv, XDG_STATE_HOME=str(tmp_path / "first")):
         wait_until(lambda: tunnel_setup.serves(hostname))
         assert main(["tokens", "revoke", created["token_id"], *endpoint_args]) == 0

@@ -25,7 +25,7 @@ import { createJoinToken, invitations, joinTokensCard } from "./join-tokens.js";
 /** @import { App, Host } from "../shared/types.js" */
 /** @import { Invitation, JoinToken } from "./join-tokens.js" */
 
-const EXAMPLE_ADDRESS = "http://127.0.0.1:3000";
+const EXAMPLE_ADDRESS = "http://localhost:3000";
 const PROGRAMS = [
   { value: "python3", label: "Linux or macOS" },
   { value: "py", label: "Windows" },
@@ -38,7 +38,7 @@ let program = "python3";
 /** @param {string} text A URL, a host and port, or only a port. */
 function appUrl(text) {
   const value = text.trim() || EXAMPLE_ADDRESS;
-  if (/^\d+$/.test(value)) return `http://127.0.0.1:${value}`;
+  if (/^\d+$/.test(value)) return `http://localhost:${value}`;
   return value.includes("://") ? value : `http://${value}`;
 }
 
@@ -77,7 +77,7 @@ function joinCommand({ join, installer }) {
   };
   const picker = segmented({ label: "System", options: PROGRAMS, value: program, onChange });
   const requirements = installs
-    ? html`The command installs <code>smartgw</code> from the gateways, and needs Python 3.11 or newer and curl.`
+    ? html`The command installs <code>smartgw</code> from the gateways, and needs Python 3.11 or newer with venv, and curl.`
     : html`The machine needs the <code>smartgw</code> command.`;
   return html`${installer ? html`<div class="actions">${picker}</div>` : nothing}
     <div class="join-command">${cli(line)}</div>
@@ -112,7 +112,7 @@ function commandStep(appId, { token, error }) {
   })}
     ${joinCommand(token)}
     <p class="text-muted">
-      The command keeps running, so add <code>--install</code> to make it a systemd service. The token is a secret that works for one host and expires ${ago(token.expires)}.
+      The command keeps running. To make it a systemd service on Linux, put <code>sudo</code> in front and add <code>--install</code>. The token is a secret that works for one host and expires ${ago(token.expires)}.
     </p>
     ${token.local_only ? notice("warning", localOnly) : nothing} ${cliEquivalent(appId)}`;
 }
