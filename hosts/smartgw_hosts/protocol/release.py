@@ -1,22 +1,39 @@
 """The version of Smart Gateway that a host runs, as opposed to the version of its app."""
 
+import json
 import re
 from contextlib import suppress
 from functools import cache, lru_cache
 from importlib import metadata
+from pathlib import Path
 from typing import Final
 
 _RELEASE: Final = re.compile(r"([0-9]{1,6})\.([0-9]{1,6})\.([0-9]{1,6})([a-z.+][a-z0-9.+]{0,23})?")
 _PRERELEASE_SUFFIXES: Final = ("a", "b", "rc", ".dev")
+_BUILD_RECORD: Final = "smartgw/installation/record.json"
 
 
 @cache
 def own_release() -> str:
-    """Return the installed version, or "" if the code does not run from a package."""
+    """Return the installed version, or "" if the code does not run from a package.
+
+    Many commits share a version number, so a build that knows its commit reports `0.1.0+bd8ce34`.
+    """
     for package in ("smart-gateway", "smart-gateway-sdk"):
         with suppress(metadata.PackageNotFoundError):
-            return read_release(metadata.version(package))
+            distribution = metadata.distribution(package)
+            return read_release(distribution.version + _commit_suffix(distribution))
     return ""
+
+
+def _commit_suffix(distribution: metadata.Distribution) -> str:
+    try:
+        commit = json.loads(Path(str(distribution.locate_file(_BUILD_RECORD))).read_bytes())[
+            "commit"
+        ]
+    except (OSError, ValueError, KeyError):
+        return ""
+    return f"+{commit[:7]}" if commit else ""
 
 
 def read_release(value: object) -> str:
@@ -25,10 +42,17 @@ def read_release(value: object) -> str:
 
 
 @lru_cache(maxsize=256)
-def is_older(release: str, other: str) -> bool:
-    """Return whether both versions are known, and `release` precedes `other`."""
+def is_outdated(release: str, other: str) -> bool:
+    """Return whether both versions are known, and `release` precedes `other`.
+
+    Commits have no order, so any other commit of the same version counts as outdated.
+    """
     first, second = _RELEASE.fullmatch(release), _RELEASE.fullmatch(other)
-    return first is not None and second is not None and _order(first) < _order(second)
+    if first is None or second is None:
+        return False
+    if _order(first) == _order(second) and "+" in release and "+" in other:
+        return release != other
+    return _order(first) < _order(second)
 
 
 def _order(match: re.Match[str]) -> tuple[int, int, int, bool]:

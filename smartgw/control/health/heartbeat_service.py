@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from importlib.metadata import version
 from typing import Any, Final
 
 from smartgw.control.health import changes as change_messages
@@ -29,6 +28,7 @@ from smartgw.settings.core import Settings
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.nats_client.client import NatsClient
 from smartgw_hosts.protocol.identity import Identity, PublicKey
+from smartgw_hosts.protocol.release import own_release
 
 _MIN_REPLY_SECONDS: Final = 1.0
 """The minimum time between reports sent in reply to new gateways, because many may
@@ -67,7 +67,7 @@ class Heartbeat:
         view: Callable[[], ClusterView],
         revision: Callable[[], int],
     ) -> None:
-        self.version = version("smart-gateway")
+        self.version = own_release()
         self.name = f"{settings.cluster}/{settings.gateway}"
         self.nats = None if make_client is None else make_client(self._on_nats_state)
         self.reports = ReportTable()

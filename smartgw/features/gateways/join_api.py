@@ -266,7 +266,7 @@ class JoinApi(Endpoints, tag="gateways"):
         token = self._authenticate(call, state, body.token)
         changes.check_compatible(
             version=body.version,
-            own_version=self._context.heartbeat.version,
+            own_version=self._context.heartbeat.version.partition("+")[0],  # any commit may join
             clock=body.time,
             now=now,
         )

@@ -66,7 +66,7 @@ HOSTS_UNREACHABLE = ProblemType(
 HOSTS_OUTDATED = ProblemType(
     id="hosts_outdated",
     severity=Severity.INFO,
-    message="Hosts in {cluster} run a version older than {release}: {hosts}.",
+    message="Hosts in {cluster} have not been upgraded to {release}: {hosts}.",
     effect="They keep serving, but lack the latest fixes.",
     next="To get the command that upgrades a host, run: smartgw invite upgrade",
 )

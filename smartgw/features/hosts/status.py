@@ -10,7 +10,7 @@ from smartgw.control.health.events import summarize_names
 from smartgw.features.hosts.problems import HOSTS_OUTDATED
 from smartgw.telemetry.metrics import Family, by_label, counter, gauge
 from smartgw.telemetry.problem import Finding, Subject, SubjectKind
-from smartgw_hosts.protocol.release import is_older
+from smartgw_hosts.protocol.release import is_outdated
 from smartgw_hosts.registry.discovery import Discovery
 from smartgw_hosts.registry.records import HostRecord, HostState
 
@@ -44,7 +44,7 @@ def outdated_findings(hosts: Sequence[HostRecord], cluster: str, release: str) -
     outdated = sorted(
         host.host_id
         for host in hosts
-        if host.state is HostState.HEALTHY and is_older(host.release, release)
+        if host.state is HostState.HEALTHY and is_outdated(host.release, release)
     )
     if outdated:
         facts = {"cluster": cluster, "release": release, "hosts": summarize_names(outdated)}

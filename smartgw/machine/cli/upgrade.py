@@ -67,9 +67,9 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _report(args: argparse.Namespace, *, previous: str | None) -> int:
-    from importlib.metadata import version
+    from smartgw_hosts.protocol.release import own_release
 
-    current = version("smart-gateway")
+    current = own_release()
     result = {"previous_version": previous, "version": current, "python": sys.executable}
     text = f"This machine now runs version {current} (previously {previous or 'not serving'})."
     return print_result(args, result, text)

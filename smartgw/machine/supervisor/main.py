@@ -9,7 +9,6 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
-from importlib.metadata import version
 from typing import Final
 
 from smartgw.base.os import notify
@@ -35,6 +34,7 @@ from smartgw.machine.supervisor.sync import MembershipSync
 from smartgw.machine.supervisor.systemd import start_command
 from smartgw.machine.supervisor.valkey.step import ValkeyStep
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.protocol.release import own_release
 from smartgw_hosts.system import on_shutdown_signal
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.ticks import next_tick
@@ -99,7 +99,7 @@ class Supervisor:
         if lock is None:
             raise CommandError(f"a supervisor is already running in {directory.root}")
         self._lock: int = lock
-        self._version = version("smart-gateway")
+        self._version = own_release()
         self._sync = MembershipSync(directory, *saved)
         self._steps = [create() for create in STEPS] if steps is None else steps
         self._services = MachineServices(directory)

@@ -1,9 +1,12 @@
 """17.7: the version that a host reports is untrusted, and is compared numerically."""
 
+from pathlib import Path
+
 import pytest
 
+from smartgw.base.build import record
 from smartgw_hosts.protocol.messages import Description, description_to_json, read_description
-from smartgw_hosts.protocol.release import is_older
+from smartgw_hosts.protocol.release import is_outdated, own_release
 from tests.support.gateway import identity_of
 
 
@@ -27,4 +30,22 @@ def test_anything_but_a_version_is_ignored(value: object) -> None:
     ],
 )
 def test_only_an_earlier_version_is_older(release: str, expected: bool) -> None:
-    assert is_older(release, "0.10.0") is expected
+    assert is_outdated(release, "0.10.0") is expected
+
+
+def test_commits_of_one_version_are_told_apart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = {
+        "smart_gateway-0.1.0.dist-info/METADATA": "Name: smart-gateway\nVersion: 0.1.0\n",
+        record.RECORD: record.BuildRecord("bd8ce3417538", {}).as_json(),
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.syspath_prepend(tmp_path)
+    release = own_release.__wrapped__()
+    assert release == "0.1.0+bd8ce34"
+    assert is_outdated("0.1.0+fffffff", release)
+    for other in (release, "0.1.0", "0.2.0+fffffff"):
+        assert not is_outdated(other, release)

@@ -11,7 +11,7 @@ from smartgw.control.context import Context
 from smartgw.features.hosts.api.models import HostDetail
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import KnownHosts
-from smartgw_hosts.protocol.release import is_older, own_release
+from smartgw_hosts.protocol.release import is_outdated, own_release
 from smartgw_hosts.registry.records import HostRecord
 from smartgw_hosts.tunnel.inventory import MAX_PROBLEMS, split_host_id
 
@@ -79,7 +79,7 @@ class HostRow(NamedTuple):
         del fields["verified"]
         return fields | {
             "cluster": self.cluster,
-            "outdated": is_older(self.release, own_release()),
+            "outdated": is_outdated(self.release, own_release()),
             "tunnel": self.address is None,
             "since": rfc3339(self.since),
             "since_seconds": round(max(0.0, time.time() - self.since), 1),

@@ -60,7 +60,8 @@ class HostSummary(Model):
         description="The version of Smart Gateway that the host reports, or empty.",
     )
     outdated: bool = Field(
-        examples=[False], description="Whether `release` is older than this gateway's version."
+        examples=[False],
+        description="Whether `release` is older than this gateway's, or another commit of it.",
     )
     pending_address: str | None = Field(examples=[None])
     pending_reason: str = Field(examples=[""])
