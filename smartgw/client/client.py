@@ -346,9 +346,14 @@ def _send_once(
                 ),
                 changed=True,
             ) from None
-        fix = "start a gateway, or pass its internal listener with --endpoint HOST:PORT"
+        fix = (
+            "run `smartgw login https://api.DOMAIN`, start a gateway on this machine, or pass "
+            "its internal listener with --endpoint HOST:PORT"
+        )
         if endpoint.context:
             fix = f"this is context {endpoint.context}, see smartgw login list"
+        elif endpoint.address.startswith("https://"):
+            fix = "check the URL, which is usually https://api.DOMAIN, and its DNS record"
         elif not system.IS_LINUX:
             fix = "connect to your installation with: smartgw login URL"
         elif _is_this_machine(endpoint):
@@ -426,9 +431,8 @@ def response_body(answer: ApiResponse, expected: Sequence[int] = (200,)) -> Any:
         return answer.body
     if answer.status == 401:
         raise CommandError(
-            "the gateway requires an API token, and yours is missing, invalid or expired; run "
-            "`smartgw login`, pass --token-file, or run this command on the gateway's machine as "
-            "the user that runs the gateway"
+            "the gateway requires an API token, and yours is missing, invalid or expired; use sudo "
+            "on the gateway's own machine, or else run `smartgw login` or pass --token-file"
         )
     if answer.detail("reason") == "needs_force":
         raise CommandError("nothing was changed; to accept these effects, add --force")

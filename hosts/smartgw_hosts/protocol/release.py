@@ -27,10 +27,9 @@ def own_release() -> str:
 
 
 def _commit_suffix(distribution: metadata.Distribution) -> str:
+    record = Path(str(distribution.locate_file(_BUILD_RECORD)))
     try:
-        commit = json.loads(Path(str(distribution.locate_file(_BUILD_RECORD))).read_bytes())[
-            "commit"
-        ]
+        commit = json.loads(record.read_bytes())["commit"]
     except (OSError, ValueError, KeyError):
         return ""
     return f"+{commit[:7]}" if commit else ""

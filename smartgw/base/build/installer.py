@@ -37,6 +37,8 @@ LOCKS = ("build.lock", "host.lock", "gateway.lock")
 DIRECTORY_VARIABLE = "SMARTGW_INSTALL_DIR"
 UNITS = Path("/etc/systemd/system")
 
+_SYSTEM_DIRECTORY = Path("/opt/smartgw")
+_USER_DIRECTORY = ".local/share/smartgw-install"
 _COMPLETE = "installed"
 """The last file written to an environment. It has the pid of the latest installer to use it."""
 _ADDED = "packages"
@@ -156,8 +158,12 @@ def _create_environment(environment: Path, *locks: Path) -> None:
         _run(sys.executable, "-Im", "venv", *options, environment)
     except InstallError as error:
         _check_disk_full(error, environment)
-        fix = f"On Debian and Ubuntu, run: apt-get install -y python3.{sys.version_info[1]}-venv"
-        raise InstallError(f"{error}\nPython cannot create an environment. {fix}") from None
+        if "ensurepip is not" not in str(error):  # Debian's message
+            raise
+        fix = f"sudo apt-get update && sudo apt-get install -y python3.{sys.version_info[1]}-venv"
+        raise InstallError(
+            f"Python's venv package is missing. Run this, and try again:\n  {fix}"
+        ) from None
     # An isolated build would download a build backend without checking its hash.
     sources = ("--only-binary=:all:", f"--no-binary={_SOURCE_ONLY}", "--no-build-isolation")
     for lock in locks:
@@ -235,10 +241,10 @@ class _Installation:
             root = Path(os.environ["LOCALAPPDATA"], "Programs", "smartgw")
             commands = root / "bin"
         elif os.geteuid() == 0:
-            root = Path("/opt/smartgw")
+            root = _SYSTEM_DIRECTORY
             commands = Path("/usr/local/bin")
         else:
-            root = Path.home() / ".local/share/smartgw-install"
+            root = Path.home() / _USER_DIRECTORY
             commands = Path.home() / ".local/bin"
         self.root = root.resolve()
         self.versions = self.root / "versions"
@@ -328,6 +334,16 @@ class _Installation:
             staged.replace(self.link)
         else:
             _say(f"{self.link} was installed in another way, so it is unchanged. Use {program}")
+
+    def manages(self, environment: Path) -> bool:
+        """Return whether upgrading this machine concerns an environment.
+
+        The default directories count as one, because `sudo` changes which of them is selected.
+        """
+        if os.environ.get(DIRECTORY_VARIABLE):
+            return environment.parent == self.versions
+        root = environment.parent.parent
+        return root in (self.root, _SYSTEM_DIRECTORY) or root.match(_USER_DIRECTORY)
 
     def gateways(self) -> set[tuple[Path, Path]]:
         """Return the machine directory and environment of each running or installed gateway."""
@@ -439,6 +455,7 @@ def _unit_command(unit: Path) -> list[str]:
 
 def _upgrade(installation: _Installation, environment: Path, role: str) -> None:
     """Move the host services to an environment, and the gateway too if that is the role."""
+    _require_root_for_services(installation, environment, role)
     gateways = installation.gateways()
     outdated = {path for path, running in gateways if running != environment and role == "gateway"}
     # An upgrade continues in the supervisor, so stopping here would only lose track of it.
@@ -454,13 +471,35 @@ def _upgrade(installation: _Installation, environment: Path, role: str) -> None:
         if role == "gateway" or not gateways:
             installation.activate(environment)
         for unit in sorted(UNITS.glob("smartgw-host@?*.service")):
-            python = Path(*_unit_command(unit)[:1])
-            if installation.versions in python.parents and environment not in python.parents:
-                _upgrade_host(unit, python.parents[1], environment)
-    for other in set(installation.versions.glob("*")) - {environment}:
-        for pid, words in _processes().items():
-            if other in Path(words[0]).parents and "host" in words and not gateways:
-                _say(f"The host with pid {pid} keeps its version until you restart it.")
+            old = _environment_of(_unit_command(unit))
+            if installation.manages(old) and old != environment and os.access(UNITS, os.W_OK):
+                _upgrade_host(unit, old, environment)
+    for pid, words in _processes().items():
+        old = _environment_of(words)
+        if (
+            installation.manages(old)
+            and old.name != environment.name
+            and "host" in words
+            and not gateways
+        ):
+            step = "restart it" if old.parent == environment.parent else "upgrade as its user"
+            _say(f"The host with pid {pid} keeps its version until you {step}.")
+
+
+def _environment_of(command: Sequence[str]) -> Path:
+    return Path(*command[:1]).parent.parent
+
+
+def _require_root_for_services(installation: _Installation, environment: Path, role: str) -> None:
+    """Raise InstallError if a service has another version, and this user cannot change it."""
+    pattern = "smartgw-host@?*.service" if role == "host" else "smartgw*.service"
+    for unit in sorted(UNITS.glob(pattern)):
+        old = _environment_of(_unit_command(unit))
+        is_outdated = old.name.rpartition("-")[0] != environment.name.rpartition("-")[0]
+        if installation.manages(old) and is_outdated and not os.access(UNITS, os.W_OK):
+            raise InstallError(
+                f"only root can upgrade {unit.name}; put sudo in front of the command"
+            )
 
 
 def _upgrade_host(unit: Path, old: Path, new: Path) -> None:

@@ -37,7 +37,10 @@ examples:
   smartgw invite upgrade
 """
 
-_REQUIREMENTS = "The command needs Python 3.11 or newer with venv, and curl. On Windows, replace python3 with py."
+_REQUIREMENTS = (
+    "The command needs Python 3.11 or newer with venv, and curl. "
+    "On Windows, replace python3 with py."
+)
 _INSTRUCTIONS = {
     None: (
         "Run this on the host, with its app's port or URL in place of 3000. It is shown only once.",

@@ -30,7 +30,10 @@ def compilation_findings(
     if disabled:
         fix = "Remove SMARTGW_NATIVE=off from the gateway's environment"
     else:
-        fix = "If no background build is running, install gcc and python3-dev, run smartgw compile"
+        fix = (
+            "If no background build is running, install gcc and python3-dev (in a manual setup, "
+            "also run `smartgw compile`)"
+        )
     yield Finding(NOT_COMPILED, {"fix": fix})
 
 

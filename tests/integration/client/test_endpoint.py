@@ -131,6 +131,14 @@ def test_an_unreachable_gateway_is_reported(address: str) -> None:
         send_api_request(ApiEndpoint(address), "GET", "/x")
 
 
+@pytest.mark.parametrize(
+    ("address", "fix"), [("127.0.0.1:1", "smartgw login"), ("https://127.0.0.1:1", "check the URL")]
+)
+def test_the_fix_also_suits_a_machine_without_a_gateway(address: str, fix: str) -> None:
+    with pytest.raises(Unreachable, match=fix):
+        send_api_request(ApiEndpoint(address), "GET", "/x")
+
+
 def test_all_gateways_are_queried_concurrently(capsys: pytest.CaptureFixture[str]) -> None:
     """12.4: partial results are returned, and each failed gateway is listed with its error."""
     barrier = threading.Barrier(3, timeout=30)

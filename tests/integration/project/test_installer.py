@@ -276,3 +276,24 @@ def test_a_full_disk_is_named(root: Path, monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setenv("PATH", str(uv.parent), prepend=os.pathsep)
     assert "The disk is full" in run(release(root, "1"), code=1)
     assert not root.exists()
+
+
+@pytest.mark.parametrize("folder", ["/opt/smartgw", "/home/ann/.local/share/smartgw-install"])
+def test_a_host_service_is_never_skipped_silently(
+    folder: str, root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Whoever installed the service's code, root upgrades it and other users are told so."""
+    installation = installer._Installation()
+    environment = installation.versions / "2-0123456789-host"
+    environment.mkdir(parents=True)
+    unit = tmp_path / "smartgw-host@a.service"
+    unit.write_text(f"[Service]\nExecStart={folder}/versions/1-0123456789-host/bin/python\n")
+    monkeypatch.delenv(installer.DIRECTORY_VARIABLE)
+    monkeypatch.setattr(installer, "UNITS", tmp_path)
+    monkeypatch.setattr(installer, "_run", lambda *command: "0")  # the service is stopped
+    with monkeypatch.context() as user:
+        user.setattr(os, "access", lambda path, mode: False)
+        with pytest.raises(installer.InstallError, match="put sudo in front"):
+            installer._upgrade(installation, environment, "host")
+    installer._upgrade(installation, environment, "host")
+    assert f"{environment}/bin/python" in unit.read_text()
