@@ -126,9 +126,10 @@ def _upgrade(args: argparse.Namespace) -> int:
     if result["installer"] is None:
         raise CommandError(
             "this gateway serves no installer (see docs/features/hosts.md); "
-            "run ./install on the host, in a clone or release of the gateway's version"
+            "run ./install on that machine, in a clone or release of the gateway's version"
         )
-    return print_result(args, result, f"{result['installer']} --role host")
+    role = "gateway" if args.for_gateway else "host"
+    return print_result(args, result, f"{result['installer']} --role {role}")
 
 
 def _create_host_token(api: ApiClient, args: argparse.Namespace, body: Mapping[str, Any]) -> Any:
@@ -240,7 +241,14 @@ COMMAND = Command(
         "host": _INVITE_HOST,
         "gateway": invite.ACTION,
         "upgrade": action(
-            "print the command that upgrades a host to the gateways' version", run=_upgrade
+            "print the command that upgrades a host to this gateway's version",
+            argument(
+                "--gateway",
+                action="store_true",
+                dest="for_gateway",
+                help="print the command for another gateway instead",
+            ),
+            run=_upgrade,
         ),
     },
 )

@@ -90,6 +90,7 @@ def serve(handler: type[BaseHTTPRequestHandler]) -> Iterator[str]:
         ("host --app shop", "host 3000 --join smartgw-join:"),
         ("host --app shop --docker", "host docker --join smartgw-join:"),
         ("upgrade", "--role host"),
+        ("upgrade --gateway", "--role gateway"),
     ],
 )
 def test_the_first_line_downloads_and_runs_the_installer(
