@@ -321,6 +321,11 @@ class _Installation:
         lines = ["#!/usr/bin/env python3", "import os, runpy"]
         if os.environ.get(DIRECTORY_VARIABLE):
             lines.append(f"os.environ[{DIRECTORY_VARIABLE!r}] = {str(self.root)!r}")
+        elif sys.platform != "win32":
+            # For any other user, the installer would act on that user's own directory.
+            fix = "run it as that user, without sudo" if os.geteuid() else "run it with sudo"
+            error = f"install: {self.launcher} belongs to another user; {fix}"
+            lines.append(f"if os.geteuid() != {os.geteuid()}: raise SystemExit({error!r})")
         lines.append(f"runpy.run_path({str(history[0] / BUNDLE / SCRIPT)!r}, run_name='__main__')")
         _write(self.launcher, "\n".join(lines) + "\n", mode=0o755)
         program = _program(history[0], "smartgw")

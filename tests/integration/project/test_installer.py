@@ -297,3 +297,14 @@ def test_a_host_service_is_never_skipped_silently(
             installer._upgrade(installation, environment, "host")
     installer._upgrade(installation, environment, "host")
     assert f"{environment}/bin/python" in unit.read_text()
+
+
+def test_a_launcher_refuses_other_users(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise, it would uninstall that user's own installation."""
+    owner = os.geteuid() + 1
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setattr(os, "geteuid", lambda: owner)
+    installation = installer._Installation()
+    installation.versions.mkdir(parents=True)
+    installation.set_history([installation.versions / "1"])
+    assert "belongs to another user" in run(installation.launcher, "--uninstall", code=1)
