@@ -31,8 +31,8 @@ from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.ids import check_app_ids, check_cluster_id, check_id
 from smartgw_hosts.protocol.messages import MessageKind
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.protocol.release import own_release
 from smartgw_hosts.tasks import cancel_and_wait, run_cleanup
+from smartgw_hosts.version import own_release
 from smartgw_hosts.write_guard import WriteGuard
 
 FIRST_CHALLENGE_SECONDS: Final = 10.0

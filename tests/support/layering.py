@@ -76,12 +76,12 @@ DOES_IO = _patterns("""
     smartgw_dns: authority forwarder server
     smartgw_dns.transfers: notifier
     smartgw_hosts: agent boot file_watch files joining keyfile middleware nats_client pinned_tls
-        resolver system tasks ticks write_guard
+        resolver system tasks ticks write_guard version
     smartgw_hosts.containers: agent docker pool
     smartgw_hosts.containers.kubernetes: backends client credentials mirror source
     smartgw_hosts.http: budgeted_reader http2_scheduler http2_session relay tls tls_client writer
     smartgw_hosts.ownership: source
-    smartgw_hosts.protocol: rate_limited_log release
+    smartgw_hosts.protocol: rate_limited_log
     smartgw_hosts.registry: discovery
     smartgw_hosts.sidecar: deployments http provider raw replies server upstream
     smartgw_hosts.tunnel: agent connection dial http2_app known_gateways pins race

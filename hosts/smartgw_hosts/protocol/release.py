@@ -1,38 +1,11 @@
 """The version of Smart Gateway that a host runs, as opposed to the version of its app."""
 
-import json
 import re
-from contextlib import suppress
-from functools import cache, lru_cache
-from importlib import metadata
-from pathlib import Path
+from functools import lru_cache
 from typing import Final
 
 _RELEASE: Final = re.compile(r"([0-9]{1,6})\.([0-9]{1,6})\.([0-9]{1,6})([a-z.+][a-z0-9.+]{0,23})?")
 _PRERELEASE_SUFFIXES: Final = ("a", "b", "rc", ".dev")
-_BUILD_RECORD: Final = "smartgw/installation/record.json"
-
-
-@cache
-def own_release() -> str:
-    """Return the installed version, or "" if the code does not run from a package.
-
-    Many commits share a version number, so a build that knows its commit reports `0.1.0+bd8ce34`.
-    """
-    for package in ("smart-gateway", "smart-gateway-sdk"):
-        with suppress(metadata.PackageNotFoundError):
-            distribution = metadata.distribution(package)
-            return read_release(distribution.version + _commit_suffix(distribution))
-    return ""
-
-
-def _commit_suffix(distribution: metadata.Distribution) -> str:
-    record = Path(str(distribution.locate_file(_BUILD_RECORD)))
-    try:
-        commit = json.loads(record.read_bytes())["commit"]
-    except (OSError, ValueError, KeyError):
-        return ""
-    return f"+{commit[:7]}" if commit else ""
 
 
 def read_release(value: object) -> str:

@@ -20,7 +20,6 @@ from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.ids import check_app_ids, check_id
 from smartgw_hosts.protocol.messages import APP_UNREACHABLE, Description, Message, MessageKind
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.protocol.release import own_release
 from smartgw_hosts.resolver import is_address
 from smartgw_hosts.sidecar.deployments import pool_for
 from smartgw_hosts.sidecar.provider import Provider
@@ -42,6 +41,7 @@ from smartgw_hosts.tunnel.known_gateways import KnownGateways
 from smartgw_hosts.tunnel.pins import PinnedKeys
 from smartgw_hosts.tunnel.replicas import MAX_MISSED_DIALS, TunnelPlan
 from smartgw_hosts.tunnel.windows import WindowBudget
+from smartgw_hosts.version import own_release
 from smartgw_hosts.write_guard import WriteGuard
 
 _log = logging.getLogger(__name__)

@@ -28,7 +28,7 @@ from smartgw.settings.core import Settings
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.nats_client.client import NatsClient
 from smartgw_hosts.protocol.identity import Identity, PublicKey
-from smartgw_hosts.protocol.release import own_release
+from smartgw_hosts.version import own_release
 
 _MIN_REPLY_SECONDS: Final = 1.0
 """The minimum time between reports sent in reply to new gateways, because many may

@@ -59,11 +59,11 @@ from smartgw.telemetry.problem import Finding
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 from smartgw_hosts.protocol.messages import RejectionReason
 from smartgw_hosts.protocol.placement import MAX_NOTICE_HEADER_BYTES
-from smartgw_hosts.protocol.release import own_release
 from smartgw_hosts.registry.discovery import Discovery
 from smartgw_hosts.registry.records import HostRecord, HostState, KnownHost
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.tunnel.inventory import HOST_ID_PATTERN
+from smartgw_hosts.version import own_release
 
 _FORGERY_REASONS = (str(RejectionReason.BAD_SIGNATURE), str(RejectionReason.UNKNOWN_KEY))
 _SLICE_SECONDS = 0.002

@@ -67,7 +67,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _report(args: argparse.Namespace, *, previous: str | None) -> int:
-    from smartgw_hosts.protocol.release import own_release
+    from smartgw_hosts.version import own_release
 
     current = own_release()
     result = {"previous_version": previous, "version": current, "python": sys.executable}

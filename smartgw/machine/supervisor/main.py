@@ -34,10 +34,10 @@ from smartgw.machine.supervisor.sync import MembershipSync
 from smartgw.machine.supervisor.systemd import start_command
 from smartgw.machine.supervisor.valkey.step import ValkeyStep
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.protocol.release import own_release
 from smartgw_hosts.system import on_shutdown_signal
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.ticks import next_tick
+from smartgw_hosts.version import own_release
 
 STEPS: Final[Sequence[Callable[[], Step]]] = (
     # The steps run in this order, and the gateway starts after the first round.

@@ -6,7 +6,8 @@ import pytest
 
 from smartgw.base.build import record
 from smartgw_hosts.protocol.messages import Description, description_to_json, read_description
-from smartgw_hosts.protocol.release import is_outdated, own_release
+from smartgw_hosts.protocol.release import is_outdated
+from smartgw_hosts.version import own_release
 from tests.support.gateway import identity_of
 
 
