@@ -89,7 +89,8 @@ serviceType: LoadBalancer
 annotations: {}
 # Port 443, for clients and for hosts outside Kubernetes.
 https: true
-# Port 8443, for other clusters. With your own NATS, hosts also use it.
+# Port 8443, for other clusters. Hosts also use it with your own NATS, or if port 443 is off or
+# your load balancer terminates TLS there.
 peers: true
 # Port 53, see docs/features/dns.md. Your load balancer must support UDP and TCP together.
 dns: false

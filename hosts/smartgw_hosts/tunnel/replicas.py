@@ -35,7 +35,7 @@ _MAX_PAUSE: Final = 10.0
 _URGENT_SEARCH_PAUSE: Final = 2.0
 """Longest pause between search dials while a gateway process is known to be missing."""
 _MAX_CONNECTIONS_PER_DIAL: Final = 64
-_MAX_ALTERNATES: Final = 4
+_MAX_ALTERNATES: Final = 8
 _REDIAL_PAUSE: Final = 0.1
 """Longest pause after a dial that reached a replica that already has enough tunnels."""
 

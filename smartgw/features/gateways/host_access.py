@@ -17,7 +17,7 @@ from smartgw.features.gateways.local.nats_auth import (
     issue_host_credentials,
 )
 from smartgw.features.gateways.membership import Membership
-from smartgw.features.gateways.records import NATS_USERS, NatsUser
+from smartgw.features.gateways.records import NATS_USERS, Machine, NatsUser
 from smartgw.features.gateways.service import membership_of
 from smartgw.state.interface import StateUnavailable
 from smartgw_hosts.joining.messages import NatsAccess
@@ -51,7 +51,8 @@ class InstallationAccess:
                 name = membership.installation.api_hostname
                 addresses = dict.fromkeys((*machine.public_addresses, machine.address, name))
                 url, *others = map(machine.host_url, addresses)
-                alternates[url] = tuple(others)
+                fallbacks = _fallback_addresses(membership, machine)
+                alternates[url] = (*others, *map(_url, fallbacks))
         return alternates
 
     def own_urls(self) -> Sequence[str]:
@@ -133,7 +134,19 @@ def gateway_urls(membership: Membership, cluster_id: str) -> list[str]:
     addresses += [(machine.address, machine.ports.https) for machine in machines]
     # DNS still leads to an installation that was restored at a new address.
     addresses += [(membership.installation.api_hostname, port) for _, port in addresses[:1]]
+    if machines:
+        addresses += _fallback_addresses(membership, machines[0])
     # The name of a container resolves only in its own network.
     private_names = {machine.address for machine in machines if is_name(machine.address)}
     addresses.sort(key=lambda address: address[0] in private_names)
-    return [f"https://{format_authority(*address)}" for address in dict.fromkeys(addresses)]
+    return [_url(address) for address in dict.fromkeys(addresses)]
+
+
+def _fallback_addresses(membership: Membership, machine: Machine) -> list[tuple[str, int]]:
+    """Return where hosts connect if the HTTPS port is closed, or a proxy terminates its TLS."""
+    names = machine.public_address, membership.installation.api_hostname
+    return [(name, machine.ports.peers) for name in names]
+
+
+def _url(address: tuple[str, int]) -> str:
+    return f"https://{format_authority(*address)}"

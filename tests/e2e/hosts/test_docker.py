@@ -227,7 +227,7 @@ class TestAgent:
                 f"docker run -d --name NAME --hostname NAME -l smartgw.app={app} {APP_IMAGE}"
             )
         wait_for_all("the last container started")
-        tunnels = connections("dport = :443")
+        tunnels = connections("( dport = :443 or dport = :8443 )")
         memory = engine.run("grep VmRSS /proc/$(cat agent.pid)/status")
         print(f"{tunnels} tunnels, {connections('dport = :80')} other connections, {memory}")
         assert tunnels == 2 * WORKERS

@@ -132,3 +132,15 @@ def test_a_host_that_reaches_only_a_load_balancer(internet: Internet, token: str
     host.start(APP)
     host.start(f"smartgw host 3000 --join {token} --id balanced")
     wait_for_all_workers(internet, "balanced")
+
+
+def test_a_host_behind_a_load_balancer_that_terminates_tls(internet: Internet, token: str) -> None:
+    host = internet.add_machine("terminated")
+    host.run("openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=lb -keyout lb.key -out lb.crt")
+    host.start("openssl s_server -accept 4443 -key lb.key -cert lb.crt -www")
+    wait_until(lambda: ":4443" in host.run("ss -Hltn"))
+    chain = "chain out { type nat hook output priority -100; tcp dport 443 redirect to :4443; }"
+    host.run(f"nft 'table ip balancer {{ {chain}; }}'")
+    host.start(APP)
+    host.start(f"smartgw host 3000 --join {token} --id terminated")
+    wait_for_all_workers(internet, "terminated")
