@@ -93,6 +93,7 @@ class Bucket:
     Attributes:
         identity: A value that changes when the bucket is recreated under the same name.
         revision: The revision of the last write.
+        key_count: The number of keys, including those that have only a deletion marker.
         replicas: The number of servers that store the bucket.
         expires_deletions: Whether deletion markers can expire.
         write_prefix: The subject prefix for writes, which points to the origin for a mirror.
@@ -101,6 +102,7 @@ class Bucket:
 
     identity: str
     revision: int
+    key_count: int
     replicas: int
     expires_deletions: bool
     write_prefix: str
@@ -236,6 +238,7 @@ def parse_bucket_info(response: Mapping[str, Any]) -> Bucket:
         return Bucket(
             identity=str(response["created"]),
             revision=int(state["last_seq"]),
+            key_count=int(state.get("num_subjects", 0)),
             replicas=int(config["num_replicas"]),
             expires_deletions=bool(config.get("allow_msg_ttl", False)),
             write_prefix=_write_prefix(str(config["name"]), config.get("mirror")),

@@ -400,7 +400,7 @@ class BucketFollower:
             reader = self._sync_consumer = await self._open(None)
             reader.pause = 0.0 if replace else BACKGROUND_READ_PAUSE
             reader.window = INITIAL_READ_WINDOW if replace else WINDOW
-            await self._run_while_healthy(self._drain(reader))
+            await self._run_while_healthy(self._drain(reader, bucket))
             reader.pause = 0.0
             reader.window = WINDOW
             reader.pull()
@@ -419,14 +419,17 @@ class BucketFollower:
             _log.warning("state: the bucket %s was rolled back to an earlier state", self._name)
             await self._read_all(replace=True)
 
-    async def _drain(self, reader: BucketConsumer) -> None:
+    async def _drain(self, reader: BucketConsumer, at_start: Bucket) -> None:
         """Wait until the consumer has delivered everything that was in the bucket at the start."""
         while reader.pending:
             await self._wait_for_progress(reader, reader.seen)
         # Records overwritten during the read arrive afterward as individual writes.
-        revision = (await self.kv.info()).revision
-        while reader.seen < max(revision, self.seen):
-            await self._wait_for_progress(reader, max(revision, self.seen))
+        at_end = await self.kv.info()
+        while reader.seen < max(at_end.revision, self.seen):
+            await self._wait_for_progress(reader, max(at_end.revision, self.seen))
+        # The consumer may be on a new replica, whose missing records would look deleted.
+        if reader.count < min(at_start.key_count, at_end.key_count):
+            raise MessageGap("a NATS server delivered only part of the bucket")
 
     async def _wait_for_progress(self, reader: BucketConsumer, revision: int) -> None:
         """Wait until the consumer makes progress, or has nothing left up to this revision."""

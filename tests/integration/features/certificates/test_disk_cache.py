@@ -16,8 +16,9 @@ from smartgw.features.certificates import bucket as bucket_module
 from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.bucket_file import RecordCache, RecordReader
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
-from smartgw.state import watcher
+from smartgw.state import jetstream, watcher
 from smartgw.state.config_state import FullSync, KeyValueEntry
+from smartgw.state.interface import Conflict
 from smartgw.state.watcher import BucketFollower
 from smartgw_hosts.nats_client.client import NatsClient
 from tests.support.jetstream_api import back_up, restore_bucket
@@ -252,3 +253,35 @@ async def test_an_overwritten_record_can_be_read_at_once(
             await bucket.stop()
             await nats_client.stop()
             records.close()
+
+
+async def test_a_replica_that_lacks_records_does_not_cause_an_overwrite(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A new gateway that missed the built-in CA's record would replace the CA."""
+
+    async def create_root(url: str, name: str) -> None:
+        records = RecordCache(tmp_path / f"{name}.db")
+        nats_client = NatsClient((url,), name=name, on_state=lambda up: bucket.on_bus(up))
+        bucket = RecordBucket(nats_client, "_INBOX.gw", BUCKET, 1, 3_600.0, records, lambda _: None)
+        bucket.start()
+        await nats_client.start()
+        try:
+            await until(lambda: bucket.loaded)
+            await bucket.write("roots.test", name.encode(), 0)
+        finally:
+            await bucket.stop()
+            await nats_client.stop()
+            records.close()
+
+    def find_nothing_once(bucket: str, name: str, start: int | None) -> tuple[str, bytes]:
+        monkeypatch.setattr(jetstream, "create_consumer_request", create_request)
+        subject, request = create_request(bucket, name, start)
+        return subject, request.replace(b"last_per_subject", b"new")
+
+    create_request = jetstream.create_consumer_request
+    async with Nats(jetstream=True) as server:
+        await create_root(server.url, "first")
+        monkeypatch.setattr(jetstream, "create_consumer_request", find_nothing_once)
+        with pytest.raises(Conflict):
+            await create_root(server.url, "second")
