@@ -162,8 +162,8 @@ class CachingResolver:
     ) -> tuple[asyncio.Transport, P]:
         """Try each of a name's addresses until a connection succeeds. Raises OSError."""
         loop = asyncio.get_running_loop()
-        results = await self.resolve(name)
-        for attempt, ip in enumerate(results, 1):
+        failure: OSError | None = None
+        for ip in await self.resolve(name):
             try:
                 if tls is None:
                     connection = await loop.create_connection(factory, ip, port)
@@ -173,12 +173,16 @@ class CachingResolver:
                     connection = await client.connect(ip, port), protocol
             except BaseException as error:  # includes cancellation by the caller's timeout
                 self.reject(name, ip)
-                if attempt == len(results) or not isinstance(error, OSError):
+                if not isinstance(error, OSError):
                     raise
+                # A refusal at an unused address must not hide, for example, a bad certificate.
+                if not isinstance(failure, ssl.SSLError | ConnectionResetError):
+                    failure = error
             else:
                 self.accept(name, ip)
                 return connection
-        raise AssertionError("a name has at least one address")
+        assert failure is not None, "a name has at least one address"
+        raise failure
 
     def accept(self, name: str, ip: str, owner: str = "", *, proven: bool = False) -> None:
         """Record a successful connection to an address. `proven`: the peer proved its key."""
