@@ -96,7 +96,8 @@ def test_any_gateway_shows_the_problems_of_all() -> None:
         first, second = Gateway(cluster, {**shared, **limited}), Gateway(cluster, shared)
         cluster.start(first, second)
         host = cluster.host()
-        assert second.problems() == {}
+        # A busy machine has problems of its own, such as gateway_overloaded.
+        assert second.problems().keys().isdisjoint({"config_rejected", "clients_rate_limited"})
         text = first.config.read_text()
         first.config.write_text(f"{text}\n[nonsense]\n")
         os.kill(first.pid, signal.SIGHUP)

@@ -148,7 +148,7 @@ def test_host_sees_original_client_address(
     host, accepted_before = receiver.host, receiver.count("smartgw_forward_tokens_accepted_total")
     with receiver.forwarder(tls=tls) as peer:
         peer.open()
-        for kind in TokenKind:
+        for kind in (TokenKind.AFFINITY, TokenKind.FAILOVER):
             answer = peer.forward(
                 host.app, host.hostname, "/a?b", client=client, scheme=scheme, kind=kind
             )

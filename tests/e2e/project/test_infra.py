@@ -107,7 +107,9 @@ def test_image_installs_only_hash_pinned_packages() -> None:
     dockerfile = (INFRA / "docker/Dockerfile").read_text().replace("\\\n", "")
     calls = re.findall(r"/pip [^&\n]+", dockerfile)
     assert calls
-    assert [call for call in calls if not re.search("--require-hashes|--no-index", call)] == []
+    assert [
+        call for call in calls if not re.search("--require-hashes|--no-index| uninstall ", call)
+    ] == []
 
 
 def test_alerts_and_dashboards_query_existing_metrics() -> None:
