@@ -60,7 +60,7 @@ def create_a_wrong_dns_record(operator: Operator, guide: Guide) -> None:
 
 
 def break_the_settings(operator: Operator, guide: Guide) -> None:
-    operator.type("gw-1", "sed -i 's/^workers/wrokers/' /var/lib/smartgw/smartgw.toml")
+    operator.type("gw-1", r"sed -i '/^\[processes]/a wrokers = 2' /var/lib/smartgw/smartgw.toml")
     upgrade = operator.start(Command("smartgw upgrade", "gw-1"))
     assert upgrade.process.wait() != 0
     assert "wrokers" in upgrade.output
