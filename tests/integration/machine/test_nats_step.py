@@ -90,6 +90,35 @@ async def test_a_move_waits_for_the_other_servers_subscription(
     assert known
 
 
+@pytest.mark.slow
+async def test_a_move_waits_until_both_servers_store_every_record(
+    site: NatsInstallation, first: NatsMachine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """NATS calls a replica current while it is still copying, which sometimes takes seconds."""
+    stored_streams = NatsAdmin.stored_streams
+    incomplete_reports = {"a": 5, "b": 5}
+
+    async def lag(admin: NatsAdmin, server: str) -> dict[str, dict[str, Any]]:
+        stored = await stored_streams(admin, server)
+        if incomplete_reports[server[0]]:
+            incomplete_reports[server[0]] -= 1
+            stored["KV_smartgw"]["messages"] -= 1
+        return stored
+
+    # A bucket that has nothing left to copy must not hold up the move.
+    leases = first.bucket(BucketKind.LEASES)
+    await leases.create(1)
+    await leases.put("dns", b"a")
+    await leases.update(await leases.describe(), max_age=10**9, duplicate_window=10**9)
+    while await leases.keys():  # noqa: ASYNC110 - NATS does not announce the expiry
+        await asyncio.sleep(0.1)
+
+    monkeypatch.setattr(NatsAdmin, "stored_streams", lag)
+    await site.join("b")
+    assert incomplete_reports == {"a": 0, "b": 0}
+    assert not first.failure
+
+
 def pause_after(
     monkeypatch: pytest.MonkeyPatch, method: str
 ) -> tuple[asyncio.Event, asyncio.Event]:

@@ -130,6 +130,17 @@ class NatsAdmin:
             cluster = report["data"].get("meta_cluster", {})
         return size, _group(cluster) if cluster.get("leader") == report["server"]["name"] else None
 
+    async def stored_streams(self, server: str) -> dict[str, dict[str, Any]]:
+        """Return the `state` of each stream in one server's own store, by the stream's name."""
+        report = await self._jetstream_report(
+            server_name=server, exact_match=True, accounts=True, streams=True
+        )
+        return {
+            stream["name"]: stream["state"]
+            for account in report["data"].get("account_details") or ()
+            for stream in account.get("stream_detail") or ()
+        }
+
     # ---- the account of the buckets ----
 
     async def streams(self) -> tuple[Stream, ...]:

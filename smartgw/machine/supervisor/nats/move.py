@@ -152,7 +152,16 @@ class Move:
 
         async def is_replicated() -> bool:
             streams = await admin.streams()
-            return all(len(stream.group.current) == replicas for stream in streams)
+            if any(len(stream.group.current) != replicas for stream in streams):
+                return False
+            assert layout.partner is not None
+            # "Current" describes the Raft log, which restored messages do not pass through.
+            for server in (server_name(self._server.machine.record), layout.partner):
+                stored = await system.stored_streams(server)
+                for name, snapshot in snapshots.items():
+                    if _difference(snapshot, stored.get(name, {})):
+                        return False
+            return True
 
         await _until(f"the NATS server {layout.partner or 'of this machine'} to connect", is_up)
         for name, snapshot in snapshots.items():
@@ -168,13 +177,19 @@ class Move:
 
 def _verify(snapshot: Mapping[str, Any], state: Mapping[str, Any]) -> None:
     """Raise MoveFailed unless a stream's state matches its snapshot."""
+    if difference := _difference(snapshot, state):
+        raise MoveFailed(difference)
+
+
+def _difference(snapshot: Mapping[str, Any], state: Mapping[str, Any]) -> str:
+    """Describe how a stream's state differs from its snapshot, or return "" if they match."""
     config = snapshot["config"]
     # Messages may have expired in the meantime if the stream has a maximum age.
     for counter in ("last_seq",) if config["max_age"] else ("last_seq", "messages"):
-        if state[counter] != (expected := snapshot["state"][counter]):
-            raise MoveFailed(
-                f"{config['name']} has {counter} {state[counter]} instead of {expected}"
-            )
+        found, expected = state.get(counter), snapshot["state"][counter]
+        if found != expected:
+            return f"{config['name']} has {counter} {found} instead of {expected}"
+    return ""
 
 
 async def _until(
