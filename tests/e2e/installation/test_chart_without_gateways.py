@@ -255,7 +255,12 @@ def test_the_documented_values_connect_to_other_gateways() -> None:
 
 
 def test_the_documented_values_for_an_external_nats_are_valid_settings(tmp_path: Path) -> None:
-    names = ("agent.tokenSecret", "controller.tokenSecret", "controller.enabled")
+    names = (
+        "agent.tokenSecret",
+        "controller.tokenSecret",
+        "controller.endpoint",
+        "controller.enabled",
+    )
     objects = render({name: VALUES[name] for name in names}, file=documented_values("# eu-1.yaml"))
     (gateways,) = (item for item in objects if item["kind"] == "StatefulSet")
     for folder in ("keys", "files", "var/lib/smartgw"):

@@ -27,6 +27,7 @@ API_VERSIONS = {
     "Ingress": "networking.k8s.io/v1",
     "IngressClass": "networking.k8s.io/v1",
     "Lease": "coordination.k8s.io/v1",
+    "NetworkPolicy": "networking.k8s.io/v1",
     "ReferenceGrant": _GATEWAY_API,
     "Role": "rbac.authorization.k8s.io/v1",
     "RoleBinding": "rbac.authorization.k8s.io/v1",
@@ -37,6 +38,7 @@ API_VERSIONS = {
 def path_of(kind: str, namespace: str = "", name: str = "") -> str:
     version = API_VERSIONS.get(kind, "v1")
     plural = kind.lower() + ("es" if kind.endswith("ss") else "s")
+    plural = plural.replace("policys", "policies")
     parts = ["apis" if "/" in version else "api", version]
     parts += ["namespaces", namespace] if namespace else []
     return "/" + "/".join(filter(None, [*parts, plural, name]))
