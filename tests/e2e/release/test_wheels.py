@@ -73,9 +73,10 @@ def serve_one_domain(folder: Path) -> None:
     terminal = walkthroughs.Terminal(folder)
     terminal.ports = {port: str(free_port()) for port in ("443", "3000")}
     ports = [f"--port={name}={free_port()}" for name in DEFAULT_PORTS if name != "https"]
+    https_port = terminal.ports["443"]
     try:
         terminal.type("python3 -m http.server 3000 --bind 127.0.0.1 &")
-        options = f"--foreground --dir {folder} --address 127.0.0.1 --port https=443"
+        options = f"--foreground --dir {folder} --address 127.0.0.1 --port https={https_port}"
         terminal.type(f"{line} {options} {' '.join(ports)} &")
         terminal.run_until_success("curl --fail --insecure https://shop.apps.localhost:443/")
     finally:
@@ -83,10 +84,10 @@ def serve_one_domain(folder: Path) -> None:
 
 
 def join_with_plain_wheel(demo: walkthroughs.Demo, release: Path) -> None:
-    """Serve an app through a sidecar that was installed without extras."""
+    """Serve an app through a host that has none of the gateway's dependencies."""
     (wheel,) = release.glob("smart_gateway-*-any.whl")
     token = demo.invite("--app mine")
-    demo.python = str(environment(sys.executable, demo.folder / "plain", wheel))
+    demo.python = str(environment(sys.executable, demo.folder / "plain", f"{wheel}[tunnel]"))
     assert "./install --role gateway" in demo.type("smartgw serve")[1]
     demo.ports["3000"] = str(free_port())
     demo.type("python3 -m http.server 3000 --bind 127.0.0.1 --directory plain &")
