@@ -38,6 +38,7 @@ FEATURES = (
     "smartgw.features.changes.feature.ChangesFeature",
     "smartgw.features.certificates.probes.feature.ProbesFeature",
     "smartgw.features.models.feature.ModelsFeature",
+    "smartgw.features.status.feature.StatusFeature",
     "smartgw.features.gateways.feature.GatewaysFeature",
     "smartgw.features.traffic.feature.TrafficFeature",
     "smartgw.features.dashboard.feature.DashboardFeature",

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from smartgw.control.api.application import Api
     from smartgw.control.credential_use import CredentialUse
     from smartgw.control.handover import Handover
+    from smartgw.control.live_status import Statuses
 
 F = TypeVar("F")
 
@@ -22,6 +23,8 @@ class Context(ApiServices):
     api: Api
     credential_use: CredentialUse
     handover: Handover
+    statuses: Statuses
+    """Set by the status feature. Available once `Feature.load` is called."""
 
     def __init__(self) -> None:
         self._instances: dict[object, object] = {}

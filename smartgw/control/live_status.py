@@ -1,0 +1,103 @@
+"""Whether an app or a hostname is live. The status feature computes it, and others display it."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Any, Literal, Protocol
+
+from pydantic import Field
+
+from smartgw.control.api.models import Model, Time
+from smartgw.control.api.responses import rfc3339
+
+
+class LiveState(StrEnum):
+    """`degraded` is live but at risk. `pending` is still being set up, and has never been live."""
+
+    LIVE = "live"
+    DEGRADED = "degraded"
+    PENDING = "pending"
+    DOWN = "down"
+
+
+class StatusView(Model):
+    """Whether visitors can reach an app or a hostname, and what to do if they cannot."""
+
+    live: bool = Field(description="Whether a visitor's reads and writes reach the app.")
+    state: LiveState = Field(examples=["down"])
+    reason: str | None = Field(
+        examples=["certificate_expired"], description="The cause, or null if `state` is `live`."
+    )
+    message: str = Field(examples=["The certificate has expired."])
+    next_step: str | None = Field(examples=["Allow the CA in the domain's CAA records."])
+    since: Time
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Status:
+    """The status of an app or a hostname. Tenants see all of it.
+
+    Attributes:
+        reason: A stable code for the cause, or None if the state is `LIVE`.
+        since: When the state began, in Unix seconds.
+    """
+
+    state: LiveState
+    reason: str | None = None
+    message: str
+    next_step: str | None = None
+    since: float
+
+    @property
+    def live(self) -> bool:
+        """Whether a visitor's reads and writes reach the app."""
+        return self.state in (LiveState.LIVE, LiveState.DEGRADED)
+
+    def view(self) -> dict[str, Any]:
+        """Return the JSON values of a `StatusView`."""
+        return {
+            "live": self.live,
+            "state": self.state.value,
+            "reason": self.reason,
+            "message": self.message,
+            "next_step": self.next_step,
+            "since": rfc3339(self.since),
+        }
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Transition:
+    """A change of a status's state or reason, as this gateway observed it.
+
+    Attributes:
+        kind: `domain` for a custom domain, and `hostname` for any other name.
+        name: The hostname or the app ID.
+        app_id: None for the gateways' own hostnames.
+        before: None if the name is new, or if this gateway has just started.
+        after: None if the name was removed.
+    """
+
+    kind: Literal["app", "domain", "hostname"]
+    name: str
+    app_id: str | None
+    before: Status | None
+    after: Status | None
+
+
+class Statuses(Protocol):
+    """The status feature, as seen by the features below it."""
+
+    def hostname(self, hostname: str, app_id: str | None) -> Status | None:
+        """Return the status of an app's hostname or domain, or None if it has no such name.
+
+        Several apps can claim one domain. `app_id` is None for the gateways' own hostnames.
+        """
+
+    def app(self, app_id: str) -> Status | None:
+        """Return the status of an app, or None if it does not exist."""
+
+    def subscribe(self, listener: Callable[[Transition], None]) -> Callable[[], None]:
+        """Call `listener` on every transition. Return a function that unsubscribes it."""
+
+    async def recheck(self, hostname: str) -> None:
+        """Probe a hostname now, and retry its certificate. The caller limits the rate."""

@@ -1,0 +1,1 @@
+"""Computes whether each app and hostname is live."""
