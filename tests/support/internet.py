@@ -322,6 +322,7 @@ class Internet:
 
     Attributes:
         trust: The root certificates that every machine trusts: Pebble's own and its CA's.
+        services: The network of the DNS server and the CA.
     """
 
     def __init__(
@@ -333,8 +334,8 @@ class Internet:
         self._zones = zones
         self._stack = stack
         self._network = Network()
-        self._services = self._network.machine(_SERVICES_ADDRESS)
-        with self._services.inside():
+        self.services = self._network.machine(_SERVICES_ADDRESS)
+        with self.services.inside():
             stack.enter_context(_NameServer(zones))
             self.pebble = Pebble(dns_port=53, hostname=_CA_HOSTNAME)
             if certificate_seconds is not None:
@@ -380,18 +381,26 @@ class Internet:
 
     def count_certificates(self, hostname: str) -> int:
         """Return how many certificates the CA has issued for a hostname."""
-        with self._services.inside():
+        with self.services.inside():
             return list(map(self.pebble.hostname_for_serial, self.pebble.issued())).count(hostname)
 
     def add_record(self, name: str, kind: str, value: str, *, replace: bool = False) -> None:
         """Add a DNS record. With `replace`, delete the name's other records."""
+        self._update_records(name, [f"{kind} {value}"], replace=replace)
+
+    def set_records(self, name: str, *records: str) -> None:
+        """Replace all DNS records of a name. A record looks like `A 10.18.0.11`."""
+        self._update_records(name, records, replace=True)
+
+    def _update_records(self, name: str, records: Sequence[str], *, replace: bool) -> None:
         name = name.removesuffix(".")
         zone = next(zone for zone in self._zones if f".{name}".endswith(f".{zone}"))
         update = dns.update.UpdateMessage(zone)
         if replace:
             update.delete(f"{name}.")
-        update.add(f"{name}.", 1, kind, value)
-        with self._services.inside():
+        for record in records:
+            update.add(f"{name}.", 1, *record.split(maxsplit=1))
+        with self.services.inside():
             assert dns.query.tcp(update, "127.0.0.1", timeout=30).rcode() == dns.rcode.NOERROR
 
 
