@@ -71,7 +71,14 @@ class HttpsRules:
         client = exchange.downstream.client_address
         certificate = client.certificate
         hostname = exchange.hostname
-        if certificate is None or client.trusted or hostname == client.covered:
+        if certificate is None or hostname == client.covered:
+            return False
+        if not certificate.names:
+            # A temporary certificate is only for challenges. However, a CDN keeps the connection
+            # in its pool, and uses it for visitors once the real certificate has been issued.
+            issued = hostname == client.server_name and self._has_certificate(hostname.decode())
+            return not issued and exchange.request.target not in self._answers
+        if client.trusted:
             return False
         if not certificate.covers(hostname.decode()):
             return True

@@ -27,6 +27,7 @@ from smartgw.features.certificates.data.records import decode, encode
 from smartgw.features.certificates.remote.source import CertificateSource
 from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.dns.service import Nameserver
+from smartgw.features.dns.settings import DnsConfig
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.settings.core import Settings
 from smartgw.settings.values import split_host_port
@@ -103,7 +104,10 @@ class CertificateService:
         resolver = NameServerClient(lambda: nameserver().zones.catalog, resolvers, check_address)
         self._resolver = resolver
         preflight = PreflightChecks(
-            resolver, check_address, lambda: settings().section(AcmeConfig).http_port
+            resolver,
+            check_address,
+            lambda: settings().section(AcmeConfig).http_port,
+            settings().section(DnsConfig).public_addresses,
         )
         self._propagation = PropagationTracker(
             self._bucket,

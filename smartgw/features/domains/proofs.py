@@ -305,17 +305,20 @@ def proof_file(domain: str, token: str, app_id: str) -> "FileCheck":
 class FileCheck:
     """Follows redirects from a domain to its proof file.
 
-    Send a GET request to `url` and pass the response to `feed`.
+    Send a GET request to `url` and pass the response to `feed`. `status` is the status code of the
+    last response, or 0 if there has been none.
     """
 
     def __init__(self, domain: str, path: str, content: str, port: int = 80) -> None:
         self.url = f"http://{domain}{'' if port == 80 else f':{port}'}{path}"
+        self.status = 0
         self._domain = domain
         self._content = content.encode()
         self._redirects = 0
 
     def feed(self, answer: HttpAnswer) -> ProofFinding | None:
         """Evaluate a response. Return None to continue with the updated `url`."""
+        self.status = answer.status or self.status
         if answer.refused:
             return _gone(ProofFailure.ADDRESS_REFUSED, answer.refused)
         if answer.fault or answer.status >= 500:

@@ -119,6 +119,8 @@ _CIPHERS: Final = (
     "ECDHE-ECDSA-CHACHA20-POLY1305:ECDHE-RSA-CHACHA20-POLY1305"
 )
 """The TLS 1.2 ciphers of Mozilla's intermediate profile, all with forward secrecy."""
+_TEMPORARY: Final = Certificate(frozenset(), 0.0, 0.0)
+"""Describes the placeholder during an order. It covers no hostname, so no app is served with it."""
 
 
 class ServerTls(ssl.SSLObject):
@@ -152,6 +154,8 @@ class ServerCertificates:
         self.from_files: Sequence[Certificate] = ()
         """The certificates from the operator's files. The sequence is replaced, never mutated."""
         self._placeholder: ssl.SSLContext | None = None
+        self._placeholder_without_sni = False
+        self._ordered_names: frozenset[str] = frozenset()
         self._is_served = is_served
         self._protocols = list(protocols)
         self._index = index or CertificateIndex()
@@ -167,10 +171,18 @@ class ServerCertificates:
         for certificate in added:
             self._index.add(certificate)
 
-    def set_placeholder(self, pem: bytes) -> None:
-        """Present this certificate to clients without SNI, unless there is a real one for them."""
+    def set_placeholder(self, pem: bytes, *, without_sni: bool) -> None:
+        """Set the certificate of last resort, and whether clients without SNI may get it."""
+        self._placeholder_without_sni = without_sni
         self._placeholder = self._context(_SECP256R1)
         load_pem(self._placeholder, pem)
+
+    def set_ordered_names(self, names: Iterable[str]) -> None:
+        """Present the placeholder for these hostnames until their first certificates arrive.
+
+        A CDN that redirects to HTTPS forwards the CA's challenge over TLS.
+        """
+        self._ordered_names = frozenset(names)
 
     def set_lookup(self, find: Callable[[str], Iterable[Certificate]]) -> None:
         """Also use the certificates that `find` returns for a hostname."""
@@ -204,9 +216,12 @@ class ServerCertificates:
         assert isinstance(tls, ServerTls)
         # The key exchange group of the initial context still applies.
         found = self._find(name, next(iter(GROUPS)))
-        if found is None and name is None and self._placeholder is not None:
-            tls.context = self._placeholder
-            return None
+        if found is None and self._placeholder is not None:
+            if name is None and self._placeholder_without_sni:
+                tls.context = self._placeholder
+                return None
+            if name is not None and name.lower() in self._ordered_names:
+                found = _TEMPORARY, self._placeholder
         if found is None:
             tls.unrecognized = True
             return ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME

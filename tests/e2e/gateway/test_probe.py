@@ -96,11 +96,13 @@ def test_wrong_address_is_detected(probed_gateway: Gateway) -> None:
         assert [*probe(probed_gateway, f"http://{SHOP}:{other.port}")] == ["wrong_address"]
 
 
-def test_cdn_with_different_certificate_is_detected(
-    probed_gateway: Gateway, tmp_path: Path
+@pytest.mark.parametrize(("name", "findings"), [(SHOP, []), (API, ["cdn_certificate"])])
+def test_cdn_needs_a_certificate_for_the_hostname(
+    probed_gateway: Gateway, tmp_path: Path, name: str, findings: list[str]
 ) -> None:
-    """16.18: the probe detects a CDN that terminates TLS with a different certificate."""
-    files, context = write_certificate(tmp_path), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    """16.18: a CDN may terminate TLS with its own certificate."""
+    files = write_certificate(tmp_path, names=[name])
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(files["certificate"], files["key"])
 
     def relay(connection: Connection) -> None:
@@ -111,8 +113,7 @@ def test_cdn_with_different_certificate_is_detected(
 
     with closing(Upstream(relay)) as cdn:
         observations = probe(probed_gateway, f"{SHOP}:{cdn.port}")
-    assert [*observations] == ["proxy_between", "other_certificate"]
-    assert observations["proxy_between"] == "Server: cdn, added request headers: x-forwarded-for"
+    assert [*observations] == findings
 
 
 def test_gateway_with_outdated_generation_is_detected(

@@ -7,7 +7,7 @@ import asyncio
 import contextlib
 import logging
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from typing import Final
 from weakref import WeakValueDictionary
@@ -18,6 +18,7 @@ from smartgw.features.certificates.acme.dns_challenge import DnsChallengePublish
 from smartgw.features.certificates.acme.order_lease import OrderLease, PreflightFailed, in_thread
 from smartgw.features.certificates.acme.propagation import PropagationTracker
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
+from smartgw.features.certificates.probes.findings import ORIGIN_CERTIFICATE_REJECTED
 from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.certificates.sites import Site
 from smartgw.features.domains.names import is_wildcard, proof_domain
@@ -37,21 +38,29 @@ from smartgw_dns.authority import NameServerClient
 ACME_CHALLENGE_PATH: Final = "/.well-known/acme-challenge/"
 PERSIST_LABEL: Final = "_validation-persist"
 _MAX_ADDRESSES: Final = 8
+_CDN_STRICT: Final = "cdn_strict"
+_TLS_ERRORS: Final = (502, 503, ORIGIN_CERTIFICATE_REJECTED)
+"""The status codes with which CDNs report that they rejected the origin's certificate."""
 
 
 class PreflightChecks:
     """Runs the preflight checks for an order.
 
     `check_address` rejects addresses that must not be dialed. `port` returns the port that CAs use
-    for HTTP validation.
+    for HTTP validation. `own_addresses` are this gateway's public addresses.
     """
 
     def __init__(
-        self, resolver: NameServerClient, check_address: AddressCheck, port: Callable[[], int]
+        self,
+        resolver: NameServerClient,
+        check_address: AddressCheck,
+        port: Callable[[], int],
+        own_addresses: Collection[str] = (),
     ) -> None:
         self._resolver = resolver
         self._check_address = check_address
         self._port = port
+        self._own_addresses = own_addresses
 
     async def check_http(self, name: str, token: str, answer: str) -> str:
         """Fetch the challenge from each address of a hostname. Return an error, or "" on success.
@@ -62,15 +71,30 @@ class PreflightChecks:
         if not addresses:
             return f"{ProofFailure.HTTP_UNREACHABLE}: {name} has no address"
 
+        silent: set[str] = set()
+
         async def check_ip(ip: str) -> str:
             async def resolve_to_ip(_: str) -> tuple[str, ...]:
                 return (ip,)
 
             check = FileCheck(name, f"{ACME_CHALLENGE_PATH}{token}", answer, self._port())
             result = await fetch(check, resolve_to_ip, self._check_address)
+            if result.reason is ProofFailure.HTTP_UNREACHABLE and not check.status:
+                silent.add(ip)
+            if check.url.startswith("https:") and check.status >= 502:
+                reason = _CDN_STRICT if check.status in _TLS_ERRORS else "cdn_origin_error"
+                return (
+                    f"{reason}: {ip}: a CDN redirects the challenge to HTTPS, and then answers "
+                    f"{check.status}"
+                )
             return "" if result == PROVEN else f"{result.reason}: {ip}: {result.seen}"
 
-        errors = [*filter(None, await asyncio.gather(*map(check_ip, addresses[:_MAX_ADDRESSES])))]
+        addresses = addresses[:_MAX_ADDRESSES]
+        results = dict(zip(addresses, await asyncio.gather(*map(check_ip, addresses)), strict=True))
+        # Without hairpin NAT, a gateway can connect neither to its own public address nor to those
+        # of its neighbors. Only the CA can then tell, and failed orders are limited anyway.
+        untestable = () if silent.isdisjoint(self._own_addresses) else silent
+        errors = [error for ip, error in results.items() if error and ip not in untestable]
         return min(
             errors, key=lambda item: item.startswith(ProofFailure.ADDRESS_REFUSED), default=""
         )
@@ -226,6 +250,9 @@ class Orderer:
             error = await self._http_error(order, name)
             if not error:
                 order.record = replace(order.record, skip_preflight=False)
+            elif error.startswith(_CDN_STRICT):
+                # Even a forced order would fail, and the CA's error would hide the cause.
+                raise PreflightFailed(error)
             elif record.skip_preflight or (
                 # An internal CA may be able to reach a private address.
                 error.startswith(ProofFailure.ADDRESS_REFUSED) and not public

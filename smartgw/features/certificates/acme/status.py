@@ -15,6 +15,7 @@ from smartgw.features.certificates.acme.orders import OrderRunner
 from smartgw.features.certificates.data.cache import CertificateCache
 from smartgw.features.certificates.data.files import expiry_finding
 from smartgw.features.certificates.data.records import CertificateRecord
+from smartgw.features.certificates.probes.findings import CDN_FIXES
 from smartgw.features.certificates.problems import (
     CERTIFICATE_MISSING,
     CERTIFICATE_RATE_LIMITED,
@@ -27,6 +28,7 @@ from smartgw_certs.admission import Obstacle
 
 HINTS: Final = MappingProxyType(
     {
+        **CDN_FIXES,
         Obstacle.OFF.value: "set acme.custom_domains = true",
         Obstacle.NO_CHALLENGE.value: (
             "for a wildcard certificate, run `smartgw certs dns-provider`, or host a zone that "
@@ -45,7 +47,8 @@ HINTS: Final = MappingProxyType(
             "is unreachable only from the gateways, run `smartgw certs renew`"
         ),
         ProofFailure.HTTP_ANSWER.value: (
-            "a different server answers at this address; remove the address from DNS"
+            "a different server answers at this address; remove the address from DNS, or, if it "
+            "is a CDN, make it forward /.well-known/ to the gateways"
         ),
         ProofFailure.ADDRESS_REFUSED.value: (
             "the domain resolves to a private address; fix its DNS records"

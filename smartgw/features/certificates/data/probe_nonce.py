@@ -15,6 +15,7 @@ from smartgw_hosts.protocol.identity import SIGNATURE_BYTES, Identity, PublicKey
 PATH: Final = PROBE_PATH.decode()
 NONCE_RANDOM_BYTES: Final = 16
 _CONTEXT: Final = b"smartgw/probe/v1"
+_ANSWER_CONTEXT: Final = b"smartgw/probe-answer/v1"
 _EXPIRY_BYTES: Final = 5
 _SIGNED_BYTES: Final = _EXPIRY_BYTES + NONCE_RANDOM_BYTES
 
@@ -45,6 +46,22 @@ def nonce_expiry(nonce: str) -> int:
         return int.from_bytes(bytes.fromhex(nonce)[:_EXPIRY_BYTES], "big")
     except ValueError:
         return 0
+
+
+def sign_answer(nonce: str, hostname: str, identity: Identity) -> str:
+    """Return a signature in hex which shows that a probe of this hostname reached a gateway."""
+    return identity.sign(_ANSWER_CONTEXT, f"{nonce}/{hostname}".encode()).hex()
+
+
+def verify_answer(signature: str, nonce: str, hostname: str, keys: Iterable[PublicKey]) -> bool:
+    """Return whether an untrusted signature is the result of `sign_answer` for one of the keys."""
+    try:
+        raw = bytes.fromhex(signature)
+    except ValueError:
+        return False
+    return len(raw) == SIGNATURE_BYTES and any(
+        key.verify(_ANSWER_CONTEXT, f"{nonce}/{hostname}".encode(), raw) for key in keys
+    )
 
 
 def _is_signed(nonce: str, keys: Iterable[PublicKey]) -> bool:

@@ -5,7 +5,7 @@ import time
 from functools import partial
 from typing import Final
 
-from smartgw.features.certificates.data.probe_nonce import PATH, ProbedGateway
+from smartgw.features.certificates.data.probe_nonce import PATH, ProbedGateway, sign_answer
 from smartgw.proxy.worker.data_plane import LocalDataPlane
 from smartgw.proxy.worker.topics import Stage, Topic
 from smartgw.transport import headers
@@ -27,12 +27,12 @@ def install(plane: LocalDataPlane) -> None:
     """Subscribe to `PROBED_GATEWAY`."""
 
     def update(gateway: ProbedGateway) -> None:
-        plane.proxy.answer_probe = partial(answer_probe, gateway)
+        plane.proxy.answer_probe = partial(answer_probe, plane, gateway)
 
     plane.handlers.subscribe(PROBED_GATEWAY, update)
 
 
-def answer_probe(gateway: ProbedGateway, exchange: Exchange) -> bytes | None:
+def answer_probe(plane: LocalDataPlane, gateway: ProbedGateway, exchange: Exchange) -> bytes | None:
     """Return the response body, or None if the request does not carry a valid nonce."""
     request = exchange.request
     prefix, _, nonce = request.target.decode("latin-1").partition(PATH)
@@ -47,5 +47,16 @@ def answer_probe(gateway: ProbedGateway, exchange: Exchange) -> bytes | None:
         "added": b", ".join(sorted(names)).decode("latin-1"),
         "served": exchange.vhost is not None,
         "trusted": exchange.downstream.client_address.trusted,
+        "needs_https": _needs_https(plane, exchange),
     }
+    if (identity := plane.listeners.identity) is not None and exchange.vhost is not None:
+        body["signature"] = sign_answer(nonce, exchange.hostname.decode(), identity)
     return json.dumps(body).encode()
+
+
+def _needs_https(plane: LocalDataPlane, exchange: Exchange) -> bool:
+    """Return whether a visitor who arrived in the same way would be redirected to HTTPS."""
+    rules = plane.proxy.filters.https
+    if rules is None or exchange.downstream.client_address.listener:
+        return False
+    return rules.check_redirect(exchange) is not None

@@ -63,8 +63,8 @@ class Https(Extension):
         )
         if identity is not None:
             plane.listeners.host_protocol = self._server.host_protocol
-            # A new machine downloads the installer by IP address, and verifies its checksum.
-            self._certificates.set_placeholder(placeholder_pem())
+        # A new machine downloads the installer by IP address, and verifies its checksum.
+        self._certificates.set_placeholder(placeholder_pem(), without_sni=identity is not None)
         self._rules = HttpsRules(self._certificates.has_valid)
         self.configure(settings)
         proxy.filters.serve_https(self._rules)
@@ -106,7 +106,11 @@ class Https(Extension):
     def update_orders(self, changes: Mapping[str, PendingOrder | None]) -> None:
         """Answer the ACME challenges of changed orders. None removes an order."""
         merge_into(self._pending_orders, changes)
-        self._rules.set_pending_orders(self._pending_orders.values())
+        orders = self._pending_orders.values()
+        self._rules.set_pending_orders(orders)
+        self._certificates.set_ordered_names(
+            name for order in orders if order.answers for name in order.names
+        )
         if self._managed is not None:
             # The API reports a certificate as valid from the moment that its order ends.
             self._managed.forget_lookups()

@@ -14,12 +14,12 @@ from smartgw.client.output import listing, print_result, with_label
 from smartgw.client.parser import Command, argument, argument_type
 from smartgw.features.certificates.probes.addresses import resolver_error
 from smartgw.features.certificates.probes.client import MAX_ADDRESSES, probe_address
-from smartgw.features.certificates.probes.findings import ProbeTicket, probe_result
+from smartgw.features.certificates.probes.findings import CDN_FIXES, ProbeTicket, probe_result
 from smartgw_hosts.resolver import system_lookup
 
 EXAMPLES = """\
 Sends each of the hostname's addresses a challenge that only your gateways can answer. This detects
-wrong DNS records, unexpected certificates, a CDN in the path, and gateways with outdated
+wrong DNS records, unexpected certificates, misconfigured CDNs, and gateways with outdated
 configuration. The exit code is 1 if any check fails. The scheme and port default to those of the
 gateway's listener; pass a URL to override them.
 
@@ -96,6 +96,8 @@ def _lines(ticket: ProbeTicket, result: Mapping[str, Any]) -> Iterator[str]:
         yield " at ".join(filter(None, (item["finding"], item["address"])))
         yield from with_label("  expected  ", item["expected"])
         yield from with_label("  seen      ", item["observed"])
+        if fix := CDN_FIXES.get(item["finding"]):
+            yield from with_label("  fix       ", fix)
 
 
 def _table(results: Sequence[Mapping[str, Any]]) -> Iterator[str]:

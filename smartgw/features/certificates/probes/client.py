@@ -7,11 +7,13 @@ import io
 import os
 import socket
 import ssl
+import time
 from dataclasses import replace
 from typing import Final, cast
 
 from smartgw.features.certificates.data.probe_nonce import PATH
 from smartgw.features.certificates.probes.findings import ProbeObservation, ProbeTicket, fingerprint
+from smartgw_hosts.protocol.identity import SIGNATURE_BYTES
 from smartgw_hosts.protocol.strict_json import parse_object
 
 PROBE_TIMEOUT: Final = 5.0
@@ -46,7 +48,11 @@ async def probe_address(ticket: ProbeTicket, address: str) -> ProbeObservation:
             try:
                 if tls is not None:
                     der = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
-                    observation = replace(observation, certificate=fingerprint(der))
+                    observation = replace(
+                        observation,
+                        certificate=fingerprint(der),
+                        certificate_fits=_fits(der, ticket.hostname, time.time()),
+                    )
                 writer.write(
                     f"{request}User-Agent: smartgw-probe\r\nConnection: close\r\n\r\n".encode()
                 )
@@ -58,6 +64,19 @@ async def probe_address(ticket: ProbeTicket, address: str) -> ProbeObservation:
         if not data:
             return replace(observation, fault=_describe_error(error))
     return _parse_response(observation, data, ticket.nonce)
+
+
+def _fits(der: bytes, hostname: str, now: float) -> bool:
+    """Return whether a certificate covers a hostname and is within its validity period."""
+    # Imported lazily, because a gateway without HTTPS does not need the X.509 library.
+    try:
+        from smartgw_certs.checks import peek
+    except ImportError:
+        return True  # the standalone CLI lacks the library
+    certificate = peek(ssl.DER_cert_to_PEM_cert(der).encode())
+    if certificate is None:
+        return False
+    return certificate.covers(hostname) and certificate.not_before <= now <= certificate.not_after
 
 
 def _describe_error(error: OSError) -> str:
@@ -91,6 +110,10 @@ def _parse_response(observation: ProbeObservation, data: bytes, nonce: str) -> P
                 observation, gateway=gateway[:200], generation=generation, between=proxy_headers
             )
             return replace(
-                observation, served=bool(body.get("served")), trusted=bool(body.get("trusted"))
+                observation,
+                served=bool(body.get("served")),
+                trusted=bool(body.get("trusted")),
+                needs_https=bool(body.get("needs_https")),
+                signature=str(body.get("signature", ""))[: 2 * SIGNATURE_BYTES],
             )
     return observation

@@ -7,6 +7,28 @@ from typing import Any, Final
 
 ANY_LABEL: Final = "smartgw-probe."
 """The label that replaces `*.` when a wildcard is probed. No app needs to serve it."""
+CDN_FIXES: Final = {
+    "cdn_redirect_loop": (
+        "make the CDN connect to its origin over HTTPS; in Cloudflare, change the SSL/TLS "
+        'encryption mode from "Flexible" to "Full (strict)"'
+    ),
+    "cdn_strict": (
+        "exempt /.well-known/acme-challenge/ from the CDN's HTTPS redirect, or stop verifying the "
+        'origin until it has a certificate; in Cloudflare, turn off "Always Use HTTPS", or change '
+        'the SSL/TLS encryption mode from "Full (strict)" to "Full"'
+    ),
+    "cdn_origin_error": (
+        "check that the CDN's origin is a gateway, that it can reach port 443, that it sends the "
+        'hostname as SNI, and, in "Full (strict)" mode, that it trusts the certificate\'s CA'
+    ),
+    "cdn_certificate": (
+        "give the CDN a valid certificate for this hostname; in Cloudflare, see SSL/TLS > "
+        "Edge Certificates"
+    ),
+}
+"""The next step for each finding that the CDN's owner must fix."""
+ORIGIN_CERTIFICATE_REJECTED: Final = 526
+"""Cloudflare's status code. Other CDNs answer 502 or 503, as for any other origin error."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +59,10 @@ class ProbeObservation:
         served: Whether that gateway serves the hostname.
         between: The headers that intermediaries added to the request or response.
         trusted: Whether the request arrived through a proxy that the gateway trusts.
+        needs_https: Whether the request arrived over plain HTTP, where visitors are not served.
+        certificate_fits: Whether the certificate covers the hostname and is within its validity
+            period. Its issuer is not checked.
+        signature: The gateway's signature of the nonce and the hostname in hex, or "".
     """
 
     address: str
@@ -49,6 +75,14 @@ class ProbeObservation:
     served: bool = False
     between: tuple[str, ...] = ()
     trusted: bool = False
+    needs_https: bool = False
+    certificate_fits: bool = True
+    signature: str = ""
+
+    @property
+    def proxied(self) -> bool:
+        """Whether the probe reached a gateway through a CDN or another proxy."""
+        return self.gateway is not None and (self.trusted or bool(self.between))
 
 
 def fingerprint(der: bytes) -> str:
@@ -73,7 +107,7 @@ def probe_result(
     if (
         ticket.https
         and ticket.certificate is None
-        and not any(item.trusted for item in observations)
+        and not any(item.proxied for item in observations)
     ):
         mismatches.insert(0, ("", "no_certificate", "a valid certificate", "the gateway has none"))
     keys = ("address", "finding", "expected", "observed")
@@ -89,8 +123,17 @@ def probe_result(
 def _findings(ticket: ProbeTicket, observation: ProbeObservation) -> Iterator[tuple[str, str, str]]:
     """Yield each mismatch as a tuple of finding, expected value and observed value."""
     between = ", ".join(observation.between)
+    awaits_certificate = ticket.https and ticket.certificate is None
+    origin_failed = observation.status >= 502 and bool(between) and not observation.refused
     if observation.fault:
         yield "unreachable", f"a gateway at port {ticket.port}", observation.fault
+    elif observation.status == ORIGIN_CERTIFICATE_REJECTED:
+        yield "cdn_strict", "one of our gateways", "a CDN that rejects the origin's certificate"
+    elif awaits_certificate and (origin_failed or observation.status == 421):
+        return  # `no_certificate` explains why the request did not get through
+    elif origin_failed:
+        text = f"a CDN or proxy that answers {observation.status} ({between})"
+        yield "cdn_origin_error", "one of our gateways", text
     elif observation.gateway is None and observation.refused:
         text = (
             f"a gateway that answers {observation.status}; it belongs to another deployment or "
@@ -102,10 +145,15 @@ def _findings(ticket: ProbeTicket, observation: ProbeObservation) -> Iterator[tu
             f" ({between})" if between else ""
         )
         yield "wrong_address", "one of our gateways", text
-    elif between and not observation.trusted:
-        yield "proxy_between", "a direct connection, or a proxy in proxy.trusted_proxies", between
+    elif ticket.https and observation.needs_https:
+        text = "a CDN that forwards HTTPS requests over plain HTTP, which redirects to HTTPS again"
+        yield "cdn_redirect_loop", "a request over HTTPS", text
+    elif observation.proxied and not observation.certificate_fits:
+        text = "a CDN whose certificate has expired or is for another hostname"
+        yield "cdn_certificate", f"a valid certificate for {ticket.hostname}", text
     expected = ticket.certificate
-    if expected and observation.certificate not in (None, expected) and not observation.trusted:
+    is_direct = not between and not observation.trusted
+    if is_direct and expected and observation.certificate not in (None, expected):
         yield "other_certificate", f"sha256 {expected:.16}", f"sha256 {observation.certificate:.16}"
     if (
         observation.gateway is not None
