@@ -325,3 +325,11 @@ def _wrap_example(line: str, width: int) -> Iterator[str]:
 
 check_host = partial(check_id, "host id")
 check_cluster = check_cluster_id
+
+
+def key_value(text: str) -> tuple[str, str]:
+    """Parse a `KEY=VALUE` argument. Raises ValueError."""
+    key, equals, value = text.partition("=")
+    if not equals:
+        raise ValueError(f"{text!r} is not KEY=VALUE")
+    return key, value

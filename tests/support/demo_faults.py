@@ -74,7 +74,7 @@ def unverified_host(demo: RunningDemo) -> Iterator[None]:
 def add_unverified_domain(demo: RunningDemo) -> None:
     """Claim a domain, but publish its TXT record under the wrong name."""
     claim = "/api/v3/apps/shop/domains/www.example.test"
-    records = demo.call("PUT", claim, {})["expected"]
+    records = demo.call("PUT", claim, {})["records"]
     value = next(entry["value"] for entry in records if entry["proof"] == "txt")
     wrong_record = "/api/v3/dns/zones/example.test/rrsets/www.example.test./TXT"
     demo.call("PUT", wrong_record, {"ttl": 5, "rdata": [json.dumps(value)]})

@@ -115,7 +115,7 @@ def add_samples(api: ApiClient, folder: Path) -> None:
         # Unlike `api.put`, this prints no warnings. The samples are public on purpose.
         api.result(send_api_request(api.gateway, "PUT", f"/api/v3/{path}", body))
     claim = "/api/v3/apps/shop/domains/shop.example.test"
-    record = next(item for item in api.put(claim, {})["expected"] if item["proof"] == "cname")
+    record = next(item for item in api.put(claim, {})["records"] if item["proof"] == "cname")
     rrset = f"/api/v3/dns/zones/example.test/rrsets/{record['name']}./CNAME"
     api.put(rrset, {"ttl": 60, "rdata": [f"{record['value']}."]})
     api.post(f"{claim}/check")

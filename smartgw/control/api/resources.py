@@ -113,8 +113,11 @@ class Records:
             "updated_at": updated_at(stored),
         }
 
-    def read(self, call: ApiRequest, key: str, subject: str) -> Reply:
-        """Return the record under a key, or 304 if the caller has the current version."""
+    def read(self, call: ApiRequest, key: str, subject: str, *, cacheable: bool = True) -> Reply:
+        """Return the record under a key, or 304 if the caller has the current version.
+
+        Pass `cacheable=False` if the representation can change while the record does not.
+        """
         store = loaded_store(self._context)
         stored = store.state.records.get(key)
         self._allow(call, stored, subject)
@@ -122,7 +125,7 @@ class Records:
             raise self._unknown(subject, stored)
         etag = etag_of(stored)
         fields = self._age(store)
-        if unchanged(conditional_tags(call, "If-None-Match"), etag):
+        if cacheable and unchanged(conditional_tags(call, "If-None-Match"), etag):
             return Reply(body=None, status=304, etag=etag, headers=fields)
         return Reply(self.json(store.state, stored), 200, etag, fields)
 

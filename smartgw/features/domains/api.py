@@ -13,7 +13,7 @@ from aiohttp import web
 from pydantic import Field
 
 from smartgw.base.hostnames import WILDCARD
-from smartgw.control.api.models import Model, Page, Time, page_of
+from smartgw.control.api.models import MAX_WAIT_SECONDS, Model, Page, Time, page_of
 from smartgw.control.api.operations import (
     ApiRequest,
     BoundOperation,
@@ -29,16 +29,16 @@ from smartgw.control.api.quotas import DnsQuota
 from smartgw.control.api.resources import Records, conflict_error, etag_of, loaded_store, no_state
 from smartgw.control.api.responses import ApiError, require_app, rfc3339
 from smartgw.control.context import Context
+from smartgw.control.live_status import LiveState, Status, StatusView
 from smartgw.features.apps.queries import app_of_claim, get_app, name_holder, serving_app
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.domains import hints, lifecycle
+from smartgw.features.domains.addresses import GatewayAddresses
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.names import NameRefused, canonical_domain, proof_domain
 from smartgw.features.domains.proofs import (
-    PROVEN,
     DomainProof,
     ProofFailure,
-    ProofFinding,
     ProofVerdict,
     cname_target,
 )
@@ -47,10 +47,12 @@ from smartgw.features.domains.records import (
     DOMAINS,
     TOKEN_BYTES,
     DomainClaim,
+    DomainLabels,
     domain_key,
     get_claim,
 )
 from smartgw.features.domains.settings import DomainsConfig
+from smartgw.features.domains.waiters import Waiters
 from smartgw.proxy.auth.jwt import Role
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import Conflict, NameTaken, StateStore
@@ -72,9 +74,40 @@ class DomainListQuery(Page):
         ),
     ] = ""
     app_id: str | None = Field(default=None, description="Return only this app's domains.")
-    state: ClaimState | None = Field(default=None, description="Return only domains in this state.")
+    state: ClaimState | None = Field(
+        default=None, description="Return only domains in this ownership state."
+    )
+    status: LiveState | None = Field(
+        default=None, description="Return only domains with this `status.state`."
+    )
+    label: str | None = Field(
+        default=None,
+        max_length=320,
+        examples=["customer=42"],
+        description="Return only domains with this label, given as `KEY=VALUE` or `KEY`.",
+    )
     match: str = Field(
         default="", max_length=300, description="Text that the domain or the app ID must contain."
+    )
+
+    def matches_labels(self, claim: DomainClaim) -> bool:
+        return self.label is None or any(
+            self.label in (key, f"{key}={value}") for key, value in claim.labels
+        )
+
+
+class DomainQuery(Model):
+    """Selects how long to wait for a domain."""
+
+    wait: int = Field(
+        default=0,
+        strict=False,
+        ge=0,
+        le=MAX_WAIT_SECONDS,
+        description=(
+            "Seconds to wait until the domain is live. The response is 200 even if the time runs "
+            "out, so read `status.live`."
+        ),
     )
 
 
@@ -88,6 +121,11 @@ class DomainWrite(Model):
             "verification records are only reserved."
         ),
     )
+    labels: DomainLabels | None = Field(
+        default=None,
+        examples=[{"customer": "42"}],
+        description="Your own metadata, which replaces all labels. If null, the labels are kept.",
+    )
     source: str | None = Field(
         default=None,
         alias="from",
@@ -99,12 +137,19 @@ class DomainWrite(Model):
     )
 
 
-class ExpectedRecord(Model):
-    """A DNS record to create at your DNS provider. Any one of the listed records
-    proves ownership.
-    """
+class DomainRecord(Model):
+    """A record to create at the domain's DNS provider."""
 
-    proof: DomainProof
+    required: bool = Field(
+        description=(
+            "The required records together prove ownership and route traffic. Any other record is "
+            "an alternative to the required records that have the same purpose."
+        )
+    )
+    proof: DomainProof | None = Field(
+        description="The method by which the record proves ownership, or null if it does not."
+    )
+    routes: bool = Field(description="Whether the record sends visitors to the gateways.")
     type: str = Field(
         description="The record type, or `file` for a file on the domain's web server.",
         examples=["CNAME"],
@@ -130,28 +175,23 @@ class DomainCheck(Model):
 
 
 class Domain(Model):
-    """An app's claim to a domain and its verification status."""
+    """An app's claim to a domain and whether the domain is live."""
 
     domain: str = Field(examples=["shop.example.com"])
     app_id: str = Field(examples=["shop"])
-    state: ClaimState
-    served: bool = Field(description="Whether the gateways currently serve the domain.")
+    status: StatusView
+    labels: dict[str, str] = Field(examples=[{"customer": "42"}])
+    state: ClaimState = Field(description="The state of ownership verification.")
     mapped: bool = Field(description="Whether to serve the domain once ownership is proven.")
-    taken: bool = Field(
-        description="Whether another app has since proven ownership and taken over the domain."
-    )
-    since: Time
     zone: str = Field(
         description="The DNS zone in which to create the records.", examples=["example.com"]
     )
-    expected: list[ExpectedRecord] = Field(description="The DNS records to create.")
+    records: list[DomainRecord] = Field(description="The DNS records, required ones first.")
     target: str = Field(
         description="The hostname that resolves to the gateways' addresses for this domain.",
         examples=["k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4.verify.smart-app.example"],
     )
     checks: dict[str, DomainCheck] = Field(description="The check results, keyed by cluster.")
-    reason: ProofFailure | None = Field(description="Why verification is failing.")
-    hint: str = Field(description="What to do next. Empty if no action is needed.")
     next_check_at: Time | None = Field(description="When the domain will be checked next.")
     etag: str
     updated_at: Time
@@ -171,7 +211,14 @@ _PATH: Final = "/api/v3/apps/{app_id}/domains/{domain}"
 class Domains(Endpoints, tag="domains"):
     """The custom domains of apps. The settings may let sessions read, claim and check them."""
 
-    def __init__(self, gateway: Context, watcher: "Callable[[], DomainWatcher | None]") -> None:
+    def __init__(
+        self,
+        gateway: Context,
+        watcher: "Callable[[], DomainWatcher | None]",
+        addresses: GatewayAddresses,
+    ) -> None:
+        self._addresses = addresses
+        self._waiters = Waiters()
         self._gateway = gateway
         self._watcher = watcher
         self._audit = gateway.audit
@@ -211,18 +258,39 @@ class Domains(Endpoints, tag="domains"):
                 and query.app_id in (None, record.app_id)
                 and query.state in (None, record.state)
                 and query.match.casefold() in f"{record.domain} {record.app_id}".casefold()
+                and query.matches_labels(record)
+                and (query.status is None or self._status(record).state is query.status)
             )
 
-        return await self._records.page(call, "domains", matches)
+        reply = await self._records.page(call, "domains", matches)
+        assert isinstance(reply.body, dict)
+        has_apex = any(item["domain"] == item["zone"] for item in reply.body["domains"])
+        if has_apex and await self._addresses.refresh():
+            return await self._records.page(call, "domains", matches)
+        return reply
 
-    @endpoint("GET", _PATH, Domain, versioned=True, for_domains=True)
-    async def read_domain(self, call: ApiRequest) -> Reply:
+    @endpoint(
+        "GET", _PATH, Domain, ResponseSpec(429, "Too many requests are waiting."), for_domains=True
+    )
+    async def read_domain(self, call: ApiRequest, query: DomainQuery) -> Reply:
         """Get a custom domain.
 
-        Returns the DNS records to create, each cluster's check result and any remaining steps.
+        Returns whether the domain is live, the next step if it is not, and its DNS records.
         """
         app_id, domain = await self._subject(call)
-        return self._records.read(call, domain_key(domain, app_id), domain)
+
+        def is_settled() -> bool:
+            claim = get_claim(loaded_store(self._gateway).state, domain, app_id)
+            return (
+                claim is None
+                or claim.state in lifecycle.ENDED_STATES
+                or self._status(claim).live
+                or self._gateway.drain.final
+            )
+
+        holder = f"{call.service.role} {self._gateway.apps.tenant_of(app_id)}"
+        await self._waiters.wait(holder, is_settled, query.wait)
+        return await self._read(call, domain, app_id)
 
     @endpoint(
         "PUT",
@@ -267,7 +335,10 @@ class Domains(Endpoints, tag="domains"):
                         f"{domain} is already one of the app's hostnames and needs no proof"
                     )
                 await self._check_contested(watcher, before, mapped=body.mapped)
-                claim = requested_claim(before, domain, app_id, mapped=body.mapped)
+                claim = requested_claim(
+                    before, domain, app_id, mapped=body.mapped, labels=body.labels
+                )
+                await self._refresh_addresses(claim)
                 if stored is not None and claim == before:
                     return Reply(self._records.json(state, stored), 200, etag_of(stored))
                 after = await store.write(claim, 0 if stored is None else stored.revision)
@@ -326,7 +397,9 @@ class Domains(Endpoints, tag="domains"):
     async def check_domain(self, call: ApiRequest) -> Reply:
         """Check a domain now.
 
-        Use this after changing DNS records. Each domain can be checked once every 10 seconds.
+        Use this after changing DNS records. It verifies ownership, probes the domain, and retries a
+        failing certificate as early as the CA's limits allow. Each domain can be checked once every
+        10 seconds.
         """
         app_id, domain = await self._subject(call)
         watcher, store = self._require_state()
@@ -345,7 +418,10 @@ class Domains(Endpoints, tag="domains"):
                 headers={"Retry-After": str(ceil(wait))},
             )
         await watcher.check(key)
-        return self._records.read(call, key, domain)
+        # Anyone can claim a domain, so only the app that holds it may affect its certificate.
+        if name_holder(store.state, domain) == app_id:
+            await self._gateway.statuses.recheck(domain)
+        return await self._read(call, domain, app_id)
 
     @endpoint("DELETE", _PATH, ResponseSpec(204, "The domain was released."), for_domains=True)
     async def delete_domain(self, call: ApiRequest) -> Reply:
@@ -385,11 +461,10 @@ class Domains(Endpoints, tag="domains"):
         for domain in (hostname, f"{WILDCARD}{hostname.partition('.')[2]}"):
             keys = [key for key in watcher.claims(domain) if is_selected(app_of_claim(key))]
             for key in keys[:_MAX_EXPLAINED_CLAIMS]:
-                stored = store.state.stored(key)
-                if stored is not None:
-                    claim = self._records.json(store.state, stored)
-                    result = f"{domain} is claimed by {claim['app_id']}, {claim['state']}"
-                    result += f": {claim['hint']}" if claim["hint"] else ""
+                if (claim := store.state.get(key, DomainClaim)) is not None:
+                    status = self._status(claim)
+                    advice = " ".join(filter(None, (status.message, status.next_step)))
+                    result = f"{domain} is claimed by {claim.app_id}, {claim.state}: {advice}"
                     steps.append({"step": "domain", "result": result})
         return steps
 
@@ -414,23 +489,37 @@ class Domains(Endpoints, tag="domains"):
             ) from None
         return call.path["app_id"], domain
 
+    async def _read(self, call: ApiRequest, domain: str, app_id: str) -> Reply:
+        await self._refresh_addresses(get_claim(loaded_store(self._gateway).state, domain, app_id))
+        return self._records.read(call, domain_key(domain, app_id), domain, cacheable=False)
+
+    async def _refresh_addresses(self, claim: DomainClaim | None) -> None:
+        if claim is not None and claim.domain == _zone_of(claim):
+            await self._addresses.refresh()
+
+    def _status(self, claim: DomainClaim) -> Status:
+        # A claim can be deleted while a page of the list is being collected.
+        return self._gateway.statuses.hostname(claim.domain, claim.app_id) or Status(
+            state=LiveState.DOWN,
+            reason="removed",
+            message="The domain was removed.",
+            next_step="Add the domain again.",
+            since=claim.since,
+        )
+
     def _json(self, state: ConfigState, claim: DomainClaim) -> dict[str, Any]:
         watcher = self._watcher()
-        zone = claim.zone or registered_domain(proof_domain(claim.domain))
+        zone = _zone_of(claim)
         base = self._gateway.settings.base_domain
-        records = hints.expected_records(claim.domain, claim.app_id, claim.token, base, zone)
-        missing = [
-            result
-            for _, result in claim.checks
-            if result.finding.verdict is not ProofVerdict.PROVEN
-        ]
-        proof, finding = (
-            (missing[0].proof, missing[0].finding) if missing else (DomainProof.TXT, PROVEN)
+        target = cname_target(claim.token, base)
+        records = hints.with_routing(
+            hints.expected_records(claim.domain, claim.app_id, claim.token, base, zone),
+            domain=claim.domain,
+            zone=zone,
+            target=target,
+            addresses=self._addresses.known,
+            proof=claim.proof,
         )
-        if claim.proof is not None and claim.state in lifecycle.ENDED_STATES:
-            # Report a released domain as taken too, if another app now has it.
-            taken = name_holder(state, claim.domain) not in (None, claim.app_id)
-            claim = replace(claim, taken=claim.taken or taken)
         due = (
             None
             if watcher is None
@@ -439,14 +528,13 @@ class Domains(Endpoints, tag="domains"):
         return {
             "domain": claim.domain,
             "app_id": claim.app_id,
+            "status": self._status(claim).view(),
+            "labels": dict(claim.labels),
             "state": claim.state.value,
-            "served": claim.served,
             "mapped": claim.mapped,
-            "taken": claim.taken,
-            "since": rfc3339(claim.since),
             "zone": zone,
-            "expected": [asdict(record) for record in records if claim.token],
-            "target": cname_target(claim.token, base) if claim.token else "",
+            "records": [asdict(record) for record in records if claim.token],
+            "target": target if claim.token else "",
             "checks": {
                 cluster: {
                     "at": rfc3339(result.at),
@@ -457,51 +545,30 @@ class Domains(Endpoints, tag="domains"):
                 }
                 for cluster, result in claim.checks
             },
-            "reason": finding.reason and finding.reason.value,
-            "hint": self._hint(claim, proof, finding, records),
             "next_check_at": None if due is None else rfc3339(due),
         }
 
-    def _hint(
-        self,
-        claim: DomainClaim,
-        proof: DomainProof,
-        finding: ProofFinding,
-        records: tuple[hints.ProofRecord, ...],
-    ) -> str:
-        if claim.taken:
-            return "another app has since proven the domain; claim it again to get it back"
-        if not claim.token:
-            return "claim the domain again, and create the new records that it then shows"
-        if claim.state in lifecycle.ENDED_STATES:
-            return "claim the domain again; its records stay the same for 30 days"
-        if finding.reason is not None:
-            verified = [name for name, result in claim.checks if result.finding == PROVEN]
-            missing = [name for name, result in claim.checks if result.finding != PROVEN]
-            advice = hints.hint(finding, proof, records)
-            # After a DNS fix, one cluster sees the change before the others.
-            prefix = (
-                f"verified by {' and '.join(verified)}, but not yet by {' and '.join(missing)}: "
-            )
-            return prefix + advice if verified else advice
-        if claim.state is ClaimState.PROVEN and claim.mapped:
-            return "ownership is proven, but another app has the domain; claim it again for details"
-        if claim.state is ClaimState.PROVEN:
-            return "ownership is proven; a service must map the domain before it is served"
-        watcher = self._watcher()
-        required = 1 if watcher is None else watcher.quorum
-        if claim.checks and not claim.served and len(claim.checks) < required:
-            return (
-                f"verified by {len(claim.checks)} cluster(s), but {required} are required "
-                "(domains.quorum)"
-            )
-        return ""
+
+def _zone_of(claim: DomainClaim) -> str:
+    return claim.zone or registered_domain(proof_domain(claim.domain))
 
 
 def requested_claim(
-    before: DomainClaim | None, domain: str, app_id: str, *, mapped: bool, held: bool = False
+    before: DomainClaim | None,
+    domain: str,
+    app_id: str,
+    *,
+    mapped: bool,
+    labels: Mapping[str, str] | None = None,
+    held: bool = False,
 ) -> DomainClaim:
-    """Return an app's claim after it requests a domain. See `lifecycle.request` for `held`."""
+    """Return an app's claim after it requests a domain. See `lifecycle.request` for `held`.
+
+    If `labels` is None, the claim keeps its labels.
+    """
+    if labels is None:
+        labels = {} if before is None else dict(before.labels)
+    pairs = tuple(sorted(labels.items()))
     now = time.time()
     token = base64.b32encode(secrets.token_bytes(TOKEN_BYTES)).decode().lower()
     after = lifecycle.request(
@@ -509,9 +576,16 @@ def requested_claim(
     )
     if before is None or before.token != after.token or before.state in lifecycle.ENDED_STATES:
         return DomainClaim(
-            domain, app_id, after.token, after.state, mapped, since=now, requested_at=now
+            domain,
+            app_id,
+            after.token,
+            after.state,
+            mapped,
+            since=now,
+            requested_at=now,
+            labels=pairs,
         )
-    return replace(before, state=after.state, mapped=after.mapped, since=after.since)
+    return replace(before, state=after.state, mapped=after.mapped, since=after.since, labels=pairs)
 
 
 def released_claim(claim: DomainClaim, *, app_deleted: bool = False) -> DomainClaim:
@@ -569,9 +643,14 @@ def _for_sessions(
     """Allow sessions to call an operation, charging each call as one DNS query."""
 
     async def metered_handler(call: ApiRequest) -> Reply | web.StreamResponse:
-        if call.service.role is Role.SESSION:
-            await metering.charge(call.request, call.service, 1)
-        return await handler(call)
+        if call.service.role is not Role.SESSION:
+            return await handler(call)
+        await metering.charge(call.request, call.service, 1)
+        reply = await handler(call)
+        assert isinstance(reply, Reply)
+        assert isinstance(reply.body, dict)
+        # A session can read any domain of an app, and labels often identify other customers.
+        return replace(reply, body=reply.body | {"labels": {}})
 
     return replace(operation, allows_sessions=is_allowed), metered_handler
 
@@ -581,6 +660,8 @@ def _check_session(body: DomainWrite, claims: int) -> None:
     if body.mapped or body.source is not None:
         message = 'only a service can map a domain; send {"mapped": false}'
         raise ApiError(403, "not_allowed", message)
+    if body.labels is not None:
+        raise ApiError(403, "not_allowed", "only a service can set labels")
     if claims >= _MAX_SESSION_CLAIMS:
         message = f"the app already has {claims} domains; only a service can claim more"
         raise ApiError(403, "not_allowed", message)

@@ -17,18 +17,18 @@ from smartgw.client.client import (
 )
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_lines, print_result
-from smartgw.client.parser import Command, argument
+from smartgw.client.parser import Command, argument, key_value
 from smartgw.client.resource import Item, Resource
 
 EXAMPLES = """\
-`create` prints the records to add at your DNS provider, and reports progress while it waits for
-them. Every gateway serves the domain within two seconds of its verification. Ctrl-C only stops
-waiting: the gateways keep checking for 7 days.
+`create` prints the records to add at your DNS provider, and reports progress until the domain is
+live. Ctrl-C only stops waiting: the gateways keep checking for 7 days.
 
 examples:
   smartgw domains create shop.example.com --app shop
   smartgw domains create example.com www.example.com --app shop
-  smartgw domains create shop.example.com --app shop --no-wait --json
+  smartgw domains create shop.example.com --app shop --label customer=42 --no-wait --json
+  smartgw domains list --status down
   smartgw domains check shop.example.com
   smartgw domains show shop.example.com
   smartgw domains delete shop.example.com
@@ -36,14 +36,21 @@ examples:
 _POLL_SECONDS: Final = 1.0
 """Seconds between polls of the gateway. A new check is requested every `_CHECK_SECONDS`."""
 _CHECK_SECONDS: Final = 10.5
-_QUORUM_TIMEOUT: Final = 6.0
-"""Seconds to wait for the remaining clusters after one cluster has found a proof."""
+_SETTLE_SECONDS: Final = 15
+"""Seconds to wait for the other clusters and the certificate after a check has found a proof."""
 
 DOMAINS: Final = Resource(
     noun="custom domain",
     path="/api/v3/domains",
     key="domains",
-    columns={"DOMAIN": "domain", "APP": "app_id", "STATE": "state", "MISSING": "hint"},
+    columns={
+        "DOMAIN": "domain",
+        "APP": "app_id",
+        "STATUS": lambda claim: claim["status"]["state"],
+        "REASON": lambda claim: claim["status"]["reason"],
+        "LABELS": lambda claim: _labels(claim),
+    },
+    optional=("REASON", "LABELS"),
     create_hint="smartgw domains create DOMAIN --app APP",
 )
 _DOMAINS = argument("domains", metavar="DOMAIN", nargs="+", help="domain name")
@@ -54,16 +61,19 @@ def run(args: argparse.Namespace) -> int:
     """Run the selected action on each domain."""
     api = connect(args)
     domains = [_run_action(api, args, domain) for domain in args.domains]
-    failed = args.action == "check" and not all(map(_is_verified, domains))
+    failed = args.action == "check" and not all(map(_is_live, domains))
     return print_result(args, {"domains": domains}, ()) or int(failed)
 
 
 # ---- one domain ----
 
 
-def _is_verified(claim: Item) -> bool:
-    """Return whether a domain is proven, and also served unless it is only reserved."""
-    return claim["state"] == "active" or (claim["state"] == "proven" and not claim["mapped"])
+def _is_live(claim: Item) -> bool:
+    return bool(claim["status"]["live"])
+
+
+def _labels(claim: Item) -> list[str]:
+    return [f"{key}={value}" for key, value in claim["labels"].items()]
 
 
 def _path(app: str, domain: str) -> str:
@@ -83,12 +93,13 @@ def _run_action(api: ApiClient, args: argparse.Namespace, domain: str) -> dict[s
     if not args.json:
         print_lines(_status_lines(claim))
         if args.action == "show":
+            print_lines(f"  Label: {label}" for label in _labels(claim))
             print_lines(["", *_instructions([claim], show_all=True)])
     return claim
 
 
 def _check_and_wait(api: ApiClient, path: str, *, quiet: bool) -> dict[str, Any]:
-    """Request a check of a domain, and return the result once the clusters agree."""
+    """Request a check of a domain, and return the result once it has had time to go live."""
     answer = _check(api, path)
     if answer.status == 429:
         # The record may have been corrected since the last check.
@@ -98,18 +109,10 @@ def _check_and_wait(api: ApiClient, path: str, *, quiet: bool) -> dict[str, Any]
         time.sleep(wait)
         answer = _check(api, path)
     response_body(answer, (200, 429))
-    deadline = time.monotonic() + _QUORUM_TIMEOUT
-    while True:
-        claim: dict[str, Any] = api.get(path)
-        if not _awaits_quorum(claim) or time.monotonic() > deadline:
-            return claim
-        time.sleep(_POLL_SECONDS)
-
-
-def _awaits_quorum(claim: Item) -> bool:
-    """Return whether some clusters have found a proof, but not yet enough of them."""
-    proven = any(result["verdict"] == "proven" for result in claim["checks"].values())
-    return proven and claim["state"] == "pending"
+    claim: dict[str, Any] = api.get(path)
+    if claim["mapped"] and any(check["verdict"] == "proven" for check in claim["checks"].values()):
+        claim = api.with_timeout(LONG_TIMEOUT).get(f"{path}?wait={_SETTLE_SECONDS}")
+    return claim
 
 
 def _check(api: ApiClient, path: str) -> ApiResponse:
@@ -121,7 +124,7 @@ def _check(api: ApiClient, path: str) -> ApiResponse:
 def _app_of(api: ApiClient, domain: str) -> str:
     """Return the app that claims a domain, if there is exactly one."""
     name = domain.lower().removesuffix(".")
-    claims = [claim for claim in DOMAINS.items(api) if claim["domain"] == name]
+    claims = [claim for claim in DOMAINS.items(api, match=name) if claim["domain"] == name]
     live = [claim for claim in claims if claim["state"] not in ("released", "expired")] or claims
     if not live:
         raise CommandError(
@@ -143,8 +146,9 @@ def _add(args: argparse.Namespace) -> int:
         hint = suggestion(args.app, api.names("unknown_app"))
         hint = hint or f"; to create it, run: smartgw apps create {args.app}"
         raise CommandError(f"there is no app {args.app}{hint}")
-    domains = [_claim(api, args.app, domain, args.source) for domain in args.domains]
-    waiting = [claim for claim in domains if not claim["served"]]
+    body = {"from": args.source, "labels": dict(args.label) if args.label else None}
+    domains = [api.put(_path(args.app, domain), body) for domain in args.domains]
+    waiting = [claim for claim in domains if not _is_live(claim)]
     if not args.json:
         print_lines(_instructions(waiting, show_all=False))
     if not args.no_wait:
@@ -152,19 +156,14 @@ def _add(args: argparse.Namespace) -> int:
     return print_result(args, {"domains": domains}, ())
 
 
-def _claim(api: ApiClient, app: str, domain: str, source: str | None = None) -> dict[str, Any]:
-    body = {"mapped": True} | ({} if source is None else {"from": source})
-    return dict(api.put(_path(app, domain), body))
-
-
 def _wait(
     api: ApiClient, args: argparse.Namespace, domains: Sequence[dict[str, Any]]
 ) -> list[dict[str, Any]]:
-    """Wait until all domains are served, printing each new result."""
+    """Wait until all domains are live, printing each new result."""
     latest = {claim["domain"]: claim for claim in domains}
     printed: dict[str, str] = {}
     for domain, claim in latest.items():
-        if claim["checks"] and not claim["served"]:
+        if claim["checks"] and not _is_live(claim):
             # The claim already existed, so the record may have been set since the last check.
             path = _path(args.app, domain)
             _check(api, path)
@@ -176,11 +175,11 @@ def _wait(
             if (
                 not args.json
                 and printed.get(domain) != text
-                and (claim["served"] or claim["checks"])
+                and (_is_live(claim) or claim["checks"])
             ):
                 print_lines(f"{time.strftime('%H:%M:%S')}  {text}".split("\n"))
                 printed[domain] = text
-        missing = [domain for domain, claim in latest.items() if not claim["served"]]
+        missing = [domain for domain, claim in latest.items() if not _is_live(claim)]
         if not missing:
             return list(latest.values())
         time.sleep(_POLL_SECONDS)
@@ -191,7 +190,7 @@ def _wait(
             path = _path(args.app, domain)
             if latest[domain]["state"] == "proven":
                 # Another app has the domain. Claiming it again fails with an explanation.
-                latest[domain] = _claim(api, args.app, domain)
+                latest[domain] = api.put(path, {})
                 continue
             if recheck:
                 _check(api, path)
@@ -202,71 +201,44 @@ def _wait(
 
 
 def _instructions(domains: Sequence[Item], *, show_all: bool) -> Iterator[str]:
-    """Yield instructions for the DNS records: all options, or only the simplest one."""
+    """Yield the required DNS records, and with `show_all` also their alternatives."""
     for claim in domains:
-        options = claim["expected"]
-        if not options:
+        required = [record for record in claim["records"] if record["required"]]
+        if not required:
             continue
-        domain, zone = claim["domain"], claim["zone"]
-        selected = options if show_all else options[:1]
-        needs_routing = options[0]["type"] != "CNAME"
-        if len(selected) == 1:
-            phrase = "both of these records" if needs_routing else "this record"
-        elif needs_routing:
-            phrase = "ONE of these ownership records, plus the routing record,"
-        else:
-            phrase = "ONE of these records"
-        yield f"{domain}: set {phrase} in the zone {zone}"
+        phrase = "this record" if len(required) == 1 else "all of these records"
+        yield f"{claim['domain']}: set {phrase} in the zone {claim['zone']}"
         yield ""
-        for record in selected:
-            yield f"  {record['text']}:"
-            if record["type"] == "file":
-                yield from _record_lines("file", "URL", record["name"], record["value"])
-            else:
-                yield from _record_lines(record["type"], "Name", record["host"], record["value"])
-        if needs_routing:
-            yield "  and this record routes its traffic to the gateways:"
-            if domain == zone:
-                yield from _record_lines(
-                    "ALIAS, or CNAME if your provider allows it", "Name", "@", claim["target"]
-                )
-            else:
-                yield from _record_lines(
-                    "CNAME", "Name", domain.removesuffix(f".{zone}"), claim["target"]
-                )
-        elif not show_all:
+        yield from _record_lines(required)
+        if show_all:
+            yield "Alternatives to the records with the same purpose:"
+            yield ""
+            yield from _record_lines([item for item in claim["records"] if not item["required"]])
+        else:
             yield (
                 "  If the site is live elsewhere or behind a CDN, see: smartgw domains show "
-                f"{domain}"
+                f"{claim['domain']}"
             )
             yield ""
 
 
-def _record_lines(kind: str, label: str, name: str, value: str) -> Iterator[str]:
-    yield f"    Type   {kind}"
-    yield f"    {label:<5}  {name}"
-    # Without the trailing dot, many providers treat the value as relative to the zone.
-    yield f"    Value  {value}{'' if kind in ('TXT', 'file') else '.'}"
-    yield ""
+def _record_lines(records: Sequence[Item]) -> Iterator[str]:
+    for record in records:
+        kind = record["type"]
+        yield f"  {record['text']}:"
+        yield f"    Type   {kind}"
+        yield f"    URL    {record['name']}" if kind == "file" else f"    Name   {record['host']}"
+        # Without the trailing dot, many providers treat the value as relative to the zone.
+        yield f"    Value  {record['value']}{'.' if kind in ('CNAME', 'ALIAS') else ''}"
+        yield ""
 
 
 def _status_lines(claim: Item) -> Iterator[str]:
-    domain, state = claim["domain"], claim["state"]
-    if claim["served"] and state == "active":
-        yield f"{domain} is served by {claim['app_id']}"
-        if all(check["proof"] != "cname" for check in claim["checks"].values()):
-            kind = "an ALIAS" if domain == claim["zone"] else "a CNAME"
-            yield "  Only ownership was checked. To receive traffic, the domain also needs"
-            yield f"  {kind} record that points to {claim['target']}."
-    elif claim["served"]:
-        yield (
-            f"{domain} is still served by {claim['app_id']}, but its proof is missing: "
-            f"{claim['hint']}"
-        )
-    elif claim["checks"]:
-        yield f"{domain} is {state}: {claim['hint'] or 'nothing is missing'}"
-    else:
-        yield f"{domain} is {state} and has not been checked yet"
+    status = claim["status"]
+    summary = f"{claim['domain']} is {status['state']}"
+    yield f"{summary}: {status['message']}" if status["reason"] else summary
+    if status["next_step"]:
+        yield f"  Next step: {status['next_step']}"
 
 
 COMMAND = Command(
@@ -274,10 +246,14 @@ COMMAND = Command(
     run=run,
     actions={
         "list": DOMAINS.list_action(
-            argument("--app", metavar="APP", dest="app_id", help="filter by app")
+            argument("--app", metavar="APP", dest="app_id", help="filter by app"),
+            argument("--label", metavar="KEY[=VALUE]", help="filter by label"),
+            argument(
+                "--status", choices=("live", "degraded", "pending", "down"), help="filter by status"
+            ),
         ),
         "create": action(
-            "add domains to an app and wait until they are served",
+            "add domains to an app and wait until they are live",
             argument("--app", metavar="APP", required=True, help="app ID"),
             argument(
                 "--from",
@@ -286,15 +262,24 @@ COMMAND = Command(
                 help="move the domains from this app of the same tenant",
             ),
             argument(
+                "--label",
+                metavar="KEY=VALUE",
+                type=key_value,
+                action="append",
+                help="your own metadata, which replaces all labels (repeatable)",
+            ),
+            argument(
                 "--no-wait", action="store_true", help="print the required DNS records and exit"
             ),
             _DOMAINS,
             run=_add,
         ),
         "check": action(
-            "check the DNS records now; exit with 1 if a domain is not verified", _APP, _DOMAINS
+            "check DNS and retry the certificate; exit with 1 if a domain is not live",
+            _APP,
+            _DOMAINS,
         ),
-        "show": action("show whether a domain is served, and its DNS records", _APP, _DOMAINS),
+        "show": action("show whether a domain is live, and its DNS records", _APP, _DOMAINS),
         "delete": action("delete domains and stop serving them", _APP, _DOMAINS),
     },
 )

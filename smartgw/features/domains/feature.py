@@ -1,14 +1,17 @@
 """Connects the domains feature to the gateway."""
 
 from collections.abc import Iterable, Mapping
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.dns.feature import DnsFeature
+from smartgw.features.domains.addresses import GatewayAddresses
 from smartgw.features.domains.api import Domains
 from smartgw.features.domains.problems import DOMAIN_UNVERIFIED
+from smartgw.features.domains.proofs import cname_target
 from smartgw.features.domains.records import DOMAINS, KINDS, PROBERS
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.state.config_state import ConfigState, StateDiff
@@ -17,6 +20,7 @@ from smartgw.telemetry.problem import Finding
 
 if TYPE_CHECKING:
     from smartgw.features.domains.service import DomainWatcher
+    from smartgw_dns.authority import NameServerClient
 
 
 class DomainsFeature(Feature):
@@ -38,7 +42,7 @@ class DomainsFeature(Feature):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.running_watcher: DomainWatcher | None = None
-        self.api = Domains(context, self.watcher)
+        self.api = Domains(context, self.watcher, GatewayAddresses(self._resolve_targets))
 
     def routes(self) -> Iterable[BoundOperation]:
         return self.api.routes()
@@ -57,6 +61,17 @@ class DomainsFeature(Feature):
         if self.running_watcher is not None:
             await self.running_watcher.stop()
 
+    @cached_property
+    def _resolver(self) -> "NameServerClient":
+        return self.context.feature(DnsFeature).nameserver.new_client()
+
+    async def _resolve_targets(self) -> list[str]:
+        """Return the addresses of the CNAME targets, which one wildcard record provides."""
+        name = cname_target("any", self.context.settings.base_domain)
+        # With split-horizon DNS, the gateways may see addresses that are useless to visitors.
+        check_address = self.context.feature(DnsFeature).nameserver.check_address
+        return [ip for ip in await self._resolver.addresses(name) if check_address(ip) is None]
+
     def watcher(self) -> "DomainWatcher | None":
         """Return the domain watcher, creating it on first use. None if there is no state store."""
         context = self.context
@@ -68,7 +83,7 @@ class DomainsFeature(Feature):
             settings = context.settings
             nameserver = context.feature(DnsFeature).nameserver
             prober = ProofProber(
-                nameserver.new_client(),
+                self._resolver,
                 nameserver.check_address,
                 lambda: context.settings.base_domains,
                 lambda: reserved_names(context.settings),

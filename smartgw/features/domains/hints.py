@@ -1,7 +1,7 @@
 """The DNS records that prove domain ownership, and advice for common mistakes."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from smartgw.features.domains import proofs
 from smartgw.features.domains.names import proof_domain
@@ -13,17 +13,22 @@ class ProofRecord:
     """A DNS record to create, or the URL and content of a proof file.
 
     Attributes:
+        proof: The method by which the record proves ownership, or None if it only routes traffic.
         host: The name relative to its zone, or "@" for the apex.
         name: The fully qualified name.
         text: A description of what the record does.
+        routes: Whether the record sends visitors to the gateways.
+        required: False if the record is an alternative to a required one.
     """
 
-    proof: DomainProof
+    proof: DomainProof | None
     type: str
     host: str
     name: str
     value: str
     text: str
+    routes: bool = False
+    required: bool = False
 
 
 def expected_records(
@@ -51,6 +56,7 @@ def expected_records(
         *_host_and_name(name, zone),
         proofs.cname_target(token, base),
         "proves ownership and routes traffic to the gateways",
+        routes=True,
     )
     file = ProofRecord(
         proof=DomainProof.FILE,
@@ -64,6 +70,45 @@ def expected_records(
     candidates = (txt, delegation, file) if name == zone else (cname, txt, delegation, file)
     possible = proofs.possible_proofs(domain)
     return tuple(record for record in candidates if record.proof in possible)
+
+
+def with_routing(
+    ownership: Sequence[ProofRecord],
+    *,
+    domain: str,
+    zone: str,
+    target: str,
+    addresses: Sequence[str],
+    proof: DomainProof | None,
+) -> list[ProofRecord]:
+    """Return all records of a domain: first the required ones, and then their alternatives.
+
+    Args:
+        ownership: The result of `expected_records`.
+        addresses: The addresses of `target`, if they are known.
+        proof: The method that has verified the domain. Its record must stay in place.
+    """
+    if not ownership:
+        return []
+    host, name = _host_and_name(domain, zone)
+
+    def routing_record(kind: str, value: str, note: str = "") -> ProofRecord:
+        text = f"routes traffic to the gateways{note}"
+        return ProofRecord(None, kind, host, name, value, text, routes=True)
+
+    chosen = next((record for record in ownership if record.proof is proof), ownership[0])
+    candidates = list(ownership)
+    if domain == zone:
+        alias = routing_record("ALIAS", target, " without A and AAAA records; also called ANAME")
+        candidates.insert(0, alias)
+        routing = [routing_record("AAAA" if ":" in ip else "A", ip) for ip in addresses] or [alias]
+    elif chosen.routes:
+        routing = []
+    else:
+        routing = [ownership[0] if ownership[0].routes else routing_record("CNAME", target)]
+    required = [chosen, *routing]
+    alternatives = [record for record in candidates if record not in required]
+    return [replace(record, required=True) for record in required] + alternatives
 
 
 def hint(finding: ProofFinding, proof: DomainProof, records: Sequence[ProofRecord]) -> str:

@@ -10,7 +10,7 @@ from typing import Annotated, Final
 
 from pydantic import Field
 
-from smartgw.base.codec import sorted_pairs, stored_as
+from smartgw.base.codec import OPTIONAL, sorted_pairs, stored_as
 from smartgw.base.hostnames import WILDCARD, is_hostname
 from smartgw.control.api.models import AppId, Id, Model, checked_by
 from smartgw.features.apps.queries import (
@@ -21,7 +21,7 @@ from smartgw.features.apps.queries import (
     get_app,
     serving_app,
 )
-from smartgw.features.apps.records import APPS, app_key, app_of_key
+from smartgw.features.apps.records import APPS, Labels, app_key, app_of_key
 from smartgw.features.domains.lifecycle import ENDED_STATES, SERVED, ClaimLifecycle, ClaimState
 from smartgw.features.domains.proofs import DomainProof, ProofFailure, ProofFinding, ProofVerdict
 from smartgw.routing.policy import AppState
@@ -36,7 +36,9 @@ MAX_CLUSTERS: Final = 64
 MAX_SEEN_CHARS: Final = 300
 """The maximum length of the unexpected value stored with a failed check."""
 TOKEN_BYTES: Final = 20
+MAX_LABELS: Final = 16
 
+DomainLabels = Annotated[Labels, Field(max_length=MAX_LABELS)]
 _Time = Annotated[float, Field(ge=0, lt=1 << 40)]
 _Text = Annotated[str, Field(max_length=MAX_SEEN_CHARS)]
 
@@ -108,6 +110,7 @@ class DomainClaim:
         sorted_pairs(Annotated[dict[Id, _Check], Field(max_length=MAX_CLUSTERS)]),
     ] = ()
     taken: bool = False
+    labels: Annotated[tuple[tuple[str, str], ...], sorted_pairs(DomainLabels), OPTIONAL] = ()
 
     @property
     def served(self) -> bool:

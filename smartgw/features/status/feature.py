@@ -5,6 +5,7 @@ from collections.abc import Callable
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.control.live_status import Status, Transition
+from smartgw.features.certificates.feature import CertificatesFeature
 from smartgw.features.status.apps import AppStatuses
 from smartgw.features.status.hostnames import HostnameStatuses
 from smartgw.state.config_state import ConfigState, StateDiff
@@ -34,6 +35,8 @@ class StatusFeature(Feature):
         return lambda: self._listeners.remove(listener)
 
     async def recheck(self, hostname: str) -> None:
+        if (orders := self.context.feature(CertificatesFeature).service) is not None:
+            await orders.runner.recheck(hostname)
         await self.hostnames.recheck(hostname)
 
     def _publish(self, transition: Transition) -> None:

@@ -22,7 +22,7 @@ const domain = await api.PUT("/api/v3/apps/{app_id}/domains/{domain}", {
   params: { path: { ...params.path, domain: "typescript.example.com" } },
   body: {},
 });
-check(domain.data?.expected[0].value, domain);
+check(domain.data?.records[0].value, domain);
 
 const rules = await api.PUT("/api/v3/apps/{app_id}/rules", {
   params: { ...params, query: { wait: 30 } },

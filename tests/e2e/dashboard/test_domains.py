@@ -135,7 +135,7 @@ async def test_a_domain_gets_its_certificate(site: Site, chromium: Chromium, use
         await dashboard.go("apps/shop/domains")
         await dashboard.click(f"Remove {domain}")
         claim_path = f"apps/shop/domains/{domain}"
-        assert site.platform.call_ok("GET", claim_path)["served"]
+        assert site.platform.call_ok("GET", claim_path)["state"] == "active"
         await dashboard.click("Remove domain")
         await dashboard.wait_dialog_closed()
         assert site.platform.call_ok("GET", claim_path)["state"] == "released"

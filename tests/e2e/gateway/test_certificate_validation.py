@@ -116,12 +116,12 @@ def _claim(gateway: Gateway) -> None:
     _call(gateway, "PUT", "dns/zones/example.com/rrsets/*.example.com/A", loopback_record)
     _call(gateway, "PUT", "apps/shop", {"hostnames": [BY_HTTP]})
     claim = _call(gateway, "PUT", f"apps/shop/domains/{BY_DELEGATION}", {})
-    expected = claim["expected"]
+    expected = claim["records"]
     assert isinstance(expected, list)
     record = next(entry for entry in expected if entry["proof"] == "delegation")
     alias = {"ttl": 60, "rdata": [f"{record['value']}."]}
     _call(gateway, "PUT", f"dns/zones/example.com/rrsets/{record['name']}/CNAME", alias)
-    assert _call(gateway, "POST", f"apps/shop/domains/{BY_DELEGATION}/check")["served"]
+    assert _call(gateway, "POST", f"apps/shop/domains/{BY_DELEGATION}/check")["state"] == "active"
 
 
 def _order(gateways: Sequence[Gateway], pebble: Pebble) -> None:

@@ -60,7 +60,7 @@ def path_of(app: str, domain: str) -> str:
 
 def expected(claim: dict[str, Any], proof: str) -> dict[str, str]:
     """Return the DNS record that a claim expects for the given proof."""
-    return next(entry for entry in claim["expected"] if entry["proof"] == proof)
+    return next(entry for entry in claim["records"] if entry["proof"] == proof)
 
 
 def statuses_for(cluster: Cluster, hostname: str) -> set[int]:
@@ -80,7 +80,7 @@ def test_a_proven_domain_is_served_by_every_gateway(cluster: Cluster, proof: str
     assert proof_record["name"].removesuffix(".example.com") == proof_record["host"]
     set_record(cluster, proof_record)
     claim = call(cluster, f"{path_of('shop', domain)}/check", "POST")
-    assert (claim["state"], claim["served"], claim["hint"]) == ("active", True, "")
+    assert claim["state"] == "active"
     wait_until(lambda: statuses_for(cluster, domain) == {200})
     call(cluster, path_of("shop", domain), "DELETE", status=204)
     wait_until(lambda: statuses_for(cluster, domain) == {404})
@@ -111,18 +111,18 @@ def test_domain_moves_to_another_tenant_through_dns_alone(cluster: Cluster) -> N
     domain = "contested.example.com"
     first = call(cluster, path_of("shop", domain), "PUT", {}, 201)
     set_record(cluster, expected(first, "txt"))
-    assert call(cluster, f"{path_of('shop', domain)}/check", "POST")["served"]
+    assert call(cluster, f"{path_of('shop', domain)}/check", "POST")["state"] == "active"
     second = call(cluster, path_of("blog", domain), "PUT", {}, 201)
     set_record(cluster, expected(second, "cname"))
     second = call(cluster, f"{path_of('blog', domain)}/check", "POST")
-    assert (second["state"], second["served"]) == ("proven", False)
+    assert second["state"] == "proven"
     refused = call(cluster, path_of("blog", domain), "PUT", {}, 409)["error"]
     assert refused["reason"] == "name_taken"
     assert "shop" not in refused["message"].replace(domain, "")
     set_record(cluster, expected(first, "txt"), present=False)
-    assert call(cluster, path_of("blog", domain), "PUT", {})["served"]
+    assert call(cluster, path_of("blog", domain), "PUT", {})["state"] == "active"
     before = call(cluster, path_of("shop", domain))
-    assert (before["state"], before["taken"]) == ("released", True)
+    assert before["state"] == "released"
 
 
 def test_a_domain_moves_between_apps_of_one_tenant(cluster: Cluster) -> None:
@@ -130,7 +130,7 @@ def test_a_domain_moves_between_apps_of_one_tenant(cluster: Cluster) -> None:
     domain, tenant = "moving.example.com", {"tenant": "acme"}
     claim = call(cluster, path_of("shop", domain), "PUT", {}, 201)
     set_record(cluster, expected(claim, "cname"))
-    assert call(cluster, f"{path_of('shop', domain)}/check", "POST")["served"]
+    assert call(cluster, f"{path_of('shop', domain)}/check", "POST")["state"] == "active"
     source = {"from": "shop"}
     assert call(cluster, path_of("blog", domain), "PUT", source, 409)["error"]["reason"] == (
         "name_taken"
@@ -138,11 +138,11 @@ def test_a_domain_moves_between_apps_of_one_tenant(cluster: Cluster) -> None:
     for app in ("shop", "blog"):
         call(cluster, f"/api/v3/apps/{app}", "PUT", tenant)
     moved = call(cluster, path_of("blog", domain), "PUT", source)
-    assert moved["served"]
+    assert moved["state"] == "active"
     assert expected(moved, "cname") == expected(claim, "cname")
-    assert call(cluster, path_of("shop", domain))["expected"] == []
+    assert call(cluster, path_of("shop", domain))["records"] == []
     assert call(cluster, f"{path_of('blog', domain)}/check", "POST")["state"] == "active"
-    assert call(cluster, path_of("blog", domain), "PUT", source)["served"]
+    assert call(cluster, path_of("blog", domain), "PUT", source)["state"] == "active"
 
 
 @pytest.mark.parametrize("method", ["deleted", "released"])
@@ -157,17 +157,17 @@ def test_released_domain_can_be_claimed_again(cluster: Cluster, method: str) -> 
     call(cluster, f"/api/v3/apps/{app}", "PUT", {}, 201)
     claim = call(cluster, path_of(app, domain), "PUT", {}, 201)
     set_record(cluster, expected(claim, "cname"))
-    assert call(cluster, f"{path_of(app, domain)}/check", "POST")["served"]
+    assert call(cluster, f"{path_of(app, domain)}/check", "POST")["state"] == "active"
     deleted_path = f"/api/v3/apps/{app}?force=true" if method == "deleted" else path_of(app, domain)
     call(cluster, deleted_path, "DELETE", status=204)
     claim = call(cluster, path_of("blog", domain), "PUT", {}, 201)
     wait_until(lambda: call(cluster, path_of("blog", domain))["reason"] == "other_value")
     wait_until(lambda: statuses_for(cluster, domain) == {404})
     set_record(cluster, expected(claim, "txt"))
-    assert call(cluster, f"{path_of('blog', domain)}/check", "POST")["served"]
+    assert call(cluster, f"{path_of('blog', domain)}/check", "POST")["state"] == "active"
     if method == "released":
         before = call(cluster, path_of(app, domain))
-        assert (before["state"], before["taken"]) == ("released", True)
+        assert before["state"] == "released"
 
 
 def test_recreated_app_does_not_inherit_domains(cluster: Cluster) -> None:
@@ -176,14 +176,14 @@ def test_recreated_app_does_not_inherit_domains(cluster: Cluster) -> None:
     call(cluster, "/api/v3/apps/gone", "PUT", {}, 201)
     claim = call(cluster, path_of("gone", domain), "PUT", {}, 201)
     set_record(cluster, expected(claim, "cname"))
-    assert call(cluster, f"{path_of('gone', domain)}/check", "POST")["served"]
+    assert call(cluster, f"{path_of('gone', domain)}/check", "POST")["state"] == "active"
     call(cluster, "/api/v3/apps/gone?force=true", "DELETE", status=204)
     call(cluster, "/api/v3/apps/gone", "PUT", {}, 201)
     wait_until(lambda: statuses_for(cluster, domain) == {404})
     call(cluster, path_of("gone", domain), status=404)
     new_claim = call(cluster, path_of("gone", domain), "PUT", {}, 201)
     assert expected(new_claim, "cname") != expected(claim, "cname")
-    assert not call(cluster, f"{path_of('gone', domain)}/check", "POST")["served"]
+    assert call(cluster, f"{path_of('gone', domain)}/check", "POST")["state"] != "active"
 
 
 def test_invalid_domains_are_rejected(cluster: Cluster) -> None:
@@ -218,7 +218,7 @@ def test_domain_commands(
     monkeypatch.setenv("SMARTGW_ENDPOINT", f"127.0.0.1:{gateway.internal_port}")
     # The status names only three unserved domains, so release those that other tests left behind.
     for leftover in call(cluster, "/api/v3/domains")["domains"]:
-        if not leftover["served"]:
+        if leftover["state"] != "active":
             call(cluster, path_of(leftover["app_id"], leftover["domain"]), "DELETE", status=204)
     domain = "cli.example.com"
     assert main(["domains", "create", domain, "--app", "shop", "--no-wait"]) == 0

@@ -396,9 +396,9 @@ def test_a_site_migrates_without_downtime(site: Site, tmp_path: Path) -> None:
         site.call("PUT", "/api/v3/apps/moving", {})
         domain = f"/api/v3/apps/moving/domains/{name}"
         claim = site.call("PUT", domain, {})
-        record = next(entry for entry in claim["expected"] if entry["proof"] == "delegation")
+        record = next(entry for entry in claim["records"] if entry["proof"] == "delegation")
         site.record(record["name"], "CNAME", f"{record['value']}.")
-        assert site.call("POST", f"{domain}/check", None)["served"]
+        assert site.call("POST", f"{domain}/check", None)["state"] == "active"
         wait_until(lambda: site.certificate_status(name)["next_order_at"])
         site.renew(name)
         for https_port in site.ports:

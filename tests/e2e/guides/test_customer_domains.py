@@ -53,8 +53,8 @@ def add_with_cli(operator: Operator, guide: Guide) -> None:
 def add_with_api(operator: Operator, guide: Guide) -> None:
     operator.run(guide.next("tokens create"))
     domain = call_api(operator, guide.next("-X PUT"))
-    assert (domain["state"], domain["served"]) == ("pending", False)
-    record = domain["expected"][0]
+    assert domain["state"] == "pending"
+    record = domain["records"][0]
     assert record["value"] == domain["target"]
     operator.internet.add_record(f"{record['host']}.{ZONE}", record["type"], f"{record['value']}.")
     check = guide.next("/check")

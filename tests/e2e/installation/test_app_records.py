@@ -202,15 +202,15 @@ def test_a_verifiers_approval_ends_when_the_app_changes_owner(site: Site) -> Non
 def test_a_rollback_restores_the_domains_of_a_deleted_app(site: Site) -> None:
     site.apply(apps={"sites": {}})
     path = "/api/v3/apps/sites/domains/www.customer.example.com"
-    expected = site.api.put(path, {})["expected"]
+    expected = site.api.put(path, {})["records"]
     refused = site.api.request("DELETE", "/api/v3/apps/sites")
     assert (refused.status, refused.detail("reason")) == (409, "needs_force")
     assert "www.customer.example.com" in refused.error
     deleted = site.api.request("DELETE", "/api/v3/apps/sites?force=true&wait=30").body
     assert site.api.request("GET", path).status == 404
     site.roll_back(deleted)
-    assert site.api.get(path)["expected"] == expected
+    assert site.api.get(path)["records"] == expected
 
     site.api.request("DELETE", "/api/v3/apps/sites?force=true")
     site.apply(apps={"sites": {}})
-    assert site.api.put(path, {})["expected"] != expected
+    assert site.api.put(path, {})["records"] != expected

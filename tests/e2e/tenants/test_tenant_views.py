@@ -56,10 +56,10 @@ class World:
 def add_domain(platform: Platform, app: str, domain: str, bearer: str) -> None:
     path = f"apps/{app}/domains/{domain}"
     claim = platform.call_ok("PUT", path, {}, bearer)
-    proof = next(record for record in claim["expected"] if record["proof"] == "txt")
+    proof = next(record for record in claim["records"] if record["proof"] == "txt")
     rrset = {"ttl": 60, "rdata": [json.dumps(proof["value"])]}
     platform.call_ok("PUT", f"{ZONE}/rrsets/{proof['name']}./TXT", rrset)
-    assert platform.call_ok("POST", f"{path}/check", token=bearer)["served"]
+    assert platform.call_ok("POST", f"{path}/check", token=bearer)["state"] == "active"
     wait_until(lambda: certificate_state(platform, domain, bearer) == "valid")
 
 

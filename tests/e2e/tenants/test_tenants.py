@@ -299,7 +299,7 @@ def test_a_suspended_app_keeps_its_domains(platform: Platform) -> None:
 
     def prove(claim: dict[str, Any]) -> None:
         (txt,) = (
-            proof_option for proof_option in claim["expected"] if proof_option["proof"] == "txt"
+            proof_option for proof_option in claim["records"] if proof_option["proof"] == "txt"
         )
         record = {"ttl": 60, "rdata": [json.dumps(txt["value"])]}
         platform.call_ok("PUT", f"{zone}/rrsets/{txt['name']}./TXT", record)
@@ -307,7 +307,7 @@ def test_a_suspended_app_keeps_its_domains(platform: Platform) -> None:
     platform.call_ok("PUT", zone, {"nameservers": ["ns1.example.org."]})
     platform.call_ok("POST", "changes", {"apps": {"scam": {}, "twin": {}}}, ACME)
     prove(platform.call_ok("PUT", old, {}, ACME))
-    assert platform.call_ok("POST", f"{old}/check", token=ACME)["served"]
+    assert platform.call_ok("POST", f"{old}/check", token=ACME)["state"] == "active"
     spare = platform.call_ok("PUT", new, {}, ACME)
     platform.call_ok("PUT", "apps/scam", {"tenant": "acme", "state": "suspended"})
     prove(spare)
@@ -320,9 +320,9 @@ def test_a_suspended_app_keeps_its_domains(platform: Platform) -> None:
         ("DELETE", "apps/scam", None),
     ):
         assert platform.call(method, path, body, ACME).outcome == (403, "not_allowed"), path
-    assert platform.call_ok("GET", old)["served"]
+    assert platform.call_ok("GET", old)["state"] == "active"
     platform.call_ok("DELETE", new, token=ACME)
-    assert platform.call_ok("PUT", new, {"from": "scam"})["served"]
+    assert platform.call_ok("PUT", new, {"from": "scam"})["state"] == "active"
 
 
 def test_tenant_cannot_claim_unregistered_app(platform: Platform) -> None:

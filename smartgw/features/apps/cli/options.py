@@ -11,7 +11,7 @@ from typing import Final
 
 from smartgw.client.durations import parse_duration
 from smartgw.client.edits import Option, or_unset
-from smartgw.client.parser import argument_type, int_in_range
+from smartgw.client.parser import argument_type, int_in_range, key_value
 from smartgw.routing.access_policy import CALLER_KINDS, check_printable
 from smartgw.routing.policy import read_sticky
 
@@ -33,13 +33,6 @@ def _sticky(text: str) -> str | dict[str, str]:
     return value
 
 
-def _pair(text: str) -> tuple[str, str]:
-    key, equals, value = text.partition("=")
-    if not equals:
-        raise ValueError(f"{text!r} is not KEY=VALUE")
-    return key, value
-
-
 def _caller(text: str) -> str | dict[str, str]:
     if text in CALLER_KINDS:
         return text
@@ -53,7 +46,7 @@ def _caller(text: str) -> str | dict[str, str]:
 
 
 def _units(text: str) -> tuple[str, int]:
-    name, units = _pair(text)
+    name, units = key_value(text)
     if name not in ("app", "caller", "day"):
         raise ValueError(f"{text!r} must be app=N, caller=N or day=N")
     return name, int_in_range(1, 1_000_000_000)(units)
@@ -116,7 +109,9 @@ OPTIONS: Final = (
         _TIMEOUT,
         flag="--idle-timeout",
     ),
-    Option("labels", "KEY=VALUE", "metadata that routing ignores", _pair, convert=dict, nargs="*"),
+    Option(
+        "labels", "KEY=VALUE", "metadata that routing ignores", key_value, convert=dict, nargs="*"
+    ),
     Option(
         "sticky",
         "MODE",

@@ -8,6 +8,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -22,7 +23,11 @@ from smartgw.features.certificates.acme.dns_challenge import (
 from smartgw.features.certificates.acme.inventory import PLATFORM, CertificateInventory
 from smartgw.features.certificates.acme.order_lease import OrderLease
 from smartgw.features.certificates.data.cache import CertificateCache
-from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
+from smartgw.features.certificates.data.records import (
+    ORDER_WINDOW_SECONDS,
+    CertificateRecord,
+    certificate_key,
+)
 from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.certificates.sites import Site, is_retired
 from smartgw.features.domains.names import proof_domain
@@ -42,12 +47,11 @@ from smartgw_certs.admission import (
 )
 from smartgw_certs.checks import load_upload
 from smartgw_certs.identifier import identifier
-from smartgw_certs.schedule import DAY, HOUR, ca_index
+from smartgw_certs.schedule import DAY, ca_index
 from smartgw_certs.selection import Certificate
 from smartgw_hosts.backoff import backoff_delay
 
 _DOMAIN_WINDOW_SECONDS: Final = 7 * DAY
-_ORDER_WINDOW_SECONDS: Final = 3 * HOUR
 
 
 class RecentOrders:
@@ -95,7 +99,7 @@ class RecentOrders:
             if max(times) < now - _DOMAIN_WINDOW_SECONDS:
                 del self._times[other]
                 continue
-            recent = sum(at > now - _ORDER_WINDOW_SECONDS for at in times)
+            recent = sum(at > now - ORDER_WINDOW_SECONDS for at in times)
             orders += recent
             if tenant and ordered_for == tenant:
                 per_tenant += recent
@@ -303,6 +307,18 @@ class OrderRunner:
         """End the backoff of a failing certificate. Raises Conflict or StateUnavailable."""
         if self._inventory.get(name).record.reason:
             await self.renew(name)
+
+    async def recheck(self, name: str) -> None:
+        """Retry a failing certificate as early as the CA's limits allow.
+
+        Unlike `renew`, this never skips the preflight checks or replaces a good certificate.
+        Raises StateUnavailable.
+        """
+        record = self._inventory.get(name).record
+        updated = record.rechecked(int(time.time()))
+        if updated != record and not record.holder:
+            with suppress(Conflict):  # another gateway has just started an attempt
+                await self._inventory.write(name, updated)
 
     async def upload(
         self, name: str, chain: bytes, key: bytes, *, uploader: str = ""

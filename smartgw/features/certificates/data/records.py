@@ -13,7 +13,9 @@ from pydantic import Field
 
 from smartgw.base.codec import OPTIONAL, Codec
 from smartgw_certs.schedule import (
+    HOUR,
     MAX_FAILURES_PER_HOUR,
+    RETRY_DELAYS,
     Failures,
     IssuedCertificate,
     Period,
@@ -30,6 +32,8 @@ CERTIFICATES: Final = "certificates"
 ACCOUNT: Final = "account"
 PROVIDERS: Final = "providers"
 MAX_BYTES: Final = 60_000
+ORDER_WINDOW_SECONDS: Final = 3 * HOUR
+"""How long an order counts toward the limit of a CA account."""
 _MAX_VALUES: Final = 1_000
 _MAX_KEY_CHARS: Final = 5_000
 """The maximum length of an encrypted key in characters, enough for 4,096-bit RSA."""
@@ -173,6 +177,25 @@ class CertificateRecord:
             retry_after=decision.wait,
             recent_failures=(*self.recent_failures, now)[-MAX_FAILURES_PER_HOUR:],
             preflight_failures=0,
+        )
+
+    def rechecked(self, now: int) -> Self:
+        """Return the record without its backoff, after the owner has corrected the domain.
+
+        Preflight checks cost nothing at the CA, so their backoff always restarts. A failed order
+        is repeated early only if the CA has not asked us to wait, and if `recent_failures` can hold
+        another failure without dropping one that still counts toward the tenant's share.
+        """
+        counted = sum(at > now - ORDER_WINDOW_SECONDS for at in self.recent_failures)
+        may_order = (
+            counted < MAX_FAILURES_PER_HOUR
+            and now >= self.failed_at + max(self.retry_after, RETRY_DELAYS[0])
+            and not self.reason.startswith("rateLimited")
+        )
+        return replace(
+            self,
+            preflight_failures=min(self.preflight_failures, 1),
+            failed_at=0 if may_order else self.failed_at,
         )
 
     def _without_lease(self, reason: str, now: int) -> Self:

@@ -668,7 +668,9 @@ def _sources_for_rollback(past: Sequence[PastRecord]) -> dict[str, str]:
 def _declared(content: Content) -> object:
     """Return the user-declared part of a record. The gateway manages the rest of a claim."""
     if isinstance(content, DomainClaim):
-        return {"app": content.app_id, "mapped": content.mapped} if is_live(content) else None
+        labels = {"labels": dict(content.labels)} if content.labels else {}
+        declared = {"app": content.app_id, "mapped": content.mapped, **labels}
+        return declared if is_live(content) else None
     return content
 
 

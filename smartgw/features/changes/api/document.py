@@ -313,14 +313,19 @@ class ChangeDocument:
         source = self.sources.get(key)
         if source is not None and name_holder(desired, domain) == source != requested.app_id:
             claim, released = moved_claims(desired, domain, source, requested.app_id, self.contents)
-            return {key_of(released): released, key: claim}
+            return {key_of(released): released, key: replace(claim, labels=requested.labels)}
         if key in self.undone and self.undone[key] is None and not (before and before.served):
             now = time.time()
             return {key: restored_claim(desired, requested, age=now - self.undone_at, now=now)}
         # A verified claim is not activated here. Its next check determines whether the domain is
         # free.
         claim = requested_claim(
-            before, domain, requested.app_id, mapped=requested.mapped, held=True
+            before,
+            domain,
+            requested.app_id,
+            mapped=requested.mapped,
+            labels=dict(requested.labels),
+            held=True,
         )
         return {key: claim if claim == before else replace(claim, requested_at=time.time())}
 
@@ -480,7 +485,11 @@ def read_document(body: ChangeWrite, reserved: Reserved) -> ChangeDocument:
 
 def _add_domain(document: ChangeDocument, domain: str, entry: _DomainEntry) -> None:
     claim = requested_claim(
-        before=None, domain=domain, app_id=check_app_id(entry.app), mapped=entry.mapped
+        before=None,
+        domain=domain,
+        app_id=check_app_id(entry.app),
+        mapped=entry.mapped,
+        labels=entry.labels,
     )
     document.contents[key_of(claim)] = claim
     if entry.source is not None:

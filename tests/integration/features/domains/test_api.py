@@ -74,13 +74,13 @@ async def test_a_session_can_claim_and_read_but_only_a_service_can_map(call: Cal
     assert (status, rejection["error"]["reason"]) == (403, "not_allowed")
     status, claim = await call("session", "PUT", body=RESERVED)
     assert (status, claim["state"], claim["mapped"]) == (201, "pending", False)
-    call.dns.tokens[DOMAIN].add(claim["expected"][1]["value"].partition("=")[2])
+    call.dns.tokens[DOMAIN].add(claim["records"][1]["value"].partition("=")[2])
     status, claim = await call("session", "POST", f"{PATH}/check")
-    assert (status, claim["state"], claim["served"]) == (200, "proven", False)
-    assert (await call("service", "PUT", body={}))[1]["served"]
+    assert (status, claim["state"]) == (200, "proven")
+    assert (await call("service", "PUT", body={}))[1]["state"] == "active"
     # Repeating the claim removes nothing.
-    assert (await call("session", "PUT", body=RESERVED))[1]["served"]
-    assert (await call("session", "GET"))[1]["served"]
+    assert (await call("session", "PUT", body=RESERVED))[1]["state"] == "active"
+    assert (await call("session", "GET"))[1]["state"] == "active"
     assert (await call("session", "DELETE"))[0] == 405
 
 

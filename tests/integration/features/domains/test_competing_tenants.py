@@ -89,7 +89,7 @@ class DomainLifecycles:
         """Claim a domain, publish its record, and return whether one check activates it."""
         self.prober.tokens[domain].add(await self.claim(node, app_id, domain, mapped=mapped))
         _, claim = await node.call_api("check_domain", app_id, domain)
-        return bool(claim["served"])
+        return claim["state"] in ("active", "failing")
 
     async def race(self, number: int) -> None:
         """7.8: two tenants have verified the same name and map it simultaneously."""
@@ -126,7 +126,7 @@ class DomainLifecycles:
         await until(lambda: first.store.state.revision >= second.store.state.revision)
         for node in self.nodes:
             node.heirs.discard(app_id)
-        assert not claim["served"]
+        assert claim["state"] != "active"
         assert not any(app_id in node.reached for node in self.nodes)
 
     async def move(self, number: int) -> None:

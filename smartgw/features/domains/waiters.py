@@ -1,0 +1,40 @@
+"""Holds the API requests that wait for a domain to go live."""
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Callable
+from typing import Final
+
+from smartgw.base.fair_share import can_acquire_share
+from smartgw.base.os import descriptors
+from smartgw.control.api.responses import ApiError
+
+MAX_WAITERS: Final = 256
+POLL_SECONDS: Final = 0.25
+
+
+class Waiters:
+    """Limits the waiting requests. One holder gets at most half of the available slots."""
+
+    def __init__(self) -> None:
+        self._counts = Counter[str]()
+
+    async def wait(self, holder: str, is_done: Callable[[], bool], seconds: float) -> None:
+        """Return once `is_done` or after `seconds`. Raises ApiError if too many requests wait."""
+        if not seconds or is_done():
+            return
+        # Most of the API's connections must remain available for other requests.
+        limit = min(MAX_WAITERS, descriptors.auxiliary_file_limit() // 4)
+        if not can_acquire_share(limit, self._counts.total(), self._counts[holder]):
+            message = "too many requests are waiting for domains; omit `wait`, or use a webhook"
+            raise ApiError(429, "rate_limited", message, headers={"Retry-After": "5"})
+        deadline = time.monotonic() + seconds
+        self._counts[holder] += 1
+        try:
+            while time.monotonic() < deadline:
+                await asyncio.sleep(POLL_SECONDS)
+                if is_done():
+                    return
+        finally:
+            self._counts -= Counter((holder,))
