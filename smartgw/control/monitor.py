@@ -7,7 +7,7 @@ report as problems, and the heartbeat shares those with the other gateways.
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from typing import Any, Final
 
@@ -40,12 +40,14 @@ class HealthMonitor:
         requests: The most recent failed requests.
         runtime: What runs the gateway, which decides the commands in advice.
         on_traffic: Callbacks that get each second's traffic counts, before `Feature.check`.
+        tenant_findings: Callbacks that restate findings which span tenants for only some apps.
     """
 
     def __init__(self, context: Services, health: GatewayHealth) -> None:
         self.history = ProblemHistory()
         self.requests = FailedRequestLog()
         self.on_traffic: list[Callable[[TrafficCounts], None]] = []
+        self.tenant_findings: list[Callable[[Callable[[str], bool]], Iterable[Finding]]] = []
         self.runtime = detect_runtime()
         self._context = context
         self._health = health

@@ -313,7 +313,10 @@ class ProblemsApi(Endpoints, tag="gateway"):
         if not call.can_access(None):
             types = {item.id: item for item in problem_types(gateway.features)}
             problems = tenant_problems(
-                problems, types, lambda app_id: call.can_access(gateway.apps.tenant(app_id))
+                problems,
+                types,
+                lambda app_id: call.can_access(gateway.apps.tenant(app_id)),
+                gateway.monitor.tenant_findings,
             )
         now = time.time()
         return Reply({"problems": [problem_json(item, now) for item in problems]})

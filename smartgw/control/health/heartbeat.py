@@ -52,6 +52,7 @@ MAX_DRAINING: Final = 500
 MAX_PUBLIC_ADDRESSES: Final = 8
 MAX_IDLE: Final = 100
 """The maximum number of idle hosts with ephemeral enrollments that a report lists."""
+MAX_PROBED: Final = 40
 MAX_UNUSED_HOSTNAMES: Final = 50
 
 Line = Annotated[str, Field(max_length=1000)]
@@ -215,6 +216,7 @@ class GatewayReport(ReportModel):
         drained: The gateway accepts no requests, so rollouts exclude it.
         draining: Digests of the moving apps whose writes have not stopped yet.
         nonce: The nonce of the gateway's last probe.
+        probed: The failure, or "", of each hostname whose probe result has just changed.
         tenants: The tenants of a remote gateway. Empty for other gateways.
         encryption_keys: The ids of the gateway's encryption keys, primary key first.
         answers_queries: Other gateways can query the gateway over NATS.
@@ -243,6 +245,7 @@ class GatewayReport(ReportModel):
     drained: bool = False
     draining: Annotated[tuple[Name, ...], Field(max_length=MAX_DRAINING)] = ()
     nonce: Name = ""
+    probed: Annotated[dict[Name, Name], Field(max_length=MAX_PROBED)] = {}
     tenants: tuple[Name, ...] = ()
     encryption_keys: Annotated[tuple[Name, ...], Field(max_length=2)] = ()
     answers_queries: bool = False

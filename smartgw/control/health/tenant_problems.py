@@ -4,21 +4,42 @@ import shlex
 from collections.abc import Callable, Iterable, Mapping
 
 from smartgw.control.health.heartbeat import ReportedProblem, SharedProblem
-from smartgw.telemetry.problem import ProblemType, SubjectKind, TenantText
+from smartgw.control.health.history import TrackedProblem
+from smartgw.telemetry.problem import (
+    Finding,
+    ProblemType,
+    Subject,
+    SubjectKind,
+    TenantText,
+    render_finding,
+)
 
 
 def tenant_problems(
     problems: Iterable[SharedProblem],
     types: Mapping[str, ProblemType],
     is_own_app: Callable[[str], bool],
+    tenant_findings: Iterable[Callable[[Callable[[str], bool]], Iterable[Finding]]] = (),
 ) -> list[SharedProblem]:
     """Return one problem for each affected app of a tenant, in the order of `problems`.
 
-    Problem types without a `tenant_text` are omitted, including those of newer gateways.
+    Problem types without a `tenant_text` are omitted, including those of newer gateways, unless
+    one of `tenant_findings` restates the problem for the tenant's apps.
     """
+    restated = {
+        (finding.type.id, finding.subject): finding
+        for source in tenant_findings
+        for finding in source(is_own_app)
+    }
     found: dict[tuple[str, str, str], SharedProblem] = {}
     for shared in problems:
         problem = shared.problem
+        subject = Subject(problem.kind, problem.name)
+        if problem.ended is None and (finding := restated.get((problem.id, subject))):
+            own = ReportedProblem.of(
+                TrackedProblem(render_finding(finding, subject), problem.since)
+            )
+            found[own.id, own.kind, own.name] = SharedProblem(own, gateways=())
         text = types[problem.id].tenant_text if problem.id in types else None
         if text is None:
             continue

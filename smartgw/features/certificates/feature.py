@@ -2,8 +2,10 @@
 
 import asyncio
 import sqlite3
-from collections.abc import Iterable, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -14,14 +16,13 @@ from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.control.health.problems import SETTING_MISSING
 from smartgw.features.certificates.api import CertificateControl
 from smartgw.features.certificates.bucket_file import FILE, RecordReader
+from smartgw.features.certificates.coverage import Coverage
 from smartgw.features.certificates.data.extension import ORDERS, RECORDS_FILE
 from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING
-from smartgw.features.certificates.probes.feature import ProbesFeature
 from smartgw.features.certificates.problems import (
     CERTIFICATE_MISSING,
     CERTIFICATE_RATE_LIMITED,
     CERTIFICATE_SYNC_FAILING,
-    NO_WILDCARD_CERTIFICATE,
 )
 from smartgw.features.certificates.remote.api import RemoteCertificatesApi
 from smartgw.features.certificates.settings import AcmeConfig, CertsConfig, remote_key_file
@@ -62,7 +63,6 @@ class CertificatesFeature(Feature):
         CERTIFICATE_MISSING,
         CERTIFICATE_RATE_LIMITED,
         CERTIFICATE_SYNC_FAILING,
-        NO_WILDCARD_CERTIFICATE,
     )
 
     service: "CertificateService | None" = None
@@ -72,6 +72,8 @@ class CertificatesFeature(Feature):
         super().__init__(context)
         self._receiver: CertificateReceiver | None = None
         self._receiver_error = ""
+        self.on_change: list[Callable[[str], None]] = []
+        """Callbacks that get a hostname, a wildcard or "*" whose `coverage` may have changed."""
         self._supplied = SuppliedCertificates(context)
 
     def routes(self) -> Iterable[BoundOperation]:
@@ -84,6 +86,32 @@ class CertificatesFeature(Feature):
     async def start(self) -> None:
         if self.context.settings.listen.https:
             self._start_receiver()
+        if (served := self.context.data_plane.local.listeners.certificates) is not None:
+            served.on_change.append(self._notify)
+
+    def coverage(self, hostname: str) -> Coverage | None:
+        """Describe a hostname's certificate, or return None if it needs none."""
+        served = self.context.data_plane.local.listeners.certificates
+        if served is None:
+            return None
+        stored = Coverage(managed=self._enabled or self._receiver is not None)
+        if self.service is not None:
+            stored = self.service.view.coverage(hostname)
+            if self.service.scheduler.is_planning:
+                stored = replace(stored, managed=True)
+        # Loading every certificate would evict the busy ones from the cache for handshakes.
+        if time.time() < stored.expiring_at:
+            return stored
+        other = served.find_any(hostname)
+        if other is None and not stored.managed and hostname.endswith(".localhost"):
+            return None  # browsers treat plain HTTP as secure for these names
+        if other is None or other.not_after <= stored.not_after or other.not_before > time.time():
+            return stored
+        return replace(stored, not_before=other.not_before, not_after=other.not_after)
+
+    def _notify(self, pattern: str) -> None:
+        for listener in self.on_change:
+            listener(pattern)
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         if self.service is not None:
@@ -106,10 +134,12 @@ class CertificatesFeature(Feature):
             self.service.configure()
         elif (state := self.context.state) is not None:
             self.service = self._make_service()
+            self.service.scheduler.on_change.append(self._notify)
             bucket = f"{self.context.settings.state.bucket}-certs"
             if bucket not in self.context.nats.buckets:
                 self.context.nats.buckets.append(bucket)
             self.service.apply(state, state.full_diff())
+            self._notify("*")
             await self.service.start()
 
     async def release_files(self) -> None:
@@ -231,5 +261,3 @@ class CertificatesFeature(Feature):
     def _serve(self, records: Path, changes: "Mapping[str, PendingOrder | None]") -> None:
         self.context.data_plane.publish(RECORDS_FILE, records)
         self.context.data_plane.publish(ORDERS, changes)
-        if (probes := self.context.feature(ProbesFeature).service) is not None:
-            probes.orders_changed(changes)

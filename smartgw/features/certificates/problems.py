@@ -6,9 +6,9 @@ from smartgw.telemetry.problem import ProblemType, Severity
 CERTIFICATE_MISSING = ProblemType(
     id="certificate_missing",
     severity=Severity.WARNING,
-    message="{name} has no certificate yet{why}.",
-    effect="HTTPS fails for this name.",
-    next="To see the reason and the next attempt, run: smartgw certs",
+    message="There is no certificate yet for {name}{why}.",
+    effect="HTTPS connections fail.",
+    next="{next}",
     caused_by=(NATS_DOWN,),
 )
 CERTIFICATE_SYNC_FAILING = ProblemType(
@@ -22,14 +22,6 @@ CERTIFICATE_SYNC_FAILING = ProblemType(
 _GET_WILDCARD = (
     "To get one wildcard certificate for all apps, run: "
     "smartgw certs dns-provider {name} --provider NAME --credentials FILE"
-)
-NO_WILDCARD_CERTIFICATE = ProblemType(
-    id="no_wildcard_certificate",
-    severity=Severity.INFO,
-    message="Each app under {name} gets its own certificate, because the gateways cannot create "
-    "DNS records for this domain.",
-    effect="HTTPS works, but the CA's rate limit allows only about 40 new apps per week.",
-    next=_GET_WILDCARD,
 )
 CERTIFICATE_RATE_LIMITED = ProblemType(
     id="certificate_rate_limited",

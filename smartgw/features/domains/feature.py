@@ -10,13 +10,11 @@ from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.domains.addresses import GatewayAddresses
 from smartgw.features.domains.api import Domains
-from smartgw.features.domains.problems import DOMAIN_UNVERIFIED
 from smartgw.features.domains.proofs import cname_target
 from smartgw.features.domains.records import DOMAINS, KINDS, PROBERS
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.service import reserved_names
-from smartgw.telemetry.problem import Finding
 
 if TYPE_CHECKING:
     from smartgw.features.domains.service import DomainWatcher
@@ -36,8 +34,6 @@ class DomainsFeature(Feature):
         ),
     )
     kinds = KINDS
-
-    problems = (DOMAIN_UNVERIFIED,)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -98,10 +94,6 @@ class DomainsFeature(Feature):
                 context.store, prober, settings.cluster, settings.gateway, quorum
             )
         return self.running_watcher
-
-    def findings(self) -> Iterable[Finding]:
-        watcher = self.running_watcher
-        return () if watcher is None else watcher.faults(self.context.settings.base_domain)
 
     async def status(self) -> Mapping[str, Any]:
         return {"domains": None if self.running_watcher is None else self.running_watcher.status()}

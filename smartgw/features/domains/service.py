@@ -7,7 +7,7 @@ import asyncio
 import heapq
 import logging
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from hashlib import blake2b
@@ -22,18 +22,15 @@ from smartgw.features.apps.queries import (
     name_holder,
 )
 from smartgw.features.apps.records import app_key
-from smartgw.features.domains import hints, lifecycle
+from smartgw.features.domains import lifecycle
 from smartgw.features.domains.lifecycle import ClaimLifecycle, ClaimState
-from smartgw.features.domains.names import proof_domain
 from smartgw.features.domains.prober import CheckResult, ProofProber
-from smartgw.features.domains.problems import DOMAIN_UNVERIFIED
 from smartgw.features.domains.proofs import (
     DomainProof,
-    ProofFailure,
     ProofVerdict,
     combine_verdicts,
 )
-from smartgw.features.domains.public_suffixes import is_public_suffix, registered_domain
+from smartgw.features.domains.public_suffixes import is_public_suffix
 from smartgw.features.domains.records import (
     DOMAINS,
     MAX_SEEN_CHARS,
@@ -54,7 +51,6 @@ from smartgw.state.interface import (
     StateUnavailable,
     without_authorship,
 )
-from smartgw.telemetry.problem import Finding, Subject, SubjectKind
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait
 
@@ -65,8 +61,6 @@ MAX_REQUESTED: Final = 4
 MAX_WRITE_ATTEMPTS: Final = 6
 MAX_DOMAINS_LISTED: Final = 3
 """The maximum number of domains listed in the status."""
-MAX_FINDINGS: Final = 20
-"""The maximum number of domains examined when reporting problems."""
 STAGGER_SECONDS: Final = 2.0
 """Seconds over which a cluster's gateways stagger the start of a check."""
 BATCH_SIZE, BATCH_PAUSE_SECONDS = 50, 0.002
@@ -149,25 +143,6 @@ class DomainWatcher:
             "missing_names": sorted(names),
             "checks": {verdict.value: count for verdict, count in self.verdict_counts.items()},
         }
-
-    def faults(self, base: str) -> Iterator[Finding]:
-        """Yield findings for domains that are not served. `base` is the first base domain."""
-        for key in islice(self._missing, MAX_FINDINGS):
-            claim = self._watched[key].record
-            failures = [check for _, check in claim.checks if check.finding.reason is not None]
-            # If there is no record at all, the owner has not started setup yet, so don't report a
-            # problem.
-            if not failures or failures[0].finding.reason is ProofFailure.NOT_FOUND:
-                continue
-            zone = claim.zone or registered_domain(proof_domain(claim.domain))
-            records = hints.expected_records(claim.domain, claim.app_id, claim.token, base, zone)
-            reason, _, fix = hints.hint(failures[0].finding, failures[0].proof, records).partition(
-                ": "
-            )
-            facts = {"domain": claim.domain, "app": claim.app_id, "why": reason}
-            facts["next"] = fix[:1].upper() + fix[1:]
-            subject = Subject(SubjectKind.DOMAIN, claim.domain)
-            yield Finding(DOMAIN_UNVERIFIED, facts, subject, tenant_apps=(claim.app_id,))
 
     @property
     def quorum(self) -> int:

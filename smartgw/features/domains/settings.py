@@ -51,8 +51,8 @@ class DomainsConfig(FeatureSection):
     probe: bool = Field(
         default=True,
         description=(
-            "Probe each hostname from the outside when it is added or gets a new certificate. "
-            "`smartgw debug probe` lists the results."
+            "Probe each hostname regularly, so that its status shows when DNS or a CDN stops "
+            "leading to the gateways."
         ),
     )
 

@@ -1,18 +1,24 @@
 """Connects the status feature to the gateway."""
 
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterable, Sequence
 
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.control.live_status import Status, Transition
 from smartgw.features.certificates.feature import CertificatesFeature
 from smartgw.features.status.apps import AppStatuses
+from smartgw.features.status.hostname_problems import HOSTNAME_PROBLEMS
 from smartgw.features.status.hostnames import HostnameStatuses
 from smartgw.state.config_state import ConfigState, StateDiff
+from smartgw.telemetry.metrics import Family
+from smartgw.telemetry.problem import Finding
 
 
 class StatusFeature(Feature):
     """The status of apps and hostnames. Implements `Statuses`."""
+
+    problems = HOSTNAME_PROBLEMS
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -23,6 +29,19 @@ class StatusFeature(Feature):
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         self.hostnames.apply(changed)
+
+    async def load(self) -> None:
+        self.hostnames.load()
+
+    async def stop(self) -> None:
+        self.hostnames.stop()
+
+    async def check(self, now: float) -> Sequence[Finding]:
+        self.hostnames.tick(time.time())
+        return self.hostnames.problems.findings()
+
+    def metrics(self) -> Iterable[Family]:
+        yield from self.hostnames.metrics()
 
     def hostname(self, hostname: str, app_id: str | None) -> Status | None:
         return self.hostnames.status(hostname, app_id)

@@ -1,15 +1,74 @@
-"""Tracks the status of every hostname that the gateways serve."""
+"""Tracks the status of every hostname that the gateways serve, and of every claimed domain.
 
-from collections.abc import Callable
+A hostname is evaluated again only when one of its inputs changes or a deadline passes.
+"""
 
+import math
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from itertools import filterfalse
+from typing import Final
+
+from smartgw.base.backlog import Backlog
+from smartgw.base.hostnames import is_wildcard
+from smartgw.base.reserved_names import Reserved
 from smartgw.control.context import Context
 from smartgw.control.live_status import LiveState, Status, Transition
-from smartgw.features.domains.records import DOMAINS, claim_of_key, get_claim
+from smartgw.features.apps.queries import (
+    app_names,
+    changed_apps,
+    get_app,
+    is_internal_app,
+    name_holder,
+)
+from smartgw.features.certificates.coverage import Coverage
+from smartgw.features.certificates.feature import CertificatesFeature
+from smartgw.features.certificates.probes.feature import ProbesFeature
+from smartgw.features.certificates.probes.monitor import ProbeMonitor
+from smartgw.features.certificates.probes.verdict import Routing
+from smartgw.features.domains.feature import DomainsFeature
+from smartgw.features.domains.records import DOMAINS, DomainClaim, get_claim
+from smartgw.features.domains.settings import DomainsConfig
+from smartgw.features.hosts.labels.records import LABELED_HOSTNAMES, hostname_key
+from smartgw.features.status import hostname_verdict as verdict
+from smartgw.features.status.hostname_problems import HostnameProblems, Name
+from smartgw.routing.table import domain_of
 from smartgw.state.config_state import StateDiff
+from smartgw.telemetry.metrics import Family
+
+_RECHECK_SECONDS: Final = 60.0
+"""How often a name without a valid certificate is evaluated, even if nothing reports a change."""
+_UNPROBED: Final = Routing()
+
+
+@dataclass(slots=True, kw_only=True)
+class _Entry:
+    """The last evaluation of a name. Times are Unix seconds.
+
+    Attributes:
+        added: When the claim's state began, or else when this gateway first saw the name.
+        certificate: The expiry of its valid certificate, or 0 if it has none.
+        valid_until: When the passage of time may change the result.
+        reachability: Whether visitors reach the gateways. `status` also considers the app.
+    """
+
+    claim: DomainClaim | None
+    added: float
+    is_probed: bool = False
+    certificate: float = 0.0
+    valid_until: float = math.inf
+    reachability: Status | None = None
+    status: Status | None = None
 
 
 class HostnameStatuses:
-    """The status of each hostname. `serving` returns whether an app can serve requests."""
+    """The status of each hostname. `serving` returns whether an app can serve requests.
+
+    Attributes:
+        on_change: Callbacks that get an app's ID when its `reachability` has changed.
+    """
 
     def __init__(
         self,
@@ -17,41 +76,289 @@ class HostnameStatuses:
         serving: Callable[[str], Status | None],
         publish: Callable[[Transition], None],
     ) -> None:
+        self.on_change: list[Callable[[str], None]] = []
+        self.problems = HostnameProblems()
         self._context = context
         self._serving = serving
         self._publish = publish
-        self._last: dict[str, Status] = {}
-        self.on_change: list[Callable[[str], None]] = []
-        """Callbacks that get an app's ID when its `reachability` has changed."""
+        self._certificates = context.feature(CertificatesFeature)
+        self._entries: dict[str, dict[str, _Entry]] = {}
+        """By app ID, and then by hostname."""
+        self._apps_by_hostname: dict[str, tuple[str, ...]] = {}
+        self._counts = Counter[tuple[LiveState, str | None]]()
+        self._next_deadline = math.inf
+        self._created_at = time.time()
+        self._settings: tuple[object, ...] = ()
+        self._reserved = Reserved()
+        self._backlog = Backlog(lambda: None, delay=0.0)
+
+    @property
+    def _probes(self) -> ProbeMonitor:
+        monitor = self._context.feature(ProbesFeature).monitor
+        assert monitor is not None, "the probes feature loads first"
+        return monitor
+
+    def load(self) -> None:
+        """Subscribe to the inputs."""
+        self._probes.on_result.append(self._refresh_hostname)
+        self._certificates.on_change.append(self._certificate_changed)
+        self._context.monitor.tenant_findings.append(self.problems.findings_for)
+
+    def stop(self) -> None:
+        self._backlog.stop()
+
+    # ---- results ----
 
     def status(self, hostname: str, app_id: str | None) -> Status | None:
         """Return the status of an app's hostname, or None if it has no such name."""
-        claim = get_claim(self._context.state, hostname, app_id or "")
-        if claim is None or claim.served:
-            return claim and self._serving(claim.app_id)
-        message = "Ownership is not proven."
-        return Status(
-            state=LiveState.PENDING, reason="ownership_pending", message=message, since=claim.since
-        )
+        entry = self._current(Name(hostname, app_id or ""))
+        return None if entry is None else entry.status
 
     def reachability(self, app_id: str) -> dict[str, Status]:
         """Return whether an app's subdomains and extra hostnames reach the gateways."""
-        return {}
+        return {
+            hostname: entry.reachability
+            for hostname in self._configured_names(app_id)
+            if (entry := self._current(Name(hostname, app_id))) and entry.reachability
+        }
 
-    def app_changed(self, app_id: str) -> None:
-        """Update an app's hostnames, because the result of `serving` has changed."""
+    def metrics(self) -> Iterator[Family]:
+        yield Family(
+            "smartgw_hostnames",
+            "Hostnames and custom domains by the state and reason of their status.",
+            "gauge",
+            {
+                (("state", state.value), ("reason", reason or "")): count
+                for (state, reason), count in {(LiveState.LIVE, None): 0, **self._counts}.items()
+            },
+        )
+
+    def _current(self, name: Name) -> _Entry | None:
+        """Return a name's entry, without waiting for the backlog if the entry is outdated."""
+        entry = self._entries.get(name.app_id, {}).get(name.hostname)
+        if (
+            entry is None
+            or entry.valid_until <= time.time()
+            or entry.claim is not self._claim(name)
+            or self._backlog.has(self._refresh_hostname, name.hostname)
+        ):
+            return self._refresh(name)
+        return entry
+
+    # ---- inputs ----
 
     def apply(self, diff: StateDiff) -> None:
         """Apply a change of the shared state."""
-        for key in diff.of(DOMAINS):
-            name, app_id = claim_of_key(key) or ("", "")
-            before = self._last.pop(key, None)
-            if (after := self.status(name, app_id)) is not None:
-                self._last[key] = after
-            if before != after:
-                self._publish(
-                    Transition(kind="domain", name=name, app_id=app_id, before=before, after=after)
-                )
+        self._backlog.add(self._refresh_record, diff.of(DOMAINS) | diff.of(LABELED_HOSTNAMES))
+        self._backlog.add(self._refresh_app, changed_apps(diff))
+
+    def app_changed(self, app_id: str) -> None:
+        """Update an app's hostnames, because the result of `serving` has changed."""
+        self._backlog.add(self._refresh_hostname, self._entries.get(app_id, ()))
+
+    def tick(self, now: float) -> None:
+        """Evaluate the names that changed settings or a passed deadline affect."""
+        settings = self._context.settings
+        inputs = (settings.base_domains, settings.hostnames, settings.section(DomainsConfig))
+        if inputs != self._settings:
+            self._settings = inputs
+            self._reserved = Reserved.of(settings.base_domains, settings.hostnames)
+            self._backlog.add(self._refresh_app, ("", *self._context.apps.ids()))
+        if now < self._next_deadline:
+            return
+        self._next_deadline = math.inf
+        for entries in self._entries.values():
+            for hostname, entry in entries.items():
+                if entry.valid_until <= now:
+                    self._backlog.add(self._refresh_hostname, (hostname,))
+                elif entry.valid_until < self._next_deadline:
+                    self._next_deadline = entry.valid_until
 
     async def recheck(self, hostname: str) -> None:
-        """Probe a hostname now, and retry its certificate."""
+        """Probe a hostname now."""
+        # The domain may have been verified a moment ago.
+        self._refresh_hostname(hostname)
+        await self._probes.probe(hostname)
+
+    def _certificate_changed(self, pattern: str) -> None:
+        hostnames = [pattern]
+        if pattern.startswith("*"):
+            suffix = pattern.removeprefix("*")
+            hostnames = [name for name in self._apps_by_hostname if name.endswith(suffix)]
+        self._backlog.add(self._refresh_hostname, hostnames)
+
+    # ---- finding the names ----
+
+    def _configured_names(self, app_id: str) -> list[str]:
+        """Return an app's subdomains and extra hostnames, or the gateways' own names for ""."""
+        settings = self._context.settings
+        state = self._context.state
+        if not app_id:
+            return [*settings.hostnames]
+        app = get_app(state, app_id)
+        if app is None or is_internal_app(state, app_id):
+            return []
+        label, hostnames = app_names(state, app)
+        names = []
+        if label is not None and not self._reserved.has_label(label):
+            names = [f"{label}.{base}" for base in settings.base_domains]
+        # An app's wildcards and named listeners have no known address to probe.
+        if app.listener is None:
+            names += filterfalse(is_wildcard, hostnames)
+        return names
+
+    def _claim(self, name: Name) -> DomainClaim | None:
+        return get_claim(self._context.state, name.hostname, name.app_id)
+
+    def _is_configured(self, name: Name) -> bool:
+        is_labeled = hostname_key(name.hostname, name.app_id) in self._context.state.records
+        return is_labeled or name.hostname in self._configured_names(name.app_id)
+
+    def _refresh_record(self, key: str) -> None:
+        try:
+            hostname, app_id = (bytes.fromhex(part).decode() for part in key.split(".")[1:])
+        except ValueError:
+            return  # reported as an unreadable record
+        self._refresh(Name(hostname, app_id))
+
+    def _refresh_app(self, app_id: str) -> None:
+        if (domain := domain_of(app_id)) is not None:
+            self._refresh_hostname(domain)
+            return
+        self.app_changed(app_id)
+        for hostname in self._configured_names(app_id):
+            if hostname not in self._entries.get(app_id, ()):
+                self._refresh(Name(hostname, app_id))
+
+    def _refresh_hostname(self, hostname: str) -> None:
+        for app_id in self._apps_by_hostname.get(hostname, ()):
+            self._refresh(Name(hostname, app_id))
+
+    # ---- evaluating a name ----
+
+    def _refresh(self, name: Name) -> _Entry | None:
+        hostname, app_id = name
+        now = time.time()
+        claim = self._claim(name)
+        is_configured = (claim is None or not claim.served) and self._is_configured(name)
+        if claim is None and not is_configured:
+            self._remove(name)
+            return None
+        serving = self._serving(app_id) if app_id else None
+        entry = self._entries.setdefault(app_id, {}).get(hostname)
+        if entry is None:
+            entry = self._entries[app_id][hostname] = _Entry(claim=claim, added=now)
+            self._apps_by_hostname[hostname] = (*self._apps_by_hostname.get(hostname, ()), app_id)
+        entry.claim = claim
+        if claim is not None:
+            entry.added = claim.since
+        reachability = self._evaluate(name, entry, None if is_configured else claim, now)
+        self._next_deadline = min(self._next_deadline, entry.valid_until)
+        reachability = verdict.following(entry.reachability, reachability, now)
+        has_changed = reachability != entry.reachability
+        entry.reachability = reachability
+        # Nobody expects a suspended or retired app to be reachable.
+        is_expected = not app_id or self._context.apps.is_active(app_id)
+        is_expected = is_expected and (claim is None or claim.mapped)
+        self.problems.update(
+            name, reachability if is_expected else None, is_domain=claim is not None
+        )
+        status = reachability if serving is None else verdict.combine(reachability, serving)
+        self._set_status(name, entry, verdict.following(entry.status, status, now))
+        if has_changed and is_configured and app_id:
+            for listener in self.on_change:
+                listener(app_id)
+        return entry
+
+    def _evaluate(self, name: Name, entry: _Entry, claim: DomainClaim | None, now: float) -> Status:
+        """Return whether visitors reach the gateways, and plan the name's next checks."""
+        ownership = verdict.live_since(entry.added) if claim is None else self._ownership(claim)
+        entry.valid_until = math.inf
+        was_probed = entry.is_probed
+        self._set_probed(name, entry, is_served=ownership.live)
+        if not ownership.live:
+            return ownership
+        if claim is not None and is_internal_app(self._context.state, name.app_id):
+            return verdict.internal_app(entry.added)
+        routing = self._probes.results.get(name.hostname, _UNPROBED)
+        coverage = self._certificates.coverage(name.hostname)
+        checks = [ownership, verdict.check_routing(routing, coverage, now)]
+        if coverage is not None:
+            checks.append(verdict.check_certificate(coverage, routing, added=entry.added, now=now))
+            entry.valid_until = _next_deadline(coverage, now)
+            certificate = coverage.not_after if now < coverage.not_after else 0.0
+            # Certificates that are merely loaded at startup need no probe.
+            is_news = (
+                not certificate or routing.failure or coverage.issued_at >= int(self._created_at)
+            )
+            if was_probed and is_news and certificate != entry.certificate:
+                self._probes.probe_soon(name.hostname)
+            entry.certificate = certificate
+        # A gateway that has just joined must not report all existing domains as pending.
+        is_new_domain = claim is not None and claim.since > self._created_at
+        if is_new_domain and entry.is_probed and routing is _UNPROBED:
+            checks.append(verdict.awaiting_probe(entry.added))
+        return verdict.combine(*checks)
+
+    def _ownership(self, claim: DomainClaim) -> Status:
+        watcher = self._context.feature(DomainsFeature).running_watcher
+        holder = name_holder(self._context.state, claim.domain)
+        return verdict.check_ownership(
+            claim,
+            base=self._context.settings.base_domain,
+            quorum=1 if watcher is None else watcher.quorum,
+            held_by_other=holder not in (None, claim.app_id),
+        )
+
+    def _set_probed(self, name: Name, entry: _Entry, *, is_served: bool) -> None:
+        settings = self._context.settings
+        hostname, app_id = name
+        entry.is_probed = is_served and settings.section(DomainsConfig).probe
+        if entry.is_probed:
+            # A subdomain needs no DNS record of its own, so it can wait for its routine probe.
+            is_subdomain = hostname.partition(".")[2] in settings.base_domains
+            tenant = self._context.apps.tenant_of(app_id)
+            self._probes.watch(hostname, tenant, at_once=not is_subdomain)
+        elif not any(
+            self._entries[other][hostname].is_probed for other in self._apps_by_hostname[hostname]
+        ):
+            self._probes.forget(hostname)
+
+    def _remove(self, name: Name) -> None:
+        hostname, app_id = name
+        if (entry := self._entries.get(app_id, {}).get(hostname)) is None:
+            return
+        self._set_probed(name, entry, is_served=False)
+        del self._entries[app_id][hostname]
+        if not self._entries[app_id]:
+            del self._entries[app_id]
+        if others := tuple(app for app in self._apps_by_hostname.pop(hostname) if app != app_id):
+            self._apps_by_hostname[hostname] = others
+        self.problems.update(name, None)
+        self._set_status(name, entry, None)
+
+    def _set_status(self, name: Name, entry: _Entry, after: Status | None) -> None:
+        before = entry.status
+        entry.status = after
+        if before and after and (before.state, before.reason) == (after.state, after.reason):
+            return
+        if before is not None:
+            self._counts[before.state, before.reason] -= 1
+        if after is not None:
+            self._counts[after.state, after.reason] += 1
+        transition = Transition(
+            kind="hostname" if entry.claim is None else "domain",
+            name=name.hostname,
+            app_id=name.app_id or None,
+            before=before,
+            after=after,
+        )
+        self._publish(transition)
+
+
+def _next_deadline(coverage: Coverage, now: float) -> float:
+    for deadline in (coverage.expiring_at, coverage.not_after):
+        if deadline > now:
+            return deadline
+    # Rounded, so that all names without a certificate share one deadline.
+    return (now // _RECHECK_SECONDS + 1) * _RECHECK_SECONDS

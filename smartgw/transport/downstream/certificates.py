@@ -153,6 +153,8 @@ class ServerCertificates:
         self.base_domain = base_domain
         self.from_files: Sequence[Certificate] = ()
         """The certificates from the operator's files. The sequence is replaced, never mutated."""
+        self.on_change: list[Callable[[str], None]] = []
+        """Callbacks that get each name of the certificates that are passed to `replace`."""
         self._placeholder: ssl.SSLContext | None = None
         self._placeholder_without_sni = False
         self._ordered_names: frozenset[str] = frozenset()
@@ -166,10 +168,17 @@ class ServerCertificates:
         """Remove and add certificates. The cost does not depend on the total number."""
         for certificate in removed:
             self._index.remove(certificate)
+            self._notify(certificate)
             for group in GROUPS:
                 self._contexts.pop((certificate, group), None)
         for certificate in added:
             self._index.add(certificate)
+            self._notify(certificate)
+
+    def _notify(self, certificate: Certificate) -> None:
+        for listener in self.on_change:
+            for name in certificate.names:
+                listener(name)
 
     def set_placeholder(self, pem: bytes, *, without_sni: bool) -> None:
         """Set the certificate of last resort, and whether clients without SNI may get it."""
@@ -191,6 +200,10 @@ class ServerCertificates:
     def has_valid(self, hostname: str) -> bool:
         """Return whether a hostname has a certificate that clients accept now."""
         return self.find_valid(hostname) is not None
+
+    def find_any(self, hostname: str) -> Certificate | None:
+        """Return the certificate that clients get for a hostname, even if it has expired."""
+        return self._index.best(hostname, time.time())
 
     def find_valid(self, hostname: str) -> Certificate | None:
         """Return the currently valid certificate for a hostname, or None."""

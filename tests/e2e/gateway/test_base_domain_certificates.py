@@ -110,7 +110,6 @@ def test_each_existing_app_gets_a_certificate_without_a_dns_method(site: Site) -
         site.wait_for_names(label, [f"{label}.{site.base}"])
     unwanted = {f"{label}.{site.base}" for label in ("private", "registered", "stranger")}
     assert not unwanted & site.listed()
-    wait_until(lambda: "no_wildcard_certificate" in site.gateways[0].problems())
     wait_until(lambda: "certificate_missing" not in site.gateways[0].problems())
 
 
@@ -155,7 +154,8 @@ def test_a_dns_provider_replaces_them_with_a_wildcard(
 
     assert set_provider("powerdns", auth_token=API_KEY, pdns_server=server) == 0
     wildcard = [f"*.{site.base}", site.base]
-    wait_until(lambda: "no_wildcard_certificate" not in site.gateways[0].problems())
+    path = f"/api/v3/certificates/{site.base}"
+    wait_until(lambda: json.loads(site.gateways[0].internal(path)[1]).get("state") == "valid")
     site.register("later")
     site.wait_for_names("later", wildcard)
     assert f"later.{site.base}" not in site.listed()

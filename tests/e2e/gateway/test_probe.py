@@ -135,17 +135,3 @@ def test_gateway_with_outdated_generation_is_detected(
         wait_until(
             lambda: gateway_name(old) in probe(probed_gateway, target).get("old_generation", "")
         )
-
-
-def test_new_hostnames_are_probed_automatically(probed_gateway: Gateway) -> None:
-    """16.18: registering a hostname is not enough to mark it as verified."""
-
-    def states() -> dict[str, str]:
-        observations = call(probed_gateway, "GET", "probes")["probes"]
-        return {entry["hostname"]: entry["state"] for entry in observations if entry["observed"]}
-
-    wait_until(lambda: states() == {BARE: "unverified", COVERED: "verified"}, description=states)
-    assert (
-        "no_certificate"
-        in run("debug", "probe", "--endpoint", f"127.0.0.1:{probed_gateway.internal_port}")[1]
-    )

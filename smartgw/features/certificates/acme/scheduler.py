@@ -9,10 +9,11 @@ import asyncio
 import heapq
 import logging
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping, Set
+from collections.abc import Callable, Collection, Mapping, Set
 from dataclasses import replace
 from typing import Final
 
+from smartgw.base.backlog import Backlog
 from smartgw.base.encryption import DecryptionError
 from smartgw.base.hostnames import WILDCARD
 from smartgw.base.reserved_names import Reserved
@@ -53,51 +54,6 @@ from smartgw_certs.admission import Obstacle
 from smartgw_certs.pending import PendingOrder
 from smartgw_certs.schedule import HOUR
 from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
-
-_SLICE_SECONDS: Final = 0.004
-_SLICE_PAUSE: Final = 0.016
-"""Seconds to yield to other tasks between two slices of work."""
-
-
-class Backlog:
-    """A deduplicating work queue that runs in short time slices on the event loop.
-
-    Processing begins after `delay` seconds, and `on_done` is called whenever the queue empties.
-    Create it on its event loop and call `stop` when done.
-    """
-
-    def __init__(self, on_done: Callable[[], None], delay: float) -> None:
-        self._on_done = on_done
-        self._due: dict[tuple[Callable[[str], None], str], None] = {}
-        self._loop = asyncio.get_running_loop()
-        self._begin = self._loop.time() + delay
-        self._next: asyncio.Handle | None = None
-
-    def __bool__(self) -> bool:
-        """Return whether any work is pending."""
-        return bool(self._due)
-
-    def add(self, handle: Callable[[str], None], keys: Iterable[str]) -> None:
-        """Queue a call to `handle` for each key, unless that call is already queued."""
-        self._due.update(dict.fromkeys((handle, key) for key in keys))
-        if self._due and self._next is None:
-            self._next = self._loop.call_at(self._begin, self._run_slice)
-
-    def stop(self) -> None:
-        """Discard the pending work."""
-        self._due.clear()
-
-    def _run_slice(self) -> None:
-        end = time.monotonic() + _SLICE_SECONDS
-        try:
-            while self._due and time.monotonic() < end:
-                (handle, key), _ = self._due.popitem()
-                handle(key)
-        finally:
-            self._next = self._loop.call_later(_SLICE_PAUSE, self._run_slice) if self._due else None
-            if not self._due:
-                self._on_done()
-
 
 RENEWAL_POLL_SECONDS: Final = 6 * HOUR
 _REQUEST_GAP_SECONDS: Final = 0.05
@@ -217,6 +173,7 @@ class OrderScheduler:
 
     Attributes:
         overview: The number of certificates in each state.
+        on_change: Callbacks that get each hostname of a certificate whose status may have changed.
     """
 
     def __init__(
@@ -230,6 +187,7 @@ class OrderScheduler:
         serve: Callable[[Mapping[str, PendingOrder | None]], None],
     ) -> None:
         self.overview = CertificateOverview()
+        self.on_change: list[Callable[[str], None]] = []
         self._settings = settings
         self._inventory = inventory
         self._runner = runner
@@ -249,6 +207,11 @@ class OrderScheduler:
         self._task: asyncio.Task[None] | None = None
         self._registering: asyncio.Task[None] | None = None
         self._registered_with: AcmeConfig | None = None
+
+    @property
+    def is_planning(self) -> bool:
+        """Whether the inventory may still lack the certificates for recent changes."""
+        return bool(self._backlog)
 
     def start(self) -> None:
         """Start ordering certificates."""
@@ -384,6 +347,9 @@ class OrderScheduler:
         stored = stored or inventory.get(name)
         now = time.time()
         site = inventory.site(name)
+        for listener in self.on_change:
+            for hostname in stored.record.names if stored.exists else (name,):
+                listener(hostname)
         inventory.limited.discard(name)
         if stored.record.uploader:
             self._tenant_uploads.add(name)

@@ -9,9 +9,10 @@ from enum import StrEnum
 from types import MappingProxyType
 from typing import Any, Final
 
-from smartgw.base.hostnames import WILDCARD
+from smartgw.base.hostnames import WILDCARD, wildcard_of
 from smartgw.features.certificates.acme.inventory import PLATFORM, CertificateInventory
 from smartgw.features.certificates.acme.orders import OrderRunner
+from smartgw.features.certificates.coverage import EXPIRING_DIVISOR, Coverage
 from smartgw.features.certificates.data.cache import CertificateCache
 from smartgw.features.certificates.data.files import expiry_finding
 from smartgw.features.certificates.data.records import CertificateRecord
@@ -19,7 +20,6 @@ from smartgw.features.certificates.probes.findings import CDN_FIXES
 from smartgw.features.certificates.problems import (
     CERTIFICATE_MISSING,
     CERTIFICATE_RATE_LIMITED,
-    NO_WILDCARD_CERTIFICATE,
 )
 from smartgw.features.domains.proofs import ProofFailure
 from smartgw.telemetry.metrics import Family, gauge
@@ -169,13 +169,14 @@ class CertificateOverview:
         if remaining is not None:
             yield gauge(
                 "smartgw_certificate_expiry_seconds",
-                "Seconds until the earliest certificate expiration.",
+                "Seconds until the next valid certificate expires. `smartgw_hostnames` counts "
+                "expired ones.",
                 remaining,
             )
 
 
-_EXPIRING_DIVISOR: Final = 6
-"""A certificate is reported as expiring in the last sixth of its lifetime."""
+_SEE_CERTS: Final = "To see the reason and the next attempt, run: smartgw certs"
+_PAUSED: Final = "orders are paused, because the CA is not accepting them"
 
 
 class CertificateStatus:
@@ -224,10 +225,7 @@ class CertificateStatus:
             yield Finding(CERTIFICATE_RATE_LIMITED, facts)
         for name in self._inventory.own:
             obstacle = self._inventory.obstacles.get(name)
-            if obstacle is Obstacle.COVERED:
-                continue
-            if obstacle is Obstacle.NO_CHALLENGE:
-                yield Finding(NO_WILDCARD_CERTIFICATE, {"name": name}, Subject("certificate", name))
+            if obstacle in (Obstacle.COVERED, Obstacle.NO_CHALLENGE):
                 continue
             stored = self._inventory.get(name)
             remaining = stored.record.not_after - now
@@ -237,12 +235,39 @@ class CertificateStatus:
             detail = f": {reason}" if reason else ""
             if (next_at := self._inventory.planned.get(name, 0.0)) > now:
                 detail += f"; next attempt at {_format_time(next_at)}"
-            facts = {"name": name, "why": detail}
+            facts = {"name": name, "why": detail, "next": _SEE_CERTS}
             subject = Subject("certificate", name)
             if not stored.exists or not self._cache.by_name(name):
                 yield Finding(CERTIFICATE_MISSING, facts, subject)
-            elif _EXPIRING_DIVISOR * remaining < stored.record.not_after - stored.record.not_before:
-                yield expiry_finding(name, remaining, CERTIFICATE_MISSING.next, why=detail)
+            elif EXPIRING_DIVISOR * remaining < stored.record.not_after - stored.record.not_before:
+                yield expiry_finding(name, remaining, _SEE_CERTS, why=detail)
+
+    def coverage(self, hostname: str) -> Coverage:
+        """Describe a hostname's own stored certificate, and the order that should provide one."""
+        own = self._inventory.get(hostname).record
+        name = hostname
+        is_covered = self._inventory.obstacles.get(hostname) is Obstacle.COVERED
+        if is_covered or self._inventory.site(hostname) is None:
+            name = self.find(wildcard_of(hostname)) or hostname
+        order = own if name == hostname else self._inventory.get(name).record
+        error = self._reason(name, order)
+        awaits_own_order = name != hostname and error == Obstacle.NO_CHALLENGE
+        if awaits_own_order or error in (Obstacle.COVERED, Obstacle.BUSY):
+            error = ""
+        tenants = (PLATFORM, self._inventory.tenant(self._inventory.site(name)))
+        if not error and any(self._runner.last_pause(item).until > time.time() for item in tenants):
+            error = _PAUSED
+        # Private keys are decrypted only after one has failed, because that is slow.
+        is_usable = not self._cache.decrypt_error or self._cache.by_name(hostname)
+        return Coverage(
+            not_before=own.not_before if is_usable else 0,
+            not_after=own.not_after if is_usable else 0,
+            issued_at=max(own.issued_at, default=0),
+            managed=self._inventory.site(name) is not None,
+            error=error,
+            failing_since=order.since if order.reason else 0,
+            fix=hint(error) or "",
+        )
 
     def describe(self, name: str) -> dict[str, Any]:
         """Return the status of a certificate, with times in Unix seconds."""
@@ -256,7 +281,7 @@ class CertificateStatus:
             next_order_at = max(next_order_at, paused_until)
             if not record.chain:
                 # The pause's own reason is about another name, which may be another tenant's.
-                reason = reason or "orders are paused, because the CA is not accepting them"
+                reason = reason or _PAUSED
         return {
             "name": name,
             "hostnames": list(record.names if site is None else site.names),

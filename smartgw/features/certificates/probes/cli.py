@@ -23,13 +23,9 @@ wrong DNS records, unexpected certificates, misconfigured CDNs, and gateways wit
 configuration. The exit code is 1 if any check fails. The scheme and port default to those of the
 gateway's listener; pass a URL to override them.
 
-Without a hostname, the command lists the results of the gateway's automatic probes of recently
-changed hostnames.
-
 examples:
   smartgw debug probe shop.example.com
   smartgw debug probe https://shop.example.com --address 203.0.113.7
-  smartgw debug probe
 """
 _PATH: Final = "/api/v3/probes"
 _PORTS: Final = {"https": 443, "http": 80}
@@ -47,9 +43,6 @@ def _parse_target(text: str) -> SplitResult:
 
 def run(args: argparse.Namespace) -> int:
     api, place = connect(args), args.place
-    if place is None:
-        response = api.get(_PATH)
-        return print_result(args, response, _table(response["probes"]))
     ticket_data = api.get(f"{_PATH}/{segment(place.hostname)}/ticket")
     ticket = ProbeTicket(*(ticket_data[item.name] for item in fields(ProbeTicket)))
     if place.scheme:
@@ -100,23 +93,6 @@ def _lines(ticket: ProbeTicket, result: Mapping[str, Any]) -> Iterator[str]:
             yield from with_label("  fix       ", fix)
 
 
-def _table(results: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    rows = [
-        (
-            result["hostname"],
-            result["state"],
-            "; ".join(f"{item['finding']}: {item['observed']}" for item in result["findings"][:3])
-            or ("-" if result["expected"] else "not probed yet"),
-        )
-        for result in results
-    ]
-    empty_message = (
-        "No hostname has changed since this gateway started. To probe one, run: smartgw debug "
-        "probe HOSTNAME"
-    )
-    return listing(("HOSTNAME", "STATE", "SEEN"), rows, empty_message)
-
-
 COMMAND = Command(
     epilog=EXAMPLES,
     arguments=(
@@ -124,7 +100,6 @@ COMMAND = Command(
         argument(
             "place",
             metavar="HOSTNAME",
-            nargs="?",
             type=argument_type(_parse_target),
             help="hostname or URL to probe",
         ),

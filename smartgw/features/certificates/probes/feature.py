@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.feature import Feature
 from smartgw.features.certificates.probes.api import ProbesApi
+from smartgw.features.certificates.probes.monitor import ProbeMonitor
 from smartgw.features.certificates.probes.service import Probes
-from smartgw.state.config_state import ConfigState, StateDiff
 
 
 class ProbesFeature(Feature):
@@ -16,18 +16,16 @@ class ProbesFeature(Feature):
 
     stops_first = True
     service: Probes | None = None
-    """None before `load`."""
+    monitor: ProbeMonitor | None = None
+    """Both are None before `load`."""
 
     def routes(self) -> Iterable[BoundOperation]:
-        return ProbesApi(lambda: self.service).routes()
+        return ProbesApi(lambda: self.service, lambda: self.monitor).routes()
 
     async def load(self) -> None:
         self.service = Probes(self.context, self.context.data_plane)
-
-    def apply(self, state: ConfigState, changed: StateDiff) -> None:
-        if self.service is not None:
-            self.service.apply(state, changed)
+        self.monitor = ProbeMonitor(self.context, self.service)
 
     async def stop(self) -> None:
-        if self.service is not None:
-            await self.service.stop()
+        if self.monitor is not None:
+            await self.monitor.stop()

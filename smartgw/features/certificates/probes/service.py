@@ -1,23 +1,15 @@
-"""Issues probe nonces, and probes hostnames that are new or have a new certificate.
-
-Each gateway probes independently until the hostname is verified.
-"""
+"""Issues probe nonces, and probes a hostname from this gateway."""
 
 import asyncio
-import logging
 import secrets
 import ssl
 import time
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
-from itertools import filterfalse
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Final
 
-from smartgw.base.hostnames import is_wildcard
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import MAX_GATEWAYS, GatewayReport
 from smartgw.control.workers.data_plane import DataPlane
-from smartgw.features.apps.queries import app_tenant, changed_apps, get_app, name_holder
 from smartgw.features.certificates.data.probe_nonce import (
     NONCE_RANDOM_BYTES,
     ProbedGateway,
@@ -32,89 +24,25 @@ from smartgw.features.certificates.probes.findings import (
     ProbeObservation,
     ProbeTicket,
     fingerprint,
-    probe_result,
 )
+from smartgw.features.certificates.probes.verdict import PRIVATE_ADDRESS, Routing, evaluate_probe
 from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.domains.settings import DomainsConfig
-from smartgw.routing.table import domain_of
 from smartgw.settings.keys import load_cluster_identity
 from smartgw.settings.values import split_host_port
-from smartgw.state.config_state import ConfigState, StateDiff
-from smartgw.state.interface import MAX_CHANGE
-from smartgw_certs.pending import PendingOrder
-from smartgw_hosts.backoff import backoff_delay
 from smartgw_hosts.protocol import addresses
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.resolver import CachingResolver
-from smartgw_hosts.tasks import cancel_and_wait
-from smartgw_hosts.ticks import next_tick
 
-
-@dataclass(slots=True)
-class ProbeState:
-    """The probe state of a changed hostname.
-
-    Attributes:
-        result: The last result, as JSON values.
-        due: The monotonic time of the next probe, or infinity once the hostname is verified.
-        attempts: The number of probes so far.
-    """
-
-    result: dict[str, Any]
-    due: float
-    attempts: int = 0
-
-
-class ProbeQueue:
-    """Holds at most `limit` hostnames, evicting from the tenant that has the most."""
-
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
-        self._tenant_of: dict[str, str] = {}
-        self._by_tenant: dict[str, dict[str, ProbeState]] = {}
-
-    def __iter__(self) -> Iterator[ProbeState]:
-        for names in self._by_tenant.values():
-            yield from names.values()
-
-    def add(self, name: str, tenant: str, probe_state: ProbeState) -> None:
-        """Add or replace a hostname."""
-        self.remove(name)
-        self._tenant_of[name] = tenant
-        self._by_tenant.setdefault(tenant, {})[name] = probe_state
-        if len(self._tenant_of) > self._limit:
-            largest = max(self._by_tenant.values(), key=len)
-            self.remove(next(iter(largest)))
-
-    def remove(self, name: str) -> None:
-        """Remove a hostname if it is present."""
-        tenant = self._tenant_of.pop(name, None)
-        if tenant is not None:
-            del self._by_tenant[tenant][name]
-            if not self._by_tenant[tenant]:
-                del self._by_tenant[tenant]
-
-    def next_due(self, now: float) -> tuple[str, ProbeState] | None:
-        """Return the most overdue hostname of the next tenant in round-robin order, or None."""
-        for tenant, names in self._by_tenant.items():
-            name, probe_state = min(names.items(), key=lambda item: item[1].due)
-            if probe_state.due <= now:
-                self._by_tenant[tenant] = self._by_tenant.pop(tenant)
-                return name, probe_state
-        return None
-
-
-MAX_NAMES: Final = 1_000
 _NONCE_SECONDS: Final = 120.0
 _PROPAGATION_SECONDS: Final = 0.3
 """Seconds for a new nonce to reach the other gateways."""
-_FIRST_DELAY_SECONDS, _MAX_DELAY_SECONDS = 5.0, 3600.0
-"""The initial and maximum delay between probes of a changed name. The delay doubles each time."""
-_log = logging.getLogger(__name__)
+_LOOKUP_TIMEOUT_SECONDS: Final = 10.0
+_OWN_ADDRESSES_TTL_SECONDS: Final = 10.0
 
 
 class Probes:
-    """The probe service. Create it on its event loop and pass it each applied state change."""
+    """The probe service. Create it on its event loop."""
 
     def __init__(self, gateway: Context, plane: DataPlane) -> None:
         self._gateway = gateway
@@ -127,17 +55,13 @@ class Probes:
             self._keys.append(self._identity.public_key)
         self._nonce = ""
         self._published = ProbedGateway(self._name, -1, frozenset(), ())
-        self._state: ConfigState | None = None
-        self._orders: dict[str, PendingOrder] = {}
-        self._names = ProbeQueue(MAX_NAMES)
-        self._resolver = CachingResolver()
-        self._task = asyncio.create_task(self._run(), name="probes")
+        self._nonce_ready_at = 0.0
+        self._hairpins = False
+        self._resolves_names = False
+        self._own_addresses: frozenset[str] = frozenset()
+        self._own_addresses_expire_at = 0.0
         gateway.heartbeat.on_report.append(self._on_report)
         gateway.heartbeat.reporters.append(lambda: {"nonce": self._nonce})
-
-    async def stop(self) -> None:
-        """Stop probing."""
-        await cancel_and_wait(self._task)
 
     async def ticket(self, hostname: str) -> ProbeTicket:
         """Return the expected results and a nonce that stays valid for at least a minute."""
@@ -146,15 +70,17 @@ class Probes:
         if nonce_expiry(self._nonce) < now + _NONCE_SECONDS / 2:
             random_bytes = secrets.token_bytes(NONCE_RANDOM_BYTES)
             self._nonce = make_nonce(now + _NONCE_SECONDS, random_bytes, self._identity)
-        self._publish(self._nonce)
-        self._gateway.heartbeat.report_now()
-        await asyncio.sleep(_PROPAGATION_SECONDS)
+            self._nonce_ready_at = time.monotonic() + _PROPAGATION_SECONDS
+            self._gateway.heartbeat.report_now()
+        nonce = self._nonce
+        self._publish(nonce)
+        await asyncio.sleep(max(0.0, self._nonce_ready_at - time.monotonic()))
         https = settings.listen.https
         port = split_host_port((https or settings.listen.http)[0])[1]
         if https:
             port = self._gateway.settings.section(CertsConfig).redirect_port or port
         certificate = self._fingerprint(hostname)
-        return ProbeTicket(hostname, self._nonce, generation, certificate, bool(https), port)
+        return ProbeTicket(hostname, nonce, generation, certificate, bool(https), port)
 
     def _fingerprint(self, hostname: str) -> str | None:
         """Return the SHA-256 of a hostname's certificate in hex, or None without a valid one."""
@@ -166,11 +92,6 @@ class Probes:
             return None
         first, footer, _ = certificate.chain.decode().partition("-----END CERTIFICATE-----")
         return fingerprint(ssl.PEM_cert_to_DER_cert(first + footer))
-
-    def results(self) -> list[dict[str, Any]]:
-        """Return the last result for each changed hostname, the unverified ones first."""
-        results = (item.result for item in self._names)
-        return sorted(results, key=lambda result: (result["state"], result["hostname"]))
 
     # ---- nonces ----
 
@@ -193,73 +114,60 @@ class Probes:
             self._published = probed_gateway
             self._plane.publish(PROBED_GATEWAY, probed_gateway)
 
-    # ---- tracking changes ----
-
-    def apply(self, new_state: ConfigState, diff: StateDiff) -> None:
-        """Queue probes for the hostnames that a state change adds. Full reloads are ignored."""
-        before, self._state = self._state, new_state
-        if before is not None and len(changed_apps(diff)) <= MAX_CHANGE:
-            old_names, new_names = (
-                _hostnames(state, changed_apps(diff)) for state in (before, new_state)
-            )
-            for name in old_names - new_names:
-                self._names.remove(name)
-            self._queue_probes(new_names - old_names)
-
-    def orders_changed(self, changes: Mapping[str, PendingOrder | None]) -> None:
-        """Track certificate orders, and probe their hostnames when they finish (value None)."""
-        for key, order in changes.items():
-            if order is not None:
-                self._orders[key] = order
-            elif key in self._orders:
-                self._queue_probes(self._orders.pop(key).names)
-
-    def _queue_probes(self, names: Iterable[str]) -> None:
-        for name in names if self._gateway.settings.section(DomainsConfig).probe else ():
-            initial_result = {
-                "state": "unverified",
-                "expected": None,
-                "observed": (),
-                "findings": (),
-            }
-            due = time.monotonic() + _FIRST_DELAY_SECONDS
-            probe_state = ProbeState({"hostname": name, **initial_result}, due)
-            self._names.add(name, self._tenant_of(name), probe_state)
-
-    def _tenant_of(self, hostname: str) -> str:
-        """Return the tenant that serves a hostname, or "" for the gateway's own names."""
-        if self._state is None:
-            return ""
-        return app_tenant(self._state, name_holder(self._state, hostname) or "") or ""
-
     # ---- probing ----
 
-    async def _run(self) -> None:
-        certificates = self._plane.local.listeners.certificates
-        uploaded = () if certificates is None else certificates.from_files
-        while True:
-            await next_tick(1.0)
-            if certificates is not None and uploaded is not certificates.from_files:
-                before, uploaded = uploaded, certificates.from_files
-                self._queue_probes(name for item in {*uploaded} - {*before} for name in item.names)
-            if (due := self._names.next_due(time.monotonic())) is None:
-                continue
-            name, probe_state = due
-            try:
-                probe_state.result = await self._probe(name.replace("*.", ANY_LABEL))
-            except Exception:  # an unexpected error must not stop the other probes
-                _log.exception("%s could not be probed", name)
-            probe_state.attempts += 1
-            delay = backoff_delay(probe_state.attempts, _FIRST_DELAY_SECONDS, _MAX_DELAY_SECONDS)
-            verified = probe_state.result["state"] == "verified"
-            probe_state.due = float("inf") if verified else time.monotonic() + delay
-
-    async def _probe(self, hostname: str) -> dict[str, Any]:
-        resolvers = [*map(split_host_port, self._gateway.settings.section(DomainsConfig).resolvers)]
-        resolved, error = await resolve_addresses(hostname, resolvers, self._resolver)
+    async def probe(self, pattern: str, previous: Routing) -> Routing:
+        """Find out where a hostname or wildcard leads, given the result of its last probe."""
+        hostname = pattern.replace("*.", ANY_LABEL)
+        resolved, error = await self._resolve(hostname)
+        if not resolved:
+            return await self._without_address(error, previous)
         ticket = await self.ticket(hostname)
-        probes = (self._probe_address(ticket, address) for address in resolved[:MAX_ADDRESSES])
-        return probe_result(ticket, await asyncio.gather(*probes), error)
+        probes = (self._probe_address(ticket, address) for address in sorted(resolved))
+        observations = await asyncio.gather(*probes)
+        has_failures = any(item.gateway is None for item in observations)
+        routing = evaluate_probe(
+            ticket,
+            observations,
+            own_addresses=await self._find_own_addresses() if has_failures else frozenset(),
+            hairpins=self._hairpins or previous.hairpins,
+        )
+        self._hairpins |= routing.hairpins
+        return routing
+
+    async def _without_address(self, error: str, previous: Routing) -> Routing:
+        """Blame the hostname's DNS only if this gateway's resolver works for other names."""
+        own_addresses = await self._find_own_addresses(fresh=bool(error))
+        if error:
+            return Routing(failure="resolver_failed") if own_addresses else previous
+        is_configured = self._gateway.settings.section(DomainsConfig).resolvers
+        if is_configured or self._resolves_names or previous.ever_reached:
+            return Routing(failure="no_address")
+        return previous
+
+    async def _find_own_addresses(self, *, fresh: bool = False) -> frozenset[str]:
+        """Return the addresses of the installation according to DNS."""
+        if fresh or time.monotonic() >= self._own_addresses_expire_at:
+            settings = self._gateway.settings
+            names = [*settings.hostnames, *(ANY_LABEL + base for base in settings.base_domains)]
+            public = (name for name in names if not name.endswith(".localhost"))
+            answers = await asyncio.gather(*map(self._resolve, public))
+            self._own_addresses = frozenset(ip for resolved, _ in answers for ip in resolved)
+            self._own_addresses_expire_at = time.monotonic() + _OWN_ADDRESSES_TTL_SECONDS
+        return self._own_addresses
+
+    async def _resolve(self, hostname: str) -> tuple[Sequence[str], str]:
+        """Return a hostname's addresses, and the resolver's error or ""."""
+        resolvers = [*map(split_host_port, self._gateway.settings.section(DomainsConfig).resolvers)]
+        try:
+            async with asyncio.timeout(_LOOKUP_TIMEOUT_SECONDS):
+                # An empty cache, because a probe often follows a correction of the DNS records.
+                resolved, error = await resolve_addresses(hostname, resolvers, CachingResolver())
+        except TimeoutError:
+            return (), "the lookup timed out"
+        if resolved and not hostname.endswith(".localhost"):
+            self._resolves_names = True
+        return resolved[:MAX_ADDRESSES], error
 
     async def _probe_address(self, ticket: ProbeTicket, address: str) -> ProbeObservation:
         # A tenant's DNS records could point to our internal machines.
@@ -269,22 +177,5 @@ class Probes:
             )
             is not None
         ):
-            return ProbeObservation(
-                address, "not probed: the address is private and outside domains.private_networks"
-            )
+            return ProbeObservation(address, PRIVATE_ADDRESS)
         return await probe_address(ticket, address)
-
-
-def _hostnames(state: ConfigState, changed: Iterable[str]) -> set[str]:
-    """Return the custom hostnames of these apps and domains.
-
-    Labels under a base domain are omitted because they need no DNS record of their own. An
-    app's wildcards and named listeners have no known address to probe.
-    """
-    names: set[str] = set()
-    for app_id in changed:
-        if (domain := domain_of(app_id)) is not None and name_holder(state, domain) is not None:
-            names.add(domain)
-        elif (app := get_app(state, app_id)) is not None and app.listener is None:
-            names.update(filterfalse(is_wildcard, app.hostnames))
-    return names

@@ -6,7 +6,6 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from smartgw.control.health.history import root_causes
 from smartgw.features.apps.records import app_key, register
 from smartgw.features.domains.lifecycle import DAY, HOUR, ClaimState
 from smartgw.features.domains.prober import CheckResult, Claim
@@ -23,7 +22,6 @@ from smartgw.state.config_state import Stored
 from smartgw.state.interface import AUTHORSHIP, Authorship, authorship
 from smartgw.state.kinds import Record, key_of
 from tests.support.domains.stores import WatchedStore
-from tests.support.reported_errors import GATEWAY
 from tests.support.servers import WAIT_TIMEOUT
 
 TOKEN = "k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4"
@@ -107,21 +105,6 @@ async def test_unchanged_result_is_not_written() -> None:
         await harness.run_checks()
     assert harness.store.writes == writes
     await harness.stop()
-
-
-async def test_misplaced_record_is_reported() -> None:
-    """17.6: the problem names the correct record; new claims get a grace period."""
-    harness = WatcherHarness("east")
-    await harness.claim()
-    watcher = harness.watchers["east"]
-    await harness.run_checks()
-    assert list(watcher.faults("smart-app.test")) == []
-    finding = ProofFinding(ProofVerdict.GONE, ProofFailure.WRONG_NAME, DOMAIN)
-    harness.dns["east"].findings["shop"] = finding
-    await harness.run_checks()
-    (problem,) = root_causes(watcher.faults("smart-app.test"), GATEWAY)
-    assert problem.message.endswith(f"not proven: the record has the wrong name {DOMAIN}.")
-    assert problem.next.startswith("Delete it, and set TXT ")
 
 
 async def test_single_cluster_cannot_change_a_claim() -> None:

@@ -51,8 +51,8 @@ function reviewRollout({ subject }) {
 }
 
 /** @type {Fix} */
-function reviewDomain({ subject }) {
-  return { label: "Review domain", href: href("domains", { match: subject.name }) };
+function reviewDomain() {
+  return { label: "Review domains", href: href("domains") };
 }
 
 /** @type {Fix} */
@@ -75,6 +75,7 @@ const FIXES = {
   certificate_missing: reviewCertificate,
   change_failing: rollBack,
   change_rejected: rollBack,
+  domain_failing: reviewDomain,
   domain_unverified: reviewDomain,
   host_failing: drain,
   move_unfinished: reviewMove,

@@ -1,0 +1,181 @@
+"""Probes hostnames in the background, and remembers the results across restarts.
+
+Each gateway probes for itself. Its heartbeat lists the results that have just changed, and a
+gateway with a different result then repeats its own probe.
+"""
+
+import asyncio
+import json
+import logging
+import time
+from collections import deque
+from collections.abc import Callable, Mapping
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any, Final
+from weakref import WeakValueDictionary
+
+from smartgw.control.context import Context
+from smartgw.control.health.heartbeat import MAX_PROBED, GatewayReport
+from smartgw.features.certificates.probes.schedule import MIN_INTERVAL_SECONDS, ProbeSchedule
+from smartgw.features.certificates.probes.service import Probes
+from smartgw.features.certificates.probes.verdict import Routing
+from smartgw_hosts.files import write_atomic
+from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
+
+_FILE: Final = "probes.json"
+_GAP_SECONDS: Final = 0.1
+"""The minimum time between the starts of two background probes."""
+_SAVE_DELAY_SECONDS: Final = 10.0
+_ANNOUNCE_SECONDS: Final = 3.0
+"""How long heartbeats list a changed result."""
+
+_log = logging.getLogger(__name__)
+
+
+class ProbeMonitor:
+    """Keeps the `Routing` of each watched hostname current. Create it on its event loop.
+
+    Attributes:
+        results: The last result of each hostname that has been probed.
+        on_result: Callbacks that get the hostname after each probe.
+    """
+
+    def __init__(self, context: Context, probes: Probes) -> None:
+        folder = context.settings.state.dir
+        self._file = None if folder is None else folder / _FILE
+        self._saved = {} if self._file is None else _load(self._file)
+        self.results: dict[str, Routing] = {}
+        self.on_result: list[Callable[[str], None]] = []
+        self._heartbeat = context.heartbeat
+        self._probes = probes
+        self._schedule = ProbeSchedule()
+        self._announced: deque[tuple[float, str, str]] = deque(maxlen=MAX_PROBED)
+        self._locks = WeakValueDictionary[str, asyncio.Lock]()
+        self._wake = asyncio.Event()
+        self._unsaved = asyncio.Event()
+        self._tasks = {
+            asyncio.create_task(self._run(), name="probes"),
+            asyncio.create_task(self._save_changes(), name="saving probes"),
+        }
+        context.heartbeat.on_report.append(self._on_report)
+        context.heartbeat.reporters.append(self._report)
+
+    async def stop(self) -> None:
+        """Stop probing, and save the results."""
+        await cancel_and_wait(*self._tasks)
+        await self._save()
+
+    def watch(self, hostname: str, tenant: str, *, at_once: bool) -> None:
+        """Probe a hostname regularly. `at_once` applies only if it has never been probed."""
+        is_new = hostname not in self._schedule
+        self._schedule.add(hostname, tenant, time.monotonic())
+        if not is_new:
+            return
+        if (saved := self._saved.pop(hostname, None)) is not None:
+            self.results[hostname] = saved
+            at_once = bool(saved.failure)
+        if at_once:
+            self._schedule.expedite(hostname)
+        self._wake.set()
+
+    def forget(self, hostname: str) -> None:
+        """Stop probing a hostname, and discard its result."""
+        self._schedule.remove(hostname)
+        if self.results.pop(hostname, None) is not None:
+            self._unsaved.set()
+
+    def probe_soon(self, hostname: str) -> None:
+        """Probe a hostname ahead of schedule, if it is watched."""
+        self._schedule.expedite(hostname)
+        self._wake.set()
+
+    async def probe(self, hostname: str, *, confirm: bool = False) -> None:
+        """Probe a hostname now, if it is watched.
+
+        Args:
+            confirm: Whether a hostname that worked must fail twice before that counts.
+        """
+        if hostname not in self._schedule:
+            return
+        # One at a time, so that a slow probe cannot overwrite the result of a later one.
+        async with self._locks.setdefault(hostname, asyncio.Lock()):
+            previous = self.results.get(hostname)
+            routing = await self._probes.probe(hostname, previous or Routing())
+            failures = self._schedule.record(
+                hostname, time.monotonic(), failed=bool(routing.failure)
+            )
+            self._wake.set()
+            worked = previous is not None and not previous.failure
+            if hostname in self._schedule and not (confirm and worked and failures == 1):
+                self._store(hostname, routing.following(previous, time.time()))
+
+    def _store(self, hostname: str, routing: Routing) -> None:
+        previous = self.results.get(hostname, Routing())
+        self.results[hostname] = routing
+        if routing != previous:
+            self._unsaved.set()
+        if routing.failure != previous.failure:
+            self._announced.append((time.monotonic(), hostname, routing.failure))
+            self._heartbeat.report_soon()
+        for listener in self.on_result:
+            listener(hostname)
+
+    async def _run(self) -> None:
+        while True:
+            self._wake.clear()
+            now = time.monotonic()
+            if (job := self._schedule.acquire(now)) is not None:
+                task = asyncio.create_task(self._run_scheduled(*job), name="probe")
+                self._tasks.add(task)
+                task.add_done_callback(self._tasks.discard)
+                await asyncio.sleep(_GAP_SECONDS)
+            else:
+                due = self._schedule.next_due
+                await wait_at_most(self._wake, MIN_INTERVAL_SECONDS if due is None else due - now)
+
+    async def _run_scheduled(self, tenant: str, hostname: str) -> None:
+        try:
+            await self.probe(hostname, confirm=True)
+        except Exception:  # the hostname must stay on the schedule
+            _log.exception("%s could not be probed", hostname)
+            self._schedule.record(hostname, time.monotonic(), failed=True)
+        finally:
+            self._schedule.release(tenant)
+            self._wake.set()
+
+    def _report(self) -> Mapping[str, Any]:
+        oldest = time.monotonic() - _ANNOUNCE_SECONDS
+        return {"probed": {name: failure for at, name, failure in self._announced if at > oldest}}
+
+    def _on_report(self, report: GatewayReport) -> None:
+        for hostname, failure in report.probed.items():
+            if self.results.get(hostname, Routing()).failure != failure:
+                self.probe_soon(hostname)
+
+    async def _save_changes(self) -> None:
+        while True:
+            await self._unsaved.wait()
+            await asyncio.sleep(_SAVE_DELAY_SECONDS)
+            await self._save()
+
+    async def _save(self) -> None:
+        has_changes = self._unsaved.is_set()
+        self._unsaved.clear()
+        if has_changes and self._file is not None:
+            await asyncio.to_thread(_write, self._file, dict(self.results))
+
+
+def _load(path: Path) -> dict[str, Routing]:
+    """Read saved results. If the file is missing or damaged, the hostnames are probed again."""
+    try:
+        return {name: Routing(**saved) for name, saved in json.loads(path.read_bytes()).items()}
+    except (OSError, ValueError, TypeError, AttributeError):
+        return {}
+
+
+def _write(path: Path, results: Mapping[str, Routing]) -> None:
+    try:
+        write_atomic(path, json.dumps(results, default=asdict))
+    except OSError as error:
+        _log.info("cannot save the probe results to %s: %s", path, error.strerror)

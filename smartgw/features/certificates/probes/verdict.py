@@ -1,0 +1,124 @@
+"""Decides what a gateway's own probe says about visitors, who connect from another network."""
+
+import errno
+import os
+from collections.abc import Sequence, Set
+from dataclasses import dataclass, replace
+from ipaddress import ip_address
+from typing import Final
+
+from smartgw.features.certificates.probes.findings import (
+    CDN_FIXES,
+    ProbeObservation,
+    ProbeTicket,
+    probe_result,
+)
+
+PRIVATE_ADDRESS: Final = "the address is private and outside domains.private_networks"
+_OTHER_SERVER: Final = ("wrong_address", "unknown_gateway")
+_NO_ROUTE: Final = tuple(
+    os.strerror(code).lower()
+    for code in (errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.EMFILE)
+)
+"""Faults of this machine, such as having no IPv6 connectivity."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Routing:
+    """Where a hostname leads.
+
+    Attributes:
+        failure: A finding's code, or "" if nothing suggests that visitors are affected.
+        detail: The address at fault, and what was observed there.
+        reached: Whether a gateway answered at any address.
+        ever_reached: Whether that has ever been the case.
+        hairpins: Whether gateways have ever answered directly at all of its addresses.
+        cdn_certificate: Whether a CDN serves the name although the gateway has no valid
+            certificate for it.
+        since: When `failure` last changed, in Unix seconds.
+    """
+
+    failure: str = ""
+    detail: str = ""
+    reached: bool = False
+    ever_reached: bool = False
+    hairpins: bool = False
+    cdn_certificate: bool = False
+    since: float = 0.0
+
+    def following(self, previous: "Routing | None", now: float) -> "Routing":
+        """Return this result with the history of the previous one."""
+        previous = previous or Routing()
+        return replace(
+            self,
+            ever_reached=self.reached or previous.ever_reached,
+            hairpins=self.hairpins or previous.hairpins,
+            since=previous.since if previous.failure == self.failure else now,
+        )
+
+
+def evaluate_probe(
+    ticket: ProbeTicket,
+    observations: Sequence[ProbeObservation],
+    *,
+    own_addresses: Set[str],
+    hairpins: bool,
+) -> Routing:
+    """Interpret the observations at all addresses of a hostname.
+
+    Args:
+        own_addresses: The addresses that the installation's own hostnames resolve to.
+        hairpins: Whether this gateway is known to reach the installation's public addresses.
+    """
+    if not observations:
+        return Routing(failure="no_address")
+    findings = probe_result(ticket, observations)["findings"]
+    behind_broken_cdn = {item["address"] for item in findings if item["finding"] in CDN_FIXES}
+    answers = [
+        item for item in observations if item.gateway and item.address not in behind_broken_cdn
+    ]
+    direct = [item for item in answers if not item.proxied]
+    attempted = [item for item in observations if item.fault not in _NO_ROUTE]
+    routing = Routing(
+        reached=bool(answers),
+        hairpins=bool(direct) and direct == attempted,
+        cdn_certificate=ticket.certificate is None and bool(answers) and not direct,
+    )
+    conclusive = behind_broken_cdn | {
+        item.address
+        for item in observations
+        if _is_conclusive(ticket, item, own_addresses=own_addresses, hairpins=hairpins)
+    }
+    failures = {*_OTHER_SERVER, *CDN_FIXES}
+    # Clients try the next address when they cannot connect, but not after a wrong response.
+    if not answers and len(conclusive) == len(observations):
+        failures.add("unreachable")
+    for finding in findings:
+        code = finding["finding"]
+        if code in failures and finding["address"] in conclusive:
+            return replace(
+                routing,
+                failure="wrong_address" if code in _OTHER_SERVER else code,
+                detail=f"{finding['address']}: {finding['observed']}",
+            )
+    return routing
+
+
+def _is_conclusive(
+    ticket: ProbeTicket, observation: ProbeObservation, *, own_addresses: Set[str], hairpins: bool
+) -> bool:
+    """Return whether a visitor would observe the same as this gateway."""
+    if observation.fault in _NO_ROUTE:
+        return False
+    if observation.fault == PRIVATE_ADDRESS:
+        return bool(own_addresses) and all(ip_address(own).is_global for own in own_addresses)
+    if observation.fault.startswith("TLS") and ticket.certificate is None:
+        return False  # the gateways themselves refuse the handshake
+    if not ticket.https and observation.status // 100 == 3:
+        return False  # a load balancer that terminates TLS redirects the probe to HTTPS
+    if hairpins:
+        return True
+    if not own_addresses:
+        return not observation.fault
+    # Without hairpin NAT, the router drops the connection or answers with its own web interface.
+    return observation.address not in own_addresses

@@ -1,0 +1,224 @@
+"""Decides whether a hostname is live, from its ownership, routing, certificate and app.
+
+Each check returns a `Status`, and `combine` picks the one that matters most. Times are Unix
+seconds.
+"""
+
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import Final
+
+from smartgw.control.live_status import LiveState, Status
+from smartgw.features.certificates.coverage import Coverage
+from smartgw.features.certificates.probes.findings import CDN_FIXES
+from smartgw.features.certificates.probes.verdict import Routing
+from smartgw.features.domains import hints
+from smartgw.features.domains.lifecycle import ENDED_STATES, GRACE_SECONDS, ClaimState
+from smartgw.features.domains.names import proof_domain
+from smartgw.features.domains.proofs import ProofFailure
+from smartgw.features.domains.public_suffixes import registered_domain
+from smartgw.features.domains.records import DomainClaim
+
+ORDER_SECONDS: Final = 300.0
+"""How long a first certificate may take before it counts as missing."""
+_POINT_DNS: Final = "Point the name's DNS records to the gateways, and remove any other addresses."
+_ROUTING_TEXTS: Final = {
+    "no_address": (
+        "The name has no address in DNS",
+        "Create a CNAME, ALIAS or A record that points the name to the gateways.",
+    ),
+    "resolver_failed": (
+        "DNS lookups of the name fail",
+        "Check the domain's registration, name servers and DNSSEC signatures.",
+    ),
+    "wrong_address": ("The name points to a different server", _POINT_DNS),
+    "unreachable": ("No gateway answers at the name's addresses", _POINT_DNS),
+}
+ROUTING_REASONS: Final = frozenset((*_ROUTING_TEXTS, *CDN_FIXES))
+
+
+def live_since(since: float) -> Status:
+    """Return the status of a check that passes."""
+    return Status(state=LiveState.LIVE, message="Visitors can reach this name.", since=since)
+
+
+def combine(*checks: Status) -> Status:
+    """Return the first check that is not live, or else the first that is degraded."""
+    worst = min(checks, key=lambda check: (check.live, check.state is LiveState.LIVE))
+    return worst if worst.reason else live_since(max(check.since for check in checks))
+
+
+def following(previous: Status | None, status: Status, now: float) -> Status:
+    """Correct `since`, which the records do not always reveal, using the previous status."""
+    if previous is None:
+        return status
+    if (previous.state, previous.reason) == (status.state, status.reason):
+        since = previous.since
+    else:
+        since = status.since if status.since > previous.since else now
+    return status if since == status.since else replace(status, since=since)
+
+
+def check_ownership(claim: DomainClaim, *, base: str, quorum: int, held_by_other: bool) -> Status:
+    """Check a claim. `base` is the first base domain, and `quorum` is `domains.quorum`."""
+    if claim.state is ClaimState.ACTIVE:
+        return live_since(claim.since)
+    state = LiveState.PENDING
+    if claim.state in ENDED_STATES:
+        state = LiveState.DOWN
+        reason, message, step = _ended_claim(claim, held_by_other=held_by_other)
+    elif claim.state is ClaimState.PROVEN and claim.mapped:
+        reason = "domain_taken"
+        message = "Ownership is proven, but another app has the domain."
+        step = "Claim the domain again for details."
+    elif claim.state is ClaimState.PROVEN:
+        reason = "domain_unmapped"
+        message = "Ownership is proven, but the domain is not mapped to the app."
+        step = "A service must map the domain before it is served."
+    else:
+        reason, why, step = _missing_proof(claim, base, quorum)
+        message = f"Ownership is not proven: {why}."
+        if claim.state is ClaimState.FAILING:
+            state = LiveState.DEGRADED
+            reason = "ownership_failing"
+            deadline = _format_time(claim.since + GRACE_SECONDS)
+            message = (
+                f"The domain is served only until {deadline}, because its proof is gone: {why}."
+            )
+        elif claim.state is ClaimState.MOVED:
+            state = LiveState.DOWN
+            reason = "ownership_lost"
+    return Status(state=state, reason=reason, message=message, next_step=step, since=claim.since)
+
+
+def _ended_claim(claim: DomainClaim, *, held_by_other: bool) -> tuple[str, str, str]:
+    """Return the reason, message and next step."""
+    if claim.taken or (held_by_other and claim.proof is not None):
+        message = "Another app has since proven the domain."
+        return "domain_taken", message, "Claim the domain again to get it back."
+    step = "Claim the domain again. Its records stay the same for 30 days."
+    if not claim.token:
+        step = "Claim the domain again, and create the new records that it then shows."
+    if claim.state is ClaimState.EXPIRED:
+        return "domain_expired", "Ownership was not proven within 7 days.", step
+    return "domain_released", "The domain was released.", step
+
+
+def _missing_proof(claim: DomainClaim, base: str, quorum: int) -> tuple[str, str, str]:
+    """Return the reason, a phrase that explains it, and the next step."""
+    failed = {cluster: check for cluster, check in claim.checks if check.finding.reason}
+    verified = [cluster for cluster, _ in claim.checks if cluster not in failed]
+    if not claim.checks:
+        return "ownership_pending", "it has not been checked yet", "Create the domain's records."
+    if not failed:
+        why = f"verified by {len(verified)} cluster(s), but {quorum} are required (domains.quorum)"
+        return "ownership_pending", why, "Wait for the other clusters."
+    check = next(iter(failed.values()))
+    zone = claim.zone or registered_domain(proof_domain(claim.domain))
+    records = hints.expected_records(claim.domain, claim.app_id, claim.token, base, zone)
+    why, _, fix = hints.hint(check.finding, check.proof, records).rpartition(": ")
+    if verified:
+        # After a DNS fix, one cluster sees the change before the others.
+        why = f"verified by {' and '.join(verified)}, but not yet by {' and '.join(failed)}: {why}"
+    is_waiting = check.finding.reason in (ProofFailure.NOT_FOUND, ProofFailure.STALE_CACHE)
+    # No period is added, because the step may end with a value to copy.
+    return "ownership_pending" if is_waiting else "ownership_incorrect", why, _capitalize(fix)
+
+
+def check_routing(routing: Routing, coverage: Coverage | None, now: float) -> Status:
+    """Check where a hostname leads. `coverage` is None if the gateways do not terminate TLS."""
+    has_expired = coverage is not None and 0 < coverage.not_after <= now
+    # A CDN that rejects an expired certificate is only a symptom.
+    if not routing.failure or (routing.failure == "cdn_strict" and has_expired):
+        return live_since(routing.since)
+    was_live = routing.ever_reached
+    if coverage is not None:
+        was_live = bool(coverage.issued_at or (was_live and coverage.not_after))
+    state = LiveState.DOWN if was_live else LiveState.PENDING
+    text, step = _ROUTING_TEXTS.get(routing.failure) or (
+        "The CDN does not deliver requests",
+        _sentence(CDN_FIXES.get(routing.failure, "check the CDN's settings")),
+    )
+    if routing.reached:
+        state = LiveState.DEGRADED
+        text = "Only some of the name's addresses lead to the gateways"
+    return Status(
+        state=state,
+        reason=routing.failure,
+        message=f"{text} ({routing.detail})." if routing.detail else f"{text}.",
+        next_step=step,
+        since=routing.since,
+    )
+
+
+def internal_app(since: float) -> Status:
+    """Return the status of a domain whose app is not public."""
+    return Status(
+        state=LiveState.DOWN,
+        reason="app_internal",
+        message="The app is internal, so it is not served to visitors.",
+        next_step="Change the app's exposure to public.",
+        since=since,
+    )
+
+
+def awaiting_probe(since: float) -> Status:
+    """Return the status of a new domain until its first probe ends."""
+    return Status(
+        state=LiveState.PENDING,
+        reason="probe_pending",
+        message="The gateways are checking where the name leads.",
+        next_step="Wait a few seconds.",
+        since=since,
+    )
+
+
+def check_certificate(coverage: Coverage, routing: Routing, *, added: float, now: float) -> Status:
+    """Check a hostname's certificate. `added` is when the gateways began to serve the name."""
+    if now < coverage.expiring_at:
+        return live_since(min(now, coverage.issued_at or coverage.not_before))
+    step = "Upload a certificate for the name with `smartgw certs upload`."
+    if coverage.managed:
+        step = _sentence(coverage.fix or "to see the next attempt, run `smartgw certs`")
+    if now < coverage.not_after:
+        state = LiveState.DEGRADED
+        reason = "certificate_expiring"
+        text = f"The certificate expires at {_format_time(coverage.not_after)}"
+        since = coverage.expiring_at
+    elif routing.cdn_certificate and not coverage.managed:
+        return live_since(routing.since)
+    elif coverage.not_after:
+        state = LiveState.DOWN
+        reason = "certificate_expired"
+        text = f"The certificate expired at {_format_time(coverage.not_after)}"
+        since = coverage.not_after
+    elif coverage.managed and not coverage.error and now < added + ORDER_SECONDS:
+        state = LiveState.PENDING
+        reason = "certificate_pending"
+        text = "The certificate is being ordered"
+        step = "Wait for the order, which usually takes less than a minute."
+        since = added
+    else:
+        state = LiveState.PENDING
+        reason = "certificate_missing"
+        text = "The name has no certificate"
+        since = coverage.failing_since or added
+    return Status(
+        state=LiveState.DEGRADED if routing.cdn_certificate else state,
+        reason=reason,
+        message=f"{text} (last order: {coverage.error})." if coverage.error else f"{text}.",
+        next_step=step,
+        since=since,
+    )
+
+
+def _capitalize(text: str) -> str:
+    return text[:1].upper() + text[1:]
+
+
+def _sentence(text: str) -> str:
+    return _capitalize(text.removesuffix(".")) + "."
+
+
+def _format_time(unix: float) -> str:
+    return f"{datetime.fromtimestamp(unix, UTC):%Y-%m-%d %H:%M} UTC"

@@ -1,0 +1,40 @@
+"""When hostnames are probed (contract 16.18)."""
+
+from smartgw.features.certificates.probes.schedule import ProbeSchedule
+
+
+def run_due(schedule: ProbeSchedule, now: float, *, failed: bool = False) -> list[str]:
+    probed = []
+    while (job := schedule.acquire(now)) is not None:
+        tenant, hostname = job
+        schedule.record(hostname, now, failed=failed)
+        schedule.release(tenant)
+        probed.append(hostname)
+    return probed
+
+
+def test_all_names_are_probed_again_at_a_bounded_rate() -> None:
+    schedule = ProbeSchedule()
+    for number in range(5_000):
+        schedule.add(f"{number}.test", "acme", now=0)
+    probed = [name for now in range(0, 10_000, 10) for name in run_due(schedule, now)]
+    assert len(set(probed)) == 5_000
+    assert 1.5 < len(probed) / 10_000 < 2.2
+
+
+def test_failures_back_off_and_removed_names_are_not_probed() -> None:
+    schedule = ProbeSchedule()
+    schedule.add("a.test", "acme", now=0)
+    schedule.expedite("a.test")
+    assert [now for now in range(60) if run_due(schedule, now, failed=True)] == [0, 5, 15, 35]
+    schedule.expedite("a.test")
+    schedule.remove("a.test")
+    assert run_due(schedule, 10_000) == []
+
+
+def test_tenants_take_turns() -> None:
+    schedule = ProbeSchedule()
+    for hostname, tenant in [*((f"{n}.test", "large") for n in range(50)), ("x.test", "small")]:
+        schedule.add(hostname, tenant, now=0)
+        schedule.expedite(hostname)
+    assert "x.test" in run_due(schedule, 0)[:2]

@@ -1,0 +1,104 @@
+"""From a probe's observations and a certificate to a status and its problems (contract 16.18)."""
+
+from dataclasses import replace
+
+import pytest
+
+from smartgw.features.certificates.coverage import Coverage
+from smartgw.features.certificates.probes.findings import ProbeObservation, ProbeTicket
+from smartgw.features.certificates.probes.verdict import PRIVATE_ADDRESS, Routing, evaluate_probe
+from smartgw.features.domains.lifecycle import DAY, ClaimState
+from smartgw.features.domains.proofs import DomainProof, ProofFailure, ProofFinding, ProofVerdict
+from smartgw.features.domains.records import ClusterCheck, DomainClaim
+from smartgw.features.status import hostname_verdict as verdict
+from smartgw.features.status.hostname_problems import HostnameProblems, Name
+from smartgw.telemetry.problem import Problem, Subject, render_finding
+
+OWN = "93.184.216.1"
+OTHER = "93.184.216.2"
+TICKET = ProbeTicket("shop.example.org", "nonce", 1, "sha", https=True, port=443)
+ANSWER = ProbeObservation(OWN, status=200, gateway="east/gw-1", generation=1, served=True)
+THROUGH_CDN = replace(ANSWER, address=OTHER, between=("Server: cdn",))
+ISSUED = Coverage(not_before=1, not_after=90 * DAY, issued_at=1, managed=True)
+
+
+def summary(routing: Routing, coverage: Coverage = ISSUED, day: int = 1) -> str:
+    status = verdict.combine(
+        verdict.check_routing(routing, coverage, day * DAY),
+        verdict.check_certificate(coverage, routing, added=0, now=day * DAY),
+    )
+    return f"{status.state} {status.reason}"
+
+
+def rendered(problems: HostnameProblems) -> list[Problem]:
+    return [render_finding(item, Subject("gateway", "gw-1")) for item in problems.findings()]
+
+
+@pytest.mark.parametrize(
+    ("observations", "hairpins", "expected"),
+    [
+        ([ANSWER], False, "live None"),
+        ([THROUGH_CDN], False, "live None"),
+        ([ProbeObservation(OWN, "connection refused")], False, "live None"),
+        ([ProbeObservation(OWN, status=401)], False, "live None"),
+        ([ProbeObservation(OWN, "connection refused")], True, "down unreachable"),
+        ([ProbeObservation(OTHER, "connection refused")], False, "down unreachable"),
+        ([ProbeObservation("2001:db8::1", "network is unreachable")], True, "live None"),
+        ([ProbeObservation("10.0.0.1", PRIVATE_ADDRESS)], False, "down unreachable"),
+        ([ProbeObservation(OTHER, status=404)], False, "down wrong_address"),
+        ([ANSWER, ProbeObservation(OTHER, "connection refused")], True, "live None"),
+        ([ANSWER, ProbeObservation(OTHER, status=404)], True, "degraded wrong_address"),
+        ([replace(THROUGH_CDN, needs_https=True)], False, "down cdn_redirect_loop"),
+    ],
+)
+def test_only_what_visitors_would_see_counts(
+    observations: list[ProbeObservation], hairpins: bool, expected: str
+) -> None:
+    routing = evaluate_probe(TICKET, observations, own_addresses={OWN}, hairpins=hairpins)
+    assert summary(routing) == expected
+
+
+def test_the_life_of_a_certificate() -> None:
+    none = Coverage(managed=True)
+    assert summary(Routing(failure="no_address"), none) == "pending no_address"
+    assert summary(Routing(), none, day=0) == "pending certificate_pending"
+    assert summary(Routing(), none) == "pending certificate_missing"
+    assert summary(Routing(), replace(none, error="caa"), day=0) == "pending certificate_missing"
+    assert summary(Routing(), day=80) == "degraded certificate_expiring"
+    assert summary(Routing(), day=91) == "down certificate_expired"
+    assert summary(Routing(failure="cdn_strict"), day=91) == "down certificate_expired"
+    assert summary(Routing(cdn_certificate=True), day=91) == "degraded certificate_expired"
+
+
+def problems_of_claims(state: ClaimState, failure: ProofFailure) -> list[Problem]:
+    check = ClusterCheck(0, DomainProof.TXT, ProofFinding(ProofVerdict.GONE, failure, "typo"))
+    problems = HostnameProblems()
+    for domain in "a.test", "b.test", "c.test", "d.test":
+        claim = DomainClaim(domain, "shop", "a" * 32, state, True, 0, 0, checks=(("east", check),))
+        status = verdict.check_ownership(claim, base="apps.test", quorum=1, held_by_other=False)
+        problems.update(Name(domain, "shop"), status, is_domain=True)
+    return rendered(problems)
+
+
+def test_typos_are_one_notice_and_new_claims_are_none() -> None:
+    assert problems_of_claims(ClaimState.PENDING, ProofFailure.NOT_FOUND) == []
+    (problem,) = problems_of_claims(ClaimState.PENDING, ProofFailure.WRONG_NAME)
+    assert problem.severity == "info"
+    assert "4 hostnames (a.test, b.test, c.test, ...)" in problem.message
+    assert problem.next.startswith("a.test: Delete it, and set TXT ")
+
+
+def test_a_lost_proof_is_reported_with_its_deadline() -> None:
+    (problem,) = problems_of_claims(ClaimState.FAILING, ProofFailure.NOT_FOUND)
+    assert (problem.id, problem.severity) == ("domain_failing", "warning")
+    assert "until 1970-01-08 00:00 UTC" in problem.message
+
+
+@pytest.mark.parametrize(("is_domain", "severity"), [(True, "warning"), (False, "critical")])
+def test_a_customer_who_leaves_pages_nobody(is_domain: bool, severity: str) -> None:
+    problems = HostnameProblems()
+    status = verdict.check_routing(Routing(failure="no_address"), ISSUED, DAY)
+    problems.update(Name("a.test", "shop"), status, is_domain=is_domain)
+    assert [problem.severity for problem in rendered(problems)] == [severity]
+    problems.update(Name("a.test", "shop"), None)
+    assert rendered(problems) == []
