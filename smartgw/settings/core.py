@@ -30,6 +30,7 @@ from smartgw.settings.values import (
     SEED_FILE,
     Access,
     AuditSink,
+    Cdn,
     ClusterId,
     CollectorUrl,
     Count,
@@ -692,6 +693,15 @@ class ProxyConfig(Section):
         description=(
             "Networks of load balancers whose `X-Forwarded-*` and `Forwarded` headers are "
             "trusted. Any client in these networks can spoof its address."
+        ),
+    )
+    cdns: Annotated[tuple[Cdn, ...], AfterValidator(unique)] = Field(
+        default=(),
+        examples=[["cloudflare", "198.51.100.0/24"]],
+        description=(
+            "CDNs in front of the gateways, as networks or `cloudflare`. Unlike a trusted proxy, "
+            "a CDN is trusted only for the public address that it appends to `X-Forwarded-For`, "
+            "because it passes on the other headers that a visitor sends."
         ),
     )
     upgrades: Annotated[tuple[str, ...], AfterValidator(unique)] = Field(

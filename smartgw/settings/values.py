@@ -15,6 +15,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 from pydantic_core import PydanticCustomError
 
 from smartgw.base.secrets import split_secret_reference
+from smartgw.settings.cdn_networks import CDN_NETWORKS
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.ids import check_cluster_id, check_id
 
@@ -379,6 +380,14 @@ def reveal_secret(reference: str, info: ValidationInfo) -> str | None:
         refuse(str(error), f"run: smartgw secrets set {name} --platform")
 
 
+def _cdn(value: str) -> str:
+    if value in CDN_NETWORKS:
+        return value
+    if value.isalpha():
+        refuse("is not a known CDN", f"list its networks, or use {', '.join(CDN_NETWORKS)}")
+    return str(_network(value))
+
+
 def _secret_reference(value: str, info: ValidationInfo) -> str:
     reveal_secret(value, info)
     return value
@@ -405,6 +414,7 @@ HostPort = Annotated[str, AfterValidator(_host_port)]
 PortRange = Annotated[str, AfterValidator(_port_range)]
 AddressPort = Annotated[HostPort, AfterValidator(_address)]
 Network = Annotated[IPv4Network | IPv6Network, BeforeValidator(_network)]
+Cdn = Annotated[str, AfterValidator(_cdn)]
 Networks = Annotated[tuple[Network, ...], AfterValidator(unique)]
 NatsServer = Annotated[str, AfterValidator(_nats_server)]
 FieldName = Annotated[str, AfterValidator(_header_name)]

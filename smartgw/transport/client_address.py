@@ -3,8 +3,8 @@
 Trusted proxies report the client in X-Forwarded-For, Forwarded or X-Real-IP, in this order of
 preference. A host always gets one address, scheme and host, however many proxies there are.
 
-The address comes from the socket, from a trusted proxy, or from the forward token of a peer's
-gateway.
+The address comes from the socket, from a trusted proxy or CDN, or from the forward token of a
+peer's gateway.
 """
 
 import asyncio
@@ -12,7 +12,7 @@ import os
 import re
 import time
 from collections.abc import Callable, Sequence
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import Final
 
 from smartgw.base.client_ip import pack_ipv4, parse_client_ip
@@ -49,37 +49,70 @@ _ESCAPED: Final = re.compile(rb"\\(.)")
 NotedHeaders = dict[int, bytes]
 
 
-class ForwardedHeaders:
-    """Reads and writes forwarding headers. `trusted` lists the networks of trusted proxies."""
+class _NetworkSet:
+    """Networks in which IPv4 addresses are looked up without `ipaddress`, which is slow."""
 
-    def __init__(self, cluster: str, trusted: Sequence[IPv4Network | IPv6Network]) -> None:
-        self._cluster = cluster.encode()
-        self.trust(trusted)
-
-    def trust(self, networks: Sequence[IPv4Network | IPv6Network]) -> None:
-        """Replace the networks of trusted proxies."""
-        self._trusted = tuple(networks)
+    def __init__(self, networks: Sequence[IPv4Network | IPv6Network]) -> None:
+        self._networks = tuple(networks)
         self._ipv4_ranges = [
             (int(network.network_address), int(network.broadcast_address))
             for network in networks
             if network.version == 4
         ]
 
-    def trusts(self, address: str) -> bool:
-        """Return whether an address belongs to a trusted proxy."""
-        if not self._trusted:
-            return False
-        return self._identify(address)[1]
+    def contains(self, address: str) -> bool:
+        return bool(self._networks) and self.identify(address)[1]
 
-    def _identify(self, text: str) -> tuple[str, bool]:
-        """Return an address in canonical form (empty if invalid), and whether it is trusted."""
+    def identify(self, text: str) -> tuple[str, bool]:
+        """Return an address in canonical form (empty if invalid), and whether it is in the set."""
         if packed := pack_ipv4(text):
             number = packed[0] << 24 | packed[1] << 16 | packed[2] << 8 | packed[3]
             return text, any(first <= number <= last for first, last in self._ipv4_ranges)
         ip = _address(text) if text else None
         if ip is None:
             return "", False
-        return str(ip), any(ip in network for network in self._trusted)
+        return str(ip), any(ip in network for network in self._networks)
+
+
+_INTERNAL_NETWORKS: Final = (
+    "0.0.0.0/8",
+    "10.0.0.0/8",
+    "100.64.0.0/10",
+    "127.0.0.0/8",
+    "169.254.0.0/16",
+    "172.16.0.0/12",
+    "192.168.0.0/16",
+    "::/127",
+    "fc00::/7",
+    "fe80::/10",
+)
+_INTERNAL: Final = _NetworkSet([ip_network(text) for text in _INTERNAL_NETWORKS])
+"""No visitor of a CDN has such an address, and access rules often grant them privileges."""
+
+
+class ForwardedHeaders:
+    """Reads and writes forwarding headers. `trusted` lists the networks of trusted proxies."""
+
+    def __init__(self, cluster: str, trusted: Sequence[IPv4Network | IPv6Network]) -> None:
+        self._cluster = cluster.encode()
+        self.trust(trusted, ())
+
+    def trust(
+        self,
+        proxies: Sequence[IPv4Network | IPv6Network],
+        cdns: Sequence[IPv4Network | IPv6Network],
+    ) -> None:
+        """Replace the networks of trusted proxies and CDNs."""
+        self._trusted = _NetworkSet(proxies)
+        self._cdns = _NetworkSet(cdns)
+
+    def trusts(self, address: str) -> bool:
+        """Return whether an address belongs to a trusted proxy."""
+        return self._trusted.contains(address)
+
+    def is_cdn(self, address: str) -> bool:
+        """Return whether an address belongs to a configured CDN."""
+        return self._cdns.contains(address)
 
     def reported_client(
         self, peer: str, scheme: bytes, authority: bytes, noted: NotedHeaders
@@ -98,6 +131,8 @@ class ForwardedHeaders:
             schemes = schemes or [element.get(b"proto", b"") for element in elements]
             hosts = hosts or [element.get(b"host", b"") for element in elements]
         client, index = self._client(peer, hops or [noted.get(REAL_IP, b"")])
+        if self._cdns.contains(client):
+            client = _cdn_visitor(client, hops[: -1 - index])
         if schemes:
             scheme = _SCHEMES.get(_value_at(schemes, index).lower(), scheme)
         reported_host = _value_at(hosts, index)
@@ -109,7 +144,7 @@ class ForwardedHeaders:
         """Return the last address that is not a trusted proxy, and its index from the end."""
         client, index = peer, 0
         for number, hop in enumerate(reversed(hops)):
-            address, is_trusted = self._identify(hop.decode("latin-1"))
+            address, is_trusted = self._trusted.identify(hop.decode("latin-1"))
             if not address:
                 break
             client = address
@@ -140,6 +175,15 @@ class ForwardedHeaders:
             b"Forwarded: for=%b;host=%b;proto=%b" % (node, host, scheme),
             b"Via: %d.%d %b" % (version // 10, version % 10, self._cluster),
         ]
+
+
+def _cdn_visitor(cdn: str, hops: list[bytes]) -> str:
+    """Return the public address that a CDN appended to `hops`, or else the CDN's own address.
+
+    Earlier hops never count, because anyone can send requests from within a CDN's networks.
+    """
+    address, is_internal = _INTERNAL.identify(hops[-1].decode("latin-1") if hops else "")
+    return address if address and not is_internal else cdn
 
 
 def _split(value: bytes) -> list[bytes]:
@@ -311,6 +355,7 @@ class ClientAddress:
         cluster: the peer cluster of a peer connection; empty for a client connection.
         verified_peer: the remote end is a peer's gateway, which forwards for many clients.
         trusted: the remote end is a configured proxy, which forwards for many clients.
+        cdn: the remote end is a configured CDN, which is trusted only for the client's address.
         certificate: the certificate sent to the client; None without TLS and for peers.
         covered: the last requested hostname that this certificate covers.
         server_name: the SNI name from the TLS handshake, in lower case, or empty.
@@ -334,6 +379,7 @@ class ClientAddress:
         "_verifier",
         "_version",
         "accepts_peers",
+        "cdn",
         "certificate",
         "cluster",
         "covered",
@@ -372,6 +418,7 @@ class ClientAddress:
         self.cluster = ""
         self.verified_peer = False
         self.trusted = False
+        self.cdn = False
         self.certificate: Certificate | None = None
         self.covered = b""
         self.server_name = b""
@@ -400,6 +447,7 @@ class ClientAddress:
             if ip is None or not any([ip in network for network in self.edge]):
                 return False
         self.trusted = not self._untrusted and self._forwarded.trusts(self.peer)
+        self.cdn = not self._untrusted and self._forwarded.is_cdn(self.peer)
         return bool(self.peer)
 
     def accept_peer_handshake(self, request: RequestHead, idle_timeout: float) -> bytes | None:
@@ -423,6 +471,8 @@ class ClientAddress:
             client, scheme, host = self._forwarded.reported_client(
                 client, scheme, host, request.captured
             )
+        elif self.cdn:
+            client = _cdn_visitor(client, _split(request.captured.get(FORWARDED_FOR, b"")))
         return client, self._forwarding_lines(client, scheme, host, request.version)
 
     def _forwarding_lines(

@@ -1,6 +1,6 @@
 """Connects the domains feature to the gateway."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
@@ -39,6 +39,8 @@ class DomainsFeature(Feature):
         super().__init__(context)
         self.running_watcher: DomainWatcher | None = None
         self.api = Domains(context, self.watcher, GatewayAddresses(self._resolve_targets))
+        self.probe: Callable[[str], Awaitable[bool]] | None = None
+        """Returns whether a domain reaches the gateways. The probes feature sets it."""
 
     def routes(self) -> Iterable[BoundOperation]:
         return self.api.routes()
@@ -68,6 +70,9 @@ class DomainsFeature(Feature):
         check_address = self.context.feature(DnsFeature).nameserver.check_address
         return [ip for ip in await self._resolver.addresses(name) if check_address(ip) is None]
 
+    async def _reaches_gateways(self, domain: str) -> bool:
+        return self.probe is not None and await self.probe(domain)
+
     def watcher(self) -> "DomainWatcher | None":
         """Return the domain watcher, creating it on first use. None if there is no state store."""
         context = self.context
@@ -91,7 +96,12 @@ class DomainsFeature(Feature):
                 return context.settings.section(DomainsConfig).quorum or (2 if multi_cluster else 1)
 
             self.running_watcher = DomainWatcher(
-                context.store, prober, settings.cluster, settings.gateway, quorum
+                context.store,
+                prober,
+                settings.cluster,
+                settings.gateway,
+                quorum,
+                reaches_gateways=self._reaches_gateways,
             )
         return self.running_watcher
 

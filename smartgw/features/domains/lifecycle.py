@@ -121,6 +121,9 @@ def apply_check(
             failed_checks=0,
             proof=proof or claim.proof,
         )
+    if verdict is ProofVerdict.REACHABLE and claim.served:
+        since = claim.since if claim.state is ClaimState.ACTIVE else now
+        return replace(claim, state=ClaimState.ACTIVE, since=since, next_check=now + DAY)
     if claim.is_deletable(now):
         return None
     missing = verdict is ProofVerdict.GONE

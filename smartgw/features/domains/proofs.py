@@ -38,9 +38,14 @@ class DomainProof(StrEnum):
 
 
 class ProofVerdict(StrEnum):
-    """The outcome of checking a proof. An unclear outcome leaves the claim unchanged."""
+    """The outcome of checking a proof. An unclear outcome leaves the claim unchanged.
+
+    `reachable` means that the proof is gone, but that the domain still leads to the gateways. That
+    does not show which app the owner intends, so it can only keep a served claim active.
+    """
 
     PROVEN = "proven"
+    REACHABLE = "reachable"
     GONE = "gone"
     UNCLEAR = "unclear"
 
@@ -393,4 +398,6 @@ def combine_verdicts(verdicts: Iterable[ProofVerdict], quorum: int) -> ProofVerd
     proven_count, gone_count = results.count(ProofVerdict.PROVEN), results.count(ProofVerdict.GONE)
     if proven_count >= quorum and proven_count > gone_count:
         return ProofVerdict.PROVEN
+    if ProofVerdict.REACHABLE in results:
+        return ProofVerdict.REACHABLE  # it grants nothing new, so it needs no quorum
     return ProofVerdict.GONE if gone_count >= quorum and not proven_count else ProofVerdict.UNCLEAR

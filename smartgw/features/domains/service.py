@@ -7,7 +7,7 @@ import asyncio
 import heapq
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from hashlib import blake2b
@@ -27,6 +27,7 @@ from smartgw.features.domains.lifecycle import ClaimLifecycle, ClaimState
 from smartgw.features.domains.prober import CheckResult, ProofProber
 from smartgw.features.domains.proofs import (
     DomainProof,
+    ProofFinding,
     ProofVerdict,
     combine_verdicts,
 )
@@ -99,6 +100,7 @@ class DomainWatcher:
     """Schedules and runs the checks of all domain claims. Create it on its event loop.
 
     `quorum` returns how many clusters must agree. `gateway` is this gateway's ID.
+    `reaches_gateways` returns whether requests for a domain arrive at this installation.
     """
 
     def __init__(
@@ -109,6 +111,7 @@ class DomainWatcher:
         gateway: str,
         quorum: Callable[[], int],
         clock: Callable[[], float] = time.time,
+        reaches_gateways: Callable[[str], Awaitable[bool]] | None = None,
     ) -> None:
         self.verdict_counts = dict.fromkeys(ProofVerdict, 0)
         self._store = store
@@ -117,6 +120,7 @@ class DomainWatcher:
         self._gateway = gateway
         self._quorum = quorum
         self._clock = clock
+        self._reaches_gateways = reaches_gateways
         self._watched: dict[str, _ClaimSchedule] = {}
         self._keys_by_app: dict[str, set[str]] = {}
         self._keys_by_domain: dict[str, set[str]] = {}
@@ -418,7 +422,7 @@ class DomainWatcher:
         ):
             return await self._end_claim(key)
         started = self._clock()
-        result = await self._prober.check(claim)
+        result = await self._check_claim(claim)
         self.verdict_counts[result.finding.verdict] += 1
         held = False
         for _ in range(MAX_WRITE_ATTEMPTS):
@@ -435,7 +439,7 @@ class DomainWatcher:
                     return now + RETRY_SECONDS
                 # That check may have read the DNS before the owner changed it.
                 started = last.at
-                result = await self._prober.check(claim)
+                result = await self._check_claim(claim)
                 continue
             record = self._with_result(before, result, now)
             verdict = combine_verdicts(
@@ -499,6 +503,15 @@ class DomainWatcher:
             except NameTaken:
                 held = True
         return self._clock() + RETRY_SECONDS
+
+    async def _check_claim(self, claim: DomainClaim) -> CheckResult:
+        """Check a claim's proofs, allowing for a CDN that hides the CNAME of a served domain."""
+        result = await self._prober.check(claim)
+        if not claim.served or result.finding.verdict is not ProofVerdict.GONE:
+            return result
+        if self._reaches_gateways is not None and await self._reaches_gateways(claim.domain):
+            return replace(result, finding=ProofFinding(ProofVerdict.REACHABLE))
+        return result
 
     async def is_held_by_other(self, claim: DomainClaim, proof: DomainProof) -> bool:
         """Return whether another app keeps the domain that `claim` has just proven.

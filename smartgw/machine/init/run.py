@@ -308,4 +308,5 @@ def _dns_lines(
     yield from (f"  {name}.  {kind}  {value}" for name, kind, value in missing)
     if resolved:
         yield f"The name currently points to {', '.join(sorted(resolved))}."
+        yield "If that is a CDN, keep the record and make this machine the CDN's origin."
     yield from nat_lines(machine)

@@ -19,6 +19,7 @@ from smartgw.base.fair_share import (
 )
 from smartgw.base.os import descriptors, memory
 from smartgw.routing.clusters.forward_tokens import Keyring
+from smartgw.settings.cdn_networks import expand_cdns
 from smartgw.telemetry.traffic_counts import adjust_count
 from smartgw.transport.body_memory import BodyMemory
 from smartgw.transport.client_address import ClientAddress, ForwardedHeaders, ForwardVerifier
@@ -114,7 +115,7 @@ class Listener(Timing):
     def configure(self, settings: "Settings") -> None:
         """Apply settings. Requests in progress keep their deadlines."""
         self.timeouts = Timeouts(settings.timeouts)
-        self.forwarded.trust(settings.proxy.trusted_proxies)
+        self.forwarded.trust(settings.proxy.trusted_proxies, expand_cdns(settings.proxy.cdns))
         self._per_address = settings.limits.connections_per_address
         self._max_connections, _ = connection_limits(
             descriptors.open_file_limit(), settings.limits.connections
@@ -175,7 +176,7 @@ class Listener(Timing):
         """Return the limit that caused the last connection to be rejected."""
         if self._pressure.high:
             return CapacityLimit.MEMORY
-        if address is not None and not address.trusted:
+        if address is not None and not address.trusted and not address.cdn:
             count = self._count_by_client.get(connection_key(address.peer), 0)
             if count >= self._per_address:
                 return CapacityLimit.CONNECTIONS_PER_ADDRESS
@@ -187,9 +188,8 @@ class Listener(Timing):
         counters.connections_total += 1
         client_key = connection_key(connection.client_address.peer)
         count = self._count_by_client.get(client_key, 0)
-        fair = count < self._per_address and can_acquire_share(
-            self._max_connections, len(self._open), count
-        )
+        within_limit = count < self._per_address or connection.client_address.cdn
+        fair = within_limit and can_acquire_share(self._max_connections, len(self._open), count)
         if not self.has_capacity() or not (fair or connection.client_address.trusted):
             counters.connections_rejected += 1
             counters.capacity_rejected[self.exceeded_limit(connection.client_address)] += 1

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.settings.cdn_networks import expand_cdns
 from smartgw.transport import headers
 from smartgw.transport.client_address import ForwardedHeaders
 from smartgw_hosts.http.heads import HeadLimits, RequestHead, parse_request
@@ -214,3 +215,24 @@ def test_missing_or_malformed_proxy_headers_are_ignored(lines: Sequence[bytes]) 
     sent = request(*lines)
     forwarded_for = TRUSTING.reported_client("10.0.0.1", b"http", sent.authority, sent.captured)
     assert forwarded_for == ("10.0.0.1", b"http", b"shop.apps.test")
+
+
+@pytest.mark.parametrize(
+    ("hops", "client"),
+    [
+        (b"198.51.100.1, 203.0.113.7, 104.16.0.1", "203.0.113.7"),
+        (b"203.0.113.7, 2606:4700::1, 10.0.0.2", "203.0.113.7"),
+        (b"198.51.100.1, 104.16.0.2, 104.16.0.1", "104.16.0.2"),
+        (b"198.51.100.1, 10.0.0.5, 104.16.0.1", "104.16.0.1"),
+        (b"::ffff:127.0.0.1, 104.16.0.1", "104.16.0.1"),
+        (b"unknown, 104.16.0.1", "104.16.0.1"),
+        (b"104.16.0.1", "104.16.0.1"),
+        (b"198.51.100.1, 104.16.0.1, 203.0.113.7", "203.0.113.7"),
+    ],
+)
+def test_a_cdn_is_trusted_for_one_public_address(hops: bytes, client: str) -> None:
+    """3.5: behind a load balancer, only the hop that the CDN appended counts."""
+    forwarded = ForwardedHeaders("eu-1", ())
+    forwarded.trust(TRUSTED, expand_cdns(["cloudflare"]))
+    noted = request(b"X-Forwarded-For: " + hops).captured
+    assert forwarded.reported_client("10.0.0.1", b"https", b"shop", noted)[0] == client

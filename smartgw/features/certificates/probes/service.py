@@ -5,6 +5,7 @@ import secrets
 import ssl
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
 
 from smartgw.control.context import Context
@@ -15,6 +16,7 @@ from smartgw.features.certificates.data.probe_nonce import (
     ProbedGateway,
     make_nonce,
     nonce_expiry,
+    verify_answer,
 )
 from smartgw.features.certificates.data.probes import PROBED_GATEWAY
 from smartgw.features.certificates.probes.addresses import resolve_addresses
@@ -26,7 +28,7 @@ from smartgw.features.certificates.probes.findings import (
     fingerprint,
 )
 from smartgw.features.certificates.probes.verdict import PRIVATE_ADDRESS, Routing, evaluate_probe
-from smartgw.features.certificates.settings import CertsConfig
+from smartgw.features.certificates.settings import AcmeConfig, CertsConfig
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.settings.keys import load_cluster_identity
 from smartgw.settings.values import split_host_port
@@ -81,6 +83,22 @@ class Probes:
             port = self._gateway.settings.section(CertsConfig).redirect_port or port
         certificate = self._fingerprint(hostname)
         return ProbeTicket(hostname, nonce, generation, certificate, bool(https), port)
+
+    async def reaches_gateways(self, domain: str) -> bool:
+        """Return whether a request for a domain gets an answer that one of our gateways signed."""
+        hostname = domain.replace("*.", ANY_LABEL)
+        resolved, _ = await self._resolve(hostname)
+        if not resolved:
+            return False
+        ticket = await self.ticket(hostname)
+        # A domain that has no certificate yet is reachable only over plain HTTP.
+        http_port = self._gateway.settings.section(AcmeConfig).http_port
+        for attempt in (ticket, replace(ticket, https=False, port=http_port)):
+            probes = (self._probe_address(attempt, ip) for ip in resolved)
+            for answer in await asyncio.gather(*probes):
+                if verify_answer(answer.signature, ticket.nonce, hostname, self._published.keys):
+                    return True
+        return False
 
     def _fingerprint(self, hostname: str) -> str | None:
         """Return the SHA-256 of a hostname's certificate in hex, or None without a valid one."""

@@ -216,6 +216,7 @@ function recordsCard(claim) {
 /** @param {any} check */
 function checkResult({ verdict, reason }) {
   if (verdict === "proven") return badge("ok", "Found");
+  if (verdict === "reachable") return badge("ok", "Reaches the gateways");
   if (reason === NO_RECORD) return badge("neutral", "No record");
   return badge("warning", FAILURE_LABELS[reason] ?? humanize(reason ?? verdict));
 }
