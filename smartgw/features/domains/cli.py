@@ -110,7 +110,9 @@ def _check_and_wait(api: ApiClient, path: str, *, quiet: bool) -> dict[str, Any]
         answer = _check(api, path)
     response_body(answer, (200, 429))
     claim: dict[str, Any] = api.get(path)
-    if claim["mapped"] and any(check["verdict"] == "proven" for check in claim["checks"].values()):
+    if claim["mapped"] and any(
+        check["verdict"] in ("proven", "reachable") for check in claim["checks"].values()
+    ):
         claim = api.with_timeout(LONG_TIMEOUT).get(f"{path}?wait={_SETTLE_SECONDS}")
     return claim
 

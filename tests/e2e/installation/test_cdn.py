@@ -45,7 +45,7 @@ class ProxiedPlatform:
     def claim(self, name: str, proof: str, app: str = "shop") -> None:
         """Claim a domain, and create the record for one proof."""
         claim = self.platform.call("PUT", f"/apps/{app}/domains/{name}", {})
-        record = next(entry for entry in claim["expected"] if entry["proof"] == proof)
+        record = next(entry for entry in claim["records"] if entry["proof"] == proof)
         value = record["value"] if proof == "txt" else record["value"].rstrip(".") + "."
         self.platform.internet.set_records(record["name"], f"{record['type']} {value}")
 
