@@ -82,6 +82,16 @@ class ProxiedPlatform:
         )
         self.wait_until_live(name)
 
+    def wait_for_status(self, name: str, *, live: bool, next_step: str = "") -> None:
+        path = f"/apps/shop/domains/{name}"
+
+        def matches() -> bool:
+            self.platform.request("POST", f"{path}/check")
+            status = self.platform.call("GET", path)["status"]
+            return (status["state"] == "live") is live and next_step in (status["next_step"] or "")
+
+        wait_until(matches, description=lambda: self.platform.call("GET", path)["status"])
+
     def probe(self, name: str) -> str:
         return self.platform.gateway.run(f"smartgw debug probe {name} || true")
 
@@ -113,10 +123,7 @@ def test_strict_mode_names_the_setting(site: ProxiedPlatform) -> None:
     site.proxy(name)
     site.claim(name, "txt")
     site.check_until(name, "active", "proven")
-    wait_until(
-        lambda: "Always Use HTTPS" in str(site.certificate(name)),
-        description=lambda: site.certificate(name),
-    )
+    site.wait_for_status(name, live=False, next_step="Always Use HTTPS")
     assert name not in site.platform.internet.pebble.log()
     site.switch("strict", exempt_challenges=True)
     site.renew(name)
@@ -130,6 +137,7 @@ def test_flexible_mode_names_the_setting(site: ProxiedPlatform) -> None:
     site.check_until(name, "active", "proven")
     wait_until(lambda: "redirects followed" in site.platform.visit(name).read)
     assert '"Flexible"' in site.probe(name)
+    site.wait_for_status(name, live=False, next_step='"Flexible"')
     site.switch("full")
     site.wait_until_live(name)
 
@@ -149,6 +157,7 @@ def test_hidden_cname_keeps_a_domain_but_proves_nothing(site: ProxiedPlatform) -
     site.proxy(name)
     site.check_until(name, "active", "reachable")
     assert platform.visit(name).works
+    site.wait_for_status(name, live=True)
 
     platform.call("PUT", "/apps/rival", {})
     platform.call("PUT", f"/apps/rival/domains/{name}", {})
