@@ -22,7 +22,9 @@ from smartgw.features.apps.queries import (
     get_app,
     is_internal_app,
     name_holder,
+    serving_app,
 )
+from smartgw.features.apps.records import app_key
 from smartgw.features.certificates.coverage import Coverage
 from smartgw.features.certificates.feature import CertificatesFeature
 from smartgw.features.certificates.probes.feature import ProbesFeature
@@ -48,7 +50,8 @@ class _Entry:
     """The last evaluation of a name. Times are Unix seconds.
 
     Attributes:
-        added: When the claim's state began, or else when this gateway first saw the name.
+        added: When the claim's state began, or else when the name's record was written.
+        is_provisional: Whether the gateway was still loading certificates or discovering hosts.
         certificate: The expiry of its valid certificate, or 0 if it has none.
         valid_until: When the passage of time may change the result.
         reachability: Whether visitors reach the gateways. `status` also considers the app.
@@ -57,6 +60,7 @@ class _Entry:
     claim: DomainClaim | None
     added: float
     is_probed: bool = False
+    is_provisional: bool = True
     certificate: float = 0.0
     valid_until: float = math.inf
     reachability: Status | None = None
@@ -89,6 +93,7 @@ class HostnameStatuses:
         self._next_deadline = math.inf
         self._created_at = time.time()
         self._settings: tuple[object, ...] = ()
+        self._has_started = False
         self._reserved = Reserved()
         self._backlog = Backlog(lambda: None, delay=0.0)
 
@@ -157,9 +162,15 @@ class HostnameStatuses:
         self._backlog.add(self._refresh_hostname, self._entries.get(app_id, ()))
 
     def tick(self, now: float) -> None:
-        """Evaluate the names that changed settings or a passed deadline affect."""
+        """Evaluate the names that the end of startup, new settings or a deadline affect."""
         settings = self._context.settings
-        inputs = (settings.base_domains, settings.hostnames, settings.section(DomainsConfig))
+        self._has_started |= self._context.readiness.complete and self._context.reloaded.is_set()
+        inputs = (
+            self._has_started,
+            settings.base_domains,
+            settings.hostnames,
+            settings.section(DomainsConfig),
+        )
         if inputs != self._settings:
             self._settings = inputs
             self._reserved = Reserved.of(settings.base_domains, settings.hostnames)
@@ -211,8 +222,18 @@ class HostnameStatuses:
         return get_claim(self._context.state, name.hostname, name.app_id)
 
     def _is_configured(self, name: Name) -> bool:
-        is_labeled = hostname_key(name.hostname, name.app_id) in self._context.state.records
-        return is_labeled or name.hostname in self._configured_names(name.app_id)
+        """Return whether a name is served without a claim. An app may have a thousand names."""
+        hostname, app_id = name
+        settings = self._context.settings
+        state = self._context.state
+        if not app_id:
+            return hostname in settings.hostnames
+        if get_app(state, app_id) is None or is_internal_app(state, app_id):
+            return False
+        label, _, parent = hostname.partition(".")
+        if parent in settings.base_domains and name_holder(state, label) == app_id:
+            return not self._reserved.has_label(label)
+        return name_holder(state, hostname) == serving_app(state, hostname) == app_id
 
     def _refresh_record(self, key: str) -> None:
         try:
@@ -226,9 +247,9 @@ class HostnameStatuses:
             self._refresh_hostname(domain)
             return
         self.app_changed(app_id)
-        for hostname in self._configured_names(app_id):
-            if hostname not in self._entries.get(app_id, ()):
-                self._refresh(Name(hostname, app_id))
+        known = self._entries.get(app_id, ())
+        added = (name for name in self._configured_names(app_id) if name not in known)
+        self._backlog.add(self._refresh_record, (hostname_key(name, app_id) for name in added))
 
     def _refresh_hostname(self, hostname: str) -> None:
         for app_id in self._apps_by_hostname.get(hostname, ()):
@@ -247,14 +268,21 @@ class HostnameStatuses:
         serving = self._serving(app_id) if app_id else None
         entry = self._entries.setdefault(app_id, {}).get(hostname)
         if entry is None:
-            entry = self._entries[app_id][hostname] = _Entry(claim=claim, added=now)
+            records = (hostname_key(hostname, app_id), app_key(app_id))
+            stored = next(filter(None, map(self._context.state.stored, records)), None)
+            added = now if stored is None else stored.time
+            entry = self._entries[app_id][hostname] = _Entry(claim=claim, added=added)
             self._apps_by_hostname[hostname] = (*self._apps_by_hostname.get(hostname, ()), app_id)
         entry.claim = claim
         if claim is not None:
             entry.added = claim.since
         reachability = self._evaluate(name, entry, None if is_configured else claim, now)
         self._next_deadline = min(self._next_deadline, entry.valid_until)
-        reachability = verdict.following(entry.reachability, reachability, now)
+        status = reachability if serving is None else verdict.combine(reachability, serving)
+        if not entry.is_provisional:
+            reachability = verdict.following(entry.reachability, reachability, now)
+            status = verdict.following(entry.status, status, now)
+        entry.is_provisional = not self._has_started
         has_changed = reachability != entry.reachability
         entry.reachability = reachability
         # Nobody expects a suspended or retired app to be reachable.
@@ -263,8 +291,7 @@ class HostnameStatuses:
         self.problems.update(
             name, reachability if is_expected else None, is_domain=claim is not None
         )
-        status = reachability if serving is None else verdict.combine(reachability, serving)
-        self._set_status(name, entry, verdict.following(entry.status, status, now))
+        self._set_status(name, entry, status)
         if has_changed and is_configured and app_id:
             for listener in self.on_change:
                 listener(app_id)

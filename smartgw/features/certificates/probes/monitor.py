@@ -26,7 +26,8 @@ from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
 _FILE: Final = "probes.json"
 _GAP_SECONDS: Final = 0.1
 """The minimum time between the starts of two background probes."""
-_SAVE_DELAY_SECONDS: Final = 10.0
+_SAVE_SECONDS_PER_NAME: Final = 0.005
+"""The pause after a save grows with the file, so that saving takes a constant share of the CPU."""
 _ANNOUNCE_SECONDS: Final = 3.0
 """How long heartbeats list a changed result."""
 
@@ -156,8 +157,8 @@ class ProbeMonitor:
     async def _save_changes(self) -> None:
         while True:
             await self._unsaved.wait()
-            await asyncio.sleep(_SAVE_DELAY_SECONDS)
             await self._save()
+            await asyncio.sleep(1 + _SAVE_SECONDS_PER_NAME * len(self.results))
 
     async def _save(self) -> None:
         has_changes = self._unsaved.is_set()

@@ -1,0 +1,45 @@
+"""Problems cover every hostname, and tenants see only their own (contract 16.18)."""
+
+import time
+from pathlib import Path
+
+from smartgw.client.client import ApiClient, ApiEndpoint
+from smartgw_certs.local import LEAF_LIFETIME
+from tests.support.gateway import Cluster, wait_until
+from tests.support.rollout_gateways import call
+from tests.support.servers import Nats
+from tests.support.tls import https_settings, write_certificate
+
+
+def test_expired_certificates_are_one_critical_problem(tmp_path: Path) -> None:
+    settings = https_settings(tmp_path)[1]
+    write_certificate(tmp_path, now=time.time() - LEAF_LIFETIME.total_seconds() - 60)
+    with Nats(jetstream=True) as nats:
+        cluster = Cluster(nats=nats)
+        try:
+            gateway = cluster.gateway(settings)
+
+            def messages(token: str) -> str:
+                client = ApiClient(ApiEndpoint(f"http://127.0.0.1:{gateway.internal_port}", token))
+                return "\n".join(
+                    f"{item['severity']}: {item['message']} {item['next_step']}"
+                    for item in client.get("/api/v3/problems")["problems"]
+                    if item["subject"]["kind"] == "hostnames" and not item["resolved_at"]
+                )
+
+            for tenant in ("acme", "globex"):
+                call(gateway, "PUT", f"tenants/{tenant}", {})
+                call(gateway, "PUT", f"apps/{tenant}", {"tenant": tenant})
+            operator = gateway.operator_token()
+            wait_until(lambda: "critical: The certificate for 2 hostnames" in messages(operator))
+            assert b'"down",reason="certificate_expired"}' in gateway.internal("/metrics")[1]
+
+            created = call(gateway, "POST", "tokens", {"name": "acme", "tenant": "acme"})
+            seen = messages(created["token"])
+            assert seen.startswith("critical: The certificate for acme.smart-app.test has expired")
+            assert "globex" not in seen
+
+            write_certificate(tmp_path)
+            wait_until(lambda: not messages(operator))
+        finally:
+            cluster.stop()
