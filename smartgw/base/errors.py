@@ -1,6 +1,6 @@
 """Gateway errors: a fixed set of reasons, each with an HTTP status and a source.
 
-Clients receive errors as JSON or HTML. All error pages use the same template.
+API clients receive JSON with the technical cause. Browsers receive a page written for visitors.
 """
 
 import html
@@ -105,7 +105,7 @@ class ErrorSpec:
         phrase: The HTTP reason phrase.
         source: The party that caused the error.
         error: The error type for Proxy-Status (RFC 9209 2.3), or None.
-        text: The message shown to the user.
+        text: The message for API clients and operators.
         close: Whether the connection must be closed.
     """
 
@@ -228,7 +228,7 @@ ERROR_SPECS: dict[Reason, ErrorSpec] = {
         phrase="Not Found",
         source=_DOWNSTREAM,
         error="destination_not_found",
-        text="No app is configured for this hostname; check the spelling.",
+        text="No app is configured for this hostname, or its domain is not verified yet.",
     ),
     Reason.APP_NOT_SPECIFIED: ErrorSpec(
         status=400,
@@ -619,9 +619,57 @@ color:#1c1e21;background:#fff}}
 h1{{font-size:1.4rem}}code,small{{color:#5a6068}}
 @media(prefers-color-scheme:dark){{body{{color:#e6e8eb;background:#16181c}}\
 code,small{{color:#9aa1aa}}}}
-</style></head><body><h1>{text}</h1><p>{detail}<code>{status} {reason}</code></p>
-<p><small>Request id: {request_id}</small></p></body></html>
+</style></head><body><h1>{summary}</h1><p>{advice}</p>
+<p><small>Error: <code>{status} {reason}</code><br>
+Request ID: <code>{request_id}</code></small></p></body></html>
 """
+_CONTACT_OWNER = "If you think this is a mistake, contact the site's owner."
+_RETRY_CAREFULLY = (
+    "Try again in a few minutes. If you just submitted a form, first check whether it was received."
+)
+_PAGES_BY_STATUS = {
+    308: ("This page needs a secure connection.", "Open the same address with https://."),
+    400: ("This site could not handle your request.", "Check the address and try again."),
+    401: ("You need to sign in to see this page.", "Sign in, or ask the site's owner for access."),
+    403: ("You do not have access to this page.", _CONTACT_OWNER),
+    404: ("This page was not found.", "Check the address, or go to the site's home page."),
+    408: ("Your request took too long to arrive.", "Check your connection and try again."),
+    413: ("What you sent is too large.", "Go back and try again with a smaller file."),
+    421: ("This page could not be loaded.", "Reload the page, or restart your browser."),
+    429: ("You have made too many requests.", "Wait a moment and try again."),
+    431: ("Your browser sent too much data.", "Clear your cookies for this site and try again."),
+    500: ("This site is not working right now.", _RETRY_CAREFULLY),
+    503: ("This site is temporarily unavailable.", "Try again in a few minutes."),
+    504: ("This site took too long to respond.", _RETRY_CAREFULLY),
+}
+"""What happened and what a visitor can do. Other statuses use the page for 400 or 500."""
+_PAGES_BY_REASON = {
+    # A pending domain gets this page too, so that visitors cannot tell which names are claimed.
+    Reason.UNKNOWN_HOST: (
+        "There is no site at this address yet.",
+        "If the site is new, try again later. If this is your domain, finish setting it up with "
+        "your provider.",
+    ),
+    Reason.APP_SUSPENDED: ("This site is currently unavailable.", _CONTACT_OWNER),
+    Reason.APP_RETIRED: ("This site is no longer available.", _CONTACT_OWNER),
+}
+
+
+def _visitor_page(reason: Reason, request_id: str, retry_after: int) -> str:
+    spec = ERROR_SPECS[reason]
+    summary, advice = (
+        _PAGES_BY_REASON.get(reason)
+        or _PAGES_BY_STATUS.get(spec.status)
+        or _PAGES_BY_STATUS[500 if spec.status >= 500 else 400]
+    )
+    return _HTML_TEMPLATE.format(
+        status=spec.status,
+        phrase=spec.phrase,
+        reason=reason.value,
+        summary=summary,
+        advice=f"Try again in {pluralize(retry_after, 'second')}." if retry_after else advice,
+        request_id=html.escape(request_id),
+    )
 
 
 def wants_html(accept: bytes | None) -> bool:
@@ -712,19 +760,12 @@ def body(
 
     The JSON body is `{"error": {"status", "reason", "message", "detail"?, "retry_after"?,
     "request_id"}}`, plus any `extra_fields`. `detail` describes the specific error and may be
-    empty. `retry_after` is the number of seconds after which a retry may succeed.
+    empty. The HTML page omits it. `retry_after` is the number of seconds after which a retry may
+    succeed.
     """
-    spec = ERROR_SPECS[reason]
     if as_html:
-        page = _HTML_TEMPLATE.format(
-            status=spec.status,
-            phrase=spec.phrase,
-            reason=reason.value,
-            text=html.escape(spec.text),
-            detail=html.escape(detail) + "<br>" if detail else "",
-            request_id=html.escape(request_id),
-        )
-        return "text/html; charset=utf-8", page.encode()
+        return "text/html; charset=utf-8", _visitor_page(reason, request_id, retry_after).encode()
+    spec = ERROR_SPECS[reason]
     error: dict[str, object] = {
         "status": spec.status,
         "reason": reason.value,

@@ -102,6 +102,9 @@ COMMANDS = {
         Group.INSPECT,
         "Show why a request failed, or how a URL is handled",
     ),
+    "requests": Entry(
+        "smartgw.features.traffic.cli.requests", Group.INSPECT, "List recent failed requests"
+    ),
     "dashboard": Entry(
         "smartgw.features.dashboard.cli.dashboard", Group.INSPECT, "Open the web dashboard"
     ),

@@ -105,6 +105,7 @@ class HealthMonitor:
 
     def _collect_traffic(self) -> None:
         traffic = self._context.data_plane.take_traffic()
+        self.requests.expire(time.monotonic())
         self.requests.add(map(self._with_tenant, traffic.failed_requests))
         for listener in self.on_traffic:
             listener(traffic)

@@ -165,7 +165,7 @@ class AccessLog:
     ) -> None:
         self._entries: deque[Entry] = deque()
         self._traffic = TrafficCounts()
-        self._failed_requests: dict[str, deque[Entry]] = {}
+        self._failed_requests: dict[tuple[str, str], deque[Entry]] = {}
         self.append = self._entries.append
         self._formatter = Formatter()
         self._max_entries = max_entries
@@ -216,9 +216,9 @@ class AccessLog:
         """Return the counts since the last call."""
         counts, self._traffic = self._traffic, TrafficCounts()
         failed_requests, self._failed_requests = self._failed_requests, {}
-        counts.failed_requests.extend(
+        counts.failed_requests.add(
             summarize_failure(kind, entry)
-            for kind, entries in failed_requests.items()
+            for (_, kind), entries in failed_requests.items()
             for entry in entries
         )
         return counts

@@ -1,24 +1,26 @@
 """Explains how a request would be routed, and why, without sending it.
 
 The explanation uses the real filter table, rate limits and circuit breakers, but nothing is
-charged, counted or logged. A filter runs only if it has no side effects. The result is JSON because
-it may be sent to another process.
+charged, counted or logged. A filter runs only if it has no side effects. Secrets are never
+verified, so that `explain` cannot be used to guess them. The result is JSON because it may be sent
+to another process.
 """
 
 import math
 import shlex
 from dataclasses import dataclass
 from ipaddress import ip_address
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from smartgw.base.errors import PARSE_ERROR_REASONS, Reason
 from smartgw.proxy import upstreams
+from smartgw.proxy.auth.filter import reaches_tenant
 from smartgw.proxy.hooks import Recorder
 from smartgw.proxy.limits.filter import RATE_LIMIT_EXEMPT_REASONS
 from smartgw.proxy.load_balancer import is_failing
-from smartgw.proxy.plugins.ip_filter import IpFilterPlugin
-from smartgw.proxy.plugins.respond import RespondPlugin
-from smartgw.proxy.plugins.rewrite import RedirectPlugin
+from smartgw.proxy.plugins.body import body_limit_detail
+from smartgw.proxy.plugins.consumers import RequireCallerPlugin
+from smartgw.proxy.plugins.plugin import Plugin
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.sticky import explain_affinity
 from smartgw.proxy.targets import new_plan
@@ -28,11 +30,12 @@ from smartgw.routing.clusters.failover import AttemptTarget, NextAction, Outcome
 from smartgw.routing.clusters.placement import write_refusal
 from smartgw.routing.policy import write_sticky
 from smartgw.routing.rules.describe import match_text, target_text
-from smartgw.routing.rules.routed import DeployedCall, PluginAnswer, Routed
+from smartgw.routing.rules.plugin_entry import PluginEntry
+from smartgw.routing.rules.routed import DeployedCall, Routed
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.transport import headers
 from smartgw.transport.exchange import SAFE_METHODS, Downstream, Exchange, FilterAction
-from smartgw_hosts.http.heads import HeadLimits, MessageRefused, parse_request
+from smartgw_hosts.http.heads import CHUNKED, HeadLimits, MessageRefused, parse_request
 from smartgw_hosts.protocol.addresses import AddressRefused
 from smartgw_hosts.protocol.challenge import Proof
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
@@ -66,6 +69,20 @@ class ExplainRequest:
     for_tenant: bool = False
 
 
+def explain_body_limit(recorder: Recorder, exchange: Exchange, max_bytes: int | None) -> bool:
+    """Record the effect of a body limit. Return False if it refuses the request."""
+    request = exchange.request
+    if max_bytes is None:
+        return True
+    if request.length > max_bytes:
+        recorder.refuse("body", Reason.BODY_TOO_LARGE, body_limit_detail(max_bytes))
+        return False
+    is_unspecified = request.length <= 0 and request.method not in SAFE_METHODS
+    if is_unspecified or request.length == CHUNKED:
+        recorder.depend("body", f"the size of the body ({body_limit_detail(max_bytes)})")
+    return True
+
+
 class Explanation:
     """Builds the explanation for one `ExplainRequest`.
 
@@ -80,6 +97,8 @@ class Explanation:
         self._now = now
         self._recorder = Recorder()
         self._result = self._recorder.result
+        self._has_unverified_token = False
+        self._usage: tuple[int, int, float] | None = None
 
     async def build(self, client: Downstream, bounds: HeadLimits, timeout: float) -> dict[str, Any]:
         """Return the explanation as JSON values.
@@ -98,25 +117,33 @@ class Explanation:
         request.captured = {k: v for k, v in request.captured.items() if k != headers.FORWARD}
         client.client_address.listener = self._query.listener.encode()
         exchange = Exchange(client, request, self._now, timeout)
-        if self._passes_filters(exchange):
+        if await self._passes_filters(exchange):
             self._route(exchange)
         for lookup in self._recorder.deferred:
             await lookup()
+        if self._result["depends_on"] and self._result["outcome"] != "refused":
+            self._result.update(outcome="depends", status=None)
         return self._result
 
-    def _passes_filters(self, exchange: Exchange) -> bool:
+    async def _passes_filters(self, exchange: Exchange) -> bool:
         """Record each entry of the filter table. Return whether the request would be routed."""
         built_in = {
             "admit": self._admit,
             "authenticate": self._authenticate,
             "choose": self._choose,
+            "direct": self._direct,
             "identify": self._identify,
             "limit": self._limit,
             "match": self._match,
+            "plug": self._plug,
             "preflight": self._preflight,
             "secure": self._secure,
         }
         for entry in self._filters.entries:
+            if entry.name == "limit":
+                self._usage = await self._proxy.limits.peek_cluster(exchange.vhost, exchange.client)
+            if entry.explain is None and entry.name not in built_in:
+                self._recorder.depend(entry.name, f"the {entry.name} filter")
             if entry.explain is not None and not entry.explain(self._recorder, exchange):
                 return False
             if entry.name in built_in and not built_in[entry.name](exchange):
@@ -142,6 +169,15 @@ class Explanation:
         if reason is not None:
             self._refuse_unmatched(exchange, reason)
         return reason is None
+
+    def _direct(self, exchange: Exchange) -> bool:
+        result = self._filters.check_tls_request(exchange)
+        if isinstance(result, Reason):
+            self._refuse_unmatched(exchange, result)
+        elif result is not None:
+            self._recorder.step("match", "the gateway answers this ACME challenge")
+            self._result.update(status=200, outcome="api")
+        return result is None
 
     def _match(self, exchange: Exchange) -> bool:
         result = self._filters.match(exchange)
@@ -208,16 +244,54 @@ class Explanation:
             self._recorder.refuse("route", reason, exchange.detail)
         if reason in (Reason.NO_ROUTE, Reason.ROUTE_METHOD_NOT_ALLOWED):
             self._list_routes(exchange.vhost)
+        if reason is None and exchange.routed is not None:
+            self._describe_route(exchange.routed)
         return reason is None
 
     def _authenticate(self, exchange: Exchange) -> bool:
         assert exchange.vhost is not None
-        refusal = self._filters.callers.predict_refusal(exchange, self._query.key)
-        if refusal is not None:
-            self._recorder.refuse("callers", refusal.reason, refusal.detail)
+        result = self._filters.callers.predict(exchange, self._query.key)
+        if isinstance(result, FilterAction):
+            self._recorder.depend("callers", "whether the key or token is accepted")
+            self._has_unverified_token = exchange.consumer is None
+        elif result is not None:
+            self._recorder.refuse("callers", result.reason, result.detail)
+            return False
         elif exchange.vhost.policy.access is not None:
             self._recorder.step("callers", f"{exchange.caller} is allowed to call the app")
-        return refusal is None
+        if reaches_tenant(exchange.vhost):
+            self._filters.callers.strip_credentials(exchange)
+        return True
+
+    def _plug(self, exchange: Exchange) -> bool:
+        routed = exchange.routed
+        if routed is None:
+            return True
+        while (result := self._filters.plugins.request(exchange, routed, dry_run=True)) is not None:
+            plugin = cast("Plugin", routed.plugins[routed.next_plugin])
+            is_hidden = self._is_hidden(plugin)
+            name = "a platform rule" if is_hidden else f"the {plugin.name} plugin"
+            if result is FilterAction.WAIT:
+                condition = name if is_hidden else f"{plugin.depends_on} ({plugin.name})"
+                self._recorder.depend("guard", condition)
+            elif self._has_unverified_token and isinstance(plugin, RequireCallerPlugin):
+                self._recorder.depend("guard", f"whether {name} allows the token's subject")
+            elif isinstance(result, Reason):
+                detail = f"{name} refuses this request from {exchange.client}"
+                self._recorder.refuse(
+                    "guard", result, f"{detail}: {exchange.detail}" if exchange.detail else detail
+                )
+                return False
+            else:
+                assert routed.answer is not None
+                self._recorder.step("response", f"{name} responds with {routed.answer.status}")
+                self._result.update(status=routed.answer.status, outcome="answered")
+                return False
+            routed.next_plugin += 1
+        return explain_body_limit(self._recorder, exchange, routed.max_body_bytes)
+
+    def _is_hidden(self, plugin: PluginEntry) -> bool:
+        return self._query.for_tenant and cast("Plugin", plugin).is_platform
 
     def _refuse_unmatched(self, exchange: Exchange, reason: Reason) -> None:
         """Record an early refusal. The rate limit takes precedence, as in `Proxy._stop`."""
@@ -233,7 +307,7 @@ class Explanation:
     def _within_limit(self, exchange: Exchange, *, enforced: bool = True) -> bool:
         """Record the caller's rate limit. Return False if it refuses the request."""
         limits = self._proxy.limits
-        limit, used, seconds = limits.peek(exchange.vhost, exchange.client)
+        limit, used, seconds = self._usage or limits.peek(exchange.vhost, exchange.client)
         seconds = round(seconds, 3)
         self._result["limit"] = {
             "client": exchange.client,
@@ -286,9 +360,6 @@ class Explanation:
         assert exchange.vhost is not None
         target: VirtualHost | Reason = exchange.vhost
         if exchange.routed is not None:
-            self._describe_route(exchange, exchange.routed)
-            if self._is_answered_by_plugin(exchange, exchange.routed):
-                return
             target = self._upstream(exchange, exchange.routed, exchange.vhost)
             if exchange.routed.answer is not None and not isinstance(target, Reason):
                 self._result.update(status=exchange.routed.answer.status, outcome="answered")
@@ -310,11 +381,9 @@ class Explanation:
         self._recorder.step("move", f"{detail}, but this request is not affected")
         return True
 
-    def _describe_route(self, exchange: Exchange, routed: Routed) -> None:
+    def _describe_route(self, routed: Routed) -> None:
         """Report the route and its plugins in execution order."""
-        platform = self._filters.platform if exchange.variant is None else exchange.variant.platform
-        hidden = {id(plugin) for plugin in platform or ()} if self._query.for_tenant else set()
-        plugins = [plugin.name for plugin in routed.plugins if id(plugin) not in hidden]
+        plugins = [plugin.name for plugin in routed.plugins if not self._is_hidden(plugin)]
         route_match = routed.found
         if route_match is not None:
             route = route_match.route
@@ -332,23 +401,6 @@ class Explanation:
                 self._recorder.step("split", f"{target_text(route)}; one random choice follows")
         if plugins:
             self._recorder.step("plugins", ", ".join(plugins))
-
-    def _is_answered_by_plugin(self, exchange: Exchange, routed: Routed) -> bool:
-        """Report a denied address, a fixed response or a redirect. Other plugins are not run."""
-        for plugin in routed.plugins:
-            if isinstance(plugin, IpFilterPlugin) and plugin.request(exchange, routed) is not None:
-                detail = f"the ip_filter plugin denies the client address {exchange.client}"
-                self._recorder.refuse("response", Reason.IP_DENIED, detail)
-                return True
-            if not isinstance(plugin, (RespondPlugin, RedirectPlugin)):
-                continue
-            answer = plugin.request(exchange, routed)
-            if isinstance(answer, PluginAnswer):
-                text = f"the {plugin.name} plugin responds with {answer.status}"
-                self._recorder.step("response", text)
-                self._result.update(status=answer.status, outcome="answered")
-                return True
-        return False
 
     def _upstream(
         self, exchange: Exchange, routed: Routed, vhost: VirtualHost

@@ -478,6 +478,9 @@ class Filters:
         """Return the platform and app plugins, which apply to every route."""
         vhost = exchange.vhost
         platform = self.platform if exchange.variant is None else exchange.variant.platform
+        if vhost is None and platform and exchange.reason is Reason.UNKNOWN_HOST:
+            # The other plugins need an app.
+            return tuple([plugin for plugin in platform if plugin.name == "error"])
         if vhost is None or vhost is self._targets.own_vhost or exchange.forward_token is not None:
             return _NO_PLUGINS
         rules = vhost.policy.rules

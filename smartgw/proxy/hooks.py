@@ -29,6 +29,7 @@ class Recorder:
             "status": None,
             "reason": None,
             "detail": "",
+            "depends_on": [],
             "hostname": None,
             "app_id": None,
             "policy": None,
@@ -45,6 +46,12 @@ class Recorder:
     def step(self, name: str, text: str) -> None:
         """Record one step of the request."""
         self.result["steps"].append({"step": name, "result": text})
+
+    def depend(self, name: str, condition: str) -> None:
+        """Record a check that only a real request can decide. Later steps assume that it passes."""
+        self.step(name, f"depends on {condition}")
+        if condition not in self.result["depends_on"]:
+            self.result["depends_on"].append(condition)
 
     def refuse(self, name: str, reason: Reason, detail: str = "") -> None:
         """Record the step at which the request is refused."""
@@ -64,7 +71,7 @@ class Filter(NamedTuple):
     Attributes:
         run: returns None to continue, a `Reason` to refuse the request, or a `FilterAction`.
         explain: records what `run` would do, without charging or counting anything, and returns
-            whether the request continues.
+            whether the request continues. Without it, every outcome depends on this filter.
     """
 
     name: str

@@ -8,6 +8,7 @@ from typing import Final
 from smartgw.base import errors
 from smartgw.base.errors import ERROR_SPECS, ErrorSpec, Reason
 from smartgw.proxy import grpc_errors
+from smartgw.proxy.error_format import is_model_api, prefers_html
 from smartgw.routing import cors
 from smartgw.routing.clusters import forward_status
 from smartgw.routing.clusters.forward_tokens import ForwardToken
@@ -62,7 +63,7 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
     """Return the header lines and body of an error response. `detail` describes the cause."""
     answer = error_response_for(exchange, reason)
     request = exchange.request
-    as_html = errors.wants_html(headers.first_value(request.lines, b"accept"))
+    as_html = prefers_html(exchange)
     wait = 0
     if reason is Reason.RATE_LIMITED:
         wait, detail = exchange.retry_after, exchange.detail
@@ -71,11 +72,7 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
     elif reason in _NO_RESPONSE and _is_grpc_over_http1(exchange):
         detail = "; ".join(filter(None, (detail, grpc_errors.HTTP2_ADVICE)))
     vhost, call, extra_fields = exchange.vhost, exchange.call, None
-    if (
-        vhost is not None
-        and vhost.policy.access is not None
-        and vhost.policy.access.llm is not None
-    ):
+    if is_model_api(exchange):
         as_html = False
         pointer = "" if call is None else call.pointer
         extra_fields = errors.openai_error_fields(reason, answer, pointer, detail)

@@ -99,7 +99,7 @@ MAX_STAMPS = 1_024
 _MAX_SUFFIXES: Final = 1_024
 _MAX_SUFFIX_LENGTH: Final = 1_024
 MAX_FAILURES_PER_KIND: Final = 100
-"""Maximum failed requests of each kind that a process keeps between reports."""
+"""Maximum failed requests of each tenant and kind that a process keeps between reports."""
 MAX_UNTRUNCATED_BYTES: Final = 512
 """Longer values that are largely non-ASCII are truncated, because each such byte expands to six
 characters.
@@ -187,9 +187,9 @@ def _call_cost(exchange: Exchange) -> CallCost:
 
 
 def count(
-    entries: Iterable[Entry], counts: TrafficCounts, failures: dict[str, deque[Entry]]
+    entries: Iterable[Entry], counts: TrafficCounts, failures: dict[tuple[str, str], deque[Entry]]
 ) -> None:
-    """Count finished requests by app and host, and keep the latest failures of each kind."""
+    """Count finished requests by app and host, and keep the latest failures by tenant and kind."""
     samples = _SECTION_SAMPLES
     for entry in entries:
         reason, status, duration = entry[_REASON], entry[_STATUS], entry[_DURATION]
@@ -202,9 +202,10 @@ def count(
             or (duration >= SLOW_REQUEST_SECONDS and status != 101)
         ):
             kind = reason or ("app_error" if status >= 500 else "slow")
-            if kind not in failures:
-                failures[kind] = deque(maxlen=MAX_FAILURES_PER_KIND)
-            failures[kind].append(entry)
+            group = entry[_TENANT], kind
+            if group not in failures:
+                failures[group] = deque(maxlen=MAX_FAILURES_PER_KIND)
+            failures[group].append(entry)
         app_id = entry[_APP]
         if app_id is None:
             continue

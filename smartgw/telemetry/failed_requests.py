@@ -3,13 +3,25 @@
 import heapq
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator
-from itertools import islice
+from itertools import chain, islice
 from typing import Final, NamedTuple
+
+from smartgw.base.errors import ERROR_SPECS
+from smartgw.base.table_quota import TableQuota
 
 SLOW_REQUEST_SECONDS: Final = 1.0
 """Responses that take at least this many seconds are recorded even if they succeed."""
 MAX_REQUESTS_PER_KIND: Final = 1000
+GUARANTEED_PER_KIND: Final = 50
+"""The requests of each kind that a tenant can store, however many the other tenants have."""
+RETENTION_SECONDS: Final = 7 * 86_400
 MAX_PATH: Final = 200
+MESSAGES: Final = {
+    "app_error": "The app returned this error.",
+    "slow": "The response took more than a second.",
+    **{reason.value: spec.text for reason, spec in ERROR_SPECS.items()},
+}
+"""Describes each kind of failed request."""
 
 
 class FailedRequest(NamedTuple):
@@ -44,19 +56,48 @@ class FailedRequest(NamedTuple):
     cause: str = ""
     tenant: str = ""
 
+    def has_status(self, pattern: str) -> bool:
+        """Return whether the status matches a code such as "503", or a class such as "5xx"."""
+        return str(self.status).startswith(pattern.rstrip("x"))
+
+    def contains(self, text: str) -> bool:
+        """Search the fields that a tenant may see, ignoring case."""
+        request = f"{self.method} {self.hostname}{self.path}"
+        summary = f"{request} {self.status} {self.kind} {self.client} {self.request_id}"
+        return text.lower() in f"{summary} {MESSAGES[self.kind]}".lower()
+
 
 class FailedRequestLog:
-    """Stores the last 1,000 requests of each kind, so that one kind cannot evict the others."""
+    """Stores recent requests. A request evicts only an older one of the same tenant and kind."""
 
     def __init__(self) -> None:
-        self._kinds: dict[str, deque[FailedRequest]] = {}
+        self._requests: dict[tuple[str, str], deque[FailedRequest]] = {}
+        self._quotas: dict[str, TableQuota] = {}
+
+    def __iter__(self) -> Iterator[FailedRequest]:
+        return chain.from_iterable(self._requests.values())
 
     def add(self, requests: Iterable[FailedRequest]) -> None:
         """Add requests, oldest first."""
         for request in requests:
-            self._kinds.setdefault(request.kind, deque(maxlen=MAX_REQUESTS_PER_KIND)).append(
-                request
-            )
+            if request.kind not in self._quotas:
+                self._quotas[request.kind] = TableQuota(MAX_REQUESTS_PER_KIND, GUARANTEED_PER_KIND)
+            quota = self._quotas[request.kind]
+            stored = self._requests.setdefault((request.tenant, request.kind), deque())
+            if quota.available(request.tenant):
+                quota.add(request.tenant)
+            else:
+                stored.popleft()
+            stored.append(request)
+
+    def expire(self, now: float) -> None:
+        """Free the room of old requests, such as those of deleted tenants. `now` is monotonic."""
+        for (tenant, kind), stored in list(self._requests.items()):
+            while stored and stored[0].started + stored[0].seconds < now - RETENTION_SECONDS:
+                stored.popleft()
+                self._quotas[kind].remove(tenant)
+            if not stored:
+                del self._requests[tenant, kind]
 
     def find(
         self,
@@ -65,11 +106,14 @@ class FailedRequestLog:
         request_id: str = "",
         app_id: str = "",
         host_id: str = "",
+        status: str = "",
+        reason: str = "",
+        text: str = "",
         tenants: Collection[str] | None = None,
     ) -> list[FailedRequest]:
         """Return up to `limit` requests, newest first.
 
-        Empty ids match every request, and so does None for `tenants`.
+        Empty filters match every request, and so does None for `tenants`.
         """
 
         def matching(requests: Iterable[FailedRequest]) -> Iterator[FailedRequest]:
@@ -78,18 +122,19 @@ class FailedRequestLog:
                     request_id in ("", request.request_id)
                     and app_id in ("", request.app_id)
                     and host_id in ("", request.host_id)
-                    and (tenants is None or request.tenant in tenants)
+                    and request.has_status(status)
+                    and (not text or request.contains(text))
                 ):
                     yield request
 
         matches = (
             request
-            for requests in self._kinds.values()
+            for (tenant, kind), requests in self._requests.items()
+            if reason in ("", kind) and (tenants is None or tenant in tenants)
             for request in islice(matching(reversed(requests)), limit)
         )
         return heapq.nlargest(limit, matches, key=lambda request: request.started)
 
     def last_cause(self, kind: str, app_id: str) -> str:
         """Return the cause of an app's newest request of this kind, or ""."""
-        requests = reversed(self._kinds.get(kind, deque()))
-        return next((request.cause for request in requests if request.app_id == app_id), "")
+        return next((request.cause for request in self.find(1, app_id=app_id, reason=kind)), "")

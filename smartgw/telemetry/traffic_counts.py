@@ -1,18 +1,16 @@
 """Counts requests by app and host, in the same batches as the access log."""
 
-from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 from zlib import crc32
 
 from smartgw.base.table_quota import TableQuota
-from smartgw.telemetry.failed_requests import FailedRequest
+from smartgw.telemetry.failed_requests import FailedRequestLog
 from smartgw.telemetry.model_counts import ModelHistograms, ModelLabels
 
 MAX_KEYS: Final = 1000
 """The maximum number of rows per tenant in each `TrafficCounts` table between two reports."""
-MAX_FAILED_REQUESTS: Final = 5000
 _SECTION_BITS: Final = 1024
 _SECTION_BYTES: Final = 64
 ANONYMOUS: Final = "(anonymous)"
@@ -104,9 +102,7 @@ class TrafficCounts:
     upstreams: dict[tuple[str, str, str], int] = field(default_factory=dict)
     calls: dict[CallKey, list[int]] = field(default_factory=dict)
     models: dict[ModelLabels, ModelHistograms] = field(default_factory=dict)
-    failed_requests: deque[FailedRequest] = field(
-        default_factory=lambda: deque(maxlen=MAX_FAILED_REQUESTS)
-    )
+    failed_requests: FailedRequestLog = field(default_factory=FailedRequestLog)
     sections: dict[str, int] = field(default_factory=dict)
     variants: dict[VariantKey, list[int]] = field(default_factory=dict)
     tenants: dict[str, str] = field(default_factory=dict)

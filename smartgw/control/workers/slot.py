@@ -448,7 +448,7 @@ class WorkerSlot:
                 task.add_done_callback(self._response_tasks.discard)
             case Report(traffic=traffic):
                 self._pool.traffic.add(traffic)
-                self._pool.traffic.failed_requests += traffic.failed_requests
+                self._pool.traffic.failed_requests.add(traffic.failed_requests)
                 self._set_report(message)
 
     async def _respond(self, request: Request, replica_id: str) -> None:

@@ -99,6 +99,9 @@ class RequestsQuery(Model):
     app_id: str
     host_id: str = ""
     request_id: str
+    status: str = ""
+    reason: str = ""
+    match: str = ""
     limit: int = Field(ge=1)
 
 

@@ -76,6 +76,20 @@ class FailedRequestQuery(Model):
         default="", max_length=64, description="The X-Request-Id, as shown on error pages."
     )
     host: str = Field(default="", max_length=200, description="Only requests sent to this host.")
+    status: str = Field(
+        default="",
+        pattern="^([1-5](xx|[0-9]{2}))?$",
+        description="Only this status, such as `503`, or this class, such as `5xx`.",
+    )
+    reason: str = Field(
+        default="", max_length=64, description="Only this error reason, `app_error` or `slow`."
+    )
+    match: str = Field(
+        default="",
+        max_length=300,
+        description="Only requests with this text in their method, URL, status, reason, client "
+        "address or ID.",
+    )
     gateway: GatewayFilter = ""
     limit: PageSize = 50
 

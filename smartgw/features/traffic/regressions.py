@@ -6,7 +6,7 @@ scanners, which request paths that never worked. Times are monotonic.
 """
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -251,7 +251,7 @@ class RegressionWatch:
         suspect.steps.clear()
 
     def _samples(
-        self, requests: Sequence[FailedRequest], base_domains: Sequence[str]
+        self, requests: Iterable[FailedRequest], base_domains: Sequence[str]
     ) -> dict[tuple[str, str], list[FailedRequest]]:
         """Group the failures that a watched change may have caused, by app and reason."""
         former_names = {

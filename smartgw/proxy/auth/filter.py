@@ -431,18 +431,41 @@ class Authenticator:
     def _is_trusted(self, credential: ValidCredential) -> bool:
         return self._tokens is not None and self._tokens.is_trusted(credential)
 
-    def predict_refusal(self, exchange: Exchange, key_id: str) -> CallerRefusal | None:
-        """Predict why a caller with this key would be rejected, or return None.
+    def predict(self, exchange: Exchange, key_id: str) -> CallerRefusal | FilterAction | None:
+        """Predict the result of `authenticate`, without verifying a secret or recording a use.
 
-        An empty `key_id` stands for an anonymous caller.
+        Args:
+            key_id: an API key that the caller is assumed to hold, or empty.
+
+        Returns:
+            The rejection, None if the caller may proceed, or WAIT if that depends on whether the
+            credential in the request's headers is valid.
         """
+        assert exchange.vhost is not None
+        policy = access = exchange.vhost.policy.access
+        if access is None or not access.checks_credentials:
+            access = _ANY_CREDENTIAL if requires_caller(exchange.routed) else None
+        presented = extract_credential(exchange.request.lines, self._cookies)
+        credential = presented.cookie if presented.credential is None else presented.credential
+        is_anonymous = credential is None and not key_id
+        if access is None or is_anonymous or not presented.valid or (self.stale and access.closed):
+            # The real check has no credential to verify in these cases.
+            reason = self.authenticate(exchange, policy)
+            return CallerRefusal(reason, exchange.detail) if isinstance(reason, Reason) else None
+        exchange.request = headers.with_lines(exchange.request, presented.lines)
+        if credential is None:
+            return self._predict_key(exchange, access, key_id)
+        if credential.startswith(_PREFIX):
+            key_id = parse_key_id(credential.decode("latin-1")) or ""
+            return self._predict_key(exchange, access, key_id) or FilterAction.WAIT
+        assert self._auth is not None
+        return FilterAction.WAIT if _issuers(self._auth) else _UNAUTHORIZED
+
+    def _predict_key(
+        self, exchange: Exchange, access: AccessPolicy, key_id: str
+    ) -> CallerRefusal | None:
         vhost, request = exchange.vhost, exchange.request
         assert vhost is not None
-        access = vhost.policy.access
-        if access is None or not access.checks_credentials:
-            return None
-        if not key_id:
-            return None if access.anyone else _UNAUTHORIZED
         key, consumer = self._keys.get(key_id, (None, None))
         if key is None or key.tenant != (vhost.tenant or DEFAULT_TENANT):
             return _UNAUTHORIZED

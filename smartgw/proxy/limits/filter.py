@@ -494,6 +494,19 @@ class Limits:
         used, reset = self._local_usage(caller_window, _ns() // 1000)
         return caller_window.limit, used, reset / SECOND
 
+    async def peek_cluster(self, vhost: VirtualHost | None, client: str) -> tuple[int, int, float]:
+        """Like `peek`, but include the requests to other gateways if Redis is available."""
+        limit, used, seconds = self.peek(vhost, client)
+        if self.store is None:
+            return limit, used, seconds
+        check = self._check(self._window_for(vhost, client), 0)
+        future: asyncio.Future[RawChargeResult] = asyncio.get_running_loop().create_future()
+        if self.store.submit((check,), _resolve_future, future):
+            wait, results = await future
+            if wait != CHECK_FAILED and results[0] > used:
+                return limit, results[0], results[1] / SECOND
+        return limit, used, seconds
+
     def detail(self, vhost: VirtualHost | None, client: str, wait: int) -> str:
         """Return the text of a 429 response. The next request is allowed in `wait` seconds."""
         return self._describe_limit(self._window_for(vhost, client), wait)

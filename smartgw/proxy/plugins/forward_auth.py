@@ -94,6 +94,7 @@ class ForwardAuthPlugin(Plugin):
     """
 
     guard = True
+    depends_on = "the login service's decision"
 
     def __init__(self, settings: PluginSettings) -> None:
         super().__init__(settings)

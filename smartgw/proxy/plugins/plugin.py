@@ -2,6 +2,9 @@
 
 Plugins perform no I/O themselves. A plugin that needs I/O returns a `PluginOperation`, which the
 runner in `proxy/plugins/runner.py` executes before passing the result to `Plugin.resume_request`.
+
+`explain` runs the same plugins but not their operations, so `Plugin.request` must change nothing
+except its arguments.
 """
 
 from dataclasses import dataclass
@@ -84,10 +87,12 @@ class Plugin(PluginEntry):
     Attributes:
         handles_responses: whether the plugin processes responses.
         is_platform: whether it is one of the operator's platform-wide plugins.
+        depends_on: what the plugin's operation decides, as `explain` reports it.
     """
 
     handles_responses = False
     is_platform = False
+    depends_on = "the result of a plugin"
 
     def __init__(self, settings: PluginSettings) -> None:
         """Read the settings, recording any errors in `settings`."""

@@ -54,6 +54,7 @@ class RateLimitPlugin(Plugin):
     """
 
     guard = True
+    depends_on = "the caller's remaining rate limit"
 
     def __init__(self, settings: PluginSettings) -> None:
         super().__init__(settings)
@@ -102,27 +103,25 @@ class PluginLimits:
 
     def charge(self, exchange: Exchange, charge: Charge, callback: ResultCallback) -> object:
         """Return the result of a charge, or None if `callback` will get it later."""
-        assert exchange.vhost is not None
         span = charge.span
-        key = "rule", exchange.vhost.app_id, charge.key, exchange.caller_key
+        key = _window_key(exchange, charge)
         now = _now()
         table = self._table(exchange, charge)
         store = self._store()
         if store is not None:
-            # The local count is a lower bound on the cluster's count. Overflow windows are skipped
-            # because they also count other callers.
-            window = table.exclusive(key)
-            if window is not None:
-                window.settle(now, span)
-                wait = window.wait(now, 1, charge.requests, span)
-                if wait:
-                    return -(-wait // SECOND)
+            if wait := _known_wait(table, key, charge, now):
+                return wait
             check = f"{store.prefix}{' '.join(key)}", charge.requests, span.length, 1, 0
             if store.submit(
                 (check,), self._on_reply, (exchange, charge, key, callback), exchange.tenant
             ):
                 return None
         return -(-table.find(key, now).charge(now, 1, charge.requests, span) // SECOND)
+
+    def peek(self, exchange: Exchange, charge: Charge) -> int | None:
+        """Return the seconds to wait, or None if this process's own count is within the limit."""
+        table = self._table(exchange, charge)
+        return _known_wait(table, _window_key(exchange, charge), charge, _now()) or None
 
     def _on_reply(
         self,
@@ -150,6 +149,21 @@ class PluginLimits:
         self._timer = asyncio.get_running_loop().call_later(
             _CLEANUP_INTERVAL_SECONDS, self._clean_up
         )
+
+
+def _window_key(exchange: Exchange, charge: Charge) -> tuple[str, ...]:
+    assert exchange.vhost is not None
+    return "rule", exchange.vhost.app_id, charge.key, exchange.caller_key
+
+
+def _known_wait(table: Table, key: tuple[str, ...], charge: Charge, now: int) -> int:
+    """Return the seconds to wait by the local count, which is a lower bound on the cluster's."""
+    # Overflow windows are skipped because they also count other callers.
+    window = table.exclusive(key)
+    if window is None:
+        return 0
+    window.settle(now, charge.span)
+    return -(-window.wait(now, 1, charge.requests, charge.span) // SECOND)
 
 
 def _now() -> int:

@@ -1,8 +1,11 @@
 """The plugins `respond` and `error`, which send fixed pages from the rules."""
 
+import html
+import re
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
+from smartgw.proxy.error_format import is_model_api, prefers_html
 from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginOperation, PluginSettings
 from smartgw.proxy.plugins.rewrite import reject_placeholders
 from smartgw.routing.rules.networks import Networks
@@ -15,6 +18,9 @@ MAX_BODY: Final = 65_536
 _MAX_WAIT: Final = 30 * 86_400
 _BODILESS: Final = (204, 205, 304)
 _STATUSES: Final = frozenset(map(str, range(400, 600)))
+_JSON: Final = b"Content-Type: application/json"
+_REQUEST_ID: Final = re.compile(rb"(?<![${])\{request_id\}")
+"""The placeholder, but not the `${request_id}` or `{{request_id}}` of a script in the page."""
 
 
 class RespondPlugin(Plugin):
@@ -44,7 +50,7 @@ def media_type(body: bytes) -> bytes:
     """Infer the Content-Type line for a body: HTML starts with `<`, JSON with `{`."""
     first = body.lstrip()[:1]
     if first == b"{":
-        return b"Content-Type: application/json"
+        return _JSON
     return b"Content-Type: text/%b; charset=utf-8" % (b"html" if first == b"<" else b"plain")
 
 
@@ -56,7 +62,10 @@ def _phrase(status: int) -> str:
 
 
 class ErrorPlugin(Plugin):
-    """Replaces the body of gateway errors by status, keeping the status and reason."""
+    """Replaces the body of gateway errors by status, keeping the status and reason.
+
+    A JSON body replaces the JSON errors, and any other body replaces the page for browsers.
+    """
 
     handles_responses = True
 
@@ -65,7 +74,7 @@ class ErrorPlugin(Plugin):
         self._bodies: dict[int, bytes] = {}
         for status in settings:
             body = settings.text(status, MAX_BODY).encode()
-            reject_placeholders(settings, status, body)
+            reject_placeholders(settings, status, _REQUEST_ID.sub(b"", body))
             if status in _STATUSES:
                 self._bodies[int(status)] = body
             else:
@@ -79,10 +88,17 @@ class ErrorPlugin(Plugin):
         self, exchange: "Exchange", routed: Routed, response: PluginResponse
     ) -> PluginOperation | None:
         body = self._bodies.get(response.status)
-        if body is not None and response.reason is not None:
-            response.body = body
-            response.lines = [
-                media_type(body) if line.startswith(b"Content-Type:") else line
-                for line in response.lines
-            ]
+        # Responses reach a route's plugins first, so the most specific page wins.
+        if body is None or response.reason is None or response.has_custom_page:
+            return None
+        content_type = media_type(body)
+        is_for_browsers = content_type != _JSON
+        if is_model_api(exchange) or is_for_browsers != prefers_html(exchange):
+            return None
+        request_id = html.escape(exchange.request_id.decode()).encode()
+        response.body = request_id.join(_REQUEST_ID.split(body))
+        response.has_custom_page = True
+        response.lines = [
+            content_type if line.startswith(b"Content-Type:") else line for line in response.lines
+        ]
         return None

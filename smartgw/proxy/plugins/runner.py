@@ -84,8 +84,14 @@ class PluginRunner:
 
     # ---- requests ----
 
-    def request(self, exchange: Exchange, routed: Routed) -> Reason | FilterAction | None:
-        """Run the request's remaining plugins. The return value is that of a filter."""
+    def request(
+        self, exchange: Exchange, routed: Routed, dry_run: bool = False
+    ) -> Reason | FilterAction | None:
+        """Run the request's remaining plugins. The return value is that of a filter.
+
+        With `dry_run`, no operation is performed, and WAIT means that the decision of the plugin
+        at `routed.next_plugin` is unknown.
+        """
         plugins = cast("Sequence[Plugin]", routed.plugins)
         while routed.next_plugin < len(plugins):
             plugin, result = plugins[routed.next_plugin], routed.io_result
@@ -111,7 +117,10 @@ class PluginRunner:
             if outcome is None:
                 routed.next_plugin += 1
             elif isinstance(outcome, PluginOperation):
-                routed.io_result = self._perform(exchange, outcome, self._on_request_result)
+                if not dry_run:
+                    routed.io_result = self._perform(exchange, outcome, self._on_request_result)
+                elif isinstance(outcome, Charge):
+                    routed.io_result = self._limits.peek(exchange, outcome)
                 if routed.io_result is None:
                     return FilterAction.WAIT
             elif isinstance(outcome, PluginRefusal):

@@ -40,6 +40,7 @@ class PluginResponse:
         reason: why the gateway generated this response, or None if it did not.
         body: the complete body of a gateway or plugin response; None for a host's response.
         encoder: transforms the body of a host's response.
+        has_custom_page: whether an `error` plugin has replaced the body.
         head: the head of a host's response, or None.
         close: whether the connection must be closed after the response.
         remaining: the number of plugins that have not processed the response yet.
@@ -55,6 +56,7 @@ class PluginResponse:
         "done",
         "encoder",
         "end",
+        "has_custom_page",
         "head",
         "io_result",
         "length",
@@ -83,6 +85,7 @@ class PluginResponse:
         self.encoder: Encoder | None = None
         self.head: ResponseHead | None = None
         self.close = False
+        self.has_custom_page = False
         self.io_result: object = None
         self.parts: list[bytes] = []
         self.done = False

@@ -207,6 +207,31 @@ async def test_an_app_can_be_named_new(gateway: Gateway, chromium: Chromium) -> 
 
 
 @as_operator_and_tenant
+async def test_filters_find_failures_behind_a_scan(
+    user: str, gateway: Gateway, app: str, chromium: Chromium
+) -> None:
+    hostname = Federation.hostname(app)
+    assert gateway.request(hostname, "/checkout").status == 503
+
+    def scan() -> bool:
+        for _ in range(25):
+            gateway.request(hostname, "/.well-known/smartgw/scan")
+        return (
+            len(call(gateway, "GET", f"requests?app={app}&status=4xx&limit=200")["requests"]) == 200
+        )
+
+    await asyncio.to_thread(wait_until, scan)
+    async with open_as(user, chromium, gateway, f"apps/{app}/requests") as dashboard:
+        await dashboard.wait_text("/scan")
+        await dashboard.click("5xx")
+        await dashboard.wait_text("/checkout")
+        await dashboard.click("All")
+        await dashboard.wait_no_text("/checkout")
+        await dashboard.fill("Search by path, reason or request ID", "GET " + hostname + "/check")
+        await dashboard.wait_text("/checkout")
+
+
+@as_operator_and_tenant
 async def test_an_app_page_explains_failed_requests(
     user: str, federation: Federation, gateway: Gateway, app: str, chromium: Chromium
 ) -> None:

@@ -170,7 +170,7 @@ def test_timeout_and_error_page(plugged: PluginGateway) -> None:
 
     page = {"error": {"504": "<h1>Come back later"}}
     host = plugged.app([page, {"timeout": {"seconds": 1}}], per_request(never_respond))
-    answer = send_request(plugged, host)
+    answer = send_request(plugged, host, "/", "Accept: text/html")
     assert (answer.status, answer.body) == (504, b"<h1>Come back later")
     assert answer.header("content-type") == "text/html; charset=utf-8"
 

@@ -159,7 +159,7 @@ def test_explain_shows_deployment(gateway: Gateway) -> None:
     """10.4: explain shows where a call to the default model goes, or why it cannot be served."""
     query = f"?host={ACME}&method=POST&path=/v1/completions"
     result = json.loads(gateway.internal(f"/api/v3/explain{query}")[1])
-    assert result["outcome"] == "served"
+    assert result["outcome"] == "depends"
     (model,) = [step["result"] for step in result["steps"] if step["step"] == "model"]
     assert model == "acme/own, for example: own"
 

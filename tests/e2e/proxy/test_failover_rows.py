@@ -300,7 +300,7 @@ def test_error_names_owner_that_has_no_host(
     answer = mesh.request(entry_cluster, app, "/r", method, fields=[f"Accept: {accept}"])
     assert answer.status == 503
     message = "cluster c2 owns this app and has no healthy host for it"
-    assert message in answer.body.decode()
+    assert (message in answer.body.decode()) == (accept != "text/html")
     assert answer.header("proxy-status").endswith(
         f'error=destination_unavailable; details="{message}"'
     )

@@ -166,7 +166,7 @@ def test_429_body_explains_the_limit(limits_cluster: Cluster, low_limit_gateway:
     assert error["request_id"] == refused.header("x-request-id")
     (page,) = send_gets(low_limit_gateway, host.hostname, caller, "Accept: text/html")
     assert page.header("content-type").startswith("text/html")
-    assert b"retry in" in page.body
+    assert b"Try again in" in page.body
     assert page.header("cache-control") == "no-store"
 
 

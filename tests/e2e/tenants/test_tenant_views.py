@@ -244,6 +244,30 @@ def test_explain_finds_only_the_tenants_failed_requests(
     assert explain(foreign) == 1
 
 
+def test_failed_requests_are_filtered_before_the_limit(
+    world: World, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def listed(options: str) -> str:
+        access = ["--endpoint", world.platform.url, "--token", ACME]
+        assert main(["requests", "--limit", "1", *options.split(), *access]) == 0
+        return capsys.readouterr().out
+
+    gateway = world.platform.gateway
+    own = gateway.request(f"shop-down.{BASE_DOMAIN}", "/checkout").header("x-request-id")
+    gateway.request(f"{HIDDEN}-down.{BASE_DOMAIN}", "/checkout")
+
+    def scan_is_newest() -> bool:
+        gateway.request(f"shop-down.{BASE_DOMAIN}", "/.well-known/smartgw/scan")
+        return "reserved_path" in listed("")
+
+    wait_until(scan_is_newest)
+    wait_until(lambda: own in listed("--match /CHECKOUT"))
+    for options in ("--status 5xx", "--status 503", "--reason no_upstream", "--match healthy"):
+        assert "no_upstream" in listed(options)
+    assert listed(f"--match {HIDDEN}") == "No failed requests found.\n"
+    assert world.platform.call("GET", "requests?reason=no_upstraem").status == 400
+
+
 def test_lists_are_filtered_and_paged(world: World) -> None:
     def names(query: str, bearer: str) -> list[str]:
         return [item["name"] for item in world.get(f"certificates?{query}", bearer)["certificates"]]

@@ -98,6 +98,7 @@ class FakeDrain:
 
 REJECTED_EXPLANATION: Mapping[str, Any] = {
     "outcome": "refused",
+    "depends_on": [],
     "status": 503,
     "reason": "no_upstream",
     "detail": "No healthy host is available for this app.",

@@ -179,7 +179,7 @@ ANY_TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=40) | st.j
 
 @given(REASONS, ANY_TEXT, ANY_TEXT)
 def test_page(reason: Reason, request_id: str, detail: str) -> None:
-    """3.10: the HTML page has the same content and escapes all input."""
+    """3.10: the HTML page has the reason code and escapes all input."""
     media_type, payload = body(reason, request_id, detail, as_html=True)
     assert media_type == "text/html; charset=utf-8"
     page = PageParser(payload.decode())
@@ -187,7 +187,14 @@ def test_page(reason: Reason, request_id: str, detail: str) -> None:
     assert page.elements == plain.elements
     assert "script" not in page.elements
     assert f"{ERROR_SPECS[reason].status} {reason.value}" in page.words
-    assert ERROR_SPECS[reason].text in page.words
+
+
+@pytest.mark.parametrize("reason", Reason)
+def test_page_has_no_internal_terms(reason: Reason) -> None:
+    """3.10: only the reason code is technical."""
+    page = body(reason, "id", "cluster main has no host", as_html=True)[1].decode()
+    text = page.partition("<body>")[2].replace(reason.value, "").lower()
+    assert not re.search(r"\b(cluster|host|gateway|upstream|plugin|route|app|tenant)s?\b", text)
 
 
 @given(REASONS, ANY_TEXT, ANY_TEXT)

@@ -20,7 +20,11 @@ from hypothesis import strategies as st
 
 from smartgw.proxy.access_log import AccessLog, _Writer
 from smartgw.proxy.log_line import MAX_CACHED_VALUES, MAX_FAILURES_PER_KIND, Entry, Formatter
-from smartgw.telemetry.failed_requests import FailedRequestLog
+from smartgw.telemetry.failed_requests import (
+    MAX_REQUESTS_PER_KIND,
+    RETENTION_SECONDS,
+    FailedRequestLog,
+)
 from tests.support.access_log import entry
 from tests.support.servers import WAIT_TIMEOUT
 
@@ -157,6 +161,31 @@ def test_failed_requests_are_retained() -> None:
     assert {request.path for request in found} == {"/"}
     assert recent.find(9, request_id="req-2") == []
     assert (log.written, log.dropped) == (0, 0)
+
+
+def test_a_flood_evicts_only_failures_of_its_own_tenant_and_reason() -> None:
+    """17.10: this holds in the worker's buffer and in the gateway's log."""
+    log = AccessLog("off")
+    recent = FailedRequestLog()
+    good = entry()
+
+    def fail(tenant: str, status: int, reason: str, times: int) -> None:
+        for _ in range(times):
+            log.append((*good[:7], status, *good[8:13], reason, *good[14:22], tenant, *good[23:]))
+
+    fail("quiet", 503, "no_upstream", 3)
+    for _ in range(15):
+        fail("quiet", 404, "no_route", 150)
+        fail("noisy", 503, "no_upstream", 150)
+        while log._flush_slice():
+            pass
+        recent.add(log.take_traffic().failed_requests)
+    assert len(recent.find(9, status="5xx", tenants=["quiet"])) == 3
+    assert 900 < len(recent.find(9_999, tenants=["noisy"])) <= MAX_REQUESTS_PER_KIND
+    recent.expire(good[0] + RETENTION_SECONDS - 60)
+    assert list(recent)
+    recent.expire(good[0] + RETENTION_SECONDS + 60)
+    assert not list(recent)
 
 
 async def test_log_file_is_recreated_after_deletion_or_rotation(tmp_path: Path) -> None:

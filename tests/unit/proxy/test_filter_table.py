@@ -37,6 +37,21 @@ async def test_an_added_filter_runs_and_is_explained_at_its_position() -> None:
     assert await gateway.send("shop") == found["reason"] == "not_allowed"
 
 
+async def test_a_filter_without_an_explanation_is_not_assumed_to_pass() -> None:
+    gateway = InProcessProxy()
+    gateway.put_app("shop")
+    gateway.proxy.filters.add(Filter("deny", lambda _: Reason.NOT_ALLOWED))
+    assert (await explain(gateway, "shop"))["depends_on"] == ["the deny filter"]
+
+
+async def test_explain_reports_a_stale_access_policy() -> None:
+    gateway = InProcessProxy()
+    gateway.put_app("shop", callers=["keys"])
+    gateway.authenticator.stale = True
+    found = await explain(gateway, "shop")
+    assert found["reason"] == await gateway.send("shop") == "access_policy_stale"
+
+
 async def test_explain_charges_and_counts_nothing() -> None:
     gateway = InProcessProxy(rate_limits={"requests": 1})
     gateway.put_app("shop", budget={"caller": 1})

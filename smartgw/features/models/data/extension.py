@@ -11,6 +11,7 @@ from smartgw.features.models.data.model_router import ModelRouter
 from smartgw.features.models.data.models import Catalogs
 from smartgw.features.models.data.response_ids import ResponseKeys
 from smartgw.features.models.data.stored_responses import StoredResponses
+from smartgw.proxy.explain import explain_body_limit
 from smartgw.proxy.hooks import Filter, Recorder
 from smartgw.proxy.limits.budgets import Charged
 from smartgw.proxy.proxy import Proxy
@@ -58,6 +59,10 @@ class Metering(Extension):
             return False
         if call is None:
             return True
+        if not explain_body_limit(recorder, exchange, call.terms.max_body):
+            return False
+        if call.terms.llm is not None:
+            recorder.depend("price", "the call's model and parameters")
         units = None if call.format is not None else call.units
         recorder.result["cost"] = {"units": units, "budgets": None}
         price = "what it uses, by tokens" if units is None else pluralize(units, "unit")

@@ -6,7 +6,6 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import chain
 
-from smartgw.base.errors import ERROR_SPECS, Reason
 from smartgw.control.api.responses import rfc3339
 from smartgw.control.context import Context
 from smartgw.features.hosts.api.hosts import HostRow
@@ -17,7 +16,7 @@ from smartgw.features.traffic.messages import MAX_RANKED
 from smartgw.features.traffic.peers import Peers
 from smartgw.features.traffic.recorder import Recorder, part_key
 from smartgw.features.traffic.tally import Tally
-from smartgw.telemetry.failed_requests import FailedRequest
+from smartgw.telemetry.failed_requests import MESSAGES, FailedRequest
 from smartgw_hosts.registry.records import HostRecord
 
 _HOSTS_MAX_AGE_SECONDS = 60
@@ -109,6 +108,9 @@ class LocalAnswers:
             request_id=query.request_id,
             app_id=query.app_id,
             host_id=query.host_id,
+            status=query.status,
+            reason=query.reason,
+            text=query.match,
             tenants=query.tenants,
         )
         requests = []
@@ -120,13 +122,7 @@ class LocalAnswers:
 
 
 def _describe(request: FailedRequest, gateway: str) -> models.FailedRequest:
-    match request.kind:
-        case "app_error":
-            message = "The app returned this error."
-        case "slow":
-            message = "The response took more than a second."
-        case reason:
-            message = ERROR_SPECS[Reason(reason)].text
+    message = MESSAGES[request.kind]
     if request.cause:
         message += f" Cause: {request.cause}."
     return models.FailedRequest(

@@ -209,13 +209,21 @@ class RouteExplanation(Model):
 
     gateway: str | None = Field(examples=["gw-1"], description="Null for tenants.")
     cluster: str = Field(examples=["eu-1"])
-    outcome: Literal["served", "forwarded", "preflight", "api", "answered", "refused"] = Field(
+    outcome: Literal[
+        "served", "forwarded", "preflight", "api", "answered", "refused", "depends"
+    ] = Field(
         examples=["served"],
         description=(
             "How the request is handled: served by a local host, forwarded to another gateway, "
             "answered as a CORS preflight, handled by the gateway API, answered by a `status` "
-            "upstream or a `respond` or `redirect` plugin, or refused."
+            "upstream or a `respond` or `redirect` plugin, or refused. With `depends`, the "
+            "checks in `depends_on` may still refuse it."
         ),
+    )
+    depends_on: list[str] = Field(
+        examples=[[]],
+        description="The checks that only a real request can decide, such as a password or "
+        "forward authentication. The other fields assume that these checks pass.",
     )
     status: int | None = Field(
         examples=[None], description="The HTTP status, if the gateway itself responds."

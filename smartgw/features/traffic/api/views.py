@@ -22,6 +22,7 @@ from smartgw.features.traffic.messages import A, Q, QueryType
 from smartgw.features.traffic.peers import MAX_CACHE_SECONDS, Peers
 from smartgw.features.traffic.recorder import STEP_SECONDS, Part, Table, minute_seconds
 from smartgw.features.traffic.tally import Tally
+from smartgw.telemetry.failed_requests import MESSAGES
 from smartgw.telemetry.problem import Severity, SubjectKind
 
 Json = dict[str, Any]
@@ -333,6 +334,9 @@ class View:
 
     async def requests(self, query: models.FailedRequestQuery) -> Json:
         """Return a `FailedRequestList`."""
+        if query.reason and query.reason not in MESSAGES:
+            message = "reason: must be app_error, slow or an error reason, such as no_upstream"
+            raise bad_parameter("reason", message)
         if query.app:
             self._find_app(query.app)
         if self._tenants is not None:
@@ -342,6 +346,9 @@ class View:
             app_id=query.app,
             host_id=query.host,
             request_id=query.id,
+            status=query.status,
+            reason=query.reason,
+            match=query.match,
             limit=query.limit if self._gateway else min(query.limit, _ROWS_PER_QUERY),
         )
         answers = (await self._query(messages.REQUESTS, peer_query)).values()

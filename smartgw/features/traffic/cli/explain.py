@@ -247,7 +247,7 @@ def sort_by_serving_cluster(results: Sequence[Mapping[str, Any]]) -> list[Mappin
     That explanation comes from the cluster that serves the request, because each gateway knows only
     its own hosts.
     """
-    if not results or results[0]["outcome"] != "forwarded":
+    if not results or not _is_forwarded(results[0]):
         return list(results)
     empty_clusters = {gateway["cluster"] for gateway in results if _has_no_host(gateway)}
     clusters = [attempt["cluster"] for attempt in results[0]["attempts"]]
@@ -258,11 +258,13 @@ def sort_by_serving_cluster(results: Sequence[Mapping[str, Any]]) -> list[Mappin
     return sorted(results, key=lambda gateway: gateway["cluster"] != serving_cluster)
 
 
+def _is_forwarded(explanation: Mapping[str, Any]) -> bool:
+    return any(attempt["role"] != "local" for attempt in explanation["attempts"][:1])
+
+
 def _has_no_host(explanation: Mapping[str, Any]) -> bool:
     local = any(attempt["role"] in ("local", "sibling") for attempt in explanation["attempts"])
-    return not local and (
-        explanation["outcome"] == "forwarded" or explanation["reason"] == "no_upstream"
-    )
+    return not local and (_is_forwarded(explanation) or explanation["reason"] == "no_upstream")
 
 
 def _gateway_name(result: Mapping[str, Any]) -> str:
@@ -318,6 +320,8 @@ def _outcome_text(explanation: Mapping[str, Any]) -> str:
             return "forwarded to another gateway in this cluster that has a tunnel to a host"
         case "forwarded":
             return f"forwarded to {explanation['attempts'][0]['cluster']}"
+        case "depends":
+            return f"depends on {', and on '.join(explanation['depends_on'])}"
         case "preflight":
             return "204 response to a CORS preflight"
         case "api":

@@ -55,7 +55,7 @@ class Shop:
                 counts.count("shop", "", status, 0.0, answered=False)
                 counts.count_error("shop", reason)
                 request = (reason, "id", self.now, 0.0, "client", "GET", "shop.test", path, status)
-                counts.failed_requests.append(FailedRequest(*request, "shop", "", "", "", 0))
+                counts.failed_requests.add([FailedRequest(*request, "shop", "", "", "", 0)])
             self.now += 5
             list(self.traffic.add(counts, self.now))
             self.watch.add(counts, (), self.now)

@@ -11,7 +11,7 @@ from smartgw.proxy.auth.api_keys import api_key_digest, format_api_key
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.consumer import Consumer, ConsumerKind
 from smartgw.telemetry.labels import TokenKind
-from smartgw.transport.exchange import Exchange
+from smartgw.transport.exchange import Exchange, FilterAction
 from tests.support.in_process_proxy import ADMITTED, Clock, InProcessProxy, bearer, key_id_of
 
 ANN = key_id_of("ann")
@@ -285,7 +285,8 @@ async def test_explain_predicts_the_outcome_of_a_real_request(
     for key_id, headers in ((ANN, bearer(key)), ("", {})):
         exchange = proxy.exchange("shop")
         exchange.vhost = proxy.proxy.targets.snapshot.app("shop")
-        refusal = proxy.authenticator.predict_refusal(exchange, key_id)
+        refusal = proxy.authenticator.predict(exchange, key_id)
+        assert not isinstance(refusal, FilterAction)
         predicted = ADMITTED if refusal is None else refusal.reason.name.lower()
         assert predicted == await proxy.send("shop", headers)
 

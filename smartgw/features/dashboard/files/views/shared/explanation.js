@@ -9,19 +9,21 @@ const URL_PARTS = /^(?:[a-z][\w+.-]*:\/\/|\/\/)?(?:[^/?#]*@)?([^/?#]*)([^#]*)/i;
 /**
  * @param {string} url The scheme and the path are optional.
  * @param {string} [method]
+ * @param {string} [client] An IP address, which only operators may set. Defaults to the user's own.
  */
-export function loadExplanation(url, method = "GET") {
+export function loadExplanation(url, method = "GET", client = undefined) {
   const [, host, target] = URL_PARTS.exec(url.trim()) ?? [];
   const path = target.startsWith("/") ? target : `/${target}`;
   return get("explain", {
     host: host || "-",
     path: path.replace(/[^!-~]+/g, encodeURIComponent),
     method,
+    client,
   });
 }
 
 /** @param {any} result */
-function verdict({ outcome, status, reason, detail, attempts }) {
+function verdict({ outcome, status, reason, detail, attempts, depends_on }) {
   switch (outcome) {
     case "served":
       return notice("ok", "A host serves this request.");
@@ -29,6 +31,8 @@ function verdict({ outcome, status, reason, detail, attempts }) {
       return notice("ok", `The request is forwarded to cluster ${attempts[0]?.cluster}.`);
     case "preflight":
       return notice("ok", "The gateway responds with 204, because this is a CORS preflight.");
+    case "depends":
+      return notice("info", `The result depends on ${depends_on.join(", and on ")}.`);
     case "api":
       return notice("info", "The gateway's API serves this request.");
     case "answered":

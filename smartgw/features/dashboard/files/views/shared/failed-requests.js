@@ -68,17 +68,20 @@ function facts(request, reason) {
 /** @param {FailedRequest} request */
 async function openRequest(request) {
   const url = request.hostname + request.path;
+  const client = isOperator() ? request.client_ip : undefined;
+  const options = ["--method", request.method, ...(client ? ["--client", client] : [])];
+  const heading = `How a request from ${client ?? "your address"} would be handled now`;
   // A malformed request may have no hostname that could be explained.
   const [help, current] = await Promise.all([
     loadHelp(),
-    request.hostname ? optional(loadExplanation(url, request.method)) : null,
+    request.hostname ? optional(loadExplanation(url, request.method, client)) : null,
   ]);
   dialog({
     title: humanize(request.reason),
     wide: true,
     body: html`${facts(request, help.errors[request.reason])}
-    ${current ? html`<h3>How this request would be handled now</h3>${explanation(current)}` : nothing}`,
-    command: current ? command("explain", url, "--method", request.method) : undefined,
+    ${current ? html`<h3>${heading}</h3>${explanation(current)}` : nothing}`,
+    command: current ? command("explain", url, ...options) : undefined,
   });
 }
 
