@@ -24,6 +24,7 @@ from smartgw.features.apps.records import (
 )
 from smartgw.features.changes.managers import is_inventory
 from smartgw.features.domains.records import DOMAINS
+from smartgw.features.domains.shared_target import SHARED_TARGETS
 from smartgw.features.hosts.records import ENROLLMENTS
 from smartgw.features.tenants.records import TENANTS
 from smartgw.state.interface import (
@@ -222,8 +223,12 @@ async def past_app(durable: StateStore, app_id: str, generation: int) -> App | N
 
 async def _past_record(durable: StateStore, revision: int) -> PastRecord | None:
     write = _require_write(await durable.past_write(revision))
-    if kind_of(write.key) not in _REVERSIBLE and not is_inventory(write.key):
-        if write.position > 1 or not write.last:
+    is_batch = write.position > 1 or not write.last
+    kind = kind_of(write.key)
+    # A shared target is restored only with its app.
+    is_reversible = kind in _REVERSIBLE or (kind == SHARED_TARGETS and is_batch)
+    if not is_reversible and not is_inventory(write.key):
+        if is_batch:
             return None  # an auxiliary record, such as a part of a rules document
         message = (
             "only changes of apps, rules, plugins, enrollments, domains, tenants and settings "

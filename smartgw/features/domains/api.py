@@ -1,8 +1,6 @@
 """The API for custom domains: claim, check, assign and release."""
 
 import asyncio
-import base64
-import secrets
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
@@ -45,13 +43,14 @@ from smartgw.features.domains.proofs import (
 from smartgw.features.domains.public_suffixes import is_public_suffix, registered_domain
 from smartgw.features.domains.records import (
     DOMAINS,
-    TOKEN_BYTES,
     DomainClaim,
     DomainLabels,
     domain_key,
     get_claim,
+    new_token,
 )
 from smartgw.features.domains.settings import DomainsConfig
+from smartgw.features.domains.shared_target import shared_token
 from smartgw.features.domains.waiters import Waiters
 from smartgw.proxy.auth.jwt import Role
 from smartgw.state.config_state import ConfigState, StateChange
@@ -511,9 +510,10 @@ class Domains(Endpoints, tag="domains"):
         watcher = self._watcher()
         zone = _zone_of(claim)
         base = self._gateway.settings.base_domain
-        target = cname_target(claim.token, base)
+        shared = shared_token(state, claim)
+        target = cname_target(shared or claim.token, base)
         records = hints.with_routing(
-            hints.expected_records(claim.domain, claim.app_id, claim.token, base, zone),
+            hints.expected_records(claim.domain, claim.app_id, claim.token, base, zone, shared),
             domain=claim.domain,
             zone=zone,
             target=target,
@@ -570,9 +570,8 @@ def requested_claim(
         labels = {} if before is None else dict(before.labels)
     pairs = tuple(sorted(labels.items()))
     now = time.time()
-    token = base64.b32encode(secrets.token_bytes(TOKEN_BYTES)).decode().lower()
     after = lifecycle.request(
-        None if before is None else before.life, now, token, mapped=mapped, held=held
+        None if before is None else before.life, now, new_token(), mapped=mapped, held=held
     )
     if before is None or before.token != after.token or before.state in lifecycle.ENDED_STATES:
         return DomainClaim(
@@ -624,6 +623,11 @@ def moved_claims(
     held = get_claim(state, domain, source)
     if held is None or not held.served:
         raise _name_taken(f"cannot move {domain} because {source} does not serve it")
+    if held.proof is DomainProof.SHARED:
+        raise _name_taken(
+            f"cannot move {domain} because only the shared CNAME target of {source} verifies it; "
+            "create its TXT record and check the domain first"
+        )
     now = time.time()
     claim = replace(held, app_id=app_id, mapped=True, since=now, requested_at=now)
     return claim, released_claim(held, app_deleted=True)

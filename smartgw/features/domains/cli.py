@@ -199,6 +199,17 @@ def _wait(
             latest[domain] = api.get(path)
 
 
+def _target(args: argparse.Namespace) -> int:
+    api = connect(args)
+    path = f"/api/v3/apps/{segment(args.app)}/domain-target"
+    result = api.get(path) if args.shared is None else api.put(path, {"enabled": args.shared})
+    if result["enabled"]:
+        line = f"All domains of {args.app} can point to {result['target']}."
+    else:
+        line = f"Each new domain of {args.app} needs its own target. To share one, add --shared."
+    return print_result(args, result, [line])
+
+
 # ---- output ----
 
 
@@ -282,6 +293,16 @@ COMMAND = Command(
             _DOMAINS,
         ),
         "show": action("show whether a domain is live, and its DNS records", _APP, _DOMAINS),
+        "target": action(
+            "show, enable or disable one CNAME target for all domains of an app",
+            argument("--app", metavar="APP", required=True, help="app ID"),
+            argument(
+                "--shared",
+                action=argparse.BooleanOptionalAction,
+                help="whether the shared target verifies new domains",
+            ),
+            run=_target,
+        ),
         "delete": action("delete domains and stop serving them", _APP, _DOMAINS),
     },
 )

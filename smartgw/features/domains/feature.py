@@ -11,8 +11,10 @@ from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.domains.addresses import GatewayAddresses
 from smartgw.features.domains.api import Domains
 from smartgw.features.domains.proofs import cname_target
-from smartgw.features.domains.records import DOMAINS, KINDS, PROBERS
+from smartgw.features.domains.records import DOMAINS, KINDS, PROBERS, get_claim
 from smartgw.features.domains.settings import DomainsConfig
+from smartgw.features.domains.shared_target import SHARED_TARGET_KIND, shared_token
+from smartgw.features.domains.shared_target_api import SharedTargetApi
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.service import reserved_names
 
@@ -33,7 +35,7 @@ class DomainsFeature(Feature):
             max_length=300,
         ),
     )
-    kinds = KINDS
+    kinds = (*KINDS, SHARED_TARGET_KIND)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -43,7 +45,7 @@ class DomainsFeature(Feature):
         """Returns whether a domain reaches the gateways. The probes feature sets it."""
 
     def routes(self) -> Iterable[BoundOperation]:
-        return self.api.routes()
+        return (*self.api.routes(), *SharedTargetApi(self.context).routes())
 
     def configure(self) -> None:
         config = self.context.settings.section(DomainsConfig)
@@ -73,6 +75,10 @@ class DomainsFeature(Feature):
     async def _reaches_gateways(self, domain: str) -> bool:
         return self.probe is not None and await self.probe(domain)
 
+    def _shared_token(self, domain: str, app_id: str) -> str:
+        claim = get_claim(self.context.state, domain, app_id)
+        return "" if claim is None else shared_token(self.context.state, claim)
+
     def watcher(self) -> "DomainWatcher | None":
         """Return the domain watcher, creating it on first use. None if there is no state store."""
         context = self.context
@@ -88,6 +94,7 @@ class DomainsFeature(Feature):
                 nameserver.check_address,
                 lambda: context.settings.base_domains,
                 lambda: reserved_names(context.settings),
+                shared_token=self._shared_token,
             )
 
             def quorum() -> int:

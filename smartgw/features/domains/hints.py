@@ -32,7 +32,7 @@ class ProofRecord:
 
 
 def expected_records(
-    domain: str, app_id: str, token: str, base: str, zone: str
+    domain: str, app_id: str, token: str, base: str, zone: str, shared_token: str = ""
 ) -> tuple[ProofRecord, ...]:
     """Return the records that can prove a domain, simplest first. Any one of them is enough."""
     name = proof_domain(domain)
@@ -58,6 +58,7 @@ def expected_records(
         "proves ownership and routes traffic to the gateways",
         routes=True,
     )
+    shared = replace(cname, proof=DomainProof.SHARED, value=proofs.cname_target(shared_token, base))
     file = ProofRecord(
         proof=DomainProof.FILE,
         type="file",
@@ -67,8 +68,8 @@ def expected_records(
         text="proves ownership if you cannot change DNS",
     )
     # A CNAME cannot coexist with the other records at a zone apex (RFC 1034 3.6.2).
-    candidates = (txt, delegation, file) if name == zone else (cname, txt, delegation, file)
-    possible = proofs.possible_proofs(domain)
+    candidates = (txt, delegation, file) if name == zone else (shared, cname, txt, delegation, file)
+    possible = proofs.possible_proofs(domain, shared=bool(shared_token))
     return tuple(record for record in candidates if record.proof in possible)
 
 

@@ -122,6 +122,7 @@ class ProofProber:
 
     `bases` and `reserved` return the gateway's own names. `check_address` rejects addresses that
     must not be dialed.
+    Given a domain and an app ID, `shared_token` returns the token of the shared target, or "".
     """
 
     def __init__(
@@ -130,7 +131,9 @@ class ProofProber:
         check_address: AddressCheck,
         bases: Callable[[], Sequence[str]],
         reserved: Callable[[], Reserved],
+        shared_token: Callable[[str, str], str] = lambda _domain, _app_id: "",
     ) -> None:
+        self._shared_token = shared_token
         self._resolver = resolver
         self._check_address = check_address
         self._bases = bases
@@ -142,12 +145,16 @@ class ProofProber:
         `only` restricts the check to one proof. On timeout, the unfinished proof is unclear and the
         results so far are used.
         """
-        possible = proofs.possible_proofs(claim.domain) if only is None else (only,)
+        was_shared = claim.proof is DomainProof.SHARED
+        shared = was_shared or bool(self._shared_token(claim.domain, claim.app_id))
+        # A TXT record replaces the shared target, so that the domain can move to another app.
+        first = DomainProof.TXT if was_shared else claim.proof
+        possible = proofs.possible_proofs(claim.domain, shared=shared) if only is None else (only,)
         zones: set[str] = set()
         findings: dict[DomainProof, ProofFinding] = {}
         try:
             async with asyncio.timeout(CHECK_TIMEOUT):
-                for proof in sorted(possible, key=lambda proof: proof is not claim.proof):
+                for proof in sorted(possible, key=lambda proof: proof is not first):
                     findings[proof] = _TIMED_OUT
                     findings[proof] = await self._check_proof(proof, claim, zones)
                     if findings[proof] == PROVEN:
@@ -166,6 +173,10 @@ class ProofProber:
                 return await self._check_alias(
                     claim, proof, name=claim.domain, rdtype="A", targets=targets, zones=zones
                 )
+            case DomainProof.SHARED:
+                token = self._shared_token(claim.domain, claim.app_id)
+                targets = [proofs.cname_target(token, base) for base in self._bases() if token]
+                return await self._check_alias(claim, proof, claim.domain, "A", targets, zones)
             case DomainProof.DELEGATION:
                 name = proofs.delegation_name(claim.domain)
                 targets = [proofs.delegation_target(claim.token, base) for base in self._bases()]
@@ -208,7 +219,7 @@ class ProofProber:
         if finding == PROVEN:
             # Query the CNAME, because the resolver may still cache the name's old addresses.
             return alias_check.confirm(await self._resolver.resolve(name, "CNAME"))
-        if finding.reason is ProofFailure.NOT_FOUND and proof is DomainProof.CNAME:
+        if finding.reason is ProofFailure.NOT_FOUND and name == claim.domain:
             _, answers = await self._query(name, "AAAA")
             if any(answer.addresses for answer in answers.values()):
                 return ProofFinding(ProofVerdict.GONE, ProofFailure.NO_CNAME)

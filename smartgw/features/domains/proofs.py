@@ -32,6 +32,7 @@ class DomainProof(StrEnum):
     """A method of proving domain ownership."""
 
     TXT = "txt"
+    SHARED = "shared"
     CNAME = "cname"
     DELEGATION = "delegation"
     FILE = "file"
@@ -124,15 +125,17 @@ def file_content(token: str, app_id: str) -> str:
     return f"{token}.{sha256(app_id.encode()).hexdigest()}"
 
 
-def possible_proofs(domain: str) -> tuple[DomainProof, ...]:
+def possible_proofs(domain: str, *, shared: bool = False) -> tuple[DomainProof, ...]:
     """Return the proof methods available for a domain.
 
     A wildcard needs a proof that covers all of its names. Methods whose record name would be too
-    long are omitted.
+    long are omitted. `shared` includes the app's shared target.
     """
     names = {DomainProof.TXT: txt_name(domain), DomainProof.DELEGATION: delegation_name(domain)}
     if not is_wildcard(domain):
         names |= {DomainProof.CNAME: domain, DomainProof.FILE: domain}
+        if shared:
+            names[DomainProof.SHARED] = domain
     return tuple(proof for proof in DomainProof if len(names.get(proof, "")) in _LENGTHS)
 
 
@@ -142,7 +145,7 @@ def wrong_names(domain: str, zone: str, proof: DomainProof) -> tuple[str, ...]:
     These are the name with the zone appended twice, the domain itself and its parent domain.
     """
     name = proof_domain(domain)
-    if proof is DomainProof.CNAME:
+    if proof in (DomainProof.CNAME, DomainProof.SHARED):
         return (f"{name}.{zone}",)
     label = TXT_LABEL if proof is DomainProof.TXT else DELEGATION_LABEL
     parent = name.partition(".")[2]

@@ -59,7 +59,9 @@ def following(previous: Status | None, status: Status, now: float) -> Status:
     return status if since == status.since else replace(status, since=since)
 
 
-def check_ownership(claim: DomainClaim, *, base: str, quorum: int, held_by_other: bool) -> Status:
+def check_ownership(
+    claim: DomainClaim, *, base: str, quorum: int, held_by_other: bool, shared_token: str = ""
+) -> Status:
     """Check a claim. `base` is the first base domain, and `quorum` is `domains.quorum`."""
     if claim.state is ClaimState.ACTIVE:
         return live_since(claim.since)
@@ -76,7 +78,7 @@ def check_ownership(claim: DomainClaim, *, base: str, quorum: int, held_by_other
         message = "Ownership is proven, but the domain is not mapped to the app."
         step = "A service must map the domain before it is served."
     else:
-        reason, why, step = _missing_proof(claim, base, quorum)
+        reason, why, step = _missing_proof(claim, base, quorum, shared_token)
         message = f"Ownership is not proven: {why}."
         if claim.state is ClaimState.FAILING:
             state = LiveState.DEGRADED
@@ -104,7 +106,9 @@ def _ended_claim(claim: DomainClaim, *, held_by_other: bool) -> tuple[str, str, 
     return "domain_released", "The domain was released.", step
 
 
-def _missing_proof(claim: DomainClaim, base: str, quorum: int) -> tuple[str, str, str]:
+def _missing_proof(
+    claim: DomainClaim, base: str, quorum: int, shared_token: str
+) -> tuple[str, str, str]:
     """Return the reason, a phrase that explains it, and the next step."""
     failed = {cluster: check for cluster, check in claim.checks if check.finding.reason}
     verified = [cluster for cluster, _ in claim.checks if cluster not in failed]
@@ -115,7 +119,9 @@ def _missing_proof(claim: DomainClaim, base: str, quorum: int) -> tuple[str, str
         return "ownership_pending", why, "Wait for the other clusters."
     check = next(iter(failed.values()))
     zone = claim.zone or registered_domain(proof_domain(claim.domain))
-    records = hints.expected_records(claim.domain, claim.app_id, claim.token, base, zone)
+    records = hints.expected_records(
+        claim.domain, claim.app_id, claim.token, base, zone, shared_token
+    )
     why, _, fix = hints.hint(check.finding, check.proof, records).rpartition(": ")
     if verified:
         # After a DNS fix, one cluster sees the change before the others.

@@ -18,6 +18,7 @@ from smartgw.control.context import Context
 from smartgw.control.live_status import LiveState, Status, Transition
 from smartgw.features.apps.queries import (
     app_names,
+    apps_of_keys,
     changed_apps,
     get_app,
     is_internal_app,
@@ -33,6 +34,7 @@ from smartgw.features.certificates.probes.verdict import Routing
 from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.domains.records import DOMAINS, DomainClaim, get_claim
 from smartgw.features.domains.settings import DomainsConfig
+from smartgw.features.domains.shared_target import SHARED_TARGETS, shared_token
 from smartgw.features.hosts.labels.records import LABELED_HOSTNAMES, hostname_key
 from smartgw.features.status import hostname_verdict as verdict
 from smartgw.features.status.hostname_problems import HostnameProblems, Name
@@ -156,6 +158,7 @@ class HostnameStatuses:
         """Apply a change of the shared state."""
         self._backlog.add(self._refresh_record, diff.of(DOMAINS) | diff.of(LABELED_HOSTNAMES))
         self._backlog.add(self._refresh_app, changed_apps(diff))
+        self._backlog.add(self.app_changed, apps_of_keys(diff.of(SHARED_TARGETS)))
 
     def app_changed(self, app_id: str) -> None:
         """Update an app's hostnames, because the result of `serving` has changed."""
@@ -335,6 +338,7 @@ class HostnameStatuses:
             base=self._context.settings.base_domain,
             quorum=1 if watcher is None else watcher.quorum,
             held_by_other=holder not in (None, claim.app_id),
+            shared_token=shared_token(self._context.state, claim),
         )
 
     def _set_probed(self, name: Name, entry: _Entry, *, is_served: bool) -> None:

@@ -22,7 +22,7 @@ def cluster() -> Iterator[Cluster]:
     nats = Nats(jetstream=True).start()
     instance = Cluster(nats=nats)
     try:
-        changes = {"state": {"bucket": "smartgw"}}
+        changes = {"state": {"bucket": "smartgw"}, "domains": {"probe": False}}
         instance.start(
             Gateway(instance, changes), Gateway(instance, {**changes, "processes": {"workers": 2}})
         )
@@ -63,6 +63,10 @@ def expected(claim: dict[str, Any], proof: str) -> dict[str, str]:
     return next(entry for entry in claim["records"] if entry["proof"] == proof)
 
 
+def failure_reasons(claim: dict[str, Any]) -> list[str | None]:
+    return [check["reason"] for check in claim["checks"].values()]
+
+
 def statuses_for(cluster: Cluster, hostname: str) -> set[int]:
     """Return the statuses that the gateways respond with for this hostname."""
     return {gateway.request(hostname).status for gateway in cluster.gateways}
@@ -96,12 +100,15 @@ def test_first_check_explains_what_is_wrong(cluster: Cluster) -> None:
     proof_record = expected(claim, "txt")
     set_record(cluster, {**proof_record, "name": f"{proof_record['name']}.example.com"})
     claim = call(cluster, f"{path_of('shop', domain)}/check", "POST")
-    assert claim["reason"] == "wrong_name"
-    assert f"{proof_record['name']}.example.com" in claim["hint"]
-    assert f"set TXT {proof_record['host']} to {proof_record['value']}" in claim["hint"]
+    status = claim["status"]
+    assert failure_reasons(claim) == ["wrong_name"]
+    assert f"{proof_record['name']}.example.com" in status["message"]
+    assert f"set TXT {proof_record['host']} to {proof_record['value']}" in status["next_step"]
     steps = call(cluster, f"/api/v3/explain?host={domain}")["steps"]
     (result,) = [step["result"] for step in steps if step["step"] == "domain"]
-    assert result == f"{domain} is claimed by shop, pending: {claim['hint']}"
+    assert (
+        result == f"{domain} is claimed by shop, pending: {status['message']} {status['next_step']}"
+    )
     wait_until(lambda: "domain_unverified" in cluster.gateways[0].problems())
     cluster.gateways[0].internal(path_of("shop", domain), "DELETE")
 
@@ -122,7 +129,7 @@ def test_domain_moves_to_another_tenant_through_dns_alone(cluster: Cluster) -> N
     set_record(cluster, expected(first, "txt"), present=False)
     assert call(cluster, path_of("blog", domain), "PUT", {})["state"] == "active"
     before = call(cluster, path_of("shop", domain))
-    assert before["state"] == "released"
+    assert (before["state"], before["status"]["reason"]) == ("released", "domain_taken")
 
 
 def test_a_domain_moves_between_apps_of_one_tenant(cluster: Cluster) -> None:
@@ -161,13 +168,13 @@ def test_released_domain_can_be_claimed_again(cluster: Cluster, method: str) -> 
     deleted_path = f"/api/v3/apps/{app}?force=true" if method == "deleted" else path_of(app, domain)
     call(cluster, deleted_path, "DELETE", status=204)
     claim = call(cluster, path_of("blog", domain), "PUT", {}, 201)
-    wait_until(lambda: call(cluster, path_of("blog", domain))["reason"] == "other_value")
+    wait_until(lambda: failure_reasons(call(cluster, path_of("blog", domain))) == ["other_value"])
     wait_until(lambda: statuses_for(cluster, domain) == {404})
     set_record(cluster, expected(claim, "txt"))
     assert call(cluster, f"{path_of('blog', domain)}/check", "POST")["state"] == "active"
     if method == "released":
         before = call(cluster, path_of(app, domain))
-        assert before["state"] == "released"
+        assert (before["state"], before["status"]["reason"]) == ("released", "domain_taken")
 
 
 def test_recreated_app_does_not_inherit_domains(cluster: Cluster) -> None:
@@ -237,9 +244,9 @@ def test_domain_commands(
     assert domain in capsys.readouterr().out
     set_record(cluster, proof_record)
     assert main(["domains", "check", domain]) == 0
-    assert f"{domain} is served by shop" in capsys.readouterr().out
+    assert f"{domain} is live" in capsys.readouterr().out
     assert main(["domains", "create", domain, "--app", "shop"]) == 0
-    assert f"{domain} is served by shop" in capsys.readouterr().out
+    assert f"{domain} is live" in capsys.readouterr().out
     assert main(["domains"]) == 0
     assert domain in capsys.readouterr().out
     assert main(["domains", "delete", domain]) == 0

@@ -20,6 +20,7 @@ def test_customer_domains_are_served_over_https(operator: Operator) -> None:
         add_with_api(operator, guide)
         add_apex(operator, guide)
         move_live_site(operator, guide)
+        move_shared_name(operator, guide)
 
         operator.run(guide.next("domains delete"))
         operator.run(guide.next("-X DELETE"))
@@ -44,7 +45,7 @@ def call_api(operator: Operator, command: Command) -> dict[str, Any]:
 
 def add_with_cli(operator: Operator, guide: Guide) -> None:
     create_record(operator, operator.run(guide.next("domains create")), "store", "CNAME")
-    assert f"store.{ZONE} is served by shop" in operator.run(guide.next("domains check"))
+    assert f"store.{ZONE} is live" in operator.run(guide.next("domains check"))
     operator.repeat(guide.next("certs show"), "valid")
     assert "optional wildcard; needs a DNS provider" in operator["gw-1"].run("smartgw certs")
     operator.repeat(guide.next("curl"), "shop-1")
@@ -57,24 +58,19 @@ def add_with_api(operator: Operator, guide: Guide) -> None:
     record = domain["records"][0]
     assert record["value"] == domain["target"]
     operator.internet.add_record(f"{record['host']}.{ZONE}", record["type"], f"{record['value']}.")
-    check = guide.next("/check")
-    wait_until(lambda: call_api(operator, check).get("served"), timeout=60)
-    certificate = guide.next("/certificates/")
-    wait_until(lambda: call_api(operator, certificate).get("state") == "valid", timeout=60)
+    assert call_api(operator, guide.next("/check"))["state"] == "active"
+    assert call_api(operator, guide.next("?wait="))["status"]["live"]
     operator.wait_until_served({f"outlet.{ZONE}": "shop-1"})
 
 
 def add_apex(operator: Operator, guide: Guide) -> None:
     output = operator.run(guide.next("domains create"))
-    assert ("@", "ALIAS") in printed_records(output)
-    assert f"{ZONE}: set both of these records" in output
-    operator.internet.add_record(ZONE, "A", operator["gw-1"].address)  # BIND has no ALIAS
+    assert f"{ZONE}: set all of these records" in output
+    operator.internet.add_record(ZONE, "A", printed_records(output)["@", "A"])
     create_record(operator, output, "_smartgw-challenge", "TXT")
     create_record(operator, output, "www", "CNAME")
     output = operator.run(guide.next("domains check"))
-    assert output.count("is served by shop") == 2
-    assert output.count("Only ownership was checked") == 1
-    assert "an ALIAS record" in output
+    assert output.count("is live") == 2
     operator.wait_until_served({ZONE: "shop-1", f"www.{ZONE}": "shop-1"})
 
 
@@ -86,12 +82,22 @@ def move_live_site(operator: Operator, guide: Guide) -> None:
     operator.run(guide.next("domains create"))
     output = operator.run(guide.next("domains show"))
     create_record(operator, output, "_smartgw-challenge.blog", "TXT")
-    assert "is served by shop" in operator.run(guide.next("domains check"))
+    check = guide.next("domains check")
+    assert "is pending" in operator.run(replace(check, line=f"{check.line} || true"))
     operator.run(guide.next("certs upload"))
     operator.repeat(guide.next("--connect-to"), "shop-1")
 
     target = printed_records(output)["blog", "CNAME"]
     operator.internet.add_record(hostname, "CNAME", target, replace=True)
+    assert operator.get(hostname) == "shop-1"
+
+
+def move_shared_name(operator: Operator, guide: Guide) -> None:
+    hostname = f"legacy.{ZONE}"
+    operator.internet.add_record(hostname, "CNAME", "customers.example.com.")
+    target = operator.run(guide.next("domains target")).split()[-1]
+    operator.internet.add_record("customers.example.com", "CNAME", target)
+    operator.type("gw-1", f"smartgw domains create {hostname} --app shop")
     assert operator.get(hostname) == "shop-1"
 
 

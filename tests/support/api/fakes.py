@@ -26,6 +26,7 @@ from smartgw.control.health.queries import GatewayQueries
 from smartgw.control.monitor import HealthMonitor
 from smartgw.control.settings import SettingsResolver
 from smartgw.control.sync.acks import AckResults
+from smartgw.features.certificates.probes.feature import ProbesFeature
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.domains.feature import DomainsFeature
@@ -217,7 +218,9 @@ class FakeGateway:
         self.credentials = credentials
         self.audit = audit
         self.health = self.data_plane = self
-        self.local = SimpleNamespace(proxy=SimpleNamespace(limits=self))
+        self.local = SimpleNamespace(
+            proxy=SimpleNamespace(limits=self), listeners=SimpleNamespace(certificates=None)
+        )
         self.readiness = SimpleNamespace(check=lambda: self.current_readiness)
         self.shared = SimpleNamespace(wait_until_saved=AsyncMock())
         self.handover = SimpleNamespace()
@@ -235,6 +238,7 @@ class FakeGateway:
         self.feature(HostsFeature).known = cast(Any, FakeKnownHosts(self))
         self.feature(DnsFeature).nameserver = self.dns
         self.feature(DomainsFeature).running_watcher = self.domains
+        self.feature(ProbesFeature).monitor = Mock(results={}, probe=AsyncMock())
         self.credential_use = CredentialUse(Mock(store=None))
         self.api.collect_routes()
         return self.api

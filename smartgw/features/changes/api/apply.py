@@ -573,7 +573,9 @@ class ApplyApi(Endpoints, tag="changes"):
                 "generation": committed.generation,
                 "changed": changed,
                 "unchanged": len(
-                    document.keys() - {key_for_name(item["record"]) for item in changed}
+                    document.keys()
+                    - committed.change.keys()
+                    - {key_for_name(item["record"]) for item in zones.changed}
                 ),
                 "orphaned": [*map(path_of, outcome.planned.orphans)],
                 "advice": advice,

@@ -29,6 +29,7 @@ from smartgw.features.changes.managers import (
 )
 from smartgw.features.dns.records import origin_of_key
 from smartgw.features.domains.records import claim_of_key
+from smartgw.features.domains.shared_target import target_key
 from smartgw.features.rollouts.records import active_rollouts
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import MAX_CHANGE, ChangeRefused
@@ -152,7 +153,7 @@ def takeover_advice(
     ]
 
 
-_MAX_DELETED_CLAIMS: Final = MAX_CHANGE - MAX_PARTS - 3
+_MAX_DELETED_CLAIMS: Final = MAX_CHANGE - MAX_PARTS - 4
 """Leaves room in the change for the app, its rules and its deletion marker."""
 _MAX_USES_IN_MESSAGE: Final = 5
 _MAX_USES_IN_DETAILS: Final = 1_000
@@ -215,7 +216,8 @@ class Deletions:
         fitting = islice(dict.fromkeys((*live, *claims)), _MAX_DELETED_CLAIMS)
         prefix = rules_part_key(app_id, "")
         parts = (key for key in desired.listed(RULE_PARTS) if key.startswith(prefix))
-        return desired.effective_change(dict.fromkeys((*fitting, *parts, rules_key(app_id))))
+        keys = (*fitting, *parts, rules_key(app_id), target_key(app_id))
+        return desired.effective_change(dict.fromkeys(keys))
 
 
 def _reject_if_in_use(referrers: Mapping[str, Sequence[str]]) -> None:

@@ -51,6 +51,7 @@ from smartgw.features.domains.api import (
 from smartgw.features.domains.names import canonical_domain
 from smartgw.features.domains.public_suffixes import is_public_suffix
 from smartgw.features.domains.records import DomainClaim, claim_of_key, domain_key, get_claim
+from smartgw.features.domains.shared_target import SharedTarget
 from smartgw.features.hosts.api.enrollments import enrollment_of, with_creator
 from smartgw.features.hosts.api.models import EnrollmentWrite
 from smartgw.features.hosts.records import enrollment_key
@@ -287,6 +288,10 @@ class ChangeDocument:
         for key, content in sorted(self.contents.items(), key=lambda pair: pair[1] is not None):
             if claim_of_key(key) is not None:
                 change |= self._claims(desired, key, content)
+            elif isinstance(content, SharedTarget):
+                # An existing app may be another app with the same ID, which must not inherit it.
+                if app_key(content.app_id) not in desired.records:
+                    change[key] = content
             elif key == SETTINGS_KEY and self.settings:
                 change[key] = updated_settings(desired, self.settings)
             elif isinstance(content, SharedSettings) and key in self.undone:

@@ -1,6 +1,7 @@
 """Tests for the custom domain API when the operator enables it for signed-in sessions (7.1)."""
 
 import asyncio
+import json
 import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
@@ -12,7 +13,7 @@ from aiohttp import ClientSession
 from smartgw.cli.main import main
 from smartgw.features.apps.records import register
 from smartgw.features.domains import api as domains
-from smartgw.features.domains import lifecycle
+from smartgw.features.domains import cli, lifecycle
 from smartgw.features.domains.prober import ProofProber
 from smartgw.features.domains.proofs import PROVEN, DomainProof
 from smartgw.features.domains.records import ClusterCheck, get_claim
@@ -84,6 +85,13 @@ async def test_a_session_can_claim_and_read_but_only_a_service_can_map(call: Cal
     assert (await call("session", "DELETE"))[0] == 405
 
 
+async def test_labels_are_hidden_from_sessions(call: Caller) -> None:
+    labels = {"labels": {"customer": "42"}}
+    assert (await call("session", "PUT", body=RESERVED | labels))[0] == 403
+    assert (await call("service", "PUT", body=labels))[1]["labels"]
+    assert (await call("session", "GET"))[1]["labels"] == {}
+
+
 async def test_a_hint_names_the_cluster_that_misses_the_record(call: Caller) -> None:
     """7.7: one cluster sees a corrected record first, while the other still has the old hint."""
     await call("session", "PUT", body=RESERVED)
@@ -97,9 +105,7 @@ async def test_a_hint_names_the_cluster_that_misses_the_record(call: Caller) -> 
     await call.store.write(replace(claim, checks=tuple(checks.items())))
     _, domain_status = await call("session", "GET")
     assert domain_status["state"] == "pending"
-    assert domain_status["hint"].startswith(
-        "verified by east, but not yet by west: no record was found yet: set "
-    )
+    assert "verified by east, but not yet by west: no record" in domain_status["status"]["message"]
 
 
 async def test_the_check_command_waits_for_a_fresh_result(
@@ -107,15 +113,16 @@ async def test_the_check_command_waits_for_a_fresh_result(
 ) -> None:
     """12.4: when run too soon, the command waits instead of repeating the previous error."""
     monkeypatch.setattr(lifecycle, "MIN_CHECK_INTERVAL", 0.5)
+    monkeypatch.setattr(cli, "_SETTLE_SECONDS", 0)
     monkeypatch.setenv("SMARTGW_ENDPOINT", call.address)
     monkeypatch.setenv("SMARTGW_TOKEN", issuing.token("service"))
     await call("service", "PUT", body={})
     _, claim = await call("session", "POST", f"{PATH}/check")
-    assert claim["reason"] == "nothing_there"
+    assert claim["checks"]["east"]["reason"] == "nothing_there"
     call.dns.tokens[DOMAIN].add(claim["target"].partition(".")[0])
     command = ["domains", "check", DOMAIN, "--app", "shop"]
-    assert await asyncio.to_thread(main, command) == 0
-    assert f"{DOMAIN} is served by shop" in capsys.readouterr().out
+    await asyncio.to_thread(main, [*command, "--json"])
+    assert json.loads(capsys.readouterr().out)["domains"][0]["state"] == "active"
 
 
 async def test_the_check_command_fails_while_a_domain_is_pending(
