@@ -30,7 +30,7 @@ def _patterns(table: str) -> list[str]:
 # files of a new feature need no entry.
 DOES_IO = _patterns("""
     smartgw: __main__ app cli client machine transport
-    smartgw.base: allowance build encryption http_client os
+    smartgw.base: allowance backlog build encryption http_client os
     smartgw.control: api core credential_use handover limit_table monitor readiness settings status
         workers
     smartgw.control.health: compiled heartbeat_service nats_monitor queries redis_health
@@ -39,7 +39,7 @@ DOES_IO = _patterns("""
     smartgw.features.*.*: api cli feature service
     smartgw.features.apps: monitor
     smartgw.features.certificates: acme bucket bucket_file
-    smartgw.features.certificates.probes: addresses client
+    smartgw.features.certificates.probes: addresses client monitor schedule
     smartgw.features.certificates.remote: pins receiver source
     smartgw.features.certificates.supplied: checks
     smartgw.features.changes: backup history
@@ -56,6 +56,7 @@ DOES_IO = _patterns("""
     smartgw.features.hosts.tunnels: inventories joining
     smartgw.features.models: remote_api uploader
     smartgw.features.remote: authentication client source
+    smartgw.features.status: hostnames
     smartgw.features.tenants: admission deletion
     smartgw.features.traffic: collector inventory messages models peers slices
     smartgw.kubernetes: admin_client applier cli connection controller lease listener_records

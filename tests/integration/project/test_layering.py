@@ -63,6 +63,10 @@ IO_MODULES = {
     "uvloop",
 }
 PURE_PARTS = {
+    "os.strerror",
+    "smartgw.control.api.responses.rfc3339",
+    "smartgw.features.certificates.data.files.CERTIFICATE_EXPIRING",
+    "smartgw.features.certificates.data.files.EXPIRY_WARNING_SECONDS",
     "smartgw.settings.core.Settings",
     "smartgw.settings.core.compose",
     "smartgw.settings.values.MACHINE",

@@ -1,10 +1,10 @@
 """Decides what a gateway's own probe says about visitors, who connect from another network."""
 
 import errno
-import os
 from collections.abc import Sequence, Set
 from dataclasses import dataclass, replace
 from ipaddress import ip_address
+from os import strerror
 from typing import Final
 
 from smartgw.features.certificates.probes.findings import (
@@ -17,7 +17,7 @@ from smartgw.features.certificates.probes.findings import (
 PRIVATE_ADDRESS: Final = "the address is private and outside domains.private_networks"
 _OTHER_SERVER: Final = ("wrong_address", "unknown_gateway")
 _NO_ROUTE: Final = tuple(
-    os.strerror(code).lower()
+    strerror(code).lower()
     for code in (errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.EMFILE)
 )
 """Faults of this machine, such as having no IPv6 connectivity."""
