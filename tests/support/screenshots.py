@@ -57,6 +57,8 @@ VIEWS = (
     "keys",
     "usage",
     "usage/quotas",
+    "tenants",
+    "tokens",
     "rollouts",
     "changes",
     "apps/shop/connect",

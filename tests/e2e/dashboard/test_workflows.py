@@ -1,7 +1,9 @@
 """17.19: editing rules, splitting traffic, rollouts, rollbacks and app settings in the browser."""
 
 import json
+import re
 import shlex
+import tomllib
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -12,6 +14,7 @@ import pytest
 
 from smartgw.cli.main import main
 from smartgw.client.client import ApiEndpoint, response_body, send_api_request
+from smartgw.features.apps.rules_toml import format_rules
 from tests.support.api import issuer
 from tests.support.browser import Chromium
 from tests.support.dashboard import DESKTOP_WIDTH, PHONE_WIDTH, Dashboard, open_dashboard
@@ -30,7 +33,7 @@ from tests.support.upstreams import Connection, Request, Script, per_request
 
 pytestmark = pytest.mark.slow
 
-EDITOR = "Rules (JSON)"
+EDITOR = "Rules (TOML)"
 DIALOG = "dialog[open]"
 OTHER_TENANT = "globex"
 OTHER_APP = "globex-payroll"
@@ -108,9 +111,9 @@ def app(federation: Federation, chromium: Chromium) -> App:
     return App(app_id, federation, chromium)
 
 
-async def review_rules(dashboard: Dashboard, rules: object) -> None:
+async def review_rules(dashboard: Dashboard, rules: dict[str, Any]) -> None:
     await dashboard.click("Edit rules")
-    await dashboard.fill(EDITOR, json.dumps(rules, indent=2))
+    await dashboard.fill(EDITOR, format_rules(rules))
     await dashboard.click("Review changes")
     await dashboard.wait_text("How to apply", DIALOG)
 
@@ -134,12 +137,15 @@ async def test_rules_are_validated_reviewed_and_applied(app: App, user: str) -> 
     async with app.open(user, "rules") as dashboard:
         await dashboard.click("Edit rules")
         for text, expected in (
-            ('{\n"routes": [],\n}', ["Line 3 Invalid JSON"]),
-            ('{"routes": [],\n"routes": []}', ['Line 2 The field "routes" appears twice']),
+            ('[[routes]]\nname = "a"\nto = hosts', ["Line 3 The document is not valid TOML"]),
+            ("[[routes]]\nmatch = [", ["Line 2 The document is not valid TOML"]),
             (
-                '{"routes": [\n{"name": "a"},\n{"name": "b",\n'
-                '"priority": "high"},\n{"name": "C"}]}',
-                ["Line 4 /routes/1/priority", "Line 5 /routes/2/name"],
+                '[[routes]]\nname = "a"\nto = "b"\n[upstreams.b]\napp = "missing"',
+                ["Line 5 /upstreams/b/app"],
+            ),
+            (
+                '# Two errors\n[[routes]]\nname = "b"\npriority = "high"\n[[routes]]\nname = "C"',
+                ["Line 4 /routes/0/priority", "Line 6 /routes/1/name"],
             ),
         ):
             await dashboard.fill(EDITOR, text)
@@ -148,7 +154,7 @@ async def test_rules_are_validated_reviewed_and_applied(app: App, user: str) -> 
                 await dashboard.wait_text(message)
         await assert_accessible(dashboard)
         await dashboard.click("Line 4")
-        assert await dashboard.page.evaluate("getSelection().toString()") == '"priority": "high"},'
+        assert await dashboard.page.evaluate("getSelection().toString()") == 'priority = "high"'
         await dashboard.go("rollouts")
         await dashboard.go(f"apps/{app.id}/rules")
         assert await dashboard.value(EDITOR) == text
@@ -164,6 +170,23 @@ async def test_rules_are_validated_reviewed_and_applied(app: App, user: str) -> 
         app.wait_for_marker("new")
 
 
+async def test_examples_from_the_docs_can_be_pasted(app: App) -> None:
+    register(app.gateway, "orders", {"tenant": "acme"})
+    page = Path(__file__).parents[3] / "docs/features/routes.md"
+    examples = re.findall(r"```toml\n(.*?)```", page.read_text(), re.S)
+    # The gateway would send health checks to an example's URLs.
+    examples = [example for example in examples if "urls" not in example]
+    assert examples
+    async with app.open("tenant", "rules") as dashboard:
+        for example in examples:
+            await dashboard.click("Edit rules")
+            await dashboard.fill(EDITOR, example)
+            await dashboard.click("Review changes")
+            await dashboard.click("Apply")
+            await dashboard.wait_text(example.strip(), "pre.rules-source")
+            assert app.api("GET", "/rules") == tomllib.loads(example)
+
+
 @pytest.mark.parametrize("had_rules", [True, False])
 async def test_concurrent_edit_of_rules_is_not_overwritten(app: App, had_rules: bool) -> None:
     if not had_rules:
@@ -176,7 +199,7 @@ async def test_concurrent_edit_of_rules_is_not_overwritten(app: App, had_rules: 
         await dashboard.wait_text("Their changes")
         assert '"theirs"' in await dashboard.text(".diff")
         assert app.api("GET", "/rules") == marked_rules("theirs")
-        assert json.loads(await dashboard.value(EDITOR)) == marked_rules("mine")
+        assert tomllib.loads(await dashboard.value(EDITOR)) == marked_rules("mine")
         await dashboard.click("Continue with my draft")
         await dashboard.click("Review changes")
         await dashboard.wait_text('"theirs"', f"{DIALOG} .diff-removed")
@@ -391,7 +414,7 @@ async def test_shown_commands_have_the_same_effect(
         await dashboard.page.command(
             "Browser.setDownloadBehavior", behavior="allow", downloadPath=str(tmp_path)
         )
-        for note, file in (("", "rules.json"), ("-it's $(new)", "change.json")):
+        for note, file in (("", "rules.toml"), ("-it's $(new)", "change.json")):
             await review_rules(dashboard, marked_rules(file))
             await dashboard.fill("Note", note)
             await dashboard.click(f"Download {file}")
@@ -406,7 +429,7 @@ async def test_shown_commands_have_the_same_effect(
         await dashboard.click("Roll back", within="-it's $(new)")
         await dashboard.wait_text("CLI equivalent", DIALOG)
         await app.run_shown_command(dashboard)
-        app.wait_for_marker("rules.json")
+        app.wait_for_marker("rules.toml")
         await dashboard.click("Cancel")
 
         app.federation.host("c2", app.id, respond_with("c2 1.0"))

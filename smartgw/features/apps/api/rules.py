@@ -42,6 +42,7 @@ from smartgw.features.apps.records import (
     rules_part_key,
 )
 from smartgw.features.apps.route_analysis import RouteAdvice, route_warnings
+from smartgw.features.apps.rules_toml import format_rules
 from smartgw.proxy import app_rules
 from smartgw.proxy.plugins.python.plugin import PythonPlugin
 from smartgw.routing.rules.describe import match_text, target_text, upstream_text
@@ -66,6 +67,16 @@ class AppRules(ExternalModel):
 
 class GlobalPlugins(AppRules):
     """The plugins for all apps."""
+
+
+class FormattedRules(Model):
+    """A rules document as JSON and as TOML."""
+
+    rules: dict[str, Any] = Field(examples=[{"routes": [{"name": "all"}]}])
+    toml: str = Field(
+        examples=['[[routes]]\nname = "all"\n'],
+        description="The same rules in a standard layout, without comments.",
+    )
 
 
 class RulesAdvice(Model):
@@ -174,6 +185,51 @@ class RulesApi(Endpoints, tag="apps"):
         document = get_rules(durable.state, app_id)
         return replace(reply, body=json.loads(document or b"{}"))
 
+    @endpoint("GET", f"{_RULES_PATH}/formatted", FormattedRules, versioned=True)
+    async def read_formatted_rules(self, call: ApiRequest) -> Reply:
+        """Get an app's rules for editing.
+
+        Returns the document both as JSON and as TOML, with the ETag of the rules.
+        """
+        reply = await self.read_rules(call)
+        if reply.status != 200:
+            return reply
+        return replace(reply, body=await self._formatted(call, reply.body))
+
+    @endpoint(
+        "POST",
+        f"{_RULES_PATH}/format",
+        FormattedRules,
+        takes=(_JSON, _TOML),
+        most=MAX_BYTES,
+        takes_model=AppRules,
+        stateless=True,
+    )
+    async def format_rules(self, call: ApiRequest) -> Reply:
+        """Validate and format rules.
+
+        Accepts JSON or TOML, returns both, and stores nothing. Errors include their line numbers.
+        Quotas and secrets are checked only when the rules are stored, or in a change's dry run.
+        """
+        value, _ = await self._read_app_rules(call)
+        return Reply(await self._formatted(call, value))
+
+    async def _formatted(self, call: ApiRequest, rules: Any) -> dict[str, Any]:
+        return {"rules": rules, "toml": await self._executor.run(call.tenants, format_rules, rules)}
+
+    async def _read_app_rules(self, call: ApiRequest) -> tuple[object, Rules]:
+        """Return the decoded request body and its rules. Raises ApiError."""
+        durable = store_of(self._context)
+        state = None if durable.age is None else durable.state
+
+        def read(value: object) -> Rules:
+            rules = app_rules.read(value)
+            if state is not None:
+                _check_apps(state, call.path["app_id"], rules)
+            return rules
+
+        return await self._executor.run(call.tenants, read_body, call, read)
+
     @endpoint("GET", "/api/v3/apps/{app_id}/routes", RulesSummary)
     async def read_routes(self, call: ApiRequest, query: RoutesQuery) -> Reply:
         """List an app's routes.
@@ -206,12 +262,8 @@ class RulesApi(Endpoints, tag="apps"):
         The rules take effect on every gateway within two seconds, and no request sees a mix of old
         and new rules. `advice` lists unreachable routes.
         """
-        app_id = call.path.get("app_id", PLATFORM)
-        value, rules = await self._executor.run(call.tenants, read_body, call, app_rules.read)
-        durable = store_of(self._context)
-        if durable.age is not None:
-            _check_apps(durable.state, app_id, rules)
-        return await self._put(call, app_id, value, rules)
+        value, rules = await self._read_app_rules(call)
+        return await self._put(call, call.path["app_id"], value, rules)
 
     @endpoint("GET", _PLUGINS_PATH, GlobalPlugins, versioned=True)
     async def read_plugins(self, call: ApiRequest) -> Reply:
@@ -344,7 +396,7 @@ def _as_json(text: str) -> bytes:
 
 
 def _check_apps(desired: ConfigState, app_id: str, rules: Rules) -> None:
-    """Reject rules for an unregistered app, or with another tenant's app as an upstream."""
+    """Raise ApiError for an unregistered app, and RulesRefused for another tenant's upstream."""
     app = get_app(desired, app_id)
     if app is None:
         message = f"app {app_id} is not registered; run `smartgw apps set {app_id}`"
@@ -357,7 +409,7 @@ def _check_apps(desired: ConfigState, app_id: str, rules: Rules) -> None:
                 message = f"app {upstream.app_id} is not registered in the same tenant"
                 faults.append(RulesViolation(f"/upstreams/{name}/app", message))
     if faults:
-        raise _bad_rules_error(*faults)
+        raise RulesRefused(*faults)
 
 
 def _bad_rules_error(*faults: RulesViolation) -> BadBody:

@@ -14,6 +14,7 @@ from aiohttp import ClientSession
 
 from smartgw.control.api.operations import Access
 from smartgw.features.apps.api.rules import AppRules
+from smartgw.features.apps.rules_toml import format_rules
 from smartgw.proxy import app_rules
 from smartgw.routing.rules.document import RulesRefused
 from tests.support.api.fakes import FakeGateway, make_fake_api
@@ -130,6 +131,25 @@ def mutations(value: Any) -> Iterator[Any]:
             yield from (value | {name: other} for other in mutations(item))
     elif isinstance(value, list) and value:
         yield from ([other, *value[1:]] for other in mutations(value[0]))
+
+
+def test_rules_keep_their_meaning_when_formatted_as_toml() -> None:
+    documents = [item for page in (ROOT / "docs").rglob("*.md") for item in rules_in_page(page)]
+    for example in rules_in_page(ROOT / "docs/reference/rules.md"):
+        documents += mutations(example)
+    compared = 0
+    for document in documents:
+        try:
+            expected = app_rules.read(document)
+        except ValueError:
+            continue
+        text = format_rules(document)
+        if "null" not in json.dumps(document):
+            assert tomllib.loads(text) == document
+        elif "python" not in text:
+            assert app_rules.read(tomllib.loads(text)) == expected
+            compared += 1
+    assert compared
 
 
 def test_the_schema_agrees_on_mutations_of_each_example() -> None:

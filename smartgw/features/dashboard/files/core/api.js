@@ -3,6 +3,7 @@ import { syncClock } from "./format.js";
 
 const BASE = "api/v3/";
 const TOKEN_KEY = "smartgw-token";
+const MAX_PAGE = 1000;
 const READ_TIMEOUT_MS = 15_000;
 const WRITE_TIMEOUT_MS = 60_000;
 
@@ -153,6 +154,22 @@ export async function getOrNull(resource, query) {
 }
 
 /**
+ * Reads all pages of a list. Throws ApiError.
+ * @param {string} resource Also the name of the response's list field.
+ * @returns {Promise<any[]>}
+ */
+export async function getAll(resource) {
+  const items = [];
+  let cursor = "";
+  do {
+    const page = await get(resource, { cursor, limit: MAX_PAGE });
+    items.push(...page[resource]);
+    cursor = page.next_cursor;
+  } while (cursor);
+  return items;
+}
+
+/**
  * Reads a document whose ETag is only in the header. Returns null if it does not exist.
  * @param {string} resource
  */
@@ -178,17 +195,22 @@ export function forgetPendingReads() {
  * @param {string} method
  * @param {string} resource Relative to /api/v3/.
  * @param {{body?: unknown, etag?: string | null, create?: boolean, query?: Query, quiet?: boolean}} [options]
- *   `quiet` means that the caller shows the warnings itself.
+ *   A string `body` is sent as TOML. `quiet` means that the caller shows the warnings itself.
  * @returns {Promise<any>}
  */
 export async function send(method, resource, { body, etag, create, query = {}, quiet } = {}) {
+  const isToml = typeof body === "string";
   /** @type {Record<string, string>} */
-  const headers = { "Content-Type": "application/json" };
+  const headers = { "Content-Type": isToml ? "application/toml" : "application/json" };
   if (etag) headers["If-Match"] = `"${etag}"`;
   if (create) headers["If-None-Match"] = "*";
   const url = BASE + resource + queryString(query);
   try {
-    const reply = await exchange(url, { method, headers, body: JSON.stringify(body) });
+    const reply = await exchange(url, {
+      method,
+      headers,
+      body: isToml ? body : JSON.stringify(body),
+    });
     const inHeader = reply.headers.get("X-Smartgw-Warnings") ?? "[]";
     if (!quiet && !reply.body?.dry_run) {
       for (const detail of reply.body?.warnings ?? JSON.parse(inHeader)) {

@@ -6,7 +6,7 @@ import { html, icon, iconButton, nothing } from "../ui/index.js";
 import { activeProblems } from "./problems.js";
 
 /** @typedef {import("../ui/icon.js").IconName} IconName */
-/** @typedef {{label: string, section: string, icon: IconName}} NavigationItem */
+/** @typedef {{label: string, section: string, icon: IconName, isShown?: () => boolean}} NavigationItem */
 
 /** @type {{heading: string, items: NavigationItem[]}[]} */
 const GROUPS = [
@@ -33,6 +33,13 @@ const GROUPS = [
       { label: "Usage", section: "usage", icon: "bar-chart" },
       { label: "Rollouts", section: "rollouts", icon: "rocket-takeoff" },
       { label: "Changes", section: "changes", icon: "clock-history" },
+    ],
+  },
+  {
+    heading: "Administration",
+    items: [
+      { label: "Tenants", section: "tenants", icon: "diagram-3" },
+      { label: "API tokens", section: "tokens", icon: "lock", isShown: isOperator },
     ],
   },
 ];
@@ -109,7 +116,7 @@ export function sidebar(showShortcuts) {
   const groups = GROUPS.map(
     ({ heading, items }) => html`
       ${heading ? html`<div class="nav-heading">${heading}</div>` : nothing}
-      ${items.map(navigationLink)}
+      ${items.filter((item) => item.isShown?.() ?? true).map(navigationLink)}
     `,
   );
   return html`

@@ -99,6 +99,8 @@ class Dialog {
     }
     this.#isSubmitting = false;
     this.draw();
+    // The error is below the fields, which can be out of sight in a long form.
+    if (this.#error) this.#element.scrollTop = this.#element.scrollHeight;
   }
 
   /** @param {unknown} outcome What `onSubmit` returned. */
@@ -120,6 +122,8 @@ class Dialog {
     else this.close();
     this.#error = null;
     this.draw();
+    // Drawing puts the reloaded values into the fields.
+    this.#readValues();
     refresh();
   }
 

@@ -1,4 +1,4 @@
-// Shows the difference between two JSON values.
+// Shows the difference between two texts or JSON values.
 import { diffLines, formatJson } from "./diff-lines.js";
 import { html, loadStyles } from "./index.js";
 
@@ -29,6 +29,7 @@ export function diff(before, after, title = "Changes") {
 
 /** @param {unknown} value */
 function linesOf(value) {
+  if (typeof value === "string") return value ? value.trimEnd().split("\n") : [];
   return value === null || value === undefined ? [] : formatJson(value).split("\n");
 }
 

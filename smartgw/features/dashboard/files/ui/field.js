@@ -52,8 +52,10 @@ function setError(input, message) {
  */
 export function showFieldError(form, error) {
   if (!(error instanceof ApiError)) return false;
-  const name = error.pointer?.split("/")[1] ?? error.details.parameter;
-  const input = name && form.querySelector(`.field [name="${CSS.escape(name)}"]`);
+  const [name, child] = error.pointer?.split("/").slice(1) ?? [error.details.parameter];
+  const input = [`${name}.${child}`, name]
+    .map((candidate) => form.querySelector(`.field [name="${CSS.escape(candidate)}"]`))
+    .find(Boolean);
   if (!(input instanceof HTMLElement)) return false;
   setError(input, errorMessage(error).replace(`${error.pointer}: `, ""));
   input.closest("details")?.setAttribute("open", "");

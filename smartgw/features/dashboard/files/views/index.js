@@ -39,5 +39,7 @@ export const ROUTES = [
   { pattern: "usage/quotas", module: () => import("./usage/quotas.js") },
   { pattern: "rollouts/:id?", module: () => import("./rollouts.js") },
   { pattern: "changes/:id?", module: () => import("./changes.js") },
+  { pattern: "tenants", module: () => import("./tenants.js") },
+  { pattern: "tokens", module: () => import("./tokens.js") },
   { pattern: "search", module: () => import("./search.js") },
 ];

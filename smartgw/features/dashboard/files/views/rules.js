@@ -21,7 +21,7 @@ export default {
   async load({ params: { app } }) {
     const [record, document, summary, { rollouts }] = await Promise.all([
       getOrNull(path`apps/${app}`),
-      getVersioned(path`apps/${app}/rules`),
+      getVersioned(path`apps/${app}/rules/formatted`),
       getOrNull(path`apps/${app}/routes`, { limit: MAX_MATCHES }),
       get("rollouts"),
     ]);
@@ -29,7 +29,7 @@ export default {
       item.actions.length && item.records.includes(`rules/${app}`);
     return {
       isRegistered: record !== null,
-      stored: { app, rules: document?.body ?? {}, etag: document?.etag ?? null },
+      stored: { app, rules: {}, toml: "", ...document?.body, etag: document?.etag ?? null },
       matches: summary?.routes ?? [],
       rollout: rollouts.find(isActive),
     };

@@ -1,6 +1,6 @@
-// An app's settings: its owner cluster, suspension and deletion.
+// An app's general settings, owner cluster, suspension and deletion.
 import { get, getOrNull, path, previewDeletion, send } from "../../core/api.js";
-import { count, humanize } from "../../core/format.js";
+import { humanize } from "../../core/format.js";
 import { href, navigate } from "../../core/router.js";
 import { can, isOperator } from "../../core/session.js";
 import {
@@ -16,7 +16,9 @@ import {
   time,
   warningNotices,
 } from "../../ui/index.js";
+import { settingText } from "../shared/settings-form.js";
 import { unregisteredApp } from "../shared/unregistered.js";
+import { APP_SETTINGS, editApp } from "./general.js";
 import { ownerCard } from "./move.js";
 
 const STATE_AFTER = { suspend: "suspended", retire: "retired", resume: "active" };
@@ -60,22 +62,20 @@ function generalCard(app) {
     app.state === "active"
       ? badge("ok", "Active")
       : badge("warning", app.state === "retired" ? "Retired" : "Suspended");
+  const actions = button({
+    label: "Edit settings",
+    icon: "pencil",
+    right: "write",
+    onClick: () => editApp(app),
+  });
   return card(
-    { title: "General" },
-    html`<div class="stack">
-      ${details([
-        ["State", state],
-        ["Tenant", app.tenant ?? "default"],
-        ["Hostnames", app.served.join(", ") || "None"],
-        [
-          "Rate limit",
-          app.limit === null ? "Default" : `${count(app.limit)} requests per caller per minute`,
-        ],
-        ["CORS origins", app.origins.join(", ") || "None"],
-        ["Updated", time(app.updated_at)],
-      ])}
-      <p class="text-body-secondary mb-0">Change these settings with <code>smartgw apps set</code>.</p>
-    </div>`,
+    { title: "General", actions },
+    details([
+      ["State", state],
+      ["Served at", app.served.join(", ") || "None"],
+      ...APP_SETTINGS.map((setting) => [setting.label, settingText(setting, app)]),
+      ["Updated", time(app.updated_at)],
+    ]),
   );
 }
 

@@ -43,7 +43,7 @@ export function keyName(key) {
  * @param {string | undefined} text
  * @param {RegExp} separator
  */
-function splitList(text, separator) {
+export function splitList(text, separator) {
   const items = (text ?? "").split(separator).map((item) => item.trim());
   return items.some(Boolean) ? items.filter(Boolean) : undefined;
 }
@@ -74,7 +74,7 @@ function toNewKey({ labels, apps, scopes, models, budget, expires, tenant }) {
  * @param {string} flag
  * @param {(string | number | undefined)[]} [values]
  */
-function options(flag, values = []) {
+export function options(flag, values = []) {
   return values.flatMap((value) => (value === undefined ? [] : [flag, value]));
 }
 
@@ -213,7 +213,7 @@ export function revokeKey(key) {
  * Returns an entry of an app's `callers` as the command line spells it.
  * @param {string | {issuer: string, role?: string, subject?: string}} caller
  */
-function callerArgument(caller) {
+export function callerArgument(caller) {
   if (typeof caller === "string") return caller;
   const who = caller.role ? `role:${caller.role}` : `subject:${caller.subject}`;
   return `${who}@${caller.issuer}`;

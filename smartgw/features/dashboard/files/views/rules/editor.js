@@ -2,9 +2,7 @@
 import { ApiError } from "../../core/api.js";
 import { redraw, refresh } from "../../core/router.js";
 import { diff } from "../../ui/diff.js";
-import { formatJson } from "../../ui/diff-lines.js";
 import { button, card, html, live, nothing, notice, toast } from "../../ui/index.js";
-import { escapePointer, lineOf, parseSource, SourceSyntaxError } from "./json-source.js";
 import { previewRules, reviewRules } from "./review.js";
 
 /** @typedef {import("./review.js").RulesEdit} StoredRules */
@@ -15,7 +13,9 @@ const EDITOR_ID = "rules-editor";
 const MIN_ROWS = 14;
 const MAX_ROWS = 32;
 /** The first draft for an app without rules. It behaves like no rules at all. */
-const STARTER_RULES = { routes: [{ name: "all", to: "hosts" }] };
+const STARTER_RULES = '[[routes]]\nname = "all"\nto = "hosts"\n';
+/** How the gateway's error messages end if they have a position. */
+const POSITION = / \((?:(?:at )?line (\d+)(?:, column \d+)?|at end of document)\)$/;
 
 /**
  * Unsaved edits by app. They survive polling and visits to other views.
@@ -42,14 +42,14 @@ export function rulesDocumentCard(stored) {
 }
 
 /** @param {StoredRules} stored */
-function viewer({ rules, etag }) {
-  if (etag === null) {
+function viewer({ toml }) {
+  if (!toml) {
     return html`<p class="text-body-secondary mb-0">
       This app has no rules. Rules can route requests by path, header or cookie, and add plugins such
       as authentication and rate limits.
     </p>`;
   }
-  return html`<pre class="rules-source" tabindex="0" role="group" aria-label="Rules document">${formatJson(rules)}</pre>`;
+  return html`<pre class="rules-source" tabindex="0" role="group" aria-label="Rules document">${toml}</pre>`;
 }
 
 /**
@@ -65,7 +65,7 @@ function editor(draft, stored) {
   return html`<div class="stack">
     ${isOutdated ? conflictNotice(draft, stored) : nothing}
     <div>
-      <label class="form-label" for=${EDITOR_ID}>Rules (JSON)</label>
+      <label class="form-label" for=${EDITOR_ID}>Rules (TOML)</label>
       <textarea
         id=${EDITOR_ID}
         class="form-control rules-source"
@@ -80,7 +80,7 @@ function editor(draft, stored) {
       ></textarea>
       <div id="rules-help" class="form-text">
         The fields are <code>routes</code>, <code>upstreams</code>, <code>plugins</code> and
-        <code>literal_paths</code>. Nothing changes until you have reviewed the diff.
+        <code>literal_paths</code>. Comments are not saved. Nothing changes until you have reviewed the diff.
       </div>
     </div>
     <div role="alert">${draft.errors.length ? errorList(draft.errors) : nothing}</div>
@@ -105,7 +105,7 @@ function conflictNotice(draft, stored) {
       "warning",
       "Someone else changed these rules while you were editing. Copy what you want to keep into your draft, because your draft will replace their version.",
     )}
-    ${diff(draft.base.rules, stored.rules, "Their changes")}
+    ${diff(draft.base.toml, stored.toml, "Their changes")}
     <div class="d-flex flex-wrap gap-2">
       ${button({ label: "Continue with my draft", onClick: keepDraft })}
       ${button({ label: "Start over from their version", onClick: () => startEditing(stored) })}
@@ -138,8 +138,8 @@ function selectLine(line) {
 }
 
 /** @param {StoredRules} stored */
-function initialText({ rules, etag }) {
-  return formatJson(etag === null ? STARTER_RULES : rules);
+function initialText({ toml }) {
+  return toml || STARTER_RULES;
 }
 
 /** @param {StoredRules} stored */
@@ -160,44 +160,35 @@ function discard(app) {
  * @param {Draft} draft
  */
 async function review(draft) {
-  const { app, etag } = draft.base;
-  const { text } = draft;
+  const { base, text } = draft;
   draft.errors = [];
   try {
-    const edit = { app, etag, rules: parseSource(text).value };
-    const preview = await previewRules(edit);
+    const { edit, preview } = await previewRules(base, text);
     if (preview.changed.length === 0) toast("Your draft is the same as the current rules.");
-    else reviewRules(edit, preview, () => drafts.delete(app));
+    else reviewRules(edit, preview, () => drafts.delete(base.app));
   } catch (error) {
     // After a 412, the new rules arrive with the refresh, which shows the conflict.
     if (error instanceof ApiError && error.status === 412) refresh();
-    else draft.errors = sourceErrors(error, app, text);
+    else draft.errors = sourceErrors(error, text);
   }
   redraw();
 }
 
 /**
- * Locates syntax errors and the gateway's validation errors in the text.
+ * Returns the gateway's syntax and validation errors with their lines.
  * @param {unknown} error
- * @param {string} app
  * @param {string} text
  * @returns {SourceError[]}
  */
-function sourceErrors(error, app, text) {
-  if (error instanceof SourceSyntaxError) return [{ message: error.message, line: error.line }];
+function sourceErrors(error, text) {
   if (!(error instanceof ApiError)) throw error;
-  const prefix = `/rules/${escapePointer(app)}`;
-  if (!error.pointer?.startsWith(prefix)) return [{ message: error.message, line: null }];
-  const { lines } = parseSource(text);
-  /** @type {{pointer: string, message: string}[]} */
-  const faults = error.details.errors ?? [
-    { pointer: error.pointer, message: error.message.replace(`${error.pointer}: `, "") },
-  ];
-  return faults.map((fault) => {
-    const pointer = fault.pointer.slice(prefix.length);
-    return {
-      message: `${pointer || "The document"}: ${fault.message}`,
-      line: lineOf(lines, pointer),
-    };
+  /** @type {string[]} */
+  const messages = error.details.errors?.map(
+    (/** @type {any} */ { pointer, message }) => `${pointer}: ${message}`,
+  ) ?? [error.message.replace(/^the body:/, "The document")];
+  return messages.map((message) => {
+    const position = POSITION.exec(message);
+    const line = position && Number(position[1] ?? text.trimEnd().split("\n").length);
+    return { message: message.replace(POSITION, ""), line };
   });
 }

@@ -1,22 +1,31 @@
 // The last step of editing rules or a traffic split.
+import { path, send } from "../../core/api.js";
 import { formatJson } from "../../ui/diff-lines.js";
 import { button, command, dialog, html } from "../../ui/index.js";
 import { applyChange, previewChange, reviewForm, reviewOptions } from "../shared/review.js";
 
 /**
- * New rules for an app.
+ * An app's stored or edited rules.
  * @typedef {object} RulesEdit
  * @property {string} app
  * @property {any} rules
+ * @property {string} toml The same rules, as the gateway formats them.
  * @property {string | null} etag The version that was edited, or null if the app had no rules.
  */
 
 /**
- * Validates an edit without storing it.
- * @param {RulesEdit} edit
+ * Validates new rules without storing them. The preview's diff is in TOML. Throws ApiError.
+ * @param {RulesEdit} stored
+ * @param {object | string} source A rules document, or TOML text.
  */
-export function previewRules(edit) {
-  return previewChange("changes", changeOf(edit));
+export async function previewRules(stored, source) {
+  const { rules, toml } = await send("POST", path`apps/${stored.app}/rules/format`, {
+    body: source,
+  });
+  const edit = { ...stored, rules, toml };
+  const preview = await previewChange("changes", changeOf(edit));
+  const change = { record: `rules/${stored.app}`, before: stored.toml, after: toml };
+  return { edit, preview: { ...preview, changed: toml === stored.toml ? [] : [change] } };
 }
 
 /**
@@ -55,19 +64,17 @@ function changeOf({ app, rules, etag }) {
  * @param {RulesEdit} edit
  * @param {Record<string, any>} values
  */
-function fileFor({ app, rules }, values) {
+function fileFor({ app, rules, toml }, values) {
   if (reviewOptions(values).length)
-    return { name: "change.json", content: { rules: { [app]: rules } } };
-  return { name: "rules.json", content: rules };
+    return { name: "change.json", content: `${formatJson({ rules: { [app]: rules } })}\n` };
+  return { name: "rules.toml", content: toml };
 }
 
-/** @param {{name: string, content: any}} file */
+/** @param {{name: string, content: string}} file */
 function downloadButton({ name, content }) {
   function download() {
     const link = document.createElement("a");
-    link.href = URL.createObjectURL(
-      new Blob([`${formatJson(content)}\n`], { type: "application/json" }),
-    );
+    link.href = URL.createObjectURL(new Blob([content], { type: "application/octet-stream" }));
     link.download = name;
     link.click();
     URL.revokeObjectURL(link.href);

@@ -56,8 +56,8 @@ export async function editSplit(stored, route) {
     async onSubmit(values) {
       const shares = read(values);
       checkShares(shares, values);
-      const edit = { ...stored, rules: withShares(stored.rules, route.name, shares) };
-      const preview = await previewRules(edit);
+      const rules = withShares(stored.rules, route.name, shares);
+      const { edit, preview } = await previewRules(stored, rules);
       if (preview.changed.length === 0) throw new Error("This is already the current split.");
       form.close();
       reviewRules(edit, preview);

@@ -1,5 +1,5 @@
 // A tenant's quotas and how much of each is used. Operators can change the limits.
-import { get, getOrNull, path, send } from "../../core/api.js";
+import { get, getOrNull, path } from "../../core/api.js";
 import { count, humanize, percent } from "../../core/format.js";
 import { setQuery } from "../../core/router.js";
 import { isOperator, session } from "../../core/session.js";
@@ -18,6 +18,7 @@ import {
   paginate,
   table,
 } from "../../ui/index.js";
+import { saveTenant } from "../tenants.js";
 import { sectionSwitch } from "./sections.js";
 
 loadStyles(new URL("./usage.css", import.meta.url));
@@ -102,27 +103,11 @@ function usageCell(quota) {
 }
 
 /**
- * Returns the tenant's record with one limit changed. Null restores the default.
- * @param {any} record Null if the tenant has no record yet.
- * @param {string} name
- * @param {number | null} limit
- */
-function withLimit(record, name, limit) {
-  const { apps, routes, plugins, hostnames, networks, quotas } = record ?? {};
-  const body = { apps, routes, plugins, hostnames, networks, quotas: { ...quotas } };
-  if (name === "apps") body.apps = limit;
-  else if (limit === null) delete body.quotas[name];
-  else body.quotas[name] = limit;
-  return body;
-}
-
-/**
  * @param {string} tenant
  * @param {Quota} quota
  */
 async function editLimit(tenant, quota) {
-  const resource = path`tenants/${tenant}`;
-  const record = await getOrNull(resource);
+  const record = await getOrNull(path`tenants/${tenant}`);
   const current = quota.name === "apps" ? record?.apps : record?.quotas[quota.name];
   dialog({
     title: `Change a quota of ${tenant}`,
@@ -139,8 +124,13 @@ async function editLimit(tenant, quota) {
       command("tenants", "set", tenant, "--quota", `${quota.name}=${limit || "default"}`),
     success: "The quota was changed.",
     onSubmit: async ({ limit }) => {
-      const body = withLimit(record, quota.name, limit === "" ? null : Number(limit));
-      await send("PUT", resource, { body, etag: record?.etag, create: !record });
+      const value = limit === "" ? null : Number(limit);
+      if (value === (current ?? null)) return;
+      const changes = { [quota.name]: value };
+      await saveTenant(
+        { tenant, ...record },
+        quota.name === "apps" ? changes : { quotas: changes },
+      );
     },
   });
 }

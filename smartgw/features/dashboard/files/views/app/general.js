@@ -1,0 +1,108 @@
+// The general settings of an app, and the dialog that edits them.
+import { get, path, send } from "../../core/api.js";
+import { isOperator } from "../../core/session.js";
+import { callerArgument, DEFAULT_TENANT } from "../keys/dialogs.js";
+import { optional } from "../shared/common.js";
+import { editSettings } from "../shared/settings-form.js";
+
+const LIMIT = { type: "number", min: 1, placeholder: "Default" };
+const LIST = { type: "textarea", placeholder: "None" };
+
+/** @type {import("../shared/settings-form.js").Setting[]} */
+export const APP_SETTINGS = [
+  { name: "label", label: "Subdomain", placeholder: "The app's ID", unset: "" },
+  {
+    name: "exposure",
+    label: "Exposure",
+    options: ["auto", "public", "internal"],
+    help: "Internal apps are served only on the private listener.",
+  },
+  {
+    name: "callers",
+    label: "Allowed callers",
+    type: "textarea",
+    required: true,
+    addFlag: "add-callers",
+    format: callerArgument,
+    parse: parseCaller,
+    help: "One per line: anyone, keys, sessions or role:ROLE@ISSUER.",
+  },
+  {
+    ...LIST,
+    name: "origins",
+    label: "CORS origins",
+    help: "One per line, such as https://app.example.com.",
+  },
+  { ...LIMIT, name: "limit", label: "Requests per caller per minute" },
+  { ...LIMIT, name: "max_body", label: "Request body limit (bytes)" },
+  {
+    ...LIMIT,
+    name: "timeouts.response_headers",
+    label: "Response timeout (seconds)",
+    flag: "timeout",
+  },
+  { ...LIMIT, name: "timeouts.idle", label: "Idle timeout (seconds)", flag: "idle-timeout" },
+  { name: "plain_http", label: "Also serve plain HTTP", type: "checkbox" },
+  { name: "cors_passthrough", label: "The app handles CORS", type: "checkbox" },
+  {
+    name: "sticky",
+    label: "Session affinity",
+    placeholder: "Off",
+    unset: "off",
+    format: formatSticky,
+    parse: parseSticky,
+    help: "cookie, cookie:NAME, header:NAME or address.",
+  },
+  { name: "tenant", label: "Tenant", placeholder: DEFAULT_TENANT, unset: "" },
+  {
+    ...LIST,
+    name: "hostnames",
+    label: "Extra hostnames",
+    help: "One per line. Their ownership is not verified.",
+  },
+];
+
+/** @param {string} text */
+function parseCaller(text) {
+  const [, kind, name, issuer] = /^(role|subject):(.*)@(.*)$/.exec(text) ?? [];
+  return kind ? { issuer, [kind]: name } : text;
+}
+
+/** @param {string | Record<string, string>} sticky */
+function formatSticky(sticky) {
+  return typeof sticky === "string" ? sticky : Object.entries(sticky)[0].join(":");
+}
+
+/** @param {string} text */
+function parseSticky(text) {
+  if (text.toLowerCase() === "off") return null;
+  const [, kind, name] = /^(cookie|header):(.*)$/.exec(text) ?? [];
+  // Without the nulls, the merge patch would keep the previous kind too.
+  return kind ? { cookie: null, header: null, [kind]: name } : text;
+}
+
+/**
+ * Returns the names of the settings that the user is not allowed to change.
+ * @param {any} app
+ */
+async function lockedSettings(app) {
+  if (isOperator()) return [];
+  const tenant = await optional(get(path`tenants/${app.tenant ?? DEFAULT_TENANT}`));
+  return tenant?.hostnames ? ["tenant"] : ["tenant", "hostnames"];
+}
+
+/** @param {any} app */
+export async function editApp(app) {
+  const resource = path`apps/${app.app_id}`;
+  const locked = await lockedSettings(app);
+  editSettings({
+    title: `Settings of ${app.app_id}`,
+    settings: APP_SETTINGS.filter(({ name }) => !locked.includes(name)),
+    record: app,
+    words: ["apps", "set", app.app_id],
+    reload: () => get(resource),
+    dryRun: ({ etag }, body) => send("PATCH", resource, { body, etag, query: { dry_run: true } }),
+    // The user has accepted the warnings of the dry run.
+    save: ({ etag }, body) => send("PATCH", resource, { body, etag, quiet: true }),
+  });
+}

@@ -1,0 +1,212 @@
+// Tenants and their entitlements. Only operators can change them.
+import { get, getAll, getOrNull, path, previewDeletion, send } from "../core/api.js";
+import { count } from "../core/format.js";
+import { href } from "../core/router.js";
+import { can, isOperator, session } from "../core/session.js";
+import {
+  badge,
+  button,
+  command,
+  dialog,
+  emptyState,
+  field,
+  html,
+  nothing,
+  page,
+  paginate,
+  table,
+  warningNotices,
+} from "../ui/index.js";
+import { DEFAULT_TENANT, splitList } from "./keys/dialogs.js";
+import { editSettings, settingText } from "./shared/settings-form.js";
+
+const LIMIT = { type: "number", min: 0 };
+
+/** @type {import("./shared/settings-form.js").Setting[]} */
+const SETTINGS = [
+  { ...LIMIT, name: "apps", label: "App limit", placeholder: "Default" },
+  { ...LIMIT, name: "routes", label: "Routes per app", placeholder: "Any", unset: "any" },
+  {
+    ...LIMIT,
+    name: "hostnames",
+    label: "Hostnames",
+    placeholder: "None",
+    help: "How many unverified hostnames the tenant can add to each app.",
+  },
+  {
+    name: "plugins",
+    label: "Plugins",
+    placeholder: "All but python",
+    format: (names) => names.join(", ") || "none",
+    parse: (text) => (text === "none" ? [] : (splitList(text, /[,\s]/) ?? [])),
+    help: "The allowed plugins, separated by commas, or none.",
+  },
+  {
+    name: "networks",
+    label: "Networks",
+    type: "textarea",
+    placeholder: "None",
+    addFlag: "add-networks",
+    help: "Private networks that upstream URLs may reach, one per line.",
+  },
+];
+
+/**
+ * Changes some fields of a tenant. Throws ApiError with status 412 after a concurrent edit.
+ * @param {{tenant: string, etag?: string}} record Has no `etag` if the tenant has no record yet.
+ * @param {object} body
+ */
+export function saveTenant({ tenant, etag }, body) {
+  return send(etag ? "PATCH" : "PUT", path`tenants/${tenant}`, { body, etag, create: !etag });
+}
+
+function addTenant() {
+  dialog({
+    title: "Add a tenant",
+    submitLabel: "Add tenant",
+    body: field({
+      name: "tenant",
+      label: "Tenant ID",
+      required: true,
+      placeholder: "acme",
+      help: "The tenant starts with the default quotas. To give it access, create an API token.",
+    }),
+    command: ({ tenant }) => command("tenants", "create", tenant.trim() || "TENANT"),
+    success: "The tenant was added.",
+    async onSubmit(values) {
+      const tenant = values.tenant.trim();
+      if (await getOrNull(path`tenants/${tenant}`))
+        throw new Error(`Tenant ${tenant} already exists.`);
+      await saveTenant({ tenant }, {});
+    },
+  });
+}
+
+/** @param {any} record */
+function editTenant(record) {
+  editSettings({
+    title: `Limits of ${record.tenant}`,
+    settings: SETTINGS,
+    record,
+    words: ["tenants", "set", record.tenant],
+    reload: () => get(path`tenants/${record.tenant}`),
+    save: saveTenant,
+  });
+}
+
+/** @param {any} record */
+function toggleSuspension(record) {
+  const suspended = !record.suspended;
+  const verb = suspended ? "Suspend" : "Resume";
+  dialog({
+    title: `${verb} ${record.tenant}?`,
+    submitLabel: `${verb} tenant`,
+    danger: suspended,
+    body: suspended
+      ? "All of the tenant's apps respond with 503, and its tokens cannot make changes."
+      : "The tenant's apps are served again, and its tokens can make changes.",
+    command: command("tenants", verb.toLowerCase(), record.tenant),
+    onSubmit: () => saveTenant(record, { suspended }),
+  });
+}
+
+/** @param {any} record */
+async function deleteTenant({ tenant, etag }) {
+  const resource = path`tenants/${tenant}`;
+  const warnings = await previewDeletion(resource);
+  const force = warnings.some((warning) => warning.needs_force);
+  dialog({
+    title: `Delete ${tenant}?`,
+    submitLabel: "Delete tenant",
+    danger: true,
+    body: html`<p>This revokes the tenant's keys and tokens, and deletes its secrets.</p>
+      ${warningNotices(warnings)}`,
+    command: command("tenants", "delete", tenant, ...(force ? ["--force"] : [])),
+    success: `Deleted ${tenant}.`,
+    onSubmit: () => send("DELETE", resource, { etag, query: { force }, quiet: true }),
+  });
+}
+
+/** @param {any} row */
+function actionsCell(row) {
+  /** @type {(label: string, options: object) => unknown} */
+  const action = (label, options) =>
+    button({ label, ariaLabel: `${label} ${row.tenant}`, small: true, ...options });
+  const quotas = action("Quotas", { href: href("usage", "quotas", { tenant: row.tenant }) });
+  if (!isOperator() || !can("write")) return quotas;
+  return html`${quotas} ${action("Edit", { onClick: () => editTenant(row) })}
+    ${action(row.suspended ? "Resume" : "Suspend", { onClick: () => toggleSuspension(row) })}
+    ${action("Delete", { kind: "danger", disabled: row.appCount > 0, onClick: () => deleteTenant(row) })}`;
+}
+
+/** @type {import("../ui/table.js").Column[]} */
+const COLUMNS = [
+  {
+    title: "Tenant",
+    sort: "tenant",
+    cell: (row) => html`<span class="fw-medium">${row.tenant}</span>`,
+  },
+  {
+    title: "Status",
+    cell: (row) => (row.suspended ? badge("warning", "Suspended") : badge("ok", "Active")),
+  },
+  { title: "Apps", sort: "appCount", numeric: true, cell: (row) => count(row.appCount) },
+  ...SETTINGS.map((setting) => ({
+    title: setting.label,
+    cell: (/** @type {any} */ row) => settingText(setting, row),
+  })),
+  { title: "Actions", actions: true, cell: actionsCell },
+];
+
+/** @type {import("../core/router.js").View} */
+export default {
+  title: "Tenants",
+  // Each load reads all apps, because a tenant that owns an app needs no record.
+  interval: 60_000,
+
+  async load() {
+    const [records, apps] = await Promise.all([getAll("tenants"), getAll("apps")]);
+    const byName = new Map(records.map((record) => [record.tenant, record]));
+    const appCounts = new Map();
+    for (const app of apps) {
+      const tenant = app.tenant ?? DEFAULT_TENANT;
+      appCounts.set(tenant, (appCounts.get(tenant) ?? 0) + 1);
+    }
+    const owners =
+      session.tenants ?? [...appCounts.keys()].filter((name) => name !== DEFAULT_TENANT);
+    const names = [...new Set([...byName.keys(), ...owners])].sort();
+    return names.map((tenant) => ({
+      tenant,
+      ...byName.get(tenant),
+      appCount: appCounts.get(tenant) ?? 0,
+    }));
+  },
+
+  render(rows, route) {
+    const add = button({
+      label: "Add tenant",
+      icon: "plus-lg",
+      kind: "primary",
+      right: "write",
+      onClick: addTenant,
+    });
+    const subtitle = isOperator()
+      ? "Each tenant manages its own apps, within the limits that you set."
+      : "Only the operator can change these limits.";
+    return page(
+      { title: "Tenants", subtitle, actions: isOperator() ? add : nothing },
+      table({
+        label: "Tenants",
+        columns: COLUMNS,
+        ...paginate(rows, route, { text: (row) => row.tenant }),
+        key: (row) => row.tenant,
+        search: isOperator() && "Search tenants",
+        empty: emptyState({
+          icon: "diagram-3",
+          title: "No tenants yet",
+          text: "Add a tenant for each team or customer that manages its own apps.",
+        }),
+      }),
+    );
+  },
+};
