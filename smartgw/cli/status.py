@@ -31,6 +31,7 @@ from smartgw.client.tables import (
     active_problems,
     hosts_table,
     problem_lines,
+    status_cell,
 )
 
 WATCH_INTERVAL = 2.0
@@ -63,7 +64,8 @@ def _supervisor_error(endpoint: ApiEndpoint, args: argparse.Namespace) -> str | 
 def _show_for_tenant(endpoint: ApiEndpoint, args: argparse.Namespace) -> int:
     """Show the problems of a tenant's apps, which is all that its token may know."""
     listed = ApiClient(endpoint).get("/api/v3/problems")
-    return print_result(args, listed, problem_lines([listed["problems"]]))
+    apps = _apps_table(endpoint) if args.apps else ()
+    return print_result(args, listed, (*problem_lines([listed["problems"]]), *apps))
 
 
 def _show(selected: ApiEndpoint, args: argparse.Namespace) -> int:
@@ -85,7 +87,7 @@ def _show(selected: ApiEndpoint, args: argparse.Namespace) -> int:
     if "cannot reach" in results[0].get("error", ""):
         results[0]["error"] = _supervisor_error(selected, args) or results[0]["error"]
     overview = results[0].pop("installation", {"connected": False, "clusters": [], "gateways": []})
-    if overview["gateways"] and (args.gateways or args.hosts or args.apps or args.json):
+    if overview["gateways"] and (args.gateways or args.hosts or args.json):
         relayed, _ = installation.relayed_endpoints(selected, overview, every_gateway=args.gateways)
         results += client.query_gateways(relayed, details)
     if args.json:
@@ -93,11 +95,14 @@ def _show(selected: ApiEndpoint, args: argparse.Namespace) -> int:
     else:
         reports = [gateway for gateway in results if "error" not in gateway]
         failed_count = len(results) - len(reports)
+        lines = list(_lines(reports, overview, failed_count, args))
+        if args.apps and reports:
+            lines += _apps_table(selected)
         if args.watch and sys.stdout.isatty():
             # Reserve two lines for the error of each gateway that did not respond.
-            redraw(_lines(reports, overview, failed_count, args), 2 * failed_count)
+            redraw(lines, 2 * failed_count)
         else:
-            print_lines(_lines(reports, overview, failed_count, args))
+            print_lines(lines)
         sys.stdout.flush()
     return client.report_failed_gateways("status", results)
 
@@ -132,8 +137,6 @@ def _lines(
         if args.hosts:
             total = status["hosts"]["total"]
             yield from ("", *_heading(status), *hosts_table(gateway["hosts"], total))
-        if args.apps:
-            yield from ("", *_heading(status), *apps_table(status))
 
 
 def fetch_status(endpoint: ApiEndpoint) -> dict[str, Any]:
@@ -320,19 +323,15 @@ def _unready_reasons(readiness: Mapping[str, Any]) -> str:
     return "; ".join(text.removeprefix("drain: ") for text in readiness.get("missing", []))
 
 
-def apps_table(status: Mapping[str, Any]) -> Iterable[str]:
-    """Yield a table of the apps that hosts announce."""
-    apps = status.get("apps", {})
-    domains = status.get("gateway", {}).get("base_domains", [])
-    rows = [("APP", "HOSTNAME", "HOSTS")]
-    for app in apps.get("items", [])[:MAX_ROWS]:
-        hosts = app["hosts"]
-        hostname = app.get("hostname") or (f"{app['app_id']}.{domains[0]}" if domains else "-")
-        rows.append((app["app_id"], hostname, ", ".join(_counts(hosts)) or "none"))
-    if len(rows) > 1:
-        yield from table(rows)
-    if (more := apps.get("total", 0) - len(rows) + 1) > 0:
-        yield f"... and {more} more (--json shows more)"
+def _apps_table(endpoint: ApiEndpoint) -> Iterable[str]:
+    """Yield the status of the apps, those that are down first."""
+    listed = ApiClient(endpoint).get(f"/api/v3/traffic/apps?limit={MAX_ROWS}")
+    rows = [
+        (app["app_id"], status_cell(app["status"]), app["url"] or "-") for app in listed["apps"]
+    ]
+    yield from ("", *table([("APP", "STATUS", "URL"), *rows]))
+    if (more := listed["total"] - len(rows)) > 0:
+        yield f"... and {more} more (smartgw apps lists all)"
 
 
 def _counts(counts: Mapping[str, int]) -> list[str]:
@@ -350,9 +349,7 @@ COMMAND = Command(
             "--gateways", action="store_true", help="also show each gateway and its components"
         ),
         argument("--hosts", action="store_true", help="also show each host and its health"),
-        argument(
-            "--apps", action="store_true", help="also show the announced apps and their hosts"
-        ),
+        argument("--apps", action="store_true", help="also show the status of each app"),
         argument("--watch", action="store_true", help="refresh every 2 seconds until Ctrl-C"),
         *client.GATEWAY_OPTIONS,
     ),

@@ -542,7 +542,9 @@ class ApiClient:
                 break
         if answer.status != 200:
             return answer
-        shown = [field for field in before if field not in ("etag", "updated_at", "served")]
+        shown = [
+            field for field in before if field not in ("etag", "updated_at", "served", "status")
+        ]
         lines = [
             line
             for field in shown

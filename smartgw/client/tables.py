@@ -122,3 +122,8 @@ def _reason(host: Mapping[str, Any]) -> str:
     labels = [f"label problems: {wrong}"] if wrong else []
     outdated = [f"outdated ({host['release']})"] if host.get("outdated") else []
     return "; ".join([reason, *outdated, *pending, *labels, *refused[:2]]) + suffix
+
+
+def status_cell(status: Mapping[str, Any]) -> str:
+    """Return the state of an app or a hostname, followed by its reason if it has one."""
+    return f"{status['state']} ({status['reason']})" if status["reason"] else str(status["state"])

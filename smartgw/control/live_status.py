@@ -93,8 +93,8 @@ class Statuses(Protocol):
         Several apps can claim one domain. `app_id` is None for the gateways' own hostnames.
         """
 
-    def app(self, app_id: str) -> Status | None:
-        """Return the status of an app, or None if it does not exist."""
+    def app(self, app_id: str) -> Status:
+        """Return the status of an app, which is pending if the app is not registered."""
 
     def subscribe(self, listener: Callable[[Transition], None]) -> Callable[[], None]:
         """Call `listener` on every transition. Return a function that unsubscribes it."""

@@ -20,7 +20,17 @@ _EMPTY_LABEL: Final = "k8s/empty"
 """Marks a site without routes, which does not reserve its hostname for its tenant."""
 _VALID_NAME: Final = re.compile(r"[A-Za-z0-9._-]{0,51}[A-Za-z0-9]")
 _NOT_WRITTEN: Final = frozenset(
-    ("app_id", "etag", "updated_at", "owner_epoch", "moving_to", "internal", "served", "state")
+    (
+        "app_id",
+        "etag",
+        "updated_at",
+        "owner_epoch",
+        "moving_to",
+        "internal",
+        "served",
+        "state",
+        "status",
+    )
 )
 """The read-only fields of an app, and `state`, which a change keeps unless it is given."""
 _MAX_GUARDS_IN_MESSAGE: Final = 5

@@ -239,6 +239,27 @@ def status(history: History) -> Verdicts:
         yield _verdict(not problems, history.duration, f"{gateway} still reports {problems}")
 
 
+def liveness(history: History) -> Verdicts:
+    """An app's status agrees with what a client sees, once it has had time to follow a change.
+
+    A status describes the whole installation, so it says nothing about a cut or lossy link.
+    """
+    differs_since: dict[tuple[str, str, bool], float] = {}
+    for sample in sorted(history.app_statuses, key=lambda sample: sample.time):
+        steps = [event.step for event in history.during(sample.time, sample.time)]
+        is_excused = any(step.peers or step.kind == "packet-loss" for step in steps)
+        key = sample.gateway, sample.app, sample.live
+        differs_since.pop((sample.gateway, sample.app, not sample.live), None)
+        if is_excused or sample.live == sample.works:
+            differs_since.pop(key, None)
+            seconds = 0.0
+        else:
+            seconds = sample.time - differs_since.setdefault(key, sample.time)
+        if not is_excused:
+            text = f"{sample} has been wrong for {seconds:.0f} s"
+            yield _verdict(seconds <= RECOVERY_SECONDS, sample.time, text)
+
+
 def operations(history: History) -> Verdicts:
     """Every operation and repair succeeds when it is repeated, and certificates are renewed."""
     for event in history.events:
@@ -282,6 +303,7 @@ CHECKS: tuple[Callable[[History], Verdicts], ...] = (
     budgets,
     availability,
     status,
+    liveness,
     operations,
     resources,
     logs,

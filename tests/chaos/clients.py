@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import aiohttp
 
-from tests.chaos.history import History, Problem, Request, RequestKind, Status
+from tests.chaos.history import AppStatus, History, Problem, Request, RequestKind, Status
 from tests.chaos.installation import Installation
 from tests.chaos.topology import (
     BASE_DOMAIN,
@@ -66,6 +66,7 @@ class Clients:
             self._cycle_key: 6,
             self._use_old_key: 2,
             self.poll_status: 4,
+            self._compare_statuses: 4,
         }
 
         async def repeat(action: Callable[[], Coroutine[Any, Any, Any]], interval: float) -> None:
@@ -133,6 +134,24 @@ class Clients:
         ]
         self._history.statuses.append(Status(self._clock(), gateway, problems))
         return problems
+
+    async def _compare_statuses(self) -> None:
+        gateways = self._installation.members
+        await asyncio.gather(*(self._compare(name, app) for name in gateways for app in OPEN_APPS))
+
+    async def _compare(self, gateway: str, app: str) -> None:
+        async def reaches_app(method: str) -> bool:
+            with suppress(*CLIENT_ERRORS):
+                async with await self._open(gateway, f"{app}.{BASE_DOMAIN}", method, "/") as reply:
+                    return await reply.text() == "ok"
+            return False
+
+        time = self._clock()
+        with suppress(*CLIENT_ERRORS):
+            status = (await self._get_api(gateway, f"/api/v3/apps/{app}"))["status"]
+            works = all(await asyncio.gather(reaches_app("GET"), reaches_app("POST")))
+            sample = AppStatus(time, gateway, app, status["live"], status["reason"], works)
+            self._history.app_statuses.append(sample)
 
     async def _read(self) -> None:
         request = self._new("read", self._random.choice(("shop", *OPEN_APPS)))

@@ -108,6 +108,18 @@ class Status:
 
 
 @dataclass(frozen=True, slots=True)
+class AppStatus:
+    """An app's status at a gateway, and whether a read and a write through that gateway worked."""
+
+    time: float
+    gateway: str
+    app: str
+    live: bool
+    reason: str | None
+    works: bool
+
+
+@dataclass(frozen=True, slots=True)
 class Usage:
     """A sample of one process's resources."""
 
@@ -136,6 +148,7 @@ class History:
     requests: list[Request] = field(default_factory=list)
     deliveries: list[Delivery] = field(default_factory=list)
     statuses: list[Status] = field(default_factory=list)
+    app_statuses: list[AppStatus] = field(default_factory=list)
     usage: dict[str, list[Usage]] = field(default_factory=dict)
     tracebacks: list[str] = field(default_factory=list)
     final_problems: dict[str, list[Problem]] = field(default_factory=dict)

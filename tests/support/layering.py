@@ -30,7 +30,7 @@ def _patterns(table: str) -> list[str]:
 # files of a new feature need no entry.
 DOES_IO = _patterns("""
     smartgw: __main__ app cli client machine transport
-    smartgw.base: allowance backlog build encryption http_client os
+    smartgw.base: allowance backlog build encryption http_client os slices
     smartgw.control: api core credential_use handover limit_table monitor readiness settings status
         workers
     smartgw.control.health: compiled heartbeat_service nats_monitor queries redis_health
@@ -56,9 +56,9 @@ DOES_IO = _patterns("""
     smartgw.features.hosts.tunnels: inventories joining
     smartgw.features.models: remote_api uploader
     smartgw.features.remote: authentication client source
-    smartgw.features.status: hostnames
+    smartgw.features.status: apps hostnames
     smartgw.features.tenants: admission deletion
-    smartgw.features.traffic: collector inventory messages models peers slices
+    smartgw.features.traffic: collector inventory messages models peers
     smartgw.kubernetes: admin_client applier cli connection controller lease listener_records
         release reporter watch
     smartgw.proxy: access_log api_responses app_rules explain filters hooks https local_reply proxy

@@ -195,6 +195,27 @@ class ReportedRollout(ReportModel):
     before: tuple[Count, Count] = (0, 0)
 
 
+class UpstreamGroup(NamedTuple):
+    """The apps that have a host with these attributes, or the keys of failing upstream URLs.
+
+    `condition` is `healthy`, or the reason that an app's status has without a better host.
+    """
+
+    condition: str
+    version: str = ""
+    region: str = ""
+    deployment: str = ""
+    names: tuple[str, ...] = ()
+
+
+class UpstreamsPage(ReportModel):
+    """Some of a gateway's `total` upstream groups. `digest` identifies the complete list."""
+
+    digest: Name = ""
+    total: Count = 0
+    groups: tuple[UpstreamGroup, ...] = ()
+
+
 class GatewayReport(ReportModel):
     """A gateway's periodic report.
 
@@ -206,6 +227,7 @@ class GatewayReport(ReportModel):
         tunneled: The number of hosts with tunnels to the gateway.
         peer_url: The gateway's URL in the cluster directory, or empty.
         tunneled_apps: The apps whose requests its siblings can forward to `peer_url`.
+        upstreams: The first page of the condition of its hosts and upstream URLs.
         idle: Hosts with ephemeral tokens that have had no tunnel for a long time.
         unused_hostnames: Labeled hostnames that no container requests any more.
         bucket, reads: The name of the shared state, and the highest schema version that the
@@ -234,6 +256,7 @@ class GatewayReport(ReportModel):
     tunneled: int = 0
     peer_url: Line = ""
     tunneled_apps: tuple[TunneledApps, ...] = ()
+    upstreams: UpstreamsPage = UpstreamsPage()
     idle: Annotated[tuple[Name, ...], Field(max_length=MAX_IDLE)] = ()
     unused_hostnames: Annotated[tuple[Name, ...], Field(max_length=MAX_UNUSED_HOSTNAMES)] = ()
     bucket: Name | None = None
@@ -281,6 +304,7 @@ class GatewayReport(ReportModel):
             drained=self.drained,
             draining=self.draining,
             problems=(),
+            upstreams=self.upstreams,
             reads=self.reads,
             state=self.state and self.state.model_copy(update={"generation_offset": 0}),
             rollouts=self.rollouts,
@@ -292,6 +316,10 @@ class GatewayReport(ReportModel):
         while len(data := report.model_dump_json().encode()) > MAX_BYTES and report.problems:
             remaining = report.problems[: len(report.problems) // 2]
             report = report.model_copy(update={"problems": remaining})
+        if len(data) > MAX_BYTES:
+            # The other gateways can fetch this page like any other.
+            upstreams = report.upstreams.model_copy(update={"groups": ()})
+            data = report.model_copy(update={"upstreams": upstreams}).model_dump_json().encode()
         return data
 
 

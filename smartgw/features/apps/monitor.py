@@ -145,13 +145,6 @@ class RegisteredApps:
     def expects_hosts(self, app_id: str) -> bool:
         return self.is_active(app_id) and not is_unconfigured(self._context.state, app_id)
 
-    def needs_hosts(self, app_id: str) -> bool:
-        state = self._context.state
-        if (app := self.get(app_id)) is None:
-            return False
-        # Rules may send all requests elsewhere, and a catalog always does.
-        return get_rules(state, app_id) is None and not (app.access and app.access.catalog)
-
     def is_catalog_only(self, app_id: str) -> bool:
         return is_catalog_only(self._context.state, app_id)
 

@@ -4,8 +4,10 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
+from smartgw.base import slices
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
@@ -270,7 +272,6 @@ class HostsFeature(Feature):
             expected=context.apps.expects_hosts,
             peers=view.failover and bool(view.peers),
             duplicates=discovery.duplicates.confirmed(now),
-            missed=filter(context.apps.needs_hosts, self.apps_without_hosts()),
             catalog_only=context.apps.is_catalog_only,
             at_sibling=lambda app_id: bool(self._siblings.table.serving(app_id)),
         )
@@ -279,7 +280,9 @@ class HostsFeature(Feature):
         since = time.monotonic()
         for fault in steps:
             if fault is not None:
-                faults.append(fault)
+                # Another cluster or upstream may serve an app that has lost its hosts here.
+                down = await slices.select(fault.tenant_apps, self._is_down)
+                faults.append(replace(fault, tenant_apps=down))
             if time.monotonic() - since >= _SLICE_SECONDS:
                 await asyncio.sleep(0)
                 since = time.monotonic()
@@ -314,6 +317,9 @@ class HostsFeature(Feature):
         if self.known.discovery is not None:
             yield from discovery_families(self.known.discovery, time.monotonic())
 
+    def _is_down(self, app_id: str) -> bool:
+        return not self.context.statuses.app(app_id).live
+
     def _is_app_closed(self, app_id: str) -> bool:
         store = self.context.store
         return store is not None and is_closed_app(store.state, app_id)
@@ -330,5 +336,5 @@ class HostsFeature(Feature):
         self, records: Sequence[HostRecord], updates: Sequence[HostUpdate], removed: Sequence[str]
     ) -> None:
         self.context.data_plane.apply(updates, removed)
-        self.monitor.apply_changes(records, removed, time.monotonic())
+        self.monitor.apply_changes(records, removed)
         self.registrar.on_hosts(records, removed)

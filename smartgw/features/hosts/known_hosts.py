@@ -64,6 +64,10 @@ class KnownHosts:
         found = self._for_display([] if record is None else [record])
         return next((entry for entry in found if entry.host_id == host_id), None)
 
+    def as_served(self, host: HostRecord) -> HostRecord:
+        """Return an announced host with the apps and the state that decide its routing."""
+        return with_drain_state(replace(host, apps=self.with_served_apps(host).apps), self.drained)
+
     def suspect(self, host_id: str) -> None:
         """Schedule a new verification of a host after a request to it has failed."""
         if self.discovery is not None:

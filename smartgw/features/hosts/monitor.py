@@ -1,10 +1,9 @@
-"""Detects unreachable and unverified hosts, and apps that have no healthy host.
+"""Detects unreachable and unverified hosts.
 
 The monitor is updated incrementally, so healthy hosts add no cost to a check. The apps of unhealthy
 hosts are processed in batches.
 """
 
-import shlex
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
@@ -13,7 +12,6 @@ from typing import Final
 
 from smartgw.control.health.events import MAX_LISTED_SUBJECTS, EventKind, EventLog, summarize_names
 from smartgw.features.hosts.problems import (
-    APP_DOWN,
     HOST_CLOCK_SKEW,
     HOST_DUPLICATE,
     HOST_NOT_ENROLLED,
@@ -34,8 +32,6 @@ from smartgw_hosts.protocol.messages import (
 from smartgw_hosts.registry.records import HostRecord, HostState
 from smartgw_hosts.tunnel.inventory import split_host_id
 
-RESTART_SECONDS: Final = 10.0
-"""Grace period before an app whose hosts all shut down cleanly is reported as down."""
 _REVOKED_SECONDS: Final = 60.0
 """How long a host whose enrollment was removed is reported after it stopped serving."""
 APP_BATCH_SIZE: Final = 500
@@ -80,6 +76,7 @@ class HostMonitor:
 
     Attributes:
         changes: The number of host changes so far.
+        explained: The apps of the hosts in the latest findings.
     """
 
     def __init__(self, cluster: str, events: EventLog) -> None:
@@ -90,8 +87,8 @@ class HostMonitor:
         self._unhealthy: dict[str, HostRecord] = {}
         self._healthy: ShardedDict[int] = ShardedDict()
         self._known: ShardedDict[int] = ShardedDict()
-        self._unserved: dict[str, tuple[float, HostRecord]] = {}
-        self._missed: dict[str, float] = {}
+        self._unserved: dict[str, HostRecord] = {}
+        self.explained: set[str] = set()
 
     @property
     def healthy(self) -> int:
@@ -113,23 +110,19 @@ class HostMonitor:
         healthy, known = self._healthy.shard(app_id), self._known.shard(app_id)
         return healthy.get(app_id, 0), known.get(app_id, 0)
 
-    def apply_changes(
-        self, updates: Iterable[HostRecord], removed: Iterable[str], now: float
-    ) -> None:
-        """Apply changed and removed hosts. `now` is monotonic."""
+    def apply_changes(self, updates: Iterable[HostRecord], removed: Iterable[str]) -> None:
+        """Apply changed and removed hosts."""
         for record in updates:
             before = self._hosts.get(record.host_id)
-            self._replace(record.host_id, before, record, now)
+            self._replace(record.host_id, before, record)
             if before is None or (before.state, before.reason) != (record.state, record.reason):
                 description = f"{record.state} ({record.reason})"
                 self._events.record(EventKind.HOST, record.host_id, description)
         for host_id in removed:
             if (before := self._hosts.get(host_id)) is not None:
-                self._replace(host_id, before, after=None, now=now)
+                self._replace(host_id, before, after=None)
 
-    def _replace(
-        self, host_id: str, before: HostRecord | None, after: HostRecord | None, now: float
-    ) -> None:
+    def _replace(self, host_id: str, before: HostRecord | None, after: HostRecord | None) -> None:
         self.changes += 1
         touched: dict[str, HostRecord] = {}
         for record, step in ((before, -1), (after, 1)):
@@ -145,7 +138,7 @@ class HostMonitor:
             if app_id in self._healthy:
                 self._unserved.pop(app_id, None)
             else:
-                self._unserved.setdefault(app_id, (now, last))
+                self._unserved.setdefault(app_id, last)
         self._unhealthy.pop(host_id, None)
         if after is None:
             del self._hosts[host_id]
@@ -165,11 +158,10 @@ class HostMonitor:
         expected: Callable[[str], bool],
         peers: bool,
         duplicates: Iterable[tuple[str, str]] = (),
-        missed: Iterable[str] = (),
         catalog_only: Callable[[str], bool] = lambda _: False,
         at_sibling: Callable[[str], bool] = lambda _: False,
     ) -> Iterator[Finding | None]:
-        """Yield findings about hosts and apps, with None between batches.
+        """Yield findings about hosts, with None between batches.
 
         Hosts may change while the generator is suspended.
 
@@ -179,7 +171,6 @@ class HostMonitor:
             expected: returns whether an app is down, rather than gone, once its hosts leave.
             peers: whether other clusters can serve reads.
             duplicates: hosts that run twice, each with the address of the older process.
-            missed: apps whose recent requests found no host.
             catalog_only: returns whether an app is used only as a model deployment.
             at_sibling: returns whether a sibling gateway has a tunnel to a host of an app.
         """
@@ -208,34 +199,26 @@ class HostMonitor:
                 yield from self._unreachable_findings(
                     reason, lost, explained, owns, without_host, at_sibling
                 )
-        down: dict[tuple[str, bool], tuple[HostRecord, list[str]]] = {}
+        self.explained = explained
         for batch in _in_batches(list(self._unserved)):
             for app_id in batch:
-                if app_id in explained or app_id not in self._unserved:
-                    continue
-                since, last = self._unserved[app_id]
-                if not expected(app_id):
-                    if app_id not in self._known:
-                        del self._unserved[app_id]
-                elif now - since >= RESTART_SECONDS and not at_sibling(app_id):
-                    down.setdefault((last.host_id, owns(app_id)), (last, []))[1].append(app_id)
+                if app_id not in self._known and not expected(app_id):
+                    self._unserved.pop(app_id, None)
             yield None
-        for (_, severe), (last, apps) in down.items():
-            yield self._app_down_finding(last, sorted(apps), without_host, severe=severe)
-        # An app that has had no host since the gateway started can only be detected by its failed
-        # requests.
-        self._missed = {
-            app_id: self._missed.get(app_id, now)
-            for app_id in missed
-            if app_id not in self._known and app_id not in self._unserved and not at_sibling(app_id)
-        }
-        overdue = (
-            app_id for app_id, since in self._missed.items() if now - since >= RESTART_SECONDS
+
+    def restart_advice(self, app_id: str) -> tuple[str, str] | None:
+        """Return a sentence about an app's last host and how to start it, or None if unknown."""
+        if (last := self._unserved.get(app_id)) is None:
+            return None
+        address = last.address.partition("://")[2]
+        sentence = f"The last host was {last.host_id}{address and f' at {address}'}."
+        agent, container = split_host_id(last.host_id)
+        if container:
+            return sentence, f"Start a container of the app, and check that its agent {agent} runs."
+        return sentence, (
+            f"On {address.rpartition(':')[0] or 'its machine'}: start smartgw host again. "
+            f"With systemd: systemctl start smartgw-host@{last.host_id}"
         )
-        if never_served := sorted(
-            app_id for app_id in overdue if expected(app_id) and owns(app_id)
-        ):
-            yield self._never_served_finding(never_served, without_host, peers=peers)
 
     def _apps_of(self, host_id: str) -> Sequence[str]:
         known = self._hosts.get(host_id)
@@ -328,65 +311,6 @@ class HostMonitor:
             return f"No requests are failing yet: all {len(apps)} apps have other hosts."
         served, known = self.host_counts(first)
         return f"No requests are failing yet: {first} has {served} of {known} hosts."
-
-    def _app_down_finding(
-        self, last: HostRecord, apps: list[str], without_host: _Effect, *, severe: bool
-    ) -> Finding:
-        """Return a finding for the apps that went down when the same host was lost.
-
-        `severe` is true if this cluster owns the apps.
-        """
-        address, names = last.address.partition("://")[2], summarize_names(apps)
-        machine = address.rpartition(":")[0] or "its machine"
-        effect = without_host(apps, severe)
-        if severe and len(apps) == 1:
-            effect += f" If that is intended: smartgw apps retire {shlex.quote(apps[0])}"
-        facts = {
-            "app": names,
-            "cluster": self._cluster,
-            "why": f"the last host was {last.host_id}{f' at {address}' if address else ''}",
-            "effect": effect,
-            "next": f"On {machine}: start smartgw host again. With systemd: "
-            f"systemctl start smartgw-host@{last.host_id}",
-        }
-        agent_id, container = split_host_id(last.host_id)
-        if container:
-            facts["next"] = (
-                f"Start a container of the app, and check that its agent {agent_id} runs."
-            )
-        severity = Severity.CRITICAL if severe else Severity.WARNING
-        kind, name = (SubjectKind.HOST, last.host_id) if apps[1:] else (SubjectKind.APP, apps[0])
-        return Finding(APP_DOWN, facts, Subject(kind, name), severity, tenant_apps=apps)
-
-    def _never_served_finding(
-        self, apps: Sequence[str], without_host: _Effect, *, peers: bool
-    ) -> Finding:
-        """Return the finding for locally owned apps that have never had a healthy host."""
-        facts = {
-            "app": summarize_names(apps),
-            "cluster": self._cluster,
-            "why": "no host has joined this cluster" + (", which is the owner" if peers else ""),
-            "effect": without_host(apps, True),
-            "next": (
-                f"Start a host in {self._cluster}. If a host is already running, add --check to "
-                "its command to diagnose it."
-            ),
-        }
-        app_ids = set(apps)
-        waiting = [
-            record
-            for record in self._unhealthy.values()
-            if record.reason in _APP_FIXES and not app_ids.isdisjoint(record.apps)
-        ]
-        if waiting:
-            hosts = _names(waiting)
-            facts["why"] = f"{hosts} joined, but cannot reach the app"
-            facts["next"] = f"Start the app. If it is running, the log of {hosts} has the reason."
-            if all(record.reason != APP_UNREACHABLE for record in waiting):
-                facts["why"] = f"{hosts} joined, but the app fails its health check"
-                facts["next"] = f"Fix the app. The log of {hosts} has the result of the check."
-        subject = self._subject if apps[1:] else Subject(SubjectKind.APP, apps[0])
-        return Finding(APP_DOWN, facts, subject, tenant_apps=apps)
 
 
 def _in_batches(apps: Iterable[str]) -> Iterator[list[str]]:

@@ -250,6 +250,10 @@ class Registrar:
             if refusal or app_id in self._failures
         }
 
+    def all_refusals(self) -> Mapping[str, Mapping[str, Refusal]]:
+        """Return the `refusals` of the hosts that may have any, by host ID."""
+        return {host_id: self.refusals(host_id) for host_id in self._unserved}
+
     def for_display(self, host: HostRecord) -> HostRecord:
         """Return a host's record with only the apps that it really serves."""
         unserved = self._unserved.get(host.host_id)

@@ -7,7 +7,7 @@ from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.control.live_status import Status, Transition
 from smartgw.features.certificates.feature import CertificatesFeature
-from smartgw.features.status.apps import AppStatuses
+from smartgw.features.status.apps.tracker import AppStatuses
 from smartgw.features.status.hostname_problems import HOSTNAME_PROBLEMS
 from smartgw.features.status.hostnames import HostnameStatuses
 from smartgw.state.config_state import ConfigState, StateDiff
@@ -23,31 +23,40 @@ class StatusFeature(Feature):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._listeners: list[Callable[[Transition], None]] = []
-        self.apps = AppStatuses(context)
+        self.apps = AppStatuses(context, self._publish)
         self.hostnames = HostnameStatuses(context, self.apps.serving, self._publish)
+        self.apps.reachability = self.hostnames.reachability
+        self.apps.on_change = self.hostnames.app_changed
+        self.hostnames.on_change.append(self.apps.invalidate)
         context.statuses = self
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
+        self.apps.apply(changed)
         self.hostnames.apply(changed)
 
     async def load(self) -> None:
         self.hostnames.load()
 
+    async def start(self) -> None:
+        self.apps.start()
+
     async def stop(self) -> None:
+        await self.apps.stop()
         self.hostnames.stop()
 
     async def check(self, now: float) -> Sequence[Finding]:
         self.hostnames.tick(time.time())
-        return self.hostnames.problems.findings()
+        return [*self.apps.findings, *self.hostnames.problems.findings()]
 
     def metrics(self) -> Iterable[Family]:
+        yield self.apps.metric()
         yield from self.hostnames.metrics()
 
     def hostname(self, hostname: str, app_id: str | None) -> Status | None:
         return self.hostnames.status(hostname, app_id)
 
-    def app(self, app_id: str) -> Status | None:
-        return self.apps.serving(app_id)
+    def app(self, app_id: str) -> Status:
+        return self.apps.status(app_id)
 
     def subscribe(self, listener: Callable[[Transition], None]) -> Callable[[], None]:
         self._listeners.append(listener)

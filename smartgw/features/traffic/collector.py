@@ -8,10 +8,11 @@ from itertools import chain
 from operator import attrgetter, itemgetter
 from typing import Any, Final, NamedTuple
 
+from smartgw.base import slices
 from smartgw.control.context import Context
 from smartgw.features.apps.records import App
 from smartgw.features.hosts.api.hosts import HostRow
-from smartgw.features.traffic import messages, slices
+from smartgw.features.traffic import messages
 from smartgw.features.traffic.inventory import AppEntry, HostIndex
 from smartgw.features.traffic.peers import Peers, SharedResults
 from smartgw.state.config_state import ConfigState, record_of

@@ -5,6 +5,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from smartgw.control.api.models import DEFAULT_PAGE, Model, NextCursor, PageSize, Time
+from smartgw.control.live_status import StatusView
 from smartgw.features.apps.records import AppStateName
 from smartgw.features.hosts.api.models import HostSummary
 
@@ -188,9 +189,7 @@ class AppTraffic(Model):
     state: AppStateName | None = Field(description="Null if the app is not registered.")
     url: str | None = Field(examples=["https://shop.smart-app.example/"])
     owner: str | None = Field(examples=["eu-1"])
-    problem: Literal["critical", "warning", "info"] | None = Field(
-        description="The severity of the app's worst problem."
-    )
+    status: StatusView
     hosts: HostTotals
     stats: TrafficStats
 

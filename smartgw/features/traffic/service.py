@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
+from smartgw.base import slices
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.context import Context
-from smartgw.features.traffic import slices
 from smartgw.features.traffic.recorder import Recorder
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from smartgw_hosts.files import write_atomic

@@ -47,6 +47,10 @@ class UrlUpstreams:
             self._pools = UrlPools(self._host_pools)
         return self._pools
 
+    async def failing(self, _: None) -> list[tuple[str, str]]:
+        """Answer `topics.FAILING_URLS`."""
+        return [] if self._pools is None else self._pools.failing()
+
     def refresh(self, app_id: str) -> None:
         """Update the checks of an app's registered rules and of their variants."""
         self._watch(app_id, self._table.registration(app_id))

@@ -203,6 +203,8 @@ APPLIED_BARRIER: Final = Topic[None]("applied", Stage.LAST, acknowledged=True)
 EXPLAIN: Final = Rpc[ExplainRequest, dict[str, Any] | None]("explain")
 DRAINED_APPS: Final = Rpc[None, dict[str, int]]("drained apps")
 """Returns the ownership epoch of each moving app that has no write in flight."""
+FAILING_URLS: Final = Rpc[None, list[tuple[str, str]]]("failing URLs")
+"""Returns the tenant and URL of each upstream that is ejected or recently refused to connect."""
 HOST_COUNT: Final = Rpc[str, int]("host count")
 """Returns the number of hosts that get an app's requests."""
 

@@ -20,6 +20,9 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 _RETENTION_SECONDS: Final = 300.0
 """Seconds for which an unused pool is retained."""
+_RECENT_SECONDS: Final = 30.0
+"""How long a failure counts for an app's status, if no request or check follows it."""
+_MAX_FAILING: Final = 1_000
 _LOG_SECONDS: Final = 60.0
 _CHECK: Final = "GET %s HTTP/1.1\r\nHost: %s\r\n%sConnection: close\r\n\r\n"
 _STATUS = re.compile(rb"HTTP/1\.[01] ([1-5][0-9][0-9])[ \r]")
@@ -37,7 +40,7 @@ class UrlPool(HostPool):
         used: monotonic time of the last request or check.
     """
 
-    __slots__ = ("_ca", "_path", "_pinned", "_tenant", "health", "networks", "used")
+    __slots__ = ("_ca", "_path", "_pinned", "health", "networks", "tenant", "used")
 
     def __init__(self, pools: Pools, host: HostEntry) -> None:
         super().__init__(pools, host)
@@ -47,7 +50,7 @@ class UrlPool(HostPool):
         self._path = host.urls.check
         self._ca = host.urls.ca
         self.networks = host.networks
-        self._tenant = host.tenant
+        self.tenant = host.tenant
         self.health = UrlHealth()
         self.used = 0.0
 
@@ -62,7 +65,7 @@ class UrlPool(HostPool):
         assert self.url is not None
         try:
             connection = await self.pools.dialer.dial_url(
-                self.url, self._pinned, self.networks, self._tenant, ca=self._ca
+                self.url, self._pinned, self.networks, self.tenant, ca=self._ca
             )
         except ConnectFailed as failed:
             self.last_error = f"{failed.verdict.reason.value}: {failed.verdict.detail}"
@@ -138,6 +141,15 @@ class UrlPools:
             pool = self._by_address[host.address] = UrlPool(self._pools, host)
         pool.used = now
         return pool
+
+    def failing(self) -> list[tuple[str, str]]:
+        """Return the tenant and URL of the recently used pools that cannot serve requests."""
+        oldest = self._pools.loop.time() - max(_RECENT_SECONDS, 2 * self._pools.url_check_interval)
+        return [
+            (pool.tenant, pool.host_id)
+            for pool in self._by_address.values()
+            if pool.used >= oldest and (pool.last_error or pool.is_ejected())
+        ][:_MAX_FAILING]
 
     def close(self) -> None:
         """Close all connections."""

@@ -105,7 +105,7 @@ def test_tenants_without_a_record_are_listed(cli: Cli) -> None:
 def test_show_leads_with_url_health_and_protection(cli: Cli) -> None:
     cli("apps create shop --wait")
     wait_until(lambda: cli("apps show shop").startswith(f"url https://shop.{DOMAIN}"))
-    assert "health no hosts; to add one, run: smartgw invite host" in cli("apps show shop")
+    assert "Start its host, or add one: smartgw invite host" in cli("apps show shop")
     assert "protection none" in cli("apps show shop")
     cli("apps set shop --callers keys")
     assert "protection only keys" in cli("apps show shop")

@@ -348,3 +348,37 @@ async def test_a_read_only_session_has_no_write_controls(
         assert not await dashboard.can_click("Add host")
         await dashboard.go("apps")
         assert not await dashboard.can_click("Add app")
+
+
+@as_operator_and_tenant
+async def test_apps_show_the_status_that_the_api_computes(
+    user: str,
+    federation: Federation,
+    gateway: Gateway,
+    app: str,
+    chromium: Chromium,
+    tmp_path: Path,
+) -> None:
+    federation.host("c1", app)
+    server = federation.host("c2", federation.app("c2", tenant="acme")).app
+    catalog = {"models": {"llama": [{"id": "gpu", "app": server}]}}
+    call(gateway, "PUT", f"apps/{app}-models", {"tenant": "acme", "catalog": catalog})
+    async with open_as(user, chromium, gateway, f"apps/{app}") as dashboard:
+        await dashboard.wait_text("Down", ".app-header")
+        await dashboard.wait_text("Writes fail, and reads fail over to c1")
+        await dashboard.assert_accessible()
+        await dashboard.screenshot(tmp_path / f"app-down-{user}.png")
+
+        await dashboard.go(f"apps/{app}-models")
+        await dashboard.wait_text("Live", ".app-header")
+        await dashboard.wait_text(f"Served by {server}")
+        assert "No hosts" not in await dashboard.text()
+        await dashboard.screenshot(tmp_path / f"app-catalog-{user}.png")
+
+        await dashboard.go("apps")
+        await dashboard.wait_text("Down", "tbody tr")
+        await dashboard.screenshot(tmp_path / f"apps-{user}.png")
+
+        await dashboard.go("")
+        await dashboard.wait_text("fail", ".problems", timeout=45)
+        await dashboard.screenshot(tmp_path / f"overview-{user}.png")

@@ -125,7 +125,7 @@ async def test_keyboard_search_and_paging(shared: Cluster, chromium: Chromium) -
         await page.press("/", *"shop", "Enter")
         await dashboard.wait_text("The best matches for “shop”")
         await dashboard.click("shop", within="App")
-        await dashboard.wait_text("Healthy", ".app-header")
+        await dashboard.wait_text("Live", ".app-header")
 
         await page.press("?")
         await dashboard.fill("Enable keyboard shortcuts", value=False)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from smartgw.cli.status import apps_table, fetch_status, gateway_details
+from smartgw.cli.status import fetch_status, gateway_details
 from smartgw.client.client import ApiEndpoint
 from smartgw.client.tables import hosts_table
 from smartgw.proxy.worker.drain import DrainStep
@@ -282,12 +282,11 @@ def test_draining_a_host(shutdown_cluster: Cluster, connect: Connect) -> None:
         output_lines = [
             *gateway_details(report),
             *hosts_table(hosts, len(hosts)),
-            *apps_table(report),
         ]
         undo = f"smartgw hosts undrain {host.host_id}"
         assert any(line.endswith(f"by an operator; {undo}") for line in output_lines)
         assert any(line.startswith(f"drained   {host.host_id}") for line in output_lines)
-        assert any(line.endswith("drained 1") for line in output_lines), "its app has no other host"
+        wait_until(lambda: b"hosts_drained" in gateway.internal(f"/api/v3/apps/{host.app}")[1])
         assert drain(gateway, host.host_id, undo=True)[0] == 0
         wait_until(lambda: gateway.request(hostname).status == 200)
         code, output = drain(gateway, "nobody")

@@ -41,8 +41,8 @@ def test_a_suspended_tenant_is_not_served_and_cannot_write(
         capsys.readouterr()
         assert smartgw("apps") == 0
         rows = [line.split()[:4] for line in capsys.readouterr().out.splitlines()]
-        assert ["shop", "acme", "tenant", "suspended"] in rows
-        assert ["other", "beta", "active"] in [row[:3] for row in rows]
+        assert ["shop", "acme", "down", "(tenant_suspended)"] in rows
+        assert [row[0] for row in rows if "(tenant_suspended)" in row] == ["shop"]
         assert smartgw("apps show shop", acme_token) == 0
         assert 'Tenant "acme" is suspended' in capsys.readouterr().out
         assert smartgw("apps resume shop") == 0

@@ -114,7 +114,7 @@ def wait_for_outage(world: World) -> None:
         for app in ("shop", "shop-down", HIDDEN, f"{HIDDEN}-down"):
             world.platform.gateway.request(f"{app}.{BASE_DOMAIN}")
         problems = world.get("problems", OPERATOR)["problems"]
-        return any(f"shop-down, {HIDDEN}-down" in problem["message"] for problem in problems)
+        return any(f"shop-down, {HIDDEN}-down" in problem["effect"] for problem in problems)
 
     wait_until(is_reported)
 
@@ -184,7 +184,7 @@ def test_problems_name_only_the_tenants_app(world: World) -> None:
     wait_for_outage(world)
     (problem,) = [item for item in world.get("problems")["problems"] if item["id"] == "app_down"]
     assert (problem["subject"]["name"], problem["gateways"]) == ("shop-down", [])
-    assert problem["next_step"].endswith("smartgw invite host --app shop-down")
+    assert problem["next_step"].endswith("smartgw apps show shop-down")
 
 
 def test_changes_are_the_tenants_own_even_after_a_restart(world: World) -> None:
@@ -394,7 +394,7 @@ def test_renewals_are_limited_and_stop_with_a_suspension(world: World) -> None:
         (f"explain {DOMAIN}", "a gateway of cluster c1: served"),
         ("explain shop", "app shop, active"),
         ("explain shop-down", "has no healthy host"),
-        ("status", "shop-down has no healthy host"),
+        ("status", "shop-down is down"),
         ("usage", "no usage recorded"),
         ("apps", "shop-down"),
         ("hosts", "healthy"),

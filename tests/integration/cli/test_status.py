@@ -116,11 +116,7 @@ async def test_the_table_shows_problems_clusters_and_details(
     assert lines[9].endswith("  verification: ?[31mtimeout (2 s)")
     assert max(map(len, lines)) <= 80
     assert "... and 1442 more (--json shows all)" in lines
-    assert lines[-1].split(maxsplit=2) == [
-        "shop",
-        "shop.smart-app.localhost",
-        "healthy 1501, unhealthy 1",
-    ]
+    assert lines[-1].split()[:3] == ["shop", "pending", "(not_registered)"]
 
 
 async def test_json_holds_every_host(endpoint: str, capsys: pytest.CaptureFixture[str]) -> None:

@@ -188,11 +188,11 @@ async def test_an_app_is_registered_updated_and_deleted(run: Run) -> None:
     assert "sticky" not in (await run("apps", "show", "shop"))[1]
     code, out, _ = await run("apps", "list")
     assert out.splitlines()[1].split() == [
-        *("shop", "active", "store.smart-app.test,", "shop.example.com", "-", "-")
+        *("shop", "pending", "(no_hosts)", "store.smart-app.test,", "shop.example.com", "-", "-")
     ]
     await run("apps", "set", "shop", "--callers", "keys")
     code, out, _ = await run("apps", "list")
-    assert [line.split()[-1] for line in out.splitlines()] == ["CALLERS", "keys"]
+    assert [line.split()[-1] for line in out.splitlines()[:2]] == ["CALLERS", "keys"]
     assert await run("apps", "delete", "shop") == (0, "Deleted app shop.\n", "")
     code, _, err = await run("apps", "show", "shop")
     assert (code, err) == (1, "smartgw apps: app shop not found\n")

@@ -7,7 +7,7 @@ from xml.etree import ElementTree
 import pytest
 
 from tests.chaos import checker, planted, schedule, timeline
-from tests.chaos.history import Delivery, Event, History, Problem, Request, Status, Usage
+from tests.chaos.history import AppStatus, Delivery, Event, History, Problem, Request, Status, Usage
 from tests.chaos.schedule import Step
 from tests.chaos.topology import GATEWAYS, HOSTS, MEMBERS
 from tests.support.paths import REPO
@@ -27,6 +27,16 @@ def violated(**fields: Any) -> list[str]:
     results = checker.check(history)
     del results["workload"]  # These histories have only the requests that a test is about.
     return [name for name, result in results.items() if result.violations]
+
+
+@pytest.mark.parametrize("live", [True, False])
+@pytest.mark.parametrize(("seconds", "expected"), [(12, []), (28, ["liveness"])])
+def test_a_status_may_be_wrong_only_briefly(live: bool, seconds: int, expected: list[str]) -> None:
+    samples = [
+        AppStatus(time, "gw-1", "shop", live, None, works=live == (time % 40 > seconds))
+        for time in range(0, 80, 4)
+    ]
+    assert violated(app_statuses=samples) == expected
 
 
 def test_rejecting_every_request_does_not_pass() -> None:

@@ -22,6 +22,7 @@ from smartgw.control.api.resources import (
 )
 from smartgw.control.api.responses import BadBody, resolve_tenant
 from smartgw.control.context import Context
+from smartgw.control.live_status import StatusView
 from smartgw.features.apps.access_policy import (
     ACCESS_POLICY_FIELDS,
     AccessPolicySpec,
@@ -71,6 +72,7 @@ class AppResource(StoredObject, PolicyResource, AppWrite):
     """A registered app, as currently applied on this gateway."""
 
     app_id: str = Field(examples=["shop"])
+    status: StatusView
     label: str | None = Field(examples=["shop"], description=LABEL_DESCRIPTION)
     hostnames: list[str] = Field(examples=[["www.shop.example"]])
     listener: str | None = Field(examples=[None], description=LISTENER_DESCRIPTION)
@@ -167,7 +169,7 @@ class AppsApi(Endpoints, tag="apps"):
         Returns the app as applied on this gateway. The Age header shows how stale it may be.
         """
         app_id = call.path["app_id"]
-        return self._apps.read(call, app_key(app_id), app_id)
+        return self._apps.read(call, app_key(app_id), app_id, cacheable=False)
 
     @endpoint(
         "PUT",
@@ -235,6 +237,7 @@ class AppsApi(Endpoints, tag="apps"):
         return {
             **APP_CODEC.dump(app, include_defaults=True, by_alias=False),
             **write_access_policy(app.access),
+            "status": self._context.statuses.app(app.app_id).view(),
             "internal": is_internal_app(desired, app.app_id),
             "served": [*subdomains, *hostnames],
         }

@@ -1,16 +1,17 @@
 """`smartgw apps`: shows and changes registered apps."""
 
 import argparse
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 from smartgw.client import traffic
-from smartgw.client.client import ApiClient, action, connect, print_list
+from smartgw.client.client import action, connect, print_list
 from smartgw.client.edits import changed_fields, option_arguments
 from smartgw.client.errors import CommandError
 from smartgw.client.output import cell_text, field_lines, plural, print_result
 from smartgw.client.parser import Command, argument
 from smartgw.client.resource import Item, Resource
+from smartgw.client.tables import status_cell
 from smartgw.client.wait import WAIT_OPTIONS, print_write_result
 from smartgw.features.apps.cli.move import MOVE
 from smartgw.features.apps.cli.options import OPTIONS, STATES
@@ -66,7 +67,7 @@ APPS = Resource(
     columns={
         "APP": "app_id",
         "TENANT": "tenant",
-        "STATE": "state",
+        "STATUS": lambda app: status_cell(app["status"]),
         "PINNED TO": _owner_text,
         "SERVED AS": "served",
         "LISTENER": "listener",
@@ -82,26 +83,7 @@ APPS = Resource(
 def _list(args: argparse.Namespace) -> int:
     api = connect(args)
     page = api.list_all(APPS.path, APPS.key, {"state": args.state} if args.state else None)
-    suspended = _suspended_tenants(api, page["apps"])
-    apps = [
-        app | {"state": "tenant suspended"} if app["tenant"] in suspended else app
-        for app in page["apps"]
-    ]
-    return print_list(args, page, APPS.table(apps))
-
-
-def _suspended_tenants(api: ApiClient, apps: Sequence[Item]) -> set[str]:
-    """Return which of these apps' tenants are suspended, which an app's `state` omits."""
-    tenants = {app["tenant"] for app in apps if app["tenant"]}
-    listed = api.visible_items("/api/v3/tenants", "tenants") if tenants else []
-    return tenants & {tenant["tenant"] for tenant in listed if tenant["suspended"]}
-
-
-def _notes(api: ApiClient, app: Item) -> Iterator[str]:
-    for tenant in _suspended_tenants(api, [app]):
-        yield f'Tenant "{tenant}" is suspended, so this app returns 503.'
-    if app["moving_to"]:
-        yield f"Writes are paused while this app moves to {app['moving_to']}."
+    return print_list(args, page, APPS.table(page["apps"]))
 
 
 def _show(args: argparse.Namespace) -> int:
@@ -112,10 +94,14 @@ def _show(args: argparse.Namespace) -> int:
     answer = api.request("GET", f"{path}/rules")
     rules = {} if answer.status == 404 else api.result(answer)
     routes = plural(len(rules.get("routes") or ()), "routes")
+    status = app["status"]
+    hosts = live["hosts"]
     facts = {
         "url": live["url"],
-        "health": _health(app, live, rules),
-        "hosts": f"{live['hosts']['healthy']} of {live['hosts']['total']} healthy",
+        "status": f"{status['state']}: {status['message']}",
+        "since": status["since"],
+        "next": status["next_step"],
+        "hosts": hosts["total"] and f"{hosts['healthy']} of {hosts['total']} healthy",
         "protection": "; ".join(_protection(app, rules)) or "none: anyone can call it",
         "hostnames": app["served"],
         "owner": live["owner"] or app["owner"],
@@ -124,26 +110,10 @@ def _show(args: argparse.Namespace) -> int:
     }
     shown = {name: value for name, value in facts.items() if value} | _changed_settings(app)
     lines = (
-        *_notes(api, app),
         *field_lines(shown, _NAME_WIDTH),
         *traffic.traffic_lines(live, _NAME_WIDTH),
     )
     return print_result(args, {**app, "url": facts["url"], "traffic": live}, lines)
-
-
-def _health(app: Item, live: Item, rules: Item) -> str:
-    """Sum up whether an app works. `live` is its status across all gateways."""
-    if app["state"] != "active":
-        return f"{app['state']}; to serve it again, run: smartgw apps resume {app['app_id']}"
-    details = f"for details, run: smartgw explain {app['app_id']}"
-    # Catalogs and routes can send requests elsewhere, so such an app may need no hosts.
-    if not (live["hosts"]["total"] or app["catalog"] or rules.get("routes")):
-        return f"no hosts; to add one, run: smartgw invite host --app {app['app_id']}"
-    if live["hosts"]["total"] and not live["hosts"]["healthy"]:
-        return f"no healthy hosts; {details}"
-    if live["problem"] in ("critical", "warning"):
-        return f"{live['problem']}; {details}"
-    return "healthy" if live["hosts"]["healthy"] else "no problems reported"
 
 
 def _protection(app: Item, rules: Item) -> Iterator[str]:
@@ -199,7 +169,9 @@ def _write(args: argparse.Namespace) -> int:
         summary += " (internal: not reachable from outside)"
     if response.status == 201 and app["owner"]:
         summary += f"; its owner is pinned to {app['owner']}"
-    lines = [summary, *(response.changes if args.action == "set" else ()), *_notes(api, app)]
+    lines = [summary, *(response.changes if args.action == "set" else ())]
+    if app["status"]["reason"] in ("tenant_suspended", "app_moving"):
+        lines.append(app["status"]["message"])
     if args.action == "create":
         lines.append(f"To connect its server, run: smartgw invite host --app {args.name}")
     return print_write_result(args, app, lines)
@@ -214,7 +186,7 @@ COMMAND = Command(
         "list": action(
             "list apps", argument("--state", choices=STATES, help="filter by state"), run=_list
         ),
-        "show": action("show an app's URL, health, protection and errors", APPS.name, run=_show),
+        "show": action("show an app's URL, status, protection and errors", APPS.name, run=_show),
         "create": action("add an app", *option_arguments(OPTIONS, edits=False), *_WRITE),
         "set": action(
             "change an app's settings, or create it", *option_arguments(OPTIONS), *_WRITE

@@ -16,6 +16,7 @@ from smartgw_hosts.protocol.placement import Placement
 
 MAX_SAMPLED_APPS: Final = 10_000
 """Number of apps sampled to estimate the share that an unreachable cluster owns."""
+MAX_TENANT_APPS: Final = 500
 MAX_UNLISTED_OWNERS: Final = 20
 
 
@@ -24,6 +25,7 @@ class _Outage:
     """A summary of an unreachable cluster's apps, and the counters at the start of the outage."""
 
     apps: str
+    owned: list[str]
     errors: int
     failovers: int
 
@@ -42,8 +44,8 @@ class ClusterMonitor:
         for cluster in self._outages.keys() - unreachable.keys():
             del self._outages[cluster]
         for cluster in unreachable.keys() - self._outages.keys():
-            apps = await asyncio.to_thread(self._apps_of, cluster)
-            self._outages[cluster] = _Outage(apps, *self._totals())
+            apps, owned = await asyncio.to_thread(self._apps_of, cluster)
+            self._outages[cluster] = _Outage(apps, owned[:MAX_TENANT_APPS], *self._totals())
         return [self._finding(cluster, outage) for cluster, outage in self._outages.items()]
 
     async def unlisted_owners(self) -> list[Finding]:
@@ -68,6 +70,7 @@ class ClusterMonitor:
 
     def _finding(self, cluster: str, outage: _Outage) -> Finding:
         heartbeat = self._context.heartbeat
+        status = self._context.statuses.app
         failed = heartbeat.unreachable.get(cluster, {})
         errors, failovers = self._totals()
         lost = errors - outage.errors
@@ -86,19 +89,20 @@ class ClusterMonitor:
             facts,
             Subject(SubjectKind.CLUSTER, cluster),
             requests=lost,
+            tenant_apps=[app for app in outage.owned if status(app).reason == "owner_unreachable"],
             affects=frozenset(heartbeat.reports.gateways(cluster)),
         )
 
-    def _apps_of(self, cluster: str) -> str:
-        """Describe the active apps that a cluster owns. Inactive apps return 503 anyway."""
+    def _apps_of(self, cluster: str) -> tuple[str, list[str]]:
+        """Describe and list the active apps that a cluster owns. Others return 503 anyway."""
         context = self._context
         owned: list[str] = []
         for count, app_id in enumerate(context.apps.ids(), 1):
             if context.apps.is_active(app_id) and context.apps.owner(app_id) == cluster:
                 owned.append(app_id)
             if count == MAX_SAMPLED_APPS:
-                return f"its apps, {100 * len(owned) // count} % of all,"
-        return summarize_names(owned, 3) if owned else "its apps"
+                return f"its apps, {100 * len(owned) // count} % of all,", owned
+        return summarize_names(owned, 3) if owned else "its apps", owned
 
 
 def _unlisted_owners(view: ClusterView, placements: PersistentMap[str, Placement]) -> list[Finding]:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from smartgw.features.hosts.problems import APP_DOWN_FOR_TENANTS
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.telemetry.problem import Finding, ProblemType, Severity
 from smartgw_hosts.ownership.clusters import ClusterState
@@ -13,6 +14,7 @@ CLUSTER_UNREACHABLE = ProblemType(
     message="Cluster {cluster} is unreachable: {gateways} ({why}).",
     effect="Writes to {apps} get 502 or 504. Reads go to other clusters' hosts.{counts}",
     next="On its machines ({addresses}): smartgw status",
+    tenant_text=APP_DOWN_FOR_TENANTS,
 )
 DIRECTORY_DOWN = ProblemType(
     id="directory_down",

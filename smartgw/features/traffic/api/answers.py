@@ -6,11 +6,12 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import chain
 
+from smartgw.base import slices
 from smartgw.control.api.responses import rfc3339
 from smartgw.control.context import Context
 from smartgw.features.hosts.api.hosts import HostRow
 from smartgw.features.hosts.feature import HostsFeature
-from smartgw.features.traffic import messages, models, slices
+from smartgw.features.traffic import messages, models
 from smartgw.features.traffic.history import HANDLED, TIERS, SeriesKey
 from smartgw.features.traffic.messages import MAX_RANKED
 from smartgw.features.traffic.peers import Peers

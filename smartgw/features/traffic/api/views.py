@@ -4,17 +4,18 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
-from functools import cached_property
 from itertools import chain
 from typing import Any, Final, TypeVar
 
+from smartgw.base import slices
 from smartgw.base.permissions import DEFAULT_TENANT, Permissions
 from smartgw.control.api.responses import bad_parameter, unknown
 from smartgw.control.context import Context
+from smartgw.control.live_status import LiveState
 from smartgw.features.apps.queries import get_app, serving_app
 from smartgw.features.hosts.api.hosts import HostRow
 from smartgw.features.hosts.tunnels.joining import app_url
-from smartgw.features.traffic import messages, models, slices
+from smartgw.features.traffic import messages, models
 from smartgw.features.traffic.collector import Collector
 from smartgw.features.traffic.history import ENTERED, HANDLED, TIERS, SeriesKey
 from smartgw.features.traffic.inventory import AppEntry, HostCount, HostIndex, HostKey, state_rank
@@ -23,7 +24,6 @@ from smartgw.features.traffic.peers import MAX_CACHE_SECONDS, Peers
 from smartgw.features.traffic.recorder import STEP_SECONDS, Part, Table, minute_seconds
 from smartgw.features.traffic.tally import Tally
 from smartgw.telemetry.failed_requests import MESSAGES
-from smartgw.telemetry.problem import Severity, SubjectKind
 
 Json = dict[str, Any]
 T = TypeVar("T")
@@ -45,6 +45,7 @@ _TRAFFIC_COLUMNS: Final[Mapping[str, Callable[[Tally], float | None]]] = {
 }
 _ROWS_PER_QUERY: Final = 200
 """This many IDs or failed requests fit in one NATS message."""
+_URGENCY: Final = (LiveState.DOWN, LiveState.DEGRADED, LiveState.LIVE, LiveState.PENDING)
 _NO_TRAFFIC: Final = Tally()
 _NO_HOSTS: Final = HostCount()
 
@@ -222,30 +223,16 @@ class View:
             "state": None if record is None else record.state.value,
             "url": app_url(app_id, self._state, self._context.settings) or None,
             "owner": self._context.apps.owner(app_id),
-            "problem": self._severities.get(app_id),
+            "status": self._context.statuses.app(app_id).view(),
             "hosts": asdict(self._hosts.by_app.get(app_id, _NO_HOSTS)),
             "stats": self._stats(traffic),
         }
 
     def _urgency(self, app: AppEntry) -> int:
-        """Rank apps with problems first, then those with no healthy host or only some."""
-        if severity := self._severities.get(app.app_id):
-            return severity.rank
-        hosts = self._hosts.by_app.get(app.app_id, _NO_HOSTS)
-        if hosts.healthy == hosts.total:
-            return len(Severity) + 2
-        return len(Severity) + bool(hosts.healthy)
-
-    @cached_property
-    def _severities(self) -> Mapping[str, Severity]:
-        """The severity of each app's worst problem."""
-        severities: dict[str, Severity] = {}
-        for shared in self._context.heartbeat.problems():
-            problem = shared.problem
-            if problem.kind == SubjectKind.APP and problem.ended is None:
-                # Problems are sorted by severity, so the first is the worst.
-                severities.setdefault(problem.name, problem.severity)
-        return severities
+        """Rank the apps that are down first, unless they were turned off."""
+        if not self._context.apps.is_active(app.app_id):
+            return len(_URGENCY)
+        return _URGENCY.index(self._context.statuses.app(app.app_id).state)
 
     def _tenant_of(self, app_id: str) -> str | None:
         record = get_app(self._state, app_id)

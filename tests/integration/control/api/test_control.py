@@ -99,6 +99,7 @@ async def test_an_app_is_registered_read_replaced_and_deleted(call: Caller) -> N
     created = await call("PUT", "/api/v3/apps/shop", FULL_APP)
     assert created.status == 201
     assert created.body.pop("updated_at").startswith("20")
+    assert created.body.pop("status")["reason"] == "app_suspended"
     etag = created.body.pop("etag")
     assert created.headers["ETag"] == f'"{etag}"'
     assert created.body == {
@@ -344,12 +345,15 @@ async def test_if_none_match_creates_but_never_replaces(call: Caller) -> None:
 
 
 async def test_a_conditional_read_returns_304(call: Caller) -> None:
-    """10.3: If-None-Match on a read: 304 with the ETag."""
-    tag = (await call("PUT", "/api/v3/apps/shop", {})).headers["ETag"]
+    """10.3: If-None-Match on a read: 304 with the ETag, unless a status may have changed."""
+    await call("PUT", "/api/v3/apps/shop", {})
+    assert (await call("GET", "/api/v3/apps/shop", If_None_Match="*")).status == 200
+    path = "/api/v3/apps/shop/rules"
+    tag = (await call("PUT", path, {"routes": [{"name": "all"}]})).headers["ETag"]
     for condition in (tag, f"W/{tag}", f'"x", {tag}', "*"):
-        response = await call("GET", "/api/v3/apps/shop", If_None_Match=condition)
+        response = await call("GET", path, If_None_Match=condition)
         assert (response.status, response.body, response.headers["ETag"]) == (304, None, tag)
-    assert (await call("GET", "/api/v3/apps/shop", If_None_Match='"x"')).status == 200
+    assert (await call("GET", path, If_None_Match='"x"')).status == 200
 
 
 @pytest.mark.parametrize("condition", ["5", '"5', "W/5", '"a" "b"', 'w/"5"', '"\\u00e4"x'])

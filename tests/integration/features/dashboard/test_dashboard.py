@@ -14,6 +14,7 @@ from urllib.parse import quote
 import pytest
 from aiohttp import ClientResponse, ClientSession, web
 
+from smartgw.base import slices
 from smartgw.control.api.authentication import (
     CODE_SECONDS,
     MAX_CODES,
@@ -28,7 +29,6 @@ from smartgw.control.health.events import EventKind
 from smartgw.features.dashboard import api as page
 from smartgw.features.dashboard import pages
 from smartgw.features.hosts.feature import HostsFeature
-from smartgw.features.traffic import slices
 from smartgw.features.traffic.feature import TrafficFeature
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.telemetry.traffic_counts import TrafficCounts
@@ -319,7 +319,7 @@ async def test_tables_list_problems_first(visitor: DashboardClient) -> None:
         *(FakeHost("shop-1"), FakeHost("shop-2"), FakeHost("shop-3", state="drained")),
         FakeHost("bank-1", state="unhealthy", apps=("bank",)),
     ]
-    gateway.feature(HostsFeature).monitor.apply_changes(cast(list[HostRecord], hosts), [], 0.0)
+    gateway.feature(HostsFeature).monitor.apply_changes(cast(list[HostRecord], hosts), [])
     counts = TrafficCounts()
     counts.count("shop", "shop-2", 500, 0.1)
     recorder = gateway.feature(TrafficFeature).recorder
@@ -356,7 +356,7 @@ async def test_unhealthy_hosts_and_apps_are_prominent(visitor: DashboardClient) 
     host_monitor = gateway.feature(HostsFeature).monitor
     records = [host("shop-1"), replace(host("bank-1", "lease_expired"), apps=("bank",))]
     gateway.all_hosts = cast(list[FakeHost], records)
-    host_monitor.apply_changes(records, [], 0.0)
+    host_monitor.apply_changes(records, [])
     for now in (1.0, 2.0):
         gateway.monitor.history.update(problems(host_monitor), now)
     _, result = await visitor.request("GET", "/api/v3/problems", visitor.operator)

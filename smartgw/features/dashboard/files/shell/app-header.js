@@ -1,7 +1,7 @@
 // The heading and tabs above each of an app's views.
 import { getOrNull, path } from "../core/api.js";
 import { href, readLocation } from "../core/router.js";
-import { badge, html, icon, nothing } from "../ui/index.js";
+import { html, icon, nothing, statusBadge } from "../ui/index.js";
 
 const TABS = [
   { label: "Overview", segments: [] },
@@ -17,20 +17,6 @@ const TABS = [
 /** @param {string} appId */
 export function loadAppHeader(appId) {
   return getOrNull(path`traffic/apps/${appId}`);
-}
-
-/**
- * Sums up an app's state and the health of its hosts.
- * @param {any} app A row of `traffic/apps`.
- */
-export function appStatus({ state, problem, hosts }) {
-  if (state === "suspended") return badge("neutral", "Suspended");
-  if (state === "retired") return badge("neutral", "Retired");
-  if (!hosts.total) return badge(problem ?? "neutral", "No hosts");
-  if (!hosts.healthy) return badge("critical", "Down");
-  if (problem === "critical") return badge("critical", "Failing");
-  if (problem === "warning" || hosts.healthy < hosts.total) return badge("warning", "Degraded");
-  return badge("ok", "Healthy");
 }
 
 /** @param {string} url */
@@ -56,7 +42,7 @@ export function appHeader(appId, app) {
     <a class="back-link" href=${href("apps")}>${icon("chevron-left")} Apps</a>
     <div class="app-title">
       <h1>${appId}</h1>
-      ${app ? appStatus(app) : nothing}
+      ${app ? statusBadge(app.status) : nothing}
       ${app?.url ? appLink(app.url) : nothing}
     </div>
     <nav class="tabs" aria-label="App">${tabs}</nav>

@@ -1,4 +1,5 @@
 // Status indicators. Each tone has its own icon, so that color is never the only signal.
+import { humanize } from "../core/format.js";
 import { html, nothing } from "../core/lit.js";
 import { icon } from "./icon.js";
 
@@ -25,6 +26,14 @@ const STEP_STATES = {
  */
 export function badge(tone, text) {
   return html`<span class="status tone-${tone}">${icon(TONE_ICONS[tone])}${text}</span>`;
+}
+
+/** @type {Record<string, string>} */
+export const STATUS_TONES = { live: "ok", degraded: "warning", pending: "info", down: "critical" };
+
+/** @param {{state: string}} status The `status` of an app or a hostname. */
+export function statusBadge({ state }) {
+  return badge(STATUS_TONES[state], humanize(state));
 }
 
 /**

@@ -16,11 +16,18 @@ import {
   stats,
   table,
 } from "../ui/index.js";
-import { certificatesCard, domainsCard, keysCard, routesCard, usageCard } from "./app/cards.js";
+import {
+  certificatesCard,
+  domainsCard,
+  keysCard,
+  modelsCard,
+  routesCard,
+  usageCard,
+} from "./app/cards.js";
 import { hostColumns, hostKey } from "./hosts/columns.js";
 import { optional, unsorted, viewAll } from "./shared/common.js";
 import { requestTable } from "./shared/failed-requests.js";
-import { loadProblems, problemList } from "./shared/problems.js";
+import { loadProblems, problemList, statusNotice } from "./shared/problems.js";
 import { loadTraffic, trafficCharts, trafficStats } from "./shared/traffic.js";
 
 /** @import { App, Host, Problem } from "./shared/types.js" */
@@ -73,8 +80,10 @@ function relatedProblems({ app, hosts, problems, domains }) {
     domain: domainNames,
     certificate: domainNames,
   };
-  return problems.active.filter((/** @type {Problem} */ { subject }) =>
-    names[subject.kind]?.includes(subject.name),
+  // The app's status already explains `app_down`.
+  return problems.active.filter(
+    (/** @type {Problem} */ { id, subject }) =>
+      id !== "app_down" && names[subject.kind]?.includes(subject.name),
   );
 }
 
@@ -170,16 +179,18 @@ export default {
     const { app, traffic, hosts, requests, record, routes, domains, certificates, keys, usage } =
       data;
     const modelUsage = usage?.usage.filter((/** @type {any} */ row) => row.model) ?? [];
-    const hostList = hostsCard(app, hosts);
+    const routed = record?.catalog || (routes?.routes.length && app.status.reason !== "no_hosts");
+    const hostList = routed && !hosts.found ? nothing : hostsCard(app, hosts);
     return page(
       {},
-      html`${problemList(relatedProblems(data))} ${coverageNote(app.coverage)}
+      html`${statusNotice(app.status)} ${problemList(relatedProblems(data))} ${coverageNote(app.coverage)}
       ${hosts.found ? nothing : hostList}
-      ${stats(trafficStats(app.stats, app.hosts))}
+      ${stats(trafficStats(app.stats, app.hosts.total ? app.hosts : undefined))}
       <div class="page-heading"><h2>Traffic</h2>${rangePicker()}</div>
       ${trafficCharts(traffic)} ${hosts.found ? hostList : nothing} ${requestsCard(app, requests)}
       <div class="two-columns">
-        ${detailsCard(app, record)} ${routesCard(app.app_id, routes?.routes ?? [])}
+        ${detailsCard(app, record)}
+        ${record?.catalog ? modelsCard(app.app_id, record.catalog) : routesCard(app.app_id, routes?.routes ?? [])}
         ${domainsCard(app.app_id, domains?.domains)} ${certificatesCard(certificates?.certificates)}
         ${keysCard(app.app_id, keys?.keys)} ${usageCard(app.app_id, modelUsage)}
       </div>`,

@@ -20,7 +20,7 @@ import { COMPACT_APP_COLUMNS } from "./apps/columns.js";
 import { installationMap } from "./overview/map.js";
 import { addAppButton, optional, viewAll } from "./shared/common.js";
 import { itemCard } from "./shared/item-card.js";
-import { loadProblems, problemList, resolvedList } from "./shared/problems.js";
+import { loadProblems, problemSummary, resolvedList } from "./shared/problems.js";
 import { describeChange, loadTraffic, trafficCharts, trafficStats } from "./shared/traffic.js";
 
 /** @import { App, Change, Summary } from "./shared/types.js" */
@@ -118,7 +118,7 @@ export default {
   },
 
   render({ summary, problems, traffic, apps, hosts, rollouts }) {
-    const health = html`${problems.active.length ? problemList(problems.active) : notice("ok", "No problems.")}
+    const health = html`${problemSummary(problems.active)}
     ${resolvedList(problems.resolved)} ${rolloutNotices(rollouts)} ${coverageNote(summary.coverage)}`;
     const heading = { title: "Overview", subtitle: inventory(summary) };
     if (!summary.apps && !traffic.series.rate.some(Boolean)) {

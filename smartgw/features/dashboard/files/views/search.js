@@ -2,8 +2,7 @@
 import { ApiError, get } from "../core/api.js";
 import { humanize } from "../core/format.js";
 import { href } from "../core/router.js";
-import { appStatus } from "../shell/app-header.js";
-import { badge, emptyState, html, page, table } from "../ui/index.js";
+import { badge, emptyState, html, page, statusBadge, table } from "../ui/index.js";
 import { domainHref, domainStatus } from "./domains/actions.js";
 import { HOST_TONES } from "./hosts/columns.js";
 
@@ -60,7 +59,7 @@ async function search(text) {
       kind: "App",
       name: app.app_id,
       target: href("apps", app.app_id),
-      detail: appStatus(app),
+      detail: statusBadge(app.status),
     })),
     ...domains.map((claim) => ({
       kind: "Domain",

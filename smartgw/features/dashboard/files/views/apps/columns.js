@@ -1,7 +1,7 @@
 // The columns of app tables.
+import { humanize } from "../../core/format.js";
 import { isOperator } from "../../core/session.js";
-import { appStatus } from "../../shell/app-header.js";
-import { html } from "../../ui/index.js";
+import { html, statusBadge } from "../../ui/index.js";
 import { appLink, healthyOfTotal, TRAFFIC_COLUMNS, unsorted } from "../shared/common.js";
 
 /** @import { Column } from "../../ui/table.js" */
@@ -12,13 +12,18 @@ function nameCell({ app_id, url }) {
   return html`${appLink(app_id)}<span class="cell-note">${url?.replace(/^https?:\/\/|\/$/g, "")}</span>`;
 }
 
+/** @param {App} app */
+function statusCell({ status }) {
+  return html`${statusBadge(status)}<span class="cell-note">${status.reason && humanize(status.reason)}</span>`;
+}
+
 /** @returns {Column[]} */
 export function appColumns() {
   /** @type {Column} */
   const tenant = { title: "Tenant", cell: (app) => app.tenant ?? "–" };
   return [
     { title: "App", sort: "app_id", cell: nameCell },
-    { title: "Status", cell: appStatus },
+    { title: "Status", cell: statusCell },
     ...(isOperator() ? [tenant] : []),
     { title: "Owner cluster", cell: (app) => app.owner ?? "–" },
     { title: "Healthy hosts", numeric: true, cell: (app) => healthyOfTotal(app.hosts) },
@@ -29,6 +34,6 @@ export function appColumns() {
 /** @type {Column[]} */
 export const COMPACT_APP_COLUMNS = [
   { title: "App", cell: (app) => appLink(app.app_id) },
-  { title: "Status", cell: appStatus },
+  { title: "Status", cell: statusCell },
   ...unsorted(TRAFFIC_COLUMNS),
 ];

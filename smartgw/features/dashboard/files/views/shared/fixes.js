@@ -26,8 +26,8 @@ function resume({ subject }) {
 }
 
 /** @type {Fix} */
-function addHost({ subject }) {
-  if (subject.kind !== "app") return null;
+function addHost({ subject, next_step }) {
+  if (subject.kind !== "app" || !next_step.includes("invite host")) return null;
   return { label: "Add host", right: "write", href: href("apps", subject.name, "connect") };
 }
 

@@ -3,11 +3,12 @@ import { get } from "../../core/api.js";
 import { humanize, plural } from "../../core/format.js";
 import { href, readLocation } from "../../core/router.js";
 import { isOperator } from "../../core/session.js";
-import { badge, button, copyable, html, nothing, repeat, time } from "../../ui/index.js";
+import { badge, button, copyable, html, nothing, notice, repeat, time } from "../../ui/index.js";
+import { STATUS_TONES } from "../../ui/status.js";
 import "./common.js";
 import { fixButton } from "./fixes.js";
 
-/** @import { Problem } from "./types.js" */
+/** @import { Problem, Status } from "./types.js" */
 
 /**
  * A command at the end of a text, unless it is followed by more prose. The text may contain a
@@ -45,6 +46,19 @@ export function problemsAbout(problems, kind, name) {
 function withCommand(text) {
   const [, before, command] = TRAILING_COMMAND.exec(text) ?? [];
   return command && SIMPLE_COMMAND.test(command) ? html`${before}${copyable(command)}` : text;
+}
+
+/**
+ * Explains a status that is not simply live.
+ * @param {Status} status
+ */
+export function statusNotice({ state, reason, message, next_step, since }) {
+  if (!reason) return nothing;
+  return notice(
+    STATUS_TONES[state],
+    html`<p>${message} <span class="text-muted">Started ${time(since)}.</span></p>
+    ${next_step ? html`<p><strong>Next:</strong> ${withCommand(next_step)}</p>` : nothing}`,
+  );
 }
 
 /** @param {Problem} problem */
@@ -102,6 +116,20 @@ export function problemList(problems, { runbookLinks = isOperator() } = {}) {
     <summary>${plural(rest.length, "more problem")}</summary>${list(rest)}
   </details>`;
   return html`${list(problems.slice(0, MAX_VISIBLE))}${rest.length ? more : nothing}`;
+}
+
+/**
+ * Shows the problems that need attention, and collapses those that only inform.
+ * @param {Problem[]} problems
+ */
+export function problemSummary(problems) {
+  const urgent = problems.filter(({ severity }) => severity !== "info");
+  const notices = problems.filter(({ severity }) => severity === "info");
+  const collapsed = html`<details class="more-problems">
+    <summary>${plural(notices.length, "notice")}</summary>${problemList(notices)}
+  </details>`;
+  return html`${urgent.length ? problemList(urgent) : notice("ok", "No problems.")}
+  ${notices.length ? collapsed : nothing}`;
 }
 
 /** @param {Problem[]} problems */

@@ -52,13 +52,22 @@
  */
 
 /**
+ * @typedef {object} Status
+ * @property {string} state
+ * @property {string | null} reason
+ * @property {string} message
+ * @property {string | null} next_step
+ * @property {string} since
+ */
+
+/**
  * @typedef {object} App
  * @property {string} app_id
  * @property {string | null} tenant
  * @property {string | null} state Null if the app is announced by a host but not registered.
  * @property {string | null} url
  * @property {string | null} owner
- * @property {Severity | null} problem
+ * @property {Status} status
  * @property {HostCounts} hosts
  * @property {Stats} stats
  */

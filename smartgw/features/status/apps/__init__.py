@@ -1,0 +1,1 @@
+"""Decides whether each app can serve requests."""

@@ -1,0 +1,276 @@
+"""Decides whether an app can serve requests, by the rules that `proxy/targets.py` routes by.
+
+Tenants read these texts, so they name no hosts, addresses or apps of other tenants.
+"""
+
+import shlex
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from smartgw.control.health.heartbeat import UpstreamGroup
+from smartgw.control.live_status import LiveState, Status
+from smartgw.features.apps.queries import get_app, is_catalog_only, is_tenant_suspended
+from smartgw.features.apps.records import App
+from smartgw.features.status.apps.routes import Destination, Hosts, Target, Url
+from smartgw.routing.clusters.view import ClusterView
+from smartgw.routing.policy import AppState
+from smartgw.routing.rules.document import StatusUpstream, glob_matches
+from smartgw.state.config_state import ConfigState
+from smartgw_hosts.protocol.ids import ANY_CLUSTER
+
+HEALTHY: Final = "healthy"
+_HOST_FAULTS: Final = ("app_unreachable", "app_unhealthy", "hosts_unreachable")
+HOST_REASONS: Final = ("hosts_drained", *_HOST_FAULTS, "no_matching_hosts", "no_hosts")
+"""Why a cluster has no host for a request, most specific first."""
+_TEXTS: Final = {
+    "tenant_suspended": ('Tenant "{tenant}" is suspended.', "Ask the operator to resume it."),
+    "app_suspended": ('App "{app}" is suspended.', "Run: smartgw apps resume {quoted}"),
+    "app_retired": ('App "{app}" is retired.', "Run: smartgw apps resume {quoted}"),
+    "app_moving": (
+        'Writes are paused while "{app}" moves to {cluster}.',
+        "Wait for the move to finish.",
+    ),
+    "not_registered": (
+        'App "{app}" is not registered.',
+        "To see why its hosts have not registered it: smartgw hosts",
+    ),
+    "rules_loading": ("The app's rules are being loaded.", "Wait a few seconds."),
+    "rules_unreadable": ("This gateway cannot read the app's rules.", "Upgrade the gateway."),
+    "no_hosts": (
+        'App "{app}" has no hosts{where}.',
+        "Start its host, or add one: smartgw invite host --app {quoted}{option}",
+    ),
+    "app_unreachable": (
+        'A host is connected{where}, but cannot reach "{app}".',
+        "Start the app. If it is running, the host's log has the reason.",
+    ),
+    "app_unhealthy": (
+        'App "{app}" fails its health check{where}.',
+        "Read the app's log. The host's log has the result of the check.",
+    ),
+    "hosts_drained": (
+        'The hosts of "{app}"{where} are drained.',
+        "Run: smartgw hosts undrain HOST",
+    ),
+    "hosts_unreachable": (
+        'The hosts of "{app}"{where} are unavailable.',
+        "Check that smartgw host is running. For each host's reason: smartgw hosts",
+    ),
+    "no_matching_hosts": (
+        'No healthy host of "{app}"{where} has the required version, region or deployment.',
+        "Start a matching host, or change the rules. For details: smartgw explain {quoted}",
+    ),
+    "some_hosts_down": (
+        'Some hosts of "{app}" are unavailable, and the others serve its requests.',
+        "For each host's reason: smartgw hosts",
+    ),
+    "owner_unreachable": (
+        'Cluster {cluster}, which owns "{app}", is unreachable.',
+        "Restore the cluster, or run: smartgw apps move {quoted} --to CLUSTER --force",
+    ),
+    "owner_unlisted": (
+        'App "{app}" is pinned to cluster {cluster}, which is not in the directory.',
+        "Run: smartgw apps move {quoted} --to CLUSTER --force",
+    ),
+    "hosts_unknown": (
+        "Cluster {cluster} is reachable, but has not reported its hosts.",
+        "Ask a gateway of {cluster} for the app's status.",
+    ),
+    "upstream_missing": (
+        "The upstream does not exist, or this app may not use it.",
+        "For details: smartgw explain {quoted}",
+    ),
+    "upstream_unreachable": (
+        "The upstream URL is unreachable, or fails its health check.",
+        "Check the upstream server. For details: smartgw explain {quoted}",
+    ),
+    "deployment_down": ("Its shared deployment is unavailable.", "Contact the operator."),
+    "fixed_error": (
+        "The app's rules answer with status {code}.",
+        "To review them: smartgw apps rules show {quoted}",
+    ),
+    "requests_failing": (
+        "The app is reachable, but many of its requests fail.",
+        "For details: smartgw explain {quoted}",
+    ),
+}
+"""The message and the next step for each reason."""
+
+
+def _live(message: str) -> Status:
+    return Status(state=LiveState.LIVE, message=message, since=0)
+
+
+SERVED: Final = _live("Requests reach the app.")
+
+
+def fault(reason: str, app_id: str, state: LiveState = LiveState.DOWN, **facts: object) -> Status:
+    """Return the status for a reason. As everywhere in this module, the caller sets `since`."""
+    facts |= {"app": app_id, "quoted": shlex.quote(app_id)}
+    message, next_step = (text.format_map(facts) for text in _TEXTS[reason])
+    return Status(state=state, reason=reason, message=message, next_step=next_step, since=0)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Facts:
+    """What a gateway knows about the installation.
+
+    Attributes:
+        unreachable: The peer clusters in which no gateway responds.
+        reported: The clusters whose hosts are known.
+        groups: Returns the clusters and groups that list an app ID or URL key of a tenant.
+    """
+
+    state: ConfigState
+    view: ClusterView
+    unreachable: Collection[str]
+    reported: Collection[str]
+    groups: Callable[[str, str], Iterable[tuple[str, UpstreamGroup]]]
+
+
+def serving_status(app: App, destinations: Sequence[Destination] | None, facts: Facts) -> Status:
+    """Return whether an app serves the requests that reach a gateway.
+
+    It is down if its default route fails or no upstream works, and degraded if another route fails.
+    """
+    if inactive := _inactive(app, facts):
+        return inactive
+    if destinations is None:
+        return fault("rules_unreadable", app.app_id)
+    # A redirect or a blocked path says nothing about whether the app behind the others works.
+    relevant = [item for item in destinations if item.is_default or not _is_fixed(item)]
+    results = [(item, _destination(app, item, facts)) for item in relevant or destinations]
+    if not results:
+        return fault("upstream_missing", app.app_id)
+    proxied = [status for item, status in results if not _is_fixed(item)]
+    failed = [status for _, status in results if not status.live]
+    for item, status in results:
+        if item.is_default and not status.live:
+            return status
+    if not failed:
+        statuses = proxied or [results[0][1]]
+        return next((status for status in statuses if status.reason), statuses[0])
+    if len(failed) == len(proxied or results):
+        return failed[0]
+    return replace(failed[0], state=LiveState.DEGRADED)
+
+
+def with_hostnames(serving: Status, hostnames: Mapping[str, Status]) -> Status:
+    """Combine `serving_status` with an app's own hostnames, of which one must work."""
+    faulty = [name for name, status in hostnames.items() if status.reason]
+    if not serving.live or not faulty:
+        return serving
+    name = min(faulty, key=lambda name: hostnames[name].live)
+    worst = replace(hostnames[name], message=f"{name}: {hostnames[name].message}")
+    if not any(status.live for status in hostnames.values()):
+        return worst
+    return serving if serving.reason else replace(worst, state=LiveState.DEGRADED)
+
+
+def _is_fixed(destination: Destination) -> bool:
+    return {type(target) for target in destination.targets} == {StatusUpstream}
+
+
+def _inactive(app: App, facts: Facts) -> Status | None:
+    if is_tenant_suspended(facts.state, app.effective_tenant):
+        return fault("tenant_suspended", app.app_id, tenant=app.effective_tenant)
+    return None if app.state is AppState.ACTIVE else fault(f"app_{app.state}", app.app_id)
+
+
+def _destination(app: App, destination: Destination, facts: Facts) -> Status:
+    # A fixed status is never a fallback for another upstream.
+    proxied = [item for item in destination.targets if not isinstance(item, StatusUpstream)]
+    best = min(
+        (_target(app, target, facts) for target in proxied or destination.targets),
+        key=lambda status: (not status.live, status.reason is not None),
+        default=None,
+    ) or fault("upstream_missing", app.app_id)
+    if best.reason and destination.label:
+        return replace(best, message=f"{destination.label}: {best.message}")
+    return best
+
+
+def _target(app: App, target: Target, facts: Facts) -> Status:
+    if isinstance(target, StatusUpstream):
+        if target.status >= 500:
+            return fault("fixed_error", app.app_id, code=target.status)
+        return _live("The gateways answer from the app's rules.")
+    if isinstance(target, Url):
+        if any(facts.groups(target.key, app.effective_tenant)):
+            return fault("upstream_unreachable", app.app_id)
+        return _live("Requests go to an upstream URL, which has no recent failures.")
+    other = get_app(facts.state, target.app_id)
+    if other is None:
+        return fault("upstream_missing", app.app_id)
+    is_foreign = other.effective_tenant != app.effective_tenant
+    is_deployed = is_catalog_only(facts.state, other.app_id)
+    if other.app_id != app.app_id and not target.deployment and (is_foreign or is_deployed):
+        return fault("upstream_missing", app.app_id)
+    status = _inactive(other, facts) or _hosts(other, target, facts, is_deployed=is_deployed)
+    if is_foreign:
+        return SERVED if status.live else fault("deployment_down", app.app_id)
+    return status
+
+
+def _hosts(app: App, target: Hosts, facts: Facts, *, is_deployed: bool) -> Status:
+    view = facts.view
+    listed = {view.own_id, *view.peers}
+    conditions: dict[str, set[str]] = {}
+    for cluster, group in facts.groups(app.app_id, app.effective_tenant):
+        if _matches(group, target, is_deployed=is_deployed):
+            conditions.setdefault(cluster, set()).add(group.condition)
+        elif group.condition == HEALTHY:
+            conditions.setdefault(cluster, set()).add("no_matching_hosts")
+    serving = {name for name, found in conditions.items() if HEALTHY in found}
+    serving.difference_update(facts.unreachable)
+    is_model = is_deployed or bool(target.deployment)
+    if app.moving_to is not None and not is_model:
+        return fault("app_moving", app.app_id, cluster=app.moving_to)
+    if serving and listed.isdisjoint(conditions) and app.owner in (None, ANY_CLUSTER, *serving):
+        return _live(f"Only the gateways of cluster {min(serving)} serve the app.")
+    if is_model or app.owner == ANY_CLUSTER:
+        clusters = listed if view.failover or not is_model else {view.own_id}
+        return _in_clusters(app, clusters.difference(facts.unreachable), conditions, facts)
+    # Without affinity, the cluster that receives a write serves it.
+    owner = app.owner or (view.affinity and view.owner(app.app_id)) or view.own_id
+    if app.owner is not None and not view.lists(owner):
+        status = fault("owner_unlisted", app.app_id, cluster=owner)
+    elif owner in facts.unreachable:
+        status = fault("owner_unreachable", app.app_id, cluster=owner)
+    else:
+        status = _in_clusters(app, {owner}, conditions, facts)
+    if not status.live and view.failover and (others := serving & listed):
+        reads = f"Writes fail, and reads fail over to {', '.join(sorted(others))}."
+        return replace(status, state=LiveState.DOWN, message=f"{status.message} {reads}")
+    return status
+
+
+def _in_clusters(
+    app: App, clusters: set[str], conditions: Mapping[str, set[str]], facts: Facts
+) -> Status:
+    """Return whether any of these reachable clusters has a host for an app."""
+    found = {condition for cluster in clusters for condition in conditions.get(cluster, ())}
+    if HEALTHY in found:
+        if found.isdisjoint(_HOST_FAULTS):
+            return SERVED
+        return fault("some_hosts_down", app.app_id, LiveState.DEGRADED)
+    if unknown := clusters.difference(facts.reported):
+        return fault("hosts_unknown", app.app_id, LiveState.DEGRADED, cluster=min(unknown))
+    reason = next((reason for reason in HOST_REASONS if reason in found), "no_hosts")
+    cluster = min(clusters) if facts.view.peers and len(clusters) == 1 else ""
+    return fault(
+        reason,
+        app.app_id,
+        LiveState.DOWN if found or app.registered_by else LiveState.PENDING,
+        where=cluster and f" in cluster {cluster}",
+        option=cluster and f" --cluster {cluster}",
+    )
+
+
+def _matches(group: UpstreamGroup, target: Hosts, *, is_deployed: bool) -> bool:
+    # A model server's own status counts the hosts of all its deployments.
+    if group.deployment not in ("", target.deployment) and (target.deployment or not is_deployed):
+        return False
+    patterns = (target.subset.version, group.version), (target.subset.region, group.region)
+    return all(glob is None or glob_matches(glob, value.encode()) for glob, value in patterns)

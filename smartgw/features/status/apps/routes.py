@@ -1,0 +1,126 @@
+"""Reduces an app's rules or model catalog to where its requests go."""
+
+import hashlib
+import json
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from smartgw.base.hostnames import canonical_label
+from smartgw.features.apps.records import App
+from smartgw.routing.rules.document import (
+    HOSTS,
+    AppUpstream,
+    HostSubset,
+    Route,
+    RouteMatch,
+    Rules,
+    StatusUpstream,
+    UrlUpstream,
+)
+from smartgw.routing.rules.paths import PathPattern
+from smartgw.routing.rules.plugin_entry import PluginEntry
+from smartgw.routing.rules.reader import Readers, read_rules
+from smartgw_hosts.protocol.strict_json import parse_object
+
+_ANY_REQUEST: Final = RouteMatch(PathPattern())
+_IMPLICIT_ROUTE: Final = Route("", (_ANY_REQUEST,))
+
+
+class Hosts(NamedTuple):
+    """The hosts of an app, optionally narrowed to a subset or to a model's deployment."""
+
+    app_id: str
+    subset: HostSubset = HostSubset()
+    deployment: str = ""
+
+
+class Url(NamedTuple):
+    """An upstream URL. `key` is from `url_key`."""
+
+    key: str
+
+
+Target = Hosts | Url | StatusUpstream
+
+
+class Destination(NamedTuple):
+    """A route or a model, which works if any of its targets does.
+
+    Attributes:
+        label: How messages name it, or empty for an app that has neither routes nor models.
+        is_default: It gets every request that matches nothing else.
+    """
+
+    label: str
+    targets: tuple[Target, ...]
+    is_default: bool = False
+
+
+def url_key(tenant: str, url: str) -> str:
+    """Return a short name for a tenant's upstream URL, which no app ID can equal."""
+    return "\n" + hashlib.blake2b(f"{tenant} {url}".encode(), digest_size=8).hexdigest()
+
+
+def destinations(app: App, document: bytes | None) -> tuple[Destination, ...] | None:
+    """Return the destinations of an app with these rules, or None if they are unreadable."""
+    rules = Rules()
+    if document is not None:
+        readers = Readers(_plugin_entry, lambda _: True, canonical_label, strict=False)
+        try:
+            rules = read_rules(parse_object(document), readers)
+        except ValueError:
+            return None
+    if answer := _fixed_answer(rules.plugins):
+        return (Destination("", (answer,)),)
+    if app.access is not None and app.access.catalog is not None:
+        return tuple(
+            Destination(
+                f'Model "{model}"',
+                tuple(
+                    Hosts(deployment.app_id, deployment=deployment.deployment_id)
+                    for deployment in deployments
+                    if deployment.weight
+                ),
+            )
+            for model, deployments in app.access.catalog.models.items()
+        )
+    # Thousands of routes usually share a few upstreams, so the first stands for the others.
+    distinct: dict[object, Destination] = {}
+    for route in rules.routes or (_IMPLICIT_ROUTE,):
+        targets = tuple(_targets(app, rules, route))
+        is_default = _ANY_REQUEST in route.matches
+        label = route.name and f'Route "{route.name}"'
+        distinct.setdefault((targets, is_default), Destination(label, targets, is_default))
+    return tuple(distinct.values())
+
+
+def _targets(app: App, rules: Rules, route: Route) -> Iterator[Target]:
+    if answer := _fixed_answer(route.plugins):
+        yield answer
+        return
+    upstreams = {HOSTS: HostSubset(), **dict(rules.upstreams)}
+    for upstream in (upstreams.get(name) for name, weight in route.to if weight):
+        if isinstance(upstream, HostSubset):
+            yield Hosts(app.app_id, upstream)
+        elif isinstance(upstream, AppUpstream):
+            yield Hosts(upstream.app_id)
+        elif isinstance(upstream, UrlUpstream):
+            yield from (Url(url_key(app.tenant or "", str(url))) for url in upstream.urls)
+        elif upstream is not None:
+            yield upstream
+
+
+def _plugin_entry(value: object, pointer: str, variables: frozenset[str]) -> PluginEntry:
+    """Read a plugin without loading it, which would need its secrets and files."""
+    if not isinstance(value, dict) or len(value) != 1:
+        raise ValueError(f"{pointer} is not a plugin")
+    ((name, settings),) = value.items()
+    return PluginEntry(name, json.dumps(settings if isinstance(settings, dict) else {}))
+
+
+def _fixed_answer(plugins: tuple[PluginEntry, ...]) -> StatusUpstream | None:
+    defaults = {"redirect": 302, "respond": 503}
+    for plugin in plugins:
+        if plugin.name in defaults:
+            return StatusUpstream(json.loads(plugin.text).get("status") or defaults[plugin.name])
+    return None

@@ -1,0 +1,248 @@
+"""Keeps the status of every app up to date, by reevaluating only the apps that a change affects."""
+
+import asyncio
+import logging
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import Final
+
+from smartgw.base import slices
+from smartgw.control.context import Context
+from smartgw.control.live_status import LiveState, Status, Transition
+from smartgw.features.apps.queries import changed_apps, get_app, get_rules
+from smartgw.features.apps.records import App, rules_key
+from smartgw.features.hosts.problems import APP_DOWN
+from smartgw.features.status.apps import decide
+from smartgw.features.status.apps.findings import down_findings
+from smartgw.features.status.apps.routes import Destination, Hosts, Url, destinations
+from smartgw.features.status.apps.upstreams import Upstreams
+from smartgw.state.config_state import StateDiff
+from smartgw.telemetry.metrics import Family, by_label
+from smartgw.telemetry.problem import Finding, Severity, SubjectKind
+from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.ticks import next_tick
+
+_REFRESH_SECONDS: Final = 1.0
+_MAX_INLINE_RULES_BYTES: Final = 8_192
+"""Larger rules are parsed in a thread, and the app keeps its status until then."""
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class _Routing:
+    """The destinations of an app that has rules or models, and the records that they come from."""
+
+    app: App
+    rules: object
+    destinations: tuple[Destination, ...] | None
+
+    def dependencies(self) -> Iterator[str]:
+        for destination in self.destinations or ():
+            for target in destination.targets:
+                if isinstance(target, Hosts):
+                    yield target.app_id
+                elif isinstance(target, Url):
+                    yield target.key
+
+
+class AppStatuses:
+    """The status of each app.
+
+    Attributes:
+        reachability: Returns the status of an app's own hostnames, which exclude custom domains.
+        on_change: Gets an app's ID when the result of `serving` has changed.
+        findings: The problems of the apps that cannot serve requests.
+    """
+
+    reachability: Callable[[str], Mapping[str, Status]]
+    on_change: Callable[[str], None]
+
+    def __init__(self, context: Context, publish: Callable[[Transition], None]) -> None:
+        self.findings: list[Finding] = []
+        self._down: dict[str, Status] = {}
+        self._context = context
+        self._publish = publish
+        self._upstreams = Upstreams(context, self.invalidate)
+        self._serving: dict[str, Status] = {}
+        self._statuses: dict[str, Status] = {}
+        self._routing: dict[str, _Routing] = {}
+        self._dependents: dict[str, set[str]] = {}
+        self._stale: set[str] = set()
+        self._failing: set[str] = set()
+        self._clusters: object = None
+        self._counts: Counter[LiveState] = Counter()
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Start following hosts and clusters."""
+        self._upstreams.serve()
+        self._task = asyncio.create_task(self._run(), name="app statuses")
+
+    async def stop(self) -> None:
+        """Stop following them."""
+        await cancel_and_wait(self._task)
+
+    def apply(self, diff: StateDiff) -> None:
+        """Apply a change of the shared state."""
+        self._stale |= changed_apps(diff)
+        for app_id in self._dependents.keys() & changed_apps(diff):
+            self.invalidate(app_id)
+
+    def invalidate(self, name: str) -> None:
+        """Schedule the evaluation of an app, and of the apps that route to this app or URL key."""
+        self._stale.add(name)
+        self._stale.update(self._dependents.get(name, ()))
+
+    def serving(self, app_id: str) -> Status | None:
+        """Return whether an app serves the requests that reach a gateway, or None if unknown."""
+        if app_id in self._serving and app_id not in self._stale:
+            return self._serving[app_id]
+        if (app := get_app(self._context.state, app_id)) is None:
+            return None
+        return _dated(_for_hostnames(self._evaluate(app)), self._serving.get(app_id))
+
+    def status(self, app_id: str) -> Status:
+        """Return the status of an app that is registered or that hosts announce."""
+        if app_id in self._stale or app_id not in self._statuses:
+            self._update(app_id)  # so that callers see the effect of their own writes
+        if app_id in self._statuses:
+            return self._statuses[app_id]
+        status = decide.fault("not_registered", app_id, LiveState.PENDING)
+        return replace(status, since=self._context.started_at)
+
+    def metric(self) -> Family:
+        """Return the metric that counts apps by state."""
+        counts = {state.value: self._counts[state] for state in LiveState}
+        return by_label("smartgw_apps", "Apps by status.", "state", counts, kind="gauge")
+
+    async def _run(self) -> None:
+        while True:
+            try:
+                await self._refresh()
+            except Exception:  # one app must not freeze the status of the others
+                _log.exception("failed to update the status of apps")
+            await next_tick(_REFRESH_SECONDS)
+
+    async def _refresh(self) -> None:
+        context = self._context
+        await self._upstreams.refresh(has_urls=bool(self._dependents))
+        clusters = context.view, set(context.heartbeat.unreachable), self._upstreams.reported
+        if clusters != self._clusters:
+            self._clusters = clusters
+            self._stale.update(self._statuses)
+        failing = {
+            problem.name
+            for problem in (shared.problem for shared in context.heartbeat.problems())
+            if (problem.kind, problem.severity) == (SubjectKind.APP, Severity.CRITICAL)
+            and problem.ended is None
+            and problem.id != APP_DOWN.id
+        }
+        self._stale |= failing ^ self._failing
+        self._failing = failing
+        async for app_id in slices.sliced(list(self._stale)):
+            state = context.state
+            if (app := get_app(state, app_id)) is not None and not self._load_routing(app):
+                found = await asyncio.to_thread(destinations, app, get_rules(state, app_id))
+                rules = state.records.get(rules_key(app_id))
+                self._set_routing(app_id, _Routing(app, rules, found))
+                if context.state is not state and not self._load_routing(app):
+                    continue  # the rules have changed again
+            self._stale.discard(app_id)
+            self._update(app_id)
+        if context.readiness.complete:
+            self.findings = await down_findings(context, self._down, self._serving, time.time())
+
+    def _update(self, app_id: str) -> None:
+        served_before = self._serving.get(app_id)
+        before = self._statuses.get(app_id)
+        after = None
+        self._down.pop(app_id, None)
+        if (app := get_app(self._context.state, app_id)) is None:
+            self._set_routing(app_id, None)
+            self._serving.pop(app_id, None)
+            self._statuses.pop(app_id, None)
+        else:
+            status = self._evaluate(app)
+            after = self._combine(app_id, status)
+            self._statuses[app_id] = after
+            self._serving[app_id] = _dated(_for_hostnames(status), served_before)
+            self._counts[after.state] += 1
+            if status.state is LiveState.DOWN:
+                self._down[app_id] = self._serving[app_id]
+        if before is not None:
+            self._counts[before.state] -= 1
+        if self._serving.get(app_id) != served_before:
+            self.on_change(app_id)
+        if (before and (before.state, before.reason)) != (after and (after.state, after.reason)):
+            self._publish(
+                Transition(kind="app", name=app_id, app_id=app_id, before=before, after=after)
+            )
+
+    def _evaluate(self, app: App) -> Status:
+        context = self._context
+        if not self._load_routing(app):
+            loading = decide.fault("rules_loading", app.app_id, LiveState.PENDING)
+            return self._serving.get(app.app_id, loading)
+        facts = decide.Facts(
+            state=context.state,
+            view=context.view,
+            unreachable=context.heartbeat.unreachable,
+            reported=self._upstreams.reported,
+            groups=self._upstreams.groups,
+        )
+        routing = self._routing.get(app.app_id)
+        found = destinations(app, None) if routing is None else routing.destinations
+        status = decide.serving_status(app, found, facts)
+        before = self._serving.get(app.app_id)
+        # The records of lost hosts expire, which must not make an outage look like a new app.
+        if status.state is LiveState.PENDING and before and _has_had_hosts(before):
+            return replace(status, state=LiveState.DOWN)
+        return status
+
+    def _combine(self, app_id: str, serving: Status) -> Status:
+        status = decide.with_hostnames(serving, self.reachability(app_id))
+        if status.state is LiveState.LIVE and app_id in self._failing:
+            status = decide.fault("requests_failing", app_id, LiveState.DEGRADED)
+        return _dated(status, self._statuses.get(app_id))
+
+    def _load_routing(self, app: App) -> bool:
+        """Bring an app's destinations up to date. Return False if that needs a thread."""
+        state = self._context.state
+        rules = state.records.get(rules_key(app.app_id))
+        known = self._routing.get(app.app_id)
+        if rules is None and not (app.access and app.access.catalog):
+            self._set_routing(app.app_id, None)
+        elif known is None or known.app is not app or known.rules is not rules:
+            document = get_rules(state, app.app_id)
+            if len(document or b"") > _MAX_INLINE_RULES_BYTES:
+                return False
+            self._set_routing(app.app_id, _Routing(app, rules, destinations(app, document)))
+        return True
+
+    def _set_routing(self, app_id: str, routing: _Routing | None) -> None:
+        if (before := self._routing.pop(app_id, None)) is not None:
+            for name in set(before.dependencies()):
+                self._dependents[name].remove(app_id)
+                if not self._dependents[name]:
+                    del self._dependents[name]
+        if routing is not None:
+            self._routing[app_id] = routing
+            for name in routing.dependencies():
+                self._dependents.setdefault(name, set()).add(app_id)
+
+
+def _has_had_hosts(status: Status) -> bool:
+    return status.state is not LiveState.PENDING and status.reason in (None, *decide.HOST_REASONS)
+
+
+def _for_hostnames(status: Status) -> Status:
+    """Hide a partial failure, which would otherwise change each of thousands of custom domains."""
+    return decide.SERVED if status.live and status.reason != "hosts_unknown" else status
+
+
+def _dated(status: Status, before: Status | None) -> Status:
+    is_same = before is not None and before.state is status.state
+    return replace(status, since=before.since if before and is_same else time.time())

@@ -1,0 +1,235 @@
+"""Shares the condition of each gateway's hosts and upstream URLs with all other gateways.
+
+A report carries the first page, which is everything in most installations. Further pages are
+fetched when their digest changes, unless this gateway's own list has the same digest.
+"""
+
+import asyncio
+import contextlib
+import hashlib
+import json
+import zlib
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, NamedTuple
+
+from pydantic import Field, ValidationError
+
+from smartgw.base import slices
+from smartgw.control.api.models import Model
+from smartgw.control.api.operations import Access, Operation, Reply
+from smartgw.control.api.relay import ReadCall
+from smartgw.control.api.responses import ApiError
+from smartgw.control.context import Context
+from smartgw.control.health.heartbeat import GatewayReport, UpstreamGroup, UpstreamsPage
+from smartgw.features.hosts.feature import HostsFeature
+from smartgw.features.status.apps.decide import HEALTHY
+from smartgw.features.status.apps.routes import url_key
+from smartgw.proxy.worker import topics
+from smartgw_hosts.protocol.messages import APP_UNHEALTHY, APP_UNREACHABLE, APP_UNRESPONSIVE
+from smartgw_hosts.registry.records import HostRecord, HostState
+
+_NAMES_PER_GROUP: Final = 16
+_REPORTED_BYTES: Final = 8_000
+_PAGE_BYTES: Final = 50_000
+_FETCH_SECONDS: Final = 5.0
+_CONDITIONS: Final = {
+    APP_UNREACHABLE: "app_unreachable",
+    APP_UNHEALTHY: "app_unhealthy",
+    APP_UNRESPONSIVE: "app_unhealthy",
+    "left": "no_hosts",
+}
+
+
+class _PageQuery(Model):
+    offset: int = Field(ge=0)
+
+
+_READ_PAGE: Final = Operation(
+    name="upstreams_page",
+    method="GET",
+    path="",
+    summary="",
+    text="",
+    tag="",
+    access=Access.SERVICE,
+    outcomes=(),
+    query=_PageQuery,
+)
+
+
+class _Source(NamedTuple):
+    """A cluster. A remote gateway is believed only about the apps of its `tenants`."""
+
+    cluster: str
+    tenants: tuple[str, ...] = ()
+
+
+class Upstreams:
+    """The hosts and failing URLs of all clusters. `on_change` gets each changed app or URL key.
+
+    Attributes:
+        reported: The clusters whose hosts are known.
+    """
+
+    def __init__(self, context: Context, on_change: Callable[[str], None]) -> None:
+        self.reported = {context.settings.cluster}
+        self._context = context
+        self._on_change = on_change
+        self._hosts = context.feature(HostsFeature)
+        self._inputs: object = None
+        self._own: tuple[UpstreamGroup, ...] = ()
+        self._first_page = UpstreamsPage()
+        self._complete: dict[str, UpstreamsPage] = {}
+        self._indexed_digests: set[tuple[_Source, str]] = set()
+        self._indexed: set[tuple[_Source, UpstreamGroup]] = set()
+        self._by_name: dict[str, tuple[tuple[_Source, UpstreamGroup], ...]] = {}
+        context.heartbeat.reporters.append(lambda: {"upstreams": self._first_page})
+
+    def serve(self) -> None:
+        """Answer the other gateways' queries."""
+
+        async def read(call: ReadCall) -> Reply:
+            page = _page(self._own, self._first_page.digest, call.query.offset, _PAGE_BYTES)
+            return Reply(page.model_dump())
+
+        self._context.api.relay.register(_READ_PAGE, read)
+
+    def groups(self, name: str, tenant: str) -> Iterator[tuple[str, UpstreamGroup]]:
+        """Yield the clusters and groups that list a tenant's app ID or URL key."""
+        for source, group in self._by_name.get(name, ()):
+            if not source.tenants or tenant in source.tenants:
+                yield source.cluster, group
+
+    async def refresh(self, *, has_urls: bool) -> None:
+        """Catch up with this gateway's upstreams and with the other gateways' reports."""
+        await self._read_own(has_urls=has_urls)
+        own_cluster = self._context.settings.cluster
+        running = [item for item in self._context.heartbeat.presence() if not item.report.leaving]
+        heard = {own_cluster, *(item.report.cluster for item in running if not item.silent)}
+        # A peer cluster keeps serving without NATS, so its last reports still apply.
+        cut_off = self._context.view.peers.keys() - heard
+        reports = [
+            item.report for item in running if not item.silent or item.report.cluster in cut_off
+        ]
+        fetched = await asyncio.gather(*map(self._fetch, reports))
+        self._complete = {}
+        reported = {own_cluster}
+        lists = {(_Source(own_cluster), self._first_page.digest): self._own}
+        for report, complete in zip(reports, fetched, strict=True):
+            if complete is not None:
+                self._complete[report.name] = complete
+                reported.add(report.cluster)
+            page = complete or report.upstreams
+            digest = page.digest if complete else f"part of {page.digest}"
+            lists[_Source(report.cluster, report.tenants), digest] = page.groups
+        if lists.keys() != self._indexed_digests:
+            entries = ((source, group) for (source, _), groups in lists.items() for group in groups)
+            await self._index({entry async for entry in slices.sliced(entries)})
+            self._indexed_digests = set(lists)
+        self.reported = reported
+
+    async def _read_own(self, *, has_urls: bool) -> None:
+        context = self._context
+        answers = await context.data_plane.call_all(topics.FAILING_URLS, None) if has_urls else ()
+        urls = {url_key(tenant, url) for answer in answers for tenant, url in answer or ()}
+        inputs = self._hosts.monitor.changes, self._hosts.registrar.all_refusals(), urls
+        if inputs == self._inputs:
+            return
+        self._inputs = inputs
+        hosts = self._hosts.known.announced()
+        groups, digest = await _summarize(map(self._hosts.known.as_served, hosts), urls)
+        if digest != self._first_page.digest:
+            self._own = groups
+            self._first_page = _page(groups, digest, 0, _REPORTED_BYTES)
+            context.heartbeat.report_soon()
+
+    async def _fetch(self, report: GatewayReport) -> UpstreamsPage | None:
+        """Return a gateway's latest complete list as one page, or None if there is none."""
+        first = report.upstreams
+        if len(first.groups) >= first.total:
+            return first
+        if not report.answers_queries:
+            return None
+        previous = self._complete.get(report.name)
+        if previous is not None and previous.digest == first.digest:
+            return previous
+        if first.digest == self._first_page.digest:
+            return first.model_copy(update={"groups": self._own})
+        groups = list(first.groups)
+        relay = self._context.api.relay
+        with contextlib.suppress(ApiError, TimeoutError, ValidationError):
+            async with asyncio.timeout(_FETCH_SECONDS):
+                while len(groups) < first.total:
+                    query = {"offset": len(groups)}
+                    reply = await relay.forward(report.name, _READ_PAGE, {}, query)
+                    page = UpstreamsPage.model_validate(reply.body)
+                    if page.digest == first.digest:
+                        groups += page.groups
+                    else:
+                        first = page
+                        groups = []
+            return first.model_copy(update={"groups": tuple(groups)})
+        return previous
+
+    async def _index(self, entries: set[tuple[_Source, UpstreamGroup]]) -> None:
+        # Additions come first, so that an app that only changes its group is never without hosts.
+        async for entry in slices.sliced([*entries - self._indexed, *self._indexed - entries]):
+            added = (entry,) if entry in entries else ()
+            for name in entry[1].names:
+                others = tuple(item for item in self._by_name.pop(name, ()) if item != entry)
+                if others or added:
+                    self._by_name[name] = others + added
+                self._on_change(name)
+        self._indexed = entries
+
+
+def _condition(host: HostRecord) -> str | None:
+    """Return a host's condition, or None if it has not proved that it belongs to its apps."""
+    if host.state is HostState.HEALTHY:
+        return HEALTHY
+    if host.state is HostState.DRAINED:
+        return "hosts_drained"
+    return _CONDITIONS.get(host.reason, None if host.verified_at is None else "hosts_unreachable")
+
+
+async def _summarize(
+    hosts: Iterable[HostRecord], urls: set[str]
+) -> tuple[tuple[UpstreamGroup, ...], str]:
+    """Return the groups of these hosts and failing URLs in a stable order, and their digest."""
+    names: defaultdict[UpstreamGroup, set[str]] = defaultdict(set)
+    names[UpstreamGroup("upstream_unreachable")] = urls
+    async for host in slices.sliced(hosts):
+        if condition := _condition(host):
+            kind = UpstreamGroup(condition, host.version, host.region, host.deployment)
+            names[kind].update(host.apps)
+    groups = []
+    digest = hashlib.blake2b(digest_size=12)
+    for kind in sorted(names):
+        ordered = await slices.sort(names[kind], key=str)
+        async for chunk in slices.sliced(_chunks(ordered)):
+            groups.append(kind._replace(names=chunk))
+            digest.update(json.dumps(groups[-1]).encode())
+    return tuple(groups), digest.hexdigest()
+
+
+def _chunks(names: Iterable[str]) -> Iterator[tuple[str, ...]]:
+    """Split names at boundaries that depend on the names, so that a new one shifts few others."""
+    chunk: list[str] = []
+    for name in names:
+        chunk.append(name)
+        if len(chunk) == _NAMES_PER_GROUP or not zlib.crc32(name.encode()) % _NAMES_PER_GROUP:
+            yield tuple(chunk)
+            chunk = []
+    if chunk:
+        yield tuple(chunk)
+
+
+def _page(
+    groups: tuple[UpstreamGroup, ...], digest: str, offset: int, max_bytes: int
+) -> UpstreamsPage:
+    end = offset
+    size = 0
+    while end < len(groups) and (size := size + len(json.dumps(groups[end]))) <= max_bytes:
+        end += 1
+    return UpstreamsPage(digest=digest, total=len(groups), groups=groups[offset:end])
