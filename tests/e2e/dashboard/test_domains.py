@@ -3,98 +3,44 @@
 The gateway hosts the zone `example.com`, and the tests copy the records from the page into it.
 """
 
-import json
-import shlex
-import ssl
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
 
 import pytest
 
 from smartgw_certs.local import new_local_ca
 from tests.support.api.issuer import token
 from tests.support.browser import Chromium
-from tests.support.certs.pebble import Pebble
 from tests.support.dashboard import PHONE_WIDTH, Dashboard, open_dashboard
+from tests.support.domains.site import Site, run_site
 from tests.support.gateway import wait_until
-from tests.support.programs import run
-from tests.support.servers import free_port
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.tls import TlsDownstream, shared_ca
+from tests.support.tls import shared_ca
 
 pytestmark = pytest.mark.slow
 
 ACME, RIVAL = (token(tenants=[name], exp=1 << 34) for name in ("acme", "rival"))
-ZONE = "dns/zones/example.com"
 SHOWN_RECORDS = """
 [...document.querySelectorAll('table[aria-label="DNS records"] tbody tr')]
   .map((row) => [...row.querySelectorAll("strong, code")].map((part) => part.textContent))
 """
 
 
-@dataclass(frozen=True)
-class Site:
-    """An installation that orders certificates."""
-
-    platform: Platform
-    pebble: Pebble
-    https_port: int
-
-    def set_record(self, kind: str, name: str, value: str) -> None:
-        """Create a record as a DNS provider's form would, with a name relative to the zone."""
-        rdata = json.dumps(value) if kind == "TXT" else value
-        path = f"{ZONE}/rrsets/{name}.example.com./{kind}"
-        self.platform.call_ok("PUT", path, {"ttl": 60, "rdata": [rdata]})
-
-    def is_trusted(self, hostname: str, root: bytes) -> bool:
-        """Return whether a client that trusts only this root accepts the served certificate."""
-        context = ssl.create_default_context(cadata=root.decode())
-        try:
-            with TlsDownstream(("127.0.0.1", self.https_port), hostname, context=context):
-                return True
-        except (ssl.SSLError, ConnectionError):
-            return False
-
-    def run_command(self, line: str) -> None:
-        """Run a command that the dashboard shows, which must succeed."""
-        program, *arguments = shlex.split(line)
-        endpoint = f"127.0.0.1:{self.platform.gateway.internal_port}"
-        result = run(*arguments, "--endpoint", endpoint)
-        assert (program, result[0]) == ("smartgw", 0), result
-
-
 @pytest.fixture(scope="module")
 def site() -> Iterator[Site]:
-    dns_port, http_port, https_port = free_port(), free_port(), free_port()
-    pebble = Pebble(dns_port=dns_port)
-    pebble.set_http01_port(http_port)
-    with (
-        pebble,
-        run_platform(
-            listen={"http": [f"127.0.0.1:{http_port}"], "https": [f"127.0.0.1:{https_port}"]},
-            acme={
-                "directories": [pebble.directory],
-                "tls_ca": pebble.ca_file.read_text(),
-                "http_port": http_port,
-            },
-            domains={"private_networks": ["127.0.0.0/8"]},
-            dns={"listen": [f"127.0.0.1:{dns_port}"], "response_rate_limit": 0},
-        ) as platform,
-    ):
-        platform.call_ok("PUT", ZONE, {"nameservers": ["ns.example.com."]})
-        platform.call_ok("PUT", "dns/app-wildcards", {"addresses": ["127.0.0.1"]})
+    with run_site() as running:
+        platform = running.platform
         platform.call_ok("PUT", "apps/shop", {}, ACME)
         platform.call_ok("PUT", "apps/rival-app", {}, RIVAL)
         platform.call_ok("PUT", "apps/rival-app/domains/rival.example.com", {}, RIVAL)
-        yield Site(platform, pebble, https_port)
+        platform.cluster.host(app="shop")
+        yield running
 
 
 async def add_domain(dashboard: Dashboard, text: str) -> None:
     await dashboard.click("Add domain")
     await dashboard.fill("Domain", text)
     await dashboard.click("Add domain")
-    await dashboard.wait_text("Waiting for DNS", ".page-heading")
+    await dashboard.wait_text("Pending", ".page-heading")
 
 
 @pytest.mark.parametrize("user", ["operator", "tenant"])
@@ -113,13 +59,13 @@ async def test_a_domain_gets_its_certificate(site: Site, chromium: Chromium, use
         await dashboard.wait_text(f"smartgw domains create {domain} --app shop", "dialog")
         await dashboard.assert_accessible()
         await dashboard.click("Add domain")
-        await dashboard.wait_text("Waiting for DNS", ".page-heading")
+        await dashboard.wait_text("Pending", ".page-heading")
         await dashboard.assert_accessible()
 
         (record,) = await dashboard.page.evaluate(SHOWN_RECORDS)
         site.set_record(*record)
         await dashboard.click("Check now")
-        await dashboard.wait_text(f"The gateways serve {domain} over HTTPS.")
+        await dashboard.wait_text("Live", ".page-heading")
         wait_until(lambda: site.is_trusted(domain, site.pebble.root()))
         assert await dashboard.text("main .cli") == f"smartgw domains check {domain} --app shop"
 
@@ -153,14 +99,30 @@ async def test_a_wrong_record_is_explained(site: Site, chromium: Chromium) -> No
         assert (kind, routing[:2]) == ("TXT", ["CNAME", "wrong"])
         site.set_record(kind, f"{name}.example.com", value)
         await dashboard.click("Check now")
-        await dashboard.wait_text("The record has the wrong name")
+        await dashboard.wait_text("record has the wrong name")
         await dashboard.emulate(PHONE_WIDTH, "dark")
         await dashboard.assert_accessible()
         await dashboard.click("Remove")
         site.run_command(await dashboard.text("dialog .cli code"))
         await dashboard.click("Cancel")
         await dashboard.click("Add again")
-        await dashboard.wait_text("Waiting for DNS", ".page-heading")
+        await dashboard.wait_text("Pending", ".page-heading")
+
+
+async def test_filters_and_apex_records(site: Site, chromium: Chromium) -> None:
+    """7.7, 17.15: the list filters by label and status, and an apex has two ways to route."""
+    site.platform.call_ok("PUT", "apps/shop/domains/example.com", {"labels": {"customer": "42"}})
+    site.platform.call_ok("PUT", "apps/shop/domains/unlabeled.example.com", {})
+    async with open_dashboard(chromium, site.platform.gateway, ACME, route="domains") as dashboard:
+        await dashboard.click("customer=42")
+        await dashboard.wait_no_text("unlabeled")
+        await dashboard.assert_accessible()
+        await dashboard.click("Live")
+        await dashboard.wait_text("No domains match")
+        await dashboard.go("apps/shop/domains/example.com")
+        assert (await dashboard.page.evaluate(SHOWN_RECORDS))[1:] == [["A", "@", "127.0.0.1"]]
+        await dashboard.click("ALIAS")
+        await dashboard.wait_text("ANAME")
 
 
 async def test_a_tenant_uploads_a_certificate(site: Site, chromium: Chromium) -> None:
@@ -177,7 +139,7 @@ async def test_a_tenant_uploads_a_certificate(site: Site, chromium: Chromium) ->
         proof, _ = await dashboard.page.evaluate(SHOWN_RECORDS)
         site.set_record(*proof)
         await dashboard.click("Check now")
-        await dashboard.wait_text("Point the domain's DNS records at the gateway")
+        await dashboard.wait_text("There is no valid certificate")
         await dashboard.click("Upload certificate")
         await dashboard.fill("Certificate", chain.decode())
         await dashboard.fill("Private key", other_key.decode())

@@ -1,6 +1,6 @@
-// One custom domain: the DNS records to create, and its progress up to the certificate.
+// One custom domain: its status, the DNS records to create, and its certificate.
 import { ApiError, get, path, send } from "../core/api.js";
-import { humanize, sentence } from "../core/format.js";
+import { humanize } from "../core/format.js";
 import { refresh } from "../core/router.js";
 import { can } from "../core/session.js";
 import {
@@ -13,28 +13,22 @@ import {
   nothing,
   notice,
   page,
-  steps,
   table,
   time,
   toast,
 } from "../ui/index.js";
-import {
-  certificateAction,
-  failureText,
-  hasFailed,
-  isUsable,
-  uploadButton,
-} from "./certificates/shared.js";
+import { certificateAction, isUsable, uploadButton } from "./certificates/shared.js";
 import {
   addAgainButton,
+  domainLabels,
   domainPath,
   domainStatus,
   hasEnded,
   removeDomainButton,
 } from "./domains/actions.js";
 import { dnsRecords } from "./domains/records.js";
+import { statusNotice } from "./shared/problems.js";
 
-const NOT_MANAGED = "acme_not_configured";
 const NO_RECORD = "nothing_there";
 const CHECK_INTERVAL_SECONDS = 30;
 
@@ -50,7 +44,7 @@ const FAILURE_LABELS = {
 };
 
 /**
- * Returns the certificate, null if none is planned yet, or NOT_MANAGED.
+ * Returns the certificate, or null if none is planned.
  * @param {string} domain
  */
 async function loadCertificate(domain) {
@@ -58,7 +52,7 @@ async function loadCertificate(domain) {
     return await get(path`certificates/${domain}`);
   } catch (error) {
     if (!(error instanceof ApiError) || error.status !== 404) throw error;
-    return error.reason === NOT_MANAGED ? NOT_MANAGED : null;
+    return null;
   }
 }
 
@@ -80,7 +74,7 @@ async function requestCheck(claim) {
 
 /** @param {any} claim */
 function isWatched(claim) {
-  return claim.state === "pending" && can("write");
+  return claim.status.state === "pending" && can("write");
 }
 
 /**
@@ -105,9 +99,9 @@ function schedule(claim) {
 
 /** @param {any} claim */
 async function checkNow(claim) {
-  const { state } = await requestCheck(claim);
-  if (state === "active") toast(`${claim.domain} is verified.`);
-  else toast(`${claim.domain} is not verified yet.`, "info");
+  const { status } = await requestCheck(claim);
+  if (status.live) toast(`${claim.domain} is live.`);
+  else toast(`Checked ${claim.domain}.`, "info");
   refresh();
 }
 
@@ -121,96 +115,27 @@ function checkControls(claim) {
 }
 
 /** @param {any} claim */
-function verificationStep(claim) {
-  const title = "Verify ownership";
-  if (claim.state === "active") {
-    return {
-      title,
-      state: "done",
-      body: html`<p class="text-muted">Verified ${time(claim.since)}.</p>`,
-    };
-  }
-  // Until the user has created the record, its absence is no mistake.
-  const isWaiting = claim.state === "pending" && [null, NO_RECORD].includes(claim.reason);
-  const waitingText = claim.reason
-    ? "No record has been found yet. DNS changes can take a few minutes."
-    : claim.hint;
-  const text = isWaiting ? waitingText : claim.hint;
-  return {
-    title,
-    state: claim.state === "pending" ? "current" : "failed",
-    body: html`
-      <p class="text-muted">Add the following at the DNS provider of <strong>${claim.zone}</strong>.</p>
-      ${dnsRecords(claim)}
-      ${text ? notice(isWaiting ? "info" : "warning", sentence(text)) : nothing}
-      ${checkControls(claim)}
-    `,
-  };
+function recordsCard(claim) {
+  const subtitle = `The zone ${claim.zone} needs every record shown, for as long as you use the domain.`;
+  return card({ title: "DNS records", subtitle }, [dnsRecords(claim), checkControls(claim)]);
 }
 
 /**
  * @param {any} claim
  * @param {any} certificate The result of `loadCertificate`.
  */
-function certificateStep(claim, certificate) {
-  const title = "Issue a certificate";
-  if (certificate === NOT_MANAGED) {
-    const body =
-      "This installation does not order certificates. For HTTPS, its operator has to provide one.";
-    return { title, state: "pending", body };
-  }
-  if (!claim.served) {
-    return {
-      title,
-      state: "pending",
-      body: "A certificate is ordered once the domain is verified.",
-    };
-  }
-  if (!certificate || !(isUsable(certificate) || hasFailed(certificate))) {
-    return {
-      title,
-      state: "current",
-      body: "Ordering a certificate. This usually takes less than a minute.",
-    };
-  }
+function certificateCard(claim, certificate) {
+  if (!certificate) return nothing;
   const source = certificate.source === "ordered" ? "Issued" : "Uploaded";
-  const expiry = html`<p class="text-muted">${source}. It expires ${time(certificate.not_after)}.</p>`;
-  return {
-    title,
-    state: isUsable(certificate) ? "done" : "failed",
-    body: html`
-      ${certificate.not_after && isUsable(certificate) ? expiry : nothing}
-      ${hasFailed(certificate) ? notice("warning", failureText(certificate)) : nothing}
-      <div class="actions">
-        ${certificateAction(certificate)} ${uploadButton({ hostname: claim.domain, small: true })}
-      </div>
-    `,
-  };
-}
-
-/**
- * @param {any} claim
- * @param {any} certificate
- */
-function progressCard(claim, certificate) {
-  const added = { title: "Add the domain", state: "done" };
-  const hasHttps = claim.served && certificate?.state && isUsable(certificate);
-  return [
-    hasHttps && claim.state === "active"
-      ? notice("ok", html`The gateways serve <strong>${claim.domain}</strong> over HTTPS.`)
-      : nothing,
-    card(
-      { title: "Setup" },
-      steps([added, verificationStep(claim), certificateStep(claim, certificate)]),
-    ),
+  const expiry = certificate.not_after
+    ? html`${source}. It expires ${time(certificate.not_after)}.`
+    : "Another certificate covers this domain.";
+  const actions = [
+    certificateAction(certificate),
+    uploadButton({ hostname: claim.domain, small: true }),
   ];
-}
-
-/** @param {any} claim */
-function recordsCard(claim) {
-  if (claim.state !== "active") return nothing;
-  const subtitle = `Keep these in ${claim.zone}, because ownership is checked regularly.`;
-  return card({ title: "DNS records", subtitle }, dnsRecords(claim));
+  const text = isUsable(certificate) ? expiry : "There is no valid certificate.";
+  return card({ title: "Certificate", actions }, html`<p class="text-muted">${text}</p>`);
 }
 
 /** @param {any} check */
@@ -224,7 +149,7 @@ function checkResult({ verdict, reason }) {
 /** @param {any} claim */
 function checksCard(claim) {
   const rows = Object.entries(claim.checks).map(([cluster, check]) => ({ cluster, ...check }));
-  return card({ title: "Checks by cluster" }, [
+  return card({ title: "Ownership checks by cluster" }, [
     table({
       label: "Checks",
       columns: [
@@ -254,16 +179,17 @@ export default {
   },
   render({ claim, certificate }) {
     const title = html`<span class="me-2">${claim.domain}</span>${domainStatus(claim)}`;
-    if (hasEnded(claim) || claim.taken) {
-      return page({ title, actions: addAgainButton(claim) }, notice("info", sentence(claim.hint)));
+    if (hasEnded(claim)) {
+      return page({ title, actions: addAgainButton(claim) }, statusNotice(claim.status));
     }
     const actions = [
       claim.state === "proven" ? addAgainButton(claim) : nothing,
       removeDomainButton(claim),
     ];
-    return page({ title, actions }, [
-      progressCard(claim, certificate),
+    return page({ title, subtitle: domainLabels(claim), actions }, [
+      claim.status.reason ? statusNotice(claim.status) : notice("ok", claim.status.message),
       recordsCard(claim),
+      certificateCard(claim, certificate),
       checksCard(claim),
     ]);
   },

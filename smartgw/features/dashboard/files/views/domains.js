@@ -1,6 +1,7 @@
 // The custom domains of all apps, or the domains and certificates of one app.
 import { get } from "../core/api.js";
-import { href } from "../core/router.js";
+import { humanize } from "../core/format.js";
+import { href, setQuery } from "../core/router.js";
 import { isOperator } from "../core/session.js";
 import {
   button,
@@ -10,6 +11,7 @@ import {
   listQuery,
   nothing,
   page,
+  segmented,
   table,
   time,
 } from "../ui/index.js";
@@ -18,6 +20,7 @@ import {
   addAgainButton,
   addDomainButton,
   domainHref,
+  domainLabels,
   domainStatus,
   hasEnded,
   removeDomainButton,
@@ -39,30 +42,55 @@ const APP_COLUMN = {
   cell: ({ app_id }) => html`<a href=${href("apps", app_id)}>${app_id}</a>`,
 };
 
+/** @param {any} claim */
+function statusCell(claim) {
+  const { reason, message } = claim.status;
+  return [domainStatus(claim), reason ? html`<div class="cell-note">${message}</div>` : nothing];
+}
+
+/** @param {Record<string, string>} query */
+function filters({ status = "", label }) {
+  const states = segmented({
+    label: "Status",
+    options: ["", "live", "degraded", "pending", "down"].map((value) => ({
+      value,
+      label: humanize(value || "all"),
+    })),
+    value: status,
+    onChange: (value) => setQuery({ status: value, cursor: "" }),
+  });
+  const onClick = () => setQuery({ label: "", cursor: "" });
+  return [states, label ? button({ label: `Clear ${label}`, small: true, onClick }) : nothing];
+}
+
 /**
  * @param {any} list
  * @param {string | undefined} appId
+ * @param {Record<string, string>} query
  */
-function domainTable(list, appId) {
+function domainTable(list, appId, query) {
+  const noDomains = emptyState({
+    icon: "globe2",
+    title: "No custom domains yet",
+    text: "Add a domain such as shop.example.com, create one DNS record, and the gateways serve it.",
+    action: addDomainButton(appId),
+  });
   return table({
     label: "Domains",
     columns: [
       { title: "Domain", cell: (claim) => html`<a href=${domainHref(claim)}>${claim.domain}</a>` },
       ...(appId ? [] : [APP_COLUMN]),
-      { title: "Status", cell: domainStatus },
-      { title: "Changed", cell: (claim) => time(claim.since) },
+      { title: "Status", cell: statusCell },
+      { title: "Labels", cell: domainLabels },
+      { title: "Since", cell: (claim) => time(claim.status.since) },
       { title: "Actions", actions: true, cell: rowAction },
     ],
     rows: list.domains,
     key: (claim) => `${claim.domain} ${claim.app_id}`,
     nextCursor: list.next_cursor,
     search: true,
-    empty: emptyState({
-      icon: "globe2",
-      title: "No custom domains yet",
-      text: "Add a domain such as shop.example.com, create one DNS record, and the gateways serve it.",
-      action: addDomainButton(appId),
-    }),
+    toolbar: filters(query),
+    empty: query.status || query.label ? "No domains match the filter" : noDomains,
   });
 }
 
@@ -112,20 +140,21 @@ export default {
   title: "Domains",
   async load(route) {
     const { app } = route.params;
+    const { status, label } = route.query;
     const [domains, certificates, zones] = await Promise.all([
-      get("domains", { ...listQuery(route), app_id: app }),
+      get("domains", { ...listQuery(route), app_id: app, status, label }),
       app ? get("certificates", { app, limit: PREVIEW_ROWS }) : null,
       !app && isOperator() ? get("dns/zones", { limit: PREVIEW_ROWS }) : null,
     ]);
     return { domains, certificates: certificates?.automatic ? certificates : null, zones };
   },
-  render: ({ domains, certificates, zones }, { params: { app } }) =>
+  render: ({ domains, certificates, zones }, { params: { app }, query }) =>
     page(
       {
         title: "Domains",
         subtitle: `Serve ${app ? "this app" : "apps"} at your own domain names.`,
         actions: addDomainButton(app),
       },
-      [domainTable(domains, app), certificateCard(certificates, app), zoneCard(zones)],
+      [domainTable(domains, app, query), certificateCard(certificates, app), zoneCard(zones)],
     ),
 };

@@ -1,25 +1,23 @@
 // A custom domain's status badge, and the dialogs that add and remove a domain.
 import { get, path, send } from "../../core/api.js";
 import { href, navigate, refresh } from "../../core/router.js";
-import { badge, button, command, dialog, field, html, nothing } from "../../ui/index.js";
+import { badge, button, command, dialog, field, html, nothing, statusBadge } from "../../ui/index.js";
 
 const MAX_APP_CHOICES = 200;
 
-/** @type {Record<string, {tone: string, label: string}>} */
-const STATES = {
-  pending: { tone: "info", label: "Waiting for DNS" },
-  proven: { tone: "warning", label: "Verified, not served" },
-  active: { tone: "ok", label: "Verified" },
-  failing: { tone: "warning", label: "DNS record missing" },
-  moved: { tone: "critical", label: "No longer verified" },
-  expired: { tone: "neutral", label: "Expired" },
-  released: { tone: "neutral", label: "Removed" },
-};
-
 /** @param {any} claim */
-export function domainStatus({ state }) {
-  const { tone, label } = STATES[state] ?? { tone: "neutral", label: state };
-  return badge(tone, label);
+export function domainStatus({ state, status }) {
+  return state === "released" ? badge("neutral", "Removed") : statusBadge(status);
+}
+
+/**
+ * Returns a domain's labels, each linked to the domains that share it.
+ * @param {any} claim
+ */
+export function domainLabels({ labels }) {
+  return Object.entries(labels)
+    .map((pair) => pair.join("="))
+    .map((label) => html`<a class="me-2" href=${href("domains", { label })}>${label}</a> `);
 }
 
 /** @param {any} claim */

@@ -1,32 +1,16 @@
 // The DNS records that verify a domain and route its traffic.
 import { sentence } from "../../core/format.js";
 import { route, setQuery } from "../../core/router.js";
-import { copyable, html, segmented, table } from "../../ui/index.js";
+import { copyable, html, nothing, segmented, table } from "../../ui/index.js";
 
 /** @type {Record<string, string>} */
-const PROOF_LABELS = { cname: "CNAME", txt: "TXT", delegation: "Delegation", file: "File" };
-
-/**
- * The record that sends traffic to the gateways, which only the CNAME proof includes.
- * @param {any} claim
- */
-function routingRecord({ domain, zone, target }) {
-  const text = "routes traffic to the gateways";
-  if (domain !== zone) {
-    return { type: "CNAME", host: domain.slice(0, -zone.length - 1), value: target, text };
-  }
-  return { type: "ALIAS", host: "@", value: target, text: `${text}; also called ANAME` };
-}
-
-/**
- * Returns the record that the user has chosen, or the one that verified the domain, or the simplest.
- * @param {any} claim
- */
-function chosenRecord({ expected, checks }) {
-  const proven = Object.values(checks).find((check) => check.verdict === "proven");
-  const proof = route.query.proof ?? proven?.proof;
-  return expected.find((/** @type {any} */ record) => record.proof === proof) ?? expected[0];
-}
+const PROOF_LABELS = {
+  shared: "Shared CNAME",
+  cname: "CNAME",
+  txt: "TXT",
+  delegation: "Delegation",
+  file: "File",
+};
 
 /**
  * Without a trailing dot, many providers treat a target as relative to the zone.
@@ -48,22 +32,39 @@ const COLUMNS = [
   { title: "Value", cell: valueCell },
 ];
 
-/** @param {any} claim */
-export function dnsRecords(claim) {
-  const chosen = chosenRecord(claim);
+/** @param {string} value */
+function routingChoice(value) {
+  const options = [
+    { value: "addresses", label: "Addresses" },
+    { value: "alias", label: "ALIAS" },
+  ];
+  const onChange = (/** @type {string} */ routing) => setQuery({ routing });
+  return html`<span class="text-muted">Route with</span>
+    ${segmented({ label: "Routing method", options, value, onChange })}`;
+}
+
+/**
+ * Shows the required records, or the alternatives that the user has chosen instead.
+ * @param {{records: any[]}} claim
+ */
+export function dnsRecords({ records }) {
+  const proofs = records.filter(({ proof }) => proof);
+  const chosen = proofs.find(({ proof }) => proof === route.query.proof) ?? proofs[0];
+  if (!chosen) return nothing;
+  const alias = records.find(({ type, required }) => type === "ALIAS" && !required);
+  const usesAlias = alias && route.query.routing === "alias";
+  const routing = usesAlias ? [alias] : records.filter((item) => item.required && item.routes);
   const methods = segmented({
     label: "Verification method",
-    options: claim.expected.map((/** @type {any} */ { proof }) => ({
-      value: proof,
-      label: PROOF_LABELS[proof] ?? proof,
-    })),
+    options: proofs.map(({ proof }) => ({ value: proof, label: PROOF_LABELS[proof] ?? proof })),
     value: chosen.proof,
     onChange: (proof) => setQuery({ proof }),
   });
   return table({
     label: "DNS records",
     columns: COLUMNS,
-    rows: chosen.proof === "cname" ? [chosen] : [chosen, routingRecord(claim)],
-    toolbar: html`<span class="text-muted">Verify with</span>${methods}`,
+    rows: chosen.routes ? [chosen] : [chosen, ...routing],
+    toolbar: html`<span class="text-muted">Verify with</span>${methods}
+      ${alias ? routingChoice(usesAlias ? "alias" : "addresses") : nothing}`,
   });
 }
