@@ -48,7 +48,7 @@ DOES_IO = _patterns("""
     smartgw.features.dashboard: pages
     smartgw.features.distribution: downloads
     smartgw.features.dns: catalog failover keys secondaries shadows store survey
-    smartgw.features.domains: prober
+    smartgw.features.domains: addresses prober shared_target_api waiters
     smartgw.features.gateways: gateways_api host_access join_api lifecycle local machines_api
         ownership redundancy rotation
     smartgw.features.gateways.clusters: directory monitor

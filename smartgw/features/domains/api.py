@@ -1,6 +1,8 @@
 """The API for custom domains: claim, check, assign and release."""
 
 import asyncio
+import base64
+import secrets
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
@@ -43,11 +45,11 @@ from smartgw.features.domains.proofs import (
 from smartgw.features.domains.public_suffixes import is_public_suffix, registered_domain
 from smartgw.features.domains.records import (
     DOMAINS,
+    TOKEN_BYTES,
     DomainClaim,
     DomainLabels,
     domain_key,
     get_claim,
-    new_token,
 )
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.features.domains.shared_target import shared_token
@@ -551,6 +553,11 @@ class Domains(Endpoints, tag="domains"):
 
 def _zone_of(claim: DomainClaim) -> str:
     return claim.zone or registered_domain(proof_domain(claim.domain))
+
+
+def new_token() -> str:
+    """Return a random verification token, which is a valid DNS label."""
+    return base64.b32encode(secrets.token_bytes(TOKEN_BYTES)).decode().lower()
 
 
 def requested_claim(

@@ -4,8 +4,6 @@ A check result is written only when it differs from the previous result, so each
 claim's current state and the last result change for each cluster.
 """
 
-import base64
-import secrets
 from collections.abc import Iterator, Set
 from dataclasses import asdict, dataclass
 from typing import Annotated, Final
@@ -142,11 +140,6 @@ class DomainProber:
     cluster: Id
     gateway: Id
     at: _Time
-
-
-def new_token() -> str:
-    """Return a random verification token, which is a valid DNS label."""
-    return base64.b32encode(secrets.token_bytes(TOKEN_BYTES)).decode().lower()
 
 
 def prober_key(cluster: str, gateway: str) -> str:
