@@ -1,7 +1,16 @@
 // A custom domain's status badge, and the dialogs that add and remove a domain.
 import { get, path, send } from "../../core/api.js";
 import { href, navigate, refresh } from "../../core/router.js";
-import { badge, button, command, dialog, field, html, nothing, statusBadge } from "../../ui/index.js";
+import {
+  badge,
+  button,
+  command,
+  dialog,
+  field,
+  html,
+  nothing,
+  statusBadge,
+} from "../../ui/index.js";
 
 const MAX_APP_CHOICES = 200;
 
